@@ -83,18 +83,14 @@ const POLICY_VARIANTS: [&str; 6] = [
 
 /// One of the policies that masters can be configured with.
 pub fn policy(choice: u64) -> Box<dyn Policy> {
-    let names = registry::NAMES.into_iter().chain(POLICY_VARIANTS);
-    let count = (registry::NAMES.len() + POLICY_VARIANTS.len()) as u64;
-    let name = names
-        .cycle()
-        .nth(usize::try_from(choice % count).unwrap_or(0));
-    let name = name.unwrap_or(registry::NAMES[0]);
+    let names = [registry::NAMES.as_slice(), &POLICY_VARIANTS].concat();
+    let name = names[(choice % names.len() as u64) as usize];
     let policy = if PERIODIC_POLICIES.contains(&name) {
         registry::by_name(&format!("{name}:interval=1"))
     } else {
         registry::by_name(name)
     };
-    policy.expect("every name listed is that of a policy, and these have an interval")
+    policy.expect("the registry accepts every listed policy")
 }
 
 /// Runs the requested seeds. `quiet` hides the progress bar.
@@ -107,6 +103,7 @@ pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
     let stop = AtomicBool::new(false);
     let verbose = options.verbose && options.seed.is_some();
     let interrupt = InterruptFlag::install();
+
     let worker = || {
         while !stop.load(Ordering::Relaxed) && !interrupt.is_set() {
             let next = queue.lock().ok().and_then(|mut queue| queue.next());
@@ -127,6 +124,7 @@ pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
         }
     });
     bar.finish_and_clear();
+
     let mut outcomes = outcomes.into_inner().unwrap_or_default();
     let interrupted = interrupt.is_set() && outcomes.len() < seeds.len();
     outcomes.sort_by_key(|(index, _)| *index);
@@ -154,9 +152,13 @@ fn run_one(options: SeedOptions, verbose: bool) -> SeedOutcome {
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(report) => SeedOutcome::Ran(report),
         Err(payload) => {
-            let text = payload.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| payload.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-            let message = text.unwrap_or_else(|| "no panic message".to_owned());
+            let message = if let Some(text) = payload.downcast_ref::<String>() {
+                text.clone()
+            } else if let Some(text) = payload.downcast_ref::<&str>() {
+                (*text).to_owned()
+            } else {
+                "no panic message".to_owned()
+            };
             SeedOutcome::Panicked { seed, message }
         }
     }
@@ -176,8 +178,8 @@ fn progress_bar(seeds: u64, quiet: bool) -> ProgressBar {
         ProgressDrawTarget::stderr()
     };
     let bar = ProgressBar::with_draw_target(Some(seeds), target);
-    let style = "{bar:40} {pos}/{len} seeds, {per_sec}, {elapsed} so far, {eta} to go";
-    match ProgressStyle::with_template(style) {
+    let template = "{bar:40} {pos}/{len} seeds, {per_sec}, {elapsed} so far, {eta} to go";
+    match ProgressStyle::with_template(template) {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
     }

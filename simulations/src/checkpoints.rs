@@ -5,6 +5,7 @@
 //! that interval, with many others around it, and with a fixed one.
 
 use std::io::Write;
+use std::iter::successors;
 use std::process::ExitCode;
 
 use berth_state::checkpoint::CheckpointCosts;
@@ -29,7 +30,9 @@ const RESTORE_S: f64 = 120.0;
 const FIXED_INTERVAL_S: f64 = 1_800.0;
 /// Failures simulated for each job.
 const FAILURES: usize = 20_000;
-/// Ratio between candidate intervals, which range from an eighth to eight times the advised one.
+/// Candidate intervals are within this factor of the advised one.
+const SEARCH_RANGE: f64 = 8.0;
+/// Ratio between adjacent candidate intervals.
 const SEARCH_STEP: f64 = 1.02;
 
 /// Limit on the advised interval's extra waste, relative to the best interval's.
@@ -58,6 +61,13 @@ struct IntervalCase {
     fixed_waste: f64,
 }
 
+impl IntervalCase {
+    /// The advised interval's extra waste, relative to the best interval's.
+    fn excess_waste(&self) -> f64 {
+        self.advised_waste / self.best_waste - 1.0
+    }
+}
+
 /// Prints the table. The exit code is 1 if a bound is violated.
 pub fn run(options: &CheckpointsOptions) -> anyhow::Result<ExitCode> {
     let cases = cases(options.seed);
@@ -74,8 +84,11 @@ pub fn run(options: &CheckpointsOptions) -> anyhow::Result<ExitCode> {
         FIXED_INTERVAL_S / 60.0,
         MIN_SAVING * 100.0,
     )?;
-    let passes = over_best <= MAX_EXCESS_WASTE && saved >= MIN_SAVING;
-    Ok(ExitCode::from(u8::from(!passes)))
+    if over_best <= MAX_EXCESS_WASTE && saved >= MIN_SAVING {
+        Ok(ExitCode::SUCCESS)
+    } else {
+        Ok(ExitCode::FAILURE)
+    }
 }
 
 fn cases(seed: u64) -> Vec<IntervalCase> {
@@ -86,10 +99,7 @@ fn cases(seed: u64) -> Vec<IntervalCase> {
     for nodes in JOB_NODES {
         let fitted = histories.iter().take(nodes as usize);
         let failures_per_s = fitted.map(|history| rates.node_per_s(history)).sum();
-        let mtbf_s = NODE_MTBF_S / f64::from(nodes);
-        let gaps: Vec<f64> = (0..FAILURES)
-            .map(|_| exponential(&mut rng, mtbf_s))
-            .collect();
+        let gaps = failure_gaps(&mut rng, NODE_MTBF_S / f64::from(nodes));
         for save_s in SAVE_TIMES_S {
             let costs = CheckpointCosts {
                 save_s,
@@ -98,12 +108,11 @@ fn cases(seed: u64) -> Vec<IntervalCase> {
             };
             let advised_s = costs.optimal_interval_s();
             let waste = |work_s| waste(&gaps, work_s, save_s);
-            let mut candidates =
-                std::iter::successors(Some(advised_s / 8.0), |s| Some(s * SEARCH_STEP));
-            let candidates = candidates.by_ref().take_while(|s| *s <= advised_s * 8.0);
+            let candidates = successors(Some(advised_s / SEARCH_RANGE), |s| Some(s * SEARCH_STEP));
             let (best_waste, best_s) = candidates
+                .take_while(|work_s| *work_s <= advised_s * SEARCH_RANGE)
                 .map(|work_s| (waste(work_s), work_s))
-                .min_by(|a, b| a.0.total_cmp(&b.0))
+                .min_by(|(a, _), (b, _)| a.total_cmp(b))
                 .unwrap_or((1.0, advised_s));
             cases.push(IntervalCase {
                 nodes,
@@ -140,27 +149,30 @@ fn waste(gaps_s: &[f64], work_s: f64, save_s: f64) -> f64 {
     1.0 - useful.sum::<f64>() / gaps_s.iter().sum::<f64>()
 }
 
+fn failure_gaps(rng: &mut ChaCha8Rng, mtbf_s: f64) -> Vec<f64> {
+    (0..FAILURES).map(|_| exponential(rng, mtbf_s)).collect()
+}
+
 fn exponential(rng: &mut ChaCha8Rng, mean: f64) -> f64 {
+    // The top 53 bits fill an `f64`'s mantissa, which gives a uniform value in [0, 1).
     let unit = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
     -(-unit).ln_1p() * mean
 }
 
 /// Returns the worst excess waste over the best interval, and the mean saving over the fixed one.
 fn summary(cases: &[IntervalCase]) -> (f64, f64) {
-    let over = cases
-        .iter()
-        .map(|case| case.advised_waste / case.best_waste - 1.0);
+    let excesses = cases.iter().map(IntervalCase::excess_waste);
     let saved: f64 = cases
         .iter()
         .map(|case| 1.0 - case.advised_waste / case.fixed_waste)
         .sum();
-    (over.fold(0.0, f64::max), saved / cases.len() as f64)
+    (excesses.fold(0.0, f64::max), saved / cases.len() as f64)
 }
 
 fn table(cases: &[IntervalCase]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
-    let headings = [
+    table.set_header([
         "MTBF",
         "save time",
         "interval",
@@ -169,8 +181,7 @@ fn table(cases: &[IntervalCase]) -> Table {
         "least waste",
         "excess waste",
         "waste at 30 min",
-    ];
-    table.set_header(headings);
+    ]);
     for case in cases {
         let mtbf_h = NODE_MTBF_S / f64::from(case.nodes) / 3_600.0;
         table.add_row([
@@ -180,7 +191,7 @@ fn table(cases: &[IntervalCase]) -> Table {
             minutes(case.best_s),
             percent(case.advised_waste),
             percent(case.best_waste),
-            percent(case.advised_waste / case.best_waste - 1.0),
+            percent(case.excess_waste()),
             percent(case.fixed_waste),
         ]);
     }
@@ -203,17 +214,14 @@ mod tests {
     fn advised_interval_is_near_optimal() {
         for seed in 1..=berth_testkit::seed_count(1, 3) {
             let (over_best, saved) = summary(&cases(seed));
-            assert!(over_best <= MAX_EXCESS_WASTE, "{over_best} over the best");
-            assert!(saved >= MIN_SAVING, "{saved} less than a fixed one");
+            assert!(over_best <= MAX_EXCESS_WASTE, "excess waste: {over_best}");
+            assert!(saved >= MIN_SAVING, "saving: {saved}");
         }
     }
 
     #[test]
     fn cost_model_predicts_simulated_waste() {
-        let mut rng = ChaCha8Rng::seed_from_u64(3);
-        let gaps: Vec<f64> = (0..FAILURES)
-            .map(|_| exponential(&mut rng, 7_200.0))
-            .collect();
+        let gaps = failure_gaps(&mut ChaCha8Rng::seed_from_u64(3), 7_200.0);
         let costs = CheckpointCosts {
             save_s: 60.0,
             restore_s: RESTORE_S,
@@ -224,7 +232,7 @@ mod tests {
             let simulated = waste(&gaps, work_s, 60.0);
             assert!(
                 (predicted - simulated).abs() < 0.01,
-                "{predicted}, but {simulated}"
+                "predicted {predicted}, simulated {simulated}"
             );
         }
     }

@@ -8,9 +8,12 @@ use crate::describe::DescribeOptions;
 use crate::experiment::replay::ReplayOptions;
 use crate::experiment::run::RunOptions;
 use crate::forecast::ForecastOptions;
+use crate::gains::GainsOptions;
 use crate::generate::GenerateOptions;
 use crate::policy_server::PolicyServerOptions;
 use crate::reproduce::command::ReproduceOptions;
+use crate::scale::ScaleOptions;
+use crate::serve::ServeOptions;
 use crate::stragglers::StragglerOptions;
 use crate::whatif::WhatIfOptions;
 
@@ -37,7 +40,7 @@ pub enum Command {
     /// Exit codes: 0 if every run finishes, 1 if one fails, 130 after Ctrl-C (the report covers the finished runs).
     Compare(CompareOptions),
     /// Report Berth's gains over first come, first served, with plots.
-    Gains(crate::gains::GainsOptions),
+    Gains(GainsOptions),
     /// Replay a backup's job history under another policy or on another cluster.
     Replay(ReplayOptions),
     /// Reproduce published results and check that they match.
@@ -49,9 +52,9 @@ pub enum Command {
     /// Covers a range of failure rates and save times. Exit codes: 0 if the wasted time is within its limits, 1 otherwise.
     Checkpoints(CheckpointsOptions),
     /// Compare Berth's service autoscaler with HPA and KPA on a request trace.
-    Scale(crate::scale::ScaleOptions),
+    Scale(ScaleOptions),
     /// Replay single LLM requests through the gateway's routing and the autoscaler.
-    Serve(crate::serve::ServeOptions),
+    Serve(ServeOptions),
     /// Print statistics of a workload trace.
     Describe(DescribeOptions),
     /// Generate a synthetic workload that resembles a published trace.
@@ -122,39 +125,36 @@ impl ChaosOptions {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+
+    fn parse(line: &str) -> Result<Command, clap::Error> {
+        SimArgs::try_parse_from(line.split(' ')).map(|args| args.command)
+    }
 
     #[test]
     fn command_line_parses_and_rejects_conflicts() {
-        use clap::CommandFactory;
         SimArgs::command().debug_assert();
-        let parsed = SimArgs::try_parse_from(["berth-sim", "chaos", "--seed", "7"]);
-        let Ok(SimArgs {
-            command: Command::Chaos(options),
-        }) = parsed
-        else {
-            panic!("a seed is a valid request")
-        };
-        assert_eq!(options.seeds(), [7]);
-        let run = [
+        for line in [
             "berth-sim run --trace t --format swf --cluster c --policy fifo --interference",
             "berth-sim replay b --policy fifo --interference rates.json",
             "berth-sim describe t",
-        ];
-        for line in run {
-            let parsed = SimArgs::try_parse_from(line.split(' '));
-            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        ] {
+            parse(line).expect(line);
         }
+
+        let Ok(Command::Chaos(options)) = parse("berth-sim chaos --seed 7") else {
+            panic!("`chaos --seed` did not parse")
+        };
+        assert_eq!(options.seeds(), [7]);
+        assert!(parse("berth-sim chaos --seed 7 --seeds 3").is_err());
+
         // Standard input cannot be read twice, so its format cannot be detected.
-        let unnamed = "berth-sim run --trace - --cluster c --policy fifo".split(' ');
-        let Ok(SimArgs {
-            command: Command::Run(options),
-        }) = SimArgs::try_parse_from(unnamed)
-        else {
-            panic!("the format may be left out")
+        let from_stdin = "berth-sim run --trace - --cluster c --policy fifo";
+        let Ok(Command::Run(options)) = parse(from_stdin) else {
+            panic!("`run` without --format did not parse")
         };
         assert!(options.workload.format().is_err());
-        let both = ["berth-sim", "chaos", "--seed", "7", "--seeds", "3"];
-        assert!(SimArgs::try_parse_from(both).is_err());
     }
 }

@@ -11,6 +11,7 @@ use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use crate::cluster;
+use crate::experiment::report::format_time;
 use crate::experiment::run::print_notes;
 use crate::experiment::workload::{check_not_empty, load_notes};
 use crate::input::InputSource;
@@ -23,6 +24,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const EPOCH_HOUR_OF_WEEK: i64 = 72;
 /// Width of the longest histogram bar, in characters.
 const MAX_BAR_WIDTH: f64 = 40.0;
+/// Number of job sizes in the histogram.
+const MAX_SIZES: usize = 16;
 const PERCENTILES: [usize; 8] = [1, 10, 25, 50, 75, 90, 99, 100];
 
 /// Which workload.
@@ -112,6 +115,7 @@ pub fn run(options: &DescribeOptions) -> anyhow::Result<()> {
     let loaded = load::load(format, source, &extras, &limits)?;
     check_not_empty(&loaded, &options.trace)?;
     print_notes(&load_notes(&loaded))?;
+
     let milligpu = cluster.map(|file| file.cluster.milligpu());
     let summary = WorkloadSummary::new(&loaded, milligpu);
     match &options.json {
@@ -139,6 +143,18 @@ fn min_milligpu(job: &TraceJob) -> u64 {
         .sum()
 }
 
+fn outcome_name(truth: &JobTruth) -> &'static str {
+    match truth {
+        JobTruth::Model(_) => "unknown",
+        JobTruth::Rigid(rigid) if rigid.run_ms == u64::MAX => "endless",
+        JobTruth::Rigid(rigid) => match rigid.end {
+            RecordedEnd::Completed => "completed",
+            RecordedEnd::Failed => "failed",
+            RecordedEnd::Cancelled => "cancelled",
+        },
+    }
+}
+
 impl WorkloadSummary {
     /// Computes the statistics. The load is reported only if `cluster_milligpu` is given.
     pub fn new(loaded: &LoadedTrace, cluster_milligpu: Option<u64>) -> Self {
@@ -147,6 +163,7 @@ impl WorkloadSummary {
         let first_ms = jobs.first().map_or(0, |job| job.submit_ms);
         let span_ms = jobs.last().map_or(0, |job| job.submit_ms) - first_ms;
         let arrivals = ArrivalPattern::new(jobs, loaded.began_s);
+
         let mut run_ms = Vec::new();
         let mut gpu_ms = 0.0;
         let mut endless = 0;
@@ -155,25 +172,18 @@ impl WorkloadSummary {
         for job in jobs {
             let milligpu = min_milligpu(job);
             *gpus.entry(milligpu).or_default() += 1;
-            let end = match &job.truth {
-                JobTruth::Rigid(rigid) if rigid.run_ms == u64::MAX => {
-                    endless += 1;
-                    "endless"
-                }
+            *ends.entry(outcome_name(&job.truth)).or_default() += 1;
+            match &job.truth {
+                JobTruth::Rigid(rigid) if rigid.run_ms == u64::MAX => endless += 1,
                 JobTruth::Rigid(rigid) => {
                     run_ms.push(rigid.run_ms);
                     gpu_ms += rigid.run_ms as f64 * milligpu as f64;
-                    match rigid.end {
-                        RecordedEnd::Completed => "completed",
-                        RecordedEnd::Failed => "failed",
-                        RecordedEnd::Cancelled => "cancelled",
-                    }
                 }
-                _ => "unknown",
-            };
-            *ends.entry(end).or_default() += 1;
+                JobTruth::Model(_) => {}
+            }
         }
         run_ms.sort_unstable();
+
         let is_recorded = !run_ms.is_empty();
         let percentile = |percent: usize| {
             let index = (run_ms.len() * percent / 100).min(run_ms.len().saturating_sub(1));
@@ -181,7 +191,7 @@ impl WorkloadSummary {
         };
         let total_ms: f64 = run_ms.iter().map(|ms| *ms as f64).sum();
         let total_milligpu: u64 = gpus.iter().map(|(size, jobs)| size * jobs).sum();
-        let capacity = cluster_milligpu.map(|capacity| capacity as f64 * span_ms as f64);
+        let capacity = cluster_milligpu.unwrap_or(0) as f64 * span_ms as f64;
         let queues: BTreeSet<&str> = jobs.iter().map(|job| job.spec.queue.as_str()).collect();
         let (users, top_tenth_of_users) = user_stats(jobs);
         Self {
@@ -206,83 +216,64 @@ impl WorkloadSummary {
                 .collect(),
             gpu_hours: is_recorded.then_some(gpu_ms / 1_000.0 / HOUR_MS as f64),
             ends,
-            load: capacity
-                .filter(|capacity| *capacity > 0.0 && is_recorded)
-                .map(|capacity| gpu_ms / capacity),
+            load: (is_recorded && capacity > 0.0).then(|| gpu_ms / capacity),
         }
     }
 
-    /// The label and value of each row of the summary table.
-    fn rows(&self) -> Vec<(String, String)> {
-        let seconds = |s: f64| {
-            let whole = std::time::Duration::from_secs(s as u64);
-            format!("{s:.1} s ({})", humantime::format_duration(whole))
+    fn table(&self) -> Table {
+        let mut table = Table::new();
+        table.load_style(UTF8_BORDERS_ONLY);
+        let mut row = |label: &str, value: String| {
+            table.add_row([label.to_owned(), value]);
         };
-        let mut rows = vec![
-            ("workload".to_owned(), self.trace.clone()),
-            (
-                "jobs".into(),
-                format!("{} over {:.1} days", self.jobs, self.days),
-            ),
-            (
-                "users".into(),
-                format!(
-                    "{}; the busiest 10 % submitted {:.0} %",
-                    self.users,
-                    self.top_tenth_of_users * 100.0
-                ),
-            ),
-            ("queues".into(), self.queues.to_string()),
-            (
-                "arrivals".into(),
-                format!(
-                    "{:.1} per hour, variance {:.1} x the mean",
-                    self.jobs_per_hour, self.dispersion
-                ),
-            ),
-            (
-                "duration, mean".into(),
-                (self.mean_run_s).map_or("depends on the GPUs that a job gets".into(), seconds),
-            ),
-        ];
-        let runs = self.run_s.iter();
-        rows.extend(runs.map(|(percent, s)| (format!("  {percent} %"), seconds(*s))));
-        rows.push((
-            "GPUs per job, mean".into(),
-            format!("{:.2}", self.mean_gpus),
-        ));
-        let gpu_hours = self.gpu_hours.iter();
-        rows.extend(gpu_hours.map(|hours| ("GPU hours".into(), format!("{hours:.1}"))));
-        let ends = self.ends.iter();
-        rows.extend(ends.map(|(end, jobs)| {
-            let share = *jobs as f64 / self.jobs as f64 * 100.0;
-            (format!("  {end}"), format!("{jobs} ({share:.1} %)"))
-        }));
-        if let Some(load) = self.load {
-            rows.push((
-                "load of the cluster".into(),
-                format!("{:.1} %", load * 100.0),
-            ));
+        row("workload", self.trace.clone());
+        row("jobs", format!("{} over {:.1} days", self.jobs, self.days));
+        let busiest = self.top_tenth_of_users * 100.0;
+        let users = format!("{}; the busiest 10 % submitted {busiest:.0} %", self.users);
+        row("users", users);
+        row("queues", self.queues.to_string());
+        let arrivals = format!(
+            "{:.1} per hour, variance {:.1} x the mean",
+            self.jobs_per_hour, self.dispersion
+        );
+        row("arrivals", arrivals);
+
+        let mean_duration = match self.mean_run_s {
+            Some(seconds) => format_time(seconds),
+            None => "depends on the GPUs that a job gets".to_owned(),
+        };
+        row("duration, mean", mean_duration);
+        for (percent, seconds) in &self.run_s {
+            row(&format!("  {percent} %"), format_time(*seconds));
         }
-        rows
+
+        row("GPUs per job, mean", format!("{:.2}", self.mean_gpus));
+        if let Some(hours) = self.gpu_hours {
+            row("GPU hours", format!("{hours:.1}"));
+        }
+        for (end, jobs) in &self.ends {
+            let percent = *jobs as f64 / self.jobs as f64 * 100.0;
+            row(&format!("  {end}"), format!("{jobs} ({percent:.1} %)"));
+        }
+        if let Some(load) = self.load {
+            row("load of the cluster", format!("{:.1} %", load * 100.0));
+        }
+        table
     }
 
     fn print(&self) -> std::io::Result<()> {
         let mut out = std::io::stdout().lock();
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
-        for (name, value) in self.rows() {
-            table.add_row([name, value]);
-        }
-        writeln!(out, "{table}")?;
-        let sizes = self
+        writeln!(out, "{}", self.table())?;
+
+        let mut sizes: Vec<(String, f64)> = self
             .gpus
             .iter()
-            .map(|(size, jobs)| (size.clone(), *jobs as f64));
-        let mut sizes: Vec<(String, f64)> = sizes.collect();
-        sizes.sort_by(|a, b| b.1.total_cmp(&a.1));
-        sizes.truncate(16);
+            .map(|(size, jobs)| (size.clone(), *jobs as f64))
+            .collect();
+        sizes.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+        sizes.truncate(MAX_SIZES);
         print_bars(&mut out, "jobs by GPUs, the commonest sizes", &sizes)?;
+
         let hours = (0..)
             .zip(&self.by_hour)
             .map(|(hour, share)| (format!("{hour:02}"), *share));
@@ -293,6 +284,7 @@ impl WorkloadSummary {
         };
         let title = format!("arrivals by hour of the day, 1 is the mean{origin}");
         print_bars(&mut out, &title, &hours.collect::<Vec<_>>())?;
+
         let names = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
         let days = (0..).zip(&self.by_day).map(|(day, share)| {
             if self.has_calendar {
@@ -301,11 +293,8 @@ impl WorkloadSummary {
                 (format!("day {}", day + 1), *share)
             }
         });
-        print_bars(
-            &mut out,
-            "arrivals by day of the week, 1 is the mean",
-            &days.collect::<Vec<_>>(),
-        )
+        let title = "arrivals by day of the week, 1 is the mean";
+        print_bars(&mut out, title, &days.collect::<Vec<_>>())
     }
 }
 
@@ -318,10 +307,7 @@ fn user_stats(jobs: &[TraceJob]) -> (u64, f64) {
     let mut counts: Vec<u64> = by_user.into_values().collect();
     counts.sort_unstable_by(|a, b| b.cmp(a));
     let top: u64 = counts.iter().take(counts.len().div_ceil(10)).sum();
-    (
-        counts.len() as u64,
-        top as f64 / (jobs.len() as f64).max(1.0),
-    )
+    (counts.len() as u64, top as f64 / jobs.len().max(1) as f64)
 }
 
 struct ArrivalPattern {
@@ -333,15 +319,13 @@ struct ArrivalPattern {
 impl ArrivalPattern {
     fn new(jobs: &[TraceJob], began_s: Option<i64>) -> Self {
         // With a calendar, count time from a Monday's midnight.
-        let offset_ms = began_s.map_or(0, |s| {
-            (s + EPOCH_HOUR_OF_WEEK * 3_600).rem_euclid(7 * 86_400) * 1_000
+        let offset_ms = began_s.map_or(0, |began_s| {
+            (began_s + EPOCH_HOUR_OF_WEEK * 3_600).rem_euclid(7 * 86_400) as u64 * 1_000
         });
-        let offset_ms = offset_ms.unsigned_abs();
         let mut hours: BTreeMap<u64, u64> = BTreeMap::new();
         for job in jobs {
-            *hours
-                .entry((job.submit_ms + offset_ms) / HOUR_MS)
-                .or_default() += 1;
+            let hour = (job.submit_ms + offset_ms) / HOUR_MS;
+            *hours.entry(hour).or_default() += 1;
         }
         let mut by_hour = [0u64; 24];
         let mut by_day = [0u64; 7];
@@ -349,6 +333,7 @@ impl ArrivalPattern {
             by_hour[(hour % 24) as usize] += count;
             by_day[(hour / 24 % 7) as usize] += count;
         }
+
         let first = hours.keys().next().copied().unwrap_or(0);
         let last = hours.keys().next_back().copied().unwrap_or(0);
         let span = (last - first + 1) as f64;

@@ -21,7 +21,8 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::output::ProgressReporter;
 
-const HOUR_MS: u64 = 3_600_000;
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 const NODE_GPUS: u64 = 8;
@@ -75,7 +76,11 @@ pub fn run(options: &ForecastOptions) -> anyhow::Result<ExitCode> {
             let fitted = readings::fit::fit(&mut |nodes| bar.set_done(nodes));
             drop(bar);
             write!(out, "{}", weights_source(&fitted))?;
-            Ok(ExitCode::from(u8::from(fitted != FITTED)))
+            if fitted == FITTED {
+                Ok(ExitCode::SUCCESS)
+            } else {
+                Ok(ExitCode::FAILURE)
+            }
         }
         ForecastCommand::Score(options) => {
             write!(out, "{}", score(*options)?)?;
@@ -106,8 +111,10 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
         bar.set_done(options.days + day)
     })?;
     drop(bar);
+
     let gpus = usize::try_from(options.nodes * NODE_GPUS)?;
-    let warnings = &enforced.warnings;
+    let failures = enforced.warnings.score_failures(gpus, enforced.end_ms);
+    let slowdowns = enforced.warnings.score_slowdowns(gpus, enforced.end_ms);
     let mut quality = Table::new();
     quality.load_style(ASCII_MARKDOWN).set_header([
         "",
@@ -120,15 +127,8 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
         "median lead time",
         "false alarms per GPU-year",
     ]);
-    let run_ms = enforced.end_ms;
-    quality.add_row(score_row(
-        "failures",
-        &warnings.score_failures(gpus, run_ms),
-    ));
-    quality.add_row(score_row(
-        "slow GPUs",
-        &warnings.score_slowdowns(gpus, run_ms),
-    ));
+    quality.add_row(score_row("failures", &failures));
+    quality.add_row(score_row("slow GPUs", &slowdowns));
     let savings = savings_table(&ignored, &enforced);
     Ok(format!("{quality}\n\n{savings}\n"))
 }
@@ -140,35 +140,24 @@ fn savings_table(ignored: &SimOutcome, enforced: &SimOutcome) -> Table {
         "without forecasts",
         "with forecasts",
     ]);
-    let hours = |milligpu_ms: u64| {
-        format!(
-            "{:.0}",
-            milligpu_ms as f64 / (MILLI as f64 * HOUR_MS as f64)
-        )
+    let mut row = |label: &str, cell: &dyn Fn(&SimOutcome) -> String| {
+        savings.add_row([label.to_owned(), cell(ignored), cell(enforced)]);
     };
-    let without = ignored.ledger();
-    let with = enforced.ledger();
+    let gpu_hour = f64::from(MILLI) * HOUR_MS as f64;
+    let hours = |milligpu_ms: u64| format!("{:.0}", milligpu_ms as f64 / gpu_hour);
     for (label, class) in [
         ("useful", TimeClass::Productive),
         ("repeated work", TimeClass::Rework),
         ("restarts", TimeClass::Startup),
     ] {
-        savings.add_row([label.to_owned(), hours(without[class]), hours(with[class])]);
+        row(label, &|run| hours(run.ledger()[class]));
     }
-    savings.add_row([
-        "total allocated".to_owned(),
-        hours(without.total()),
-        hours(with.total()),
-    ]);
-    let metrics = [ignored, enforced].map(|outcome| outcome.metrics("fifo", "training"));
-    let [without, with] = metrics.map(|run| (run.completed.to_string(), run.avg_jct_s / 3_600.0));
-    savings.add_row(["jobs done".to_owned(), without.0, with.0]);
-    let jct = |hours: f64| format!("{hours:.2}");
-    savings.add_row([
-        "mean job completion time, h".to_owned(),
-        jct(without.1),
-        jct(with.1),
-    ]);
+    row("total allocated", &|run| hours(run.ledger().total()));
+    let metrics = |run: &SimOutcome| run.metrics("fifo", "training");
+    row("jobs done", &|run| metrics(run).completed.to_string());
+    row("mean job completion time, h", &|run| {
+        format!("{:.2}", metrics(run).avg_jct_s / 3_600.0)
+    });
     savings
 }
 
@@ -196,7 +185,7 @@ fn score_row(label: &str, score: &WarningScore) -> [String; 9] {
 /// Runs the workload, and calls `on_day` with the current simulated day.
 fn simulate(
     options: ScoreOptions,
-    readings: TelemetryMode,
+    telemetry: TelemetryMode,
     on_day: &mut dyn FnMut(u64),
 ) -> anyhow::Result<SimOutcome> {
     let every_ms = |rate: f64| (YEAR_MS / rate) as u64;
@@ -204,10 +193,10 @@ fn simulate(
     config.seed = options.seed;
     config.until_ms = Some(options.days * DAY_MS);
     config.overheads.default = JobOverhead {
-        first_start_ms: HOUR_MS / 12,
-        restart_ms: HOUR_MS / 6,
+        first_start_ms: 5 * MINUTE_MS,
+        restart_ms: 10 * MINUTE_MS,
         checkpoint_every_ms: HOUR_MS,
-        save_ms: HOUR_MS / 60,
+        save_ms: MINUTE_MS,
         eviction_loses_work: false,
     };
     config.faults = FaultConfig {
@@ -219,18 +208,15 @@ fn simulate(
             degraded_per_mille: SLOW_PER_MILLE,
             ..NodeFaultRates::default()
         },
-        telemetry: readings,
+        telemetry,
         ..FaultConfig::default()
     };
     let mut on_progress = |progress: SimProgress| {
         on_day(progress.now_ms / DAY_MS);
         ControlFlow::Continue(())
     };
-    Ok(workload_sim::run(
-        &config,
-        &mut Fifo::default(),
-        &mut on_progress,
-    )?)
+    let outcome = workload_sim::run(&config, &mut Fifo::default(), &mut on_progress)?;
+    Ok(outcome)
 }
 
 fn cluster(nodes: u64) -> SimCluster {
@@ -258,6 +244,7 @@ fn cluster(nodes: u64) -> SimCluster {
 /// Generates whole-node training jobs that arrive at a steady load.
 fn trace(options: ScoreOptions) -> WorkloadTrace {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
+    // The top 53 bits fill an `f64`'s mantissa, which gives a uniform value in [0, 1).
     let mut uniform = || (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
     let mut jobs = Vec::new();
     let mut at_ms = 0.0;
@@ -265,7 +252,6 @@ fn trace(options: ScoreOptions) -> WorkloadTrace {
         let nodes = JOB_NODES[(uniform() * JOB_NODES.len() as f64) as usize];
         let run_ms = 2.0 * MEAN_JOB_MS * uniform();
         let group = GroupSpec {
-            name: "worker".to_owned(),
             command: vec!["train".to_owned()],
             min_workers: nodes,
             max_workers: nodes,
@@ -274,7 +260,6 @@ fn trace(options: ScoreOptions) -> WorkloadTrace {
                 milligpu: NODE_GPUS as u32 * MILLI,
                 ..WorkerResources::default()
             },
-            node_labels: Default::default(),
             ..GroupSpec::default()
         };
         let key = format!("job-{}", jobs.len());

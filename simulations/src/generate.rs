@@ -14,6 +14,7 @@ use crate::load::berth_csv;
 use crate::output::{self, ProgressReporter};
 
 const DAY_MS: f64 = 86_400_000.0;
+const MAX_DAYS: f64 = 36_500.0;
 
 /// What to make.
 #[derive(Clone, Debug, Args)]
@@ -60,17 +61,17 @@ pub enum TracePreset {
 }
 
 pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
-    let is_valid = |days: f64| days.is_finite() && days > 0.0 && days <= 36_500.0;
+    let is_valid = |days: f64| days > 0.0 && days <= MAX_DAYS;
     ensure!(
         is_valid(options.days) && is_valid(options.max_run_days),
-        "--days and --max-run-days: out of range; hint: days above 0, at most 36500"
+        "--days and --max-run-days: out of range; hint: days above 0, at most {MAX_DAYS}"
     );
     ensure!(
         (0.0..=1.0).contains(&options.elastic),
         "--elastic {}: out of range; hint: a number from 0 to 1, such as 0.3",
         options.elastic
     );
-    let recipe = GeneratorConfig {
+    let config = GeneratorConfig {
         jobs: options.jobs,
         seed: options.seed,
         days: options.days,
@@ -79,14 +80,16 @@ pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
         max_run_ms: (options.max_run_days * DAY_MS) as u64,
         elastic_per_mille: (options.elastic * 1_000.0).round() as u32,
     };
+
     // Each job counts twice: when generated and when written.
     let mut bar = ProgressReporter::new(options.jobs * 2, "steps");
-    let jobs = generate_with_progress(&recipe, &mut |generated| bar.set_done(generated));
+    let jobs = generate_with_progress(&config, &mut |generated| bar.set_done(generated));
     let mut on_written = |rows| bar.set_done(options.jobs + rows);
     output::write(&options.output, |out| {
         berth_csv::write(&jobs, out, &mut on_written)
     })?;
     drop(bar);
+
     if options.output.as_os_str() != "-" {
         let name = options.output.display();
         writeln!(

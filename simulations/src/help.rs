@@ -55,6 +55,7 @@ fn command_name(example: &str) -> &str {
 /// The argument parser, with grouped help and examples.
 pub fn command() -> Command {
     let mut root = SimArgs::command();
+    // `{style}` switches a style on, and `{style:#}` switches it off.
     let header = *root.get_styles().get_header();
     let literal = *root.get_styles().get_literal();
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
@@ -69,10 +70,9 @@ pub fn command() -> Command {
             });
         }
     }
-    root.help_template(format!(
-        "{template}\n{header}Options:{header:#}\n{{options}}{{after-help}}"
-    ))
-    .after_help("Run `berth-sim COMMAND --help` for a command's options and an example.")
+    template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    root.help_template(template)
+        .after_help("Run `berth-sim COMMAND --help` for a command's options and an example.")
 }
 
 #[cfg(test)]

@@ -27,26 +27,23 @@ async fn task_starts_in_callers_directory_if_it_exists() {
     let caller_dir = node.dir.path().join("here");
     std::fs::create_dir(&caller_dir).unwrap();
     let caller_dir = caller_dir.canonicalize().unwrap();
-    let absent = "/absent/here";
-    let found = key(1, 1, 0);
-    let lost = key(2, 1, 0);
+    let with_dir = key(1, 1, 0);
+    let without_dir = key(2, 1, 0);
+    let pwd_from = |task, dir: &str| shell_with_env(task, "pwd", env_vars::SUBMIT_DIR, dir);
     master
         .launch([
-            shell_with_env(
-                found,
-                "pwd",
-                env_vars::SUBMIT_DIR,
-                caller_dir.to_str().unwrap(),
-            ),
-            shell_with_env(lost, "pwd", env_vars::SUBMIT_DIR, absent),
+            pwd_from(with_dir, caller_dir.to_str().unwrap()),
+            pwd_from(without_dir, "/absent/here"),
         ])
         .await;
-    assert_eq!(master.wait_ended(found).await.code, 0);
-    assert_eq!(master.wait_ended(lost).await.code, 0);
-    assert_eq!(Path::new(node.stdout(found).trim()), caller_dir);
-    let task_dir = node.task_file(lost, "").canonicalize().unwrap();
-    assert_eq!(Path::new(node.stdout(lost).trim()), task_dir);
-    let stderr = std::fs::read_to_string(node.task_file(lost, "stderr.log")).unwrap();
+
+    assert_eq!(master.wait_ended(with_dir).await.code, 0);
+    assert_eq!(Path::new(node.stdout(with_dir).trim()), caller_dir);
+
+    assert_eq!(master.wait_ended(without_dir).await.code, 0);
+    let task_dir = node.task_file(without_dir, "").canonicalize().unwrap();
+    assert_eq!(Path::new(node.stdout(without_dir).trim()), task_dir);
+    let stderr = std::fs::read_to_string(node.task_file(without_dir, "stderr.log")).unwrap();
     assert!(
         stderr.contains("this node cannot use /absent/here"),
         "{stderr}"
@@ -63,18 +60,18 @@ async fn input_endpoint(master: &FakeMaster, task: TaskKey, first_id: u64) -> (S
             credit_bytes: 1 << 20,
             ..ReadLog::default()
         });
-        let text = master.wait_for_log("where input is taken", |logs| {
-            let chunks = || logs.iter().filter(|l| l.request_id == request_id);
-            let ended = chunks().any(|l| l.eof);
-            ended.then(|| chunks().flat_map(|l| l.data.to_vec()).collect::<Vec<u8>>())
+        let bytes = master.wait_for_log("the input endpoint", |logs| {
+            let chunks = || logs.iter().filter(|log| log.request_id == request_id);
+            let has_ended = chunks().any(|log| log.eof);
+            has_ended.then(|| chunks().flat_map(|log| log.data.to_vec()).collect())
         });
-        let text = String::from_utf8(text.await).unwrap();
+        let text = String::from_utf8(bytes.await).unwrap();
         if let Some((address, secret)) = text.trim().split_once(' ') {
             return (address.to_owned(), secret.to_owned());
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    unreachable!("there are enough numbers")
+    unreachable!("the range of request ids is unbounded")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,17 +89,21 @@ async fn send_legacy_input(config: &str) {
         .launch([shell_with_env(task, "cat", env_vars::INPUT, "1")])
         .await;
     let (address, secret) = input_endpoint(&master, task, 1).await;
-    let chunk = |offset, text: &'static str, last| InputPiece {
+    let chunk = |offset, text: &'static str| InputPiece {
         secret: secret.clone(),
         offset,
         data: text.into(),
-        last,
+        last: false,
     };
-    let client = InputClient::connect(format!("http://{address}")).await;
-    let mut client = client.unwrap();
+    let last_chunk = |offset, text| InputPiece {
+        last: true,
+        ..chunk(offset, text)
+    };
+    let connect = |address: String| InputClient::connect(format!("http://{address}"));
+    let mut client = connect(address).await.unwrap();
     let wrong_secret = InputPiece {
         secret: "1.1.guess".into(),
-        ..chunk(0, "no", true)
+        ..last_chunk(0, "no")
     };
     let refused = client.write(tokio_stream::iter([wrong_secret])).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
@@ -110,17 +111,17 @@ async fn send_legacy_input(config: &str) {
     let (sender, stream) = tokio::sync::mpsc::channel(1);
     let mut other = client.clone();
     let interrupted = tokio::spawn(async move { other.write(ReceiverStream::new(stream)).await });
-    sender.send(chunk(0, "first\n", false)).await.unwrap();
+    sender.send(chunk(0, "first\n")).await.unwrap();
     until("the first line", || node.stdout(task) == "first\n").await;
     node.kill_agent();
     interrupted.abort();
     node.start_agent();
     master.registration(1).await;
+
     // After a disconnect, the client asks for the address again and resends from the start.
     let (address, _) = input_endpoint(&master, task, 1_000_000).await;
-    let client = InputClient::connect(format!("http://{address}")).await;
-    let mut client = client.unwrap();
-    let resent = [chunk(0, "first\nsec", false), chunk(9, "ond\n", true)];
+    let mut client = connect(address).await.unwrap();
+    let resent = [chunk(0, "first\nsec"), last_chunk(9, "ond\n")];
     let response = client.write(tokio_stream::iter(resent)).await.unwrap();
     assert_eq!(response.into_inner().bytes, 13);
     assert_eq!(master.wait_ended(task).await.code, 0);
@@ -134,6 +135,7 @@ async fn hung_home_directory_blocks_only_its_tasks() {
     let home = dir.path().join("home");
     let mount = HangingMount::new(&home).unwrap();
     std::os::unix::fs::symlink("/bin/sh", home.join("sh")).unwrap();
+    // This command never runs: it only collects the environment that the mount needs.
     let mut agent = std::process::Command::new("agent");
     mount.attach_to(&mut agent).unwrap();
     let env: Vec<(&str, &Path)> = agent
@@ -141,6 +143,7 @@ async fn hung_home_directory_blocks_only_its_tasks() {
         .map(|(name, value)| (name.to_str().unwrap(), Path::new(value.unwrap())))
         .collect();
     let _node = TestNode::start_in(dir, &[&master.address], "", &env);
+
     let late = key(1, 1, 0);
     let cancelled = key(2, 1, 0);
     let other = key(3, 1, 0);

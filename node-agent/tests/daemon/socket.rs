@@ -1,12 +1,12 @@
 //! Tests of the task socket, from a task's side.
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{BatchSizeReport, TaskProgress};
+use berth_types::{BatchSizeReport, TaskKey, TaskProgress};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::harness::{FakeMaster, TestNode, key, shell};
+use crate::harness::{DEADLINE, FakeMaster, TestNode, key, shell};
 
 /// A connection to the task socket from the test process, whose environment names no task.
 pub(crate) struct TaskSocketClient {
@@ -33,7 +33,7 @@ impl TaskSocketClient {
     }
 
     pub(crate) async fn recv(&mut self) -> Option<String> {
-        let line = tokio::time::timeout(crate::harness::DEADLINE, self.lines.next_line());
+        let line = tokio::time::timeout(DEADLINE, self.lines.next_line());
         line.await.expect("the agent answers").unwrap_or(None)
     }
 
@@ -49,22 +49,31 @@ impl TaskSocketClient {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn progress_is_relayed() {
+/// Starts a master and a node, on which rank 0 of job 1 sleeps in epoch 1.
+pub(crate) async fn start_idle_task() -> (FakeMaster, TestNode, TaskKey) {
     let master = FakeMaster::start().await;
     let node = TestNode::start(&[&master.address]);
     let task = key(1, 1, 0);
     master.launch([shell(task, "sleep 1000")]).await;
     master.wait_running(task).await;
-    let mut client = TaskSocketClient::connect(&node).await;
-    client.hello(1, 1, 0).await;
-    client.send(r#"{"type":"progress","step":120,"samples":7680,"loss":0.31,"step_ms":12.5,"batch":{"local":64,"most":512}}"#)
-        .await;
-    let progress = master
+    (master, node, task)
+}
+
+async fn wait_for_progress(master: &FakeMaster) -> (TaskKey, TaskProgress) {
+    master
         .wait_for_event("progress", |event| match event {
             TaskEvent::Progress { key, progress } => Some((*key, *progress)),
             _ => None,
         })
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_relayed() {
+    let (master, node, task) = start_idle_task().await;
+    let mut client = TaskSocketClient::connect(&node).await;
+    client.hello(1, 1, 0).await;
+    client.send(r#"{"type":"progress","step":120,"samples":7680,"loss":0.31,"step_ms":12.5,"batch":{"local":64,"most":512}}"#)
         .await;
     let expected = TaskProgress {
         step: 120,
@@ -78,7 +87,8 @@ async fn progress_is_relayed() {
         }),
         ..TaskProgress::default()
     };
-    assert_eq!(progress, (task, expected));
+    assert_eq!(wait_for_progress(&master).await, (task, expected));
+
     master.tombstone(task).await;
     let stop = client.recv().await.unwrap();
     assert!(
@@ -116,32 +126,27 @@ print(repr(f.readline()))
     assert_eq!(lines[0], r#"{"type":"welcome","version":1}"#);
     assert!(lines[1].contains("epoch 1 is not yours"), "{stdout}");
     assert_eq!(lines[2], "''", "the connection is closed");
-    let step = master.wait_for_event("progress", |event| match event {
-        TaskEvent::Progress { key, progress } if *key == task => Some(progress.step),
-        _ => None,
-    });
-    assert_eq!(step.await, 5, "told with the end at the latest");
+    // Progress is relayed when the task ends, at the latest.
+    let (reporter, progress) = wait_for_progress(&master).await;
+    assert_eq!((reporter, progress.step), (task, 5));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unparseable_report_is_rejected_without_disconnect() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
-    let task = key(1, 1, 0);
-    master.launch([shell(task, "sleep 1000")]).await;
-    master.wait_running(task).await;
+    let (master, node, _) = start_idle_task().await;
     let mut client = TaskSocketClient::connect(&node).await;
     client.hello(1, 1, 0).await;
+
     // Python encodes a non-UTF-8 file name with a lone surrogate.
     client.send(r#"{"type": "checkpoint", "step": 20, "path": "/d", "files": [{"path": "mod\udce8le.pt", "bytes": 1, "sha256": "h"}]}"#)
         .await;
     let reply = client.recv().await.unwrap();
     assert!(reply.contains(r#""step":20,"accepted":false"#), "{reply}");
     assert!(reply.contains("the name of a file is no UTF-8"), "{reply}");
+
     // 5,000 files make a line of more than 1 MiB.
     let file = |n: u32| format!(r#"{{"path":"{n:0>200}","bytes":1,"sha256":"{:0>64}"}}"#, 0);
-    let files: Vec<String> = (0..5_000).map(file).collect();
-    let files = files.join(",");
+    let files = (0..5_000).map(file).collect::<Vec<_>>().join(",");
     client
         .send(&format!(
             r#"{{"type":"checkpoint","step":30,"path":"/d","files":[{files}]}}"#
@@ -152,33 +157,26 @@ async fn unparseable_report_is_rejected_without_disconnect() {
         reply.contains(r#""step":30,"accepted":false,"reason":"/d: No such file"#),
         "{reply}"
     );
+
     client.send("nonsense").await;
     assert!(client.recv().await.unwrap().contains("not understood"));
     client.send(r#"{"type":"progress","step":1}"#).await;
-    master
-        .wait_for_event("progress", |e| {
-            matches!(e, TaskEvent::Progress { .. }).then_some(())
-        })
-        .await;
+    wait_for_progress(&master).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_hello_closes_only_its_connection() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
-    let task = key(1, 1, 0);
-    master.launch([shell(task, "sleep 1000")]).await;
-    master.wait_running(task).await;
+    let (master, node, _) = start_idle_task().await;
     let long = "x".repeat((1 << 20) + 10);
     for (text, expected) in [
         ("nonsense", "not understood"),
-        ("{\"type\":\"progress\",\"step\":1}", "say hello first"),
+        (r#"{"type":"progress","step":1}"#, "say hello first"),
         (
-            "{\"type\":\"hello\",\"version\":2,\"rank\":0,\"epoch\":1}",
+            r#"{"type":"hello","version":2,"rank":0,"epoch":1}"#,
             "version 2 is not known",
         ),
         (
-            "{\"type\":\"hello\",\"version\":1,\"rank\":9,\"epoch\":1}",
+            r#"{"type":"hello","version":1,"rank":9,"epoch":1}"#,
             "no such task",
         ),
         ("\u{0}\u{1}", "not understood"),
@@ -190,13 +188,10 @@ async fn invalid_hello_closes_only_its_connection() {
         assert!(reply.contains(expected), "{reply} does not say {expected}");
         assert_eq!(client.recv().await, None, "the connection is closed");
     }
+
     let mut client = TaskSocketClient::connect(&node).await;
     client.hello(1, 1, 0).await;
     client.send(r#"{"type":"from_the_future"}"#).await;
     client.send(r#"{"type":"progress","step":1}"#).await;
-    master
-        .wait_for_event("progress", |e| {
-            matches!(e, TaskEvent::Progress { .. }).then_some(())
-        })
-        .await;
+    wait_for_progress(&master).await;
 }

@@ -9,7 +9,8 @@ use berth_proto::v1::{
 };
 use berth_types::TaskKey;
 
-use crate::harness::{FakeMaster, TestNode, key, shell};
+use crate::harness::{FakeMaster, key};
+use crate::socket::start_idle_task;
 
 /// The caller's end of a connection to a step.
 pub(crate) struct TestCaller<'a> {
@@ -39,16 +40,19 @@ impl<'a> TestCaller<'a> {
     }
 
     pub(crate) fn send_input(&self, offset: u64, text: &'static str) {
-        let data = text.into();
-        let last = false;
-        self.send(to_step::Kind::Typed(Typed { offset, data, last }));
+        self.send(to_step::Kind::Typed(Typed {
+            offset,
+            data: text.into(),
+            last: false,
+        }));
     }
 
     /// The output so far, and the exit code if the step has ended.
     fn output(&self, pipes: &[PipeData]) -> (String, Option<i32>) {
         let mut incoming = FrameDecoder::default();
-        let chunks = pipes.iter().filter(|data| data.pipe_id == self.pipe);
-        chunks.for_each(|data| incoming.push(&data.data));
+        for chunk in pipes.iter().filter(|chunk| chunk.pipe_id == self.pipe) {
+            incoming.push(&chunk.data);
+        }
         let mut text = Vec::new();
         let mut code = None;
         while let Some(message) = incoming.next_message::<FromStep>().unwrap() {
@@ -62,10 +66,14 @@ impl<'a> TestCaller<'a> {
     }
 
     async fn wait_for_output(&self, expected: &str) {
-        let found = |pipes: &[PipeData]| self.output(pipes).0.contains(expected).then_some(());
+        let found = |pipes: &[PipeData]| {
+            let (text, _) = self.output(pipes);
+            text.contains(expected).then_some(())
+        };
         self.master.wait_for_pipes(expected, found).await;
     }
 
+    /// Returns the step's output and exit code.
     pub(crate) async fn wait_for_exit(&self) -> (String, i32) {
         let exited = |pipes: &[PipeData]| {
             let (text, code) = self.output(pipes);
@@ -95,26 +103,19 @@ fn begin(command: &[&str]) -> Begin {
 /// Waits for a pipe to close, and returns its error.
 pub(crate) async fn wait_for_refusal(master: &FakeMaster, pipe: u64) -> (PipeError, String) {
     let end = |pipes: &[PipeData]| {
-        let mut chunks = pipes.iter().filter(|data| data.pipe_id == pipe && data.end);
-        chunks.next().map(|data| (data.kind(), data.error.clone()))
+        let last = pipes.iter().find(|data| data.pipe_id == pipe && data.end)?;
+        Some((last.kind(), last.error.clone()))
     };
     master.wait_for_pipes("a refusal", end).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn terminal_step_supports_resize_and_ctrl_c() {
-    let master = FakeMaster::start().await;
-    let _node = TestNode::start(&[&master.address]);
-    let task = key(1, 1, 0);
-    master.launch([shell(task, "sleep 1000")]).await;
-    master.wait_running(task).await;
+    let (master, _node, task) = start_idle_task().await;
     let caller = TestCaller::open(&master, 1, task, new_step("terminal0"));
-    let terminal = TerminalSize {
-        rows: 33,
-        columns: 99,
-    };
+    let size = |rows, columns| TerminalSize { rows, columns };
     caller.send(to_step::Kind::Begin(Begin {
-        terminal: Some(terminal),
+        terminal: Some(size(33, 99)),
         env: BTreeMap::from([("PS1".to_owned(), "ready> ".to_owned())]),
         ..begin(&["sh"])
     }));
@@ -122,34 +123,30 @@ async fn terminal_step_supports_resize_and_ctrl_c() {
     caller.send_input(0, line);
     caller.wait_for_output("33 99").await;
     caller.wait_for_output("job-1").await;
-    let terminal = TerminalSize {
-        rows: 20,
-        columns: 60,
-    };
-    caller.send(to_step::Kind::Size(terminal));
-    // Ctrl-C ends the program, and not the shell.
+
+    caller.send(to_step::Kind::Size(size(20, 60)));
     let second_line = "sh -c 'stty size; exec sleep 1000'\n";
     caller.send_input(line.len() as u64, second_line);
     caller.wait_for_output("20 60").await;
+
+    // Ctrl-C ends the program, and not the shell.
     let typed = (line.len() + second_line.len()) as u64;
     caller.send_input(typed, "\x03");
     caller.wait_for_output("^C").await;
     let prompts_again = |pipes: &[PipeData]| {
-        let text = caller.output(pipes).0;
-        text.rsplit_once("^C")?.1.contains("ready> ").then_some(())
+        let (text, _) = caller.output(pipes);
+        let (_, after_interrupt) = text.rsplit_once("^C")?;
+        after_interrupt.contains("ready> ").then_some(())
     };
     master.wait_for_pipes("another prompt", prompts_again).await;
     caller.send_input(typed + 1, "exit 9\n");
-    assert_eq!(caller.wait_for_exit().await.1, 9);
+    let (_, code) = caller.wait_for_exit().await;
+    assert_eq!(code, 9);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_share_a_task_and_end_with_it() {
-    let master = FakeMaster::start().await;
-    let node = TestNode::start(&[&master.address]);
-    let task = key(1, 1, 0);
-    master.launch([shell(task, "sleep 1000")]).await;
-    master.wait_running(task).await;
+    let (master, _node, task) = start_idle_task().await;
     let big_step = |id: &str| StepOf {
         millicpu: Some(600),
         task_millicpu: 1_000,
@@ -161,17 +158,20 @@ async fn steps_share_a_task_and_end_with_it() {
     let first = TestCaller::open(&master, 1, task, big_step("first0000"));
     first.send(to_step::Kind::Begin(begin(&["sh", "-c", script])));
     first.wait_for_output("up").await;
+
     TestCaller::open(&master, 2, task, big_step("second000"));
     let (kind, text) = wait_for_refusal(&master, 2).await;
-    assert_eq!(
-        (kind, text.as_str()),
-        (PipeError::Busy, "other steps have its CPUs")
-    );
+    assert_eq!(kind, PipeError::Busy);
+    assert_eq!(text, "other steps have its CPUs");
+
     TestCaller::open(&master, 3, key(9, 1, 0), new_step("third0000"));
-    assert_eq!(wait_for_refusal(&master, 3).await.0, PipeError::NotFound);
+    let (kind, _) = wait_for_refusal(&master, 3).await;
+    assert_eq!(kind, PipeError::NotFound);
+
     let absent = TestCaller::open(&master, 4, task, new_step("fourth000"));
     absent.send(to_step::Kind::Begin(begin(&["absent-program"])));
-    assert_eq!(absent.wait_for_exit().await.1, 127);
+    let (_, code) = absent.wait_for_exit().await;
+    assert_eq!(code, 127);
     absent.send(to_step::Kind::Over(to_step::Done {}));
 
     master.tombstone(task).await;
@@ -181,16 +181,11 @@ async fn steps_share_a_task_and_end_with_it() {
     // The step, and so its task, ends only after this acknowledgement.
     first.send(to_step::Kind::Over(to_step::Done {}));
     assert_eq!(master.wait_ended(task).await.code, 143);
-    drop(node);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_jobs_ports_are_forwarded() {
-    let master = FakeMaster::start().await;
-    let _node = TestNode::start(&[&master.address]);
-    let task = key(1, 1, 0);
-    master.launch([shell(task, "sleep 1000")]).await;
-    master.wait_running(task).await;
+    let (master, _node, task) = start_idle_task().await;
     // This port belongs to the test process, not to the job.
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = other.local_addr().unwrap().port();

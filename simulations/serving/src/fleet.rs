@@ -4,18 +4,16 @@ use berth_routing::{Micros, SECOND};
 use berth_types::JobId;
 use berth_types::gateway::ReplicaEndpoint;
 
-use crate::server::InferenceEngine;
+use crate::server::{InferenceEngine, PromptTokens};
 
 /// Minimum time for which a stopping replica keeps its GPUs.
 const MIN_DRAIN: Micros = SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReplicaPhase {
-    /// Becomes ready at this time.
-    Starting(Micros),
+    Starting { until: Micros },
     Ready,
-    /// Draining since this time.
-    Draining(Micros),
+    Draining { since: Micros },
 }
 
 #[derive(Debug)]
@@ -33,8 +31,8 @@ pub(crate) struct ReplicaFleet {
     pub(crate) replicas: Vec<ServingReplica>,
     pub(crate) desired: u32,
     pub(crate) started: u64,
-    /// Prompt tokens requested from, and computed by, the replicas that have ended.
-    tokens: (u64, u64),
+    /// Total of the replicas that have ended.
+    ended_tokens: PromptTokens,
 }
 
 impl ReplicaFleet {
@@ -44,7 +42,7 @@ impl ReplicaFleet {
             self.started += 1;
             self.replicas.push(ServingReplica {
                 id: JobId(self.started),
-                phase: ReplicaPhase::Starting(ready_at),
+                phase: ReplicaPhase::Starting { until: ready_at },
                 engine: InferenceEngine::default(),
                 due: Micros::MAX,
             });
@@ -52,9 +50,9 @@ impl ReplicaFleet {
         let live = self
             .replicas
             .iter_mut()
-            .filter(|replica| !matches!(replica.phase, ReplicaPhase::Draining(_)));
+            .filter(|replica| !matches!(replica.phase, ReplicaPhase::Draining { .. }));
         for replica in live.skip(desired as usize) {
-            replica.phase = ReplicaPhase::Draining(now);
+            replica.phase = ReplicaPhase::Draining { since: now };
         }
         self.desired = desired;
     }
@@ -62,15 +60,14 @@ impl ReplicaFleet {
     /// Marks started replicas as ready, and removes drained ones.
     pub(crate) fn advance(&mut self, now: Micros) {
         self.replicas.retain_mut(|replica| match replica.phase {
-            ReplicaPhase::Starting(until) if until <= now => {
+            ReplicaPhase::Starting { until } if until <= now => {
                 replica.phase = ReplicaPhase::Ready;
                 true
             }
-            ReplicaPhase::Draining(since)
+            ReplicaPhase::Draining { since }
                 if now >= since + MIN_DRAIN && replica.engine.requests() == 0 =>
             {
-                let (requested, computed) = replica.engine.tokens;
-                self.tokens = (self.tokens.0 + requested, self.tokens.1 + computed);
+                self.ended_tokens.merge(replica.engine.tokens);
                 false
             }
             _ => true,
@@ -93,9 +90,10 @@ impl ReplicaFleet {
 
     /// The share of all prompt tokens that came from a cache.
     pub(crate) fn cache_hit_rate(&self) -> f64 {
-        let tokens = self.replicas.iter().map(|replica| replica.engine.tokens);
-        let (requested, computed) =
-            tokens.fold(self.tokens, |sum, next| (sum.0 + next.0, sum.1 + next.1));
-        requested.saturating_sub(computed) as f64 / requested.max(1) as f64
+        let mut total = self.ended_tokens;
+        for replica in &self.replicas {
+            total.merge(replica.engine.tokens);
+        }
+        total.requested.saturating_sub(total.computed) as f64 / total.requested.max(1) as f64
     }
 }

@@ -7,7 +7,7 @@ use berth_scaling::autoscaler::{ServiceAutoscaler, TickSummary};
 use berth_scaling::fluid_model::baselines::{HpaBaseline, KpaBaseline};
 use berth_scaling::fluid_model::compare::{self, WARM_UP_TICKS};
 use berth_scaling::fluid_model::load::{LoadTrace, spread_over_ticks};
-use berth_scaling::fluid_model::{self, ScalingController};
+use berth_scaling::fluid_model::{ScalingController, ScalingOutcome};
 use berth_scaling::network::ScalerNetwork;
 use berth_scaling::random::ScalingRng;
 use berth_scaling::scaler::{SafetyMargin, ScalingParams, ServiceTickStats};
@@ -37,6 +37,14 @@ const TOLERANCE: f64 = 1.04;
 /// A minimum replica count above this multiple of the mean load exists for bursts, and determines the misses whatever
 /// the target.
 const BURSTY_RATIO: f64 = 5.0;
+/// A run begins with this multiple of the replicas that its first minute needs.
+const INITIAL_HEADROOM: f64 = 1.3;
+/// The first step in tuning a baseline's target, on a logarithmic scale.
+const TARGET_STEP: f64 = 0.2;
+/// The first step in tuning a safety margin.
+const MARGIN_STEP: f64 = 0.8;
+/// Factor by which the step grows until the budget is bracketed.
+const STEP_GROWTH: f64 = 1.6;
 
 /// A service, and its requests.
 #[derive(Debug)]
@@ -83,6 +91,7 @@ impl<'l> ServingWorkload<'l> {
         );
         let total = demand.replicas * rate * step_s * counts.len() as f64;
         let scale = total / counts.iter().sum::<f64>().max(1.0);
+        // Random rounding preserves the mean of the scaled counts.
         let mut rng = ScalingRng::new(seed, 4);
         let counts: Vec<_> = counts
             .iter()
@@ -96,6 +105,7 @@ impl<'l> ServingWorkload<'l> {
             startup_s: demand.startup as f64 / SECOND as f64,
         };
         let load = LoadTrace::new(spread_over_ticks(&counts, step_s, seed), limits);
+
         let [_, measured] = load.halves();
         let from = measured.start.saturating_sub(WARM_UP_TICKS);
         let mut autoscaler = ServiceAutoscaler::default();
@@ -104,13 +114,14 @@ impl<'l> ServingWorkload<'l> {
                 .observer
                 .record_tick(tick, *count, limits.startup_s);
         }
+
         let first_minute: f32 = load.requests[from..].iter().take(TICKS_PER_MINUTE).sum();
+        let initial_replicas = INITIAL_HEADROOM * f64::from(first_minute) / limits.replica_rpm;
         let config = ServingConfig {
             server,
             router: RoutingPolicy::Berth,
             replica_range: (limits.min_replicas, limits.max_replicas),
-            initial_replicas: ((1.3 * f64::from(first_minute) / limits.replica_rpm).ceil() as u32)
-                .min(limits.max_replicas),
+            initial_replicas: (initial_replicas.ceil() as u32).min(limits.max_replicas),
             startup: demand.startup,
             ttft_target: demand.ttft_target,
             miss_budget: demand.miss_budget,
@@ -170,8 +181,8 @@ impl<'l> ServingWorkload<'l> {
     }
 
     fn run_learned(&self, network: &ScalerNetwork, margin: Option<f64>) -> ServingOutcome {
-        self.run(margin, |autoscaler, _, review| {
-            autoscaler.decide(review, Some(network)).replicas
+        self.run(margin, |autoscaler, _, summary| {
+            autoscaler.decide(summary, Some(network)).replicas
         })
     }
 
@@ -180,37 +191,32 @@ impl<'l> ServingWorkload<'l> {
     fn run_baseline<C: ScalingController>(
         &self,
         new: impl Fn(f64, u32) -> C,
-    ) -> Option<fluid_model::ScalingOutcome> {
+    ) -> Option<ScalingOutcome> {
         let (knob, min) = compare::best_settings(&self.load, &new)?;
         let is_bursty = f64::from(min) > BURSTY_RATIO * compare::mean_replicas(&self.load);
-        Some(tune_to_budget(
-            (0.0, 0.2),
-            self.config.miss_budget,
-            |offset| {
-                let factor = if is_bursty { offset.exp() } else { 1.0 };
-                let min = (f64::from(min) * factor).round() as u32;
-                let mut control = new((-knob - offset).exp(), min);
-                self.run(None, |_, tick, review| {
-                    let situation = ServiceTickStats {
-                        in_flight: review.in_flight / self.concurrency,
-                        queued: 0.0,
-                        ..review.stats
-                    };
-                    control.desired_replicas(&self.load, tick as usize, &situation)
-                })
-            },
-        ))
+        let run = |offset: f64| {
+            let factor = if is_bursty { offset.exp() } else { 1.0 };
+            let min = (f64::from(min) * factor).round() as u32;
+            let mut controller = new((-knob - offset).exp(), min);
+            self.run(None, |_, tick, summary| {
+                let stats = ServiceTickStats {
+                    in_flight: summary.in_flight / self.concurrency,
+                    queued: 0.0,
+                    ..summary.stats
+                };
+                controller.desired_replicas(&self.load, tick as usize, &stats)
+            })
+        };
+        let budget = self.config.miss_budget;
+        Some(tune_to_budget(0.0, TARGET_STEP, budget, run))
     }
 
     /// Evaluates one of [`SCALERS`] on the second half of the series.
-    pub fn outcome(
-        &self,
-        name: &str,
-        shipped: &ScalerNetwork,
-    ) -> Option<fluid_model::ScalingOutcome> {
+    pub fn outcome(&self, name: &str, shipped: &ScalerNetwork) -> Option<ScalingOutcome> {
         let tuned = |network: &ScalerNetwork| {
-            let (margin, _) = compare::tune_margin(&self.load, network, &self.load.halves()[1]);
-            tune_to_budget((margin, 0.8), self.config.miss_budget, |margin| {
+            let [_, measured] = self.load.halves();
+            let (margin, _) = compare::tune_margin(&self.load, network, &measured);
+            tune_to_budget(margin, MARGIN_STEP, self.config.miss_budget, |margin| {
                 self.run_learned(network, Some(margin))
             })
         };
@@ -230,8 +236,8 @@ impl<'l> ServingWorkload<'l> {
     }
 }
 
-fn to_fluid_outcome(outcome: &ServingOutcome) -> fluid_model::ScalingOutcome {
-    fluid_model::ScalingOutcome {
+fn to_fluid_outcome(outcome: &ServingOutcome) -> ScalingOutcome {
+    ScalingOutcome {
         replica_hours: outcome.replica_hours,
         miss_rate: outcome.missed,
         starts: outcome.starts,
@@ -241,39 +247,50 @@ fn to_fluid_outcome(outcome: &ServingOutcome) -> fluid_model::ScalingOutcome {
 /// Finds the outcome whose miss rate equals the budget, by interpolating between a run above and one below. A higher
 /// `knob` must give fewer misses. Returns the nearest run if the budget is never bracketed.
 fn tune_to_budget(
-    (mut knob, mut step): (f64, f64),
+    mut knob: f64,
+    mut step: f64,
     budget: f64,
     run: impl Fn(f64) -> ServingOutcome,
-) -> fluid_model::ScalingOutcome {
+) -> ScalingOutcome {
     let excess = |outcome: &ServingOutcome| (outcome.missed / budget).max(1e-3).ln();
+    // Where the budget lies between two runs, from 0 at `over` to 1 at `under`.
+    let crossing = |over: &ServingOutcome, under: &ServingOutcome| {
+        excess(over) / (excess(over) - excess(under))
+    };
     let mut above = None;
     let mut below = None;
     for _ in 0..MAX_RUNS {
         let outcome = run(knob);
         let is_above = excess(&outcome) > 0.0;
-        *(if is_above { &mut above } else { &mut below }) = Some((knob, outcome));
+        if is_above {
+            above = Some((knob, outcome));
+        } else {
+            below = Some((knob, outcome));
+        }
         if let Some(((low, over), (high, under))) = above.zip(below) {
             if excess(&outcome).abs() < 4.0 * TOLERANCE.ln() {
                 break;
             }
-            let share = excess(&over) / (excess(&over) - excess(&under));
-            knob = low + share.clamp(0.15, 0.85) * (high - low);
+            // The clamp makes the bracket shrink even if the crossing is near one end.
+            knob = low + crossing(&over, &under).clamp(0.15, 0.85) * (high - low);
         } else if excess(&outcome).abs() < TOLERANCE.ln() / 2.0 {
             break;
         } else {
             knob += if is_above { step } else { -step };
-            step *= 1.6;
+            step *= STEP_GROWTH;
         }
     }
-    let Some(((_, over), (_, under))) = above.zip(below) else {
-        return above
-            .or(below)
-            .map(|(_, outcome)| to_fluid_outcome(&outcome))
-            .unwrap_or_default();
+
+    let (over, under) = match (above, below) {
+        (Some((_, over)), Some((_, under))) => (over, under),
+        (Some((_, nearest)), None) | (None, Some((_, nearest))) => {
+            return to_fluid_outcome(&nearest);
+        }
+        (None, None) => return ScalingOutcome::default(),
     };
-    let share = excess(&over) / (excess(&over) - excess(&under));
+    let share = crossing(&over, &under);
     let interpolate = |over: f64, under: f64| over + share * (under - over);
-    fluid_model::ScalingOutcome {
+    ScalingOutcome {
         replica_hours: interpolate(over.replica_hours, under.replica_hours),
         miss_rate: budget,
         starts: interpolate(over.starts as f64, under.starts as f64).round() as u64,

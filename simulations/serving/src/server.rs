@@ -1,7 +1,7 @@
 //! An inference server with continuous batching and a prefix cache, after vLLM.
 //!
-//! A request waits for a slot, has the uncached part of its prompt computed, and then generates a token in each step of the batch.
-//! Prompts are computed one after the other, in chunks between the steps.
+//! A request waits for a slot, has the uncached part of its prompt computed, and then generates a token in each step of
+//! the batch. Prompts are computed one after the other, in chunks between the steps.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -37,6 +37,7 @@ impl ServerModel {
         let prefill_s = input / self.prefill_rate;
         let decode_s = output * self.token_s;
         let batch_s = 2.0 * decode_s / f64::from(self.slots);
+        // Either prefill alone is the bottleneck, or decoding plus the time that it loses to prefill.
         let interval_s = prefill_s.max(batch_s + prefill_s * (1.0 - 1.0 / PREFILL_SLOWDOWN));
         (1.0 / interval_s, prefill_s + decode_s)
     }
@@ -45,7 +46,9 @@ impl ServerModel {
 /// An LRU cache of prompt blocks.
 #[derive(Debug, Default)]
 struct PrefixCache {
+    /// For each block, the value of `clock` at its last use.
     last_used: BTreeMap<u64, u64>,
+    /// The inverse of `last_used`.
     by_use: BTreeMap<u64, u64>,
     clock: u64,
 }
@@ -80,24 +83,45 @@ pub(crate) enum EngineEvent {
     End(RequestTicket),
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PromptTokens {
+    pub(crate) requested: u64,
+    /// Tokens that did not come from the cache.
+    pub(crate) computed: u64,
+}
+
+impl PromptTokens {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.requested += other.requested;
+        self.computed += other.computed;
+    }
+}
+
+/// The request whose prompt is being computed.
+#[derive(Debug)]
+struct RunningPrefill {
+    ends_at: Micros,
+    ticket: RequestTicket,
+    request: LlmRequest,
+}
+
 /// One running server.
 #[derive(Debug, Default)]
 pub(crate) struct InferenceEngine {
     waiting: VecDeque<(RequestTicket, LlmRequest)>,
-    /// The request whose prompt is being computed, and when that ends.
-    prefill: Option<(Micros, RequestTicket, LlmRequest)>,
+    prefill: Option<RunningPrefill>,
     /// Decoding requests, ordered by the value of `progress` at which they end.
     batch: BinaryHeap<Reverse<(u64, RequestTicket)>>,
     progress: f64,
     updated_at: Micros,
     cache: PrefixCache,
-    /// Prompt tokens requested, and prompt tokens computed.
-    pub(crate) tokens: (u64, u64),
+    pub(crate) tokens: PromptTokens,
 }
 
 impl InferenceEngine {
     pub(crate) fn requests(&self) -> usize {
-        self.waiting.len() + usize::from(self.prefill.is_some()) + self.batch.len()
+        let prefilling = if self.prefill.is_some() { 1 } else { 0 };
+        self.waiting.len() + prefilling + self.batch.len()
     }
 
     /// Progress units per microsecond.
@@ -126,15 +150,16 @@ impl InferenceEngine {
         };
         let capacity = (server.cache_tokens / u64::from(BLOCK_TOKENS)) as usize;
         let cached = self.cache.admit(&request.blocks, capacity) as u64 * u64::from(BLOCK_TOKENS);
-        let computed = u64::from(request.input_tokens)
-            .saturating_sub(cached)
-            .max(1);
-        self.tokens = (
-            self.tokens.0 + u64::from(request.input_tokens),
-            self.tokens.1 + computed,
-        );
+        let requested = u64::from(request.input_tokens);
+        let computed = requested.saturating_sub(cached).max(1);
+        self.tokens.requested += requested;
+        self.tokens.computed += computed;
         let duration = (computed as f64 / server.prefill_rate * SECOND as f64) as Micros;
-        self.prefill = Some((self.updated_at + duration, ticket, request));
+        self.prefill = Some(RunningPrefill {
+            ends_at: self.updated_at + duration,
+            ticket,
+            request,
+        });
     }
 
     pub(crate) fn enqueue(
@@ -152,42 +177,37 @@ impl InferenceEngine {
     /// Drops the waiting requests that arrived earlier than `before`.
     pub(crate) fn expire(&mut self, before: Micros) -> impl Iterator<Item = RequestTicket> {
         std::iter::from_fn(move || {
-            Some(
-                self.waiting
-                    .pop_front_if(|(_, first)| first.arrival < before)?
-                    .0,
-            )
+            let (ticket, _) = self
+                .waiting
+                .pop_front_if(|(_, first)| first.arrival < before)?;
+            Some(ticket)
         })
     }
 
     /// `Micros::MAX` if the engine is idle.
     pub(crate) fn next_event_at(&self, server: &ServerModel) -> Micros {
-        let end = self
-            .batch
-            .peek()
-            .map_or(Micros::MAX, |Reverse((progress, _))| {
-                self.updated_at
-                    + ((*progress as f64 - self.progress) / self.decode_rate(server)).ceil()
-                        as Micros
-            });
-        end.min(
-            self.prefill
-                .as_ref()
-                .map_or(Micros::MAX, |(ends_at, ..)| *ends_at),
-        )
+        let mut next = Micros::MAX;
+        if let Some(Reverse((end, _))) = self.batch.peek() {
+            let remaining = (*end as f64 - self.progress) / self.decode_rate(server);
+            next = self.updated_at + remaining.ceil() as Micros;
+        }
+        if let Some(prefill) = &self.prefill {
+            next = next.min(prefill.ends_at);
+        }
+        next
     }
 
     /// Processes the next event. Call this at the time given by `next_event_at`.
     pub(crate) fn step(&mut self, now: Micros, server: &ServerModel) -> Option<EngineEvent> {
         self.advance(now, server);
-        let event = match self.prefill.take_if(|(ends_at, ..)| *ends_at <= now) {
-            Some((_, ticket, request)) => {
-                let end = self.progress
-                    + f64::from(request.output_tokens.saturating_sub(1)) * UNITS_PER_TOKEN;
-                self.batch.push(Reverse((end as u64, ticket)));
-                EngineEvent::FirstToken(ticket, request.arrival)
-            }
-            None => EngineEvent::End(self.batch.pop()?.0.1),
+        let event = if let Some(prefill) = self.prefill.take_if(|prefill| prefill.ends_at <= now) {
+            let remaining_tokens = prefill.request.output_tokens.saturating_sub(1);
+            let end = self.progress + f64::from(remaining_tokens) * UNITS_PER_TOKEN;
+            self.batch.push(Reverse((end as u64, prefill.ticket)));
+            EngineEvent::FirstToken(prefill.ticket, prefill.request.arrival)
+        } else {
+            let Reverse((_, ticket)) = self.batch.pop()?;
+            EngineEvent::End(ticket)
         };
         self.start_next_prefill(server);
         Some(event)

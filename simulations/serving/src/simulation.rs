@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use berth_routing::{
-    HashedPrompt, LoadBalancer, Micros, RequestInfo, RequestTicket, RoutingDecision, SECOND,
-    prefix_lengths,
+    HashedPrompt, LoadBalancer, Micros, ReplicaOutcome, RequestInfo, RequestTicket,
+    RoutingDecision, SECOND, prefix_lengths,
 };
 use berth_scaling::TICK_S;
 use berth_scaling::autoscaler::{ServiceAutoscaler, ServiceConditions, TickSummary};
@@ -21,6 +21,9 @@ const REPORT_EVERY: Micros = SECOND;
 const TICK: Micros = TICK_S * SECOND;
 /// Ratio between adjacent buckets of the time-to-first-token histogram, which starts at 1 ms.
 const BUCKET_GROWTH: f64 = 1.01;
+const GPU_MAX_WATTS: f64 = 700.0;
+/// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
+const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// How a request's replica is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,15 +79,16 @@ pub struct ServingOutcome {
 pub fn reactive_decision(
     autoscaler: &mut ServiceAutoscaler,
     _tick: u64,
-    review: &TickSummary,
+    summary: &TickSummary,
 ) -> u32 {
-    autoscaler.decide(review, None).replicas
+    autoscaler.decide(summary, None).replicas
 }
 
-fn to_call(request: &LlmRequest) -> RequestInfo {
+fn request_info(request: &LlmRequest) -> RequestInfo {
+    // A prefix is identified by its last block and its length.
     let hash = |length: u32| {
         let block = request.blocks.get(((length - 1) / BLOCK_TOKENS) as usize)?;
-        Some(block.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(length))
+        Some(block.wrapping_mul(HASH_MULTIPLIER) ^ u64::from(length))
     };
     RequestInfo {
         is_stream: true,
@@ -111,13 +115,13 @@ struct ServingRun<'s> {
 }
 
 impl ServingRun<'_> {
-    fn send(&mut self, ticket: RequestTicket, request: LlmRequest, replica: JobId) {
+    fn send(&mut self, ticket: RequestTicket, request: LlmRequest, replica_id: JobId) {
+        let server = &self.config.server;
         let replicas = &mut self.fleet.replicas;
-        if let Ok(index) = replicas.binary_search_by_key(&replica, |replica| replica.id) {
-            replicas[index]
-                .engine
-                .enqueue(self.now, ticket, request, &self.config.server);
-            replicas[index].due = replicas[index].engine.next_event_at(&self.config.server);
+        if let Ok(index) = replicas.binary_search_by_key(&replica_id, |replica| replica.id) {
+            let replica = &mut replicas[index];
+            replica.engine.enqueue(self.now, ticket, request, server);
+            replica.due = replica.engine.next_event_at(server);
         }
     }
 
@@ -128,15 +132,15 @@ impl ServingRun<'_> {
         decision: RoutingDecision,
     ) {
         match decision {
-            RoutingDecision::Queued => drop(self.queued.insert(ticket, request)),
-            RoutingDecision::Send((replica, _)) => self.send(ticket, request, replica),
-            RoutingDecision::Reject(_) => {
-                self.end(ticket, berth_routing::ReplicaOutcome::Abandoned)
+            RoutingDecision::Queued => {
+                self.queued.insert(ticket, request);
             }
+            RoutingDecision::Send((replica, _)) => self.send(ticket, request, replica),
+            RoutingDecision::Reject(_) => self.end(ticket, ReplicaOutcome::Abandoned),
         }
     }
 
-    fn end(&mut self, ticket: RequestTicket, outcome: berth_routing::ReplicaOutcome) {
+    fn end(&mut self, ticket: RequestTicket, outcome: ReplicaOutcome) {
         self.balancer.end(self.now, ticket, outcome);
     }
 
@@ -149,17 +153,25 @@ impl ServingRun<'_> {
     }
 
     fn arrive(&mut self, request: LlmRequest) {
-        self.outcome.requests += u64::from(self.config.measured.contains(&request.arrival));
-        if self.config.router == RoutingPolicy::Berth {
-            let (ticket, decision) = self.balancer.arrive(self.now, to_call(&request));
-            return self.apply_decision(ticket, request, decision);
+        if self.config.measured.contains(&request.arrival) {
+            self.outcome.requests += 1;
         }
+        match self.config.router {
+            RoutingPolicy::Berth => {
+                let (ticket, decision) = self.balancer.arrive(self.now, request_info(&request));
+                self.apply_decision(ticket, request, decision);
+            }
+            RoutingPolicy::LeastRequests => self.send_to_least_busy(request),
+        }
+    }
+
+    fn send_to_least_busy(&mut self, request: LlmRequest) {
         // Break ties round-robin.
         let ready = self.fleet.ready();
         let count = ready.clone().count();
         let offset = self.outcome.requests as usize;
-        let ready = ready.cycle().skip(offset % count.max(1)).take(count);
-        if let Some(replica) = ready.min_by_key(|replica| replica.engine.requests()) {
+        let rotated = ready.cycle().skip(offset % count.max(1)).take(count);
+        if let Some(replica) = rotated.min_by_key(|replica| replica.engine.requests()) {
             self.send(RequestTicket::default(), request, replica.id);
         }
     }
@@ -175,15 +187,16 @@ impl ServingRun<'_> {
                     self.count_first_token(self.now - arrival);
                 }
             }
-            Some(EngineEvent::End(ticket)) => {
-                self.end(ticket, berth_routing::ReplicaOutcome::Served)
-            }
+            Some(EngineEvent::End(ticket)) => self.end(ticket, ReplicaOutcome::Served),
             None => {}
         }
     }
 
     fn count_first_token(&mut self, ttft: Micros) {
-        self.in_time += u64::from(ttft <= self.config.ttft_target);
+        if ttft <= self.config.ttft_target {
+            self.in_time += 1;
+        }
+        // This holds the sum until `finish` divides it.
         self.outcome.mean_ttft_s += ttft as f64 / SECOND as f64;
         let bucket = (ttft as f64 / 1_000.0).max(1.0).log(BUCKET_GROWTH).ceil() as usize;
         self.ttft_histogram
@@ -193,32 +206,26 @@ impl ServingRun<'_> {
 
     fn expire_requests(&mut self) {
         let before = self.now.saturating_sub(self.config.client_timeout);
-        while let Some(first) = self
-            .queued
-            .first_entry()
-            .filter(|first| first.get().arrival < before)
+        while let Some(first) = self.queued.first_entry()
+            && first.get().arrival < before
         {
             let (ticket, _) = first.remove_entry();
-            self.end(ticket, berth_routing::ReplicaOutcome::Abandoned);
+            self.end(ticket, ReplicaOutcome::Abandoned);
         }
         for replica in &mut self.fleet.replicas {
             for ticket in replica.engine.expire(before) {
                 self.balancer
-                    .end(self.now, ticket, berth_routing::ReplicaOutcome::Abandoned);
+                    .end(self.now, ticket, ReplicaOutcome::Abandoned);
             }
         }
     }
 
     fn update_route(&mut self) {
         self.fleet.advance(self.now);
-        let routed = self
-            .balancer
-            .route()
-            .endpoints
-            .iter()
-            .map(|endpoint| endpoint.job);
-        if self.now == self.config.from || !routed.eq(self.fleet.ready().map(|replica| replica.id))
-        {
+        let routed = self.balancer.route().endpoints.iter();
+        let ready = self.fleet.ready().map(|replica| replica.id);
+        let has_changed = routed.map(|endpoint| endpoint.job).ne(ready);
+        if self.now == self.config.from || has_changed {
             let route = ServiceRoute {
                 within_ms: self.config.ttft_target / 1_000,
                 hold_ms: (2 * self.config.startup / 1_000).clamp(60_000, 600_000),
@@ -232,11 +239,9 @@ impl ServingRun<'_> {
     fn resize(&mut self, desired: u32) {
         let before = self.fleet.started;
         let (min, max) = self.config.replica_range;
-        self.fleet.resize(
-            self.now,
-            desired.clamp(min, max),
-            self.now + self.config.startup,
-        );
+        let ready_at = self.now + self.config.startup;
+        self.fleet
+            .resize(self.now, desired.clamp(min, max), ready_at);
         if self.config.measured.contains(&self.now) {
             self.outcome.starts += self.fleet.started - before;
         }
@@ -262,12 +267,14 @@ impl ServingRun<'_> {
 
     fn scaling_inputs(&self) -> ServiceConditions {
         let slots = f64::from(self.config.server.slots);
-        let readings = self
-            .fleet
-            .ready()
-            .map(|replica| gpu_readings((replica.engine.requests() as f64 / slots).min(1.0)));
-        let (utilisation, power) =
-            readings.fold((0.0, 0.0), |sum, next| (sum.0 + next.0, sum.1 + next.1));
+        let mut total_utilisation = 0.0;
+        let mut total_power = 0.0;
+        for replica in self.fleet.ready() {
+            let occupancy = (replica.engine.requests() as f64 / slots).min(1.0);
+            let (utilisation, power) = gpu_readings(occupancy);
+            total_utilisation += utilisation;
+            total_power += power;
+        }
         let ready = self.fleet.ready().count() as u32;
         let mean = |sum: f64| (ready > 0).then(|| sum / f64::from(ready));
         ServiceConditions {
@@ -278,8 +285,8 @@ impl ServingRun<'_> {
             ready,
             desired: self.fleet.desired,
             max_concurrency: None,
-            gpu_utilisation: mean(utilisation),
-            gpu_watts: mean(700.0 * power),
+            gpu_utilisation: mean(total_utilisation),
+            gpu_watts: mean(GPU_MAX_WATTS * total_power),
             gpu_price: 1.0,
         }
     }
@@ -323,6 +330,7 @@ pub fn simulate(
     run.fleet
         .resize(config.from, config.initial_replicas, config.from);
     run.update_route();
+
     let mut requests = requests.peekable();
     let mut report_at = config.from + REPORT_EVERY;
     loop {
@@ -331,20 +339,20 @@ pub fn simulate(
             .map_or(Micros::MAX, |request| request.arrival.max(run.now));
         let due_times = run.fleet.replicas.iter().map(|replica| replica.due);
         let (due, replica) = due_times.zip(0..).min().unwrap_or((Micros::MAX, 0));
-        if arrival.min(due) == Micros::MAX
-            && run.queued.is_empty()
-            && report_at >= config.measured.end
-        {
+        let is_idle = arrival == Micros::MAX && due == Micros::MAX && run.queued.is_empty();
+        if is_idle && report_at >= config.measured.end {
             return run.finish();
         }
+
+        // On a tie, the report comes first, then the replica's event, then the arrival.
         run.now = report_at.min(due).min(arrival);
         if run.now == report_at {
             report_at += REPORT_EVERY;
             run.report(&mut autoscaler);
             if run.now.is_multiple_of(TICK) && run.now <= config.measured.end {
                 let tick = run.now / TICK - 1;
-                let review = autoscaler.end_tick(tick, &run.scaling_inputs());
-                run.resize(decide(&mut autoscaler, tick, &review));
+                let summary = autoscaler.end_tick(tick, &run.scaling_inputs());
+                run.resize(decide(&mut autoscaler, tick, &summary));
             }
             run.update_route();
         } else if run.now == due {

@@ -1,13 +1,15 @@
 //! Tests of the balancer and the autoscaler together, on synthetic requests.
 
+use std::ops::Range;
+
 use berth_routing::SECOND;
 use berth_scaling::autoscaler::{ServiceAutoscaler, ServiceConditions, TickSummary};
 use berth_scaling::network::ScalerNetwork;
 use berth_scaling::random::ScalingRng;
 use berth_serving::scalers::{ServiceDemand, ServingWorkload};
 use berth_serving::{
-    BLOCK_TOKENS, LlmRequest, RoutingPolicy, ServerModel, ServingConfig, reactive_decision,
-    simulate,
+    BLOCK_TOKENS, LlmRequest, RoutingPolicy, ServerModel, ServingConfig, ServingOutcome,
+    reactive_decision, simulate,
 };
 use berth_types::gateway::{BucketStats, RequestCounts};
 
@@ -17,13 +19,17 @@ const SERVER: ServerModel = ServerModel {
     token_s: 0.02,
     cache_tokens: 1_000_000,
 };
+const BIG_SERVER: ServerModel = ServerModel {
+    slots: 64,
+    ..SERVER
+};
 
-fn config(range: (u32, u32), seconds: std::ops::Range<u64>) -> ServingConfig {
+fn config((min_replicas, max_replicas): (u32, u32), seconds: Range<u64>) -> ServingConfig {
     ServingConfig {
         server: SERVER,
         router: RoutingPolicy::Berth,
-        replica_range: range,
-        initial_replicas: range.0,
+        replica_range: (min_replicas, max_replicas),
+        initial_replicas: min_replicas,
         startup: 20 * SECOND,
         ttft_target: 2 * SECOND,
         miss_budget: 0.01,
@@ -31,6 +37,11 @@ fn config(range: (u32, u32), seconds: std::ops::Range<u64>) -> ServingConfig {
         from: 0,
         measured: seconds.start * SECOND..seconds.end * SECOND,
     }
+}
+
+fn run_reactive(config: &ServingConfig, requests: Vec<LlmRequest>) -> ServingOutcome {
+    let autoscaler = ServiceAutoscaler::default();
+    simulate(config, requests.into_iter(), autoscaler, reactive_decision)
 }
 
 /// Random arrivals. Each phase is (seconds, requests per second, mean output tokens).
@@ -60,22 +71,14 @@ fn lone_request_waits_for_prefill_unless_cached() {
         output_tokens: 100,
         blocks: vec![1, 2, 3, 4],
     };
-    let requests = [request(0), request(10 * SECOND)].into_iter();
-    let outcome = simulate(
-        &config((1, 1), 0..3_600),
-        requests,
-        ServiceAutoscaler::default(),
-        reactive_decision,
-    );
-    assert!(
-        (outcome.mean_ttft_s - 0.2049 / 2.0).abs() < 1e-3
-            && (outcome.cache_hit_rate - 0.5).abs() < 1e-3,
-        "{outcome:?}"
-    );
-    assert!(
-        (outcome.replica_hours - 1.0).abs() < 1e-3 && outcome.missed == 0.0,
-        "{outcome:?}"
-    );
+    let requests = vec![request(0), request(10 * SECOND)];
+    let outcome = run_reactive(&config((1, 1), 0..3_600), requests);
+    let is_near = |actual: f64, expected: f64| (actual - expected).abs() < 1e-3;
+    // The first request computes 2,048 tokens, and the second only one.
+    assert!(is_near(outcome.mean_ttft_s, 0.2049 / 2.0), "{outcome:?}");
+    assert!(is_near(outcome.cache_hit_rate, 0.5), "{outcome:?}");
+    assert!(is_near(outcome.replica_hours, 1.0), "{outcome:?}");
+    assert_eq!(outcome.missed, 0.0);
 }
 
 #[test]
@@ -88,44 +91,34 @@ fn replicas_follow_load_regardless_of_history() {
         (600, 0.02, 3_000),
     ] {
         let requests = poisson(&[night, (900, 3.0, 150), (900, 0.1, 150)]);
-        let during = |seconds: std::ops::Range<u64>| {
-            let end = seconds.end * SECOND;
-            let requests = requests
-                .iter()
-                .filter(|request| request.arrival < end)
-                .cloned();
-            let outcome = simulate(
-                &config((1, 16), seconds.clone()),
-                requests,
-                ServiceAutoscaler::default(),
-                reactive_decision,
-            );
-            (
-                outcome.replica_hours * 3_600.0 / seconds.count() as f64,
-                outcome.missed,
-            )
+        let during = |seconds: Range<u64>| {
+            let mut requests = requests.clone();
+            requests.retain(|request| request.arrival < seconds.end * SECOND);
+            let outcome = run_reactive(&config((1, 16), seconds.clone()), requests);
+            let mean_replicas = outcome.replica_hours * 3_600.0 / seconds.count() as f64;
+            (mean_replicas, outcome.missed)
         };
-        let day = during(900..1_500);
-        let evening = during(1_800..2_400);
-        assert!(
-            (4.5..8.5).contains(&day.0) && day.1 < 0.03,
-            "{night:?}: {day:?}"
-        );
-        assert!(evening.0 < 1.5, "{night:?}: {evening:?}");
+        let (replicas, missed) = during(900..1_500);
+        assert!((4.5..8.5).contains(&replicas), "{night:?}: {replicas}");
+        assert!(missed < 0.03, "{night:?}: {missed}");
+        let (evening_replicas, _) = during(1_800..2_400);
+        assert!(evening_replicas < 1.5, "{night:?}: {evening_replicas}");
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum OutputLengths {
+    Equal,
+    Random,
+}
+
 /// The outcome of a steady load on a server with one slot and 120 requests a minute, and its last measured capacity.
-fn on_serial_server(
-    rate: f64,
-    within_ms: u64,
-    has_equal_lengths: bool,
-) -> (berth_serving::ServingOutcome, f64) {
+fn on_serial_server(rate: f64, within_ms: u64, lengths: OutputLengths) -> (ServingOutcome, f64) {
     let mut requests = poisson(&[(1_500, rate, 26)]);
-    if has_equal_lengths {
-        requests
-            .iter_mut()
-            .for_each(|request| request.output_tokens = 26);
+    if lengths == OutputLengths::Equal {
+        for request in &mut requests {
+            request.output_tokens = 26;
+        }
     }
     let config = ServingConfig {
         server: ServerModel { slots: 1, ..SERVER },
@@ -138,9 +131,9 @@ fn on_serial_server(
         &config,
         requests.into_iter(),
         ServiceAutoscaler::default(),
-        |autoscaler, tick, review| {
-            capacity = review.params.replica_rpm;
-            reactive_decision(autoscaler, tick, review)
+        |autoscaler, tick, summary| {
+            capacity = summary.params.replica_rpm;
+            reactive_decision(autoscaler, tick, summary)
         },
     );
     (outcome, capacity)
@@ -148,23 +141,22 @@ fn on_serial_server(
 
 #[test]
 fn serial_server_capacity_matches_its_completion_rate() {
-    for (rate, has_equal_lengths) in [(1.5, true), (6.0, true), (6.0, false), (20.0, false)] {
-        let (outcome, capacity) = on_serial_server(rate, 2_000, has_equal_lengths);
-        assert!(
-            (105.0..125.0).contains(&capacity) && outcome.missed < 0.01,
-            "{rate}: {capacity} {outcome:?}"
-        );
+    use OutputLengths::{Equal, Random};
+    for (rate, lengths) in [(1.5, Equal), (6.0, Equal), (6.0, Random), (20.0, Random)] {
+        let (outcome, capacity) = on_serial_server(rate, 2_000, lengths);
+        assert!((105.0..125.0).contains(&capacity), "{rate}: {capacity}");
+        assert!(outcome.missed < 0.01, "{rate}: {outcome:?}");
     }
 }
 
 #[test]
 fn sustained_misses_add_replicas_without_a_backlog() {
     // The load fills three replicas, and a request misses if it waits at all.
-    let (outcome, _) = on_serial_server(6.0, 100, false);
-    assert!(
-        outcome.missed < 0.02 && 3.0 * outcome.replica_hours < 11.0,
-        "{outcome:?}"
-    );
+    let (outcome, _) = on_serial_server(6.0, 100, OutputLengths::Random);
+    assert!(outcome.missed < 0.02, "{outcome:?}");
+    // A third of an hour is measured.
+    let mean_replicas = 3.0 * outcome.replica_hours;
+    assert!(mean_replicas < 11.0, "{outcome:?}");
 }
 
 #[test]
@@ -179,21 +171,20 @@ fn failed_requests_add_no_replicas() {
             desired: 2,
             ..ServiceConditions::default()
         };
-        let answered = vec![BucketStats {
-            requests: answered,
-            late: 0,
-            busy_us: 100_000 * u64::from(answered),
-        }];
         let counts = RequestCounts {
             requests: 100,
             missed: 20,
-            answered,
+            answered: vec![BucketStats {
+                requests: answered,
+                late: 0,
+                busy_us: 100_000 * u64::from(answered),
+            }],
             ..RequestCounts::default()
         };
         let decisions = (0..12).map(|tick| {
             autoscaler.record_report(&counts);
-            let review = autoscaler.end_tick(tick, &inputs);
-            reactive_decision(&mut autoscaler, tick, &review)
+            let summary = autoscaler.end_tick(tick, &inputs);
+            reactive_decision(&mut autoscaler, tick, &summary)
         });
         assert_eq!(decisions.max(), Some(expected));
     }
@@ -201,21 +192,12 @@ fn failed_requests_add_no_replicas() {
 
 #[test]
 fn backlog_adds_replicas_before_any_request_ends() {
-    let requests = poisson(&[(1, 400.0, 100_000)]).into_iter();
+    let requests = poisson(&[(1, 400.0, 100_000)]);
     let config = ServingConfig {
         client_timeout: u64::MAX,
         ..config((1, 8), 0..240)
     };
-    assert!(
-        simulate(
-            &config,
-            requests,
-            ServiceAutoscaler::default(),
-            reactive_decision
-        )
-        .starts
-            >= 4
-    );
+    assert!(run_reactive(&config, requests).starts >= 4);
 }
 
 #[test]
@@ -224,38 +206,30 @@ fn prefix_routing_beats_least_requests_on_conversations() {
     let mut requests = Vec::new();
     for conversation in 0..600u64 {
         let arrival = rng.uniform() * 1_000.0;
-        let first = rng.log_uniform(2.0, 80.0) as u64;
-        requests.extend((0..4).map(|turn| {
-            LlmRequest {
+        let first_blocks = rng.log_uniform(2.0, 80.0) as u64;
+        for turn in 0..4u64 {
+            let blocks = first_blocks + 2 * turn;
+            requests.push(LlmRequest {
                 arrival: ((arrival + 40.0 * turn as f64) * SECOND as f64) as u64,
-                input_tokens: (first + 2 * turn) as u32 * BLOCK_TOKENS,
+                input_tokens: blocks as u32 * BLOCK_TOKENS,
                 output_tokens: 200,
-                blocks: (0..first + 2 * turn)
-                    .map(|block| conversation << 16 | block)
-                    .collect(),
-            }
-        }));
+                blocks: (0..blocks).map(|n| (conversation << 16) | n).collect(),
+            });
+        }
     }
     requests.sort_by_key(|request| request.arrival);
-    let [berth, least_requests] =
-        [RoutingPolicy::Berth, RoutingPolicy::LeastRequests].map(|router| {
-            let server = ServerModel {
-                slots: 64,
-                ..SERVER
-            };
-            let config = ServingConfig {
-                server,
-                router,
-                ttft_target: 10 * SECOND,
-                ..config((4, 4), 0..1_200)
-            };
-            simulate(
-                &config,
-                requests.iter().cloned(),
-                ServiceAutoscaler::default(),
-                reactive_decision,
-            )
-        });
+
+    let run = |router| {
+        let config = ServingConfig {
+            server: BIG_SERVER,
+            router,
+            ttft_target: 10 * SECOND,
+            ..config((4, 4), 0..1_200)
+        };
+        run_reactive(&config, requests.clone())
+    };
+    let berth = run(RoutingPolicy::Berth);
+    let least_requests = run(RoutingPolicy::LeastRequests);
     assert!(
         berth.mean_ttft_s < 0.6 * least_requests.mean_ttft_s
             && berth.p99_ttft_s < least_requests.p99_ttft_s,
@@ -278,35 +252,24 @@ fn scalers_are_compared_at_equal_misses() {
     let workload = ServingWorkload::new((&minutes, 60.0), &lengths, SERVER, demand, 0);
     for name in ["hpa", "kpa"] {
         let outcome = workload.outcome(name, &ScalerNetwork::zeros()).unwrap();
-        assert!(
-            (outcome.miss_rate - 0.02).abs() < 0.002 && (3.0..8.0).contains(&outcome.replica_hours),
-            "{outcome:?}"
-        );
+        assert!((outcome.miss_rate - 0.02).abs() < 0.002, "{outcome:?}");
+        assert!((3.0..8.0).contains(&outcome.replica_hours), "{outcome:?}");
     }
 }
 
 #[test]
 fn new_leader_keeps_replicas_until_it_has_seen_the_load() {
-    let requests = poisson(&[(9, 0.2, 150), (51, 3.0, 150)]).into_iter();
+    let requests = poisson(&[(9, 0.2, 150), (51, 3.0, 150)]);
     let config = ServingConfig {
         initial_replicas: 8,
         ..config((1, 8), 0..60)
     };
-    let outcome = simulate(
-        &config,
-        requests,
-        ServiceAutoscaler::default(),
-        reactive_decision,
-    );
+    let outcome = run_reactive(&config, requests);
     assert_eq!((outcome.starts, outcome.missed), (0, 0.0));
 }
 
 #[test]
 fn periodic_bursts_leave_measured_capacity_steady() {
-    let server = ServerModel {
-        slots: 64,
-        ..SERVER
-    };
     let mut requests = poisson(&[(60, 80.0, 0), (540, 0.0, 0)].repeat(12));
     let mut rng = ScalingRng::new(3, 0);
     for request in &mut requests {
@@ -314,26 +277,24 @@ fn periodic_bursts_leave_measured_capacity_steady() {
         request.output_tokens = 1 + (-350.0 * (1.0 - rng.uniform()).ln()) as u32;
     }
     let config = ServingConfig {
-        server,
+        server: BIG_SERVER,
         ttft_target: 20 * SECOND,
         initial_replicas: 100,
         ..config((1, 400), 0..7_200)
     };
     let mut measured = Vec::new();
-    let decide = |_: &mut ServiceAutoscaler, _, review: &TickSummary| {
-        measured.push(review.params.replica_rpm);
+    let decide = |_: &mut ServiceAutoscaler, _, summary: &TickSummary| {
+        measured.push(summary.params.replica_rpm);
         // Scale as a perfect forecast would.
-        review
+        summary
             .capacity
             .map_or(100, |measure| (4_800.0 / measure.rpm) as u32)
     };
-    simulate(
-        &config,
-        requests.into_iter(),
-        ServiceAutoscaler::default(),
-        decide,
-    );
-    let actual = 60.0 * server.throughput(12_000.0, 350.0).0;
+    let autoscaler = ServiceAutoscaler::default();
+    simulate(&config, requests.into_iter(), autoscaler, decide);
+
+    let (requests_per_s, _) = BIG_SERVER.throughput(12_000.0, 350.0);
+    let actual = 60.0 * requests_per_s;
     for capacity in &measured[240..] {
         assert!(
             (0.8..1.4).contains(&(capacity / actual)),

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::ClusterFile;
 use berth_config::closest_match;
 
+use super::ClusterFile;
 use crate::input::{InputError, InputLocation, InputSource};
 
 /// Each cluster's name and TOML text.
@@ -26,7 +26,8 @@ pub const NAMES: [&str; BUILTIN.len()] = {
     let mut names = [""; BUILTIN.len()];
     let mut index = 0;
     while index < names.len() {
-        names[index] = BUILTIN[index].0;
+        let (name, _) = BUILTIN[index];
+        names[index] = name;
         index += 1;
     }
     names
@@ -41,12 +42,10 @@ pub fn open(name_or_file: &str) -> Result<ClusterFile, InputError> {
     if path.exists() {
         return ClusterFile::read(InputSource::open(path)?);
     }
+    let names = NAMES.join(", ");
     let hint = match closest_match(name_or_file, NAMES) {
-        Some(suggestion) => format!(
-            "did you mean `{suggestion}`? (there are {})",
-            NAMES.join(", ")
-        ),
-        None => format!("a TOML file, or one of {}", NAMES.join(", ")),
+        Some(suggestion) => format!("did you mean `{suggestion}`? (there are {names})"),
+        None => format!("a TOML file, or one of {names}"),
     };
     let location = InputLocation::file(&name_or_file.into());
     Err(location.error("no such cluster and no such file", hint))

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use berth_config::{ConfigDocument, ConfigSection, closest_match};
 use berth_types::queue::MAX_WEIGHT;
 use berth_types::{MILLI, NodeSpec, QueueQuota, SiteConfig};
-use berth_world::workload_sim::{
-    FaultConfig, NodeFaultRates, SimCluster, SimGpuModel, SimPoolConfig,
-};
+use berth_world::workload_sim::{FaultConfig, SimCluster, SimGpuModel, SimPoolConfig};
 
 use super::listing::NodeListing;
 use super::pool::{DENIED_RETRY_MS, NodePool, make_gpus};
@@ -55,6 +53,7 @@ impl ClusterFile {
         })?;
         let parsed = document.read(|top| ParsedFile::read(top, &file));
         let parsed = parsed.map_err(|errors| InputError::from_key_errors(&file, errors))?;
+
         let mut built = Self {
             cluster: SimCluster {
                 name: parsed.name.unwrap_or(stem),
@@ -83,12 +82,9 @@ impl ClusterFile {
             built.add_listing(&listing, &parsed.models)?;
         }
         built.add_elastic_nodes();
-        let SimCluster {
-            nodes,
-            spare_nodes: later,
-            ..
-        } = &mut built.cluster;
-        for (index, node) in (0..).zip(nodes.iter_mut().chain(later)) {
+        let cluster = &mut built.cluster;
+        let nodes = cluster.nodes.iter_mut().chain(&mut cluster.spare_nodes);
+        for (index, node) in (0..).zip(nodes) {
             built.wiring.assign_location(index, node);
         }
         built.validate(&InputLocation::file(&file))?;
@@ -99,11 +95,13 @@ impl ClusterFile {
     pub fn faults(&self) -> FaultConfig {
         let mut faults = FaultConfig::default();
         for node in self.cluster.all_nodes() {
-            let pool = self.cluster.pool_of(node).map(|index| &self.pools[index]);
-            let failing = pool.map(NodePool::faults).filter(NodeFaultRates::has_any);
-            faults
-                .by_node
-                .extend(failing.map(|faults| (node.name.clone(), faults)));
+            let Some(index) = self.cluster.pool_of(node) else {
+                continue;
+            };
+            let rates = self.pools[index].faults();
+            if rates.has_any() {
+                faults.by_node.insert(node.name.clone(), rates);
+            }
         }
         faults
     }
@@ -113,8 +111,7 @@ impl ClusterFile {
         for pool in &self.pools {
             let initial = pool.nodes.len() as u64;
             for index in initial..pool.max_nodes {
-                let node = node_from_template(&pool.template, format!("{}-{index:04}", pool.name));
-                self.cluster.spare_nodes.push(node);
+                self.cluster.spare_nodes.push(numbered_node(pool, index));
             }
             let count = |nodes: u64| u32::try_from(nodes).unwrap_or(u32::MAX);
             self.cluster.pools.push(SimPoolConfig {
@@ -132,8 +129,7 @@ impl ClusterFile {
     fn add_pool(&mut self, mut pool: NodePool, count: u64) {
         let first = self.cluster.nodes.len();
         for index in 0..count {
-            let node = node_from_template(&pool.template, format!("{}-{index:04}", pool.name));
-            self.cluster.nodes.push(node);
+            self.cluster.nodes.push(numbered_node(&pool, index));
         }
         pool.nodes = first..self.cluster.nodes.len();
         self.pools.push(pool);
@@ -159,10 +155,11 @@ impl ClusterFile {
             let hint = "a listing fills the last pool, which has `nodes = 0`";
             return Err(location.error("the pool has nodes of its own", hint));
         }
+
+        let pool = &mut self.pools[index];
         let first = self.cluster.nodes.len();
-        let template = self.pools[index].template.clone();
-        for listed in listing.nodes(&template)? {
-            let mut node = node_from_template(&template, listed.name);
+        for listed in listing.nodes(&pool.template)? {
+            let mut node = pool.template.clone();
             if let Some(model) = listed.gpu_model {
                 let mem_bytes = models.get(&model).map_or(0, |model| model.mem_bytes);
                 node.gpus = make_gpus(&model, mem_bytes, listed.gpus, listed.gpus);
@@ -175,16 +172,11 @@ impl ClusterFile {
             }
             node.rack = listed.rack;
             node.labels.extend(listed.labels);
-            for (gpu_index, gpu) in node.gpus.iter_mut().enumerate() {
-                gpu.uuid = format!("{}/{gpu_index}", node.name);
-            }
-            self.cluster.nodes.push(node);
+            self.cluster.nodes.push(with_name(node, listed.name));
         }
-        self.pools[index].nodes = first..self.cluster.nodes.len();
-        let listed = self.pools[index].nodes.len() as u64;
-        let pool = &mut self.pools[index];
-        pool.min_nodes = listed;
-        pool.max_nodes = listed;
+        pool.nodes = first..self.cluster.nodes.len();
+        pool.min_nodes = pool.nodes.len() as u64;
+        pool.max_nodes = pool.min_nodes;
         Ok(())
     }
 
@@ -223,6 +215,7 @@ struct ParsedFile {
 impl ParsedFile {
     /// Returns `None` only after recording an error in `top`.
     fn read(top: &mut ConfigSection<'_>, file: &Arc<str>) -> Option<Self> {
+        // The description is unused, but a key that is never read counts as unknown.
         top.text("description");
         let models = read_models(top);
         Some(Self {
@@ -307,8 +300,12 @@ fn read_queues(top: &mut ConfigSection<'_>) -> BTreeMap<String, QueueQuota> {
     queues
 }
 
-fn node_from_template(template: &NodeSpec, name: String) -> NodeSpec {
-    let mut node = template.clone();
+fn numbered_node(pool: &NodePool, index: u64) -> NodeSpec {
+    with_name(pool.template.clone(), format!("{}-{index:04}", pool.name))
+}
+
+/// Names a node, and derives its address and its GPUs' UUIDs from the name.
+fn with_name(mut node: NodeSpec, name: String) -> NodeSpec {
     for (index, gpu) in node.gpus.iter_mut().enumerate() {
         gpu.uuid = format!("{name}/{index}");
     }

@@ -140,9 +140,7 @@ impl NodeListing {
 
     /// The nodes, in the list's order.
     pub(super) fn nodes(&self, template: &NodeSpec) -> Result<Vec<ListedNode>, InputError> {
-        let path = self.resolve_path()?;
-        let source = InputSource::open(&path)?;
-        let gpus_per_node = template.gpus.len() as u32;
+        let source = InputSource::open(&self.resolve_path()?)?;
         match &self.format {
             ListingFormat::Nodes { columns, header } => {
                 let table = match header {
@@ -173,25 +171,22 @@ impl NodeListing {
                 label,
                 date,
                 except,
-            } => read_day(
-                TableReader::open(source, TableDialect::CSV)?,
-                label,
-                date,
-                except,
-                gpus_per_node,
-            ),
+            } => {
+                let table = TableReader::open(source, TableDialect::CSV)?;
+                read_day(table, label, date, except, template.gpus.len() as u32)
+            }
         }
     }
 
     fn resolve_path(&self) -> Result<PathBuf, InputError> {
-        let path = match traces_dir() {
-            _ if self.file.is_absolute() => self.file.clone(),
-            Some(traces) => traces.join(&self.file),
-            None => {
-                let message = format!("its nodes are listed in {}", self.file.display());
-                let hint = "set BERTH_TRACES to the folder of traces (docs/reference/workloads.md)";
-                return Err(self.location.clone().error(message, hint));
-            }
+        let path = if self.file.is_absolute() {
+            self.file.clone()
+        } else if let Some(traces) = traces_dir() {
+            traces.join(&self.file)
+        } else {
+            let message = format!("its nodes are listed in {}", self.file.display());
+            let hint = "set BERTH_TRACES to the folder of traces (docs/reference/workloads.md)";
+            return Err(self.location.clone().error(message, hint));
         };
         if path.is_file() {
             return Ok(path);
@@ -203,19 +198,17 @@ impl NodeListing {
 }
 
 fn split_list(text: &str) -> Vec<String> {
-    let parts = text.split(',').map(str::trim);
-    parts
+    text.split(',')
+        .map(str::trim)
         .filter(|part| !part.is_empty())
         .map(str::to_owned)
         .collect()
 }
 
 fn group_nodes(label: &str, group: &str, count: u32) -> impl Iterator<Item = ListedNode> {
-    let label = label.to_owned();
-    let group = group.to_owned();
     (0..count).map(move |number| ListedNode {
         name: format!("{group}-{number:03}"),
-        labels: BTreeMap::from([(label.clone(), group.clone())]),
+        labels: BTreeMap::from([(label.to_owned(), group.to_owned())]),
         ..ListedNode::default()
     })
 }
@@ -248,6 +241,7 @@ impl ListedNode {
             Some(column) => Ok(u64::from(row.count(column, u32::MAX)?) * unit),
             None => Ok(0),
         };
+        // CPUs and memory can each be listed in either of two units.
         let millicpu = number("millicpu", 1)?.max(number("cpus", MILLI.into())?);
         let mem_bytes = number("memory_mib", 1 << 20)?.max(number("memory_gib", 1 << 30)?);
         let gpus = number("gpus", 1)?;
@@ -281,10 +275,12 @@ fn read_day(
     let Some((first, groups)) = names.split_first() else {
         return Ok(Vec::new());
     };
-    let groups = groups.iter().filter(|name| !except.contains(name));
-    let columns = groups.map(|name| table.column(name).map(|column| (name, column)));
-    let columns = columns.collect::<Result<Vec<_>, _>>()?;
+    let mut columns = Vec::new();
+    for name in groups.iter().filter(|name| !except.contains(name)) {
+        columns.push((name, table.column(name)?));
+    }
     let day = table.column(first)?;
+
     while let Some(row) = table.next_row()? {
         if row.text(&day)? != date {
             continue;

@@ -74,6 +74,7 @@ impl NodePool {
         let count = section.required("nodes", "how many nodes the pool has", |section, key| {
             section.count(key, 0..=MAX_NODES)
         });
+        // An invalid size places no bound on `min_nodes` and `max_nodes`.
         let lower = count.unwrap_or(0);
         let upper = count.unwrap_or(MAX_NODES);
         let gpus_per_node = section.count("gpus_per_node", 0..=MAX_GPUS).unwrap_or(0);
@@ -82,9 +83,13 @@ impl NodePool {
         let cpus = section.number("cpus", 0.0..=MAX_CPUS).unwrap_or(0.0);
         let mem_bytes = section.bytes("memory").unwrap_or(0);
         let mut labels = section.text_map("labels");
-        let partition = section.text("partition");
-        labels.extend(partition.map(|partition| ("partition".into(), partition)));
-        labels.extend(name.iter().map(|name| (POOL_LABEL.into(), name.clone())));
+        if let Some(partition) = section.text("partition") {
+            labels.insert("partition".into(), partition);
+        }
+        if let Some(name) = &name {
+            labels.insert(POOL_LABEL.into(), name.clone());
+        }
+
         let pool = Self {
             nodes: 0..0,
             min_nodes: section.count("min_nodes", 0..=upper).unwrap_or(upper),
@@ -140,17 +145,8 @@ const SLOWDOWN_KEYS: [&str; 2] = ["gpu_mean_time_between_slowdowns", "gpu_slowdo
 
 impl GpuFaultRates {
     fn read(section: &mut ConfigSection<'_>) -> Self {
-        let times = [FAILURE_KEYS, SLOWDOWN_KEYS].map(|keys| {
-            let times = keys.map(|key| duration_ms(section, key));
-            let (missing, other) = match times.map(|ms| ms > 0) {
-                [true, false] => (keys[1], keys[0]),
-                [false, true] => (keys[0], keys[1]),
-                _ => return times,
-            };
-            section.report_missing(missing, &format!("it belongs to {other}"));
-            times
-        });
-        let [[mtbf_ms, repair_ms], [slows_every_ms, slow_ms]] = times;
+        let (mtbf_ms, repair_ms) = read_duration_pair(section, FAILURE_KEYS);
+        let (slows_every_ms, slow_ms) = read_duration_pair(section, SLOWDOWN_KEYS);
         Self {
             mtbf_ms,
             repair_ms,
@@ -161,6 +157,19 @@ impl GpuFaultRates {
                 .unwrap_or(DEFAULT_SLOWDOWN_SPEED),
         }
     }
+}
+
+/// Reads two durations in milliseconds, and records an error if only one is set.
+fn read_duration_pair(section: &mut ConfigSection<'_>, keys: [&'static str; 2]) -> (u64, u64) {
+    let [interval_key, length_key] = keys;
+    let interval_ms = duration_ms(section, interval_key);
+    let length_ms = duration_ms(section, length_key);
+    if interval_ms > 0 && length_ms == 0 {
+        section.report_missing(length_key, &format!("it belongs to {interval_key}"));
+    } else if interval_ms == 0 && length_ms > 0 {
+        section.report_missing(interval_key, &format!("it belongs to {length_key}"));
+    }
+    (interval_ms, length_ms)
 }
 
 /// A duration in milliseconds; 0 if there is none.

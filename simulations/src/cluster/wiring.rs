@@ -30,25 +30,23 @@ impl NetworkWiring {
         let racks = count("racks_per_pod");
         let pods = count("pods_per_spine");
         if racks.is_some() && nodes.is_none() {
-            section.report_missing(
-                "nodes_per_rack",
-                "set the rack size if you set the pod size",
-            );
+            let hint = "set the rack size if you set the pod size";
+            section.report_missing("nodes_per_rack", hint);
         }
         if pods.is_some() && racks.is_none() {
-            section.report_missing(
-                "racks_per_pod",
-                "set the pod size if you set the spine size",
-            );
+            let hint = "set the pod size if you set the spine size";
+            section.report_missing("racks_per_pod", hint);
         }
+
         let mut oversubscription = BTreeMap::new();
         for (layer, key) in [
             (TopologyLayer::Rack, "rack_oversubscription"),
             (TopologyLayer::Pod, "pod_oversubscription"),
             (TopologyLayer::Spine, "spine_oversubscription"),
         ] {
-            let ratio = section.number(key, 1.0..=MAX_OVERSUBSCRIPTION);
-            oversubscription.extend(ratio.map(|ratio| (layer, ratio)));
+            if let Some(ratio) = section.number(key, 1.0..=MAX_OVERSUBSCRIPTION) {
+                oversubscription.insert(layer, ratio);
+            }
         }
         Self {
             nodes_per_rack: nodes.unwrap_or(0),
@@ -60,12 +58,10 @@ impl NetworkWiring {
 
     /// Puts node number `index` of the cluster into its rack, pod and spine, unless the node has one.
     pub(super) fn assign_location(&self, index: u64, node: &mut NodeSpec) {
-        let Some(rack) = index.checked_div(self.nodes_per_rack) else {
-            return;
-        };
-        if !node.rack.is_empty() {
+        if self.nodes_per_rack == 0 || !node.rack.is_empty() {
             return;
         }
+        let rack = index / self.nodes_per_rack;
         node.rack = format!("rack{rack}");
         let Some(pod) = rack.checked_div(self.racks_per_pod) else {
             return;

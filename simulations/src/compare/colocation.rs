@@ -19,6 +19,7 @@ use berth_scaling::{TICK_S, TICKS_PER_MINUTE};
 use berth_types::{GroupSpec, JobSpec, MILLI, TimeClass, WorkerResources};
 use berth_world::workload_sim::{JobTruth, ServiceModel, ServiceProfile, TimelineSpan, TraceJob};
 
+use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, measure};
 use crate::load::requests;
 use crate::output::InterruptFlag;
@@ -30,27 +31,32 @@ const MISS_BUDGET: f64 = 0.01;
 const HOUR_MS: f64 = 3_600_000.0;
 const REPLICA_USER: &str = "berth-service";
 
+/// How a service gets its GPUs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReplicaMode {
+    Static,
+    Autoscaled,
+}
+
 /// A service's load, and the ticks of it that overlap the jobs.
 struct ReplicaDemand {
     load: LoadTrace,
     ticks: Range<usize>,
-    /// Each replica's lifetime in ticks from the first job: at index 0 with a static partition, and at 1 with
-    /// autoscaling.
-    lifetimes: [Vec<Range<usize>>; 2],
+    /// Each replica's lifetime with a static partition, in ticks from the first job.
+    static_lifetimes: Vec<Range<usize>>,
+    autoscaled_lifetimes: Vec<Range<usize>>,
 }
 
 /// Wraps a scaler, and records the desired replica count at each tick.
-struct RecordingScaler<C>(C, Vec<u32>);
+struct RecordingScaler<C> {
+    inner: C,
+    desired: Vec<u32>,
+}
 
 impl<C: ScalingController> ScalingController for RecordingScaler<C> {
-    fn desired_replicas(
-        &mut self,
-        load: &LoadTrace,
-        tick: usize,
-        situation: &ServiceTickStats,
-    ) -> u32 {
-        self.1.push(situation.desired);
-        self.0.desired_replicas(load, tick, situation)
+    fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
+        self.desired.push(stats.desired);
+        self.inner.desired_replicas(load, tick, stats)
     }
 }
 
@@ -58,13 +64,12 @@ impl<C: ScalingController> ScalingController for RecordingScaler<C> {
 fn lifetimes(desired: &[u32]) -> Vec<Range<usize>> {
     let mut ended = Vec::new();
     let mut started = Vec::new();
+    // The final 0 stops the replicas that are still running.
     for (tick, count) in desired.iter().chain(&[0]).enumerate() {
         let count = *count as usize;
-        ended.extend(
-            started
-                .drain(count.min(started.len())..)
-                .map(|from| from..tick),
-        );
+        if count < started.len() {
+            ended.extend(started.drain(count..).map(|from| from..tick));
+        }
         started.resize(count, tick);
     }
     ended
@@ -76,31 +81,24 @@ impl ReplicaDemand {
         let [_, second_half] = load.halves();
         let ticks = second_half.start..second_half.end.min(second_half.start + max_ticks);
         let forecast = ScalerNetwork::zeros();
-        let mut scaler = RecordingScaler(
-            BerthController(Some(&forecast), ReplicaScaler::default()),
-            Vec::new(),
-        );
-        simulate(&load, &mut scaler, 0, ticks.clone());
-        let misses = |count: &u32| {
-            simulate(
-                &load,
-                &mut FixedReplicas(*count),
-                ticks.start,
-                ticks.clone(),
-            )
-            .miss_rate
-                > MISS_BUDGET
+        let mut scaler = RecordingScaler {
+            inner: BerthController(Some(&forecast), ReplicaScaler::default()),
+            desired: Vec::new(),
         };
-        let static_replicas =
-            Vec::from_iter(1..load.params.max_replicas).partition_point(misses) + 1;
-        let lifetimes = [
-            vec![0..ticks.len(); static_replicas],
-            lifetimes(&scaler.1[ticks.start..]),
-        ];
+        simulate(&load, &mut scaler, 0, ticks.clone());
+
+        // The static partition is the smallest that stays within the miss budget.
+        let is_too_few = |count: &u32| {
+            let mut fixed = FixedReplicas(*count);
+            simulate(&load, &mut fixed, ticks.start, ticks.clone()).miss_rate > MISS_BUDGET
+        };
+        let candidates = Vec::from_iter(1..load.params.max_replicas);
+        let static_replicas = candidates.partition_point(is_too_few) + 1;
         Self {
+            static_lifetimes: vec![0..ticks.len(); static_replicas],
+            autoscaled_lifetimes: lifetimes(&scaler.desired[ticks.start..]),
             load,
             ticks,
-            lifetimes,
         }
     }
 
@@ -115,29 +113,52 @@ impl ReplicaDemand {
             |ms: u64| (ms.saturating_sub(zero_ms).div_ceil(TICK_MS) as usize).min(self.ticks.len());
         for span in spans {
             // Replicas placed in the first tick count as already running.
-            let ready_ms = span.start_ms
-                + if span.start_ms < zero_ms + TICK_MS {
-                    0
-                } else {
-                    REPLICA_START_MS
-                };
+            let ready_ms = if span.start_ms < zero_ms + TICK_MS {
+                span.start_ms
+            } else {
+                span.start_ms + REPLICA_START_MS
+            };
             changes[tick(ready_ms.min(span.end_ms))] += 1.0;
             changes[tick(span.end_ms)] -= 1.0;
         }
+
         let mut queue = FluidQueue::default();
         let mut ready = 0.0;
-        let mut sums = (0.0, 0.0);
+        let mut total = 0.0;
+        let mut missed = 0.0;
         for (requests, change) in self.load.requests[self.ticks.clone()].iter().zip(changes) {
             ready += change;
-            sums.0 += f64::from(*requests);
-            sums.1 += queue
-                .tick(
-                    f64::from(*requests),
-                    ready * self.load.params.replica_rpm / TICKS_PER_MINUTE as f64,
-                )
-                .1;
+            let capacity = ready * self.load.params.replica_rpm / TICKS_PER_MINUTE as f64;
+            let (_, newly_missed) = queue.tick(f64::from(*requests), capacity);
+            total += f64::from(*requests);
+            missed += newly_missed;
         }
-        sums
+        (total, missed)
+    }
+}
+
+/// A one-GPU job in the most used queue of `jobs`, with a higher priority than any of them.
+fn replica_spec(jobs: &[TraceJob]) -> JobSpec {
+    let mut job_counts = BTreeMap::<&str, usize>::new();
+    for job in jobs {
+        *job_counts.entry(&job.spec.queue).or_default() += 1;
+    }
+    let busiest = job_counts.into_iter().max_by_key(|(_, count)| *count);
+    let top_priority = jobs.iter().map(|job| job.spec.priority).max();
+    JobSpec {
+        name: "replica".into(),
+        user: REPLICA_USER.into(),
+        queue: busiest.map_or("", |(queue, _)| queue).to_owned(),
+        priority: top_priority.unwrap_or(0).saturating_add(1),
+        groups: vec![GroupSpec {
+            command: vec!["replayed".into()],
+            resources: WorkerResources {
+                milligpu: MILLI,
+                ..WorkerResources::default()
+            },
+            ..GroupSpec::default()
+        }],
+        ..JobSpec::default()
     }
 }
 
@@ -168,7 +189,7 @@ impl ColocatedServices {
         let mut loads = Vec::new();
         for file in files {
             let series = requests::load(file, None, 60.0)?;
-            crate::experiment::run::print_notes(&series.notes)?;
+            print_notes(&series.notes)?;
             let ticks = spread_over_ticks(&series.counts, series.step_s, 0);
             loads.push(LoadTrace::for_replicas(
                 ticks,
@@ -177,16 +198,20 @@ impl ColocatedServices {
                 MISS_BUDGET,
             ));
         }
-        let jobs = &workload.config.trace.jobs;
-        let Some(ticks) = loads.iter().map(|load| load.halves()[1].len()).min() else {
+        let second_half_ticks = |load: &LoadTrace| {
+            let [_, second_half] = load.halves();
+            second_half.len()
+        };
+        let Some(ticks) = loads.iter().map(second_half_ticks).min() else {
             return Ok(None);
         };
-        let [first_ms, last_ms] =
-            [jobs.first(), jobs.last()].map(|job| job.map_or(0, |job| job.submit_ms));
+
+        let jobs = &workload.config.trace.jobs;
+        let first_ms = jobs.first().map_or(0, |job| job.submit_ms);
+        let last_ms = jobs.last().map_or(0, |job| job.submit_ms);
+        let are_independent = jobs.iter().all(|job| job.spec.starts.after.is_empty());
         ensure!(
-            (last_ms - first_ms) as f64 >= HOUR_MS
-                && !workload.packing
-                && jobs.iter().all(|job| job.spec.starts.after.is_empty()),
+            (last_ms - first_ms) as f64 >= HOUR_MS && !workload.packing && are_independent,
             "--service: the jobs must arrive over at least an hour, finish, and have no dependencies; hint: use another --trace"
         );
         let ticks = ticks.min(((last_ms - first_ms) / TICK_MS) as usize);
@@ -199,58 +224,33 @@ impl ColocatedServices {
         }))
     }
 
-    /// Merges the replicas into `jobs`; `mode` is 0 for a static partition and 1 for autoscaling. Replicas sort before
-    /// jobs with the same submission time, so that the initial ones are placed.
-    pub(crate) fn with_replicas(&self, jobs: &[TraceJob], mode: usize) -> Vec<TraceJob> {
-        let mut queues = BTreeMap::<&str, usize>::new();
-        jobs.iter()
-            .for_each(|job| *queues.entry(&job.spec.queue).or_default() += 1);
-        let spec = Arc::new(JobSpec {
-            name: "replica".into(),
-            user: REPLICA_USER.into(),
-            queue: queues
-                .into_iter()
-                .max_by_key(|(_, count)| *count)
-                .map(|(queue, _)| queue.to_owned())
-                .unwrap_or_default(),
-            priority: jobs
-                .iter()
-                .map(|job| job.spec.priority)
-                .max()
-                .unwrap_or(0)
-                .saturating_add(1),
-            groups: vec![GroupSpec {
-                command: vec!["replayed".into()],
-                resources: WorkerResources {
-                    milligpu: MILLI,
-                    ..WorkerResources::default()
-                },
-                ..GroupSpec::default()
-            }],
-            ..JobSpec::default()
-        });
+    /// Merges the replicas into `jobs`. Replicas sort before jobs with the same submission time, so that the initial
+    /// ones are placed.
+    pub(crate) fn with_replicas(&self, jobs: &[TraceJob], mode: ReplicaMode) -> Vec<TraceJob> {
+        let spec = Arc::new(replica_spec(jobs));
         let mut merged = Vec::new();
         for (index, demand) in self.demands.iter().enumerate() {
-            merged.extend(demand.lifetimes[mode].iter().map(|lifetime| {
+            let lifetimes = match mode {
+                ReplicaMode::Static => &demand.static_lifetimes,
+                ReplicaMode::Autoscaled => &demand.autoscaled_lifetimes,
+            };
+            for lifetime in lifetimes {
                 let model = ServiceProfile {
                     lifetime_ms: lifetime.len() as u64 * TICK_MS,
                     load: Vec::new(),
                     worker_rps: 1.0,
                     warm_up_ms: REPLICA_START_MS,
                 };
-                TraceJob {
+                merged.push(TraceJob {
                     key: index.to_string(),
                     submit_ms: self.span_ms.start + lifetime.start as u64 * TICK_MS,
                     spec: Arc::clone(&spec),
                     truth: JobTruth::Model(Arc::new(ServiceModel(Arc::new(model)))),
-                }
-            }));
+                });
+            }
         }
-        merged.extend(
-            jobs.iter()
-                .filter(|job| job.submit_ms < self.span_ms.end)
-                .cloned(),
-        );
+        let overlapping = jobs.iter().filter(|job| job.submit_ms < self.span_ms.end);
+        merged.extend(overlapping.cloned());
         merged.sort_by_key(|job| job.submit_ms);
         merged
     }
@@ -269,25 +269,22 @@ impl ColocatedServices {
             let spans = timeline
                 .iter()
                 .filter(|span| is_replica(&jobs[span.job]) && jobs[span.job].key == key);
-            allocated_ms += spans
-                .clone()
-                .map(|span| span.end_ms - span.start_ms)
-                .sum::<u64>();
-            let served = demand.count_misses(self.span_ms.start, spans);
-            requests = requests + served.0;
-            missed = missed + served.1;
+            for span in spans.clone() {
+                allocated_ms += span.end_ms - span.start_ms;
+            }
+            let (service_requests, service_missed) = demand.count_misses(self.span_ms.start, spans);
+            requests += service_requests;
+            missed += service_missed;
         }
-        (
-            allocated_ms as f64 / HOUR_MS,
-            missed / f64::max(requests, f64::MIN_POSITIVE),
-        )
+        let miss_rate = missed / f64::max(requests, f64::MIN_POSITIVE);
+        (allocated_ms as f64 / HOUR_MS, miss_rate)
     }
 
     fn simulate(
         &self,
         workload: &PreparedWorkload,
         policy: &str,
-        mode: usize,
+        mode: ReplicaMode,
         interrupt: &InterruptFlag,
     ) -> anyhow::Result<ColocationMetrics> {
         let mut workload = workload.clone();
@@ -295,10 +292,12 @@ impl ColocatedServices {
         Arc::make_mut(&mut workload.config.trace).jobs = jobs;
         workload.config.timeline = true;
         workload.config.until_ms = Some(self.span_ms.end);
-        let outcome = measure(&workload, workload.policy(policy)?.as_mut(), 0, &mut |_| {
+        let mut policy = workload.policy(policy)?;
+        let outcome = measure(&workload, policy.as_mut(), 0, &mut |_| {
             interrupt.control_flow()
         })?
         .outcome;
+
         let jobs = &workload.config.trace.jobs;
         let (service_hours, missed) = self.usage_and_misses(jobs, &outcome.timeline);
         let batch_jobs = outcome
@@ -324,26 +323,26 @@ impl ColocatedServices {
         threads: usize,
         interrupt: &InterruptFlag,
     ) -> anyhow::Result<String> {
-        let runs = Vec::from_iter(0..2 * policies.len());
-        let work = |index: usize| {
-            self.simulate(
-                &workloads[index / 2],
-                &policies[index / 2],
-                index % 2,
-                interrupt,
-            )
+        let modes = [ReplicaMode::Static, ReplicaMode::Autoscaled];
+        let runs: Vec<_> = (0..policies.len())
+            .flat_map(|index| modes.map(|mode| (index, mode)))
+            .collect();
+        let work = |(index, mode): (usize, ReplicaMode)| {
+            self.simulate(&workloads[index], &policies[index], mode, interrupt)
         };
         let Some(results) = run_each(&runs, threads, interrupt, work)? else {
             return Ok(String::new());
         };
-        let results: Vec<_> = results.into_values().collect();
+
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;
         let mut text = format!(
             "\n## Sharing with services\n\nGPU-hours in the first {days:.1} days: with a static partition, sized in hindsight to \
              miss 1 % of requests → with Berth's autoscaler.\n\n| policy | held by services | requests missed | work of jobs | \
              gain for jobs |\n| --- | --- | --- | --- | --- |\n"
         );
-        for (policy, [fixed, scaled]) in policies.iter().zip(results.as_chunks().0) {
+        for (index, policy) in policies.iter().enumerate() {
+            let fixed = &results[&(index, ReplicaMode::Static)];
+            let scaled = &results[&(index, ReplicaMode::Autoscaled)];
             text += &format!(
                 "| `{policy}` | {:.0} → {:.0} | {:.2} % → {:.2} % | {:.0} → {:.0} | {:.0} |\n",
                 fixed.service_hours,
@@ -352,6 +351,7 @@ impl ColocatedServices {
                 100.0 * scaled.missed,
                 fixed.job_hours,
                 scaled.job_hours,
+                // Adding zero turns -0 into 0.
                 (scaled.job_hours - fixed.job_hours).round() + 0.0
             );
         }

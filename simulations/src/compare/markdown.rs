@@ -25,6 +25,8 @@ const COLUMNS: [MetricColumn; 11] = [
     ("completed", 0, |r| r.completed as f64),
     ("decision p99, ms", 2, |r| r.decision_ms_p99),
 ];
+/// Indices in [`COLUMNS`] of those that the terminal shows.
+const TERMINAL_COLUMNS: [usize; 6] = [0, 2, 3, 4, 5, 6];
 
 pub(super) struct ComparisonReport<'r> {
     pub(super) policies: &'r [String],
@@ -33,6 +35,7 @@ pub(super) struct ComparisonReport<'r> {
     pub(super) load: f64,
     pub(super) finished: &'r [FinishedRun],
     pub(super) failed: &'r [RunFailure],
+    /// Each plot's title and file name.
     pub(super) plots: &'r [(String, String)],
 }
 
@@ -44,22 +47,24 @@ fn reports_for<'r>(
     matching.map(|run| &run.report)
 }
 
-fn mean(policy: &str, runs: &[FinishedRun], metric: fn(&RunReport) -> f64) -> Option<MeanEstimate> {
+/// Formats a column's mean over the runs of `policy`.
+fn cell(policy: &str, runs: &[FinishedRun], (_, decimals, metric): MetricColumn) -> String {
     let values: Vec<f64> = reports_for(policy, runs).map(metric).collect();
-    MeanEstimate::from_samples(&values)
+    match MeanEstimate::from_samples(&values) {
+        Some(mean) => mean.format(decimals),
+        None => "-".to_owned(),
+    }
 }
 
 /// A summary with only the main columns.
 pub(super) fn terminal_table(policies: &[String], runs: &[FinishedRun]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
-    let shown = [0, 2, 3, 4, 5, 6].map(|index| COLUMNS[index]);
-    let names = shown.iter().map(|(name, _, _)| (*name).to_owned());
-    table.set_header(["policy".to_owned()].into_iter().chain(names));
+    let shown = TERMINAL_COLUMNS.map(|index| COLUMNS[index]);
+    let names = shown.map(|(name, ..)| name);
+    table.set_header(["policy"].into_iter().chain(names));
     for policy in policies {
-        let cells = shown.iter().map(|(_, decimals, metric)| {
-            mean(policy, runs, *metric).map_or_else(|| "-".to_owned(), |m| m.format(*decimals))
-        });
+        let cells = shown.map(|column| cell(policy, runs, column));
         table.add_row([policy.clone()].into_iter().chain(cells));
     }
     table
@@ -87,9 +92,10 @@ impl ComparisonReport<'_> {
             writeln!(out, "- {note}")?;
         }
         writeln!(out)?;
+
         let expected = self.policies.len() as u64 * self.seeds;
-        if (self.finished.len() as u64) < expected {
-            let finished = self.finished.len();
+        let finished = self.finished.len() as u64;
+        if finished < expected {
             writeln!(
                 out,
                 "**Only {finished} of {expected} runs are finished.**\n"
@@ -114,9 +120,8 @@ impl ComparisonReport<'_> {
         for policy in self.policies {
             let runs = reports_for(policy, self.finished).count();
             write!(out, "| {policy} | {runs} |")?;
-            for (_, decimals, metric) in COLUMNS {
-                let cell = mean(policy, self.finished, metric).map(|m| m.format(decimals));
-                write!(out, " {} |", cell.unwrap_or_else(|| "-".to_owned()))?;
+            for column in COLUMNS {
+                write!(out, " {} |", cell(policy, self.finished, column))?;
             }
             writeln!(out)?;
         }
@@ -129,14 +134,15 @@ impl ComparisonReport<'_> {
             return Ok(());
         };
         writeln!(out, "\nAverage JCT relative to `{first}`, seed by seed:\n")?;
+        let relative_jct = |run: &FinishedRun| {
+            let mut runs = self.finished.iter();
+            let baseline = runs.find(|other| other.policy == *first && other.seed == run.seed)?;
+            Some(run.report.avg_jct_s / baseline.report.avg_jct_s)
+        };
         for policy in others {
-            let ratios = self.finished.iter().filter(|run| run.policy == *policy);
-            let ratios: Vec<f64> = ratios
-                .filter_map(|run| {
-                    let mut runs = self.finished.iter();
-                    let base = runs.find(|r| r.policy == *first && r.seed == run.seed)?;
-                    Some(run.report.avg_jct_s / base.report.avg_jct_s)
-                })
+            let runs = self.finished.iter().filter(|run| run.policy == *policy);
+            let ratios: Vec<f64> = runs
+                .filter_map(relative_jct)
                 .filter(|ratio| ratio.is_finite())
                 .collect();
             if let Some(mean) = MeanEstimate::from_samples(&ratios) {

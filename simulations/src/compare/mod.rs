@@ -16,10 +16,12 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::Args;
 
+use crate::experiment::lending::LEND_PREFIX;
 use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, WorkloadOptions, bounds};
 use crate::load::TraceFormat;
 use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag};
+use colocation::ColocatedServices;
 use markdown::ComparisonReport;
 use runs::{FinishedRun, RunFailure};
 
@@ -63,25 +65,10 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
         "--policies: empty; hint: such as fifo,srtf"
     );
     output::check_report_path(&options.report)?;
-    let first = PreparedWorkload::open(&options.workload, &policies[0])?;
-    print_notes(&first.notes)?;
-    // Only Sia's workloads and lending policies make the loaded jobs depend on the policy.
-    let needs_reload = format == TraceFormat::Sia
-        || policies
-            .iter()
-            .any(|policy| policy.starts_with(crate::experiment::lending::LEND_PREFIX));
-    let mut workloads = vec![first];
-    for policy in &policies[1..] {
-        let next = if needs_reload {
-            PreparedWorkload::open(&options.workload, policy)?
-        } else {
-            workloads[0].clone().for_policy(policy)
-        };
-        workloads.push(next);
-    }
+    let workloads = open_workloads(&options.workload, format, &policies)?;
     let workload = &workloads[0];
-    let services =
-        colocation::ColocatedServices::open(&options.service, options.service_replicas, workload)?;
+    let services = ColocatedServices::open(&options.service, options.service_replicas, workload)?;
+
     let interrupt = InterruptFlag::install();
     let plan = runs::ComparisonPlan {
         workloads: &workloads,
@@ -91,15 +78,19 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     };
     let (finished, failed) = plan.run_all(&interrupt);
     let is_complete = finished.len() as u64 == policies.len() as u64 * options.seeds;
-    let services_table = services
-        .filter(|_| !interrupt.is_set())
-        .map(|services| services.table(&workloads, &policies, options.jobs, &interrupt));
-    let services_table = services_table.transpose()?.unwrap_or_default();
+    let services_table = match services {
+        Some(services) if !interrupt.is_set() => {
+            services.table(&workloads, &policies, options.jobs, &interrupt)?
+        }
+        _ => String::new(),
+    };
+
     write_report(
         options,
         &policies,
         workload,
-        (&finished, &failed),
+        &finished,
+        &failed,
         &services_table,
     )?;
     let mut out = std::io::stdout().lock();
@@ -108,11 +99,36 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     for failure in &failed {
         writeln!(std::io::stderr(), "error: {failure}")?;
     }
-    Ok(match (interrupt.is_set(), is_complete) {
-        (true, _) => ExitCode::from(EXIT_INTERRUPTED),
-        (false, true) => ExitCode::SUCCESS,
-        (false, false) => ExitCode::FAILURE,
-    })
+    if interrupt.is_set() {
+        Ok(ExitCode::from(EXIT_INTERRUPTED))
+    } else if is_complete {
+        Ok(ExitCode::SUCCESS)
+    } else {
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+/// Opens one workload for each of `policies`, which must not be empty.
+fn open_workloads(
+    options: &WorkloadOptions,
+    format: TraceFormat,
+    policies: &[String],
+) -> anyhow::Result<Vec<PreparedWorkload>> {
+    let first = PreparedWorkload::open(options, &policies[0])?;
+    print_notes(&first.notes)?;
+    // Only Sia's workloads and lending policies make the loaded jobs depend on the policy.
+    let needs_reload =
+        format == TraceFormat::Sia || policies.iter().any(|name| name.starts_with(LEND_PREFIX));
+    let mut workloads = vec![first];
+    for policy in &policies[1..] {
+        let next = if needs_reload {
+            PreparedWorkload::open(options, policy)?
+        } else {
+            workloads[0].clone().for_policy(policy)
+        };
+        workloads.push(next);
+    }
+    Ok(workloads)
 }
 
 /// Splits a list of policies. Commas also separate a policy's settings, so a bare `key=value` belongs to the preceding
@@ -120,12 +136,11 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
 fn split_policies(text: &str) -> Vec<String> {
     let mut policies: Vec<String> = Vec::new();
     for part in text.split(',').filter(|part| !part.trim().is_empty()) {
-        let has_name = part
-            .split('=')
-            .next()
-            .is_some_and(|head| head.contains([':', '+']));
+        let is_setting = part
+            .split_once('=')
+            .is_some_and(|(key, _)| !key.contains([':', '+']));
         match policies.last_mut() {
-            Some(last) if part.contains('=') && !has_name => {
+            Some(last) if is_setting => {
                 last.push(',');
                 last.push_str(part.trim());
             }
@@ -139,14 +154,14 @@ fn write_report(
     options: &CompareOptions,
     policies: &[String],
     workload: &PreparedWorkload,
-    (finished, failed): (&[FinishedRun], &[RunFailure]),
+    finished: &[FinishedRun],
+    failed: &[RunFailure],
     services_table: &str,
 ) -> anyhow::Result<()> {
-    let charts = plots::draw(policies, workload, finished)?;
-    let mut names = Vec::new();
-    for chart in &charts {
-        let name = output::write_plot(&options.report, &chart.name, &chart.svg)?;
-        names.push((chart.title.clone(), name));
+    let mut plot_files = Vec::new();
+    for plot in plots::draw(policies, workload, finished)? {
+        let file = output::write_plot(&options.report, &plot.name, &plot.svg)?;
+        plot_files.push((plot.title, file));
     }
     let report = ComparisonReport {
         policies,
@@ -155,7 +170,7 @@ fn write_report(
         load: options.workload.load,
         finished,
         failed,
-        plots: &names,
+        plots: &plot_files,
     };
     output::write(&options.report, |out| {
         report.write(out)?;

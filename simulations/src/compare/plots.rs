@@ -9,7 +9,7 @@ use plotters::coord::Shift;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
 
-use super::runs::FinishedRun;
+use super::runs::{FinishedRun, SeriesPoint};
 use crate::experiment::PreparedWorkload;
 
 /// The size of a plot, in pixels.
@@ -17,6 +17,9 @@ const PLOT_WIDTH: u32 = 960;
 const PLOT_HEIGHT: u32 = 540;
 /// Pixels to the left of a chart, for the y-axis labels.
 const LABEL_WIDTH: u32 = 76;
+const LEGEND_TOP: i32 = 42;
+/// Width of a legend entry without its name: the line sample and the gaps.
+const LEGEND_ENTRY_WIDTH: i32 = 56;
 const LEGEND_ROW_HEIGHT: i32 = 24;
 const MAX_CHAR_WIDTH: i32 = 9;
 const CDF_POINTS: usize = 400;
@@ -56,20 +59,17 @@ pub(super) fn draw(
         runs.iter()
             .find(|run| run.policy == *policy && run.seed == 0)
     };
-    let over_time = |value: fn(&(f64, f64, f64)) -> f64| {
-        let shown = policies
-            .iter()
-            .filter_map(|policy| first_run(policy).map(|run| (policy, run)));
-        let curves = shown.map(|(policy, run)| {
-            let points = run
-                .plot_data
-                .series
-                .iter()
-                .map(|point| (point.0 / 3_600.0, value(point)));
-            (policy.clone(), points.collect())
-        });
-        curves.collect::<Vec<NamedSeries>>()
+    let over_time = |value: fn(&SeriesPoint) -> f64| {
+        let mut curves: Vec<NamedSeries> = Vec::new();
+        for run in policies.iter().filter_map(first_run) {
+            let series = run.plot_data.series.iter();
+            let points = series.map(|point| (point.at_s / 3_600.0, value(point)));
+            curves.push((run.policy.clone(), points.collect()));
+        }
+        curves
     };
+    let pending = over_time(|point| point.pending_jobs);
+    let allocated = over_time(|point| point.allocated_share * 100.0);
     let mut plots = vec![
         plot(
             "jct",
@@ -77,12 +77,12 @@ pub(super) fn draw(
             |title| cdf_chart(title, &cdfs(policies, runs)),
         )?,
         plot("queue", "Pending jobs over time", |title| {
-            line_chart(title, "hours", "jobs", &over_time(|point| point.1))
+            line_chart(title, "hours", "jobs", &pending)
         })?,
         plot(
             "utilisation",
             "Allocated GPUs over time, in percent",
-            |title| line_chart(title, "hours", "%", &over_time(|point| point.2 * 100.0)),
+            |title| line_chart(title, "hours", "%", &allocated),
         )?,
     ];
     for policy in policies {
@@ -126,6 +126,7 @@ fn cdfs(policies: &[String], runs: &[FinishedRun]) -> Vec<NamedSeries> {
         let last = times.len().saturating_sub(1);
         let points = (0..=CDF_POINTS).filter_map(|step| {
             let jct_s = times.get(last * step / CDF_POINTS)?;
+            // A logarithmic axis cannot show 0.
             Some(((jct_s / 3_600.0).max(1e-4), step as f64 / CDF_POINTS as f64))
         });
         (policy.clone(), points.collect())
@@ -139,17 +140,17 @@ fn draw_heading<DB: DrawingBackend>(
     title: &str,
     names: &[&str],
 ) -> anyhow::Result<()> {
-    let text = |text: &str, x: i32, y: i32, size: i32| {
+    let draw_text = |text: &str, x: i32, y: i32, size: i32| {
         let style = ("sans-serif", size).into_font().color(&BLACK);
         let text = Text::new(text.to_owned(), (x, y), style);
         area.draw(&text).map_err(|_| draw_error("its heading"))
     };
-    text(title, LABEL_WIDTH as i32, 12, 20)?;
+    draw_text(title, LABEL_WIDTH as i32, 12, 20)?;
     for (index, (name, (x, y))) in names.iter().zip(legend_positions(names)).enumerate() {
         let stroke = line_style(index, names.len());
         let line = PathElement::new([(x, y + 8), (x + 24, y + 8)], stroke);
         area.draw(&line).map_err(|_| draw_error("its heading"))?;
-        text(name, x + 30, y, 15)?;
+        draw_text(name, x + 30, y, 15)?;
     }
     Ok(())
 }
@@ -157,14 +158,13 @@ fn draw_heading<DB: DrawingBackend>(
 /// Lays out the legend's entries, wrapping at the plot's width.
 fn legend_positions(names: &[&str]) -> Vec<(i32, i32)> {
     let mut x = LABEL_WIDTH as i32;
-    let mut y = 42;
+    let mut y = LEGEND_TOP;
     let mut positions = Vec::new();
     for name in names {
-        let width =
-            56 + MAX_CHAR_WIDTH * i32::try_from(name.chars().count()).unwrap_or(i32::MAX / 64);
+        let width = LEGEND_ENTRY_WIDTH + MAX_CHAR_WIDTH * name.chars().count() as i32;
         if x > LABEL_WIDTH as i32 && x + width > PLOT_WIDTH as i32 {
             x = LABEL_WIDTH as i32;
-            y = y + LEGEND_ROW_HEIGHT;
+            y += LEGEND_ROW_HEIGHT;
         }
         positions.push((x, y));
         x += width;
@@ -173,10 +173,10 @@ fn legend_positions(names: &[&str]) -> Vec<(i32, i32)> {
 }
 
 fn heading_height(names: &[&str]) -> u32 {
-    let last = legend_positions(names)
+    let legend_bottom = legend_positions(names)
         .last()
-        .map_or(42 - LEGEND_ROW_HEIGHT, |(_, y)| *y);
-    u32::try_from(last + LEGEND_ROW_HEIGHT + 4).unwrap_or(0)
+        .map_or(LEGEND_TOP, |(_, y)| y + LEGEND_ROW_HEIGHT);
+    u32::try_from(legend_bottom + 4).unwrap_or(0)
 }
 
 /// Earlier lines are wider, so that they stay visible under lines that coincide with them.
@@ -199,29 +199,56 @@ pub(crate) fn log_chart(
 ) -> anyhow::Result<String> {
     let xs = curves
         .iter()
-        .flat_map(|(_, points)| points.iter().map(|point| point.0));
-    let (low, high) = min_max(xs, (1e-2, 1.0));
+        .flat_map(|(_, points)| points.iter().map(|(x, _)| *x));
+    let (low, high) = min_max(xs).unwrap_or((1e-2, 1.0));
     let x_range = (low..high.max(low * 1.01)).log_scale();
     chart(title, axes, x_range, y_max, curves)
 }
 
 pub(crate) fn line_chart(
     title: &str,
-    x: &str,
-    y: &str,
+    x_label: &str,
+    y_label: &str,
     curves: &[NamedSeries],
 ) -> anyhow::Result<String> {
     let points = || curves.iter().flat_map(|(_, points)| points.iter());
-    let (left, right) = min_max(points().map(|point| point.0), (0.0, 1.0));
-    let (_, y_max) = min_max(points().map(|point| point.1), (0.0, 1.0));
+    let (left, right) = min_max(points().map(|(x, _)| *x)).unwrap_or((0.0, 1.0));
+    let (_, top) = min_max(points().map(|(_, y)| *y)).unwrap_or((0.0, 1.0));
     let x_range = left..right.max(left + 1e-3);
-    chart(title, [x, y], x_range, (y_max * 1.05).max(1e-3), curves)
+    let y_max = (top * 1.05).max(1e-3);
+    chart(title, [x_label, y_label], x_range, y_max, curves)
+}
+
+/// Renders an SVG with a title and a legend, below which `draw_chart` draws.
+fn render(
+    title: &str,
+    legend: &[&str],
+    draw_chart: impl FnOnce(&mut ChartBuilder<'_, '_, SVGBackend<'_>>) -> anyhow::Result<()>,
+) -> anyhow::Result<String> {
+    let mut svg = String::new();
+    {
+        let root = SVGBackend::with_string(&mut svg, (PLOT_WIDTH, PLOT_HEIGHT)).into_drawing_area();
+        root.fill(&WHITE).map_err(draw_error)?;
+        let (above, below) = root.split_vertically(heading_height(legend));
+        draw_heading(&above, title, legend)?;
+        let mut builder = ChartBuilder::on(&below);
+        builder
+            .margin_left(14)
+            .margin_right(24)
+            .margin_bottom(8)
+            .margin_top(8)
+            .x_label_area_size(48)
+            .y_label_area_size(LABEL_WIDTH);
+        draw_chart(&mut builder)?;
+        root.present().map_err(draw_error)?;
+    }
+    Ok(svg)
 }
 
 /// Draws a line chart with its title and legend.
 fn chart<X>(
     title: &str,
-    [x, y]: [&str; 2],
+    [x_label, y_label]: [&str; 2],
     x_range: X,
     y_max: f64,
     curves: &[NamedSeries],
@@ -231,26 +258,15 @@ where
     X::CoordDescType: ValueFormatter<f64>,
 {
     let names: Vec<&str> = curves.iter().map(|(name, _)| name.as_str()).collect();
-    let mut svg = String::new();
-    {
-        let root = SVGBackend::with_string(&mut svg, (PLOT_WIDTH, PLOT_HEIGHT)).into_drawing_area();
-        root.fill(&WHITE).map_err(draw_error)?;
-        let (above, below) = root.split_vertically(heading_height(&names));
-        draw_heading(&above, title, &names)?;
-        let mut chart = ChartBuilder::on(&below)
-            .margin_left(14)
-            .margin_right(24)
-            .margin_bottom(8)
-            .margin_top(8)
-            .x_label_area_size(48)
-            .y_label_area_size(LABEL_WIDTH)
+    render(title, &names, |builder| {
+        let mut chart = builder
             .build_cartesian_2d(x_range, 0.0..y_max)
             .map_err(draw_error)?;
         let decimals = if y_max <= 1.0 { 1 } else { 0 };
         chart
             .configure_mesh()
-            .x_desc(x)
-            .y_desc(y)
+            .x_desc(x_label)
+            .y_desc(y_label)
             .x_labels(12)
             .max_light_lines(0)
             .bold_line_style(BLACK.mix(0.15))
@@ -272,9 +288,8 @@ where
                 chart.draw_series(line).map_err(draw_error)?;
             }
         }
-        root.present().map_err(draw_error)?;
-    }
-    Ok(svg)
+        Ok(())
+    })
 }
 
 /// Formats a number without trailing zeros.
@@ -313,30 +328,23 @@ fn gantt(
     let from = bars.first().map_or(0.0, |(span, _)| hours(span.start_ms));
     let last_ms = bars.iter().map(|(span, _)| span.end_ms).max().unwrap_or(0);
     let to = hours(cut_ms.unwrap_or(last_ms)).max(from + 1e-3);
+
     let nodes = workload.config.cluster.all_nodes();
     let total_gpus: usize = nodes.map(|node| node.gpus.len()).sum();
-    let caption = match (rows.len() < total_gpus, cut_ms.is_some()) {
-        (false, false) => title.to_owned(),
-        (true, false) => format!("{title} (the first {} GPUs)", rows.len()),
-        (false, true) => format!("{title} (the first {to:.1} h)"),
-        (true, true) => format!(
-            "{title} (the first {} GPUs, the first {to:.1} h)",
-            rows.len()
-        ),
-    };
-    let mut svg = String::new();
-    {
-        let root = SVGBackend::with_string(&mut svg, (PLOT_WIDTH, PLOT_HEIGHT)).into_drawing_area();
-        root.fill(&WHITE).map_err(draw_error)?;
-        let (above, below) = root.split_vertically(heading_height(&[]));
-        draw_heading(&above, &caption, &[])?;
-        let mut chart = ChartBuilder::on(&below)
-            .margin_left(14)
-            .margin_right(24)
-            .margin_bottom(8)
-            .margin_top(8)
-            .x_label_area_size(48)
-            .y_label_area_size(LABEL_WIDTH)
+    let mut cuts = Vec::new();
+    if rows.len() < total_gpus {
+        cuts.push(format!("the first {} GPUs", rows.len()));
+    }
+    if cut_ms.is_some() {
+        cuts.push(format!("the first {to:.1} h"));
+    }
+    let mut caption = title.to_owned();
+    if !cuts.is_empty() {
+        caption += &format!(" ({})", cuts.join(", "));
+    }
+
+    render(&caption, &[], |builder| {
+        let mut chart = builder
             .build_cartesian_2d(from..to, 0.0..rows.len().max(1) as f64)
             .map_err(draw_error)?;
         let mut mesh = chart.configure_mesh();
@@ -352,9 +360,8 @@ fn gantt(
         let pixel = (to - from) / f64::from(PLOT_WIDTH);
         let bars = bars.iter().map(|(span, row)| bar(span, *row, to, pixel));
         chart.draw_series(bars).map_err(draw_error)?;
-        root.present().map_err(draw_error)?;
-    }
-    Ok(svg)
+        Ok(())
+    })
 }
 
 fn hours(ms: u64) -> f64 {
@@ -376,14 +383,9 @@ fn bar(span: &TimelineSpan, row: usize, to: f64, pixel: f64) -> Rectangle<(f64, 
     Rectangle::new([(start, low), (end - gap, low + height)], colour.filled())
 }
 
-/// Returns `fallback` if there are no values.
-fn min_max(values: impl Iterator<Item = f64>, fallback: (f64, f64)) -> (f64, f64) {
-    let bounds = values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| {
+fn min_max(values: impl Iterator<Item = f64>) -> Option<(f64, f64)> {
+    let (low, high) = values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| {
         (low.min(value), high.max(value))
     });
-    if bounds.0.is_finite() {
-        bounds
-    } else {
-        fallback
-    }
+    low.is_finite().then_some((low, high))
 }

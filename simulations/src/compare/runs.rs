@@ -1,6 +1,7 @@
 //! Runs every combination of policy and seed in parallel.
 
-use berth_world::workload_sim::TimelineSpan;
+use berth_types::FinalOutcome;
+use berth_world::workload_sim::{OccupancyPoint, SimOutcome, TimelineSpan};
 use thiserror::Error;
 
 use crate::experiment::{PreparedWorkload, RunReport, measure};
@@ -34,10 +35,16 @@ pub struct FinishedRun {
 pub struct PlotData {
     /// Job completion times, sorted.
     pub jct_s: Vec<f64>,
-    /// Time in seconds, pending jobs, and the share of GPUs allocated.
-    pub series: Vec<(f64, f64, f64)>,
+    pub series: Vec<SeriesPoint>,
     /// GPU allocations; empty except for the first seed.
     pub timeline: Vec<TimelineSpan>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct SeriesPoint {
+    pub at_s: f64,
+    pub pending_jobs: f64,
+    pub allocated_share: f64,
 }
 
 #[derive(Clone, Debug, Error)]
@@ -53,17 +60,17 @@ impl ComparisonPlan<'_> {
     /// Runs everything, or until Ctrl-C, which discards the runs in progress. Results are ordered by policy and seed,
     /// whatever the number of threads.
     pub fn run_all(&self, interrupt: &InterruptFlag) -> (Vec<FinishedRun>, Vec<RunFailure>) {
-        let seeds = 0..self.seeds;
-        let pairs = self
-            .policies
-            .iter()
-            .flat_map(|policy| seeds.clone().map(move |seed| (policy, seed)));
-        let cases: Vec<(&String, u64)> = pairs.collect();
+        let mut cases: Vec<(&String, u64)> = Vec::new();
+        for policy in self.policies {
+            cases.extend((0..self.seeds).map(|seed| (policy, seed)));
+        }
         let mut bar = ProgressReporter::new(cases.len() as u64, "runs");
         let work = |index: usize, run_progress: &WorkProgress| {
-            self.run_one(cases[index].0, cases[index].1, interrupt, run_progress)
+            let (policy, seed) = cases[index];
+            self.run_one(policy, seed, interrupt, run_progress)
         };
         let results = in_parallel(self.threads, cases.len(), interrupt, &mut bar, work);
+
         let mut finished = Vec::new();
         let mut failed = Vec::new();
         for (index, result) in results {
@@ -95,40 +102,46 @@ impl ComparisonPlan<'_> {
         let measured = measure(&workload, policy.as_mut(), seed, &mut |progress| {
             run_progress.set(progress.finished, progress.jobs);
             interrupt.control_flow()
-        });
-        let measured = measured.map_err(|error| error.to_string())?;
-        let ended = measured.outcome.jobs.iter().filter(|job| {
-            job.outcome != Some(berth_types::FinalOutcome::Rejected) && job.end_ms.is_some()
-        });
-        let mut jct_s: Vec<f64> = ended
-            .map(|job| job.end_ms.unwrap_or(0).saturating_sub(job.submit_ms) as f64 / 1_000.0)
-            .collect();
-        jct_s.sort_by(f64::total_cmp);
-        let points = measured.outcome.series.points();
-        let step = points.len().div_ceil(SERIES_POINTS).max(1);
-        let series = points.chunks(step).map(|chunk| {
-            let count = chunk.len() as f64;
-            let waiting: f64 = chunk.iter().map(|point| point.waiting).sum();
-            let used: f64 = chunk.iter().map(|point| point.used_milligpu).sum();
-            let total: f64 = used + chunk.iter().map(|point| point.free_milligpu).sum::<f64>();
-            let at_s = chunk
-                .first()
-                .map_or(0.0, |point| point.at_ms as f64 / 1_000.0);
-            (
-                at_s,
-                waiting / count,
-                if total > 0.0 { used / total } else { 0.0 },
-            )
-        });
+        })
+        .map_err(|error| error.to_string())?;
         Ok(FinishedRun {
             policy: name.to_owned(),
             seed,
-            plot_data: PlotData {
-                jct_s,
-                series: series.collect(),
-                timeline: measured.outcome.timeline.clone(),
-            },
+            plot_data: PlotData::new(&measured.outcome),
             report: RunReport::new(&measured, &workload, false),
         })
+    }
+}
+
+impl PlotData {
+    fn new(outcome: &SimOutcome) -> Self {
+        let mut jct_s = Vec::new();
+        for job in &outcome.jobs {
+            if let Some(end_ms) = job.end_ms
+                && job.outcome != Some(FinalOutcome::Rejected)
+            {
+                jct_s.push(end_ms.saturating_sub(job.submit_ms) as f64 / 1_000.0);
+            }
+        }
+        jct_s.sort_by(f64::total_cmp);
+        let points = outcome.series.points();
+        let step = points.len().div_ceil(SERIES_POINTS).max(1);
+        Self {
+            jct_s,
+            series: points.chunks(step).map(average).collect(),
+            timeline: outcome.timeline.clone(),
+        }
+    }
+}
+
+/// Averages consecutive points, of which there must be at least one.
+fn average(points: &[OccupancyPoint]) -> SeriesPoint {
+    let pending: f64 = points.iter().map(|point| point.waiting).sum();
+    let used: f64 = points.iter().map(|point| point.used_milligpu).sum();
+    let total = used + points.iter().map(|point| point.free_milligpu).sum::<f64>();
+    SeriesPoint {
+        at_s: points[0].at_ms as f64 / 1_000.0,
+        pending_jobs: pending / points.len() as f64,
+        allocated_share: if total > 0.0 { used / total } else { 0.0 },
     }
 }

@@ -19,22 +19,21 @@ pub struct MeanEstimate {
 impl MeanEstimate {
     /// Assumes independent, roughly normal values. Returns `None` if there are none.
     pub fn from_samples(values: &[f64]) -> Option<Self> {
-        let count = values.len() as f64;
         if values.is_empty() {
             return None;
         }
+        let count = values.len() as f64;
         let mean = values.iter().sum::<f64>() / count;
         let degrees = values.len() - 1;
         if degrees == 0 {
-            let half_width = None;
-            return Some(Self { mean, half_width });
+            return Some(Self {
+                mean,
+                half_width: None,
+            });
         }
         let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
         let standard_error = (squares / degrees as f64 / count).sqrt();
-        let quantile = T_QUANTILES
-            .get(degrees - 1)
-            .copied()
-            .unwrap_or(NORMAL_QUANTILE);
+        let quantile = T_QUANTILES.get(degrees - 1).unwrap_or(&NORMAL_QUANTILE);
         Some(Self {
             mean,
             half_width: Some(quantile * standard_error),
@@ -58,19 +57,13 @@ mod tests {
 
     #[test]
     fn confidence_interval_uses_students_t() {
-        let mean =
-            MeanEstimate::from_samples(&[1.0, 2.0, 3.0, 4.0, 5.0]).expect("there are values");
-        assert_eq!(mean.mean, 3.0);
-        // sd 1.5811, standard error 0.70711, t(4) 2.776
-        assert!((mean.half_width.expect("five values") - 1.9629).abs() < 1e-3);
+        let estimate = |values: &[f64]| MeanEstimate::from_samples(values).unwrap();
+        let of_five = estimate(&[1.0, 2.0, 3.0, 4.0, 5.0]);
+        assert_eq!(of_five.mean, 3.0);
+        // The standard deviation is 1.5811, the standard error 0.70711, and t(4) is 2.776.
+        assert!((of_five.half_width.unwrap() - 1.9629).abs() < 1e-3);
         assert_eq!(MeanEstimate::from_samples(&[]), None);
-        assert_eq!(
-            MeanEstimate::from_samples(&[7.0]).map(|m| m.format(1)),
-            Some("7.0".into())
-        );
-        assert_eq!(
-            MeanEstimate::from_samples(&[7.0, 7.0]).map(|m| m.format(1)),
-            Some("7.0".into())
-        );
+        assert_eq!(estimate(&[7.0]).format(1), "7.0");
+        assert_eq!(estimate(&[7.0, 7.0]).format(1), "7.0");
     }
 }

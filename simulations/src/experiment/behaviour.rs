@@ -71,15 +71,22 @@ impl JobBehaviourMix {
         if let Some(users) = self.users {
             assign_users(jobs, users);
         }
-        let jobs = (0u64..).zip(jobs);
-        for (index, job) in jobs.filter(|(_, job)| matches!(job.truth, JobTruth::Rigid(_))) {
+        for (index, job) in (0u64..).zip(jobs) {
+            if !matches!(job.truth, JobTruth::Rigid(_)) {
+                continue;
+            }
+            // Each stride is coprime to 100, so any 100 consecutive jobs take every percentile once.
+            let checkpoint_percentile = index * 61 % 100;
+            let requeue_percentile = (index * 43 + 50) % 100;
+            let misstating_percentile = (index * 29 + 25) % 100;
+
             let spec = Arc::make_mut(&mut job.spec);
-            if index * 61 % 100 < self.own_schedule {
+            if checkpoint_percentile < self.own_schedule {
                 spec.labels
                     .insert(OWN_SCHEDULE_LABEL.to_owned(), String::new());
             }
             // Select from the other end, so that the two shares overlap only if they must.
-            if 99 - index * 61 % 100 < self.no_checkpoints {
+            if 99 - checkpoint_percentile < self.no_checkpoints {
                 spec.labels
                     .insert(NO_CHECKPOINTS_LABEL.to_owned(), String::new());
             }
@@ -89,21 +96,22 @@ impl JobBehaviourMix {
             if self.time_limits != TimeLimitMode::Enforced {
                 spec.time_limit_ms = 0;
             }
-            if (index * 43 + 50) % 100 < self.no_requeue {
+            if requeue_percentile < self.no_requeue {
                 spec.restart.requeue = Some(false);
             }
-            if (index * 29 + 25) % 100 < self.misstated {
+            if misstating_percentile < self.misstated {
                 MISSTATING_USER.clone_into(&mut spec.user);
-                // Use letters, because names that differ only in digits count as one job family.
-                spec.name = index
-                    .to_string()
-                    .bytes()
-                    .map(|digit| char::from(digit - b'0' + b'g'))
-                    .collect();
+                spec.name = unique_name(index);
                 spec.expected_ms = CLAIMED_MS;
             }
         }
     }
+}
+
+/// Spells `index` in letters, because names that differ only in digits count as one job family.
+fn unique_name(index: u64) -> String {
+    let letter = |digit: u8| char::from(digit - b'0' + b'g');
+    index.to_string().bytes().map(letter).collect()
 }
 
 fn assign_users(jobs: &mut [TraceJob], users: u32) {

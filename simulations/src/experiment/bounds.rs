@@ -7,6 +7,7 @@
 
 use anyhow::ensure;
 
+use super::lending::LEND_PREFIX;
 use super::workload::policy_by_name;
 use crate::load::TraceFormat;
 
@@ -28,12 +29,12 @@ impl IdealBound {
     /// Parses `alone`, or `sia-true` or `sia-oracle` with optional settings of `sia`. Returns `None` for any other
     /// name.
     pub fn from_name(name: &str) -> Option<Self> {
-        let (head, _) = name.split_once(':').unwrap_or((name, ""));
         if name == "alone" {
             return Some(Self::Alone);
         }
-        ORACLE_NAMES.contains(&head).then(|| Self::Oracle {
-            policy: format!("sia{}", &name[head.len()..]),
+        let (base, settings) = name.split_at(name.find(':').unwrap_or(name.len()));
+        ORACLE_NAMES.contains(&base).then(|| Self::Oracle {
+            policy: format!("sia{settings}"),
         })
     }
 }
@@ -45,10 +46,7 @@ impl IdealBound {
 pub fn validate_name(name: &str, format: TraceFormat) -> anyhow::Result<()> {
     match IdealBound::from_name(name) {
         None => {
-            policy_by_name(
-                name.strip_prefix(super::lending::LEND_PREFIX)
-                    .unwrap_or(name),
-            )?;
+            policy_by_name(name.strip_prefix(LEND_PREFIX).unwrap_or(name))?;
         }
         Some(IdealBound::Alone) => {}
         Some(IdealBound::Oracle { policy }) => {

@@ -84,7 +84,6 @@ impl StopCosts {
 
 impl fmt::Display for StopCosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let format_ms = |ms: u64| humantime::format_duration(Duration::from_millis(ms));
         let restart = humantime::format_duration(self.restart_cost);
         write!(f, "a stopped job needs {restart} to restart, and ")?;
         match self.checkpoint_every {
@@ -92,7 +91,7 @@ impl fmt::Display for StopCosts {
             CheckpointInterval::Ms(ms) => write!(
                 f,
                 "a node failure loses the work since the last checkpoint, saved every {}",
-                format_ms(ms)
+                humantime::format_duration(Duration::from_millis(ms))
             ),
             CheckpointInterval::Never => write!(f, "loses all its work"),
         }
@@ -113,7 +112,7 @@ mod tests {
     fn default_matches_command_line_defaults() {
         let command = StopCosts::augment_args(clap::Command::new("run"));
         let parsed = StopCosts::from_arg_matches(&command.get_matches_from(["run"]));
-        assert_eq!(parsed.expect("all have defaults"), StopCosts::default());
+        assert_eq!(parsed.unwrap(), StopCosts::default());
     }
 
     #[test]
@@ -127,9 +126,7 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(text.parse(), expected, "{text}");
         }
-        let error = "30"
-            .parse::<CheckpointInterval>()
-            .expect_err("it has no unit");
+        let error = "30".parse::<CheckpointInterval>().unwrap_err();
         assert!(error.contains("such as 30m"), "{error}");
     }
 }

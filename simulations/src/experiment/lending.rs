@@ -7,6 +7,8 @@ use clap::{Args, ValueEnum};
 
 /// A prefix of a policy's name that enables lending of idle GPUs, as masters do.
 pub const LEND_PREFIX: &str = "lend+";
+/// Coprime to 100, so that stepping by it selects a percentage of the jobs evenly and deterministically.
+const SELECTION_STRIDE: u64 = 37;
 
 /// What jobs can do about their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
@@ -51,12 +53,11 @@ impl ResizeOptions {
             return;
         }
         config.scaling = ScalingModel::Doubling;
-        let jobs = Arc::make_mut(&mut config.trace).jobs.iter_mut();
-        // The selection is evenly spread and deterministic.
-        let chosen = (0u64..)
-            .zip(jobs)
-            .filter(|(index, _)| index * 37 % 100 < u64::from(self.growing));
-        for (_, job) in chosen.filter(|(_, job)| matches!(job.truth, JobTruth::Rigid(_))) {
+        for (index, job) in (0u64..).zip(&mut Arc::make_mut(&mut config.trace).jobs) {
+            let is_selected = index * SELECTION_STRIDE % 100 < u64::from(self.growing);
+            if !is_selected || !matches!(job.truth, JobTruth::Rigid(_)) {
+                continue;
+            }
             let spec = Arc::make_mut(&mut job.spec);
             if let [group] = spec.groups.as_mut_slice()
                 && group.resources.milligpu > 0

@@ -40,16 +40,14 @@ pub fn measure(
         _ => workload_sim::run(&config, &mut timed, on_progress)?,
     };
     let wall_s = started.elapsed().as_secs_f64();
-    let bound = workload.bound.as_ref();
     Ok(MeasuredRun {
-        policy: bound.map_or_else(|| policy_name(&timed), |(name, _)| name.clone()),
+        policy: match &workload.bound {
+            Some((name, _)) => name.clone(),
+            None => timed.name().to_owned(),
+        },
         outcome,
         decision_ms_p50: timed.percentile_ms(50),
         decision_ms_p99: timed.percentile_ms(99),
         wall_s,
     })
-}
-
-fn policy_name(policy: &dyn Policy) -> String {
-    policy.name().to_owned()
 }

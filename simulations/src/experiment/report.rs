@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use berth_planner::policy::POOL_LABEL;
-use berth_types::{FinalOutcome, MILLI, TimeClass};
+use berth_types::{FinalOutcome, GroupSpec, MILLI, TimeClass};
 use berth_world::workload_sim::{PoolUsage, SimCluster, SimJobOutcome, SimPoolConfig};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
@@ -18,7 +20,9 @@ const HOUR_MS: f64 = 3_600_000.0;
 /// One GPU-second in milli-GPU milliseconds.
 const GPU_SECOND: f64 = 1e6;
 /// Cumulative demands at which packing runs are compared, in percent of the cluster.
-const PACKING_DEMANDS: std::ops::RangeInclusive<u64> = 80..=130;
+const PACKING_DEMANDS: RangeInclusive<u64> = 80..=130;
+/// The demands that the terminal table shows.
+const SHOWN_DEMANDS: [u64; 6] = [80, 90, 95, 100, 110, 130];
 
 /// A run as JSON. Times are in seconds, shares from 0 to 1.
 #[derive(Clone, Debug, Serialize)]
@@ -160,16 +164,17 @@ pub struct JobRow {
 impl RunReport {
     pub fn new(measured: &MeasuredRun, workload: &PreparedWorkload, per_job: bool) -> Self {
         let config = &workload.config;
-        let metrics = measured
-            .outcome
-            .metrics(&measured.policy, &config.trace.name);
-        let capacity = config.cluster.milligpu();
-        let packed = PACKING_DEMANDS
-            .filter(|_| workload.packing)
-            .filter_map(|demand| {
-                let allocated = measured.outcome.gpu_allocation_at(demand, capacity)?;
-                Some((PercentKey(demand), allocated))
-            });
+        let outcome = &measured.outcome;
+        let metrics = outcome.metrics(&measured.policy, &config.trace.name);
+        let mut gpu_allocation_at = BTreeMap::new();
+        if workload.packing {
+            let capacity = config.cluster.milligpu();
+            for demand in PACKING_DEMANDS {
+                if let Some(allocated) = outcome.gpu_allocation_at(demand, capacity) {
+                    gpu_allocation_at.insert(PercentKey(demand), allocated);
+                }
+            }
+        }
         Self {
             policy: metrics.policy,
             trace: metrics.trace,
@@ -180,10 +185,9 @@ impl RunReport {
             p90_jct_s: metrics.p90_jct_s,
             p99_jct_s: metrics.p99_jct_s,
             avg_queue_s: metrics.avg_queue_s,
-            waits: WaitReport::simulated(&config.trace, &measured.outcome),
+            waits: WaitReport::simulated(&config.trace, outcome),
             recorded_waits: workload.recorded_waits.clone(),
-            timed_out: measured
-                .outcome
+            timed_out: outcome
                 .jobs
                 .iter()
                 .filter(|job| job.outcome == Some(FinalOutcome::TimedOut))
@@ -199,10 +203,10 @@ impl RunReport {
             decision_ms_p99: measured.decision_ms_p99,
             rounds: metrics.rounds,
             wall_s: measured.wall_s,
-            interrupted: measured.outcome.stopped_early,
-            nodes: NodesReport::new(&measured.outcome.nodes, &config.cluster),
-            requests: RequestsReport::new(&measured.outcome.jobs),
-            gpu_allocation_at: packed.collect(),
+            interrupted: outcome.stopped_early,
+            nodes: NodesReport::new(&outcome.nodes, &config.cluster),
+            requests: RequestsReport::new(&outcome.jobs),
+            gpu_allocation_at,
             per_job: per_job.then(|| job_rows(measured, workload)),
         }
     }
@@ -223,19 +227,12 @@ impl RunReport {
             ("queue time, mean", format_time(self.avg_queue_s)),
         ];
         table.add_rows(rows.map(|(name, value)| [name.to_owned(), value]));
-        table.add_rows(
-            self.waits
-                .rows(format_time)
-                .into_iter()
-                .map(<[String; 2]>::from),
-        );
+        self.waits.add_rows(table);
         if let Some(WaitReport { all, .. }) = &self.recorded_waits {
             table.add_row(["recorded queue time, mean", &format_time(all.mean_s)]);
             table.add_row(["  longest", &format_time(all.longest_s)]);
-            table.add_row([
-                "  bounded slowdown",
-                &format!("{:.1}", all.bounded_slowdown),
-            ]);
+            let slowdown = format!("{:.1}", all.bounded_slowdown);
+            table.add_row(["  bounded slowdown", &slowdown]);
         }
     }
 
@@ -244,44 +241,39 @@ impl RunReport {
         let mut table = Table::new();
         table.load_style(UTF8_BORDERS_ONLY);
         self.add_job_rows(&mut table);
-        let share = |share: f64| format!("{:.1} %", share * 100.0);
+        let percent = |share: f64| format!("{:.1} %", share * 100.0);
+        let hours = |hours: f64| format!("{hours:.1}");
+        let millis = |ms: f64| format!("{ms:.3} ms");
         let rows = [
             ("makespan", format_time(self.makespan_s)),
-            ("GPU hours allocated", format!("{:.1}", self.gpu_hours)),
-            ("  share of capacity", share(self.gpu_utilisation)),
-            (
-                "  lost to repeated work",
-                format!("{:.1}", self.lost_gpu_hours),
-            ),
+            ("GPU hours allocated", hours(self.gpu_hours)),
+            ("  share of capacity", percent(self.gpu_utilisation)),
+            ("  lost to repeated work", hours(self.lost_gpu_hours)),
             ("restarts per job", format!("{:.2}", self.restarts_per_job)),
-            ("fragmentation", share(self.fragmentation)),
+            ("fragmentation", percent(self.fragmentation)),
             ("decisions", self.decisions.to_string()),
-            ("  each, median", format!("{:.3} ms", self.decision_ms_p50)),
-            (
-                "  each, 99th percentile",
-                format!("{:.3} ms", self.decision_ms_p99),
-            ),
+            ("  each, median", millis(self.decision_ms_p50)),
+            ("  each, 99th percentile", millis(self.decision_ms_p99)),
             ("rounds", self.rounds.to_string()),
             ("wall-clock time", format!("{:.2} s", self.wall_s)),
         ];
-        for (name, value) in rows {
-            table.add_row([name.to_owned(), value]);
-        }
+        table.add_rows(rows.map(|(name, value)| [name.to_owned(), value]));
+
         if let Some(nodes) = &self.nodes {
-            table.add_row(["node-hours".to_owned(), format!("{:.1}", nodes.node_hours)]);
+            table.add_row(["node-hours".to_owned(), hours(nodes.node_hours)]);
             table.add_row(["  cost".to_owned(), format!("{:.2}", nodes.cost)]);
         }
         if let Some(requests) = &self.requests {
             let unserved = requests.unserved / requests.asked.max(f64::MIN_POSITIVE);
-            table.add_row(["requests not served".to_owned(), share(unserved)]);
+            table.add_row(["requests not served".to_owned(), percent(unserved)]);
         }
         if self.interrupted {
             let notice = "partial results: Ctrl-C ended the run early";
             table.add_row(["interrupted", notice]);
         }
-        for (demand, allocated) in &self.gpu_allocation_at {
-            if matches!(demand.0, 80 | 90 | 95 | 100 | 110 | 130) {
-                let name = format!("GPUs allocated at {} % demand", demand.0);
+        for (PercentKey(demand), allocated) in &self.gpu_allocation_at {
+            if SHOWN_DEMANDS.contains(demand) {
+                let name = format!("GPUs allocated at {demand} % demand");
                 table.add_row([name, format!("{allocated:.2} %")]);
             }
         }
@@ -289,17 +281,17 @@ impl RunReport {
     }
 }
 
-fn format_time(seconds: f64) -> String {
-    let whole = std::time::Duration::from_secs(seconds.max(0.0) as u64);
+pub(crate) fn format_time(seconds: f64) -> String {
+    let whole = Duration::from_secs(seconds.max(0.0) as u64);
     format!("{seconds:.1} s ({})", humantime::format_duration(whole))
 }
 
 impl RequestsReport {
     fn new(jobs: &[SimJobOutcome]) -> Option<Self> {
-        let served = jobs.iter().filter_map(|job| job.requests);
-        let requests = served.map(|served| Self {
-            asked: served.received,
-            unserved: served.received - served.served,
+        let services = jobs.iter().filter_map(|job| job.requests);
+        let requests = services.map(|counts| Self {
+            asked: counts.received,
+            unserved: counts.received - counts.served,
         });
         requests.reduce(|sum, next| Self {
             asked: sum.asked + next.asked,
@@ -317,8 +309,11 @@ impl NodesReport {
             members.count() > pool.min_nodes as usize
         };
         let can_change = !cluster.spare_nodes.is_empty() || cluster.pools.iter().any(can_shrink);
+        if !is_priced && !can_change {
+            return None;
+        }
         let pools = nodes.iter().filter(|usage| !usage.pool.is_empty());
-        (is_priced || can_change).then(|| Self {
+        Some(Self {
             node_hours: nodes
                 .iter()
                 .map(|usage| usage.node_ms as f64 / HOUR_MS)
@@ -344,17 +339,12 @@ impl PoolReport {
 }
 
 fn job_rows(measured: &MeasuredRun, workload: &PreparedWorkload) -> Vec<JobRow> {
+    let min_gpus = |group: &GroupSpec| {
+        f64::from(group.min_workers) * f64::from(group.resources.milligpu) / f64::from(MILLI)
+    };
     let jobs = workload.config.trace.jobs.iter();
     let rows = jobs.zip(&measured.outcome.jobs).map(|(job, outcome)| {
-        let gpus = job
-            .spec
-            .groups
-            .iter()
-            .map(|group| {
-                f64::from(group.min_workers) * f64::from(group.resources.milligpu)
-                    / f64::from(MILLI)
-            })
-            .sum();
+        let gpus = job.spec.groups.iter().map(min_gpus).sum();
         JobRow::new(outcome, &job.spec.user, gpus)
     });
     rows.collect()

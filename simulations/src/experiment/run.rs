@@ -46,6 +46,7 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
     workload.config.checks = options.check;
     let mut policy = workload.policy(&options.policy)?;
     print_notes(&workload.notes)?;
+
     let jobs = workload.config.trace.jobs.len() as u64;
     let mut bar = ProgressReporter::new(jobs, "jobs");
     let interrupt = InterruptFlag::install();
@@ -55,6 +56,8 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
         interrupt.control_flow()
     })?;
     drop(bar);
+
+    // A backup replayed at its recorded load can be checked against what really happened.
     if options.workload.format()? == TraceFormat::Berth && options.workload.load == 1.0 {
         let recorded = RecordedCompletions::read(&options.workload.trace)?;
         print_notes(&[recorded.compare(&measured.outcome, 0).to_string()])?;
@@ -80,7 +83,8 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
 /// Prints notes, such as what a loader skipped, to standard error.
 pub(crate) fn print_notes(notes: &[String]) -> std::io::Result<()> {
     let mut stderr = std::io::stderr().lock();
-    notes
-        .iter()
-        .try_for_each(|note| writeln!(stderr, "note: {note}"))
+    for note in notes {
+        writeln!(stderr, "note: {note}")?;
+    }
+    Ok(())
 }

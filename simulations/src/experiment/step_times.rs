@@ -1,16 +1,16 @@
 //! `--steps`: how long a step of elastic jobs takes, by family, GPU model and shape.
 //!
 //! ```toml
-//! [usual.a100]            # a family, or `usual` for those that are not named; then a GPU model as the cluster calls it
+//! [usual.a100]            # a family (`usual` for all others), then a GPU model of the cluster
 //! compute = 0.10          # seconds of a step
 //! local = 0.003           # synchronising two workers of one node
 //! local_each = 0.0029     # each further one
 //! wide = 0.009            # the same across nodes
 //! wide_each = 0.006
-//! overlap = 1.5           # 1 if computing and synchronising do not overlap, which is so if nothing is said
+//! overlap = 1.5           # the default, 1, means that computing and synchronising do not overlap
 //! ```
-//! The form is that of Pollux (OSDI 2021, section 3.2). A recorded duration is the time on the fewest GPUs that a job asks for, on
-//! the listed GPU model whose speed in the cluster is 1, or else on the first.
+//! The form is that of Pollux (OSDI 2021, section 3.2). A recorded duration is the time on the fewest GPUs that a job
+//! asks for, on the listed GPU model whose speed in the cluster is 1, or else on the first.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,12 +36,23 @@ struct StepTimeEntry {
     wide: f64,
     #[serde(default)]
     wide_each: f64,
-    #[serde(default = "one")]
+    #[serde(default = "no_overlap")]
     overlap: f64,
 }
 
-fn one() -> f64 {
+fn no_overlap() -> f64 {
     1.0
+}
+
+impl StepTimeEntry {
+    fn is_valid(&self) -> bool {
+        let is_duration = |seconds: f64| seconds.is_finite() && seconds >= 0.0;
+        let sync_times = [self.local, self.local_each, self.wide, self.wide_each];
+        self.compute.is_finite()
+            && self.compute > 0.0
+            && sync_times.into_iter().all(is_duration)
+            && self.overlap.is_finite()
+    }
 }
 
 /// Step times by job family and GPU model.
@@ -59,16 +70,8 @@ impl StepTimeTable {
         for (family, models) in families {
             let mut steps = BTreeMap::new();
             for (model, entry) in models {
-                let times = [
-                    entry.compute,
-                    entry.local,
-                    entry.local_each,
-                    entry.wide,
-                    entry.wide_each,
-                ];
-                let is_valid = times.iter().all(|time| time.is_finite() && *time >= 0.0);
                 ensure!(
-                    is_valid && entry.compute > 0.0 && entry.overlap.is_finite(),
+                    entry.is_valid(),
                     "{}: {family}.{model}: a time is negative, or `compute` is 0; hint: seconds of a step",
                     file_name()
                 );
@@ -98,8 +101,8 @@ impl StepTimeTable {
         for job in &mut trace.jobs {
             let family = job.spec.labels.get("family").unwrap_or(&job.spec.name);
             let steps = self.0.get(family).or_else(|| self.0.get(DEFAULT_FAMILY));
-            if let Some(model) =
-                steps.and_then(|steps| elastic_model(job, steps, cluster, overhead))
+            if let Some(steps) = steps
+                && let Some(model) = elastic_model(job, steps, cluster, overhead)
             {
                 job.truth = JobTruth::Model(Arc::new(ElasticModel(Arc::new(model))));
             }

@@ -20,20 +20,19 @@ impl std::fmt::Debug for TimedPolicy<'_> {
 
 impl<'p> TimedPolicy<'p> {
     pub fn new(policy: &'p mut dyn Policy) -> Self {
-        let durations_ns = Vec::new();
         Self {
             policy,
-            durations_ns,
+            durations_ns: Vec::new(),
         }
     }
 
     /// A percentile of the decision times: the sorted value at `floor(percent / 100 * n)`, or 0 without decisions.
     pub fn percentile_ms(&mut self, percent: usize) -> f64 {
-        let last = self.durations_ns.len().saturating_sub(1);
-        let index = (self.durations_ns.len() * percent / 100).min(last);
-        if self.durations_ns.is_empty() {
+        let count = self.durations_ns.len();
+        if count == 0 {
             return 0.0;
         }
+        let index = (count * percent / 100).min(count - 1);
         let (_, nanos, _) = self.durations_ns.select_nth_unstable(index);
         *nanos as f64 / 1e6
     }

@@ -3,8 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use berth_types::MILLI;
+use berth_types::units::pluralise;
 use berth_world::workload_sim::{JobTruth, SimOutcome, TraceJob, WorkloadTrace};
+use comfy_table::Table;
 use serde::Serialize;
+
+use super::report::format_time;
 
 /// Shorter runtimes count as this long in the bounded slowdown (Feitelson et al., JSSPP 1997).
 const SLOWDOWN_BOUND_MS: u64 = 10_000;
@@ -40,35 +44,35 @@ struct WaitSample<'t> {
 
 impl WaitReport {
     pub fn simulated(trace: &WorkloadTrace, outcome: &SimOutcome) -> Self {
-        let samples = trace
-            .jobs
-            .iter()
-            .zip(&outcome.jobs)
-            .filter_map(|(job, outcome)| {
-                let end_ms = outcome.first_start_ms.and(outcome.end_ms)?;
-                Some(WaitSample {
+        let mut samples = Vec::new();
+        for (job, result) in trace.jobs.iter().zip(&outcome.jobs) {
+            if result.first_start_ms.is_some()
+                && let Some(end_ms) = result.end_ms
+            {
+                samples.push(WaitSample {
                     job,
-                    wait_ms: end_ms.saturating_sub(outcome.submit_ms + outcome.placed_ms),
-                    run_ms: outcome.placed_ms,
-                })
-            });
-        Self::from_samples(samples.collect())
+                    wait_ms: end_ms.saturating_sub(result.submit_ms + result.placed_ms),
+                    run_ms: result.placed_ms,
+                });
+            }
+        }
+        Self::from_samples(samples)
     }
 
     /// Summarises the waits that a log recorded, by job key. Returns `None` if there are none.
     pub fn recorded(trace: &WorkloadTrace, waits_ms: &HashMap<String, u64>) -> Option<Self> {
-        let samples: Vec<_> = trace
-            .jobs
-            .iter()
-            .filter_map(|job| match job.truth {
-                JobTruth::Rigid(rigid) => Some(WaitSample {
+        let mut samples = Vec::new();
+        for job in &trace.jobs {
+            if let JobTruth::Rigid(rigid) = job.truth
+                && let Some(&wait_ms) = waits_ms.get(&job.key)
+            {
+                samples.push(WaitSample {
                     job,
-                    wait_ms: *waits_ms.get(&job.key)?,
+                    wait_ms,
                     run_ms: rigid.run_ms,
-                }),
-                JobTruth::Model(_) => None,
-            })
-            .collect();
+                });
+            }
+        }
         (!samples.is_empty()).then(|| Self::from_samples(samples))
     }
 
@@ -84,33 +88,28 @@ impl WaitReport {
         }
     }
 
-    /// Rows for a table of two columns.
-    pub(super) fn rows(&self, format_time: impl Fn(f64) -> String) -> Vec<(String, String)> {
-        let mut rows = vec![("  longest".to_owned(), format_time(self.all.longest_s))];
-        for (gpus, waits) in self.by_width.iter().filter(|_| self.by_width.len() > 1) {
-            let width = match gpus {
-                0..=2 => berth_types::units::pluralise(*gpus, "GPU"),
-                _ => format!("{} to {gpus} GPUs", gpus / 2 + 1),
-            };
-            rows.push((format!("  mean with {width}"), format_time(waits.mean_s)));
+    /// Adds the waits to a table of two columns.
+    pub(super) fn add_rows(&self, table: &mut Table) {
+        table.add_row(["  longest", &format_time(self.all.longest_s)]);
+        if self.by_width.len() > 1 {
+            for (gpus, waits) in &self.by_width {
+                let width = match gpus {
+                    0..=2 => pluralise(*gpus, "GPU"),
+                    _ => format!("{} to {gpus} GPUs", gpus / 2 + 1),
+                };
+                table.add_row([format!("  mean with {width}"), format_time(waits.mean_s)]);
+            }
         }
         let mut means_s: Vec<_> = self.by_user.values().map(|waits| waits.mean_s).collect();
         means_s.sort_by(f64::total_cmp);
-        if let [_, .., worst_s] = means_s[..] {
-            rows.push((
-                "  mean of the median user".to_owned(),
-                format_time(means_s[means_s.len() / 2]),
-            ));
-            rows.push((
-                "  mean of the worst-off user".to_owned(),
-                format_time(worst_s),
-            ));
+        if means_s.len() > 1 {
+            let median_s = means_s[means_s.len() / 2];
+            let worst_s = means_s[means_s.len() - 1];
+            table.add_row(["  mean of the median user", &format_time(median_s)]);
+            table.add_row(["  mean of the worst-off user", &format_time(worst_s)]);
         }
-        rows.push((
-            "bounded slowdown, mean".to_owned(),
-            format!("{:.1}", self.all.bounded_slowdown),
-        ));
-        rows
+        let slowdown = format!("{:.1}", self.all.bounded_slowdown);
+        table.add_row(["bounded slowdown, mean", &slowdown]);
     }
 }
 
@@ -134,9 +133,8 @@ fn summarise(sorted: &[WaitSample<'_>]) -> WaitSummary {
     };
     let wait_s = |sample: &WaitSample<'_>| sample.wait_ms as f64 / 1000.0;
     let slowdown = |sample: &WaitSample<'_>| {
-        ((sample.wait_ms as f64 + sample.run_ms as f64)
-            / sample.run_ms.max(SLOWDOWN_BOUND_MS) as f64)
-            .max(1.0)
+        let completion_ms = sample.wait_ms as f64 + sample.run_ms as f64;
+        (completion_ms / sample.run_ms.max(SLOWDOWN_BOUND_MS) as f64).max(1.0)
     };
     let jobs = sorted.len();
     WaitSummary {

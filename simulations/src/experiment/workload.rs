@@ -11,14 +11,15 @@ use berth_policy::packing::TypicalWorkload;
 use berth_policy::{Fifo, PolicyNameError};
 use berth_types::{DEFAULT_QUEUE, GpuSharing};
 use berth_world::workload_sim::{
-    FaultConfig, RoundSchedule, RuntimeVisibility, ScalingModel, SimCluster, SimSettings, TraceJob,
-    WorkloadTrace,
+    FaultConfig, GuaranteeMode, RoundSchedule, RuntimeVisibility, ScalingModel, SimCluster,
+    SimSettings, TraceJob, WorkloadTrace,
 };
 use clap::{Args, ValueEnum};
 
+use super::behaviour::JobBehaviourMix;
 use super::bounds::IdealBound;
 use super::costs::StopCosts;
-use super::lending::LEND_PREFIX;
+use super::lending::{LEND_PREFIX, ResizeOptions};
 use super::step_times::StepTimeTable;
 use super::waits::WaitReport;
 use crate::cluster;
@@ -32,6 +33,8 @@ use crate::reproduce::sia;
 
 /// Highest factor on the arrival rate.
 const MAX_LOAD: f64 = 1e6;
+/// Sia's published round interval.
+const SIA_ROUND_MS: u64 = 60_000;
 
 /// Printed when the node ranks of an arrival order are replaced.
 const RANKS_NOTE: &str = "the order's node ranks are those that FGD's simulator draws if nothing else draws; the published \
@@ -97,20 +100,19 @@ pub struct WorkloadOptions {
     pub costs: StopCosts,
     /// What they can do about their size.
     #[command(flatten)]
-    pub resizing: super::lending::ResizeOptions,
+    pub resizing: ResizeOptions,
     /// What they and their users do that the trace does not record.
     #[command(flatten)]
-    pub habits: super::behaviour::JobBehaviourMix,
+    pub habits: JobBehaviourMix,
     /// Run the policy as published, without the scheduling guarantees that masters enforce.
     #[arg(long)]
     pub no_guarantees: bool,
 }
 
 fn parse_sharing(text: &str) -> Result<GpuSharing, String> {
-    let found = GpuSharing::ALL
+    GpuSharing::ALL
         .into_iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(text));
-    found
+        .find(|(name, _)| name.eq_ignore_ascii_case(text))
         .map(|(_, sharing)| sharing)
         .ok_or_else(|| "`off`, `user` or `all`".to_owned())
 }
@@ -136,11 +138,8 @@ fn needs_growth_note(cluster: &SimCluster, trace: &WorkloadTrace) -> Option<Stri
         spare_nodes: Vec::new(),
         ..cluster.clone()
     });
-    let jobs = trace.jobs.iter();
-    match jobs
-        .filter(|job| initial.never_fits(&job.spec).is_some())
-        .count()
-    {
+    let needs_growth = |job: &&TraceJob| initial.never_fits(&job.spec).is_some();
+    match trace.jobs.iter().filter(needs_growth).count() {
         0 => None,
         jobs => Some(format!(
             "{jobs} jobs only fit once pools have grown, and never start here; hint: a policy such as autoscale+fifo"
@@ -186,18 +185,19 @@ impl PreparedWorkload {
         let (mut cluster, faults) = open_cluster(options, format)?;
         let mut limits = ClusterLimits::from_cluster(&cluster);
         limits.skip_oversized = options.skip_oversized;
-        let (reading, round) = match format {
+        let (sia_options, default_round) = match format {
             TraceFormat::Sia => sia_settings(policy),
             _ => (SiaOptions::default(), None),
         };
         let extras = LoadOptions {
             profiles: options.profiles.clone(),
             arrivals: options.arrivals.clone().zip(options.arrival_seed),
-            sia_options: reading,
+            sia_options,
         };
         let source = InputSource::open_with_progress(&options.trace)?;
         let loaded = load::load(format, source, &extras, &limits)?;
         check_not_empty(&loaded, &options.trace)?;
+
         let mut notes = load_notes(&loaded);
         if options.format.is_none() {
             notes.insert(0, format!("read as --format {}", format.name()));
@@ -209,15 +209,16 @@ impl PreparedWorkload {
             }
             arrivals.sort_nodes(&mut cluster)?;
         }
-        if !policy.contains("autoscale") {
-            notes.extend(needs_growth_note(&cluster, &loaded.trace));
+        if !policy.contains("autoscale")
+            && let Some(note) = needs_growth_note(&cluster, &loaded.trace)
+        {
+            notes.push(note);
         }
-        let typical = TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec));
+
         let trace = scale_arrivals(loaded.trace, options.load, options.first);
-        let mut workload = Self::new(cluster, trace);
+        let mut workload = Self::new(cluster, trace).for_policy(policy);
         workload.notes = notes;
         workload.recorded_waits = WaitReport::recorded(&workload.config.trace, &loaded.waits_ms);
-        workload = workload.for_policy(policy);
         workload.config.faults = faults;
         if let Some(file) = &options.interference {
             let path = match file {
@@ -226,9 +227,9 @@ impl PreparedWorkload {
             };
             load::interference::apply(&path, &mut workload.config)?;
         }
-        workload.typical = typical;
+        workload.typical = TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec));
         workload.packing = extras.arrivals.is_some();
-        if let Some(round) = options.round.or(round) {
+        if let Some(round) = options.round.or(default_round) {
             let ms = u64::try_from(round.as_millis()).unwrap_or(u64::MAX);
             ensure!(
                 ms > 0,
@@ -263,12 +264,8 @@ impl PreparedWorkload {
             notes.extend(OutageTrace::read(path)?.apply(config));
         }
         if let Some(scope) = options.share_gpus {
-            let queues = config
-                .cluster
-                .queues
-                .keys()
-                .cloned()
-                .chain([DEFAULT_QUEUE.to_owned()]);
+            let configured = config.cluster.queues.keys().cloned();
+            let queues = configured.chain([DEFAULT_QUEUE.to_owned()]);
             config.share_gpus = queues.map(|name| (name, scope)).collect();
         }
         Ok(())
@@ -278,7 +275,7 @@ impl PreparedWorkload {
     fn apply_job_options(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
         options.habits.apply(&mut self.config);
         if options.no_guarantees || self.packing {
-            self.config.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
+            self.config.guarantees = GuaranteeMode::Off;
         }
         // In a packing run no job stops, so none restarts.
         if !self.packing {
@@ -344,12 +341,12 @@ pub fn policy_by_name(name: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
 fn sia_settings(policy: &str) -> (SiaOptions, Option<Duration>) {
     let inner = policy.rsplit('+').next().unwrap_or(policy);
     let name = inner.split(':').next().unwrap_or(inner);
-    let (reading, round_ms) = match sia::policy_setup(name) {
-        Ok((reading, round_ms, _)) => (reading, round_ms),
-        Err(_) if IdealBound::from_name(name).is_some() => (SiaOptions::default(), 60_000),
-        Err(_) => (SiaOptions::rigid(), 60_000),
+    let (options, round_ms) = match sia::policy_setup(name) {
+        Ok((options, round_ms, _)) => (options, round_ms),
+        Err(_) if IdealBound::from_name(name).is_some() => (SiaOptions::default(), SIA_ROUND_MS),
+        Err(_) => (SiaOptions::rigid(), SIA_ROUND_MS),
     };
-    (reading, Some(Duration::from_millis(round_ms)))
+    (options, Some(Duration::from_millis(round_ms)))
 }
 
 /// Opens the cluster of `--cluster`, or else that of the backup.
@@ -398,8 +395,9 @@ pub(crate) fn load_notes(loaded: &LoadedTrace) -> Vec<String> {
             loaded.oversized
         ));
     }
-    let skipped = loaded.skipped.iter();
-    notes.extend(skipped.map(|(reason, count)| format!("rows left out: {count}, {reason}")));
+    for (reason, count) in &loaded.skipped {
+        notes.push(format!("rows left out: {count}, {reason}"));
+    }
     let bad = &loaded.bad_rows;
     if bad.count > 0 {
         notes.push(format!("rows left out: {}, cannot be read", bad.count));

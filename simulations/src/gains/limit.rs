@@ -37,7 +37,9 @@ impl StressAxis {
         max_hours: f64,
         completion: impl Fn(GainsTrial) -> anyhow::Result<Option<f64>>,
     ) -> anyhow::Result<StressLimit> {
-        let (mut good, mut bad) = self.range();
+        let (easiest, hardest) = self.range();
+        let mut good = easiest;
+        let mut bad = hardest;
         let mut points = Vec::new();
         for _ in 0..BISECTION_STEPS {
             let percent = f64::from(good * bad).sqrt().round() as u32;
@@ -45,15 +47,17 @@ impl StressAxis {
                 Self::Load => GainsTrial::Load(side, percent),
                 Self::Nodes => GainsTrial::Nodes(side, percent),
             })?;
-            points.extend(mean_hours.map(|hours| (f64::from(percent), hours)));
-            if mean_hours.is_some_and(|hours| hours <= max_hours) {
-                good = percent
-            } else {
-                bad = percent
+            if let Some(hours) = mean_hours {
+                points.push((f64::from(percent), hours));
+            }
+            match mean_hours {
+                Some(hours) if hours <= max_hours => good = percent,
+                _ => bad = percent,
             }
         }
-        points.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let percent = (good != self.range().0 && bad != self.range().1).then_some(good);
+        points.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+        let is_bracketed = good != easiest && bad != hardest;
+        let percent = is_bracketed.then_some(good);
         Ok(StressLimit { percent, points })
     }
 }
@@ -75,6 +79,7 @@ mod tests {
                 .percent
         };
         assert!(matches!(limit(200.0), Some(192..=200)));
-        assert_eq!((limit(10.0), limit(10_000.0)), (None, None));
+        assert_eq!(limit(10.0), None, "every run is too slow");
+        assert_eq!(limit(10_000.0), None, "every run is fast enough");
     }
 }

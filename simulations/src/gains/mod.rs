@@ -60,11 +60,11 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     let Some(runs) = run_each(&GainsTrial::independent(), options.jobs, &interrupt, run)? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
-    let baseline = runs[&GainsTrial::Recorded(ComparedScheduler::Plain)].completion;
-    let max_hours = TOLERANCE
-        * baseline.context(
-            "some jobs never end under fifo; hint: --skip-oversized, or another --cluster",
-        )?;
+
+    let baseline_hours = runs[&GainsTrial::Recorded(ComparedScheduler::Plain)]
+        .completion
+        .context("some jobs never end under fifo; hint: --skip-oversized, or another --cluster")?;
+    let max_hours = TOLERANCE * baseline_hours;
     let searches = [ComparedScheduler::Berth, ComparedScheduler::Plain]
         .map(|side| [(side, StressAxis::Load), (side, StressAxis::Nodes)]);
     let search = |(side, axis): (ComparedScheduler, StressAxis)| {
@@ -75,6 +75,7 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     let Some(limits) = run_each(searches.as_flattened(), options.jobs, &interrupt, search)? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
     let table = report::write(&bench, &runs, &limits)?;
     let mut out = std::io::stdout().lock();
     writeln!(out, "{table}\nreport: {}", options.report.display())?;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 
 use super::limit::{StressAxis, StressLimit, TOLERANCE};
-use super::search::{EPOCHS, REDUCTION, RUNGS, TRIALS, WORKERS};
+use super::search::{EPOCHS, EarlyStopping, REDUCTION, RUNGS, TRIALS, WORKERS};
+use super::trials::ComparedScheduler::{Berth, Plain};
 use super::trials::{
     ComparedScheduler, GANG_DAYS, GANG_NODES, GainsBench, GainsTrial, SEARCHES, TrialResult,
 };
@@ -33,12 +34,8 @@ impl ClaimedGain {
     fn percent(claim: &'static str, target: f64, measured: Option<f64>, definition: &str) -> Self {
         Self {
             claim,
-            measured: measured.map(|measured| {
-                (
-                    format!("{:.0} %", measured.round() + 0.0),
-                    measured >= target,
-                )
-            }),
+            // Adding zero turns -0 into 0.
+            measured: measured.map(|gain| (format!("{:.0} %", gain.round() + 0.0), gain >= target)),
             definition: definition.to_owned(),
             is_assumed: false,
         }
@@ -55,19 +52,18 @@ impl ClaimedGain {
     }
 }
 
+/// By how many percent Berth's value is below the baseline's.
+fn reduction(plain: Option<f64>, berth: Option<f64>) -> Option<f64> {
+    Some(100.0 * (1.0 - berth? / plain?))
+}
+
 fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedGain> {
-    let sides = |trial: fn(ComparedScheduler) -> GainsTrial| {
-        [ComparedScheduler::Plain, ComparedScheduler::Berth].map(|side| results[&trial(side)])
-    };
-    let [plain, berth] = sides(GainsTrial::Recorded);
-    let reduction = |plain: Option<f64>, berth: Option<f64>| Some(100.0 * (1.0 - berth? / plain?));
+    let plain = results[&GainsTrial::Recorded(Plain)];
+    let berth = results[&GainsTrial::Recorded(Berth)];
     let limit = |side, axis| limits[&(side, axis)].percent.map(f64::from);
-    let reduction_at = |axis| {
-        reduction(
-            limit(ComparedScheduler::Plain, axis),
-            limit(ComparedScheduler::Berth, axis),
-        )
-    };
+    let reduction_at = |axis| reduction(limit(Plain, axis), limit(Berth, axis));
+    let (_, max_load) = StressAxis::Load.range();
+    let (_, min_nodes) = StressAxis::Nodes.range();
     let utilisation_gain =
         (plain.utilisation > 0.0).then(|| 100.0 * (berth.utilisation / plain.utilisation - 1.0));
     vec![
@@ -77,8 +73,7 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
             reduction_at(StressAxis::Load).map(|reduction| -reduction),
             &format!(
                 "The highest arrival rate at which the mean completion time is at most {TOLERANCE} times the baseline's at the \
-                 recorded rate. The search is accurate to 4 %, and goes up to {} % of the recorded rate.",
-                StressAxis::Load.range().1
+                 recorded rate. The search is accurate to 4 %, and goes up to {max_load} % of the recorded rate."
             ),
         ),
         ClaimedGain::percent(
@@ -92,9 +87,8 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
             35.0,
             reduction_at(StressAxis::Nodes),
             &format!(
-                "The fewest nodes that meet the same bound on completion time, searched down to {} % of the cluster. The gains in \
-                 resources, throughput and latency are alternatives, and do not add up.",
-                StressAxis::Nodes.range().1
+                "The fewest nodes that meet the same bound on completion time, searched down to {min_nodes} % of the cluster. \
+                 The gains in resources, throughput and latency are alternatives, and do not add up."
             ),
         ),
         ClaimedGain::percent(
@@ -108,15 +102,8 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
 
 /// The gains in hyperparameter search time, with early stopping under Berth only and under both schedulers.
 fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
-    let reduction = |plain_stops_early| {
-        let hours = |side, stops_early| results[&GainsTrial::Search(side, stops_early)].search;
-        Some(
-            100.0
-                * (1.0
-                    - hours(ComparedScheduler::Berth, true)?
-                        / hours(ComparedScheduler::Plain, plain_stops_early)?),
-        )
-    };
+    let hours = |side, stopping| results[&GainsTrial::Search(side, stopping)].search;
+    let berth_hours = hours(Berth, EarlyStopping::On);
     let definition = format!(
         "Mean duration of {SEARCHES} hyperparameter searches among the other jobs, each with {TRIALS} one-hour trials on {WORKERS} \
          GPUs. The baseline runs every trial to its end. Under Berth, one trial in {REDUCTION} goes on after each of the epochs \
@@ -126,13 +113,13 @@ fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
         ClaimedGain::percent(
             "80 % less time for a search",
             80.0,
-            reduction(false),
+            reduction(hours(Plain, EarlyStopping::Off), berth_hours),
             &definition,
         ),
         ClaimedGain::percent(
             "the same if the baseline stops trials early, too",
             80.0,
-            reduction(true),
+            reduction(hours(Plain, EarlyStopping::On), berth_hours),
             "The scheduler's own part of that gain. Early stopping is the search library's work, under any scheduler.",
         ),
     ]
@@ -149,16 +136,14 @@ fn scaling_gains(results: &TrialResults) -> [ClaimedGain; 2] {
         Some(speed(results, side, nodes)? / speed(results, side, base_nodes)?)
     };
     let loss = |side| ratio(side, 8, 4).map(|speedup| 100.0 * (1.0 - speedup / 2.0));
-    let losses = loss(ComparedScheduler::Berth).zip(loss(ComparedScheduler::Plain));
-    let speedup = ratio(ComparedScheduler::Berth, 8, 1);
+    let losses = loss(Berth).zip(loss(Plain));
+    let speedup = ratio(Berth, 8, 1);
     [
         ClaimedGain {
             claim: "no loss of efficiency from 4 to 8 nodes",
             measured: losses.map(|(berth, plain)| {
-                (
-                    format!("{berth:.1} % lost (plain: {plain:.1} %)"),
-                    berth <= 0.0,
-                )
+                let text = format!("{berth:.1} % lost (plain: {plain:.1} %)");
+                (text, berth <= 0.0)
             }),
             definition: format!(
                 "Per-node speed of one job that runs alone for {GANG_DAYS} days. Twice the nodes are assumed to be {DOUBLING_SPEEDUP} times \
@@ -212,16 +197,15 @@ fn comparison_table(results: &TrialResults) -> String {
     let mut text = "| side | mean completion, h | GPUs held by jobs | their GPU-hours | of those not productive | GPU-hours of services | \
                     requests missed |\n| --- | --- | --- | --- | --- | --- | --- |\n"
         .to_owned();
-    for side in [ComparedScheduler::Plain, ComparedScheduler::Berth] {
+    for side in [Plain, Berth] {
         let result = results[&GainsTrial::Recorded(side)];
         let services = result
             .services
             .map(|(hours, missed)| format!("{hours:.0} | {:.2} %", 100.0 * missed));
+        let completion = result.completion.map(|hours| format!("{hours:.2}"));
         text += &format!(
             "| {side:?} | {} | {:.1} % | {:.0} | {:.0} | {} |\n",
-            result
-                .completion
-                .map_or("-".to_owned(), |hours| format!("{hours:.2}")),
+            completion.as_deref().unwrap_or("-"),
             100.0 * result.utilisation,
             result.gpu_hours_of_jobs,
             result.gpu_hours_lost,
@@ -237,12 +221,11 @@ fn draw_plots(
     limits: &StressLimits,
 ) -> anyhow::Result<[(&'static str, &'static str, String); 3]> {
     let curves = |axis| {
-        [ComparedScheduler::Plain, ComparedScheduler::Berth]
-            .map(|side| (format!("{side:?}"), limits[&(side, axis)].points.clone()))
+        [Plain, Berth].map(|side| (format!("{side:?}"), limits[&(side, axis)].points.clone()))
     };
     let load = curves(StressAxis::Load);
     let nodes = curves(StressAxis::Nodes);
-    let speeds = [ComparedScheduler::Plain, ComparedScheduler::Berth].map(|side| {
+    let speeds = [Plain, Berth].map(|side| {
         let points = GANG_NODES
             .iter()
             .filter_map(|nodes| Some((f64::from(*nodes), speed(results, side, *nodes)?)));
@@ -298,8 +281,8 @@ pub(super) fn write(
     text += &format!("\n{}", describe_setup(bench));
     let report = &bench.options.report;
     for (name, title, svg) in draw_plots(results, limits)? {
-        let name = output::write_plot(report, name, &svg)?;
-        text += &format!("\n![{title}](<{name}>)\n");
+        let file = output::write_plot(report, name, &svg)?;
+        text += &format!("\n![{title}](<{file}>)\n");
     }
     output::write(report, |out| out.write_all(text.as_bytes()))?;
     Ok(table)

@@ -14,20 +14,32 @@ pub(super) const REDUCTION: usize = 4;
 /// Standard deviation of a trial's score at a rung, where that of its final score is 1.
 const NOISE: f64 = 0.5;
 
-pub(super) fn worker_busy_ms(stops_early: bool, seed: u64) -> [u64; WORKERS] {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum EarlyStopping {
+    Off,
+    On,
+}
+
+/// Simulates a search, and returns for how long each worker runs trials.
+pub(super) fn worker_busy_ms(stopping: EarlyStopping, seed: u64) -> [u64; WORKERS] {
     let mut rng = ScalingRng::new(seed, 15);
-    let mut scores = RUNGS.map(|_| Vec::new());
+    let mut scores_by_rung = RUNGS.map(|_| Vec::new());
     let mut workers = [0; WORKERS];
     for _ in 0..TRIALS {
         let quality = rng.normal();
-        let stop = RUNGS.iter().zip(&mut scores).find_map(|(epochs, others)| {
+        let mut epochs = EPOCHS;
+        for (rung, scores) in RUNGS.into_iter().zip(&mut scores_by_rung) {
             let score = quality + NOISE * rng.normal();
-            others.push(score);
-            let better = others.iter().filter(|other| **other > score).count();
-            (stops_early && better >= (others.len() / REDUCTION).max(1)).then_some(*epochs)
-        });
+            scores.push(score);
+            let rank = scores.iter().filter(|other| **other > score).count();
+            let survivors = (scores.len() / REDUCTION).max(1);
+            if stopping == EarlyStopping::On && rank >= survivors {
+                epochs = rung;
+                break;
+            }
+        }
         if let Some(first_free) = workers.iter_mut().min() {
-            *first_free += TRIAL_MS * stop.unwrap_or(EPOCHS) / EPOCHS;
+            *first_free += TRIAL_MS * epochs / EPOCHS;
         }
     }
     workers
@@ -39,9 +51,10 @@ mod tests {
 
     #[test]
     fn early_stopping_saves_most_of_the_work_and_still_finishes_a_trial() {
-        assert_eq!(worker_busy_ms(false, 1), [8 * TRIAL_MS; WORKERS]);
+        let exhaustive = worker_busy_ms(EarlyStopping::Off, 1);
+        assert_eq!(exhaustive, [8 * TRIAL_MS; WORKERS]);
         for seed in 0..20 {
-            let workers = worker_busy_ms(true, seed);
+            let workers = worker_busy_ms(EarlyStopping::On, seed);
             assert!(workers.iter().sum::<u64>() < 20 * TRIAL_MS, "{workers:?}");
             assert!(workers.iter().any(|ms| *ms >= TRIAL_MS), "{workers:?}");
         }

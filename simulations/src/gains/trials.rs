@@ -6,13 +6,15 @@ use std::sync::Arc;
 use anyhow::ensure;
 use berth_types::{FinalOutcome, GroupSpec, JobSpec, MILLI, TimeClass, WorkerResources};
 use berth_world::workload_sim::{
-    JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, RestartMechanism, SimOutcome, SimProgress,
-    TraceJob,
+    JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, RestartMechanism, SimJobOutcome,
+    SimOutcome, SimProgress, SimSettings, TraceJob,
 };
 
-use super::{GainsOptions, search};
-use crate::compare::colocation::{ColocatedServices, is_replica};
+use super::GainsOptions;
+use super::search::{EarlyStopping, worker_busy_ms};
+use crate::compare::colocation::{ColocatedServices, ReplicaMode, is_replica};
 use crate::experiment::lending::LEND_PREFIX;
+use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, measure};
 use crate::output::InterruptFlag;
 
@@ -40,8 +42,8 @@ pub(super) enum GainsTrial {
     Load(ComparedScheduler, u32),
     /// The cluster keeps this percentage of its nodes.
     Nodes(ComparedScheduler, u32),
-    /// Adds hyperparameter searches. The flag enables early stopping.
-    Search(ComparedScheduler, bool),
+    /// Adds hyperparameter searches.
+    Search(ComparedScheduler, EarlyStopping),
     /// A single job on this many nodes.
     Gang(ComparedScheduler, u32),
 }
@@ -49,9 +51,9 @@ pub(super) enum GainsTrial {
 impl GainsTrial {
     /// The trials that do not depend on another trial's result.
     pub(super) fn independent() -> Vec<Self> {
-        let mut trials = vec![Self::Search(ComparedScheduler::Plain, false)];
+        let mut trials = vec![Self::Search(ComparedScheduler::Plain, EarlyStopping::Off)];
         for side in [ComparedScheduler::Berth, ComparedScheduler::Plain] {
-            trials.extend([Self::Recorded(side), Self::Search(side, true)]);
+            trials.extend([Self::Recorded(side), Self::Search(side, EarlyStopping::On)]);
             trials.extend(GANG_NODES.map(|nodes| Self::Gang(side, nodes)));
         }
         trials
@@ -96,22 +98,24 @@ pub(super) struct GainsBench<'o> {
 impl<'o> GainsBench<'o> {
     pub(super) fn open(options: &'o GainsOptions) -> anyhow::Result<Self> {
         let mut workload = PreparedWorkload::open(&options.workload, "fifo")?;
+        // Reject an unknown policy before any trial runs.
         workload.policy(&options.policy)?;
-        crate::experiment::run::print_notes(&workload.notes)?;
+        print_notes(&workload.notes)?;
         let services =
             ColocatedServices::open(&options.service, options.service_replicas, &workload)?;
         let jobs = &mut Arc::make_mut(&mut workload.config.trace).jobs;
         if let Some(services) = &services {
             jobs.retain(|job| job.submit_ms < services.span_ms.end);
         }
-        let ends = [jobs.first(), jobs.last()].map(|job| job.map_or(0, |job| job.submit_ms));
+        let first_ms = jobs.first().map_or(0, |job| job.submit_ms);
+        let last_ms = jobs.last().map_or(0, |job| job.submit_ms);
+        let is_usable = |job: &TraceJob| run_ms(job).is_some() && job.spec.starts.after.is_empty();
         ensure!(
-            ends[1] - ends[0] >= HOUR_MS
-                && (jobs.iter())
-                    .all(|job| run_ms(job).is_some() && job.spec.starts.after.is_empty()),
+            last_ms - first_ms >= HOUR_MS && jobs.iter().all(is_usable),
             "--trace: the jobs must arrive over at least an hour, have recorded durations, and have no dependencies; hint: such as \
              the output of sacct"
         );
+
         let faults = &mut workload.config.faults;
         let has_faults =
             faults.default.has_any() || faults.by_node.values().any(NodeFaultRates::has_any);
@@ -125,13 +129,13 @@ impl<'o> GainsBench<'o> {
         });
         if let Some(assumed) = assumed_faults {
             faults.default = assumed;
-            faults.by_node = Default::default();
+            faults.by_node.clear();
         }
         Ok(Self {
             options,
             workload,
             services,
-            span_ms: ends[0]..ends[1],
+            span_ms: first_ms..last_ms,
             assumed_faults,
         })
     }
@@ -144,59 +148,21 @@ impl<'o> GainsBench<'o> {
         interrupt: &InterruptFlag,
     ) -> anyhow::Result<TrialResult> {
         let mut workload = self.workload.clone();
-        let config = &mut workload.config;
-        let mut jobs = self.jobs(trial);
-        let longest_ms = jobs.iter().filter_map(run_ms).max().unwrap_or(0);
-        // Bound the run, because faults never stop and a job may fit nowhere.
-        config.until_ms =
-            Some(self.span_ms.end + 10 * (self.span_ms.end - self.span_ms.start + longest_ms));
-        if trial.side() == ComparedScheduler::Plain {
-            let groups = jobs
-                .iter_mut()
-                .flat_map(|job| &mut Arc::make_mut(&mut job.spec).groups);
-            groups.for_each(|group| group.max_workers = group.min_workers);
-        }
-        Arc::make_mut(&mut config.trace).jobs = jobs;
-        let policy = match trial.side() {
-            ComparedScheduler::Plain => {
-                config.mechanism = RestartMechanism::Cold;
-                config.share_gpus = Default::default();
-                config.overheads.default.eviction_loses_work = true;
-                "fifo"
-            }
-            ComparedScheduler::Berth => {
-                if !matches!(trial, GainsTrial::Gang(..)) {
-                    self.options.workload.resizing.apply(config, LEND_PREFIX);
-                }
-                &self.options.policy
-            }
+        self.configure(&mut workload.config, trial);
+        let mut policy = match trial.side() {
+            ComparedScheduler::Plain => workload.policy("fifo")?,
+            ComparedScheduler::Berth => workload.policy(&self.options.policy)?,
         };
-        if let GainsTrial::Nodes(_, percent) = trial {
-            // Remove nodes evenly, so that each pool keeps its share.
-            let mut positions = (0u64..).map(|node| node * u64::from(percent) % 100);
-            let nodes = &mut Arc::make_mut(&mut config.cluster).nodes;
-            nodes.retain(|_| positions.next() < Some(percent.into()));
-        }
-        let services = self
-            .services
-            .as_ref()
-            .filter(|_| !matches!(trial, GainsTrial::Gang(..)));
-        if let Some(services) = services {
-            let is_scaled = usize::from(trial.side() == ComparedScheduler::Berth);
-            Arc::make_mut(&mut config.trace).jobs =
-                services.with_replicas(&config.trace.jobs, is_scaled);
-        }
-        config.timeline = matches!(trial, GainsTrial::Recorded(_));
-        let mut policy = workload.policy(policy)?;
-        let mut budget_ms =
-            max_hours * (self.workload.config.trace.jobs.len() as u64 * HOUR_MS) as f64;
+
+        let job_count = self.workload.config.trace.jobs.len() as u64;
+        let mut budget_ms = max_hours * (job_count * HOUR_MS) as f64;
         let mut last_ms = 0;
         let mut last_pending = 0;
         let on_progress = &mut |progress: SimProgress| {
-            let pending =
-                std::mem::replace(&mut last_pending, progress.waiting).min(progress.waiting);
-            budget_ms -= pending as f64
-                * (progress.now_ms - std::mem::replace(&mut last_ms, progress.now_ms)) as f64;
+            let pending = progress.waiting.min(last_pending);
+            budget_ms -= pending as f64 * (progress.now_ms - last_ms) as f64;
+            last_pending = progress.waiting;
+            last_ms = progress.now_ms;
             if budget_ms < 0.0 {
                 ControlFlow::Break(())
             } else {
@@ -207,34 +173,63 @@ impl<'o> GainsBench<'o> {
         Ok(self.summarise(&workload, &outcome))
     }
 
+    /// Sets up a trial's jobs, nodes and services, and what its scheduler can do.
+    fn configure(&self, config: &mut SimSettings, trial: GainsTrial) {
+        let jobs = self.jobs(trial);
+        let longest_ms = jobs.iter().filter_map(run_ms).max().unwrap_or(0);
+        let Range { start, end } = self.span_ms;
+        // Bound the run, because faults never stop and a job may fit nowhere.
+        config.until_ms = Some(end + 10 * (end - start + longest_ms));
+        config.timeline = matches!(trial, GainsTrial::Recorded(_));
+        Arc::make_mut(&mut config.trace).jobs = jobs;
+
+        let runs_alone = matches!(trial, GainsTrial::Gang(..));
+        if trial.side() == ComparedScheduler::Plain {
+            restrict_to_baseline(config);
+        } else if !runs_alone {
+            self.options.workload.resizing.apply(config, LEND_PREFIX);
+        }
+        if let GainsTrial::Nodes(_, percent) = trial {
+            // Remove nodes evenly, so that each pool keeps its share.
+            let mut position = 0;
+            Arc::make_mut(&mut config.cluster).nodes.retain(|_| {
+                let is_kept = position < percent;
+                position = (position + percent) % 100;
+                is_kept
+            });
+        }
+        if !runs_alone && let Some(services) = &self.services {
+            let mode = match trial.side() {
+                ComparedScheduler::Plain => ReplicaMode::Static,
+                ComparedScheduler::Berth => ReplicaMode::Autoscaled,
+            };
+            let jobs = services.with_replicas(&config.trace.jobs, mode);
+            Arc::make_mut(&mut config.trace).jobs = jobs;
+        }
+    }
+
+    /// A job that a trial adds to the workload.
+    fn added_job(&self, key: u64, submit_ms: u64, group: GroupSpec, run_ms: u64) -> TraceJob {
+        TraceJob {
+            key: key.to_string(),
+            submit_ms,
+            spec: Arc::new(JobSpec {
+                name: "search".into(),
+                user: SEARCH_USER.into(),
+                queue: self.workload.config.trace.jobs[0].spec.queue.clone(),
+                groups: vec![group],
+                ..JobSpec::default()
+            }),
+            truth: JobTruth::Rigid(RecordedRun {
+                run_ms,
+                end: RecordedEnd::Completed,
+            }),
+        }
+    }
+
     fn jobs(&self, trial: GainsTrial) -> Vec<TraceJob> {
         let mut jobs = self.workload.config.trace.jobs.clone();
         let Range { start, end } = self.span_ms;
-        let make_job =
-            |key: u64, submit_ms: u64, (workers, gpus): (u32, u32), run_ms: u64| TraceJob {
-                key: key.to_string(),
-                submit_ms,
-                spec: Arc::new(JobSpec {
-                    name: "search".into(),
-                    user: SEARCH_USER.into(),
-                    queue: self.workload.config.trace.jobs[0].spec.queue.clone(),
-                    groups: vec![GroupSpec {
-                        command: vec!["replayed".into()],
-                        min_workers: workers,
-                        max_workers: workers,
-                        resources: WorkerResources {
-                            milligpu: gpus * MILLI,
-                            ..WorkerResources::default()
-                        },
-                        ..GroupSpec::default()
-                    }],
-                    ..JobSpec::default()
-                }),
-                truth: JobTruth::Rigid(RecordedRun {
-                    run_ms,
-                    end: RecordedEnd::Completed,
-                }),
-            };
         match trial {
             GainsTrial::Recorded(_) | GainsTrial::Nodes(..) => {}
             GainsTrial::Load(_, percent) => {
@@ -242,25 +237,20 @@ impl<'o> GainsBench<'o> {
                     job.submit_ms = start + (job.submit_ms - start) * 100 / u64::from(percent);
                 }
             }
-            GainsTrial::Search(_, stops_early) => {
+            GainsTrial::Search(_, stopping) => {
                 for search in 1..=SEARCHES {
                     let at_ms = start + (end - start) * search / (SEARCHES + 1);
-                    let workers =
-                        search::worker_busy_ms(stops_early, self.options.seed ^ search << 32);
-                    jobs.extend(workers.map(|run_ms| make_job(search, at_ms, (1, 1), run_ms)));
+                    for run_ms in worker_busy_ms(stopping, self.options.seed ^ (search << 32)) {
+                        jobs.push(self.added_job(search, at_ms, worker_group(1, 1), run_ms));
+                    }
                 }
                 jobs.sort_by_key(|job| job.submit_ms);
             }
             GainsTrial::Gang(_, nodes) => {
-                let gpus = self
-                    .workload
-                    .config
-                    .cluster
-                    .nodes
-                    .iter()
-                    .map(|node| node.gpus.len());
-                let gpus = u32::try_from(gpus.max().unwrap_or(1)).unwrap_or(1);
-                jobs = vec![make_job(0, start, (nodes, gpus), GANG_DAYS * DAY_MS)];
+                let cluster = &self.workload.config.cluster;
+                let max_gpus = cluster.nodes.iter().map(|node| node.gpus.len()).max();
+                let group = worker_group(nodes, max_gpus.unwrap_or(1) as u32);
+                jobs = vec![self.added_job(0, start, group, GANG_DAYS * DAY_MS)];
             }
         }
         jobs
@@ -268,7 +258,6 @@ impl<'o> GainsBench<'o> {
 
     fn summarise(&self, workload: &PreparedWorkload, outcome: &SimOutcome) -> TrialResult {
         let jobs = &workload.config.trace.jobs;
-        let hours = |ms: u64| ms as f64 / HOUR_MS as f64;
         let batch_jobs = || {
             outcome
                 .jobs
@@ -276,14 +265,9 @@ impl<'o> GainsBench<'o> {
                 .zip(jobs)
                 .filter(|(_, job)| !is_replica(job))
         };
-        let jct_hours = |job: &berth_world::workload_sim::SimJobOutcome| {
-            let end_ms = job
-                .end_ms
-                .filter(|_| job.outcome != Some(FinalOutcome::Rejected))?;
-            Some(hours(end_ms - job.submit_ms))
-        };
         let total: Option<f64> = batch_jobs().map(|(job, _)| jct_hours(job)).sum();
-        let search = |number: u64| {
+        // A search ends with the last of its workers.
+        let search_hours = |number: u64| {
             let key = number.to_string();
             let mut runs =
                 batch_jobs().filter(|(_, job)| job.spec.user == SEARCH_USER && job.key == key);
@@ -291,7 +275,8 @@ impl<'o> GainsBench<'o> {
                 Some(longest.max(jct_hours(job)?))
             })
         };
-        let searches: Option<f64> = (1..=SEARCHES).map(search).sum();
+        let searches: Option<f64> = (1..=SEARCHES).map(search_hours).sum();
+
         let Range { start, end } = self.span_ms;
         let spans = outcome
             .timeline
@@ -320,6 +305,43 @@ impl<'o> GainsBench<'o> {
                 .map(|services| services.usage_and_misses(jobs, &outcome.timeline)),
         }
     }
+}
+
+/// Turns off elasticity, fast restarts, GPU sharing and checkpoints before evictions.
+fn restrict_to_baseline(config: &mut SimSettings) {
+    for job in &mut Arc::make_mut(&mut config.trace).jobs {
+        for group in &mut Arc::make_mut(&mut job.spec).groups {
+            group.max_workers = group.min_workers;
+        }
+    }
+    config.mechanism = RestartMechanism::Cold;
+    config.share_gpus = Default::default();
+    config.overheads.default.eviction_loses_work = true;
+}
+
+fn worker_group(workers: u32, gpus_each: u32) -> GroupSpec {
+    GroupSpec {
+        command: vec!["replayed".into()],
+        min_workers: workers,
+        max_workers: workers,
+        resources: WorkerResources {
+            milligpu: gpus_each * MILLI,
+            ..WorkerResources::default()
+        },
+        ..GroupSpec::default()
+    }
+}
+
+fn hours(ms: u64) -> f64 {
+    ms as f64 / HOUR_MS as f64
+}
+
+/// The job's completion time; `None` if it was rejected or has not ended.
+fn jct_hours(job: &SimJobOutcome) -> Option<f64> {
+    if job.outcome == Some(FinalOutcome::Rejected) {
+        return None;
+    }
+    Some(hours(job.end_ms? - job.submit_ms))
 }
 
 /// The job's recorded duration, if it is finite.

@@ -19,10 +19,7 @@ impl InputSource {
     /// Fails if the archive is damaged or has no such file.
     pub fn enter_archive(&mut self, names: &[&str]) -> Result<(), InputError> {
         let head = self.peek(BLOCK_BYTES as u64)?;
-        if !head
-            .get(MAGIC_OFFSET..)
-            .is_some_and(|rest| rest.starts_with(MAGIC_BYTES))
-        {
+        if head.get(MAGIC_OFFSET..MAGIC_OFFSET + MAGIC_BYTES.len()) != Some(MAGIC_BYTES) {
             return Ok(());
         }
         let location = InputLocation::file(&self.name);
@@ -47,14 +44,13 @@ impl InputSource {
     fn find_entry(&mut self, names: &[&str]) -> io::Result<Option<u64>> {
         let mut block = [0; BLOCK_BYTES];
         loop {
-            if let Err(error) = self.bytes.read_exact(&mut block) {
-                let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
-                return Err(if is_truncated {
-                    truncated_error()
-                } else {
-                    error
-                });
-            }
+            self.bytes
+                .read_exact(&mut block)
+                .map_err(|error| match error.kind() {
+                    io::ErrorKind::UnexpectedEof => truncated_error(),
+                    _ => error,
+                })?;
+            // A block of zeros ends the archive.
             if block == [0; BLOCK_BYTES] {
                 return Ok(None);
             }
@@ -62,14 +58,13 @@ impl InputSource {
             let size = header.entry_size().map_err(|_| truncated_error())?;
             let path = header.path_bytes();
             let name = path.rsplit(|byte| *byte == b'/').next();
-            let matches = names
-                .iter()
-                .any(|candidate| name == Some(candidate.as_bytes()));
-            if header.entry_type().is_file() && matches {
+            let is_wanted = names.iter().any(|wanted| name == Some(wanted.as_bytes()));
+            if header.entry_type().is_file() && is_wanted {
                 return Ok(Some(size));
             }
-            let padded = size.checked_next_multiple_of(BLOCK_BYTES as u64);
-            let padded = padded.ok_or_else(truncated_error)?;
+            let padded = size
+                .checked_next_multiple_of(BLOCK_BYTES as u64)
+                .ok_or_else(truncated_error)?;
             io::copy(&mut self.bytes.by_ref().take(padded), &mut io::sink())?;
         }
     }
@@ -83,8 +78,7 @@ struct TarEntryReader {
 
 impl Read for TarEntryReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let max =
-            usize::try_from(self.remaining).map_or(buffer.len(), |left| left.min(buffer.len()));
+        let max = self.remaining.min(buffer.len() as u64) as usize;
         let read = self.archive.read(&mut buffer[..max])?;
         if read == 0 && max > 0 {
             return Err(truncated_error());

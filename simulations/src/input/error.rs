@@ -43,14 +43,11 @@ pub enum InputError {
 
 impl InputError {
     pub fn from_key_errors(file: &Arc<str>, errors: Vec<LocatedError>) -> Self {
-        let error = |LocatedError {
-                         line,
-                         error: problem,
-                     }| {
-            let location = InputLocation::line(file, line).key(&problem.field);
-            location.error(problem.problem, problem.hint)
+        let convert = |LocatedError { line, error }| {
+            let location = InputLocation::line(file, line).key(&error.field);
+            location.error(error.problem, error.hint)
         };
-        Self::Keys(errors.into_iter().map(error).collect())
+        Self::Keys(errors.into_iter().map(convert).collect())
     }
 }
 

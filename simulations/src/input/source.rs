@@ -98,6 +98,7 @@ impl InputSource {
         Self::sniff(name.into(), Path::new(name), 0, Cursor::new(bytes.into()))
     }
 
+    /// Wraps `bytes` in the decoders that their first bytes call for.
     fn sniff(
         name: Arc<str>,
         path: &Path,
@@ -115,14 +116,12 @@ impl InputSource {
             Box::new(reader)
         };
         // Transcode UTF-16 if a byte order mark announces it, and drop the mark. Other input passes unchanged.
-        let mut decoder = DecodeReaderBytesBuilder::new();
-        let bytes = Box::new(decoder.strip_bom(true).build(bytes));
-        let path = path.to_owned();
+        let decoded = DecodeReaderBytesBuilder::new().strip_bom(true).build(bytes);
         Ok(Self {
             name,
-            path,
+            path: path.to_owned(),
             length,
-            bytes,
+            bytes: Box::new(decoded),
         })
     }
 
@@ -147,8 +146,7 @@ impl InputSource {
 
     /// The stem with the folder it is in, such as `philly/workload-1`, for reports.
     pub fn title(&self) -> String {
-        let folder = self.path.parent().and_then(Path::file_name);
-        match folder {
+        match self.path.parent().and_then(Path::file_name) {
             Some(folder) => format!("{}/{}", folder.to_string_lossy(), self.stem()),
             None => self.stem(),
         }
@@ -181,13 +179,11 @@ impl InputSource {
             return Err(too_long());
         }
         let mut bytes = Vec::new();
-        let read = self
-            .bytes
+        // Reading one byte beyond the limit reveals longer input, whose size on disk may be smaller or unknown.
+        self.bytes
             .take(limit.saturating_add(1))
-            .read_to_end(&mut bytes);
-        if let Err(error) = read {
-            return Err(read_error(InputLocation::file(&name), error));
-        }
+            .read_to_end(&mut bytes)
+            .map_err(|error| read_error(InputLocation::file(&name), error))?;
         if bytes.len() as u64 > limit {
             return Err(too_long());
         }
@@ -206,10 +202,8 @@ impl InputSource {
 
 /// Converts an I/O error, distinguishing corrupt compressed data from an unreadable file.
 pub(crate) fn read_error(location: InputLocation, source: io::Error) -> InputError {
-    if source
-        .get_ref()
-        .is_some_and(|inner| inner.is::<CorruptData>())
-    {
+    let cause = source.get_ref();
+    if cause.is_some_and(|cause| cause.is::<CorruptData>()) {
         InputError::Compressed { location, source }
     } else {
         let file = location.file;

@@ -7,10 +7,12 @@ use berth_config::closest_match;
 use csv::{ByteRecord, ErrorKind, ReaderBuilder};
 
 use super::source::read_error;
-use super::{InputError, InputLocation, InputSource};
+use super::{InputError, InputLocation, InputSource, SNIFF_BYTES};
 
 /// Longer values are truncated in error messages.
 const MAX_SHOWN_CHARS: usize = 40;
+/// Longer lists of column names are truncated in error messages.
+const MAX_HEADER_CHARS: usize = 200;
 /// A larger time probably has the wrong unit.
 const MAX_SECONDS: f64 = 1e12;
 
@@ -67,10 +69,13 @@ impl<R: Read> Read for NormalisedLines<R> {
                 if matches!(self.last, b'\n' | b'\r') || buffer.is_empty() {
                     return Ok(0);
                 }
+                // Terminate the last line.
                 self.last = b'\n';
                 buffer[0] = b'\n';
                 return Ok(1);
             }
+
+            // Compact the buffer in place, dropping any line end that follows a carriage return.
             let mut kept = 0;
             for index in 0..read {
                 let byte = buffer[index];
@@ -81,6 +86,7 @@ impl<R: Read> Read for NormalisedLines<R> {
                 }
                 self.last = byte;
             }
+            // Returning 0 would signal the end of the input.
             if kept > 0 {
                 return Ok(kept);
             }
@@ -102,29 +108,21 @@ pub struct TableRow<'t> {
 }
 
 impl TableReader {
-    /// Opens a table whose first line names its columns. Semicolons or tabs may replace commas, as spreadsheets save them.
+    /// Opens a table whose first line names its columns. Semicolons or tabs may replace commas, as spreadsheets save
+    /// them.
     pub fn open(mut source: InputSource, mut dialect: TableDialect) -> Result<Self, InputError> {
         if dialect.delimiter == b',' {
-            let head = source.peek(super::SNIFF_BYTES)?;
-            let header = head
-                .trim_ascii_start()
-                .split(|byte| b"\r\n".contains(byte))
-                .next()
-                .unwrap_or_default();
-            dialect.delimiter = *b",;\t"
-                .iter()
-                .find(|delimiter| header.contains(delimiter))
-                .unwrap_or(&b',');
+            dialect.delimiter = detect_delimiter(&source.peek(SNIFF_BYTES)?);
         }
         let mut table = Self::without_header(source, dialect, &[]);
-        let mut first = ByteRecord::new();
-        if !table.read_record(&mut first)? {
+        let mut header = ByteRecord::new();
+        if !table.read_record(&mut header)? {
             let location = InputLocation::line(&table.file, 1);
             let hint = "the first line names the columns; is this the right file?";
             return Err(location.error("the file is empty", hint));
         }
         let trim = |field: &[u8]| String::from_utf8_lossy(field).trim().to_owned();
-        table.columns = first.iter().map(trim).collect();
+        table.columns = header.iter().map(trim).collect();
         if let Some(first) = table.columns.first_mut()
             && let Some(rest) = first.strip_prefix('\u{feff}')
         {
@@ -166,7 +164,7 @@ impl TableReader {
                 Some(suggestion) => format!("rename `{suggestion}` if that is meant"),
                 None => format!(
                     "the file has: {}",
-                    truncate_text(&self.columns.join(", "), 200)
+                    truncate_text(&self.columns.join(", "), MAX_HEADER_CHARS)
                 ),
             };
             let location = InputLocation::line(&self.file, 1).column(name);
@@ -174,6 +172,7 @@ impl TableReader {
         })
     }
 
+    /// Looks up a column, ignoring case unless there is an exact match.
     pub fn optional_column(&self, name: &str) -> Option<TableColumn> {
         let exact = self.columns.iter().position(|column| column == name);
         let index = exact.or_else(|| {
@@ -188,14 +187,15 @@ impl TableReader {
     /// Reads the next row that is not blank, which must have one field per column. Returns `None` at the end.
     pub fn next_row(&mut self) -> Result<Option<TableRow<'_>>, InputError> {
         let mut record = std::mem::take(&mut self.record);
-        let mut found = self.read_record(&mut record);
-        while matches!(found, Ok(true)) && record.as_slice().trim_ascii().is_empty() {
-            found = self.read_record(&mut record);
+        let mut has_record = self.read_record(&mut record)?;
+        while has_record && record.as_slice().trim_ascii().is_empty() {
+            has_record = self.read_record(&mut record)?;
         }
         self.record = record;
-        if !found? {
+        if !has_record {
             return Ok(None);
         }
+
         // The reader is past the record's line feed, and fields may contain further ones.
         let embedded = self.record.as_slice().iter().filter(|byte| **byte == b'\n');
         let line = self.reader.position().line() - 1 - embedded.count() as u64;
@@ -254,11 +254,10 @@ impl<'t> TableRow<'t> {
         match text.parse::<f64>() {
             Ok(number) if number.is_finite() => Ok(number),
             _ => {
-                let message = format!("`{}` is not a number", truncate_text(text, MAX_SHOWN_CHARS));
                 let message = if text.is_empty() {
                     "empty".into()
                 } else {
-                    message
+                    format!("`{}` is not a number", truncate_text(text, MAX_SHOWN_CHARS))
                 };
                 Err(self.error(column, message, "a number is needed here"))
             }
@@ -270,11 +269,8 @@ impl<'t> TableRow<'t> {
         let seconds = self.number(column)?;
         if seconds < 0.0 {
             let message = format!("`{}` is negative", self.text(column)?);
-            return Err(self.error(
-                column,
-                message,
-                "seconds, 0 or more; correct or drop the row",
-            ));
+            let hint = "seconds, 0 or more; correct or drop the row";
+            return Err(self.error(column, message, hint));
         }
         if seconds > MAX_SECONDS {
             let message = format!("`{}` seconds are over 30,000 years", self.text(column)?);
@@ -301,6 +297,14 @@ impl<'t> TableRow<'t> {
         }
         Ok(number as u32)
     }
+}
+
+/// The first of comma, semicolon and tab that the first line contains.
+fn detect_delimiter(head: &[u8]) -> u8 {
+    let mut lines = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte));
+    let header = lines.next().unwrap_or_default();
+    let found = b",;\t".iter().find(|delimiter| header.contains(delimiter));
+    found.copied().unwrap_or(b',')
 }
 
 /// Shortens text to `max` characters and an ellipsis.

@@ -6,7 +6,7 @@
 
 pub mod fidelity;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use berth_state::teams::ResourceTotals;
 use berth_state::{FinishedJob, State};
 use berth_types::{FinalOutcome, JobSpec, PastAttempt, QueueChange, RestartSpec, StartRules};
 use berth_world::workload_sim::{
-    GpuNeed, GuaranteeMode, JobOverhead, JobTruth, RecordedEnd, RecordedRun, SimCluster,
+    GpuNeed, GpuNeeds, GuaranteeMode, JobOverhead, JobTruth, RecordedEnd, RecordedRun, SimCluster,
     SimSettings, TraceJob, job_family,
 };
 
@@ -35,9 +35,11 @@ pub fn load(path: &Path, limits: &ClusterLimits) -> Result<LoadedTrace, InputErr
             let hint = "read it with the version of berth-sim that belongs to those masters";
             location.clone().error(error.to_string(), hint)
         })?;
+        // Array elements and service replicas have their own rows.
+        if finished.job.spec.array.is_some() || finished.job.service.is_some() {
+            continue;
+        }
         match to_trace_job(&finished) {
-            // Array elements and service replicas have their own rows.
-            _ if finished.job.spec.array.is_some() || finished.job.service.is_some() => {}
             Ok(job) => builder.push(location, job)?,
             Err(reason) => builder.skip(reason),
         }
@@ -50,8 +52,8 @@ pub fn cluster(path: &Path) -> Result<SimCluster, InputError> {
     let file: Arc<str> = path.display().to_string().into();
     let (info, state, _) = read_backup(path).map_err(|error| invalid_backup(&file, &error))?;
     let state = codec::decode_state(&state).map_err(|error| invalid_backup(&file, &error))?;
-    let nodes = state.nodes.values().filter(|node| !node.lost);
-    let nodes: Vec<_> = nodes
+    let in_service = state.nodes.values().filter(|node| !node.lost);
+    let nodes: Vec<_> = in_service
         .map(|node| node.registered_spec().as_ref().clone())
         .collect();
     if nodes.is_empty() {
@@ -71,8 +73,7 @@ fn read_history(path: &Path) -> Result<(State, Vec<FinishedJob>), InputError> {
     let (_, state, history) = read_backup(path).map_err(|error| invalid_backup(&file, &error))?;
     let finished = history
         .iter()
-        .map(|(_, _, bytes)| codec::decode_finished(bytes));
-    let finished = finished
+        .map(|(_, _, bytes)| codec::decode_finished(bytes))
         .collect::<Result<_, _>>()
         .map_err(|error| invalid_backup(&file, &error))?;
     let state = codec::decode_state(&state).map_err(|error| invalid_backup(&file, &error))?;
@@ -91,132 +92,128 @@ pub fn apply_queues_and_speeds(
     if !config.cluster.queues.is_empty() || config.cluster.site.is_some() {
         return Ok(None);
     }
-    let mut limits = state.queues.values().flat_map(|queue| &queue.limits);
-    if state.teams.is_active()
-        || config.guarantees != GuaranteeMode::Off
-            && limits.any(|limits| limits.needs_release_0_5())
-    {
-        let mut site = berth_state::query::site_config(&state);
+    apply_queues(&state, config);
+
+    let jobs = &mut Arc::make_mut(&mut config.trace).jobs;
+    let before = jobs.len();
+    jobs.retain(|job| {
+        is_within_queue_limits(&state, &job.spec) && is_within_team_limits(&state, &job.spec)
+    });
+    let skipped = before - jobs.len();
+    let note = format!("jobs left out: {skipped}, larger than their queue's current limits");
+    Ok((skipped > 0).then_some(note))
+}
+
+fn apply_queues(state: &State, config: &mut SimSettings) {
+    let has_guarantees = config.guarantees != GuaranteeMode::Off;
+    let cluster = Arc::make_mut(&mut config.cluster);
+    let mut all_limits = state.queues.values().flat_map(|queue| &queue.limits);
+    let has_newer_limits = all_limits.any(|limits| limits.needs_release_0_5());
+    if state.teams.is_active() || (has_guarantees && has_newer_limits) {
+        let mut site = berth_state::query::site_config(state);
         // Finished jobs were within their budgets, and a replay's periods would begin on other days.
-        site.teams.values_mut().for_each(|team| team.budget = None);
-        Arc::make_mut(&mut config.cluster).site = Some(site);
+        for team in site.teams.values_mut() {
+            team.budget = None;
+        }
+        cluster.site = Some(site);
     }
-    let queues = state
-        .queues
-        .iter()
-        .map(|(name, queue)| (name.to_string(), queue.quota));
-    Arc::make_mut(&mut config.cluster).queues = queues.collect();
-    for (name, limits) in state
-        .queues
-        .iter()
-        .filter_map(|(name, queue)| Some((name, queue.limits.as_deref()?)))
-    {
+
+    for (name, queue) in state.queues.iter() {
+        cluster.queues.insert(name.to_string(), queue.quota);
+        let Some(limits) = queue.limits.as_deref() else {
+            continue;
+        };
         // Admission checks and defaults are already reflected in the jobs.
-        let change = QueueChange {
+        let mut change = QueueChange {
             share_gpus: Some(limits.share_gpus),
             user_limit_milligpu: Some(limits.user_limit_milligpu),
             user_limit_jobs: Some(limits.user_limit_jobs),
             fair_share: Some(state.has_fair_share(name)),
-            min_run_ms: Some(limits.min_run_ms).filter(|_| config.guarantees != GuaranteeMode::Off),
-            max_delay_ms: limits
-                .max_delay_ms
-                .filter(|_| config.guarantees != GuaranteeMode::Off),
             ..QueueChange::default()
         };
+        if has_guarantees {
+            change.min_run_ms = Some(limits.min_run_ms);
+            change.max_delay_ms = limits.max_delay_ms;
+        }
         config.queue_settings.insert(name.to_string(), change);
     }
-    let jobs = &mut Arc::make_mut(&mut config.trace).jobs;
-    let before = jobs.len();
-    jobs.retain(|job| {
-        let queue = state.queues.get(state.queue_name(&job.spec));
-        let user_limit = state
-            .limits_for(&job.spec)
-            .map(|(_, limits)| limits.user_limit_milligpu)
-            .filter(|limit| *limit > 0);
-        let mut limits = queue
-            .map(|queue| queue.quota.limit_milligpu)
-            .into_iter()
-            .chain(user_limit);
-        limits.all(|limit| job.spec.min_milligpu() <= limit)
-            && is_within_team_limits(&state, &job.spec)
-    });
-    let skipped = before - jobs.len();
-    Ok((skipped > 0)
-        .then(|| format!("jobs left out: {skipped}, larger than their queue's current limits")))
+}
+
+fn is_within_queue_limits(state: &State, spec: &JobSpec) -> bool {
+    let milligpu = spec.min_milligpu();
+    if let Some(queue) = state.queues.get(state.queue_name(spec))
+        && milligpu > queue.quota.limit_milligpu
+    {
+        return false;
+    }
+    state.limits_for(spec).is_none_or(|(_, limits)| {
+        limits.user_limit_milligpu == 0 || milligpu <= limits.user_limit_milligpu
+    })
 }
 
 /// Looks the team up by name, because its id may have been reused.
 fn is_within_team_limits(state: &State, spec: &JobSpec) -> bool {
-    !state.teams.is_active() || {
-        let mut spec = spec.clone();
-        let ids = &state.teams.tree.ids;
-        let team = ids
-            .get(spec.accounting_field(|accounting| &accounting.account))
-            .copied();
-        Arc::make_mut(spec.authorization.get_or_insert_default()).team = team.unwrap_or_default();
-        state
-            .standalone_excess(&spec, &ResourceTotals::minimum(state, &spec))
-            .is_none()
+    if !state.teams.is_active() {
+        return true;
     }
+    let account = spec.accounting_field(|accounting| &accounting.account);
+    let team = state.teams.tree.ids.get(account).copied();
+    let mut spec = spec.clone();
+    Arc::make_mut(spec.authorization.get_or_insert_default()).team = team.unwrap_or_default();
+    let minimum = ResourceTotals::minimum(state, &spec);
+    state.standalone_excess(&spec, &minimum).is_none()
 }
 
 /// If the cluster has several GPU models, scales each job's recorded duration by the speed of the model that it ran on.
 fn apply_speeds(state: &State, finished: &[FinishedJob], config: &mut SimSettings) {
     let gpus = config.cluster.all_nodes().flat_map(|node| &node.gpus);
-    let models = std::collections::BTreeSet::from_iter(gpus.map(|gpu| &gpu.model));
+    let models = BTreeSet::from_iter(gpus.map(|gpu| &gpu.model));
     if models.len() < 2 || !config.cluster.gpu_models.is_empty() {
         return;
     }
-    let measured = measured_speeds(state);
+
+    let speeds_of = measured_speeds(state);
     let by_family = &mut config.speeds.by_family;
-    let mut recorded_on = BTreeMap::new();
+    let mut recorded_speeds = BTreeMap::new();
     for job in finished.iter().map(|finished| &finished.job) {
-        let speeds = by_family
-            .entry(job_family(&job.spec).to_owned())
-            .or_insert_with(|| {
-                let measured = measured(job);
-                models
-                    .iter()
-                    .filter_map(|model| {
-                        Some(((*model).clone(), *measured.get(&model.to_lowercase())?))
-                    })
-                    .collect()
-            });
-        let allocated = job
-            .past
-            .last()
-            .into_iter()
-            .flat_map(|attempt| &attempt.gpus);
-        let gpu_speeds = allocated.filter_map(|(node, gpu)| {
-            speeds.get(
-                &state
-                    .nodes
-                    .get(node)?
-                    .spec
-                    .gpus
-                    .get(usize::from(*gpu))?
-                    .model,
-            )
+        let family = job_family(&job.spec).to_owned();
+        let speeds = by_family.entry(family).or_insert_with(|| {
+            let measured = speeds_of(job);
+            let entry =
+                |model: &String| Some((model.clone(), *measured.get(&model.to_lowercase())?));
+            models.iter().copied().filter_map(entry).collect()
         });
-        recorded_on.extend(
-            gpu_speeds
-                .copied()
-                .reduce(f64::min)
-                .map(|speed| (job.id.0.to_string(), speed)),
-        );
+        if let Some(attempt) = job.past.last()
+            && let Some(speed) = slowest_gpu_speed(state, attempt, speeds)
+        {
+            recorded_speeds.insert(job.id.0.to_string(), speed);
+        }
     }
+
     for job in &mut Arc::make_mut(&mut config.trace).jobs {
         if let JobTruth::Rigid(rigid) = &mut job.truth {
-            rigid.run_ms = (rigid.run_ms as f64 * recorded_on.get(&job.key).unwrap_or(&1.0)) as u64;
-            let speeds = by_family
+            let recorded_speed = recorded_speeds.get(&job.key).unwrap_or(&1.0);
+            rigid.run_ms = (rigid.run_ms as f64 * recorded_speed) as u64;
+            let slowest = by_family
                 .get(job_family(&job.spec))
-                .into_iter()
-                .flat_map(BTreeMap::values);
-            let longest_ms = rigid.run_ms as f64 / speeds.copied().fold(1.0, f64::min);
+                .map_or(1.0, |speeds| speeds.values().copied().fold(1.0, f64::min));
+            let longest_ms = rigid.run_ms as f64 / slowest;
             let spec = Arc::make_mut(&mut job.spec);
             spec.time_limit_ms = relaxed_limit(spec.time_limit_ms, longest_ms as u64);
         }
     }
+}
+
+fn slowest_gpu_speed(
+    state: &State,
+    attempt: &PastAttempt,
+    by_model: &BTreeMap<String, f64>,
+) -> Option<f64> {
+    let speeds = attempt.gpus.iter().filter_map(|(node, index)| {
+        let gpu = state.nodes.get(node)?.spec.gpus.get(usize::from(*index))?;
+        by_model.get(&gpu.model).copied()
+    });
+    speeds.reduce(f64::min)
 }
 
 /// Keeps a time limit for backfill, but raises it so that it cannot end a replayed job, which would count as an early
@@ -234,36 +231,30 @@ pub fn apply_observed_behaviour(
     config: &mut SimSettings,
 ) -> Result<State, InputError> {
     let (state, finished) = read_history(path)?;
-    let checkpointing =
-        std::mem::replace(&mut config.overheads.default, JobOverhead::NO_CHECKPOINTS);
+    let overheads = &mut config.overheads;
+    let checkpointing = std::mem::replace(&mut overheads.default, JobOverhead::NO_CHECKPOINTS);
+    let GpuNeeds(needs) = &mut config.gpu_needs;
     for job in finished.iter().map(|finished| &finished.job) {
+        let family = job_family(&job.spec);
         if !job.checkpoints.is_empty() {
-            config
-                .overheads
-                .by_family
-                .insert(job_family(&job.spec).to_owned(), checkpointing);
+            overheads.by_family.insert(family.to_owned(), checkpointing);
         }
-        let usage = job
-            .past
-            .iter()
-            .rev()
-            .filter_map(|past| past.usage.as_deref());
-        let mut needs = usage
-            .filter(|usage| usage.gpu_mem_total_bytes > 0)
-            .filter_map(|usage| {
-                let memory = usage.gpu_mem_peak_bytes as f64 / usage.gpu_mem_total_bytes as f64;
-                Some(GpuNeed {
-                    utilisation: usage.utilisation()?,
-                    memory,
-                })
-            });
-        config.gpu_needs.0.extend(
-            needs
-                .next()
-                .map(|need| (job_family(&job.spec).to_owned(), need)),
-        );
+        if let Some(need) = job.past.iter().rev().find_map(observed_need) {
+            needs.insert(family.to_owned(), need);
+        }
     }
     Ok(state)
+}
+
+fn observed_need(attempt: &PastAttempt) -> Option<GpuNeed> {
+    let usage = attempt.usage.as_deref()?;
+    if usage.gpu_mem_total_bytes == 0 {
+        return None;
+    }
+    Some(GpuNeed {
+        utilisation: usage.utilisation()?,
+        memory: usage.gpu_mem_peak_bytes as f64 / usage.gpu_mem_total_bytes as f64,
+    })
 }
 
 pub fn read_state(path: &Path) -> Result<State, InputError> {
@@ -307,10 +298,10 @@ fn to_trace_job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
     Ok(TraceJob {
         key: record.id.0.to_string(),
         // Dependencies, holds and start times are not replayed, and waiting for them was not queue time.
-        submit_ms: record
-            .first_started_ms
-            .filter(|_| has_waited)
-            .unwrap_or(record.submitted_ms),
+        submit_ms: match record.first_started_ms {
+            Some(started_ms) if has_waited => started_ms,
+            _ => record.submitted_ms,
+        },
         spec: Arc::new(replay_spec(&record.spec, last.nodes.len(), run_ms)),
         truth: JobTruth::Rigid(RecordedRun { run_ms, end }),
     })
@@ -319,16 +310,18 @@ fn to_trace_job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
 /// Fixes the spec at the size that the job ran with, and removes what only matters to real processes.
 fn replay_spec(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
     let mut spec = spec.clone();
-    if let ([group], Ok(workers @ 1..)) = (spec.groups.as_mut_slice(), u32::try_from(workers)) {
+    if let [group] = spec.groups.as_mut_slice()
+        && let Ok(workers @ 1..) = u32::try_from(workers)
+    {
         group.min_workers = workers;
         group.max_workers = workers;
     }
     spec.env.clear();
     spec.service = None;
     spec.pods = None;
-    spec.groups
-        .iter_mut()
-        .for_each(|group| group.needs.pod_selector = 0);
+    for group in &mut spec.groups {
+        group.needs.pod_selector = 0;
+    }
     spec.starts = StartRules::default();
     spec.tasks.signal = None;
     spec.time_limit_ms = relaxed_limit(spec.time_limit_ms, run_ms);

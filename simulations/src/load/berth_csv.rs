@@ -5,10 +5,11 @@
 //! 1,0.250,user3,family12,4,903.118,completed,3600
 //! ```
 //!
-//! `gpus` is a whole number or a fraction below 1; `end` is `completed`, `failed` or `cancelled`; `expected_s` is the user's estimate, 0 or empty for none. Times are in seconds, submissions from any origin and in any order.
+//! `gpus` is a whole number or a fraction below 1; `end` is `completed`, `failed` or `cancelled`; `expected_s` is the
+//! user's estimate, 0 or empty for none. Times are in seconds, submissions from any origin and in any order.
 //!
-//! Optional columns, whose cells may be empty: `time_limit_s`; `wait_s`, the recorded wait; and `max_gpus`, the most GPUs that a job can
-//! use. More than `gpus` make it faster, and `run_s` is what it takes on the fewest.
+//! Optional columns, whose cells may be empty: `time_limit_s`; `wait_s`, the recorded wait; and `max_gpus`, the most
+//! GPUs that a job can use. More than `gpus` make it faster, and `run_s` is what it takes on the fewest.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -19,21 +20,11 @@ use berth_world::workload_sim::generate::GeneratedJob;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
 use super::helios::MAX_GPUS;
+use super::limits::gpu_resources;
 use super::{ClusterLimits, LoadedTrace, LoggedTimes, RecordedJob, TimeOrigin, TraceBuilder};
 use crate::input::{InputError, InputSource, TableColumn, TableDialect, TableReader, TableRow};
 
-/// Columns, in order.
-const COLUMNS: [&str; 8] = [
-    "job_id",
-    "submit_s",
-    "user",
-    "family",
-    "gpus",
-    "run_s",
-    "end",
-    "expected_s",
-];
-
+const HEADER: &str = "job_id,submit_s,user,family,gpus,run_s,end,expected_s";
 const MAX_GPUS_COLUMN: &str = "max_gpus";
 
 /// Rows between progress callbacks.
@@ -42,32 +33,27 @@ const PROGRESS_EVERY: u64 = 4_096;
 pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
     let mut table = TableReader::open(source, TableDialect::CSV)?;
-    let mut columns = Vec::new();
-    for name in COLUMNS {
-        columns.push(table.column(name)?);
-    }
-    let [id, submit, user, family, gpus, run, end, expected] = columns.as_slice() else {
-        unreachable!("one for each name")
-    };
-    let [max_column, time_limit, wait] =
-        [MAX_GPUS_COLUMN, "time_limit_s", "wait_s"].map(|name| table.optional_column(name));
-    let mut elastic: HashMap<String, u32> = HashMap::new();
+    let id = &table.column("job_id")?;
+    let submit = &table.column("submit_s")?;
+    let user = &table.column("user")?;
+    let family = &table.column("family")?;
+    let gpus = &table.column("gpus")?;
+    let run = &table.column("run_s")?;
+    let state = &table.column("end")?;
+    let expected = &table.column("expected_s")?;
+    let max_column = table.optional_column(MAX_GPUS_COLUMN);
+    let time_limit = table.optional_column("time_limit_s");
+    let wait = table.optional_column("wait_s");
+
+    let mut max_workers: HashMap<String, u32> = HashMap::new();
     let mut builder = TraceBuilder::new(limits).columns("job_id", "gpus");
     while let Some(row) = table.next_row()? {
-        let end = match row.text(end)? {
-            "completed" => RecordedEnd::Completed,
-            "failed" => RecordedEnd::Failed,
-            "cancelled" => RecordedEnd::Cancelled,
-            other => {
-                let message = format!("`{other}` is not a final job state");
-                return Err(row.error(end, message, "completed, failed or cancelled"));
-            }
-        };
+        let end = parse_end(&row, state)?;
         let mut workers = parse_workers(&row, gpus, limits)?;
         if let Some(max) = parse_max_gpus(&row, gpus, max_column.as_ref())? {
             // An elastic job resizes one GPU at a time.
-            workers = (row.count(gpus, MAX_GPUS)?, whole_gpu());
-            elastic.insert(row.text(id)?.to_owned(), max);
+            workers = (row.count(gpus, MAX_GPUS)?, gpu_resources(MILLI));
+            max_workers.insert(row.text(id)?.to_owned(), max);
         }
         let optional_ms = |column: Option<&TableColumn>| {
             column.map_or(Ok(None), |column| row.optional_seconds_as_ms(column))
@@ -93,11 +79,13 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
         };
         builder.push_recorded(row.location(), job)?;
     }
+
     let mut loaded = builder.finish(&name, TimeOrigin::Kept, None);
     for job in &mut loaded.trace.jobs {
-        if let Some(max) = elastic.get(&job.key) {
-            let groups = &mut Arc::make_mut(&mut job.spec).groups;
-            groups.iter_mut().for_each(|group| group.max_workers = *max);
+        if let Some(max) = max_workers.get(&job.key) {
+            for group in &mut Arc::make_mut(&mut job.spec).groups {
+                group.max_workers = *max;
+            }
         }
     }
     Ok(loaded)
@@ -127,10 +115,15 @@ fn parse_max_gpus(
     row.count(column, MAX_GPUS).map(Some)
 }
 
-fn whole_gpu() -> WorkerResources {
-    WorkerResources {
-        milligpu: MILLI,
-        ..WorkerResources::default()
+fn parse_end(row: &TableRow<'_>, column: &TableColumn) -> Result<RecordedEnd, InputError> {
+    match row.text(column)? {
+        "completed" => Ok(RecordedEnd::Completed),
+        "failed" => Ok(RecordedEnd::Failed),
+        "cancelled" => Ok(RecordedEnd::Cancelled),
+        other => {
+            let message = format!("`{other}` is not a final job state");
+            Err(row.error(column, message, "completed, failed or cancelled"))
+        }
     }
 }
 
@@ -142,11 +135,7 @@ fn parse_workers(
     let gpus = row.number(column)?;
     let milligpu = (gpus * f64::from(MILLI)).round();
     if gpus > 0.0 && gpus < 1.0 && milligpu >= 1.0 {
-        let resources = WorkerResources {
-            milligpu: milligpu as u32,
-            ..WorkerResources::default()
-        };
-        return Ok((1, resources));
+        return Ok((1, gpu_resources(milligpu as u32)));
     }
     Ok(limits.workers(row.count(column, MAX_GPUS)?))
 }
@@ -158,14 +147,12 @@ pub fn write(
     out: &mut dyn Write,
     on_progress: &mut dyn FnMut(u64),
 ) -> io::Result<()> {
-    let is_elastic = |job: &GeneratedJob| job.max_milligpu > job.milligpu;
-    let has_elastic = jobs.iter().any(is_elastic);
-    let extra_column = if has_elastic {
-        format!(",{MAX_GPUS_COLUMN}")
+    let has_elastic = jobs.iter().any(|job| job.max_milligpu > job.milligpu);
+    if has_elastic {
+        writeln!(out, "{HEADER},{MAX_GPUS_COLUMN}")?;
     } else {
-        String::new()
-    };
-    writeln!(out, "{}{extra_column}", COLUMNS.join(","))?;
+        writeln!(out, "{HEADER}")?;
+    }
     for (number, job) in (1u64..).zip(jobs) {
         let end = match job.end {
             RecordedEnd::Completed => "completed",

@@ -4,7 +4,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use berth_types::{GroupSpec, JobSpec, RestartSpec, WorkerResources};
+use berth_types::{GroupSpec, JobAccounting, JobSpec, RestartSpec, WorkerResources};
 use berth_world::workload_sim::{JobTruth, RecordedRun, TraceJob, WorkloadTrace};
 
 use super::ClusterLimits;
@@ -56,7 +56,7 @@ pub struct RecordedJob {
     /// Queue, partition or virtual cluster.
     pub queue: String,
     /// Account and QOS, if the source has them.
-    pub accounting: Option<Arc<berth_types::JobAccounting>>,
+    pub accounting: Option<Arc<JobAccounting>>,
     /// The number of workers, and the resources of each.
     pub workers: (u32, WorkerResources),
     /// True if the queue is a virtual cluster with dedicated nodes.
@@ -65,6 +65,9 @@ pub struct RecordedJob {
     /// The recorded duration and outcome.
     pub truth: RecordedRun,
 }
+
+/// A valid row of a log: a job, or the reason why it cannot be replayed.
+pub(super) type JobOrSkipReason = Result<RecordedJob, &'static str>;
 
 /// The times that only some logs have.
 #[derive(Clone, Copy, Debug, Default)]
@@ -101,8 +104,8 @@ pub struct TraceBuilder<'l> {
     bad_rows: BadRows,
     oversized: u64,
     skipped: Vec<(&'static str, u64)>,
-    /// Columns of a job's id and size, as errors name them; empty if the source has none.
-    columns: (&'static str, &'static str),
+    id_column: &'static str,
+    size_column: &'static str,
 }
 
 impl<'l> TraceBuilder<'l> {
@@ -117,13 +120,15 @@ impl<'l> TraceBuilder<'l> {
             bad_rows: BadRows::default(),
             oversized: 0,
             skipped: Vec::new(),
-            columns: ("", ""),
+            id_column: "",
+            size_column: "",
         }
     }
 
     /// Names the columns of a job's id and size for errors; empty where there is none.
     pub fn columns(mut self, id: &'static str, size: &'static str) -> Self {
-        self.columns = (id, size);
+        self.id_column = id;
+        self.size_column = size;
         self
     }
 
@@ -154,25 +159,29 @@ impl<'l> TraceBuilder<'l> {
         if bad <= good {
             return Ok(());
         }
-        let mut first = std::mem::take(&mut self.bad_rows.first).into_iter();
-        match first.next() {
-            Some(InputError::Content {
-                location,
-                message,
-                hint,
-            }) if bad > 1 => {
-                let more = bad - 1;
-                let total = bad + good;
-                let message =
-                    format!("{message}, and {more} more of {total} jobs cannot be read either");
-                Err(InputError::Content {
-                    location,
-                    message,
-                    hint,
-                })
-            }
-            first => first.map_or(Ok(()), Err),
+        let Some(mut error) = self.bad_rows.first.drain(..).next() else {
+            return Ok(());
+        };
+        if bad > 1
+            && let InputError::Content { message, .. } = &mut error
+        {
+            let more = bad - 1;
+            let total = bad + good;
+            *message += &format!(", and {more} more of {total} jobs cannot be read either");
         }
+        Err(error)
+    }
+
+    pub(super) fn push_or_skip(
+        &mut self,
+        location: InputLocation,
+        parsed: JobOrSkipReason,
+    ) -> Result<(), InputError> {
+        match parsed {
+            Ok(job) => self.push_recorded(location, job)?,
+            Err(reason) => self.skip(reason),
+        }
+        Ok(())
     }
 
     /// Adds a fixed-size job. If nodes are labelled with virtual clusters, the job is confined to its own, and skipped
@@ -196,8 +205,8 @@ impl<'l> TraceBuilder<'l> {
             }
             node_labels.insert(VIRTUAL_CLUSTER_LABEL.to_owned(), job.queue.clone());
         }
+
         let group = GroupSpec {
-            name: "worker".into(),
             command: vec!["replayed".into()],
             min_workers: count,
             max_workers: count,
@@ -229,22 +238,21 @@ impl<'l> TraceBuilder<'l> {
             },
             ..JobSpec::default()
         };
+        let trace_job = TraceJob {
+            key: job.key,
+            submit_ms: job.submit_ms,
+            spec: Arc::new(spec),
+            truth: JobTruth::Rigid(job.truth),
+        };
+
+        // `push` may skip the job or change its key.
         let index = self.jobs.len();
-        self.push(
-            location,
-            TraceJob {
-                key: job.key,
-                submit_ms: job.submit_ms,
-                spec: Arc::new(spec),
-                truth: JobTruth::Rigid(job.truth),
-            },
-        )?;
-        let key = self.jobs.get(index).map(|added| &added.key);
-        self.waits_ms.extend(
-            job.times
-                .wait_ms
-                .and_then(|wait_ms| Some((key?.clone(), wait_ms))),
-        );
+        self.push(location, trace_job)?;
+        if let Some(added) = self.jobs.get(index)
+            && let Some(wait_ms) = job.times.wait_ms
+        {
+            self.waits_ms.insert(added.key.clone(), wait_ms);
+        }
         Ok(())
     }
 
@@ -263,15 +271,19 @@ impl<'l> TraceBuilder<'l> {
                 Err(error)
             };
         }
-        if self.is_lenient && !self.disambiguate(&mut job) {
-            self.skip("a job that was there before");
-            return Ok(());
+        if self.is_lenient {
+            let is_new = self.disambiguate(&mut job);
+            if !is_new {
+                self.skip("a job that was there before");
+                return Ok(());
+            }
         }
         match self.seen.entry(job.key.clone()) {
             Entry::Occupied(first) => {
-                let message = format!("job `{}` was on line {} already", job.key, first.get().0);
+                let (line, _) = first.get();
+                let message = format!("job `{}` was on line {line} already", job.key);
                 let hint = "each job has its own id; drop or rename one";
-                return Err(in_column(location, self.columns.0).error(message, hint));
+                return Err(in_column(location, self.id_column).error(message, hint));
             }
             Entry::Vacant(vacant) => vacant.insert((location.line, job.submit_ms)),
         };
@@ -279,7 +291,7 @@ impl<'l> TraceBuilder<'l> {
             if !self.limits.skip_oversized {
                 let message = format!("job `{}` is larger than the cluster: {reason}", job.key);
                 let hint = "choose a larger cluster, or leave such jobs out with --skip-oversized";
-                return Err(in_column(location, self.columns.1).error(message, hint));
+                return Err(in_column(location, self.size_column).error(message, hint));
             }
             self.oversized += 1;
             return Ok(());
@@ -304,11 +316,7 @@ impl<'l> TraceBuilder<'l> {
 
     /// Counts a row that cannot be replayed.
     pub fn skip(&mut self, reason: &'static str) {
-        match self
-            .skipped
-            .iter_mut()
-            .find(|(listed, _)| *listed == reason)
-        {
+        match self.skipped.iter_mut().find(|(seen, _)| *seen == reason) {
             Some((_, count)) => *count += 1,
             None => self.skipped.push((reason, 1)),
         }

@@ -34,15 +34,17 @@ pub(super) fn parse_timestamp(text: &str) -> Option<TraceTimestamp> {
         2 => parse_triple(&format!("{time}:0"), ':')?,
         _ => parse_triple(time, ':')?,
     };
-    let [month, day, hour, minute, second] =
-        [month, day, hour, minute, second].map(|n| i8::try_from(n).ok());
-    let year = i16::try_from(year).ok().filter(|year| *year > 0)?;
-    // A leap second is the first of the next minute.
-    let second = second.filter(|second| *second <= 60)?;
-    let minute = DateTime::new(year, month?, day?, hour?, minute?, 0, 0).ok()?;
+    if year == 0 || second > 60 {
+        return None;
+    }
+
+    let year = i16::try_from(year).ok()?;
+    let [month, day, hour, minute] = [month, day, hour, minute].map(|n| i8::try_from(n).ok());
+    // Seconds are added separately, so that a leap second becomes the first of the next minute.
+    let whole_minute = DateTime::new(year, month?, day?, hour?, minute?, 0, 0).ok()?;
+    let local_s = whole_minute.duration_since(EPOCH).as_secs() + second;
     Some(TraceTimestamp {
-        unix_s: minute.duration_since(EPOCH).as_secs() + i64::from(second)
-            - utc_offset_s.unwrap_or(0),
+        unix_s: local_s - utc_offset_s.unwrap_or(0),
         utc_offset_s,
     })
 }
@@ -83,12 +85,13 @@ fn parse_zone_s(text: &str) -> Option<i64> {
 
 /// Parses exactly three unsigned integers.
 fn parse_triple(text: &str, separator: char) -> Option<[i64; 3]> {
-    let mut parts = text.split(separator).map(|part| {
-        let digits = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        digits.then(|| part.parse().ok()).flatten()
-    });
-    let numbers = [parts.next()??, parts.next()??, parts.next()??];
-    parts.next().is_none().then_some(numbers)
+    if !text.chars().all(|c| c.is_ascii_digit() || c == separator) {
+        return None;
+    }
+    let (first, rest) = text.split_once(separator)?;
+    let (second, third) = rest.split_once(separator)?;
+    let parse = |digits: &str| digits.parse::<i64>().ok();
+    Some([parse(first)?, parse(second)?, parse(third)?])
 }
 
 #[cfg(test)]

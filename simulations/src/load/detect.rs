@@ -40,8 +40,8 @@ pub fn detect_format(source: &mut InputSource) -> Result<TraceFormat, InputError
         return Err(location.error("the file is empty", "is this the right file?"));
     }
     format_from_head(&head).ok_or_else(|| {
-        let names = TraceFormat::value_variants().iter().map(TraceFormat::name);
-        let names: Vec<String> = names.collect();
+        let formats = TraceFormat::value_variants();
+        let names: Vec<String> = formats.iter().map(TraceFormat::name).collect();
         let hint = format!(
             "name it with --format: {}; a table must begin with its column names",
             names.join(", ")
@@ -59,37 +59,45 @@ fn format_from_head(head: &[u8]) -> Option<TraceFormat> {
     if text.starts_with('[') {
         return text.contains("\"attempts\"").then_some(TraceFormat::Philly);
     }
-    let first = text.split(['\r', '\n']).next()?;
-    let names = first
+
+    let first_line = text.split(['\r', '\n']).next()?;
+    let cells: Vec<&str> = first_line
         .split([',', '|', ';', '\t'])
-        .map(|name| name.trim().trim_matches('"'));
-    let names: Vec<&str> = names.collect();
-    let has_columns = |(_, columns): &&(TraceFormat, &[&str])| {
-        columns
-            .iter()
-            .all(|column| names.iter().any(|name| name.eq_ignore_ascii_case(column)))
-    };
-    if let Some((format, _)) = SIGNATURE_COLUMNS.iter().find(has_columns) {
-        return Some(*format);
+        .map(|cell| cell.trim().trim_matches('"'))
+        .collect();
+    let has_column = |name: &&str| cells.iter().any(|cell| cell.eq_ignore_ascii_case(name));
+    for (format, columns) in SIGNATURE_COLUMNS {
+        if columns.iter().all(has_column) {
+            return Some(format);
+        }
     }
-    let is_number = |field: &str| field.parse::<f64>().is_ok();
-    let is_swf = first.starts_with(';')
-        || (first.split_ascii_whitespace().count() >= SWF_FIELDS
-            && first
-                .split_ascii_whitespace()
-                .take(SWF_FIELDS)
-                .all(is_number));
-    if is_swf {
+
+    if is_swf_line(first_line) {
         return Some(TraceFormat::Swf);
     }
-    let fields: Vec<&str> = first.split('\t').collect();
-    if fields.len() == GAVEL_FIELDS && fields[4..].iter().all(|field| is_number(field)) {
+    if is_gavel_line(first_line) {
         return Some(TraceFormat::PhillyGavel);
     }
     if sacct::looks_like_sacct(text) {
         return Some(TraceFormat::Sacct);
     }
     // In PAI's headerless table, these fields are the instance count and the start time.
-    let is_number_at = |index: usize| names.get(index).copied().is_some_and(is_number);
+    let is_number_at = |index: usize| cells.get(index).copied().is_some_and(is_number);
     (pai::is_headerless(head) && is_number_at(2) && is_number_at(4)).then_some(TraceFormat::Pai)
+}
+
+fn is_swf_line(line: &str) -> bool {
+    let is_comment = line.starts_with(';');
+    let fields = line.split_ascii_whitespace();
+    is_comment || fields.take_while(|field| is_number(field)).count() >= SWF_FIELDS
+}
+
+fn is_gavel_line(line: &str) -> bool {
+    let fields: Vec<&str> = line.split('\t').collect();
+    // The last three fields are the steps, the arrival time and the GPU count.
+    fields.len() == GAVEL_FIELDS && fields.into_iter().rev().take(3).all(is_number)
+}
+
+fn is_number(field: &str) -> bool {
+    field.parse::<f64>().is_ok()
 }

@@ -4,72 +4,49 @@
 //! the beginning; those without a deletion time never end. Requests are per instance: CPUs, memory in GiB, GPUs.
 //! RDMA shares, disks and `max_instance_per_node` have no counterpart in a job and are left out.
 
-use berth_types::{MILLI, WorkerResources};
+use berth_types::MILLI;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
+use super::limits::gpu_resources;
 use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder};
-use crate::input::{InputError, InputSource, TableDialect, TableReader};
+use crate::input::{InputError, InputSource, TableColumn, TableDialect, TableReader, TableRow};
 
 /// Upper bound for one instance.
 const MAX_GPUS: u32 = 256;
 /// Upper bound of one instance's CPUs, and of its memory in GiB.
 const MAX_AMOUNT: f64 = 1e6;
+const GIB: f64 = (1u64 << 30) as f64;
 
 /// Loads each instance as a job.
 pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
     let mut table = TableReader::open(source, TableDialect::CSV)?;
-    let [id, app, cpus, gpus, memory, created, deleted] = [
-        "instance_sn",
-        "app_name",
-        "cpu_request",
-        "gpu_request",
-        "memory_request",
-        "creation_time",
-        "deletion_time",
-    ]
-    .map(|name| table.column(name));
-    let id = id?;
-    let app = app?;
-    let cpus = cpus?;
-    let gpus = gpus?;
-    let memory = memory?;
-    let created = created?;
-    let deleted = deleted?;
+    let id = table.column("instance_sn")?;
+    let app = table.column("app_name")?;
+    let cpus = table.column("cpu_request")?;
+    let gpus = table.column("gpu_request")?;
+    let memory = table.column("memory_request")?;
+    let created = table.column("creation_time")?;
+    let deleted = table.column("deletion_time")?;
+
     let mut builder = TraceBuilder::new(limits).columns("instance_sn", "gpu_request");
     while let Some(row) = table.next_row()? {
         let submit_ms = row.optional_seconds_as_ms(&created)?.unwrap_or(0);
         let run_ms = match row.optional_seconds_as_ms(&deleted)? {
             None => u64::MAX,
-            Some(end_ms) => end_ms.checked_sub(submit_ms).ok_or_else(|| {
-                let message = format!(
-                    "`{}` is before creation_time",
-                    row.text(&deleted).unwrap_or("")
-                );
-                row.error(
-                    &deleted,
-                    message,
-                    "an instance is deleted after it is created",
-                )
-            })?,
-        };
-        let amount = |column| {
-            let amount = row.number(column)?;
-            if (0.0..=MAX_AMOUNT).contains(&amount) {
-                return Ok(amount);
+            Some(end_ms) if end_ms >= submit_ms => end_ms - submit_ms,
+            Some(_) => {
+                let message = format!("`{}` is before creation_time", row.text(&deleted)?);
+                let hint = "an instance is deleted after it is created";
+                return Err(row.error(&deleted, message, hint));
             }
-            let message = format!("`{amount}` is not possible");
-            Err(row.error(column, message, "a number from 0 to 1,000,000"))
         };
-        let mut resources = WorkerResources {
-            milligpu: row.count(&gpus, MAX_GPUS)? * MILLI,
-            ..WorkerResources::default()
-        };
+        let mut resources = gpu_resources(row.count(&gpus, MAX_GPUS)? * MILLI);
         if limits.has_cpus() {
-            resources.millicpu = (amount(&cpus)? * f64::from(MILLI)).round() as u32;
+            resources.millicpu = (parse_amount(&row, &cpus)? * f64::from(MILLI)).round() as u32;
         }
         if limits.has_memory() {
-            resources.mem_bytes = (amount(&memory)? * (1u64 << 30) as f64).round() as u64;
+            resources.mem_bytes = (parse_amount(&row, &memory)? * GIB).round() as u64;
         }
         let service = row.text(&app)?;
         let job = RecordedJob {
@@ -90,4 +67,13 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
         builder.push_recorded(row.location(), job)?;
     }
     Ok(builder.finish(&name, TimeOrigin::Kept, None))
+}
+
+fn parse_amount(row: &TableRow<'_>, column: &TableColumn) -> Result<f64, InputError> {
+    let amount = row.number(column)?;
+    if !(0.0..=MAX_AMOUNT).contains(&amount) {
+        let message = format!("`{amount}` is not possible");
+        return Err(row.error(column, message, "a number from 0 to 1,000,000"));
+    }
+    Ok(amount)
 }

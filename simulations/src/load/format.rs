@@ -69,8 +69,8 @@ impl LoadOptions {
         if self.arrivals.is_some() && format != TraceFormat::Openb {
             return unsupported("--arrivals", "openb");
         }
-        if self.profiles.is_some() && !matches!(format, TraceFormat::Sia | TraceFormat::PhillyGavel)
-        {
+        let uses_profiles = matches!(format, TraceFormat::Sia | TraceFormat::PhillyGavel);
+        if self.profiles.is_some() && !uses_profiles {
             return unsupported("--profiles", "sia and philly-gavel");
         }
         Ok(())
@@ -88,15 +88,11 @@ pub fn load(
     limits: &ClusterLimits,
 ) -> Result<LoadedTrace, InputError> {
     options.validate(format)?;
+    let profiles = options.profiles.as_deref();
     match format {
-        TraceFormat::Sia => sia::load(
-            source,
-            options.profiles.as_deref(),
-            limits,
-            &options.sia_options,
-        ),
+        TraceFormat::Sia => sia::load(source, profiles, limits, &options.sia_options),
         TraceFormat::Philly => philly::load(source, limits),
-        TraceFormat::PhillyGavel => philly_gavel::load(source, options.profiles.as_deref(), limits),
+        TraceFormat::PhillyGavel => philly_gavel::load(source, profiles, limits),
         TraceFormat::Helios => helios::load(source, limits),
         TraceFormat::Openb => match &options.arrivals {
             None => openb::load(source, limits),

@@ -1,15 +1,16 @@
 //! Alibaba GenAI (cluster-trace-v2026-GenAI): requests to image-generation services, one per row.
 //!
 //! All requests to one base model are the load of one service: it lives from its first request to an hour after its
-//! last, its load is aggregated in steps of five minutes, and a worker of one GPU serves as many requests as fit into their
-//! mean execution time one after the other. A start takes the median of the trace's base-model cold starts, 22.7 s.
+//! last, its load is aggregated in steps of five minutes, and a worker of one GPU serves requests one at a time, each
+//! in their mean execution time. A start takes the median of the trace's base-model cold starts, 22.7 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{GroupSpec, JobSpec, MILLI, WorkerResources};
+use berth_types::{GroupSpec, JobSpec, MILLI};
 use berth_world::workload_sim::{JobTruth, ServiceModel, ServiceProfile, TraceJob};
 
+use super::limits::gpu_resources;
 use super::philly::parse_date_ms;
 use super::{ClusterLimits, LoadedTrace, TimeOrigin, TraceBuilder};
 use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader};
@@ -37,15 +38,10 @@ struct ModelRequests {
 pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.title();
     let mut table = TableReader::open(source, TableDialect::CSV)?;
-    let [created, duration, model] = [
-        "gmt_create",
-        "exec_time_seconds",
-        "checkpoint_model_version_id",
-    ]
-    .map(|name| table.column(name));
-    let created = created?;
-    let duration = duration?;
-    let model = model?;
+    let created = table.column("gmt_create")?;
+    let duration = table.column("exec_time_seconds")?;
+    let model_id = table.column("checkpoint_model_version_id")?;
+
     let mut builder = TraceBuilder::new(limits);
     let mut services: BTreeMap<String, ModelRequests> = BTreeMap::new();
     while let Some(row) = table.next_row()? {
@@ -54,22 +50,20 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
             builder.skip("a request that was never executed");
             continue;
         };
-        let model = match row.text(&model)? {
+        let model = match row.text(&model_id)? {
             "" => "unknown",
             model => model,
         };
         match services.get_mut(model) {
             Some(requests) => requests.add(at_ms, run_ms),
             None => {
-                let mut requests = ModelRequests {
-                    first_ms: u64::MAX,
-                    ..ModelRequests::default()
-                };
+                let mut requests = ModelRequests::default();
                 requests.add(at_ms, run_ms);
                 services.insert(model.to_owned(), requests);
             }
         }
     }
+
     let location = InputLocation::file(table.file());
     for (model, requests) in services {
         builder.push(location.clone(), requests.into_job(model))?;
@@ -80,31 +74,39 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
 impl ModelRequests {
     fn add(&mut self, at_ms: u64, run_ms: u64) {
         *self.steps.entry(at_ms / STEP_MS).or_default() += 1;
-        self.first_ms = self.first_ms.min(at_ms);
+        if self.count == 0 || at_ms < self.first_ms {
+            self.first_ms = at_ms;
+        }
         self.last_ms = self.last_ms.max(at_ms);
         self.count += 1;
         self.executed_ms = self.executed_ms.saturating_add(run_ms);
     }
 
-    fn into_job(self, model: String) -> TraceJob {
-        let worker_rate = self.count as f64 * 1_000.0 / self.executed_ms.max(1) as f64;
+    /// Each change of the load: the time since the first request, and the new requests per second.
+    fn load_curve(&self) -> Vec<(u64, f64)> {
         let mut load: Vec<(u64, f64)> = Vec::new();
         for (step, count) in &self.steps {
             let from_ms = (step * STEP_MS).saturating_sub(self.first_ms);
             let per_s = *count as f64 * 1_000.0 / STEP_MS as f64;
             match load.last_mut() {
                 // Overwrite the zero that ended the previous step, unless there was a pause.
-                Some(last) if last.0 == from_ms => last.1 = per_s,
+                Some((at_ms, rate)) if *at_ms == from_ms => *rate = per_s,
                 _ => load.push((from_ms, per_s)),
             }
             load.push(((step + 1) * STEP_MS - self.first_ms, 0.0));
         }
+        load
+    }
+
+    fn into_job(self, model: String) -> TraceJob {
+        let worker_rps = self.count as f64 * 1_000.0 / self.executed_ms.max(1) as f64;
+        let load = self.load_curve();
         let peak = load.iter().map(|(_, per_s)| *per_s).fold(0.0, f64::max);
-        let max_workers = (peak / worker_rate).ceil().clamp(1.0, MAX_WORKERS) as u32;
+        let max_workers = (peak / worker_rps).ceil().clamp(1.0, MAX_WORKERS) as u32;
         let service = ServiceProfile {
             lifetime_ms: self.last_ms - self.first_ms + LINGER_MS,
             load,
-            worker_rps: worker_rate,
+            worker_rps,
             warm_up_ms: WARM_UP_MS,
         };
         let group = GroupSpec {
@@ -113,11 +115,7 @@ impl ModelRequests {
             min_workers: 1,
             max_workers,
             gang: false,
-            resources: WorkerResources {
-                milligpu: MILLI,
-                ..WorkerResources::default()
-            },
-            node_labels: BTreeMap::new(),
+            resources: gpu_resources(MILLI),
             ..GroupSpec::default()
         };
         let spec = JobSpec {
@@ -141,17 +139,14 @@ mod tests {
 
     #[test]
     fn requests_become_load_in_steps() {
-        let mut requests = ModelRequests {
-            first_ms: u64::MAX,
-            ..ModelRequests::default()
-        };
+        let mut requests = ModelRequests::default();
         // Two in one step, one in the next, a pause, one more.
         for at_ms in [600_000, 700_000, 900_000, 1_800_000] {
             requests.add(at_ms, 30_000);
         }
         let job = requests.into_job("m".into());
         let JobTruth::Model(model) = &job.truth else {
-            panic!("it is a service")
+            panic!("expected a service model")
         };
         let debug = format!("{model:?}");
         assert!(debug.contains("lifetime_ms: 4800000"), "{debug}");

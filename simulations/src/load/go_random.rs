@@ -2,9 +2,9 @@
 //!
 //! Source: the documented behaviour of `math/rand` before Go 1.20 seeds at random: an additive lagged Fibonacci
 //! generator (Mitchell and Reeds), `x[n] = x[n-273] + x[n-607]`. Its register begins with the seed's numbers of a
-//! multiplicative generator (Park and Miller, 48271), each combined with a number of a fixed table: the register that the
-//! same generator reaches from seed 1 after 7.8 * 10^12 draws. That far ahead is one power of the recurrence's polynomial,
-//! so the table is computed here instead of being embedded.
+//! multiplicative generator (Park and Miller, 48271), each combined with a number of a fixed table: the register that
+//! the same generator reaches from seed 1 after 7.8 * 10^12 draws. That far ahead is one power of the recurrence's
+//! polynomial, so the table is computed here instead of being embedded.
 
 use std::sync::OnceLock;
 
@@ -51,6 +51,7 @@ impl GoRandom {
     pub fn below(&mut self, bound: u32) -> u32 {
         let bound = u64::from(bound.max(1));
         let range = 1u64 << 31;
+        // Draws from here on are rejected, because they would favour small results.
         let limit = range - range % bound;
         loop {
             let drawn = self.draw() >> 32;
@@ -91,27 +92,31 @@ impl GoRandom {
     }
 }
 
-/// Maps a sequence position to its slot in Go's register.
+/// Maps a sequence position to its slot in Go's register, which is written backwards from slot `LENGTH - TAP - 1`.
 fn slot(position: u64) -> usize {
-    let length = LENGTH as u64;
-    ((LENGTH - TAP + LENGTH - 1) as u64 + length - position % length) as usize % LENGTH
+    let steps_back = (position % LENGTH as u64) as usize;
+    (2 * LENGTH - TAP - 1 - steps_back) % LENGTH
 }
 
-/// Fills each slot with three Park-Miller numbers, the first two shifted left by `shifts`.
-fn seed_register(seed: u64, shifts: [u32; 2]) -> Vec<u64> {
+/// Fills each slot with three Park-Miller numbers, of which the first two are shifted left.
+fn seed_register(seed: u64, [first_shift, second_shift]: [u32; 2]) -> Vec<u64> {
     const MODULUS: u64 = (1 << 31) - 1;
-    let mut x = match seed % MODULUS {
-        0 => 89_482_311,
-        x => x,
+    const MULTIPLIER: u64 = 48_271;
+    const ZERO_SEED_SUBSTITUTE: u64 = 89_482_311;
+    const DISCARDED_DRAWS: usize = 20;
+
+    let mut state = match seed % MODULUS {
+        0 => ZERO_SEED_SUBSTITUTE,
+        reduced => reduced,
     };
     let mut next = || {
-        x = x * 48_271 % MODULUS;
-        x
+        state = state * MULTIPLIER % MODULUS;
+        state
     };
-    (0..20).for_each(|_| {
+    for _ in 0..DISCARDED_DRAWS {
         next();
-    });
-    let mut number = || (next() << shifts[0]) ^ (next() << shifts[1]) ^ next();
+    }
+    let mut number = || (next() << first_shift) ^ (next() << second_shift) ^ next();
     (0..LENGTH).map(|_| number()).collect()
 }
 
@@ -139,6 +144,7 @@ fn polynomial_power(exponent: u64) -> Vec<u64> {
     let mut power = vec![0u64; LENGTH];
     power[0] = 1;
     for bit in (0..u64::BITS - exponent.leading_zeros()).rev() {
+        // Square, and multiply by x if the exponent has this bit.
         let mut product = vec![0u64; 2 * LENGTH];
         for (i, a) in power.iter().enumerate() {
             for (sum, b) in product[i..].iter_mut().zip(&power) {
@@ -148,6 +154,7 @@ fn polynomial_power(exponent: u64) -> Vec<u64> {
         if (exponent >> bit) & 1 == 1 {
             product.rotate_right(1);
         }
+        // Reduce the terms of degree `LENGTH` and above, highest first.
         for high in (LENGTH..2 * LENGTH).rev() {
             let carried = std::mem::take(&mut product[high]);
             for low in [high - LENGTH, high - TAP] {

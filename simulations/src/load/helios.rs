@@ -4,11 +4,11 @@
 //! job_id,user,vc,gpu_num,cpu_num,node_num,state,submit_time,start_time,end_time,duration,queue
 //! ```
 //!
-//! and its reduction to `job_id,arrival_s,service_sec,gpu_count`, in seconds, which names neither user nor virtual cluster
-//! and has durations cut at 172,800 s.
+//! and its reduction to `job_id,arrival_s,service_sec,gpu_count`, in seconds, which names neither user nor virtual
+//! cluster and has durations cut at 172,800 s.
 //!
-//! In the published log, each virtual cluster is a queue, as for [`philly`](super::philly). Jobs without GPUs are left out.
-//! Slurm's names of jobs are not published; where a copy has them as `jobname`, jobs of one name are a family.
+//! In the published log, each virtual cluster is a queue, as for [`philly`](super::philly). Jobs without GPUs are left
+//! out. Slurm's names of jobs are not published; where a copy has them as `jobname`, jobs of one name are a family.
 
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
@@ -35,33 +35,28 @@ fn load_published(
     name: &str,
     limits: &ClusterLimits,
 ) -> Result<LoadedTrace, InputError> {
-    let [id, user, vc, gpus, state, submitted, duration] = [
-        "job_id",
-        "user",
-        "vc",
-        "gpu_num",
-        "state",
-        "submit_time",
-        "duration",
-    ]
-    .map(|name| table.column(name));
-    let id = id?;
-    let user = user?;
-    let vc = vc?;
-    let gpus = gpus?;
-    let state = state?;
-    let submitted = submitted?;
-    let duration = duration?;
-    let family = table.optional_column("jobname");
+    let id = table.column("job_id")?;
+    let user = table.column("user")?;
+    let vc = table.column("vc")?;
+    let gpu_count = table.column("gpu_num")?;
+    let state = table.column("state")?;
+    let submitted = table.column("submit_time")?;
+    let duration = table.column("duration")?;
+    let job_name = table.optional_column("jobname");
+    // Despite its name, this column holds the time in the queue.
     let wait = table.optional_column("queue");
+
     let mut builder = TraceBuilder::new(limits).columns("job_id", "gpu_num");
     while let Some(row) = table.next_row()? {
-        let gpus = row.count(&gpus, MAX_GPUS)?;
+        let gpus = row.count(&gpu_count, MAX_GPUS)?;
         if gpus == 0 {
             builder.skip("a job without GPUs");
             continue;
         }
-        let family = family.as_ref().map_or(Ok(""), |column| row.text(column))?;
+        let family = match &job_name {
+            Some(column) => row.text(column)?,
+            None => "",
+        };
         let job = RecordedJob {
             key: row.text(&id)?.to_owned(),
             submit_ms: parse_date_ms(&row, &submitted)?,
@@ -108,7 +103,7 @@ pub(super) fn load_reduced(
             virtual_cluster: false,
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),
-            times: Default::default(),
+            times: LoggedTimes::default(),
             truth: RecordedRun {
                 run_ms: row.seconds_as_ms(&duration)?,
                 end: RecordedEnd::Completed,

@@ -7,7 +7,7 @@
 //!
 //! Interpretation:
 //! - The share of its speed that a type keeps is its rate beside the other over its rate alone; never above 1.
-//! - A pair that could not run together (0 steps per second, for lack of memory) is time-sliced: half of the speed each.
+//! - A pair that could not run together (0 steps per second, for lack of memory) is time-sliced: half the speed each.
 //! - Types are families of jobs, with one worker each (`1` behind the name); what was measured with more workers, or
 //!   over several machines (`_unconsolidated`), is left out.
 //! - A pair that was not measured keeps the mean of all pairs that ran together on that model.
@@ -34,7 +34,12 @@ const TIME_SLICED_SHARE: f64 = 0.5;
 const ALONE_KEY: &str = "null";
 /// Marks measurements that span several machines.
 const MULTI_NODE_SUFFIX: &str = "_unconsolidated";
+/// A job type's estimated share of GPU memory, if every neighbour fits beside it.
+const MIN_MEMORY_SHARE: f64 = 0.2;
+/// The additional share if no neighbour fits.
+const EXTRA_MEMORY_SHARE: f64 = 0.6;
 
+/// Rates by GPU model, job type and neighbour.
 type ThroughputTable = BTreeMap<String, BTreeMap<String, BTreeMap<String, Value>>>;
 
 /// Finds Gavel's table in `BERTH_TRACES`.
@@ -57,41 +62,44 @@ pub fn parse(source: InputSource, cluster: &SimCluster) -> Result<GpuInterferenc
     let (file, table) = parse_table(source)?;
     let mut models: BTreeMap<&str, ColocationSpeeds> = BTreeMap::new();
     for (model, types) in &table {
-        if !model.ends_with(MULTI_NODE_SUFFIX) {
-            models.insert(model, parse_model(&file, model, types)?);
-        }
+        models.insert(model, parse_model(&file, model, types)?);
     }
     if models.values().all(|model| model.by_pair.is_empty()) {
         let hint = "it has rates by GPU model, type of job and neighbour";
         return Err(InputLocation::file(&file).error("no pair was measured", hint));
     }
+
     let mut interference = GpuInterference {
         other_gpus: mean_over_models(models.values()),
         ..GpuInterference::default()
     };
     for gpu in cluster.all_nodes().flat_map(|node| &node.gpus) {
-        let model_name = gpu.model.to_lowercase();
-        let mut matching = models
+        if interference.by_gpu.contains_key(&gpu.model) {
+            continue;
+        }
+        let gpu_name = gpu.model.to_lowercase();
+        let matching = models
             .iter()
-            .filter(|(name, _)| model_name.contains(&name.to_lowercase()));
-        if !interference.by_gpu.contains_key(&gpu.model)
-            && let Some((_, neighbours)) = matching.next()
-        {
-            let neighbours = neighbours.clone();
-            interference.by_gpu.insert(gpu.model.clone(), neighbours);
+            .find(|(name, _)| gpu_name.contains(&name.to_lowercase()));
+        if let Some((_, speeds)) = matching {
+            interference
+                .by_gpu
+                .insert(gpu.model.clone(), speeds.clone());
         }
     }
     Ok(interference)
 }
 
+/// Returns the file's name and its measurements on single machines.
 fn parse_table(source: InputSource) -> Result<(Arc<str>, ThroughputTable), InputError> {
     let file = Arc::clone(source.name());
     let text = source.read_text(MAX_BYTES)?;
-    let table = serde_json::from_str(&text).map_err(|error| {
+    let mut table: ThroughputTable = serde_json::from_str(&text).map_err(|error| {
         let location = InputLocation::line(&file, error.line() as u64);
         let hint = "GPU model, type of job, neighbour: as in Gavel's simulation_throughputs.json";
         location.error(error.to_string(), hint)
     })?;
+    table.retain(|model, _| !model.ends_with(MULTI_NODE_SUFFIX));
     Ok((file, table))
 }
 
@@ -101,22 +109,15 @@ pub(super) fn solo_rates(
 ) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
     let (file, table) = parse_table(source)?;
     let mut rates: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
-    for (model, types) in table
-        .iter()
-        .filter(|(model, _)| !model.ends_with(MULTI_NODE_SUFFIX))
-    {
+    for (model, types) in &table {
         for (key, neighbours) in types {
-            let rate = neighbours
-                .get(ALONE_KEY)
-                .and_then(Value::as_f64)
-                .filter(|rate| *rate > 0.0);
-            if let Some((name, rate)) =
-                single_worker_name(&InputLocation::file(&file).key(key), key)?.zip(rate)
+            let location = InputLocation::file(&file).key(key);
+            if let Some(name) = single_worker_name(&location, key)?
+                && let Some(rate) = neighbours.get(ALONE_KEY).and_then(Value::as_f64)
+                && rate > 0.0
             {
-                rates
-                    .entry(name.to_owned())
-                    .or_default()
-                    .insert(model.to_lowercase(), rate);
+                let by_model = rates.entry(name.to_owned()).or_default();
+                by_model.insert(model.to_lowercase(), rate);
             }
         }
     }
@@ -126,38 +127,33 @@ pub(super) fn solo_rates(
 /// Estimates each job type's GPU utilisation and memory, which the table lacks. Utilisation rises as the combined speed
 /// of its pairs falls, and memory with the share of neighbours that do not fit beside it.
 fn gpu_needs(neighbours: &ColocationSpeeds) -> GpuNeeds {
-    let mut sums: BTreeMap<&String, Vec<f64>> = BTreeMap::new();
+    // For each type, the combined speed with each neighbour, or 0 if the two do not fit together.
+    let mut combined: BTreeMap<&String, Vec<f64>> = BTreeMap::new();
     for ((family, other), share) in &neighbours.by_pair {
-        let other_share = neighbours
-            .by_pair
-            .get(&(other.clone(), family.clone()))
-            .unwrap_or(share);
-        let fits = (*share, *other_share) != (TIME_SLICED_SHARE, TIME_SLICED_SHARE);
-        sums.entry(family)
-            .or_default()
-            .push(if fits { share + other_share } else { 0.0 });
+        let reversed = (other.clone(), family.clone());
+        let other_share = neighbours.by_pair.get(&reversed).unwrap_or(share);
+        let fits = *share != TIME_SLICED_SHARE || *other_share != TIME_SLICED_SHARE;
+        let speed = if fits { share + other_share } else { 0.0 };
+        combined.entry(family).or_default().push(speed);
     }
-    let need = |totals: Vec<f64>| {
-        let together: Vec<_> = totals.iter().copied().filter(|sum| *sum > 0.0).collect();
-        GpuNeed {
-            utilisation: 1.0 / average(&together).unwrap_or(1.0).max(1.0),
-            memory: 0.2 + 0.6 * (1.0 - together.len() as f64 / totals.len() as f64).sqrt(),
-        }
-    };
-    GpuNeeds(
-        sums.into_iter()
-            .map(|(name, totals)| (name.clone(), need(totals)))
-            .collect(),
-    )
+
+    let needs = combined.into_iter().map(|(family, speeds)| {
+        let fitting: Vec<_> = speeds.iter().copied().filter(|sum| *sum > 0.0).collect();
+        let misfit_share = 1.0 - fitting.len() as f64 / speeds.len() as f64;
+        let need = GpuNeed {
+            utilisation: 1.0 / average(&fitting).unwrap_or(1.0).max(1.0),
+            memory: MIN_MEMORY_SHARE + EXTRA_MEMORY_SHARE * misfit_share.sqrt(),
+        };
+        (family.clone(), need)
+    });
+    GpuNeeds(needs.collect())
 }
 
 /// Enables interference from the table at `path`, with matching GPU readings.
 pub fn apply(path: &Path, config: &mut SimSettings) -> Result<(), InputError> {
-    config.faults.interference = read(path, &config.cluster)?;
-    config.gpu_needs = gpu_needs(most_common_model(
-        &config.faults.interference,
-        &config.cluster,
-    ));
+    let interference = read(path, &config.cluster)?;
+    config.gpu_needs = gpu_needs(most_common_model(&interference, &config.cluster));
+    config.faults.interference = interference;
     Ok(())
 }
 
@@ -167,11 +163,8 @@ fn most_common_model<'i>(
     cluster: &SimCluster,
 ) -> &'i ColocationSpeeds {
     let count = |model: &String| {
-        cluster
-            .all_nodes()
-            .flat_map(|node| &node.gpus)
-            .filter(|gpu| gpu.model == *model)
-            .count()
+        let gpus = cluster.all_nodes().flat_map(|node| &node.gpus);
+        gpus.filter(|gpu| gpu.model == *model).count()
     };
     let top = interference
         .by_gpu
@@ -185,20 +178,19 @@ fn single_worker_name<'k>(
     location: &InputLocation,
     key: &'k str,
 ) -> Result<Option<&'k str>, InputError> {
-    let inner = key.strip_prefix('(').and_then(|key| key.strip_suffix(')'));
-    let parts = inner.and_then(|inner| inner.rsplit_once(", "));
-    let parts = parts.and_then(|(name, workers)| {
-        let quoted = |quote| name.strip_prefix(quote)?.strip_suffix(quote);
-        let name = quoted('\'').or_else(|| quoted('"'))?;
-        Some((name, workers.parse::<u32>().ok()?))
-    });
-    match parts {
-        Some((name, workers)) => Ok((workers == 1).then_some(name)),
-        None => {
-            let message = "not a job type with a worker count";
-            Err(location.clone().error(message, "such as ('A3C', 1)"))
-        }
-    }
+    let Some((name, workers)) = parse_key(key) else {
+        let message = "not a job type with a worker count";
+        return Err(location.clone().error(message, "such as ('A3C', 1)"));
+    };
+    Ok((workers == 1).then_some(name))
+}
+
+fn parse_key(key: &str) -> Option<(&str, u32)> {
+    let inner = key.strip_prefix('(')?.strip_suffix(')')?;
+    let (quoted, workers) = inner.rsplit_once(", ")?;
+    let unquote = |quote: char| quoted.strip_prefix(quote)?.strip_suffix(quote);
+    let name = unquote('\'').or_else(|| unquote('"'))?;
+    Some((name, workers.parse().ok()?))
 }
 
 fn parse_model(
@@ -206,8 +198,8 @@ fn parse_model(
     model: &str,
     types: &BTreeMap<String, BTreeMap<String, Value>>,
 ) -> Result<ColocationSpeeds, InputError> {
-    let mut beside = BTreeMap::new();
-    let mut together = Vec::new();
+    let mut by_pair = BTreeMap::new();
+    let mut measured_shares = Vec::new();
     for (key, rates) in types {
         let locate = |other: &str| InputLocation::file(file).key(&format!("{model}.{key}{other}"));
         let Some(family) = single_worker_name(&locate(""), key)? else {
@@ -216,11 +208,11 @@ fn parse_model(
         let Some(alone) = rates.get(ALONE_KEY) else {
             return Err(locate(".null").error("missing", "the rate of this type alone"));
         };
-        let location = locate(".null");
-        let alone = parse_rate(&location, alone)?;
-        for (key, pair) in rates.iter().filter(|(key, _)| *key != ALONE_KEY) {
-            let location = locate(&format!(".{key}"));
-            let Some(neighbour) = single_worker_name(&location, key)? else {
+        let alone = parse_rate(&locate(".null"), alone)?;
+
+        for (neighbour_key, pair) in rates.iter().filter(|(key, _)| *key != ALONE_KEY) {
+            let location = locate(&format!(".{neighbour_key}"));
+            let Some(neighbour) = single_worker_name(&location, neighbour_key)? else {
                 continue;
             };
             let Some([paired, _]) = pair.as_array().map(Vec::as_slice) else {
@@ -231,32 +223,30 @@ fn parse_model(
             if alone == 0.0 {
                 continue;
             }
-            let share = match paired {
-                0.0 => TIME_SLICED_SHARE,
-                paired => (paired / alone).min(1.0),
-            };
+            let mut share = TIME_SLICED_SHARE;
             if paired > 0.0 {
-                together.push(share);
+                share = (paired / alone).min(1.0);
+                measured_shares.push(share);
             }
-            beside.insert((family.to_owned(), neighbour.to_owned()), share);
+            by_pair.insert((family.to_owned(), neighbour.to_owned()), share);
         }
     }
     Ok(ColocationSpeeds {
-        by_pair: beside,
-        default: average(&together).unwrap_or(TIME_SLICED_SHARE),
+        by_pair,
+        default: average(&measured_shares).unwrap_or(TIME_SLICED_SHARE),
     })
 }
 
 fn parse_rate(location: &InputLocation, value: &Value) -> Result<f64, InputError> {
-    let rate = value
-        .as_f64()
-        .filter(|rate| rate.is_finite() && *rate >= 0.0);
-    rate.ok_or_else(|| {
-        let message = format!("`{value}` is not a rate");
-        location
-            .clone()
-            .error(message, "steps per second, 0 or more")
-    })
+    if let Some(rate) = value.as_f64()
+        && rate.is_finite()
+        && rate >= 0.0
+    {
+        return Ok(rate);
+    }
+    let message = format!("`{value}` is not a rate");
+    let hint = "steps per second, 0 or more";
+    Err(location.clone().error(message, hint))
 }
 
 /// Averages each pair over the models that measured it.
@@ -267,11 +257,11 @@ fn mean_over_models<'n>(
     for (pair, share) in models.clone().flat_map(|model| &model.by_pair) {
         shares.entry(pair).or_default().push(*share);
     }
-    let pairs = shares.into_iter();
     let measured = models.filter(|model| !model.by_pair.is_empty());
     let defaults: Vec<f64> = measured.map(|model| model.default).collect();
     ColocationSpeeds {
-        by_pair: pairs
+        by_pair: shares
+            .into_iter()
             .filter_map(|(pair, values)| Some((pair.clone(), average(&values)?)))
             .collect(),
         default: average(&defaults).unwrap_or(TIME_SLICED_SHARE),

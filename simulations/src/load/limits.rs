@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
 
-use berth_types::{GroupSpec, JobSpec, MILLI, NodeSpec, WorkerResources, gpu_model};
+use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, WorkerResources, gpu_model};
 use berth_world::workload_sim::SimCluster;
 
 /// The most common node size in the published traces.
@@ -41,29 +41,16 @@ impl ClusterLimits {
 
     /// Includes all nodes that the cluster's pools can grow by.
     pub fn from_cluster(cluster: &SimCluster) -> Self {
-        let mut kinds: Vec<(NodeSpec, u64)> = Vec::new();
-        let mut kind_index: HashMap<(Vec<String>, u32, u64, Vec<String>), usize> = HashMap::new();
-        let mut sizes: BTreeMap<u32, u64> = BTreeMap::new();
+        let kinds = count_node_kinds(cluster);
+        // The typical node size is the one that holds the most GPUs.
+        let mut gpus_by_size: BTreeMap<u32, u64> = BTreeMap::new();
         for node in cluster.all_nodes() {
-            *sizes.entry(node.gpus.len() as u32).or_default() += node.gpus.len() as u64;
-            let gpus = node
-                .gpus
-                .iter()
-                .map(|gpu| format!("{}/{}", gpu.model, gpu.mem_bytes));
-            let labels = node.labels.iter().map(|(k, v)| format!("{k}={v}"));
-            let kind = (
-                gpus.collect(),
-                node.millicpu,
-                node.mem_bytes,
-                labels.collect(),
-            );
-            let next = kinds.len();
-            match *kind_index.entry(kind).or_insert(next) {
-                index if index < next => kinds[index].1 += 1,
-                _ => kinds.push((node.clone(), 1)),
-            }
+            *gpus_by_size.entry(node.gpus.len() as u32).or_default() += node.gpus.len() as u64;
         }
-        let typical = sizes.into_iter().max_by_key(|(size, gpus)| (*gpus, *size));
+        let typical = gpus_by_size
+            .into_iter()
+            .max_by_key(|(size, gpus)| (*gpus, *size));
+
         let mut labels: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (key, value) in kinds.iter().flat_map(|(node, _)| &node.labels) {
             labels.entry(key.clone()).or_default().insert(value.clone());
@@ -77,58 +64,48 @@ impl ClusterLimits {
         }
     }
 
+    /// One node of each kind.
+    fn distinct_nodes(&self) -> impl Iterator<Item = &NodeSpec> {
+        self.node_kinds.iter().flatten().map(|(node, _)| node)
+    }
+
     /// True if nodes declare their CPUs. Otherwise, loaders ignore CPU requests.
     pub fn has_cpus(&self) -> bool {
-        let any_node =
-            |nodes: &Vec<(NodeSpec, u64)>| nodes.iter().any(|(node, _)| node.millicpu > 0);
-        self.node_kinds.as_ref().is_none_or(any_node)
+        self.node_kinds.is_none() || self.distinct_nodes().any(|node| node.millicpu > 0)
     }
 
     /// True if nodes declare their memory. Otherwise, loaders ignore memory requests.
     pub fn has_memory(&self) -> bool {
-        let any_node =
-            |nodes: &Vec<(NodeSpec, u64)>| nodes.iter().any(|(node, _)| node.mem_bytes > 0);
-        self.node_kinds.as_ref().is_none_or(any_node)
+        self.node_kinds.is_none() || self.distinct_nodes().any(|node| node.mem_bytes > 0)
     }
 
     /// True if some node has GPUs of this model. Otherwise, a job that requests it accepts any model.
     pub fn has_model(&self, model: &str) -> bool {
-        let mut nodes = self.node_kinds.iter().flatten();
-        nodes.any(|(node, _)| {
-            node.gpus
-                .iter()
-                .any(|gpu| gpu.model.eq_ignore_ascii_case(model))
-        })
+        let mut gpus = self.distinct_nodes().flat_map(|node| &node.gpus);
+        gpus.any(|gpu| gpu.model.eq_ignore_ascii_case(model))
     }
 
     /// Translates a site's name for a GPU model to the cluster's name.
     pub fn find_model(&self, name: &str) -> Option<String> {
-        let nodes = self.node_kinds.iter().flatten();
-        let mut models = nodes.flat_map(|(node, _)| node.gpus.iter().map(|gpu| &gpu.model));
-        models
-            .find(|model| gpu_model::is_same(name, model))
-            .cloned()
+        let mut gpus = self.distinct_nodes().flat_map(|node| &node.gpus);
+        let gpu = gpus.find(|gpu| gpu_model::is_same(name, &gpu.model))?;
+        Some(gpu.model.clone())
     }
 
     /// Splits `count` processors into workers. Processors are GPUs if the cluster has any, and otherwise CPUs.
     pub fn processors(&self, count: u32) -> (u32, WorkerResources) {
-        let nodes = self.node_kinds.iter().flatten();
-        let cpus = nodes.map(|(node, _)| (node.gpus.len(), node.millicpu / MILLI));
-        match cpus.max() {
-            Some((0, cpus @ 1..)) => {
-                let per_worker = if count <= cpus {
-                    count
-                } else {
-                    gcd(count, cpus)
-                };
-                let resources = WorkerResources {
-                    millicpu: per_worker.saturating_mul(MILLI),
-                    ..WorkerResources::default()
-                };
-                (count.checked_div(per_worker).unwrap_or(1), resources)
-            }
-            _ => self.workers(count),
+        let has_gpus = self.distinct_nodes().any(|node| !node.gpus.is_empty());
+        let cpus = self.distinct_nodes().map(|node| node.millicpu / MILLI);
+        let cpus_per_node = cpus.max().unwrap_or(0);
+        if has_gpus || cpus_per_node == 0 {
+            return self.workers(count);
         }
+        let (workers, cpus_each) = split_into_workers(count, cpus_per_node);
+        let resources = WorkerResources {
+            millicpu: cpus_each.saturating_mul(MILLI),
+            ..WorkerResources::default()
+        };
+        (workers, resources)
     }
 
     /// The values that this label has on nodes; `None` if no node has it.
@@ -139,16 +116,8 @@ impl ClusterLimits {
     /// Splits whole GPUs into workers: one worker if they fit on a node, and otherwise the largest equal workers that
     /// divide a node. This consolidates small jobs on one node, as the traced clusters did.
     pub fn workers(&self, gpus: u32) -> (u32, WorkerResources) {
-        let per_worker = match gpus {
-            0 => 0,
-            within if within <= self.gpus_per_node => within,
-            above => gcd(above, self.gpus_per_node),
-        };
-        let resources = WorkerResources {
-            milligpu: per_worker.saturating_mul(MILLI),
-            ..WorkerResources::default()
-        };
-        (gpus.checked_div(per_worker).unwrap_or(1), resources)
+        let (workers, gpus_each) = split_into_workers(gpus, self.gpus_per_node);
+        (workers, gpu_resources(gpus_each.saturating_mul(MILLI)))
     }
 
     /// Why this job could not run even on the empty cluster; `None` if it could.
@@ -158,13 +127,10 @@ impl ClusterLimits {
             let max = self.max_workers(nodes, group);
             let needed = u64::from(group.min_workers);
             if max < needed {
-                let per_worker = describe_resources(&group.resources);
+                let worker = describe_resources(&group.resources) + &describe_constraints(group);
                 return Some(match max {
-                    0 => format!("no node has {per_worker}{}", describe_constraints(group)),
-                    max => format!(
-                        "{needed} x {per_worker}{} where {max} fit",
-                        describe_constraints(group)
-                    ),
+                    0 => format!("no node has {worker}"),
+                    _ => format!("{needed} x {worker} where {max} fit"),
                 });
             }
         }
@@ -172,15 +138,11 @@ impl ClusterLimits {
     }
 
     fn max_workers(&self, nodes: &[(NodeSpec, u64)], group: &GroupSpec) -> u64 {
-        if !group.nodes.is_empty()
-            || !group.exclude_nodes.is_empty()
-            || group.resources.per_node > 0
-        {
-            return self
-                .all_nodes
-                .iter()
-                .map(|node| workers_on(node, group))
-                .sum();
+        // Neither node names nor `per_node` are part of the cache's key.
+        let names_nodes = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
+        if names_nodes || group.resources.per_node > 0 {
+            let fitting = self.all_nodes.iter().map(|node| workers_on(node, group));
+            return fitting.sum();
         }
         let count = || {
             let fits = |(node, count): &(NodeSpec, u64)| workers_on(node, group) * count;
@@ -200,6 +162,40 @@ impl ClusterLimits {
             Err(_) => count(),
         }
     }
+}
+
+/// The resources of a worker that requests only GPUs.
+pub(super) fn gpu_resources(milligpu: u32) -> WorkerResources {
+    WorkerResources {
+        milligpu,
+        ..WorkerResources::default()
+    }
+}
+
+/// Groups nodes with the same GPUs, CPUs, memory and labels. Returns each group's first node and size.
+fn count_node_kinds(cluster: &SimCluster) -> Vec<(NodeSpec, u64)> {
+    let mut kinds: Vec<(NodeSpec, u64)> = Vec::new();
+    let mut indices = HashMap::new();
+    for node in cluster.all_nodes() {
+        let gpu_kind = |gpu: &GpuInfo| (gpu.model.clone(), gpu.mem_bytes);
+        let gpus: Vec<_> = node.gpus.iter().map(gpu_kind).collect();
+        let key = (gpus, node.millicpu, node.mem_bytes, &node.labels);
+        let index: usize = *indices.entry(key).or_insert(kinds.len());
+        match kinds.get_mut(index) {
+            Some((_, count)) => *count += 1,
+            None => kinds.push((node.clone(), 1)),
+        }
+    }
+    kinds
+}
+
+/// Returns the number of workers, and the processors of each.
+fn split_into_workers(processors: u32, per_node: u32) -> (u32, u32) {
+    if processors <= per_node {
+        return (1, processors);
+    }
+    let per_worker = gcd(processors, per_node);
+    (processors / per_worker, per_worker)
 }
 
 /// How many workers of a group an empty node holds.
@@ -228,21 +224,17 @@ fn describe_resources(resources: &WorkerResources) -> String {
 }
 
 fn describe_constraints(group: &GroupSpec) -> String {
-    let names = group
-        .nodes
-        .iter()
-        .map(|name| format!("the name {name}"))
-        .take(1);
-    let labels: Vec<String> = group
-        .node_labels
-        .iter()
-        .map(|(k, v)| format!("{k}={v}"))
-        .chain(names)
-        .collect();
-    match labels.as_slice() {
-        [] => String::new(),
-        labels => format!(" with {}", labels.join(", ")),
+    let mut parts = Vec::new();
+    for (key, value) in &group.node_labels {
+        parts.push(format!("{key}={value}"));
     }
+    if let Some(name) = group.nodes.first() {
+        parts.push(format!("the name {name}"));
+    }
+    if parts.is_empty() {
+        return String::new();
+    }
+    format!(" with {}", parts.join(", "))
 }
 
 fn gcd(a: u32, b: u32) -> u32 {

@@ -39,12 +39,8 @@ impl LineReader {
     pub(super) fn next_line(&mut self) -> Result<Option<(u64, Cow<'_, str>)>, InputError> {
         self.number += 1;
         self.line.clear();
-        if let Err(error) = self.fill_line() {
-            return Err(read_error(
-                InputLocation::line(&self.file, self.number),
-                error,
-            ));
-        }
+        self.fill_line()
+            .map_err(|error| read_error(InputLocation::line(&self.file, self.number), error))?;
         if self.line.is_empty() {
             return Ok(None);
         }
@@ -58,10 +54,10 @@ impl LineReader {
     fn fill_line(&mut self) -> std::io::Result<()> {
         let terminator = match self.terminator {
             Some(terminator) => terminator,
-            None => *self
-                .terminator
-                .insert(detect_terminator(self.reader.fill_buf()?)),
+            None => detect_terminator(self.reader.fill_buf()?),
         };
+        self.terminator = Some(terminator);
+
         let read = (&mut self.reader)
             .take(MAX_LINE_BYTES)
             .read_until(terminator, &mut self.line)?;
@@ -73,9 +69,9 @@ impl LineReader {
 }
 
 fn detect_terminator(head: &[u8]) -> u8 {
-    let first = head.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
-    match first.map(|index| &head[index..]) {
-        Some([b'\r', next, ..]) if *next != b'\n' && !head.contains(&b'\n') => b'\r',
+    // A carriage return at the very end of `head` may be the first half of a CRLF.
+    match head {
+        [start @ .., _] if start.contains(&b'\r') && !head.contains(&b'\n') => b'\r',
         _ => b'\n',
     }
 }

@@ -1,4 +1,4 @@
-//! Loads recorded workloads as [`WorkloadTrace`](berth_world::workload_sim::WorkloadTrace)s, with one module per format.
+//! Loads recorded workloads as [`WorkloadTrace`](berth_world::workload_sim::WorkloadTrace)s, one module per format.
 //!
 //! A loader reads an [`InputSource`](crate::input::InputSource) row by row and passes each job to a [`TraceBuilder`],
 //! which checks for duplicate keys, invalid specs and jobs larger than the cluster. [`load()`] is the entry point.

@@ -3,7 +3,7 @@
 //! Columns: `name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,
 //! scheduled_time`; times in seconds. Some lists end after `gpu_milli`.
 //!
-//! Without an order of arrivals, pods come at their own times and stay as long as they did. With one ([`ArrivalOrder`]),
+//! Without an arrival order, pods come at their own times and stay as long as they did. With one ([`ArrivalOrder`]),
 //! the list becomes a packing run as in FGD's evaluation (Weng et al., USENIX ATC 2023, section 6): pods come one at a
 //! time in the given order, some several times; each starts at once or never, and none ever leaves. The limit of 1,001
 //! pods per node that holds there is never met: every pod asks for at least one CPU, and no node has more than 128.
@@ -49,8 +49,9 @@ struct OpenbPod {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ArrivalOrder {
     file: Arc<str>,
-    /// The line numbers of the order and of the ranks.
-    lines: (u64, u64),
+    /// The file's line that holds the order.
+    order_line: u64,
+    ranks_line: u64,
     /// Indexes into the list sorted by name.
     order: Vec<usize>,
     /// Each node's rank, with nodes sorted by name.
@@ -64,10 +65,10 @@ impl ArrivalOrder {
         let columns = ["kind", "seed", "numbers"];
         let mut table = TableReader::without_header(source, TableDialect::TSV, &columns);
         let file = Arc::clone(table.file());
-        let column = |name| table.column(name);
-        let kind = column("kind")?;
-        let seeds = column("seed")?;
-        let numbers = column("numbers")?;
+        let kind = table.column("kind")?;
+        let seeds = table.column("seed")?;
+        let numbers = table.column("numbers")?;
+
         let mut order = None;
         let mut ranks = None;
         let mut seen_seeds = Vec::new();
@@ -86,22 +87,23 @@ impl ArrivalOrder {
             };
             if row_seed == seed {
                 let words = row.text(&numbers)?.split_ascii_whitespace();
-                let numbers: Result<Vec<usize>, InputError> =
+                let parsed: Result<Vec<usize>, InputError> =
                     words.map(|word| parse(&row, &numbers, word)).collect();
-                *target = Some((row.location().line, numbers?));
+                *target = Some((row.location().line, parsed?));
             }
         }
+
         let (Some((order_line, order)), Some((ranks_line, ranks))) = (order, ranks) else {
             let seen_seeds: Vec<String> = seen_seeds.iter().map(u64::to_string).collect();
             let message = format!("seed {seed} has no pod_order or no node_rank");
             let hint = format!("the file has seeds {}", seen_seeds.join(", "));
-            return Err(InputLocation::file(&file)
-                .column("seed")
-                .error(message, hint));
+            let location = InputLocation::file(&file).column("seed");
+            return Err(location.error(message, hint));
         };
         Ok(Self {
             file,
-            lines: (order_line, ranks_line),
+            order_line,
+            ranks_line,
             order,
             ranks,
         })
@@ -113,7 +115,8 @@ impl ArrivalOrder {
     /// capacity.
     pub fn use_published_ranks(&mut self, seed: u64, list: &[Arc<JobSpec>], milligpu: u64) -> bool {
         let mut rng = GoRandom::new(seed);
-        if draw_order(&mut rng, list, milligpu, self.order.len()) != self.order {
+        let order = draw_order(&mut rng, list, milligpu, self.order.len());
+        if order != self.order {
             return false;
         }
         let count = self.ranks.len();
@@ -139,7 +142,7 @@ impl ArrivalOrder {
     pub fn sort_nodes(&self, cluster: &mut SimCluster) -> Result<(), InputError> {
         let mut sorted = self.ranks.clone();
         sorted.sort_unstable();
-        let location = || InputLocation::line(&self.file, self.lines.1).column("node_rank");
+        let location = || InputLocation::line(&self.file, self.ranks_line).column("node_rank");
         if !sorted.iter().copied().eq(0..sorted.len()) {
             let message = "ranks are not the numbers from 0, each once";
             return Err(location().error(message, "is this the right file?"));
@@ -148,10 +151,10 @@ impl ArrivalOrder {
             let ranks = self.ranks.len();
             let nodes = cluster.nodes.len();
             let message = format!("{ranks} ranks for a cluster of {nodes} nodes");
-            return Err(
-                location().error(message, "these orders were drawn for the cluster `openb`")
-            );
+            let hint = "these orders were drawn for the cluster `openb`";
+            return Err(location().error(message, hint));
         }
+
         let nodes = &mut cluster.nodes;
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let mut ranked: Vec<_> = self.ranks.iter().zip(std::mem::take(nodes)).collect();
@@ -163,9 +166,9 @@ impl ArrivalOrder {
 
 /// The ranks of nodes, drawn after the order of pods.
 fn draw_ranks(rng: &mut GoRandom, nodes: usize) -> Vec<usize> {
-    (0..WATCH_DRAWS).for_each(|_| {
+    for _ in 0..WATCH_DRAWS {
         rng.draw();
-    });
+    }
     rng.permutation(nodes)
 }
 
@@ -180,29 +183,31 @@ fn draw_order(
     rng.draw();
     let mut order: Vec<usize> = (0..list.len()).collect();
     rng.shuffle(&mut order);
-    let request = |pod: usize| list[pod].groups.first().map(|group| &group.resources);
-    let total_of = |pod| request(pod).map_or(0, |resources| u64::from(resources.milligpu));
-    let mut total: u64 = order.iter().map(|&pod| total_of(pod)).sum();
+    let demand = |pod: usize| {
+        let group = list[pod].groups.first();
+        group.map_or(0, |group| u64::from(group.resources.milligpu))
+    };
+    let mut total: u64 = order.iter().copied().map(demand).sum();
     let limit = milligpu * DEMAND_TENTHS / 10;
-    if list.is_empty() || total == 0 {
+    if total == 0 {
         return order;
     }
-    while total > limit {
-        let pod = order.remove(rng.below(order.len() as u32) as usize);
-        total -= total_of(pod);
-        if total <= limit {
-            return order;
+
+    if total > limit {
+        while total > limit {
+            let pod = order.remove(rng.below(order.len() as u32) as usize);
+            total -= demand(pod);
         }
+        return order;
     }
     loop {
         let pod = rng.below(list.len() as u32) as usize;
         // FGD's simulator counts only one of the pod's GPUs here, and so overshoots a little.
-        let first_gpu =
-            request(pod).map_or(0, |resources| u64::from(resources.milligpu.min(MILLI)));
+        let first_gpu = demand(pod).min(u64::from(MILLI));
         if total + first_gpu > limit || order.len() > max_pods {
             return order;
         }
-        total += total_of(pod);
+        total += demand(pod);
         order.push(pod);
     }
 }
@@ -232,7 +237,12 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
             run_ms: ended - started,
             end: pod.end,
         };
-        let job = to_trace_job(&pod, pod.name.clone(), created, false, truth);
+        let job = TraceJob {
+            key: pod.name.clone(),
+            submit_ms: created,
+            spec: Arc::new(job_spec(&pod)),
+            truth: JobTruth::Rigid(truth),
+        };
         builder.push(pod.location, job)?;
     }
     Ok(builder.finish(&name, TimeOrigin::FirstSubmission, None))
@@ -252,67 +262,55 @@ pub fn load_packing(
         run_ms: u64::MAX,
         end: RecordedEnd::Completed,
     };
-    let specs: Vec<TraceJob> = pods
-        .iter()
-        .map(|pod| to_trace_job(pod, pod.name.clone(), 0, true, forever))
-        .collect();
+    let packing_spec = |pod: &OpenbPod| JobSpec {
+        start_now: true,
+        ..job_spec(pod)
+    };
+    let specs: Vec<_> = pods.iter().map(packing_spec).map(Arc::new).collect();
+
     let mut arrival_counts = vec![0u32; pods.len()];
     let limits = ClusterLimits::unlimited();
     let mut builder = TraceBuilder::new(&limits).columns("name", "num_gpu");
     for (position, &index) in (0u64..).zip(&arrivals.order) {
-        let (Some(pod), Some(first)) = (pods.get(index), specs.get(index)) else {
+        let Some(pod) = pods.get(index) else {
             let message = format!("pod {index} where the list has {}", pods.len());
             let location =
-                InputLocation::line(&arrivals.file, arrivals.lines.0).column("pod_order");
+                InputLocation::line(&arrivals.file, arrivals.order_line).column("pod_order");
             return Err(location.error(message, "is this the order of this list?"));
         };
         arrival_counts[index] += 1;
-        let mut arrival = first.clone();
-        arrival.submit_ms = position * ARRIVAL_GAP_MS;
-        if arrival_counts[index] > 1 {
-            arrival.key = format!("{}.{}", pod.name, arrival_counts[index]);
-        }
+        let arrival = TraceJob {
+            key: match arrival_counts[index] {
+                1 => pod.name.clone(),
+                count => format!("{}.{count}", pod.name),
+            },
+            submit_ms: position * ARRIVAL_GAP_MS,
+            spec: Arc::clone(&specs[index]),
+            truth: JobTruth::Rigid(forever),
+        };
         builder.push(pod.location.clone(), arrival)?;
     }
     Ok(LoadedTrace {
-        typical: specs.into_iter().map(|job| job.spec).collect(),
+        typical: specs,
         ..builder.finish(&name, TimeOrigin::Kept, None)
     })
 }
 
-fn to_trace_job(
-    pod: &OpenbPod,
-    key: String,
-    submit_ms: u64,
-    start_now: bool,
-    truth: RecordedRun,
-) -> TraceJob {
+fn job_spec(pod: &OpenbPod) -> JobSpec {
     let group = GroupSpec {
-        name: "worker".into(),
         command: vec!["replayed".into()],
-        min_workers: 1,
-        max_workers: 1,
-        gang: true,
         resources: pod.resources.clone(),
-        node_labels: Default::default(),
         ..GroupSpec::default()
     };
-    let spec = JobSpec {
+    JobSpec {
         name: pod.name.clone(),
         user: "unknown".into(),
         groups: vec![group],
-        start_now,
         restart: RestartSpec {
             max_restarts: 0,
             ..RestartSpec::default()
         },
         ..JobSpec::default()
-    };
-    TraceJob {
-        key,
-        submit_ms,
-        spec: Arc::new(spec),
-        truth: JobTruth::Rigid(truth),
     }
 }
 
@@ -375,12 +373,11 @@ fn parse_pod(row: &TableRow<'_>, columns: &OpenbColumns) -> Result<OpenbPod, Inp
         }
     };
     let models = optional(&columns.models)?;
-    let gpu_types = models
-        .split('|')
-        .map(str::trim)
-        .filter(|model| !model.is_empty() && milligpu > 0)
-        .map(str::to_owned)
-        .collect();
+    let mut gpu_types = Vec::new();
+    if milligpu > 0 {
+        let names = models.split('|').map(str::trim);
+        gpu_types.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
+    }
     let times_ms = match &columns.times {
         None => None,
         Some(columns) => Some(parse_times(row, columns)?),
@@ -393,7 +390,6 @@ fn parse_pod(row: &TableRow<'_>, columns: &OpenbColumns) -> Result<OpenbPod, Inp
             millicpu: row.count(&columns.cpu, MAX_MILLICPU)?,
             mem_bytes: u64::from(row.count(&columns.memory, MAX_MEM_MIB)?) << 20,
             gpu_types,
-            gpu_mem_bytes: 0,
             ..WorkerResources::default()
         },
         times_ms,
@@ -412,14 +408,14 @@ fn parse_times(
     let created_ms = row.seconds_as_ms(created)?;
     let started_ms = row.optional_seconds_as_ms(started)?.unwrap_or(created_ms);
     let ended_ms = row.seconds_as_ms(ended)?;
-    if started_ms < created_ms || ended_ms < started_ms {
-        let (column, message) = if started_ms < created_ms {
-            (started, "is before the pod was created")
-        } else {
-            (ended, "is before the pod started")
-        };
-        let message = format!("`{}` {message}", row.text(column)?);
-        return Err(row.error(column, message, "correct or drop the row"));
+    for (column, is_too_early, event) in [
+        (started, started_ms < created_ms, "was created"),
+        (ended, ended_ms < started_ms, "started"),
+    ] {
+        if is_too_early {
+            let message = format!("`{}` is before the pod {event}", row.text(column)?);
+            return Err(row.error(column, message, "correct or drop the row"));
+        }
     }
     Ok([created_ms, started_ms, ended_ms])
 }

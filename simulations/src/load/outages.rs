@@ -7,7 +7,7 @@
 //!
 //! Times count from the start of the workload. InfiniteHBD's `fault_trace.json` is read as well.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -66,103 +66,92 @@ impl OutageTrace {
         let node = table.column("node")?;
         let start = table.column("start_s")?;
         let end = table.column("end_s")?;
-        let mut trace = Self::default();
+        let mut by_node: BTreeMap<String, Vec<_>> = BTreeMap::new();
         while let Some(row) = table.next_row()? {
             let from_ms = row.seconds_as_ms(&start)?;
             let until_ms = row.seconds_as_ms(&end)?;
             if until_ms < from_ms {
-                return Err(row.error(
-                    &end,
-                    "the outage ends before it starts".to_owned(),
-                    "seconds from the start of the workload",
-                ));
+                let message = "the outage ends before it starts".to_owned();
+                return Err(row.error(&end, message, "seconds from the start of the workload"));
             }
-            trace
-                .0
-                .entry(row.text(&node)?.to_owned())
-                .or_default()
-                .push((from_ms, until_ms));
+            let outages = by_node.entry(row.text(&node)?.to_owned()).or_default();
+            outages.push((from_ms, until_ms));
         }
-        Ok(trace)
+        Ok(Self(by_node))
     }
 
     fn read_infinite_hbd(source: InputSource) -> Result<Self, InputError> {
         let file = Arc::clone(source.name());
-        let events: Vec<Event> =
-            serde_json::from_str(&source.read_text(MAX_BYTES)?).map_err(|error| {
-                InputLocation::line(&file, error.line() as u64).error(
-                    error.to_string(),
-                    "events as in InfiniteHBD's fault_trace.json",
-                )
-            })?;
-        let last_ms = events
-            .iter()
-            .map(|event| (event.event_time * DAY_MS) as u64)
-            .max()
-            .unwrap_or(0);
-        let mut trace = Self::default();
-        let mut open = BTreeMap::<&str, Vec<usize>>::new();
+        let text = source.read_text(MAX_BYTES)?;
+        let events: Vec<Event> = serde_json::from_str(&text).map_err(|error| {
+            let hint = "events as in InfiniteHBD's fault_trace.json";
+            InputLocation::line(&file, error.line() as u64).error(error.to_string(), hint)
+        })?;
+        let time_ms = |event: &Event| (event.event_time * DAY_MS) as u64;
+        let last_ms = events.iter().map(time_ms).max().unwrap_or(0);
+
+        let mut by_node: BTreeMap<String, Vec<(u64, u64)>> = BTreeMap::new();
+        // The indices of each node's outages that have not ended. Without an end, they last until the last event.
+        let mut ongoing_by_node = BTreeMap::<&str, Vec<usize>>::new();
         for event in &events {
-            let outages = trace.0.entry(event.node_id.clone()).or_default();
-            let at_ms = (event.event_time * DAY_MS) as u64;
-            let open = open.entry(&event.node_id).or_default();
+            let outages = by_node.entry(event.node_id.clone()).or_default();
+            let ongoing = ongoing_by_node.entry(&event.node_id).or_default();
             if PLANNED_CLASSES.contains(&event.fault_type.class.as_str()) {
                 continue;
             }
             if event.event_type == EventType::FaultStart {
-                open.push(outages.len());
-                outages.push((at_ms, last_ms));
-            } else if let Some(outage) = open.pop() {
-                outages[outage].1 = at_ms.max(outages[outage].0);
+                ongoing.push(outages.len());
+                outages.push((time_ms(event), last_ms));
+            } else if let Some(index) = ongoing.pop() {
+                let (from_ms, until_ms) = &mut outages[index];
+                *until_ms = time_ms(event).max(*from_ms);
             }
         }
-        for spare in trace.0.len()..INFINITE_HBD_NODES {
-            trace.0.insert(format!("never-failed-{spare}"), Vec::new());
+        for spare in by_node.len()..INFINITE_HBD_NODES {
+            by_node.insert(format!("never-failed-{spare}"), Vec::new());
         }
-        Ok(trace)
+        Ok(Self(by_node))
     }
 
     /// The outages from this time on, which becomes time 0.
     #[must_use]
     pub fn since(&self, origin_ms: u64) -> Self {
-        let shifted = |outages: &Vec<(u64, u64)>| {
-            let later = outages.iter().filter(|(from_ms, _)| *from_ms >= origin_ms);
-            later
-                .map(|(from_ms, until_ms)| (from_ms - origin_ms, until_ms - origin_ms))
-                .collect()
-        };
-        Self(
-            self.0
-                .iter()
-                .map(|(node, outages)| (node.clone(), shifted(outages)))
-                .collect(),
-        )
+        let mut by_node = self.0.clone();
+        for outages in by_node.values_mut() {
+            outages.retain(|(from_ms, _)| *from_ms >= origin_ms);
+            for (from_ms, until_ms) in outages {
+                *from_ms -= origin_ms;
+                *until_ms -= origin_ms;
+            }
+        }
+        Self(by_node)
     }
 
     /// Applies the outages to the nodes of the same name, and assigns the trace's other nodes to the rest at random.
     /// Returns a note if the trace has such other nodes.
     pub fn apply(&self, config: &mut SimSettings) -> Option<String> {
-        let names = std::collections::BTreeSet::from_iter(
-            config.cluster.nodes.iter().map(|node| &node.name),
-        );
-        let mut unassigned: Vec<_> = names
-            .iter()
-            .copied()
-            .filter(|name| !self.0.contains_key(*name))
-            .collect();
-        let mut others: Vec<_> = self.0.keys().filter(|name| !names.contains(name)).collect();
+        let Self(recorded) = self;
+        let names = BTreeSet::from_iter(config.cluster.nodes.iter().map(|node| &node.name));
+        let recorded_names = BTreeSet::from_iter(recorded.keys());
+        let mut unassigned = Vec::from_iter(names.difference(&recorded_names).copied());
+        let mut foreign = Vec::from_iter(recorded_names.difference(&names).copied());
+        let unknown = foreign.len();
+        let assigned = unknown.min(unassigned.len());
+
         let mut rng = ScalingRng::new(config.seed, 12);
-        let mut by_node = self.0.clone();
-        let unknown = others.len();
-        by_node.retain(|name, _| names.contains(name));
-        while !unassigned.is_empty() && !others.is_empty() {
+        let mut by_node = recorded.clone();
+        for _ in 0..assigned {
             let node = unassigned.swap_remove(rng.index(unassigned.len()));
-            let other = others.swap_remove(rng.index(others.len()));
-            by_node.insert(node.clone(), self.0[other].clone());
+            let stand_in = foreign.swap_remove(rng.index(foreign.len()));
+            by_node.insert(node.clone(), recorded[stand_in].clone());
         }
-        by_node.retain(|_, outages| !outages.is_empty());
+        by_node.retain(|name, outages| names.contains(name) && !outages.is_empty());
         config.faults.outages = by_node;
-        let assigned = unknown - others.len();
-        (unknown > 0).then(|| format!("{unknown} nodes of the outage trace are not in the cluster; {assigned} of them are assigned to its nodes at random"))
+
+        let note = format!(
+            "{unknown} nodes of the outage trace are not in the cluster; \
+             {assigned} of them are assigned to its nodes at random"
+        );
+        (unknown > 0).then_some(note)
     }
 }

@@ -7,14 +7,16 @@
 //!
 //! and a sample reduced to `job_id,arrival_s,service_sec,gpu_count`, which rounds parts of a GPU up to one.
 //!
-//! A task is a job, and an instance a worker with `plan_gpu` hundredths of a GPU; above one GPU that is rounded up to whole
-//! ones. A job arrives when the task started: the table has no time of submission. Tasks without GPUs are left out, and
-//! those that did not start or end.
+//! A task is a job, and an instance a worker with `plan_gpu` hundredths of a GPU; above one GPU that is rounded up to
+//! whole ones. A job arrives when the task started: the table has no time of submission. Tasks without GPUs are left
+//! out, and those that did not start or end.
 
-use berth_types::{MILLI, WorkerResources};
+use berth_types::MILLI;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
+use super::builder::JobOrSkipReason;
 use super::helios::MAX_GPUS;
+use super::limits::gpu_resources;
 use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder, helios};
 use crate::input::{
     InputError, InputSource, SNIFF_BYTES, TableColumn, TableDialect, TableReader, TableRow,
@@ -58,82 +60,80 @@ pub(super) fn is_headerless(head: &[u8]) -> bool {
     first.split(',').count() == COLUMNS.len() && !first.contains(COLUMNS[0])
 }
 
+struct TaskColumns {
+    job: TableColumn,
+    task: TableColumn,
+    instances: TableColumn,
+    status: TableColumn,
+    started: TableColumn,
+    ended: TableColumn,
+    gpus: TableColumn,
+}
+
 fn load_published(
     mut table: TableReader,
     name: &str,
     limits: &ClusterLimits,
 ) -> Result<LoadedTrace, InputError> {
-    let [job, task, instances, status, started, ended, _, _, gpus, _] =
-        COLUMNS.map(|name| table.column(name));
-    let job = job?;
-    let task = task?;
-    let instances = instances?;
-    let status = status?;
-    let started = started?;
-    let ended = ended?;
-    let gpus = gpus?;
+    let columns = TaskColumns {
+        job: table.column("job_name")?,
+        task: table.column("task_name")?,
+        instances: table.column("inst_num")?,
+        status: table.column("status")?,
+        started: table.column("start_time")?,
+        ended: table.column("end_time")?,
+        gpus: table.column("plan_gpu")?,
+    };
     let mut builder = TraceBuilder::new(limits).columns("job_name", "plan_gpu");
     while let Some(row) = table.next_row()? {
-        let milligpu = parse_milligpu(&row, &gpus)?;
-        let instances = match row.text(&instances)? {
-            "" => 0,
-            _ => row.count(&instances, MAX_GPUS)?,
-        };
-        let times = match (milligpu, instances) {
-            (0, _) => Err("a task without GPUs"),
-            (_, 0) => Err("a task without instances"),
-            _ => parse_times(&row, &started, &ended)?,
-        };
-        let (submit_ms, run_ms) = match times {
-            Ok(times) => times,
-            Err(reason) => {
-                builder.skip(reason);
-                continue;
-            }
-        };
-        let resources = WorkerResources {
-            milligpu,
-            ..WorkerResources::default()
-        };
-        let recorded = RecordedJob {
-            key: format!("{}-{}", row.text(&job)?, row.text(&task)?),
-            submit_ms,
-            user: "unknown".into(),
-            queue: "default".into(),
-            accounting: None,
-            virtual_cluster: false,
-            workers: (instances, resources),
-            family: String::new(),
-            times: Default::default(),
-            truth: RecordedRun {
-                run_ms,
-                end: match row.text(&status)? {
-                    "Terminated" => RecordedEnd::Completed,
-                    _ => RecordedEnd::Failed,
-                },
-            },
-        };
-        builder.push_recorded(row.location(), recorded)?;
+        builder.push_or_skip(row.location(), parse_task(&row, &columns)?)?;
     }
     Ok(builder.finish(name, TimeOrigin::FirstSubmission, None))
 }
 
-/// Returns the start and duration in milliseconds, or the reason to skip the task. An empty field or 0 means unknown.
-fn parse_times(
-    row: &TableRow<'_>,
-    started: &TableColumn,
-    ended: &TableColumn,
-) -> Result<Result<(u64, u64), &'static str>, InputError> {
-    let time = |column| Ok(row.optional_seconds_as_ms(column)?.filter(|ms| *ms > 0));
-    let (Some(started_ms), ended_ms) = (time(started)?, time(ended)?) else {
+fn parse_task(row: &TableRow<'_>, columns: &TaskColumns) -> Result<JobOrSkipReason, InputError> {
+    let milligpu = parse_milligpu(row, &columns.gpus)?;
+    let instances = match row.text(&columns.instances)? {
+        "" => 0,
+        _ => row.count(&columns.instances, MAX_GPUS)?,
+    };
+    if milligpu == 0 {
+        return Ok(Err("a task without GPUs"));
+    }
+    if instances == 0 {
+        return Ok(Err("a task without instances"));
+    }
+
+    // An empty field or 0 means that the time is unknown.
+    let started_ms = row.optional_seconds_as_ms(&columns.started)?.unwrap_or(0);
+    let ended_ms = row.optional_seconds_as_ms(&columns.ended)?.unwrap_or(0);
+    if started_ms == 0 {
         return Ok(Err("it never started"));
-    };
-    let Some(ended_ms) = ended_ms else {
+    }
+    if ended_ms == 0 {
         return Ok(Err("its end is not known"));
+    }
+    let Some(run_ms) = ended_ms.checked_sub(started_ms) else {
+        return Ok(Err("it ended before it started"));
     };
-    let run_ms = ended_ms.checked_sub(started_ms);
-    Ok(run_ms.map_or(Err("it ended before it started"), |run_ms| {
-        Ok((started_ms, run_ms))
+
+    Ok(Ok(RecordedJob {
+        key: format!("{}-{}", row.text(&columns.job)?, row.text(&columns.task)?),
+        submit_ms: started_ms,
+        user: "unknown".into(),
+        queue: "default".into(),
+        accounting: None,
+        virtual_cluster: false,
+        workers: (instances, gpu_resources(milligpu)),
+        family: String::new(),
+        times: Default::default(),
+        truth: RecordedRun {
+            run_ms,
+            end: match row.text(&columns.status)? {
+                "Terminated" => RecordedEnd::Completed,
+                _ => RecordedEnd::Failed,
+            },
+        },
     }))
 }
 
@@ -145,15 +145,12 @@ fn parse_milligpu(row: &TableRow<'_>, column: &TableColumn) -> Result<u32, Input
     let percent = row.number(column)?;
     if !(0.0..=f64::from(MAX_GPUS)).contains(&percent) {
         let message = format!("`{percent}` is not possible");
-        return Err(row.error(
-            column,
-            message,
-            "hundredths of a GPU, such as 50 for half of one",
-        ));
+        let hint = "hundredths of a GPU, such as 50 for half of one";
+        return Err(row.error(column, message, hint));
     }
     let milligpu = (percent * f64::from(MILLI) / 100.0).round() as u32;
-    Ok(match milligpu {
-        part if part <= MILLI => part,
-        more => more.next_multiple_of(MILLI),
-    })
+    if milligpu <= MILLI {
+        return Ok(milligpu);
+    }
+    Ok(milligpu.next_multiple_of(MILLI))
 }

@@ -1,8 +1,8 @@
 //! Philly (Microsoft, ATC 2019), in three variants, detected from the content: `cluster_job_log` as published
-//! ([`philly_log`]), and two tables, `timestamp,duration,num_gpus,gpu_time,cluster` (the subset that came with Pollux) and
-//! `vc,submitted_time,num_gpus,duration_s` (jobs of 20 minutes or more, recovered from Gavel's traces).
+//! ([`philly_log`]), and two tables, `timestamp,duration,num_gpus,gpu_time,cluster` (the subset that came with Pollux)
+//! and `vc,submitted_time,num_gpus,duration_s` (jobs of 20 minutes or more, recovered from Gavel's traces).
 //!
-//! Each virtual cluster is a queue. Where the cluster's nodes carry the label `vc`, jobs are confined to their virtual cluster.
+//! Each virtual cluster is a queue. If nodes carry the label `vc`, jobs are confined to their virtual cluster.
 
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
@@ -19,22 +19,23 @@ pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTra
     }
     let name = source.title();
     let mut table = TableReader::open(source, TableDialect::CSV)?;
-    let recovered = table.optional_column("duration_s").is_some();
-    let names = if recovered {
+    let is_from_gavel = table.optional_column("duration_s").is_some();
+    let [submitted_name, duration_name, vc_name] = if is_from_gavel {
         ["submitted_time", "duration_s", "vc"]
     } else {
         ["timestamp", "duration", "cluster"]
     };
-    let [submitted, duration, vc] = names.map(|name| table.column(name));
-    let submitted = submitted?;
-    let duration = duration?;
-    let vc = vc?;
+    let submitted = table.column(submitted_name)?;
+    let duration = table.column(duration_name)?;
+    let vc = table.column(vc_name)?;
     let gpus = table.column("num_gpus")?;
+
     let mut builder = TraceBuilder::new(limits).columns("", "num_gpus");
     while let Some(row) = table.next_row()? {
         let location = row.location();
         let queue = row.text(&vc)?;
         let job = RecordedJob {
+            // The tables have no job ids, so jobs are numbered by their row below the header.
             key: format!("{queue}-{}", location.line - 1),
             submit_ms: parse_date_ms(&row, &submitted)?,
             user: "unknown".into(),

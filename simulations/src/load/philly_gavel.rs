@@ -33,14 +33,14 @@ const MAX_BYTES: u64 = 64 << 20;
 /// The longest plausible run.
 const MAX_RUN_S: f64 = 1e10;
 
-/// Loads one virtual cluster. Without `rates`, looks for the rate file next to the trace, in its parent directories,
-/// and in `philly-2017` under `BERTH_TRACES`.
+/// Loads one virtual cluster. Without `rate_file`, looks for one next to the trace, in its parent directories, and in
+/// `philly-2017` under `BERTH_TRACES`.
 pub fn load(
     source: InputSource,
-    rates: Option<&Path>,
+    rate_file: Option<&Path>,
     limits: &ClusterLimits,
 ) -> Result<LoadedTrace, InputError> {
-    let path = find_rates(&source, rates)?;
+    let path = find_rates(&source, rate_file)?;
     let rates = read_rates(InputSource::open(&path)?)?;
     read(source, &rates, limits)
 }
@@ -57,17 +57,16 @@ pub fn read(
     let steps = table.column("total_steps")?;
     let arrival = table.column("arrival_time")?;
     let gpus = table.column("scale_factor")?;
+
     let mut builder = TraceBuilder::new(limits).columns("", "scale_factor");
     while let Some(row) = table.next_row()? {
         let location = row.location();
         let family = row.text(&kind)?;
         let Some(rate) = rates.get(family) else {
-            let suggestion = closest_match(family, rates.keys().map(String::as_str));
-            let hint = suggestion.map(|name| format!("; the nearest is `{name}`"));
-            let hint = format!(
-                "add it to the file with the rates{}",
-                hint.unwrap_or_default()
-            );
+            let mut hint = "add it to the file with the rates".to_owned();
+            if let Some(nearest) = closest_match(family, rates.keys().map(String::as_str)) {
+                hint += &format!("; the nearest is `{nearest}`");
+            }
             return Err(row.error(&kind, format!("no rate is known for `{family}`"), &hint));
         };
         let seconds = row.number(&steps)? / rate;
@@ -142,9 +141,11 @@ fn read_throughputs(source: InputSource) -> Result<HashMap<String, f64>, InputEr
             location.error(error.to_string(), "as in Gavel's oracle_throughputs.json")
         })?;
     let types = models.remove("v100").unwrap_or_default();
-    let rates = types.into_iter().filter(|(_, rate)| rate.alone > 0.0);
-    let rates: HashMap<String, f64> = rates.map(|(kind, rate)| (kind, rate.alone)).collect();
-    if rates.is_empty() || rates.keys().any(|kind| kind.starts_with('(')) {
+    let runnable = types.into_iter().filter(|(_, rate)| rate.alone > 0.0);
+    let rates: HashMap<String, f64> = runnable.map(|(kind, rate)| (kind, rate.alone)).collect();
+    // simulation_throughputs.json has keys such as `('A3C', 1)`.
+    let is_other_table = rates.keys().any(|kind| kind.starts_with('('));
+    if rates.is_empty() || is_other_table {
         let message = "no rates by type of job alone";
         let hint =
             "these traces were made with oracle_throughputs.json; other tables have other rates";

@@ -1,13 +1,15 @@
 //! Philly's own list of jobs, `cluster_job_log`, as published (github.com/msr-fiddle/philly-traces): a JSON array of
 //!
 //! ```text
-//! { "status": "Pass", "vc": "ee9e8c", "jobid": "application_1_1", "submitted_time": "2017-10-07 01:11:39", "user": "ce2f4c",
+//! { "status": "Pass", "vc": "ee9e8c", "jobid": "application_1_1", "user": "ce2f4c",
+//!   "submitted_time": "2017-10-07 01:11:39",
 //!   "attempts": [{ "start_time": "2017-10-07 01:12:09", "end_time": "2017-10-07 01:13:23",
 //!                  "detail": [{ "ip": "m47", "gpus": ["gpu0", "gpu1"] }] }] }
 //! ```
 //!
 //! A job has as many GPUs as its largest attempt, and runs until they have spent the GPU time of all attempts. Attempts
-//! without start or end are ignored, because the log lacks some times. Jobs that never started or were not over are left out.
+//! without start or end are ignored, because the log lacks some times. Jobs that never started or were not over are
+//! left out.
 
 use std::sync::Arc;
 
@@ -15,6 +17,7 @@ use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::builder::JobOrSkipReason;
 use super::date::unix_seconds;
 use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder};
 use crate::input::{InputError, InputLocation, InputSource};
@@ -22,6 +25,8 @@ use crate::input::{InputError, InputLocation, InputSource};
 /// The log's name inside the published archive.
 pub(super) const ARCHIVE_FILE: &str = "cluster_job_log";
 const MAX_BYTES: u64 = 4 << 30;
+/// When daylight saving time ends, an attempt may seem to end this long before its start.
+const DST_SHIFT_S: u64 = 3_600;
 
 #[derive(Deserialize)]
 struct Job {
@@ -53,10 +58,8 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     let mut reader = JobArrayReader::open(&text, file)?;
     let mut builder = TraceBuilder::new(limits);
     while let Some((location, job)) = reader.next_job()? {
-        match job.into_recorded(&location, limits)? {
-            Ok(job) => builder.push_recorded(location, job)?,
-            Err(reason) => builder.skip(reason),
-        }
+        let parsed = job.into_recorded(&location, limits)?;
+        builder.push_or_skip(location, parsed)?;
     }
     Ok(builder.finish(&name, TimeOrigin::FirstSubmission, Some(0)))
 }
@@ -111,7 +114,9 @@ impl<'t> JobArrayReader<'t> {
 
     fn consume(&mut self, expected: char) -> bool {
         let is_present = self.rest.starts_with(expected);
-        self.advance(usize::from(is_present));
+        if is_present {
+            self.advance(expected.len_utf8());
+        }
         is_present
     }
 
@@ -132,12 +137,15 @@ impl<'t> JobArrayReader<'t> {
 }
 
 impl Job {
-    /// Converts the job, or returns the reason to skip it.
     fn into_recorded(
         self,
         location: &InputLocation,
         limits: &ClusterLimits,
-    ) -> Result<Result<RecordedJob, &'static str>, InputError> {
+    ) -> Result<JobOrSkipReason, InputError> {
+        let invalid = |key: &str, message: &str| {
+            let location = location.clone().key(key);
+            location.error(message, "correct or drop the job")
+        };
         let end = match self.status.as_str() {
             "Pass" => RecordedEnd::Completed,
             "Killed" => RecordedEnd::Cancelled,
@@ -148,32 +156,21 @@ impl Job {
                 return Err(location.error(message, "Pass, Killed or Failed"));
             }
         };
-        let Some(submit_s) =
-            parse_time(location, "submitted_time", self.submitted_time.as_deref())?
-        else {
-            let location = location.clone().key("submitted_time");
-            return Err(location.error("missing", "correct or drop the job"));
-        };
+        let submit_s = parse_time(location, "submitted_time", self.submitted_time.as_deref())?
+            .ok_or_else(|| invalid("submitted_time", "missing"))?;
+
         let mut max_gpus = 0;
         let mut gpu_s = 0u64;
         let mut has_ended = false;
         for (index, attempt) in self.attempts.iter().enumerate() {
-            let parse = |key: &str, text: &Option<String>| {
-                parse_time(
-                    location,
-                    &format!("attempts[{index}].{key}"),
-                    text.as_deref(),
-                )
-            };
-            let started_s = parse("start_time", &attempt.start_time)?;
-            let ended_s = parse("end_time", &attempt.end_time)?;
+            let key = |field: &str| format!("attempts[{index}].{field}");
+            let started_s =
+                parse_time(location, &key("start_time"), attempt.start_time.as_deref())?;
+            let ended_s = parse_time(location, &key("end_time"), attempt.end_time.as_deref())?;
             let gpus: usize = attempt.detail.iter().map(|server| server.gpus.len()).sum();
             let ran_s = match ended_s.zip(started_s) {
                 Some((end, start)) if end + DST_SHIFT_S < start => {
-                    let location = location.clone().key(&format!("attempts[{index}].end_time"));
-                    return Err(
-                        location.error("it lies before the start", "correct or drop the job")
-                    );
+                    return Err(invalid(&key("end_time"), "it lies before the start"));
                 }
                 Some((end, start)) => end.saturating_sub(start),
                 None => 0,
@@ -182,31 +179,33 @@ impl Job {
             gpu_s = gpu_s.saturating_add(ran_s.saturating_mul(gpus as u64));
             has_ended = ended_s.is_some();
         }
-        Ok(match (self.attempts.is_empty(), has_ended, gpu_s) {
-            (true, ..) => Err("it never started"),
-            (_, false, _) => Err("it was not over yet"),
-            (.., 0) => Err("it held no GPU for as long as a second"),
-            _ => Ok(RecordedJob {
-                key: self.jobid,
-                submit_ms: submit_s * 1000,
-                family: String::new(),
-                user: self.user.unwrap_or_else(|| "unknown".into()),
-                queue: self.vc,
-                accounting: None,
-                virtual_cluster: true,
-                workers: limits.workers(u32::try_from(max_gpus).unwrap_or(u32::MAX)),
-                times: Default::default(),
-                truth: RecordedRun {
-                    run_ms: gpu_s.saturating_mul(1000) / max_gpus as u64,
-                    end,
-                },
-            }),
-        })
+        if self.attempts.is_empty() {
+            return Ok(Err("it never started"));
+        }
+        if !has_ended {
+            return Ok(Err("it was not over yet"));
+        }
+        if gpu_s == 0 {
+            return Ok(Err("it held no GPU for as long as a second"));
+        }
+
+        Ok(Ok(RecordedJob {
+            key: self.jobid,
+            submit_ms: submit_s * 1000,
+            family: String::new(),
+            user: self.user.unwrap_or_else(|| "unknown".into()),
+            queue: self.vc,
+            accounting: None,
+            virtual_cluster: true,
+            workers: limits.workers(u32::try_from(max_gpus).unwrap_or(u32::MAX)),
+            times: Default::default(),
+            truth: RecordedRun {
+                run_ms: gpu_s.saturating_mul(1000) / max_gpus as u64,
+                end,
+            },
+        }))
     }
 }
-
-/// When daylight saving time ends, an attempt may seem to end this long before its start.
-const DST_SHIFT_S: u64 = 3_600;
 
 /// Seconds since 1970; `None` if the log has no such time.
 fn parse_time(

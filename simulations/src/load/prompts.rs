@@ -15,24 +15,25 @@ use crate::input::{
 const MAX_BYTES: u64 = 512 << 20;
 const MAX_TOKENS: u32 = 10_000_000;
 const MAX_DAYS: f64 = 400.0;
-/// Accepted names of the arrival, input token and output token columns, in lower case and without separators.
-const COLUMNS: [&[&str]; 3] = [
-    &["timestamp", "time", "arrival"],
-    &[
-        "contexttokens",
-        "inputtokens",
-        "prompttokens",
-        "requesttokens",
-        "inputlength",
-    ],
-    &[
-        "generatedtokens",
-        "outputtokens",
-        "completiontokens",
-        "responsetokens",
-        "outputlength",
-    ],
+// Accepted names of columns, in lower case and without separators. An error suggests the first.
+const TIME_NAMES: [&str; 3] = ["time", "timestamp", "arrival"];
+const INPUT_NAMES: [&str; 5] = [
+    "inputtokens",
+    "contexttokens",
+    "prompttokens",
+    "requesttokens",
+    "inputlength",
 ];
+const OUTPUT_NAMES: [&str; 5] = [
+    "outputtokens",
+    "generatedtokens",
+    "completiontokens",
+    "responsetokens",
+    "outputlength",
+];
+
+/// A request with its time in the file's unit.
+type TimedRequest = (f64, LlmRequest);
 
 /// Loads the requests sorted by arrival, with the first at time 0. Fails if there are none.
 pub fn load(path: &Path) -> Result<Vec<LlmRequest>, InputError> {
@@ -41,105 +42,95 @@ pub fn load(path: &Path) -> Result<Vec<LlmRequest>, InputError> {
 
 fn read(mut source: InputSource) -> Result<Vec<LlmRequest>, InputError> {
     let file = Arc::clone(source.name());
+    let location = InputLocation::file(&file);
     if source.begins_with(b'[')? {
-        return Err(InputLocation::file(&file).error(
-            "it is a JSON array",
-            "give one object on each line: jq -c '.[]'",
-        ));
+        let hint = "give one object on each line: jq -c '.[]'";
+        return Err(location.error("it is a JSON array", hint));
     }
-    let (mut rows, default_unit) = if source.begins_with(b'{')? {
+    let (mut rows, default_per_second) = if source.begins_with(b'{')? {
         (parse_json_lines(&source.read_text(MAX_BYTES)?, &file)?, 1e3)
     } else {
         (parse_table(source)?, 1.0)
     };
-    rows.sort_by(|a, b| a.0.total_cmp(&b.0));
-    // The magnitude of a Unix time reveals its unit.
-    let is_unit = |unit: &f64| {
-        rows.first()
-            .is_some_and(|(first, _)| (1e9..1e10).contains(&(first / unit)))
+    rows.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    let (Some(&(first, _)), Some(&(last, _))) = (rows.first(), rows.last()) else {
+        return Err(location.error("it has no requests", "give a row for each"));
     };
-    let per_second = [1.0, 1e3, 1e6, 1e9]
-        .into_iter()
-        .find(is_unit)
-        .unwrap_or(default_unit);
-    rows.iter_mut().for_each(|(time, _)| *time /= per_second);
-    let (Some((first_s, _)), Some((last_s, _))) = (rows.first(), rows.last()) else {
-        return Err(InputLocation::file(&file).error("it has no requests", "give a row for each"));
-    };
-    if last_s - first_s > MAX_DAYS * 86_400.0 {
+
+    let per_second = unix_units_per_second(first).unwrap_or(default_per_second);
+    let elapsed_s = |time: f64| time / per_second - first / per_second;
+    if elapsed_s(last) > MAX_DAYS * 86_400.0 {
         let hint = "times are dates or seconds in a table, and milliseconds in JSON";
-        return Err(
-            InputLocation::file(&file).error(format!("its times span over {MAX_DAYS} days"), hint)
-        );
+        return Err(location.error(format!("its times span over {MAX_DAYS} days"), hint));
     }
-    let first_s = *first_s;
-    let requests = rows.into_iter().map(|(at_s, request)| LlmRequest {
-        arrival: ((at_s - first_s) * 1e6).round() as u64,
+    let requests = rows.into_iter().map(|(time, request)| LlmRequest {
+        arrival: (elapsed_s(time) * 1e6).round() as u64,
         ..request
     });
     Ok(requests.collect())
 }
 
-fn parse_json_lines(text: &str, file: &Arc<str>) -> Result<Vec<(f64, LlmRequest)>, InputError> {
-    let lines = (1..)
-        .zip(text.lines())
-        .filter(|(_, line)| !line.trim().is_empty());
-    let rows = lines.map(|(number, line)| {
-        let location = || InputLocation::line(file, number);
-        let row: Value = serde_json::from_str(line).map_err(|error| {
-            location().error(error.to_string(), "give one JSON object on each line")
-        })?;
-        let invalid =
-            |key: &str, hint: &str| location().key(key).error("missing, or not valid", hint);
-        let tokens = |key: &str| {
-            let count = row[key].as_f64().filter(|count| {
-                count.fract() == 0.0 && (0.0..=f64::from(MAX_TOKENS)).contains(count)
-            });
-            count
-                .map(|count| count as u32)
-                .ok_or_else(|| invalid(key, "a number of tokens"))
-        };
-        let blocks = match &row["hash_ids"] {
-            Value::Null => Some(Vec::new()),
-            ids => ids
-                .as_array()
-                .and_then(|ids| ids.iter().map(Value::as_u64).collect()),
-        };
-        let request = LlmRequest {
-            arrival: 0,
-            input_tokens: tokens("input_length")?,
-            output_tokens: tokens("output_length")?,
-            blocks: blocks.ok_or_else(|| invalid("hash_ids", "a list of whole numbers"))?,
-        };
-        let time = row["timestamp"]
-            .as_f64()
-            .ok_or_else(|| invalid("timestamp", "milliseconds"))?;
-        Ok((time, request))
-    });
-    rows.collect()
+/// Infers the unit of a Unix time from its magnitude. Returns `None` if `time` does not look like one.
+fn unix_units_per_second(time: f64) -> Option<f64> {
+    let is_plausible = |per_second: &f64| (1e9..1e10).contains(&(time / per_second));
+    [1.0, 1e3, 1e6, 1e9].into_iter().find(is_plausible)
 }
 
-fn parse_table(mut source: InputSource) -> Result<Vec<(f64, LlmRequest)>, InputError> {
+fn parse_json_lines(text: &str, file: &Arc<str>) -> Result<Vec<TimedRequest>, InputError> {
+    (1..)
+        .zip(text.lines())
+        .filter(|(_, line)| !line.trim().is_empty())
+        .map(|(number, line)| parse_json_line(line, file, number))
+        .collect()
+}
+
+fn parse_json_line(line: &str, file: &Arc<str>, number: u64) -> Result<TimedRequest, InputError> {
+    let location = || InputLocation::line(file, number);
+    let row: Value = serde_json::from_str(line).map_err(|error| {
+        location().error(error.to_string(), "give one JSON object on each line")
+    })?;
+    let invalid = |key: &str, hint: &str| location().key(key).error("missing, or not valid", hint);
+    let valid_counts = 0.0..=f64::from(MAX_TOKENS);
+    let tokens = |key: &str| match row[key].as_f64() {
+        Some(count) if count.fract() == 0.0 && valid_counts.contains(&count) => Ok(count as u32),
+        _ => Err(invalid(key, "a number of tokens")),
+    };
+    let blocks = match &row["hash_ids"] {
+        Value::Null => Some(Vec::new()),
+        Value::Array(ids) => ids.iter().map(Value::as_u64).collect(),
+        _ => None,
+    };
+    let request = LlmRequest {
+        arrival: 0,
+        input_tokens: tokens("input_length")?,
+        output_tokens: tokens("output_length")?,
+        blocks: blocks.ok_or_else(|| invalid("hash_ids", "a list of whole numbers"))?,
+    };
+    let time = row["timestamp"]
+        .as_f64()
+        .ok_or_else(|| invalid("timestamp", "milliseconds"))?;
+    Ok((time, request))
+}
+
+fn find_column(table: &TableReader, accepted: &[&str]) -> Result<TableColumn, InputError> {
+    let found = table.columns().iter().find(|name| {
+        let normalised = name.to_lowercase().replace([' ', '_', '-'], "");
+        accepted.contains(&normalised.as_str())
+    });
+    table.column(found.map_or(accepted[0], String::as_str))
+}
+
+fn parse_table(mut source: InputSource) -> Result<Vec<TimedRequest>, InputError> {
     let head = source.peek(SNIFF_BYTES)?;
+    let delimiter = head.into_iter().find(|byte| b",;\t".contains(byte));
     let dialect = TableDialect {
-        delimiter: head
-            .into_iter()
-            .find(|byte| b",;\t".contains(byte))
-            .unwrap_or(b','),
+        delimiter: delimiter.unwrap_or(b','),
         quotes: true,
     };
     let mut table = TableReader::open(source, dialect)?;
-    let [time, input, output] = COLUMNS.map(|names| {
-        let normalise = |name: &str| name.to_lowercase().replace([' ', '_', '-'], "");
-        let found = table
-            .columns()
-            .iter()
-            .find(|name| names.contains(&&*normalise(name)));
-        table.column(found.map_or(names[1], String::as_str))
-    });
-    let time = time?;
-    let input = input?;
-    let output = output?;
+    let time = find_column(&table, &TIME_NAMES)?;
+    let input = find_column(&table, &INPUT_NAMES)?;
+    let output = find_column(&table, &OUTPUT_NAMES)?;
     let mut rows = Vec::new();
     while let Some(row) = table.next_row()? {
         let request = LlmRequest {
@@ -157,35 +148,27 @@ fn parse_seconds(row: &TableRow<'_>, column: &TableColumn) -> Result<f64, InputE
     let Some(whole) = unix_seconds(text) else {
         return row.number(column);
     };
-    let after_minutes = text
-        .split_once(':')
-        .and_then(|(_, rest)| rest.split_once('.'));
-    let digits = after_minutes
-        .map_or("", |(_, rest)| rest)
-        .split(|c: char| !c.is_ascii_digit());
-    let fraction = digits
-        .take(1)
-        .find_map(|digits| format!("0.{digits}").parse::<f64>().ok());
-    Ok(whole as f64 + fraction.unwrap_or(0.0))
+    Ok(whole as f64 + fraction_of_second(text).unwrap_or(0.0))
+}
+
+fn fraction_of_second(timestamp: &str) -> Option<f64> {
+    // Skip the date, which may contain points too.
+    let (_, after_hour) = timestamp.split_once(':')?;
+    let (_, after_point) = after_hour.split_once('.')?;
+    let digits = after_point.split(|c: char| !c.is_ascii_digit()).next()?;
+    format!("0.{digits}").parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns each request's arrival in milliseconds, input tokens and output tokens.
     fn requests(text: &str) -> Result<Vec<(u64, u32, u32)>, String> {
-        let requests = read(InputSource::from_bytes("trace", text).unwrap())
-            .map_err(|error| error.to_string())?;
-        Ok(requests
-            .iter()
-            .map(|request| {
-                (
-                    request.arrival / 1_000,
-                    request.input_tokens,
-                    request.output_tokens,
-                )
-            })
-            .collect::<Vec<_>>())
+        let source = InputSource::from_bytes("trace", text).unwrap();
+        let requests = read(source).map_err(|error| error.to_string())?;
+        let summarise = |r: &LlmRequest| (r.arrival / 1_000, r.input_tokens, r.output_tokens);
+        Ok(requests.iter().map(summarise).collect())
     }
 
     #[test]
@@ -199,15 +182,9 @@ mod tests {
         ] {
             assert_eq!(requests(text), Ok(vec![(0, 10, 2), (500, 30, 4)]), "{text}");
         }
-        assert!(
-            requests("{\"timestamp\": 7, \"input_length\": 1}")
-                .unwrap_err()
-                .contains("output_length")
-        );
-        assert!(
-            requests("time,size\n1,2\n")
-                .unwrap_err()
-                .contains("inputtokens")
-        );
+        let error = requests(r#"{"timestamp": 7, "input_length": 1}"#).unwrap_err();
+        assert!(error.contains("output_length"), "{error}");
+        let error = requests("time,size\n1,2\n").unwrap_err();
+        assert!(error.contains("inputtokens"), "{error}");
     }
 }

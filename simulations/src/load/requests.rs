@@ -1,17 +1,26 @@
 //! Loads a request-rate series from an exported table: rows of time and count, counts alone, or one row per request.
 
+use std::cmp::Ordering;
 use std::path::Path;
 use std::sync::Arc;
 
 use berth_scaling::TICK_S;
+use berth_types::units::approx_duration;
 
 use super::date::unix_seconds;
-use super::decimal_mark::{has_decimal_comma, with_decimal_comma};
+use super::decimal_mark::{
+    has_decimal_comma, parse_comma_decimal, parse_point_decimal, with_decimal_comma,
+};
 use crate::input::{InputError, InputLocation, InputSource, SNIFF_BYTES};
 
 const MAX_BYTES: u64 = 512 << 20;
 const MAX_DAYS: f64 = 400.0;
 const MIN_SPAN_S: f64 = 3_600.0;
+const MAX_COUNT: f64 = 1e15;
+/// Longer cells are truncated in errors.
+const MAX_SHOWN_CHARS: usize = 40;
+/// Values that rise more than this many times as often as they fall are taken for a counter.
+const COUNTER_RISES_PER_FALL: usize = 20;
 /// Maximum number of lines before the data.
 const MAX_HEADER_LINES: usize = 20;
 const TIME_WORDS: [&str; 8] = [
@@ -31,6 +40,9 @@ const COUNT_WORDS: [&str; 11] = [
     "load",
 ];
 const MISSING_VALUES: [&str; 7] = ["", "nan", "null", "na", "n/a", "-", "undefined"];
+const TIME_HINT: &str = "give seconds, or a date such as 2026-03-01 14:05";
+const COUNT_HINT: &str = "give plain numbers from 0 on (in Grafana: export without `Formatted data`), \
+                          or name another column with --column";
 
 /// Request counts in equal time steps.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,6 +52,11 @@ pub struct RequestSeries {
     pub step_s: f64,
     /// The assumptions made while reading, to show to the user.
     pub notes: Vec<String>,
+}
+
+struct SeriesRow {
+    at_s: f64,
+    count: f64,
 }
 
 fn split_cells(line: &str, delimiter: u8) -> Vec<String> {
@@ -61,21 +78,23 @@ fn split_cells(line: &str, delimiter: u8) -> Vec<String> {
 
 /// Accepts a comma as the decimal mark or as the thousands separator.
 fn parse_number(text: &str) -> Option<f64> {
-    text.parse()
-        .ok()
-        .or_else(|| {
-            let text = text.replace([' ', '\u{a0}', '\u{202f}', '\'', '_'], "");
-            let comma = text.rfind(',');
-            let point = text.rfind('.');
-            let in_threes =
-                text.split(',').skip(1).all(|digits| digits.len() == 3) && !text.starts_with("0,");
-            if comma > point && (point.is_some() || !in_threes) {
-                text.replace('.', "").replace(',', ".").parse().ok()
-            } else {
-                text.replace(',', "").parse().ok()
-            }
-        })
-        .filter(|value: &f64| value.is_finite())
+    let value: f64 = text.parse().ok().or_else(|| parse_formatted(text))?;
+    value.is_finite().then_some(value)
+}
+
+fn parse_formatted(text: &str) -> Option<f64> {
+    let text = text.replace([' ', '\u{a0}', '\u{202f}', '\'', '_'], "");
+    let is_in_threes = text.split(',').skip(1).all(|digits| digits.len() == 3);
+    let is_comma_decimal = match (text.rfind(','), text.rfind('.')) {
+        (Some(comma), Some(point)) => comma > point,
+        (Some(_), None) => !is_in_threes || text.starts_with("0,"),
+        (None, _) => false,
+    };
+    if is_comma_decimal {
+        parse_comma_decimal(&text)
+    } else {
+        parse_point_decimal(&text)
+    }
 }
 
 /// Converts a Unix time in seconds, milliseconds, microseconds or nanoseconds to seconds.
@@ -96,38 +115,60 @@ fn parse_time(text: &str) -> Option<f64> {
 /// Returns the delimiter and the number of cells per row. Uses a line from the middle, because a title may contain
 /// anything.
 fn detect_delimiter(lines: &[&str]) -> (u8, usize) {
-    let middle = lines
-        .iter()
-        .skip(lines.len() / 2)
-        .find(|line| line.contains(|c: char| c.is_ascii_digit()));
-    let delimiter = b"\t;|,"
-        .iter()
-        .copied()
-        .find(|delimiter| middle.is_some_and(|line| split_cells(line, *delimiter).len() > 1));
-    let delimiter = delimiter.unwrap_or(
-        if middle.is_some_and(|line| {
-            split_cells(line, b' ')
-                .iter()
-                .all(|cell| parse_number(cell).is_some())
-        }) {
-            b' '
-        } else {
-            b','
-        },
-    );
-    let width = middle.map_or(0, |line| split_cells(line, delimiter).len());
-    (delimiter, width)
+    let has_digit = |line: &&str| line.contains(|c: char| c.is_ascii_digit());
+    let Some(sample) = lines[lines.len() / 2..].iter().copied().find(has_digit) else {
+        return (b',', 0);
+    };
+    for delimiter in *b"\t;|," {
+        let width = split_cells(sample, delimiter).len();
+        if width > 1 {
+            return (delimiter, width);
+        }
+    }
+    let words = split_cells(sample, b' ');
+    if words.iter().all(|word| parse_number(word).is_some()) {
+        (b' ', words.len())
+    } else {
+        (b',', 1)
+    }
 }
 
 /// True if `name` contains `word` at the end of a word, so that `GeneratedTokens` does not match `rate`, nor `country`
 /// `count`.
 fn has_word(name: &str, word: &str) -> bool {
-    let mut rests = name.split(word).skip(1);
-    rests.any(|rest| {
-        !rest
-            .trim_start_matches('s')
-            .starts_with(char::is_alphabetic)
+    name.split(word).skip(1).any(|rest| {
+        let after_plural = rest.trim_start_matches('s');
+        !after_plural.starts_with(char::is_alphabetic)
     })
+}
+
+/// Finds a column other than `except` whose name has one of `words`. Earlier words take precedence.
+fn find_column(names: &[String], words: &[&str], except: Option<usize>) -> Option<usize> {
+    words.iter().find_map(|word| {
+        (0..names.len()).find(|&index| Some(index) != except && has_word(&names[index], word))
+    })
+}
+
+/// Finds the time column by its name, or else takes the first of several `filled` columns that has no counts.
+fn guess_time_column(names: &[String], filled: &[usize]) -> Option<usize> {
+    let count = find_column(names, &COUNT_WORDS, None);
+    match find_column(names, &TIME_WORDS, None) {
+        Some(named) if Some(named) != count => Some(named),
+        _ if filled.len() > 1 => filled.iter().copied().find(|&index| Some(index) != count),
+        _ => None,
+    }
+}
+
+/// Finds the count column by its name, or else takes the only `filled` column besides `time`.
+fn guess_count_column(names: &[String], filled: &[usize], time: Option<usize>) -> Option<usize> {
+    if let Some(named) = find_column(names, &COUNT_WORDS, time) {
+        return Some(named);
+    }
+    let others = Vec::from_iter(filled.iter().copied().filter(|&index| Some(index) != time));
+    match others[..] {
+        [only] => Some(only),
+        _ => None,
+    }
 }
 
 /// The detected structure of a table.
@@ -147,12 +188,13 @@ struct SeriesLayout {
 /// The period of a column whose name suggests a rate. Prometheus' `rate` is per second.
 fn rate_period_s(name: &str) -> Option<f64> {
     let has = |words: &[&str]| words.iter().any(|word| has_word(name, word));
-    let name = name.replace('_', " ");
-    match () {
-        () if has(&["rpm"]) || name.contains("per min") || name.contains("/min") => Some(60.0),
-        () if has(&["rate", "irate", "rps", "qps"]) || name.contains("per sec") => Some(1.0),
-        () => name.ends_with("/s").then_some(1.0),
+    let spaced = name.replace('_', " ");
+    if has(&["rpm"]) || spaced.contains("per min") || name.contains("/min") {
+        return Some(60.0);
     }
+    let is_per_second =
+        has(&["rate", "irate", "rps", "qps"]) || spaced.contains("per sec") || name.ends_with("/s");
+    is_per_second.then_some(1.0)
 }
 
 /// Seconds per unit of a time column, going by its name.
@@ -175,67 +217,46 @@ impl SeriesLayout {
                 "give a table such as CSV, in which a row has a time and a number of requests: `60,141`",
             ));
         };
-        let head = lines[..first]
+        // The header is the last line before the data that has as many cells.
+        let names = lines[..first]
             .iter()
-            .rev()
-            .map(|line| split_cells(&line.to_lowercase(), delimiter));
-        let mut head =
-            head.filter(|names| names.len() == width && names.iter().any(|name| !name.is_empty()));
-        let names = head.next().unwrap_or_default();
+            .map(|line| split_cells(&line.to_lowercase(), delimiter))
+            .rfind(|names| names.len() == width && names.iter().any(|name| !name.is_empty()))
+            .unwrap_or_default();
+        let name = |index: usize| names.get(index).map_or("", String::as_str);
         let row = split_cells(lines[first], delimiter);
-        let find_column = |words: &[&str], other: Option<usize>| {
-            let find = |word: &&str| {
-                (0..names.len())
-                    .find(|index| has_word(&names[*index], word) && Some(*index) != other)
-            };
-            words.iter().find_map(find)
-        };
         let filled: Vec<_> = (0..width)
-            .filter(|index| {
-                !row[*index].is_empty() || names.get(*index).is_some_and(|name| !name.is_empty())
-            })
+            .filter(|&index| !row[index].is_empty() || !name(index).is_empty())
             .collect();
+
         let dated = row.iter().position(|cell| unix_seconds(cell).is_some());
-        let is_count = |index: &usize| find_column(&COUNT_WORDS, None) == Some(*index);
-        let time = dated.or(find_column(&TIME_WORDS, None).filter(|index| !is_count(index)));
-        let time = time.or(filled
-            .iter()
-            .copied()
-            .find(|index| filled.len() > 1 && !is_count(index)));
-        let others: Vec<_> = filled
-            .into_iter()
-            .filter(|index| Some(*index) != time)
-            .collect();
+        let time = dated.or_else(|| guess_time_column(&names, &filled));
         let count = match column {
-            Some(column) => Some(
-                names
-                    .iter()
-                    .position(|name| *name == column.to_lowercase())
-                    .ok_or_else(|| {
-                        InputLocation::file(file).column(column).error(
-                            "this column is missing",
-                            format!("the file has: {}", names.join(", ")),
-                        )
-                    })?,
-            ),
-            None => find_column(&COUNT_WORDS, time)
-                .or(others.first().copied().filter(|_| others.len() == 1)),
+            Some(column) => names.iter().position(|name| *name == column.to_lowercase()),
+            None => guess_count_column(&names, &filled, time),
         };
-        let name = time
-            .filter(|_| dated.is_none())
-            .and_then(|index| names.get(index))
-            .map_or("", String::as_str);
+        if let Some(column) = column
+            && count.is_none()
+        {
+            let location = InputLocation::file(file).column(column);
+            let hint = format!("the file has: {}", names.join(", "));
+            return Err(location.error("this column is missing", hint));
+        }
         Ok(Self {
             delimiter,
             time,
-            unit_s: time_unit_s(name),
+            unit_s: match time {
+                Some(index) if dated.is_none() => time_unit_s(name(index)),
+                _ => 1.0,
+            },
             count,
-            per_s: count.and_then(|index| rate_period_s(names.get(index)?)),
+            per_s: count.map(name).and_then(rate_period_s),
             first,
         })
     }
 
-    /// The columns in which `1.011` is 1011. Spreadsheets separate cells by semicolons where the comma is the decimal mark.
+    /// The columns in which `1.011` is 1011. Spreadsheets separate cells by semicolons where the comma is the decimal
+    /// mark.
     fn decimal_commas(&self, lines: &[&str]) -> Vec<usize> {
         let rows = lines[self.first..]
             .iter()
@@ -246,21 +267,18 @@ impl SeriesLayout {
                 .filter_map(|line| split_cells(line, self.delimiter).into_iter().nth(*index));
             has_decimal_comma(column, self.delimiter == b';')
         };
-        self.time
-            .into_iter()
-            .chain(self.count)
-            .filter(has_comma)
-            .collect()
+        let used = [self.time, self.count].into_iter().flatten();
+        used.filter(has_comma).collect()
     }
 
-    /// Returns the (time, count) rows, and the number of rows with a missing count.
+    /// Returns the rows, and how many of them lack their count.
     fn parse_rows(
         &self,
         lines: &[&str],
         step_s: f64,
         file: &Arc<str>,
         notes: &mut Vec<String>,
-    ) -> Result<(Vec<(f64, f64)>, usize), InputError> {
+    ) -> Result<(Vec<SeriesRow>, usize), InputError> {
         let commas = self.decimal_commas(lines);
         notes.extend(commas.iter().map(|index| {
             format!(
@@ -268,6 +286,7 @@ impl SeriesLayout {
                 index + 1
             )
         }));
+
         let mut rows = Vec::new();
         let mut empty = 0;
         for (line, text) in (1..).zip(lines).skip(self.first) {
@@ -277,83 +296,70 @@ impl SeriesLayout {
             }
             let cell = |index: usize| cells.get(index).map_or("", String::as_str);
             let grouped = |index: usize| {
-                commas
-                    .contains(&index)
-                    .then(|| with_decimal_comma(cell(index)))?
+                if !commas.contains(&index) {
+                    return None;
+                }
+                with_decimal_comma(cell(index))
             };
             let invalid = |index: usize, kind: &str, hint: &str| {
-                let shown = String::from_iter(cell(index).chars().take(40));
+                let shown = String::from_iter(cell(index).chars().take(MAX_SHOWN_CHARS));
                 InputLocation::line(file, line).error(format!("`{shown}` is not a {kind}"), hint)
             };
             let at_s = match self.time {
                 Some(index) => {
-                    self.unit_s
-                        * grouped(index)
-                            .map(normalise_timestamp)
-                            .or_else(|| parse_time(cell(index)))
-                            .ok_or_else(|| {
-                                invalid(
-                                    index,
-                                    "time",
-                                    "give seconds, or a date such as 2026-03-01 14:05",
-                                )
-                            })?
+                    let time = match grouped(index) {
+                        Some(number) => Some(normalise_timestamp(number)),
+                        None => parse_time(cell(index)),
+                    };
+                    self.unit_s * time.ok_or_else(|| invalid(index, "time", TIME_HINT))?
                 }
                 None => rows.len() as f64 * step_s,
             };
             let count = match self.count {
-                Some(index) if MISSING_VALUES.contains(&&*cell(index).to_lowercase()) => {
+                Some(index) if MISSING_VALUES.contains(&cell(index).to_lowercase().as_str()) => {
                     empty += 1;
                     0.0
                 }
-                Some(index) => grouped(index).or_else(|| parse_number(cell(index)))
-                    .filter(|count| (0.0..1e15).contains(count))
-                    .ok_or_else(|| {
-                        invalid(
-                            index,
-                            "number of requests",
-                            "give plain numbers from 0 on (in Grafana: export without `Formatted data`), or name another column with --column",
-                        )
-                    })?,
+                Some(index) => grouped(index)
+                    .or_else(|| parse_number(cell(index)))
+                    .filter(|count| (0.0..MAX_COUNT).contains(count))
+                    .ok_or_else(|| invalid(index, "number of requests", COUNT_HINT))?,
                 None => 1.0,
             };
-            rows.push((at_s, count));
+            rows.push(SeriesRow { at_s, count });
         }
         Ok((rows, empty))
     }
 }
 
 /// Sums the rows into `steps` bins. Also returns the number of bins that have a row.
-fn bin_rows(rows: &[(f64, f64)], steps: usize, step_s: f64) -> (Vec<f64>, usize) {
+fn bin_rows(rows: &[SeriesRow], steps: usize, step_s: f64) -> (Vec<f64>, usize) {
     let mut counts = vec![0.0; steps];
     let mut seen = vec![false; steps];
-    for (at_s, count) in rows {
-        let index = (((at_s - rows[0].0) / step_s).round() as usize).min(steps - 1);
-        counts[index] = counts[index] + count;
+    for row in rows {
+        let index = (((row.at_s - rows[0].at_s) / step_s).round() as usize).min(steps - 1);
+        counts[index] += row.count;
         seen[index] = true;
     }
     (counts, seen.iter().filter(|seen| **seen).count())
 }
 
-fn irregularity_notes(gaps: usize, duplicates: usize, step_s: f64) -> impl Iterator<Item = String> {
-    [
-        (
-            gaps,
-            format!("steps of {step_s} s have no value, and count as zero requests"),
-        ),
-        (
-            duplicates,
-            format!("rows share their step of {step_s} s with another, and are added to it"),
-        ),
-    ]
-    .into_iter()
-    .filter(|(count, _)| *count > 0)
-    .map(|(count, message)| format!("{count} {message}"))
+fn note_irregularities(gaps: usize, duplicates: usize, step_s: f64, notes: &mut Vec<String>) {
+    if gaps > 0 {
+        notes.push(format!(
+            "{gaps} steps of {step_s} s have no value, and count as zero requests"
+        ));
+    }
+    if duplicates > 0 {
+        notes.push(format!(
+            "{duplicates} rows share their step of {step_s} s with another, and are added to it"
+        ));
+    }
 }
 
-/// Returns the typical interval between sorted rows, and whether it is constant.
-fn spacing(rows: &[(f64, f64)]) -> (f64, bool) {
-    let steps = rows.windows(2).map(|pair| pair[1].0 - pair[0].0);
+/// Returns the lower quartile of the intervals between sorted rows, and whether all intervals are equal.
+fn spacing(rows: &[SeriesRow]) -> (f64, bool) {
+    let steps = rows.windows(2).map(|pair| pair[1].at_s - pair[0].at_s);
     let mut steps = Vec::from_iter(steps.filter(|step| *step > 0.0));
     steps.sort_by(f64::total_cmp);
     let is_even = steps.len() + 1 == rows.len() && steps.first() == steps.last();
@@ -377,65 +383,60 @@ fn read(
     text: &str,
     file: &Arc<str>,
     column: Option<&str>,
-    step_s: f64,
+    default_step_s: f64,
 ) -> Result<RequestSeries, InputError> {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let lines: Vec<_> = text.split(['\n', '\r']).collect();
     let layout = SeriesLayout::detect(&lines, column, file)?;
     let mut notes = Vec::new();
-    let (mut rows, empty) = layout.parse_rows(&lines, step_s, file, &mut notes)?;
-    rows.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let reject = |message: String, hint: &str| Err(InputLocation::file(file).error(message, hint));
-    let first_s = rows.first().map_or(0.0, |row| row.0);
+    let (mut rows, empty) = layout.parse_rows(&lines, default_step_s, file, &mut notes)?;
+    rows.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
+
+    let reject = |message: &str, hint: &str| Err(InputLocation::file(file).error(message, hint));
     let (typical_s, is_even) = spacing(&rows);
     let step_s = match (layout.time, layout.count) {
         (_, None) if is_even => {
             let message = "it is not clear which column has the requests";
-            return reject(message.into(), "name it with --column");
+            return reject(message, "name it with --column");
         }
         (_, None) => {
-            notes.push(
-                "no column has counts, so each row is one request; --column names one".to_owned(),
-            );
+            let note = "no column has counts, so each row is one request; --column names one";
+            notes.push(note.to_owned());
             TICK_S as f64
         }
         (None, _) => {
             notes.push(format!(
-                "the file has no times, so each row is {step_s} s; --step says otherwise"
+                "the file has no times, so each row is {default_step_s} s; --step says otherwise"
             ));
-            step_s
+            default_step_s
         }
         _ => typical_s.round().max(1.0),
     };
-    let span_s = rows.last().map_or(0.0, |row| row.0 - first_s) + step_s;
+    let span_s = rows.last().map_or(0.0, |last| last.at_s - rows[0].at_s) + step_s;
     if !(MIN_SPAN_S..=MAX_DAYS * 86_400.0).contains(&span_s) {
-        let message = format!(
-            "its times span {}",
-            berth_types::units::approx_duration((span_s * 1e3) as u64)
-        );
-        return reject(
-            message,
-            &format!("give from an hour to {MAX_DAYS} days, with times in seconds or as dates"),
-        );
+        let message = format!("its times span {}", approx_duration((span_s * 1e3) as u64));
+        let hint =
+            format!("give from an hour to {MAX_DAYS} days, with times in seconds or as dates");
+        return reject(&message, &hint);
     }
     if layout.count.is_some() && is_counter(&rows) {
         let message = "its counts only grow, as a counter's do";
-        return reject(message.into(), "export the increase of each step instead");
+        return reject(message, "export the increase of each step instead");
     }
+
     let (mut counts, filled) = bin_rows(&rows, (span_s / step_s).round() as usize, step_s);
-    let per_s = layout.per_s;
-    notes.extend(per_s.map(|per_s| rates_to_counts(&mut counts, per_s, step_s)));
+    if let Some(per_s) = layout.per_s {
+        let note = rates_to_counts(&mut counts, per_s, step_s);
+        notes.push(note);
+    }
     if layout.count.is_some() {
-        notes.extend(irregularity_notes(
-            counts.len() - filled + empty,
-            rows.len() - filled,
-            step_s,
-        ));
+        let gaps = counts.len() - filled + empty;
+        note_irregularities(gaps, rows.len() - filled, step_s, &mut notes);
     }
     if counts[counts.len() / 2..].iter().all(|count| *count == 0.0) {
         let message = "there is no request in its second half, which is used for evaluation";
         let hint = "cut off the end, or name another column with --column";
-        return reject(message.into(), hint);
+        return reject(message, hint);
     }
     Ok(RequestSeries {
         counts,
@@ -446,64 +447,55 @@ fn read(
 
 /// Returns a note for the user about the conversion.
 fn rates_to_counts(counts: &mut [f64], per_s: f64, step_s: f64) -> String {
-    counts.iter_mut().for_each(|count| *count *= step_s / per_s);
+    for count in counts {
+        *count *= step_s / per_s;
+    }
     format!(
         "by its name, the column has requests in {per_s} s; rename it if it has those of each row"
     )
 }
 
 /// True if the values look like a cumulative counter, which falls only when its server restarts.
-fn is_counter(rows: &[(f64, f64)]) -> bool {
+fn is_counter(rows: &[SeriesRow]) -> bool {
     let steps = |order| {
-        let pairs = rows.windows(2);
-        pairs
-            .filter(|pair| pair[1].1.total_cmp(&pair[0].1) == order)
+        rows.windows(2)
+            .filter(|pair| pair[1].count.total_cmp(&pair[0].count) == order)
             .count()
     };
-    steps(std::cmp::Ordering::Greater) > 20 * steps(std::cmp::Ordering::Less)
+    steps(Ordering::Greater) > COUNTER_RISES_PER_FALL * steps(Ordering::Less)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Reads `head` and two hours of rows, which `row` formats from the minute `m` and the request count `n`.
     fn read_generated(
         head: &str,
         row: impl Fn(u64, u64) -> String,
     ) -> Result<RequestSeries, InputError> {
         let rows = (0..120).map(|minute| row(minute, 1_000 + minute * 7 % 11));
-        read(
-            &(head.to_owned() + &String::from_iter(rows)),
-            &"f".into(),
-            None,
-            60.0,
-        )
+        let text = head.to_owned() + &String::from_iter(rows);
+        read(&text, &"f".into(), None, 60.0)
     }
 
     #[test]
     fn export_formats_give_the_same_series() {
         let clean =
             read_generated("start_s,requests\n", |m, n| format!("{},{n}\n", 60 * m)).unwrap();
-        assert_eq!(
-            (
-                clean.counts.len(),
-                clean.step_s,
-                clean.counts[1],
-                clean.notes.len()
-            ),
-            (120, 60.0, 1_007.0, 0)
-        );
+        assert_eq!(clean.counts.len(), 120);
+        assert_eq!(clean.counts[1], 1_007.0);
+        assert_eq!(clean.step_s, 60.0);
+        assert!(clean.notes.is_empty());
+
         for other in [
             read_generated("", |m, n| format!("{}\t{n}\r\n\r\n", 60 * m)),
             read_generated("\u{feff}Requests of chat\n\nREQUESTS;Time\n", |m, n| {
                 format!("{n},0;01.03.2026 {:02}:{:02}\n;\n", m / 60, m % 60)
             }),
             read_generated("\"Time\",\"sum(increase(x[1m]))\"\n", |m, n| {
-                format!(
-                    "{},\"1,{:03}\"\r",
-                    1_772_000_000_000 + 60_000 * m,
-                    n - 1_000
-                )
+                let unix_ms = 1_772_000_000_000 + 60_000 * m;
+                format!("{unix_ms},\"1,{:03}\"\r", n - 1_000)
             }),
             read_generated("minute,region,count\n", |m, n| format!("{m},eu,{n}\n")),
             read_generated("requests\n", |_, n| format!("{n}\n")),
@@ -511,17 +503,15 @@ mod tests {
             let other = other.unwrap();
             assert_eq!((other.counts, other.step_s), (clean.counts.clone(), 60.0));
         }
+
         let rate = read_generated("time,sum(rate(x[5m]))\n", |m, n| {
             format!("{},{n}\n", 60 * m)
         });
         assert_eq!(rate.unwrap().counts[1], 60.0 * clean.counts[1]);
+
         let log = read_generated("TIMESTAMP,ContextTokens,GeneratedTokens\n", |m, n| {
-            format!(
-                "2023-11-16 {:02}:{:02}:{:02}.97,4,1\n",
-                m / 60,
-                m % 60,
-                n % 60
-            )
+            let clock = format!("{:02}:{:02}:{:02}", m / 60, m % 60, n % 60);
+            format!("2023-11-16 {clock}.97,4,1\n")
         })
         .unwrap();
         assert_eq!((log.counts.iter().sum::<f64>(), log.step_s), (120.0, 10.0));
@@ -554,32 +544,24 @@ mod tests {
 
     #[test]
     fn implausible_input_is_rejected_with_its_cause() {
-        for (read, cause) in [
-            (
-                read_generated("t,a,b\n", |m, n| format!("{},{n},1\n", 60 * m)),
-                "which column",
-            ),
-            (
-                read_generated("t,n\n", |m, _| format!("{},{m}\n", 60 * m)),
-                "only grow",
-            ),
-            (
-                read_generated("t,n\n", |m, _| format!("{},{}\n", 60 * m, m % 70)),
-                "only grow",
-            ),
-            (read_generated("t,n\n", |m, n| format!("{m},{n}\n")), "span"),
-            (
-                read_generated("t,n\n", |m, n| format!("{},-{n}\n", 60 * m)),
-                "not a number of requests",
-            ),
-            (
-                read_generated("t,n\n", |m, n| format!("3/1/2026 1:{m},{n}\n")),
-                "not a time",
-            ),
-            (read_generated("", |_, _| "words\n".to_owned()), "no rows"),
-        ] {
-            let error = read.unwrap_err().to_string();
+        let check = |cause: &str, head: &str, row: fn(u64, u64) -> String| {
+            let error = read_generated(head, row).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
-        }
+        };
+        check("which column", "t,a,b\n", |m, n| {
+            format!("{},{n},1\n", 60 * m)
+        });
+        check("only grow", "t,n\n", |m, _| format!("{},{m}\n", 60 * m));
+        check("only grow", "t,n\n", |m, _| {
+            format!("{},{}\n", 60 * m, m % 70)
+        });
+        check("span", "t,n\n", |m, n| format!("{m},{n}\n"));
+        check("not a number of requests", "t,n\n", |m, n| {
+            format!("{},-{n}\n", 60 * m)
+        });
+        check("not a time", "t,n\n", |m, n| {
+            format!("3/1/2026 1:{m},{n}\n")
+        });
+        check("no rows", "", |_, _| "words\n".to_owned());
     }
 }

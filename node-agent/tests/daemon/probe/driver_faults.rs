@@ -1,18 +1,13 @@
 //! Tests of the probe when the driver hangs or fails.
 
 use berth_agent::gpu::protocol::ProbeMessage;
-use berth_fake_nvml::scenario::{HangingCall, NvmlScenario, XidEvent};
+use berth_fake_nvml::scenario::{NvmlScenario, ValueCurve, XidEvent};
 use berth_types::GpuCondition;
 
-use super::harness::TestProbe;
+use super::harness::{TestProbe, hang};
 
-fn hang(call: &str, gpu: Option<u32>) -> HangingCall {
-    HangingCall {
-        call: call.into(),
-        gpu,
-        from: 0.0,
-        until: None,
-    }
+fn xid_event(at: f64, gpu: u32, xid: u64) -> XidEvent {
+    XidEvent { at, gpu, xid }
 }
 
 #[test]
@@ -20,19 +15,21 @@ fn hung_call_blocks_only_its_gpu() {
     let mut scenario = NvmlScenario::healthy(3);
     let mut probe = TestProbe::fake(&scenario);
     for index in 0..3 {
-        probe.reading(index, "a reading", |_| true);
+        probe.next_reading(index);
     }
+
     scenario.hang = vec![hang("nvmlDeviceGetPowerUsage", Some(1))];
     probe.play(&scenario);
-    let waiting = probe.wait_for("a beat that tells the call", |line| match line {
+    let waiting = probe.wait_for("a hung call in a heartbeat", |line| match line {
         ProbeMessage::Heartbeat(beat) => {
-            let gpu_call = beat.waiting.iter().find(|w| w.index.is_some());
-            gpu_call.filter(|w| w.for_ms >= 500).cloned()
+            let gpu_call = beat.waiting.iter().find(|call| call.index.is_some());
+            gpu_call.filter(|call| call.for_ms >= 500).cloned()
         }
         _ => None,
     });
     assert_eq!(waiting.index, Some(1));
     assert_eq!(waiting.call, "nvmlDeviceGetPowerUsage");
+
     let mut counts = [0; 3];
     probe.wait_for("readings of the others", |line| {
         if let ProbeMessage::Reading { reading, .. } = line {
@@ -41,10 +38,11 @@ fn hung_call_blocks_only_its_gpu() {
         (counts[0] >= 5 && counts[2] >= 5).then_some(())
     });
     assert_eq!(counts[1], 0);
+
     // Readings resume once the call returns.
     scenario.hang.clear();
     probe.play(&scenario);
-    probe.reading(1, "a reading after the hang", |_| true);
+    probe.next_reading(1);
 }
 
 #[test]
@@ -52,7 +50,7 @@ fn heartbeat_continues_while_nvml_init_hangs() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.hang = vec![hang("nvmlInit_v2", None)];
     let mut probe = TestProbe::fake(&scenario);
-    let waiting = probe.wait_for("a beat that tells the call", |line| match line {
+    let waiting = probe.wait_for("a hung call in a heartbeat", |line| match line {
         ProbeMessage::Heartbeat(beat) => beat.waiting.iter().find(|w| w.for_ms >= 200).cloned(),
         _ => None,
     });
@@ -64,8 +62,8 @@ fn hang_during_discovery_does_not_block_other_gpus() {
     let mut scenario = NvmlScenario::healthy(3);
     scenario.hang = vec![hang("nvmlDeviceGetHandleByIndex_v2", Some(0))];
     let mut probe = TestProbe::fake(&scenario);
-    probe.reading(1, "a reading", |_| true);
-    probe.reading(2, "a reading", |_| true);
+    probe.next_reading(1);
+    probe.next_reading(2);
 }
 
 #[test]
@@ -73,7 +71,7 @@ fn probe_exits_with_agent_despite_hung_calls() {
     let mut scenario = NvmlScenario::healthy(2);
     scenario.hang = vec![hang("*", None), hang("nvmlShutdown", None)];
     let mut probe = TestProbe::fake(&scenario);
-    probe.wait_for("a beat that tells a call", |line| match line {
+    probe.wait_for("a hung call in a heartbeat", |line| match line {
         ProbeMessage::Heartbeat(beat) if !beat.waiting.is_empty() => Some(()),
         _ => None,
     });
@@ -83,21 +81,10 @@ fn probe_exits_with_agent_despite_hung_calls() {
 #[test]
 fn xids_are_reported_in_order() {
     let mut scenario = NvmlScenario::healthy(2);
-    scenario.event = vec![
-        XidEvent {
-            at: 0.6,
-            gpu: 1,
-            xid: 79,
-        },
-        XidEvent {
-            at: 0.7,
-            gpu: 0,
-            xid: 31,
-        },
-    ];
+    scenario.event = vec![xid_event(0.6, 1, 79), xid_event(0.7, 0, 31)];
     let mut probe = TestProbe::fake(&NvmlScenario::healthy(2));
     // The first readings wait until the probe listens for events.
-    probe.reading(1, "a reading", |_| true);
+    probe.next_reading(1);
     probe.play(&scenario);
     let mut xids = Vec::new();
     probe.wait_for("two XIDs", |line| {
@@ -114,12 +101,8 @@ fn gpu_without_event_support_does_not_affect_others() {
     let mut scenario = NvmlScenario::healthy(2);
     scenario.gpu[0].unsupported = vec!["nvmlDeviceRegisterEvents".into()];
     let mut probe = TestProbe::fake(&scenario);
-    probe.reading(1, "a reading", |_| true);
-    scenario.event = vec![XidEvent {
-        at: 0.1,
-        gpu: 1,
-        xid: 48,
-    }];
+    probe.next_reading(1);
+    scenario.event = vec![xid_event(0.1, 1, 48)];
     probe.play(&scenario);
     let xid = probe.wait_for("an XID", |line| match line {
         ProbeMessage::Xid(xid) => Some(xid.clone()),
@@ -132,14 +115,11 @@ fn gpu_without_event_support_does_not_affect_others() {
 fn vanished_gpu_is_reported_lost_with_its_xid() {
     let mut scenario = NvmlScenario::healthy(2);
     let mut probe = TestProbe::fake(&scenario);
-    probe.reading(0, "a reading", |_| true);
+    probe.next_reading(0);
     scenario.gpu[0].lost_from = Some(0.0);
-    scenario.event = vec![XidEvent {
-        at: 0.0,
-        gpu: 0,
-        xid: 79,
-    }];
+    scenario.event = vec![xid_event(0.0, 0, 79)];
     probe.play(&scenario);
+
     let mut lost = None;
     let mut xid = None;
     probe.wait_for("the loss and the XID", |line| {
@@ -147,14 +127,15 @@ fn vanished_gpu_is_reported_lost_with_its_xid() {
             ProbeMessage::Reading { reading, .. } if reading.condition == GpuCondition::Lost => {
                 lost = Some((reading.index, reading.temp_c));
             }
-            ProbeMessage::Xid(x) => xid = Some((x.index, x.xid)),
+            ProbeMessage::Xid(event) => xid = Some((event.index, event.xid)),
             _ => {}
         }
         (lost.is_some() && xid.is_some()).then_some(())
     });
-    assert_eq!((lost, xid), (Some((0, None)), Some((0, 79))));
-    probe.reading(1, "a reading of the other", |r| {
-        r.condition == GpuCondition::Answering
+    assert_eq!(lost, Some((0, None)));
+    assert_eq!(xid, Some((0, 79)));
+    probe.reading(1, "a reading of the other GPU", |reading| {
+        reading.condition == GpuCondition::Answering
     });
 }
 
@@ -163,8 +144,8 @@ fn required_reset_is_reported() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.gpu[0].reset_from = Some(0.0);
     let mut probe = TestProbe::fake(&scenario);
-    probe.reading(0, "its state", |r| {
-        r.condition == GpuCondition::ResetRequired
+    probe.reading(0, "the need for a reset", |reading| {
+        reading.condition == GpuCondition::ResetRequired
     });
 }
 
@@ -172,7 +153,7 @@ fn required_reset_is_reported() {
 fn unloaded_driver_is_reported() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.driver_loaded = false;
-    let reason = TestProbe::fake(&scenario).wait_for("why", |line| match line {
+    let reason = TestProbe::fake(&scenario).wait_for("a failure", |line| match line {
         ProbeMessage::Failed { reason } => Some(reason.clone()),
         _ => None,
     });
@@ -181,7 +162,6 @@ fn unloaded_driver_is_reported() {
 
 #[test]
 fn ecc_error_storm_is_read() {
-    use berth_fake_nvml::scenario::ValueCurve;
     let mut scenario = NvmlScenario::healthy(1);
     let storm = ValueCurve::Ramp {
         start: 0.0,
@@ -191,11 +171,7 @@ fn ecc_error_storm_is_read() {
         .values
         .insert("ecc_corrected_volatile".into(), storm);
     let mut probe = TestProbe::fake(&scenario);
-    let first = probe
-        .reading(0, "a reading", |_| true)
-        .ecc
-        .corrected_volatile
-        .unwrap();
+    let first = probe.next_reading(0).ecc.corrected_volatile.unwrap();
     let later = probe.reading(0, "more errors", |r| {
         r.ecc.corrected_volatile.is_some_and(|n| n > first + 50_000)
     });

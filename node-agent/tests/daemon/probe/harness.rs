@@ -1,6 +1,7 @@
 //! Runs the NVML probe as a child process and parses its output.
 
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use berth_agent::gpu::protocol::ProbeMessage;
 use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
 use berth_fake_nvml::ScenarioPlayer;
-use berth_fake_nvml::scenario::NvmlScenario;
+use berth_fake_nvml::scenario::{HangingCall, NvmlScenario};
 use tempfile::TempDir;
 
 pub(crate) const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_berth-agent");
@@ -45,18 +46,16 @@ impl TestProbe {
             command.args(["nvml-probe", "--interval", "200ms"]);
             Self::start(command, None)
         };
-        let first = start().wait_for("a first word", |line| match line {
+        let first = start().wait_for("the driver's status", |line| match line {
             ProbeMessage::Driver(_) | ProbeMessage::Failed { .. } => Some(line.clone()),
             _ => None,
         });
-        match first {
-            ProbeMessage::Failed { reason } => {
-                let missing = reason.contains("libnvidia-ml") && reason.contains("cannot open");
-                assert!(missing, "there is a library, and it fails: {reason}");
-                None
-            }
-            _ => Some(start()),
+        if let ProbeMessage::Failed { reason } = first {
+            let is_missing = reason.contains("libnvidia-ml") && reason.contains("cannot open");
+            assert!(is_missing, "NVML is installed but fails: {reason}");
+            return None;
         }
+        Some(start())
     }
 
     fn start(mut command: Command, player: Option<(TempDir, ScenarioPlayer)>) -> Self {
@@ -84,7 +83,7 @@ impl TestProbe {
 
     /// Switches the fake library to another scenario.
     pub(crate) fn play(&mut self, scenario: &NvmlScenario) {
-        let (_, player) = self.player.as_mut().expect("a scenario is played");
+        let (_, player) = self.player.as_mut().expect("the probe uses fake NVML");
         player.play(scenario).unwrap();
     }
 
@@ -103,7 +102,7 @@ impl TestProbe {
                         return found;
                     }
                 }
-                Err(RecvTimeoutError::Timeout) => panic!("in vain: {description}"),
+                Err(RecvTimeoutError::Timeout) => panic!("timed out waiting for {description}"),
                 Err(RecvTimeoutError::Disconnected) => {
                     panic!("the probe ended before {description}")
                 }
@@ -111,6 +110,11 @@ impl TestProbe {
         }
     }
 
+    pub(crate) fn next_reading(&mut self, index: u16) -> GpuReading {
+        self.reading(index, "a reading", |_| true)
+    }
+
+    /// Waits for a reading of GPU `index` that satisfies `predicate`.
     pub(crate) fn reading(
         &mut self,
         index: u16,
@@ -142,7 +146,7 @@ impl TestProbe {
 
     /// Closes the probe's standard input, as an exiting agent does, and waits for it to exit.
     pub(crate) fn close_and_wait(mut self) {
-        self.child.stdin.take();
+        drop(self.child.stdin.take());
         let ended = || self.child.try_wait().unwrap();
         berth_testkit::wait::until_blocking("the probe ends with its agent", ended).unwrap();
     }
@@ -155,9 +159,18 @@ impl Drop for TestProbe {
     }
 }
 
+/// An NVML call that hangs for as long as its scenario plays.
+pub(crate) fn hang(call: &str, gpu: Option<u32>) -> HangingCall {
+    HangingCall {
+        call: call.into(),
+        gpu,
+        from: 0.0,
+        until: None,
+    }
+}
+
 /// Writes a script that runs the agent binary with `FAKE_NVML_SCENARIO` set.
 pub(crate) fn write_agent_wrapper(dir: &TempDir, player: &ScenarioPlayer) -> PathBuf {
-    use std::os::unix::fs::PermissionsExt;
     let path = dir.path().join("agent.sh");
     let script = format!(
         "#!/bin/sh\nFAKE_NVML_SCENARIO='{}' exec '{AGENT_BINARY}' \"$@\"\n",

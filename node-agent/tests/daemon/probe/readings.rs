@@ -31,7 +31,7 @@ fn all_supported_values_are_read() {
         ..GpuIdentity::default()
     };
     assert_eq!(identity, expected);
-    let reading = probe.reading(1, "a reading", |_| true);
+    let reading = probe.next_reading(1);
     assert_eq!(reading, healthy_reading(&reading));
     assert!(reading.mig.is_some_and(|mig| !mig.enabled));
 }
@@ -105,7 +105,7 @@ fn unsupported_values_are_absent_not_zero() {
     let mut probe = TestProbe::fake(&NvmlScenario::bare(1));
     let identity = probe.identity(0);
     assert_eq!((identity.numa, identity.shares_memory), (None, true));
-    let reading = probe.reading(0, "a reading", |_| true);
+    let reading = probe.next_reading(0);
     let bare = GpuReading {
         at_ms: reading.at_ms,
         took_us: reading.took_us,
@@ -141,7 +141,7 @@ fn memory_info_falls_back_to_v1_call() {
         free_bytes: (80 << 30) - (100 << 20),
         reserved_bytes: 0,
     };
-    assert_eq!(probe.reading(0, "a reading", |_| true).memory, Some(memory));
+    assert_eq!(probe.next_reading(0).memory, Some(memory));
 }
 
 #[test]
@@ -151,9 +151,7 @@ fn values_change_over_time() {
     scenario.gpu[0].values.insert("throttle".into(), steps);
     scenario.set_reading(0, "temp_c", 93.0);
     let mut probe = TestProbe::fake(&scenario);
-    let hot = probe.reading(0, "heat that slows the clocks", |r| {
-        r.throttle == Some(0x28)
-    });
+    let hot = probe.reading(0, "thermal throttling", |r| r.throttle == Some(0x28));
     assert_eq!(hot.temp_c, Some(93));
 }
 
@@ -166,14 +164,12 @@ fn nvlink_errors_are_summed_without_field_values() {
         switch: true,
         ..FakeNvlink::default()
     });
-    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).next_reading(0);
     let nvlink = reading.nvlink.unwrap();
     assert_eq!((nvlink.links, nvlink.up), (4, 4));
     assert_eq!((nvlink.crc_flit, nvlink.replays), (Some(7), Some(3)));
-    assert_eq!(
-        (reading.mem_temp_c, reading.rows),
-        (None, GpuRowRemapping::default())
-    );
+    assert_eq!(reading.mem_temp_c, None);
+    assert_eq!(reading.rows, GpuRowRemapping::default());
 }
 
 #[test]
@@ -185,7 +181,7 @@ fn down_nvlinks_are_reported() {
         switch: true,
         ..FakeNvlink::default()
     });
-    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).next_reading(0);
     let nvlink = reading.nvlink.unwrap();
     assert_eq!((nvlink.links, nvlink.up), (12, 7));
 }
@@ -208,13 +204,21 @@ fn mig_devices_are_reported() {
             profile: None,
         },
     ];
-    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).next_reading(0);
     let mig = reading.mig.unwrap();
     assert!(mig.enabled && mig.pending);
     assert_eq!(mig.devices.len(), 2);
     assert_eq!(mig.devices[1].mem_bytes, Some(20_096 << 20));
     assert_eq!(mig.devices[1].gpu_slices, Some(2));
     assert_ne!(mig.devices[0].uuid, mig.devices[1].uuid);
+}
+
+fn process(pid: u32, memory: Option<u64>) -> FakeProcess {
+    FakeProcess {
+        pid,
+        memory,
+        ..FakeProcess::default()
+    }
 }
 
 #[test]
@@ -224,39 +228,29 @@ fn processes_are_reported_with_memory_and_task() {
         .env("BERTH_TASK_DIR", "/d/tasks/7/2/0")
         .spawn()
         .unwrap();
-    let pid = child.id();
     let mut scenario = NvmlScenario::healthy(1);
-    let process = |pid, memory| FakeProcess {
-        pid,
-        memory,
-        from: 0.0,
-        until: None,
-        ..FakeProcess::default()
-    };
     scenario.gpu[0].process = vec![
-        process(pid, Some(3 << 30)),
+        process(child.id(), Some(3 << 30)),
         process(std::process::id(), None),
     ];
-    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).next_reading(0);
     child.kill().unwrap();
     child.wait().unwrap();
+
     let processes = reading.processes.unwrap();
     assert_eq!(processes[0].mem_bytes, Some(3 << 30));
     assert_eq!(processes[0].task_dir.as_deref(), Some("/d/tasks/7/2/0"));
     assert!(processes[0].start_ticks.is_some());
-    assert_eq!(
-        (processes[1].pid, processes[1].mem_bytes),
-        (std::process::id(), None)
-    );
+    assert_eq!(processes[1].pid, std::process::id());
+    assert_eq!(processes[1].mem_bytes, None);
     assert_eq!(processes[1].task_dir, None);
 }
 
 fn paths(scenario: &NvmlScenario) -> Vec<GpuPath> {
-    let count = scenario.gpu.len();
-    TestProbe::fake(scenario).wait_for("paths between all", |line| match line {
-        ProbeMessage::Paths { paths } if paths.len() == count * (count - 1) / 2 => {
-            Some(paths.clone())
-        }
+    let gpus = scenario.gpu.len();
+    let pairs = gpus * (gpus - 1) / 2;
+    TestProbe::fake(scenario).wait_for("a path for each pair of GPUs", |line| match line {
+        ProbeMessage::Paths { paths } if paths.len() == pairs => Some(paths.clone()),
         _ => None,
     })
 }
@@ -293,13 +287,10 @@ fn paths_between_gpus_are_reported() {
 
 #[test]
 fn nvswitch_connects_all_gpus() {
-    assert!(
-        paths(&NvmlScenario::healthy(3))
-            .iter()
-            .all(|path| path.nvlink)
-    );
-    // This also holds if the driver does not report P2P status.
     let mut scenario = NvmlScenario::healthy(3);
+    assert!(paths(&scenario).iter().all(|path| path.nvlink));
+
+    // This also holds if the driver does not report P2P status.
     for gpu in &mut scenario.gpu {
         gpu.unsupported = vec!["nvmlDeviceGetP2PStatus".into()];
     }
@@ -309,13 +300,6 @@ fn nvswitch_connects_all_gpus() {
 #[test]
 fn recovery_action_determines_gpu_condition() {
     use GpuCondition::{Answering, ResetRequired};
-    let busy = || FakeProcess {
-        pid: std::process::id(),
-        memory: Some(1),
-        from: 0.0,
-        until: None,
-        ..FakeProcess::default()
-    };
     for (action, when_idle, when_busy) in [
         (0u8, Answering, Answering),
         (1, ResetRequired, ResetRequired),
@@ -327,11 +311,13 @@ fn recovery_action_determines_gpu_condition() {
         let mut scenario = NvmlScenario::healthy(2);
         scenario.set_reading(0, "recovery_action", f64::from(action));
         scenario.set_reading(1, "recovery_action", f64::from(action));
-        scenario.gpu[1].process = vec![busy()];
+        scenario.gpu[1].process = vec![process(std::process::id(), Some(1))];
         let mut probe = TestProbe::fake(&scenario);
         let has_action = |r: &GpuReading| r.recovery_action == Some(u64::from(action));
-        let conditions = [0, 1].map(|gpu| probe.reading(gpu, "the advice", has_action).condition);
-        assert_eq!(conditions, [when_idle, when_busy], "{action}");
+        for (gpu, expected) in [(0, when_idle), (1, when_busy)] {
+            let reading = probe.reading(gpu, "the recovery action", has_action);
+            assert_eq!(reading.condition, expected, "action {action}, GPU {gpu}");
+        }
     }
 }
 
@@ -340,6 +326,6 @@ fn pending_mig_disable_requires_reset() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.set_reading(0, "mig_mode", 1.0);
     scenario.gpu[0].mig_changes = true;
-    let reading = TestProbe::fake(&scenario).reading(0, "a reading", |_| true);
+    let reading = TestProbe::fake(&scenario).next_reading(0);
     assert_eq!(reading.condition, GpuCondition::ResetRequired);
 }

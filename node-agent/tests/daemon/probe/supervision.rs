@@ -6,12 +6,12 @@ use std::time::Duration;
 use berth_agent::gpu::supervisor::{ProbeHandle, ProbeSettings, ProbeUpdate, start};
 use berth_fake_nvml::ScenarioPlayer;
 use berth_fake_nvml::playback::device_file;
-use berth_fake_nvml::scenario::{HangingCall, NvmlScenario};
+use berth_fake_nvml::scenario::NvmlScenario;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::harness::{AGENT_BINARY, DEADLINE, TestProbe, write_agent_wrapper};
+use super::harness::{AGENT_BINARY, DEADLINE, TestProbe, hang, write_agent_wrapper};
 
 struct SupervisedProbe {
     dir: TempDir,
@@ -72,18 +72,19 @@ impl SupervisedProbe {
         description: &str,
         mut extract: impl FnMut(ProbeUpdate) -> Option<T>,
     ) -> T {
-        let found = async {
+        let search = async {
             loop {
-                let update = self.updates.recv().await.expect("it is watched");
+                let update = self.updates.recv().await.expect("the supervisor runs");
                 if let Some(found) = extract(update) {
                     return found;
                 }
             }
         };
-        let found = tokio::time::timeout(DEADLINE, found).await;
-        found.unwrap_or_else(|_| panic!("in vain: {description}"))
+        let found = tokio::time::timeout(DEADLINE, search).await;
+        found.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
     }
 
+    /// Waits for a probe to start. Returns its PID and the number of restarts so far.
     async fn started(&mut self) -> (u32, u64) {
         self.wait_for("a start", |update| match update {
             ProbeUpdate::Started { pid, restarts, .. } => Some((pid, restarts)),
@@ -92,12 +93,18 @@ impl SupervisedProbe {
         .await
     }
 
+    async fn silence_reason(&mut self) -> String {
+        self.wait_for("silence", |update| match update {
+            ProbeUpdate::Silent { reason } => Some(reason),
+            _ => None,
+        })
+        .await
+    }
+
+    /// Waits for a reading of GPU `index`, and returns its poll id.
     async fn reading(&mut self, index: u16) -> u64 {
         self.wait_for("a reading", |update| match update {
-            ProbeUpdate::Reading {
-                poll: poll_id,
-                reading,
-            } if reading.index == index => Some(poll_id),
+            ProbeUpdate::Reading { poll, reading } if reading.index == index => Some(poll),
             _ => None,
         })
         .await
@@ -109,7 +116,7 @@ fn pid(raw_pid: u32) -> Pid {
 }
 
 fn is_alive(raw_pid: u32) -> bool {
-    std::path::Path::new(&format!("/proc/{raw_pid}")).exists()
+    Path::new(&format!("/proc/{raw_pid}")).exists()
 }
 
 #[tokio::test]
@@ -126,9 +133,11 @@ async fn gpu_operator_driver_is_picked_up_and_released() {
     let program = write_agent_wrapper(&dir, &player);
     let mut probe = SupervisedProbe::with_library(dir, player, program, None);
     probe.started().await;
+
     std::fs::write(&ready, "").unwrap();
     let (holder, _) = probe.started().await;
     probe.reading(0).await;
+
     std::fs::remove_file(&ready).unwrap();
     probe.started().await;
     assert!(!is_alive(holder));
@@ -145,16 +154,13 @@ async fn check_silent_probe(mut probe: SupervisedProbe) {
     let (first, restarts) = probe.started().await;
     assert_eq!(restarts, 0);
     probe.reading(0).await;
+
     probe.handle.request_poll(5);
     kill_process(pid(first), Signal::STOP).unwrap();
-    let reason = probe
-        .wait_for("silence", |update| match update {
-            ProbeUpdate::Silent { reason } => Some(reason),
-            _ => None,
-        })
-        .await;
+    let reason = probe.silence_reason().await;
     assert!(reason.contains("silent for 1.5s"), "{reason}");
     assert!(!is_alive(first));
+
     let (second, restarts) = probe.started().await;
     assert_ne!(second, first);
     assert_eq!(restarts, 1);
@@ -169,12 +175,8 @@ async fn hung_call_is_reported_and_probe_replaced() {
     let (first, _) = probe.started().await;
     probe.reading(0).await;
     probe.reading(1).await;
-    scenario.hang = vec![HangingCall {
-        call: "*".into(),
-        gpu: Some(1),
-        from: 0.0,
-        until: None,
-    }];
+
+    scenario.hang = vec![hang("*", Some(1))];
     probe.player.play(&scenario).unwrap();
     let calls = probe
         .wait_for("the hang", |update| match update {
@@ -183,8 +185,10 @@ async fn hung_call_is_reported_and_probe_replaced() {
         })
         .await;
     assert!(calls.iter().any(|call| call.index == Some(1)), "{calls:?}");
+
     let (second, _) = probe.started().await;
-    assert!(!is_alive(first) && second != first);
+    assert!(!is_alive(first));
+    assert_ne!(second, first);
     // The new probe still reads the other GPU.
     probe.reading(0).await;
     scenario.hang.clear();
@@ -197,12 +201,7 @@ async fn driver_loaded_later_is_found() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.driver_loaded = false;
     let mut probe = SupervisedProbe::start(&scenario);
-    let reason = probe
-        .wait_for("silence", |update| match update {
-            ProbeUpdate::Silent { reason } => Some(reason),
-            _ => None,
-        })
-        .await;
+    let reason = probe.silence_reason().await;
     assert!(reason.contains("driver is not loaded"), "{reason}");
     scenario.driver_loaded = true;
     probe.player.play(&scenario).unwrap();
@@ -227,50 +226,49 @@ async fn probe_exits_when_handle_is_dropped() {
     }
 }
 
-/// Processes that have a GPU's device file open.
-fn holders(file: &Path) -> Vec<String> {
+/// Counts the processes that have a GPU's device file open.
+fn holder_count(file: &Path) -> usize {
     let file = file.canonicalize().unwrap();
-    let has_open = |process: &PathBuf| {
-        let open = std::fs::read_dir(process.join("fd"));
-        let mut links = open.into_iter().flatten().flatten();
+    let has_open = |process: &std::fs::DirEntry| {
+        let Ok(descriptors) = std::fs::read_dir(process.path().join("fd")) else {
+            return false;
+        };
+        let mut links = descriptors.flatten();
         links.any(|link| std::fs::read_link(link.path()).is_ok_and(|target| target == file))
     };
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
-    let holders = processes.map(|process| process.path()).filter(has_open);
-    holders.map(|path| path.display().to_string()).collect()
+    processes.filter(has_open).count()
 }
 
 #[tokio::test]
 async fn gpu_awaiting_reset_is_released_until_reset() {
     let mut scenario = NvmlScenario::healthy(2);
     let mut probe = SupervisedProbe::start(&scenario);
-    let file = |gpu| device_file(probe.player.file(), gpu);
-    let files = [file(0), file(1)];
+    let healthy_device = device_file(probe.player.file(), 0);
+    let faulty_device = device_file(probe.player.file(), 1);
     probe.reading(1).await;
-    assert_eq!(holders(&files[1]).len(), 1);
+    assert_eq!(holder_count(&faulty_device), 1);
+
     scenario.set_reading(1, "recovery_action", 1.0);
     probe.player.play(&scenario).unwrap();
     let excluded_gpus = |update| match update {
-        ProbeUpdate::Started {
-            without: excluded, ..
-        } => Some(excluded),
+        ProbeUpdate::Started { without, .. } => Some(without),
         _ => None,
     };
     assert_eq!(probe.wait_for("another probe", excluded_gpus).await, [1]);
     probe.reading(0).await;
-    assert_eq!(holders(&files[0]).len(), 1, "the other one is read on");
+    assert_eq!(holder_count(&healthy_device), 1);
     // The device is closed, except for brief checks of whether it has been reset.
     let released = async {
-        while !holders(&files[1]).is_empty() {
+        while holder_count(&faulty_device) > 0 {
             tokio::task::yield_now().await;
         }
     };
     tokio::time::timeout(DEADLINE, released).await.unwrap();
+
     scenario.set_reading(1, "recovery_action", 0.0);
     probe.player.play(&scenario).unwrap();
-    assert_eq!(
-        probe.wait_for("another probe", excluded_gpus).await,
-        [0u16; 0]
-    );
+    let excluded = probe.wait_for("another probe", excluded_gpus).await;
+    assert!(excluded.is_empty(), "{excluded:?}");
     probe.reading(1).await;
 }

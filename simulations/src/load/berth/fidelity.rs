@@ -14,8 +14,9 @@ const MAX_ERROR: f64 = 0.25;
 /// Absolute tolerance, because the simulator omits process start-up and reaping, which add up in a queue of very short
 /// jobs.
 const SLACK_S: f64 = 2.0;
-/// Absolute tolerance up to a relative error of 50 %.
+/// Absolute tolerance up to a relative error of [`WIDE_MAX_ERROR`].
 const WIDE_SLACK_S: f64 = 30.0;
+const WIDE_MAX_ERROR: f64 = 0.5;
 
 /// The recorded completion times, in milliseconds, by the jobs' keys in the trace.
 #[derive(Clone, Debug, Default)]
@@ -42,21 +43,21 @@ impl RecordedCompletions {
 
     /// Compares the replayed jobs that were submitted at or after `from_ms` and have ended.
     pub fn compare(&self, outcome: &SimOutcome, from_ms: u64) -> ReplayFidelity {
-        let jobs = outcome.jobs.iter().filter(|job| job.submit_ms >= from_ms);
-        let pairs: Vec<_> = jobs
-            .filter_map(|job| Some([*self.0.get(&job.key)?, job.end_ms? - job.submit_ms]))
-            .collect();
-        let [recorded_s, simulated_s] = [0, 1].map(|side| {
-            pairs
-                .iter()
-                .map(|pair| pair[side] as f64 / 1000.0)
-                .sum::<f64>()
-                / pairs.len().max(1) as f64
-        });
+        let mut recorded_s = Vec::new();
+        let mut simulated_s = Vec::new();
+        for job in outcome.jobs.iter().filter(|job| job.submit_ms >= from_ms) {
+            if let Some(recorded_ms) = self.0.get(&job.key)
+                && let Some(end_ms) = job.end_ms
+            {
+                recorded_s.push(*recorded_ms as f64 / 1000.0);
+                simulated_s.push((end_ms - job.submit_ms) as f64 / 1000.0);
+            }
+        }
+        let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len().max(1) as f64;
         ReplayFidelity {
-            jobs: pairs.len(),
-            recorded_s,
-            simulated_s,
+            jobs: recorded_s.len(),
+            recorded_s: mean(&recorded_s),
+            simulated_s: mean(&simulated_s),
         }
     }
 }
@@ -71,20 +72,19 @@ impl ReplayFidelity {
     pub fn is_close(&self) -> bool {
         let share = self.relative_error().abs();
         let error_s = (self.simulated_s - self.recorded_s).abs();
-        share <= MAX_ERROR || error_s <= SLACK_S || error_s <= WIDE_SLACK_S && share <= 0.5
+        let is_within_wide_slack = error_s <= WIDE_SLACK_S && share <= WIDE_MAX_ERROR;
+        share <= MAX_ERROR || error_s <= SLACK_S || is_within_wide_slack
     }
 }
 
 impl fmt::Display for ReplayFidelity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            jobs,
-            recorded_s,
-            simulated_s,
-        } = self;
         write!(
             f,
-            "mean completion time of {jobs} jobs: {simulated_s:.1} s simulated, {recorded_s:.1} s recorded ({:+.0} %)",
+            "mean completion time of {} jobs: {:.1} s simulated, {:.1} s recorded ({:+.0} %)",
+            self.jobs,
+            self.simulated_s,
+            self.recorded_s,
             100.0 * self.relative_error()
         )
     }

@@ -72,34 +72,36 @@ impl SacctColumns {
         };
         let tres = [find("AllocTRES"), find("ReqTRES")];
         let gres = [find("AllocGRES"), find("ReqGRES")];
+
+        // Any one list of resources is enough.
+        let resources = tres.into_iter().chain(gres).flatten().next();
         let required = [
             ("JobIDRaw", find("JobIDRaw").or(find("JobID"))),
             ("Submit", find("Submit")),
             ("Start", find("Start")),
             ("End", find("End")),
             ("State", find("State")),
-            ("AllocTRES", tres.into_iter().chain(gres).flatten().next()),
+            ("AllocTRES", resources),
         ];
+        let indices = required.map(|(_, index)| index);
         let [
-            (_, Some(id)),
-            (_, Some(submit)),
-            (_, Some(start)),
-            (_, Some(end)),
-            (_, Some(state)),
-            (_, Some(_)),
-        ] = required
+            Some(id),
+            Some(submit),
+            Some(start),
+            Some(end),
+            Some(state),
+            Some(_),
+        ] = indices
         else {
-            let missing = required.iter().filter(|(_, found)| found.is_none());
-            let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
-            let first = missing.first().copied().unwrap_or_default();
-            let add = missing.join(",");
+            let absent = required.iter().filter(|(_, index)| index.is_none());
+            let missing: Vec<&str> = absent.map(|(name, _)| *name).collect();
+            let to_add = missing.join(",");
             let present = truncate_text(&names.join(", "), MAX_SHOWN_CHARS);
-            let hint = format!("add {add} to -o of sacct; the file has: {present}");
-            return Err(location
-                .clone()
-                .column(first)
-                .error("this column is missing", hint));
+            let hint = format!("add {to_add} to -o of sacct; the file has: {present}");
+            let location = location.clone().column(missing[0]);
+            return Err(location.error("this column is missing", hint));
         };
+
         Ok(Self {
             id,
             submit,
@@ -136,12 +138,8 @@ impl SacctColumns {
             self.cpus,
         ];
         let mut used = vec![self.id, self.submit, self.start, self.end, self.state];
-        let lists = optional
-            .iter()
-            .chain(&self.elapsed)
-            .chain(&self.tres)
-            .chain(&self.gres);
-        used.extend(lists.flatten());
+        let pairs = [self.elapsed, self.tres, self.gres];
+        used.extend(optional.iter().chain(pairs.as_flattened()).flatten());
         (0..self.names.len()).filter(move |index| !used.contains(index))
     }
 }

@@ -69,32 +69,29 @@ impl SacctLayout {
         if fields.len() == expected {
             return parse(&fields);
         }
+
         let error = self.field_count_error(fields.len());
         let FieldSeparator::Text(separator) = &self.separator else {
             // A state may be `CANCELLED by 1000`.
             let joined = merge_surplus(&fields, self.columns.state, expected, " ");
             return joined.map_or(Err(error), |fields| parse(&fields));
         };
+        // Try the fields as split, then with quotes taken as text, then with unquoted resource lists rejoined.
         let unquoted: Vec<Cow<'_, str>> = line
             .split(separator.as_str())
             .map(|field| field.trim().into())
             .collect();
-        let mut splits = vec![fields, unquoted];
-        if separator.contains(',') {
-            splits.extend([rejoin_lists(&splits[1])]);
-        }
-        for fields in &splits {
+        let rejoined = separator.contains(',').then(|| rejoin_lists(&unquoted));
+        for fields in [Some(fields), Some(unquoted), rejoined].iter().flatten() {
             if fields.len() == expected
                 && let Ok(parsed) = parse(fields)
             {
                 return Ok(parsed);
             }
-            let candidates = self
-                .columns
-                .unused()
-                .filter_map(|index| merge_surplus(fields, index, expected, separator));
-            for joined in candidates {
-                if let Ok(parsed) = parse(&joined) {
+            for index in self.columns.unused() {
+                if let Some(joined) = merge_surplus(fields, index, expected, separator)
+                    && let Ok(parsed) = parse(&joined)
+                {
                     return Ok(parsed);
                 }
             }
@@ -105,8 +102,9 @@ impl SacctLayout {
     /// True for the row of a step, such as `123.batch`, even if the rest is unreadable.
     pub(super) fn is_step(&self, line: &str) -> bool {
         let id = line.trim_start_matches([' ', '"']);
-        let number = id.trim_start_matches(|c: char| c.is_ascii_digit() || "_+".contains(c));
-        self.columns.id == 0 && number.len() < id.len() && number.starts_with('.')
+        let suffix = id.trim_start_matches(|c: char| c.is_ascii_digit() || "_+".contains(c));
+        let has_number = suffix.len() < id.len();
+        self.columns.id == 0 && has_number && suffix.starts_with('.')
     }
 
     fn field_count_error(&self, found: usize) -> RowError {
@@ -127,8 +125,9 @@ impl SacctLayout {
 /// The byte ranges of the maximal runs of characters that satisfy `is_part`.
 fn find_runs(line: &str, is_part: impl Fn(char) -> bool) -> impl Iterator<Item = Range<usize>> {
     let mut start = None;
-    let ends = line.char_indices().chain([(line.len(), '\n')]);
-    ends.filter_map(move |(index, c)| match (start, is_part(c)) {
+    // The added line feed ends a run that reaches the end of the line.
+    let chars = line.char_indices().chain([(line.len(), '\n')]);
+    chars.filter_map(move |(index, c)| match (start, is_part(c)) {
         (None, true) => {
             start = Some(index);
             None
@@ -144,42 +143,53 @@ fn find_runs(line: &str, is_part: impl Fn(char) -> bool) -> impl Iterator<Item =
 /// Finds a header's separator; `None` if the line has too few known names.
 fn detect_separator(line: &str) -> Option<FieldSeparator> {
     let mut name_count = 0;
+    // The text between the first two adjacent known names.
     let mut between = None;
     let mut previous_end: Option<usize> = None;
     for word in find_runs(line, |c| c.is_alphanumeric() || c == '_') {
-        let is_known = is_common_column(&line[word.clone()]);
-        if is_known {
-            name_count += 1;
-            between = between.or(previous_end.map(|end| &line[end..word.start]));
+        if !is_common_column(&line[word.clone()]) {
+            previous_end = None;
+            continue;
         }
-        previous_end = is_known.then_some(word.end);
+        name_count += 1;
+        if between.is_none()
+            && let Some(end) = previous_end
+        {
+            between = Some(&line[end..word.start]);
+        }
+        previous_end = Some(word.end);
     }
-    let between = between.filter(|_| name_count >= MIN_HEADER_NAMES)?;
-    Some(match between.trim_matches([' ', '"']) {
+    if name_count < MIN_HEADER_NAMES {
+        return None;
+    }
+    Some(match between?.trim_matches([' ', '"']) {
         "" => FieldSeparator::Spaces,
         text => FieldSeparator::Text(text.to_owned()),
     })
 }
 
 fn split<'l>(line: &'l str, separator: &FieldSeparator) -> Vec<Cow<'l, str>> {
-    let text = match separator {
-        FieldSeparator::Text(text) => text.as_str(),
-        FieldSeparator::Spaces => return line.split_ascii_whitespace().map(Cow::from).collect(),
+    match separator {
+        FieldSeparator::Text(text) => split_at_text(line, text),
+        FieldSeparator::Spaces => line.split_ascii_whitespace().map(Cow::from).collect(),
         FieldSeparator::FixedWidth(ranges) => {
             let field = |range: &Range<usize>| {
                 let end = range.end.min(line.len());
                 line.get(range.start.min(end)..end)
                     .map(|field| field.trim().into())
             };
-            return ranges.iter().map_while(field).collect();
+            ranges.iter().map_while(field).collect()
         }
-    };
+    }
+}
+
+fn split_at_text<'l>(line: &'l str, separator: &str) -> Vec<Cow<'l, str>> {
     let mut fields = Vec::new();
     let mut rest = Some(line);
     while let Some(line) = rest {
-        let (field, next) = match split_quoted(line, text) {
+        let (field, next) = match split_quoted(line, separator) {
             Some(found) => found,
-            None => match line.split_once(text) {
+            None => match line.split_once(separator) {
                 Some((field, next)) => (field.trim().into(), Some(next)),
                 None => (line.trim().into(), None),
             },
@@ -198,6 +208,7 @@ fn split_quoted<'l>(line: &'l str, separator: &str) -> Option<(Cow<'l, str>, Opt
     loop {
         let index = from + inside[from..].find('"')?;
         let after = &inside[index + 1..];
+        // A doubled quote stands for a literal one.
         if after.starts_with('"') {
             from = index + 2;
             continue;
@@ -223,10 +234,10 @@ fn merge_surplus<'l>(
     expected: usize,
     separator: &str,
 ) -> Option<Vec<Cow<'l, str>>> {
-    let surplus = fields
-        .len()
-        .checked_sub(expected)
-        .filter(|surplus| *surplus > 0)?;
+    if fields.len() <= expected {
+        return None;
+    }
+    let surplus = fields.len() - expected;
     let text = fields.get(index..=index + surplus)?.join(separator);
     let before = fields[..index].iter().cloned();
     let after = fields[index + surplus + 1..].iter().cloned();

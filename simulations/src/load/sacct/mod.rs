@@ -1,14 +1,16 @@
 //! Slurm's accounting, as `sacct` prints it for programs:
 //!
 //! ```text
-//! sacct -a -P -S 2026-01-01 -o JobIDRaw,User,Account,Partition,Submit,Start,End,Elapsed,State,Timelimit,AllocTRES,ReqTRES
+//! sacct -a -P -S 2026-01-01 \
+//!     -o JobIDRaw,User,Account,Partition,Submit,Start,End,Elapsed,State,Timelimit,AllocTRES,ReqTRES
 //! ```
 //!
 //! Columns are found by name, in any order, and more of them do no harm. Lines of steps (`123.batch`) belong to their
 //! job; jobs that never started or are not over yet have nothing to replay. GPUs, CPUs, memory and nodes are what was
 //! allocated, or requested if the allocation is missing.
 //!
-//! Exports are often concatenated, or saved again by other programs. So titles and repeated headers are ignored, any separator is accepted, and unreadable rows are skipped.
+//! Exports are often concatenated, or saved again by other programs. So titles and repeated headers are ignored, any
+//! separator is accepted, and unreadable rows are skipped.
 
 mod columns;
 mod layout;
@@ -19,10 +21,13 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use berth_types::JobAccounting;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
 use self::layout::SacctLayout;
+use self::resources::SacctResources;
 use self::row::{RowError, SacctRow, quote_value};
+use super::builder::JobOrSkipReason;
 use super::date::parse_timestamp;
 use super::lines::LineReader;
 use super::{ClusterLimits, LoadedTrace, LoggedTimes, RecordedJob, TimeOrigin, TraceBuilder};
@@ -62,8 +67,6 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     Ok(loaded)
 }
 
-type JobOrSkipReason = Result<RecordedJob, &'static str>;
-
 /// Assembles lines into rows, and adds their jobs to the trace.
 struct RowAssembler<'l> {
     file: Arc<str>,
@@ -91,9 +94,12 @@ impl RowAssembler<'_> {
         match self.read(line) {
             Ok(parsed) => {
                 self.reject_partial()?;
-                self.push(location, parsed)
+                self.builder.push_or_skip(location, parsed)
             }
-            Err(_) if self.layout.is_step(line) => self.push(location, Err(STEP_SKIP_REASON)),
+            Err(_) if self.layout.is_step(line) => {
+                self.builder.skip(STEP_SKIP_REASON);
+                Ok(())
+            }
             Err(error) => match SacctLayout::from_header(line, &location)? {
                 Some(next) => {
                     self.reject_partial()?;
@@ -112,15 +118,13 @@ impl RowAssembler<'_> {
         line: &str,
         error: RowError,
     ) -> Result<(), InputError> {
-        if let Some(mut partial) = self
-            .partial
-            .take_if(|partial| partial.lines < MAX_ROW_LINES)
-        {
+        let extendable = self.partial.take_if(|row| row.lines < MAX_ROW_LINES);
+        if let Some(mut partial) = extendable {
             let before = partial.text.len();
             partial.text.push(' ');
             partial.text.push_str(line);
             match self.read(&partial.text) {
-                Ok(parsed) => return self.push(partial.location, parsed),
+                Ok(parsed) => return self.builder.push_or_skip(partial.location, parsed),
                 Err(error) if error.is_short => {
                     partial.lines += 1;
                     self.partial = Some(partial);
@@ -130,11 +134,10 @@ impl RowAssembler<'_> {
             }
             self.partial = Some(partial);
         }
+
         self.reject_partial()?;
         if !error.is_short {
-            return self
-                .builder
-                .record_bad_row(error.into_input_error(location, &self.layout));
+            return self.reject(location, error);
         }
         self.partial = Some(PartialRow {
             location,
@@ -148,23 +151,14 @@ impl RowAssembler<'_> {
     /// Counts the partial row, if there is one, as unreadable.
     fn reject_partial(&mut self) -> Result<(), InputError> {
         match self.partial.take() {
-            Some(partial) => self.builder.record_bad_row(
-                partial
-                    .error
-                    .into_input_error(partial.location, &self.layout),
-            ),
+            Some(partial) => self.reject(partial.location, partial.error),
             None => Ok(()),
         }
     }
 
-    fn push(&mut self, location: InputLocation, parsed: JobOrSkipReason) -> Result<(), InputError> {
-        match parsed {
-            Ok(job) => self.builder.push_recorded(location, job),
-            Err(reason) => {
-                self.builder.skip(reason);
-                Ok(())
-            }
-        }
+    fn reject(&mut self, location: InputLocation, error: RowError) -> Result<(), InputError> {
+        let error = error.into_input_error(location, &self.layout);
+        self.builder.record_bad_row(error)
     }
 
     fn read(&mut self, text: &str) -> Result<JobOrSkipReason, RowError> {
@@ -179,10 +173,9 @@ impl RowAssembler<'_> {
 pub(super) fn looks_like_sacct(text: &str) -> bool {
     let location = InputLocation::file(&"".into());
     let mut lines = text.lines().take(MAX_TITLE_LINES);
-    is_json(text)
-        || lines.any(|line| {
-            is_job_row(line) || !matches!(SacctLayout::from_header(line, &location), Ok(None))
-        })
+    // A header that lacks a column is still a header.
+    let is_header = |line: &str| !matches!(SacctLayout::from_header(line, &location), Ok(None));
+    is_json(text) || lines.any(|line| is_job_row(line) || is_header(line))
 }
 
 fn is_json(text: &str) -> bool {
@@ -193,11 +186,8 @@ fn is_json(text: &str) -> bool {
 /// True if the line starts with a digit and has at least two times: a submission and a start.
 fn is_job_row(line: &str) -> bool {
     let words = line.split(|c: char| !(c.is_ascii_alphanumeric() || "-:+".contains(c)));
-    line.starts_with(|c: char| c.is_ascii_digit())
-        && words
-            .filter(|word| word.contains('T') && parse_timestamp(word).is_some())
-            .count()
-            >= 2
+    let times = words.filter(|word| word.contains('T') && parse_timestamp(word).is_some());
+    line.starts_with(|c: char| c.is_ascii_digit()) && times.count() >= 2
 }
 
 /// Reads up to and including the header.
@@ -214,31 +204,25 @@ fn read_header(lines: &mut LineReader) -> Result<SacctLayout, InputError> {
         }
         if is_job_row(&line) {
             let hint = "leave -n (--noheader) out, or write the names of -o above, between the same separators";
-            return Err(location.error(
-                "this is a job where the names of the columns are expected",
-                hint,
-            ));
+            let message = "this is a job where the names of the columns are expected";
+            return Err(location.error(message, hint));
         }
         if first.is_none() && !line.trim().is_empty() {
             first = Some((location, line.into_owned()));
         }
     }
+
     let Some((location, text)) = first else {
         let hint = "the first line names the columns; is this the right file?";
         return Err(InputLocation::line(&file, 1).error("the file is empty", hint));
     };
+    if text.starts_with(['{', '[']) {
+        let hint = "use -P instead of --json: sacct -a -P -o JobIDRaw,…";
+        return Err(location.error("this is JSON", hint));
+    }
+    let message = format!("no line names the columns: {}", quote_value(&text));
     let hint = "docs/reference/workloads.md has the command of sacct that writes them";
-    Err(if text.starts_with(['{', '[']) {
-        location.error(
-            "this is JSON",
-            "use -P instead of --json: sacct -a -P -o JobIDRaw,…",
-        )
-    } else {
-        location.error(
-            format!("no line names the columns: {}", quote_value(&text)),
-            hint,
-        )
-    })
+    Err(location.error(message, hint))
 }
 
 /// Converts rows to jobs.
@@ -282,22 +266,20 @@ impl<'l> JobParser<'l> {
         if id.contains('.') {
             return Ok(Err(STEP_SKIP_REASON));
         }
+
         let Some(submit) = row.time(columns.submit)? else {
             return Err(invalid(columns.submit, "no time of submission"));
         };
-        let (Some(start), end) = (row.time(columns.start)?, row.time(columns.end)?) else {
-            return Ok(Err("it never started"));
+        let (start, finish) = match (row.time(columns.start)?, row.time(columns.end)?) {
+            (None, _) => return Ok(Err("it never started")),
+            (_, None) => return Ok(Err("it is not over yet")),
+            (Some(start), Some(finish)) => (start, finish),
         };
-        let Some(end) = end else {
-            return Ok(Err("it is not over yet"));
-        };
-        let run_ms = row.run_s(submit, start, end)? * 1_000;
-        let state = row.text(columns.state);
-        let end = end_from_state(state);
-        if end == RecordedEnd::Cancelled
-            && run_ms == 0
-            && columns.tres[0].is_some_and(|column| row.text(column).is_empty())
-        {
+        let run_ms = row.run_s(submit, start, finish)? * 1_000;
+        let end = end_from_state(row.text(columns.state));
+        let [allocated_tres, _] = columns.tres;
+        let has_no_allocation = allocated_tres.is_some_and(|column| row.text(column).is_empty());
+        if end == RecordedEnd::Cancelled && run_ms == 0 && has_no_allocation {
             return Ok(Err("it never started"));
         }
         let allocation = row.resources()?;
@@ -309,13 +291,10 @@ impl<'l> JobParser<'l> {
             time_limit_ms: row.limit_s()? * 1_000,
             wait_ms: u64::try_from((start.unix_s - submit.unix_s) * 1_000).ok(),
         };
+
         self.count_job(&allocation);
         self.utc_offset_s = self.utc_offset_s.or(submit.utc_offset_s);
         let optional = |column: Option<usize>| column.map_or("", |column| row.text(column));
-        let or_unknown = |text: &str| match text {
-            "" => "unknown".to_owned(),
-            text => text.replace('/', "_"),
-        };
         let queue = match optional(columns.partition) {
             "" => optional(columns.account),
             partition => partition,
@@ -323,10 +302,10 @@ impl<'l> JobParser<'l> {
         Ok(Ok(RecordedJob {
             key: id.to_owned(),
             submit_ms: submit.unix_s.unsigned_abs() * 1_000,
-            user: or_unknown(optional(columns.user)),
-            queue: or_unknown(queue.split(',').next().unwrap_or_default()),
+            user: name_or_unknown(optional(columns.user)),
+            queue: name_or_unknown(queue.split(',').next().unwrap_or_default()),
             workers: allocation.workers(self.limits, self.resolve_models(&allocation.models)),
-            accounting: accounting([columns.account, columns.qos].map(optional)),
+            accounting: accounting(optional(columns.account), optional(columns.qos)),
             virtual_cluster: false,
             family: String::new(),
             times,
@@ -334,11 +313,13 @@ impl<'l> JobParser<'l> {
         }))
     }
 
-    fn count_job(&mut self, allocation: &resources::SacctResources) {
-        let has_devices = allocation.gpus + allocation.slices > 0;
+    fn count_job(&mut self, allocation: &SacctResources) {
         self.jobs += 1;
-        self.with_gpus += u64::from(has_devices);
-        self.with_shards += u64::from(!has_devices && allocation.shards > 0);
+        if allocation.gpus + allocation.slices > 0 {
+            self.with_gpus += 1;
+        } else if allocation.shards > 0 {
+            self.with_shards += 1;
+        }
     }
 
     /// Translates the site's GPU model names, dropping those that the cluster does not have.
@@ -349,7 +330,9 @@ impl<'l> JobParser<'l> {
                 let model = self.limits.find_model(name);
                 self.models.insert(name.clone(), model);
             }
-            models.extend(self.models.get(name).cloned().flatten());
+            if let Some(model) = &self.models[name] {
+                models.push(model.clone());
+            }
         }
         models.sort_unstable();
         models.dedup();
@@ -381,15 +364,20 @@ pub(super) fn end_from_state(state: &str) -> RecordedEnd {
     }
 }
 
-/// `names` holds the account and the QOS. Returns `None` if both are empty.
-fn accounting(names: [&str; 2]) -> Option<std::sync::Arc<berth_types::JobAccounting>> {
-    let [account, qos] = names.map(|name| name.replace('/', "_"));
-    (names != [""; 2]).then(|| {
-        berth_types::JobAccounting {
-            account,
-            qos,
-            ..Default::default()
-        }
-        .into()
-    })
+fn name_or_unknown(name: &str) -> String {
+    match name {
+        "" => "unknown".to_owned(),
+        name => name.replace('/', "_"),
+    }
+}
+
+fn accounting(account: &str, qos: &str) -> Option<Arc<JobAccounting>> {
+    if account.is_empty() && qos.is_empty() {
+        return None;
+    }
+    Some(Arc::new(JobAccounting {
+        account: account.replace('/', "_"),
+        qos: qos.replace('/', "_"),
+        ..JobAccounting::default()
+    }))
 }

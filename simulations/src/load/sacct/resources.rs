@@ -3,9 +3,12 @@
 use berth_types::{MILLI, WorkerResources};
 
 use crate::load::ClusterLimits;
+use crate::load::limits::gpu_resources;
 
 /// Slurm's number for the name `gpu`, which some versions write in its place.
 const GPU_GRES_ID: &str = "7696487";
+/// The largest plausible amount of any resource.
+const MAX_AMOUNT: f64 = (1u64 << 60) as f64;
 
 /// The resources that a job was allocated or requested.
 #[derive(Debug, Default, PartialEq)]
@@ -29,12 +32,9 @@ impl SacctResources {
     /// Parses `cpu=8,mem=64G,node=1,gres/gpu:a100=4,gres/gpu=4`; `None` if it is malformed.
     pub(super) fn from_tres(text: &str) -> Option<Self> {
         let mut parsed = Self::default();
-        let mut total = 0;
-        for part in text
-            .split(',')
-            .map(str::trim)
-            .filter(|part| !part.is_empty())
-        {
+        let mut total_gpus = 0;
+        let parts = text.split(',').map(str::trim);
+        for part in parts.filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=')?;
             // Slurm counts memory in MiB.
             let default_unit = if name == "mem" { 1 << 20 } else { 1 };
@@ -43,33 +43,25 @@ impl SacctResources {
                 "cpu" => parsed.cpus = amount,
                 "mem" => parsed.mem_bytes = amount,
                 "node" => parsed.nodes = amount,
-                "gres/gpu" => total = amount,
+                "gres/gpu" => total_gpus = amount,
                 "gres/shard" => parsed.shards = amount,
-                _ => match name.strip_prefix("gres/gpu:") {
-                    Some(model) => parsed.add_gpus(model, amount),
-                    None => continue,
-                },
+                _ => {
+                    if let Some(model) = name.strip_prefix("gres/gpu:") {
+                        parsed.add_gpus(model, amount);
+                    }
+                }
             }
         }
-        parsed.gpus = parsed.gpus.max(total.saturating_sub(parsed.slices));
+        // The total includes MIG instances, and GPUs that are not listed by model.
+        parsed.gpus = parsed.gpus.max(total_gpus.saturating_sub(parsed.slices));
         Some(parsed)
     }
 
     /// Parses `gpu:4` or `gpu:a100:2(S:0-1),license:1`, and scales each count by `multiplier`.
     pub(super) fn from_gres(text: &str, multiplier: u64) -> Self {
         let mut parsed = Self::default();
-        let mut depth = 0;
-        // Drop the text in parentheses, which only identifies the devices.
-        let stripped: String = text
-            .chars()
-            .filter(|c| {
-                depth += i32::from(*c == '(');
-                let is_outside = depth == 0;
-                depth -= i32::from(*c == ')');
-                is_outside
-            })
-            .collect();
-        for part in stripped.split(',') {
+        // The text in parentheses only identifies the devices.
+        for part in without_parentheses(text).split(',') {
             let part = part
                 .trim()
                 .trim_start_matches("gres:")
@@ -95,18 +87,15 @@ impl SacctResources {
     }
 
     fn add_gpus(&mut self, model: &str, count: u64) {
-        let (name, share) = match parse_mig_profile(model) {
-            Some((name, share)) => (name, Some(share)),
-            None => (model, None),
+        let name = if let Some((name, milligpu)) = parse_mig_profile(model) {
+            self.slices = self.slices.saturating_add(count);
+            let total = count.saturating_mul(milligpu);
+            self.slices_milligpu = self.slices_milligpu.saturating_add(total);
+            name
+        } else {
+            self.gpus = self.gpus.saturating_add(count);
+            model
         };
-        match share {
-            Some(milligpu) => {
-                self.slices = self.slices.saturating_add(count);
-                let total = count.saturating_mul(milligpu);
-                self.slices_milligpu = self.slices_milligpu.saturating_add(total);
-            }
-            None => self.gpus = self.gpus.saturating_add(count),
-        }
         if !name.is_empty() && count > 0 {
             self.models.push(name.to_owned());
         }
@@ -146,25 +135,22 @@ impl SacctResources {
         models: Vec<String>,
     ) -> (u32, WorkerResources) {
         let to_u32 = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
-        let gpu = |milligpu: u64| WorkerResources {
-            milligpu: to_u32(milligpu),
-            ..WorkerResources::default()
-        };
-        let whole = match self.gpus {
-            0 => 0,
-            gpus => gpus.saturating_add(self.slices_milligpu.div_ceil(MILLI.into())),
-        };
-        let (count, mut resources) = match (self.nodes, whole) {
-            (_, 0) if self.slices > 0 => {
-                (to_u32(self.slices), gpu(self.slices_milligpu / self.slices))
+        let (count, mut resources) = if self.gpus > 0 {
+            // Beside whole GPUs, MIG instances are rounded up to whole ones too.
+            let sliced_gpus = self.slices_milligpu.div_ceil(MILLI.into());
+            let gpus = self.gpus.saturating_add(sliced_gpus);
+            if self.nodes > 0 && gpus.is_multiple_of(self.nodes) {
+                let milligpu = to_u32(gpus / self.nodes).saturating_mul(MILLI);
+                (to_u32(self.nodes), gpu_resources(milligpu))
+            } else {
+                limits.workers(to_u32(gpus))
             }
-            (nodes @ 1.., gpus @ 1..) if gpus.is_multiple_of(nodes) => (
-                to_u32(nodes),
-                gpu((gpus / nodes).saturating_mul(MILLI.into())),
-            ),
-            (_, gpus @ 1..) => limits.workers(to_u32(gpus)),
-            (nodes, _) => (to_u32(nodes.max(1)), WorkerResources::default()),
+        } else if let Some(slice_milligpu) = self.slices_milligpu.checked_div(self.slices) {
+            (to_u32(self.slices), gpu_resources(to_u32(slice_milligpu)))
+        } else {
+            (to_u32(self.nodes.max(1)), WorkerResources::default())
         };
+
         let per_worker = |amount: u64| amount.div_ceil(count.max(1).into());
         if limits.has_cpus() {
             resources.millicpu = to_u32(per_worker(self.cpus).saturating_mul(MILLI.into()));
@@ -179,28 +165,42 @@ impl SacctResources {
     }
 }
 
+fn without_parentheses(text: &str) -> String {
+    let mut outside = String::new();
+    let mut depth = 0;
+    for c in text.chars() {
+        if c == '(' {
+            depth += 1;
+        }
+        if depth == 0 {
+            outside.push(c);
+        }
+        if c == ')' {
+            depth -= 1;
+        }
+    }
+    outside
+}
+
 /// Returns the GPU's name and the share in thousandths for a profile such as `a100_3g.20gb` or `1g.5gb`. NVIDIA names
 /// profiles by sevenths of the compute. The few GPUs that split into quarters have 6 or 24 GB in each.
 fn parse_mig_profile(model: &str) -> Option<(&str, u64)> {
-    let mut found = model.match_indices('g').filter_map(|(index, _)| {
+    let (name, parts, memory) = model.match_indices('g').find_map(|(index, _)| {
         let parts = model[..index].chars().next_back()?.to_digit(10)?;
         let size = model[index + 1..].strip_prefix(['.', '_', '-'])?;
         let memory = size[..size.find("gb")?].parse::<u64>().ok()?;
         (1..=7)
             .contains(&parts)
             .then_some((&model[..index - 1], u64::from(parts), memory))
-    });
-    let (name, parts, memory) = found.next()?;
+    })?;
     let is_quarter = memory == 6 * parts || (memory == 24 * parts && name.contains("rtx"));
+    let parts_per_gpu = if is_quarter && parts <= 4 { 4 } else { 7 };
     let separators = ['_', '-', '.'];
     let name = name
         .trim_end_matches(separators)
         .trim_end_matches("mig")
         .trim_end_matches(separators);
-    Some((
-        name,
-        1_000 * parts / if is_quarter && parts <= 4 { 4 } else { 7 },
-    ))
+    Some((name, 1_000 * parts / parts_per_gpu))
 }
 
 /// Parses a number, and scales it by its suffix from `K` to `T`, or else by `default_unit`.
@@ -211,11 +211,11 @@ fn parse_amount(text: &str, default_unit: u64) -> Option<u64> {
         "K" => 1 << 10,
         "M" => 1 << 20,
         "G" => 1 << 30,
-        "T" => 1_u64 << 40,
+        "T" => 1 << 40,
         _ => return None,
     };
     let amount = digits.parse::<f64>().ok()? * factor as f64;
-    let is_valid = amount >= 0.0 && amount <= (1u64 << 60) as f64;
+    let is_valid = (0.0..=MAX_AMOUNT).contains(&amount);
     is_valid.then(|| amount.round() as u64)
 }
 
@@ -244,13 +244,14 @@ mod tests {
     #[test]
     fn memory_without_suffix_is_in_mib() {
         for text in ["cpu=2,mem=4096", "cpu=2,mem=4096M", "cpu=2,mem=4G"] {
-            let found = SacctResources::from_tres(text).expect("it is a list");
+            let found = SacctResources::from_tres(text).unwrap();
             assert_eq!((found.cpus, found.mem_bytes), (2, 4 << 30), "{text}");
         }
     }
 
     #[test]
     fn gres_lists_of_older_versions_are_parsed() {
+        // The list, the multiplier, and the expected GPU count and model.
         let cases = [
             ("gpu:4", 1, 4, ""),
             ("gpu", 1, 1, ""),
@@ -263,11 +264,8 @@ mod tests {
         ];
         for (text, multiplier, gpus, model) in cases {
             let found = SacctResources::from_gres(text, multiplier);
-            assert_eq!(
-                (found.gpus, found.models.concat().as_str()),
-                (gpus, model),
-                "{text}"
-            );
+            assert_eq!(found.gpus, gpus, "{text}");
+            assert_eq!(found.models.concat(), model, "{text}");
         }
     }
 
@@ -290,12 +288,10 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(parse_mig_profile(text), expected, "{text}");
         }
-        let found =
-            SacctResources::from_tres("cpu=2,gres/gpu:a100=1,gres/gpu:a100_1g.5gb=2,gres/gpu=3");
-        let found = found.expect("it is a list");
-        assert_eq!(
-            (found.gpus, found.slices, found.slices_milligpu),
-            (1, 2, 284)
-        );
+
+        let mixed = "cpu=2,gres/gpu:a100=1,gres/gpu:a100_1g.5gb=2,gres/gpu=3";
+        let found = SacctResources::from_tres(mixed).unwrap();
+        assert_eq!(found.gpus, 1);
+        assert_eq!((found.slices, found.slices_milligpu), (2, 284));
     }
 }

@@ -52,16 +52,14 @@ impl RowError {
 
 /// Escapes, truncates and quotes a value for an error message.
 pub(super) fn quote_value(text: &str) -> String {
-    let escaped: String = text
-        .chars()
-        .flat_map(|c| {
-            if c.is_control() {
-                c.escape_default().collect::<Vec<_>>()
-            } else {
-                vec![c]
-            }
-        })
-        .collect();
+    let mut escaped = String::new();
+    for c in text.chars() {
+        if c.is_control() {
+            escaped.extend(c.escape_default());
+        } else {
+            escaped.push(c);
+        }
+    }
     format!("`{}`", truncate_text(&escaped, MAX_SHOWN_CHARS))
 }
 
@@ -73,6 +71,12 @@ pub(super) struct SacctRow<'r> {
 impl<'r> SacctRow<'r> {
     pub(super) fn text(&self, column: usize) -> &'r str {
         self.fields.get(column).map_or("", |field| field)
+    }
+
+    /// Creates an error that quotes a field and then names its `problem`.
+    fn error(&self, column: usize, problem: &str, hint: &'static str) -> RowError {
+        let message = format!("{} {problem}", quote_value(self.text(column)));
+        RowError::new(column, message, hint)
     }
 
     /// Returns `None` if the time is not set.
@@ -88,17 +92,12 @@ impl<'r> SacctRow<'r> {
             }),
             Err(_) => parse_timestamp(text),
         };
-        match parsed.filter(|time| (0..LATEST_S).contains(&time.unix_s)) {
-            Some(timestamp) => Ok(Some(timestamp)),
-            None => {
-                let message = format!("{} is not a date", quote_value(text));
-                Err(RowError::new(
-                    column,
-                    message,
-                    "such as 2026-01-31T23:59:59, which sacct writes with SLURM_TIME_FORMAT=standard",
-                ))
-            }
+        if parsed.is_some_and(|time| (0..LATEST_S).contains(&time.unix_s)) {
+            return Ok(parsed);
         }
+        let hint =
+            "such as 2026-01-31T23:59:59, which sacct writes with SLURM_TIME_FORMAT=standard";
+        Err(self.error(column, "is not a date", hint))
     }
 
     /// The job's run time. Prefers Slurm's elapsed time to end minus start, which ignores suspension and daylight
@@ -112,11 +111,11 @@ impl<'r> SacctRow<'r> {
         let columns = self.columns;
         for (column, before, after) in [(columns.start, submit, start), (columns.end, start, end)] {
             if after.unix_s < before.unix_s && !is_dst_fallback(before, after) {
-                let message = format!("{} is out of order", quote_value(self.text(column)));
                 let hint = "a job is submitted, starts and ends in this order; correct or drop it";
-                return Err(RowError::new(column, message, hint));
+                return Err(self.error(column, "is out of order", hint));
             }
         }
+
         let mut elapsed = columns.elapsed.iter().flatten();
         if let Some(seconds) = elapsed.find_map(|column| parse_duration_s(self.text(*column))) {
             return Ok(seconds);
@@ -137,17 +136,12 @@ impl<'r> SacctRow<'r> {
             return Ok(u64::from(minutes.unwrap_or(0)) * 60);
         };
         let text = self.text(column);
-        if matches!(text, "" | "UNLIMITED" | "Partition_Limit" | "INVALID") || text.ends_with('+') {
+        let is_truncated = text.ends_with('+');
+        if is_truncated || matches!(text, "" | "UNLIMITED" | "Partition_Limit" | "INVALID") {
             return Ok(0);
         }
-        parse_duration_s(text).ok_or_else(|| {
-            let message = format!("{} is not a duration", quote_value(text));
-            RowError::new(
-                column,
-                message,
-                "such as 2-12:00:00 (days-hours:minutes:seconds)",
-            )
-        })
+        let hint = "such as 2-12:00:00 (days-hours:minutes:seconds)";
+        parse_duration_s(text).ok_or_else(|| self.error(column, "is not a duration", hint))
     }
 
     /// The allocated resources, falling back to the requested ones.
@@ -170,10 +164,8 @@ impl<'r> SacctRow<'r> {
         resources.fill_missing(self.tres(requested)?);
         if let Some(column) = requested_gres {
             // `ReqGRES` is per node.
-            resources.fill_missing(SacctResources::from_gres(
-                self.untruncated(column)?,
-                resources.nodes.max(1),
-            ));
+            let nodes = resources.nodes.max(1);
+            resources.fill_missing(SacctResources::from_gres(self.untruncated(column)?, nodes));
         }
         Ok(resources)
     }
@@ -182,26 +174,19 @@ impl<'r> SacctRow<'r> {
         let Some(column) = column else {
             return Ok(SacctResources::default());
         };
-        let text = self.untruncated(column)?;
-        SacctResources::from_tres(text).ok_or_else(|| {
-            let message = format!("{} is not a list of resources", quote_value(text));
-            RowError::new(column, message, "such as cpu=8,mem=64G,node=1,gres/gpu=4")
-        })
+        let hint = "such as cpu=8,mem=64G,node=1,gres/gpu=4";
+        SacctResources::from_tres(self.untruncated(column)?)
+            .ok_or_else(|| self.error(column, "is not a list of resources", hint))
     }
 
     /// Returns a field, or an error if `sacct` truncated it.
     fn untruncated(&self, column: usize) -> Result<&'r str, RowError> {
         let text = self.text(column);
         if text.ends_with('+') {
-            let message = format!("{} is cut off", quote_value(text));
-            Err(RowError::new(
-                column,
-                message,
-                "add -P to the command of sacct: without it columns are cut",
-            ))
-        } else {
-            Ok(text)
+            let hint = "add -P to the command of sacct: without it columns are cut";
+            return Err(self.error(column, "is cut off", hint));
         }
+        Ok(text)
     }
 }
 
@@ -217,28 +202,20 @@ fn is_dst_fallback(before: TraceTimestamp, after: TraceTimestamp) -> bool {
 
 /// Parses `[days-]hours:minutes:seconds`, or a bare number of seconds.
 fn parse_duration_s(text: &str) -> Option<u64> {
-    if let Ok(seconds) = text.parse::<u64>() {
-        return Some(seconds).filter(|seconds| *seconds < LATEST_S.unsigned_abs());
-    }
+    let seconds: u64 = text.parse().ok().or_else(|| parse_clock_s(text))?;
+    (seconds < LATEST_S.unsigned_abs()).then_some(seconds)
+}
+
+fn parse_clock_s(text: &str) -> Option<u64> {
     let (days, clock) = text.split_once('-').unwrap_or(("0", text));
-    let mut seconds: u64 = days.parse().ok()?;
-    let parts: Vec<&str> = clock.split(':').collect();
-    if parts.len() > 3 {
-        return None;
+    let mut total_s = days.parse::<u64>().ok()?.checked_mul(86_400)?;
+    // Read from the right, because the hours and minutes may be missing. Fractions are ignored.
+    let mut units_s = [1, 60, 3_600].into_iter();
+    for part in clock.rsplit(':') {
+        let whole: u64 = part.split('.').next()?.parse().ok()?;
+        total_s = total_s.checked_add(whole.checked_mul(units_s.next()?)?)?;
     }
-    let missing = 3 - parts.len();
-    for unit in 0..3 {
-        let part = match unit {
-            unit if unit < missing => 0,
-            unit => {
-                let part = parts.get(unit - missing)?;
-                part.split('.').next()?.parse().ok()?
-            }
-        };
-        let base = if unit == 0 { 24 } else { 60 };
-        seconds = seconds.checked_mul(base)?.checked_add(part)?;
-    }
-    Some(seconds).filter(|seconds| *seconds < LATEST_S.unsigned_abs())
+    Some(total_s)
 }
 
 #[cfg(test)]
