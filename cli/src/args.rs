@@ -17,6 +17,7 @@ mod update;
 mod watch;
 
 use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use berth_cli_shared::values;
@@ -41,7 +42,7 @@ pub(crate) use site::{
     ConfigAction, QosAction, SiteCommand, SiteFileArgs, TeamAction, TeamSetArgs,
 };
 pub(crate) use update::UpdateArgs;
-pub(crate) use values::{is_unlimited, parse_time_limit};
+pub(crate) use values::{is_unlimited, parse_time_limit, saturating_millis};
 pub(crate) use watch::{DemoArgs, NotifyAction, WaitArgs};
 
 use self::values::parse_duration;
@@ -65,12 +66,11 @@ pub(crate) fn parse() -> Invocation {
         Err(error) => error,
     };
     let words: Option<Vec<String>> = arguments().map(|word| word.into_string().ok()).collect();
-    if let Some((global, words)) = words.and_then(|words| sbatch::route_to_slurm(words, &error)) {
-        return Invocation::Slurm(
-            "sbatch",
-            global,
-            words.into_iter().map(Into::into).collect(),
-        );
+    if let Some(words) = words
+        && let Some((global, slurm_args)) = sbatch::route_to_slurm(words, &error)
+    {
+        let slurm_args = slurm_args.into_iter().map(Into::into).collect();
+        return Invocation::Slurm("sbatch", global, slurm_args);
     }
     // The full help is built only when it may be printed, so that it does not slow down every command.
     let with_help = help::command().try_get_matches().err();
@@ -504,7 +504,7 @@ pub(crate) struct ScaleArgs {
     pub(crate) id: String,
     /// How many workers, or replicas of a service, such as `4` or `2-8`
     #[arg(value_parser = parse_workers)]
-    pub(crate) workers: std::ops::RangeInclusive<u32>,
+    pub(crate) workers: RangeInclusive<u32>,
     /// Which group of workers, if the job file has several
     #[arg(long, value_name = "NAME")]
     pub(crate) group: Option<String>,
@@ -762,15 +762,14 @@ pub(crate) enum CertAction {
 
 /// Parses `--uses`. Rejects 0, which the master would treat as unset, that is as 1.
 fn parse_uses(text: &str) -> Result<u32, String> {
-    let uses = text
-        .parse()
-        .ok()
-        .filter(|n| (1..=MAX_TOKEN_USES).contains(n));
-    uses.ok_or_else(|| format!("give a number from 1 to {MAX_TOKEN_USES}"))
+    match text.parse::<u32>() {
+        Ok(uses @ 1..=MAX_TOKEN_USES) => Ok(uses),
+        _ => Err(format!("give a number from 1 to {MAX_TOKEN_USES}")),
+    }
 }
 
 /// Parses `4` or `2-8`. The cluster validates the numbers.
-fn parse_workers(text: &str) -> Result<std::ops::RangeInclusive<u32>, String> {
+fn parse_workers(text: &str) -> Result<RangeInclusive<u32>, String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (min.trim().parse(), max.trim().parse()) {
         (Ok(min), Ok(max)) => Ok(min..=max),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::time::Duration;
 
+use berth_client::Client;
 use berth_job::summary::state_name;
 use berth_types::JobFilter;
 use clap::{Command, CommandFactory};
@@ -96,12 +97,13 @@ fn complete(kind: CompletionKind, prefix: &OsStr) -> Vec<CompletionCandidate> {
     let (Some(prefix), Ok(runtime)) = (prefix.to_str(), runtime) else {
         return Vec::new();
     };
-    let found = runtime.block_on(async {
-        let query = tokio::time::timeout(QUERY_TIMEOUT, query_cluster(kind, prefix));
-        query.await.ok().and_then(Result::ok)
-    });
+    let result = runtime
+        .block_on(async { tokio::time::timeout(QUERY_TIMEOUT, query_cluster(kind, prefix)).await });
     runtime.shutdown_background();
-    candidates(found.unwrap_or_default(), prefix)
+    match result {
+        Ok(Ok(found)) => candidates(found, prefix),
+        _ => Vec::new(),
+    }
 }
 
 type NamesWithHelp = Vec<(String, String)>;
@@ -113,8 +115,9 @@ fn candidates(found: NamesWithHelp, prefix: &str) -> Vec<CompletionCandidate> {
     let is_offered = |name: &str| {
         name.starts_with(prefix) && !name.starts_with('-') && name.chars().all(is_safe)
     };
-    let found = found.into_iter().filter(|(name, _)| is_offered(name));
     found
+        .into_iter()
+        .filter(|(name, _)| is_offered(name))
         .enumerate()
         .map(|(order, (name, help))| {
             let help = (!help.is_empty()).then(|| printable(&help).into());
@@ -130,39 +133,12 @@ async fn query_cluster(kind: CompletionKind, prefix: &str) -> Result<NamesWithHe
     let client = CommandContext::new(connection_flags(&line)).client()?;
     match kind {
         CompletionKind::UnfinishedJob | CompletionKind::Job => {
-            let is_number = prefix.chars().all(|c| c.is_ascii_digit());
-            let text = (!prefix.is_empty()).then(|| prefix.to_owned());
-            let (id_prefix, name_prefix) = if is_number {
-                (text, None)
-            } else {
-                (None, text)
-            };
-            let filter = JobFilter {
-                id_prefix,
-                name_prefix,
-                finished: kind == CompletionKind::Job,
-                limit: MAX_JOBS,
-                ..JobFilter::default()
-            };
-            let (jobs, _) = client.list(&filter).await?;
-            let mut names: BTreeMap<&str, u32> = BTreeMap::new();
-            for job in &jobs {
-                *names.entry(&job.spec.name).or_default() += 1;
-            }
-            let ids = jobs.iter().map(|job| {
-                let help = format!("{}, {}", job.spec.name, state_name(job.state));
-                (job.id.to_string(), help)
-            });
-            // A name that several jobs share is ambiguous.
-            let names = names.iter().filter(|(_, count)| **count == 1);
-            Ok(ids
-                .chain(names.map(|(name, _)| ((*name).to_owned(), String::new())))
-                .collect())
+            query_jobs(&client, kind, prefix).await
         }
         CompletionKind::Node => {
             let nodes = client.nodes().await?.into_iter();
             Ok(nodes
-                .map(|n| (n.spec.name.clone(), n.reason.clone()))
+                .map(|node| (node.spec.name.clone(), node.reason.clone()))
                 .collect())
         }
         CompletionKind::Team => {
@@ -170,14 +146,49 @@ async fn query_cluster(kind: CompletionKind, prefix: &str) -> Result<NamesWithHe
             Ok(teams.map(|team| (team.name, String::new())).collect())
         }
         CompletionKind::Qos => {
-            let names = client.config().await?.0.qos.into_keys();
+            let (config, _) = client.config().await?;
+            let names = config.qos.into_keys();
             Ok(names.map(|name| (name, String::new())).collect())
         }
         CompletionKind::Queue => {
             let queues = client.queues().await?.into_iter();
-            Ok(queues.map(|q| (q.name, String::new())).collect())
+            Ok(queues.map(|queue| (queue.name, String::new())).collect())
         }
     }
+}
+
+/// Lists the ids of matching jobs, and then their names.
+async fn query_jobs(
+    client: &Client,
+    kind: CompletionKind,
+    prefix: &str,
+) -> Result<NamesWithHelp, CliError> {
+    let mut filter = JobFilter {
+        finished: kind == CompletionKind::Job,
+        limit: MAX_JOBS,
+        ..JobFilter::default()
+    };
+    if !prefix.chars().all(|c| c.is_ascii_digit()) {
+        filter.name_prefix = Some(prefix.to_owned());
+    } else if !prefix.is_empty() {
+        filter.id_prefix = Some(prefix.to_owned());
+    }
+    let (jobs, _) = client.list(&filter).await?;
+
+    let mut found = Vec::new();
+    let mut name_counts: BTreeMap<&str, u32> = BTreeMap::new();
+    for job in &jobs {
+        let help = format!("{}, {}", job.spec.name, state_name(job.state));
+        found.push((job.id.to_string(), help));
+        *name_counts.entry(&job.spec.name).or_default() += 1;
+    }
+    for (name, count) in name_counts {
+        // A name that several jobs share is ambiguous.
+        if count == 1 {
+            found.push((name.to_owned(), String::new()));
+        }
+    }
+    Ok(found)
 }
 
 /// Extracts the flags that select a cluster from the incomplete command line.
@@ -214,9 +225,9 @@ mod tests {
                 found.push((name.to_owned(), kind));
             }
         }
-        command
-            .get_subcommands()
-            .for_each(|c| collect_completable(c, found));
+        for subcommand in command.get_subcommands() {
+            collect_completable(subcommand, found);
+        }
     }
 
     #[test]
@@ -224,14 +235,10 @@ mod tests {
         let mut found = Vec::new();
         collect_completable(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
-        let counts = [
-            CompletionKind::UnfinishedJob,
-            CompletionKind::Job,
-            CompletionKind::Node,
-            CompletionKind::Queue,
-        ]
-        .map(count);
-        assert_eq!(counts, [9, 7, 8, 4], "{found:?}");
+        assert_eq!(count(CompletionKind::UnfinishedJob), 9, "{found:?}");
+        assert_eq!(count(CompletionKind::Job), 7, "{found:?}");
+        assert_eq!(count(CompletionKind::Node), 8, "{found:?}");
+        assert_eq!(count(CompletionKind::Queue), 4, "{found:?}");
     }
 
     #[test]
@@ -253,16 +260,8 @@ mod tests {
 
     #[test]
     fn connection_flags_are_read_from_the_line() {
-        let line = [
-            "berth",
-            "--",
-            "berth",
-            "--dir",
-            "/tmp/x",
-            "--addr=a:1",
-            "job",
-        ];
-        let global = connection_flags(&line.map(str::to_owned));
+        let words = "berth -- berth --dir /tmp/x --addr=a:1 job".split(' ');
+        let global = connection_flags(&Vec::from_iter(words.map(str::to_owned)));
         assert_eq!(global.dir.as_deref(), Some("/tmp/x".as_ref()));
         assert_eq!(global.addr.as_deref(), Some("a:1"));
         assert_eq!(global.tls_dir, None);

@@ -1,7 +1,8 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
-//! Owns: the arguments, what each command does, the processes of a local cluster (`berth up`), the doctor and the load generator
-//! (`berth bench`). Tables and exit codes are `berth-cli-shared`'s, job files `berth-job`'s, and calls `berth-client`'s.
+//! Owns: the arguments, what each command does, the processes of a local cluster (`berth up`), the doctor and the load
+//! generator (`berth bench`). Tables and exit codes belong to `berth-cli-shared`, job files to `berth-job`, and calls
+//! to `berth-client`.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
 //! Start reading at `args` (every command), then `commands`, whose `in_task` has those that run inside a job.
@@ -21,32 +22,17 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use berth_cli_shared::{console, context, failure, pmi, process, show, step, submitter};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::args::{Cli, Invocation};
+use crate::failure::{CliError, CliResult};
 
 /// Runs the command that the process was started with, and returns its exit code.
 pub fn run() -> ExitCode {
-    let command = args::parse();
-    // One thread: a command waits for one thing at a time, and threads would only make it start later.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let result = match runtime {
-        Ok(runtime) => {
-            let result = match command {
-                args::Invocation::Slurm(name, global, words) => {
-                    Ok(runtime.block_on(berth_slurm_commands::run(name, global, words)))
-                }
-                args::Invocation::Berth(cli) => run_native(&runtime, *cli),
-            };
-            // Do not wait for background tasks.
-            runtime.shutdown_background();
-            result
-        }
-        Err(error) => Err(error.into()),
-    };
-    match result {
+    match run_invocation(args::parse()) {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            if !matches!(error, failure::CliError::OutputClosed) {
+            if !matches!(error, CliError::OutputClosed) {
                 let stderr = std::io::stderr();
                 let colour = console::may_colour(stderr.is_terminal());
                 error.print(&mut stderr.lock(), colour);
@@ -56,8 +42,22 @@ pub fn run() -> ExitCode {
     }
 }
 
+fn run_invocation(invocation: Invocation) -> CliResult {
+    // One thread: a command waits for one thing at a time, and threads would only make it start later.
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let result = match invocation {
+        Invocation::Slurm(name, global, words) => {
+            Ok(runtime.block_on(berth_slurm_commands::run(name, global, words)))
+        }
+        Invocation::Berth(cli) => run_native(&runtime, *cli),
+    };
+    // Do not wait for background tasks.
+    runtime.shutdown_background();
+    result
+}
+
 /// Not inlined, so that Slurm's commands do not pay for its large frame.
 #[inline(never)]
-fn run_native(runtime: &tokio::runtime::Runtime, cli: args::Cli) -> Result<u8, failure::CliError> {
+fn run_native(runtime: &Runtime, cli: Cli) -> CliResult {
     runtime.block_on(commands::run(cli))
 }

@@ -5,11 +5,11 @@ mod jobs;
 mod node;
 mod task;
 
-use berth_types::QueueChange;
 use std::time::Duration;
 
 use berth_client::address::ClusterAddress;
 use berth_proto::channel::CONNECT_TIMEOUT;
+use berth_types::QueueChange;
 use tokio::task::JoinSet;
 
 use crate::failure::CliError;
@@ -19,39 +19,44 @@ const DEMO_USERS: [&str; 4] = ["vision", "language", "speech", "robotics"];
 const MARKER: &str = "simulated";
 const NODES_PER_CONNECTION: u32 = 100;
 const TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECTION_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Nodes report less often in a large cluster, to keep near this total rate.
+const REPORTS_PER_SECOND: u32 = 300;
+const MAX_REPORT_INTERVAL_S: u32 = 30;
 
 /// Hashes `seed` and `salt` to a number in `0.0..1.0` (SplitMix64).
 fn pseudo_random(seed: u64, salt: u64) -> f64 {
     let mixed = seed
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        .wrapping_add(salt << 32 | salt);
-    let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    ((mixed ^ mixed >> 31) >> 11) as f64 / (1u64 << 53) as f64
+        .wrapping_add((salt << 32) | salt);
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    // The top 53 bits fill the mantissa.
+    ((mixed ^ (mixed >> 31)) >> 11) as f64 / (1u64 << 53) as f64
 }
 
 async fn start(address: &ClusterAddress, nodes: u32, jobs: u32) -> Result<(), CliError> {
     let client = address.client(TIMEOUT)?;
     let mut node_tasks = JoinSet::new();
-    let interval = Duration::from_secs((nodes / 300).clamp(1, 30).into());
+    let interval_s = (nodes / REPORTS_PER_SECOND).clamp(1, MAX_REPORT_INTERVAL_S);
+    let interval = Duration::from_secs(interval_s.into());
     for first in (0..nodes).step_by(NODES_PER_CONNECTION as usize) {
         let channel = client
             .dialler()
             .connect(&address.masters[0], CONNECT_TIMEOUT)
-            .await;
-        let channel = channel.map_err(|error| CliError::local(error.to_string(), "try again"))?;
+            .await
+            .map_err(|error| CliError::local(error.to_string(), "try again"))?;
         for index in first..nodes.min(first + NODES_PER_CONNECTION) {
-            node_tasks.spawn(node::run(
-                channel.clone(),
-                node::spec(index, nodes),
-                interval,
-            ));
+            let spec = node::spec(index, nodes);
+            node_tasks.spawn(node::run(channel.clone(), spec, interval));
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(CONNECTION_PAUSE).await;
     }
+
     // Wait for most nodes, or the first jobs would be rejected as too large. The count includes the one real node.
     while client.status().await?.nodes.ready <= nodes - nodes / 10 {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     for (queue, weight) in [("research", 2), ("product", 1)] {
         let change = QueueChange {
@@ -65,6 +70,8 @@ async fn start(address: &ClusterAddress, nodes: u32, jobs: u32) -> Result<(), Cl
 
 /// Runs `nodes` nodes and keeps about `jobs` jobs unfinished. Returns only on error.
 pub(crate) async fn run(address: ClusterAddress, nodes: u32, jobs: u32) -> CliError {
-    let error = start(&address, nodes, jobs).await.err();
-    error.unwrap_or_else(|| CliError::local("the simulated jobs have ended", "start it again"))
+    match start(&address, nodes, jobs).await {
+        Ok(()) => CliError::local("the simulated jobs have ended", "start it again"),
+        Err(error) => error,
+    }
 }

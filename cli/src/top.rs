@@ -26,6 +26,17 @@ const TAIL_BYTES: u64 = 8 << 10;
 /// Switches to the alternate screen and hides the cursor.
 const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
+const CURSOR_HOME: &str = "\x1b[H";
+const CLEAR_LINE_END: &str = "\x1b[K";
+const CLEAR_BELOW: &str = "\x1b[J";
+const CTRL_C: u8 = 3;
+const CTRL_D: u8 = 4;
+const ESC: u8 = 0x1b;
+
+enum TopEvent {
+    Key(u8),
+    Refreshed(Result<(), CliError>),
+}
 
 /// The details shown for the selected job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,8 +74,9 @@ impl TopState {
         };
         let placed = filter(&JobState::PLACED);
         let pending = filter(&[JobState::Pending]);
-        self.jobs = client.list(&placed).await?.0;
-        self.jobs.extend(client.list(&pending).await?.0);
+        (self.jobs, _) = client.list(&placed).await?;
+        let (pending_jobs, _) = client.list(&pending).await?;
+        self.jobs.extend(pending_jobs);
         self.selected = self.selected.or(self.jobs.first().map(|job| job.id));
         let lines = self.fetch_details(client).await;
         self.detail_lines = lines.unwrap_or_else(|error| vec![error.to_string()]);
@@ -87,10 +99,9 @@ impl TopState {
             }
             DetailPane::Logs => {
                 let mut output = Vec::new();
-                let tail_bytes = Some(TAIL_BYTES);
                 let request = LogsRequest {
                     job: job.id.0,
-                    tail_bytes,
+                    tail_bytes: Some(TAIL_BYTES),
                     ..LogsRequest::default()
                 };
                 copy(client, request, &mut output).await?;
@@ -102,33 +113,38 @@ impl TopState {
         Ok(text.lines().map(last).collect())
     }
 
+    fn selected_row(&self) -> Option<usize> {
+        let selected = self.selected?;
+        self.jobs.iter().position(|job| job.id == selected)
+    }
+
     fn move_selection(&mut self, offset: isize) {
         let index = self
-            .jobs
-            .iter()
-            .position(|job| Some(job.id) == self.selected);
-        let index = index.map_or(0, |index| index.saturating_add_signed(offset));
+            .selected_row()
+            .map_or(0, |row| row.saturating_add_signed(offset));
         self.selected = self.jobs.get(index).or(self.jobs.last()).map(|job| job.id);
     }
 
-    /// Returns false to quit.
-    async fn handle_key(&mut self, key: u8, client: &Client, user: &str) -> bool {
+    async fn handle_key(&mut self, key: u8, client: &Client, user: &str) {
         self.status.clear();
         match (key, self.pending_cancel.take()) {
-            (b'q' | 3 | 4, _) => return false,
             (b'y', Some(id)) => {
                 self.status = client
                     .cancel(id, user)
                     .await
                     .unwrap_or_else(|error| error.to_string());
             }
+            // Any other key declines the cancellation.
             (_, Some(_)) => {}
             (b'j', _) => self.move_selection(1),
             (b'k', _) => self.move_selection(-1),
             (b'r' | b'\r', _) => self.pane = DetailPane::Ranks,
             (b'w', _) => self.pane = DetailPane::Why,
             (b'l', _) => self.pane = DetailPane::Logs,
-            (b'm', _) => (self.only_mine, self.selected) = (!self.only_mine, None),
+            (b'm', _) => {
+                self.only_mine = !self.only_mine;
+                self.selected = None;
+            }
             (b'n', _) => self.first_node += FrameLayout::for_terminal().nodes_per_page(),
             (b'c', _) => self.pending_cancel = self.selected,
             _ => {}
@@ -136,7 +152,6 @@ impl TopState {
         if self.first_node >= self.tiles.nodes.len() {
             self.first_node = 0;
         }
-        true
     }
 }
 
@@ -148,12 +163,14 @@ fn spawn_key_reader() -> mpsc::Receiver<u8> {
         let mut chunk = [0; 64];
         while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
             let typed = match &chunk[..bytes] {
-                [0x1b, b'[' | b'O', b'A', ..] => b"k",
-                [0x1b, b'[' | b'O', b'B', ..] => b"j",
-                [0x1b, ..] => &b" "[..],
+                [ESC, b'[' | b'O', b'A', ..] => b"k",
+                [ESC, b'[' | b'O', b'B', ..] => b"j",
+                [ESC, ..] => &b" "[..],
                 plain => plain,
             };
-            typed.iter().for_each(|key| _ = sender.blocking_send(*key));
+            for key in typed {
+                let _ = sender.blocking_send(*key);
+            }
         }
     });
     keys
@@ -166,32 +183,33 @@ fn write(text: &str) -> std::io::Result<()> {
 
 async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResult {
     let mut keys = spawn_key_reader();
-    let mut is_due = false;
+    let mut refresh_delay = REFRESH_INTERVAL;
     let mut shows_refresh_error = false;
     loop {
-        let lines = FrameLayout::for_terminal().render(top).join("\x1b[K\r\n");
-        write(&format!("\x1b[H{lines}\x1b[K\x1b[J"))?;
+        let lines = FrameLayout::for_terminal().render(top);
+        let text = lines.join(&format!("{CLEAR_LINE_END}\r\n"));
+        write(&format!("{CURSOR_HOME}{text}{CLEAR_LINE_END}{CLEAR_BELOW}"))?;
+
         let refresh = async {
-            tokio::time::sleep(if is_due {
-                Duration::ZERO
-            } else {
-                REFRESH_INTERVAL
-            })
-            .await;
+            tokio::time::sleep(refresh_delay).await;
             top.refresh(client, user).await
         };
         // Keys stay responsive while the cluster does not answer.
-        let key = tokio::select! {
-            key = keys.recv() => Ok(key.unwrap_or(b'q')),
-            refreshed = refresh => Err(refreshed),
+        let event = tokio::select! {
+            key = keys.recv() => TopEvent::Key(key.unwrap_or(b'q')),
+            result = refresh => TopEvent::Refreshed(result),
         };
-        is_due = key.is_ok();
-        let refresh_failed = matches!(key, Err(Err(_)));
-        match key {
-            Ok(key) if !top.handle_key(key, client, user).await => return Ok(0),
-            Err(Err(error)) => top.status = format!("not up to date: {error}"),
-            Err(Ok(())) if shows_refresh_error => top.status.clear(),
-            _ => {}
+        refresh_delay = REFRESH_INTERVAL;
+        let refresh_failed = matches!(event, TopEvent::Refreshed(Err(_)));
+        match event {
+            TopEvent::Key(b'q' | CTRL_C | CTRL_D) => return Ok(0),
+            TopEvent::Key(key) => {
+                top.handle_key(key, client, user).await;
+                refresh_delay = Duration::ZERO;
+            }
+            TopEvent::Refreshed(Err(error)) => top.status = format!("not up to date: {error}"),
+            TopEvent::Refreshed(Ok(())) if shows_refresh_error => top.status.clear(),
+            TopEvent::Refreshed(Ok(())) => {}
         }
         shows_refresh_error = refresh_failed;
     }
@@ -203,13 +221,15 @@ pub(crate) async fn run(context: &CommandContext) -> CliResult {
     let user = context.user();
     let mut top = TopState::default();
     top.refresh(&client, &user).await?;
-    let Some(_raw) = terminal::is_interactive()
-        .then(terminal::RawModeGuard::enable)
-        .flatten()
-    else {
+    let raw_mode = if terminal::is_interactive() {
+        terminal::RawModeGuard::enable()
+    } else {
+        None
+    };
+    if raw_mode.is_none() {
         write(&(FrameLayout::PLAIN.render(&top).join("\n") + "\n"))?;
         return Ok(0);
-    };
+    }
     let shutdown = shutdown_signal()?;
     write(ENTER_ALT_SCREEN)?;
     let outcome = tokio::select! {

@@ -5,7 +5,7 @@ mod proptests;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use berth_job::jobfile::{self, JobDocument, SubmitterContext};
 use berth_job::launchers::LauncherRegistry;
@@ -24,13 +24,15 @@ pub struct LocalFiles;
 
 impl SubmitterFiles for LocalFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
-        berth_job::jobfile::decode(&berth_host::read_small(path)?)
+        jobfile::decode(&berth_host::read_small(path)?)
             .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 
     fn list(&self, directory: &Path) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect()
+        let Ok(entries) = std::fs::read_dir(directory) else {
+            return Vec::new();
+        };
+        entries.flatten().map(|entry| entry.path()).collect()
     }
 
     fn exists(&self, path: &Path) -> bool {
@@ -46,15 +48,14 @@ impl SubmitterFiles for LocalFiles {
 /// Returns the user's launchers, the site's, and the built-in ones.
 pub fn launchers() -> LauncherRegistry {
     let env_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let home = env_var("XDG_CONFIG_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(Path::new(&env_var("HOME")?).join(".config")));
-    let user_dir = home.map(|home| home.join("berth/launchers"));
-    LauncherRegistry::new(
-        user_dir
-            .into_iter()
-            .chain([SITE_LAUNCHERS_DIR.into()])
-            .collect(),
-    )
+    let mut dirs = Vec::new();
+    if let Some(config_home) = env_var("XDG_CONFIG_HOME") {
+        dirs.push(Path::new(&config_home).join("berth/launchers"));
+    } else if let Some(home) = env_var("HOME") {
+        dirs.push(Path::new(&home).join(".config/berth/launchers"));
+    }
+    dirs.push(SITE_LAUNCHERS_DIR.into());
+    LauncherRegistry::new(dirs)
 }
 
 /// The file name that error messages use for the document built by `berth run`.
@@ -74,7 +75,9 @@ pub fn read_document(
     };
     let mut errors = Vec::new();
     for assignment in overrides {
-        errors.extend(jobfile::apply_override(&mut document, assignment).err());
+        if let Err(error) = jobfile::apply_override(&mut document, assignment) {
+            errors.push(error);
+        }
     }
     if !errors.is_empty() {
         return Err(invalid(errors));
@@ -83,9 +86,7 @@ pub fn read_document(
         user: user_name(),
         job_name,
         directory,
-        now: SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default(),
+        now: UNIX_EPOCH.elapsed().unwrap_or_default(),
         env_var: &|name| std::env::var(name).ok(),
         // A resubmission with the same idempotency key must produce the same spec.
         secret_seed: key.unwrap_or_else(Uuid::now_v7).to_string(),

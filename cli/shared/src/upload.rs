@@ -28,9 +28,10 @@ pub fn preview<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Result<(), CliEr
         .filter_map(for_job)
         .map(|upload| &upload.directory)
         .collect();
-    directories
-        .into_iter()
-        .try_for_each(|directory| list_and_summarise(directory).map(drop))
+    for directory in directories {
+        list_and_summarise(directory)?;
+    }
+    Ok(())
 }
 
 /// Sends the jobs' uploads and records the results in their specs.
@@ -41,11 +42,8 @@ pub async fn send<'a>(
 ) -> Result<(), CliError> {
     let mut sent: BTreeMap<(String, String), DirectoryUpload> = BTreeMap::new();
     for spec in specs {
-        let Some(upload) = spec
-            .setup
-            .as_mut()
-            .and_then(|environment| Arc::make_mut(environment).upload.as_mut())
-        else {
+        let setup = spec.setup.as_mut().map(Arc::make_mut);
+        let Some(upload) = setup.and_then(|setup| setup.upload.as_mut()) else {
             continue;
         };
         let key = (spec.user.clone(), upload.directory.clone());
@@ -53,29 +51,31 @@ pub async fn send<'a>(
             upload.clone_from(previous);
             continue;
         }
+
         let listing = list_and_summarise(&upload.directory)?;
-        if listing.bytes > CONFIRM_ABOVE_BYTES && !assume_yes && !confirm("send it?")? {
-            return Err(CliError::usage(
-                format!(
-                    "the upload has more than {}",
-                    bytes_text(CONFIRM_ABOVE_BYTES)
-                ),
-                format!("add --yes, or {TOO_LARGE_HINT}"),
-            ));
+        if listing.bytes > CONFIRM_ABOVE_BYTES && !assume_yes {
+            confirm_large_upload()?;
         }
         let bar = ProgressLine::for_bytes("upload");
         let progress = move |done, total| bar.update(done, total);
-        note(
-            &match berth_client::upload::send(client, &spec.user, &listing, upload, progress)
-                .await?
-            {
-                0 => "the masters have all of it already".to_owned(),
-                total => format!("sent {}", bytes_text(total)),
-            },
-        );
+        match berth_client::upload::send(client, &spec.user, &listing, upload, progress).await? {
+            0 => note("the masters have all of it already"),
+            total => note(&format!("sent {}", bytes_text(total))),
+        }
         sent.insert(key, upload.clone());
     }
     Ok(())
+}
+
+fn confirm_large_upload() -> Result<(), CliError> {
+    if confirm("send it?")? {
+        return Ok(());
+    }
+    let limit = bytes_text(CONFIRM_ABOVE_BYTES);
+    Err(CliError::usage(
+        format!("the upload has more than {limit}"),
+        format!("add --yes, or {TOO_LARGE_HINT}"),
+    ))
 }
 
 /// Lists a directory and prints a summary, even if it then fails the size check.
@@ -93,8 +93,8 @@ fn list_and_summarise(directory: &str) -> Result<UploadListing, CliError> {
         files.len(),
         bytes_text(listing.bytes)
     ));
-    for (size, name) in files.iter().take(LARGEST_FILES_SHOWN) {
-        note(&format!("{:>11}  {}", bytes_text(size.0), name.display()));
+    for (Reverse(size), name) in files.iter().take(LARGEST_FILES_SHOWN) {
+        note(&format!("{:>11}  {}", bytes_text(*size), name.display()));
     }
     listing.check_size()?;
     Ok(listing)

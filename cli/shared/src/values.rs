@@ -1,13 +1,19 @@
 //! Parsers for flag values that several commands share.
 
+use std::time::Duration;
+
+use berth_client::{Client, node_names};
 use berth_job::jobfile::{duration_ms, is_minutes_or_months};
-use berth_types::NewTimeLimit;
-use berth_types::hostlist;
+use berth_types::{NewTimeLimit, hostlist};
 
 use crate::failure::CliError;
 
+pub fn saturating_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Parses a duration with a unit.
-pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     reject_months(text)?;
     humantime::parse_duration(text).map_err(|e| format!("{e}; give a unit, such as 2s"))
 }
@@ -61,11 +67,8 @@ pub fn expand_hostlists(lists: &[String]) -> Result<Vec<String>, CliError> {
 }
 
 /// Like [`expand_hostlists`], but also resolves loopback addresses to node names.
-pub async fn resolve_nodes(
-    client: &berth_client::Client,
-    lists: &[String],
-) -> Result<Vec<String>, CliError> {
+pub async fn resolve_nodes(client: &Client, lists: &[String]) -> Result<Vec<String>, CliError> {
     let mut names = expand_hostlists(lists)?;
-    berth_client::node_names::resolve(client, &mut names).await?;
+    node_names::resolve(client, &mut names).await?;
     Ok(names)
 }

@@ -52,6 +52,15 @@ pub struct WhatIfArgs {
     pub limit: u32,
 }
 
+/// Creates a temporary directory that only its owner can enter: a snapshot contains the environment of every job.
+pub fn private_snapshot_dir(prefix: &str) -> Result<TempDir, CliError> {
+    tempfile::Builder::new()
+        .prefix(prefix)
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
+        .map_err(|e| CliError::file(std::env::temp_dir(), e))
+}
+
 /// Builds the simulator command. The returned directory holds its input files, and must outlive it.
 pub async fn simulator_command(
     client: Option<&Client>,
@@ -59,16 +68,11 @@ pub async fn simulator_command(
     jobs: &[JobSpec],
     output: &str,
 ) -> Result<(Command, TempDir), CliError> {
-    let program = find_binary(SIMULATOR_BINARY)?;
-    // The directory must be private to its owner: a snapshot contains the environment of every job.
-    let scratch = tempfile::Builder::new()
-        .prefix("berth-what-if-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir()
-        .map_err(|e| CliError::file(std::env::temp_dir(), e))?;
-    let mut command = Command::new(&program);
+    let mut command = Command::new(find_binary(SIMULATOR_BINARY)?);
     command.arg("what-if").args(["--output", output]);
     command.arg("--limit").arg(args.limit.to_string());
+
+    let scratch = private_snapshot_dir("berth-what-if-")?;
     let snapshot = scratch.path().join("snapshot");
     command
         .arg("--snapshot")
@@ -80,6 +84,7 @@ pub async fn simulator_command(
             command.args(["--current-policy", &policy]);
         }
     }
+
     for value in &args.add_nodes {
         command.arg(format!("--add-nodes={value}"));
     }
@@ -100,6 +105,7 @@ pub async fn simulator_command(
             command.arg(format!("{name}={value}"));
         }
     }
+
     for (index, job) in jobs.iter().enumerate() {
         let file = scratch.path().join(format!("job-{index}.json"));
         let text = serde_json::to_vec(job).map_err(std::io::Error::other)?;

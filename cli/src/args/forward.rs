@@ -22,17 +22,19 @@ pub(crate) struct PortMapping {
     pub(crate) remote: u16,
 }
 
+fn parse_port(text: &str) -> Result<u16, String> {
+    match text.parse::<u16>() {
+        Ok(port @ 1..) => Ok(port),
+        _ => Err(format!(
+            "`{text}` is not a port: give a number from 1 to 65535"
+        )),
+    }
+}
+
 fn parse_ports(text: &str) -> Result<PortMapping, String> {
-    let port = |text: &str| {
-        let port = text.parse::<u16>().ok().filter(|port| *port > 0);
-        port.ok_or_else(|| format!("`{text}` is not a port: give a number from 1 to 65535"))
-    };
     let (local, remote) = match text.split_once(':') {
-        Some((local, remote)) => (Some(port(local)?), remote),
-        None => (None, text),
+        Some((local, remote)) => (Some(parse_port(local)?), parse_port(remote)?),
+        None => (None, parse_port(text)?),
     };
-    Ok(PortMapping {
-        local,
-        remote: port(remote)?,
-    })
+    Ok(PortMapping { local, remote })
 }

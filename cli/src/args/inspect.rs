@@ -1,11 +1,11 @@
 //! Arguments of `berth jobs`, `berth logs`, `berth events` and `berth report`.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use berth_job::timestamp::{self, TimeOccurrence};
 use clap::Args;
 
-use super::values::parse_duration;
+use super::values::{parse_duration, reject_months, saturating_millis};
 use crate::submitter::LocalFiles;
 
 /// `berth jobs`.
@@ -131,27 +131,27 @@ pub(crate) enum EventsSince {
 }
 
 fn parse_since(text: &str) -> Result<EventsSince, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    parse_since_at(text.trim(), now.unwrap_or_default())
+    parse_since_at(text.trim(), UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 fn parse_since_at(text: &str, now: Duration) -> Result<EventsSince, String> {
     if let Ok(number) = text.parse() {
         return Ok(EventsSince::Sequence(number));
     }
-    super::values::reject_months(text)?;
+    reject_months(text)?;
     if let Ok(ago) = humantime::parse_duration(text) {
         return Ok(EventsSince::Ago(ago));
     }
     let time = parse_past_time(text, now)?;
-    Ok(EventsSince::At(
-        u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
-    ))
+    Ok(EventsSince::At(saturating_millis(time)))
 }
 
 fn parse_start(text: &str) -> Result<TimeBound, String> {
-    let past = Some(parse_end(text)?).filter(|bound| bound.ago.is_some());
-    past.ok_or_else(|| "that time is in the future; give an earlier time".to_owned())
+    let bound = parse_end(text)?;
+    if bound.ago.is_none() {
+        return Err("that time is in the future; give an earlier time".to_owned());
+    }
+    Ok(bound)
 }
 
 fn parse_end(text: &str) -> Result<TimeBound, String> {
@@ -159,21 +159,21 @@ fn parse_end(text: &str) -> Result<TimeBound, String> {
 }
 
 fn parse_bound_at(text: &str, now: Duration) -> Result<TimeBound, String> {
-    super::values::reject_months(text)?;
-    let time = humantime::parse_duration(text).map_or_else(
-        |_| parse_past_time(text, now),
-        |ago| Ok(now.saturating_sub(ago)),
-    )?;
+    reject_months(text)?;
+    let time = match humantime::parse_duration(text) {
+        Ok(ago) => now.saturating_sub(ago),
+        Err(_) => parse_past_time(text, now)?,
+    };
     Ok(TimeBound {
-        at_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+        at_ms: saturating_millis(time),
         ago: now.checked_sub(time),
     })
 }
 
 /// Parses a date or time into a duration since the Unix epoch. A time of day that is still to come means yesterday.
 fn parse_past_time(text: &str, now: Duration) -> Result<Duration, String> {
-    let time = timestamp::parse(text, now, TimeOccurrence::Previous, &LocalFiles);
-    let time = time.map_err(|error| format!("it {}; {}", error.message, error.hint))?;
+    let time = timestamp::parse(text, now, TimeOccurrence::Previous, &LocalFiles)
+        .map_err(|error| format!("it {}; {}", error.message, error.hint))?;
     let hint = "give how long ago, such as 5m, 2h or 1d; a date such as 2026-12-24; or a time such as 14:30 (UTC) or \
          \"2026-12-24 14:30 Europe/Berlin\"";
     time.ok_or_else(|| hint.to_owned())

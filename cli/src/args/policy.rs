@@ -79,9 +79,9 @@ pub(crate) struct CanaryArgs {
 
 impl CanaryArgs {
     pub(crate) fn mode(&self) -> PolicyMode {
-        PolicyMode::Canary(match (&self.queue, self.percent) {
-            (Some(queue), _) => CanaryScope::Queue(queue.clone()),
-            (None, percent) => CanaryScope::Percent(percent.unwrap_or_default()),
+        PolicyMode::Canary(match &self.queue {
+            Some(queue) => CanaryScope::Queue(queue.clone()),
+            None => CanaryScope::Percent(self.percent.unwrap_or_default()),
         })
     }
 }

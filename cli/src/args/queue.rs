@@ -1,13 +1,14 @@
 //! Arguments of `berth queue`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use berth_job::jobfile::thousandths;
 use berth_slurm::values;
 use berth_types::{GpuSharing, NO_LIMIT, QueueChange};
 use clap::{Args, Subcommand};
 
-use super::values::{is_unlimited, parse_duration, parse_time_limit};
+use super::values::{is_unlimited, parse_duration, parse_time_limit, saturating_millis};
 
 /// The largest GPU count that a flag accepts.
 const MAX_GPUS: u32 = 4_000_000;
@@ -58,6 +59,7 @@ pub(crate) struct QueueSetArgs {
     pub(crate) share_gpus: Option<GpuSharing>,
     /// Restrict the queue to these nodes, such as `n[1-4]`; `*` for all
     #[arg(long, value_name = "NODES", value_parser = parse_nodes, group = "rules")]
+    // The full path keeps clap from treating the list as a repeatable flag.
     pub(crate) nodes: Option<std::vec::Vec<String>>,
     /// Restrict the queue to nodes with these labels (comma-separated NAME=VALUE); `*` for no restriction
     #[arg(long, value_name = "LABELS", value_parser = parse_labels, group = "rules")]
@@ -91,7 +93,7 @@ pub(crate) struct QueueSetArgs {
     pub(crate) min_run_time: Option<u64>,
     /// How long later submissions may delay a job beyond its FIFO start time; 2h by default
     #[arg(long, value_name = "TIME", value_parser = parse_max_delay, group = "rules")]
-    pub(crate) max_delay: Option<std::time::Duration>,
+    pub(crate) max_delay: Option<Duration>,
     #[command(flatten)]
     pub(crate) settings: super::site::QueueSettings,
 }
@@ -121,9 +123,7 @@ impl QueueSetArgs {
             user_limit_jobs: self.user_jobs,
             fair_share: self.fair_share,
             min_run_ms: self.min_run_time,
-            max_delay_ms: self
-                .max_delay
-                .map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+            max_delay_ms: self.max_delay.map(saturating_millis),
         }
     }
 }
@@ -143,14 +143,14 @@ fn parse_nodes(text: &str) -> Result<Vec<String>, String> {
 }
 
 fn parse_labels(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let pair = |item: &str| {
-        item.split_once('=')
-            .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
-    };
-    let pairs = text.split(',').filter(|item| *item != "*").map(pair);
-    pairs
-        .collect::<Option<_>>()
-        .ok_or_else(|| "expected NAME=VALUE, such as pool=gpu".to_owned())
+    let mut labels = BTreeMap::new();
+    for item in text.split(',').filter(|item| *item != "*") {
+        let (name, value) = item
+            .split_once('=')
+            .ok_or("expected NAME=VALUE, such as pool=gpu")?;
+        labels.insert(name.trim().to_owned(), value.trim().to_owned());
+    }
+    Ok(labels)
 }
 
 fn parse_memory(text: &str) -> Result<u64, String> {
@@ -160,26 +160,22 @@ fn parse_memory(text: &str) -> Result<u64, String> {
 
 /// Parses a number of GPUs into milli-GPUs.
 fn parse_milligpu(text: &str) -> Result<u64, String> {
-    let number: f64 = text
-        .parse()
-        .map_err(|_| "expected a number of GPUs".to_owned())?;
-    let milligpu =
-        thousandths(number, MAX_GPUS).map_err(|(message, hint)| format!("{message}; {hint}"));
-    milligpu.map(u64::from)
+    let number: f64 = text.parse().map_err(|_| "expected a number of GPUs")?;
+    thousandths(number, MAX_GPUS)
+        .map(u64::from)
+        .map_err(|(message, hint)| format!("{message}; {hint}"))
 }
 
 fn parse_sharing(text: &str) -> Result<GpuSharing, String> {
     let text = if text == "none" { "off" } else { text };
-    let entry = GpuSharing::ALL
+    let (_, sharing) = GpuSharing::ALL
         .into_iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(text));
-    let hint = "expected `off`, `user` (jobs of one user) or `all` (of different users, too)";
-    entry
-        .map(|(_, sharing)| sharing)
-        .ok_or_else(|| hint.to_owned())
+        .find(|(name, _)| name.eq_ignore_ascii_case(text))
+        .ok_or("expected `off`, `user` (jobs of one user) or `all` (of different users, too)")?;
+    Ok(sharing)
 }
 
-fn parse_max_delay(text: &str) -> Result<std::time::Duration, String> {
+fn parse_max_delay(text: &str) -> Result<Duration, String> {
     let hint =
         "the maximum delay cannot be turned off; give a duration, such as 2h (the default) or 30d";
     if is_unlimited(text) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_job::timestamp::{self, TimeOccurrence};
 use clap::{Args, Subcommand};
 
-use super::values::parse_duration;
+use super::values::{parse_duration, saturating_millis};
 use crate::show::time::now_ms;
 use crate::submitter::LocalFiles;
 
@@ -61,13 +61,9 @@ pub(super) fn parse_start_ms(text: &str) -> Result<u64, String> {
     if text.trim() == "now" {
         return Ok(now_ms());
     }
-    let time = timestamp::parse(
-        text,
-        Duration::from_millis(now_ms()),
-        TimeOccurrence::Next,
-        &LocalFiles,
-    )
-    .map_err(|error| format!("it {}; {}", error.message, error.hint))?
-    .ok_or("give `now`, or a time such as \"2035-01-08 08:00 Europe/Berlin\"")?;
-    Ok(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    let now = Duration::from_millis(now_ms());
+    let time = timestamp::parse(text, now, TimeOccurrence::Next, &LocalFiles)
+        .map_err(|error| format!("it {}; {}", error.message, error.hint))?
+        .ok_or("give `now`, or a time such as \"2035-01-08 08:00 Europe/Berlin\"")?;
+    Ok(saturating_millis(time))
 }

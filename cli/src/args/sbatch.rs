@@ -9,12 +9,8 @@ use super::{Cli, GlobalArgs};
 /// The global options that say how to reach the cluster. `sbatch` has none of these names.
 const CONNECTION_OPTIONS: [&str; 4] = ["--addr", "--dir", "--tls-dir", "--timeout"];
 
-/// Decides whether a command line that `berth` rejected is meant for `sbatch`. If so, returns Berth's connection
-/// options and the arguments for `sbatch`.
-pub(super) fn route_to_slurm(
-    arguments: Vec<String>,
-    parse_error: &clap::Error,
-) -> Option<(GlobalArgs, Vec<String>)> {
+/// Splits a command line into Berth's connection options and all other words. `None` if an option lacks its value.
+fn split_connection_options(arguments: Vec<String>) -> Option<(Vec<String>, Vec<String>)> {
     let mut connection = Vec::new();
     let mut words = Vec::new();
     let mut arguments = arguments.into_iter();
@@ -24,10 +20,23 @@ pub(super) fn route_to_slurm(
             None if CONNECTION_OPTIONS.contains(&word.as_str()) => {
                 connection.extend([word, arguments.next()?])
             }
-            None if word == "--" => words.extend([word].into_iter().chain(&mut arguments)),
+            None if word == "--" => {
+                words.push(word);
+                words.extend(&mut arguments);
+            }
             _ => words.push(word),
         }
     }
+    Some((connection, words))
+}
+
+/// Decides whether a command line that `berth` rejected is meant for `sbatch`. If so, returns Berth's connection
+/// options and the arguments for `sbatch`.
+pub(super) fn route_to_slurm(
+    arguments: Vec<String>,
+    parse_error: &clap::Error,
+) -> Option<(GlobalArgs, Vec<String>)> {
+    let (connection, words) = split_connection_options(arguments)?;
     let (command, words) = words.split_first()?;
     if command != "sbatch" || !parse_error.use_stderr() {
         return None;
@@ -45,7 +54,10 @@ pub(super) fn route_to_slurm(
             option.starts_with('-') && SBATCH.parse(&[option, "value".into()]).is_ok()
         }
     };
-    is_slurm.then_some((parse_as_submit(&connection)?.global, words.to_vec()))
+    if !is_slurm {
+        return None;
+    }
+    Some((parse_as_submit(&connection)?.global, words.to_vec()))
 }
 
 fn parse_as_submit(options: &[String]) -> Option<Cli> {
@@ -57,6 +69,7 @@ fn parse_as_submit(options: &[String]) -> Option<Cli> {
 mod tests {
     use super::*;
 
+    /// Returns the `--addr` and the arguments with which `sbatch` would run.
     fn route(line: &str) -> Option<(Option<String>, String)> {
         let words: Vec<_> = line.split(' ').map(String::from).collect();
         let parse_error = Cli::try_parse_from(&words).err()?;
@@ -77,11 +90,8 @@ mod tests {
                 format!("berth --addr m:1 sbatch {words}"),
                 format!("berth sbatch {words} --addr=m:1"),
             ] {
-                assert_eq!(
-                    route(&line),
-                    Some((Some("m:1".into()), words.into())),
-                    "{line}"
-                );
+                let expected = (Some("m:1".to_owned()), words.to_owned());
+                assert_eq!(route(&line), Some(expected), "{line}");
             }
         }
     }

@@ -217,14 +217,12 @@ pub(crate) struct AccountingArgs {
 impl AccountingArgs {
     pub(crate) fn apply(&self, spec: &mut JobSpec) {
         if let Some(team) = &self.team {
-            Arc::make_mut(spec.accounting.get_or_insert_default())
-                .account
-                .clone_from(team);
+            let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
+            accounting.account.clone_from(team);
         }
         if let Some(qos) = &self.qos {
-            Arc::make_mut(spec.accounting.get_or_insert_default())
-                .qos
-                .clone_from(qos);
+            let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
+            accounting.qos.clone_from(qos);
         }
     }
 }

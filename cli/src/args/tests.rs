@@ -1,4 +1,5 @@
 //! Tests of the command-line parser and its help.
+
 mod manual;
 mod reference;
 
@@ -22,36 +23,39 @@ fn workers_are_a_number_or_a_range() {
 
 #[test]
 fn token_uses_must_be_in_range() {
-    assert_eq!((parse_uses("1"), parse_uses("10000")), (Ok(1), Ok(10_000)));
+    assert_eq!(parse_uses("1"), Ok(1));
+    assert_eq!(parse_uses("10000"), Ok(10_000));
     for bad in ["0", "10001", "-1", "all"] {
         assert!(parse_uses(bad).is_err(), "{bad}");
     }
 }
 
+fn parse_command(line: &str) -> Command {
+    Cli::try_parse_from(line.split(' ')).unwrap().command
+}
+
 #[test]
 fn node_takes_a_name_or_a_subcommand() {
-    let shown = Cli::try_parse_from(["berth", "node", "n1"]).unwrap();
-    assert!(
-        matches!(shown.command, Command::Node(NodeArgs { action: None, name: Some(n) }) if n == "n1")
-    );
-    let fenced = Cli::try_parse_from(["berth", "node", "fence", "n1"]).unwrap();
-    assert!(matches!(
-        fenced.command,
-        Command::Node(NodeArgs {
-            action: Some(_),
-            name: None
-        })
-    ));
+    let node_args = |line: &str| match parse_command(line) {
+        Command::Node(args) => args,
+        other => panic!("expected `node`, got {other:?}"),
+    };
+    let shown = node_args("berth node n1");
+    assert!(shown.action.is_none());
+    assert_eq!(shown.name.as_deref(), Some("n1"));
+
+    let fenced = node_args("berth node fence n1");
+    assert!(fenced.action.is_some());
+    assert_eq!(fenced.name, None);
 }
 
 #[test]
 fn run_leaves_trailing_flags_to_the_program() {
-    let cli =
-        Cli::try_parse_from(["berth", "run", "-n", "2", "python3", "-c", "1", "--wait"]).unwrap();
-    let Command::Run(run) = cli.command else {
-        panic!("not a run")
+    let Command::Run(run) = parse_command("berth run -n 2 python3 -c 1 --wait") else {
+        panic!("expected the `run` command")
     };
-    assert_eq!((run.workers, run.command.len()), (Some(2), 4));
+    assert_eq!(run.workers, Some(2));
+    assert_eq!(run.command, ["python3", "-c", "1", "--wait"]);
 }
 
 #[test]

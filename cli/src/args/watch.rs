@@ -46,7 +46,7 @@ pub(crate) enum NotifyAction {
     /// Choose the events and destinations of your notifications; settings that you omit are unchanged
     Set {
         /// Events to notify on (comma-separated); nodes and policy are for admins [default: end]
-        #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(NotifyTrigger::NAMES).try_map(|name| NotifyTrigger::from_name(&name).ok_or("not known")))]
+        #[arg(long, value_delimiter = ',', value_parser = trigger_parser())]
         on: Option<Vec<NotifyTrigger>>,
         /// Webhook URL or email address; may be repeated
         #[arg(long, value_name = "ADDRESS")]
@@ -64,4 +64,9 @@ pub(crate) enum NotifyAction {
     Test,
     /// Print your webhook signing key
     Key,
+}
+
+fn trigger_parser() -> impl TypedValueParser<Value = NotifyTrigger> {
+    PossibleValuesParser::new(NotifyTrigger::NAMES)
+        .try_map(|name| NotifyTrigger::from_name(&name).ok_or("not known"))
 }

@@ -9,9 +9,10 @@ use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::load::{self, LoadConfig, StopCondition, trivial_job};
+use super::latency::latency_histogram;
+use super::load::{self, JobIdRange, LoadConfig, StopCondition, trivial_job};
 use super::submit::pick_master;
-use super::units::millis_text;
+use super::units::{millis_text, to_millis};
 use crate::args::BenchSubmitArgs;
 use crate::context::CommandContext;
 use crate::failure::CliError;
@@ -23,14 +24,13 @@ const BACKLOG: u64 = 10_000;
 const WARM_UP: Duration = Duration::from_millis(200);
 const ROUND_TIME: Duration = Duration::from_secs(1);
 
-/// Submits for `--seconds` with listers, and as long without. Returns the report, and the ids of the first and last
-/// jobs.
+/// Submits for `--seconds` with listers, and as long without.
 pub(super) async fn compare(
     context: &CommandContext,
     args: &BenchSubmitArgs,
     client: &Client,
     listers: u16,
-) -> Result<(CommandOutput, (u64, u64)), CliError> {
+) -> Result<(CommandOutput, JobIdRange), CliError> {
     let mut load = LoadConfig {
         master: pick_master(client, args.follower).await?,
         dialler: client.dialler(),
@@ -40,17 +40,17 @@ pub(super) async fn compare(
         measure_from: Instant::now(),
         until: StopCondition::Accepted(BACKLOG),
     };
-    let load::LoadResult {
-        mut latency_us,
-        job_id_range: mut jobs,
-        ..
-    } = load::run(&load).await?;
-    latency_us.reset();
-    let mut latencies = [latency_us.clone(), latency_us];
+    let mut job_ids = load::run(&load).await?.job_ids;
+
+    let mut base = latency_histogram()?;
+    let mut loaded = latency_histogram()?;
     let mut pages = 0;
     for round in 0..args.seconds.saturating_mul(2) {
         // The queue grows all the time, so each variant goes first equally often.
-        let with_listers = matches!(round % 4, 1 | 2);
+        let (lister_count, latency_us) = match round % 4 {
+            1 | 2 => (listers, &mut loaded),
+            _ => (0, &mut base),
+        };
         load.measure_from = Instant::now() + WARM_UP;
         let end = load.measure_from + ROUND_TIME;
         load.until = StopCondition::Time(end);
@@ -58,67 +58,51 @@ pub(super) async fn compare(
             Client::new(vec![load.master.clone()], context.global.timeout)
                 .with_dialler(client.dialler())
         };
-        let clients: Vec<_> = (0..if with_listers { listers } else { 0 })
-            .map(lister)
-            .collect();
+        let clients: Vec<_> = (0..lister_count).map(lister).collect();
         let listing = tokio::task::spawn_blocking(move || list_until(&clients, end));
         let result = load::run(&load).await?;
         pages += listing
             .await
             .map_err(|error| CliError::local(error.to_string(), ""))??;
-        latencies[usize::from(with_listers)] += &result.latency_us;
-        jobs.1 = jobs.1.max(result.job_id_range.1);
+        *latency_us += &result.latency_us;
+        job_ids.last = job_ids.last.max(result.job_ids.last);
     }
-    Ok((report(args, listers, &latencies, pages), jobs))
+    Ok((report(args, listers, &base, &loaded, pages), job_ids))
 }
 
 fn report(
     args: &BenchSubmitArgs,
     listers: u16,
-    latencies: &[Histogram<u64>; 2],
+    base: &Histogram<u64>,
+    loaded: &Histogram<u64>,
     pages: u64,
 ) -> CommandOutput {
-    let [base_us, loaded_us] = latencies
-        .each_ref()
-        .map(|histogram| histogram.value_at_quantile(0.99));
-    let [base_rate, loaded_rate] = latencies
-        .each_ref()
-        .map(|histogram| histogram.len() / args.seconds);
+    let base_us = base.value_at_quantile(0.99);
+    let loaded_us = loaded.value_at_quantile(0.99);
+    let base_rate = base.len() / args.seconds;
+    let loaded_rate = loaded.len() / args.seconds;
     let ratio = loaded_us as f64 / base_us.max(1) as f64;
     let page_rate = pages as f64 / (WARM_UP + ROUND_TIME).as_secs_f64() / args.seconds as f64;
+
+    let clients = format!("{} submit, {listers} list", args.clients);
+    let summary =
+        |us: u64, rate: u64| format!("{} at {rate} submissions a second", millis_text(us));
+    let listed = format!("{page_rate:.0} pages of up to {MAX_PAGE_SIZE} jobs a second");
     CommandOutput {
         text: field_list(&[
-            (
-                "clients",
-                format!("{} submit, {listers} list", args.clients),
-            ),
-            (
-                "p99 without listers",
-                format!(
-                    "{} at {base_rate} submissions a second",
-                    millis_text(base_us)
-                ),
-            ),
-            (
-                "p99 with listers",
-                format!(
-                    "{} at {loaded_rate} submissions a second",
-                    millis_text(loaded_us)
-                ),
-            ),
+            ("clients", clients),
+            ("p99 without listers", summary(base_us, base_rate)),
+            ("p99 with listers", summary(loaded_us, loaded_rate)),
             ("ratio", format!("{ratio:.2}")),
-            (
-                "listed",
-                format!("{page_rate:.0} pages of up to {MAX_PAGE_SIZE} jobs a second"),
-            ),
+            ("listed", listed),
         ]),
         json: json!({
             "clients": args.clients,
             "listers": listers,
             "rate": base_rate,
             "rate_with_listers": loaded_rate,
-            "p99_ms": base_us as f64 / 1000.0,
-            "p99_with_listers_ms": loaded_us as f64 / 1000.0,
+            "p99_ms": to_millis(base_us),
+            "p99_with_listers_ms": to_millis(loaded_us),
             "ratio": ratio,
             "pages_per_second": page_rate,
         }),
@@ -139,15 +123,15 @@ fn list_until(clients: &[Client], end: Instant) -> Result<u64, CliError> {
                 ..ListJobsRequest::default()
             };
             page_token = client.page(request).await?.next_page_token;
-            pages += u64::from(Instant::now() < end);
+            if Instant::now() < end {
+                pages += 1;
+            }
         }
         Ok::<u64, CliError>(pages)
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    Ok(runtime
-        .block_on(try_join_all(clients.iter().map(list)))?
-        .iter()
-        .sum())
+    let page_counts = runtime.block_on(try_join_all(clients.iter().map(list)))?;
+    Ok(page_counts.iter().sum())
 }

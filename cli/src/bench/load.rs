@@ -17,10 +17,12 @@ use h2::client::SendRequest;
 use hdrhistogram::Histogram;
 use prost::Message;
 use tokio::task::LocalSet;
+use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderValue, Request, Uri, header};
 use tonic::{Code, Status};
 use uuid::Uuid;
 
+use super::latency::{elapsed_us, latency_histogram};
 use crate::args::BenchSubmitArgs;
 use crate::failure::CliError;
 
@@ -28,8 +30,6 @@ use crate::failure::CliError;
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The benchmark fails if a submission is not accepted within this time.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The upper bound of the latency histogram.
-const MAX_LATENCY_US: u64 = 120_000_000;
 /// The label that distinguishes benchmark jobs from real ones.
 pub(super) const BENCH_LABEL: &str = "berth-bench";
 
@@ -82,8 +82,14 @@ pub(super) struct LoadResult {
     pub(super) latency_us: Histogram<u64>,
     /// The number of retries because there was no leader.
     pub(super) retries: u64,
-    /// The lowest and highest ids of the accepted jobs.
-    pub(super) job_id_range: (u64, u64),
+    pub(super) job_ids: JobIdRange,
+}
+
+/// The lowest and highest ids of the accepted jobs.
+#[derive(Clone, Copy)]
+pub(super) struct JobIdRange {
+    pub(super) first: u64,
+    pub(super) last: u64,
 }
 
 /// Returns a job that runs `/bin/true`.
@@ -129,14 +135,11 @@ struct LoadState {
 }
 
 /// Submits identical jobs until the stop condition holds.
-pub(super) async fn run(load: &LoadConfig) -> std::result::Result<LoadResult, CliError> {
+pub(super) async fn run(load: &LoadConfig) -> Result<LoadResult, CliError> {
     run_with(load, RequestMix::IdenticalJobs).await
 }
 
-pub(super) async fn run_with(
-    load: &LoadConfig,
-    mix: RequestMix,
-) -> std::result::Result<LoadResult, CliError> {
+pub(super) async fn run_with(load: &LoadConfig, mix: RequestMix) -> Result<LoadResult, CliError> {
     let path = match mix {
         RequestMix::EtcdPuts => "/etcdserverpb.KV/Put",
         RequestMix::IdenticalJobs | RequestMix::DistinctJobs | RequestMix::RandomUsers(_) => {
@@ -144,8 +147,6 @@ pub(super) async fn run_with(
         }
     };
     let uri = Uri::try_from(format!("http://{}{path}", load.master));
-    let histogram = Histogram::new_with_max(MAX_LATENCY_US, 3)
-        .map_err(|e| CliError::local(e.to_string(), ""))?;
     let shared = Rc::new(LoadState {
         mix,
         master: load.master.clone(),
@@ -158,16 +159,17 @@ pub(super) async fn run_with(
         retries: Cell::new(0),
         first_job: Cell::new(u64::MAX),
         last_job: Cell::new(0),
-        latency_us: RefCell::new(histogram),
+        latency_us: RefCell::new(latency_histogram()?),
     });
+
     let mut channels = Vec::new();
     for _ in 0..load.connections.clamp(1, load.clients.max(1)) {
-        channels.push(
-            connect(&shared).await.map_err(|e| {
-                CliError::local(format!("cannot connect to {}: {e}", load.master), "")
-            })?,
-        );
+        let channel = connect(&shared)
+            .await
+            .map_err(|e| CliError::local(format!("cannot connect to {}: {e}", load.master), ""))?;
+        channels.push(channel);
     }
+
     let local = LocalSet::new();
     let clients: Vec<_> = (0..load.clients)
         .map(|i| {
@@ -188,26 +190,26 @@ pub(super) async fn run_with(
     Ok(LoadResult {
         latency_us: shared.latency_us.borrow().clone(),
         retries: shared.retries.get(),
-        job_id_range: (shared.first_job.get(), shared.last_job.get()),
+        job_ids: JobIdRange {
+            first: shared.first_job.get(),
+            last: shared.last_job.get(),
+        },
     })
 }
 
 async fn connect(shared: &LoadState) -> std::io::Result<SendRequest<Bytes>> {
-    let stream = tokio::time::timeout(
-        CONNECT_TIMEOUT,
-        shared.dialler.connect_stream(&shared.master),
-    )
-    .await??;
+    let connecting = shared.dialler.connect_stream(&shared.master);
+    let stream = timeout(CONNECT_TIMEOUT, connecting).await??;
     let (sender, mut connection) = h2::client::handshake(stream)
         .await
         .map_err(std::io::Error::other)?;
-    let mut pings = connection.ping_pong().expect("it is taken once");
+    let mut pings = connection
+        .ping_pong()
+        .expect("a new connection still has its ping handle");
     // Fails the calls to a hung master, without needing a timer per call.
     let keepalive = async move {
-        while let Ok(Ok(_)) =
-            tokio::time::timeout(SUBMIT_TIMEOUT, pings.ping(h2::Ping::opaque())).await
-        {
-            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        while let Ok(Ok(_)) = timeout(SUBMIT_TIMEOUT, pings.ping(h2::Ping::opaque())).await {
+            sleep(KEEPALIVE_INTERVAL).await;
         }
     };
     tokio::spawn(async {
@@ -222,33 +224,33 @@ async fn unary_call(
     uri: &Uri,
     frame: Bytes,
     reply: &mut Vec<u8>,
-) -> std::result::Result<Option<Status>, h2::Error> {
+) -> Result<Option<Status>, h2::Error> {
     let request = Request::post(uri)
         .header(
             header::CONTENT_TYPE,
             HeaderValue::from_static("application/grpc"),
         )
-        .header(header::TE, HeaderValue::from_static("trailers"));
+        .header(header::TE, HeaderValue::from_static("trailers"))
+        .body(())
+        .expect("the URI and headers are already validated");
     std::future::poll_fn(|context| sender.poll_ready(context)).await?;
-    let (response, mut stream) =
-        sender.send_request(request.body(()).expect("its parts are valid"), false)?;
+    let (response, mut stream) = sender.send_request(request, false)?;
     stream.send_data(frame, true)?;
+
     let (head, mut body) = response.await?.into_parts();
     reply.clear();
     while let Some(data) = body.data().await.transpose()? {
         body.flow_control().release_capacity(data.len())?;
         reply.extend_from_slice(&data);
     }
+    // A response without a body has its status in the headers.
     let trailers = body.trailers().await?.unwrap_or(head.headers);
     let status = Status::from_header_map(&trailers)
         .unwrap_or_else(|| Status::internal("the answer has no gRPC status"));
     Ok((status.code() != Code::Ok).then_some(status))
 }
 
-async fn run_client(
-    mut sender: SendRequest<Bytes>,
-    shared: Rc<LoadState>,
-) -> std::result::Result<(), CliError> {
+async fn run_client(mut sender: SendRequest<Bytes>, shared: Rc<LoadState>) -> Result<(), CliError> {
     let mut reply = Vec::new();
     loop {
         let begin = Instant::now();
@@ -261,6 +263,7 @@ async fn run_client(
             return Ok(());
         }
         shared.started.set(started + 1);
+
         let frame = encode_frame(&shared.template, Uuid::now_v7(), shared.mix);
         loop {
             let error = match unary_call(&mut sender, &shared.uri, frame.clone(), &mut reply).await
@@ -276,8 +279,9 @@ async fn run_client(
                 return Err(error.into());
             }
             shared.retries.set(shared.retries.get() + 1);
-            tokio::time::sleep(RETRY_DELAY).await;
+            sleep(RETRY_DELAY).await;
         }
+
         if shared.mix != RequestMix::EtcdPuts {
             let response = reply
                 .get(FRAME_HEADER_LEN..)
@@ -289,7 +293,7 @@ async fn run_client(
             shared.last_job.set(shared.last_job.get().max(job));
         }
         if begin >= shared.measure_from {
-            let us = u64::try_from(begin.elapsed().as_micros()).unwrap_or(MAX_LATENCY_US);
+            let us = elapsed_us(begin);
             shared.latency_us.borrow_mut().saturating_record(us);
         }
     }
@@ -301,12 +305,13 @@ const FRAME_HEADER_LEN: usize = 5;
 const KEY_LEN: usize = uuid::fmt::Hyphenated::LENGTH;
 /// Tag of field 1, `key`, and the length of every key.
 const KEY_PREFIX: [u8; 2] = [0x0a, KEY_LEN as u8];
+/// A distinct job is named by the last group of digits in its key.
+const NAME_LEN: usize = 12;
 
 /// Encodes a submit request without its key.
 fn encode_template(spec: &JobSpec) -> Bytes {
     let request = SubmitRequest::new(Uuid::nil().as_u128(), spec);
-    let bytes = prost::Message::encode_to_vec(&request);
-    Bytes::from(bytes).slice(KEY_PREFIX.len() + KEY_LEN..)
+    Bytes::from(request.encode_to_vec()).slice(KEY_PREFIX.len() + KEY_LEN..)
 }
 
 /// Assembles a complete gRPC frame from the template and a key.
@@ -323,7 +328,7 @@ fn encode_frame(template: &[u8], key: Uuid, mix: RequestMix) -> Bytes {
     .concat();
     let spec = match mix {
         RequestMix::DistinctJobs => Some(Box::new(v1::JobSpec {
-            name: key[KEY_LEN - 12..].to_owned(),
+            name: key[KEY_LEN - NAME_LEN..].to_owned(),
             ..Default::default()
         })),
         RequestMix::RandomUsers(users) => Some(Box::new(v1::JobSpec {
@@ -334,15 +339,13 @@ fn encode_frame(template: &[u8], key: Uuid, mix: RequestMix) -> Bytes {
     };
     if spec.is_some() {
         // Protobuf merges concatenated messages.
-        frame.extend(
-            SubmitRequest {
-                spec,
-                ..Default::default()
-            }
-            .encode_to_vec(),
-        );
+        let overrides = SubmitRequest {
+            spec,
+            ..Default::default()
+        };
+        frame.extend(overrides.encode_to_vec());
     }
-    let length = u32::try_from(frame.len() - FRAME_HEADER_LEN).expect("the job is small");
+    let length = u32::try_from(frame.len() - FRAME_HEADER_LEN).expect("a request is under 4 GiB");
     frame[1..FRAME_HEADER_LEN].copy_from_slice(&length.to_be_bytes());
     frame.into()
 }
@@ -356,12 +359,8 @@ mod tests {
         let spec = trivial_job("ada", 500);
         let key = Uuid::now_v7();
         let request = SubmitRequest::new(key.as_u128(), &spec);
-        let bytes = prost::Message::encode_to_vec(&request);
-        assert_eq!(
-            encode_frame(&encode_template(&spec), key, RequestMix::IdenticalJobs)
-                .slice(FRAME_HEADER_LEN..),
-            bytes
-        );
+        let frame = encode_frame(&encode_template(&spec), key, RequestMix::IdenticalJobs);
+        assert_eq!(frame.slice(FRAME_HEADER_LEN..), request.encode_to_vec());
     }
 
     #[test]

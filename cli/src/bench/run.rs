@@ -5,28 +5,28 @@ use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_client::local_cluster::LocalClusterFile;
-use berth_types::{JobSpec, JobState};
+use berth_types::{JobSpec, JobState, MILLI};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::latency::submit_latency;
+use super::latency::{latency_text, submit_latency};
 use super::load::{self, LoadConfig, StopCondition, trivial_job};
-use super::submit::pick_master;
+use super::submit::leader_address;
 use super::target::BenchTarget;
-use super::units::{cpu_ms_per_op, cpu_text, millis_text};
+use super::units::{cpu_ms_per_op, cpu_text, to_millis};
 use crate::args::BenchRunArgs;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::local::cluster::{LocalClusterSpec, keeper_process, running_daemons};
-use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings};
-use crate::local::layout::agent;
+use crate::local::daemons::LocalAgentSettings;
+use crate::local::layout;
 use crate::local::process::ProcessId;
 use crate::show::{CommandOutput, field_list};
 
 /// The number of tasks that the temporary cluster's agent runs at once.
 const TASK_SLOTS: u32 = 64;
-/// The shortest and longest interval between polls of the completed-job count.
-const POLL_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(250)];
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of baseline spawns before the jobs, and again after them: enough for a CPU clock with 10 ms resolution.
 const SPAWNS: u64 = 500;
 /// The benchmark fails if no job completes for this long.
@@ -36,19 +36,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) fn temporary_cluster(args: &BenchRunArgs) -> LocalClusterSpec {
     LocalClusterSpec {
         masters: args.masters,
-        first_port: 0,
-        agents: 1,
-        name_by_address: false,
-        master: LocalMasterSettings::default(),
         agent: LocalAgentSettings {
-            gpus: Some(0),
-            gpu_model: "sim".into(),
-            gpu_memory: "16GiB".into(),
             cpus: Some(TASK_SLOTS.to_string()),
-            memory: None,
+            ..LocalAgentSettings::default()
         },
-        invited: None,
-        settings: Vec::new(),
+        ..LocalClusterSpec::default()
     }
 }
 
@@ -65,22 +57,22 @@ pub(super) async fn measure(context: &CommandContext, args: &BenchRunArgs) -> Cl
     let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
     let client = target.client(context)?;
     // The free capacity of an existing cluster is unknown, so jobs there request nothing.
-    let millicpu = if target.is_temporary {
-        berth_types::MILLI
-    } else {
-        0
-    };
+    let millicpu = if target.is_temporary { MILLI } else { 0 };
     let spec = trivial_job(&context.user(), millicpu);
-    let bare = || {
-        target
-            .dir
-            .as_ref()
-            .and_then(|_| bare_spawn_ticks(&spec.groups[0].command[0]))
+    let measure_baseline = || {
+        if target.dir.is_some() {
+            bare_spawn_ticks(&spec.groups[0].command[0])
+        } else {
+            None
+        }
     };
-    let before = bare();
+    let before = measure_baseline();
     let result =
         measure_throughput(args, &client, &target, BenchWorkload::SingleJobs(&spec)).await?;
-    let bare_ms = cpu_ms_per_op(before.zip(bare()).map(|(a, b)| a + b), 2 * SPAWNS);
+    let after = measure_baseline();
+    let bare_ticks = before.zip(after).map(|(before, after)| before + after);
+    let bare_ms = cpu_ms_per_op(bare_ticks, 2 * SPAWNS);
+
     let latency = submit_latency(args, &target, &[])?;
     let mut output = render(args, &result, bare_ms, &latency);
     super::start_overhead::append_to(&mut output, args, &target, latency.value_at_quantile(0.5))?;
@@ -106,16 +98,15 @@ fn processes(dir: &Path) -> Vec<(&'static str, ProcessId)> {
         found.push((kind, id));
     }
     if let Ok(cluster) = LocalClusterFile::load(dir) {
-        let keepers = cluster
-            .agents
-            .iter()
-            .filter_map(|a| keeper_process(&agent(dir, &a.name)));
-        found.extend(keepers.map(|k| ("keepers and tasks", k)));
+        for agent in &cluster.agents {
+            if let Some(keeper) = keeper_process(&layout::agent(dir, &agent.name)) {
+                found.push(("keepers and tasks", keeper));
+            }
+        }
     }
-    let this_process = i32::try_from(std::process::id())
-        .ok()
-        .and_then(ProcessId::from_pid);
-    found.extend(this_process.map(|process| ("client", process)));
+    if let Some(process) = ProcessId::current() {
+        found.push(("client", process));
+    }
     found
 }
 
@@ -130,7 +121,7 @@ fn read_cpu_ticks(processes: &[(&'static str, ProcessId)]) -> Option<Vec<(&'stat
 
 /// CPU ticks of parent and children for starting a program [`SPAWNS`] times with `posix_spawn`, and waiting for it.
 fn bare_spawn_ticks(program: &str) -> Option<u64> {
-    let this_process = ProcessId::from_pid(i32::try_from(std::process::id()).ok()?)?;
+    let this_process = ProcessId::current()?;
     let ticks = || this_process.cpu().map(|cpu| cpu.process + cpu.children);
     let mut command = std::process::Command::new(program);
     let before = ticks()?;
@@ -157,26 +148,26 @@ pub(super) async fn measure_throughput(
         array: None,
         ..spec.clone()
     };
-    let load = |n: u64, master: String| LoadConfig {
+    let load = |count: u64, master: String| LoadConfig {
         master,
         dialler: client.dialler(),
         connections: 2,
         clients: args.clients,
         spec: spec.clone(),
         measure_from: Instant::now(),
-        until: StopCondition::Accepted(n),
+        until: StopCondition::Accepted(count),
     };
     // Warm up with one job, because an agent's first task also starts its keeper.
-    let before = completed_jobs(client).await?;
-    load::run(&load(1, pick_master(client, false).await?)).await?;
-    wait_for_completed(client, before + 1).await?;
+    let warmed_up = completed_jobs(client).await? + 1;
+    load::run(&load(1, leader_address(client).await?)).await?;
+    wait_for_completed(client, warmed_up).await?;
 
     let measured = target.dir.as_deref().map(processes).unwrap_or_default();
-    let cpu_before = read_cpu_ticks(&measured).filter(|_| target.dir.is_some());
+    let cpu_before = read_cpu_ticks(&measured).unwrap_or_default();
     let start = Instant::now();
     let completions = match work {
         BenchWorkload::SingleJobs(_) => {
-            load::run(&load(jobs, pick_master(client, false).await?)).await?;
+            load::run(&load(jobs, leader_address(client).await?)).await?;
             jobs
         }
         BenchWorkload::Array(array) => {
@@ -185,48 +176,45 @@ pub(super) async fn measure_throughput(
             jobs + 1
         }
     };
-    wait_for_completed(client, before + 1 + completions).await?;
+    wait_for_completed(client, warmed_up + completions).await?;
     let seconds = start.elapsed().as_secs_f64();
-    let cpu_after = read_cpu_ticks(&measured).filter(|_| target.dir.is_some());
+    let cpu_after = read_cpu_ticks(&measured).unwrap_or_default();
+
     let mut ticks_by_kind: Vec<(&'static str, u64)> = Vec::new();
-    for ((kind, after), (_, before)) in cpu_after.iter().flatten().zip(cpu_before.iter().flatten())
-    {
-        match ticks_by_kind.iter_mut().find(|(k, _)| k == kind) {
+    for ((kind, after), (_, before)) in cpu_after.into_iter().zip(cpu_before) {
+        match ticks_by_kind.iter_mut().find(|(other, _)| *other == kind) {
             Some((_, sum)) => *sum += after - before,
             None => ticks_by_kind.push((kind, after - before)),
         }
     }
-    let cpu_ticks = (!ticks_by_kind.is_empty()).then(|| ticks_by_kind.iter().map(|(_, t)| t).sum());
+    let total_ticks: u64 = ticks_by_kind.iter().map(|(_, ticks)| ticks).sum();
     Ok(ThroughputResult {
         seconds,
-        cpu_ticks,
+        cpu_ticks: (!ticks_by_kind.is_empty()).then_some(total_ticks),
         ticks_by_kind,
     })
 }
 
 async fn wait_for_completed(client: &Client, target: u64) -> Result<(), CliError> {
-    let mut last = (completed_jobs(client).await?, Instant::now());
-    let (first, start) = last;
-    while last.0 < target {
+    let initial = completed_jobs(client).await?;
+    let start = Instant::now();
+    let mut completed = initial;
+    let mut last_progress = start;
+    while completed < target {
         // Polling costs the masters CPU too, so it is frequent only towards the end.
-        let remaining = start
-            .elapsed()
-            .mul_f64((target - last.0) as f64 / (last.0 - first).max(1) as f64);
-        tokio::time::sleep(
-            (remaining.min(start.elapsed()) / 4)
-                .clamp(POLL_INTERVAL_RANGE[0], POLL_INTERVAL_RANGE[1]),
-        )
-        .await;
+        let remaining_ratio = (target - completed) as f64 / (completed - initial).max(1) as f64;
+        let remaining = start.elapsed().mul_f64(remaining_ratio);
+        let interval = remaining.min(start.elapsed()) / 4;
+        tokio::time::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+
         let count = completed_jobs(client).await?;
-        if count > last.0 {
-            last = (count, Instant::now());
-        } else if last.1.elapsed() > STALL_TIMEOUT {
+        if count > completed {
+            completed = count;
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() > STALL_TIMEOUT {
+            let seconds = STALL_TIMEOUT.as_secs();
             return Err(CliError::local(
-                format!(
-                    "{} of {target} jobs completed, and none for {} s",
-                    last.0,
-                    STALL_TIMEOUT.as_secs()
-                ),
+                format!("{completed} of {target} jobs completed, and none for {seconds} s"),
                 "look at `berth jobs` and `berth why`",
             ));
         }
@@ -244,32 +232,18 @@ fn render(
     let rate = jobs as f64 / result.seconds;
     let job_ms = cpu_ms_per_op(result.cpu_ticks, jobs);
     let ratio = job_ms.zip(bare_ms).map(|(job_ms, bare)| job_ms / bare);
-    let breakdown: Vec<String> = result
-        .ticks_by_kind
-        .iter()
-        .map(|(kind, ticks)| format!("{kind} {}", cpu_text(cpu_ms_per_op(Some(*ticks), jobs))))
-        .collect();
-    let quantile = |q| latency_us.value_at_quantile(q);
+    let mut breakdown = Vec::new();
+    let mut by_kind = serde_json::Map::new();
+    for (kind, ticks) in &result.ticks_by_kind {
+        let kind_ms = cpu_ms_per_op(Some(*ticks), jobs);
+        breakdown.push(format!("{kind} {}", cpu_text(kind_ms)));
+        by_kind.insert(kind.replace(' ', "_"), json!(kind_ms));
+    }
     let first_line = if latency_us.is_empty() {
         "not measured".into()
     } else {
-        format!(
-            "p50 {}, p99 {} over {} runs",
-            millis_text(quantile(0.5)),
-            millis_text(quantile(0.99)),
-            latency_us.len()
-        )
+        latency_text(latency_us)
     };
-    let by_kind: serde_json::Map<String, serde_json::Value> = result
-        .ticks_by_kind
-        .iter()
-        .map(|(kind, ticks)| {
-            (
-                (*kind).replace(' ', "_"),
-                json!(cpu_ms_per_op(Some(*ticks), jobs)),
-            )
-        })
-        .collect();
     CommandOutput {
         text: field_list(&[
             ("jobs", format!("{jobs} in {:.2} s", result.seconds)),
@@ -291,8 +265,8 @@ fn render(
             "cpu_ms_per_job_by_kind": by_kind,
             "cpu_ms_per_bare_spawn": bare_ms,
             "cpu_ratio": ratio,
-            "first_line_p50_ms": quantile(0.5) as f64 / 1000.0,
-            "first_line_p99_ms": quantile(0.99) as f64 / 1000.0,
+            "first_line_p50_ms": to_millis(latency_us.value_at_quantile(0.5)),
+            "first_line_p99_ms": to_millis(latency_us.value_at_quantile(0.99)),
             "first_line_runs": latency_us.len(),
         }),
         names: vec![format!("{rate:.0}")],

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::latency::submit_latency;
 use super::target::BenchTarget;
-use super::units::millis_text;
+use super::units::{millis_text, to_millis};
 use crate::args::BenchRunArgs;
 use crate::failure::CliError;
 use crate::local::daemons::DaemonBinaries;
@@ -28,41 +28,34 @@ pub(super) fn append_to(
     let hidden = devices
         .map(|ms| format!(", {ms:+.2} ms with 7 GPUs hidden"))
         .unwrap_or_default();
-    let mut lines = vec![(
-        "account",
-        account.map_or(
-            "not measured: that needs root and berth-agent".into(),
-            |ms| format!("{ms:+.2} ms to start a process on this machine{hidden}"),
-        ),
-    )];
+    let account_text = match account {
+        Some(ms) => format!("{ms:+.2} ms to start a process on this machine{hidden}"),
+        None => "not measured: that needs root and berth-agent".into(),
+    };
     output.json["account_adds_ms"] = json!(account);
     output.json["account_and_devices_add_ms"] = json!(devices);
-    lines.push((
-        "image",
-        match &args.image {
-            None => "not measured: name one with --image".into(),
-            Some(image) => {
-                let image = std::fs::canonicalize(image)
-                    .map_or(image.clone(), |path| path.display().to_string());
-                let image_us = submit_latency(args, target, &["--set", &format!("image={image}")])?
-                    .value_at_quantile(0.5);
-                output.json["image_adds_ms"] =
-                    json!(image_us.saturating_sub(plain_us) as f64 / 1000.0);
-                format!(
-                    "+{} to the first line (p50), once the node has it",
-                    millis_text(image_us.saturating_sub(plain_us))
-                )
-            }
-        },
-    ));
-    output.text += &field_list(&lines);
+
+    let image_text = match &args.image {
+        Some(image) => {
+            let image = std::fs::canonicalize(image)
+                .map_or(image.clone(), |path| path.display().to_string());
+            let latency_us = submit_latency(args, target, &["--set", &format!("image={image}")])?;
+            let added_us = latency_us.value_at_quantile(0.5).saturating_sub(plain_us);
+            output.json["image_adds_ms"] = json!(to_millis(added_us));
+            let added = millis_text(added_us);
+            format!("+{added} to the first line (p50), once the node has it")
+        }
+        None => "not measured: name one with --image".into(),
+    };
+    output.text += &field_list(&[("account", account_text), ("image", image_text)]);
     Ok(())
 }
 
 fn agent_start_costs() -> Option<Value> {
-    let agent = DaemonBinaries::find()
-        .ok()
-        .filter(|_| rustix::process::geteuid().is_root())?
-        .agent;
-    serde_json::from_slice(&Command::new(agent).arg("start-cost").output().ok()?.stdout).ok()
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    let agent = DaemonBinaries::find().ok()?.agent;
+    let output = Command::new(agent).arg("start-cost").output().ok()?;
+    serde_json::from_slice(&output.stdout).ok()
 }

@@ -4,43 +4,36 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
-use berth_types::{JobFilter, JobId};
-use serde_json::{Value, json};
+use berth_types::{JobFilter, JobId, MAX_PAGE_SIZE, NodeState};
+use futures_util::future::try_join_all;
+use hdrhistogram::Histogram;
+use serde_json::json;
 
-use super::load::{self, LoadConfig, RequestMix, StopCondition, trivial_job};
+use super::load::{self, JobIdRange, LoadConfig, RequestMix, StopCondition, trivial_job};
 use super::target::BenchTarget;
-use super::units::{cpu_ms_per_op, cpu_text, millis_text};
+use super::units::{cpu_ms_per_op, cpu_text, millis_text, to_millis};
 use crate::args::BenchSubmitArgs;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::local::cluster::{LocalClusterSpec, master_processes};
-use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings};
+use crate::local::daemons::LocalMasterSettings;
 use crate::local::process::ProcessId;
 use crate::show::{CommandOutput, field_list};
 
 /// The unmeasured time in which connections are made and caches are filled.
 const WARM_UP: Duration = Duration::from_secs(1);
+const CANCEL_CONCURRENCY: usize = 256;
 
 /// Describes a cluster without agents, so that every job stays pending.
 pub(super) fn temporary_cluster(args: &BenchSubmitArgs) -> LocalClusterSpec {
     LocalClusterSpec {
         masters: args.masters,
-        first_port: 0,
         agents: 0,
-        name_by_address: false,
         master: LocalMasterSettings {
             policy: None,
             storage: args.storage.clone(),
         },
-        agent: LocalAgentSettings {
-            gpus: Some(0),
-            gpu_model: "sim".into(),
-            gpu_memory: "16GiB".into(),
-            cpus: None,
-            memory: None,
-        },
-        invited: None,
-        settings: Vec::new(),
+        ..LocalClusterSpec::default()
     }
 }
 
@@ -54,9 +47,8 @@ pub(super) async fn measure(context: &CommandContext, args: &BenchSubmitArgs) ->
     }
     if let Some(etcd) = &args.etcd {
         let client = Client::new(vec![etcd.clone()], context.global.timeout);
-        context
-            .printer
-            .print(&measure_load(args, &client, &context.user(), None).await?.0)?;
+        let (output, _) = measure_load(args, &client, &context.user(), None).await?;
+        context.printer.print(&output)?;
         return Ok(0);
     }
     if let Some(teams) = args.teams {
@@ -64,6 +56,7 @@ pub(super) async fn measure(context: &CommandContext, args: &BenchSubmitArgs) ->
         context.printer.print(&output)?;
         return Ok(0);
     }
+
     let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
     let client = target.client(context)?;
     let drained = drain_nodes(&client, args, target.is_temporary).await?;
@@ -97,10 +90,8 @@ pub(super) async fn drain_nodes(
         return Ok(Vec::new());
     }
     let nodes = client.nodes().await?;
-    let in_service = nodes
-        .iter()
-        .filter(|n| n.state == berth_types::NodeState::Ready);
-    let names: Vec<String> = in_service.map(|n| n.spec.name.clone()).collect();
+    let in_service = nodes.iter().filter(|node| node.state == NodeState::Ready);
+    let names: Vec<String> = in_service.map(|node| node.spec.name.clone()).collect();
     if !names.is_empty() && !args.held {
         return Err(CliError::usage(
             format!(
@@ -116,20 +107,36 @@ pub(super) async fn drain_nodes(
     Ok(names)
 }
 
+pub(super) async fn leader_address(client: &Client) -> Result<String, CliError> {
+    pick_master(client, false).await
+}
+
 /// Address of the leader, or of some follower.
 pub(super) async fn pick_master(client: &Client, follower: bool) -> Result<String, CliError> {
-    let masters = client.masters().await?;
-    let picked = masters
-        .iter()
-        .find(|m| m.leader != follower && m.voter && m.reachable);
-    picked.map(|m| m.info.address.clone()).ok_or_else(|| {
-        let message = if follower {
-            "no follower is reachable"
-        } else {
-            "there is no leader"
-        };
-        CliError::local(message, "look at `berth masters`")
-    })
+    for master in client.masters().await? {
+        let is_follower = !master.leader;
+        if is_follower == follower && master.voter && master.reachable {
+            return Ok(master.info.address.clone());
+        }
+    }
+    let message = if follower {
+        "no follower is reachable"
+    } else {
+        "there is no leader"
+    };
+    Err(CliError::local(message, "look at `berth masters`"))
+}
+
+/// Returns the CPU ticks that the processes use within a period, or `None` if that is unknown.
+async fn cpu_ticks_between(processes: &[ProcessId], from: Instant, until: Instant) -> Option<u64> {
+    let total = || -> Option<u64> { processes.iter().map(|id| Some(id.cpu()?.process)).sum() };
+    tokio::time::sleep_until(from.into()).await;
+    let before = total();
+    tokio::time::sleep_until(until.into()).await;
+    if processes.is_empty() {
+        return None;
+    }
+    Some(total()? - before?)
 }
 
 async fn measure_load(
@@ -137,15 +144,16 @@ async fn measure_load(
     client: &Client,
     user: &str,
     dir: Option<&Path>,
-) -> Result<(CommandOutput, (u64, u64)), CliError> {
+) -> Result<(CommandOutput, JobIdRange), CliError> {
     let master = match &args.etcd {
         Some(etcd) => etcd.clone(),
         None => pick_master(client, args.follower).await?,
     };
     let processes = dir.map(master_processes).unwrap_or_default();
-    let this_process = ProcessId::from_pid(i32::try_from(std::process::id()).unwrap_or(0));
+    let masters: Vec<_> = processes.into_iter().map(|(_, process)| process).collect();
+    let this_process = ProcessId::current();
     let measure_from = Instant::now() + WARM_UP;
-    let duration = Duration::from_secs(args.seconds);
+    let end = measure_from + Duration::from_secs(args.seconds);
     let load = LoadConfig {
         master,
         dialler: client.dialler(),
@@ -153,40 +161,22 @@ async fn measure_load(
         clients: args.clients,
         spec: trivial_job(user, 0),
         measure_from,
-        until: StopCondition::Time(measure_from + duration),
+        until: StopCondition::Time(end),
     };
-    let total_cpu = |processes: &[(u64, ProcessId)]| -> Option<u64> {
-        let ticks: Option<Vec<u64>> = processes
-            .iter()
-            .map(|(_, p)| p.cpu().map(|c| c.process))
-            .collect();
-        ticks
-            .filter(|list| !list.is_empty())
-            .map(|list| list.iter().sum())
-    };
-    let meter = async {
-        tokio::time::sleep_until(measure_from.into()).await;
-        let before = (total_cpu(&processes), this_process.and_then(ProcessId::cpu));
-        tokio::time::sleep_until((measure_from + duration).into()).await;
-        let after = (total_cpu(&processes), this_process.and_then(ProcessId::cpu));
-        let masters = after.0.zip(before.0).map(|(a, b)| a - b);
-        let client = after.1.zip(before.1).map(|(a, b)| a.process - b.process);
-        (masters, client)
-    };
-    let (result, (masters_cpu, client_cpu)) =
-        tokio::join!(load::run_with(&load, RequestMix::from_args(args)), meter);
+    let (result, masters_cpu, client_cpu) = tokio::join!(
+        load::run_with(&load, RequestMix::from_args(args)),
+        cpu_ticks_between(&masters, measure_from, end),
+        cpu_ticks_between(this_process.as_slice(), measure_from, end),
+    );
     let result = result?;
     let stats = SubmitStats {
         accepted: result.latency_us.len(),
         retries: result.retries,
-        masters: processes.len(),
+        masters: masters.len(),
         masters_cpu,
         client_cpu,
     };
-    Ok((
-        report(args, &result.latency_us, &stats),
-        result.job_id_range,
-    ))
+    Ok((report(args, &result.latency_us, &stats), result.job_ids))
 }
 
 struct SubmitStats {
@@ -199,7 +189,7 @@ struct SubmitStats {
 
 fn report(
     args: &BenchSubmitArgs,
-    latency_us: &hdrhistogram::Histogram<u64>,
+    latency_us: &Histogram<u64>,
     stats: &SubmitStats,
 ) -> CommandOutput {
     let accepted = stats.accepted;
@@ -242,9 +232,9 @@ fn report(
             "through": if args.follower { "follower" } else { "leader" },
             "accepted": accepted,
             "rate": rate,
-            "p50_ms": quantile(0.5) as f64 / 1000.0,
-            "p99_ms": quantile(0.99) as f64 / 1000.0,
-            "max_ms": latency_us.max() as f64 / 1000.0,
+            "p50_ms": to_millis(quantile(0.5)),
+            "p99_ms": to_millis(quantile(0.99)),
+            "max_ms": to_millis(latency_us.max()),
             "masters": stats.masters,
             "cpu_ms_per_submission": masters_ms,
             "client_cpu_ms_per_submission": client_ms,
@@ -258,35 +248,28 @@ fn report(
 pub(super) async fn cancel_bench_jobs(
     client: &Client,
     user: &str,
-    id_range: (u64, u64),
+    job_ids: JobIdRange,
 ) -> Result<(), CliError> {
     let mut filter = JobFilter {
         user: Some(user.to_owned()),
-        limit: berth_types::MAX_PAGE_SIZE,
+        limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
     loop {
         let (page, next) = client.list(&filter).await?;
-        let bench_jobs = page
+        let bench_jobs: Vec<JobId> = page
             .iter()
-            .filter(|j| (id_range.0..=id_range.1).contains(&j.id.0));
-        let bench_jobs: Vec<JobId> = bench_jobs
-            .filter(|j| j.spec.labels.contains_key(load::BENCH_LABEL))
-            .map(|j| j.id)
+            .filter(|job| (job_ids.first..=job_ids.last).contains(&job.id.0))
+            .filter(|job| job.spec.labels.contains_key(load::BENCH_LABEL))
+            .map(|job| job.id)
             .collect();
         // Concurrent calls share log entries and flushes.
-        for ids in bench_jobs.chunks(256) {
-            futures_util::future::try_join_all(ids.iter().map(|id| client.cancel(*id, user)))
-                .await?;
+        for ids in bench_jobs.chunks(CANCEL_CONCURRENCY) {
+            try_join_all(ids.iter().map(|id| client.cancel(*id, user))).await?;
         }
         if next.is_none() {
             return Ok(());
         }
         filter.page_token = next;
     }
-}
-
-/// Returns the memory growth per job, for the JSON output.
-pub(super) fn bytes_per_job(bytes: u64, before: u64, jobs: u64) -> Value {
-    json!(bytes.saturating_sub(before) / jobs.max(1))
 }

@@ -1,15 +1,14 @@
 //! The cluster under benchmark: an existing one, or a temporary one.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_client::Client;
-use berth_client::address::ClusterAddress;
 use berth_client::local_cluster::LocalClusterFile;
 
 use crate::context::CommandContext;
 use crate::failure::CliError;
-use crate::local::cluster::{self, LocalClusterSpec};
+use crate::local::cluster::{self, LocalClusterSpec, TaskHandling};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,7 +30,7 @@ impl BenchTarget {
         context: &CommandContext,
         plan: &LocalClusterSpec,
     ) -> Result<Self, CliError> {
-        let address: ClusterAddress = context.address()?;
+        let address = context.address()?;
         if !address.is_default {
             return Ok(Self {
                 masters: address.masters,
@@ -42,16 +41,11 @@ impl BenchTarget {
             });
         }
         let scratch = tempfile::Builder::new().prefix("berth-bench-").tempdir()?;
-        let dir = scratch.path().to_path_buf();
-        let guard = TempClusterGuard {
-            dir: dir.clone(),
-            _scratch: scratch,
-        };
-        let mut started = cluster::start(&dir, plan)?;
+        let guard = TempClusterGuard { scratch };
+        let mut started = cluster::start(guard.scratch.path(), plan)?;
         started.wait_ready(READY_TIMEOUT).await?;
-        let masters = started.cluster.masters.iter();
         Ok(Self {
-            masters: masters.map(|m| m.address.clone()).collect(),
+            masters: started.master_addresses(),
             dir: Some(started.dir.clone()),
             tls_dir: None,
             is_temporary: true,
@@ -68,19 +62,15 @@ impl BenchTarget {
 }
 
 struct TempClusterGuard {
-    dir: PathBuf,
-    _scratch: tempfile::TempDir,
+    scratch: tempfile::TempDir,
 }
 
 impl Drop for TempClusterGuard {
     fn drop(&mut self) {
-        stop_quietly(&self.dir);
-    }
-}
-
-/// Stops the cluster. Errors are ignored, because `drop` cannot report them.
-fn stop_quietly(dir: &Path) {
-    if LocalClusterFile::exists(dir) {
-        let _ = cluster::stop(dir, false);
+        let dir = self.scratch.path();
+        if LocalClusterFile::exists(dir) {
+            // Errors are ignored, because `drop` cannot report them.
+            let _ = cluster::stop(dir, TaskHandling::Stop);
+        }
     }
 }

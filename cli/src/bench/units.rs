@@ -3,8 +3,12 @@
 /// The unit of CPU times in `/proc/PID/stat`. It is the same on every Linux that Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+pub(super) fn to_millis(us: u64) -> f64 {
+    us as f64 / 1000.0
+}
+
 pub(super) fn millis_text(us: u64) -> String {
-    format!("{:.2} ms", us as f64 / 1000.0)
+    format!("{:.2} ms", to_millis(us))
 }
 
 /// Returns the CPU milliseconds per operation, or `None` if the CPU time is unknown or there were no operations.

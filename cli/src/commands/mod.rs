@@ -1,6 +1,7 @@
 //! The implementations of all commands. Each returns an exit code or an error.
 
 mod admin;
+mod batch;
 mod in_task;
 mod jobs;
 mod local;

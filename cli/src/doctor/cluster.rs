@@ -7,6 +7,7 @@ use berth_types::node::CERTIFICATE_EXPIRED;
 use berth_types::{HealthStage, HealthView, IsolationKind, NodeState, NodeView};
 
 use crate::local::gpus::has_declared_gpus;
+use crate::show::node::refuses_native_jobs;
 
 /// NTP keeps clocks far closer than this.
 pub(super) const MAX_CLOCK_SKEW_MS: u64 = 2_000;
@@ -18,45 +19,28 @@ pub(super) fn check_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosi
         let address = &master.info.address;
         if !master.reachable {
             let fix = format!("start berth-scheduler there, or `berth masters replace {id}`");
-            findings.push(Diagnosis::new(
-                "masters",
-                Failed,
-                format!("master {id} at {address} does not answer"),
-                fix,
-            ));
+            let finding = format!("master {id} at {address} does not answer");
+            findings.push(Diagnosis::new("masters", Failed, finding, fix));
         }
         if master.is_disk_full {
             let finding = format!("the disk of master {id} is full, so it writes nothing");
             let fix = "free space there, but delete nothing in its data directory";
             findings.push(Diagnosis::new("masters", Failed, finding, fix));
         }
-        if let Some(ms) = master
-            .clock_ahead_ms
-            .map(i64::unsigned_abs)
-            .filter(|ms| *ms > MAX_CLOCK_SKEW_MS)
-        {
-            let finding = format!("master {id} is {} s off the other masters", ms / 1_000);
-            findings.push(Diagnosis::new(
-                "clock",
-                Failed,
-                finding,
-                "run chrony or systemd-timesyncd there",
-            ));
+        let skew_ms = master.clock_ahead_ms.map_or(0, i64::unsigned_abs);
+        if skew_ms > MAX_CLOCK_SKEW_MS {
+            let finding = format!("master {id} is {} s off the other masters", skew_ms / 1_000);
+            let fix = "run chrony or systemd-timesyncd there";
+            findings.push(Diagnosis::new("clock", Failed, finding, fix));
         }
     }
     if !alarm.is_empty() {
-        findings.push(Diagnosis::new(
-            "masters",
-            Failed,
-            alarm,
-            "see docs/operate/troubleshooting.md",
-        ));
+        let fix = "see docs/operate/troubleshooting.md";
+        findings.push(Diagnosis::new("masters", Failed, alarm, fix));
     }
     if findings.is_empty() {
-        findings.push(Diagnosis::ok(
-            "masters",
-            format!("{0} of {0} answer", masters.len()),
-        ));
+        let finding = format!("{0} of {0} answer", masters.len());
+        findings.push(Diagnosis::ok("masters", finding));
     }
     findings
 }
@@ -70,7 +54,7 @@ pub(super) fn isolates_gpus(node: &NodeView) -> bool {
 }
 
 pub(super) fn check_only_pods(node: &NodeView) -> Option<Diagnosis> {
-    let fix = if crate::show::node::refuses_native_jobs(node) {
+    let fix = if refuses_native_jobs(node) {
         "run its agent on the host, without `only_pods`, to run other jobs too"
     } else if node.spec.admission.only_pods {
         "use a DRA driver instead of the device plugin to run other jobs too"
@@ -93,40 +77,34 @@ pub(super) fn check_node(node: &NodeView) -> Vec<Diagnosis> {
             "`systemctl status berth-agent` there; its log says why it does not reach the masters";
         return vec![Diagnosis::new("agent", Failed, "not connected", fix)];
     }
-    let mut findings = Vec::from_iter(check_only_pods(node));
+
+    let mut findings = Vec::new();
+    if let Some(finding) = check_only_pods(node) {
+        findings.push(finding);
+    }
     if !accepts_jobs(node) {
         let fix = format!(
             "`berth node {name}` says more; `berth undrain {name}` ends an operator's drain"
         );
-        let reason = Some(&**reason).filter(|reason| !reason.is_empty());
-        let finding = format!(
-            "the node takes no jobs: {}",
-            reason.unwrap_or("it is drained")
-        );
+        let cause = if reason.is_empty() {
+            "it is drained"
+        } else {
+            reason
+        };
+        let finding = format!("the node takes no jobs: {cause}");
         findings.push(Diagnosis::new("agent", Failed, finding, fix));
     }
-    findings.extend(
-        node.health
-            .iter()
-            .filter_map(|health| check_health(health, name)),
-    );
+    let health_reports = node.health.iter();
+    findings.extend(health_reports.filter_map(|health| check_health(health, name)));
     if node.isolation.kind != IsolationKind::Cgroup {
+        let finding = format!("tasks run without a cgroup ({})", node.isolation.note);
         let fix = "run the agent by its systemd unit, or set `isolation.cgroup`";
-        findings.push(Diagnosis::new(
-            "control groups",
-            Warning,
-            format!("tasks run without a cgroup ({})", node.isolation.note),
-            fix,
-        ));
+        findings.push(Diagnosis::new("control groups", Warning, finding, fix));
     }
     if has_declared_gpus(node) {
+        let finding = "its GPUs are declared or simulated, so there is no NVML telemetry";
         let fix = "set gpus = \"auto\" on nodes with NVIDIA's or AMD's driver";
-        findings.push(Diagnosis::new(
-            "driver",
-            Warning,
-            "its GPUs are declared or simulated, so there is no NVML telemetry",
-            fix,
-        ));
+        findings.push(Diagnosis::new("driver", Warning, finding, fix));
     } else if node.spec.gpus.len() > 1 && !isolates_gpus(node) {
         let finding =
             "a job can open the GPUs of others; only CUDA_VISIBLE_DEVICES keeps it to its own";
@@ -159,18 +137,17 @@ fn check_health(health: &HealthView, name: &str) -> Option<Diagnosis> {
 
 /// Suggests a fix for an out-of-service GPU, based on the text of its latest evidence.
 fn gpu_fix(evidence: &str, name: &str, gpu: u16) -> String {
-    match evidence {
-        _ if evidence.contains("MIG") => "create instances with `nvidia-smi mig -cgi PROFILE -C`, or turn MIG off: `nvidia-smi -i N -mig 0`".to_owned(),
-        _ if evidence.contains("version mismatch") => {
-            format!("load the upgraded kernel module: `berth node reboot {name}`")
-        }
-        _ if evidence.contains("compute mode") => "`nvidia-smi -i N -c DEFAULT`".to_owned(),
-        _ if evidence.contains("its memory") || evidence.contains("occupied") => {
-            "stop the process that holds its memory; the GPU returns by itself".to_owned()
-        }
-        _ if evidence.contains("does not answer") => {
-            "`berth doctor --local` there looks at the driver".to_owned()
-        }
-        _ => format!("reset or replace it, then `berth node return {name} --gpu {gpu}`"),
+    if evidence.contains("MIG") {
+        "create instances with `nvidia-smi mig -cgi PROFILE -C`, or turn MIG off: `nvidia-smi -i N -mig 0`".to_owned()
+    } else if evidence.contains("version mismatch") {
+        format!("load the upgraded kernel module: `berth node reboot {name}`")
+    } else if evidence.contains("compute mode") {
+        "`nvidia-smi -i N -c DEFAULT`".to_owned()
+    } else if evidence.contains("its memory") || evidence.contains("occupied") {
+        "stop the process that holds its memory; the GPU returns by itself".to_owned()
+    } else if evidence.contains("does not answer") {
+        "`berth doctor --local` there looks at the driver".to_owned()
+    } else {
+        format!("reset or replace it, then `berth node return {name} --gpu {gpu}`")
     }
 }

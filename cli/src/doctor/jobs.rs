@@ -24,6 +24,9 @@ const JOB_TIME_LIMIT: &str = "45s";
 const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 /// The all-reduce's exit codes if Python, or a suitable PyTorch, is missing.
 const NO_TORCH_EXIT_CODES: [i32; 2] = [127, 77];
+/// The name of the check that any job runs on a node.
+const JOB_CHECK: &str = "a job";
+const GPU_CHECK: &str = "GPUs of a job";
 const NCCL_FIX: &str =
     "submit such a job with env.NCCL_DEBUG=INFO: see docs/operate/troubleshooting.md";
 
@@ -39,23 +42,9 @@ fn has_real_gpus(node: &NodeView) -> bool {
 
 impl TestJobRunner<'_> {
     pub(super) async fn run(&self, nodes: &[NodeView]) -> LocatedFindings {
-        let per_node = nodes.iter().map(async |node| {
-            let mut findings = self.check_from_inside(node).await;
-            // Skip the other checks if no job runs on the node at all.
-            if findings.iter().any(|finding| finding.check == "a job") {
-                return with_location(&node.spec.name, findings);
-            }
-            if has_real_gpus(node) {
-                findings.push(self.check_gpu_isolation(node).await);
-            }
-            if has_real_gpus(node) && node.spec.gpus.len() > 1 {
-                findings.push(
-                    self.all_reduce("all-reduce within the node", &[node], 2)
-                        .await,
-                );
-            }
-            with_location(&node.spec.name, findings)
-        });
+        let per_node = nodes
+            .iter()
+            .map(async |node| with_location(&node.spec.name, self.check_node(node).await));
         let mut findings = join_all(per_node).await.concat();
         let mut participants: Vec<&NodeView> =
             nodes.iter().filter(|node| has_real_gpus(node)).collect();
@@ -63,12 +52,22 @@ impl TestJobRunner<'_> {
             participants = nodes.iter().collect();
         }
         if participants.len() > 1 {
-            findings.extend(with_location(
-                CLUSTER,
-                [self
-                    .all_reduce("all-reduce across nodes", &participants, 1)
-                    .await],
-            ));
+            let check = "all-reduce across nodes";
+            let finding = self.all_reduce(check, &participants, 1).await;
+            findings.push((CLUSTER.to_owned(), finding));
+        }
+        findings
+    }
+
+    async fn check_node(&self, node: &NodeView) -> Vec<Diagnosis> {
+        let mut findings = self.check_from_inside(node).await;
+        let runs_jobs = findings.iter().all(|finding| finding.check != JOB_CHECK);
+        if runs_jobs && has_real_gpus(node) {
+            findings.push(self.check_gpu_isolation(node).await);
+            if node.spec.gpus.len() > 1 {
+                let check = "all-reduce within the node";
+                findings.push(self.all_reduce(check, &[node], 2).await);
+            }
         }
         findings
     }
@@ -76,34 +75,33 @@ impl TestJobRunner<'_> {
     /// Runs a job that must start immediately. If it does not complete, returns the finding for `check`.
     async fn run_job(&self, check: &str, mut keys: Value, fix: &str) -> Result<JobView, Diagnosis> {
         let untested = |reason: String, fix| Diagnosis::new(check, Untested, reason, fix);
-        let defaults = json!({ "name": "doctor", "user": self.user, "start_now": true, "time_limit": JOB_TIME_LIMIT, "grace": "1s", "cpus": 1 });
-        for (key, value) in defaults.as_object().into_iter().flatten() {
-            keys[key] = value.clone();
-        }
+        keys["name"] = json!("doctor");
+        keys["user"] = json!(self.user);
+        keys["start_now"] = json!(true);
+        keys["time_limit"] = json!(JOB_TIME_LIMIT);
+        keys["grace"] = json!("1s");
+        keys["cpus"] = json!(1);
         keys["restart"] = json!({ "max_restarts": 0 });
         if let Some(queue) = &self.args.queue {
             keys["queue"] = queue.as_str().into();
         }
         let spec = spec_from_keys(keys)
             .map_err(|error| untested(error.to_string(), "look at --image and --queue"))?;
+
         let refused = |error: Error| {
-            untested(
-                format!("the job was refused: {error}"),
-                fix_for_refusal(&error),
-            )
+            let reason = format!("the job was refused: {error}");
+            untested(reason, fix_for_refusal(&error))
         };
         let (id, _) = self.client.submit_new(&spec).await.map_err(refused)?;
         let ended = follow_to_end(self.client, id, None::<&mut Vec<u8>>, OutputRanks::First);
         let Ok(Ok(job)) = tokio::time::timeout(JOB_TIMEOUT, ended).await else {
             // If cancelling fails, the time limit ends the job.
             let _ = self.client.cancel(id, &self.user).await;
-            return Err(Diagnosis::new(
-                check,
-                Failed,
-                format!("job {id} did not end"),
-                format!("`berth job {id}` says where it was"),
-            ));
+            let finding = format!("job {id} did not end");
+            let fix = format!("`berth job {id}` says where it was");
+            return Err(Diagnosis::new(check, Failed, finding, fix));
         };
+
         let last_line = root_cause::find(self.client, &job, None)
             .await
             .and_then(|cause| cause.lines.last().cloned());
@@ -122,12 +120,10 @@ impl TestJobRunner<'_> {
                     "activate an environment that the nodes have, or name an --image",
                 ))
             }
-            _ => Err(Diagnosis::new(
-                check,
-                Failed,
-                format!("job {id}: {}{last_line}", job.reason_text),
-                fix,
-            )),
+            _ => {
+                let finding = format!("job {id}: {}{last_line}", job.reason_text);
+                Err(Diagnosis::new(check, Failed, finding, fix))
+            }
         }
     }
 
@@ -153,52 +149,45 @@ impl TestJobRunner<'_> {
         let command = format!("berth-agent doctor{offered} && date +%s");
         let keys = json!({ "command": command, "nodes": [node.spec.name] });
         let fix = "your account must exist there (docs/operate/accounts.md), and its agent must be of this version";
-        let job = match self.run_job("a job", keys, fix).await {
+        let job = match self.run_job(JOB_CHECK, keys, fix).await {
             Ok(job) => job,
             // Refusing root's jobs is not a fault of the node.
             Err(refused) if refused.finding.contains("is root, which runs no tasks") => {
                 let finding = "root runs no jobs there";
                 let fix = "run `berth doctor` without sudo";
-                return vec![Diagnosis::new("a job", Untested, finding, fix)];
+                return vec![Diagnosis::new(JOB_CHECK, Untested, finding, fix)];
             }
             Err(finding) => return vec![finding],
         };
+
         let output = self.output(&job).await;
         let mut findings = parse_diagnoses(&output);
         let now_s = String::from_utf8_lossy(&output)
             .lines()
             .last()
             .and_then(|line| line.parse::<u64>().ok());
-        match now_s {
-            Some(now_s) => findings.extend(check_clock(
-                now_s * 1_000,
-                job.submitted_ms,
-                job.ended_ms.unwrap_or(u64::MAX),
-            )),
-            None => findings.push(Diagnosis::new(
-                "a job",
-                Failed,
-                "its output cannot be read",
-                "look into the agent's log",
-            )),
+        let Some(now_s) = now_s else {
+            let finding = "its output cannot be read";
+            let fix = "look into the agent's log";
+            findings.push(Diagnosis::new(JOB_CHECK, Failed, finding, fix));
+            return findings;
+        };
+        let ended_ms = job.ended_ms.unwrap_or(u64::MAX);
+        if let Some(skew) = check_clock(now_s * 1_000, job.submitted_ms, ended_ms) {
+            findings.push(skew);
         }
         findings
     }
 
     async fn check_gpu_isolation(&self, node: &NodeView) -> Diagnosis {
         let keys = json!({ "command": ["berth-agent", "doctor", "--gpus"], "nodes": [node.spec.name], "gpus": 1 });
-        match self
-            .run_job(
-                "GPUs of a job",
-                keys,
-                "`berth node NAME` shows how its GPUs are doing",
-            )
-            .await
-        {
-            Ok(job) => judge_gpu_isolation(
-                &serde_json::from_slice(&self.output(&job).await).unwrap_or_default(),
-                isolates_gpus(node),
-            ),
+        let fix = "`berth node NAME` shows how its GPUs are doing";
+        match self.run_job(GPU_CHECK, keys, fix).await {
+            Ok(job) => {
+                let visible: GpuProbeCounts =
+                    serde_json::from_slice(&self.output(&job).await).unwrap_or_default();
+                judge_gpu_isolation(&visible, isolates_gpus(node))
+            }
             Err(finding) => finding,
         }
     }
@@ -213,7 +202,7 @@ impl TestJobRunner<'_> {
             "nodes": Vec::from_iter(nodes.iter().map(|node| &node.spec.name)),
             "workers": workers,
             "workers_per_node": per_node,
-            "gpus": u8::from(on_gpus),
+            "gpus": if on_gpus { 1 } else { 0 },
         });
         if let Some(image) = &self.args.image {
             keys["image"] = image.as_str().into();
@@ -233,9 +222,9 @@ impl TestJobRunner<'_> {
 /// Reports skew if the node's reading `now_ms`, in whole seconds, is too far outside `from_ms..=to_ms` on the masters'
 /// clock.
 fn check_clock(now_ms: u64, from_ms: u64, to_ms: u64) -> Option<Diagnosis> {
-    let skew_ms = now_ms
-        .saturating_sub(to_ms)
-        .max(from_ms.saturating_sub(now_ms + 1_000));
+    let ahead_ms = now_ms.saturating_sub(to_ms);
+    let behind_ms = from_ms.saturating_sub(now_ms + 1_000);
+    let skew_ms = ahead_ms.max(behind_ms);
     (skew_ms > MAX_CLOCK_SKEW_MS).then(|| {
         let finding = format!("it is at least {} s off the masters'", skew_ms / 1_000);
         Diagnosis::new("clock", Failed, finding, "run chrony or systemd-timesyncd")
@@ -244,7 +233,7 @@ fn check_clock(now_ms: u64, from_ms: u64, to_ms: u64) -> Option<Diagnosis> {
 
 /// Evaluates which GPUs a one-GPU job could see and open.
 fn judge_gpu_isolation(visible: &GpuProbeCounts, is_isolated: bool) -> Diagnosis {
-    let fault = |finding: String, fix| Diagnosis::new("GPUs of a job", Failed, finding, fix);
+    let fault = |finding: String, fix| Diagnosis::new(GPU_CHECK, Failed, finding, fix);
     let GpuProbeCounts {
         listed,
         without_handle: silent,
@@ -271,9 +260,9 @@ fn judge_gpu_isolation(visible: &GpuProbeCounts, is_isolated: bool) -> Diagnosis
             "restart the keeper once the node is idle: `berth-agent keeper-stop`",
         ),
         None if is_isolated => {
-            Diagnosis::ok("GPUs of a job", "a job with one GPU can open only that GPU")
+            Diagnosis::ok(GPU_CHECK, "a job with one GPU can open only that GPU")
         }
-        None => Diagnosis::ok("GPUs of a job", "a job with one GPU can use the driver"),
+        None => Diagnosis::ok(GPU_CHECK, "a job with one GPU can use the driver"),
     }
 }
 
@@ -305,16 +294,14 @@ mod tests {
     fn clock_skew_is_measured_beyond_the_job_duration() {
         assert_eq!(check_clock(100_000, 100_900, 105_000), None);
         for now_ms in [90_000, 120_000] {
-            assert_eq!(
-                check_clock(now_ms, 100_900, 105_000).unwrap().verdict,
-                Failed
-            );
+            let skew = check_clock(now_ms, 100_900, 105_000).unwrap();
+            assert_eq!(skew.verdict, Failed);
         }
     }
 
     #[test]
     fn gpu_isolation_verdict_follows_visible_gpus() {
-        for ((listed, silent, open), is_isolated, verdict) in [
+        for ((listed, without_handle, open), is_isolated, verdict) in [
             ((1, 0, 1), true, DiagnosisStatus::Ok),
             ((8, 0, 8), false, DiagnosisStatus::Ok),
             ((8, 7, 1), true, Failed),
@@ -324,15 +311,12 @@ mod tests {
             let visible = GpuProbeCounts {
                 on_bus: 8,
                 listed,
-                without_handle: silent,
+                without_handle,
                 open,
                 failure: None,
             };
-            assert_eq!(
-                judge_gpu_isolation(&visible, is_isolated).verdict,
-                verdict,
-                "{visible:?}"
-            );
+            let finding = judge_gpu_isolation(&visible, is_isolated);
+            assert_eq!(finding.verdict, verdict, "{visible:?}");
         }
     }
 }

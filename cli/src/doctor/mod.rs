@@ -9,11 +9,11 @@ mod jobs;
 use std::process::Command;
 
 use berth_api::diagnosis::{Diagnosis, DiagnosisStatus};
-use berth_types::hostlist;
-use serde_json::{Value, json};
+use berth_types::{NodeView, hostlist};
+use serde_json::json;
 
 use crate::args::DoctorArgs;
-use crate::console::printable;
+use crate::console::{note, printable};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult, exit};
 use crate::local::daemons::AGENT;
@@ -29,10 +29,7 @@ const CLUSTER: &str = "cluster";
 /// Findings, each with its location: a node or the cluster.
 type LocatedFindings = Vec<(String, Diagnosis)>;
 
-fn with_location(
-    location: &str,
-    diagnoses: impl IntoIterator<Item = Diagnosis>,
-) -> LocatedFindings {
+fn with_location(location: &str, diagnoses: Vec<Diagnosis>) -> LocatedFindings {
     diagnoses
         .into_iter()
         .map(|diagnosis| (location.to_owned(), diagnosis))
@@ -41,8 +38,8 @@ fn with_location(
 
 /// Parses the JSON lines that `berth-agent doctor` prints.
 fn parse_diagnoses(output: &[u8]) -> Vec<Diagnosis> {
-    let lines = output.split(|byte| *byte == b'\n');
-    lines
+    output
+        .split(|byte| *byte == b'\n')
         .filter_map(|line| serde_json::from_slice(line).ok())
         .collect()
 }
@@ -76,18 +73,31 @@ fn run_agent_doctor(options: &[&str]) -> Result<Vec<u8>, CliError> {
     let program = find_binary(AGENT)?;
     let output = Command::new(&program).arg("doctor").args(options).output();
     let output = output.map_err(|e| CliError::file(&program, e))?;
-    if output.status.success() {
-        Ok(output.stdout)
-    } else {
-        Err(CliError::local(
-            format!(
-                "{} doctor: {}",
-                program.display(),
-                String::from_utf8_lossy(&output.stderr).trim()
-            ),
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(CliError::local(
+            format!("{} doctor: {}", program.display(), stderr.trim()),
             "upgrade it to the version of `berth`",
-        ))
+        ));
     }
+    Ok(output.stdout)
+}
+
+/// Expands the host lists, and checks that each name belongs to a node.
+fn selected_names(lists: &[String], nodes: &[NodeView]) -> Result<Vec<String>, CliError> {
+    let mut selected: Vec<String> = Vec::new();
+    for text in lists {
+        let names = hostlist::unfold(text, MAX_HOSTLIST_NODES)
+            .map_err(|reason| CliError::usage(format!("`{text}`: {reason}"), "such as n[1-3]"))?;
+        selected.extend(names);
+    }
+    for name in &selected {
+        if nodes.iter().all(|node| node.spec.name != *name) {
+            let message = format!("no node is called `{name}`");
+            return Err(CliError::usage(message, "`berth nodes` lists them"));
+        }
+    }
+    Ok(selected)
 }
 
 async fn check_cluster(
@@ -96,59 +106,30 @@ async fn check_cluster(
 ) -> Result<LocatedFindings, CliError> {
     let client = context.client()?;
     let status = client.status().await.inspect_err(|_| {
-        crate::console::note("`berth doctor --local` looks at this machine without a cluster");
+        note("`berth doctor --local` looks at this machine without a cluster");
     })?;
-    let mut findings = with_location(
-        CLUSTER,
-        cluster::check_masters(&client.masters().await?, &status.alarm),
-    );
+    let masters = client.masters().await?;
+    let mut findings = with_location(CLUSTER, cluster::check_masters(&masters, &status.alarm));
+
     let mut nodes = client.nodes().await?;
-    let mut selected = Vec::new();
-    for text in &args.nodes {
-        let names = hostlist::unfold(text, MAX_HOSTLIST_NODES)
-            .map_err(|reason| CliError::usage(format!("`{text}`: {reason}"), "such as n[1-3]"))?;
-        selected.extend(names);
-    }
-    if let Some(name) = selected
-        .iter()
-        .find(|name| nodes.iter().all(|node| node.spec.name != **name))
-    {
-        return Err(CliError::usage(
-            format!("no node is called `{name}`"),
-            "`berth nodes` lists them",
-        ));
-    }
+    let selected = selected_names(&args.nodes, &nodes)?;
     nodes.retain(|node| selected.is_empty() || selected.contains(&node.spec.name));
     if nodes.is_empty() {
         let fix = "start berth-agent on one, and read its log";
-        findings.extend(with_location(
-            CLUSTER,
-            [Diagnosis::new(
-                "nodes",
-                DiagnosisStatus::Failed,
-                "none has joined",
-                fix,
-            )],
-        ));
+        let diagnosis = Diagnosis::new("nodes", DiagnosisStatus::Failed, "none has joined", fix);
+        findings.push((CLUSTER.to_owned(), diagnosis));
     }
     for node in &nodes {
         findings.extend(with_location(&node.spec.name, cluster::check_node(node)));
     }
+
     nodes.retain(|node| cluster::accepts_jobs(node) && cluster::check_only_pods(node).is_none());
     if selected.is_empty() && nodes.len() > DEFAULT_TESTED_NODES {
-        let finding = format!(
-            "{} more nodes got no test job",
-            nodes.len() - DEFAULT_TESTED_NODES
-        );
-        findings.extend(with_location(
-            CLUSTER,
-            [Diagnosis::new(
-                "jobs",
-                DiagnosisStatus::Untested,
-                finding,
-                "name those nodes as arguments of `berth doctor`",
-            )],
-        ));
+        let untested = nodes.len() - DEFAULT_TESTED_NODES;
+        let finding = format!("{untested} more nodes got no test job");
+        let fix = "name those nodes as arguments of `berth doctor`";
+        let diagnosis = Diagnosis::new("jobs", DiagnosisStatus::Untested, finding, fix);
+        findings.push((CLUSTER.to_owned(), diagnosis));
         nodes.truncate(DEFAULT_TESTED_NODES);
     }
     let runner = jobs::TestJobRunner {
@@ -170,28 +151,36 @@ fn render(findings: &LocatedFindings) -> CommandOutput {
         }
     }
     groups.sort_by_key(|(diagnosis, _)| diagnosis.verdict);
+
     let mut text = String::new();
     for (diagnosis, locations) in groups {
         let verdict = diagnosis.verdict.name();
         let locations = hostlist::fold(locations);
         // The JSON keeps the check's released name.
         let check = diagnosis.check.replace("control groups", "cgroups");
-        text += &printable(&format!(
-            "{verdict:9} {locations}: {check}: {}",
-            diagnosis.finding
-        ));
+        let finding = &diagnosis.finding;
+        text += &printable(&format!("{verdict:9} {locations}: {check}: {finding}"));
         if !diagnosis.fix.is_empty() {
             text += &format!("\n{:9} fix: {}", "", printable(&diagnosis.fix));
         }
         text.push('\n');
     }
-    let value = |(location, diagnosis): &(String, Diagnosis)| json!({ "where": location, "check": diagnosis.check, "verdict": diagnosis.verdict, "finding": diagnosis.finding, "cure": diagnosis.fix });
+
+    let values = findings.iter().map(|(location, diagnosis)| {
+        json!({
+            "where": location,
+            "check": diagnosis.check,
+            "verdict": diagnosis.verdict,
+            "finding": diagnosis.finding,
+            "cure": diagnosis.fix,
+        })
+    });
     let faults = findings
         .iter()
         .filter(|(_, diagnosis)| diagnosis.verdict == DiagnosisStatus::Failed);
     CommandOutput {
         text,
-        json: json!({ "findings": findings.iter().map(value).collect::<Vec<Value>>() }),
+        json: json!({ "findings": Vec::from_iter(values) }),
         names: faults.map(|(location, _)| location.clone()).collect(),
     }
 }

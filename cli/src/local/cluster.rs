@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_client::local_cluster::{AgentEntry, LocalClusterFile, MasterEntry};
-
 use berth_types::{NodeState, NodeView};
 
 use super::daemons::{
@@ -17,13 +16,15 @@ use super::daemons::{
 };
 use super::gateway;
 use super::layout::{self, DaemonPaths};
-use super::process::{ProcessId, spawn};
+use super::process::{ProcessId, spawn_daemon};
 use crate::failure::CliError;
 
 /// The time between SIGTERM and SIGKILL for a daemon.
 const DAEMON_GRACE: Duration = Duration::from_secs(5);
 /// How long a keeper may take to stop its tasks.
 const KEEPER_GRACE: Duration = Duration::from_secs(20);
+const READY_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The number of log lines shown when a daemon exits unexpectedly.
 const LOG_TAIL_LINES: usize = 8;
 
@@ -42,6 +43,21 @@ pub(crate) struct LocalClusterSpec {
     pub(crate) invited: Option<Vec<String>>,
     /// Master settings as (table, key, value). Also applied to an existing cluster.
     pub(crate) settings: Vec<(&'static str, &'static str, toml::Value)>,
+}
+
+impl Default for LocalClusterSpec {
+    fn default() -> Self {
+        Self {
+            masters: 1,
+            first_port: 0,
+            agents: 1,
+            name_by_address: false,
+            master: LocalMasterSettings::default(),
+            agent: LocalAgentSettings::default(),
+            invited: None,
+            settings: Vec::new(),
+        }
+    }
 }
 
 /// A local cluster whose daemons this process has started.
@@ -69,30 +85,15 @@ pub(crate) fn start(dir: &Path, spec: &LocalClusterSpec) -> Result<RunningCluste
     };
     daemons::upgrade_configs(&dir, &cluster, spec.invited.as_deref())?;
     daemons::set_master_keys(&dir, &cluster, &spec.settings)?;
+
     let mut started = RunningCluster {
-        dir: dir.clone(),
-        cluster: cluster.clone(),
+        dir,
+        cluster,
         gateway: String::new(),
         children: Vec::new(),
     };
-    let result = (|| {
-        for master in &cluster.masters {
-            let paths = layout::master(&dir, master.id);
-            started.launch(format!("master {}", master.id), paths, &binaries.scheduler)?;
-        }
-        for agent in &cluster.agents {
-            let paths = layout::agent(&dir, &agent.name);
-            started.launch(format!("agent {}", agent.name), paths, &binaries.agent)?;
-        }
-        let (url, child) = gateway::start(&dir)?;
-        started.gateway = url;
-        started
-            .children
-            .push(("the gateway".to_owned(), gateway::paths(&dir), child));
-        Ok(())
-    })();
-    if let Err(error) = result {
-        stop(&dir, false)?;
+    if let Err(error) = started.launch_all(&binaries) {
+        stop(&started.dir, TaskHandling::Stop)?;
         return Err(error);
     }
     Ok(started)
@@ -117,6 +118,7 @@ fn write_configs(dir: &Path, spec: &LocalClusterSpec) -> Result<LocalClusterFile
             },
         })
         .collect();
+
     let mut settings = spec.master.clone();
     settings
         .policy
@@ -155,20 +157,16 @@ fn free_ports(count: usize, first: u16) -> Result<Vec<u16>, CliError> {
 
 fn ensure_stopped(dir: &Path) -> Result<(), CliError> {
     let running = running_daemons(dir)?;
-    match running.first() {
-        None => Ok(()),
-        Some((name, id)) => Err(CliError::local(
-            format!(
-                "{name} of the cluster in {} runs already, as process {}",
-                dir.display(),
-                id.pid
-            ),
-            format!(
-                "end it with `berth down --dir {}`, or start a master that died again with `berth masters replace ID`",
-                dir.display()
-            ),
-        )),
-    }
+    let Some((name, ProcessId { pid, .. })) = running.first() else {
+        return Ok(());
+    };
+    let dir = dir.display();
+    Err(CliError::local(
+        format!("{name} of the cluster in {dir} runs already, as process {pid}"),
+        format!(
+            "end it with `berth down --dir {dir}`, or start a master that died again with `berth masters replace ID`"
+        ),
+    ))
 }
 
 /// Lists the cluster's running masters and agents, according to their pid files.
@@ -182,8 +180,8 @@ pub(crate) fn running_daemons(dir: &Path) -> Result<Vec<(String, ProcessId)>, Cl
         .agents
         .iter()
         .map(|a| (format!("agent {}", a.name), layout::agent(dir, &a.name)));
-    let entries = masters.chain(agents);
-    Ok(entries
+    Ok(masters
+        .chain(agents)
         .filter_map(|(name, paths)| Some((name, ProcessId::load(&paths.pid())?)))
         .filter(|(_, id)| id.is_alive())
         .collect())
@@ -202,10 +200,27 @@ pub(crate) fn master_processes(dir: &Path) -> Vec<(u64, ProcessId)> {
 }
 
 impl RunningCluster {
-    fn launch(&mut self, name: String, paths: DaemonPaths, program: &Path) -> Result<(), CliError> {
-        let child = launch(&paths, program)?;
-        self.children.push((name, paths, child));
+    fn launch_all(&mut self, binaries: &DaemonBinaries) -> Result<(), CliError> {
+        for MasterEntry { id, .. } in &self.cluster.masters {
+            let paths = layout::master(&self.dir, *id);
+            let child = launch(&paths, &binaries.scheduler)?;
+            self.children.push((format!("master {id}"), paths, child));
+        }
+        for AgentEntry { name } in &self.cluster.agents {
+            let paths = layout::agent(&self.dir, name);
+            let child = launch(&paths, &binaries.agent)?;
+            self.children.push((format!("agent {name}"), paths, child));
+        }
+        let paths = gateway::paths(&self.dir);
+        let (url, child) = gateway::start(&self.dir)?;
+        self.gateway = url;
+        self.children.push(("the gateway".to_owned(), paths, child));
         Ok(())
+    }
+
+    pub(crate) fn master_addresses(&self) -> Vec<String> {
+        let masters = self.cluster.masters.iter();
+        masters.map(|master| master.address.clone()).collect()
     }
 
     /// Waits until a leader answers and every agent has registered, and returns the nodes.
@@ -213,8 +228,7 @@ impl RunningCluster {
         &mut self,
         timeout: Duration,
     ) -> Result<Vec<NodeView>, CliError> {
-        let addresses = self.cluster.masters.iter().map(|m| m.address.clone());
-        let client = Client::new(addresses.collect(), Duration::from_secs(2));
+        let client = Client::new(self.master_addresses(), READY_CALL_TIMEOUT);
         let deadline = Instant::now() + timeout;
         let expected = self.cluster.agents.len();
         loop {
@@ -231,18 +245,14 @@ impl RunningCluster {
                 Err(error) => error.to_string(),
             };
             if Instant::now() > deadline {
+                let seconds = timeout.as_secs();
+                let dir = self.dir.display();
                 return Err(CliError::local(
-                    format!(
-                        "the cluster is not ready after {} s: {status}",
-                        timeout.as_secs()
-                    ),
-                    format!(
-                        "look into the files called `log` below {}",
-                        self.dir.display()
-                    ),
+                    format!("the cluster is not ready after {seconds} s: {status}"),
+                    format!("look into the files called `log` below {dir}"),
                 ));
             }
-            tokio::time::sleep(Duration::from_millis(25)).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
@@ -269,16 +279,11 @@ pub(crate) fn is_registered(node: &NodeView) -> bool {
     node.connected && node.state != NodeState::Lost
 }
 
-/// Starts one daemon and writes its pid file.
+/// Starts a master or an agent with its configuration file.
 fn launch(paths: &DaemonPaths, program: &Path) -> Result<Child, CliError> {
     let args = daemons::run_args(paths)?;
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let child = spawn(program, &args, &paths.log())?;
-    let id = i32::try_from(child.id()).ok().and_then(ProcessId::from_pid);
-    if let Some(id) = id {
-        id.save(&paths.pid())?;
-    }
-    Ok(child)
+    spawn_daemon(program, &args, paths)
 }
 
 fn last_lines(log: &Path) -> String {
@@ -287,67 +292,44 @@ fn last_lines(log: &Path) -> String {
     lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
-/// Stops all daemons and, unless `keep_tasks`, the keepers and their tasks. Returns the names of those stopped.
-pub(crate) fn stop(dir: &Path, keep_tasks: bool) -> Result<Vec<String>, CliError> {
+/// What happens to the keepers and their tasks when a cluster stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TaskHandling {
+    Stop,
+    Keep,
+}
+
+/// Stops all daemons, and returns the names of those that were running.
+pub(crate) fn stop(dir: &Path, tasks: TaskHandling) -> Result<Vec<String>, CliError> {
     let cluster = LocalClusterFile::load(dir)?;
     // Agents and tasks identify each other by canonical paths.
     let dir = &dir.canonicalize().map_err(|e| CliError::file(dir, e))?;
     let mut stopped = Vec::new();
     let mut last_error = None;
-    record_stop(
-        stop_daemon(&gateway::paths(dir)),
-        "gateway".to_owned(),
-        &mut stopped,
-        &mut last_error,
-    );
+    // One error must not leave the other daemons running.
+    let mut record = |name: String, result: Result<bool, CliError>| match result {
+        Ok(true) => stopped.push(name),
+        Ok(false) => {}
+        Err(error) => last_error = Some(error),
+    };
+
+    record("gateway".to_owned(), stop_daemon(&gateway::paths(dir)));
     // Stop agents before masters, or they would keep trying to reconnect.
-    let agents: Vec<DaemonPaths> = cluster
-        .agents
-        .iter()
-        .map(|a| layout::agent(dir, &a.name))
-        .collect();
-    for (agent, paths) in cluster.agents.iter().zip(&agents) {
-        record_stop(
-            stop_daemon(paths),
-            format!("agent {}", agent.name),
-            &mut stopped,
-            &mut last_error,
-        );
+    for agent in &cluster.agents {
+        let paths = layout::agent(dir, &agent.name);
+        record(format!("agent {}", agent.name), stop_daemon(&paths));
     }
-    if !keep_tasks {
-        for (agent, paths) in cluster.agents.iter().zip(&agents) {
-            record_stop(
-                stop_keeper(paths),
-                format!("keeper of {}", agent.name),
-                &mut stopped,
-                &mut last_error,
-            );
+    if tasks == TaskHandling::Stop {
+        for agent in &cluster.agents {
+            let paths = layout::agent(dir, &agent.name);
+            record(format!("keeper of {}", agent.name), stop_keeper(&paths));
         }
     }
     for master in &cluster.masters {
         let paths = layout::master(dir, master.id);
-        record_stop(
-            stop_daemon(&paths),
-            format!("master {}", master.id),
-            &mut stopped,
-            &mut last_error,
-        );
+        record(format!("master {}", master.id), stop_daemon(&paths));
     }
     last_error.map_or(Ok(stopped), Err)
-}
-
-/// Records the result of stopping a daemon, so that one error does not leave the others running.
-fn record_stop(
-    result: Result<bool, CliError>,
-    name: String,
-    stopped: &mut Vec<String>,
-    last_error: &mut Option<CliError>,
-) {
-    match result {
-        Ok(true) => stopped.push(name),
-        Ok(false) => {}
-        Err(error) => *last_error = Some(error),
-    }
 }
 
 /// Stops a daemon. Returns true if it was running.
@@ -382,7 +364,9 @@ fn stop_keeper(paths: &DaemonPaths) -> Result<bool, CliError> {
         std::thread::sleep(Duration::from_millis(5));
     }
     // Kill a keeper that ignored the request.
-    if let Some(keeper) = keeper.filter(|k| k.is_alive()) {
+    if let Some(keeper) = keeper
+        && keeper.is_alive()
+    {
         keeper.terminate(Duration::from_secs(1))?;
     }
     Ok(keeper.is_some())
@@ -398,7 +382,8 @@ pub(crate) fn keeper_process(paths: &DaemonPaths) -> Option<ProcessId> {
     let is_keeper = command
         .split(|b| *b == 0)
         .any(|arg| arg == data.as_os_str().as_bytes());
-    ProcessId::from_pid(pid).filter(|id| is_keeper && id.is_alive())
+    let process = ProcessId::from_pid(pid)?;
+    (is_keeper && process.is_alive()).then_some(process)
 }
 
 /// Starts an additional master, which waits to be added to the cluster.
@@ -443,8 +428,7 @@ mod tests {
 
     #[test]
     fn free_ports_are_distinct_and_a_taken_one_is_refused() {
-        let ports = free_ports(5, 0).unwrap();
-        let mut unique = ports.clone();
+        let mut unique = free_ports(5, 0).unwrap();
         unique.sort_unstable();
         unique.dedup();
         assert_eq!(unique.len(), 5);
@@ -462,7 +446,7 @@ mod tests {
         // This test's own pid, with a start time that is not its own.
         std::fs::write(paths.pid(), format!("{} 1\n", std::process::id())).unwrap();
         assert!(running_daemons(dir.path()).unwrap().is_empty());
-        assert!(stop(dir.path(), false).unwrap().is_empty());
+        assert!(stop(dir.path(), TaskHandling::Stop).unwrap().is_empty());
         assert!(!paths.pid().exists());
     }
 }

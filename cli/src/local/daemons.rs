@@ -17,8 +17,11 @@ pub(crate) const AGENT: &str = "berth-agent";
 const PORTS_PER_AGENT: u16 = 200;
 /// Gang ports start here, below the range that the kernel hands out by itself.
 const FIRST_PORT: u16 = 20_000;
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// Each cluster uses one of this many port blocks, chosen by pid, so that clusters on one machine rarely collide.
 const PORT_BLOCKS: u16 = 10;
+/// The host part of the first agent's loopback address.
+const FIRST_AGENT_HOST: u16 = 11;
 
 /// The paths of the installed daemons.
 #[derive(Clone, Debug)]
@@ -66,23 +69,20 @@ pub(crate) fn write_master(
     masters: &[MasterEntry],
     settings: &LocalMasterSettings,
 ) -> Result<(), CliError> {
+    let cluster_dir = paths.dir.parent().unwrap_or(&paths.dir);
     let mut config = json!({
         "id": master.id,
         "data_dir": path_text(&paths.data())?,
         "listen": master.address,
         "secret_keys": path_text(&secret_keys(paths)?)?,
-        "users": guests(paths.dir.parent().unwrap_or(&paths.dir), masters),
+        "users": guests(cluster_dir, masters),
         "join": mode == BootstrapMode::Join,
         "masters": masters
             .iter()
             .map(|m| json!({ "id": m.id, "address": m.address }))
             .collect::<Vec<_>>(),
     });
-    if let Some(messages) = master_setting(
-        paths.dir.parent().unwrap_or(&paths.dir),
-        masters,
-        "messages",
-    ) {
+    if let Some(messages) = master_setting(cluster_dir, masters, "messages") {
         config["messages"] = messages;
     }
     if let Some(policy) = &settings.policy {
@@ -105,17 +105,14 @@ pub(crate) fn master_setting<T: serde::de::DeserializeOwned>(
     masters: &[MasterEntry],
     key: &str,
 ) -> Option<T> {
-    let read = |master: &MasterEntry| {
-        let config = std::fs::read_to_string(layout::master(dir, master.id).config());
-        config
-            .ok()?
-            .parse::<toml::Table>()
-            .ok()?
-            .remove(key)?
-            .try_into()
-            .ok()
-    };
-    masters.iter().find_map(read)
+    masters.iter().find_map(|master| {
+        let mut config = read_config(&layout::master(dir, master.id))?;
+        config.remove(key)?.try_into().ok()
+    })
+}
+
+fn read_config(paths: &DaemonPaths) -> Option<toml::Table> {
+    std::fs::read_to_string(paths.config()).ok()?.parse().ok()
 }
 
 /// Returns the path of the masters' shared key file, creating it if necessary.
@@ -139,28 +136,22 @@ pub(crate) fn upgrade_configs(
         let keys = path_text(&secret_keys(&paths)?)?;
         edit_config(&paths, |config| {
             config.entry("secret_keys").or_insert(keys.into());
-            config
+            let users = config
                 .entry("users")
                 .or_insert(toml::Value::Array(Vec::new()));
-            config.extend(invited.map(|users| {
-                (
-                    "users".to_owned(),
-                    users
-                        .iter()
-                        .filter(|name| !name.is_empty())
-                        .cloned()
-                        .collect::<Vec<_>>()
-                        .into(),
-                )
-            }));
+            if let Some(invited) = invited {
+                let names = invited.iter().filter(|name| !name.is_empty()).cloned();
+                *users = Vec::from_iter(names).into();
+            }
         })?;
     }
-    cluster.agents.iter().try_for_each(|agent| {
+    for agent in &cluster.agents {
         edit_config(&layout::agent(dir, &agent.name), |config| {
             config.entry("accounts").or_insert("agent".into());
             config.entry("private").or_insert(true.into());
-        })
-    })
+        })?;
+    }
+    Ok(())
 }
 
 /// Sets keys of tables in the configuration of every master.
@@ -169,17 +160,15 @@ pub(crate) fn set_master_keys(
     cluster: &LocalClusterFile,
     keys: &[(&str, &str, toml::Value)],
 ) -> Result<(), CliError> {
-    for (master, (table, key, value)) in cluster
-        .masters
-        .iter()
-        .flat_map(|master| keys.iter().map(move |key| (master, key)))
-    {
-        edit_config(&layout::master(dir, master.id), |config| {
-            let table = config.entry(*table).or_insert(toml::Table::new().into());
-            if let Some(table) = table.as_table_mut() {
-                table.insert((*key).to_owned(), value.clone());
-            }
-        })?;
+    for master in &cluster.masters {
+        for (table, key, value) in keys {
+            edit_config(&layout::master(dir, master.id), |config| {
+                let table = config.entry(*table).or_insert(toml::Table::new().into());
+                if let Some(table) = table.as_table_mut() {
+                    table.insert((*key).to_owned(), value.clone());
+                }
+            })?;
+        }
     }
     Ok(())
 }
@@ -187,8 +176,7 @@ pub(crate) fn set_master_keys(
 /// Makes a daemon's directory private and edits its configuration. An unreadable configuration is left for the daemon
 /// to report.
 fn edit_config(paths: &DaemonPaths, change: impl FnOnce(&mut toml::Table)) -> Result<(), CliError> {
-    let old = std::fs::read_to_string(paths.config()).ok();
-    let Some(old) = old.and_then(|text| text.parse::<toml::Table>().ok()) else {
+    let Some(old) = read_config(paths) else {
         return Ok(());
     };
     std::fs::set_permissions(&paths.dir, Permissions::from_mode(PRIVATE_MODE))
@@ -217,10 +205,22 @@ pub(crate) struct LocalAgentSettings {
     pub(crate) memory: Option<String>,
 }
 
+impl Default for LocalAgentSettings {
+    fn default() -> Self {
+        Self {
+            gpus: Some(0),
+            gpu_model: "sim".into(),
+            gpu_memory: "16GiB".into(),
+            cpus: None,
+            memory: None,
+        }
+    }
+}
+
 /// Returns a distinct loopback address for each agent: MPI and others tell nodes apart by address, and treat 127.0.0.1
 /// as the local host.
 pub(crate) fn agent_address(index: u16) -> String {
-    let [high, low] = index.saturating_add(11).to_be_bytes();
+    let [high, low] = index.saturating_add(FIRST_AGENT_HOST).to_be_bytes();
     format!("127.0.{high}.{low}")
 }
 
@@ -263,6 +263,7 @@ pub(crate) fn write_agent(
     if let Some(memory) = &settings.memory {
         config["memory"] = memory.as_str().into();
     }
+
     let fetch = paths.dir.join("fetch-dataset");
     config["store"] = json!({ "fetch_dataset": path_text(&fetch)? });
     write_config(paths, &config)?;
@@ -273,9 +274,8 @@ pub(crate) fn write_agent(
 
 /// Each agent has ports of its own, since all of them share the host.
 fn first_port(index: u16) -> u16 {
-    let blocks = u32::from(PORT_BLOCKS);
-    let block = u16::try_from(std::process::id() % blocks).unwrap_or(0);
-    let block_size = (32_768 - FIRST_PORT) / PORT_BLOCKS;
+    let block = u16::try_from(std::process::id() % u32::from(PORT_BLOCKS)).unwrap_or(0);
+    let block_size = (FIRST_EPHEMERAL_PORT - FIRST_PORT) / PORT_BLOCKS;
     FIRST_PORT + block * block_size + (index * PORTS_PER_AGENT) % block_size
 }
 
@@ -300,12 +300,9 @@ fn write_config(paths: &DaemonPaths, config: &Value) -> Result<(), CliError> {
 }
 
 fn path_text(path: &Path) -> Result<String, CliError> {
-    let text = path.to_str().map(str::to_owned);
-    text.ok_or_else(|| {
-        CliError::usage(
-            format!("{} is not UTF-8", path.display()),
-            "use another directory",
-        )
+    path.to_str().map(str::to_owned).ok_or_else(|| {
+        let message = format!("{} is not UTF-8", path.display());
+        CliError::usage(message, "use another directory")
     })
 }
 
@@ -321,7 +318,7 @@ mod tests {
         for pair in ranges.windows(2) {
             assert!(pair[1] >= pair[0] + PORTS_PER_AGENT, "{ranges:?}");
         }
-        assert!(ranges[5] + PORTS_PER_AGENT <= 32_768);
+        assert!(ranges[5] + PORTS_PER_AGENT <= FIRST_EPHEMERAL_PORT);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Child;
 
 use super::layout::{self, DaemonPaths};
-use super::process::{ProcessId, spawn};
+use super::process::spawn_daemon;
 use crate::failure::CliError;
 
 /// Two clusters that start together could both find a fixed port free.
@@ -23,20 +23,15 @@ pub(super) fn start(dir: &Path) -> Result<(String, Child), CliError> {
     layout::create_private_dir(&paths.dir)?;
     let file = paths.dir.join("address");
     let previous = std::fs::read_to_string(&file).unwrap_or_else(|_| EPHEMERAL_ADDRESS.to_owned());
-    let listener =
-        TcpListener::bind(previous.trim()).or_else(|_| TcpListener::bind(EPHEMERAL_ADDRESS));
-    let address = listener?.local_addr()?.to_string();
+    // The listener is dropped at once, which frees the port for the gateway.
+    let address = TcpListener::bind(previous.trim())
+        .or_else(|_| TcpListener::bind(EPHEMERAL_ADDRESS))?
+        .local_addr()?
+        .to_string();
     std::fs::write(&file, &address).map_err(|error| CliError::file(&file, error))?;
-    let args = [
-        "gateway",
-        "--listen",
-        &address,
-        "--dir",
-        &dir.to_string_lossy(),
-    ];
-    let child = spawn(&std::env::current_exe()?, &args, &paths.log())?;
-    if let Some(id) = i32::try_from(child.id()).ok().and_then(ProcessId::from_pid) {
-        id.save(&paths.pid())?;
-    }
+
+    let dir = dir.to_string_lossy();
+    let args = ["gateway", "--listen", &address, "--dir", &dir];
+    let child = spawn_daemon(&std::env::current_exe()?, &args, &paths)?;
     Ok((format!("http://{address}"), child))
 }

@@ -1,6 +1,7 @@
 //! Detects and describes the GPUs of a local cluster, real or simulated.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use berth_api::diagnosis::GpuProbeCounts;
@@ -17,11 +18,11 @@ pub(crate) fn has_real() -> Result<bool, CliError> {
     let output = Command::new(&program)
         .args(["doctor", "--gpus"])
         .stderr(Stdio::null())
-        .output();
-    let stdout = output.map_err(|e| CliError::file(&program, e))?.stdout;
-    let visible: GpuProbeCounts = serde_json::from_slice(&stdout).unwrap_or_default();
+        .output()
+        .map_err(|e| CliError::file(&program, e))?;
+    let visible: GpuProbeCounts = serde_json::from_slice(&output.stdout).unwrap_or_default();
     if let Some(reason) = visible.failure
-        && (visible.on_bus > 0 || std::path::Path::new("/dev/nvidiactl").exists())
+        && (visible.on_bus > 0 || Path::new("/dev/nvidiactl").exists())
     {
         note(&format!(
             "note: NVIDIA's driver cannot be used ({reason}); `berth doctor --local` says more"
@@ -42,16 +43,14 @@ pub(crate) fn has_declared_gpus(node: &NodeView) -> bool {
 pub(crate) fn describe(nodes: &[NodeView]) -> String {
     let gpus: Vec<_> = nodes.iter().flat_map(|node| &node.spec.gpus).collect();
     let noun = if gpus.len() == 1 { "GPU" } else { "GPUs" };
-    match gpus.first() {
-        None => "no GPUs".to_owned(),
-        Some(_) if nodes.iter().any(has_declared_gpus) => {
-            format!("{} simulated {noun} (not visible to CUDA)", gpus.len())
-        }
-        Some(_) => {
-            let models: BTreeSet<_> = gpus.iter().map(|gpu| gpu.model.as_str()).collect();
-            let models = Vec::from_iter(models).join(", ");
-            format!("this machine's {} {noun} ({models})", gpus.len())
-        }
+    if gpus.is_empty() {
+        "no GPUs".to_owned()
+    } else if nodes.iter().any(has_declared_gpus) {
+        format!("{} simulated {noun} (not visible to CUDA)", gpus.len())
+    } else {
+        let models: BTreeSet<_> = gpus.iter().map(|gpu| gpu.model.as_str()).collect();
+        let models = Vec::from_iter(models).join(", ");
+        format!("this machine's {} {noun} ({models})", gpus.len())
     }
 }
 

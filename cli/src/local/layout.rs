@@ -1,8 +1,10 @@
 //! The directory layout of a local cluster.
 
 use std::fs::DirBuilder;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use berth_client::local_cluster::cluster_file;
 
@@ -15,11 +17,11 @@ pub(crate) const PRIVATE_MODE: u32 = 0o700;
 
 /// Creates a directory that only its owner can enter. An existing directory is left as it is.
 pub(crate) fn create_private_dir(dir: &Path) -> Result<(), CliError> {
-    let result = DirBuilder::new()
+    DirBuilder::new()
         .recursive(true)
         .mode(PRIVATE_MODE)
-        .create(dir);
-    result.map_err(|e| CliError::file(dir, e))
+        .create(dir)
+        .map_err(|e| CliError::file(dir, e))
 }
 
 /// The locations of one daemon's files.
@@ -61,9 +63,9 @@ pub(crate) fn agent(dir: &Path, name: &str) -> DaemonPaths {
 }
 
 /// Deletes a directory recursively, including read-only contents such as datasets.
-pub(crate) fn remove_tree(dir: &Path) -> std::io::Result<()> {
+pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
     std::fs::remove_dir_all(dir).or_else(|_| {
-        let mut chmod = std::process::Command::new("chmod");
+        let mut chmod = Command::new("chmod");
         chmod.args(["-R", "u+rwX", "--"]).arg(dir).output()?;
         std::fs::remove_dir_all(dir)
     })
@@ -78,22 +80,22 @@ pub(crate) fn purge(dir: &Path) -> Result<(), CliError> {
         let paths = DaemonPaths {
             dir: entry.map_err(|e| CliError::file(dir, e))?.path(),
         };
-        let name = paths.dir.file_name().unwrap_or_default();
-        let name = name.to_string_lossy();
+        let name = paths.dir.file_name().unwrap_or_default().to_string_lossy();
         // Match by name, to include the directories of replaced masters.
-        let is_daemon = name.starts_with("master-") || name.starts_with("agent-");
-        if is_daemon && paths.config().exists()
-            || name == "gateway" && paths.dir.join("address").exists()
-        {
+        let has_daemon_name = name.starts_with("master-") || name.starts_with("agent-");
+        let is_daemon = has_daemon_name && paths.config().exists();
+        let is_gateway = name == "gateway" && paths.dir.join("address").exists();
+        if is_daemon || is_gateway {
             remove_tree(&paths.dir).map_err(|e| CliError::file(&paths.dir, e))?;
         }
     }
+
     // Clusters created by 0.1.0 have no key file.
     let _ = std::fs::remove_file(dir.join(SECRET_KEYS_FILE));
     let file = cluster_file(dir);
     std::fs::remove_file(&file).map_err(|e| CliError::file(&file, e))?;
     match std::fs::remove_dir(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::DirectoryNotEmpty => {
+        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => {
             Err(CliError::file(dir, error))
         }
         _ => Ok(()),

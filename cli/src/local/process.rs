@@ -1,15 +1,20 @@
 //! Starts, inspects and stops local processes, identified by pid and start time.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
+use super::layout::DaemonPaths;
 use crate::failure::CliError;
+
+/// How long a process may take to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Identifies a process, even if its pid is later reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +46,13 @@ fn read_stat(pid: i32) -> Option<ProcStat> {
 }
 
 fn parse_stat(text: &str) -> Option<ProcStat> {
+    // Indices among the fields that follow the program's name; see proc(5).
+    const UTIME: usize = 11;
+    const STIME: usize = 12;
+    const CUTIME: usize = 13;
+    const CSTIME: usize = 14;
+    const STARTTIME: usize = 19;
+
     // The second field is the program's name in parentheses and may hold anything, parentheses too.
     let (_, rest) = text.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
@@ -48,10 +60,10 @@ fn parse_stat(text: &str) -> Option<ProcStat> {
     Some(ProcStat {
         state: fields.first()?.chars().next()?,
         cpu: CpuTicks {
-            process: number(11)? + number(12)?,
-            children: number(13)? + number(14)?,
+            process: number(UTIME)? + number(STIME)?,
+            children: number(CUTIME)? + number(CSTIME)?,
         },
-        start_ticks: number(19)?,
+        start_ticks: number(STARTTIME)?,
     })
 }
 
@@ -63,6 +75,14 @@ impl ProcessId {
             pid,
             start_ticks: stat.start_ticks,
         })
+    }
+
+    pub(crate) fn current() -> Option<Self> {
+        Self::from_pid(i32::try_from(std::process::id()).ok()?)
+    }
+
+    fn from_child(child: &Child) -> Option<Self> {
+        Self::from_pid(i32::try_from(child.id()).ok()?)
     }
 
     /// Reads a pid file; `None` if there is none or it is malformed.
@@ -94,18 +114,18 @@ impl ProcessId {
 
     /// Returns the proportional set size, or the resident set size if the kernel does not report the former.
     pub(crate) fn memory_bytes(self) -> Option<u64> {
-        let kib = |file: &str, key: &str| {
+        let read_kib = |file: &str, key: &str| {
             let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.pid)).ok()?;
             let line = text.lines().find(|l| l.starts_with(key))?;
             line.split_whitespace().nth(1)?.parse::<u64>().ok()
         };
-        let kib = kib("smaps_rollup", "Pss:").or_else(|| kib("status", "VmRSS:"))?;
+        let kib = read_kib("smaps_rollup", "Pss:").or_else(|| read_kib("status", "VmRSS:"))?;
         Some(kib * 1024)
     }
 
     /// Sends SIGTERM, and SIGKILL after `grace`. Returns true if the process was running.
     pub(crate) fn terminate(self, grace: Duration) -> Result<bool, CliError> {
-        let to_error = |action: &str, e: rustix::io::Errno| {
+        let to_error = |action: &str, e: Errno| {
             CliError::local(format!("cannot {action} process {}: {e}", self.pid), "")
         };
         let Some(pid) = Pid::from_raw(self.pid) else {
@@ -113,28 +133,27 @@ impl ProcessId {
         };
         let pidfd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(pidfd) => pidfd,
-            Err(rustix::io::Errno::SRCH) => return Ok(false),
+            Err(Errno::SRCH) => return Ok(false),
             Err(e) => return Err(to_error("find", e)),
         };
         // The pidfd pins whichever process has the pid now, so check its identity after opening.
         if !self.is_alive() {
             return Ok(false);
         }
-        for (signal, wait) in [
-            (Signal::TERM, grace),
-            (Signal::KILL, Duration::from_secs(10)),
-        ] {
+
+        for (signal, wait) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
             match pidfd_send_signal(&pidfd, signal) {
                 Ok(()) => {}
-                Err(rustix::io::Errno::SRCH) => return Ok(true),
+                Err(Errno::SRCH) => return Ok(true),
                 Err(e) => return Err(to_error("end", e)),
             }
+            // A pidfd becomes readable when its process exits.
             let deadline = Instant::now() + wait;
             while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
                 let timeout = Timespec::try_from(remaining).ok();
                 let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
                 match poll(&mut fds, timeout.as_ref()) {
-                    Ok(0) | Err(rustix::io::Errno::INTR) => {}
+                    Ok(0) | Err(Errno::INTR) => {}
                     Ok(_) => return Ok(true),
                     Err(e) => return Err(to_error("wait for", e)),
                 }
@@ -147,9 +166,23 @@ impl ProcessId {
     }
 }
 
-/// Starts a daemon in its own process group, with its output appended to `log`.
-pub(crate) fn spawn(program: &Path, args: &[&str], log: &Path) -> Result<Child, CliError> {
-    let file = append_to(log)?;
+/// Starts a daemon and writes its pid file.
+pub(super) fn spawn_daemon(
+    program: &Path,
+    args: &[&str],
+    paths: &DaemonPaths,
+) -> Result<Child, CliError> {
+    let child = spawn(program, args, &paths.log())?;
+    if let Some(id) = ProcessId::from_child(&child) {
+        id.save(&paths.pid())?;
+    }
+    Ok(child)
+}
+
+/// Starts a program in its own process group, with its output appended to `log`.
+fn spawn(program: &Path, args: &[&str], log: &Path) -> Result<Child, CliError> {
+    let opened = File::options().create(true).append(true).open(log);
+    let file = opened.map_err(|e| CliError::file(log, e))?;
     let copy = file.try_clone().map_err(|e| CliError::file(log, e))?;
     Command::new(program)
         .args(args)
@@ -162,11 +195,6 @@ pub(crate) fn spawn(program: &Path, args: &[&str], log: &Path) -> Result<Child, 
         .map_err(|e| CliError::file(program, e))
 }
 
-fn append_to(log: &Path) -> Result<File, CliError> {
-    let file = OpenOptions::new().create(true).append(true).open(log);
-    file.map_err(|e| CliError::file(log, e))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,15 +203,11 @@ mod tests {
         spawn(Path::new("/bin/sh"), &["-c", script], &dir.join("log")).unwrap()
     }
 
-    fn id(child: &Child) -> ProcessId {
-        ProcessId::from_pid(i32::try_from(child.id()).unwrap()).unwrap()
-    }
-
     #[test]
     fn process_is_reloaded_from_its_pid_file_and_terminated() {
         let dir = tempfile::tempdir().unwrap();
         let mut child = spawn_script(dir.path(), "exec sleep 60");
-        let id = id(&child);
+        let id = ProcessId::from_child(&child).unwrap();
         let file = dir.path().join("pid");
         id.save(&file).unwrap();
         assert_eq!(ProcessId::load(&file), Some(id));
@@ -204,7 +228,7 @@ mod tests {
             ready.display()
         );
         let mut child = spawn_script(dir.path(), &script);
-        let id = id(&child);
+        let id = ProcessId::from_child(&child).unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
         while !ready.exists() {
             assert!(Instant::now() < deadline, "the script never started");
@@ -216,7 +240,7 @@ mod tests {
 
     #[test]
     fn process_with_a_reused_pid_is_left_alone() {
-        let current = ProcessId::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let current = ProcessId::current().unwrap();
         let earlier = ProcessId {
             start_ticks: current.start_ticks - 1,
             ..current

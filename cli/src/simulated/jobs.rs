@@ -1,7 +1,6 @@
 //! Generates the demo's simulated jobs, and the traffic of its simulated service.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use berth_api::GatewayReport;
@@ -14,6 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::{DEMO_USERS, MARKER, pseudo_random};
 use crate::failure::CliError;
 use crate::show::time::now_ms;
+use crate::submitter::read_document;
 
 /// Job files separated by `---` lines.
 const INITIAL_JOB_FILES: &str = include_str!("first.txt");
@@ -31,27 +31,29 @@ const SIZES: [(u32, u32); 8] = [
     (1, 8),
     (2, 8),
 ];
+const UTILISATION_PERCENTS: [u32; 8] = [97, 95, 92, 90, 85, 70, 45, 8];
+const QUEUES: [&str; 3] = ["product", "research", "research"];
 const SERVICE_USER: &str = "language";
 const SERVICE_NAME: &str = "demo-chat";
+const REQUEST_TIME_US: u64 = 80_000;
+const MISS_PROBABILITY: f64 = 0.1;
 const SUBMIT_CONCURRENCY: usize = 64;
+
+/// Picks one of `choices` for a job. Each of its properties uses a different `salt`.
+fn pick<T: Copy>(choices: &[T], job_number: u64, salt: u64) -> T {
+    choices[(pseudo_random(job_number, salt) * choices.len() as f64) as usize]
+}
 
 /// Derives a job from its number. Run times grow with the cluster, up to realistic lengths.
 fn random_job(number: u64, nodes: u32) -> JobSpec {
-    let pick = |salt: u64, count: usize| (pseudo_random(number, salt) * count as f64) as usize;
-    let (workers, gpus) = SIZES[pick(1, SIZES.len())];
+    let (workers, gpus) = pick(&SIZES, number, 1);
     let seconds =
         (20.0 + 500.0 * pseudo_random(number, 2).powi(2)) * f64::from((nodes / 100).max(1));
-    let utilisation = [97, 95, 92, 90, 85, 70, 45, 8][pick(3, 8)];
-    let user = DEMO_USERS[pick(4, DEMO_USERS.len())];
+    let utilisation = pick(&UTILISATION_PERCENTS, number, 3);
     let mut spec = JobSpec {
-        name: format!("demo-{}", NAMES[pick(5, NAMES.len())]),
-        user: user.to_owned(),
-        queue: if pick(6, 3) == 0 {
-            "product"
-        } else {
-            "research"
-        }
-        .to_owned(),
+        name: format!("demo-{}", pick(&NAMES, number, 5)),
+        user: pick(&DEMO_USERS, number, 4).to_owned(),
+        queue: pick(&QUEUES, number, 6).to_owned(),
         groups: vec![GroupSpec {
             command: vec![
                 MARKER.to_owned(),
@@ -74,6 +76,7 @@ fn random_job(number: u64, nodes: u32) -> JobSpec {
 }
 
 fn traffic_report(seconds: f64) -> GatewayReport {
+    // Requests per second: a slow wave with some noise.
     let load = 40.0 + 25.0 * (now_ms() as f64 / 100_000.0).sin() + 8.0 * pseudo_random(now_ms(), 0);
     let requests = (load * seconds) as u32;
     GatewayReport {
@@ -83,11 +86,11 @@ fn traffic_report(seconds: f64) -> GatewayReport {
                 name: SERVICE_NAME.to_owned(),
             },
             requests,
-            missed: u32::from(pseudo_random(now_ms(), 1) < 0.1),
+            missed: u32::from(pseudo_random(now_ms(), 1) < MISS_PROBABILITY),
             answered: vec![BucketStats {
                 requests,
                 late: 0,
-                busy_us: u64::from(requests) * 80_000,
+                busy_us: u64::from(requests) * REQUEST_TIME_US,
             }],
             ..RequestCounts::default()
         }],
@@ -102,16 +105,11 @@ async fn submit_initial(client: &Client) -> Result<(), CliError> {
             file: MARKER.into(),
             errors,
         })?;
-        let workflow = crate::submitter::read_document(
-            document,
-            &[],
-            MARKER,
-            (MARKER.into(), None),
-            Path::new("/").into(),
-        )?;
-        match &workflow.jobs[..] {
-            [job] => drop(client.submit_new(&job.spec).await?),
-            _ => drop(client.submit_workflow(None, &workflow).await?),
+        let workflow = read_document(document, &[], MARKER, (MARKER.into(), None), "/".into())?;
+        if let [job] = &workflow.jobs[..] {
+            client.submit_new(&job.spec).await?;
+        } else {
+            client.submit_workflow(None, &workflow).await?;
         }
     }
     Ok(())
@@ -127,29 +125,27 @@ pub(super) async fn submit_continuously(
     let mut submitted = 0;
     let interval = Duration::from_secs((nodes / 1_000).max(1).into());
     for round in 0u64.. {
-        let counts = client.status().await?.jobs.into_iter();
-        let unfinished =
-            counts.filter(|(state, _)| matches!(state, JobState::Pending | JobState::Running));
-        let unfinished: u64 = unfinished.map(|(_, count)| count).sum();
+        let counts = client.status().await?.jobs;
+        let count = |state: JobState| counts.get(&state).copied().unwrap_or(0);
+        let unfinished = count(JobState::Pending) + count(JobState::Running);
+        // In the first round, the initial jobs do not count towards the target.
         let missing = u64::from(jobs).saturating_sub(if round == 0 { 0 } else { unfinished });
         let submit = |number| async move {
-            client
-                .submit_new(&random_job(number, nodes))
-                .await
-                .map(drop)
+            let spec = random_job(number, nodes);
+            client.submit_new(&spec).await.map(drop)
         };
-        let submissions = stream::iter(submitted..submitted + missing).map(submit);
-        submissions
+        stream::iter(submitted..submitted + missing)
+            .map(submit)
             .buffer_unordered(SUBMIT_CONCURRENCY)
             .try_collect::<()>()
             .await?;
         submitted += missing;
-        client
-            .route(&GatewayReport {
-                serial: round + 1,
-                ..traffic_report(interval.as_secs_f64())
-            })
-            .await?;
+
+        let report = GatewayReport {
+            serial: round + 1,
+            ..traffic_report(interval.as_secs_f64())
+        };
+        client.route(&report).await?;
         tokio::time::sleep(interval).await;
     }
     Ok(())

@@ -17,6 +17,8 @@ use super::{DEMO_USERS, MARKER, pseudo_random};
 use crate::show::time::now_ms;
 
 const GPUS_PER_NODE: u32 = 8;
+const NODES_PER_RACK: u32 = 8;
+const SIGTERM_EXIT_CODE: i32 = 143;
 const GPU_MEMORY_BYTES: u64 = 80 << 30;
 /// The number of ended tasks whose logs are kept.
 const MAX_ENDED_TASKS: usize = 32;
@@ -33,11 +35,12 @@ pub(super) fn spec(number: u32, nodes: u32) -> v1::NodeSpec {
         mem_bytes: GPU_MEMORY_BYTES,
         ..v1::GpuInfo::default()
     };
+    let width = nodes.to_string().len();
     v1::NodeSpec {
-        name: format!("{MARKER}-{:01$}", number + 1, nodes.to_string().len()),
+        name: format!("{MARKER}-{:0width$}", number + 1),
         address: "127.255.255.254".to_owned(),
         labels: [(MARKER.to_owned(), "yes".to_owned())].into(),
-        rack: format!("rack-{}", number / 8),
+        rack: format!("rack-{}", number / NODES_PER_RACK),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
         gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
@@ -61,6 +64,7 @@ fn state_event(key: v1::TaskKey, inventory: Inventory) -> Kind {
 #[derive(Default)]
 struct DemoNode {
     seed: u64,
+    /// Keyed by job, epoch and rank.
     running: BTreeMap<(u64, u32, u32), DemoTask>,
     /// Ended tasks with their end times, newest first.
     ended: VecDeque<(DemoTask, u64)>,
@@ -89,11 +93,8 @@ impl DemoNode {
 
     fn apply_directive(&mut self, directive: &v1::Directive) {
         let since_ms = now_ms();
-        for task in directive
-            .launch
-            .iter()
-            .map(|launch| DemoTask::new(launch, since_ms))
-        {
+        for launch in &directive.launch {
+            let task = DemoTask::new(launch, since_ms);
             let key = task.key;
             if !self.ended.iter().any(|(other, _)| other.key == key) {
                 self.running
@@ -107,33 +108,31 @@ impl DemoNode {
             let covers_task =
                 |stop: &v1::Tombstone| stop.job == key.job && key.epoch <= stop.through;
             let has_notice = directive.notices.iter().any(|notice| notice.job == key.job);
-            (has_notice
-                || directive.stop.iter().any(covers_task)
-                || directive.stop_tasks.contains(key))
-            .then_some(143)
+            let is_stopped =
+                directive.stop.iter().any(covers_task) || directive.stop_tasks.contains(key);
+            (has_notice || is_stopped).then_some(SIGTERM_EXIT_CODE)
         });
-        self.events
-            .extend(directive.check_orders.iter().map(|order| {
-                Kind::Readiness(v1::Readiness {
-                    key: order.key,
-                    ready: true,
-                    ..v1::Readiness::default()
-                })
+        for order in &directive.check_orders {
+            self.events.push(Kind::Readiness(v1::Readiness {
+                key: order.key,
+                ready: true,
+                ..v1::Readiness::default()
             }));
+        }
     }
 
     fn tick(&mut self) {
         let at_ms = now_ms();
         self.end_tasks(|task| task.exit_code(at_ms));
-        self.events.extend(
-            self.running
-                .values_mut()
-                .flat_map(|task| task.poll_events(at_ms)),
-        );
+        for task in self.running.values_mut() {
+            self.events.extend(task.poll_events(at_ms));
+        }
+
         let digest = |gpu: u32| {
             let task = self.running.values().find(|task| task.gpus.contains(&gpu));
             let utilisation = task.map_or(0, |task| task.util_pct(at_ms));
             let memory = task.map_or(0.0, |task| 0.2 + 0.75 * pseudo_random(task.key.job, 3));
+            let temp_offset_c = (8.0 * pseudo_random(self.seed, gpu.into())) as u64;
             v1::GpuDigest {
                 gpu,
                 at_ms,
@@ -141,9 +140,7 @@ impl DemoNode {
                 util_pct: Some(utilisation),
                 mem_used_bytes: Some((memory * GPU_MEMORY_BYTES as f64) as u64),
                 mem_total_bytes: Some(GPU_MEMORY_BYTES),
-                temp_c: Some(
-                    30 + utilisation * 2 / 5 + (8.0 * pseudo_random(self.seed, gpu.into())) as u64,
-                ),
+                temp_c: Some(30 + utilisation * 2 / 5 + temp_offset_c),
                 ..v1::GpuDigest::default()
             }
         };
@@ -155,15 +152,14 @@ impl DemoNode {
     fn log(&self, request: &v1::ReadLog) -> v1::LogData {
         let running = self.running.values().map(|task| (task, now_ms()));
         let mut tasks = running.chain(self.ended.iter().map(|(task, at_ms)| (task, *at_ms)));
-        let found = tasks.find(|(task, _)| Some(task.key) == request.key);
-        let found = found.filter(|_| request.stream() != v1::LogStream::Stderr);
+        let text = match tasks.find(|(task, _)| Some(task.key) == request.key) {
+            Some((task, at_ms)) if request.stream() != v1::LogStream::Stderr => task.log(at_ms),
+            _ => String::new(),
+        };
         v1::LogData {
             request_id: request.request_id,
             stream: v1::LogStream::Stdout.into(),
-            data: found
-                .map(|(task, at_ms)| task.log(at_ms))
-                .unwrap_or_default()
-                .into(),
+            data: text.into(),
             eof: true,
             ..v1::LogData::default()
         }
@@ -191,14 +187,13 @@ pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, interval: Duration
         .session(UnboundedReceiverStream::new(outbox_rx))
         .await;
     let mut inbound = session.ok()?.into_inner();
+
     let mut node = DemoNode {
         seed,
         ..DemoNode::default()
     };
-    let mut ticks = interval_at(
-        Instant::now() + interval.mul_f64(pseudo_random(seed, 9)),
-        interval,
-    );
+    let jitter = interval.mul_f64(pseudo_random(seed, 9));
+    let mut ticks = interval_at(Instant::now() + jitter, interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         tokio::select! {

@@ -5,6 +5,10 @@ use berth_proto::v1::{self, task_event::Kind};
 use super::pseudo_random;
 
 const STEP_MS: u64 = 400;
+const STEP_US: u64 = STEP_MS * 1_000;
+const SAMPLES_PER_STEP: u64 = 32;
+const STEPS_PER_LOG_LINE: usize = 5;
+const DEFAULT_RUN_SECONDS: f64 = 60.0;
 const STEPS_PER_EVALUATION: u64 = 20;
 const STEPS_PER_CHECKPOINT: u64 = 100;
 /// The rank that slows down in a `slow` job.
@@ -26,12 +30,7 @@ pub(super) struct DemoTask {
 
 impl DemoTask {
     pub(super) fn new(launch: &v1::LaunchTask, now_ms: u64) -> Self {
-        let number = |index: usize| {
-            launch
-                .command
-                .get(index)
-                .and_then(|word| word.parse::<f64>().ok())
-        };
+        let number = |index: usize| launch.command.get(index)?.parse::<f64>().ok();
         let first_step = launch
             .resume_from
             .first()
@@ -41,7 +40,7 @@ impl DemoTask {
             gpus: launch.gpus.iter().map(|share| share.gpu).collect(),
             since_ms: now_ms,
             first_step,
-            total_steps: (number(1).unwrap_or(60.0) * 1e3) as u64 / STEP_MS,
+            total_steps: (number(1).unwrap_or(DEFAULT_RUN_SECONDS) * 1e3) as u64 / STEP_MS,
             base_util_pct: number(2).unwrap_or(0.0),
             mode: launch.command.get(3).cloned().unwrap_or_default(),
             reported_step: first_step,
@@ -55,19 +54,23 @@ impl DemoTask {
 
     /// Returns `None` while the task is running.
     pub(super) fn exit_code(&self, now_ms: u64) -> Option<i32> {
-        (self.step(now_ms) == self.total_steps).then(|| i32::from(self.mode == "fails"))
+        if self.step(now_ms) < self.total_steps {
+            return None;
+        }
+        Some(if self.mode == "fails" { 1 } else { 0 })
     }
 
     pub(super) fn util_pct(&self, now_ms: u64) -> u64 {
-        let noise = pseudo_random(self.key.job << 8 | u64::from(self.key.rank), now_ms / 5_000);
+        let seed = (self.key.job << 8) | u64::from(self.key.rank);
+        // The noise changes every five seconds.
+        let noise = pseudo_random(seed, now_ms / 5_000);
         (self.base_util_pct * (0.92 + 0.12 * noise)).min(100.0) as u64
     }
 
+    /// A noisy curve that decays towards a floor, which is lowest at a learning rate of 0.001.
     fn loss(&self, step: u64) -> f64 {
-        let rate = self
-            .mode
-            .parse()
-            .unwrap_or(1e-3 * (0.5 + pseudo_random(self.key.job, 1)));
+        let default_rate = 1e-3 * (0.5 + pseudo_random(self.key.job, 1));
+        let rate: f64 = self.mode.parse().unwrap_or(default_rate);
         let floor =
             0.35 + 0.4 * (f64::log10(rate) + 3.0).powi(2) + 0.2 * pseudo_random(self.key.job, 2);
         let noise = 0.94 + 0.12 * pseudo_random(self.key.job, step);
@@ -112,19 +115,8 @@ impl DemoTask {
         })
     }
 
-    /// Returns the events since the previous call.
-    pub(super) fn poll_events(&mut self, now_ms: u64) -> Vec<Kind> {
-        let step = self.step(now_ms);
-        let new_steps = Vec::from_iter(std::mem::replace(&mut self.reported_step, step) + 1..=step);
-        let is_slow =
-            self.mode == "slow" && self.key.rank == STRAGGLER_RANK && step > STRAGGLES_AFTER_STEP;
-        let count = new_steps.len() as u64;
-        let step_us = STEP_MS * 1_000;
-        let compute_us = step_us * if is_slow { 9 } else { 6 } / 10;
-        self.times.total_us += count * step_us;
-        self.times.compute_us += count * compute_us;
-        self.times.samples += count * 32;
-        let read_ms = count * STEP_MS * self.gpus.len() as u64;
+    fn usage_event(&self, step_count: u64, now_ms: u64) -> Kind {
+        let read_ms = step_count * STEP_MS * self.gpus.len() as u64;
         let usage = v1::Usage {
             read_ms,
             busy_ms: read_ms * self.util_pct(now_ms) / 100,
@@ -132,54 +124,58 @@ impl DemoTask {
             busy_gpus: self.gpus.len() as u32,
             ..v1::Usage::default()
         };
-        let key = Some(self.key);
-        let usage = Some(usage);
-        let mut events = vec![Kind::Usage(v1::TaskUsage {
-            key,
-            usage,
+        Kind::Usage(v1::TaskUsage {
+            key: Some(self.key),
+            usage: Some(usage),
             idle_ms: 0,
-        })];
+        })
+    }
+
+    /// Returns the events since the previous call.
+    pub(super) fn poll_events(&mut self, now_ms: u64) -> Vec<Kind> {
+        let step = self.step(now_ms);
+        let new_steps = Vec::from_iter(self.reported_step + 1..=step);
+        self.reported_step = step;
+        let is_slow =
+            self.mode == "slow" && self.key.rank == STRAGGLER_RANK && step > STRAGGLES_AFTER_STEP;
+        let count = new_steps.len() as u64;
+        let compute_pct = if is_slow { 90 } else { 60 };
+        self.times.total_us += count * STEP_US;
+        self.times.compute_us += count * (STEP_US * compute_pct / 100);
+        self.times.samples += count * SAMPLES_PER_STEP;
+
+        let mut events = vec![self.usage_event(count, now_ms)];
         if self.mode == "serves" || new_steps.is_empty() {
             return events;
         }
         events.push(Kind::Progress(v1::TaskProgress {
-            key,
+            key: Some(self.key),
             step,
-            samples: step * 32,
-            step_us: Some(step_us),
+            samples: step * SAMPLES_PER_STEP,
+            step_us: Some(STEP_US),
             times: Some(self.times),
             ..v1::TaskProgress::default()
         }));
         if self.key.rank == 0 {
             events.push(self.metrics_event(&new_steps));
-            events.extend(
-                new_steps
-                    .iter()
-                    .rfind(|step| *step % STEPS_PER_CHECKPOINT == 0)
-                    .map(|step| self.checkpoint_event(*step)),
-            );
+            let checkpoint_step = step - step % STEPS_PER_CHECKPOINT;
+            if new_steps.contains(&checkpoint_step) {
+                events.push(self.checkpoint_event(checkpoint_step));
+            }
         }
         events
     }
 
     pub(super) fn log(&self, now_ms: u64) -> String {
-        let steps = (self.first_step + 1
-            ..=self.step(now_ms).min(self.first_step + MAX_LOGGED_STEPS))
-            .step_by(5);
-        let lines = steps.map(|step| {
-            format!(
-                "step {step} of {}: loss {:.4}\n",
-                self.total_steps,
-                self.loss(step)
-            )
-        });
-        let last = match self.exit_code(now_ms) {
-            Some(1) => "RuntimeError: CUDA out of memory (simulated)\n",
-            _ => "",
-        };
-        format!(
-            "this job is simulated, and runs no program\n{}{last}",
-            String::from_iter(lines)
-        )
+        let mut text = "this job is simulated, and runs no program\n".to_owned();
+        let last_step = self.step(now_ms).min(self.first_step + MAX_LOGGED_STEPS);
+        for step in (self.first_step + 1..=last_step).step_by(STEPS_PER_LOG_LINE) {
+            let loss = self.loss(step);
+            text += &format!("step {step} of {}: loss {loss:.4}\n", self.total_steps);
+        }
+        if self.exit_code(now_ms) == Some(1) {
+            text += "RuntimeError: CUDA out of memory (simulated)\n";
+        }
+        text
     }
 }

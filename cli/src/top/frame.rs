@@ -14,6 +14,11 @@ const KEY_HELP: &str = "↑↓ job  r ranks  w why  l logs  c cancel  m mine  n 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// The width of a node's cell, in terminal columns.
 const NODE_WIDTH: usize = 44;
+const NODE_NAME_WIDTH: usize = 16;
+const RANK_HEADINGS: [&str; 6] = ["RANK", "NODE", "GPUS", "STEP", "STEP TIME", "STRAGGLER"];
+const STRAGGLER_COLUMN: usize = 5;
+const REVERSE_VIDEO: &str = "\x1b[7m";
+const RESET_STYLE: &str = "\x1b[0m";
 const TABLE_PRINTER: OutputPrinter = OutputPrinter {
     format: OutputFormat::Table,
     heading: true,
@@ -28,37 +33,36 @@ pub(super) struct FrameLayout {
 
 /// Returns `!` for out of service, `·` for free, a bar for utilisation, or `#` if allocated but without a reading.
 fn gpu_symbol(gpu: &GpuTile) -> char {
-    match gpu.util_pct {
-        _ if !gpu.fault.is_empty() => '!',
-        _ if gpu.milligpu == 0 => '·',
-        Some(percent) => BARS[(percent as usize * BARS.len() / 101).min(BARS.len() - 1)],
-        None => '#',
+    if !gpu.fault.is_empty() {
+        '!'
+    } else if gpu.milligpu == 0 {
+        '·'
+    } else if let Some(percent) = gpu.util_pct {
+        // The 101 values from 0 to 100 are divided evenly among the bars.
+        BARS[percent.min(100) as usize * BARS.len() / 101]
+    } else {
+        '#'
     }
 }
 
 fn node_cell(node: &NodeTiles) -> String {
     let readings: Vec<_> = node.gpus.iter().filter_map(|gpu| gpu.util_pct).collect();
     let hottest = node.gpus.iter().filter_map(|gpu| gpu.temp_c).max();
-    let summary = match readings
-        .iter()
-        .sum::<u32>()
-        .checked_div(readings.len() as u32)
-    {
-        _ if node.state != "ready" => node.state.clone(),
-        Some(mean) => format!(
-            "{mean:3}% {}",
-            hottest.map(|c| format!("{c}°C")).unwrap_or_default()
-        ),
-        None => String::new(),
+    let summary = if node.state != "ready" {
+        node.state.clone()
+    } else if readings.is_empty() {
+        String::new()
+    } else {
+        let mean = readings.iter().sum::<u32>() / readings.len() as u32;
+        let temperature = hottest.map(|celsius| format!("{celsius}°C"));
+        format!("{mean:3}% {}", temperature.unwrap_or_default())
     };
     let fit = |text: &str, width| {
         console::pad_str(text, width, console::Alignment::Left, Some("…")).into_owned()
     };
     let symbols = String::from_iter(node.gpus.iter().map(gpu_symbol));
-    fit(
-        &format!("{} {symbols:8} {summary}", fit(&printable(&node.name), 16)),
-        NODE_WIDTH,
-    )
+    let name = fit(&printable(&node.name), NODE_NAME_WIDTH);
+    fit(&format!("{name} {symbols:8} {summary}"), NODE_WIDTH)
 }
 
 /// Renders one row for each task of the job's current attempt.
@@ -71,6 +75,7 @@ pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCach
             .ranks
             .iter()
             .find(|rate| rate.rank == placement.rank.0);
+        let step_us = rate.and_then(|rate| rate.step_us);
         let node = tiles.nodes.get(&placement.node.0).map(|(_, node)| node);
         let gpus = placement
             .gpus
@@ -81,21 +86,31 @@ pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCach
             or_dash(node.map(|node| node.name.clone())),
             gpus.map(gpu_symbol).collect(),
             or_dash(rate.map(|rate| rate.step.to_string())),
-            or_dash(rate.and_then(|rate| Some(format!("{:.3} s", rate.step_us? as f64 / 1e6)))),
+            or_dash(step_us.map(|us| format!("{:.3} s", us as f64 / 1e6))),
             rate.map(|rate| rate.slow.clone()).unwrap_or_default(),
         ]
     }));
     // Stragglers go first, because not all rows may fit.
-    rows.sort_by_key(|row| row[5].is_empty());
-    let metrics = job.metrics.iter();
-    let metrics = metrics
-        .map(|(name, metric)| format!("{name} {}  ", metrics::format_number(metric.value())));
-    let table = TABLE_PRINTER.table(
-        &["RANK", "NODE", "GPUS", "STEP", "STEP TIME", "STRAGGLER"],
-        rows,
-        &[],
-    );
-    format!("job {}  {}\n{table}", job.id, String::from_iter(metrics))
+    rows.sort_by_key(|row| row[STRAGGLER_COLUMN].is_empty());
+    let table = TABLE_PRINTER.table(&RANK_HEADINGS, rows, &[]);
+    let mut title = format!("job {}  ", job.id);
+    for (name, metric) in job.metrics.iter() {
+        title += &format!("{name} {}  ", metrics::format_number(metric.value()));
+    }
+    format!("{title}\n{table}")
+}
+
+fn cluster_summary(tiles: &OverviewCache) -> String {
+    let gpus = || tiles.nodes.values().flat_map(|(_, node)| &node.gpus);
+    let allocated = gpus().filter(|gpu| gpu.milligpu > 0).count();
+    format!(
+        "nodes: {}; GPUs: {allocated} of {} allocated; jobs: {} running, {} pending  {}",
+        tiles.nodes.len(),
+        gpus().count(),
+        tiles.last.running,
+        tiles.last.waiting,
+        printable(&tiles.last.alarm)
+    )
 }
 
 impl FrameLayout {
@@ -122,49 +137,40 @@ impl FrameLayout {
         self.nodes_per_row() * (self.rows / 3).max(1)
     }
 
+    fn node_lines(&self, top: &TopState) -> Vec<String> {
+        let mut nodes: Vec<_> = top.tiles.nodes.values().map(|(_, node)| node).collect();
+        nodes.sort_by_key(|node| (node.name.len(), &node.name));
+        let shown = nodes.into_iter().skip(top.first_node);
+        let cells: Vec<_> = shown.take(self.nodes_per_page()).map(node_cell).collect();
+        let rows = cells.chunks(self.nodes_per_row());
+        rows.map(<[String]>::concat).collect()
+    }
+
     fn job_lines(&self, top: &TopState, height: usize) -> Vec<String> {
         let table = job::list(&TABLE_PRINTER, &top.jobs, None, now_ms()).text;
-        let selected = top.jobs.iter().position(|job| Some(job.id) == top.selected);
+        let selected = top.selected_row();
+        // Scroll just far enough for the selected row to fit below the heading.
         let first = selected.map_or(0, |index| (index + 2).saturating_sub(height.max(2)));
         let mut lines = table.lines();
         let heading = lines.next().map(|line| format!("  {line}"));
-        let rows =
-            lines
-                .enumerate()
-                .skip(first)
-                .map(|(index, line)| match Some(index) == selected {
-                    true if self.is_live && may_colour(true) => format!("\x1b[7m> {line}\x1b[0m"),
-                    true => format!("> {line}"),
-                    false => format!("  {line}"),
-                });
+        let rows = lines.enumerate().skip(first).map(|(index, line)| {
+            if Some(index) != selected {
+                format!("  {line}")
+            } else if self.is_live && may_colour(true) {
+                format!("{REVERSE_VIDEO}> {line}{RESET_STYLE}")
+            } else {
+                format!("> {line}")
+            }
+        });
         heading.into_iter().chain(rows).take(height).collect()
     }
 
     pub(super) fn render(&self, top: &TopState) -> Vec<String> {
-        let all_nodes = &top.tiles.nodes;
-        let last = &top.tiles.last;
-        let gpus = || all_nodes.values().flat_map(|(_, node)| &node.gpus);
-        let allocated = gpus().filter(|gpu| gpu.milligpu > 0).count();
-        let mut lines = vec![format!(
-            "nodes: {}; GPUs: {allocated} of {} allocated; jobs: {} running, {} pending  {}",
-            all_nodes.len(),
-            gpus().count(),
-            last.running,
-            last.waiting,
-            printable(&last.alarm)
-        )];
-        let mut nodes: Vec<_> = all_nodes.values().map(|(_, node)| node).collect();
-        nodes.sort_by_key(|node| (node.name.len(), &node.name));
-        let shown = nodes
-            .into_iter()
-            .skip(top.first_node)
-            .take(self.nodes_per_page());
-        lines.extend(
-            Vec::from_iter(shown.map(node_cell))
-                .chunks(self.nodes_per_row())
-                .map(<[String]>::concat),
-        );
+        let mut lines = vec![cluster_summary(&top.tiles)];
+        lines.extend(self.node_lines(top));
         lines.push(String::new());
+
+        // A separator and the status line take two rows. The details get up to half of the rest.
         let free_rows = self.rows.saturating_sub(lines.len() + 2);
         let height = top.detail_lines.len().min(free_rows / 2);
         lines.extend(self.job_lines(top, free_rows - height));
@@ -176,6 +182,7 @@ impl FrameLayout {
         };
         let details = top.detail_lines.iter().skip(skipped).take(height);
         lines.extend(details.map(|line| printable(&console::strip_ansi_codes(line))));
+
         if self.is_live {
             lines.resize(self.rows.saturating_sub(1), String::new());
             lines.push(match top.pending_cancel {

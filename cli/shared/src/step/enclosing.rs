@@ -17,18 +17,23 @@ pub struct EnclosingResources(pub(super) BTreeMap<u32, (u32, u32)>);
 impl EnclosingResources {
     /// Empty unless this process runs in a step of `job`.
     pub fn from_env(job: u64) -> Self {
-        let is_inside = std::env::var("BERTH_JOB_ID") == Ok(job.to_string());
-        let text = std::env::var(ENV_VAR)
-            .ok()
-            .filter(|_| is_inside)
-            .unwrap_or_default();
+        if std::env::var("BERTH_JOB_ID") != Ok(job.to_string()) {
+            return Self::default();
+        }
+        let text = std::env::var(ENV_VAR).unwrap_or_default();
         let entries = text.split(',').filter_map(|entry| {
-            let mut numbers = entry
-                .split(':')
-                .map_while(|number| number.parse::<u32>().ok());
-            Some((numbers.next()?, (numbers.next()?, numbers.next()?)))
+            let mut fields = entry.split(':');
+            let worker: u32 = fields.next()?.parse().ok()?;
+            let gpus: u32 = fields.next()?.parse().ok()?;
+            let millicpu: u32 = fields.next()?.parse().ok()?;
+            Some((worker, (gpus, millicpu)))
         });
         Self(entries.collect())
+    }
+
+    /// Returns the GPUs and milli-CPUs that the enclosing steps hold on `worker`.
+    pub(super) fn on_worker(&self, worker: u32) -> (u32, u32) {
+        self.0.get(&worker).copied().unwrap_or_default()
     }
 
     pub(super) fn add(&mut self, worker: u32, request: &StepOf) {

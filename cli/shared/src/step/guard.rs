@@ -10,6 +10,7 @@ use berth_client::attach::{StepConnection, StepControl};
 use berth_client::{Client, Error};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, StepOf};
+use berth_step::SIGTERM;
 use berth_step::engine::task_exit;
 use berth_step::host::GUARDED_TIMEOUT_MS;
 use berth_types::{JobId, StepExit, StepRecord};
@@ -97,32 +98,25 @@ pub async fn serve(context: &CommandContext) -> CliResult {
     };
     let client = context.client_for_job(&guarded.job.to_string())?;
     client.wait_for_masters(|_| {});
+
     let hosts = guarded.hosts.iter().map(|(rank, id)| {
-        let (connection, handle) = StepConnection::new(
-            guarded.attach_target(*rank),
-            StepOf {
-                id: id.clone(),
-                ..StepOf::default()
-            },
-        );
+        let step = StepOf {
+            id: id.clone(),
+            ..StepOf::default()
+        };
+        let (connection, handle) = StepConnection::new(guarded.attach_target(*rank), step);
         handle.send(StepControl::Cancel);
         connection.run(&client, |_, _| {})
     });
     let clean_up = async {
-        // A host that no longer answers counts as cancelled.
-        let exits = join_all(hosts).await.into_iter().map(|end| {
-            end.map_or(StepExit::from_signal(berth_step::SIGTERM), |ended| {
-                task_exit(&ended)
-            })
+        let exits = join_all(hosts).await.into_iter().map(|end| match end {
+            Ok(ended) => task_exit(&ended),
+            // A host that no longer answers counts as cancelled.
+            Err(_) => StepExit::from_signal(SIGTERM),
         });
         if !guarded.key.is_empty() {
-            record_end(
-                context,
-                &client,
-                &guarded,
-                guarded.exit.unwrap_or(StepExit::combine(exits)),
-            )
-            .await;
+            let exit = guarded.exit.unwrap_or(StepExit::combine(exits));
+            record_end(context, &client, &guarded, exit).await;
         }
     };
     // The cluster may be gone for good.
@@ -137,26 +131,21 @@ pub(super) async fn record_end(
     step: &GuardedStep,
     exit: StepExit,
 ) {
-    let record = async |exit: StepExit| {
+    let send = async |exit: StepExit| {
         let record = StepRecord {
             key: step.key.clone(),
             exit: Some(exit),
             ..StepRecord::default()
         };
-        client
-            .change(
-                JobId(step.job),
-                Change::EndStep((&record).into()),
-                &context.user(),
-            )
-            .await
+        let end = Change::EndStep((&record).into());
+        client.change(JobId(step.job), end, &context.user()).await
     };
-    if matches!(record(exit).await, Err(Error::Api(error)) if error.reason == "CLUSTER_NOT_UPGRADED")
-    {
-        let _ = record(StepExit {
+    let result = send(exit).await;
+    if matches!(result, Err(Error::Api(error)) if error.reason == "CLUSTER_NOT_UPGRADED") {
+        let compatible_exit = StepExit {
             timed_out: false,
             ..exit
-        })
-        .await;
+        };
+        let _ = send(compatible_exit).await;
     }
 }

@@ -13,18 +13,17 @@ use crate::failure::CliError;
 /// Bounds the wait for a connection over which to deliver a termination signal. A failover takes far less time.
 const MAX_RECONNECT_POLLS: u32 = 100;
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const TERMINATION_SIGNALS: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// Makes the client's calls wait, instead of failing, while the masters are unavailable.
 pub fn wait_through_outages(client: &Client) {
     client.wait_for_masters(|error| {
-        let print = if std::io::stderr().is_terminal() {
-            note_in_raw_mode
+        let text = format!("berth: waiting for the cluster, while tasks run on: {error}");
+        if std::io::stderr().is_terminal() {
+            note_in_raw_mode(&text);
         } else {
-            note
-        };
-        print(&format!(
-            "berth: waiting for the cluster, while tasks run on: {error}"
-        ));
+            note(&text);
+        }
     });
 }
 
@@ -34,9 +33,11 @@ pub(crate) async fn undelivered_signal_error(
     signal: Signal,
     handles: Vec<StepHandle>,
 ) -> Option<CliError> {
-    let is_termination = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].contains(&signal);
+    if !TERMINATION_SIGNALS.contains(&signal) {
+        return None;
+    }
     for _ in 0..MAX_RECONNECT_POLLS {
-        if !is_termination || handles.iter().any(|handle| *handle.connected.borrow()) {
+        if handles.iter().any(|handle| *handle.connected.borrow()) {
             return None;
         }
         tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;

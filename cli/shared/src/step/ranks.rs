@@ -51,51 +51,42 @@ impl RankResources {
     /// Returns how many ranks fit on a worker where `gpus` and `millicpu` are already allocated.
     fn ranks_per_worker(self, (gpus, millicpu): (u32, u32)) -> u32 {
         let fitting = |total: u32, allocated: u32, per_rank: u32| {
-            total
-                .saturating_sub(allocated)
-                .checked_div(per_rank)
-                .unwrap_or(u32::MAX)
+            let free = total.saturating_sub(allocated);
+            free.checked_div(per_rank).unwrap_or(u32::MAX)
         };
-        fitting(self.worker_gpus, gpus, self.gpus).min(fitting(
-            self.worker_millicpu,
-            millicpu,
-            self.millicpu,
-        ))
+        let by_gpus = fitting(self.worker_gpus, gpus, self.gpus);
+        let by_cpus = fitting(self.worker_millicpu, millicpu, self.millicpu);
+        by_gpus.min(by_cpus)
     }
 
     /// Returns the rank's fraction of the worker's CPUs. If the worker's CPUs are not counted, its fraction of the GPUs
     /// applies.
     fn cpu_per_mille(self) -> u32 {
-        let part = |amount: u32, total: u32| (u64::from(amount) * 1_000).checked_div(total.into());
-        let part = part(self.millicpu, self.worker_millicpu).or(part(self.gpus, self.worker_gpus));
-        part.map_or(0, |part| u32::try_from(part).unwrap_or(0))
+        let share = |amount: u32, total: u32| (u64::from(amount) * 1_000).checked_div(total.into());
+        share(self.millicpu, self.worker_millicpu)
+            .or(share(self.gpus, self.worker_gpus))
+            .map_or(0, |per_mille| u32::try_from(per_mille).unwrap_or(0))
     }
 }
 
 impl NativeStep {
     /// Returns each rank's worker, skipping `busy` ones, or `None` if the ranks do not fit at present.
     fn assign_workers(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
-        let free = (0..self.workers).filter(|worker| !busy.contains(worker));
-        let capacities = Vec::from_iter(free.map(|worker| {
-            let allocated = self.enclosing.0.get(&worker).copied().unwrap_or_default();
-            (
-                worker,
-                self.resources
-                    .map_or(u32::MAX, |rank| rank.ranks_per_worker(allocated)),
-            )
+        let free = Vec::from_iter((0..self.workers).filter(|worker| !busy.contains(worker)));
+        let capacities = Vec::from_iter(free.iter().map(|worker| match self.resources {
+            Some(rank) => rank.ranks_per_worker(self.enclosing.on_worker(*worker)),
+            None => u32::MAX,
         }));
         let fits = |per_worker: u32| {
-            capacities
-                .iter()
-                .map(|(_, capacity)| u64::from(per_worker.min(*capacity)))
-                .sum::<u64>()
-                >= self.ranks.into()
+            let counts = capacities.iter().map(|capacity| per_worker.min(*capacity));
+            counts.map(u64::from).sum::<u64>() >= u64::from(self.ranks)
         };
         if !fits(self.ranks) {
             return None;
         }
+        // Spread the ranks evenly, by taking the lowest limit per worker at which they all fit.
         let per_worker = (1..=self.ranks).find(|per_worker| fits(*per_worker))?;
-        let workers = capacities.iter().flat_map(|(worker, capacity)| {
+        let workers = free.iter().zip(&capacities).flat_map(|(worker, capacity)| {
             std::iter::repeat_n(*worker, per_worker.min(*capacity) as usize)
         });
         Some(workers.take(self.ranks as usize).collect())
@@ -158,15 +149,17 @@ impl NativeStep {
                 ..StepRecord::default()
             },
             requests: vec![request; self.ranks as usize],
-            // Older masters record no steps, and none are recorded during a job's grace period, when a script may still save its work.
+            // Older masters record no steps, and none are recorded during a job's grace period, when a script may still
+            // save its work.
             fallback_number: Some(std::process::id()),
         }
     }
 
     /// Runs the step to completion. Returns the exit code of the first rank that fails.
     pub async fn run(mut self, context: &CommandContext, client: &Client) -> Result<u8, CliError> {
-        self.assign_workers(&BTreeSet::new())
-            .ok_or_else(|| self.capacity_error())?;
+        if self.assign_workers(&BTreeSet::new()).is_none() {
+            return Err(self.capacity_error());
+        }
         match driver::run(context, client, self.invocation(), &mut self).await {
             Ok(exit) => Ok(exit_code(exit.shell_code())),
             Err(StepRunError::Busy) => Err(self.capacity_error()),
@@ -191,13 +184,11 @@ impl StepFrontEnd for NativeStep {
                 step: placed.number,
                 cpu_share: self.resources.map_or(0, RankResources::cpu_per_mille),
             };
-            (
-                Begin {
-                    cast: Some(rank_info),
-                    ..self.begin.clone()
-                },
-                None,
-            )
+            let begin = Begin {
+                cast: Some(rank_info),
+                ..self.begin.clone()
+            };
+            (begin, None)
         });
         let tasks = vec![StepTask::default(); self.ranks as usize];
         Ok(StepLaunch {
@@ -214,14 +205,15 @@ impl StepFrontEnd for NativeStep {
                 "other steps hold the job's CPUs or GPUs: this one waits. Divide them with --cpus and --gpus, or share them with --overlap",
             ),
             StepNotice::Failed(failures) => {
-                for (rank, exit, reason) in failures {
-                    let reason = Some(reason).filter(|reason| !reason.is_empty());
+                for (rank, exit, mut reason) in failures {
                     if self.ranks > 1 {
-                        let reason = reason.unwrap_or_else(|| format!("exited {}", exit.code));
+                        if reason.is_empty() {
+                            reason = format!("exited {}", exit.code);
+                        }
                         note(&format!(
                             "rank {rank} has failed: {reason}; the others are stopped"
                         ));
-                    } else if let Some(reason) = reason {
+                    } else if !reason.is_empty() {
                         note(&reason);
                     }
                 }
@@ -283,6 +275,7 @@ mod tests {
             enclosing: EnclosingResources([(0, (3, 0))].into()),
             ..step(2, ranks, share(1, 4))
         };
+        // Columns: the step, the busy workers, and each rank's expected worker.
         let cases = [
             (step(2, 2, share(4, 4)), &none, Some(vec![0, 1])),
             (step(2, 4, share(1, 4)), &none, Some(vec![0, 0, 1, 1])),

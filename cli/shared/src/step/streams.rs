@@ -7,17 +7,30 @@ use std::path::Path;
 
 use berth_slurm::step::{StepTask, StreamTarget};
 use bytes::Bytes;
+use rustix::process::getpgrp;
+use rustix::termios::tcgetpgrp;
 use tokio::sync::mpsc;
 
 /// The maximum size of a buffered incomplete line.
 const MAX_LINE_BYTES: usize = 64 << 10;
+pub(super) const INPUT_CHUNK_BYTES: usize = 16 << 10;
+/// The indices of the standard streams, among the sinks and among a rank's streams.
+const STDOUT: usize = 0;
+const STDERR: usize = 1;
+
+/// One output stream of a rank.
+struct RankStream {
+    sink_index: usize,
+    /// The incomplete last line.
+    buffer: Vec<u8>,
+}
 
 /// Routes the output of a step's tasks to the caller's streams or to files.
 pub struct OutputStreams {
     /// The caller's standard output and standard error, followed by files.
     sinks: Vec<Box<dyn Write>>,
-    /// The sink index and the buffered incomplete line, for each rank's standard output and standard error.
-    by_rank: Vec<[(usize, Vec<u8>); 2]>,
+    /// Each rank's standard output and standard error.
+    by_rank: Vec<[RankStream; 2]>,
     /// The width of the rank prefix, or `None` if lines are not labelled.
     label_width: Option<usize>,
     line_buffered: bool,
@@ -27,10 +40,9 @@ pub struct OutputStreams {
 
 /// Opens an output file, creating its parent directories.
 pub fn create_output_file(file: &str, append: bool) -> io::Result<File> {
-    Path::new(file)
-        .parent()
-        .map(std::fs::create_dir_all)
-        .transpose()?;
+    if let Some(parent) = Path::new(file).parent() {
+        std::fs::create_dir_all(parent)?;
+    }
     if !append {
         File::create(file)?;
     }
@@ -46,57 +58,57 @@ impl OutputStreams {
         append: bool,
     ) -> Result<Self, String> {
         let mut sinks: Vec<Box<dyn Write>> = vec![Box::new(io::stdout()), Box::new(io::stderr())];
-        let mut files = BTreeMap::new();
+        let mut sink_by_path: BTreeMap<String, usize> = BTreeMap::new();
         let mut by_rank = Vec::new();
         for task in tasks {
-            let mut outputs = [(0, Vec::new()), (1, Vec::new())];
-            for (stream, (sink, _)) in task.streams[1..].iter().zip(&mut outputs) {
-                let StreamTarget::SharedFile(file) = stream else {
+            let mut outputs = [STDOUT, STDERR].map(|sink_index| RankStream {
+                sink_index,
+                buffer: Vec::new(),
+            });
+            // A task's first stream is its standard input.
+            for (target, output) in task.streams[1..].iter().zip(&mut outputs) {
+                let StreamTarget::SharedFile(path) = target else {
                     continue;
                 };
-                *sink = *files.entry(file).or_insert(sinks.len());
-                if *sink == sinks.len() {
-                    sinks.push(Box::new(
-                        create_output_file(file, append)
-                            .map_err(|error| format!("Could not open {file}: {error}"))?,
-                    ));
+                if !sink_by_path.contains_key(path) {
+                    let file = create_output_file(path, append)
+                        .map_err(|error| format!("Could not open {path}: {error}"))?;
+                    sink_by_path.insert(path.clone(), sinks.len());
+                    sinks.push(Box::new(file));
                 }
+                output.sink_index = sink_by_path[path];
             }
             by_rank.push(outputs);
         }
-        let line_buffered = line_buffered || label_width.is_some();
         Ok(Self {
             sinks,
             by_rank,
             label_width,
-            line_buffered,
+            line_buffered: line_buffered || label_width.is_some(),
             write_error: None,
             has_failed: false,
         })
     }
 
     pub fn print(&mut self, rank: usize, is_stderr: bool, data: &[u8]) {
-        let buffer = &mut self.by_rank[rank][usize::from(is_stderr)].1;
+        let stream = if is_stderr { STDERR } else { STDOUT };
+        let buffer = &mut self.by_rank[rank][stream].buffer;
         let is_line_end =
             |byte: &u8| *byte == b'\n' || (*byte == b'\r' && self.label_width.is_none());
-        let end = data
-            .iter()
-            .rposition(is_line_end)
-            .map(|end| buffer.len() + end + 1);
+        let buffered_bytes = buffer.len();
         buffer.extend_from_slice(data);
-        let end = if self.line_buffered && buffer.len() < MAX_LINE_BYTES {
-            end.unwrap_or(0)
-        } else {
-            end.filter(|_| self.line_buffered).unwrap_or(buffer.len())
+        let ready_bytes = match data.iter().rposition(is_line_end) {
+            Some(line_end) if self.line_buffered => buffered_bytes + line_end + 1,
+            None if self.line_buffered && buffer.len() < MAX_LINE_BYTES => 0,
+            _ => buffer.len(),
         };
-        self.write(rank, is_stderr, end);
+        self.write(rank, stream, ready_bytes);
     }
 
     /// Flushes a task's incomplete last lines.
     pub fn finish(&mut self, rank: usize) {
-        for is_stderr in [false, true] {
-            self.write(rank, is_stderr, usize::MAX);
-        }
+        self.write(rank, STDOUT, usize::MAX);
+        self.write(rank, STDERR, usize::MAX);
     }
 
     /// Takes the first write error. Later errors are not reported.
@@ -104,33 +116,37 @@ impl OutputStreams {
         self.write_error.take()
     }
 
-    fn write(&mut self, rank: usize, is_stderr: bool, bytes: usize) {
-        let (sink, buffer) = &mut self.by_rank[rank][usize::from(is_stderr)];
+    fn write(&mut self, rank: usize, stream: usize, bytes: usize) {
+        let RankStream { sink_index, buffer } = &mut self.by_rank[rank][stream];
         let mut text: Vec<_> = buffer.drain(..bytes.min(buffer.len())).collect();
         if let Some(width) = self.label_width {
-            let prefix = format!("{rank:>width$}: ");
-            let lines = text.split_inclusive(|byte| *byte == b'\n');
-            text = lines
-                .flat_map(|line| {
-                    [
-                        prefix.as_bytes(),
-                        line.strip_suffix(b"\n").unwrap_or(line),
-                        b"\n",
-                    ]
-                })
-                .flatten()
-                .copied()
-                .collect();
+            text = prefix_lines(&text, &format!("{rank:>width$}: "));
         }
-        let sink = &mut self.sinks[*sink];
-        if let Err(error) = sink.write_all(&text).and_then(|()| sink.flush()) {
-            // Keep writing after an error: space on a full disk may be freed later.
-            self.write_error = Some(error)
-                .filter(|_| !self.has_failed)
-                .or(self.write_error.take());
+        // Keep writing after an error: space on a full disk may be freed later.
+        let sink = &mut self.sinks[*sink_index];
+        let result = sink.write_all(&text).and_then(|()| sink.flush());
+        if let Err(error) = result
+            && !self.has_failed
+        {
+            self.write_error = Some(error);
             self.has_failed = true;
         }
     }
+}
+
+/// Prefixes each line, and terminates the last one if it is incomplete.
+fn prefix_lines(text: &[u8], prefix: &str) -> Vec<u8> {
+    let mut prefixed = Vec::new();
+    for line in text.split_inclusive(|byte| *byte == b'\n') {
+        prefixed.extend_from_slice(prefix.as_bytes());
+        prefixed.extend_from_slice(line.strip_suffix(b"\n").unwrap_or(line));
+        prefixed.push(b'\n');
+    }
+    prefixed
+}
+
+fn is_in_terminal_background() -> bool {
+    io::stdin().is_terminal() && tcgetpgrp(io::stdin()).is_ok_and(|group| group != getpgrp())
 }
 
 /// Streams the caller's standard input, or a file, in chunks. An empty chunk marks the end.
@@ -142,19 +158,12 @@ pub fn spawn_input_reader(from: Option<&StreamTarget>) -> Result<mpsc::Receiver<
                 .map_err(|error| format!("Could not open stdin file {file}: {error}"))?,
         ),
         // Reading a terminal from the background would stop this process.
-        Some(_)
-            if !io::stdin().is_terminal()
-                || rustix::termios::tcgetpgrp(io::stdin())
-                    .ok()
-                    .is_none_or(|group| group == rustix::process::getpgrp()) =>
-        {
-            Box::new(io::stdin())
-        }
+        Some(_) if !is_in_terminal_background() => Box::new(io::stdin()),
         _ => return Ok(receiver),
     };
     // The thread is detached, because it may block in a read for ever.
     std::thread::spawn(move || {
-        let mut chunk = vec![0; 16 << 10];
+        let mut chunk = vec![0; INPUT_CHUNK_BYTES];
         while let Ok(bytes @ 1..) = source.read(&mut chunk) {
             sender
                 .blocking_send(Bytes::copy_from_slice(&chunk[..bytes]))

@@ -13,11 +13,9 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::outage;
+use super::outage::undelivered_signal_error;
+use super::streams::INPUT_CHUNK_BYTES;
 use crate::failure::CliError;
-
-/// Disconnects when typed at the start of a line, as in ssh.
-const ESCAPE: &[u8] = b"~.";
 
 pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
@@ -60,12 +58,11 @@ impl Drop for RawModeGuard {
     }
 }
 
-/// Forwards standard input to the program. Returns only if the user types the escape sequence.
-pub async fn forward_input(handle: StepHandle, is_raw: bool) {
-    let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
+fn spawn_stdin_reader() -> mpsc::Receiver<Bytes> {
+    let (sender, receiver) = mpsc::channel(1);
     // The thread is detached, because it may block in a read for ever.
     std::thread::spawn(move || {
-        let mut chunk = vec![0; 16 << 10];
+        let mut chunk = vec![0; INPUT_CHUNK_BYTES];
         while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
             let data = Bytes::copy_from_slice(&chunk[..bytes]);
             if sender.blocking_send(data).is_err() {
@@ -73,23 +70,28 @@ pub async fn forward_input(handle: StepHandle, is_raw: bool) {
             }
         }
     });
+    receiver
+}
+
+/// Forwards standard input to the program. Returns only if the user types `~.` at the start of a line, as in ssh.
+pub async fn forward_input(handle: StepHandle, is_raw: bool) {
+    let mut receiver = spawn_stdin_reader();
     let mut sent = 0u64;
     let mut at_line_start = true;
-    let mut escape_pending = false;
+    let mut holds_tilde = false;
     let mut consumed = handle.consumed.clone();
-    while let Some(data) = receiver.recv().await {
-        let mut data = data;
+    while let Some(mut data) = receiver.recv().await {
         if is_raw {
-            if escape_pending && data.starts_with(&ESCAPE[1..])
-                || at_line_start && data.starts_with(ESCAPE)
-            {
+            let completes_escape = holds_tilde && data.starts_with(b".");
+            if completes_escape || (at_line_start && data.starts_with(b"~.")) {
                 return;
             }
-            if escape_pending {
-                data = [&ESCAPE[..1], &data[..]].concat().into();
+            if holds_tilde {
+                data = [b"~".as_slice(), &data[..]].concat().into();
             }
-            escape_pending = at_line_start && data[..] == ESCAPE[..1];
-            if escape_pending {
+            // A lone tilde is held back until the next key shows whether it begins the escape sequence.
+            holds_tilde = at_line_start && data == "~";
+            if holds_tilde {
                 continue;
             }
             at_line_start = data.ends_with(b"\r") || data.ends_with(b"\n");
@@ -120,7 +122,11 @@ pub(crate) fn signals() -> mpsc::UnboundedReceiver<Signal> {
         if let Ok(mut stream) = signal(SignalKind::from_raw(kind.as_raw())) {
             let sender = sender.clone();
             tokio::spawn(async move {
-                while stream.recv().await.is_some() && sender.send(kind).is_ok() {}
+                while stream.recv().await.is_some() {
+                    if sender.send(kind).is_err() {
+                        break;
+                    }
+                }
             });
         }
     }
@@ -144,9 +150,6 @@ pub async fn forward_signals(handle: StepHandle) -> CliError {
             Signal::WINCH => StepControl::Resize(size().rows, size().columns),
             _ => StepControl::Signal(signal.as_raw().unsigned_abs()),
         });
-        undelivered.push(outage::undelivered_signal_error(
-            signal,
-            vec![handle.clone()],
-        ));
+        undelivered.push(undelivered_signal_error(signal, vec![handle.clone()]));
     }
 }

@@ -8,7 +8,7 @@ use berth_proto::v1;
 use berth_types::JobSpec;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 fn any_key() -> impl Strategy<Value = String> {
     let tables: [&[KeySpec]; 5] = [
@@ -20,7 +20,7 @@ fn any_key() -> impl Strategy<Value = String> {
     ];
     let known_keys: Vec<String> = tables
         .iter()
-        .flat_map(|t| t.iter().map(|k| k.name.to_owned()))
+        .flat_map(|table| table.iter().map(|key| key.name.to_owned()))
         .collect();
     prop_oneof![8 => prop::sample::select(known_keys), 1 => ".{0,8}"]
 }
@@ -35,10 +35,11 @@ fn any_document() -> impl Strategy<Value = Value> {
         "(1s|90m|256MiB|1GiB|restart|fence|true|/tmp|-1GiB|)".prop_map(Value::from),
         ".{0,12}".prop_map(Value::from),
     ];
+    // At most 4 levels, with about 64 values in all and 8 per collection.
     leaf.prop_recursive(4, 64, 8, |inner| {
         prop_oneof![
             vec(inner.clone(), 0..4).prop_map(Value::from),
-            btree_map(any_key(), inner, 0..12).prop_map(|m| m.into_iter().collect()),
+            btree_map(any_key(), inner, 0..12).prop_map(|table| table.into_iter().collect()),
         ]
     })
 }
@@ -65,12 +66,18 @@ fn check_valid_or_rejected(document: &JobDocument) -> Result<(), TestCaseError> 
         Err(errors) => {
             prop_assert!(!errors.is_empty());
             for error in errors {
-                prop_assert!(
-                    !error.field.is_empty() && !error.problem.is_empty(),
-                    "{:?}",
-                    error
-                );
+                prop_assert!(!error.field.is_empty(), "no field in {:?}", error);
+                prop_assert!(!error.problem.is_empty(), "no problem in {:?}", error);
             }
+        }
+    }
+    Ok(())
+}
+
+fn check_in_both_formats(bytes: &[u8]) -> Result<(), TestCaseError> {
+    for format in [JobFileFormat::Toml, JobFileFormat::Yaml] {
+        if let Ok(document) = parse(bytes, format) {
+            check_valid_or_rejected(&document)?;
         }
     }
     Ok(())
@@ -79,26 +86,18 @@ fn check_valid_or_rejected(document: &JobDocument) -> Result<(), TestCaseError> 
 proptest! {
     #[test]
     fn reader_handles_any_bytes(bytes in vec(any::<u8>(), 0..512)) {
-        for format in [JobFileFormat::Toml, JobFileFormat::Yaml] {
-            if let Ok(document) = parse(&bytes, format) {
-                check_valid_or_rejected(&document)?;
-            }
-        }
+        check_in_both_formats(&bytes)?;
     }
 
     #[test]
     fn reader_handles_any_text(text in "([a-z_]{1,12}( = |: )[\\[\\]{}\"a-z0-9.,&*!-]{0,12}\n){0,8}") {
-        for format in [JobFileFormat::Toml, JobFileFormat::Yaml] {
-            if let Ok(document) = parse(text.as_bytes(), format) {
-                check_valid_or_rejected(&document)?;
-            }
-        }
+        check_in_both_formats(text.as_bytes())?;
     }
 
     #[test]
     fn reader_handles_any_quantity(text in "[-0-9.: ,]{0,8}[a-zA-Z]{0,4}[0-9:]{0,4}[a-z]{0,2}") {
         for key in ["time_limit", "memory", "gpus", "workers"] {
-            check_valid_or_rejected(&serde_json::json!({ "command": "true", key: text }).into())?;
+            check_valid_or_rejected(&json!({ "command": "true", key: text }).into())?;
         }
     }
 
@@ -109,15 +108,14 @@ proptest! {
 
     #[test]
     fn reader_handles_one_arbitrary_value_in_a_valid_document(key in any_key(), value in any_document()) {
-        let mut document = serde_json::json!({ "command": ["true"] });
+        let mut document = json!({ "command": ["true"] });
         document[key] = value;
         check_valid_or_rejected(&document.into())?;
     }
 
     #[test]
     fn reader_handles_any_assignment(assignment in "[a-z.0-9=]{0,24}") {
-        let groups = serde_json::json!({ "groups": [{ "command": ["true"] }] });
-        let mut document = JobDocument::from(groups);
+        let mut document = JobDocument::from(json!({ "groups": [{ "command": ["true"] }] }));
         if apply_override(&mut document, &assignment).is_ok() {
             check_valid_or_rejected(&document)?;
         }

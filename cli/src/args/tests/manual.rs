@@ -29,11 +29,13 @@ const SAMPLE_VALUES: [&str; 8] = [
 pub(super) fn commands(line: &str) -> Vec<String> {
     let starts_command = |start: &usize| {
         let before = &line[..*start];
-        before.split_whitespace().last().is_none_or(|word| {
-            word.ends_with(['|', '&', ';', '('])
-                || before.ends_with("release/")
-                || before.ends_with(' ') && (WRAPPERS.contains(&word) || word.contains('='))
-        })
+        let Some(word) = before.split_whitespace().last() else {
+            return true;
+        };
+        let follows_operator = word.ends_with(['|', '&', ';', '(']);
+        let follows_wrapper =
+            before.ends_with(' ') && (WRAPPERS.contains(&word) || word.contains('='));
+        follows_operator || follows_wrapper || before.ends_with("release/")
     };
     let starts = line.match_indices("berth ").map(|(start, _)| start);
     starts
@@ -62,13 +64,15 @@ fn first_command(line: &str) -> String {
         command.push(next);
     }
     // A quoted argument may continue on the next line.
-    command.extend(quote);
+    if let Some(open) = quote {
+        command.push(open);
+    }
     command
 }
 
 fn is_placeholder(word: &str) -> bool {
-    word.starts_with('$')
-        || word.starts_with(char::is_uppercase) && !word.contains(char::is_lowercase)
+    let is_uppercase = word.starts_with(char::is_uppercase) && !word.contains(char::is_lowercase);
+    word.starts_with('$') || is_uppercase
 }
 
 /// A `partial` command may lack required arguments, or the value of its last option.
@@ -92,6 +96,7 @@ fn parse(parser: &mut clap::Command, words: &[&str], partial: bool) -> Result<()
         ErrorKind::InvalidSubcommand => context(ContextKind::InvalidSubcommand) == "COMMAND",
         ErrorKind::InvalidValue if value.is_empty() => {
             let option = context(ContextKind::InvalidArg);
+            // The error gives the long name, so any short option such as `-n` is accepted.
             let is_option = |word: &&str| word.len() == 2 || option.starts_with(word);
             partial && words.last().is_some_and(is_option)
         }
@@ -105,20 +110,29 @@ fn parse(parser: &mut clap::Command, words: &[&str], partial: bool) -> Result<()
         }
         _ => false,
     };
-    is_accepted.then_some(()).ok_or_else(|| error.to_string())
+    if is_accepted {
+        Ok(())
+    } else {
+        Err(error.to_string())
+    }
 }
 
-/// The `berth` commands of a page, each with whether it is an inline mention.
-fn page_commands(markdown: &str) -> Vec<(String, bool)> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CodeStyle {
+    Inline,
+    Block,
+}
+
+fn page_commands(markdown: &str) -> Vec<(String, CodeStyle)> {
     let mut found = Vec::new();
-    let mut add = |line: &str, inline| {
-        found.extend(commands(line).into_iter().map(|command| (command, inline)));
+    let mut add = |line: &str, style: CodeStyle| {
+        found.extend(commands(line).into_iter().map(|command| (command, style)));
     };
     let mut block = String::new();
     let mut is_transcript = false;
     for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
         match event {
-            Event::Code(code) => add(&code, true),
+            Event::Code(code) => add(&code, CodeStyle::Inline),
             Event::Start(Tag::CodeBlock(kind)) => {
                 is_transcript = matches!(kind, CodeBlockKind::Fenced(name) if &*name == "console");
                 block.clear();
@@ -127,11 +141,11 @@ fn page_commands(markdown: &str) -> Vec<(String, bool)> {
             Event::End(TagEnd::CodeBlock) => {
                 for line in block.replace("\\\n", " ").lines() {
                     if !is_transcript || line.starts_with("$ ") {
-                        add(line, false);
+                        add(line, CodeStyle::Block);
                     }
                     // Comments and output mention commands in backticks.
                     for mention in line.split('`').skip(1).step_by(2) {
-                        add(mention, true);
+                        add(mention, CodeStyle::Inline);
                     }
                 }
             }
@@ -144,7 +158,7 @@ fn page_commands(markdown: &str) -> Vec<(String, bool)> {
 fn errors(markdown: &str) -> Vec<String> {
     let mut parser = Cli::command();
     let mut errors = Vec::new();
-    for (command, inline) in page_commands(markdown) {
+    for (command, style) in page_commands(markdown) {
         // `berth 0.1.0` is the output of --version.
         if command["berth ".len()..].starts_with(char::is_numeric) {
             continue;
@@ -153,7 +167,8 @@ fn errors(markdown: &str) -> Vec<String> {
         let words =
             shlex::split(&without_ellipsis).unwrap_or_else(|| panic!("bad quoting: {command}"));
         let words: Vec<_> = words.iter().map(String::as_str).collect();
-        if let Err(error) = parse(&mut parser, &words, inline || without_ellipsis != command) {
+        let partial = style == CodeStyle::Inline || without_ellipsis != command;
+        if let Err(error) = parse(&mut parser, &words, partial) {
             errors.push(format!("`{command}`: {error}"));
         }
     }
@@ -178,10 +193,8 @@ fn every_command_in_the_manual_parses() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut count = 0;
     let mut report = String::new();
-    for path in PAGES
-        .iter()
-        .flat_map(|page| markdown_files(root.join(page)))
-    {
+    let pages = PAGES.iter().map(|page| root.join(page));
+    for path in pages.flat_map(markdown_files) {
         let markdown = std::fs::read_to_string(&path).unwrap();
         count += page_commands(&markdown).len();
         for error in errors(&markdown) {

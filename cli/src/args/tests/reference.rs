@@ -78,10 +78,10 @@ fn row(arg: &Arg) -> String {
         None if arg.is_last_set() => format!("-- {arg}"),
         None => arg.to_string(),
     };
-    let help = arg.get_help();
-    let mut meaning = help
-        .unwrap_or_else(|| panic!("{arg} has no help"))
-        .to_string();
+    let Some(help) = arg.get_help() else {
+        panic!("{arg} has no help");
+    };
+    let mut meaning = help.to_string();
     if arg.is_required_set() && !arg.is_positional() {
         meaning += " [required]";
     }
@@ -91,8 +91,7 @@ fn row(arg: &Arg) -> String {
         if !values.is_empty() {
             meaning += &format!(" [values: {}]", values.join(", "));
         }
-        let default = arg.get_default_values().first();
-        if let Some(default) = default
+        if let Some(default) = arg.get_default_values().first()
             && !arg.is_hide_default_value_set()
         {
             meaning += &format!(" [default: {}]", default.to_string_lossy());
@@ -108,6 +107,7 @@ fn exit_codes() -> String {
     let mut text = "\n## Exit codes\n".to_owned();
     for paragraph in EXIT_CODES.split("\n\n") {
         text.push('\n');
+        // Two spaces separate a code from its meaning.
         if paragraph.contains("  ") {
             text += "| code | meaning |\n| --- | --- |\n";
         }
@@ -128,7 +128,7 @@ fn the_reference_page_matches_the_parser() {
     let published = read();
     let (introduction, _) = published
         .split_once(MARKER)
-        .expect("the page has lost its marker");
+        .expect("cli.md should contain the marker of its generated part");
     let expected = format!("{introduction}{MARKER}{}", generate());
     if std::env::var_os("BERTH_UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &expected).unwrap();

@@ -1,6 +1,6 @@
 //! `berth backup` and `berth restore`.
 
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,10 +8,11 @@ use std::process::Command;
 use berth_cli_shared::backup::{SavedSnapshot, save};
 use serde_json::json;
 
+use super::child_exit_code;
 use crate::args::RestoreArgs;
 use crate::console::note;
 use crate::context::CommandContext;
-use crate::failure::{CliError, CliResult, exit};
+use crate::failure::{CliError, CliResult};
 use crate::local::daemons::SCHEDULER;
 use crate::process::{find_binary, shutdown_signal};
 use crate::show::progress;
@@ -25,13 +26,12 @@ pub(crate) async fn backup(
     if let Some(dir) = data_dir {
         let program = find_binary(SCHEDULER)?;
         let mut command = Command::new(&program);
-        command
-            .args(["backup", "--data-dir"])
-            .arg(dir)
-            .arg("--")
-            .arg(path);
+        command.args(["backup", "--data-dir"]).arg(dir);
+        command.arg("--").arg(path);
+        // `exec` returns only if it fails.
         return Err(CliError::file(&program, command.exec()));
     }
+
     let client = context.client()?;
     let SavedSnapshot {
         index,
@@ -63,27 +63,31 @@ pub(crate) fn restore(args: &RestoreArgs) -> CliResult {
         return Err(CliError::usage(message, hint));
     }
     if !args.file.is_file() {
-        let missing = std::io::Error::from(std::io::ErrorKind::NotFound);
-        return Err(CliError::file(&args.file, missing));
+        return Err(CliError::file(&args.file, ErrorKind::NotFound.into()));
     }
-    let sole_master = args.address.as_ref().map(|a| format!("{}={a}", args.id));
+
     let program = find_binary(SCHEDULER)?;
     let mut command = Command::new(&program);
     command.arg("restore").arg("--backup").arg(&args.file);
     command.arg("--data-dir").arg(&args.data_dir);
     command.arg("--id").arg(args.id.to_string());
-    command.args(args.bump.map(|ids| format!("--bump={ids}")));
-    for master in args.master.iter().chain(&sole_master) {
+    if let Some(ids) = args.bump {
+        command.arg(format!("--bump={ids}"));
+    }
+    for master in &args.master {
         command.arg("--master").arg(master);
     }
+    if let Some(address) = &args.address {
+        command.args(["--master", &format!("{}={address}", args.id)]);
+    }
+
     if !std::io::stderr().is_terminal() {
-        let error = command.exec();
-        return Err(CliError::file(program, error));
+        return Err(CliError::file(program, command.exec()));
     }
     let status = command.spawn().and_then(|mut child| {
         progress::wait_with_spinner(&mut child, "restoring the cluster's state")
     });
-    let code = status.map_err(|e| CliError::file(program, e))?.code();
-    let code = code.and_then(|code| u8::try_from(code).ok());
-    Ok(code.unwrap_or(exit::FAILED))
+    status
+        .map(child_exit_code)
+        .map_err(|e| CliError::file(program, e))
 }

@@ -12,7 +12,10 @@ use berth_tls::{
 use berth_types::{AccessRole, CertIdentity, CertificateView};
 use serde_json::{Value, json};
 
-use crate::args::{CertAction, InitArgs, JoinArgs, TokenAction, TokenCreateArgs, TokenMetricsArgs};
+use crate::args::{
+    CertAction, InitArgs, JoinArgs, TokenAction, TokenCreateArgs, TokenMetricsArgs,
+    saturating_millis,
+};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
@@ -33,7 +36,8 @@ pub(crate) fn init(context: &CommandContext, args: &InitArgs) -> CliResult {
     let admin_dir = dir.join("admin");
     let signed = authority.issue(&admin, now, lifetime_ms(AccessRole::Admin))?;
     berth_tls::save_identity(&admin_dir, &authority, &signed)?;
-    let value = json!({ "authority": dir, "admin": args.admin, "tls_dir": admin_dir });
+
+    let json = json!({ "authority": dir, "admin": args.admin, "tls_dir": admin_dir });
     let dir = dir.display();
     let admin_dir = admin_dir.display();
     let text = format!(
@@ -47,27 +51,28 @@ pub(crate) fn init(context: &CommandContext, args: &InitArgs) -> CliResult {
         args.admin
     );
     let names = vec![admin_dir.to_string()];
-    context.printer.print(&CommandOutput {
-        text,
-        json: value,
-        names,
-    })?;
+    let output = CommandOutput { text, json, names };
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// `berth token …`.
 pub(crate) async fn token(context: &CommandContext, action: TokenAction) -> CliResult {
-    let args = match action {
-        TokenAction::Create(args) => args,
-        TokenAction::Metrics(args) => return metrics_token(context, &args),
-    };
+    match action {
+        TokenAction::Create(args) => join_token(context, args).await,
+        TokenAction::Metrics(args) => metrics_token(context, &args),
+    }
+}
+
+/// `berth token create`.
+async fn join_token(context: &CommandContext, args: TokenCreateArgs) -> CliResult {
     let TokenCreateArgs {
         role,
         name,
         valid_for,
         uses,
     } = args;
-    let lifetime_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
+    let lifetime_ms = saturating_millis(valid_for);
     if lifetime_ms == 0 {
         // Masters would treat 0 as unset.
         return Err(CliError::usage(
@@ -82,6 +87,7 @@ pub(crate) async fn token(context: &CommandContext, action: TokenAction) -> CliR
         uses,
     };
     let response = context.client()?.create_token(request).await?;
+
     let masters = context.address()?.masters.join(",");
     let name_flag = if name.ends_with('*') {
         " --name NAME"
@@ -96,14 +102,11 @@ pub(crate) async fn token(context: &CommandContext, action: TokenAction) -> CliR
         span = duration_text(lifetime_ms),
     );
     let expires = rfc3339(response.expires_ms);
-    let value =
+    let json =
         json!({ "token": response.token, "role": role.as_str(), "name": name, "expires": expires });
     let names = vec![response.token];
-    context.printer.print(&CommandOutput {
-        text,
-        json: value,
-        names,
-    })?;
+    let output = CommandOutput { text, json, names };
+    context.printer.print(&output)?;
     Ok(0)
 }
 
@@ -111,7 +114,7 @@ pub(crate) async fn token(context: &CommandContext, action: TokenAction) -> CliR
 fn metrics_token(context: &CommandContext, args: &TokenMetricsArgs) -> CliResult {
     // Not BERTH_TLS_DIR, which usually names the admin's own certificate, where no daemon looks.
     let explicit_dir = args.into.as_deref().or(context.global.tls_dir.as_deref());
-    let dir = absolute(explicit_dir.unwrap_or(Path::new("/etc/berth/tls")));
+    let dir = absolute(explicit_dir.unwrap_or(Path::new(DAEMON_TLS_DIR)));
     let token = berth_tls::new_metrics_token(&dir, &args.name)?;
     let file = dir.join(METRICS_TOKENS_FILE);
     let text = format!(
@@ -120,13 +123,10 @@ fn metrics_token(context: &CommandContext, args: &TokenMetricsArgs) -> CliResult
          Copy {} into `tls_dir` of every master and agent. To revoke the token, delete its line there.\n",
         file.display()
     );
-    let value = json!({ "token": token, "name": args.name, "file": file });
+    let json = json!({ "token": token, "name": args.name, "file": file });
     let names = vec![token];
-    context.printer.print(&CommandOutput {
-        text,
-        json: value,
-        names,
-    })?;
+    let output = CommandOutput { text, json, names };
+    context.printer.print(&output)?;
     Ok(0)
 }
 
@@ -148,16 +148,17 @@ pub(crate) async fn join(context: &CommandContext, args: JoinArgs) -> CliResult 
     };
     let claims = berth_tls::TokenClaims::parse_unverified(&token)?;
     let is_daemon = matches!(claims.role, AccessRole::Node | AccessRole::Master);
-    let dir = match (context.sources.tls_dir(), is_daemon) {
-        (Some(dir), _) => dir,
-        (None, true) => PathBuf::from(DAEMON_TLS_DIR),
-        (None, false) => context.sources.personal_tls_dir()?,
+    let dir = match context.sources.tls_dir() {
+        Some(dir) => dir,
+        None if is_daemon => PathBuf::from(DAEMON_TLS_DIR),
+        None => context.sources.personal_tls_dir()?,
     };
     let masters = context.address()?.masters;
     let joined = join_any_master(&masters, &token, &args.name, &dir).await?;
+
     let text = next_steps_text(context, &joined, &dir);
     let identity = &joined.identity;
-    let value = json!({
+    let json = json!({
         "role": identity.role.as_str(),
         "name": identity.name,
         "tls_dir": dir,
@@ -165,50 +166,41 @@ pub(crate) async fn join(context: &CommandContext, args: JoinArgs) -> CliResult 
         "masters": joined.masters,
     });
     let names = vec![dir.display().to_string()];
-    context.printer.print(&CommandOutput {
-        text,
-        json: value,
-        names,
-    })?;
+    let output = CommandOutput { text, json, names };
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// Tells the user what to do after joining. For user roles, also tries to create the client's configuration file.
 fn next_steps_text(context: &CommandContext, joined: &JoinOutcome, dir: &Path) -> String {
     let identity = &joined.identity;
-    let mut text = format!("joined as {identity}: see {}\n", dir.display());
-    let config = match identity.role {
-        AccessRole::Node => "the agent's configuration file",
-        AccessRole::Master => "the master's configuration file",
-        AccessRole::Gateway | AccessRole::Page | AccessRole::Bridge => {
-            return text
-                + &format!(
-                    "start it with: {} --addr {} --tls-dir {}\n",
-                    match identity.role {
-                        AccessRole::Page => "berth ui --proxy-secret FILE",
-                        AccessRole::Bridge => "berth-kube",
-                        _ => "berth gateway",
-                    },
-                    joined.masters.join(","),
-                    dir.display()
-                );
-        }
+    let tls_dir = dir.display();
+    let masters = joined.masters.join(",");
+    let configure = |daemon: &str| {
+        format!("put into the {daemon}'s configuration file: tls_dir = \"{tls_dir}\"\n")
+    };
+    let start =
+        |command: &str| format!("start it with: {command} --addr {masters} --tls-dir {tls_dir}\n");
+    let next_step = match identity.role {
+        AccessRole::Node => configure("agent"),
+        AccessRole::Master => configure("master"),
+        AccessRole::Gateway => start("berth gateway"),
+        AccessRole::Page => start("berth ui --proxy-secret FILE"),
+        AccessRole::Bridge => start("berth-kube"),
         AccessRole::Admin | AccessRole::Submitter | AccessRole::Viewer => {
-            let lines = json!({ "addresses": joined.masters, "tls_dir": dir });
-            let lines = toml::to_string(&lines).unwrap_or_default();
+            let config = json!({ "addresses": joined.masters, "tls_dir": dir });
+            let lines = toml::to_string(&config).unwrap_or_default();
             // The token is spent and the certificate saved, so an unwritable home directory is not an error.
-            text += &match context.sources.create_config(&lines).unwrap_or_default() {
+            match context.sources.create_config(&lines).unwrap_or_default() {
                 Some(path) => format!(
                     "wrote {}: `berth status` should answer now\n",
                     path.display()
                 ),
                 None => format!("put into your configuration file, or set BERTH_TLS_DIR:\n{lines}"),
-            };
-            return text;
+            }
         }
     };
-    text += &format!("put into {config}: tls_dir = \"{}\"\n", dir.display());
-    text
+    format!("joined as {identity}: see {tls_dir}\n{next_step}")
 }
 
 /// Tries the masters in turn until one answers. A refusal is final.
@@ -232,13 +224,12 @@ async fn join_any_master(
 
 /// `berth cert …`.
 pub(crate) async fn cert(context: &CommandContext, action: Option<CertAction>) -> CliResult {
+    let printer = &context.printer;
     match action.unwrap_or(CertAction::Show) {
         CertAction::Show => show_current(context)?,
         CertAction::List => {
             let certificates = context.client()?.certificates().await?;
-            context
-                .printer
-                .print(&render_list(&context.printer, &certificates))?;
+            printer.print(&render_list(printer, &certificates))?;
         }
         CertAction::Revoke {
             role,
@@ -253,13 +244,11 @@ pub(crate) async fn cert(context: &CommandContext, action: Option<CertAction>) -
             }
             let text = context.client()?.revoke(&identity).await?;
             let value = json!({ "role": role.as_str(), "name": identity.name, "text": text });
-            context
-                .printer
-                .print_message(&text, value, &identity.name)?;
+            printer.print_message(&text, value, &identity.name)?;
         }
         CertAction::Renew => {
             let dialler = load_certificate(context)?;
-            renew(&context.address()?.masters, &dialler, true).await?;
+            renew(&context.address()?.masters, &dialler, RenewalMode::Now).await?;
             show_current(context)?;
         }
         CertAction::Issue {
@@ -277,9 +266,7 @@ pub(crate) async fn cert(context: &CommandContext, action: Option<CertAction>) -
             berth_tls::save_identity(&dir, &authority, &signed)?;
             let text = format!("made a certificate for {identity} in {}", dir.display());
             let value = json!({ "role": role.as_str(), "name": identity.name, "tls_dir": dir });
-            context
-                .printer
-                .print_message(&text, value, &identity.name)?;
+            printer.print_message(&text, value, &identity.name)?;
         }
     }
     Ok(0)
@@ -317,14 +304,10 @@ fn show_current(context: &CommandContext) -> Result<(), CliError> {
     let Some(leaf) = dialler.leaf() else {
         return Ok(());
     };
-    let remaining_ms = leaf.not_after_ms.saturating_sub(now_ms());
-    let expires = match remaining_ms {
-        0 => format!("{} (expired)", rfc3339(leaf.not_after_ms)),
-        remaining_ms => format!(
-            "{}, in {}",
-            rfc3339(leaf.not_after_ms),
-            duration_text(remaining_ms)
-        ),
+    let expiry = rfc3339(leaf.not_after_ms);
+    let expires = match leaf.not_after_ms.saturating_sub(now_ms()) {
+        0 => format!("{expiry} (expired)"),
+        remaining_ms => format!("{expiry}, in {}", duration_text(remaining_ms)),
     };
     let identity = &leaf.identity;
     let text = field_list(&[
@@ -334,13 +317,9 @@ fn show_current(context: &CommandContext) -> Result<(), CliError> {
         ("expires", expires),
         ("renews", rfc3339(leaf.renew_at_ms())),
     ]);
-    let value = certificate_json(identity, leaf.serial, leaf.not_before_ms, leaf.not_after_ms);
+    let json = certificate_json(identity, leaf.serial, leaf.not_before_ms, leaf.not_after_ms);
     let names = vec![identity.name.clone()];
-    context.printer.print(&CommandOutput {
-        text,
-        json: value,
-        names,
-    })
+    context.printer.print(&CommandOutput { text, json, names })
 }
 
 fn certificate_json(
@@ -373,18 +352,20 @@ fn render_list(printer: &OutputPrinter, certificates: &[CertificateView]) -> Com
                 "-".to_owned()
             }
         };
+        let state = if cert.revoked {
+            "revoked"
+        } else if cert.expires_ms <= now {
+            "expired"
+        } else {
+            "good"
+        };
         vec![
             cert.identity.role.to_string(),
             cert.identity.name.clone(),
             or_dash(cert.serial.to_string()),
             or_dash(rfc3339(cert.issued_ms)),
             or_dash(duration_text(cert.expires_ms.saturating_sub(now))),
-            match (cert.revoked, cert.expires_ms <= now) {
-                (true, _) => "revoked",
-                (false, true) => "expired",
-                (false, false) => "good",
-            }
-            .to_owned(),
+            state.to_owned(),
         ]
     });
     let values: Vec<Value> = certificates
@@ -400,12 +381,9 @@ fn render_list(printer: &OutputPrinter, certificates: &[CertificateView]) -> Com
             value
         })
         .collect();
+    let headings = ["ROLE", "NAME", "SERIAL", "ISSUED", "EXPIRES IN", "STATE"];
     CommandOutput {
-        text: printer.table(
-            &["ROLE", "NAME", "SERIAL", "ISSUED", "EXPIRES IN", "STATE"],
-            rows,
-            &["SERIAL"],
-        ),
+        text: printer.table(&headings, rows, &["SERIAL"]),
         json: json!({ "certificates": values }),
         names: certificates
             .iter()
@@ -414,14 +392,19 @@ fn render_list(printer: &OutputPrinter, certificates: &[CertificateView]) -> Com
     }
 }
 
-/// Renews the certificate after two thirds of its lifetime, or at once with `force`.
-async fn renew(masters: &[String], dialler: &Dialler, force: bool) -> Result<(), CliError> {
+#[derive(Clone, Copy)]
+enum RenewalMode {
+    Now,
+    /// Only after two thirds of the certificate's lifetime.
+    IfDue,
+}
+
+async fn renew(masters: &[String], dialler: &Dialler, mode: RenewalMode) -> Result<(), CliError> {
     let mut last_error = None;
     for address in masters {
-        let renewed = if force {
-            berth_tls::renew(dialler, address).await
-        } else {
-            berth_tls::renew_if_due(dialler, address).await.map(drop)
+        let renewed = match mode {
+            RenewalMode::Now => berth_tls::renew(dialler, address).await,
+            RenewalMode::IfDue => berth_tls::renew_if_due(dialler, address).await.map(drop),
         };
         match renewed {
             Ok(()) => return Ok(()),
@@ -441,12 +424,12 @@ pub(crate) async fn renew_if_due(context: &CommandContext) {
     let Ok(address) = context.address() else {
         return;
     };
-    let renewal = renew(&address.masters, dialler, false);
+    let renewal = renew(&address.masters, dialler, RenewalMode::IfDue);
     if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, renewal).await {
         let until = dialler.leaf().map_or(0, |leaf| leaf.not_after_ms);
-        let remaining_ms = duration_text(until.saturating_sub(now_ms()));
+        let remaining = duration_text(until.saturating_sub(now_ms()));
         note(&format!(
-            "warning: your certificate expires in {remaining_ms} and could not be renewed: {error}"
+            "warning: your certificate expires in {remaining} and could not be renewed: {error}"
         ));
         let _ = std::io::stderr().flush();
     }

@@ -7,12 +7,16 @@ use berth_client::events::{EventStream, first_seq_since, retained_since_ms};
 use berth_client::lookup::find;
 use berth_types::{ClusterEvent, JobId, MAX_PAGE_SIZE, NodeId};
 
-use crate::args::{EventsArgs, EventsSince};
+use crate::args::{EventsArgs, EventsSince, saturating_millis};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::show::time::rfc3339;
 use crate::show::{cluster, job_events};
+
+const FIRST_SEQUENCE: u64 = 1;
+/// The sequence number with which a stream skips all past events.
+const ONLY_NEW_EVENTS: u64 = 0;
 
 pub(crate) async fn show(context: &CommandContext, args: &EventsArgs) -> CliResult {
     let client = context.client()?;
@@ -29,7 +33,7 @@ pub(crate) async fn show(context: &CommandContext, args: &EventsArgs) -> CliResu
         print_past(&client, &mut printer, since, job).await?;
         return Ok(0);
     }
-    let mut stream = EventStream::new(if args.new { 0 } else { since }, job);
+    let mut stream = EventStream::new(if args.new { ONLY_NEW_EVENTS } else { since }, job);
     loop {
         printer.print(&client, &stream.next(&client).await?).await?;
     }
@@ -38,17 +42,16 @@ pub(crate) async fn show(context: &CommandContext, args: &EventsArgs) -> CliResu
 /// Resolves `--since` to a sequence number, which is at least 1.
 async fn first_sequence(client: &Client, since: EventsSince) -> Result<u64, CliError> {
     let at_ms = match since {
-        EventsSince::Sequence(number) => return Ok(number.max(1)),
+        EventsSince::Sequence(number) => return Ok(number.max(FIRST_SEQUENCE)),
         EventsSince::At(at_ms) => at_ms,
         EventsSince::Ago(ago) => {
             // This machine's clock may be off, and events carry the cluster's time.
-            let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+            let ago_ms = saturating_millis(ago);
             client.status().await?.time_ms.saturating_sub(ago_ms)
         }
     };
-    if let Some(oldest_ms) = retained_since_ms(client)
-        .await?
-        .filter(|oldest_ms| *oldest_ms > at_ms)
+    if let Some(oldest_ms) = retained_since_ms(client).await?
+        && oldest_ms > at_ms
     {
         note(&format!(
             "events from before {} are no longer kept: `berth events --job ID` still shows a job's events",
@@ -64,7 +67,9 @@ async fn print_past(
     since: u64,
     job: Option<JobId>,
 ) -> Result<(), CliError> {
-    if let (Some(job), 1) = (job, since) {
+    if let Some(job) = job
+        && since == FIRST_SEQUENCE
+    {
         print_expired(client, printer, job).await?;
     }
     let mut next = since;
@@ -101,23 +106,19 @@ struct EventPrinter<'a> {
 
 impl EventPrinter<'_> {
     async fn print(&mut self, client: &Client, event: &ClusterEvent) -> Result<(), CliError> {
-        if event
-            .node
-            .is_some_and(|n| !self.node_names.contains_key(&n))
+        if let Some(node) = event.node
+            && !self.node_names.contains_key(&node)
         {
             // The node has registered since the names were fetched.
             self.node_names = node_names(client).await?;
         }
-        self.context
-            .printer
-            .print_item(&cluster::event(event, &self.node_names))
+        let output = cluster::event(event, &self.node_names);
+        self.context.printer.print_item(&output)
     }
 }
 
 async fn node_names(client: &Client) -> Result<BTreeMap<NodeId, String>, CliError> {
     let nodes = client.nodes().await?;
-    Ok(nodes
-        .into_iter()
-        .map(|n| (n.id, n.spec.name.clone()))
-        .collect())
+    let names = nodes.iter().map(|node| (node.id, node.spec.name.clone()));
+    Ok(names.collect())
 }

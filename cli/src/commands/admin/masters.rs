@@ -1,8 +1,11 @@
 //! `berth masters`: lists and changes the Raft membership.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
+use berth_client::local_cluster::LocalClusterFile;
+use berth_types::ErrorKind;
 use serde_json::json;
 
 use crate::args::{MastersAction, MastersArgs};
@@ -16,27 +19,24 @@ use crate::show::cluster;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new master of a local cluster may take to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(context: &CommandContext, args: MastersArgs) -> CliResult {
     let client = context.client()?;
-    match args.action {
-        None | Some(MastersAction::List) => {
+    let printer = &context.printer;
+    match args.action.unwrap_or(MastersAction::List) {
+        MastersAction::List => {
             let masters = client.masters().await?;
-            context
-                .printer
-                .print(&cluster::masters(&context.printer, &masters))?;
+            printer.print(&cluster::masters(printer, &masters))?;
         }
-        Some(MastersAction::Add { id, address, at }) => {
+        MastersAction::Add { id, address, at } => {
             let address = address.or(at).unwrap_or_default();
             let text = client.add_master(id, &address, None).await?;
-            context.printer.print_message(
-                &text,
-                json!({ "id": id.to_string(), "address": address, "text": text }),
-                &id.to_string(),
-            )?;
+            let value = json!({ "id": id.to_string(), "address": address, "text": text });
+            printer.print_message(&text, value, &id.to_string())?;
         }
-        Some(MastersAction::Remove { id }) => remove(context, &client, id).await?,
-        Some(MastersAction::Replace { id, with, address }) => {
+        MastersAction::Remove { id } => remove(context, &client, id).await?,
+        MastersAction::Replace { id, with, address } => {
             replace(context, &client, id, with, address).await?;
         }
     }
@@ -48,11 +48,8 @@ async fn remove(context: &CommandContext, client: &Client, id: u64) -> Result<()
     if let Some(dir) = local_cluster_dir(context, id)? {
         remove_master(&dir, id)?;
     }
-    context.printer.print_message(
-        &text,
-        json!({ "id": id.to_string(), "text": text }),
-        &id.to_string(),
-    )
+    let value = json!({ "id": id.to_string(), "text": text });
+    context.printer.print_message(&text, value, &id.to_string())
 }
 
 /// Replaces a master. In a local cluster, also starts the new process and stops the old one.
@@ -78,6 +75,7 @@ async fn replace(
         (None, Some(dir)) => start_joining_master(dir, new)?.address,
         (None, None) => old.info.address.clone(),
     };
+
     let text = client.add_master(new, &address, Some(id)).await?;
     if let Some(dir) = &local_dir {
         wait_until_replaced(client, id, new).await?;
@@ -95,14 +93,11 @@ async fn replace(
 }
 
 /// The local cluster's directory, if the master is one of its processes.
-fn local_cluster_dir(
-    context: &CommandContext,
-    id: u64,
-) -> Result<Option<std::path::PathBuf>, CliError> {
+fn local_cluster_dir(context: &CommandContext, id: u64) -> Result<Option<PathBuf>, CliError> {
     let Some(dir) = context.address()?.dir else {
         return Ok(None);
     };
-    let cluster = berth_client::local_cluster::LocalClusterFile::load(&dir)?;
+    let cluster = LocalClusterFile::load(&dir)?;
     Ok(cluster.masters.iter().any(|m| m.id == id).then_some(dir))
 }
 
@@ -121,22 +116,20 @@ async fn wait_until_replaced(client: &Client, old: u64, new: u64) -> Result<(), 
         if !is_voter {
             voter_since = None;
         } else if since.elapsed() > HANDOVER_TIMEOUT {
-            if let Err(error) = client.remove_master(old).await
-                && !error.is_api_error(berth_types::ErrorKind::NotFound)
-            {
-                return Err(error.into());
+            match client.remove_master(old).await {
+                Ok(_) => {}
+                Err(error) if error.is_api_error(ErrorKind::NotFound) => {}
+                Err(error) => return Err(error.into()),
             }
             voter_since = None;
         }
         if Instant::now() > deadline {
+            let seconds = CATCH_UP_TIMEOUT.as_secs();
             return Err(CliError::local(
-                format!(
-                    "master {new} has not caught up after {} s",
-                    CATCH_UP_TIMEOUT.as_secs()
-                ),
+                format!("master {new} has not caught up after {seconds} s"),
                 "look at `berth masters` and at its log; it keeps catching up in the background",
             ));
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

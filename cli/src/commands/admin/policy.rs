@@ -8,7 +8,7 @@ use berth_types::{
 };
 use serde_json::json;
 
-use crate::args::{PolicySubcommand, ReasonArgs};
+use crate::args::PolicySubcommand;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::show::policy;
@@ -41,10 +41,14 @@ pub(crate) async fn run(context: &CommandContext, action: Option<PolicySubcomman
         PolicySubcommand::Live(reason) => (mode(PolicyMode::Live), reason),
         PolicySubcommand::Rollback(reason) => (PolicyChange::RollBack, reason),
     };
-    let ReasonArgs { reason } = reason_args;
+    apply(context, change, &reason_args.reason).await
+}
+
+/// Makes the change, and prints its effect.
+async fn apply(context: &CommandContext, change: PolicyChange, reason: &str) -> CliResult {
     let client = context.client()?;
     let text = client
-        .change_policy(&change, &reason, &context.user())
+        .change_policy(&change, reason, &context.user())
         .await?;
     let current = client.policy().await?;
     let text = match (&change, &current.stage.mode) {
@@ -56,12 +60,11 @@ pub(crate) async fn run(context: &CommandContext, action: Option<PolicySubcomman
         }
         (PolicyChange::Mode(PolicyMode::Canary(CanaryScope::Queue(queue))), _) => {
             let queues = client.queues().await?;
-            let hint = if queues.iter().any(|other| other.name == *queue) {
-                ""
+            if queues.iter().any(|other| other.name == *queue) {
+                text
             } else {
-                "; this queue is not configured and has no jobs"
-            };
-            text + hint
+                text + "; this queue is not configured and has no jobs"
+            }
         }
         _ => text,
     };
@@ -82,12 +85,9 @@ async fn show(context: &CommandContext, artifact: Option<&str>) -> CliResult {
         None => policy::rollout(&context.printer, &view),
         Some(version) => {
             let found = view.artifacts.iter().find(|a| a.version == version);
-            let found = found.ok_or_else(|| {
-                let hint = "`berth policy list` shows the loaded artifacts";
-                CliError::NotFound {
-                    message: format!("artifact {version} is not loaded"),
-                    hint: hint.into(),
-                }
+            let found = found.ok_or_else(|| CliError::NotFound {
+                message: format!("artifact {version} is not loaded"),
+                hint: "`berth policy list` shows the loaded artifacts".into(),
             })?;
             policy::artifact(found)
         }
@@ -107,32 +107,27 @@ async fn explain(context: &CommandContext, job: &str) -> CliResult {
 
 /// Reads an artifact's bytes. The masters parse them.
 fn read_artifact(path: &Path) -> Result<PolicyArtifact, CliError> {
-    let length = std::fs::metadata(path)
-        .map_err(|source| CliError::file(path, source))?
-        .len();
+    let file_error = |source: std::io::Error| CliError::file(path, source);
+    let length = std::fs::metadata(path).map_err(file_error)?.len();
     if length > MAX_ARTIFACT_BYTES as u64 {
         return Err(CliError::local(
             format!("{} has {length} bytes", path.display()),
             format!("an artifact has at most {MAX_ARTIFACT_BYTES}"),
         ));
     }
-    let file = std::fs::read(path).map_err(|source| CliError::file(path, source))?;
     Ok(PolicyArtifact {
-        file,
+        file: std::fs::read(path).map_err(file_error)?,
         ..PolicyArtifact::default()
     })
 }
 
 fn newest_artifact(view: &PolicyView) -> Result<String, CliError> {
-    let loaded = view
-        .artifacts
-        .iter()
-        .rfind(|a| a.version != SHIPPED_ARTIFACT);
-    loaded.map(|a| a.version.clone()).ok_or_else(|| {
-        let hint = "load one with `berth policy load FILE`, or name `shipped`";
-        CliError::NotFound {
+    let mut artifacts = view.artifacts.iter();
+    match artifacts.rfind(|artifact| artifact.version != SHIPPED_ARTIFACT) {
+        Some(artifact) => Ok(artifact.version.clone()),
+        None => Err(CliError::NotFound {
             message: "no artifact is loaded".into(),
-            hint: hint.into(),
-        }
-    })
+            hint: "load one with `berth policy load FILE`, or name `shipped`".into(),
+        }),
+    }
 }

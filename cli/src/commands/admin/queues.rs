@@ -1,6 +1,7 @@
 //! Commands that list, configure and delete queues and node reservations.
 
 use berth_cli_shared::reservation::{overlap_warnings, placed_jobs};
+use berth_cli_shared::values::{resolve_nodes, saturating_millis};
 use berth_job::site::SiteEntry;
 use berth_types::{NodeReservation, SiteConfig};
 use serde_json::json;
@@ -11,7 +12,6 @@ use crate::console::{note, printable};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::show::queue;
-use berth_cli_shared::values::resolve_nodes;
 
 /// `berth queues`.
 pub(crate) async fn list(context: &CommandContext) -> CliResult {
@@ -26,6 +26,7 @@ pub(crate) async fn run(context: &CommandContext, action: QueueAction) -> CliRes
     let client = context.client()?;
     let (name, text) = match action {
         QueueAction::List => return list(context).await,
+        // The `Queues.Set` call cannot carry these settings, so they go through the site configuration.
         QueueAction::Set(args) if !args.settings.given().is_empty() => {
             let changes =
                 site::edit_config(context, &mut |config| apply_queue_settings(config, &args))
@@ -35,8 +36,8 @@ pub(crate) async fn run(context: &CommandContext, action: QueueAction) -> CliRes
         QueueAction::Set(args) => {
             let change = args.to_change();
             let text = client.set_queue(&args.name, &change).await?;
-            site::warn_about_accounts(&client, "this queue", &change.accounts.unwrap_or_default())
-                .await;
+            let accounts = change.accounts.unwrap_or_default();
+            site::warn_about_accounts(&client, "this queue", &accounts).await;
             (args.name, text)
         }
         QueueAction::Delete { name } => {
@@ -51,10 +52,9 @@ pub(crate) async fn run(context: &CommandContext, action: QueueAction) -> CliRes
 
 fn apply_queue_settings(config: &mut SiteConfig, args: &QueueSetArgs) -> Result<(), CliError> {
     if args.default == Some(true) {
-        config
-            .queues
-            .values_mut()
-            .for_each(|queue| queue.limits.is_default = false);
+        for queue in config.queues.values_mut() {
+            queue.limits.is_default = false;
+        }
     }
     let queue = config.queues.entry(args.name.clone()).or_default();
     let change = args.to_change();
@@ -68,9 +68,8 @@ fn apply_queue_settings(config: &mut SiteConfig, args: &QueueSetArgs) -> Result<
 /// `berth reservations`.
 pub(crate) async fn reservations(context: &CommandContext) -> CliResult {
     let reservations = context.client()?.reservations().await?;
-    context
-        .printer
-        .print(&queue::reservations(&context.printer, &reservations))?;
+    let output = queue::reservations(&context.printer, &reservations);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
@@ -87,30 +86,27 @@ pub(crate) async fn reserve(context: &CommandContext, action: ReservationAction)
                     "name some, or use --all-nodes",
                 ));
             }
-            let [duration_ms, repeat_ms] = [args.duration, args.repeat.unwrap_or_default()]
-                .map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
             let mut reservation = NodeReservation {
                 name: args.name,
                 from_ms: args.start,
-                until_ms: args.start.saturating_add(duration_ms),
+                until_ms: args.start.saturating_add(saturating_millis(args.duration)),
                 nodes,
                 users: args.users,
                 accounts: args.accounts,
                 maintenance: args.maintenance,
-                repeat_ms,
+                repeat_ms: args.repeat.map_or(0, saturating_millis),
             };
+
             let jobs = placed_jobs(&client).await?;
             if let Some(count) = args.count {
-                let selected = reservation.select_nodes(
-                    count,
-                    &client.nodes().await?,
-                    &jobs,
-                    &client.reservations().await?,
-                );
+                let all_nodes = client.nodes().await?;
+                let others = client.reservations().await?;
+                let selected = reservation.select_nodes(count, &all_nodes, &jobs, &others);
                 selected.map_err(|error| {
                     CliError::usage(format!("--count: {}", error.problem), error.hint)
                 })?;
             }
+
             let text = client.set_reservation(&reservation).await?;
             for warning in overlap_warnings(&reservation, &jobs) {
                 note(&format!("warning: {}", printable(&warning)));
@@ -119,8 +115,7 @@ pub(crate) async fn reserve(context: &CommandContext, action: ReservationAction)
             (text, reservation.name)
         }
     };
-    context
-        .printer
-        .print_message(&text, json!({ "name": name, "text": text }), &name)?;
+    let value = json!({ "name": name, "text": text });
+    context.printer.print_message(&text, value, &name)?;
     Ok(0)
 }

@@ -5,6 +5,8 @@ mod warnings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::Path;
+use std::process::Command;
+use std::time::Instant;
 
 use berth_client::Error;
 use berth_job::site::{self, SiteEntry};
@@ -23,6 +25,7 @@ pub(super) use warnings::warn_about_accounts;
 
 /// TOML is longer than the encoded configuration.
 const MAX_FILE_BYTES: usize = 8 * MAX_CONFIG_BYTES;
+const MAX_NAMES_SHOWN: usize = 5;
 
 pub(crate) async fn run(context: &CommandContext, command: SiteCommand) -> CliResult {
     let output = match command {
@@ -35,7 +38,8 @@ pub(crate) async fn run(context: &CommandContext, command: SiteCommand) -> CliRe
             edit_config(context, &mut |config| delete_team(config, &team)).await?
         }
         SiteCommand::Qos { action: None } => {
-            team::qos(&context.printer, &context.client()?.config().await?.0)
+            let (config, _) = context.client()?.config().await?;
+            team::qos(&context.printer, &config)
         }
         SiteCommand::Qos {
             action: Some(action),
@@ -57,27 +61,21 @@ async fn list_teams(
     let Some(user) = user else {
         return Ok(team::list(&context.printer, &config, &views, None));
     };
-    let id_output = std::process::Command::new("id")
-        .args(["-Gnz", "--", &user])
-        .output();
-    let groups = id_output
-        .map(|id_output| id_output.stdout)
-        .unwrap_or_default();
+
+    // `id` prints the names of the user's Unix groups, separated by NUL bytes.
+    let id_output = Command::new("id").args(["-Gnz", "--", &user]).output();
+    let groups = id_output.map(|output| output.stdout).unwrap_or_default();
     let is_in_group = |group: &String| {
         groups
             .split(|byte| *byte == 0)
             .any(|name| name == group.as_bytes())
     };
+    let is_user = |member: &String| *member == user || member == EVERYBODY;
     let mut roles = BTreeMap::new();
     let mut shown = BTreeSet::new();
     for (name, team) in &config.teams {
         let is_default = config.default_teams.get(&user) == Some(name);
-        if team
-            .members
-            .iter()
-            .any(|member| *member == user || member == EVERYBODY)
-            || team.groups.iter().any(is_in_group)
-        {
+        if team.members.iter().any(is_user) || team.groups.iter().any(is_in_group) {
             roles.insert(name.clone(), if is_default { "default" } else { "yes" });
             shown.extend(config.lineage(name).map(|(name, _)| name.clone()));
         }
@@ -99,24 +97,26 @@ fn set_team(config: &mut SiteConfig, args: &TeamSetArgs) -> Result<(), CliError>
     let team = config.teams.entry(args.team.clone()).or_default();
     team.apply_flags(&args.settings.given())
         .map_err(flag_error)?;
+
     let mut members = BTreeSet::from_iter(team.members.clone());
-    let added = args.add_members.iter().map(|user| user.trim().to_owned());
-    team.members
-        .extend(added.filter(|user| members.insert(user.clone())));
+    for user in args.add_members.iter().map(|user| user.trim()) {
+        let is_new = members.insert(user.to_owned());
+        if is_new {
+            team.members.push(user.to_owned());
+        }
+    }
     let removed: BTreeSet<_> = args.remove_members.iter().map(|user| user.trim()).collect();
     if let Some(user) = removed.iter().find(|user| !members.contains(**user)) {
-        return Err(not_found(
-            format!("`{user}` is not among the members of `{}`", args.team),
-            "teams -o wide",
-        ));
+        let message = format!("`{user}` is not among the members of `{}`", args.team);
+        return Err(not_found(message, "teams -o wide"));
     }
     team.members.retain(|user| !removed.contains(user.as_str()));
+
     site::drop_stale_defaults(&mut config.default_teams, &config.teams);
-    let defaults = args
-        .default_for
-        .iter()
-        .map(|user| (user.trim().to_owned(), args.team.clone()));
-    config.default_teams.extend(defaults);
+    for user in &args.default_for {
+        let user = user.trim().to_owned();
+        config.default_teams.insert(user, args.team.clone());
+    }
     Ok(())
 }
 
@@ -131,12 +131,10 @@ fn delete_team(config: &mut SiteConfig, name: &str) -> Result<(), CliError> {
 
 fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), CliError> {
     match action {
-        QosAction::Set { qos, settings } => config
-            .qos
-            .entry(qos.clone())
-            .or_default()
-            .apply_flags(&settings.given())
-            .map_err(flag_error),
+        QosAction::Set { qos, settings } => {
+            let entry = config.qos.entry(qos.clone()).or_default();
+            entry.apply_flags(&settings.given()).map_err(flag_error)
+        }
         QosAction::Delete { qos } => {
             config
                 .qos
@@ -148,19 +146,12 @@ fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), CliErro
 }
 
 fn check_unused(config: &SiteConfig, deleted: &str) -> Result<(), CliError> {
-    match config
-        .validate()
-        .into_iter()
-        .map(|error| error.field)
-        .collect::<Vec<_>>()
-        .as_slice()
-    {
-        [] => Ok(()),
-        fields => Err(CliError::local(
-            format!("`{deleted}` is still named by {}", abbreviate(fields)),
-            "change that first",
-        )),
+    let fields = Vec::from_iter(config.validate().into_iter().map(|error| error.field));
+    if fields.is_empty() {
+        return Ok(());
     }
+    let message = format!("`{deleted}` is still named by {}", abbreviate(&fields));
+    Err(CliError::local(message, "change that first"))
 }
 
 fn rejected(error: ApiError) -> CliError {
@@ -169,7 +160,7 @@ fn rejected(error: ApiError) -> CliError {
 }
 
 fn abbreviate(names: &[String]) -> String {
-    match names.split_at(names.len().min(5)) {
+    match names.split_at(names.len().min(MAX_NAMES_SHOWN)) {
         (all, []) => all.join(", "),
         (first, rest) => format!("{} and {} more", first.join(", "), rest.len()),
     }
@@ -181,14 +172,15 @@ pub(super) async fn edit_config(
     change: &mut dyn FnMut(&mut SiteConfig) -> Result<(), CliError>,
 ) -> Result<CommandOutput, CliError> {
     let client = context.client()?;
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     let (mut before, mut revision) = client.config().await?;
     loop {
         let mut after = before.clone();
         change(&mut after)?;
-        let errors = after
-            .deduplicate()
-            .map_or_else(|error| vec![error], |()| after.validate());
+        let errors = match after.deduplicate() {
+            Ok(()) => after.validate(),
+            Err(error) => vec![error],
+        };
         if !errors.is_empty() {
             return Err(rejected(ApiError::validation("CONFIG_INVALID", errors)));
         }
@@ -196,21 +188,24 @@ pub(super) async fn edit_config(
         if changes.is_empty() {
             return Ok(team::changes(&changes));
         }
+
         match client.apply_config(after.clone(), Some(revision)).await {
+            Ok(_) => {}
             Err(Error::Api(error))
                 if error.reason == "CONFIG_CHANGED" && start.elapsed() < context.global.timeout =>
             {
-                let current = client.config().await?;
+                let (current, current_revision) = client.config().await?;
                 // If they are equal, this call made the change and its first response was lost.
-                if current.0 != after {
-                    (before, revision) = current;
+                if current != after {
+                    before = current;
+                    revision = current_revision;
                     continue;
                 }
             }
             Err(Error::Api(error)) if error.reason == "CONFIG_INVALID" => {
                 return Err(rejected(*error));
             }
-            outcome => _ = outcome?,
+            Err(error) => return Err(error.into()),
         }
         warnings::about_change(&client, &before, &after).await;
         return Ok(team::changes(&changes));
@@ -221,18 +216,19 @@ async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult
     let mut kept = Vec::new();
     let mut code = 0;
     let output = match action {
-        ConfigAction::Export => team::export(&context.client()?.config().await?.0),
+        ConfigAction::Export => {
+            let (config, _) = context.client()?.config().await?;
+            team::export(&config)
+        }
         ConfigAction::Check { file } => {
             let config = site::parse(&read_site_file(&file)?)
                 .map_err(|errors| invalid_file(&file, &errors))?;
             let queues = pluralise(config.queues.len(), "queue");
             let teams = pluralise(config.teams.len(), "team");
+            let qos = config.qos.len();
             let file = file.display().to_string();
             CommandOutput {
-                text: format!(
-                    "{file} is valid: {queues}, {teams}, {} QOS\n",
-                    config.qos.len()
-                ),
+                text: format!("{file} is valid: {queues}, {teams}, {qos} QOS\n"),
                 json: json!({ "file": file, "valid": true }),
                 names: vec![file],
             }
@@ -240,9 +236,9 @@ async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult
         ConfigAction::Diff(args) => {
             let text = read_site_file(&args.file)?;
             let client = context.client()?;
-            let (before, after);
-            (before, _) = client.config().await?;
-            (after, kept) = desired_config(&args, &text, &before)?;
+            let (before, _) = client.config().await?;
+            let (after, unlisted) = desired_config(&args, &text, &before)?;
+            kept = unlisted;
             warnings::about_change(&client, &before, &after).await;
             let changes = site::changes(&before, &after);
             code = if changes.is_empty() { 0 } else { exit::FAILED };
@@ -305,17 +301,13 @@ fn read_site_file(path: &Path) -> Result<String, CliError> {
         Box::new(std::fs::File::open(path).map_err(|error| invalid_file(path, &error))?)
     };
     let mut bytes = Vec::new();
-    match input
+    input
         .take(MAX_FILE_BYTES as u64 + 1)
         .read_to_end(&mut bytes)
-    {
-        Ok(..=MAX_FILE_BYTES) => {
-            berth_job::jobfile::decode(&bytes).map_err(|reason| invalid_file(path, &reason))
-        }
-        Ok(_) => Err(invalid_file(
-            path,
-            &format!("larger than {} MiB", MAX_FILE_BYTES >> 20),
-        )),
-        Err(error) => Err(invalid_file(path, &error)),
+        .map_err(|error| invalid_file(path, &error))?;
+    if bytes.len() > MAX_FILE_BYTES {
+        let message = format!("larger than {} MiB", MAX_FILE_BYTES >> 20);
+        return Err(invalid_file(path, &message));
     }
+    berth_job::jobfile::decode(&bytes).map_err(|reason| invalid_file(path, &reason))
 }

@@ -18,33 +18,25 @@ pub(crate) async fn status(context: &CommandContext) -> CliResult {
 pub(crate) async fn report(context: &CommandContext, args: &ReportArgs) -> CliResult {
     let client = context.client()?;
     let until_ms = args.until.map(|until| until.at_ms);
-    let output = match (args.by.as_str(), until_ms) {
-        ("queue", None) => ledger::report(
-            &context.printer,
-            &client.report(args.since.ago.unwrap_or_default()).await?,
-        ),
-        ("queue", _) => {
-            return Err(CliError::usage(
-                "the report by queue ends now",
-                "add --by team, or drop --until",
-            ));
+    let output = if args.by == "queue" {
+        if until_ms.is_some() {
+            let hint = "add --by team, or drop --until";
+            return Err(CliError::usage("the report by queue ends now", hint));
         }
-        (_, Some(until_ms)) if until_ms <= args.since.at_ms => {
-            return Err(CliError::usage(
-                "--until is not after --since",
-                "give an earlier --since, which is 24h ago by default",
-            ));
+        let report = client.report(args.since.ago.unwrap_or_default()).await?;
+        ledger::report(&context.printer, &report)
+    } else {
+        let since_ms = args.since.at_ms;
+        if until_ms.is_some_and(|until_ms| until_ms <= since_ms) {
+            let hint = "give an earlier --since, which is 24h ago by default";
+            return Err(CliError::usage("--until is not after --since", hint));
         }
-        _ => {
-            let ((config, _), usage) = tokio::try_join!(
-                client.config(),
-                client.team_usage(args.since.at_ms, until_ms)
-            )?;
-            if config.teams.is_empty() && config.qos.is_empty() {
-                note("usage by team is recorded only while there are teams or QOS");
-            }
-            team::usage(&context.printer, &config, &usage)
+        let ((config, _), usage) =
+            tokio::try_join!(client.config(), client.team_usage(since_ms, until_ms))?;
+        if config.teams.is_empty() && config.qos.is_empty() {
+            note("usage by team is recorded only while there are teams or QOS");
         }
+        team::usage(&context.printer, &config, &usage)
     };
     context.printer.print(&output)?;
     Ok(0)

@@ -1,20 +1,30 @@
 //! `berth policy train`: runs the trainer on a backup, and applies the policy changes that its evaluation calls for.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use berth_cli_shared::backup;
+use berth_cli_shared::whatif::private_snapshot_dir;
 use berth_types::TrainingResult;
 use serde_json::json;
 
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult, exit};
 use crate::process::find_binary;
-use crate::show::OutputFormat;
 
 const TRAINER: &str = "berth-train";
+
+/// Reads the trainer's evaluation and its candidate artifact.
+fn read_results(dir: &Path) -> Result<(TrainingResult, Vec<u8>), CliError> {
+    let read = |name: &str| std::fs::read(dir.join(name)).map_err(|e| CliError::file(name, e));
+    let training = serde_json::from_slice(&read(TrainingResult::FILE)?).map_err(|e| {
+        CliError::local(
+            format!("cannot parse the output of {TRAINER}: {e}"),
+            "install the version of it that belongs to this berth",
+        )
+    })?;
+    Ok((training, read(TrainingResult::CANDIDATE)?))
+}
 
 pub(super) async fn run(
     context: &CommandContext,
@@ -23,30 +33,19 @@ pub(super) async fn run(
 ) -> CliResult {
     let program = find_binary(TRAINER)?;
     let client = context.client()?;
-    // The directory must be private to its owner: a backup contains the environment of every job.
-    let scratch = tempfile::Builder::new()
-        .prefix("berth-train-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir()
-        .map_err(|e| CliError::file(std::env::temp_dir(), e))?;
+    let scratch = private_snapshot_dir("berth-train-")?;
     let history = scratch.path().join("history");
     backup::save(&client, &history).await?;
+
     let mut command = Command::new(&program);
-    command
-        .args(TrainingResult::ARGUMENTS)
-        .arg("--trace")
-        .arg(&history)
-        .arg("--out")
-        .arg(scratch.path());
+    command.args(TrainingResult::ARGUMENTS);
+    command.arg("--trace").arg(&history);
+    command.arg("--out").arg(scratch.path());
     command.args(["--policy", &client.policy().await?.configured]);
     if let Some(file) = candidate {
         command.arg("--candidate").arg(file);
     }
-    let is_human_readable = matches!(
-        context.global.output,
-        OutputFormat::Table | OutputFormat::Wide
-    );
-    if !is_human_readable {
+    if !context.printer.is_human_readable() {
         command.stdout(Stdio::null());
     }
     let status = tokio::task::spawn_blocking(move || command.status())
@@ -55,32 +54,28 @@ pub(super) async fn run(
     if !status.map_err(|e| CliError::file(&program, e))?.success() {
         return Ok(exit::FAILED);
     }
-    let read =
-        |name: &str| std::fs::read(scratch.path().join(name)).map_err(|e| CliError::file(name, e));
-    let training: TrainingResult =
-        serde_json::from_slice(&read(TrainingResult::FILE)?).map_err(|e| {
-            CliError::local(
-                format!("cannot parse the output of {TRAINER}: {e}"),
-                "install the version of it that belongs to this berth",
-            )
-        })?;
+
+    let (training, artifact) = read_results(scratch.path())?;
     let mut text = "nothing was changed".to_owned();
-    for change in training
-        .changes(read(TrainingResult::CANDIDATE)?)
-        .iter()
-        .filter(|_| !dry_run)
-    {
-        text = client
-            .change_policy(change, &training.summary, &context.user())
-            .await?;
+    if !dry_run {
+        for change in &training.changes(artifact) {
+            text = client
+                .change_policy(change, &training.summary, &context.user())
+                .await?;
+        }
+        if let Some(replay) = training.replay
+            && let Err(error) = client.record_replay(replay).await
+        {
+            text += &format!("\nthe replay of the last week is not kept: {error}");
+        }
     }
-    if let Some(replay) = training.replay
-        && !dry_run
-        && let Err(error) = client.record_replay(replay).await
-    {
-        text += &format!("\nthe replay of the last week is not kept: {error}");
-    }
-    let value = json!({ "text": text, "replay": training.replay, "candidate": training.version, "wins": training.wins, "summary": training.summary });
+    let value = json!({
+        "text": text,
+        "replay": training.replay,
+        "candidate": training.version,
+        "wins": training.wins,
+        "summary": training.summary,
+    });
     context
         .printer
         .print_message(&text, value, &training.version)?;

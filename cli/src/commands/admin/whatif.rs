@@ -3,9 +3,10 @@
 use berth_cli_shared::whatif::{SIMULATOR_BINARY, WhatIfArgs, simulator_command};
 use berth_types::JobSpec;
 
+use super::child_exit_code;
 use crate::commands::jobs::read::read_single_job;
 use crate::context::CommandContext;
-use crate::failure::{CliError, CliResult, exit};
+use crate::failure::{CliError, CliResult};
 use crate::show::OutputFormat;
 
 pub(crate) async fn run(context: &CommandContext, args: &WhatIfArgs) -> CliResult {
@@ -19,19 +20,15 @@ pub(crate) async fn run(context: &CommandContext, args: &WhatIfArgs) -> CliResul
             ));
         }
     };
-    let client = args
-        .backup
-        .is_none()
-        .then(|| context.client())
-        .transpose()?;
+    let client = match args.backup {
+        Some(_) => None,
+        None => Some(context.client()?),
+    };
     let jobs = args.submit.iter().map(|path| read_single_job(path, &[]));
     let jobs: Vec<JobSpec> = jobs.collect::<Result<_, _>>()?;
     let (mut command, _scratch) = simulator_command(client.as_ref(), args, &jobs, output).await?;
     let status = command.status().await;
-    let code = status
-        .map_err(|e| CliError::file(SIMULATOR_BINARY, e))?
-        .code();
-    Ok(code
-        .and_then(|c| u8::try_from(c).ok())
-        .unwrap_or(exit::FAILED))
+    status
+        .map(child_exit_code)
+        .map_err(|e| CliError::file(SIMULATOR_BINARY, e))
 }

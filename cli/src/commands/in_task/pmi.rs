@@ -28,9 +28,8 @@ pub(crate) fn serve() -> CliResult {
     let port: u16 = required_env("MASTER_PORT")?;
     let size = required_env("WORLD_SIZE")?;
     let address = format!("{host}:{port}");
-    let listener = TcpListener::bind(&address);
-    let listener =
-        listener.map_err(|e| CliError::local(format!("cannot listen on {address}: {e}"), ""))?;
+    let listener = TcpListener::bind(&address)
+        .map_err(|e| CliError::local(format!("cannot listen on {address}: {e}"), ""))?;
     let server = Arc::new(PmiServer::for_gang(size));
     loop {
         let (stream, _) = listener.accept()?;

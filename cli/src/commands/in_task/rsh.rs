@@ -4,9 +4,10 @@ use berth_client::attach::{running_attempt, task_target, wait_until_started};
 use berth_client::lookup::find;
 use berth_proto::v1::Begin;
 
-use crate::commands::jobs::steps::exec_in_task;
+use crate::commands::jobs::steps::{TerminalMode, exec_in_task};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
+use crate::step::outage::wait_through_outages;
 
 /// Options of `ssh` that are followed by a value.
 const OPTIONS_WITH_VALUE: &str = "BbcDEeFIiJLlmOoPpQRSWw";
@@ -22,40 +23,29 @@ pub(crate) async fn run(context: &CommandContext, args: &[String]) -> CliResult 
             CliError::usage(format!("{name} is not set"), hint)
         })
     };
-    let job = variable("BERTH_JOB_ID")?;
+    let id = variable("BERTH_JOB_ID")?;
     let hosts = variable("BERTH_HOSTS")?;
     let Some((host, command)) = split_host_and_command(args) else {
         return Err(CliError::usage("no host", "as for ssh: HOST COMMAND"));
     };
-    let rank = hosts.split(',').position(|name| name == host);
-    let rank = rank.ok_or_else(|| {
+    let Some(rank) = hosts.split(',').position(|name| name == host) else {
+        let message = format!("no worker of job {id} is on `{host}`");
         let hint = format!("the workers' hosts are {hosts}");
-        CliError::usage(format!("no worker of job {job} is on `{host}`"), hint)
-    })?;
-    let client = context.client_for_job(&job)?;
-    crate::step::outage::wait_through_outages(&client);
-    let rank = u32::try_from(rank).unwrap_or(u32::MAX);
-    let job = wait_until_started(&client, find(&client, &job).await?, Some(rank)).await?;
-    let attempt = running_attempt(&job)?;
-    let begin = Begin {
-        command: match command.is_empty() {
-            true => Vec::new(),
-            // `ssh` joins the words, too, and leaves them to a shell.
-            false => {
-                let line = format!("{SET_TASK_TMPDIR}; {}", command.join(" "));
-                vec!["sh".to_owned(), "-c".to_owned(), line]
-            }
-        },
-        ..Begin::default()
+        return Err(CliError::usage(message, hint));
     };
-    exec_in_task(
-        context,
-        &client,
-        task_target(&job, attempt, rank),
-        begin,
-        false,
-    )
-    .await
+
+    let client = context.client_for_job(&id)?;
+    wait_through_outages(&client);
+    let rank = u32::try_from(rank).unwrap_or(u32::MAX);
+    let job = wait_until_started(&client, find(&client, &id).await?, Some(rank)).await?;
+    let target = task_target(&job, running_attempt(&job)?, rank);
+    let mut begin = Begin::default();
+    if !command.is_empty() {
+        // `ssh` joins the words, too, and leaves them to a shell.
+        let line = format!("{SET_TASK_TMPDIR}; {}", command.join(" "));
+        begin.command = vec!["sh".to_owned(), "-c".to_owned(), line];
+    }
+    exec_in_task(context, &client, target, begin, TerminalMode::Auto).await
 }
 
 /// Returns the host, without `user@`, and the command. Options may come before or after the host.
@@ -75,7 +65,11 @@ fn skip_options(args: &[String]) -> Option<&[String]> {
         // The value is the next argument in `-p 22`, and attached in `-p22`.
         let value_option = letters.find(|letter| OPTIONS_WITH_VALUE.contains(letter));
         let is_value_separate = value_option.is_some_and(|index| index + 1 == letters.len());
-        rest = after.get(usize::from(is_value_separate)..)?;
+        rest = if is_value_separate {
+            after.get(1..)?
+        } else {
+            after
+        };
     }
     Some(rest)
 }

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use berth_template::placeholder;
+use berth_template::JOB_VARIABLES;
+use berth_template::placeholder::{self, Placeholder};
 use berth_tls::now_ms;
 use berth_types::{GroupSpec, JobSpec, WorkflowSpec};
 
@@ -13,24 +14,22 @@ use crate::console::note;
 use crate::show::time::rfc3339;
 
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
+/// A `begin` time must be this far in the past to get a note.
+const PAST_BEGIN_SLACK_MS: u64 = 60_000;
+const LIGHTNING_IMPORTS: [&str; 3] = ["import lightning", "from lightning", "pytorch_lightning"];
 
 /// Prints the first note of each kind for a job file that is in `directory` and was submitted from `submit_dir`.
 pub(super) fn print_all(workflow: &WorkflowSpec, submit_dir: &Path, directory: &Path) {
     if let [job] = workflow.jobs.as_slice()
         && job.spec.starts.begin_ms > now_ms()
     {
-        note(&format!(
-            "it begins after {}",
-            rfc3339(job.spec.starts.begin_ms)
-        ));
+        let begin = rfc3339(job.spec.starts.begin_ms);
+        note(&format!("it begins after {begin}"));
     }
     print_first(workflow, |spec| work_dir_note(spec, submit_dir, directory));
     print_first(workflow, script_note);
-    if workflow
-        .jobs
-        .iter()
-        .any(|job| !job.after.is_empty() && upload::for_job(&job.spec).is_some())
-    {
+    let mut dependants = workflow.jobs.iter().filter(|job| !job.after.is_empty());
+    if dependants.any(|job| upload::for_job(&job.spec).is_some()) {
         note(
             "note: each job gets its own copy of the upload, and does not see what those before it wrote there; pass results through a shared directory",
         );
@@ -47,7 +46,7 @@ pub(super) fn print_value_notes(workflow: &WorkflowSpec) {
 
 fn past_begin_note(spec: &JobSpec) -> Option<String> {
     let begin_ms = spec.starts.begin_ms;
-    (begin_ms > 0 && begin_ms + 60_000 < now_ms()).then(|| {
+    (begin_ms > 0 && begin_ms + PAST_BEGIN_SLACK_MS < now_ms()).then(|| {
         let begin = rfc3339(begin_ms);
         format!("note: `begin` is {begin}, which is past, so the job may start at once")
     })
@@ -70,27 +69,42 @@ fn unsplit_parameter_note(spec: &JobSpec) -> Option<String> {
 fn unexpanded_variable_note(spec: &JobSpec) -> Option<String> {
     let axes = spec.array.iter().flat_map(|array| &array.axes);
     let parameters: Vec<&String> = axes.flat_map(|axis| &axis.names).collect();
-    spec.env.iter().find_map(|(name, value)| {
-        let is_path = placeholder::is_path(value);
-        let is_unexpanded = |found: &placeholder::Placeholder<'_>| {
-            let is_filled = placeholder::is_word(value) && berth_template::JOB_VARIABLES.contains(&found.name);
-            found.has_dollar()
-                && !(spec.service.is_some() && found.name == "BERTH_PORT")
-                && (is_path || found.raw == value)
-                && !is_filled
-                && !parameters.iter().any(|name| *name == found.name)
+    for (name, value) in &spec.env {
+        let is_unexpanded = |found: &Placeholder<'_>| {
+            let looks_like_variable =
+                found.has_dollar() && (placeholder::is_path(value) || found.raw == value);
+            let is_job_variable =
+                placeholder::is_word(value) && JOB_VARIABLES.contains(&found.name);
+            let is_service_port = spec.service.is_some() && found.name == "BERTH_PORT";
+            let is_parameter = parameters.iter().any(|parameter| *parameter == found.name);
+            looks_like_variable && !is_job_variable && !is_service_port && !is_parameter
         };
-        let found = placeholder::find_all(value).into_iter().find(is_unexpanded)?.raw;
-        Some(format!(
-            "note: `{found}` in env.{name} reaches the program as that text; set the variable in the command, or pass one of \
-             yours with `env_from_submitter`"
-        ))
-    })
+        if let Some(found) = placeholder::find_all(value).into_iter().find(is_unexpanded) {
+            return Some(format!(
+                "note: `{}` in env.{name} reaches the program as that text; set the variable in the command, or pass \
+                 one of yours with `env_from_submitter`",
+                found.raw
+            ));
+        }
+    }
+    None
 }
 
 /// Prints notes on the job's commands and the scripts that they name.
 pub(super) fn print_script_notes(spec: &JobSpec) {
-    script_note(spec).iter().for_each(|text| note(text));
+    if let Some(text) = script_note(spec) {
+        note(&text);
+    }
+}
+
+fn read_script(path: &Path) -> Option<String> {
+    if !path.is_file() {
+        return None;
+    }
+    let mut text = String::new();
+    let file = File::open(path).ok()?;
+    file.take(MAX_SCRIPT_BYTES).read_to_string(&mut text).ok()?;
+    Some(text)
 }
 
 fn script_note(spec: &JobSpec) -> Option<String> {
@@ -99,30 +113,19 @@ fn script_note(spec: &JobSpec) -> Option<String> {
     };
     let multi_gpu = spec.launcher.is_none() && spec.groups.iter().any(is_multi_gpu);
     let commands = || spec.groups.iter().flat_map(|group| &group.command);
-    let words = commands().flat_map(|argument| argument.split_whitespace());
-    let scripts = words.filter(|word| word.ends_with(".sh") || word.ends_with(".py"));
-    let scripts = scripts.filter_map(|name| {
-        let mut text = String::new();
-        let path = Path::new(&spec.work_dir).join(name);
-        let file = File::open(Some(path).filter(|path| path.is_file())?).ok()?;
-        file.take(MAX_SCRIPT_BYTES)
-            .read_to_string(&mut text)
-            .ok()
-            .map(|_| text)
-    });
-    let texts: Vec<String> = commands().cloned().chain(scripts).collect();
-    let mentions = |part: &str| texts.iter().any(|text| text.contains(part));
-    let is_lightning = ["import lightning", "from lightning", "pytorch_lightning"]
-        .into_iter()
-        .any(mentions);
-    let text = if is_lightning && multi_gpu && spec.min_workers() > 1 && !mentions("torchrun") {
+    let scripts: Vec<String> = commands()
+        .flat_map(|argument| argument.split_whitespace())
+        .filter(|word| word.ends_with(".sh") || word.ends_with(".py"))
+        .filter_map(|name| read_script(&Path::new(&spec.work_dir).join(name)))
+        .collect();
+    let mentions = |part: &str| commands().chain(&scripts).any(|text| text.contains(part));
+    if !multi_gpu || mentions("torchrun") {
+        return None;
+    }
+
+    let text = if LIGHTNING_IMPORTS.into_iter().any(mentions) && spec.min_workers() > 1 {
         "note: without launcher = \"lightning\", Lightning starts one process for each worker and leaves its other GPUs idle"
-    } else if multi_gpu
-        && !mentions("torchrun")
-        && texts[commands().count()..]
-            .iter()
-            .any(|text| replaces_pythonpath(text))
-    {
+    } else if scripts.iter().any(|text| replaces_pythonpath(text)) {
         "note: a script replaces PYTHONPATH, which drops the hooks that let Lightning and Transformers use all of a worker's GPUs; \
          append to it instead: PYTHONPATH=$PYTHONPATH:DIRECTORY"
     } else {
@@ -167,20 +170,13 @@ mod tests {
     fn scripts_that_would_leave_gpus_idle_get_a_note() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("job.toml");
+        let lightning = "import lightning as L";
         for (script, keys, expected) in [
-            (
-                "import lightning as L",
-                "gpus = 2\nworkers = 2",
-                Some("other GPUs"),
-            ),
-            ("import lightning as L", "gpus = 2", None),
+            (lightning, "gpus = 2\nworkers = 2", Some("other GPUs")),
+            (lightning, "gpus = 2", None),
             ("export PYTHONPATH=.", "gpus = 2", Some("drops the hooks")),
             ("export PYTHONPATH=.:$PYTHONPATH", "gpus = 2", None),
-            (
-                "import lightning as L",
-                "gpus = 2\nlauncher = 'lightning'",
-                None,
-            ),
+            (lightning, "gpus = 2\nlauncher = 'lightning'", None),
             ("import torch", "gpus = 2", None),
         ] {
             std::fs::write(dir.path().join("fit.py"), script).unwrap();
@@ -188,10 +184,9 @@ mod tests {
             std::fs::write(&path, file).unwrap();
             let note = script_note(&read_single_job(&path, &[]).unwrap());
             assert_eq!(note.is_some(), expected.is_some(), "{script} {keys}");
-            assert!(
-                note.unwrap_or_default()
-                    .contains(expected.unwrap_or_default())
-            );
+            if let (Some(note), Some(expected)) = (note, expected) {
+                assert!(note.contains(expected), "{note}");
+            }
         }
     }
 

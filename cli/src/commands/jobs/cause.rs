@@ -2,6 +2,7 @@
 
 use berth_client::Client;
 use berth_client::root_cause::{self, RootCause};
+use berth_client::workers::count_with_output;
 use berth_job::summary::{display_id, node_name};
 use berth_types::{Epoch, JobView};
 
@@ -9,12 +10,14 @@ use crate::console::{note, printable};
 
 /// Names the worker that failed first in the latest ended attempt, with its last lines. Empty if none failed.
 pub(super) async fn failure_text(client: &Client, job: &JobView) -> String {
-    let epoch = root_cause::failed_attempt(job, None).map(|(epoch, _)| epoch);
-    let epoch = epoch.or(job.past.last().map(|past| past.epoch));
-    let found = root_cause::find(client, job, epoch).await;
-    found
-        .map(|cause| format!("\n{}\n", describe(job, &cause)))
-        .unwrap_or_default()
+    let epoch = match root_cause::failed_attempt(job, None) {
+        Some((epoch, _)) => Some(epoch),
+        None => job.past.last().map(|past| past.epoch),
+    };
+    match root_cause::find(client, job, epoch).await {
+        Some(cause) => format!("\n{}\n", describe(job, &cause)),
+        None => String::new(),
+    }
 }
 
 /// Prints the cause to standard error, unless the failed worker is `shown_rank`, whose output was just printed.
@@ -24,13 +27,12 @@ pub(super) async fn print_failure(
     epoch: Option<Epoch>,
     shown_rank: Option<u32>,
 ) {
-    let is_only_worker = |(epoch, _)| berth_client::workers::count_with_output(job, epoch) == 1;
+    let is_only_worker = |(epoch, _)| count_with_output(job, epoch) == 1;
     if shown_rank.is_some() && root_cause::failed_attempt(job, epoch).is_none_or(is_only_worker) {
         return;
     }
-    if let Some(cause) = root_cause::find(client, job, epoch)
-        .await
-        .filter(|cause| Some(cause.rank) != shown_rank)
+    if let Some(cause) = root_cause::find(client, job, epoch).await
+        && Some(cause.rank) != shown_rank
     {
         note(&describe(job, &cause));
     }

@@ -1,7 +1,6 @@
 //! Commands that change jobs: `cancel`, `scale`, `hold`, `release`, `requeue`, `update`, `limit` and `time-limit`.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 
 use berth_cli_shared::values::resolve_nodes;
 use berth_client::change::{self, requeue};
@@ -16,15 +15,22 @@ use berth_types::{
     NewTimeLimit, PendingJobUpdate,
 };
 use futures_util::{StreamExt, stream};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::{CancelArgs, JobIdsArgs, ScaleArgs, UpdateArgs};
+use crate::commands::batch::BatchReport;
 use crate::console::confirm;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
-use crate::show::CommandOutput;
 
 const CANCEL_CONCURRENCY: usize = 64;
+
+/// Where a finished job starts if it is requeued.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RestartFrom {
+    Checkpoint,
+    Scratch,
+}
 
 /// `berth requeue`.
 pub(crate) async fn rerun(
@@ -33,13 +39,13 @@ pub(crate) async fn rerun(
     hold: bool,
     fresh: bool,
 ) -> CliResult {
-    change_each(
-        context,
-        &jobs.ids,
-        vec![requeue(hold); jobs.ids.len()],
-        fresh,
-    )
-    .await
+    let restart_from = if fresh {
+        RestartFrom::Scratch
+    } else {
+        RestartFrom::Checkpoint
+    };
+    let changes = vec![requeue(hold); jobs.ids.len()];
+    change_each(context, &jobs.ids, changes, restart_from).await
 }
 
 /// `berth hold`.
@@ -58,7 +64,8 @@ pub(crate) async fn hold(
 
 /// Applies the same change to each job, as `berth release` does.
 pub(crate) async fn change(context: &CommandContext, ids: &[String], change: Change) -> CliResult {
-    change_each(context, ids, vec![change; ids.len()], false).await
+    let changes = vec![change; ids.len()];
+    change_each(context, ids, changes, RestartFrom::Checkpoint).await
 }
 
 /// Applies each job's change, continuing after errors. Exits with the code of the last error.
@@ -66,12 +73,12 @@ async fn change_each(
     context: &CommandContext,
     ids: &[String],
     changes: Vec<Change>,
-    fresh: bool,
+    restart_from: RestartFrom,
 ) -> CliResult {
     let client = context.client()?;
     let user = context.user();
-    let mut done = Vec::new();
-    let mut code = 0;
+    let fresh = restart_from == RestartFrom::Scratch;
+    let mut report = BatchReport::new(context.printer);
     let mut resubmitted = BTreeMap::new();
     for (text, change) in ids.iter().zip(changes) {
         let changed = async {
@@ -88,42 +95,16 @@ async fn change_each(
                 (Err(Error::Api(error)), Change::Requeue(options))
                     if error.reason == "JOB_FINISHED" =>
                 {
-                    resubmit_finished(
-                        &client,
-                        id,
-                        RerunOptions {
-                            held: options.hold,
-                            fresh,
-                        },
-                        &mut resubmitted,
-                    )
-                    .await
+                    let held = options.hold;
+                    let rerun = RerunOptions { held, fresh };
+                    resubmit_finished(&client, id, rerun, &mut resubmitted).await
                 }
                 (result, _) => Ok((id, result?)),
             }
         };
-        match changed.await {
-            Ok((id, text)) => {
-                if context.printer.is_human_readable() {
-                    writeln!(std::io::stdout().lock(), "{text}")?;
-                }
-                done.push((id, text));
-            }
-            Err(error) => {
-                code = error.exit_code();
-                error.print(&mut std::io::stderr().lock(), false);
-            }
-        }
+        report.record(changed.await)?;
     }
-    if !context.printer.is_human_readable() {
-        let value = |(id, text): &(JobId, String)| json!({ "id": id.to_string(), "text": text });
-        context.printer.print(&CommandOutput {
-            text: String::new(),
-            json: json!({ "changed": done.iter().map(value).collect::<Vec<Value>>() }),
-            names: done.iter().map(|(id, _)| id.to_string()).collect(),
-        })?;
-    }
-    Ok(code)
+    report.finish("changed", "id")
 }
 
 async fn resubmit_finished(
@@ -135,20 +116,13 @@ async fn resubmit_finished(
     let job = client.job(id).await?;
     let (new_id, spec) = resubmit(client, &job, options, resubmitted).await?;
     resubmitted.insert(id, new_id);
-    let resume_text = match spec
-        .checkpoint
-        .inherits
-        .as_ref()
-        .map(|inherits| inherits.from_jobs.as_slice())
-    {
+
+    let inherits = spec.checkpoint.inherits.as_ref();
+    let resume_text = match inherits.map(|inherits| inherits.from_jobs.as_slice()) {
         None => "starts from its beginning".to_owned(),
         Some([source]) if job.spec.array.is_none() => {
-            let step = client
-                .job(*source)
-                .await?
-                .checkpoints
-                .first()
-                .map_or(0, |newest| newest.step);
+            let source = client.job(*source).await?;
+            let step = source.checkpoints.first().map_or(0, |newest| newest.step);
             format!("resumes from its checkpoint of step {step}")
         }
         Some(sources) => format!(
@@ -210,6 +184,7 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
         array_limit: args.array_limit,
         ..JobUpdate::new(amendment, revision)
     };
+
     let mut changes = Vec::new();
     for id in &args.ids {
         if let Some(limit) = args.time {
@@ -217,7 +192,7 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
         }
         changes.push(Change::from(&update));
     }
-    change_each(context, &args.ids, changes, false).await
+    change_each(context, &args.ids, changes, RestartFrom::Checkpoint).await
 }
 
 /// `berth time-limit`.
@@ -238,17 +213,20 @@ async fn resolve_time_limit(
     limit: NewTimeLimit,
     yes: bool,
 ) -> Result<u64, CliError> {
-    let (element, array) = unmaterialised_element(client, id).await?.unzip();
-    let job = match (element, array) {
-        (Some(element), Some(array)) => client.job(element).await.unwrap_or(array),
-        _ => client.job(resolve_id(client, id).await?).await?,
+    let (job, may_have_run) = match unmaterialised_element(client, id).await? {
+        Some((element, array)) => {
+            // An element that is not yet a job is represented by its array's view, but has not run.
+            let job = client.job(element).await.unwrap_or(array);
+            let is_element = job.id == element;
+            (job, is_element)
+        }
+        None => (client.job(resolve_id(client, id).await?).await?, true),
     };
     let limit_ms = limit.resolve(job.spec.time_limit_ms).ok_or_else(|| {
         let message = format!("job {} has no time limit to add to", display_id(&job));
         CliError::usage(message, "give the total limit, without +")
     })?;
-    // An element that is not yet a job is represented by its array's view, but has not run.
-    let may_end = !yes && limit_ms > 0 && element.is_none_or(|element| element == job.id);
+    let may_end = !yes && limit_ms > 0 && may_have_run;
     if may_end
         && let Some(message) = overrun_warning(client, &job, limit_ms).await?
         && !confirm(&format!("{message}. Continue?"))?
@@ -300,19 +278,23 @@ async fn unmaterialised_element(
         return Ok(None);
     };
     let job = client.job(array).await?;
-    let position = |index| job.spec.array.as_ref()?.indices.position(index);
+    let offset_of = |index| job.spec.array.as_ref()?.indices.position(index);
     let created = job.array.as_ref().map_or(u32::MAX, |array| array.jobs);
-    let position = indices.index_at(0).and_then(position);
-    let position = position.filter(|offset| *offset >= created && !job.state.is_final());
-    Ok(position.map(|offset| (JobId(array.0 + 1 + u64::from(offset)), job)))
+    let Some(offset) = indices.index_at(0).and_then(offset_of) else {
+        return Ok(None);
+    };
+    if offset < created || job.state.is_final() {
+        return Ok(None);
+    }
+    // The ids of an array's elements follow its own.
+    Ok(Some((JobId(array.0 + 1 + u64::from(offset)), job)))
 }
 
 /// Runs `berth cancel`, continuing after errors. Exits with the code of the last error.
 pub(crate) async fn cancel(context: &CommandContext, args: &CancelArgs) -> CliResult {
     let client = context.client()?;
     let user = context.user();
-    let mut done: Vec<(JobId, String)> = Vec::new();
-    let mut code = 0;
+    let mut report = BatchReport::new(context.printer);
     // Names need a confirmation each. Ids are cancelled concurrently, so that the calls share a log flush.
     let are_ids = args.ids.iter().all(|id| id.parse::<u64>().is_ok());
     let calls = args
@@ -321,31 +303,9 @@ pub(crate) async fn cancel(context: &CommandContext, args: &CancelArgs) -> CliRe
         .map(|id| cancel_one(&client, id, &user, args.yes));
     let mut results = stream::iter(calls).buffered(if are_ids { CANCEL_CONCURRENCY } else { 1 });
     while let Some(result) = results.next().await {
-        match result {
-            Ok(result) => {
-                if context.printer.is_human_readable() {
-                    writeln!(std::io::stdout().lock(), "{}", result.1)?;
-                }
-                done.push(result);
-            }
-            Err(error) => {
-                code = error.exit_code();
-                error.print(&mut std::io::stderr().lock(), false);
-            }
-        }
+        report.record(result)?;
     }
-    if !context.printer.is_human_readable() {
-        let values: Vec<Value> = done
-            .iter()
-            .map(|(id, text)| json!({ "id": id.to_string(), "text": text }))
-            .collect();
-        context.printer.print(&CommandOutput {
-            text: String::new(),
-            json: json!({ "cancelled": values }),
-            names: done.iter().map(|(id, _)| id.to_string()).collect(),
-        })?;
-    }
-    Ok(code)
+    report.finish("cancelled", "id")
 }
 
 /// `berth scale ID WORKERS`.
@@ -356,11 +316,9 @@ pub(crate) async fn scale(context: &CommandContext, args: &ScaleArgs) -> CliResu
     let text = client
         .scale(id, group, &args.workers, &context.user())
         .await?;
-    context.printer.print(&CommandOutput {
-        json: json!({ "id": id.to_string(), "text": text }),
-        names: vec![id.to_string()],
-        text: text + "\n",
-    })?;
+    let id = id.to_string();
+    let value = json!({ "id": id, "text": text });
+    context.printer.print_message(&text, value, &id)?;
     Ok(0)
 }
 
@@ -375,16 +333,19 @@ async fn cancel_one(
         let change = Change::Cancel(Elements { indices: ranges });
         return Ok((array, client.change(array, change, user).await?));
     }
-    let job = match id.parse::<u64>() {
-        // A full id needs no lookup or confirmation.
-        Ok(number) => match client.cancel(JobId(number), user).await {
+    // A full id needs no lookup or confirmation.
+    if let Ok(number) = id.parse::<u64>() {
+        match client.cancel(JobId(number), user).await {
             Ok(text) => return Ok((JobId(number), text)),
-            Err(error) if error.is_api_error(ErrorKind::NotFound) => find(client, id).await?,
+            Err(error) if error.is_api_error(ErrorKind::NotFound) => {}
             Err(error) => return Err(error.into()),
-        },
-        Err(_) => find(client, id).await?,
-    };
-    if !yes && !confirm_cancel(&job)? {
+        }
+    }
+
+    let job = find(client, id).await?;
+    // Without a terminal, the answer is no.
+    let is_confirmed = yes || confirm(&format!("cancel job {} ({})?", job.id, job.spec.name))?;
+    if !is_confirmed {
         return Err(CliError::NotFound {
             message: format!(
                 "`{id}` matches job {} ({}), but cancelling by name or partial id needs confirmation",
@@ -395,12 +356,4 @@ async fn cancel_one(
     }
     let text = client.cancel(job.id, user).await?;
     Ok((job.id, text))
-}
-
-/// Asks for confirmation. Returns false without a terminal.
-fn confirm_cancel(job: &JobView) -> Result<bool, CliError> {
-    Ok(confirm(&format!(
-        "cancel job {} ({})?",
-        job.id, job.spec.name
-    ))?)
 }

@@ -1,9 +1,10 @@
-//! The submitter's environment: the active virtual environment is passed on, and variables that the job will miss get a warning.
+//! Passes on the submitter's active virtual environment, and warns about variables that the job will miss.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use berth_job::jobfile::missing_env::MissingEnv;
+use berth_template::placeholder::is_identifier;
 use berth_types::JobSpec;
 
 use crate::console::{note, printable};
@@ -19,8 +20,7 @@ const EXCLUDED_PREFIXES: [&str; 5] = ["_", "CONDA_", "MAMBA_", "BERTH_", "SLURM_
 
 /// Returns this process's environment, skipping variables that are not UTF-8.
 pub(super) fn current() -> EnvVars {
-    let variables = std::env::vars_os();
-    variables
+    std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
@@ -34,7 +34,10 @@ pub(super) fn warn_of_missing<'a>(specs: impl IntoIterator<Item = &'a JobSpec>) 
         let upload = super::upload::for_job(spec).map_or("", |upload| &upload.directory);
         let directory = Path::new(upload).join(&spec.work_dir);
         missing.add(spec, &submitter, &mut |name| {
-            let path = Some(directory.join(name)).filter(|path| path.is_file())?;
+            let path = directory.join(name);
+            if !path.is_file() {
+                return None;
+            }
             berth_host::read_small_text(&path).ok()
         });
     }
@@ -58,7 +61,10 @@ pub(super) fn inherit_virtual_env(spec: &mut JobSpec, submitter: &EnvVars) {
         std::env::split_paths(path).position(|dir| dir == bin_dir)
     };
     // On the node a venv takes precedence over Conda, which is wrong if Conda was activated later.
-    let conda_is_first = matches!((path_position(VENV), path_position(CONDA)), (Some(venv), Some(conda)) if conda < venv);
+    let conda_is_first = match (path_position(VENV), path_position(CONDA)) {
+        (Some(venv), Some(conda)) => conda < venv,
+        _ => false,
+    };
     let prefix = submitter.get(CONDA).map_or("", String::as_str);
     for (name, value) in submitter {
         let is_inherited = match name.as_str() {
@@ -77,16 +83,13 @@ pub(super) fn inherit_virtual_env(spec: &mut JobSpec, submitter: &EnvVars) {
 fn is_set_by_conda(name: &str, value: &str, prefix: &str) -> bool {
     // The prefix may be a system directory such as `/usr`.
     let is_dedicated = Path::new(prefix).components().count() > 2 && prefix != "/usr/local";
-    let mut paths = value.split(':').filter(|path| !path.is_empty());
-    is_dedicated
-        && !EXCLUDED_NAMES.contains(&name)
-        && !EXCLUDED_PREFIXES
-            .iter()
-            .any(|start| name.starts_with(start))
-        && berth_template::placeholder::is_identifier(name)
-        && !value.contains(['$', '{'])
-        && paths.clone().all(|path| path.starts_with('/'))
-        && paths.any(|path| Path::new(path).starts_with(prefix))
+    let has_prefix = |start: &str| name.starts_with(start);
+    let is_excluded =
+        EXCLUDED_NAMES.contains(&name) || EXCLUDED_PREFIXES.into_iter().any(has_prefix);
+    let paths = || value.split(':').filter(|path| !path.is_empty());
+    let is_path_list = !value.contains(['$', '{']) && paths().all(|path| path.starts_with('/'));
+    let is_under_prefix = paths().any(|path| Path::new(path).starts_with(prefix));
+    is_dedicated && !is_excluded && is_identifier(name) && is_path_list && is_under_prefix
 }
 
 #[cfg(test)]
@@ -111,10 +114,8 @@ mod tests {
     #[test]
     fn last_activated_environment_takes_precedence() {
         let both = "CONDA_PREFIX=/e/c VIRTUAL_ENV=/e/v";
-        assert_eq!(
-            inherited("", &format!("{both} PATH=/e/v/bin:/e/c/bin")),
-            both
-        );
+        let venv_first = format!("{both} PATH=/e/v/bin:/e/c/bin");
+        assert_eq!(inherited("", &venv_first), both);
         let conda_first = format!("{both} PATH=/e/c/bin:/e/v/bin");
         assert_eq!(inherited("", &conda_first), "CONDA_PREFIX=/e/c");
         assert_eq!(inherited("VIRTUAL_ENV=/own", both), "VIRTUAL_ENV=/own");

@@ -53,16 +53,13 @@ fn report(context: &CommandContext, args: &FetchArgs, fetched: &FetchSummary) ->
         bytes_text(fetched.bytes),
         args.to.display()
     );
-    context.printer.print_message(
-        &text,
-        json!({ "files": files, "bytes": fetched.bytes }),
-        &files.join(" "),
-    )?;
-    match fetched.missed {
-        0 => Ok(0),
-        _ => Err(CliError::local(
-            "not everything was fetched",
-            "the lines above say what, and why",
-        )),
+    let value = json!({ "files": files, "bytes": fetched.bytes });
+    context
+        .printer
+        .print_message(&text, value, &files.join(" "))?;
+    if fetched.missed > 0 {
+        let hint = "the lines above say what, and why";
+        return Err(CliError::local("not everything was fetched", hint));
     }
+    Ok(0)
 }

@@ -21,21 +21,24 @@ pub(super) fn open() -> std::io::Result<Option<ReplayableInput>> {
     let file = File::from(stdin.as_fd().try_clone_to_owned()?);
     let metadata = file.metadata()?;
     let is_null = |null: std::fs::Metadata| null.rdev() == metadata.rdev();
-    let is_readable = match stdin.is_terminal() {
+    let is_unusable = if stdin.is_terminal() {
         // A background process would be stopped for reading the terminal.
-        true => rustix::termios::tcgetpgrp(&stdin) == Ok(rustix::process::getpgrp()),
-        false => {
-            !(metadata.is_dir()
-                || fcntl_getfl(&file)?.contains(OFlags::WRONLY)
-                || std::fs::metadata("/dev/null").is_ok_and(is_null))
-        }
+        rustix::termios::tcgetpgrp(&stdin) != Ok(rustix::process::getpgrp())
+    } else {
+        metadata.is_dir()
+            || fcntl_getfl(&file)?.contains(OFlags::WRONLY)
+            || std::fs::metadata("/dev/null").is_ok_and(is_null)
     };
-    match is_readable.then(|| ReplayableInput::new(file)).transpose() {
+    if is_unusable {
+        return Ok(None);
+    }
+    match ReplayableInput::new(file) {
+        Ok(source) => Ok(Some(source)),
         Err(error) if stdin.is_terminal() => {
             note(&format!("terminal input is not forwarded: {error}"));
             Ok(None)
         }
-        source => source,
+        Err(error) => Err(error),
     }
 }
 

@@ -19,30 +19,28 @@ pub(crate) fn run(context: &CommandContext, action: Option<LaunchersAction>) -> 
             message: error.problem,
             hint: error.hint,
         })?;
-        std::io::stdout()
-            .lock()
-            .write_all(launcher.text.as_bytes())?;
+        std::io::stdout().write_all(launcher.text.as_bytes())?;
         return Ok(0);
     }
-    let available = launchers.all(&LocalFiles);
+
+    let mut names = Vec::new();
     let mut rows = Vec::new();
     let mut values = Vec::new();
-    for launcher in &available {
-        let source = launcher.file.as_ref();
-        let source = source.map_or("berth".to_owned(), |file| file.display().to_string());
+    for launcher in launchers.all(&LocalFiles) {
+        let source = match &launcher.file {
+            Some(file) => file.display().to_string(),
+            None => "berth".to_owned(),
+        };
         let about = launcher.description();
         values.push(json!({ "name": launcher.name, "about": about, "from": source }));
         rows.push(vec![launcher.name.clone(), about, source]);
+        names.push(launcher.name);
     }
+    let headings = ["NAME", "STARTS", "FROM"];
     context.printer.print(&CommandOutput {
-        text: context
-            .printer
-            .table(&["NAME", "STARTS", "FROM"], rows, &[]),
+        text: context.printer.table(&headings, rows, &[]),
         json: json!({ "launchers": values }),
-        names: available
-            .into_iter()
-            .map(|launcher| launcher.name)
-            .collect(),
+        names,
     })?;
     Ok(0)
 }

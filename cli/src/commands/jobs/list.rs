@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 use berth_client::Client;
 use berth_client::lookup::{TeamFilter, find, is_hidden, list_for_teams};
 use berth_job::summary::{parse_state, state_name};
-use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
+use berth_types::{FinalOutcome, JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 
 use super::cause;
 use crate::args::JobsArgs;
@@ -43,7 +43,10 @@ pub(crate) async fn list(context: &CommandContext, args: &JobsArgs) -> CliResult
     let is_human = context.printer.is_human_readable();
     // Tables of an array include finished elements, for their results. Scripts may wait for the list to become empty.
     let is_table = is_human || context.printer.format == OutputFormat::Csv;
-    filter.finished |= is_table && filter.array.is_some() && filter.states.is_empty();
+    if is_table && filter.array.is_some() && filter.states.is_empty() {
+        filter.finished = true;
+    }
+
     loop {
         // Tables show running jobs first. Scripts get the newest first, and sort for themselves.
         let (mut jobs, next) = if is_human && filter.states.is_empty() {
@@ -56,16 +59,14 @@ pub(crate) async fn list(context: &CommandContext, args: &JobsArgs) -> CliResult
         }
         let output = job::list(&context.printer, &jobs, next, now_ms());
         if args.watch && is_human && std::io::stdout().is_terminal() {
-            std::io::stdout()
-                .lock()
-                .write_all(CLEAR_SCREEN.as_bytes())?;
+            std::io::stdout().write_all(CLEAR_SCREEN.as_bytes())?;
         }
         context.printer.print_item_or_page(&output, args.watch)?;
         if is_human && !args.watch {
             report_omitted(&client, &filter, teams, jobs.len(), next).await?;
-        }
-        if is_human && !args.watch && metrics::has_hidden_metrics(&context.printer, &jobs) {
-            note("there are more metrics: add -o wide");
+            if metrics::has_hidden_metrics(&context.printer, &jobs) {
+                note("there are more metrics: add -o wide");
+            }
         }
         if !args.watch {
             return Ok(0);
@@ -115,20 +116,22 @@ async fn report_omitted(
             counts.pending
         ));
     }
+
     let is_full = next.is_some() || shown >= filter.limit as usize;
     if is_full {
-        let (omitted, or_more) = count_omitted(client, filter, teams, shown).await?;
+        let (omitted, is_lower_bound) = count_omitted(client, filter, teams, shown).await?;
         if omitted > 0 {
-            let or_more = if or_more { " or more" } else { "" };
+            let or_more = if is_lower_bound { " or more" } else { "" };
             let page = next.map_or(String::new(), |token| format!(" or --page-token {token}"));
             let limit = shown as u64 + omitted;
             note(&format!(
                 "{omitted}{or_more} jobs are left out: add --limit {limit}{page}"
             ));
-        } else if or_more {
+        } else if is_lower_bound {
             note("more jobs may be left out: raise --limit");
         }
     }
+
     if is_unfiltered(filter, teams) && !filter.finished && std::io::stdout().is_terminal() {
         let counts = client.status().await?.jobs;
         let finished: u64 = JobState::FINISHED
@@ -196,10 +199,11 @@ fn build_filter(context: &CommandContext, args: &JobsArgs) -> Result<JobFilter, 
         // Filtering by a final state implies `--all`.
         finished: args.all || states.iter().any(|s| s.is_final()),
         states,
-        user: args
-            .user
-            .clone()
-            .or_else(|| args.me.then(|| context.user())),
+        user: if args.me {
+            Some(context.user())
+        } else {
+            args.user.clone()
+        },
         queue: args.queue.clone(),
         name_prefix: args.name.clone(),
         page_token: args.page_token,
@@ -224,13 +228,13 @@ async fn page_for_table(
         ..filter.clone()
     };
     let is_first = filter.page_token.is_none();
-    let mut jobs = if is_first {
-        list_for_teams(client, &placed, teams).await?.0
-    } else {
-        Vec::new()
-    };
+    let mut jobs = Vec::new();
+    if is_first {
+        (jobs, _) = list_for_teams(client, &placed, teams).await?;
+    }
     let placed_count = u32::try_from(jobs.len()).unwrap_or(u32::MAX);
-    let Some(remaining @ 1..) = filter.limit.checked_sub(placed_count) else {
+    let remaining = filter.limit.saturating_sub(placed_count);
+    if remaining == 0 {
         // No page token is returned: one into the placed jobs could not be told from one into the pending jobs.
         let pending_filter = JobFilter {
             states: vec![JobState::Pending],
@@ -240,13 +244,17 @@ async fn page_for_table(
         };
         let (mut pending, _) = list_for_teams(client, &pending_filter, teams).await?;
         pending.retain(|job| jobs.iter().all(|other| other.id != job.id));
+        // The next pending jobs replace the last placed ones, of which at least one stays.
         jobs.truncate(jobs.len().saturating_sub(pending.len()).max(1));
         jobs.extend(pending);
         jobs.truncate(filter.limit as usize);
         return Ok((jobs, None));
-    };
+    }
+
     let mut states = vec![JobState::Pending];
-    states.extend(JobState::FINISHED.into_iter().filter(|_| filter.finished));
+    if filter.finished {
+        states.extend(JobState::FINISHED);
+    }
     let others = JobFilter {
         states,
         limit: remaining,
@@ -257,7 +265,7 @@ async fn page_for_table(
     more.retain(|job| jobs.iter().all(|other| other.id != job.id));
     if is_first {
         // A job that was placed between the two queries is in neither result.
-        let mut newly_placed = list_for_teams(client, &placed, teams).await?.0;
+        let (mut newly_placed, _) = list_for_teams(client, &placed, teams).await?;
         newly_placed.retain(|job| jobs.iter().chain(&more).all(|other| other.id != job.id));
         jobs.splice(0..0, newly_placed);
     }
@@ -272,30 +280,24 @@ pub(crate) async fn show(context: &CommandContext, id: &str, with_ledger: bool) 
     let output = if with_ledger {
         ledger::for_job(&context.printer, &client.ledger(job.id).await?)
     } else {
-        detail(&context.printer, &job, now_ms())
+        let output = detail(&context.printer, &job, now_ms());
+        with_cause(context, &client, &job, output).await
     };
-    print_with_cause(
-        context,
-        &client,
-        output,
-        Some(&job).filter(|_| !with_ledger),
-    )
-    .await
-}
-
-async fn print_with_cause(
-    context: &CommandContext,
-    client: &Client,
-    mut output: CommandOutput,
-    job: Option<&JobView>,
-) -> CliResult {
-    if let Some(job) = job.filter(|job| {
-        context.printer.is_human_readable() && !is_hidden(job) && job.state != JobState::Completed
-    }) {
-        output.text += &cause::failure_text(client, job).await;
-    }
     context.printer.print(&output)?;
     Ok(0)
+}
+
+/// Appends the root cause of the job's latest failure to human-readable output.
+async fn with_cause(
+    context: &CommandContext,
+    client: &Client,
+    job: &JobView,
+    mut output: CommandOutput,
+) -> CommandOutput {
+    if context.printer.is_human_readable() && !is_hidden(job) && job.state != JobState::Completed {
+        output.text += &cause::failure_text(client, job).await;
+    }
+    output
 }
 
 /// `berth why ID`.
@@ -304,19 +306,18 @@ pub(crate) async fn why(context: &CommandContext, id: &str, placed: bool) -> Cli
     let job = find(&client, id).await?;
     let output = if placed {
         cluster::why_placed(&job).ok_or_else(|| {
+            let state = state_name(job.state);
             CliError::local(
-                format!(
-                    "job {} is {} and holds no node",
-                    job.id,
-                    state_name(job.state)
-                ),
+                format!("job {} is {state} and holds no node", job.id),
                 format!("ask without --placed, or look at `berth job {}`", job.id),
             )
         })?
     } else {
-        cluster::why_pending(&client.why_pending(job.id).await?)
+        let output = cluster::why_pending(&client.why_pending(job.id).await?);
+        with_cause(context, &client, &job, output).await
     };
-    print_with_cause(context, &client, output, Some(&job).filter(|_| !placed)).await
+    context.printer.print(&output)?;
+    Ok(0)
 }
 
 /// `berth workflow ID`.
@@ -346,26 +347,24 @@ pub(crate) async fn workflow(context: &CommandContext, id: &str) -> CliResult {
         filter.page_token = next;
     }
     jobs.sort_by_key(|job| job.id);
-    context
-        .printer
-        .print(&workflow::render(&context.printer, &jobs, now_ms()))?;
+    let output = workflow::render(&context.printer, &jobs, now_ms());
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// Maps a job's outcome to an exit code.
 pub(crate) fn exit_code(job: &JobView) -> u8 {
-    use berth_types::FinalOutcome as End;
     match &job.outcome {
-        Some(End::Completed) => 0,
-        Some(End::Failed { code: -1 }) => exit::NOT_STARTED,
+        Some(FinalOutcome::Completed) => 0,
+        Some(FinalOutcome::Failed { code: -1 }) => exit::NOT_STARTED,
         // Exit codes have eight bits, and a failure must not be truncated to 0.
-        Some(End::Failed { code }) => match u8::try_from(code & 0xff) {
+        Some(FinalOutcome::Failed { code }) => match u8::try_from(code & 0xff) {
             Ok(0) | Err(_) => exit::FAILED,
             Ok(code) => code,
         },
-        Some(End::Cancelled) => exit::CANCELLED,
-        Some(End::TimedOut) => exit::TIMED_OUT,
-        Some(End::NodeLost | End::Rejected) | None => exit::NO_CODE,
+        Some(FinalOutcome::Cancelled) => exit::CANCELLED,
+        Some(FinalOutcome::TimedOut) => exit::TIMED_OUT,
+        Some(FinalOutcome::NodeLost | FinalOutcome::Rejected) | None => exit::NO_CODE,
     }
 }
 
@@ -373,37 +372,33 @@ pub(crate) fn exit_code(job: &JobView) -> u8 {
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::{FinalOutcome as End, JobSpec, JobState};
+    use berth_types::JobSpec;
 
     use super::*;
 
-    fn job(id: u64, name: &str, outcome: Option<End>) -> JobView {
-        let spec = JobSpec {
-            name: name.into(),
-            ..JobSpec::default()
-        };
+    fn job(id: u64, outcome: Option<FinalOutcome>) -> JobView {
         JobView {
             state: JobState::Completed,
             outcome,
-            ..JobView::new(JobId(id), Arc::new(spec))
+            ..JobView::new(JobId(id), Arc::new(JobSpec::default()))
         }
     }
 
     #[test]
     fn job_outcome_maps_to_exit_code() {
         for (outcome, code) in [
-            (Some(End::Completed), 0),
-            (Some(End::Failed { code: 3 }), 3),
-            (Some(End::Failed { code: 137 }), 137),
-            (Some(End::Failed { code: -1 }), 126),
-            (Some(End::Failed { code: 256 }), 1),
-            (Some(End::Cancelled), 143),
-            (Some(End::TimedOut), 124),
-            (Some(End::NodeLost), 125),
-            (Some(End::Rejected), 125),
+            (Some(FinalOutcome::Completed), 0),
+            (Some(FinalOutcome::Failed { code: 3 }), 3),
+            (Some(FinalOutcome::Failed { code: 137 }), 137),
+            (Some(FinalOutcome::Failed { code: -1 }), 126),
+            (Some(FinalOutcome::Failed { code: 256 }), 1),
+            (Some(FinalOutcome::Cancelled), 143),
+            (Some(FinalOutcome::TimedOut), 124),
+            (Some(FinalOutcome::NodeLost), 125),
+            (Some(FinalOutcome::Rejected), 125),
             (None, 125),
         ] {
-            assert_eq!(exit_code(&job(1, "a", outcome)), code, "{outcome:?}");
+            assert_eq!(exit_code(&job(1, outcome)), code, "{outcome:?}");
         }
     }
 
@@ -411,11 +406,11 @@ mod tests {
     fn table_ends_with_the_most_recently_finished_job() {
         let ended = |id, at_ms| JobView {
             ended_ms: Some(at_ms),
-            ..job(id, "a", Some(End::Completed))
+            ..job(id, Some(FinalOutcome::Completed))
         };
         let running = |id| JobView {
             state: JobState::Running,
-            ..job(id, "a", None)
+            ..job(id, None)
         };
         let mut jobs = [
             running(9),

@@ -1,15 +1,15 @@
 //! `berth logs`, and the sink that prints task output locally.
 
-use berth_client::attach::wait_until_started;
 use std::io::Write;
 use std::sync::Mutex;
 
+use berth_client::attach::wait_until_started;
 use berth_client::logs::{OutputNotice, OutputSink, copy, copy_last_lines, never_started};
 use berth_client::lookup::find;
 use berth_client::workers::{LabelledSink, MAX_FOLLOWED, count_with_output};
 use berth_client::{Client, Error};
 use berth_proto::v1::{LogStream, LogsRequest};
-use berth_types::{Epoch, ErrorKind, JobView};
+use berth_types::{ApiError, Epoch, ErrorKind, JobView};
 use futures_util::stream::{self, StreamExt};
 
 use super::cause;
@@ -27,10 +27,13 @@ pub(crate) async fn show(context: &CommandContext, args: &LogsArgs) -> CliResult
     if job.id != id && context.printer.is_human_readable() {
         note(&format!("replica {} of service {id}:", job.id));
     }
-    let stream = match (args.stdout, args.stderr) {
-        (true, _) => LogStream::Stdout,
-        (_, true) => LogStream::Stderr,
-        _ => LogStream::Unspecified,
+
+    let stream = if args.stdout {
+        LogStream::Stdout
+    } else if args.stderr {
+        LogStream::Stderr
+    } else {
+        LogStream::Unspecified
     };
     let request = LogsRequest {
         job: job.id.0,
@@ -41,53 +44,58 @@ pub(crate) async fn show(context: &CommandContext, args: &LogsArgs) -> CliResult
         tail_bytes: args.tail_bytes,
         offset: 0,
     };
-    let sink = &mut StdioSink {
+    let mut sink = StdioSink {
         // With `--stderr`, that stream is the command's result, so it goes to standard output.
         merged: args.stderr,
     };
     let epoch = args.attempt.map(Epoch).or_else(|| newest_attempt(&job));
-    let result = match epoch.filter(|_| args.all) {
-        Some(epoch) => print_all_workers(&client, (&job, epoch), request, args.tail, *sink).await,
-        None => print_worker(&client, &job, request, args.tail, sink).await,
+    let result = if args.all
+        && let Some(epoch) = epoch
+    {
+        print_all_workers(&client, &job, epoch, request, args.tail, sink).await
+    } else {
+        print_worker(&client, &job, request, args.tail, &mut sink).await
     };
-    if result.is_ok() && context.printer.is_human_readable() {
-        let job = if args.follow {
-            client.job(job.id).await?
-        } else {
-            job.clone()
-        };
-        cause::print_failure(&client, &job, epoch, Some(args.rank).filter(|_| !args.all)).await;
-    }
     match result {
+        Ok(()) => {}
         Err(Error::Api(error)) if error.kind == ErrorKind::NotFound => {
             // The job may have ended since the lookup.
             let job = client.job(job.id).await?;
-            let epoch = args.attempt.map(Epoch).or_else(|| newest_attempt(&job));
-            Err(match epoch.and_then(|epoch| never_started(&job, epoch)) {
-                Some(message) => CliError::NotFound {
-                    message,
-                    hint: format!("`berth job {}` shows all of its attempts", job.id),
-                },
-                None if error.reason == "LOG_UNREADABLE"
-                    && job
-                        .spec
-                        .groups
-                        .iter()
-                        .any(|group| !group.after().is_empty()) =>
-                {
-                    CliError::NotFound {
-                        message: error.to_string(),
-                        hint: format!(
-                            "a group with `after` has no output until it starts; see `berth why {0}` and `berth logs {0} --all`",
-                            job.id
-                        ),
-                    }
-                }
-                None => CliError::Api(error),
-            })
+            return Err(missing_log_error(&job, args.attempt, error));
         }
-        result => Ok(result.map(|()| 0)?),
+        Err(error) => return Err(error.into()),
     }
+
+    if context.printer.is_human_readable() {
+        let job = if args.follow {
+            client.job(job.id).await?
+        } else {
+            job
+        };
+        let shown_rank = if args.all { None } else { Some(args.rank) };
+        cause::print_failure(&client, &job, epoch, shown_rank).await;
+    }
+    Ok(0)
+}
+
+/// Explains why a log was not found, if the job's record shows a reason.
+fn missing_log_error(job: &JobView, attempt: Option<u32>, error: Box<ApiError>) -> CliError {
+    let id = job.id;
+    if let Some(epoch) = attempt.map(Epoch).or_else(|| newest_attempt(job))
+        && let Some(message) = never_started(job, epoch)
+    {
+        let hint = format!("`berth job {id}` shows all of its attempts");
+        return CliError::NotFound { message, hint };
+    }
+    let mut groups = job.spec.groups.iter();
+    if error.reason == "LOG_UNREADABLE" && groups.any(|group| !group.after().is_empty()) {
+        let message = error.to_string();
+        let hint = format!(
+            "a group with `after` has no output until it starts; see `berth why {id}` and `berth logs {id} --all`"
+        );
+        return CliError::NotFound { message, hint };
+    }
+    CliError::Api(error)
 }
 
 async fn print_worker(
@@ -113,7 +121,8 @@ async fn print_worker(
 /// Prints the workers' logs in turn, or concurrently when following. An unreadable log does not hide the others.
 async fn print_all_workers(
     client: &Client,
-    (job, epoch): (&JobView, Epoch),
+    job: &JobView,
+    epoch: Epoch,
     request: LogsRequest,
     tail: Option<u64>,
     mut terminal: StdioSink,
@@ -124,24 +133,15 @@ async fn print_all_workers(
         workers = MAX_FOLLOWED;
     }
     let sink = &Mutex::new(terminal);
-    let attempt = Some(epoch.0);
     let copies = (0..workers).map(|rank| async move {
         let request = LogsRequest {
             rank,
-            attempt,
+            attempt: Some(epoch.0),
             ..request
         };
-        (
-            rank,
-            print_worker(
-                client,
-                job,
-                request,
-                tail,
-                &mut LabelledSink::new(sink, rank),
-            )
-            .await,
-        )
+        let mut labelled = LabelledSink::new(sink, rank);
+        let copied = print_worker(client, job, request, tail, &mut labelled).await;
+        (rank, copied)
     });
     let concurrency = if request.follow { workers as usize } else { 1 };
     let mut copies = stream::iter(copies).buffer_unordered(concurrency);

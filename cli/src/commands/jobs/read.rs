@@ -1,7 +1,9 @@
 //! Reads job files from this host's disk or from standard input.
 
+use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use berth_job::jobfile::{self, JobFileFormat, MAX_FILE_BYTES};
 use berth_types::{JobSpec, WorkflowSpec};
@@ -36,7 +38,7 @@ pub(super) fn directory_of(path: &Path) -> Result<PathBuf, CliError> {
 pub(crate) fn read_single_job(path: &Path, overrides: &[String]) -> Result<JobSpec, CliError> {
     let mut jobs = read_workflow(path, overrides, None)?.jobs;
     match jobs.len() {
-        1 => Ok(std::sync::Arc::unwrap_or_clone(jobs.remove(0).spec)),
+        1 => Ok(Arc::unwrap_or_clone(jobs.remove(0).spec)),
         count => Err(CliError::usage(
             format!("{} has {count} jobs", path.display()),
             "give a file with one",
@@ -51,26 +53,23 @@ pub(super) fn read_workflow(
     key: Option<Uuid>,
 ) -> Result<WorkflowSpec, CliError> {
     let from_stdin = path == Path::new(STDIN);
-    let bytes = if from_stdin {
-        read_limited(std::io::stdin().lock()).map_err(|e| CliError::file(path, e))?
+    let (name, contents) = if from_stdin {
+        ("standard input".to_owned(), read_limited(std::io::stdin()))
     } else {
-        let file = std::fs::File::open(path).map_err(|e| CliError::file(path, e))?;
-        read_limited(file).map_err(|e| CliError::file(path, e))?
+        let contents = File::open(path).and_then(read_limited);
+        (path.display().to_string(), contents)
     };
-    let name = if from_stdin {
-        "standard input".into()
-    } else {
-        path.display().to_string()
-    };
+    let bytes = contents.map_err(|e| CliError::file(path, e))?;
+
     let with_name = |errors| CliError::JobFile {
         file: name.clone(),
         errors,
     };
     let format = match JobFileFormat::from_path(path) {
+        Some(format) => format,
         None if bytes.starts_with(b"#!") => {
             return berth_slurm_commands::script_workflow(path, bytes, overrides);
         }
-        Some(format) => format,
         None if from_stdin => JobFileFormat::guess(&bytes),
         None => {
             return Err(CliError::usage(
@@ -81,11 +80,10 @@ pub(super) fn read_workflow(
     };
     let document = jobfile::parse(&bytes, format).map_err(with_name)?;
     let directory = directory_of(path)?;
-    let stem = path
-        .file_stem()
-        .and_then(|s| s.to_str())
-        .filter(|_| !from_stdin);
-    let job_name = stem.unwrap_or("job").to_owned();
+    let job_name = match path.file_stem().and_then(|stem| stem.to_str()) {
+        Some(stem) if !from_stdin => stem.to_owned(),
+        _ => "job".to_owned(),
+    };
     read_document(document, overrides, &name, (job_name, key), directory)
 }
 
@@ -121,9 +119,7 @@ mod tests {
         let missing = read_single_job(&path, &[]).unwrap_err();
         assert!(matches!(missing, CliError::File { .. }));
         std::fs::write(&path, "").unwrap();
-        assert_eq!(
-            read_single_job(&path, &[]).unwrap_err().exit_code(),
-            exit::USAGE
-        );
+        let unknown = read_single_job(&path, &[]).unwrap_err();
+        assert_eq!(unknown.exit_code(), exit::USAGE);
     }
 }

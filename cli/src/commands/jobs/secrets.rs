@@ -1,6 +1,8 @@
 //! `berth secret`. Values are never taken from the command line, and never printed.
 
-use std::io::{BufRead, IsTerminal, Read, Write};
+use std::fs::File;
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
 use berth_proto::v1;
@@ -14,6 +16,8 @@ use crate::failure::{CliError, CliResult};
 use crate::show::CommandOutput;
 use crate::show::time::rfc3339;
 
+/// Enough for an oversized value to be rejected, even after its line ending is trimmed.
+const READ_LIMIT: u64 = MAX_SECRET_BYTES as u64 + 8;
 const SET_HINT: &str = "run `berth secret set NAME` and type the value, or give it as standard input or with --from-file";
 
 pub(crate) async fn run(context: &CommandContext, args: SecretArgs) -> CliResult {
@@ -34,37 +38,28 @@ pub(crate) async fn run(context: &CommandContext, args: SecretArgs) -> CliResult
                 return Err(CliError::usage(error.problem, error.hint));
             }
             let value = read_value(&name, from_file.as_deref())?.into();
-            context
-                .client()?
-                .set_secret(v1::SetSecretRequest { user, name, value })
-                .await?
-                .text
+            let request = v1::SetSecretRequest { user, name, value };
+            context.client()?.set_secret(request).await?.text
         }
         SecretAction::List => return list(context, user).await,
         SecretAction::Delete { name } => {
             let client = context.client()?;
-            let stored = client
-                .secrets(v1::ListSecretsRequest { user: user.clone() })
-                .await?;
+            let request = v1::ListSecretsRequest { user: user.clone() };
+            let stored = client.secrets(request).await?;
             if stored.secrets.iter().all(|secret| secret.name != name) {
                 return Err(CliError::NotFound {
                     message: format!("{user} has no secret `{name}`"),
                     hint: "`berth secret list` shows them".to_owned(),
                 });
             }
-            client
-                .delete_secret(v1::DeleteSecretRequest { user, name })
-                .await?
-                .text
+            let request = v1::DeleteSecretRequest { user, name };
+            client.delete_secret(request).await?.text
         }
         SecretAction::NewKey { file } => {
             let file = file.canonicalize().unwrap_or(file);
-            let owner = file
-                .metadata()
-                .ok()
-                .map(|old| std::os::unix::fs::MetadataExt::uid(&old));
+            let owner = file.metadata().ok().map(|metadata| metadata.uid());
             berth_tls::add_sealing_key(&file)?;
-            std::os::unix::fs::chown(&file, owner, None).map_err(|e| CliError::file(&file, e))?;
+            chown(&file, owner, None).map_err(|e| CliError::file(&file, e))?;
             format!(
                 "{} has a new first key: copy the file to every master, then run `berth secret reseal`",
                 file.display()
@@ -72,24 +67,20 @@ pub(crate) async fn run(context: &CommandContext, args: SecretArgs) -> CliResult
         }
         SecretAction::Reseal => context.client()?.reseal(v1::ResealRequest {}).await?.text,
     };
-    context
-        .printer
-        .print_message(&text, json!({ "text": text }), "")?;
+    let value = json!({ "text": text });
+    context.printer.print_message(&text, value, "")?;
     Ok(0)
 }
 
 async fn list(context: &CommandContext, user: String) -> CliResult {
-    let secrets = context
-        .client()?
-        .secrets(v1::ListSecretsRequest { user })
-        .await?
-        .secrets;
+    let request = v1::ListSecretsRequest { user };
+    let secrets = context.client()?.secrets(request).await?.secrets;
     let rows = secrets
         .iter()
         .map(|secret| vec![secret.name.clone(), rfc3339(secret.set_ms)]);
-    let values: Vec<_> = rows
-        .clone()
-        .map(|row| json!({ "name": row[0], "set_at": row[1] }))
+    let values: Vec<_> = secrets
+        .iter()
+        .map(|secret| json!({ "name": secret.name, "set_at": rfc3339(secret.set_ms) }))
         .collect();
     context.printer.print(&CommandOutput {
         text: context.printer.table(&["NAME", "SET"], rows, &[]),
@@ -100,35 +91,42 @@ async fn list(context: &CommandContext, user: String) -> CliResult {
 }
 
 fn read_value(name: &str, file: Option<&Path>) -> Result<Vec<u8>, CliError> {
-    // Read enough for an oversized value to be rejected, even after its line ending is trimmed.
-    let stdin = std::io::stdin();
-    let limit = MAX_SECRET_BYTES as u64 + 8;
     let mut value = Vec::new();
     if let Some(path) = file {
-        let read =
-            std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut value));
-        return read.map(|_| value).map_err(|e| CliError::file(path, e));
+        File::open(path)
+            .and_then(|file| file.take(READ_LIMIT).read_to_end(&mut value))
+            .map_err(|e| CliError::file(path, e))?;
+        return Ok(value);
     }
-    if stdin.is_terminal() {
-        let original = tcgetattr(&stdin).map_err(std::io::Error::from)?;
-        let mut no_echo = original.clone();
-        no_echo.local_modes = (no_echo.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
-        tcsetattr(&stdin, OptionalActions::Now, &no_echo).map_err(std::io::Error::from)?;
-        let read = write!(std::io::stderr(), "value of {name}: ")
-            .and_then(|()| stdin.lock().read_until(b'\n', &mut value));
-        // Flush the input, so that further pasted lines do not reach the shell.
-        tcsetattr(&stdin, OptionalActions::Flush, &original).map_err(std::io::Error::from)?;
-        read?;
+    if io::stdin().is_terminal() {
+        value = prompt_without_echo(name)?;
     } else {
-        stdin.take(limit).read_to_end(&mut value)?;
+        io::stdin().take(READ_LIMIT).read_to_end(&mut value)?;
     }
+
     // Strip the byte order mark and line ending that editors and `echo` add to a single line.
-    let line = std::str::from_utf8(&value).ok().map(|text| {
-        text.trim_start_matches('\u{feff}')
-            .trim_end_matches(['\r', '\n'])
-    });
-    Ok(line
-        .filter(|line| !line.contains('\n'))
-        .map(Vec::from)
-        .unwrap_or(value))
+    if let Ok(text) = std::str::from_utf8(&value) {
+        let line = text
+            .trim_start_matches('\u{feff}')
+            .trim_end_matches(['\r', '\n']);
+        if !line.contains('\n') {
+            return Ok(line.into());
+        }
+    }
+    Ok(value)
+}
+
+fn prompt_without_echo(name: &str) -> io::Result<Vec<u8>> {
+    let stdin = io::stdin();
+    let original = tcgetattr(&stdin)?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes = (no_echo.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
+    let mut line = Vec::new();
+    let read = write!(io::stderr(), "value of {name}: ")
+        .and_then(|()| stdin.lock().read_until(b'\n', &mut line));
+    // Flush the input, so that further pasted lines do not reach the shell.
+    tcsetattr(&stdin, OptionalActions::Flush, &original)?;
+    read?;
+    Ok(line)
 }

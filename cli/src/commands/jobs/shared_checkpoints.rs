@@ -25,18 +25,19 @@ const HINT: &str = "give each job its own directory, such as \"out/$BERTH_JOB_ID
 
 /// Prints at most one note on jobs that have just been submitted.
 pub(super) async fn warn(client: &Client, submitted: Vec<(JobId, &JobSpec)>) {
-    let shared = submitted.into_iter();
-    let shared: Vec<_> = shared
+    let shared: Vec<_> = submitted
+        .into_iter()
         .filter_map(|(id, spec)| Some((id, spec, shared_pattern(spec)?)))
         .collect();
     let Some((first, ..)) = shared.first() else {
         return;
     };
-    let others = tokio::time::timeout(LOOKUP_TIMEOUT, unfinished_patterns(client, *first)).await;
-    let others = others.ok().flatten().unwrap_or_default();
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, unfinished_patterns(client, *first)).await;
+    let others = lookup.ok().flatten().unwrap_or_default();
     let overlapping = shared.iter().find_map(|(id, _, pattern)| {
-        let conflicts = |(other, path): &&(JobId, PathBuf)| other < id && overlap(pattern, path);
-        Some((id, others.iter().find(conflicts)?.0))
+        let mut earlier = others.iter().filter(|(other, _)| other < id);
+        let (other, _) = earlier.find(|(_, path)| overlap(pattern, path))?;
+        Some((id, other))
     });
     if let Some((id, other)) = overlapping {
         note(&format!(
@@ -85,13 +86,15 @@ fn shared_pattern(spec: &JobSpec) -> Option<PathBuf> {
     (!is_unique).then_some(path)
 }
 
+/// Returns the text before the first wildcard and after the last, or `None` if there is no wildcard.
+fn literal_affixes(name: &str) -> Option<(&str, &str)> {
+    let first = name.find(['*', '?', '['])?;
+    let last = name.rfind(['*', '?', ']'])?;
+    Some((&name[..first], &name[last + 1..]))
+}
+
 /// True if a match of one pattern can be, or lie in, a match of the other. Text between wildcards is not compared.
 fn overlap(left: &Path, right: &Path) -> bool {
-    fn literal_affixes(name: &str) -> Option<(&str, &str)> {
-        let first = name.find(['*', '?', '['])?;
-        let last = name.rfind(['*', '?', ']'])?;
-        Some((&name[..first], &name[last + 1..]))
-    }
     left.iter().zip(right).all(|(left, right)| {
         let left = left.to_string_lossy();
         let right = right.to_string_lossy();
@@ -99,9 +102,10 @@ fn overlap(left: &Path, right: &Path) -> bool {
             (None, None) => left == right,
             (Some((start, end)), None) => right.starts_with(start) && right.ends_with(end),
             (None, Some((start, end))) => left.starts_with(start) && left.ends_with(end),
-            (Some(left), Some(right)) => {
-                (left.0.starts_with(right.0) || right.0.starts_with(left.0))
-                    && (left.1.ends_with(right.1) || right.1.ends_with(left.1))
+            (Some((start, end)), Some((other_start, other_end))) => {
+                let starts_agree = start.starts_with(other_start) || other_start.starts_with(start);
+                let ends_agree = end.ends_with(other_end) || other_end.ends_with(end);
+                starts_agree && ends_agree
             }
         }
     })
@@ -128,7 +132,8 @@ mod tests {
         ] {
             let left = Path::new(left);
             let right = Path::new(right);
-            assert_eq!([overlap(left, right), overlap(right, left)], [expected; 2]);
+            assert_eq!(overlap(left, right), expected, "{left:?} {right:?}");
+            assert_eq!(overlap(right, left), expected, "{right:?} {left:?}");
         }
     }
 }

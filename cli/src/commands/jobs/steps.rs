@@ -18,8 +18,7 @@ use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI, Termina
 use super::list::exit_code as job_code;
 use super::submit;
 use crate::args::{ForwardArgs, RunArgs, ShellArgs, parse_time_limit};
-use crate::console::write_output;
-use crate::console::{note, note_in_raw_mode};
+use crate::console::{note, note_in_raw_mode, write_output};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult, exit};
 use crate::step::enclosing::EnclosingResources;
@@ -27,6 +26,8 @@ use crate::step::guard::{GuardedStep, StepGuard};
 use crate::step::ranks::{NativeStep, RankResources, exit_code};
 use crate::step::{forward as ports, outage, terminal};
 
+/// A shell's exit code for a program that does not exist.
+pub(crate) const EXIT_PROGRAM_NOT_FOUND: u8 = 127;
 /// Set for the command of an allocation.
 const ALLOCATION_VARIABLE: &str = "BERTH_ALLOCATION";
 /// The interval between polls of a pending job.
@@ -46,26 +47,43 @@ const PLACEMENT_PREFIXES: [&str; 9] = [
     "WORLD_SIZE",
 ];
 
+/// Whether a remote program gets a pseudo-terminal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TerminalMode {
+    /// Only if this process is interactive.
+    Auto,
+    Always,
+}
+
+impl TerminalMode {
+    fn is_enabled(self) -> bool {
+        self == Self::Always || terminal::is_interactive()
+    }
+}
+
 /// `berth run`.
 pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
-    let current_job = std::env::var("BERTH_JOB_ID").ok();
-    let current_job = current_job.filter(|_| {
-        [ALLOCATION_VARIABLE, ID_VARIABLE]
-            .iter()
-            .any(|name| std::env::var_os(name).is_some())
-    });
-    match args.job.clone().or(current_job) {
+    let is_set = |name: &str| std::env::var_os(name).is_some();
+    let mut job = args.job.clone();
+    if job.is_none() && (is_set(ALLOCATION_VARIABLE) || is_set(ID_VARIABLE)) {
+        job = std::env::var("BERTH_JOB_ID").ok();
+    }
+    match job {
         Some(job) => run_step(context, &job, args).await,
         None if args.pty => run_interactive(context, args).await,
         None => submit::run(context, args).await,
     }
 }
 
+fn is_inside_job(id: &str) -> bool {
+    std::env::var("BERTH_JOB_ID").is_ok_and(|current| current == id)
+}
+
 /// Runs the command as a step on the workers of a running job.
 async fn run_step(context: &CommandContext, id: &str, args: RunArgs) -> CliResult {
     check_flags(&args)?;
     let client = context.client_for_job(id)?;
-    if std::env::var("BERTH_JOB_ID").is_ok_and(|current_job| current_job == id) {
+    if is_inside_job(id) {
         outage::wait_through_outages(&client);
     }
     let time_limit_ms = args
@@ -81,8 +99,10 @@ async fn run_step(context: &CommandContext, id: &str, args: RunArgs) -> CliResul
             command: args.command,
             ..Begin::default()
         };
-        return exec_in_task(context, &client, task_target(&job, attempt, 0), begin, true).await;
+        let target = task_target(&job, attempt, 0);
+        return exec_in_task(context, &client, target, begin, TerminalMode::Always).await;
     }
+
     let workers = u32::try_from(attempt.tasks.len()).unwrap_or(u32::MAX);
     let ranks = args.workers.unwrap_or(workers);
     if ranks == 0 {
@@ -91,45 +111,48 @@ async fn run_step(context: &CommandContext, id: &str, args: RunArgs) -> CliResul
     let resources = if args.overlap {
         None
     } else {
-        Some(rank_resources(
-            &job.spec,
-            &args,
-            ranks.div_ceil(workers.max(1)),
-        )?)
+        let ranks_per_worker = ranks.div_ceil(workers.max(1));
+        Some(rank_resources(&job.spec, &args, ranks_per_worker)?)
     };
-    // A step started from outside the job gets only the job's own environment.
-    let is_inside = std::env::var("BERTH_JOB_ID").ok() == Some(job.id.to_string());
-    if !is_inside {
-        let mut spec = JobSpec::clone(&job.spec);
-        spec.groups
-            .iter_mut()
-            .for_each(|group| group.command.clone_from(&args.command));
-        super::environment::warn_of_missing([&spec]);
-    }
-    let env = std::env::vars().filter(|(name, _)| {
-        let is_placement = PLACEMENT_PREFIXES
-            .iter()
-            .any(|prefix| name.starts_with(prefix));
-        is_inside && !is_placement && name != "RANK"
-    });
-    let work_dir = std::env::current_dir().ok().filter(|_| is_inside);
     let step = NativeStep {
         job: job.id.0,
         attempt: attempt.epoch.0,
         workers,
         ranks,
         resources,
-        begin: Begin {
-            command: args.command.clone(),
-            env: env.collect(),
-            work_dir: work_dir.map_or(String::new(), |dir| dir.display().to_string()),
-            ..Begin::default()
-        },
+        begin: step_program(&job, args.command),
         time_limit_ms,
         enclosing: EnclosingResources::from_env(job.id.0),
         label: args.label,
     };
     step.run(context, &client).await
+}
+
+/// Inside its job, a step inherits the caller's environment and directory. From outside, it gets only the job's own.
+fn step_program(job: &JobView, command: Vec<String>) -> Begin {
+    let mut begin = Begin {
+        command,
+        ..Begin::default()
+    };
+    if is_inside_job(&job.id.to_string()) {
+        let inherited = std::env::vars().filter(|(name, _)| !depends_on_placement(name));
+        begin.env = inherited.collect();
+        if let Ok(dir) = std::env::current_dir() {
+            begin.work_dir = dir.display().to_string();
+        }
+    } else {
+        let mut spec = JobSpec::clone(&job.spec);
+        for group in &mut spec.groups {
+            group.command.clone_from(&begin.command);
+        }
+        super::environment::warn_of_missing([&spec]);
+    }
+    begin
+}
+
+fn depends_on_placement(variable: &str) -> bool {
+    let mut prefixes = PLACEMENT_PREFIXES.iter();
+    variable == "RANK" || prefixes.any(|prefix| variable.starts_with(prefix))
 }
 
 /// Rejects flags that apply only to a new job.
@@ -144,33 +167,27 @@ fn check_flags(args: &RunArgs) -> Result<(), CliError> {
         ("upload", args.upload.is_some()),
         ("set", !args.set.is_empty()),
     ];
-    given
-        .iter()
-        .find(|(_, is_given)| *is_given)
-        .map_or(Ok(()), |(flag, _)| {
-            let message = format!(
-                "--{flag} is for a new job, but this command starts a step in a running job"
-            );
-            Err(CliError::usage(
-                message,
-                "set it in that job's file, or use `berth submit`",
-            ))
-        })
+    let Some((flag, _)) = given.iter().find(|(_, is_given)| *is_given) else {
+        return Ok(());
+    };
+    Err(CliError::usage(
+        format!("--{flag} is for a new job, but this command starts a step in a running job"),
+        "set it in that job's file, or use `berth submit`",
+    ))
 }
 
 /// Computes each rank's exclusive resources when `ranks` ranks share a worker.
 fn rank_resources(spec: &JobSpec, args: &RunArgs, ranks: u32) -> Result<RankResources, CliError> {
-    let resources = spec.groups.first().map(|group| &group.resources);
-    let worker_gpus = resources.map_or(0, |r| if r.milligpu == 0 { 0 } else { r.devices() });
+    let group = spec.groups.first();
+    let resources = group.map(|group| &group.resources);
+    let even_gpus = resources.map_or(0, |r| if r.milligpu == 0 { 0 } else { r.devices() });
     // Ranks are equal, so the worker with the fewest GPUs decides.
-    let fewest = spec
-        .groups
-        .first()
-        .and_then(|group| spec.uneven_gpus(group)?.pop());
-    let worker_gpus = fewest.unwrap_or(worker_gpus);
+    let fewest = group.and_then(|group| spec.uneven_gpus(group)?.pop());
+    let worker_gpus = fewest.unwrap_or(even_gpus);
     // CPUs allocated in proportion to GPUs vary by node, so they are not counted.
     let counted = resources.filter(|r| !r.cpus_by_gpus);
     let worker_millicpu = counted.map_or(0, |r| r.millicpu);
+
     let ranks = ranks.max(1);
     let too_large = |option: &str, text: &str, max: String| {
         let message = format!("--{option} {text}: its workers have {max}");
@@ -220,23 +237,15 @@ fn rank_resources(spec: &JobSpec, args: &RunArgs, ranks: u32) -> Result<RankReso
 /// `berth shell`.
 pub(crate) async fn shell(context: &CommandContext, args: ShellArgs) -> CliResult {
     let client = context.client()?;
-    let job = client
-        .resolve_replica(find(&client, &args.id).await?)
-        .await?;
+    let requested = find(&client, &args.id).await?;
+    let job = client.resolve_replica(requested).await?;
     let job = wait_until_started(&client, job, Some(args.rank)).await?;
-    let attempt = running_attempt(&job)?;
+    let target = task_target(&job, running_attempt(&job)?, args.rank);
     let begin = Begin {
         command: args.command,
         ..Begin::default()
     };
-    exec_in_task(
-        context,
-        &client,
-        task_target(&job, attempt, args.rank),
-        begin,
-        false,
-    )
-    .await
+    exec_in_task(context, &client, target, begin, TerminalMode::Auto).await
 }
 
 /// Runs one program alongside a task, attached to the local terminal if there is one.
@@ -245,10 +254,9 @@ pub(crate) async fn exec_in_task(
     client: &Client,
     target: AttachTo,
     mut begin: Begin,
-    wants_terminal: bool,
+    mode: TerminalMode,
 ) -> CliResult {
-    let use_terminal = terminal::is_interactive() || wants_terminal;
-    if use_terminal {
+    if mode.is_enabled() {
         begin.terminal = Some(terminal::size());
         begin.env.extend(terminal_env());
     }
@@ -257,22 +265,22 @@ pub(crate) async fn exec_in_task(
         start: true,
         ..StepOf::default()
     };
-    let ended = attach(context, client, target, step, Some(begin), use_terminal).await?;
+    let ended = attach(context, client, target, step, Some(begin), mode).await?;
     Ok(report_exit(&ended))
 }
 
 /// Returns the variables that describe the local terminal.
 fn terminal_env() -> BTreeMap<String, String> {
-    let names = ["TERM", "COLORTERM"];
-    let set = names
+    ["TERM", "COLORTERM"]
         .into_iter()
-        .filter_map(|n| Some((n.to_owned(), std::env::var(n).ok()?)));
-    set.collect()
+        .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
+        .collect()
 }
 
 fn report_exit(ended: &ProgramExit) -> u8 {
     // Explain only failures to start. A shell that passes on its last command's code needs no message.
-    if ended.code < 0 || ended.code == i32::from(exit::NOT_STARTED) || ended.code == 127 {
+    let start_failures = [exit::NOT_STARTED, EXIT_PROGRAM_NOT_FOUND].map(i32::from);
+    if ended.code < 0 || start_failures.contains(&ended.code) {
         note(&ended.reason);
     }
     exit_code(ended.code)
@@ -285,7 +293,7 @@ async fn attach(
     target: AttachTo,
     step: StepOf,
     begin: Option<Begin>,
-    use_terminal: bool,
+    mode: TerminalMode,
 ) -> Result<ProgramExit, CliError> {
     outage::wait_through_outages(client);
     let mut guard = StepGuard::start(context);
@@ -306,25 +314,25 @@ async fn attach(
         ended
     };
     tokio::pin!(session);
+
     // Until the step is ready, Ctrl-C ends this process instead of being forwarded.
     let mut ready = handle.ready.clone();
     tokio::select! {
         ended = &mut session => return Ok(ended?),
         _ = ready.wait_for(Option::is_some) => {}
     }
-    let raw = use_terminal.then(terminal::RawModeGuard::enable).flatten();
-    let is_raw = raw.is_some();
-    let input = terminal::forward_input(handle.clone(), is_raw);
-    let ended = tokio::select! {
-        ended = &mut session => Some(ended.map_err(CliError::from)),
-        () = input => None,
-        error = terminal::forward_signals(handle) => Some(Err(error)),
+
+    let raw_mode = if mode.is_enabled() {
+        terminal::RawModeGuard::enable()
+    } else {
+        None
     };
-    drop(raw);
-    ended.unwrap_or_else(|| {
-        let message = "disconnected; the remote command is being stopped";
-        Err(CliError::local(message, ""))
-    })
+    let input = terminal::forward_input(handle.clone(), raw_mode.is_some());
+    tokio::select! {
+        ended = &mut session => Ok(ended?),
+        () = input => Err(CliError::local("disconnected; the remote command is being stopped", "")),
+        error = terminal::forward_signals(handle) => Err(error),
+    }
 }
 
 /// Runs `berth run --pty`: submits a job and attaches it to this terminal.
@@ -346,6 +354,7 @@ async fn run_interactive(context: &CommandContext, args: RunArgs) -> CliResult {
     for (name, value) in terminal_env() {
         spec.env.entry(name).or_insert(value);
     }
+
     let job = submit::submit_command(&client, &spec, after).await?;
     note(&format!("job {job}"));
     let started = tokio::select! {
@@ -356,24 +365,24 @@ async fn run_interactive(context: &CommandContext, args: RunArgs) -> CliResult {
             return Ok(exit::INTERRUPTED);
         }
     };
-    let attempt = match &started.attempt {
-        Some(attempt) => attempt,
-        None => {
-            note(&format!("job {job}: {}", started.reason_text));
-            return Ok(job_code(&started));
-        }
+    let Some(attempt) = &started.attempt else {
+        note(&format!("job {job}: {}", started.reason_text));
+        return Ok(job_code(&started));
     };
+
     let step = StepOf {
         id,
         ..StepOf::default()
     };
     let target = task_target(&started, attempt, 0);
     let ended = tokio::select! {
-        ended = attach(context, &client, target, step, None, true) => ended,
+        ended = attach(context, &client, target, step, None, TerminalMode::Always) => ended,
         never = watch_warnings(&client, job, note_in_raw_mode) => match never {},
     };
     let last = tokio::time::timeout(REPORT_AFTER, client.job(job)).await;
-    if let Some(text) = last.ok().and_then(Result::ok).as_ref().and_then(warning) {
+    if let Ok(Ok(view)) = last
+        && let Some(text) = warning(&view)
+    {
         note(&text);
     }
     Ok(exit_code(ended?.code))
@@ -399,6 +408,7 @@ async fn wait_while_pending(client: &Client, id: JobId) -> Result<JobView, CliEr
 
 fn dashboard_port(job: &JobView, attempt: &Attempt) -> Result<u16, CliError> {
     let number = job.spec.dashboard_port();
+    // The number is a position among the attempt's allocated ports, counted from 1, or else the port itself.
     let allocated =
         number.and_then(|number| attempt.ports.get(usize::from(number).checked_sub(1)?));
     allocated.copied().or(number).ok_or_else(|| {
@@ -411,9 +421,8 @@ fn dashboard_port(job: &JobView, attempt: &Attempt) -> Result<u16, CliError> {
 /// `berth forward`.
 pub(crate) async fn forward(context: &CommandContext, args: &ForwardArgs) -> CliResult {
     let client = context.client()?;
-    let job = client
-        .resolve_replica(find(&client, &args.id).await?)
-        .await?;
+    let requested = find(&client, &args.id).await?;
+    let job = client.resolve_replica(requested).await?;
     let attempt = running_attempt(&job)?;
     // The masters would deny access only at the first connection.
     if is_hidden(&job) {
@@ -424,27 +433,27 @@ pub(crate) async fn forward(context: &CommandContext, args: &ForwardArgs) -> Cli
             format!("ask {owner} or an admin"),
         ));
     }
-    let remote = match args.port {
-        Some(port) => port.remote,
-        None => dashboard_port(&job, attempt)?,
+
+    let remote_port = |job: &JobView, attempt: &Attempt| match args.port {
+        Some(port) => Ok(port.remote),
+        None => dashboard_port(job, attempt),
     };
+    let remote = remote_port(&job, attempt)?;
     let local = args.port.and_then(|port| port.local);
     // After a restart the job is elsewhere, and its dashboard may have another port.
     let target = async || {
         let job = client.job(job.id).await?;
         let attempt = running_attempt(&job)?;
-        let remote = args
-            .port
-            .map_or_else(|| dashboard_port(&job, attempt), |port| Ok(port.remote))?;
+        let remote = remote_port(&job, attempt)?;
         Ok(AttachTo {
             target: Some(Target::Port(remote.into())),
             ..task_target(&job, attempt, args.rank)
         })
     };
     let listener = ports::listen(local.unwrap_or(remote), local.is_some()).await?;
-    let local = listener.local_addr()?;
+    let address = listener.local_addr()?;
     note(&format!(
-        "port {remote} of job {} is reachable at http://{local} until Ctrl-C",
+        "port {remote} of job {} is reachable at http://{address} until Ctrl-C",
         job.id
     ));
     tokio::select! {

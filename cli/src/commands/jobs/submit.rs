@@ -11,7 +11,7 @@ use berth_client::node_names::resolve_in_job;
 use berth_client::{Client, Error};
 use berth_job::json::full;
 use berth_job::summary::{outcome_text, was_skipped};
-use berth_proto::env_vars as told;
+use berth_proto::env_vars;
 use berth_proto::step::STDIN_STEP_ID;
 use berth_types::origin::DEFAULT_UMASK;
 use berth_types::{
@@ -19,15 +19,13 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
-use super::advice;
-use super::environment;
-use super::input;
 use super::list::exit_code;
 use super::logs::StdioSink;
 use super::read::{current_dir, directory_of, read_workflow};
-use super::upload;
 use super::validate::show_specs;
+use super::{advice, cause, environment, input, shared_checkpoints, upload};
 use crate::args::{RunArgs, SubmitArgs, is_unlimited};
+use crate::commands::services;
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult, exit};
@@ -39,7 +37,9 @@ const DUPLICATE_SUFFIX: &str = " before, under the same key";
 /// `berth submit FILE`.
 pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliResult {
     let mut workflow = read_workflow(&args.file, &args.set, args.key)?;
-    specs_mut(&mut workflow).for_each(|spec| args.accounting.apply(spec));
+    for spec in specs_mut(&mut workflow) {
+        args.accounting.apply(spec);
+    }
     let submit_dir = current_dir()?;
     for spec in specs_mut(&mut workflow).filter(|spec| spec.batch.is_none()) {
         inherit_submitter_context(spec, &submit_dir);
@@ -49,20 +49,24 @@ pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliRes
         environment::warn_of_missing(workflow.jobs.iter().map(|job| &*job.spec));
         return show_specs(context, &workflow);
     }
-    if let Some(key) = args.key.filter(|k| k.get_version_num() != 7) {
+    if let Some(key) = args.key
+        && key.get_version_num() != 7
+    {
         return Err(CliError::usage(
             format!("--key {key} is not a UUIDv7"),
             "omit --key to generate one",
         ));
     }
+
     let client = context.client()?;
     for spec in specs_mut(&mut workflow) {
         resolve_in_job(&client, spec).await?;
     }
     upload::send(&client, specs_mut(&mut workflow), args.yes).await?;
-    crate::commands::services::submission::add_digests(&mut workflow, &args.file);
-    let accepted = client.submit_workflow(args.key, &workflow).await;
-    let mut accepted = accepted.inspect_err(|error| report_failed_submission(&workflow, error))?;
+    services::submission::add_digests(&mut workflow, &args.file);
+    let result = client.submit_workflow(args.key, &workflow).await;
+    let mut accepted = result.inspect_err(|error| report_failed_submission(&workflow, error))?;
+
     environment::warn_of_missing(workflow.jobs.iter().map(|job| &*job.spec));
     // Without `--key`, a duplicate can only be this command's own retry.
     accepted.duplicate &= args.key.is_some();
@@ -75,8 +79,8 @@ pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliRes
     }
     let submitted = accepted.jobs.iter().zip(&workflow.jobs);
     let submitted = submitted.map(|(id, job)| (*id, &*job.spec)).collect();
-    super::shared_checkpoints::warn(&client, submitted).await;
-    crate::commands::services::submission::explain(&client, &workflow, &accepted.jobs).await;
+    shared_checkpoints::warn(&client, submitted).await;
+    services::submission::explain(&client, &workflow, &accepted.jobs).await;
     if !(args.wait || args.logs) {
         return Ok(0);
     }
@@ -95,41 +99,37 @@ async fn wait_for_all(
     let mut skipped = BTreeSet::new();
     for (job, id) in workflow.jobs.iter().zip(&accepted.jobs) {
         if job.spec.service.is_some() {
-            code = code.max(crate::commands::services::wait(client, *id, logs).await?);
+            if logs {
+                note(&format!("`berth logs -f {id}` shows what a replica prints"));
+            }
+            code = code.max(services::wait(client, *id).await?);
             if code == exit::INTERRUPTED {
                 break;
             }
             continue;
         }
-        let logs = logs && has_logs(&job.spec, *id);
-        let Some(job) = wait(
-            context,
-            client,
-            *id,
-            logs.then_some(OutputRanks::First),
-            None,
-        )
-        .await?
-        else {
+        let is_array = job.spec.array.is_some();
+        if logs && is_array {
+            explain_array_logs(*id);
+        }
+        let ranks = (logs && !is_array).then_some(OutputRanks::First);
+        let Some(ended) = wait(context, client, *id, ranks, None).await? else {
             return Ok(exit::INTERRUPTED);
         };
-        if accepted.jobs.len() > 1 && was_skipped(&job, &skipped) {
-            skipped.insert(job.id);
+        if accepted.jobs.len() > 1 && was_skipped(&ended, &skipped) {
+            skipped.insert(ended.id);
         } else {
-            code = code.max(exit_code(&job));
+            code = code.max(exit_code(&ended));
         }
     }
     Ok(code)
 }
 
-/// False for an array, which has no output itself; then prints where to find its elements' output.
-fn has_logs(spec: &JobSpec, id: JobId) -> bool {
-    if spec.array.is_some() {
-        note(&format!(
-            "`berth logs {id}_INDEX` shows what an element prints"
-        ));
-    }
-    spec.array.is_none()
+/// An array has no output itself, so this prints where to find that of its elements.
+fn explain_array_logs(id: JobId) {
+    note(&format!(
+        "`berth logs {id}_INDEX` shows what an element prints"
+    ));
 }
 
 fn specs_mut(workflow: &mut WorkflowSpec) -> impl Iterator<Item = &mut JobSpec> {
@@ -141,17 +141,14 @@ fn specs_mut(workflow: &mut WorkflowSpec) -> impl Iterator<Item = &mut JobSpec> 
 
 /// After a failed submission of several jobs, tells the user whether they may have been accepted.
 fn report_failed_submission(workflow: &WorkflowSpec, error: &Error) {
+    if workflow.jobs.len() == 1 {
+        return;
+    }
     // With these errors, an earlier try may have succeeded.
-    let has_kind = |kind| error.is_api_error(kind);
-    let is_uncertain = [
-        ErrorKind::Unavailable,
-        ErrorKind::Internal,
-        ErrorKind::AlreadyExists,
-    ]
-    .into_iter()
-    .any(has_kind);
+    let is_uncertain = error.is_api_error(ErrorKind::Unavailable)
+        || error.is_api_error(ErrorKind::Internal)
+        || error.is_api_error(ErrorKind::AlreadyExists);
     match error {
-        _ if workflow.jobs.len() == 1 => {}
         Error::Api(_) if !is_uncertain => note("the file was refused, so none of its jobs runs"),
         _ => note("the cluster has all jobs of the file or none; `berth jobs` tells which"),
     }
@@ -203,18 +200,15 @@ pub(crate) async fn submit_command(
         }],
     };
     let id = client.submit_workflow(None, &workflow).await?.jobs[0];
-    super::shared_checkpoints::warn(client, vec![(id, spec)]).await;
+    shared_checkpoints::warn(client, vec![(id, spec)]).await;
     Ok(id)
 }
 
-/// Builds the job that a `berth run` command line describes, and sends its upload. Also returns its dependencies.
-pub(crate) async fn spec_from_command(
-    client: &Client,
-    args: RunArgs,
-) -> Result<(JobSpec, Vec<NamedDependency>), CliError> {
-    let number = |text: &str| {
-        text.parse::<f64>()
-            .map_or_else(|_| Value::from(text), Value::from)
+/// Translates the flags of `berth run` into job-file keys.
+fn keys_from_flags(args: &RunArgs) -> Value {
+    let number = |text: &str| match text.parse::<f64>() {
+        Ok(number) => Value::from(number),
+        Err(_) => Value::from(text),
     };
     let mut document = json!({
         "command": args.command,
@@ -225,32 +219,39 @@ pub(crate) async fn spec_from_command(
     if let Some(cpus) = &args.cpus {
         document["cpus"] = number(cpus);
     }
-    if let Some(name) = args.name {
-        document["name"] = name.into();
-    }
+    let time_limit = args.time.clone().filter(|text| !is_unlimited(text));
     let optional_keys = [
-        ("launcher", args.launcher),
-        ("memory", args.mem),
-        ("time_limit", args.time.filter(|text| !is_unlimited(text))),
-        ("queue", args.queue),
-        ("image", args.image),
-        ("upload", args.upload),
+        ("name", &args.name),
+        ("launcher", &args.launcher),
+        ("memory", &args.mem),
+        ("time_limit", &time_limit),
+        ("queue", &args.queue),
+        ("image", &args.image),
+        ("upload", &args.upload),
     ];
     for (key, value) in optional_keys {
         if let Some(value) = value {
-            document[key] = value.into();
+            document[key] = value.as_str().into();
         }
     }
-    let program = args
-        .command
-        .first()
-        .map(Path::new)
-        .and_then(Path::file_name);
-    let name = program.and_then(|n| n.to_str()).unwrap_or("run").to_owned();
+    document
+}
+
+/// Builds the job that a `berth run` command line describes, and sends its upload. Also returns its dependencies.
+pub(crate) async fn spec_from_command(
+    client: &Client,
+    args: RunArgs,
+) -> Result<(JobSpec, Vec<NamedDependency>), CliError> {
+    let program = args.command.first().map(Path::new);
+    let name = program.and_then(|path| path.file_name()?.to_str());
     let directory = current_dir()?;
-    let document = document.into();
-    let source = COMMAND_LINE;
-    let mut workflow = read_document(document, &args.set, source, (name, None), directory.clone())?;
+    let mut workflow = read_document(
+        keys_from_flags(&args).into(),
+        &args.set,
+        COMMAND_LINE,
+        (name.unwrap_or("run").to_owned(), None),
+        directory.clone(),
+    )?;
     let WorkflowJob { spec, after, .. } = workflow.jobs.remove(0);
     let mut spec = Arc::unwrap_or_clone(spec);
     args.accounting.apply(&mut spec);
@@ -283,10 +284,11 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     if spec.array.is_some() {
         let id = submit_command(&client, &spec, after).await?;
         note(&format!("job {id}; its elements get no standard input"));
-        let logs = has_logs(&spec, id).then_some(OutputRanks::First);
-        let job = wait(context, &client, id, logs, None).await?;
+        explain_array_logs(id);
+        let job = wait(context, &client, id, None, None).await?;
         return Ok(job.as_ref().map_or(exit::INTERRUPTED, exit_code));
     }
+
     let input = input::open().map_err(|error| {
         let hint = "it is kept in a temporary file: set TMPDIR, or run without it by `< /dev/null`";
         CliError::local(format!("standard input cannot be passed on: {error}"), hint)
@@ -326,13 +328,14 @@ fn set_origin(spec: &mut JobSpec, directory: &Path) {
     let umask = rustix::process::umask(rustix::fs::Mode::RWXO);
     rustix::process::umask(umask);
     // Job files of earlier releases set the umask through a variable.
-    let has_umask_variable = spec.env.contains_key(told::UMASK);
-    let directory = directory.to_str().filter(|_| spec.work_dir.is_empty());
-    let origin = SubmitContext {
-        directory: directory.unwrap_or_default().to_owned(),
-        umask: Some(umask.bits()).filter(|bits| *bits != DEFAULT_UMASK && !has_umask_variable),
-        ..SubmitContext::default()
-    };
+    let has_umask_variable = spec.env.contains_key(env_vars::UMASK);
+    let mut origin = SubmitContext::default();
+    if spec.work_dir.is_empty() {
+        origin.directory = directory.to_str().unwrap_or_default().to_owned();
+    }
+    if umask.bits() != DEFAULT_UMASK && !has_umask_variable {
+        origin.umask = Some(umask.bits());
+    }
     spec.origin = (origin != SubmitContext::default()).then(|| Arc::new(origin));
 }
 
@@ -342,12 +345,9 @@ fn announce(
     id: JobId,
     duplicate: bool,
 ) -> Result<(), CliError> {
+    let id = id.to_string();
     if args.parsable {
-        return context.printer.print_message(
-            &id.to_string(),
-            json!({ "id": id.to_string() }),
-            &id.to_string(),
-        );
+        return context.printer.print_message(&id, json!({ "id": id }), &id);
     }
     if args.wait || args.logs {
         // Standard output is reserved for the job's output or the final result.
@@ -355,12 +355,9 @@ fn announce(
         return Ok(());
     }
     let suffix = if duplicate { DUPLICATE_SUFFIX } else { "" };
-    let value = json!({ "id": id.to_string(), "duplicate": duplicate });
-    context.printer.print_message(
-        &format!("Submitted job {id}{suffix}"),
-        value,
-        &id.to_string(),
-    )
+    let message = format!("Submitted job {id}{suffix}");
+    let value = json!({ "id": id, "duplicate": duplicate });
+    context.printer.print_message(&message, value, &id)
 }
 
 /// Waits for the job to end and reports its outcome. On Ctrl-C, returns `None` and leaves the job running.
@@ -389,6 +386,7 @@ async fn wait(
             return Ok(None);
         }
     };
+
     let code = exit_code(&job);
     let outcome = job.outcome.as_ref().map(outcome_text).unwrap_or_default();
     if !context.printer.is_human_readable() && !logs {
@@ -401,8 +399,9 @@ async fn wait(
             note(&format!("reason: {}", job.reason_text));
         }
         let is_single_worker = job.spec.min_workers() == 1;
-        let shown = workers.filter(|workers| *workers == OutputRanks::First || is_single_worker);
-        super::cause::print_failure(client, &job, None, shown.map(|_| 0)).await;
+        let only_first_was_shown =
+            logs && (workers == Some(OutputRanks::First) || is_single_worker);
+        cause::print_failure(client, &job, None, only_first_was_shown.then_some(0)).await;
     }
     Ok(Some(job))
 }

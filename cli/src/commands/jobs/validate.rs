@@ -15,17 +15,16 @@ pub(crate) fn validate(context: &CommandContext, args: &ValidateArgs) -> CliResu
     let workflow = read_workflow(&args.file, &args.set, None)?;
     if context.printer.is_human_readable() {
         advice::print_value_notes(&workflow);
-        let mut specs: Vec<_> = workflow
-            .jobs
-            .iter()
-            .map(|job| JobSpec::clone(&job.spec))
-            .collect();
         let submitter = environment::current();
-        specs
-            .iter_mut()
-            .for_each(|spec| environment::inherit_virtual_env(spec, &submitter));
+        let mut specs = Vec::new();
+        for job in &workflow.jobs {
+            let mut spec = JobSpec::clone(&job.spec);
+            environment::inherit_virtual_env(&mut spec, &submitter);
+            specs.push(spec);
+        }
         environment::warn_of_missing(&specs);
     }
+
     let jobs = workflow.jobs;
     let file = args.file.display().to_string();
     let names: Vec<&str> = jobs.iter().map(|job| job.spec.name.as_str()).collect();
@@ -60,10 +59,9 @@ fn worker_count_text(spec: &JobSpec) -> String {
 /// `berth submit --dry-run`.
 pub(super) fn show_specs(context: &CommandContext, workflow: &WorkflowSpec) -> CliResult {
     let jobs = &workflow.jobs;
-    let mut values: Vec<Value> = jobs.iter().map(job_value).collect();
-    let value = match values.len() {
-        1 => values.remove(0),
-        _ => json!({ "jobs": values }),
+    let value = match jobs.as_slice() {
+        [job] => job_value(job),
+        _ => json!({ "jobs": Vec::from_iter(jobs.iter().map(job_value)) }),
     };
     let text = berth_job::yaml::to_string(&value);
     let message = format!("would submit:\n{}", text.trim_end());

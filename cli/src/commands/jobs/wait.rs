@@ -20,7 +20,6 @@ use crate::show::{CommandOutput, OutputFormat, metrics};
 pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult {
     let client = context.client()?;
     let mut jobs = Vec::new();
-    let mut code = 0;
     for id in &args.ids {
         jobs.push(find(&client, id).await?);
     }
@@ -33,24 +32,24 @@ pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult 
         }
         _ => context.printer.print_item(&output),
     };
+
+    let mut code = 0;
     for job in jobs {
         if job.service.is_some() && !job.state.is_final() {
-            code = code.max(services::wait(&client, job.id, false).await?);
+            code = code.max(services::wait(&client, job.id).await?);
             continue;
         }
-        let mut elements = job
-            .array
-            .as_ref()
-            .filter(|_| args.each)
-            .map(|_| FinishedElements::new(&job));
-        while let Some(ends) = &mut elements
-            && let Some(element) = ends.next(&client).await?
-        {
-            print(finish_output(&client, &element, args).await)?;
+        if args.each && job.array.is_some() {
+            let mut elements = FinishedElements::new(&job);
+            while let Some(element) = elements.next(&client).await? {
+                print(finish_output(&client, &element, args).await)?;
+            }
         }
         let job = follow_to_end(&client, job.id, None::<&mut Vec<u8>>, OutputRanks::First).await?;
         print(finish_output(&client, &job, args).await)?;
-        code = if code == 0 { exit_code(&job) } else { code };
+        if code == 0 {
+            code = exit_code(&job);
+        }
     }
     if !rows.is_empty() {
         context.printer.print_message("", rows.into(), "")?;
@@ -58,10 +57,12 @@ pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult 
     Ok(code)
 }
 
+/// Describes a finished job, after downloading its files if `--fetch` is given.
 async fn finish_output(client: &Client, job: &JobView, args: &WaitArgs) -> CommandOutput {
     let mut value = berth_job::json::summary(job);
-    if let Some(folder) = args.fetch.as_ref()
-        && !(args.each && job.array.is_some())
+    let is_fetched_by_element = args.each && job.array.is_some();
+    if let Some(folder) = &args.fetch
+        && !is_fetched_by_element
     {
         let options = FetchOptions {
             dest: folder.join(display_id(job)),
@@ -88,16 +89,21 @@ pub(crate) async fn metrics(context: &CommandContext, id: &str) -> CliResult {
     let client = context.client()?;
     let job = find(&client, id).await?;
     let series = client.job_metrics(job.id).await?;
-    context
-        .printer
-        .print(&metrics::table(&context.printer, &series))?;
+    let output = metrics::table(&context.printer, &series);
+    context.printer.print(&output)?;
     if series.figures.is_empty() && context.printer.is_human_readable() {
-        note(&match (is_hidden(&job), &job.array) {
-            (true, _) => "only the job's owner and admins can see its metrics".to_owned(),
-            (_, Some(_)) => format!("`berth jobs --array {}` shows the metrics of the array's elements", job.id),
-            _ => "the job has reported no metrics; report them with `task.progress(step, accuracy=0.9)` in Python"
-                .to_owned(),
-        });
+        if is_hidden(&job) {
+            note("only the job's owner and admins can see its metrics");
+        } else if job.array.is_some() {
+            note(&format!(
+                "`berth jobs --array {}` shows the metrics of the array's elements",
+                job.id
+            ));
+        } else {
+            note(
+                "the job has reported no metrics; report them with `task.progress(step, accuracy=0.9)` in Python",
+            );
+        }
     }
     Ok(0)
 }

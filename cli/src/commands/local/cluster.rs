@@ -11,7 +11,7 @@ use crate::args::{DevArgs, DownArgs, UpArgs};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
-use crate::local::cluster::{self, LocalClusterSpec, RunningCluster};
+use crate::local::cluster::{self, LocalClusterSpec, RunningCluster, TaskHandling};
 use crate::local::daemons::{self, LocalAgentSettings, LocalMasterSettings};
 use crate::local::{gpus, layout};
 use crate::process::shutdown_signal;
@@ -21,7 +21,7 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 const DEV_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default number of simulated GPUs per node.
-const DEFAULT_SIMULATED_GPUS: u32 = 2;
+pub(super) const DEFAULT_SIMULATED_GPUS: u32 = 2;
 
 fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliError> {
     let simulates = args.agents.is_some_and(|agents| agents != 1)
@@ -35,6 +35,13 @@ fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliErro
         let hint = "1, 3 or 5: an even number tolerates no more failures";
         return Err(CliError::usage(format!("{masters} masters"), hint));
     }
+
+    let mut settings = Vec::new();
+    if let Some(hosts) = &args.webhooks {
+        let hosts = Vec::from_iter(hosts.iter().filter(|host| !host.is_empty()).cloned());
+        settings.push(("messages", "hosts", toml::Value::from(hosts)));
+    }
+    let defaults = LocalAgentSettings::default();
     Ok(LocalClusterSpec {
         masters,
         first_port: 0,
@@ -46,20 +53,13 @@ fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliErro
         },
         agent: LocalAgentSettings {
             gpus: (!uses_real_gpus).then(|| args.gpus_per_agent.unwrap_or(DEFAULT_SIMULATED_GPUS)),
-            gpu_model: args.gpu_model.as_deref().unwrap_or("sim").into(),
-            gpu_memory: args.gpu_memory.as_deref().unwrap_or("16GiB").into(),
+            gpu_model: args.gpu_model.clone().unwrap_or(defaults.gpu_model),
+            gpu_memory: args.gpu_memory.clone().unwrap_or(defaults.gpu_memory),
             cpus: args.cpus_per_agent.clone(),
             memory: args.memory_per_agent.clone(),
         },
         invited: args.invite.clone(),
-        settings: args
-            .webhooks
-            .iter()
-            .map(|hosts| {
-                let hosts = hosts.iter().filter(|host| !host.is_empty()).cloned();
-                ("messages", "hosts", Vec::from_iter(hosts).into())
-            })
-            .collect(),
+        settings,
     })
 }
 
@@ -76,29 +76,27 @@ pub(crate) async fn up(context: &CommandContext, args: &UpArgs) -> CliResult {
     let shutdown = shutdown_signal()?;
     let mut started = cluster::start(&dir, &spec)?;
     let ready = tokio::select! {
-        ready = started.wait_ready(args.ready_within) => ready.map(Ok),
-        code = shutdown => Ok(Err(code)),
+        ready = started.wait_ready(args.ready_within) => ready,
+        code = shutdown => {
+            cluster::stop(&started.dir, TaskHandling::Stop)?;
+            return Ok(code);
+        }
     };
-    if !matches!(ready, Ok(Ok(_))) {
-        cluster::stop(&started.dir, false)?;
+    if ready.is_err() {
+        cluster::stop(&started.dir, TaskHandling::Stop)?;
     }
-    let nodes = match ready? {
-        Ok(nodes) => nodes,
-        Err(code) => return Ok(code),
-    };
+    let nodes = ready?;
+
     let dir = started.dir.display().to_string();
-    let addresses: Vec<String> = started
-        .cluster
-        .masters
-        .iter()
-        .map(|m| m.address.clone())
-        .collect();
+    let addresses = started.master_addresses();
+    let agents = started.cluster.agents.len();
     let message = format!(
         "{} and {} run in {dir}\nexport BERTH_DIR={dir}",
         pluralise(addresses.len(), "master"),
-        pluralise(started.cluster.agents.len(), "agent")
+        pluralise(agents, "agent")
     );
-    let value = json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len(), "gateway": started.gateway });
+    let value =
+        json!({ "dir": dir, "addresses": addresses, "agents": agents, "gateway": started.gateway });
     context.printer.print_message(&message, value, &dir)?;
     if context.printer.is_human_readable() {
         note(&format!(
@@ -132,7 +130,12 @@ fn directory(context: &CommandContext) -> Result<PathBuf, CliError> {
 /// `berth down`.
 pub(crate) fn down(context: &CommandContext, args: &DownArgs) -> CliResult {
     let dir = directory(context)?;
-    let stopped = cluster::stop(&dir, args.keep_tasks)?;
+    let tasks = if args.keep_tasks {
+        TaskHandling::Keep
+    } else {
+        TaskHandling::Stop
+    };
+    let stopped = cluster::stop(&dir, tasks)?;
     if args.purge {
         layout::purge(&dir)?;
     }
@@ -141,11 +144,8 @@ pub(crate) fn down(context: &CommandContext, args: &DownArgs) -> CliResult {
         0 => format!("the cluster in {dir_text} was not running"),
         _ => format!("ended {}", stopped.join(", ")),
     };
-    context.printer.print_message(
-        &message,
-        json!({ "dir": dir_text, "ended": stopped }),
-        &dir_text,
-    )?;
+    let value = json!({ "dir": dir_text, "ended": stopped });
+    context.printer.print_message(&message, value, &dir_text)?;
     Ok(0)
 }
 
@@ -154,35 +154,27 @@ pub(crate) async fn dev(context: &CommandContext, args: &DevArgs) -> CliResult {
     // Install the handlers first, so that no signal kills this process and orphans the daemons.
     let shutdown = shutdown_signal()?;
     let scratch = tempfile::Builder::new().prefix("berth-dev-").tempdir()?;
-    let dir = context.sources.dir.clone();
-    let dir: &Path = dir.as_deref().unwrap_or(scratch.path());
+    let dir = context.sources.dir.as_deref().unwrap_or(scratch.path());
+    let uses_real_gpus = args.gpus.is_none() && gpus::has_real()?;
     let spec = LocalClusterSpec {
-        masters: 1,
         first_port: args.port,
-        agents: 1,
-        name_by_address: false,
         master: LocalMasterSettings {
             policy: args.policy.clone(),
             storage: None,
         },
         agent: LocalAgentSettings {
-            gpus: match args.gpus {
-                None if gpus::has_real()? => None,
-                count => count.or(Some(DEFAULT_SIMULATED_GPUS)),
-            },
-            gpu_model: "sim".into(),
-            gpu_memory: "16GiB".into(),
-            cpus: None,
-            memory: None,
+            gpus: (!uses_real_gpus).then(|| args.gpus.unwrap_or(DEFAULT_SIMULATED_GPUS)),
+            ..LocalAgentSettings::default()
         },
         invited: args.invite.clone(),
-        settings: Vec::new(),
+        ..LocalClusterSpec::default()
     };
+
     let mut started = cluster::start(dir, &spec)?;
     let running = async {
         let nodes = started.wait_ready(DEV_READY_TIMEOUT).await?;
-        let address = started.cluster.masters.first().map(|m| m.address.clone());
-        let address = address.unwrap_or_default();
+        let addresses = started.master_addresses();
+        let address = addresses.into_iter().next().unwrap_or_default();
         let gpus = gpus::describe(&nodes);
         note(&format!(
             "one master at {address} and one agent run in {}, with {gpus}; Ctrl-C ends them",
@@ -205,7 +197,7 @@ pub(crate) async fn dev(context: &CommandContext, args: &DevArgs) -> CliResult {
         // A signal is the normal way to stop `berth dev`.
         _ = shutdown => Ok(0),
     };
-    cluster::stop(dir, false)?;
+    cluster::stop(dir, TaskHandling::Stop)?;
     layout::remove_tree(scratch.path()).map_err(|e| CliError::file(scratch.path(), e))?;
     result
 }

@@ -2,43 +2,39 @@
 
 use std::time::Duration;
 
+use super::cluster::DEFAULT_SIMULATED_GPUS;
 use crate::args::{DemoArgs, GlobalArgs, UiArgs};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
-use crate::local::cluster::{self, LocalClusterSpec};
+use crate::local::cluster::{self, LocalClusterSpec, TaskHandling};
 use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings};
 use crate::local::layout;
 use crate::process::shutdown_signal;
 use crate::simulated;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_JOBS_PER_NODE: u32 = 2;
 
 pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult {
     let shutdown = shutdown_signal()?;
     let scratch = tempfile::Builder::new().prefix("berth-demo-").tempdir()?;
     let dir = scratch.path();
     let spec = LocalClusterSpec {
-        masters: 1,
-        first_port: 0,
-        agents: 1,
-        name_by_address: false,
         master: LocalMasterSettings {
             policy: args.policy.clone(),
             storage: None,
         },
         agent: LocalAgentSettings {
-            gpus: Some(2),
-            gpu_model: "sim".into(),
-            gpu_memory: "16GiB".into(),
-            cpus: None,
-            memory: None,
+            gpus: Some(DEFAULT_SIMULATED_GPUS),
+            ..LocalAgentSettings::default()
         },
-        invited: None,
         // With thousands of simulated nodes, each reports only rarely.
         settings: vec![("timeouts", "node", "2m".into())],
+        ..LocalClusterSpec::default()
     };
     let mut started = cluster::start(dir, &spec)?;
+
     let demo_context = CommandContext::new(GlobalArgs {
         addr: None,
         dir: Some(dir.to_owned()),
@@ -53,13 +49,14 @@ pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult 
         user_header: String::new(),
         guests: false,
     };
+
     let running = async {
         started.wait_ready(READY_TIMEOUT).await?;
         note(&format!(
             "all jobs and all nodes but one are simulated; Ctrl-C ends and deletes them\nexport BERTH_DIR={}",
             dir.display()
         ));
-        let jobs = args.jobs.unwrap_or(2 * args.nodes);
+        let jobs = args.jobs.unwrap_or(DEFAULT_JOBS_PER_NODE * args.nodes);
         tokio::select! {
             error = simulated::run(demo_context.address()?, args.nodes, jobs) => Err(error),
             outcome = berth_ui::run(&demo_context, &ui) => outcome,
@@ -69,7 +66,7 @@ pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult 
         outcome = running => outcome,
         _ = shutdown => Ok(0),
     };
-    cluster::stop(dir, false)?;
+    cluster::stop(dir, TaskHandling::Stop)?;
     layout::remove_tree(dir).map_err(|e| CliError::file(dir, e))?;
     outcome
 }

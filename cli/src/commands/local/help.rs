@@ -20,11 +20,10 @@ pub(crate) fn schema() -> CliResult {
 /// `berth completion SHELL`.
 pub(crate) fn completion(shell: Shell) -> CliResult {
     // A bare name is looked up in `PATH`, which survives upgrades. A path may be relative, so it is made absolute.
-    let argv0 = std::env::args_os().next().map(PathBuf::from);
-    let path = argv0.filter(|path| path.components().count() > 1);
-    let program = path.map_or("berth".to_owned(), |path| {
-        absolute(&path).display().to_string()
-    });
+    let program = match std::env::args_os().next().map(PathBuf::from) {
+        Some(path) if path.components().count() > 1 => absolute(&path).display().to_string(),
+        _ => "berth".to_owned(),
+    };
     let script = complete::script(shell, &program)?;
     std::io::stdout().lock().write_all(&script)?;
     Ok(0)

@@ -13,43 +13,45 @@ use crate::local::{cluster, gpus};
 const UNITS: [&str; 2] = ["berth-scheduler.service", "berth-agent.service"];
 /// The packaged master's listen address, which is also the client's default.
 const ADDRESS: &str = "127.0.0.1:7600";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+fn enable_services() -> Result<(), CliError> {
+    let output = Command::new("systemctl")
+        .args(["enable", "--now"])
+        .args(UNITS)
+        .output();
+    let reason = match output {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => format!("systemctl: {error}"),
+    };
+    Err(CliError::local(
+        format!("the services cannot be started: {reason}"),
+        "they need systemd, and the packages berth-scheduler and berth-agent: see docs/start/install.md",
+    ))
+}
 
 pub(super) async fn up(context: &CommandContext, timeout: Duration) -> CliResult {
     if !rustix::process::geteuid().is_root() {
         let message = "--team runs everybody's jobs under their own accounts, which requires root";
         return Err(CliError::usage(message, "sudo berth up --team"));
     }
-    let output = Command::new("systemctl")
-        .args(["enable", "--now"])
-        .args(UNITS)
-        .output();
-    let failure = match &output {
-        Ok(output) if output.status.success() => None,
-        Ok(output) => Some(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-        Err(error) => Some(format!("systemctl: {error}")),
-    };
-    if let Some(reason) = failure {
-        let hint = "they need systemd, and the packages berth-scheduler and berth-agent: see docs/start/install.md";
-        return Err(CliError::local(
-            format!("the services cannot be started: {reason}"),
-            hint,
-        ));
-    }
+    enable_services()?;
+
     let client = Client::new(vec![ADDRESS.to_owned()], timeout);
     let deadline = Instant::now() + timeout;
     let nodes = loop {
         let nodes = client.nodes().await?;
         if nodes.iter().any(cluster::is_registered) {
             break nodes;
-        } else if Instant::now() > deadline {
-            let message = "the agent has not registered";
-            return Err(CliError::local(
-                message,
-                "look into `journalctl -u berth-agent`",
-            ));
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        if Instant::now() > deadline {
+            let hint = "look into `journalctl -u berth-agent`";
+            return Err(CliError::local("the agent has not registered", hint));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
+
     let message = format!(
         "a cluster with {} runs, also after a reboot\nevery account of this machine can use it; `berth doctor` checks it",
         gpus::describe(&nodes)

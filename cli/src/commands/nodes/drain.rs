@@ -10,7 +10,7 @@ use berth_types::{JobId, JobView};
 use super::node;
 use crate::args::DrainArgs;
 use crate::context::CommandContext;
-use crate::failure::{CliError, CliResult};
+use crate::failure::{CliError, CliResult, exit};
 use crate::show::eviction::{has_work_to_lose, summary};
 
 /// Drains nodes. Evictions need confirmation only at a terminal, so that scripts are not blocked.
@@ -26,7 +26,7 @@ pub(crate) async fn run(context: &CommandContext, drain: &DrainArgs) -> CliResul
                 err.write_all(summary(&context.printer, &jobs).as_bytes())?;
                 if should_confirm && !confirm_eviction(&mut err)? {
                     writeln!(err, "nothing was changed")?;
-                    return Ok(1);
+                    return Ok(exit::FAILED);
                 }
             }
             Err(error) if should_confirm => return Err(error),
@@ -41,8 +41,9 @@ pub(crate) async fn run(context: &CommandContext, drain: &DrainArgs) -> CliResul
 async fn affected_jobs(client: &Client, lists: &[String]) -> Result<Vec<JobView>, CliError> {
     let names: BTreeSet<String> = resolve_nodes(client, lists).await?.into_iter().collect();
     let nodes = client.nodes().await?;
-    let selected = nodes.iter().filter(|node| names.contains(&node.spec.name));
-    let ids: BTreeSet<JobId> = selected
+    let ids: BTreeSet<JobId> = nodes
+        .iter()
+        .filter(|node| names.contains(&node.spec.name))
         .flat_map(|node| node.jobs.iter().copied())
         .collect();
     let mut jobs = Vec::new();

@@ -1,77 +1,62 @@
 //! Commands that list, show, drain, quarantine, fence, reboot and remove nodes.
 
-use std::io::Write;
-
 use berth_cli_shared::values::resolve_nodes;
-use berth_client::Client;
+use berth_client::{Client, Error, node_names};
 use berth_proto::v1;
-use berth_types::NodeView;
-use berth_types::hostlist;
-use serde_json::{Value, json};
+use berth_types::{NodeView, hostlist};
 
 use crate::args::{NodeAction, NodeArgs};
+use crate::commands::batch::BatchReport;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
-use crate::show::{CommandOutput, node};
+use crate::show::node;
 
 /// `berth nodes`.
 pub(crate) async fn list(context: &CommandContext) -> CliResult {
     let nodes = context.client()?.nodes().await?;
-    context
-        .printer
-        .print(&node::list(&context.printer, &nodes))?;
+    let output = node::list(&context.printer, &nodes);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// Runs `berth node NAME` and the subcommands of `berth node`.
 pub(crate) async fn run(context: &CommandContext, args: NodeArgs) -> CliResult {
     let client = context.client()?;
-    match (args.action, args.name) {
-        (Some(NodeAction::Fence { nodes }), _) => {
-            let change = NodeOperation::Fence;
-            apply_to_nodes(context, &client, &nodes, &change).await
+    let Some(action) = &args.action else {
+        return show(context, &client, args.name).await;
+    };
+    let (nodes, change) = match action {
+        NodeAction::Fence { nodes } => (nodes, NodeOperation::Fence),
+        NodeAction::Quarantine { nodes, gpu, reason } => {
+            (nodes, NodeOperation::Quarantine { gpus: gpu, reason })
         }
-        (Some(NodeAction::Quarantine { nodes, gpu, reason }), _) => {
-            let change = NodeOperation::Quarantine {
-                gpus: &gpu,
-                reason: &reason,
-            };
-            apply_to_nodes(context, &client, &nodes, &change).await
-        }
-        (Some(NodeAction::Return { nodes, gpu }), _) => {
-            let change = NodeOperation::Return { gpus: &gpu };
-            apply_to_nodes(context, &client, &nodes, &change).await
-        }
-        (
-            Some(NodeAction::Reboot {
-                nodes,
-                at_once,
-                evict,
-                cancel,
-            }),
-            _,
-        ) => {
-            let change = NodeOperation::Reboot(v1::RebootRequest {
+        NodeAction::Return { nodes, gpu } => (nodes, NodeOperation::Return { gpus: gpu }),
+        NodeAction::Reboot {
+            nodes,
+            at_once,
+            evict,
+            cancel,
+        } => {
+            let request = v1::RebootRequest {
                 name: String::new(),
-                at_once,
-                evict,
-                cancel,
-            });
-            apply_to_nodes(context, &client, &nodes, &change).await
+                at_once: *at_once,
+                evict: *evict,
+                cancel: *cancel,
+            };
+            (nodes, NodeOperation::Reboot(request))
         }
-        (Some(NodeAction::Remove { nodes }), _) => {
-            apply_to_nodes(context, &client, &nodes, &NodeOperation::Remove).await
-        }
-        (None, Some(mut name)) => {
-            berth_client::node_names::resolve(&client, std::slice::from_mut(&mut name)).await?;
-            let node = find_by_prefix(&name, client.nodes().await?)?;
-            context
-                .printer
-                .print(&node::detail(&context.printer, &node))?;
-            Ok(0)
-        }
-        (None, None) => Err(CliError::usage("no node is named", "berth node NAME")),
-    }
+        NodeAction::Remove { nodes } => (nodes, NodeOperation::Remove),
+    };
+    apply_to_nodes(context, &client, nodes, &change).await
+}
+
+async fn show(context: &CommandContext, client: &Client, name: Option<String>) -> CliResult {
+    let mut name = name.ok_or_else(|| CliError::usage("no node is named", "berth node NAME"))?;
+    node_names::resolve(client, std::slice::from_mut(&mut name)).await?;
+    let view = find_by_prefix(&name, client.nodes().await?)?;
+    let output = node::detail(&context.printer, &view);
+    context.printer.print(&output)?;
+    Ok(0)
 }
 
 /// Drains nodes, with one call per node.
@@ -109,48 +94,35 @@ async fn apply_to_nodes(
     lists: &[String],
     change: &NodeOperation<'_>,
 ) -> CliResult {
-    let names = resolve_nodes(client, lists).await?;
-    let mut done: Vec<(String, String)> = Vec::new();
-    let mut code = 0;
-    for name in names {
-        let result = match change {
-            NodeOperation::Drain { reason, evict } => client.drain(&name, reason, *evict).await,
-            NodeOperation::Undrain => client.undrain(&name).await,
-            NodeOperation::Fence => client.fence(&name).await,
+    let mut report = BatchReport::new(context.printer);
+    for name in resolve_nodes(client, lists).await? {
+        let mut record = |result: Result<String, Error>| {
+            report.record(result.map(|text| (&name, text)).map_err(CliError::from))
+        };
+        match change {
+            NodeOperation::Drain { reason, evict } => {
+                record(client.drain(&name, reason, *evict).await)?;
+            }
+            NodeOperation::Undrain => record(client.undrain(&name).await)?,
+            NodeOperation::Fence => record(client.fence(&name).await)?,
             NodeOperation::Reboot(request) => {
                 let name = name.clone();
-                client.reboot(v1::RebootRequest { name, ..*request }).await
+                record(client.reboot(v1::RebootRequest { name, ..*request }).await)?;
             }
-            NodeOperation::Remove => client.remove_node(&name).await,
+            NodeOperation::Remove => record(client.remove_node(&name).await)?,
             NodeOperation::Quarantine { gpus, reason } => {
                 for gpu in gpu_targets(gpus) {
-                    let result = client.quarantine(&name, gpu, reason).await;
-                    record_result(context, &name, result, &mut done, &mut code)?;
+                    record(client.quarantine(&name, gpu, reason).await)?;
                 }
-                continue;
             }
             NodeOperation::Return { gpus } => {
                 for gpu in gpu_targets(gpus) {
-                    let result = client.return_to_service(&name, gpu).await;
-                    record_result(context, &name, result, &mut done, &mut code)?;
+                    record(client.return_to_service(&name, gpu).await)?;
                 }
-                continue;
             }
-        };
-        record_result(context, &name, result, &mut done, &mut code)?;
+        }
     }
-    if !context.printer.is_human_readable() {
-        let values: Vec<Value> = done
-            .iter()
-            .map(|(name, text)| json!({ "name": name, "text": text }))
-            .collect();
-        context.printer.print(&CommandOutput {
-            text: String::new(),
-            json: json!({ "nodes": values }),
-            names: done.into_iter().map(|(name, _)| name).collect(),
-        })?;
-    }
-    Ok(code)
+    report.finish("nodes", "name")
 }
 
 /// Returns the named GPUs, or a single `None` for the whole node.
@@ -161,43 +133,21 @@ fn gpu_targets(gpus: &[String]) -> Vec<Option<String>> {
     }
 }
 
-fn record_result(
-    context: &CommandContext,
-    name: &str,
-    result: Result<String, berth_client::Error>,
-    done: &mut Vec<(String, String)>,
-    code: &mut u8,
-) -> Result<(), CliError> {
-    match result.map_err(CliError::from) {
-        Ok(text) => {
-            if context.printer.is_human_readable() {
-                writeln!(std::io::stdout().lock(), "{text}")?;
-            }
-            done.push((name.to_owned(), text));
-        }
-        Err(error) => {
-            *code = error.exit_code();
-            error.print(&mut std::io::stderr().lock(), false);
-        }
-    }
-    Ok(())
-}
-
 /// Finds a node by its exact name, or by a unique prefix.
-fn find_by_prefix(name: &str, nodes: Vec<NodeView>) -> Result<NodeView, CliError> {
-    let exact = nodes.iter().any(|n| n.spec.name == name);
-    let mut found: Vec<NodeView> = nodes
-        .into_iter()
-        .filter(|n| n.spec.name == name || (!exact && n.spec.name.starts_with(name)))
-        .collect();
-    match found.len() {
+fn find_by_prefix(name: &str, mut nodes: Vec<NodeView>) -> Result<NodeView, CliError> {
+    if nodes.iter().any(|node| node.spec.name == name) {
+        nodes.retain(|node| node.spec.name == name);
+    } else {
+        nodes.retain(|node| node.spec.name.starts_with(name));
+    }
+    match nodes.len() {
         0 => Err(CliError::NotFound {
             message: format!("there is no node `{name}`"),
             hint: "`berth nodes` lists all of them".into(),
         }),
-        1 => Ok(found.remove(0)),
+        1 => Ok(nodes.remove(0)),
         _ => {
-            let names = hostlist::fold(found.iter().map(|n| n.spec.name.as_str()));
+            let names = hostlist::fold(nodes.iter().map(|node| node.spec.name.as_str()));
             Err(CliError::NotFound {
                 message: format!("`{name}` matches several nodes: {names}"),
                 hint: "give the whole name".into(),

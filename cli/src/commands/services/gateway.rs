@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use berth_gateway::{Gateway, GatewayConfig, HandoverListener};
 use berth_tls::PublicAcceptor;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit, setrlimit};
 
-use crate::args;
+use crate::args::GatewayArgs;
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
@@ -32,67 +32,60 @@ async fn open_listener(
 fn default_url(address: SocketAddr, has_tls: bool) -> String {
     let scheme = if has_tls { "https" } else { "http" };
     if address.ip().is_unspecified() {
-        format!(
-            "{scheme}://{}:{}",
-            rustix::system::uname().nodename().to_string_lossy(),
-            address.port()
-        )
+        let uname = rustix::system::uname();
+        let host = uname.nodename().to_string_lossy();
+        format!("{scheme}://{host}:{}", address.port())
     } else {
         format!("{scheme}://{address}")
     }
 }
 
-fn load_tls(args: &args::GatewayArgs) -> Result<Option<PublicAcceptor>, CliError> {
-    let tls = args.cert.as_ref().zip(args.cert_key.as_ref());
-    let tls = tls
-        .map(|(chain, key)| PublicAcceptor::open(chain, key))
-        .transpose();
-    let tls = tls.map_err(|reason| {
-        CliError::usage(
-            reason,
-            "give --cert the chain of certificates and --cert-key its key, both in PEM",
-        )
-    })?;
-    if tls.is_none() && !args.listen.ip().is_loopback() {
-        let hint = "add --cert FILE --cert-key FILE; behind a proxy on this machine, listen on 127.0.0.1 with --keys";
-        return Err(CliError::usage(
-            format!("keys would reach {} without TLS", args.listen),
-            hint,
-        ));
+fn load_tls(args: &GatewayArgs) -> Result<Option<PublicAcceptor>, CliError> {
+    if let (Some(chain), Some(key)) = (&args.cert, &args.cert_key) {
+        let hint = "give --cert the chain of certificates and --cert-key its key, both in PEM";
+        return PublicAcceptor::open(chain, key)
+            .map(Some)
+            .map_err(|reason| CliError::usage(reason, hint));
     }
-    Ok(tls)
+    if !args.listen.ip().is_loopback() {
+        let message = format!("keys would reach {} without TLS", args.listen);
+        let hint = "add --cert FILE --cert-key FILE; behind a proxy on this machine, listen on 127.0.0.1 with --keys";
+        return Err(CliError::usage(message, hint));
+    }
+    Ok(None)
 }
 
-pub(crate) async fn run(context: &CommandContext, args: args::GatewayArgs) -> CliResult {
+/// Each stream needs two file descriptors, and the usual soft limit is only 1,024.
+fn raise_open_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    let _ = setrlimit(Resource::Nofile, limit);
+}
+
+pub(crate) async fn run(context: &CommandContext, args: GatewayArgs) -> CliResult {
     let tls = load_tls(&args)?;
-    // Each stream needs two file descriptors, and the usual soft limit is only 1,024.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
+    raise_open_file_limit();
     let shutdown = shutdown_signal()?;
     let address = context.address()?;
     let client = address.client(REPORT_TIMEOUT)?;
+
     let listener = open_listener("listen", args.listen, args.replace).await?;
     let metrics = match args.metrics {
         Some(address) => Some(open_listener("metrics", address, args.replace).await?),
         None => None,
     };
     let listen = listener.address()?;
-    let url = args.url.map_or_else(
-        || default_url(listen, tls.is_some()),
-        |url| url.trim_end_matches('/').to_owned(),
-    );
+    let url = match args.url {
+        Some(url) => url.trim_end_matches('/').to_owned(),
+        None => default_url(listen, tls.is_some()),
+    };
     let gateway = Gateway::new(GatewayConfig {
         listen,
         tls,
         require_keys: args.keys,
     });
     note(&format!("the gateway listens at {url}"));
+
     let drain_signal = async {
         shutdown.await;
         note(

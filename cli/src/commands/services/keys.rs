@@ -4,7 +4,7 @@ use berth_client::Client;
 use berth_types::AccessKey;
 use serde_json::{Value, json};
 
-use crate::args::{KeyAction, KeyArgs};
+use crate::args::{KeyAction, KeyArgs, saturating_millis};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
@@ -15,7 +15,7 @@ pub(crate) async fn run(context: &CommandContext, args: KeyArgs) -> CliResult {
     let client = context.client()?;
     let user = args.user.unwrap_or_else(|| context.user());
     let existing = client.keys(&user).await?;
-    let key = |name: &str| AccessKey {
+    let named_key = |name: &str| AccessKey {
         user: user.clone(),
         name: name.to_owned(),
         ..AccessKey::default()
@@ -27,32 +27,27 @@ pub(crate) async fn run(context: &CommandContext, args: KeyArgs) -> CliResult {
             expires,
         } => {
             if expires.is_some_and(|time| time.is_zero()) {
-                return Err(CliError::usage(
-                    "--expires is 0",
-                    "leave it out for a key that never expires",
-                ));
+                let hint = "leave it out for a key that never expires";
+                return Err(CliError::usage("--expires is 0", hint));
             }
             let user_prefix = format!("{user}/");
             let services = services
                 .iter()
                 .map(|name| name.trim())
                 .map(|name| name.strip_prefix(&user_prefix).unwrap_or(name));
-            let lifetime_ms =
-                expires.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
             let key = AccessKey {
                 services: services.map(str::to_owned).collect(),
-                expires_ms: lifetime_ms.map(|ms| now_ms().saturating_add(ms)),
-                ..key(&name)
+                expires_ms: expires.map(|time| now_ms().saturating_add(saturating_millis(time))),
+                ..named_key(&name)
             };
             create(context, &client, key).await?;
         }
         KeyAction::Delete { name } if existing.iter().any(|key| key.name == name) => {
-            client.change_key(&key(&name)).await?;
-            context.printer.print_message(
-                &format!("key {name} is deleted"),
-                json!({ "name": name }),
-                &name,
-            )?;
+            // Sending a key without a hash deletes it.
+            client.change_key(&named_key(&name)).await?;
+            let message = format!("key {name} is deleted");
+            let value = json!({ "name": name });
+            context.printer.print_message(&message, value, &name)?;
         }
         KeyAction::Delete { name } => {
             let message = format!("{user} has no key `{name}`");
@@ -74,31 +69,21 @@ async fn create(
     let secret = format!("berth-{:032x}", u128::from_le_bytes(bytes));
     key.sha256 = berth_gateway::hash_key(&secret);
     client.change_key(&key).await?;
+
     // An older master drops the fields that it does not know.
     let lost_restrictions = |stored: &AccessKey| stored.name == key.name && !stored.is_restricted();
     if key.is_restricted() && client.keys(&key.user).await?.iter().any(lost_restrictions) {
         key.sha256.clear();
         client.change_key(&key).await?;
-        let message = "these masters cannot limit a key to services or let it expire";
         return Err(CliError::local(
-            message,
+            "these masters cannot limit a key to services or let it expire",
             "upgrade them, or drop --service and --expires",
         ));
     }
     if !key.services.is_empty() {
-        let running = client.services().await.unwrap_or_default();
-        let is_running = |name: &String| {
-            running
-                .iter()
-                .any(|job| job.spec.user == key.user && job.spec.name == *name)
-        };
-        for name in key.services.iter().filter(|name| !is_running(name)) {
-            note(&format!(
-                "{} has no service `{name}` at the moment",
-                key.user
-            ));
-        }
+        warn_about_missing_services(client, &key).await;
     }
+
     let mut value = key_json(&key);
     value["key"] = secret.as_str().into();
     context.printer.print_message(&secret, value, &secret)?;
@@ -115,6 +100,17 @@ async fn create(
         ));
     }
     Ok(())
+}
+
+async fn warn_about_missing_services(client: &Client, key: &AccessKey) {
+    let user = &key.user;
+    let mut running = client.services().await.unwrap_or_default();
+    running.retain(|job| job.spec.user == *user);
+    for name in &key.services {
+        if running.iter().all(|job| job.spec.name != *name) {
+            note(&format!("{user} has no service `{name}` at the moment"));
+        }
+    }
 }
 
 fn key_json(key: &AccessKey) -> Value {
@@ -134,13 +130,8 @@ fn list(context: &CommandContext, keys: &[AccessKey]) -> Result<(), CliError> {
             key.services.join(",")
         };
         let used = key.used_ms.map_or("-".to_owned(), rfc3339);
-        vec![
-            key.name.clone(),
-            rfc3339(key.created_ms),
-            services,
-            expires,
-            used,
-        ]
+        let created = rfc3339(key.created_ms);
+        vec![key.name.clone(), created, services, expires, used]
     });
     let values = keys.iter().map(|key| {
         let mut value = key_json(key);
@@ -153,6 +144,5 @@ fn list(context: &CommandContext, keys: &[AccessKey]) -> Result<(), CliError> {
         text: context.printer.table(&headings, rows, &[]),
         json: json!({ "keys": Vec::from_iter(values) }),
         names: keys.iter().map(|key| key.name.clone()).collect(),
-    })?;
-    Ok(())
+    })
 }

@@ -4,6 +4,7 @@ pub(super) mod gateway;
 pub(super) mod keys;
 pub(super) mod submission;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
@@ -22,50 +23,49 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// `berth services`.
 pub(super) async fn list(context: &CommandContext) -> CliResult {
     let services = context.client()?.services().await?;
-    context
-        .printer
-        .print(&show::service::list(&context.printer, &services))?;
+    let output = show::service::list(&context.printer, &services);
+    context.printer.print(&output)?;
     Ok(0)
 }
 
 /// Waits until all placeable replicas are ready and the service has replaced its predecessor, or until it ends.
-pub(super) async fn wait(client: &Client, id: JobId, logs: bool) -> CliResult {
-    if logs {
-        note(&format!("`berth logs -f {id}` shows what a replica prints"));
-    }
+pub(super) async fn wait(client: &Client, id: JobId) -> CliResult {
     tokio::select! {
         outcome = follow(client, id) => outcome,
         _ = shutdown_signal()? => Ok(exit::INTERRUPTED),
     }
 }
 
+/// Prints a replica's message, unless it is among those already `reported`.
+fn report_once(replica: &ReplicaView, reported: &mut BTreeSet<String>) {
+    let ReplicaView { job, text, .. } = replica;
+    if text.is_empty() {
+        return;
+    }
+    // Ignore digits: the numbers in a message change while its cause stays the same.
+    let is_new = reported.insert(text.replace(|c: char| c.is_ascii_digit(), ""));
+    if is_new {
+        note(&format!("replica {job} ({}): {text}", replica.state.name()));
+    }
+}
+
 async fn follow(client: &Client, id: JobId) -> CliResult {
-    let mut reported = std::collections::BTreeSet::new();
+    let mut reported = BTreeSet::new();
     let mut stable_since = Instant::now();
     loop {
         let job = client.job(id).await?;
-        let Some(service) = job.service.as_ref().filter(|_| !job.state.is_final()) else {
-            let message = format!("service {id} has ended: {}", job.reason_text);
-            return Err(CliError::local(
-                message,
-                format!("`berth logs {id}` shows what its last replica printed"),
-            ));
-        };
-        for replica in service
-            .replicas
-            .iter()
-            .filter(|replica| !replica.text.is_empty())
-        {
-            // Ignore digits: the numbers in a message change while its cause stays the same.
-            if reported.insert(replica.text.replace(|c: char| c.is_ascii_digit(), "")) {
-                note(&format!(
-                    "replica {} ({}): {}",
-                    replica.job,
-                    replica.state.name(),
-                    replica.text
-                ));
+        let service = match &job.service {
+            Some(service) if !job.state.is_final() => service,
+            _ => {
+                let message = format!("service {id} has ended: {}", job.reason_text);
+                let hint = format!("`berth logs {id}` shows what its last replica printed");
+                return Err(CliError::local(message, hint));
             }
+        };
+        for replica in &service.replicas {
+            report_once(replica, &mut reported);
         }
+
         let is_predecessor = |other: &JobView| {
             other.id != id
                 && other.state == JobState::Running

@@ -11,11 +11,10 @@ use crate::console::note;
 
 /// Adds file digests, from which the masters tell whether running replicas have the same code and weights.
 pub(crate) fn add_digests(workflow: &mut WorkflowSpec, job_file: &Path) {
-    for job in workflow
-        .jobs
-        .iter_mut()
-        .filter(|job| job.spec.service.is_some())
-    {
+    for job in &mut workflow.jobs {
+        if job.spec.service.is_none() {
+            continue;
+        }
         let digest = files_digest::service_digest(&job.spec, job_file);
         if let Some(service) = &mut Arc::make_mut(&mut job.spec).service {
             Arc::make_mut(service).files_digest = digest;
@@ -37,6 +36,7 @@ pub(crate) async fn explain(client: &Client, workflow: &WorkflowSpec, ids: &[Job
                 exact_duration(job.spec.time_limit_ms)
             ));
         }
+        // A replica that is older than its service was kept from the previous submission.
         let mut replicas = job.service.iter().flat_map(|service| &service.replicas);
         if replicas.any(|replica| replica.job < *id) {
             note(&format!(

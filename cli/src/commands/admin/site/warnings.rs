@@ -29,15 +29,18 @@ fn check_accounts(config: &SiteConfig, owner: &str, accounts: &[String]) {
         .filter(|name| !config.teams.contains_key(*name))
         .cloned()
         .collect();
-    match (unknown.is_empty(), config.teams.is_empty()) {
-        (true, _) => {}
-        (_, true) => warn(&format!(
+    if unknown.is_empty() {
+        return;
+    }
+    if config.teams.is_empty() {
+        warn(&format!(
             "there are no teams, so anybody can name the accounts of {owner}; `berth team set` creates a team with members"
-        )),
-        _ => warn(&format!(
+        ));
+    } else {
+        warn(&format!(
             "{owner} names accounts that are not teams: {}",
             abbreviate(&unknown)
-        )),
+        ));
     }
 }
 
@@ -51,52 +54,48 @@ fn changed_entries<'c, T: PartialEq>(
 }
 
 pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &SiteConfig) {
-    match (before.teams.is_empty(), after.teams.is_empty()) {
-        (true, false) => warn(
+    if before.teams.is_empty() && !after.teams.is_empty() {
+        warn(
             "with the first team, only members of teams can submit jobs; the user of pods is kube:NAMESPACE",
-        ),
-        (false, true) => warn(
+        );
+    } else if !before.teams.is_empty() && after.teams.is_empty() {
+        warn(
             "without teams, anybody can submit, and can name any account of a queue or reservation",
-        ),
-        _ => {}
+        );
     }
+
+    // Collect what the changed entries refer to.
     let mut amounts = Vec::new();
     let mut limits = Vec::new();
-    let mut users = Vec::new();
+    let mut user_lists = Vec::new();
     let mut nodes = BTreeSet::new();
     for (name, queue) in changed_entries(&before.queues, &after.queues) {
         check_accounts(after, &format!("queue `{name}`"), &queue.limits.accounts);
         amounts.push(&queue.limits.job_limit);
-        users.push((name, &queue.limits.users));
+        user_lists.push((name, &queue.limits.users));
         nodes.extend(queue.limits.nodes.iter().cloned());
     }
     for (_, team) in changed_entries(&before.teams, &after.teams) {
         amounts.extend([&team.quota, &team.model_weights]);
-        limits.extend(
-            team.overrides
-                .values()
-                .map(|member| &member.limits)
-                .chain([&team.limits]),
-        );
+        limits.extend(team.overrides.values().map(|member| &member.limits));
+        limits.push(&team.limits);
     }
     for (name, qos) in changed_entries(&before.qos, &after.qos) {
         amounts.push(&qos.per_team);
         limits.push(&qos.limits);
-        users.push((name, &qos.users));
+        user_lists.push((name, &qos.users));
     }
-    for (name, _) in users
-        .iter()
-        .filter(|(_, users)| users.iter().any(|user| user == "*"))
-    {
-        warn(&format!(
-            "\"*\" in the list of users of `{name}` is a plain name; `users = \"*\"` allows everybody"
-        ));
+    for limit in limits {
+        amounts.extend([&limit.total, &limit.per_user, &limit.per_job]);
     }
-    amounts.extend(
-        limits
-            .iter()
-            .flat_map(|limits| [&limits.total, &limits.per_user, &limits.per_job]),
-    );
+
+    for (name, users) in user_lists {
+        if users.iter().any(|user| user == "*") {
+            warn(&format!(
+                "\"*\" in the list of users of `{name}` is a plain name; `users = \"*\"` allows everybody"
+            ));
+        }
+    }
     let models = amounts
         .into_iter()
         .flat_map(TrackedResource::entries)
@@ -120,10 +119,10 @@ async fn check_hardware(client: &Client, models: BTreeSet<&str>, mut nodes: BTre
         .map(|gpu| gpu.model.clone())
         .collect();
     let available = Vec::from_iter(available);
-    for name in models
-        .iter()
-        .filter(|name| !available.iter().any(|model| matches_model(name, model)))
-    {
+    for name in models {
+        if available.iter().any(|model| matches_model(name, model)) {
+            continue;
+        }
         let others = if available.is_empty() {
             "no GPUs".to_owned()
         } else {
@@ -133,9 +132,10 @@ async fn check_hardware(client: &Client, models: BTreeSet<&str>, mut nodes: BTre
             "no node has the GPU model `{name}`, so its settings have no effect; the cluster has {others}"
         ));
     }
-    cluster_nodes
-        .iter()
-        .for_each(|node| _ = nodes.remove(&node.spec.name));
+
+    for node in &cluster_nodes {
+        nodes.remove(&node.spec.name);
+    }
     if !nodes.is_empty() {
         warn(&format!(
             "queues name nodes that the cluster does not have: {}",

@@ -1,7 +1,8 @@
-//! `berth pmix`: starts the ranks of Open MPI on one worker, and is their PMIx server, as `slurmstepd` is under `srun --mpi=pmix`.
+//! `berth pmix`: starts the ranks of Open MPI on one worker, and is their PMIx server, as `slurmstepd` is under
+//! `srun --mpi=pmix`.
 //!
-//! The library talks to the ranks. This command only registers where each rank runs, and exchanges the ranks' addresses between
-//! the workers whenever all of them wait at a fence.
+//! The library talks to the ranks. This command only registers where each rank runs, and exchanges the ranks' addresses
+//! between the workers whenever all of them wait at a fence.
 
 mod workers;
 
@@ -19,9 +20,13 @@ use berth_cli_shared::pmix::{job_attributes, server_attributes};
 
 use super::pmi::required_env;
 use crate::args::PmixArgs;
+use crate::commands::jobs::steps::EXIT_PROGRAM_NOT_FOUND;
 use crate::console::note;
 use crate::failure::{CliError, CliResult, exit};
 use workers::WorkerLinks;
+
+/// A shell reports death by a signal as this number plus the signal's.
+const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Runs until the ranks of this worker have ended, or one of them has failed.
 pub(crate) fn run(args: &PmixArgs) -> CliResult {
@@ -34,39 +39,38 @@ pub(crate) fn run(args: &PmixArgs) -> CliResult {
         CliError::local(format!("cannot start the PMIx server: {reason}"), hint)
     };
     let (events, event_rx) = channel();
-    let server = PmixServer::start(
-        &args.library,
-        &job,
-        &server_attributes(worker as usize, &dir),
-        events.clone(),
-    )
-    .map_err(start_error)?;
+    let attributes = server_attributes(worker as usize, &dir);
+    let server =
+        PmixServer::start(&args.library, &job, &attributes, events.clone()).map_err(start_error)?;
+
     let workers = rendezvous(worker)?;
     let counts = workers.all_gather(args.processes.to_be_bytes().into());
     let ranks = rank_ranges(&counts.map_err(peer_lost_error)?);
     let local_ranks = ranks[worker as usize].clone();
-    let size = world_size(&ranks);
+    let world_size = ranks.last().map_or(0, |last| last.end);
     let rank_lists: Vec<_> = ranks.iter().cloned().map(Vec::from_iter).collect();
     server
         .register_job(args.processes, &job_attributes(&job, &dir, &rank_lists))
         .map_err(start_error)?;
+
+    let program = &args.command[0];
     for rank in local_ranks.clone() {
-        let mut command = Command::new(&args.command[0]);
+        let mut command = Command::new(program);
         command.args(&args.command[1..]);
         command.envs(server.register_rank(rank).map_err(start_error)?);
-        command.envs(
-            rank_env(rank, &local_ranks, size).map(|(name, value)| (name, value.to_string())),
-        );
+        for (name, value) in rank_env(rank, &local_ranks, world_size) {
+            command.env(name, value.to_string());
+        }
         if rank != local_ranks.start {
             command.stdin(Stdio::null());
         }
         if let Err(error) = spawn_rank(&mut command, rank, events.clone()) {
-            note(&format!(
-                "cannot run {}: {error}",
-                args.command[0].display()
-            ));
-            // Exit as a shell does: 126, or 127 if the program was not found.
-            return Ok(exit::NOT_STARTED + u8::from(error.kind() == ErrorKind::NotFound));
+            note(&format!("cannot run {}: {error}", program.display()));
+            // Exit as a shell does.
+            return Ok(match error.kind() {
+                ErrorKind::NotFound => EXIT_PROGRAM_NOT_FOUND,
+                _ => exit::NOT_STARTED,
+            });
         }
     }
     // The agent signals the ranks directly, and they need their server while they checkpoint.
@@ -85,10 +89,8 @@ fn rendezvous(worker: u32) -> Result<WorkerLinks, CliError> {
         _ => WorkerLinks::join((&host, port), worker, &key),
     };
     workers.map_err(|e| {
-        CliError::local(
-            format!("the workers' rendezvous failed at {host}:{port}: {e}"),
-            "",
-        )
+        let message = format!("the workers' rendezvous failed at {host}:{port}: {e}");
+        CliError::local(message, "")
     })
 }
 
@@ -100,18 +102,16 @@ fn peer_lost_error(error: std::io::Error) -> CliError {
 }
 
 /// Converts the workers' rank counts (big-endian `u16`) into consecutive rank ranges.
-fn rank_ranges(counts: &[u8]) -> Vec<Range<u32>> {
-    let mut next = 0;
-    let range = |count: &[u8; 2]| {
-        let start = next;
-        next += u32::from(u16::from_be_bytes(*count));
-        start..next
-    };
-    counts.as_chunks().0.iter().map(range).collect()
-}
-
-fn world_size(ranks: &[Range<u32>]) -> u32 {
-    ranks.last().map_or(0, |last| last.end)
+fn rank_ranges(bytes: &[u8]) -> Vec<Range<u32>> {
+    let (counts, _) = bytes.as_chunks::<2>();
+    let mut ranges = Vec::new();
+    let mut start = 0;
+    for count in counts {
+        let end = start + u32::from(u16::from_be_bytes(*count));
+        ranges.push(start..end);
+        start = end;
+    }
+    ranges
 }
 
 /// Returns the rank variables that PyTorch reads, and those that `mpirun` would set.
@@ -133,12 +133,12 @@ fn rank_env(rank: u32, local_ranks: &Range<u32>, size: u32) -> [(&'static str, u
 fn spawn_rank(command: &mut Command, rank: u32, events: Sender<PmixEvent>) -> std::io::Result<()> {
     let mut child = command.spawn()?;
     std::thread::spawn(move || {
-        let status = child.wait().ok();
-        let code = status.and_then(|status| status.code().or(status.signal().map(|n| 128 + n)));
-        events.send(PmixEvent::Exited(
-            rank,
-            code.map_or(exit::FAILED, |code| code as u8),
-        ))
+        let code = child.wait().ok().and_then(|status| match status.signal() {
+            Some(signal) => Some(SIGNAL_EXIT_BASE + signal),
+            None => status.code(),
+        });
+        let code = code.map_or(exit::FAILED, |code| code as u8);
+        events.send(PmixEvent::Exited(rank, code))
     });
     Ok(())
 }
@@ -151,8 +151,13 @@ fn serve(event_rx: &Receiver<PmixEvent>, workers: &WorkerLinks, mut running: usi
         && let Ok(event) = event_rx.recv()
     {
         match event {
-            PmixEvent::Connected(rank) => was_used |= connected.insert(rank),
-            PmixEvent::Finalized(rank) => _ = connected.remove(&rank),
+            PmixEvent::Connected(rank) => {
+                connected.insert(rank);
+                was_used = true;
+            }
+            PmixEvent::Finalized(rank) => {
+                connected.remove(&rank);
+            }
             PmixEvent::FenceEntered(data, fence) => {
                 fence.release(workers.all_gather(data).map_err(peer_lost_error)?)
             }

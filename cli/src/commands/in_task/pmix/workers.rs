@@ -1,5 +1,6 @@
 //! All-gather between a job's workers. Each connects to worker 0, the root, which collects and broadcasts the data.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub(super) enum WorkerLinks {
 impl WorkerLinks {
     /// Accepts connections until all other workers have presented `key`, then releases the port.
     pub(super) fn accept(listener: TcpListener, count: u32, key: &str) -> io::Result<Self> {
-        let mut others = std::collections::BTreeMap::new();
+        let mut others = BTreeMap::new();
         while others.len() + 1 < count as usize {
             let (stream, _) = listener.accept()?;
             if let Ok(index) = read_handshake(&stream, key)
@@ -54,7 +55,9 @@ impl WorkerLinks {
                 for other in others {
                     data.extend(receive(other)?);
                 }
-                others.iter().try_for_each(|other| send(other, &data))?;
+                for other in others {
+                    send(other, &data)?;
+                }
                 Ok(data)
             }
         }
@@ -82,11 +85,12 @@ fn send(mut stream: &TcpStream, data: &[u8]) -> io::Result<()> {
 }
 
 fn receive(mut stream: &TcpStream) -> io::Result<Vec<u8>> {
-    let mut length = [0; 8];
+    let mut header = [0; 8];
+    stream.read_exact(&mut header)?;
+    let length = u64::from_be_bytes(header);
     let mut data = Vec::new();
-    stream.read_exact(&mut length)?;
-    let length = u64::from_be_bytes(length);
-    if stream.take(length).read_to_end(&mut data)? as u64 == length {
+    stream.take(length).read_to_end(&mut data)?;
+    if data.len() as u64 == length {
         Ok(data)
     } else {
         Err(io::ErrorKind::UnexpectedEof.into())
@@ -101,10 +105,12 @@ mod tests {
     fn all_gather_ignores_strangers_and_fails_once_a_worker_leaves() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = ("127.0.0.1", listener.local_addr().unwrap().port());
-        let [third, second, stranger] = [(2, "key"), (1, "key"), (1, "yek")]
-            .map(|(index, key)| WorkerLinks::join(address, index, key).unwrap());
+        let join = |index: u32, key: &str| WorkerLinks::join(address, index, key).unwrap();
+        let third = join(2, "key");
+        let second = join(1, "key");
+        let stranger = join(1, "yek");
         drop(stranger);
-        let late = WorkerLinks::join(address, 3, "key").unwrap();
+        let late = join(3, "key");
         let first = WorkerLinks::accept(listener, 4, "key").unwrap();
         std::thread::scope(|scope| {
             for (worker, data) in [(&first, "a"), (&second, ""), (&third, "cc"), (&late, "d")] {
