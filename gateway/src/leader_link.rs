@@ -6,6 +6,8 @@ use std::time::Duration;
 use berth_api::GatewayReport;
 use berth_client::Client;
 use berth_host::service::{self, ServiceWatchdog};
+use berth_types::gateway::KeyUsage;
+use tokio::time::timeout;
 
 use crate::listener::HandoverListener;
 use crate::replica::lock;
@@ -15,6 +17,47 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 /// The report interval while requests are queued.
 const QUEUED_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Numbers a gateway's reports, and repeats a batch of usage until a leader has answered it.
+struct Reporter<'g> {
+    gateway: &'g Gateway,
+    id: u64,
+    url: &'g str,
+    serial: u64,
+    usage: Vec<KeyUsage>,
+    usage_serial: u64,
+    needs_new_batch: bool,
+}
+
+impl Reporter<'_> {
+    fn next_report(&mut self) -> GatewayReport {
+        self.serial += 1;
+        if self.needs_new_batch {
+            self.usage = lock(&self.gateway.table).take_usage();
+            self.usage_serial = self.serial;
+            self.needs_new_batch = false;
+        }
+        GatewayReport {
+            gateway: self.id,
+            serial: self.serial,
+            url: self.url.to_owned(),
+            usage: self.usage.clone(),
+            usage_serial: self.usage_serial,
+            ..self.gateway.report()
+        }
+    }
+
+    /// Sends the final report on a best-effort basis. Failing that, the leader expires this gateway after a while.
+    async fn sign_off(mut self, client: &Client) {
+        if !self.needs_new_batch {
+            let _ = timeout(REPORT_INTERVAL, client.route(&self.next_report())).await;
+            self.needs_new_batch = true;
+        }
+        let mut report = self.next_report();
+        report.is_last = true;
+        let _ = timeout(REPORT_INTERVAL, client.route(&report)).await;
+    }
+}
+
 /// Serves until `shutdown` completes and all requests are answered. `log` receives messages for the operator.
 pub async fn run(
     gateway: Arc<Gateway>,
@@ -23,55 +66,47 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
     log: impl Fn(&str),
 ) {
-    let id = uuid::Uuid::now_v7().as_u64_pair().1;
-    let mut serial = 0;
-    let mut usage = Vec::new();
-    let mut usage_serial = 0;
-    // A batch of usage is repeated until a leader has answered it.
-    let mut next_report = |is_last, was_answered| {
-        serial += 1;
-        if was_answered {
-            usage = lock(&gateway.table).take_usage();
-            usage_serial = serial;
-        }
-        GatewayReport {
-            gateway: id,
-            serial,
-            url: url.to_owned(),
-            is_last,
-            usage: usage.clone(),
-            usage_serial,
-            ..gateway.report()
-        }
+    let (_, id) = uuid::Uuid::now_v7().as_u64_pair();
+    let mut reporter = Reporter {
+        gateway: &gateway,
+        id,
+        url,
+        serial: 0,
+        usage: Vec::new(),
+        usage_serial: 0,
+        needs_new_batch: true,
     };
-    let mut was_answered = true;
     let link = async {
-        let mut last_error = None;
+        let mut is_failing = false;
         loop {
-            let report = next_report(false, std::mem::take(&mut was_answered));
-            let result = client
-                .route(&report)
-                .await
-                .map(|routes| gateway.set_routes(routes));
-            let error = result.err().map(|error| error.to_string());
-            match (&last_error, &error) {
-                (None, Some(reason)) => log(&format!(
-                    "no leader answers, so the last known routes stay in use: {reason}"
-                )),
-                (Some(_), None) => log("a leader answers"),
-                _ => {}
+            let report = reporter.next_report();
+            match client.route(&report).await {
+                Ok(routes) => {
+                    gateway.set_routes(routes);
+                    if is_failing {
+                        log("a leader answers");
+                    }
+                    is_failing = false;
+                    reporter.needs_new_batch = true;
+                }
+                Err(reason) if !is_failing => {
+                    log(&format!(
+                        "no leader answers, so the last known routes stay in use: {reason}"
+                    ));
+                    is_failing = true;
+                }
+                Err(_) => {}
             }
-            was_answered = error.is_none();
-            last_error = error;
             let has_queued = report.counts.iter().any(|counts| counts.held > 0);
             let interval = if has_queued {
                 QUEUED_REPORT_INTERVAL
             } else {
                 REPORT_INTERVAL
             };
-            let _ = tokio::time::timeout(interval, gateway.report_now.notified()).await;
+            let _ = timeout(interval, gateway.report_now.notified()).await;
         }
     };
+
     // There may be no service manager to notify.
     let _ = service::notify_ready("serving");
     let shutdown = async {
@@ -83,12 +118,7 @@ pub async fn run(
         () = link => {}
         () = feed_watchdog() => {}
     }
-    // Sign off on a best-effort basis. Failing that, the leader expires this gateway after a while.
-    if !was_answered {
-        let _ =
-            tokio::time::timeout(REPORT_INTERVAL, client.route(&next_report(false, false))).await;
-    }
-    let _ = tokio::time::timeout(REPORT_INTERVAL, client.route(&next_report(true, true))).await;
+    reporter.sign_off(client).await;
 }
 
 /// Runs separately from the report loop, because without a leader one call can last as long as the watchdog timeout.

@@ -1,7 +1,7 @@
 //! A listening socket that outlasts the process, so that a restart refuses no connection.
 //!
-//! It is kept in two ways. systemd stores it between two runs of the unit. And a gateway offers it to a successor of the same account,
-//! at an abstract Unix socket that is named after the address:
+//! It is kept in two ways. systemd stores it between two runs of the unit. And a gateway offers it to a successor of
+//! the same account, at an abstract Unix socket that is named after the address:
 //!
 //! ```text
 //! successor: REPLACE or IF_STOPPING -->  <-- the socket
@@ -56,10 +56,10 @@ fn control_path(address: SocketAddr) -> String {
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match address.is_ipv4() {
-        true => TcpSocket::new_v4(),
-        false => TcpSocket::new_v6(),
-    }?;
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -78,7 +78,29 @@ fn adopt(socket: OwnedFd, address: SocketAddr) -> Option<TcpListener> {
 fn is_trusted(stream: &UnixStream) -> bool {
     stream
         .peer_cred()
-        .is_ok_and(|peer| [0, rustix::process::geteuid().as_raw()].contains(&peer.uid()))
+        .is_ok_and(|peer| peer.uid() == 0 || peer.uid() == rustix::process::geteuid().as_raw())
+}
+
+fn send_socket(stream: &UnixStream, socket: &TcpListener) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    let sockets = [socket.as_fd()];
+    control.push(SendAncillaryMessage::ScmRights(&sockets));
+    let data = [IoSlice::new(&[0])];
+    rustix::net::sendmsg(stream, &data, &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+fn receive_socket(stream: &UnixStream) -> io::Result<Option<OwnedFd>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut byte = [0];
+    let data = &mut [IoSliceMut::new(&mut byte)];
+    rustix::net::recvmsg(stream, data, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    Ok(control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
+        _ => None,
+    }))
 }
 
 async fn request_handover(address: SocketAddr, request: u8) -> Option<HandoverListener> {
@@ -88,23 +110,10 @@ async fn request_handover(address: SocketAddr, request: u8) -> Option<HandoverLi
         return None;
     }
     stream.write_u8(request).await.ok()?;
-    let receive = || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let mut byte = [0];
-        let data = &mut [IoSliceMut::new(&mut byte)];
-        rustix::net::recvmsg(&stream, data, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        let socket = control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
-            _ => None,
-        });
-        Ok(socket)
+    let received = stream.async_io(Interest::READABLE, || receive_socket(&stream));
+    let Ok(Ok(Some(socket))) = timeout(3 * SIGNAL_DELAY, received).await else {
+        return None;
     };
-    let received = timeout(
-        3 * SIGNAL_DELAY,
-        stream.async_io(Interest::READABLE, receive),
-    );
-    let socket = received.await.ok()?.ok()??;
     Some(HandoverListener {
         socket: adopt(socket, address)?,
         predecessor: Some(stream),
@@ -118,8 +127,8 @@ impl HandoverListener {
     /// # Errors
     /// Fails if the address can be neither bound nor taken over.
     pub async fn open(name: &str, address: SocketAddr, replace: bool) -> io::Result<Self> {
-        if let Some(socket) =
-            service::take_stored_socket(name).and_then(|socket| adopt(socket, address))
+        if let Some(stored) = service::take_stored_socket(name)
+            && let Some(socket) = adopt(stored, address)
         {
             return Ok(socket.into());
         }
@@ -175,11 +184,13 @@ impl HandoverListener {
             };
             if self.offer(&mut successor, &mut stopping).await.is_some() {
                 // The successor takes the name as soon as its stream ends.
-                return drop(control);
+                drop(control);
+                return;
             }
         }
     }
 
+    /// Returns `Some` if the successor has taken the socket.
     async fn offer(
         &self,
         successor: &mut UnixStream,
@@ -188,28 +199,12 @@ impl HandoverListener {
         if !is_trusted(successor) {
             return None;
         }
-        if timeout(SIGNAL_DELAY, successor.read_u8())
-            .await
-            .ok()?
-            .ok()?
-            != REPLACE
-        {
+        let request = timeout(SIGNAL_DELAY, successor.read_u8()).await.ok()?;
+        if request.ok()? != REPLACE {
             let stops = timeout(SIGNAL_DELAY, stopping.wait_for(|is_stopping| *is_stopping));
             stops.await.ok()?.ok()?;
         }
-        {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            let sockets = [self.socket.as_fd()];
-            control.push(SendAncillaryMessage::ScmRights(&sockets));
-            rustix::net::sendmsg(
-                &*successor,
-                &[IoSlice::new(&[0])],
-                &mut control,
-                SendFlags::NOSIGNAL,
-            )
-            .ok()?;
-        }
+        send_socket(successor, &self.socket).ok()?;
         (successor.read_u8().await.ok()? == TAKEN).then_some(())
     }
 }

@@ -13,8 +13,8 @@ use hyper::{Request, Response};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::error::{GatewayError, json_response};
-use crate::replica::{ConnectionPool, lock};
+use crate::error::json_response;
+use crate::replica::{ConnectionPool, Protocol, lock};
 use crate::service::RoutedService;
 use crate::table::{CallerKey, RoutingTable};
 
@@ -35,7 +35,7 @@ pub(crate) struct ModelCardCache {
 async fn fetch_cards(replica: &ConnectionPool) -> Option<Vec<Value>> {
     let request = Request::get("/v1/models").header(HOST, &replica.address);
     let request = request.body(Either::Left(Full::default())).ok()?;
-    let mut connection = replica.connect(false).await.ok()?;
+    let mut connection = replica.connect(Protocol::Http1).await.ok()?;
     let body = connection.send(request).await.ok()?.into_body();
     let body = Limited::new(body, MAX_LIST_BYTES).collect().await.ok()?;
     let mut list: Value = serde_json::from_slice(&body.to_bytes()).ok()?;
@@ -46,9 +46,11 @@ async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
     let mut cards = service.model_cards.lock().await;
     let replica = {
         let state = lock(&service.state);
-        state
-            .ready_replica()
-            .filter(|_| !state.balancer.route().models.is_empty())
+        if state.balancer.route().models.is_empty() {
+            None
+        } else {
+            state.ready_replica()
+        }
     };
     if let Some(replica) = replica
         && cards.fetched_at.is_none_or(|at| at.elapsed() >= CACHE_TTL)
@@ -64,10 +66,10 @@ async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
 
 /// The service's own name stands for its first model.
 fn model_entry(id: &str, service: &RoutedService, cards: &[Value]) -> Value {
-    let card = cards
-        .iter()
-        .find(|card| card["id"] == id)
-        .or(cards.first().filter(|_| service.has_name(id)));
+    let mut card = cards.iter().find(|card| card["id"] == id);
+    if card.is_none() && service.has_name(id) {
+        card = cards.first();
+    }
     let mut entry = card
         .filter(|card| card.is_object())
         .cloned()
@@ -87,22 +89,22 @@ pub(crate) async fn list(
         .into_iter()
         .map(|service| async move { (cached_cards(&service).await, service) });
     let mut services = JoinSet::from_iter(fetches).join_all().await;
-    services.sort_by(|a, b| a.1.name.cmp(&b.1.name));
+    services.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+
     let mut data = Vec::new();
     for (cards, service) in services {
         let resolves_here = |id: &String| {
             let found = lock(&table).find_by_model(&caller, Some(id));
             found.is_ok_and(|found| Arc::ptr_eq(&found, &service))
         };
+        // Prefer `NAME`, and fall back to `USER/NAME` if that is ambiguous.
         let names = [service.name.name.clone(), service.name.to_string()];
         let name = names.into_iter().find(resolves_here);
         let mut listed = lock(&service.state).balancer.route().models.clone();
         listed.retain(|id| Some(id) != name.as_ref() && resolves_here(id));
-        data.extend(
-            name.iter()
-                .chain(&listed)
-                .map(|id| model_entry(id, &service, &cards)),
-        );
+        for id in name.iter().chain(&listed) {
+            data.push(model_entry(id, &service, &cards));
+        }
     }
     json_response(&json!({ "object": "list", "data": data }))
 }
@@ -115,6 +117,6 @@ pub(crate) async fn retrieve(
     let found = lock(&table).find_by_model(&caller, Some(&id));
     match found {
         Ok(service) => json_response(&model_entry(&id, &service, &cached_cards(&service).await)),
-        Err(error) => GatewayError::into_http_response(error),
+        Err(error) => error.into_http_response(),
     }
 }

@@ -71,18 +71,20 @@ impl RequestPayload {
         }
         let fields: RoutingFields<'_> = serde_json::from_slice(bytes)
             .map_err(|error| format!("the body is no JSON object: {error}"))?;
+        // A raw value borrows from `bytes`, so its address gives its offset.
         let range = |raw: &RawValue| {
             let from = raw.get().as_ptr().addr() - bytes.as_ptr().addr();
             from..from + raw.get().len()
         };
         let text = |raw: &RawValue| serde_json::from_str::<String>(raw.get()).ok();
-        let model = fields.model.map(|raw| {
-            Ok::<_, String>(ModelField {
+        let model = match fields.model {
+            Some(raw) => Some(ModelField {
                 name: text(raw).ok_or("`model` is not a string")?,
                 span: range(raw),
                 is_json: true,
-            })
-        });
+            }),
+            None => None,
+        };
         let prompt = [
             fields.tools,
             fields.system,
@@ -93,7 +95,7 @@ impl RequestPayload {
         ];
         Ok(Self {
             bytes: bytes.clone(),
-            model: model.transpose()?,
+            model,
             is_stream: fields.stream.is_some_and(|raw| raw.get() == "true"),
             is_chat: fields.messages.is_some(),
             prompt_spans: prompt.map(|part| part.map(range).unwrap_or_default()),
@@ -107,18 +109,20 @@ impl RequestPayload {
     pub(crate) fn prompt(&self, with_hashes: bool) -> HashedPrompt {
         let length: usize = self.prompt_spans.iter().map(Range::len).sum();
         let tokens = (length / BYTES_PER_TOKEN).min(MAX_PROMPT_TOKENS) as u32;
-        if !with_hashes {
-            return HashedPrompt {
-                tokens,
-                hashes: Vec::new(),
-            };
-        }
+        let hashes = if with_hashes {
+            self.prefix_hashes(tokens)
+        } else {
+            Vec::new()
+        };
+        HashedPrompt { tokens, hashes }
+    }
+
+    /// Hashes the prompt's parts as one text, and takes the running hash at each prefix length.
+    fn prefix_hashes(&self, tokens: u32) -> Vec<u64> {
         let mut hasher = DefaultHasher::new();
-        hasher.write(
-            self.model
-                .as_ref()
-                .map_or(&[], |model| model.name.as_bytes()),
-        );
+        if let Some(model) = &self.model {
+            hasher.write(model.name.as_bytes());
+        }
         let mut parts = self
             .prompt_spans
             .iter()
@@ -126,23 +130,20 @@ impl RequestPayload {
         let mut part: &[u8] = &[];
         let mut hashed: usize = 0;
         let hashes = prefix_lengths(tokens).map(|boundary| {
-            while hashed < boundary as usize * BYTES_PER_TOKEN {
+            let end = boundary as usize * BYTES_PER_TOKEN;
+            while hashed < end {
                 if part.is_empty() {
                     let Some(next) = parts.next() else { break };
                     part = next;
                 }
-                let (head, rest) =
-                    part.split_at(part.len().min(boundary as usize * BYTES_PER_TOKEN - hashed));
+                let (head, rest) = part.split_at(part.len().min(end - hashed));
                 hasher.write(head);
                 part = rest;
-                hashed = hashed + head.len();
+                hashed += head.len();
             }
             hasher.finish()
         });
-        HashedPrompt {
-            tokens,
-            hashes: hashes.collect(),
-        }
+        hashes.collect()
     }
 }
 
@@ -150,7 +151,8 @@ impl ModelField {
     fn from_multipart(body: &[u8]) -> Option<Self> {
         let find = |needle: &[u8], from: usize| Some(from + memmem::find(&body[from..], needle)?);
         let field = find(b"; name=\"model\"", 0).or_else(|| find(b"; name=model\r\n", 0))?;
-        let from = find(b"\r\n\r\n", field)? + 4;
+        let header_end = b"\r\n\r\n";
+        let from = find(header_end, field)? + header_end.len();
         let span = from..find(b"\r\n", from)?;
         Some(Self {
             name: String::from_utf8(body[span.clone()].to_vec()).ok()?,
@@ -166,13 +168,9 @@ impl ModelField {
         } else {
             name.replace(['\r', '\n'], "")
         };
-        [
-            &body[..self.span.start],
-            name.as_bytes(),
-            &body[self.span.end..],
-        ]
-        .concat()
-        .into()
+        let before = &body[..self.span.start];
+        let after = &body[self.span.end..];
+        [before, name.as_bytes(), after].concat().into()
     }
 }
 
@@ -180,29 +178,29 @@ impl ModelField {
 mod tests {
     use super::*;
 
-    fn parse(body: &[u8], is_multipart: bool) -> Result<RequestPayload, String> {
-        RequestPayload::parse(&Bytes::copy_from_slice(body), is_multipart)
+    fn parse_json(body: &[u8]) -> Result<RequestPayload, String> {
+        RequestPayload::parse(&Bytes::copy_from_slice(body), false)
     }
 
     #[test]
     fn only_top_level_model_is_read_and_replaced() {
         let body = br#"{"tools": [{"model": "x"}], "n": 1.50, "model" : "ada\/chat"}"#;
-        let model = parse(body, false).unwrap().model.unwrap();
+        let model = parse_json(body).unwrap().model.unwrap();
         assert_eq!(model.name, "ada/chat");
         assert_eq!(
             model.renamed(body, "a\"b"),
             r#"{"tools": [{"model": "x"}], "n": 1.50, "model" : "a\"b"}"#
         );
-        assert_eq!(parse(br#"{"input": "model"}"#, false).unwrap().model, None);
-        assert!(parse(br#"{"model": 7}"#, false).is_err() && parse(b"model=x", false).is_err());
+        assert_eq!(parse_json(br#"{"input": "model"}"#).unwrap().model, None);
+        assert!(parse_json(br#"{"model": 7}"#).is_err());
+        assert!(parse_json(b"model=x").is_err());
+
         let form = b"--b\r\nContent-Disposition: form-data; name=\"file\"; filename=\"model\"\r\n\r\n\xff\r\n--b\r\nContent-Disposition: form-data; name=\"model\"\r\n\r\nears\r\n--b--\r\n";
-        let model = parse(form, true).unwrap().model.unwrap();
+        let payload = RequestPayload::parse(&Bytes::from_static(form), true).unwrap();
+        let model = payload.model.unwrap();
         assert_eq!(model.name, "ears");
-        assert!(
-            model
-                .renamed(form, "whisper")
-                .ends_with(b"\r\n\r\nwhisper\r\n--b--\r\n")
-        );
+        let renamed = model.renamed(form, "whisper");
+        assert!(renamed.ends_with(b"\r\n\r\nwhisper\r\n--b--\r\n"));
     }
 
     #[test]
@@ -213,7 +211,7 @@ mod tests {
             let body = format!(
                 r#"{{{options}"messages":[{messages}],"system":"be brief","model":"{model}"}}"#
             );
-            parse(body.as_bytes(), false).unwrap().prompt(true)
+            parse_json(body.as_bytes()).unwrap().prompt(true)
         };
         let first = prompt("a", 1, "");
         let later = prompt("a", 3, r#""seed":7,"#);

@@ -11,6 +11,7 @@ use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderMap, HeaderName,
     HeaderValue, LOCATION, SET_COOKIE, TE, TRANSFER_ENCODING, UPGRADE,
 };
+use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response, StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
 
@@ -19,6 +20,7 @@ use crate::error::GatewayError;
 use crate::handler::GatewayResponse;
 use crate::payload::RequestPayload;
 use crate::relay::RelayBody;
+use crate::replica::Protocol;
 use crate::service::ActiveRequest;
 
 /// A request fails if its replica sends nothing for this long.
@@ -58,17 +60,14 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
         return;
     }
     headers.remove(UPGRADE);
-    let connection = headers.remove(CONNECTION);
-    let names = connection
-        .iter()
-        .filter_map(|names| names.to_str().ok())
-        .flat_map(|names| names.split(','));
-    for name in names.map(str::trim).filter(|name| {
-        !name
-            .get(..2)
-            .is_some_and(|start| start.eq_ignore_ascii_case("x-"))
-    }) {
-        headers.remove(name);
+    if let Some(connection) = headers.remove(CONNECTION)
+        && let Ok(names) = connection.to_str()
+    {
+        for name in names.split(',').map(str::trim) {
+            if !name.starts_with("x-") && !name.starts_with("X-") {
+                headers.remove(name);
+            }
+        }
     }
     headers.remove("keep-alive");
 }
@@ -87,6 +86,22 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
+/// Adapts a client's request to the protocol that it is forwarded with, and returns that protocol.
+fn prepare_request(request: &mut Request<UpstreamBody>, is_websocket: bool) -> Protocol {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    let is_grpc = request.version() == Version::HTTP_2
+        && content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    drop_hop_headers(request.headers_mut(), is_websocket);
+    request.headers_mut().remove(EXPECT);
+    if is_grpc {
+        return Protocol::Grpc;
+    }
+    request.headers_mut().remove(TE);
+    join_cookies(request.headers_mut());
+    *request.version_mut() = Version::HTTP_11;
+    Protocol::Http1
+}
+
 /// Sends the request to a replica and relays the response.
 pub(crate) async fn forward(
     mut active: ActiveRequest,
@@ -99,73 +114,63 @@ pub(crate) async fn forward(
         .get(UPGRADE)
         .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let upgrade = is_websocket.then(|| hyper::upgrade::on(&mut *request));
-    let is_grpc = request.version() == Version::HTTP_2
-        && request
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    drop_hop_headers(request.headers_mut(), is_websocket);
-    request.headers_mut().remove(EXPECT);
-    if !is_grpc {
-        request.headers_mut().remove(TE);
-        join_cookies(request.headers_mut());
-        *request.version_mut() = Version::HTTP_11;
-    }
-    let host = request
-        .headers()
-        .get(HOST)
-        .filter(|_| !prefix.is_empty())
-        .cloned();
+    let protocol = prepare_request(request, is_websocket);
+    let host = if prefix.is_empty() {
+        None
+    } else {
+        request.headers().get(HOST).cloned()
+    };
     let may_create = !request.method().is_safe();
     let pinned = outgoing.cookie_replica;
     let is_browser = pinned.is_some()
         || affinity::accepts_html(request.headers())
         || affinity::is_gradio(request.headers());
-    let mut response = send(&mut active, outgoing, is_grpc).await?;
+
+    let mut response = send(&mut active, outgoing, protocol).await?;
     let status = response.status();
-    let upgrade = upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
+    let upgrade = match status {
+        StatusCode::SWITCHING_PROTOCOLS => upgrade,
+        _ => None,
+    };
     let headers = response.headers_mut();
     drop_hop_headers(headers, upgrade.is_some());
     if status.is_redirection() && !prefix.is_empty() {
         rewrite_location(headers, host.as_ref(), prefix);
     }
-    active.pin_ids(
-        headers
-            .get(&affinity::MCP_SESSION)
-            .map(HeaderValue::as_bytes)
-            .into_iter(),
-    );
+    if let Some(session) = headers.get(&affinity::MCP_SESSION) {
+        active.pin_id(session.as_bytes());
+    }
     // A server that sets a cookie keeps a session.
-    if let Some(replica) = active
-        .replica
-        .as_ref()
-        .filter(|replica| Some(replica.job) != pinned)
+    if let Some(replica) = &active.replica
+        && Some(replica.job) != pinned
         && (is_browser || headers.contains_key(SET_COOKIE))
         && let Some(cookie) = affinity::cookie(&active.service.name, replica.job)
     {
         headers.append(SET_COOKIE, cookie);
     }
     *response.version_mut() = Version::HTTP_11;
-    let Some(client) = upgrade else {
-        let (head, body) = response.into_parts();
-        let body = Either::Left(RelayBody::new(&head, body, active, may_create));
-        return Ok(Response::from_parts(head, body));
-    };
-    let upstream = hyper::upgrade::on(&mut response);
+
+    if let Some(client) = upgrade {
+        spawn_tunnel(active, client, hyper::upgrade::on(&mut response));
+        return Ok(response.map(|_| Either::Right(axum::body::Body::empty())));
+    }
+    let (head, body) = response.into_parts();
+    let body = Either::Left(RelayBody::new(&head, body, active, may_create));
+    Ok(Response::from_parts(head, body))
+}
+
+/// Relays a WebSocket in both directions. The request stays in flight until the socket closes.
+fn spawn_tunnel(mut active: ActiveRequest, client: OnUpgrade, upstream: OnUpgrade) {
     active.record_first_byte();
     active.record_response(false);
     active.outcome = ReplicaOutcome::Served;
     tokio::spawn(async move {
         if let Ok((client, upstream)) = tokio::try_join!(client, upstream) {
-            let _ = tokio::io::copy_bidirectional(
-                &mut TokioIo::new(client),
-                &mut TokioIo::new(upstream),
-            )
-            .await;
+            let mut client = TokioIo::new(client);
+            let _ = tokio::io::copy_bidirectional(&mut client, &mut TokioIo::new(upstream)).await;
         }
         drop(active);
     });
-    Ok(response.map(|_| Either::Right(axum::body::Body::empty())))
 }
 
 /// Replaces the model name in the body, or else in the query string.
@@ -184,12 +189,8 @@ fn rename_model(request: &mut Request<UpstreamBody>, payload: &RequestPayload, n
             pair.to_owned()
         }
     });
-    let target = format!(
-        "{}?{}",
-        request.uri().path(),
-        Vec::from_iter(pairs).join("&")
-    );
-    if let Ok(uri) = target.parse::<Uri>() {
+    let query = Vec::from_iter(pairs).join("&");
+    if let Ok(uri) = format!("{}?{query}", request.uri().path()).parse::<Uri>() {
         *request.uri_mut() = uri;
     }
 }
@@ -206,48 +207,56 @@ fn try_clone_request(request: &Request<UpstreamBody>) -> Option<Request<Upstream
     Some(copy)
 }
 
+/// Names the replica in the URI of a gRPC request, or else in a missing `Host` header.
+fn set_authority(request: &mut Request<UpstreamBody>, address: &str, protocol: Protocol) {
+    if protocol == Protocol::Grpc
+        && let Some(path) = request.uri().path_and_query()
+        && let Ok(uri) = format!("http://{address}{path}").parse::<Uri>()
+    {
+        *request.uri_mut() = uri;
+        request.headers_mut().remove(HOST);
+    } else if !request.headers().contains_key(HOST)
+        && let Ok(host) = HeaderValue::from_str(address)
+    {
+        request.headers_mut().insert(HOST, host);
+    }
+}
+
 /// Sends the request, retrying only as long as no replica can have started on it.
 async fn send(
     active: &mut ActiveRequest,
     outgoing: Box<UpstreamRequest>,
-    is_grpc: bool,
+    protocol: Protocol,
 ) -> Result<Response<Incoming>, GatewayError> {
     let mut request = outgoing.request;
     let alias = outgoing.alias.as_deref();
     let mut is_renamed = false;
     loop {
         let (replica, name) = active.await_replica(alias).await?;
-        let (mut connection, is_new) = match replica.take_idle(is_grpc, Instant::now()).await {
-            Some(connection) => (connection, false),
-            None if let Ok(connection) = Box::pin(replica.connect(is_grpc)).await => {
+        let (mut connection, is_new) =
+            if let Some(idle) = replica.take_idle(protocol, Instant::now()).await {
+                (idle, false)
+            } else if let Ok(connection) = Box::pin(replica.connect(protocol)).await {
                 (connection, true)
-            }
-            None => {
+            } else {
                 active.retry(true);
                 continue;
-            }
-        };
-        if let Some(name) = name.as_deref().or(alias.filter(|_| is_renamed)) {
+            };
+
+        if let Some(name) = &name {
             rename_model(&mut request, &outgoing.payload, name);
             is_renamed = true;
+        } else if is_renamed && let Some(alias) = alias {
+            // Undo the renaming for an earlier replica.
+            rename_model(&mut request, &outgoing.payload, alias);
         }
-        if is_grpc
-            && let Some(uri) = request
-                .uri()
-                .path_and_query()
-                .and_then(|path| format!("http://{}{path}", replica.address).parse().ok())
-        {
-            *request.uri_mut() = uri;
-            request.headers_mut().remove(HOST);
-        } else if !request.headers().contains_key(HOST) {
-            request
-                .headers_mut()
-                .extend(HeaderValue::from_str(&replica.address).map(|host| (HOST, host)));
-        }
-        let copy = outgoing
-            .is_follow_up
-            .then(|| try_clone_request(&request).map(Box::new))
-            .flatten();
+        set_authority(&mut request, &replica.address, protocol);
+        let copy = if outgoing.is_follow_up {
+            try_clone_request(&request).map(Box::new)
+        } else {
+            None
+        };
+
         let Ok(result) = tokio::time::timeout(REPLICA_TIMEOUT, connection.send(request)).await
         else {
             active.outcome = ReplicaOutcome::Failed;
@@ -272,6 +281,7 @@ async fn send(
                 let Some(request) = error.take_message() else {
                     return Err(connection_error(active, replica.job, &error.into_error()));
                 };
+                // Only the failure of a new connection marks the replica as unreachable.
                 active.retry(is_new);
                 request
             }
@@ -316,9 +326,10 @@ fn rewrite_location(headers: &mut HeaderMap, host: Option<&HeaderValue>, prefix:
         };
         let is_outside =
             path.starts_with('/') && !path.starts_with("//") && !path.starts_with(prefix);
-        HeaderValue::from_str(&format!("{prefix}{path}"))
-            .ok()
-            .filter(|_| is_outside)
+        if !is_outside {
+            return None;
+        }
+        HeaderValue::from_str(&format!("{prefix}{path}")).ok()
     });
     if let Some(rewritten) = rewritten {
         headers.insert(LOCATION, rewritten);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::http::response::Parts;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use crate::inspector::{self, ResponseInspector};
 use crate::proxy::REPLICA_TIMEOUT;
@@ -22,10 +22,10 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 fn grpc_outcome(headers: &HeaderMap) -> Option<ReplicaOutcome> {
     Some(match headers.get(&GRPC_STATUS)?.as_bytes() {
         b"0" => ReplicaOutcome::Served,
-        b"2" | b"13" | b"15" => ReplicaOutcome::Failed,
+        b"2" | b"13" | b"15" => ReplicaOutcome::Failed, // UNKNOWN, INTERNAL, DATA_LOSS
         b"14" => ReplicaOutcome::Unavailable,
-        b"8" => ReplicaOutcome::Throttled,
-        b"1" | b"4" => ReplicaOutcome::Abandoned,
+        b"8" => ReplicaOutcome::Throttled, // RESOURCE_EXHAUSTED
+        b"1" | b"4" => ReplicaOutcome::Abandoned, // CANCELLED, DEADLINE_EXCEEDED
         _ => ReplicaOutcome::Invalid,
     })
 }
@@ -34,7 +34,7 @@ fn status_outcome(head: &Parts) -> ReplicaOutcome {
     match head.status.as_u16() {
         429 => ReplicaOutcome::Throttled,
         503 => ReplicaOutcome::Unavailable,
-        // llama.cpp's answer to an endpoint that it was not started with.
+        // 501 is llama.cpp's answer to an endpoint that it was not started with.
         400..500 | 501 => ReplicaOutcome::Invalid,
         500.. => ReplicaOutcome::Failed,
         _ => grpc_outcome(&head.headers).unwrap_or(ReplicaOutcome::Served),
@@ -91,15 +91,20 @@ impl RelayBody {
         let Some(inspector) = &mut self.inspector else {
             return;
         };
-        if !std::mem::replace(&mut self.has_data, true) {
+        if !self.has_data {
+            self.has_data = true;
             self.active.record_first_byte();
-            self.active
-                .pin_ids(inspector::mcp_session(data).into_iter());
+            if let Some(session) = inspector::mcp_session(data) {
+                self.active.pin_id(session);
+            }
         }
         if self.may_create && inspector.may_have_id() {
-            self.active.pin_ids(inspector::ids(data));
+            for id in inspector::ids(data) {
+                self.active.pin_id(id);
+            }
         }
-        if inspector.feed(data) {
+        let is_first_token = inspector.feed(data);
+        if is_first_token {
             self.active.record_response(self.is_stream);
         }
     }
@@ -111,10 +116,12 @@ impl RelayBody {
         };
         let summary = inspector.summary();
         // A stored response states its usage whenever it is retrieved.
-        self.active.tokens = summary.tokens.filter(|_| self.may_create);
+        if self.may_create {
+            self.active.tokens = summary.tokens;
+        }
         self.active.outcome = match summary.error {
-            Some(true) => ReplicaOutcome::Invalid,
-            Some(false) => ReplicaOutcome::Failed,
+            Some(is_client_error) if is_client_error => ReplicaOutcome::Invalid,
+            Some(_) => ReplicaOutcome::Failed,
             None if outcome == ReplicaOutcome::Abandoned && summary.is_done => {
                 ReplicaOutcome::Served
             }
@@ -127,11 +134,8 @@ impl RelayBody {
 
     fn finish(&mut self, trailers: Option<&HeaderMap>) {
         self.active.is_complete = true;
-        self.record_outcome(
-            trailers
-                .and_then(grpc_outcome)
-                .unwrap_or(ReplicaOutcome::Served),
-        );
+        let outcome = trailers.and_then(grpc_outcome);
+        self.record_outcome(outcome.unwrap_or(ReplicaOutcome::Served));
     }
 
     /// Checks for activity once per timeout period, which avoids resetting the timer for every frame.
@@ -140,12 +144,11 @@ impl RelayBody {
             .idle_timer
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLICA_TIMEOUT)));
         while idle_timer.as_mut().poll(context).is_ready() {
-            if !std::mem::take(&mut self.saw_frame) {
+            if !self.saw_frame {
                 return true;
             }
-            idle_timer
-                .as_mut()
-                .reset(tokio::time::Instant::now() + REPLICA_TIMEOUT);
+            self.saw_frame = false;
+            idle_timer.as_mut().reset(Instant::now() + REPLICA_TIMEOUT);
         }
         false
     }

@@ -12,6 +12,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::proxy::UpstreamBody;
 
@@ -22,27 +23,42 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A dead node does not close its connections. TCP keepalive probes start after this time, and give up after three
 /// times as long.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
+const KEEPALIVE_PROBES: u32 = 2;
+/// An idle connection becomes ready within this time, unless its previous request is still being sent.
+const READY_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Ignores poisoning, since no panic in this crate leaves shared state inconsistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Http1,
+    Grpc,
+}
+
 pub(crate) enum ReplicaConnection {
     Http1(http1::SendRequest<UpstreamBody>),
-    /// For gRPC.
-    Http2(http2::SendRequest<UpstreamBody>),
+    Grpc(http2::SendRequest<UpstreamBody>),
 }
 
 impl ReplicaConnection {
+    fn protocol(&self) -> Protocol {
+        match self {
+            Self::Http1(_) => Protocol::Http1,
+            Self::Grpc(_) => Protocol::Grpc,
+        }
+    }
+
     /// The error returns the request if none of it was sent.
     pub(crate) async fn send(
         &mut self,
         request: Request<UpstreamBody>,
     ) -> Result<Response<Incoming>, TrySendError<Request<UpstreamBody>>> {
         match self {
-            ReplicaConnection::Http1(sender) => sender.try_send_request(request).await,
-            ReplicaConnection::Http2(sender) => sender.try_send_request(request).await,
+            Self::Http1(sender) => sender.try_send_request(request).await,
+            Self::Grpc(sender) => sender.try_send_request(request).await,
         }
     }
 }
@@ -72,25 +88,25 @@ impl ConnectionPool {
     }
 
     /// Returns the most recently used idle connection that is still usable.
-    pub(crate) async fn take_idle(&self, is_grpc: bool, now: Instant) -> Option<ReplicaConnection> {
+    pub(crate) async fn take_idle(
+        &self,
+        protocol: Protocol,
+        now: Instant,
+    ) -> Option<ReplicaConnection> {
         loop {
-            let mut connection = {
+            let (_, mut connection) = {
                 let mut idle = lock(&self.idle);
-                let is_usable = |(since, connection): &(Instant, ReplicaConnection)| {
-                    now < *since + IDLE_TIMEOUT
-                        && matches!(connection, ReplicaConnection::Http2(_)) == is_grpc
-                };
-                let index = idle.iter().rposition(is_usable)?;
-                idle.remove(index).1
+                let index = idle.iter().rposition(|(since, connection)| {
+                    now < *since + IDLE_TIMEOUT && connection.protocol() == protocol
+                })?;
+                idle.remove(index)
             };
             let is_ready = match &mut connection {
                 ReplicaConnection::Http1(sender) if sender.is_ready() => true,
-                // The connection becomes ready in a moment, unless its previous request is still being sent.
-                ReplicaConnection::Http1(sender) => matches!(
-                    tokio::time::timeout(Duration::from_millis(2), sender.ready()).await,
-                    Ok(Ok(()))
-                ),
-                ReplicaConnection::Http2(sender) => sender.ready().await.is_ok(),
+                ReplicaConnection::Http1(sender) => {
+                    matches!(timeout(READY_TIMEOUT, sender.ready()).await, Ok(Ok(())))
+                }
+                ReplicaConnection::Grpc(sender) => sender.ready().await.is_ok(),
             };
             if is_ready {
                 return Some(connection);
@@ -98,22 +114,21 @@ impl ConnectionPool {
         }
     }
 
-    pub(crate) async fn connect(&self, is_grpc: bool) -> io::Result<ReplicaConnection> {
-        let stream =
-            tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
+    pub(crate) async fn connect(&self, protocol: Protocol) -> io::Result<ReplicaConnection> {
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
         stream.set_nodelay(true)?;
         sockopt::set_socket_keepalive(&stream, true)?;
         sockopt::set_tcp_keepidle(&stream, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_INTERVAL)?;
-        sockopt::set_tcp_keepcnt(&stream, 2)?;
+        sockopt::set_tcp_keepcnt(&stream, KEEPALIVE_PROBES)?;
         let stream = TokioIo::new(stream);
         // The tasks' results can be dropped, since connection errors also surface in the request.
-        Ok(if is_grpc {
+        Ok(if protocol == Protocol::Grpc {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream)
                 .await
                 .map_err(io::Error::other)?;
             tokio::spawn(connection);
-            ReplicaConnection::Http2(sender)
+            ReplicaConnection::Grpc(sender)
         } else {
             let (sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
             tokio::spawn(connection.with_upgrades());

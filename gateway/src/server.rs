@@ -16,6 +16,7 @@ use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::endpoints;
 use crate::error::GatewayError;
@@ -36,6 +37,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait of a request for the first routes after a start.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub struct GatewayConfig {
     pub listen: SocketAddr,
@@ -90,43 +92,34 @@ impl Gateway {
     }
 
     async fn routes_received(&self) {
-        let _ = self
-            .routes_as_of
-            .subscribe()
-            .wait_for(Option::is_some)
-            .await;
+        let mut as_of = self.routes_as_of.subscribe();
+        let _ = as_of.wait_for(Option::is_some).await;
     }
 
     fn check_routes(&self) -> Result<(), GatewayError> {
+        if self.routes_as_of.borrow().is_some() {
+            return Ok(());
+        }
         let message = "this gateway has not heard from the masters yet";
-        self.routes_as_of
-            .borrow()
-            .map(drop)
-            .ok_or_else(|| GatewayError::unavailable("no_leader", message))
+        Err(GatewayError::unavailable("no_leader", message))
     }
 
     pub(crate) async fn await_routes(&self, arrived: Instant) -> Result<(), GatewayError> {
         if self.routes_as_of.borrow().is_some() {
             return Ok(());
         }
-        let _ = Box::pin(tokio::time::timeout_at(
-            (arrived + FIRST_ROUTES_TIMEOUT).into(),
-            self.routes_received(),
-        ))
-        .await;
+        let deadline = arrived + FIRST_ROUTES_TIMEOUT;
+        let _ = Box::pin(timeout_at(deadline.into(), self.routes_received())).await;
         self.check_routes()
     }
 
     /// Tells a load balancer in front whether to send requests here.
     pub(crate) fn check_health(&self) -> Result<(), GatewayError> {
         if *self.stopping.borrow() {
-            Err(GatewayError::unavailable(
-                "stopping",
-                "this gateway is draining",
-            ))
-        } else {
-            self.check_routes()
+            let message = "this gateway is draining";
+            return Err(GatewayError::unavailable("stopping", message));
         }
+        self.check_routes()
     }
 
     /// Runs `find` on the routing table. A missing entry may be newer than the routes, so a miss is retried with the
@@ -143,15 +136,11 @@ impl Gateway {
         let mut as_of = self.routes_as_of.subscribe();
         let newer = async move {
             as_of
-                .wait_for(|requested| *requested >= Some(arrived))
+                .wait_for(|requested| requested.is_some_and(|at| at >= arrived))
                 .await
                 .is_ok()
         };
-        let _ = Box::pin(tokio::time::timeout_at(
-            (arrived + REFRESH_TIMEOUT).into(),
-            newer,
-        ))
-        .await;
+        let _ = Box::pin(timeout_at((arrived + REFRESH_TIMEOUT).into(), newer)).await;
         find(&lock(&self.table))
     }
 
@@ -179,8 +168,8 @@ impl Gateway {
     /// Waits for the requests that arrived by `cutoff` to end, or for all requests if it is `None`.
     async fn drained(&self, cutoff: Option<Instant>) {
         let is_before = |arrived| cutoff.is_none_or(|cutoff| arrived <= micros(cutoff));
-        while { lock(&self.table).oldest_request() }.is_some_and(is_before) {
-            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        while lock(&self.table).oldest_request().is_some_and(is_before) {
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -198,11 +187,12 @@ impl Gateway {
             () = listener.take_over(self.routes_received()) => {}
             () = &mut shutdown => return,
         }
+
         let accept = async {
             while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
                 let Ok((stream, peer)) = listener.socket.accept().await else {
                     // Most likely out of file descriptors.
-                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
                 self.spawn_connection(stream, peer, closing.subscribe(), permit);
@@ -218,13 +208,15 @@ impl Gateway {
             () = stop => {}
             () = listener.wait_for_successor(self.stopping.subscribe()) => {}
         }
+
         drop(listener);
         closing.send_replace(true);
         closing.closed().await;
         self.drained(None).await;
     }
 
-    /// Serves a connection. Neither generic nor async, so that the request path is compiled in this crate and with its optimisation.
+    /// Serves a connection. Neither generic nor async, so that the request path is compiled in this crate and with its
+    /// optimisation.
     fn spawn_connection(
         self: &Arc<Self>,
         stream: TcpStream,
@@ -238,9 +230,8 @@ impl Gateway {
             match &gateway.options.tls {
                 None => gateway.serve_connection(stream, peer, closing).await,
                 Some(tls) => {
-                    if let Ok(Ok(stream)) =
-                        Box::pin(tokio::time::timeout(CLIENT_TIMEOUT, tls.accept(stream))).await
-                    {
+                    let handshake = Box::pin(timeout(CLIENT_TIMEOUT, tls.accept(stream)));
+                    if let Ok(Ok(stream)) = handshake.await {
                         gateway
                             .serve_connection(Box::new(stream), peer, closing)
                             .await;
@@ -266,6 +257,7 @@ impl Gateway {
             let response = Box::pin(Arc::clone(self).handle(request, client.clone()));
             async move { Ok::<_, Infallible>(response.await) }
         });
+
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -281,6 +273,7 @@ impl Gateway {
             .max_header_list_size(MAX_HEADER_BYTES as u32);
         let mut connection =
             std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+
         // Connection errors are left to the client to report.
         tokio::select! {
             biased;
@@ -290,7 +283,7 @@ impl Gateway {
         // A shutdown would drop a connection whose first request is still on its way.
         tokio::select! {
             _ = connection.as_mut() => return,
-            _ = Box::pin(tokio::time::timeout(REFRESH_TIMEOUT, first_request.notified())) => {}
+            _ = Box::pin(timeout(REFRESH_TIMEOUT, first_request.notified())) => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;

@@ -1,6 +1,6 @@
 //! One service: its balancer, the connections to its replicas, and the requests that wait for the balancer's decision.
 //!
-//! Every request is ended in the balancer when its [`ActiveRequest`] is dropped, so no count can leak, however the request ends.
+//! A request is ended in the balancer when its [`ActiveRequest`] is dropped, so no count can leak, however it ends.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -16,7 +16,9 @@ use berth_types::{AccessKey, ServiceName};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::Notify;
 
+use crate::affinity;
 use crate::error::GatewayError;
+use crate::models::ModelCardCache;
 use crate::replica::{ConnectionPool, ReplicaConnection, lock};
 
 /// How often queued requests advance the balancer's clock.
@@ -64,13 +66,14 @@ pub(crate) struct RoutedService {
     pub(crate) state: Mutex<RoutingState>,
     pub(crate) first_byte: Histogram,
     pub(crate) latency: Histogram,
-    pub(crate) model_cards: tokio::sync::Mutex<crate::models::ModelCardCache>,
+    pub(crate) model_cards: tokio::sync::Mutex<ModelCardCache>,
     /// Triggers an immediate report to the leader.
     report_now: Arc<Notify>,
 }
 
 impl RoutedService {
     pub(crate) fn new(name: ServiceName, report_now: Arc<Notify>) -> Self {
+        // The buckets range from 5 ms to about five minutes.
         let histogram = || Histogram::new(exponential_buckets(0.005, 2.0, 17));
         Self {
             name,
@@ -94,12 +97,8 @@ impl RoutedService {
 
     pub(crate) fn lists_model(&self, model: &str) -> bool {
         let state = lock(&self.state);
-        state
-            .balancer
-            .route()
-            .models
-            .iter()
-            .any(|listed| listed == model)
+        let models = &state.balancer.route().models;
+        models.iter().any(|listed| listed == model)
     }
 
     /// Returns true if `model` is the service's `NAME` or `USER/NAME`, which replicas may not recognise.
@@ -115,21 +114,21 @@ impl RoutedService {
         let offset = report.holds.len();
         let counts = state.balancer.report(micros(now), &mut report.holds);
         state.wake_decided();
-        let in_use = report.holds[offset..]
-            .iter()
-            .map(|endpoint| (endpoint.job, endpoint.epoch));
-        let in_use = in_use.filter_map(|attempt| Some((attempt, state.replicas.remove(&attempt)?)));
-        state.replicas = in_use.collect();
-        state
-            .replicas
-            .values()
-            .for_each(|replica| replica.close_idle(now));
-        report
-            .counts
-            .extend((counts != RequestCounts::default()).then(|| RequestCounts {
+
+        // Keep only the pools of the replicas that the balancer has just reported.
+        let mut pools = std::mem::take(&mut state.replicas);
+        for endpoint in &report.holds[offset..] {
+            if let Some((attempt, pool)) = pools.remove_entry(&(endpoint.job, endpoint.epoch)) {
+                pool.close_idle(now);
+                state.replicas.insert(attempt, pool);
+            }
+        }
+        if counts != RequestCounts::default() {
+            report.counts.push(RequestCounts {
                 service: self.name.clone(),
                 ..counts
-            }));
+            });
+        }
     }
 
     pub(crate) fn has_usage(&self) -> bool {
@@ -221,9 +220,9 @@ impl ActiveRequest {
                 }
                 RoutingDecision::Send(attempt) => {
                     let state = lock(&self.service.state);
-                    let replica = state.replicas.get(&attempt).cloned();
-                    let replica = replica
-                        .ok_or_else(|| self.service.rejection_error(RejectReason::NoReplica))?;
+                    let Some(replica) = state.replicas.get(&attempt).cloned() else {
+                        return Err(self.service.rejection_error(RejectReason::NoReplica));
+                    };
                     let name = alias
                         .and_then(|alias| state.balancer.replica_model_name(self.ticket, alias));
                     self.replica = Some(Arc::clone(&replica));
@@ -239,6 +238,7 @@ impl ActiveRequest {
             {
                 let mut state = lock(&self.service.state);
                 let now = micros(Instant::now());
+                // All queued requests run this loop, and together tick at most twice per interval.
                 if now >= state.ticked_at + TICK_INTERVAL.as_micros() as Micros / 2 {
                     state.ticked_at = now;
                     state.balancer.tick(now);
@@ -278,11 +278,10 @@ impl ActiveRequest {
         true
     }
 
-    /// Routes later requests that mention one of `ids` to this request's replica.
-    pub(crate) fn pin_ids<'i>(&self, ids: impl Iterator<Item = &'i [u8]>) {
-        for id in ids.map(crate::affinity::hash) {
-            lock(&self.service.state).balancer.pin_id(self.ticket, id);
-        }
+    /// Routes later requests that mention `id` to this request's replica.
+    pub(crate) fn pin_id(&self, id: &[u8]) {
+        let hash = affinity::hash(id);
+        lock(&self.service.state).balancer.pin_id(self.ticket, hash);
     }
 
     pub(crate) fn record_first_byte(&self) {
@@ -305,7 +304,8 @@ impl ActiveRequest {
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
         let now = Instant::now();
-        if let Some((replica, connection)) = self.replica.as_ref().zip(self.connection.take())
+        if let Some(connection) = self.connection.take()
+            && let Some(replica) = &self.replica
             && self.is_complete
         {
             replica.release(connection, now);
@@ -324,9 +324,10 @@ impl Drop for ActiveRequest {
                 output,
             };
             let name = self.key.as_ref().map_or("", |key| &key.name);
-            match state.usage.get_mut(name) {
-                Some(sum) => sum.add(&tokens),
-                None => drop(state.usage.insert(name.to_owned(), tokens)),
+            if let Some(sum) = state.usage.get_mut(name) {
+                sum.add(&tokens);
+            } else {
+                state.usage.insert(name.to_owned(), tokens);
             }
         }
     }

@@ -21,7 +21,7 @@ const MAX_LISTED_NAMES: usize = 10;
 pub fn hash_key(key: &str) -> String {
     let digits = Sha256::digest(key)
         .into_iter()
-        .flat_map(|byte| [byte >> 4, byte & 15]);
+        .flat_map(|byte| [byte >> 4, byte & 0xf]);
     digits
         .filter_map(|digit| char::from_digit(digit.into(), 16))
         .collect()
@@ -66,6 +66,8 @@ impl RoutingTable {
                 .or_default()
                 .insert(name.name, service);
         }
+
+        // Each request in flight holds a reference to its service.
         self.removed
             .retain(|service| Arc::strong_count(service) > 1 || service.has_usage());
         for service in previous.into_values().flat_map(BTreeMap::into_values) {
@@ -88,8 +90,9 @@ impl RoutingTable {
     }
 
     pub(crate) fn report(&self, report: &mut GatewayReport) {
-        self.all_services()
-            .for_each(|service| service.report(report));
+        for service in self.all_services() {
+            service.report(report);
+        }
     }
 
     pub(crate) fn take_usage(&self) -> Vec<KeyUsage> {
@@ -100,10 +103,9 @@ impl RoutingTable {
 
     /// Returns the arrival time of the oldest unfinished request.
     pub(crate) fn oldest_request(&self) -> Option<berth_routing::Micros> {
-        let oldest = self
-            .all_services()
-            .filter_map(|service| lock(&service.state).balancer.oldest_arrival());
-        oldest.min()
+        self.all_services()
+            .filter_map(|service| lock(&service.state).balancer.oldest_arrival())
+            .min()
     }
 
     pub(crate) fn key(&self, secret: &str) -> Option<Arc<AccessKey>> {
@@ -114,11 +116,10 @@ impl RoutingTable {
         &'t self,
         caller: &'t CallerKey,
     ) -> impl Iterator<Item = &'t Arc<RoutedService>> {
-        let users = self
-            .services
+        let CallerKey(key) = caller;
+        self.services
             .iter()
-            .filter(|(user, _)| caller.0.as_ref().is_none_or(|key| key.user == **user));
-        users
+            .filter(move |(user, _)| key.as_ref().is_none_or(|key| key.user == **user))
             .flat_map(|(_, services)| services.values())
             .filter(|service| caller.may_call(service))
     }
@@ -138,18 +139,14 @@ impl RoutingTable {
         user: &str,
         name: &str,
     ) -> Result<Arc<RoutedService>, GatewayError> {
-        let found = self
-            .services
-            .get(user)
-            .and_then(|services| services.get(name));
-        let found = found.filter(|service| caller.may_call(service)).cloned();
-        found.ok_or_else(|| {
-            self.not_found(
-                caller,
-                "service_not_found",
-                &format!("no service {user}/{name}"),
-            )
-        })
+        if let Some(services) = self.services.get(user)
+            && let Some(service) = services.get(name)
+            && caller.may_call(service)
+        {
+            return Ok(Arc::clone(service));
+        }
+        let problem = format!("no service {user}/{name}");
+        Err(self.not_found(caller, "service_not_found", &problem))
     }
 
     /// Finds the service that issued one of `ids`.
@@ -198,10 +195,6 @@ impl RoutingTable {
 }
 
 fn join_names<'t>(services: impl Iterator<Item = &'t Arc<RoutedService>>) -> String {
-    Vec::from_iter(
-        services
-            .take(MAX_LISTED_NAMES)
-            .map(|service| service.name.to_string()),
-    )
-    .join(", ")
+    let names = services.map(|service| service.name.to_string());
+    names.take(MAX_LISTED_NAMES).collect::<Vec<_>>().join(", ")
 }

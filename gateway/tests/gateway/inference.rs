@@ -36,7 +36,7 @@ async fn model_name_is_rewritten_per_replica_in_body_and_query() {
     mixed.models.push("org/next".into());
     mixed.endpoints[0].models = vec!["org/chat-7b".into()];
     mixed.endpoints[1].models = vec!["org/next".into()];
-    let gateway = TestGateway::start(false, vec![mixed]).await;
+    let gateway = TestGateway::start(vec![mixed]).await;
     let body = r#"{"model":"chat"}"#;
     for (line, body) in [
         ("POST /v1/completions", body),
@@ -46,12 +46,8 @@ async fn model_name_is_rewritten_per_replica_in_body_and_query() {
     ] {
         for _ in 0..2 {
             let client = gateway.request(line, "", body).await;
-            let (index, request) = answer_at_either(
-                [&old, &new],
-                if body.is_empty() { "\r\n\r\n" } else { "}" },
-                OK,
-            )
-            .await;
+            let until = if body.is_empty() { "\r\n\r\n" } else { "}" };
+            let (index, request) = answer_at_either([&old, &new], until, OK).await;
             let name = ["org/chat-7b", "org/next"][index];
             let expected = match body {
                 "" => format!("?a=b&model={} ", name.replace('/', "%2F")),
@@ -61,32 +57,18 @@ async fn model_name_is_rewritten_per_replica_in_body_and_query() {
             assert!(client.read_rest().await.ends_with("ok"));
         }
     }
-    let unknown = gateway
-        .request("POST /elsewhere", "", "{}")
-        .await
-        .read_rest()
-        .await;
+    let unknown = gateway.fetch("POST /elsewhere", "", "{}").await;
     assert!(unknown.starts_with("HTTP/1.1 404"), "{unknown}");
 }
 
 #[tokio::test]
 async fn model_list_includes_replica_metadata() {
-    let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let (gateway, replica) = TestGateway::with_replica().await;
     let client = gateway.request("GET /v1/models", "", "").await;
-    let cards = json_response(
-        200,
-        r#"{"data":[{"id":"org/chat-7b","max_model_len":4096}]}"#,
-    );
-    accept_request(&replica).await.0.send(&cards).await;
-    assert_eq!(
-        client
-            .read_rest()
-            .await
-            .matches(r#""max_model_len":4096"#)
-            .count(),
-        2
-    );
+    let cards = r#"{"data":[{"id":"org/chat-7b","max_model_len":4096}]}"#;
+    answer(&replica, &json_response(200, cards)).await;
+    let list = client.read_rest().await;
+    assert_eq!(list.matches(r#""max_model_len":4096"#).count(), 2);
 }
 
 #[tokio::test]
@@ -97,37 +79,35 @@ async fn follow_up_reaches_replica_with_its_state_through_any_gateway() {
         route("ada/chat", &[address_a, address_b]),
         route("ada/code", &[]),
     ];
-    let gateway = TestGateway::start(false, routes.clone()).await;
+    let gateway = TestGateway::start(routes.clone()).await;
     let replicas = [&first, &second];
     let client = gateway
         .request("POST /v1/responses", "", r#"{"model":"chat"}"#)
         .await;
-    let (home, _) = answer_at_either(
-        replicas,
-        "}",
-        &json_response(200, r#"{"id":"resp_12345678"}"#),
-    )
-    .await;
+    let created = json_response(200, r#"{"id":"resp_12345678"}"#);
+    let (home, _) = answer_at_either(replicas, "}", &created).await;
     client.read_rest().await;
+
     let follow_up = r#"{"model":"chat","previous_response_id":"resp_12345678"}"#;
     for (line, body, until) in [
         ("POST /v1/responses", follow_up, "}"),
         ("GET /v1/responses/resp_12345678", "", "\r\n\r\n"),
     ] {
         let client = gateway.request(line, "", body).await;
-        assert_eq!(answer_at_either(replicas, until, OK).await.0, home);
+        let (index, _) = answer_at_either(replicas, until, OK).await;
+        assert_eq!(index, home);
         client.read_rest().await;
     }
-    let other_gateway = TestGateway::start(false, routes).await;
+
+    // A gateway that has not seen the id tries the next replica after a 404.
+    let other_gateway = TestGateway::start(routes).await;
     let client = other_gateway
         .request("POST /v1/responses", "", follow_up)
         .await;
-    let first_try = answer_at_either(replicas, "}", &json_response(404, "{}")).await;
-    let second_try = answer_at_either(replicas, "}", OK).await;
-    assert!(
-        first_try.0 != second_try.0 && first_try.1 == second_try.1,
-        "{first_try:?} {second_try:?}"
-    );
+    let (first_index, request) = answer_at_either(replicas, "}", &json_response(404, "{}")).await;
+    let (second_index, repeated) = answer_at_either(replicas, "}", OK).await;
+    assert_ne!(first_index, second_index);
+    assert_eq!(request, repeated);
     assert!(client.read_rest().await.ends_with("ok"));
 }
 
@@ -135,7 +115,7 @@ async fn follow_up_reaches_replica_with_its_state_through_any_gateway() {
 async fn browser_gets_affinity_cookie_and_api_client_does_not() {
     let (first, address_a) = listen().await;
     let (second, address_b) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address_a, address_b])]).await;
+    let gateway = TestGateway::start(vec![route("ada/chat", &[address_a, address_b])]).await;
     let visit = async |headers: &str| {
         let client = gateway.request(CHAT, headers, "").await;
         let (index, _) = answer_at_either([&first, &second], "\r\n\r\n", OK).await;
@@ -145,36 +125,27 @@ async fn browser_gets_affinity_cookie_and_api_client_does_not() {
             .and_then(|(_, rest)| rest.split_once(';'));
         (index, cookie.map(|(cookie, _)| cookie.to_owned()))
     };
-    assert_eq!(visit("accept: application/json\r\n").await.1, None);
+    let (_, cookie) = visit("accept: application/json\r\n").await;
+    assert_eq!(cookie, None);
     let (home, cookie) = visit("accept: text/html,*/*\r\n").await;
+    let header = format!("cookie: a=1; {}\r\n", cookie.unwrap());
     for _ in 0..3 {
-        assert_eq!(
-            visit(&format!("cookie: a=1; {}\r\n", cookie.as_ref().unwrap())).await,
-            (home, None)
-        );
+        assert_eq!(visit(&header).await, (home, None));
     }
 }
 
 #[tokio::test]
 async fn stream_is_judged_by_first_token_and_embedded_error() {
     let (replica, address) = listen().await;
-    let gateway = TestGateway::start(
-        false,
-        vec![ServiceRoute {
-            within_ms: 50,
-            ..route("ada/chat", &[address])
-        }],
-    )
-    .await;
+    let mut chat = route("ada/chat", &[address]);
+    chat.within_ms = 50;
+    let gateway = TestGateway::start(vec![chat]).await;
     let mut client = gateway
         .request("POST /v1/responses", "", r#"{"stream":true}"#)
         .await;
     let (mut server, _) = accept_request(&replica).await;
-    server
-        .send(&format!(
-            "{SSE_HEAD}data: {{\"type\":\"response.created\"}}\n\n"
-        ))
-        .await;
+    let created = format!("{SSE_HEAD}data: {{\"type\":\"response.created\"}}\n\n");
+    server.send(&created).await;
     client.read_until("created").await;
     gateway
         .wait_for_report(|report| report.counts.iter().any(|counts| counts.missed == 1))

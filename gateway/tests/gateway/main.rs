@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_api::GatewayReport;
 use berth_gateway::{Gateway, GatewayConfig, hash_key};
-use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
+use berth_types::gateway::{ReplicaEndpoint, RequestCounts, ServiceRoute};
 use berth_types::{AccessKey, Epoch, GatewayRoutes, JobId, ServiceName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -56,6 +57,15 @@ async fn accept_request(replica: &TcpListener) -> (RawPeer, String) {
     (peer, head)
 }
 
+async fn answer(replica: &TcpListener, response: &str) {
+    let (mut server, _) = accept_request(replica).await;
+    server.send(response).await;
+}
+
+fn status_code(response: &str) -> &str {
+    response.split(' ').nth(1).unwrap()
+}
+
 /// Like `accept_request`, but skips the gateway's own `/v1/models` requests.
 async fn accept_proxied_request(replica: &TcpListener) -> (RawPeer, String) {
     loop {
@@ -87,22 +97,45 @@ fn route(name: &str, replicas: &[SocketAddr]) -> ServiceRoute {
     }
 }
 
-struct TestGateway(Arc<Gateway>, SocketAddr);
+#[derive(Clone)]
+struct TestGateway {
+    inner: Arc<Gateway>,
+    address: SocketAddr,
+}
 
 impl TestGateway {
-    async fn start(keys: bool, routes: Vec<ServiceRoute>) -> Self {
-        let (listener, listen) = listen().await;
-        let gateway = Self(
-            Gateway::new(GatewayConfig {
-                listen,
-                tls: None,
-                require_keys: keys,
-            }),
-            listen,
-        );
+    /// Creates a gateway that does not serve yet.
+    fn new(address: SocketAddr, require_keys: bool, routes: Vec<ServiceRoute>) -> Self {
+        let inner = Gateway::new(GatewayConfig {
+            listen: address,
+            tls: None,
+            require_keys,
+        });
+        let gateway = Self { inner, address };
         gateway.set_routes(routes);
-        tokio::spawn(Arc::clone(&gateway.0).serve(listener.into(), std::future::pending()));
         gateway
+    }
+
+    fn spawn(self, listener: TcpListener) -> Self {
+        tokio::spawn(Arc::clone(&self.inner).serve(listener.into(), std::future::pending()));
+        self
+    }
+
+    async fn start(routes: Vec<ServiceRoute>) -> Self {
+        let (listener, address) = listen().await;
+        Self::new(address, false, routes).spawn(listener)
+    }
+
+    async fn start_with_keys(routes: Vec<ServiceRoute>) -> Self {
+        let (listener, address) = listen().await;
+        Self::new(address, true, routes).spawn(listener)
+    }
+
+    /// Starts a gateway for `ada/chat`, and also returns that service's only replica.
+    async fn with_replica() -> (Self, TcpListener) {
+        let (replica, address) = listen().await;
+        let gateway = Self::start(vec![route("ada/chat", &[address])]).await;
+        (gateway, replica)
     }
 
     fn set_routes(&self, routes: Vec<ServiceRoute>) {
@@ -123,14 +156,14 @@ impl TestGateway {
             expires_ms: Some(1),
             ..key.clone()
         };
-        self.0.set_routes(GatewayRoutes {
+        self.inner.set_routes(GatewayRoutes {
             routes,
             keys: vec![key, scoped, expired],
         });
     }
 
     async fn send_raw(&self, text: &str) -> RawPeer {
-        let mut peer = RawPeer(TcpStream::connect(self.1).await.unwrap());
+        let mut peer = RawPeer(TcpStream::connect(self.address).await.unwrap());
         peer.send(text).await;
         peer
     }
@@ -140,33 +173,46 @@ impl TestGateway {
         self.send_raw(&format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}")).await
     }
 
-    async fn wait_for_report(&self, condition: impl Fn(&berth_api::GatewayReport) -> bool) {
-        berth_testkit::wait::until_true("the report", || condition(&self.0.report())).await;
+    /// Sends a request and reads the whole response.
+    async fn fetch(&self, line: &str, headers: &str, body: &str) -> String {
+        self.request(line, headers, body).await.read_rest().await
+    }
+
+    /// Returns the client's and the server's end of a new WebSocket.
+    async fn open_websocket(&self, replica: &TcpListener) -> (RawPeer, RawPeer) {
+        let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
+        let request = format!("{CHAT} HTTP/1.1\r\nhost: localhost\r\n{upgrade}");
+        let mut client = self.send_raw(&request).await;
+        let (mut server, _) = accept_request(replica).await;
+        let response = format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}");
+        server.send(&response).await;
+        let head = client.read_until("\r\n\r\n").await;
+        assert!(head.starts_with("HTTP/1.1 101"), "{head}");
+        (client, server)
+    }
+
+    async fn wait_for_report(&self, condition: impl Fn(&GatewayReport) -> bool) {
+        berth_testkit::wait::until_true("the report", || condition(&self.inner.report())).await;
     }
 }
 
 #[tokio::test]
 async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
-    let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
-    let mut client = gateway
-        .request(
-            "GET /services/ada/chat/a%2Fb?c=d",
-            "x-forwarded-for: 10.0.0.1\r\n",
-            "",
-        )
-        .await;
+    let (gateway, replica) = TestGateway::with_replica().await;
+    let line = "GET /services/ada/chat/a%2Fb?c=d";
+    let forged = "x-forwarded-for: 10.0.0.1\r\n";
+    let mut client = gateway.request(line, forged, "").await;
     let (mut server, head) = accept_request(&replica).await;
-    assert!(
-        head.starts_with("GET /a%2Fb?c=d ") && head.contains("x-forwarded-for: 127.0.0.1\r\n"),
-        "{head}"
-    );
+    assert!(head.starts_with("GET /a%2Fb?c=d "), "{head}");
+    assert!(head.contains("x-forwarded-for: 127.0.0.1\r\n"), "{head}");
+
     gateway.set_routes(Vec::new());
     server
         .send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n")
         .await;
     assert!(client.read_until("first").await.starts_with("HTTP/1.1 200"));
-    assert_eq!(gateway.0.report().holds[0].open, 1);
+    assert_eq!(gateway.inner.report().holds[0].open, 1);
+
     drop(client);
     assert_eq!(server.read_rest().await, "");
     gateway
@@ -176,8 +222,7 @@ async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
 
 #[tokio::test]
 async fn client_disconnect_before_first_byte_reaches_replica() {
-    let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let (gateway, replica) = TestGateway::with_replica().await;
     let client = gateway.request("POST /v1/completions", "", "{}").await;
     let (server, _) = accept_request(&replica).await;
     drop(client);
@@ -191,22 +236,20 @@ async fn client_disconnect_before_first_byte_reaches_replica() {
 async fn replica_with_fewest_in_flight_requests_is_chosen() {
     let (busy, address_a) = listen().await;
     let (free, address_b) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address_a])]).await;
-    let _long = (
-        gateway.request(CHAT, "", "").await,
-        accept_request(&busy).await,
-    );
+    let gateway = TestGateway::start(vec![route("ada/chat", &[address_a])]).await;
+    let _waiting_client = gateway.request(CHAT, "", "").await;
+    let _unanswered = accept_request(&busy).await;
     gateway.set_routes(vec![route("ada/chat", &[address_a, address_b])]);
     for _ in 0..4 {
         let client = gateway.request(CHAT, "", "").await;
-        accept_request(&free).await.0.send(OK).await;
+        answer(&free, OK).await;
         assert!(client.read_rest().await.ends_with("ok"));
     }
 }
 
 #[tokio::test]
 async fn queued_requests_are_reported_and_time_out() {
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[])]).await;
+    let gateway = TestGateway::start(vec![route("ada/chat", &[])]).await;
     let stays = gateway.request(CHAT, "", "").await;
     let leaves = gateway.request(CHAT, "", "").await;
     gateway
@@ -218,20 +261,17 @@ async fn queued_requests_are_reported_and_time_out() {
         .await;
     let (replica, address) = listen().await;
     gateway.set_routes(vec![route("ada/chat", &[address])]);
-    accept_request(&replica).await.0.send(OK).await;
+    answer(&replica, OK).await;
     assert!(stays.read_rest().await.ends_with("ok"));
 
     gateway.set_routes(vec![ServiceRoute {
         hold_ms: 1,
         ..route("ada/chat", &[])
     }]);
-    let refused = gateway.request(CHAT, "", "").await.read_rest().await;
-    assert!(
-        refused.starts_with("HTTP/1.1 503")
-            && refused.contains("retry-after")
-            && refused.contains("berth why chat"),
-        "{refused}"
-    );
+    let refused = gateway.fetch(CHAT, "", "").await;
+    assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
+    assert!(refused.contains("retry-after"), "{refused}");
+    assert!(refused.contains("berth why chat"), "{refused}");
 }
 
 #[tokio::test]
@@ -239,11 +279,8 @@ async fn request_is_retried_only_if_it_cannot_have_started() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let (replica, address) = listen().await;
-    let gateway = TestGateway::start(
-        false,
-        vec![route("ada/chat", &[closed.local_addr().unwrap(), address])],
-    )
-    .await;
+    let chat = route("ada/chat", &[closed.local_addr().unwrap(), address]);
+    let gateway = TestGateway::start(vec![chat]).await;
     for _ in 0..3 {
         let client = gateway.request("POST /v1/completions", "", "{}").await;
         let (mut server, _) = accept_request(&replica).await;
@@ -258,8 +295,7 @@ async fn request_is_retried_only_if_it_cannot_have_started() {
 
 #[tokio::test]
 async fn truncated_response_does_not_look_complete() {
-    let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
+    let (gateway, replica) = TestGateway::with_replica().await;
     let mut client = gateway.request(CHAT, "", "").await;
     let (mut server, _) = accept_request(&replica).await;
     server
@@ -267,6 +303,7 @@ async fn truncated_response_does_not_look_complete() {
         .await;
     client.read_until("half").await;
     drop(server);
+    // A chunk of length 0 would mark the body as complete.
     assert!(!client.read_rest().await.contains('0'));
     gateway
         .wait_for_report(|report| report.counts.iter().any(|counts| counts.missed == 1))
@@ -277,60 +314,31 @@ async fn truncated_response_does_not_look_complete() {
 async fn model_selects_service_and_is_renamed_for_its_server() {
     let (_chat, address_a) = listen().await;
     let (code, address_b) = listen().await;
-    let gateway = TestGateway::start(
-        false,
-        vec![
-            route("ada/chat", &[address_a]),
-            route("bob/code", &[address_b]),
-        ],
-    )
+    let gateway = TestGateway::start(vec![
+        route("ada/chat", &[address_a]),
+        route("bob/code", &[address_b]),
+    ])
     .await;
     for model in ["code", "bob/code", "org/code-7b"] {
+        let body = format!(r#"{{"model":"{model}"}}"#);
         let _client = gateway
-            .request(
-                "POST /v1/chat/completions",
-                "",
-                &format!(r#"{{"model":"{model}"}}"#),
-            )
+            .request("POST /v1/chat/completions", "", &body)
             .await;
-        assert_eq!(
-            accept_request(&code).await.0.read_until("}").await,
-            r#"{"model":"org/code-7b"}"#
-        );
+        let (mut server, _) = accept_request(&code).await;
+        assert_eq!(server.read_until("}").await, r#"{"model":"org/code-7b"}"#);
     }
     let unknown = gateway
-        .request("POST /v1/embeddings", "", r#"{"model":"x"}"#)
-        .await
-        .read_rest()
+        .fetch("POST /v1/embeddings", "", r#"{"model":"x"}"#)
         .await;
-    assert!(
-        unknown.starts_with("HTTP/1.1 404") && unknown.contains("ada/chat, bob/code"),
-        "{unknown}"
-    );
-    let models = gateway
-        .request("GET /v1/models", "", "")
-        .await
-        .read_rest()
-        .await;
-    assert!(
-        ["\"chat\"", "\"org/code-7b\""]
-            .iter()
-            .all(|id| models.contains(id)),
-        "{models}"
-    );
-    assert!(
-        gateway
-            .request("GET /targets", "", "")
-            .await
-            .read_rest()
-            .await
-            .contains(&address_b.to_string())
-    );
-    let metrics = gateway
-        .request("GET /metrics", "", "")
-        .await
-        .read_rest()
-        .await;
+    assert!(unknown.starts_with("HTTP/1.1 404"), "{unknown}");
+    assert!(unknown.contains("ada/chat, bob/code"), "{unknown}");
+
+    let models = gateway.fetch("GET /v1/models", "", "").await;
+    assert!(models.contains("\"chat\""), "{models}");
+    assert!(models.contains("\"org/code-7b\""), "{models}");
+    let targets = gateway.fetch("GET /targets", "", "").await;
+    assert!(targets.contains(&address_b.to_string()), "{targets}");
+    let metrics = gateway.fetch("GET /metrics", "", "").await;
     assert!(
         metrics.contains(r#"berth_gateway_ready_replicas{user="bob",service="code"} 1"#),
         "{metrics}"
@@ -340,11 +348,8 @@ async fn model_selects_service_and_is_renamed_for_its_server() {
 #[tokio::test]
 async fn key_grants_only_owner_services_and_is_not_forwarded() {
     let (replica, address) = listen().await;
-    let gateway = TestGateway::start(
-        true,
-        vec![route("ada/chat", &[address]), route("bob/code", &[address])],
-    )
-    .await;
+    let routes = vec![route("ada/chat", &[address]), route("bob/code", &[address])];
+    let gateway = TestGateway::start_with_keys(routes).await;
     let key = "authorization: Bearer secret\r\n";
     for (line, headers, status) in [
         (CHAT, "", "401"),
@@ -357,25 +362,21 @@ async fn key_grants_only_owner_services_and_is_not_forwarded() {
         ("HEAD /v1/models", key, "200"),
         ("GET /v1/realtime?model=code", key, "404"),
     ] {
-        let response = gateway.request(line, headers, "").await.read_rest().await;
-        assert!(
-            response[9..].starts_with(status) && !response.contains("code-7b"),
-            "{line}: {response}"
-        );
+        let response = gateway.fetch(line, headers, "").await;
+        assert_eq!(status_code(&response), status, "{line}: {response}");
+        assert!(!response.contains("code-7b"), "{line}: {response}");
     }
     let twice = format!("{key}x-api-key: secret\r\n");
     let _client = gateway.request(CHAT, &twice, "").await;
-    assert!(!accept_proxied_request(&replica).await.1.contains("secret"));
+    let (_, head) = accept_proxied_request(&replica).await;
+    assert!(!head.contains("secret"), "{head}");
 }
 
 #[tokio::test]
 async fn restricted_key_is_limited_by_scope_and_expiry() {
     let (replica, address) = listen().await;
-    let gateway = TestGateway::start(
-        true,
-        vec![route("ada/chat", &[address]), route("ada/code", &[address])],
-    )
-    .await;
+    let routes = vec![route("ada/chat", &[address]), route("ada/code", &[address])];
+    let gateway = TestGateway::start_with_keys(routes).await;
     for (line, key, status) in [
         ("GET /services/ada/code/x", "scoped", "404"),
         ("GET /v1/realtime?model=org%2Fcode-7b", "scoped", "404"),
@@ -383,46 +384,35 @@ async fn restricted_key_is_limited_by_scope_and_expiry() {
         ("GET /metrics", "scoped", "403"),
         (CHAT, "expired", "401"),
     ] {
-        let response = gateway
-            .request(line, &format!("berth-key: {key}\r\n"), "")
-            .await
-            .read_rest()
-            .await;
-        assert!(
-            response[9..].starts_with(status)
-                && !response.contains("available: ada/chat, ada/code"),
-            "{line}: {response}"
-        );
+        let header = format!("berth-key: {key}\r\n");
+        let response = gateway.fetch(line, &header, "").await;
+        assert_eq!(status_code(&response), status, "{line}: {response}");
+        let lists_both = response.contains("available: ada/chat, ada/code");
+        assert!(!lists_both, "{line}: {response}");
     }
-    let _client = gateway
-        .request(
-            CHAT,
-            "berth-key: scoped\r\nauthorization: Bearer its-own\r\n",
-            "",
-        )
-        .await;
-    let head = accept_request(&replica).await.1;
-    assert!(
-        head.contains("its-own") && !head.contains("scoped"),
-        "{head}"
-    );
+    let headers = "berth-key: scoped\r\nauthorization: Bearer its-own\r\n";
+    let _client = gateway.request(CHAT, headers, "").await;
+    let (_, head) = accept_request(&replica).await;
+    assert!(head.contains("its-own"), "{head}");
+    assert!(!head.contains("scoped"), "{head}");
 }
 
 #[tokio::test]
 async fn new_service_is_found_after_next_route_update() {
     let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, Vec::new()).await;
-    let mut client = gateway.request("GET /services/ada/chat/x", "", "").await;
-    let early = timeout(Duration::from_millis(50), client.0.read_u8()).await;
-    assert!(early.is_err(), "it is refused by the old routes");
-    gateway.0.report();
+    let gateway = TestGateway::start(Vec::new()).await;
+    let RawPeer(mut client) = gateway.request(CHAT, "", "").await;
+    let early = timeout(Duration::from_millis(50), client.read_u8()).await;
+    assert!(early.is_err(), "the request should wait for newer routes");
+    gateway.inner.report();
     gateway.set_routes(vec![route("ada/chat", &[address])]);
-    assert!(accept_request(&replica).await.1.starts_with("GET /x "));
+    let (_, head) = accept_request(&replica).await;
+    assert!(head.starts_with("GET /x "), "{head}");
 }
 
 #[tokio::test]
 async fn oversized_and_foreign_origin_requests_are_rejected() {
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[])]).await;
+    let gateway = TestGateway::start(vec![route("ada/chat", &[])]).await;
     let long = format!("x: {}\r\n", "y".repeat(70_000));
     for (headers, status) in [
         ("host: localhost\r\ncontent-length: 200000000\r\n", "413"),
@@ -430,41 +420,19 @@ async fn oversized_and_foreign_origin_requests_are_rejected() {
         ("host: example.org\r\n", "403"),
         ("host: localhost\r\norigin: https://example.org\r\n", "403"),
     ] {
-        let response = gateway
-            .send_raw(&format!("POST /v1/completions HTTP/1.1\r\n{headers}\r\n"))
-            .await
-            .read_until("\r\n")
-            .await;
+        let request = format!("POST /v1/completions HTTP/1.1\r\n{headers}\r\n");
+        let response = gateway.send_raw(&request).await.read_until("\r\n").await;
         assert!(response.contains(status), "{status}: {response}");
     }
 }
 
 #[tokio::test]
 async fn websocket_counts_as_in_flight_until_closed() {
-    let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
-    let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
-    let mut client = gateway
-        .send_raw(&format!("{CHAT} HTTP/1.1\r\nhost: localhost\r\n{upgrade}"))
-        .await;
-    let (mut server, _) = accept_request(&replica).await;
-    server
-        .send(&format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}"))
-        .await;
-    assert!(
-        client
-            .read_until("\r\n\r\n")
-            .await
-            .starts_with("HTTP/1.1 101")
-    );
+    let (gateway, replica) = TestGateway::with_replica().await;
+    let (mut client, mut server) = gateway.open_websocket(&replica).await;
     client.send("ping").await;
-    assert_eq!(
-        (
-            server.read_until("ping").await.as_str(),
-            gateway.0.report().holds[0].open
-        ),
-        ("ping", 1)
-    );
+    assert_eq!(server.read_until("ping").await, "ping");
+    assert_eq!(gateway.inner.report().holds[0].open, 1);
     drop((client, server));
     gateway
         .wait_for_report(|report| report.holds[0].open == 0)
@@ -474,18 +442,16 @@ async fn websocket_counts_as_in_flight_until_closed() {
 #[tokio::test]
 async fn cross_origin_request_with_key_is_allowed_and_cookies_are_joined() {
     let (replica, address) = listen().await;
-    let gateway = TestGateway::start(true, vec![route("ada/chat", &[address])]).await;
+    let gateway = TestGateway::start_with_keys(vec![route("ada/chat", &[address])]).await;
     let origin = "origin: https://example.org\r\n";
     let allowed = "access-control-allow-origin: https://example.org";
     let preflight = format!("{origin}access-control-request-method: POST\r\n");
-    let first = gateway
-        .request("OPTIONS /v1/completions", &preflight, "")
+    let response = gateway
+        .fetch("OPTIONS /v1/completions", &preflight, "")
         .await;
-    let first = first.read_rest().await;
-    assert!(
-        first.contains(" 204 ") && first.contains(allowed),
-        "{first}"
-    );
+    assert_eq!(status_code(&response), "204", "{response}");
+    assert!(response.contains(allowed), "{response}");
+
     let headers = format!("{origin}berth-key: secret\r\ncookie: a=1\r\ncookie: b=2\r\n");
     let client = gateway.request(CHAT, &headers, "").await;
     let (mut server, head) = accept_request(&replica).await;
@@ -496,19 +462,14 @@ async fn cross_origin_request_with_key_is_allowed_and_cookies_are_joined() {
 
 #[tokio::test]
 async fn throttled_request_counts_as_late_at_its_concurrency() {
-    let (replica, address) = listen().await;
-    let gateway = TestGateway::start(false, vec![route("ada/chat", &[address])]).await;
-    let _first = (
-        gateway.request(CHAT, "", "").await,
-        accept_request(&replica).await,
-    );
+    let (gateway, replica) = TestGateway::with_replica().await;
+    let _first = gateway.request(CHAT, "", "").await;
+    let _unanswered = accept_request(&replica).await;
     let second = gateway.request(CHAT, "", "").await;
-    let full = OK.replace("200 OK", "429 Too Many Requests");
-    accept_request(&replica).await.0.send(&full).await;
+    answer(&replica, &OK.replace("200 OK", "429 Too Many Requests")).await;
     second.read_rest().await;
-    let is_late = |counts: &berth_api::gateway::RequestCounts| {
-        counts.answered.get(1).is_some_and(|level| level.late == 1)
-    };
+    let is_late =
+        |counts: &RequestCounts| counts.answered.get(1).is_some_and(|level| level.late == 1);
     gateway
         .wait_for_report(|report| report.counts.iter().any(is_late))
         .await;

@@ -6,90 +6,86 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-/// Starts a gateway with one route. Also returns its shutdown trigger and its task.
+struct RunningGateway {
+    gateway: TestGateway,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+#[derive(PartialEq)]
+enum Handover {
+    IfStopping,
+    Replace,
+}
+
+/// Starts a gateway that routes `ada/chat` to `replica`.
 async fn start(
     address: SocketAddr,
-    replace: bool,
+    handover: Handover,
     replica: SocketAddr,
-) -> std::io::Result<(TestGateway, oneshot::Sender<()>, JoinHandle<()>)> {
-    let listener = HandoverListener::open("listen", address, replace).await?;
-    let listen = listener.address()?;
-    let gateway = TestGateway(
-        Gateway::new(GatewayConfig {
-            listen,
-            tls: None,
-            require_keys: false,
-        }),
-        listen,
-    );
-    gateway.set_routes(vec![route("ada/chat", &[replica])]);
+) -> std::io::Result<RunningGateway> {
+    let listener = HandoverListener::open("listen", address, handover == Handover::Replace).await?;
+    let routes = vec![route("ada/chat", &[replica])];
+    let gateway = TestGateway::new(listener.address()?, false, routes);
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(Arc::clone(&gateway.0).serve(listener, async { drop(stopped.await) }));
-    Ok((gateway, stop, task))
+    let shutdown = async { drop(stopped.await) };
+    let task = tokio::spawn(Arc::clone(&gateway.inner).serve(listener, shutdown));
+    Ok(RunningGateway {
+        gateway,
+        stop,
+        task,
+    })
+}
+
+async fn start_first(replica: SocketAddr) -> RunningGateway {
+    let address = "127.0.0.1:0".parse().unwrap();
+    start(address, Handover::IfStopping, replica).await.unwrap()
 }
 
 #[tokio::test]
 async fn stopping_gateway_serves_until_handover_and_waits_for_websockets() {
     let (replica, address) = listen().await;
-    let (old, stop, task) = start("127.0.0.1:0".parse().unwrap(), false, address)
-        .await
-        .unwrap();
-    let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
-    let mut socket = old
-        .send_raw(&format!("{CHAT} HTTP/1.1\r\nhost: localhost\r\n{upgrade}"))
-        .await;
-    let (mut server, _) = accept_request(&replica).await;
-    server
-        .send(&format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}"))
-        .await;
-    socket.read_until("\r\n\r\n").await;
-    let health =
-        async || old.request("GET /health", "", "").await.read_rest().await[9..12].to_owned();
-    assert!(
-        start(old.1, false, address).await.is_err(),
-        "a second one is a mistake"
-    );
+    let old = start_first(address).await;
+    let gateway = old.gateway;
+    let (mut socket, mut server) = gateway.open_websocket(&replica).await;
+    let health = async || status_code(&gateway.fetch("GET /health", "", "").await).to_owned();
+    let too_early = start(gateway.address, Handover::IfStopping, address).await;
+    assert!(too_early.is_err(), "a running gateway keeps its socket");
 
-    stop.send(()).unwrap();
+    old.stop.send(()).unwrap();
     while health().await != "503" {}
-    let client = old.request(CHAT, "", "").await;
-    accept_request(&replica).await.0.send(OK).await;
+    let client = gateway.request(CHAT, "", "").await;
+    answer(&replica, OK).await;
     assert!(client.read_rest().await.ends_with("ok"));
 
-    let _successor = start(old.1, false, address).await.unwrap();
+    let _successor = start(gateway.address, Handover::IfStopping, address)
+        .await
+        .unwrap();
     while health().await != "200" {}
     socket.send("ping").await;
-    assert_eq!(
-        (server.read_until("ping").await.as_str(), task.is_finished()),
-        ("ping", false)
-    );
+    assert_eq!(server.read_until("ping").await, "ping");
+    assert!(!old.task.is_finished());
     drop((socket, server));
-    timeout(TIMEOUT, task).await.unwrap().unwrap();
+    timeout(TIMEOUT, old.task).await.unwrap().unwrap();
     assert_eq!(health().await, "200");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handover_refuses_and_drops_no_connection() {
     let (_replica, address) = listen().await;
-    let mut running = start("127.0.0.1:0".parse().unwrap(), false, address)
-        .await
-        .unwrap();
-    let gateway = TestGateway(Arc::clone(&running.0.0), running.0.1);
+    let mut running = start_first(address).await;
+    let gateway = running.gateway.clone();
     let (stop_client, mut stop_signal) = oneshot::channel();
     let client = tokio::spawn(async move {
         while stop_signal.try_recv().is_err() {
-            let response = gateway
-                .request("GET /targets", "", "")
-                .await
-                .read_rest()
-                .await;
+            let response = gateway.fetch("GET /targets", "", "").await;
             assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         }
     });
     for _ in 0..10 {
-        let successor = start(running.0.1, true, address).await.unwrap();
-        let (_, _stop, task) = std::mem::replace(&mut running, successor);
-        timeout(TIMEOUT, task).await.unwrap().unwrap();
+        let successor = start(running.gateway.address, Handover::Replace, address).await;
+        let old = std::mem::replace(&mut running, successor.unwrap());
+        timeout(TIMEOUT, old.task).await.unwrap().unwrap();
     }
     stop_client.send(()).unwrap();
     client.await.unwrap();

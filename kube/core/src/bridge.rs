@@ -21,6 +21,7 @@ use crate::kubelets::KubeletTracker;
 use crate::pod_request::PodSelector;
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::{UNREADABLE, WorkloadOwner};
+use crate::read::pod::{MAX_REASON_BYTES, Pod};
 use crate::read::workload::{GangId, GangKey, gang_key_text};
 use crate::read::{NamespacedName, ObjectKind};
 use crate::reserved::PodFootprints;
@@ -35,6 +36,9 @@ const SELECTOR_TTL_MS: u64 = 600_000;
 const WATCH_TIMEOUT_MS: u64 = 10_000;
 /// The base delay before retrying after a refusal.
 const BACKOFF_MS: u64 = 5_000;
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+/// How often a failed fetch of an owner is repeated.
+const MAX_FETCH_RETRIES: u32 = 2;
 /// This many consecutive API server errors count as a refusal, since a webhook may be down permanently.
 const MAX_FAILURES: u32 = 15;
 /// Keeps a report well below the size of a log entry.
@@ -59,7 +63,8 @@ pub struct BridgeSettings {
     pub queue_labels: Vec<String>,
     /// A gang is evicted if a bound pod runs no container for this long. 0 disables the timeout.
     pub start_timeout_ms: u64,
-    /// Whether MIG instances and time-sliced replicas count as GPUs. By default, only on clusters that began with 0.5.0 or later.
+    /// Whether MIG instances and time-sliced replicas count as GPUs. By default, only on clusters that began with
+    /// 0.5.0 or later.
     pub charge_gpu_slices: Option<bool>,
     /// Whether a PodGroup waits for its `minResources`. Defaults like `charge_gpu_slices`.
     pub reserve_min_resources: Option<bool>,
@@ -135,7 +140,7 @@ pub(crate) struct PodErrors {
     /// sent with unsorted keys.
     pub(crate) lacks_finalizer: bool,
     /// The time until which the pod is not placed, and why.
-    pub(crate) backoff: Option<(u64, PendingReason)>,
+    backoff: Option<(u64, PendingReason)>,
 }
 
 /// The bridge's decision logic. Its state only saves work or tracks deadlines.
@@ -193,6 +198,7 @@ pub struct Bridge {
     pub(crate) last_serial: BTreeMap<u64, (String, u64)>,
     /// Placed jobs that wait for volumes.
     pub(crate) awaiting_volumes: BTreeSet<JobId>,
+    /// Keyed by the object, and by whether the write is informational.
     in_flight: BTreeMap<(ObjectKind, NamespacedName, bool), InFlightWrite>,
     pub(crate) pod_errors: BTreeMap<String, PodErrors>,
     pub(crate) explanations: PodExplanations,
@@ -265,55 +271,59 @@ impl Bridge {
         if self.explanations.are_due {
             self.sweep();
         }
-        let cache = &mut self.cache;
-        for uid in take(&mut cache.dirty.pods) {
-            let member = cache.pods.get(&uid).and_then(|pod| pod.member.as_ref());
-            cache
-                .dirty
-                .gangs
-                .extend(member.map(|member| member.gang.clone()));
-            cache
-                .dirty
-                .jobs
-                .extend(self.ranks.get(&uid).map(|entry| entry.0));
-            cache
-                .dirty
-                .claims
-                .extend(cache.claims_by_holder.lookup(&uid).cloned());
-        }
-        if take(&mut cache.dirty.all_jobs) {
-            cache.dirty.jobs.extend(self.jobs.keys());
-        }
-        if take(&mut cache.dirty.volumes) {
-            cache.dirty.jobs.append(&mut self.awaiting_volumes);
-        }
+        self.propagate_changes();
         self.update_replicated_nodes();
         self.update_sliced_nodes();
         self.update_topologies();
         self.record_footprints();
+
         for id in take(&mut self.cache.dirty.jobs) {
             self.evict_borrowers(id);
             self.reconcile_job(id);
             self.refresh_steering(id);
         }
-        take(&mut self.cache.dirty.gangs)
-            .iter()
-            .for_each(|id| self.reconcile_gang(id));
-        take(&mut self.cache.dirty.claims)
-            .iter()
-            .for_each(|name| self.reconcile_claim(name));
+        for id in take(&mut self.cache.dirty.gangs) {
+            self.reconcile_gang(&id);
+        }
+        for name in take(&mut self.cache.dirty.claims) {
+            self.reconcile_claim(&name);
+        }
         if take(&mut self.cache.dirty.all_nodes) {
             self.cache.dirty.nodes.extend(self.agents.keys().cloned());
         }
-        take(&mut self.cache.dirty.nodes)
-            .iter()
-            .for_each(|name| self.reconcile_node(name));
+        for name in take(&mut self.cache.dirty.nodes) {
+            self.reconcile_node(&name);
+        }
         self.write_explanations();
+
         self.submissions.sort_by_key(|(created_ms, _)| *created_ms);
         BridgeActions {
             reports: split_report(take(&mut self.report)),
             writes: take(&mut self.writes),
             submissions: self.submissions.drain(..).map(|(_, spec)| spec).collect(),
+        }
+    }
+
+    /// Marks the gangs, jobs and claims that the changed objects affect.
+    fn propagate_changes(&mut self) {
+        let dirty = &mut self.cache.dirty;
+        for uid in take(&mut dirty.pods) {
+            if let Some(pod) = self.cache.pods.get(&uid)
+                && let Some(member) = &pod.member
+            {
+                dirty.gangs.insert(member.gang.clone());
+            }
+            if let Some((job, _)) = self.ranks.get(&uid) {
+                dirty.jobs.insert(*job);
+            }
+            let held = self.cache.claims_by_holder.lookup(&uid);
+            dirty.claims.extend(held.cloned());
+        }
+        if take(&mut dirty.all_jobs) {
+            dirty.jobs.extend(self.jobs.keys());
+        }
+        if take(&mut dirty.volumes) {
+            dirty.jobs.append(&mut self.awaiting_volumes);
         }
     }
 
@@ -330,10 +340,8 @@ impl Bridge {
     /// Records the result of a write.
     pub fn on_outcome(&mut self, write: ApiCall, outcome: CallOutcome) {
         let key = (write.kind, write.name, write.is_informational);
-        if let Some(sent) = self
-            .in_flight
-            .get_mut(&key)
-            .filter(|sent| sent.version == write.resource_version)
+        if let Some(sent) = self.in_flight.get_mut(&key)
+            && sent.version == write.resource_version
         {
             let awaits_watch = !write.kind.is_fetched()
                 && matches!(
@@ -346,19 +354,20 @@ impl Bridge {
                 self.next_sweep_ms
             };
         }
+        if write.is_informational {
+            return;
+        }
+        if write.kind.is_fetched() {
+            return self.on_owner_fetched(write.kind, write.pod_uid, outcome);
+        }
+
         let reason = match outcome {
-            _ if write.is_informational => return,
-            _ if write.kind.is_fetched() => {
-                return self.on_owner_fetched(write.kind, write.pod_uid, outcome);
-            }
             CallOutcome::Missing if write.verb == ApiVerb::Get => {
                 return self.cache.mark_deleted(write.pod_uid);
             }
             CallOutcome::Done if write.verb == ApiVerb::TryBind => {
-                if self
-                    .in_flight
-                    .get(&key)
-                    .is_some_and(|sent| sent.verb == ApiVerb::TryBind)
+                if let Some(sent) = self.in_flight.get(&key)
+                    && sent.verb == ApiVerb::TryBind
                 {
                     self.in_flight.remove(&key);
                 }
@@ -367,12 +376,10 @@ impl Bridge {
                 return;
             }
             CallOutcome::Refused(_)
-                if (write.verb, write.kind) == (ApiVerb::Patch, ObjectKind::Claim) =>
+                if write.verb == ApiVerb::Patch && write.kind == ObjectKind::Claim =>
             {
-                self.pod_errors
-                    .entry(write.pod_uid)
-                    .or_default()
-                    .lacks_finalizer = true;
+                let errors = self.pod_errors.entry(write.pod_uid).or_default();
+                errors.lacks_finalizer = true;
                 return;
             }
             CallOutcome::Refused(reason) => reason,
@@ -386,10 +393,8 @@ impl Bridge {
             }
             _ => return,
         };
-        self.back_off(
-            &write.pod_uid,
-            PendingReason::waiting(format!("the API server refuses: {reason}")),
-        );
+        let reason = PendingReason::waiting(format!("the API server refuses: {reason}"));
+        self.back_off(&write.pod_uid, reason);
     }
 
     /// Records the ConfigMap that declares a gang. If it cannot be fetched, the driver starts alone.
@@ -400,19 +405,20 @@ impl Bridge {
         let failures = &mut self.pod_errors.entry(uid).or_default().failures;
         let config_map = match outcome {
             CallOutcome::Found(config_map) => config_map,
-            CallOutcome::Failed(_) if *failures < 2 => return *failures += 1,
+            CallOutcome::Failed(_) if *failures < MAX_FETCH_RETRIES => {
+                *failures += 1;
+                return;
+            }
             CallOutcome::Failed(_) | CallOutcome::Refused(_) => Value::Null,
             _ => return,
         };
-        let owner = kind
-            .adapter()
-            .read(&config_map, &self.settings)
-            .unwrap_or_else(|_| {
-                Some(WorkloadOwner {
-                    unsupported: Some(UNREADABLE),
-                    ..WorkloadOwner::default()
-                })
-            });
+        let owner = match kind.adapter().read(&config_map, &self.settings) {
+            Ok(owner) => owner,
+            Err(_) => Some(WorkloadOwner {
+                unsupported: Some(UNREADABLE),
+                ..WorkloadOwner::default()
+            }),
+        };
         let key = (kind, (driver.namespace.clone(), driver.name.clone()));
         self.cache.set_workload(key, owner);
     }
@@ -421,7 +427,21 @@ impl Bridge {
     pub(crate) fn back_off(&mut self, uid: &str, reason: PendingReason) {
         let errors = self.pod_errors.entry(uid.into()).or_default();
         errors.refusals += 1;
-        errors.backoff = Some((self.now_ms + (BACKOFF_MS << errors.refusals.min(6)), reason));
+        let delay_ms = BACKOFF_MS << errors.refusals.min(MAX_BACKOFF_DOUBLINGS);
+        errors.backoff = Some((self.now_ms + delay_ms, reason));
+    }
+
+    /// The reason for a pod's backoff, while that lasts.
+    pub(crate) fn active_backoff(&self, pod: &Pod) -> Option<&PendingReason> {
+        let (until_ms, reason) = self.pod_errors.get(&pod.uid)?.backoff.as_ref()?;
+        (self.now_ms < *until_ms).then_some(reason)
+    }
+
+    /// True if the gang of these pods was found to exceed the cluster or a limit.
+    pub(crate) fn is_too_large(&self, pods: &[Arc<Pod>]) -> bool {
+        pods.iter()
+            .filter_map(|pod| self.pod_errors.get(&pod.uid))
+            .any(|errors| errors.is_too_large)
     }
 
     fn apply_work(&mut self, mut work: PodSync) {
@@ -434,52 +454,50 @@ impl Bridge {
         self.cache.dirty.all_nodes |= self.cluster_version != work.cluster_version;
         self.cluster_version = work.cluster_version;
         self.initial_version = work.initial_version;
+
         work.jobs.retain(|job| job.cluster == self.settings.cluster);
-        let mut jobs: BTreeMap<_, _> = work.jobs.into_iter().map(|job| (job.id, job)).collect();
+        let jobs: BTreeMap<_, _> = work.jobs.into_iter().map(|job| (job.id, job)).collect();
         if work.is_whole {
             work.ended
                 .extend(self.jobs.keys().filter(|id| !jobs.contains_key(id)));
             self.agents.clear();
         }
-        work.ended.into_iter().for_each(|id| self.set_job(id, None));
-        while let Some((id, job)) = jobs.pop_first() {
+        for id in work.ended {
+            self.set_job(id, None);
+        }
+        for (id, job) in jobs {
             self.set_job(id, Some(job));
         }
         for node in work.nodes {
             self.cache.dirty.nodes.insert(node.name.clone());
             self.agents.insert(node.name.clone(), node);
         }
-        let reasons = work
-            .reasons
-            .into_iter()
-            .filter(|entry| self.jobs.contains_key(&entry.0));
-        self.explanations
-            .reasons
-            .extend(reasons.map(|(job, code, text)| (job, (code, text))));
+        for (id, code, text) in work.reasons {
+            if self.jobs.contains_key(&id) {
+                self.explanations.reasons.insert(id, (code, text));
+            }
+        }
     }
 
     fn set_job(&mut self, id: JobId, mut job: Option<PodJob>) {
-        insert_or_remove(
-            &mut self.subgroups,
-            id,
-            job.as_mut().and_then(crate::subgroups::merge),
-        );
+        let submitted_selectors = job.as_mut().and_then(crate::subgroups::merge);
+        insert_or_remove(&mut self.subgroups, id, submitted_selectors);
         self.explanations.reasons.remove(&id);
         self.incomplete_since_ms.remove(&id);
         self.awaiting_volumes.remove(&id);
+
         let previous = self.jobs.remove(&id).unwrap_or_default();
         for (rank, task) in previous.tasks.iter().enumerate() {
             let uid = &task.pod.uid;
             let current = job.as_ref().and_then(|job| job.tasks.get(rank));
-            if current.is_none_or(|current| {
-                current.node != task.node || current.pod.uid != *uid || current.has_ended
-            }) {
-                self.assumed.set(&task.node, uid, false);
-                self.placed.set(&task.node, uid, false);
+            let keeps_placement = current.is_some_and(|current| {
+                current.node == task.node && current.pod.uid == *uid && !current.has_ended
+            });
+            if !keeps_placement {
+                self.assumed.remove(&task.node, uid);
+                self.placed.remove(&task.node, uid);
                 self.dry_run_passed.remove(uid);
-                self.chosen_devices
-                    .get_mut(&task.node)
-                    .and_then(|pods| pods.remove(uid));
+                self.forget_chosen_devices(task);
                 self.kept_since_ms.remove(uid);
                 self.cache.dirty.nodes.insert(task.node.clone());
             }
@@ -488,28 +506,20 @@ impl Bridge {
             }
             self.cache.dirty.pods.insert(uid.clone());
         }
-        self.workloads.set(
-            &(
-                previous.namespace.clone(),
-                gang_key_text(&previous.workload).into(),
-            ),
-            &id,
-            false,
-        );
+        self.workloads.remove(&workload_name(&previous), &id);
         let is_pending = |job: &PodJob| job.tasks.iter().all(|task| task.node.is_empty());
         if is_pending(&previous) && !job.as_ref().is_some_and(is_pending) {
             self.end_steering(job.as_ref().unwrap_or(&previous));
         }
+
         let Some(job) = job else { return };
-        self.workloads.set(
-            &(job.namespace.clone(), gang_key_text(&job.workload).into()),
-            &id,
-            !job.workload.is_empty(),
-        );
+        if !job.workload.is_empty() {
+            self.workloads.insert(&workload_name(&job), &id);
+        }
         for (rank, task) in job.tasks.iter().enumerate() {
             self.ranks.insert(task.pod.uid.clone(), (id, rank));
             if !task.node.is_empty() && !task.has_ended {
-                self.placed.set(&task.node, &task.pod.uid, true);
+                self.placed.insert(&task.node, &task.pod.uid);
             }
             self.cache.dirty.pods.insert(task.pod.uid.clone());
         }
@@ -529,26 +539,30 @@ impl Bridge {
         for uid in Vec::from_iter(finished.cloned()) {
             cache.forget_pod(&uid);
         }
+
+        // Revisit everything that is unsettled.
         cache.dirty.pods.extend(cache.pending.iter().cloned());
         cache.dirty.jobs.extend(self.jobs.keys());
-        let lost = self
-            .agents
-            .values()
-            .filter(|agent| agent.is_lost)
-            .map(|agent| &agent.name);
-        cache
-            .dirty
-            .nodes
-            .extend(self.avoided.keys().chain(lost).cloned());
+        cache.dirty.nodes.extend(self.avoided.keys().cloned());
+        for agent in self.agents.values().filter(|agent| agent.is_lost) {
+            cache.dirty.nodes.insert(agent.name.clone());
+        }
         let expired = self
             .in_flight
             .extract_if(.., |_, sent| sent.until_ms <= now_ms);
-        cache.dirty.claims.extend(
-            expired
-                .filter(|(key, _)| key.0 == ObjectKind::Claim)
-                .map(|(key, _)| key.1),
-        );
+        for ((kind, name, _), _) in expired {
+            if kind == ObjectKind::Claim {
+                cache.dirty.claims.insert(name);
+            }
+        }
         cache.volumes.expire_failures(now_ms, &mut cache.dirty);
+        self.collect_garbage();
+    }
+
+    /// Drops the state of owners, pods, selectors and jobs that are gone.
+    fn collect_garbage(&mut self) {
+        let now_ms = self.now_ms;
+        let cache = &mut self.cache;
         let owners = self
             .workloads
             .keys()
@@ -560,14 +574,15 @@ impl Bridge {
         self.pod_errors
             .retain(|uid, _| cache.pods.contains_key(uid));
         self.complete_sizes
-            .retain(|(id, _), _| cache.gangs.lookup(id).next().is_some());
+            .retain(|(id, _), _| cache.gangs.contains_key(id));
         self.last_serial
-            .retain(|_, entry| cache.pending.contains(&entry.0));
+            .retain(|_, (uid, _)| cache.pending.contains(uid));
         self.dry_run_passed
             .retain(|uid| cache.pending.contains(uid));
+
         let unused = self
             .selectors
-            .extract_if(.., |_, entry| entry.1 + SELECTOR_TTL_MS <= now_ms);
+            .extract_if(.., |_, (_, used_ms)| *used_ms + SELECTOR_TTL_MS <= now_ms);
         cache.dirty.all_nodes |= unused.count() > 0;
         let used: BTreeSet<_> = self
             .selectors
@@ -579,6 +594,7 @@ impl Bridge {
             .retain(|form, terms| !terms.is_empty() || used.contains(form));
         self.steered_nodes
             .retain(|id, _| self.selectors.contains_key(id));
+
         self.footprints
             .retain(|(id, _), _| self.jobs.contains_key(id));
         self.idle_since_ms
@@ -596,6 +612,10 @@ impl Bridge {
         setting.unwrap_or(self.initial_version >= RELEASE_0_5)
     }
 
+    pub(crate) fn selector(&self, id: u64) -> Option<&PodSelector> {
+        self.selectors.get(&id).map(|(selector, _)| selector)
+    }
+
     /// The unfinished job of a pod, and its task there.
     pub(crate) fn task_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
         let (id, rank) = self.ranks.get(uid)?;
@@ -605,14 +625,14 @@ impl Bridge {
 
     /// Like `task_of`, but only while the task holds a placement.
     pub(crate) fn placement_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
-        self.task_of(uid)
-            .filter(|(_, task)| !task.node.is_empty() && !task.has_ended)
-            .filter(|_| {
-                self.cache
-                    .pods
-                    .get(uid)
-                    .is_none_or(|pod| !self.is_stuck(pod))
-            })
+        let (job, task) = self.task_of(uid)?;
+        if task.node.is_empty() || task.has_ended {
+            return None;
+        }
+        match self.cache.pods.get(uid) {
+            Some(pod) if self.is_stuck(pod) => None,
+            _ => Some((job, task)),
+        }
     }
 
     /// Returns the last write to this version of an object, if no watch has shown its effect yet.
@@ -626,28 +646,31 @@ impl Bridge {
         (sent.version == version).then_some(sent.verb)
     }
 
+    pub(crate) fn is_in_flight(&self, verb: ApiVerb, pod: &Pod) -> bool {
+        let name = (pod.namespace.clone(), pod.name.clone());
+        self.in_flight_verb(ObjectKind::Pod, name, &pod.resource_version) == Some(verb)
+    }
+
+    /// Queues a write, unless another to the same version of its object is in flight.
     pub(crate) fn send(&mut self, mut write: ApiCall) {
         let key = (write.kind, write.name.clone(), write.is_informational);
-        if self
-            .in_flight
-            .get(&key)
-            .is_none_or(|sent| sent.version != write.resource_version)
+        if let Some(sent) = self.in_flight.get(&key)
+            && sent.version == write.resource_version
         {
-            self.in_flight.insert(
-                key,
-                InFlightWrite {
-                    version: write.resource_version.clone(),
-                    verb: write.verb,
-                    until_ms: u64::MAX,
-                },
-            );
-            self.warn_of_ignored(&mut write);
-            self.writes.push(write);
+            return;
         }
+        let sent = InFlightWrite {
+            version: write.resource_version.clone(),
+            verb: write.verb,
+            until_ms: u64::MAX,
+        };
+        self.in_flight.insert(key, sent);
+        self.warn_of_ignored(&mut write);
+        self.writes.push(write);
     }
 
     pub(crate) fn stop_job(&mut self, job: &PodJob, kind: PodStopKind, mut reason: String) {
-        berth_types::host::truncate_utf8(&mut reason, 400);
+        berth_types::host::truncate_utf8(&mut reason, MAX_REASON_BYTES);
         self.report.stops.push(PodStop {
             job: job.id,
             epoch: job.epoch,
@@ -655,6 +678,10 @@ impl Bridge {
             reason,
         });
     }
+}
+
+fn workload_name(job: &PodJob) -> NamespacedName {
+    (job.namespace.clone(), gang_key_text(&job.workload).into())
 }
 
 /// Builds the reports that make the masters forget all pods and kubelets. Running pods continue without placements.
@@ -676,65 +703,59 @@ pub fn removal_reports(work: &PodSync) -> Vec<PodReport> {
             kind: PodStopKind::Withdraw,
             reason: "the bridge was removed".into(),
         });
-        report.tasks.extend(
-            (0..pod_job.tasks.len() as u32)
-                .map(Rank)
-                .map(|rank| PodUpdate {
-                    uid: String::new(),
-                    key: TaskKey { job, epoch, rank },
-                    step: PodTransition::Left,
-                    at_ms: None,
-                    reason: String::new(),
-                }),
-        );
+        for rank in (0..pod_job.tasks.len() as u32).map(Rank) {
+            report.tasks.push(PodUpdate {
+                uid: String::new(),
+                key: TaskKey { job, epoch, rank },
+                step: PodTransition::Left,
+                at_ms: None,
+                reason: String::new(),
+            });
+        }
     }
     split_report(report)
 }
 
+#[derive(Default)]
+struct ReportParts {
+    reports: Vec<PodReport>,
+    free_bytes: usize,
+}
+
+impl ReportParts {
+    /// Returns the part that takes an item of this size.
+    fn reserve_bytes(&mut self, bytes: usize) -> &mut PodReport {
+        if bytes > self.free_bytes {
+            self.reports.push(PodReport::default());
+            self.free_bytes = MAX_REPORT_BYTES;
+        }
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
+        self.reports.last_mut().expect("the first item adds a part")
+    }
+}
+
 /// Splits a report into parts of about `MAX_REPORT_BYTES`, using an estimated size for each item.
 fn split_report(report: PodReport) -> Vec<PodReport> {
-    fn part_for<'p>(
-        parts: &'p mut Vec<PodReport>,
-        free_bytes: &mut usize,
-        bytes: usize,
-    ) -> &'p mut PodReport {
-        if bytes > *free_bytes {
-            parts.push(PodReport::default());
-            *free_bytes = MAX_REPORT_BYTES;
-        }
-        *free_bytes = free_bytes.saturating_sub(bytes);
-        parts.last_mut().expect("nothing is left before the first")
-    }
-    let mut parts = Vec::new();
-    let mut free_bytes = 0;
-    for node in report.kubelets {
-        let selectors = node.1.as_ref().map_or(0, |kubelet| kubelet.selectors.len());
-        part_for(&mut parts, &mut free_bytes, 1_200 + 10 * selectors)
-            .kubelets
-            .push(node);
+    let mut parts = ReportParts::default();
+    for (node, status) in report.kubelets {
+        let selectors = status.as_ref().map_or(0, |status| status.selectors.len());
+        let part = parts.reserve_bytes(1_200 + 10 * selectors);
+        part.kubelets.push((node, status));
     }
     for stop in report.stops {
-        part_for(&mut parts, &mut free_bytes, 500).stops.push(stop);
+        parts.reserve_bytes(500).stops.push(stop);
     }
     for takeover in report.takeovers {
-        part_for(&mut parts, &mut free_bytes, 600)
-            .takeovers
-            .push(takeover);
+        parts.reserve_bytes(600).takeovers.push(takeover);
     }
     for (job, is_protected) in report.protected {
-        part_for(&mut parts, &mut free_bytes, 20)
-            .protected
-            .insert(job, is_protected);
+        parts.reserve_bytes(20).protected.insert(job, is_protected);
     }
     for (job, result) in report.owner_results {
-        part_for(&mut parts, &mut free_bytes, 20)
-            .owner_results
-            .insert(job, result);
+        parts.reserve_bytes(20).owner_results.insert(job, result);
     }
     for update in report.tasks {
-        part_for(&mut parts, &mut free_bytes, 500)
-            .tasks
-            .push(update);
+        parts.reserve_bytes(500).tasks.push(update);
     }
-    parts
+    parts.reports
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::BridgeSettings;
 use crate::owner_result::OwnerResults;
-use crate::read::affinity::PodAffinityTerm;
+use crate::read::affinity::{PodAffinityTerm, PodLabels};
 use crate::read::claim::{ClaimRequests, DeviceClass, ResourceClaim, read_template};
 use crate::read::hints::SchedulingHints;
 use crate::read::node::{DeviceId, DraDevice, KubeNode};
@@ -30,16 +30,33 @@ impl<K, V> Default for MultiIndex<K, V> {
 }
 
 impl<K: Ord + Clone, V: Ord + Clone> MultiIndex<K, V> {
+    pub(crate) fn insert(&mut self, key: &K, value: &V) {
+        self.0.entry(key.clone()).or_default().insert(value.clone());
+    }
+
+    pub(crate) fn remove(&mut self, key: &K, value: &V) {
+        if let Some(values) = self.0.get_mut(key) {
+            values.remove(value);
+            if values.is_empty() {
+                self.0.remove(key);
+            }
+        }
+    }
+
     pub(crate) fn set(&mut self, key: &K, value: &V, is_present: bool) {
         if is_present {
-            self.0.entry(key.clone()).or_default().insert(value.clone());
-        } else if self
-            .0
-            .get_mut(key)
-            .is_some_and(|values| values.remove(value) && values.is_empty())
-        {
-            self.0.remove(key);
+            self.insert(key, value);
+        } else {
+            self.remove(key, value);
         }
+    }
+
+    pub(crate) fn contains_key(&self, key: &K) -> bool {
+        self.0.contains_key(key)
+    }
+
+    pub(crate) fn contains(&self, key: &K, value: &V) -> bool {
+        self.0.get(key).is_some_and(|values| values.contains(value))
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
@@ -121,6 +138,12 @@ pub(crate) fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, valu
     };
 }
 
+/// What inter-pod constraints see of a pod on a node: whether it is being deleted, and its labels.
+fn topology_state(pod: &Pod) -> Option<(bool, &PodLabels)> {
+    pod.occupies_node()
+        .then(|| (pod.is_deleting, pod.load.labels()))
+}
+
 impl ObjectCache {
     pub(crate) fn apply_event(
         &mut self,
@@ -130,24 +153,17 @@ impl ObjectCache {
         settings: &BridgeSettings,
     ) {
         let meta = &object["metadata"];
-        let name = (
-            string_or_empty(&meta["namespace"]),
-            string_or_empty(
-                &meta[if kind == ObjectKind::Pod {
-                    "uid"
-                } else {
-                    "name"
-                }],
-            ),
-        );
+        let id = match kind {
+            ObjectKind::Pod => &meta["uid"],
+            _ => &meta["name"],
+        };
+        let name = (string_or_empty(&meta["namespace"]), string_or_empty(id));
         // Apply the final state first: a pod's deletion event may be the first to show how it ended.
         self.set_object(kind, name.clone(), Some(object), settings);
         if !exists {
-            if let Some(owner) = self
-                .workloads
-                .get(&(kind, name.clone()))
-                .filter(|_| kind.rules().has_result)
-                .filter(|owner| owner.unsupported != Some(UNREADABLE))
+            if kind.rules().has_result
+                && let Some(owner) = self.workloads.get(&(kind, name.clone()))
+                && owner.unsupported != Some(UNREADABLE)
             {
                 self.results.abort(owner);
             }
@@ -156,14 +172,17 @@ impl ObjectCache {
     }
 
     pub(crate) fn begin_list(&mut self, kind: ObjectKind) {
-        let entries = self.listed.iter_mut().filter(|(key, _)| key.0 == kind);
-        entries.for_each(|(_, is_listed)| *is_listed = false);
+        for ((other, _), is_listed) in &mut self.listed {
+            if *other == kind {
+                *is_listed = false;
+            }
+        }
     }
 
     pub(crate) fn end_list(&mut self, kind: ObjectKind, settings: &BridgeSettings) {
         let missing = self
             .listed
-            .extract_if(.., |key, is_listed| key.0 == kind && !*is_listed);
+            .extract_if(.., |(other, _), is_listed| *other == kind && !*is_listed);
         for ((_, name), _) in Vec::from_iter(missing) {
             self.set_object(kind, name, None, settings);
         }
@@ -182,11 +201,10 @@ impl ObjectCache {
             return;
         };
         let object_name = object.map(|object| string_or_empty(&object["metadata"]["name"]));
-        let path = format!("{}/{}", name.0, object_name.unwrap_or_default());
-        let message = format!(
-            "cannot read {kind:?} {}: {error}",
-            path.trim_start_matches('/')
-        );
+        let (namespace, _) = &name;
+        let path = format!("{namespace}/{}", object_name.unwrap_or_default());
+        let path = path.trim_start_matches('/');
+        let message = format!("cannot read {kind:?} {path}: {error}");
         self.unreadable.entry((kind, name)).or_insert(Some(message));
     }
 
@@ -207,60 +225,63 @@ impl ObjectCache {
     fn read_object(
         &mut self,
         kind: ObjectKind,
-        name: NamespacedName,
+        (namespace, name): NamespacedName,
         object: Option<&Value>,
         settings: &BridgeSettings,
     ) -> serde_json::Result<()> {
         match kind {
             ObjectKind::Pod => match object {
                 Some(pod) => self.set_pod(Pod::read(pod, settings)?),
-                None => self.mark_deleted(name.1),
+                None => self.mark_deleted(name),
             },
             ObjectKind::Node => {
                 let node = api::parse(object)?.map(|node| KubeNode::read(node, settings));
-                self.set_node(name.1, node);
+                self.set_node(name, node);
             }
             ObjectKind::Volume => {
                 let volume = api::parse(object)?.map(PersistentVolume::read);
                 self.volumes
-                    .set_volume(name.1, volume, &self.nodes, &mut self.dirty);
+                    .set_volume(name, volume, &self.nodes, &mut self.dirty);
             }
             ObjectKind::VolumeClaim => {
                 let claim = api::parse(object)?.map(VolumeClaim::read);
-                self.volumes.set_claim(name, claim, &mut self.dirty);
+                self.volumes
+                    .set_claim((namespace, name), claim, &mut self.dirty);
             }
             ObjectKind::StorageClass => {
                 let class = api::parse(object)?.map(StorageClass::read);
-                insert_or_remove(&mut self.volumes.classes, name.1, class);
+                insert_or_remove(&mut self.volumes.classes, name, class);
                 self.dirty.all_nodes = true;
             }
             ObjectKind::Claim => {
                 let claim = api::parse(object)?.map(|claim| ResourceClaim::read(claim, settings));
-                self.index_claim(&name, false);
-                insert_or_remove(&mut self.claims, name.clone(), claim);
-                self.index_claim(&name, true);
+                let key = (namespace, name);
+                self.index_claim(&key, false);
+                insert_or_remove(&mut self.claims, key.clone(), claim);
+                self.index_claim(&key, true);
             }
             ObjectKind::ClaimTemplate => {
                 let requests =
                     api::parse(object)?.map(|template| read_template(template, settings));
-                insert_or_remove(&mut self.claim_templates, name, requests);
+                insert_or_remove(&mut self.claim_templates, (namespace, name), requests);
             }
             ObjectKind::Slice => {
                 let slice = api::parse(object)?.map(|slice| DraDevice::read_slice(slice, settings));
-                self.index_slice(&name.1, false);
-                insert_or_remove(&mut self.slices, name.1.clone(), slice);
-                self.index_slice(&name.1, true);
+                self.index_slice(&name, false);
+                insert_or_remove(&mut self.slices, name.clone(), slice);
+                self.index_slice(&name, true);
             }
             ObjectKind::DeviceClass => {
                 let class = api::parse(object)?.map(DeviceClass::read);
-                insert_or_remove(&mut self.classes, name.1, class);
+                insert_or_remove(&mut self.classes, name, class);
                 self.dirty.all_nodes = true;
             }
-            ObjectKind::DisruptionBudget => self.set_budget(name, object)?,
+            ObjectKind::DisruptionBudget => self.set_budget((namespace, name), object)?,
             _ => {
-                if let Err(error) = self.set_owner(kind, name.clone(), object, settings) {
+                let key = (namespace, name);
+                if let Err(error) = self.set_owner(kind, key.clone(), object, settings) {
                     // Pending pods wait with this reason, while the owner keeps its identity and so its placements.
-                    let owner = self.workloads.entry((kind, name)).or_default();
+                    let owner = self.workloads.entry((kind, key)).or_default();
                     owner.unsupported = Some(UNREADABLE);
                     return Err(error);
                 }
@@ -285,8 +306,8 @@ impl ObjectCache {
     }
 
     fn set_node(&mut self, name: String, node: Option<KubeNode>) {
-        let [previous, current] = [self.nodes.get(&name), node.as_ref()]
-            .map(|node| node.map(|node| (&node.labels, &node.taints)));
+        let previous = self.nodes.get(&name).map(|old| (&old.labels, &old.taints));
+        let current = node.as_ref().map(|new| (&new.labels, &new.taints));
         self.dirty.all_topologies |= previous != current;
         self.dirty.nodes.insert(name.clone());
         insert_or_remove(&mut self.nodes, name, node);
@@ -297,8 +318,13 @@ impl ObjectCache {
         &'m self,
         pod: &'m Pod,
     ) -> impl Iterator<Item = &'m SchedulingHints> {
-        let member = pod.member.iter().filter(|_| !self.hints.is_empty());
-        let owners = member.flat_map(|member| {
+        // Avoid building lookup keys while no owner has hints.
+        let member = if self.hints.is_empty() {
+            None
+        } else {
+            pod.member.as_ref()
+        };
+        let owners = member.into_iter().flat_map(|member| {
             std::iter::once((member.gang.kind, member.gang.name.clone()))
                 .chain(member.parents.iter().cloned())
                 .chain(member.group.clone())
@@ -306,6 +332,23 @@ impl ObjectCache {
         let inherited = owners
             .filter_map(|(kind, name)| self.hints.get(&(kind, (pod.namespace.clone(), name))));
         std::iter::once(&pod.request.hints).chain(inherited)
+    }
+
+    /// Skips the UIDs of pods that are not cached.
+    pub(crate) fn pods_by_uid<'u>(
+        &self,
+        uids: impl IntoIterator<Item = &'u String>,
+    ) -> impl Iterator<Item = &Arc<Pod>> {
+        uids.into_iter().filter_map(|uid| self.pods.get(uid))
+    }
+
+    pub(crate) fn gang_pods(&self, id: &GangId) -> impl Iterator<Item = &Arc<Pod>> {
+        self.pods_by_uid(self.gangs.lookup(id))
+    }
+
+    pub(crate) fn claims_held_by(&self, pod: &Pod) -> impl Iterator<Item = &ResourceClaim> {
+        let names = self.claims_by_holder.lookup(&pod.uid);
+        names.filter_map(|name| self.claims.get(name))
     }
 
     /// The pods of a gang, of all its stages and restarts.
@@ -322,9 +365,7 @@ impl ObjectCache {
             restart,
         };
         let gangs = self.gangs.0.range(id(String::new())..id(char::MAX.into()));
-        gangs
-            .flat_map(|(_, uids)| uids)
-            .filter_map(|uid| self.pods.get(uid))
+        self.pods_by_uid(gangs.flat_map(|(_, uids)| uids))
     }
 
     fn set_budget(
@@ -359,17 +400,12 @@ impl ObjectCache {
             part: String::new(),
             restart: String::new(),
         };
-        let is_owned = |id: &&GangId| {
-            (id.kind, &id.namespace, &id.name) == (kind, &first.namespace, &first.name)
-        };
         let has_ended =
             kind.rules().has_result && workload.as_ref().is_none_or(|owner| owner.is_inactive);
-        for (id, pods) in self
-            .gangs
-            .0
-            .range(&first..)
-            .take_while(|(id, _)| is_owned(id))
-        {
+        for (id, pods) in self.gangs.0.range(&first..) {
+            if id.kind != kind || id.namespace != first.namespace || id.name != first.name {
+                break;
+            }
             self.dirty.gangs.insert(id.clone());
             if has_ended {
                 self.dirty.pods.extend(pods.iter().cloned());
@@ -389,6 +425,7 @@ impl ObjectCache {
         if let Some(member) = &mut pod.member {
             member.is_coupled |= has_topology;
         }
+
         let previous = self.pods.remove(&pod.uid);
         if let Some(previous) = &previous {
             self.index_pod(previous, false);
@@ -396,38 +433,31 @@ impl ObjectCache {
                 && let Some(member) = &previous.member
                 && member.config_map.is_some()
             {
-                self.set_workload(
-                    (
-                        member.gang.kind,
-                        (previous.namespace.clone(), previous.name.clone()),
-                    ),
-                    None,
-                );
+                let name = (previous.namespace.clone(), previous.name.clone());
+                self.set_workload((member.gang.kind, name), None);
             }
             // A deletion afterwards does not change how it has ended.
             pod.termination = previous.termination.clone().or(pod.termination);
         }
         self.index_pod(&pod, true);
+
         let pod = Arc::new(pod);
-        let versions = [previous.as_ref(), Some(&pod)]
-            .map(|pod| pod.filter(|pod| !pod.node.is_empty() && pod.termination.is_none()));
-        let [old, new] = versions.map(|pod| pod.map(|pod| (pod.is_deleting, pod.load.labels())));
-        if old != new {
-            self.dirty
-                .moved
-                .extend(versions.into_iter().flatten().cloned());
+        if previous.as_deref().and_then(topology_state) != topology_state(&pod) {
+            let versions = previous.iter().chain([&pod]);
+            let on_node = versions.filter(|pod| pod.occupies_node());
+            self.dirty.moved.extend(on_node.cloned());
         }
         self.pods.insert(pod.uid.clone(), pod);
     }
 
     /// Replaces a pod that is known not to exist with a tombstone.
     pub(crate) fn mark_deleted(&mut self, uid: String) {
-        let bound_for = self.pods.get(&uid).and_then(|pod| pod.bound_attempt);
+        let bound_attempt = self.pods.get(&uid).and_then(|pod| pod.bound_attempt);
         let result_source = self.pods.get(&uid).map(|pod| pod.result_source.clone());
         self.deleted.insert(uid.clone());
         self.set_pod(Pod {
             uid,
-            bound_attempt: bound_for,
+            bound_attempt,
             result_source: result_source.unwrap_or_default(),
             termination: Some(PodTermination::DELETED),
             ..Pod::default()
@@ -441,43 +471,44 @@ impl ObjectCache {
         }
     }
 
+    fn index_anti_affinity(&mut self, pod: &Pod, is_present: bool) {
+        let is_bound = !pod.node.is_empty();
+        for term in &pod.affinity.anti_terms {
+            self.all_anti_affinity.set(term, &pod.uid, is_present);
+            self.bound_anti_affinity
+                .set(term, &pod.uid, is_present && is_bound);
+            if is_bound {
+                let terms = self.anti_affinity_forms.entry(term.widened()).or_default();
+                if self.bound_anti_affinity.contains_key(term) {
+                    terms.insert(term.clone());
+                } else {
+                    terms.remove(term);
+                }
+            }
+        }
+    }
+
+    /// Adds a pod to every index, or removes it unless `is_present`.
     fn index_pod(&mut self, pod: &Pod, is_present: bool) {
         self.dirty.pods.insert(pod.uid.clone());
-        if !pod.node.is_empty() && pod.termination.is_none() {
+        if pod.occupies_node() {
             self.bound.set(&pod.node, &pod.uid, is_present);
             self.dirty.nodes.insert(pod.node.clone());
         }
-        for term in pod
-            .affinity
-            .anti_terms
-            .iter()
-            .filter(|_| pod.termination.is_none())
-        {
-            self.all_anti_affinity.set(term, &pod.uid, is_present);
-            self.bound_anti_affinity
-                .set(term, &pod.uid, is_present && !pod.node.is_empty());
-            if !pod.node.is_empty() {
-                let terms = self.anti_affinity_forms.entry(term.widened()).or_default();
-                match self.bound_anti_affinity.lookup(term).next() {
-                    Some(_) => terms.insert(term.clone()),
-                    None => terms.remove(term),
-                };
-            }
+        if pod.termination.is_none() {
+            self.index_anti_affinity(pod, is_present);
         }
         if let Some(member) = &pod.member {
-            self.constrained.set(
-                &member.gang,
-                &pod.uid,
-                is_present && pod.has_inter_pod_constraints(),
-            );
+            let is_constrained = is_present && pod.has_inter_pod_constraints();
+            self.constrained.set(&member.gang, &pod.uid, is_constrained);
             self.gangs.set(&member.gang, &pod.uid, is_present);
             self.dirty.gangs.insert(member.gang.clone());
         }
         if is_present && pod.is_pending() {
-            self.pending.insert(pod.uid.clone())
+            self.pending.insert(pod.uid.clone());
         } else {
-            self.pending.remove(&pod.uid)
-        };
+            self.pending.remove(&pod.uid);
+        }
         for name in pod.claim_names() {
             self.claimants.set(&name, &pod.uid, is_present);
         }
@@ -495,13 +526,11 @@ impl ObjectCache {
         }
         for device in claim.devices.iter().flatten() {
             self.allocated.set(device, name, is_present);
-            let slices = self
-                .slices_by_pool
-                .lookup(&device.pool)
-                .filter_map(|slice| self.slices.get(slice));
-            self.dirty
-                .nodes
-                .extend(slices.map(|(node, _)| node.clone()));
+            for slice in self.slices_by_pool.lookup(&device.pool) {
+                if let Some((node, _)) = self.slices.get(slice) {
+                    self.dirty.nodes.insert(node.clone());
+                }
+            }
         }
     }
 

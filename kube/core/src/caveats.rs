@@ -15,6 +15,7 @@ impl Bridge {
         {
             caveats.push("GPU quotas, limits and budgets, since it gets time-sliced or MPS replicas (a ResourceQuota limits those)".into());
         }
+
         let node = self
             .placement_of(&pod.uid)
             .and_then(|(_, task)| self.cache.nodes.get(&task.node));
@@ -26,10 +27,9 @@ impl Bridge {
         if node.is_some_and(|node| self.may_violate_anti_affinity(pod, node)) {
             caveats.push("a nearby pod's podAntiAffinity, which selects namespaces by label (list the namespaces there)".into());
         }
-        let is_split = pod
-            .gang()
-            .is_some_and(|gang| gang.kind.rules().splits_group);
-        if is_split
+
+        if let Some(gang) = pod.gang()
+            && gang.kind.rules().splits_group
             && self
                 .cache
                 .hints_of(pod)
@@ -40,7 +40,9 @@ impl Bridge {
                     .into(),
             );
         }
-        caveats.extend(self.cache.volumes.caveats(pod).map(String::from));
+        if let Some(caveat) = self.cache.volumes.caveats(pod) {
+            caveats.push(caveat.into());
+        }
         caveats
     }
 
@@ -52,13 +54,10 @@ impl Bridge {
             .keys()
             .filter(|term| term.may_match(pod.load.labels()))
             .any(|term| {
-                let mut domains = cache.bound_anti_affinity.lookup(term).filter_map(|uid| {
-                    cache
-                        .nodes
-                        .get(&cache.pods.get(uid)?.node)?
-                        .domain(&term.key)
-                });
-                domains.any(|domain| node.domain(&term.key) == Some(domain))
+                cache
+                    .pods_by_uid(cache.bound_anti_affinity.lookup(term))
+                    .filter_map(|other| cache.nodes.get(&other.node)?.domain(&term.key))
+                    .any(|domain| node.domain(&term.key) == Some(domain))
             })
     }
 }

@@ -8,9 +8,11 @@ use crate::Bridge;
 use crate::devices::{DevicePicks, TakenBy};
 use crate::explain::WAITING;
 use crate::job::abandon_reason;
+use crate::joined_node::JoinedNode;
 use crate::read::claim::{
     DeviceRequest, ResourceClaim, generated_claim_name, refers_to, whole_gpu_count,
 };
+use crate::read::node::DeviceId;
 use crate::read::pod::Pod;
 use crate::read::{NamespacedName, ObjectKind};
 use crate::write::{ApiCall, ApiVerb};
@@ -22,16 +24,29 @@ const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// long-running container with the same count.
 pub(crate) fn request_mappings(pod: &Pod) -> Option<Vec<Value>> {
     let containers = &pod.request.gpu_containers;
-    let mappings = containers.iter().map(|container| {
-        let host = std::iter::once(container).chain(containers).find(|other| other.is_long_running && other.count == container.count)?;
-        Some(json!({ "containerName": container.container, "resourceName": container.resource, "requestName": host.container }))
-    });
-    mappings.collect()
+    let mut mappings = Vec::new();
+    for container in containers {
+        let host = std::iter::once(container)
+            .chain(containers)
+            .find(|other| other.is_long_running && other.count == container.count)?;
+        mappings.push(json!({
+            "containerName": container.container,
+            "resourceName": container.resource,
+            "requestName": host.container,
+        }));
+    }
+    Some(mappings)
 }
 
+fn extended_claim_status(pod: &Pod) -> Value {
+    json!({ "resourceClaimName": generated_claim_name(&pod.uid), "requestMappings": request_mappings(pod) })
+}
+
+/// Builds a write to a claim, on behalf of the pod `uid`, that fails if the claim has changed.
 fn conditional_write(
     verb: ApiVerb,
-    (name, claim): (&NamespacedName, &ResourceClaim),
+    name: &NamespacedName,
+    claim: &ResourceClaim,
     uid: &str,
     mut body: Value,
 ) -> ApiCall {
@@ -41,52 +56,49 @@ fn conditional_write(
         "metadata"
     };
     body[guard]["resourceVersion"] = claim.resource_version.as_str().into();
-    ApiCall::new(
-        verb,
-        (ObjectKind::Claim, name.clone()),
-        (uid, &claim.resource_version),
-        body,
-    )
+    let object = (ObjectKind::Claim, name.clone());
+    ApiCall::new(verb, object, (uid, &claim.resource_version), body)
+}
+
+fn available_device(joined: &JoinedNode, gpu: u16) -> Result<DeviceId, String> {
+    let node = &joined.node.name;
+    match joined.device(gpu) {
+        Some(device) if joined.is_gpu_available(gpu) => Ok(device.id.clone()),
+        _ => Err(format!("GPU {gpu} of node {node} is unavailable")),
+    }
 }
 
 impl Bridge {
     /// Returns the next writes that give a pod its task's GPUs and its other devices. The list is empty once it has
     /// them.
     pub(crate) fn claim_devices(&self, pod: &Pod, task: &PodTask) -> Result<Vec<ApiCall>, String> {
-        let agent = self.agents.get(&task.node);
         let mut writes = Vec::new();
-        let node = pod
-            .claim_names()
-            .next()
-            .and_then(|_| self.joined_node(&task.node));
+        let has_claims = pod.claim_names().next().is_some();
+        let node = if has_claims {
+            self.joined_node(&task.node)
+        } else {
+            None
+        };
         let needs_mapping = node.as_ref().is_some_and(|node| !node.has_plugin)
             && !pod.request.gpu_containers.is_empty();
         if pod.has_extended_claim != needs_mapping {
-            let status = needs_mapping.then(|| json!({ "resourceClaimName": generated_claim_name(&pod.uid), "requestMappings": request_mappings(pod) }));
-            writes.push(ApiCall::patch_status(
-                pod,
-                json!({ "extendedResourceClaimStatus": status }),
-            ));
+            let status = needs_mapping.then(|| extended_claim_status(pod));
+            let patch = json!({ "extendedResourceClaimStatus": status });
+            writes.push(ApiCall::patch_status(pod, patch));
         }
         let Some(node) = node else {
             return Ok(writes);
         };
-        let mut devices = task.gpus.iter().map(|gpu| {
-            let is_unavailable = agent
-                .and_then(|agent| agent.gpus.get(usize::from(*gpu)))
-                .is_none_or(|info| info.is_out);
-            let device = node.devices.get(usize::from(*gpu)).copied().flatten();
-            let device = device.filter(|_| !is_unavailable && !node.is_gpu_taken(*gpu));
-            device
-                .map(|device| device.id.clone())
-                .ok_or_else(|| format!("GPU {gpu} of node {} is unavailable", task.node))
-        });
+
+        let mut task_gpus = task.gpus.iter();
         let is_needed =
-            |name: &NamespacedName| needs_mapping || name.1 != generated_claim_name(&pod.uid);
+            |(_, name): &NamespacedName| needs_mapping || *name != generated_claim_name(&pod.uid);
         let mut borrowed = None;
         for name in pod.claim_names().filter(is_needed) {
             let Some(claim) = self.cache.claims.get(&name) else {
-                writes.extend(needs_mapping.then(|| self.create_claim(pod, name)));
+                if needs_mapping {
+                    writes.push(self.create_claim(pod, name));
+                }
                 continue;
             };
             if self.is_allocated_by_sibling(pod, &name) {
@@ -106,19 +118,25 @@ impl Bridge {
                         .gpu_alternative(request)?
                 };
                 for _ in 0..request.count.unwrap_or(0) {
-                    let gpu = devices
+                    let gpu = task_gpus
                         .next()
                         .ok_or("a ResourceClaim requests more GPUs than were allocated")?;
-                    gpus.push((request.name.clone(), gpu?));
+                    gpus.push((request.name.clone(), available_device(&node, *gpu)?));
                 }
             }
-            writes.extend(self.reserve_claim(pod, &task.node, (&name, claim), gpus)?);
-            borrowed = borrowed.or(is_lent.then_some(name.1));
+            if let Some(write) = self.reserve_claim(pod, &task.node, &name, claim, gpus)? {
+                writes.push(write);
+            }
+            if is_lent && borrowed.is_none() {
+                borrowed = Some(name);
+            }
         }
-        match borrowed.zip(devices.next()) {
-            Some((name, _)) => Err(format!("the ResourceClaim {name} has other GPUs")),
-            None => Ok(writes),
+        if let Some((_, name)) = borrowed
+            && task_gpus.next().is_some()
+        {
+            return Err(format!("the ResourceClaim {name} has other GPUs"));
         }
+        Ok(writes)
     }
 
     /// Returns the next write that allocates a claim, with the GPUs in `results`, and reserves it for a pod.
@@ -126,60 +144,41 @@ impl Bridge {
         &self,
         pod: &Pod,
         node: &String,
-        (name, claim): (&NamespacedName, &ResourceClaim),
+        name: &NamespacedName,
+        claim: &ResourceClaim,
         mut results: DevicePicks,
     ) -> Result<Option<ApiCall>, String> {
-        let use_finalizer = self
-            .pod_errors
-            .get(&pod.uid)
-            .is_none_or(|trouble| !trouble.lacks_finalizer);
+        let write = |verb, body| conditional_write(verb, name, claim, &pod.uid, body);
+        let errors = self.pod_errors.get(&pod.uid);
+        let needs_finalizer = errors.is_none_or(|errors| !errors.lacks_finalizer)
+            && claim.generated_for.is_none()
+            && !claim.finalizers.iter().any(|entry| entry == FINALIZER);
         // The API server merges this list by UID.
         let mut status =
             json!({ "reservedFor": [{ "resource": "pods", "name": pod.name, "uid": pod.uid }] });
-        match &claim.devices {
-            Some(allocated)
-                if allocated
-                    .iter()
-                    .take(results.len())
-                    .ne(results.iter().map(|gpu| &gpu.1)) =>
-            {
-                return Err(format!("the ResourceClaim {} has other GPUs", name.1));
+        if let Some(allocated) = &claim.devices {
+            // An allocation lists its GPUs first.
+            let gpus = results.iter().map(|(_, gpu)| gpu);
+            if allocated.iter().take(results.len()).ne(gpus) {
+                let (_, claim_name) = name;
+                return Err(format!("the ResourceClaim {claim_name} has other GPUs"));
             }
-            Some(_) if claim.holders().contains(&pod.uid) => return Ok(None),
-            Some(_) => {}
-            None if use_finalizer
-                && claim.generated_for.is_none()
-                && !claim.finalizers.iter().any(|entry| entry == FINALIZER) =>
-            {
-                let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
-                return Ok(Some(conditional_write(
-                    ApiVerb::Patch,
-                    (name, claim),
-                    &pod.uid,
-                    body,
-                )));
+            if claim.holders().contains(&pod.uid) {
+                return Ok(None);
             }
-            None => {
-                results.extend(self.picks_for_claim(
-                    pod,
-                    node,
-                    name,
-                    claim.supported_requests(),
-                )?);
-                status["allocation"] = self.allocation(claim, &results, node);
-            }
+        } else if needs_finalizer {
+            let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
+            return Ok(Some(write(ApiVerb::Patch, body)));
+        } else {
+            results.extend(self.picks_for_claim(pod, node, name, claim.supported_requests())?);
+            status["allocation"] = self.allocation(claim, &results, node);
         }
         let body = json!({ "status": status });
-        Ok(Some(conditional_write(
-            ApiVerb::PatchStatus,
-            (name, claim),
-            &pod.uid,
-            body,
-        )))
+        Ok(Some(write(ApiVerb::PatchStatus, body)))
     }
 
     /// The claim has no finalizer, so it is deleted with its pod even if the bridge is gone.
-    fn create_claim(&self, pod: &Pod, name: NamespacedName) -> ApiCall {
+    fn create_claim(&self, pod: &Pod, (namespace, name): NamespacedName) -> ApiCall {
         let class = &self.settings.device_class;
         let containers = pod.request.gpu_containers.iter();
         let requests = containers.filter(|container| container.is_long_running).map(|container| {
@@ -189,56 +188,53 @@ impl Bridge {
             "apiVersion": "resource.k8s.io/v1",
             "kind": "ResourceClaim",
             "metadata": {
-                "name": name.1,
+                "name": name,
                 "annotations": { "resource.kubernetes.io/extended-resource-claim": "true" },
                 "ownerReferences": [{ "apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid, "controller": true }],
             },
             "spec": { "devices": { "requests": Vec::from_iter(requests) } },
         });
-        ApiCall::new(
-            ApiVerb::Create,
-            (ObjectKind::Claim, name),
-            (&pod.uid, ""),
-            body,
-        )
+        let object = (ObjectKind::Claim, (namespace, name));
+        ApiCall::new(ApiVerb::Create, object, (&pod.uid, ""), body)
+    }
+
+    /// The driver configuration for the requests in `results`: that of their classes, then the claim's own.
+    fn driver_config(&self, claim: &ResourceClaim, results: &DevicePicks) -> Vec<Value> {
+        let is_used = |name: &str| results.iter().any(|(request, _)| refers_to(name, request));
+        let mut config = Vec::new();
+        let requests = claim.supported_requests().iter();
+        for request in requests.flat_map(DeviceRequest::alternatives) {
+            if is_used(&request.name)
+                && let Some(class) = self.cache.classes.get(&request.class)
+            {
+                for mut entry in class.config.iter().cloned() {
+                    entry["source"] = "FromClass".into();
+                    entry["requests"] = json!([request.name]);
+                    config.push(entry);
+                }
+            }
+        }
+        for entry in &claim.config {
+            let applies = entry["requests"].as_array().is_none_or(|names| {
+                names.is_empty() || names.iter().filter_map(Value::as_str).any(is_used)
+            });
+            if applies {
+                let mut entry = entry.clone();
+                entry["source"] = "FromClaim".into();
+                config.push(entry);
+            }
+        }
+        config
     }
 
     fn allocation(&self, claim: &ResourceClaim, results: &DevicePicks, node: &str) -> Value {
-        let is_used = |name: &str| results.iter().any(|(request, _)| refers_to(name, request));
-        let claim_config = claim.config.iter().filter(|entry| {
-            let names = entry["requests"]
-                .as_array()
-                .filter(|names| !names.is_empty());
-            names.is_none_or(|names| names.iter().filter_map(Value::as_str).any(is_used))
-        });
-        let requests = claim
-            .supported_requests()
-            .iter()
-            .flat_map(DeviceRequest::alternatives)
-            .filter(|request| is_used(&request.name));
+        let config = self.driver_config(claim, results);
         let results = results.iter().map(|(request, id)| {
             json!({ "request": request, "driver": id.driver, "pool": id.pool, "device": id.name })
         });
-        let class_config = requests.flat_map(|request| {
-            let class = self.cache.classes.get(&request.class);
-            class
-                .into_iter()
-                .flat_map(|class| &class.config)
-                .map(|entry| (entry, Some(&request.name)))
-        });
-        let config = class_config
-            .chain(claim_config.map(|entry| (entry, None)))
-            .map(|(entry, request)| {
-                let mut entry = entry.clone();
-                entry["source"] = request.map_or("FromClaim", |_| "FromClass").into();
-                if let Some(name) = request {
-                    entry["requests"] = json!([name]);
-                }
-                entry
-            });
         let this_node = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
         json!({
-            "devices": { "results": Vec::from_iter(results), "config": Vec::from_iter(config) },
+            "devices": { "results": Vec::from_iter(results), "config": config },
             "nodeSelector": { "nodeSelectorTerms": [{ "matchFields": [this_node] }] },
         })
     }
@@ -246,11 +242,7 @@ impl Bridge {
     /// Returns true if the pod holds no claim, and no write to one of its claims is in flight.
     pub(crate) fn has_no_claims(&self, pod: &Pod) -> bool {
         let claims = &self.cache.claims;
-        let mut held = self
-            .cache
-            .claims_by_holder
-            .lookup(&pod.uid)
-            .filter_map(|name| claims.get(name));
+        let mut held = self.cache.claims_held_by(pod);
         held.all(|claim| claim.is_deleting && claim.devices.is_none())
             && pod.claim_names().all(|name| {
                 let version = claims
@@ -264,11 +256,7 @@ impl Bridge {
     /// Returns the message to write to an unbound, unplaced pod before its GPUs are freed, or `None` if it has none.
     /// The claims' versions distinguish it from earlier marks.
     pub(crate) fn release_mark(&self, pod: &Pod) -> Option<String> {
-        let held = self
-            .cache
-            .claims_by_holder
-            .lookup(&pod.uid)
-            .filter_map(|name| self.cache.claims.get(name));
+        let held = self.cache.claims_held_by(pod);
         let allocated = held.filter(|claim| claim.devices.is_some());
         let versions =
             Vec::from_iter(allocated.map(|claim| claim.resource_version.as_str())).join(", ");
@@ -294,31 +282,26 @@ impl Bridge {
         };
         let mut leaving = Vec::new();
         let mut writes = Vec::new();
-        let holders = claim
-            .holders()
-            .iter()
-            .filter_map(|uid| self.cache.pods.get(uid));
+        let holders = self.cache.pods_by_uid(claim.holders());
         for pod in holders.filter(|pod| self.must_release(pod, claim)) {
-            // Fencing takes a placement away without a mark, so a binding may be in flight. Any write to the pod makes that fail.
+            let (_, message) = &pod.scheduled_condition;
+            // Fencing takes a placement away without a mark, so a binding may be in flight. Any write to the pod makes
+            // that fail.
             if self.placement_of(&pod.uid).is_none()
                 && pod.termination.is_none()
-                && let Some(mark) = self
-                    .release_mark(pod)
-                    .filter(|mark| *mark != pod.scheduled_condition.1)
+                && let Some(mark) = self.release_mark(pod)
+                && mark != *message
             {
                 writes.push(ApiCall::unscheduled(pod, WAITING, &mark, self.now_ms));
             } else {
                 leaving.push(&pod.uid);
             }
         }
+
         if let Some(uid) = leaving.first() {
+            let write = |verb, body| conditional_write(verb, name, claim, uid, body);
             if claim.generated_for.is_some() && !claim.is_deleting {
-                writes.push(conditional_write(
-                    ApiVerb::Delete,
-                    (name, claim),
-                    uid,
-                    json!({}),
-                ));
+                writes.push(write(ApiVerb::Delete, json!({})));
             } else if claim.devices.is_some() {
                 let removals = leaving
                     .iter()
@@ -328,15 +311,11 @@ impl Bridge {
                 } else {
                     json!({ "allocation": null, "reservedFor": null, "devices": null })
                 };
-                let body = json!({ "status": status });
-                writes.push(conditional_write(
-                    ApiVerb::PatchStatus,
-                    (name, claim),
-                    uid,
-                    body,
-                ));
+                writes.push(write(ApiVerb::PatchStatus, json!({ "status": status })));
             }
         }
-        writes.into_iter().for_each(|write| self.send(write));
+        for write in writes {
+            self.send(write);
+        }
     }
 }

@@ -1,8 +1,10 @@
-//! Node-local devices other than whole GPUs, such as a ComputeDomain's channel or a NIC. The masters do not know them, so the bridge
-//! chooses them once a pod is placed.
+//! Node-local devices other than whole GPUs, such as a ComputeDomain's channel or a NIC. The masters do not know them,
+//! so the bridge chooses them once a pod is placed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+use berth_types::pods::PodTask;
 
 use crate::Bridge;
 use crate::job::{FilledBy, TaskPod};
@@ -33,12 +35,8 @@ impl<'b> DeviceInventory<'b> {
         let Some(Ok(filters)) = class.map(|class| &class.filters) else {
             return Vec::new();
         };
-        let matches = |device: &&DraDevice| {
-            filters
-                .iter()
-                .chain(&request.filters)
-                .all(|filter| filter.selects(&device.properties))
-        };
+        let matches =
+            |device: &&DraDevice| device.matches(filters) && device.matches(&request.filters);
         self.devices.iter().copied().filter(matches).collect()
     }
 
@@ -59,11 +57,16 @@ impl<'b> DeviceInventory<'b> {
     }
 
     fn is_taken(&self, device: &DraDevice) -> bool {
-        self.taken.contains(&device.id)
-            || device.is_vfio
-                && self
-                    .gpus()
-                    .any(|gpu| device.overlaps(gpu) && self.taken.contains(&gpu.id))
+        let is_taken_parent =
+            |gpu: &DraDevice| device.overlaps(gpu) && self.taken.contains(&gpu.id);
+        self.taken.contains(&device.id) || (device.is_vfio && self.gpus().any(is_taken_parent))
+    }
+
+    fn is_allocatable(&self, device: &DraDevice) -> bool {
+        !self.is_taken(device)
+            && !device.is_withheld
+            && !device.is_divisible
+            && !self.overlaps_gpu(device)
     }
 
     /// Returns the first alternative of a whole-GPU request that matches every GPU of the node, since the masters may
@@ -72,29 +75,18 @@ impl<'b> DeviceInventory<'b> {
         &self,
         request: &'r DeviceRequest,
     ) -> Result<&'r DeviceRequest, &'static str> {
-        let selects = |request: &DeviceRequest, gpu: &DraDevice| {
-            request
-                .filters
-                .iter()
-                .all(|filter| filter.selects(&gpu.properties))
-        };
-        match request
-            .alternatives()
-            .find(|request| self.gpus().all(|gpu| selects(request, gpu)))
-        {
-            Some(request) => Ok(request),
-            None if request
-                .alternatives()
-                .any(|request| self.gpus().any(|gpu| selects(request, gpu))) =>
-            {
-                Err(
-                    "a claim's selector must match every GPU of a node, and does not: drop it, or select by what they have in common",
-                )
+        let mut matches_some = false;
+        for alternative in request.alternatives() {
+            if self.gpus().all(|gpu| gpu.matches(&alternative.filters)) {
+                return Ok(alternative);
             }
-            None => Err(
-                "no GPU matches a claim's selector: drop it, or correct it by `kubectl get resourceslices -o yaml`",
-            ),
+            matches_some |= self.gpus().any(|gpu| gpu.matches(&alternative.filters));
         }
+        Err(if matches_some {
+            "a claim's selector must match every GPU of a node, and does not: drop it, or select by what they have in common"
+        } else {
+            "no GPU matches a claim's selector: drop it, or correct it by `kubectl get resourceslices -o yaml`"
+        })
     }
 
     fn shortage_reason(&self, request: &DeviceRequest, matching: &[&DraDevice]) -> String {
@@ -138,12 +130,8 @@ impl<'b> DeviceInventory<'b> {
         let mut picks: Vec<(String, &DeviceId)> = Vec::new();
         for (request, matching) in candidates {
             let free = matching.iter().filter(|device| {
-                let is_taken =
-                    self.is_taken(device) || picks.iter().any(|pick| *pick.1 == device.id);
-                !(is_taken
-                    || device.is_withheld
-                    || device.is_divisible
-                    || self.overlaps_gpu(device))
+                self.is_allocatable(device)
+                    && picks.iter().all(|(_, id)| **id != device.id)
                     && request.shared_attribute.as_ref().is_none_or(|path| {
                         shared.is_some() && device.properties.get(path) == shared
                     })
@@ -155,24 +143,17 @@ impl<'b> DeviceInventory<'b> {
             if found.len() < count {
                 return Err(self.shortage_reason(request, matching));
             }
-            picks.extend(
-                found
-                    .into_iter()
-                    .map(|device| (request.name.clone(), &device.id)),
-            );
+            for device in found {
+                picks.push((request.name.clone(), &device.id));
+            }
         }
         Ok(picks)
     }
 
     /// Allocates one claim's devices other than whole GPUs.
     pub(crate) fn allocate(&mut self, requests: &[DeviceRequest]) -> Result<DevicePicks, String> {
-        self.allocate_first(
-            &[],
-            &requests
-                .iter()
-                .filter(|request| !request.is_gpu)
-                .collect::<Vec<_>>(),
-        )
+        let others: Vec<_> = requests.iter().filter(|request| !request.is_gpu).collect();
+        self.allocate_first(&[], &others)
     }
 
     /// Tries the alternatives of the `remaining` requests in order. If all fail, returns the last error.
@@ -186,8 +167,10 @@ impl<'b> DeviceInventory<'b> {
         };
         let mut result = Err(String::new());
         for alternative in next.alternatives() {
-            result =
-                result.or_else(|_| self.allocate_first(&[settled, &[alternative]].concat(), rest));
+            result = self.allocate_first(&[settled, &[alternative]].concat(), rest);
+            if result.is_ok() {
+                break;
+            }
         }
         result
     }
@@ -199,6 +182,8 @@ impl<'b> DeviceInventory<'b> {
             .map(|request| (*request, self.matching(request)))
             .collect();
         candidates.sort_by_key(|(_, matching)| matching.len());
+
+        // Try each value of the attribute that the devices must share, if there is one.
         let path = requests
             .iter()
             .find_map(|request| request.shared_attribute.as_ref());
@@ -210,8 +195,11 @@ impl<'b> DeviceInventory<'b> {
         let agreed = values
             .into_iter()
             .find_map(|value| self.pick(&candidates, Some(value)).ok());
-        let picks = agreed.map_or_else(|| self.pick(&candidates, None), Ok)?;
-        self.taken.extend(picks.iter().map(|pick| pick.1));
+        let picks = match agreed {
+            Some(picks) => picks,
+            None => self.pick(&candidates, None)?,
+        };
+        self.taken.extend(picks.iter().map(|(_, id)| *id));
         Ok(picks
             .into_iter()
             .map(|(request, id)| (request, id.clone()))
@@ -246,20 +234,16 @@ impl Bridge {
     pub(crate) fn device_inventory(&self, node: &String, taken_by: TakenBy) -> DeviceInventory<'_> {
         let devices = self.published_devices(node);
         let allocated = devices.iter().filter(|device| match taken_by {
-            TakenBy::AnyPod => self.cache.allocated.lookup(&device.id).next().is_some(),
+            TakenBy::AnyPod => self.cache.allocated.contains_key(&device.id),
             TakenBy::ForeignPods => self.is_claimed_by_others(device),
         });
-        let pods = self
-            .chosen_devices
-            .get(node)
-            .filter(|_| taken_by == TakenBy::AnyPod)
-            .into_iter()
-            .flat_map(BTreeMap::values);
-        let chosen = pods
-            .flat_map(BTreeMap::values)
-            .flatten()
-            .map(|pick| &pick.1);
-        let taken = allocated.map(|device| &device.id).chain(chosen).collect();
+        let mut taken: BTreeSet<_> = allocated.map(|device| &device.id).collect();
+        if taken_by == TakenBy::AnyPod
+            && let Some(pods) = self.chosen_devices.get(node)
+        {
+            let picks = pods.values().flat_map(BTreeMap::values).flatten();
+            taken.extend(picks.map(|(_, id)| id));
+        }
         DeviceInventory {
             bridge: self,
             devices,
@@ -279,56 +263,50 @@ impl Bridge {
         name: &NamespacedName,
         requests: &[DeviceRequest],
     ) -> Result<DevicePicks, String> {
-        match self
-            .chosen_devices
-            .get(node)
-            .and_then(|pods| pods.values().find_map(|claims| claims.get(name)))
+        if let Some(pods) = self.chosen_devices.get(node)
+            && let Some(picks) = pods.values().find_map(|claims| claims.get(name))
         {
-            Some(picks) => Ok(picks.clone()),
-            None if requests.iter().all(|request| request.is_gpu) => Ok(Vec::new()),
-            None => match self.placement_of(&pod.uid) {
-                Some((job, task)) if !task.pod.is_late => self
-                    .unreserved_devices(node, Some(job.id))
-                    .allocate(requests),
-                _ => self
-                    .device_inventory(node, TakenBy::AnyPod)
-                    .allocate(requests),
-            },
+            return Ok(picks.clone());
+        }
+        if requests.iter().all(|request| request.is_gpu) {
+            return Ok(Vec::new());
+        }
+        let mut inventory = match self.placement_of(&pod.uid) {
+            Some((job, task)) if !task.pod.is_late => self.unreserved_devices(node, Some(job.id)),
+            _ => self.device_inventory(node, TakenBy::AnyPod),
+        };
+        inventory.allocate(requests)
+    }
+
+    pub(crate) fn forget_chosen_devices(&mut self, task: &PodTask) {
+        if let Some(pods) = self.chosen_devices.get_mut(&task.node) {
+            pods.remove(&task.pod.uid);
         }
     }
 
     /// True if a bound pod has the claim.
     fn is_in_use(&self, claim: &ResourceClaim) -> bool {
-        claim
-            .reserved_for
-            .iter()
-            .filter_map(|uid| self.cache.pods.get(uid))
-            .any(|user| !user.node.is_empty())
+        let mut users = self.cache.pods_by_uid(&claim.reserved_for);
+        users.any(|user| !user.node.is_empty())
     }
 
     fn choose_for(&mut self, pod: &Pod, node: &String) -> Result<(), String> {
         for name in pod.claim_names() {
-            let claim = self.cache.claims.get(&name);
-            let Some(claim) = claim.filter(|claim| {
-                !self.is_in_use(claim)
-                    && claim
-                        .supported_requests()
-                        .iter()
-                        .any(|request| !request.is_gpu)
-            }) else {
+            let Some(claim) = self.cache.claims.get(&name) else {
                 continue;
             };
+            let requests = claim.supported_requests();
+            if self.is_in_use(claim) || requests.iter().all(|request| request.is_gpu) {
+                continue;
+            }
             let picks = match claim.devices {
                 Some(_) => Vec::new(),
-                None => self.picks_for_claim(pod, node, &name, claim.supported_requests())?,
+                None => self.picks_for_claim(pod, node, &name, requests)?,
             };
             // Another scheduler may have allocated the same device at the same time.
             let published = self.published_devices(node);
-            let mut devices = claim
-                .devices
-                .iter()
-                .flatten()
-                .chain(picks.iter().map(|pick| &pick.1));
+            let allocated = claim.devices.iter().flatten();
+            let mut devices = allocated.chain(picks.iter().map(|(_, id)| id));
             let is_lost = |id: &&DeviceId| {
                 self.cache.allocated.lookup(id).any(|other| *other != name)
                     || published.iter().all(|device| device.id != **id)
@@ -352,23 +330,22 @@ impl Bridge {
     pub(crate) fn choose_devices(&mut self, placed: &[TaskPod]) -> Result<(), String> {
         let mut result = Ok(());
         let mut served = BTreeSet::new();
-        for (task, pod) in placed
-            .iter()
-            .filter(|(_, pod)| !pod.request.claims.is_empty())
-        {
-            self.check_capacity_for_sharers(pod, task)?;
-            match self.choose_for(pod, &task.node) {
-                Ok(()) => _ = served.insert(&task.node),
-                Err(reason) => {
-                    let cause = if served.contains(&task.node) {
-                        FilledBy::OwnGang
-                    } else {
-                        FilledBy::OtherPods
-                    };
-                    self.avoid_node(task, cause);
-                    result = Err(format!("node {}: {reason}", task.node));
-                }
+        for (task, pod) in placed {
+            if pod.request.claims.is_empty() {
+                continue;
             }
+            self.check_capacity_for_sharers(pod, task)?;
+            let Err(reason) = self.choose_for(pod, &task.node) else {
+                served.insert(&task.node);
+                continue;
+            };
+            let cause = if served.contains(&task.node) {
+                FilledBy::OwnGang
+            } else {
+                FilledBy::OtherPods
+            };
+            self.avoid_node(task, cause);
+            result = Err(format!("node {}: {reason}", task.node));
         }
         result
     }

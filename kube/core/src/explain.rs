@@ -14,6 +14,10 @@ use crate::write::{ApiCall, ApiVerb};
 pub(crate) const WAITING: &str = "Waiting";
 /// Cluster autoscalers add nodes for this reason, so it is never used for a quota.
 const UNSCHEDULABLE: &str = "Unschedulable";
+/// The leader's reason codes that make a pod [`UNSCHEDULABLE`].
+const CAPACITY_CODES: [&str; 4] = ["Resources", "Priority", "ReqNodeNotAvail", "BadConstraints"];
+const MAX_LISTED_REASONS: usize = 8;
+const MAX_EVENT_BYTES: usize = 1_000;
 const MAX_WRITES_PER_SWEEP: usize = 200;
 /// The minimum interval between messages that differ only in their numbers.
 const REFRESH_INTERVAL_MS: u64 = 30_000;
@@ -25,13 +29,20 @@ pub(crate) struct PendingReason {
     pub(crate) text: String,
 }
 
+/// Whether any node matches a selector, and why the others do not.
+#[derive(Clone)]
+pub(crate) struct NodeSummary {
+    has_match: bool,
+    pub(crate) details: String,
+}
+
 #[derive(Default)]
 pub(crate) struct PodExplanations {
     pub(crate) are_due: bool,
     /// The leader's reason code and text for each pending job.
     pub(crate) reasons: BTreeMap<JobId, (String, String)>,
     /// The results of `node_summary` in this sweep, by selector hash.
-    node_summaries: BTreeMap<u64, (bool, String)>,
+    node_summaries: BTreeMap<u64, NodeSummary>,
     updates: Vec<(Arc<Pod>, PendingReason)>,
     written_ms: BTreeMap<String, u64>,
 }
@@ -60,24 +71,16 @@ impl PendingReason {
 
     pub(crate) fn from_rejection(spec: &JobSpec, error: &ApiError) -> Self {
         let never_fits = error.reason == "JOB_NEVER_FITS";
-        let by_queue = error.fields.iter().any(|(field, ..)| field == "queue");
+        let concerns = |name: &str| error.fields.iter().any(|(field, ..)| field == name);
         // The fields and their hints are those of a job file.
         let details = if never_fits {
-            error
-                .fields
-                .iter()
-                .map(|field| &*field.1)
-                .collect::<Vec<_>>()
-                .join("; ")
+            let problems = error.fields.iter().map(|(_, problem, ..)| problem.as_str());
+            problems.collect::<Vec<_>>().join("; ")
         } else {
             error.message.clone()
         };
         let mut text = format!("Berth refuses it: {details}");
-        if error
-            .fields
-            .iter()
-            .any(|(field, ..)| ["queue", "account", "qos"].contains(&field.as_str()))
-        {
+        if concerns("queue") || concerns("account") || concerns("qos") {
             text += ". A pod chooses with the labels berth/queue, berth/team and berth/qos";
         }
         if never_fits && spec.min_workers() > 1 {
@@ -86,41 +89,41 @@ impl PendingReason {
                 spec.min_workers()
             );
         }
-        Self {
-            reason: if never_fits && !by_queue {
-                UNSCHEDULABLE
-            } else {
-                WAITING
-            },
-            text,
+        if never_fits && !concerns("queue") {
+            Self::unschedulable(text)
+        } else {
+            Self::waiting(text)
         }
     }
 
     /// Returns true if this differs from the pod's current condition in more than numbers.
     fn is_changed(&self, pod: &Pod) -> bool {
         let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
-        pod.scheduled_condition.0 != self.reason
-            || without_digits(&pod.scheduled_condition.1) != without_digits(&self.text)
+        let (reason, text) = &pod.scheduled_condition;
+        reason != self.reason || without_digits(text) != without_digits(&self.text)
     }
 }
 
 impl Bridge {
     pub(crate) fn explain(&mut self, pod: &Arc<Pod>, pending: &PendingReason) {
         let state = &mut self.explanations;
+        let (reason, text) = &pod.scheduled_condition;
         if !state.are_due
             || pod.uid.is_empty()
-            || (pod.scheduled_condition.0 == pending.reason
-                && pod.scheduled_condition.1 == pending.text)
+            || (reason == pending.reason && *text == pending.text)
         {
             return;
         }
-        if state
-            .written_ms
-            .get(&pod.uid)
-            .is_none_or(|ms| ms + REFRESH_INTERVAL_MS <= self.now_ms)
-            || pending.is_changed(pod)
-        {
+        let written_ms = state.written_ms.get(&pod.uid);
+        let is_stale = written_ms.is_none_or(|ms| ms + REFRESH_INTERVAL_MS <= self.now_ms);
+        if is_stale || pending.is_changed(pod) {
             state.updates.push((Arc::clone(pod), pending.clone()));
+        }
+    }
+
+    pub(crate) fn explain_all(&mut self, pods: &[Arc<Pod>], pending: &PendingReason) {
+        for pod in pods {
+            self.explain(pod, pending);
         }
     }
 
@@ -128,67 +131,47 @@ impl Bridge {
         if !self.explanations.are_due {
             return;
         }
-        let nodes: Vec<_> = job
+        let summaries: Vec<_> = job
             .tasks
             .iter()
             .map(|task| self.node_summary(task.pod.selector))
             .collect();
-        let unmatched = pods
-            .iter()
-            .zip(&nodes)
-            .find(|(_, (has_match, _))| !has_match);
         let id = job.id;
-        let job_reason = self.explanations.reasons.get(&job.id).cloned();
-        for (pod, (_, details)) in pods.iter().zip(&nodes) {
-            let (reason, text) = match (unmatched, &job_reason) {
-                (Some((pod, (_, mismatches))), _) => (
-                    UNSCHEDULABLE,
-                    format!("job {id} waits: no node suits pod {}{mismatches}", pod.name),
-                ),
-                (None, Some((code, text))) if code != "None" => {
-                    let lacks_capacity =
-                        ["Resources", "Priority", "ReqNodeNotAvail", "BadConstraints"]
-                            .contains(&code.as_str());
-                    let text = format!(
-                        "job {id} waits: {code}: {text}{details}. `berth why {id}` has more"
-                    );
-                    (
-                        if lacks_capacity {
-                            UNSCHEDULABLE
-                        } else {
-                            WAITING
-                        },
-                        text,
-                    )
-                }
-                _ => return,
-            };
+        for (pod, NodeSummary { has_match, details }) in pods.iter().zip(&summaries) {
+            if !has_match {
+                let text = format!("job {id} waits: no node suits pod {}{details}", pod.name);
+                return self.explain_all(pods, &PendingReason::unschedulable(text));
+            }
+        }
+
+        let Some((code, cause)) = self.explanations.reasons.get(&id).cloned() else {
+            return;
+        };
+        let reason = match code.as_str() {
+            "None" => return,
+            code if CAPACITY_CODES.contains(&code) => UNSCHEDULABLE,
+            _ => WAITING,
+        };
+        for (pod, NodeSummary { details, .. }) in pods.iter().zip(&summaries) {
+            let text =
+                format!("job {id} waits: {code}: {cause}{details}. `berth why {id}` has more");
             self.explain(pod, &PendingReason { reason, text });
         }
     }
 
-    /// Attaches an event that lists the pod's ignored settings to its binding, and to its first explanation.
-    pub(crate) fn warn_of_ignored(&self, write: &mut ApiCall) {
-        let is_due = |pod: &&Arc<Pod>| {
-            write.verb == ApiVerb::Bind
-                || (write.is_informational && pod.scheduled_condition.0.is_empty())
-        };
-        let Some(pod) = self.cache.pods.get(&write.pod_uid).filter(is_due) else {
-            return;
-        };
+    /// The settings of a pod, its owners and its claims that have no effect, each with advice.
+    fn ignored_settings(&self, pod: &Pod) -> BTreeSet<String> {
         let [queue, ..] = self.accounting(pod);
         let mut ignored = BTreeSet::new();
         let queue = queue.as_ref().unwrap_or(&pod.namespace);
         for hints in self.cache.hints_of(pod) {
             ignored.extend(hints.ignored.iter().cloned());
-            for (key, _) in hints
-                .foreign_queues
-                .iter()
-                .filter(|(_, name)| name != queue)
-            {
-                ignored.insert(format!(
-                    "{key} (the queue is {queue}; berth/queue names another)"
-                ));
+            for (key, name) in &hints.foreign_queues {
+                if name != queue {
+                    ignored.insert(format!(
+                        "{key} (the queue is {queue}; berth/queue names another)"
+                    ));
+                }
             }
         }
         let claims = pod
@@ -201,21 +184,35 @@ impl Bridge {
             ignored
                 .insert("tolerations in a ResourceClaim (no tainted device is allocated)".into());
         }
+        ignored
+    }
+
+    /// Attaches an event that lists the pod's ignored settings to its binding, and to its first explanation.
+    pub(crate) fn warn_of_ignored(&self, write: &mut ApiCall) {
+        let Some(pod) = self.cache.pods.get(&write.pod_uid) else {
+            return;
+        };
+        let (last_reason, _) = &pod.scheduled_condition;
+        let is_first_explanation = write.is_informational && last_reason.is_empty();
+        if write.verb != ApiVerb::Bind && !is_first_explanation {
+            return;
+        }
+        let ignored = self.ignored_settings(pod);
         if !ignored.is_empty() {
             let mut message = format!("no effect in Berth: {}", Vec::from_iter(ignored).join("; "));
-            berth_types::host::truncate_utf8(&mut message, 1_000);
+            berth_types::host::truncate_utf8(&mut message, MAX_EVENT_BYTES);
             write.add_event("NoEffect", &message, self.now_ms);
         }
-        if write.verb == ApiVerb::Bind
-            && let caveats @ [_, ..] = &self.caveats(pod)[..]
-        {
-            let message = format!("not checked by Berth: {}", caveats.join("; "));
-            write.add_event("NotChecked", &message, self.now_ms);
+        if write.verb == ApiVerb::Bind {
+            let caveats = self.caveats(pod);
+            if !caveats.is_empty() {
+                let message = format!("not checked by Berth: {}", caveats.join("; "));
+                write.add_event("NotChecked", &message, self.now_ms);
+            }
         }
     }
 
-    /// Returns whether any node matches a selector, and why the others do not.
-    pub(crate) fn node_summary(&mut self, id: u64) -> (bool, String) {
+    pub(crate) fn node_summary(&mut self, id: u64) -> NodeSummary {
         if let Some(cached) = self.explanations.node_summaries.get(&id) {
             return cached.clone();
         }
@@ -223,7 +220,7 @@ impl Bridge {
         let mut has_match = false;
         for (name, node) in &self.cache.nodes {
             // Most nodes are ruled out before their pods are counted.
-            let refusal = self.selectors.get(&id).and_then(|(selector, _)| {
+            let refusal = self.selector(id).and_then(|selector| {
                 if self.agents.contains_key(name) {
                     selector
                         .rules
@@ -238,17 +235,14 @@ impl Bridge {
                 None => has_match = true,
             }
         }
-        let parts = counts.iter().take(8).map(|(reason, count)| {
-            format!(
-                "; {count} node{}: {reason}",
-                if *count == 1 { "" } else { "s" }
-            )
-        });
-        self.explanations
-            .node_summaries
-            .entry(id)
-            .or_insert((has_match, parts.collect()))
-            .clone()
+        let mut details = String::new();
+        for (reason, count) in counts.into_iter().take(MAX_LISTED_REASONS) {
+            let nodes = if count == 1 { "node" } else { "nodes" };
+            details += &format!("; {count} {nodes}: {reason}");
+        }
+        let summary = NodeSummary { has_match, details };
+        self.explanations.node_summaries.insert(id, summary.clone());
+        summary
     }
 
     /// Writes the queued explanations, starting with the pods that were updated least recently.
@@ -267,13 +261,11 @@ impl Bridge {
         for (pod, pending) in updates.into_iter().take(MAX_WRITES_PER_SWEEP) {
             let mut write = ApiCall::unscheduled(&pod, pending.reason, &pending.text, now_ms);
             if pending.is_changed(&pod) {
-                write = write.with_event("FailedScheduling", &pending.text, now_ms);
+                write.add_event("FailedScheduling", &pending.text, now_ms);
             }
             self.explanations.written_ms.insert(pod.uid.clone(), now_ms);
-            self.send(ApiCall {
-                is_informational: true,
-                ..write
-            });
+            write.is_informational = true;
+            self.send(write);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::JobId;
-use berth_types::pods::{MAX_PODS, PodJob, PodStopKind, PodTransition};
+use berth_types::pods::{MAX_PODS, PodJob, PodStopKind};
 use serde_json::Value;
 
 use crate::Bridge;
@@ -17,7 +17,7 @@ use crate::min_resources::is_placeholder;
 use crate::pod_request::PodRequest;
 use crate::read::ObjectKind;
 use crate::read::owner::WorkloadOwner;
-use crate::read::pod::Pod;
+use crate::read::pod::{END_ROUNDING_MS, Pod};
 use crate::read::workload::{GangId, GangKey, GangMember};
 use crate::submit::JobPurpose;
 use crate::takeover::OWNER_INACTIVE_REASON;
@@ -70,6 +70,31 @@ impl StageCensus {
             ..Self::default()
         }
     }
+
+    /// Orders the unassigned pods by replica and age, with those that exceed their role's size last.
+    fn sort_unassigned(&mut self, owner: Option<&WorkloadOwner>) {
+        self.unassigned.sort_by_cached_key(|pod| {
+            (
+                replica_of(pod).map(|(name, _)| name.clone()),
+                pod.request.created_ms,
+                pod.name.len(),
+                pod.name.clone(),
+            )
+        });
+        let Some(owner) = owner.filter(|owner| !owner.roles.is_empty()) else {
+            return;
+        };
+        // Surplus workers must not take the place of the master.
+        let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+        let surplus = Vec::from_iter(self.unassigned.extract_if(.., |pod| {
+            let count = counts.entry(pod.role().into()).or_default();
+            *count += 1;
+            let role = owner.roles.get(pod.role());
+            role.is_some_and(|role| *count > role.count)
+        }));
+        self.surplus = surplus.len();
+        self.unassigned.extend(surplus);
+    }
 }
 
 /// A pod's [replica](GangMember::replica) and role.
@@ -87,45 +112,46 @@ fn member_count(job: &PodJob) -> usize {
         .count()
 }
 
-/// False for a pod that can run without the others.
-fn is_coupled(pod: &Pod) -> bool {
-    pod.member.as_ref().is_some_and(|member| member.is_coupled)
+/// Counts the pods that have succeeded in the run of the live ones. A group's name may have served an earlier run.
+fn succeeded_in_current_run(pods: &[Arc<Pod>]) -> u64 {
+    let live = pods.iter().filter(|pod| pod.is_alive());
+    let oldest_ms = live.clone().map(|pod| pod.request.created_ms).min();
+    let owners: BTreeSet<_> = live
+        .map(|pod| &pod.request.owner_uid)
+        .filter(|owner| !owner.is_empty())
+        .collect();
+    let overlaps_live_pods = |pod: &Pod| {
+        let ended_ms = pod.termination.as_ref().and_then(|end| end.at_ms);
+        ended_ms.is_some_and(|ms| oldest_ms.is_none_or(|oldest| ms - END_ROUNDING_MS > oldest))
+    };
+    pods.iter()
+        .filter(|pod| pod.has_succeeded() && !pod.is_deleting)
+        .filter(|pod| overlaps_live_pods(pod) || owners.contains(&pod.request.owner_uid))
+        .count() as u64
 }
 
 impl Bridge {
     pub(crate) fn reconcile_gang(&mut self, id: &GangId) {
         let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
-        let pods = self
-            .cache
-            .gangs
-            .lookup(id)
-            .filter_map(|uid| self.cache.pods.get(uid));
-        for pod in Vec::from_iter(pods.cloned()) {
+        for pod in Vec::from_iter(self.cache.gang_pods(id).cloned()) {
             if let Some((kind, name)) = self.unread_config_map(&pod) {
                 let object = (kind, (pod.namespace.clone(), name.clone()));
-                self.send(ApiCall::new(
-                    ApiVerb::Get,
-                    object,
-                    (&pod.uid, &pod.uid),
-                    Value::Null,
-                ));
+                let fetch = ApiCall::new(ApiVerb::Get, object, (&pod.uid, &pod.uid), Value::Null);
+                self.send(fetch);
             }
-            match pod
-                .member
-                .as_ref()
-                .map(|member| self.stage_of(&pod, member))
-            {
-                Some(Ok((stage, size))) => {
+            let Some(member) = &pod.member else { continue };
+            match self.stage_of(&pod, member) {
+                Ok((stage, size)) => {
                     let (min_size, pods) = stages.entry(stage).or_default();
-                    if pod.termination.is_none() && !pod.is_deleting {
+                    if pod.is_alive() {
                         *min_size = size.max(*min_size);
                     }
                     pods.push(pod);
                 }
-                Some(Err(reason)) if pod.is_pending() && self.task_of(&pod.uid).is_none() => {
+                Err(reason) if pod.is_pending() && self.task_of(&pod.uid).is_none() => {
                     self.explain(&pod, &reason)
                 }
-                _ => {}
+                Err(_) => {}
             }
         }
         for (stage, (size, pods)) in stages {
@@ -153,7 +179,7 @@ impl Bridge {
         let mut late = Vec::new();
         let owner = self.owner(id.kind, &id.namespace, &id.name);
         for (name, role) in owner.into_iter().flat_map(|owner| owner.roles_in(stage)) {
-            let finished = adapter.finished_count(self, id, (name, role), pods);
+            let finished = adapter.finished_count(self, id, name, role, pods);
             size = size.saturating_sub(finished);
             let count = adapter.late_count(role.count - finished, size);
             if role.late_template.is_some() && count > 0 {
@@ -169,11 +195,7 @@ impl Bridge {
             .map(|owner| owner.identity.clone())
             .unwrap_or_default();
         let (size, mut late) = self.remaining_size(id, stage, size, pods);
-        let is_too_large = pods.iter().any(|pod| {
-            self.pod_errors
-                .get(&pod.uid)
-                .is_some_and(|errors| errors.is_too_large)
-        });
+        let is_too_large = self.is_too_large(pods);
         let is_sequential = is_too_large && owner.is_some_and(|owner| owner.may_be_sequential);
         let key = GangKey::new(id, stage, &identity);
         let mut census = self.take_census(id, pods);
@@ -182,18 +204,21 @@ impl Bridge {
             census.workload = key.encode();
             kept = self.reuse_placements(id, &mut census, size);
         }
+
         if size == 1 && census.unassigned.len() == 1 && id.kind.rules().keeps_single_placement {
             return self.submit_gang(id, census, 1, JobPurpose::Start);
         }
         if size <= 1 && self.starts_with_placeholders(id, &census) {
             return self.submit_missing(id, census, 1);
         }
-        if size <= 1 || is_too_large && id.kind.rules().is_elastic {
+        if size <= 1 || (is_too_large && id.kind.rules().is_elastic) {
             return self.submit_surplus(id, census);
         }
+
+        // A late role without pods or kept placements either gets stand-ins, or is not waited for.
         let mut missing = size.saturating_sub(census.present);
         let is_present =
-            |pod: &Pod| pod.is_alive() || census.present > 0 && pod.termination.is_some();
+            |pod: &Pod| pod.is_alive() || (census.present > 0 && pod.termination.is_some());
         late.retain(|(role, _)| {
             !kept.contains(role) && !pods.iter().any(|pod| pod.role() == role && is_present(pod))
         });
@@ -205,12 +230,7 @@ impl Bridge {
                     Ok(pod) => census
                         .expected
                         .extend(std::iter::repeat_n(pod, count as usize)),
-                    Err(reason) => {
-                        return census
-                            .unassigned
-                            .iter()
-                            .for_each(|pod| self.explain(pod, &reason));
-                    }
+                    Err(reason) => return self.explain_all(&census.unassigned, &reason),
                 }
             }
         }
@@ -247,15 +267,13 @@ impl Bridge {
 
     /// True if a group of one member has yet to start, and its `minResources` ask for more than that pod.
     fn starts_with_placeholders(&mut self, id: &GangId, census: &StageCensus) -> bool {
-        census.present == 0
-            && match census.queued.values().next() {
-                Some(job) => job.tasks.iter().any(is_placeholder),
-                None => census
-                    .unassigned
-                    .get(..1)
-                    .and_then(|first| self.placeholders(id, first))
-                    .is_some(),
-            }
+        if census.present > 0 {
+            return false;
+        }
+        if let Some(job) = census.queued.values().next() {
+            return job.tasks.iter().any(is_placeholder);
+        }
+        !census.unassigned.is_empty() && self.placeholders(id, &census.unassigned[..1]).is_some()
     }
 
     /// Schedules the pods beyond a gang's size.
@@ -266,17 +284,13 @@ impl Bridge {
                 self.take_placeholders(&id.namespace, &census.workload, &mut census.unassigned);
             let covered = self.covered_count(id, &census.unassigned);
             let first = self.submissions.len();
-            self.submit_individually(
-                id,
-                census.unassigned.drain(..covered).collect(),
-                JobPurpose::CompleteGang,
-            );
+            let pods = census.unassigned.drain(..covered).collect();
+            self.submit_individually(id, pods, JobPurpose::CompleteGang);
             // Placeholders that are left will be released for these jobs, so they need no victims.
-            for pods in self.submissions[first..]
-                .iter_mut()
-                .flat_map(|(_, spec)| &mut spec.pods)
-            {
-                Arc::make_mut(pods).never_preempts |= has_placeholders;
+            for (_, spec) in &mut self.submissions[first..] {
+                if let Some(pods) = &mut spec.pods {
+                    Arc::make_mut(pods).never_preempts |= has_placeholders;
+                }
             }
         }
         self.submit_individually(id, census.unassigned, JobPurpose::Start);
@@ -292,23 +306,18 @@ impl Bridge {
                     .entry((replica_of(pod), hosts as usize))
                     .or_default()
                     .push(Arc::clone(pod)),
-                _ => self.submit_gang(
-                    id,
-                    StageCensus::from_pods(vec![Arc::clone(pod)]),
-                    1,
-                    purpose,
-                ),
+                _ => {
+                    let census = StageCensus::from_pods(vec![Arc::clone(pod)]);
+                    self.submit_gang(id, census, 1, purpose);
+                }
             }
         }
         for ((replica, hosts), mut unassigned) in replicas {
-            let members = self
-                .cache
-                .gangs
-                .lookup(id)
-                .filter_map(|uid| self.cache.pods.get(uid));
+            let members = self.cache.gang_pods(id);
             let alive = members
                 .filter(|pod| pod.is_alive() && replica_of(pod) == replica)
                 .count();
+            // The first job completes the replica that the assigned pods have begun.
             let mut missing = hosts - alive.saturating_sub(unassigned.len()) % hosts;
             while !unassigned.is_empty() {
                 let next = unassigned.drain(..missing.min(unassigned.len())).collect();
@@ -364,57 +373,52 @@ impl Bridge {
             .as_ref()
             .and_then(|(kind, name)| find(*kind, name));
         self.check_owner(pod, &member.gang, group)?;
-        let (stage, size) = match find(*kind, name).or(group) {
-            _ if !is_coupled(pod) => (String::new(), 1),
-            owner if let Some(stage) = kind.adapter().separate_stage(member, owner) => stage,
-            None if kind.rules().starts_without_owner
-                && pod.request.created_ms + OWNER_WAIT_MS <= self.now_ms =>
-            {
-                (String::new(), 1)
-            }
-            Some(owner) if let Some(role) = owner.roles.get(&member.role) => (
-                role.stage.clone(),
-                member.size.or(owner.stage_size(&role.stage)).unwrap_or(1),
-            ),
-            owner => {
-                let (api, plural, _) = kind.resource();
-                let missing = || {
-                    PendingReason::waiting(format!(
-                        "it belongs to {name} of {plural}.{api}, which does not exist in its namespace"
-                    ))
-                };
-                (
-                    String::new(),
-                    owner
-                        .and_then(|owner| owner.size)
-                        .or(member.size)
-                        .ok_or_else(missing)?,
-                )
-            }
+
+        let owner = find(*kind, name).or(group);
+        let is_owner_overdue = owner.is_none()
+            && kind.rules().starts_without_owner
+            && pod.request.created_ms + OWNER_WAIT_MS <= self.now_ms;
+        let (stage, size) = if !member.is_coupled {
+            (String::new(), 1)
+        } else if let Some(stage) = kind.adapter().separate_stage(member, owner) {
+            stage
+        } else if is_owner_overdue {
+            (String::new(), 1)
+        } else if let Some(owner) = owner
+            && let Some(role) = owner.roles.get(&member.role)
+        {
+            let size = member.size.or(owner.stage_size(&role.stage));
+            (role.stage.clone(), size.unwrap_or(1))
+        } else if let Some(size) = owner.and_then(|owner| owner.size).or(member.size) {
+            (String::new(), size)
+        } else {
+            let (api, plural, _) = kind.resource();
+            return Err(PendingReason::waiting(format!(
+                "it belongs to {name} of {plural}.{api}, which does not exist in its namespace"
+            )));
         };
-        match size <= MAX_PODS as u64 {
-            true => Ok((stage, size)),
-            false if kind.rules().is_elastic => Ok((stage, 1)),
-            false => Err(PendingReason::unsupported(format!(
+
+        if size <= MAX_PODS as u64 {
+            Ok((stage, size))
+        } else if kind.rules().is_elastic {
+            Ok((stage, 1))
+        } else {
+            Err(PendingReason::unsupported(format!(
                 "a gang of {size} pods: at most {MAX_PODS}. With the annotation berth/gang: \"false\" each starts by itself"
-            ))),
+            )))
         }
     }
 
     fn take_census(&self, id: &GangId, pods: &[Arc<Pod>]) -> StageCensus {
-        let owner = self.owner(id.kind, &id.namespace, &id.name);
         let mut census = StageCensus::default();
-        let live = pods
-            .iter()
-            .filter(|pod| pod.termination.is_none() && !pod.is_deleting);
-        for pod in live.clone() {
-            census.is_coupled |= is_coupled(pod) && !id.kind.rules().is_elastic;
+        for pod in pods.iter().filter(|pod| pod.is_alive()) {
+            census.is_coupled |= pod.is_coupled() && !id.kind.rules().is_elastic;
             census.newest_ms = census.newest_ms.max(pod.request.created_ms);
             match self.task_of(&pod.uid) {
                 None if pod.is_pending() => census.unassigned.push(Arc::clone(pod)),
-                None => census.present += u64::from(!pod.node.is_empty()),
+                None if !pod.node.is_empty() => census.present += 1,
                 Some((job, task)) if task.node.is_empty() => {
-                    _ = census.queued.insert(job.id, Arc::clone(job))
+                    census.queued.insert(job.id, Arc::clone(job));
                 }
                 Some((job, _)) if job.stop.is_none() => {
                     census.placed.insert(job.id, Arc::clone(job));
@@ -423,51 +427,13 @@ impl Bridge {
                 Some((job, _)) if job.is_evicted && !pod.node.is_empty() => {
                     census.evicted = Some(job.id)
                 }
-                Some(_) => {}
+                _ => {}
             }
         }
-        // A group's name may have served an earlier run.
-        let owners = BTreeSet::from_iter(
-            live.clone()
-                .map(|pod| &pod.request.owner_uid)
-                .filter(|owner| !owner.is_empty()),
-        );
-        let oldest_ms = live.map(|pod| pod.request.created_ms).min();
-        let is_done = |pod: &&Arc<Pod>| {
-            let end = pod.termination.as_ref().filter(|end| {
-                end.step == PodTransition::Exited(0)
-                    && !id.kind.rules().counts_completions
-                    && !pod.is_deleting
-            });
-            end.is_some_and(|end| {
-                // End times were rounded up to the end of their second.
-                let overlapped = end.at_ms.map(|ms| ms - 999) > oldest_ms;
-                overlapped || owners.contains(&pod.request.owner_uid)
-            })
-        };
-        census.present += pods.iter().filter(is_done).count() as u64;
-        census.unassigned.sort_by_cached_key(|pod| {
-            (
-                replica_of(pod).map(|(name, _)| name.clone()),
-                pod.request.created_ms,
-                pod.name.len(),
-                pod.name.clone(),
-            )
-        });
-        if let Some(owner) = owner.filter(|owner| !owner.roles.is_empty()) {
-            // Surplus workers must not take the place of the master.
-            let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-            let surplus = Vec::from_iter(census.unassigned.extract_if(.., |pod| {
-                let count = counts.entry(pod.role().into()).or_default();
-                *count += 1;
-                owner
-                    .roles
-                    .get(pod.role())
-                    .is_some_and(|role| *count > role.count)
-            }));
-            census.surplus = surplus.len();
-            census.unassigned.extend(surplus);
+        if !id.kind.rules().counts_completions {
+            census.present += succeeded_in_current_run(pods);
         }
+        census.sort_unassigned(self.owner(id.kind, &id.namespace, &id.name));
         census
     }
 
@@ -480,14 +446,9 @@ impl Bridge {
             .map(|job| member_count(job) as u64)
             .max()
             .filter(|size| *size > 1);
-        let complete_size = self
-            .complete_sizes
-            .get(&(id.clone(), census.workload.clone()))
-            .copied();
-        self.supports_workloads
-            && complete_size
-                .or(largest)
-                .is_some_and(|size| size <= census.present)
+        let key = (id.clone(), census.workload.clone());
+        let previous_size = self.complete_sizes.get(&key).copied().or(largest);
+        self.supports_workloads && previous_size.is_some_and(|size| size <= census.present)
     }
 
     /// Submits, withdraws or evicts jobs for a gang that is `missing` pods short of its size.
@@ -499,11 +460,8 @@ impl Bridge {
             && !census.placed.is_empty()
         {
             for job in census.placed.values() {
-                self.stop_job(
-                    job,
-                    PodStopKind::Evict,
-                    format!("its gang cannot go on without job {evicted}"),
-                );
+                let reason = format!("its gang cannot go on without job {evicted}");
+                self.stop_job(job, PodStopKind::Evict, reason);
             }
             return;
         }
@@ -512,6 +470,7 @@ impl Bridge {
             let purpose = census.purpose();
             return self.submit_individually(id, census.unassigned, purpose);
         }
+
         let queued: usize = census.queued.values().map(|job| job.tasks.len()).sum();
         if census.present > 0 && self.now_ms >= census.newest_ms + MISSING_PODS_WAIT_MS {
             missing = missing.min(census.unassigned.len() + queued).max(1);
@@ -519,17 +478,16 @@ impl Bridge {
             // Replacements stay in the queue until the next ones exist.
             return;
         }
+
+        // Only a queued job of exactly the missing size stays.
         let kept = census
             .queued
             .values()
             .find(|job| member_count(job) == missing)
             .map(|job| job.id);
         for job in census.queued.values().filter(|job| Some(job.id) != kept) {
-            self.stop_job(
-                job,
-                PodStopKind::Withdraw,
-                format!("its gang needs {missing} pods at once now"),
-            );
+            let reason = format!("its gang needs {missing} pods at once now");
+            self.stop_job(job, PodStopKind::Withdraw, reason);
         }
         if let Some(job) = kept {
             if is_stalled {
@@ -538,19 +496,14 @@ impl Bridge {
             let reason = PendingReason::waiting(format!(
                 "the minimum members of its gang are scheduled first, as job {job}"
             ));
-            census
-                .unassigned
-                .iter()
-                .for_each(|pod| self.explain(pod, &reason));
+            self.explain_all(&census.unassigned, &reason);
         } else if census.queued.is_empty() {
             if census.present == 0 && id.kind.rules().has_strict_roles {
                 let reason = PendingReason::waiting(
                     "the minimum members of its gang are scheduled first".into(),
                 );
-                let surplus = census
-                    .unassigned
-                    .split_off(census.unassigned.len().saturating_sub(census.surplus));
-                surplus.iter().for_each(|pod| self.explain(pod, &reason));
+                let needed = census.unassigned.len().saturating_sub(census.surplus);
+                self.explain_all(&census.unassigned.split_off(needed), &reason);
             }
             let purpose = if has_grown {
                 JobPurpose::Start
@@ -569,14 +522,10 @@ impl Bridge {
             return;
         }
         for placed in census.placed.values() {
-            if *self.incomplete_since_ms.entry(job).or_insert(self.now_ms) + PARTIAL_GANG_TIMEOUT_MS
-                <= self.now_ms
-            {
-                self.stop_job(
-                    placed,
-                    PodStopKind::Evict,
-                    format!("job {job}, the rest of its gang, does not fit"),
-                );
+            let since_ms = *self.incomplete_since_ms.entry(job).or_insert(self.now_ms);
+            if since_ms + PARTIAL_GANG_TIMEOUT_MS <= self.now_ms {
+                let reason = format!("job {job}, the rest of its gang, does not fit");
+                self.stop_job(placed, PodStopKind::Evict, reason);
             }
         }
     }
@@ -596,8 +545,11 @@ impl Bridge {
         let mut error = None;
         for pod in census.unassigned {
             // A new job must not take over a claim that is about to be freed.
-            let releasing = self.release_mark(&pod).map(PendingReason::waiting);
-            match releasing.map_or_else(|| self.register_request(&pod), Err) {
+            let request = match self.release_mark(&pod) {
+                Some(mark) => Err(PendingReason::waiting(mark)),
+                None => self.register_request(&pod),
+            };
+            match request {
                 Ok(request) => ready.push((pod, request)),
                 Err(reason) => {
                     self.explain(&pod, &reason);
@@ -607,6 +559,7 @@ impl Bridge {
                 }
             }
         }
+
         if !ready.is_empty() {
             ready.extend(census.expected);
         }
@@ -620,6 +573,7 @@ impl Bridge {
             count += placeholders.len();
             ready.splice(end..end, placeholders);
         }
+
         let too_few = || {
             format!(
                 "its gang {} starts with {count} pods at once, and has {} that wait for Berth. If no more will come, as under a ResourceQuota or with a launcher that waits for its workers, lower its size, or give the pods the annotation berth/gang: \"false\"",
@@ -627,14 +581,14 @@ impl Bridge {
                 ready.len()
             )
         };
-        let reason = match ready
-            .get(..count)
-            .map(|pods| self.submit(id, pods, purpose, &census.workload))
-        {
-            Some(Ok(())) => return,
-            Some(Err(reason)) => reason,
-            None => PendingReason::waiting(error.unwrap_or_else(too_few)),
+        let result = match ready.get(..count) {
+            Some(pods) => self.submit(id, pods, purpose, &census.workload),
+            None => Err(PendingReason::waiting(error.unwrap_or_else(too_few))),
         };
-        ready.iter().for_each(|(pod, _)| self.explain(pod, &reason));
+        if let Err(reason) = result {
+            for (pod, _) in &ready {
+                self.explain(pod, &reason);
+            }
+        }
     }
 }

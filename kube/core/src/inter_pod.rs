@@ -1,7 +1,8 @@
 //! Constraints between pods: affinity, anti-affinity, spread and required topology.
 //!
-//! A selector's [`TopologyView`] counts the bound pods by domain, and so decides which nodes match it. Pods that are placed at the same time do
-//! not see each other that way, so every placement is checked before it is bound. For the pods of one job, see [`crate::steer`].
+//! A selector's [`TopologyView`] counts the bound pods by domain, and so decides which nodes match it. Pods that are
+//! placed at the same time do not see each other that way, so every placement is checked before it is bound. For the
+//! pods of one job, see [`crate::steer`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -28,7 +29,8 @@ pub(crate) struct InterPodConstraints {
     pub(crate) repelled_by: Vec<PodAffinityTerm>,
     /// For each term, whether it selects the pod itself. Labels are otherwise no part of a selector.
     selects_itself: Vec<bool>,
-    /// The gang and the pod's number of unshared GPUs, if any pod of the gang has inter-pod constraints. No other gang then shares the selector.
+    /// The gang and the pod's number of unshared GPUs, if any pod of the gang has inter-pod constraints. No other gang
+    /// then shares the selector.
     #[serde(serialize_with = "serialize_debug")]
     pub(crate) gang: Option<(GangId, u32)>,
     /// The pod is yet to be created, so the labels that its controller adds are unknown.
@@ -73,24 +75,27 @@ impl PodSelector {
     pub(crate) fn has_affinity_to(&self, term: &PodAffinityTerm, other: &Self) -> bool {
         let is_unknown = (self.inter_pod.is_expected || other.inter_pod.is_expected)
             && self.exclusive_job() == other.exclusive_job();
-        let mut keys = other
-            .inter_pod
-            .affinity
-            .affinity_terms
-            .iter()
-            .map(|term| &term.key)
-            .chain(
-                other
-                    .inter_pod
-                    .together
-                    .iter()
-                    .map(|topology| &topology.key),
-            );
-        if keys.any(|key| *key == term.key) {
+        let InterPodConstraints {
+            affinity, together, ..
+        } = &other.inter_pod;
+        let mut other_terms = affinity.affinity_terms.iter();
+        let has_same_key = other_terms.any(|other| other.key == term.key)
+            || together.iter().any(|topology| topology.key == term.key);
+        if has_same_key {
             is_unknown || term.matches(other.load.labels())
         } else {
             term.matches(other.load.labels()) && !term.matches(self.load.labels())
         }
+    }
+
+    /// True if `pod` can count in this selector's [`TopologyView`].
+    fn is_affected_by(&self, pod: &Pod) -> bool {
+        let InterPodConstraints { affinity, gang, .. } = &self.inter_pod;
+        let mut terms = affinity.terms().chain(&affinity.anti_terms);
+        let mut repelling = pod.affinity.anti_terms.iter();
+        terms.any(|term| term.matches(pod.load.labels()))
+            || repelling.any(|term| term.matches(self.load.labels()))
+            || matches!(gang, Some((gang, _)) if pod.gang() == Some(gang))
     }
 
     /// For each spread constraint, returns the node's domain if the node is eligible.
@@ -102,23 +107,23 @@ impl PodSelector {
                 .all(|spread| node.domain(&spread.term.key).is_some())
                 && (!spread.honours_affinity || self.rules.selects(node))
                 && (!spread.honours_taints || self.rules.untolerated_taint(node).is_none());
-            node.domain(&spread.term.key).filter(|_| is_eligible)
+            if is_eligible {
+                node.domain(&spread.term.key)
+            } else {
+                None
+            }
         })
     }
 }
 
 impl TopologyView {
-    fn exclude<'t>(
-        &mut self,
-        terms: impl IntoIterator<Item = &'t PodAffinityTerm>,
-        pod: &PodLabels,
-        node: &KubeNode,
-    ) {
-        for term in terms.into_iter().filter(|term| term.matches(pod)) {
-            self.excluded
-                .entry(term.key.clone())
-                .or_default()
-                .extend(node.domain(&term.key).cloned());
+    /// Excludes the domains of `node` for each anti-affinity term of `rules` that selects `pod`.
+    fn exclude(&mut self, rules: &PodAffinityRules, pod: &PodLabels, node: &KubeNode) {
+        for term in rules.anti_terms.iter().filter(|term| term.matches(pod)) {
+            let domains = self.excluded.entry(term.key.clone()).or_default();
+            if let Some(domain) = node.domain(&term.key) {
+                domains.insert(domain.clone());
+            }
         }
     }
 
@@ -129,25 +134,20 @@ impl TopologyView {
         node: &KubeNode,
         attracts: impl Fn(&PodAffinityTerm) -> bool,
     ) {
-        let PodAffinityRules {
-            affinity_terms: near,
-            spread,
-            ..
-        } = &selector.inter_pod.affinity;
-        for (term, domains) in near
-            .iter()
-            .zip(&mut self.affinity)
-            .filter(|(term, _)| attracts(term))
-        {
-            domains.extend(node.domain(&term.key).cloned());
+        let rules = &selector.inter_pod.affinity;
+        for (term, domains) in rules.affinity_terms.iter().zip(&mut self.affinity) {
+            if attracts(term)
+                && let Some(domain) = node.domain(&term.key)
+            {
+                domains.insert(domain.clone());
+            }
         }
-        for ((spread, counts), domain) in spread
-            .iter()
-            .zip(&mut self.spread)
-            .zip(selector.spread_domains(node))
-        {
-            if let Some(count) = domain.and_then(|domain| counts.get_mut(domain)) {
-                *count += u32::from(spread.term.matches(pod));
+        let spreads = rules.spread.iter().zip(&mut self.spread);
+        for ((spread, counts), domain) in spreads.zip(selector.spread_domains(node)) {
+            if let Some(count) = domain.and_then(|domain| counts.get_mut(domain))
+                && spread.term.matches(pod)
+            {
+                *count += 1;
             }
         }
     }
@@ -158,9 +158,12 @@ impl TopologyView {
         node: &KubeNode,
         shares: impl Fn(&RequiredTopology) -> bool,
     ) {
-        let pairs = selector.inter_pod.together.iter().zip(&mut self.required);
-        for (topology, domains) in pairs.filter(|(topology, _)| shares(topology)) {
-            domains.extend(node.domain(&topology.key).cloned());
+        for (topology, domains) in selector.inter_pod.together.iter().zip(&mut self.required) {
+            if shares(topology)
+                && let Some(domain) = node.domain(&topology.key)
+            {
+                domains.insert(domain.clone());
+            }
         }
     }
 
@@ -171,16 +174,8 @@ impl TopologyView {
         other: &PodSelector,
         node: &KubeNode,
     ) {
-        self.exclude(
-            &selector.inter_pod.affinity.anti_terms,
-            other.load.labels(),
-            node,
-        );
-        self.exclude(
-            &other.inter_pod.affinity.anti_terms,
-            selector.load.labels(),
-            node,
-        );
+        self.exclude(&selector.inter_pod.affinity, other.load.labels(), node);
+        self.exclude(&other.inter_pod.affinity, selector.load.labels(), node);
         self.count_pod(selector, other.load.labels(), node, |term| {
             selector.has_affinity_to(term, other)
         });
@@ -224,30 +219,20 @@ impl TopologyView {
                 return Some(("no pod that podAffinity asks for shares its ", &term.key));
             }
         }
-        if let Some((key, _)) = self
-            .excluded
-            .iter()
-            .find(|(key, domains)| is_in(key, domains))
-        {
-            return Some(("podAntiAffinity rules out its ", key));
+        for (key, domains) in &self.excluded {
+            if is_in(key, domains) {
+                return Some(("podAntiAffinity rules out its ", key));
+            }
         }
-        affinity
-            .spread
-            .iter()
-            .zip(&self.spread)
-            .find_map(|(spread, counts)| {
-                let with_pod = counts.get(node.domain(&spread.term.key)?)?
-                    + u32::from(spread.term.matches(selector.load.labels()));
-                let min_count = with_pod
-                    .checked_sub(spread.max_skew)
-                    .filter(|min_count| *min_count > 0)?;
-                let is_skewed = counts.len() < spread.min_domains
-                    || counts.values().any(|count| *count < min_count);
-                is_skewed.then_some((
-                    "it would exceed the maxSkew of topologySpreadConstraints by ",
-                    &*spread.term.key,
-                ))
-            })
+        for (spread, counts) in affinity.spread.iter().zip(&self.spread) {
+            if let Some(domain) = node.domain(&spread.term.key)
+                && spread.is_exceeded_by(selector.load.labels(), domain, counts)
+            {
+                let message = "it would exceed the maxSkew of topologySpreadConstraints by ";
+                return Some((message, &spread.term.key));
+            }
+        }
+        None
     }
 }
 
@@ -260,10 +245,7 @@ impl Bridge {
             .flat_map(|hints| &hints.topologies)
             .cloned();
         let shared = pod
-            .request
-            .claims
-            .iter()
-            .flatten()
+            .created_claims()
             .filter(|name| self.is_shared_in_gang(pod, name));
         let by_claims = shared.map(|name| RequiredTopology {
             key: HOSTNAME.into(),
@@ -283,7 +265,7 @@ impl Bridge {
         let is_constrained = |gang: &&GangId| {
             pod.has_inter_pod_constraints()
                 || !together.is_empty()
-                || self.cache.constrained.lookup(gang).next().is_some()
+                || self.cache.constrained.contains_key(gang)
         };
         let gang = pod
             .gang()
@@ -292,23 +274,22 @@ impl Bridge {
         // A selector that changes costs its job its queue position, and these are distinct enough already.
         let is_distinct = gang.is_some() || !pod.affinity.anti_terms.is_empty();
         let labels = pod.load.labels();
-        let forms = self
-            .cache
-            .anti_affinity_forms
-            .iter()
-            .filter(|(form, _)| !is_distinct && form.matches(labels));
-        let repelling = forms.flat_map(|(form, terms)| {
-            std::iter::once(form).chain(terms.iter().filter(|term| !term.matches(labels)))
-        });
+        let mut repelled_by = Vec::new();
+        for (form, terms) in &self.cache.anti_affinity_forms {
+            if !is_distinct && form.matches(labels) {
+                repelled_by.push(form.clone());
+                repelled_by.extend(terms.iter().filter(|term| !term.matches(labels)).cloned());
+            }
+        }
         InterPodConstraints {
             affinity: pod.affinity.clone(),
             together,
             selects_itself: pod
                 .affinity
                 .terms()
-                .map(|term| term.matches(pod.load.labels()))
+                .map(|term| term.matches(labels))
                 .collect(),
-            repelled_by: repelling.cloned().collect(),
+            repelled_by,
             is_expected: pod.uid.is_empty() && (gang.is_some() || pod.has_inter_pod_constraints()),
             gang,
         }
@@ -321,27 +302,23 @@ impl Bridge {
         assumed: &[(&Pod, &String)],
     ) -> TopologyView {
         let cache = &self.cache;
-        let InterPodConstraints {
-            affinity,
-            together,
-            gang,
-            ..
-        } = &selector.inter_pod;
+        let InterPodConstraints { affinity, gang, .. } = &selector.inter_pod;
         let mut view = TopologyView {
             affinity: vec![BTreeSet::new(); affinity.affinity_terms.len()],
-            required: vec![BTreeSet::new(); together.len()],
+            required: vec![BTreeSet::new(); selector.inter_pod.together.len()],
             spread: vec![BTreeMap::new(); affinity.spread.len()],
             ..TopologyView::default()
         };
-        for node in cache
-            .nodes
-            .values()
-            .take_while(|_| !affinity.spread.is_empty())
-        {
-            for (counts, domain) in view.spread.iter_mut().zip(selector.spread_domains(node)) {
-                counts.extend(domain.map(|domain| (domain.clone(), 0)));
+        if !affinity.spread.is_empty() {
+            for node in cache.nodes.values() {
+                for (counts, domain) in view.spread.iter_mut().zip(selector.spread_domains(node)) {
+                    if let Some(domain) = domain {
+                        counts.insert(domain.clone(), 0);
+                    }
+                }
             }
         }
+
         let gang = gang.as_ref().map(|(gang, _)| gang);
         // Without terms, only the pod's gang and the pods whose anti-affinity selects it matter.
         let pods: Vec<_> = if affinity.terms().next().is_some() {
@@ -354,18 +331,17 @@ impl Bridge {
             let uids = terms
                 .flat_map(|term| cache.bound_anti_affinity.lookup(term))
                 .chain(gang.into_iter().flat_map(|gang| cache.gangs.lookup(gang)));
-            uids.filter_map(|uid| cache.pods.get(uid)).collect()
+            cache.pods_by_uid(uids).collect()
         };
-        for (pod, node) in pods
-            .into_iter()
-            .map(|pod| (&**pod, &pod.node))
-            .chain(assumed.iter().copied())
-        {
-            let Some(node) = cache.nodes.get(node).filter(|_| pod.termination.is_none()) else {
+
+        let cached = pods.into_iter().map(|pod| (&**pod, &pod.node));
+        let located = cached.chain(assumed.iter().copied());
+        for (pod, node) in located.filter(|(pod, _)| pod.termination.is_none()) {
+            let Some(node) = cache.nodes.get(node) else {
                 continue;
             };
-            view.exclude(&affinity.anti_terms, pod.load.labels(), node);
-            view.exclude(&pod.affinity.anti_terms, selector.load.labels(), node);
+            view.exclude(affinity, pod.load.labels(), node);
+            view.exclude(&pod.affinity, selector.load.labels(), node);
             if !pod.is_deleting {
                 let is_sibling = gang.is_some() && pod.gang() == gang;
                 let is_bystander = |term: &PodAffinityTerm| {
@@ -389,39 +365,22 @@ impl Bridge {
         let moved = take(&mut self.cache.dirty.moved);
         let recount_all = take(&mut self.cache.dirty.all_topologies);
         let mut views = take(&mut self.topologies);
-        views.retain(|id, view| {
-            let Some((selector, _)) = self.selectors.get(id) else {
-                return false;
-            };
-            let InterPodConstraints { affinity, gang, .. } = &selector.inter_pod;
-            let is_relevant = |pod: &Pod| {
-                affinity
-                    .terms()
-                    .chain(&affinity.anti_terms)
-                    .any(|term| term.matches(pod.load.labels()))
-                    || pod
-                        .affinity
-                        .anti_terms
-                        .iter()
-                        .any(|term| term.matches(selector.load.labels()))
-                    || gang
-                        .as_ref()
-                        .is_some_and(|(gang, _)| pod.gang() == Some(gang))
-            };
-            if recount_all || moved.iter().any(|pod| is_relevant(pod)) {
-                let previous = std::mem::replace(view, self.topology_view(selector, &[]));
-                let has_changed = previous != *view;
-                let nodes = self.cache.nodes.values().take_while(|_| has_changed);
-                let changed = nodes.filter(|node| {
-                    previous.violation(selector, node) != view.violation(selector, node)
-                });
-                self.cache
-                    .dirty
-                    .nodes
-                    .extend(changed.map(|node| node.name.clone()));
+        views.retain(|id, _| self.selectors.contains_key(id));
+        for (id, view) in &mut views {
+            let (selector, _) = &self.selectors[id];
+            if !recount_all && !moved.iter().any(|pod| selector.is_affected_by(pod)) {
+                continue;
             }
-            true
-        });
+            let previous = std::mem::replace(view, self.topology_view(selector, &[]));
+            if previous == *view {
+                continue;
+            }
+            for node in self.cache.nodes.values() {
+                if previous.violation(selector, node) != view.violation(selector, node) {
+                    self.cache.dirty.nodes.insert(node.name.clone());
+                }
+            }
+        }
         self.topologies = views;
     }
 
@@ -431,8 +390,7 @@ impl Bridge {
         let assumed = |uid: &String| {
             let pod = self.cache.pods.get(uid)?;
             let (_, task) = self.placement_of(uid)?;
-            let is_assumed =
-                !uids.contains(uid) && self.assumed.lookup(&task.node).any(|seated| seated == uid);
+            let is_assumed = !uids.contains(uid) && self.assumed.contains(&task.node, uid);
             is_assumed.then_some((&**pod, &task.node))
         };
         self.cache.pending.iter().filter_map(assumed).collect()
@@ -445,68 +403,63 @@ impl Bridge {
         placed: &[TaskPod],
     ) -> Result<(), String> {
         let is_repelled = |pod: &Pod| {
-            self.cache
-                .all_anti_affinity
-                .keys()
-                .any(|term| term.matches(pod.load.labels()))
+            let mut terms = self.cache.all_anti_affinity.keys();
+            terms.any(|term| term.matches(pod.load.labels()))
         };
         if !placed.iter().any(|(_, pod)| {
             is_repelled(pod) || self.inter_pod_constraints(pod, 0) != InterPodConstraints::default()
         }) {
             return Ok(());
         }
-        let assumed = self.assumed_pods(placed);
-        let mut views = BTreeMap::new();
-        let mut remaining = Vec::new();
+
+        let mut pods = Vec::new();
         for (task, pod) in placed {
             let mut selector = self.current_selector(pod, task)?;
+            let InterPodConstraints {
+                affinity, together, ..
+            } = &mut selector.inter_pod;
             if job.tasks.len() > 1 {
-                selector
-                    .inter_pod
-                    .together
-                    .retain(|topology| !topology.key.starts_with(WITHIN_KEY_PREFIX));
+                together.retain(|topology| !topology.key.starts_with(WITHIN_KEY_PREFIX));
             }
             // The placement was made for the gang's whole spread, and late pods come in any order.
             if task.pod.is_late {
-                selector.inter_pod.affinity.spread.clear();
+                affinity.spread.clear();
             }
             // `check_node_fit` checks host anti-affinity, and has advice for a gang that cannot meet it.
-            selector
-                .inter_pod
-                .affinity
-                .anti_terms
-                .retain(|term| term.key != HOSTNAME);
-            let id = self.selector_hash(&selector);
-            remaining.extend(
-                self.cache
-                    .nodes
-                    .get(&task.node)
-                    .map(|node| (id, node, selector)),
-            );
+            affinity.anti_terms.retain(|term| term.key != HOSTNAME);
+            if let Some(node) = self.cache.nodes.get(&task.node) {
+                pods.push((self.selector_hash(&selector), node, selector));
+            }
         }
-        for (id, _, selector) in &remaining {
+
+        let assumed = self.assumed_pods(placed);
+        let mut views = BTreeMap::new();
+        for (id, _, selector) in &pods {
             views
                 .entry(*id)
                 .or_insert_with(|| (selector, self.topology_view(selector, &assumed)));
         }
-        let mut remaining = Vec::from_iter(&remaining);
+
+        // Add one pod at a time that violates nothing, until no such pod is left.
+        let mut remaining = Vec::from_iter(&pods);
         // Pods without terms go last, so that they skew nothing.
         remaining
             .sort_by_key(|(_, _, selector)| selector.inter_pod.affinity.terms().next().is_none());
-        while let Some(index) = remaining
-            .iter()
-            .position(|(id, node, selector)| views[id].1.violation(selector, node).is_none())
-        {
+        while let Some(index) = remaining.iter().position(|(id, node, selector)| {
+            let (_, view) = &views[id];
+            view.violation(selector, node).is_none()
+        }) {
             let (_, node, other) = remaining.remove(index);
-            views
-                .values_mut()
-                .for_each(|(selector, view)| view.add_sibling(selector, other, node));
+            for (selector, view) in views.values_mut() {
+                view.add_sibling(selector, other, node);
+            }
         }
-        let violation = remaining
-            .first()
-            .and_then(|(id, node, selector)| Some((node, views[id].1.violation(selector, node)?)));
-        violation.map_or(Ok(()), |(node, (message, key))| {
-            Err(format!("node {}: {message}{key}", node.name))
-        })
+        if let Some((id, node, selector)) = remaining.first()
+            && let Some((_, view)) = views.get(id)
+            && let Some((message, key)) = view.violation(selector, node)
+        {
+            return Err(format!("node {}: {message}{key}", node.name));
+        }
+        Ok(())
     }
 }

@@ -35,7 +35,7 @@ pub(crate) enum FilledBy {
 
 /// The message written to an unbound pod before its placement is released. After that write, no bridge binds the pod
 /// there.
-pub(crate) fn abandon_mark(job: &PodJob, reason: &str) -> String {
+fn abandon_mark(job: &PodJob, reason: &str) -> String {
     format!(
         "job {} gives up the places of attempt {}: {reason}",
         job.id, job.epoch
@@ -44,9 +44,8 @@ pub(crate) fn abandon_mark(job: &PodJob, reason: &str) -> String {
 
 /// The reason of a pod's [`abandon_mark`], if it has one.
 pub(crate) fn abandon_reason<'p>(pod: &'p Pod, job: &PodJob) -> Option<&'p str> {
-    pod.scheduled_condition
-        .1
-        .strip_prefix(&abandon_mark(job, ""))
+    let (_, message) = &pod.scheduled_condition;
+    message.strip_prefix(&abandon_mark(job, ""))
 }
 
 fn is_unbound((task, pod): &TaskPod) -> bool {
@@ -54,18 +53,24 @@ fn is_unbound((task, pod): &TaskPod) -> bool {
 }
 
 impl Bridge {
+    pub(crate) fn mark_abandoned(&mut self, job: &PodJob, pod: &Pod, reason: &str) {
+        let mark = abandon_mark(job, reason);
+        self.send(ApiCall::unscheduled(pod, WAITING, &mark, self.now_ms));
+    }
+
     pub(crate) fn reconcile_job(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id).cloned() else {
             return;
         };
+        // Visit every task before giving up, so that all missing pods are fetched at once.
         let pods: Vec<_> = job
             .tasks
             .iter()
-            .map(|task| self.pod_of(&job, task))
+            .filter_map(|task| self.pod_of(&job, task))
             .collect();
-        let Some(pods) = pods.into_iter().collect::<Option<Vec<_>>>() else {
+        if pods.len() < job.tasks.len() {
             return;
-        };
+        }
         let pairs: Vec<_> = job.tasks.iter().zip(&pods).collect();
         if job.tasks.iter().all(|task| task.node.is_empty()) {
             let mut existing = pairs.iter().filter(|(task, _)| !task.pod.is_vacant);
@@ -76,6 +81,7 @@ impl Bridge {
                 Err(reason) => self.stop_job(&job, PodStopKind::Withdraw, reason),
             };
         }
+
         self.report_owner_result(&job, &pods);
         if job.may_resume && !self.has_eviction_begun(&pairs) {
             return self.stop_job(&job, PodStopKind::Resume, String::new());
@@ -84,58 +90,57 @@ impl Bridge {
             return;
         }
         self.update_protection(&job, &pods);
-        let live = pairs
-            .into_iter()
-            .enumerate()
-            .filter(|(_, pair)| !pair.0.has_ended);
+        self.advance_tasks(&job, &pods);
+    }
+
+    /// Advances each unfinished task of a placed job, and reports its state changes.
+    fn advance_tasks(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
         let peers = OnceCell::new();
         let deletion = OnceCell::new();
-        for (rank, pair @ (task, pod)) in live {
+        for (rank, pair @ (task, pod)) in job.tasks.iter().zip(pods).enumerate() {
+            if task.has_ended {
+                continue;
+            }
             if task.pod.is_late && job.stop.is_none() && is_unbound(&pair) {
-                self.start_late_pod(&job, rank, pair);
+                self.start_late_pod(job, rank, pair);
             }
-            self.check_kubelet(&job, pair);
-            if let Some(end) = self.task_update(&job, pair)
-                && (pod.termination.is_none()
-                    || !self.keeps_placement(&job, rank, end.step, &peers))
-            {
-                self.report.tasks.push(PodUpdate {
-                    key: TaskKey {
-                        job: id,
-                        epoch: job.epoch,
-                        rank: Rank(rank as u32),
-                    },
-                    step: match end.step {
-                        PodTransition::Left => {
-                            *deletion.get_or_init(|| self.deletion_step(&job, &pods))
-                        }
-                        step => step,
-                    },
-                    at_ms: end
-                        .at_ms
-                        .filter(|_| !self.kept_since_ms.contains_key(&task.pod.uid)),
-                    reason: end.reason,
-                    uid: if job.workload.is_empty() {
-                        String::new()
-                    } else {
-                        task.pod.uid.clone()
-                    },
-                });
+            self.check_kubelet(job, pair);
+            let Some(end) = self.task_update(job, pair) else {
+                continue;
+            };
+            if pod.termination.is_some() && self.keeps_placement(job, rank, end.step, &peers) {
+                continue;
             }
+
+            let step = match end.step {
+                PodTransition::Left => *deletion.get_or_init(|| self.deletion_step(job, pods)),
+                step => step,
+            };
+            let was_kept = self.kept_since_ms.contains_key(&task.pod.uid);
+            self.report.tasks.push(PodUpdate {
+                key: TaskKey {
+                    job: job.id,
+                    epoch: job.epoch,
+                    rank: Rank(rank as u32),
+                },
+                step,
+                at_ms: if was_kept { None } else { end.at_ms },
+                reason: end.reason,
+                uid: if job.workload.is_empty() {
+                    String::new()
+                } else {
+                    task.pod.uid.clone()
+                },
+            });
         }
     }
 
     /// True if a pod of a stopping job has ended, or its deletion was requested.
     fn has_eviction_begun(&self, pairs: &[TaskPod]) -> bool {
-        let mut live = pairs
+        pairs
             .iter()
-            .filter(|(task, _)| !task.has_ended && !task.pod.is_vacant);
-        live.any(|(_, pod)| {
-            let name = (pod.namespace.clone(), pod.name.clone());
-            !pod.is_alive()
-                || self.in_flight_verb(ObjectKind::Pod, name, &pod.resource_version)
-                    == Some(ApiVerb::Delete)
-        })
+            .filter(|(task, _)| !task.has_ended && !task.pod.is_vacant)
+            .any(|(_, pod)| !pod.is_alive() || self.is_in_flight(ApiVerb::Delete, pod))
     }
 
     /// Takes the next step in binding the pods that a job was submitted with. Returns false if the job gives up its
@@ -155,34 +160,27 @@ impl Bridge {
         let needs_binding = |(task, pod): &TaskPod| {
             !task.runs && !task.has_ended && pod.bound_attempt != Some((job.id, job.epoch))
         };
-        let Err(reason) =
-            self.advance_binding(job, &Vec::from_iter(pairs.clone().filter(needs_binding)))
-        else {
+        let to_bind: Vec<_> = pairs.clone().filter(needs_binding).collect();
+        let Err(reason) = self.advance_binding(job, &to_bind) else {
             return true;
         };
         // This fails if the watches are behind, and another bridge has bound the gang.
         for (_, pod) in pairs.filter(is_unbound) {
-            self.send(ApiCall::unscheduled(
-                pod,
-                WAITING,
-                &abandon_mark(job, &reason),
-                self.now_ms,
-            ));
+            self.mark_abandoned(job, pod, &reason);
         }
         false
     }
 
-    /// Other jobs are preempted before one under a disruption budget, and before a gang that has pods beyond its minimum.
+    /// Other jobs are preempted before one under a disruption budget, and before a gang with pods beyond its minimum.
     fn update_protection(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
-        let budgets = self
+        let has_budget = self
             .cache
             .budgets
-            .range((job.namespace.clone(), String::new())..);
-        let mut in_namespace =
-            budgets.take_while(|((namespace, _), _)| *namespace == job.namespace);
-        let is_protected = in_namespace
-            .any(|(_, selector)| pods.iter().any(|pod| pod.load.has_labels(selector)))
-            || pods.len() > 1 && self.peers(job).placed_count() > pods.len() as u64;
+            .range((job.namespace.clone(), String::new())..)
+            .take_while(|((namespace, _), _)| *namespace == job.namespace)
+            .any(|(_, selector)| pods.iter().any(|pod| pod.load.has_labels(selector)));
+        let is_protected =
+            has_budget || (pods.len() > 1 && self.peers(job).placed_count() > pods.len() as u64);
         if self.supports_workloads && is_protected != job.is_protected {
             self.report.protected.insert(job.id, is_protected);
         }
@@ -198,21 +196,16 @@ impl Bridge {
             }));
         }
         let uid = &task.pod.uid;
-        let pods = &self.cache.pods;
-        let pod = pods
-            .get(uid)
-            .cloned()
-            .or_else(|| task.has_ended.then(Arc::default));
-        if pod.is_none() {
-            let name = (job.namespace.clone(), task.pod.name.clone());
-            self.send(ApiCall::new(
-                ApiVerb::Get,
-                (ObjectKind::Pod, name),
-                (uid, uid),
-                Value::Null,
-            ));
+        if let Some(pod) = self.cache.pods.get(uid) {
+            return Some(Arc::clone(pod));
         }
-        pod
+        if task.has_ended {
+            return Some(Arc::default());
+        }
+        let name = (job.namespace.clone(), task.pod.name.clone());
+        let object = (ObjectKind::Pod, name);
+        self.send(ApiCall::new(ApiVerb::Get, object, (uid, uid), Value::Null));
+        None
     }
 
     /// Takes the next step towards binding all of `pairs`. Fails if their placements are unusable.
@@ -223,10 +216,7 @@ impl Bridge {
     ) -> Result<(), String> {
         let mut by_node: BTreeMap<&String, (Vec<TaskPod>, Vec<PodSelector>)> = BTreeMap::new();
         for (task, pod) in pairs {
-            let name = (pod.namespace.clone(), pod.name.clone());
-            if self.in_flight_verb(ObjectKind::Pod, name, &pod.resource_version)
-                != Some(ApiVerb::Bind)
-            {
+            if !self.is_in_flight(ApiVerb::Bind, pod) {
                 let (pairs, selectors) = by_node.entry(&task.node).or_default();
                 selectors.push(self.current_selector(pod, task)?);
                 pairs.push((task, pod));
@@ -237,23 +227,32 @@ impl Bridge {
             .flat_map(|(pairs, _)| pairs)
             .copied()
             .collect();
-        self.check_inter_pod_constraints(job, &to_bind)
-            .inspect_err(|_| _ = self.misplaced.insert(job.id))?;
-        let mut is_ready = true;
+        if let Err(reason) = self.check_inter_pod_constraints(job, &to_bind) {
+            self.misplaced.insert(job.id);
+            return Err(reason);
+        }
+
+        let mut all_fit = true;
         let mut error = None;
         // Check every node, so that the next attempt avoids all unusable ones.
         for (node, (pairs, selectors)) in &by_node {
             match self.check_node_fit(node, pairs, selectors) {
-                Ok(fits) => is_ready &= fits,
+                Ok(fits) => all_fit &= fits,
                 Err(reason) => error = Some(format!("node {node}: {reason}")),
             }
         }
-        if !is_ready || error.is_some() {
-            return error.map_or(Ok(()), Err);
+        match error {
+            Some(reason) => Err(reason),
+            None if all_fit => self.prepare_and_bind(job, &to_bind),
+            None => Ok(()),
         }
-        self.choose_devices(&to_bind)?;
-        is_ready = self.provision_volumes(job, &to_bind)?;
-        for (task, pod) in &to_bind {
+    }
+
+    /// Obtains the devices and volumes of pods that fit their nodes, and binds the pods once all are ready.
+    fn prepare_and_bind(&mut self, job: &PodJob, pairs: &[TaskPod]) -> Result<(), String> {
+        self.choose_devices(pairs)?;
+        let mut is_ready = self.provision_volumes(job, pairs)?;
+        for (task, pod) in pairs {
             for write in self.claim_devices(pod, task)? {
                 is_ready = false;
                 self.send(write);
@@ -267,13 +266,13 @@ impl Bridge {
                 });
             }
         }
-        for (task, pod) in to_bind.iter().filter(|_| is_ready) {
-            let write = ApiCall::bind(
-                pod,
-                job,
-                task,
-                pod.has_extended_claim || !pod.request.claims.is_empty(),
-            );
+        if !is_ready {
+            return Ok(());
+        }
+
+        for (task, pod) in pairs {
+            let has_claims = pod.has_extended_claim || !pod.request.claims.is_empty();
+            let write = ApiCall::bind(pod, job, task, has_claims);
             let message = match job.tasks.len() {
                 1 => format!("bound to {} by itself, as job {}", task.node, job.id),
                 count => format!(
@@ -302,6 +301,7 @@ impl Bridge {
         let mut later =
             joined.load(|pod| is_other(pod) && (!pod.is_deleting || self.is_stuck(pod)));
         later.add(&self.reserved_for_other_jobs(pairs).unwrap_or_default());
+
         let mut fits = true;
         for (index, (task, pod)) in pairs.iter().enumerate() {
             if let Some(reason) = joined.mismatch_reason(&selectors[index]) {
@@ -332,13 +332,12 @@ impl Bridge {
             now.add(&pod.load);
             later.add(&pod.load);
         }
+
         for (_, pod) in pairs {
             self.assumed.set(node, &pod.uid, fits);
             if !fits {
-                self.explain(
-                    pod,
-                    &PendingReason::waiting(format!("waiting for an earlier pod to leave {node}")),
-                );
+                let reason = format!("waiting for an earlier pod to leave {node}");
+                self.explain(pod, &PendingReason::waiting(reason));
             }
         }
         Ok(fits)
@@ -351,8 +350,8 @@ impl Bridge {
             FilledBy::OwnGang => self.now_ms + AVOID_FULL_NODE_MS,
             FilledBy::OtherPods => 0,
         };
-        let crowded = self.avoided.entry(task.node.clone()).or_default();
-        crowded.insert(task.pod.selector, until_ms);
+        let avoided = self.avoided.entry(task.node.clone()).or_default();
+        avoided.insert(task.pod.selector, until_ms);
         self.cache.dirty.nodes.insert(task.node.clone());
     }
 
@@ -364,10 +363,8 @@ impl Bridge {
             (Some(_), _) => PodTermination::DELETED,
             // Another scheduler bound the pod, so it counts as a foreign pod.
             (None, _) if !is_bound && !pod.node.is_empty() => {
-                return self
-                    .borrowers(task)
-                    .is_empty()
-                    .then_some(PodTermination::DELETED);
+                let can_end = self.borrowers(task).is_empty();
+                return can_end.then_some(PodTermination::DELETED);
             }
             (None, _) if self.is_stuck(pod) => return Some(PodTermination::DELETED),
             (None, Some(_)) if self.is_spared(job, (task, pod)) => {
@@ -385,24 +382,17 @@ impl Bridge {
             }
             (None, Some(_)) if abandon_reason(pod, job).is_some() => PodTermination::DELETED,
             (None, Some(reason)) => {
-                self.send(ApiCall::unscheduled(
-                    pod,
-                    WAITING,
-                    &abandon_mark(job, reason),
-                    self.now_ms,
-                ));
+                self.mark_abandoned(job, pod, reason);
                 return None;
             }
             (None, None) => {
                 if is_bound && !pod.is_running && !pod.is_deleting {
                     // A late write of an earlier attempt may have freed its claims.
-                    let writes = self
-                        .claim_devices(pod, task)
-                        .unwrap_or_default()
-                        .into_iter();
-                    writes
-                        .filter(|write| write.kind == ObjectKind::Claim)
-                        .for_each(|write| self.send(write));
+                    for write in self.claim_devices(pod, task).unwrap_or_default() {
+                        if write.kind == ObjectKind::Claim {
+                            self.send(write);
+                        }
+                    }
                 }
                 return (pod.is_running && !task.runs).then_some(PodTermination {
                     step: PodTransition::Runs,
@@ -413,7 +403,7 @@ impl Bridge {
         (self.has_no_claims(pod) && self.borrowers(task).is_empty()).then_some(end)
     }
 
-    /// True for a workload's head pod that outlives the eviction of its workers. It then counts like another scheduler's pod.
+    /// True for a head pod that outlives the eviction of its workers. It then counts like another scheduler's pod.
     fn is_spared(&self, job: &PodJob, (task, pod): TaskPod) -> bool {
         let holds_no_device = task.gpus.is_empty() && pod.request.claims.is_empty();
         job.is_evicted
@@ -422,11 +412,8 @@ impl Bridge {
             && holds_no_device
             && job.tasks.iter().filter(|task| !task.has_ended).count() > 1
             && self.agents.get(&task.node).is_some_and(|agent| {
-                !agent.is_closed
-                    || agent
-                        .kubelet
-                        .as_ref()
-                        .is_some_and(|kubelet| kubelet.is_cordoned)
+                let kubelet = agent.kubelet.as_ref();
+                !agent.is_closed || kubelet.is_some_and(|kubelet| kubelet.is_cordoned)
             })
             && !self.blocks_higher_priority((task, pod))
     }
@@ -437,37 +424,27 @@ impl Bridge {
             return false;
         };
         let free = joined.free_capacity().without_jobs;
-        let waiting = self
-            .cache
-            .pending
-            .iter()
-            .filter_map(|uid| self.cache.pods.get(uid));
+        let fits_only_instead = |other: &PodTask| {
+            let millicpu = u64::from(other.millicpu);
+            let fits_alone = millicpu <= free.millicpu && other.mem_bytes <= free.mem_bytes;
+            fits_alone
+                && (free.millicpu - millicpu < u64::from(task.millicpu)
+                    || free.mem_bytes - other.mem_bytes < task.mem_bytes)
+        };
+        let waiting = self.cache.pods_by_uid(&self.cache.pending);
         let higher = waiting.filter(|other| {
             other.request.priority > pod.request.priority && !other.request.never_preempts
         });
         higher
             .filter_map(|other| self.task_of(&other.uid))
-            .any(|(_, other)| {
-                let remaining = free
-                    .millicpu
-                    .checked_sub(other.millicpu.into())
-                    .zip(free.mem_bytes.checked_sub(other.mem_bytes));
-                remaining.is_some_and(|(millicpu, mem_bytes)| {
-                    millicpu < task.millicpu.into() || mem_bytes < task.mem_bytes
-                }) && other.node.is_empty()
-                    && self
-                        .selectors
-                        .get(&other.pod.selector)
-                        .is_some_and(|(selector, _)| joined.mismatch_reason(selector).is_none())
-            })
+            .filter(|(_, other)| other.node.is_empty() && fits_only_instead(other))
+            .filter_map(|(_, other)| self.selector(other.pod.selector))
+            .any(|selector| joined.mismatch_reason(selector).is_none())
     }
 
+    /// Marks a pod as disrupted. Deletes it once it has the mark, or if a write to it was refused.
     pub(crate) fn evict(&mut self, pod: &Pod, reason: &str) {
-        let was_refused = self
-            .pod_errors
-            .get(&pod.uid)
-            .and_then(|errors| errors.backoff.as_ref())
-            .is_some_and(|backoff| self.now_ms < backoff.0);
+        let was_refused = self.active_backoff(pod).is_some();
         if pod.is_deleting {
             return;
         }

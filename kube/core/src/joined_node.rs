@@ -1,6 +1,7 @@
 //! Joins a Kubernetes Node with its Berth agent, to decide which pods fit the node and to report it to the masters.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use berth_types::node::MAX_GPUS;
 use berth_types::pods::{ForeignUsage, KubeletStatus, MAX_SELECTORS, PodNode};
@@ -10,7 +11,7 @@ use crate::capacity::{FreeCapacity, ResourceVector};
 use crate::devices::TakenBy;
 use crate::pod_request::{GpuRequestMode, PodSelector};
 use crate::read::amounts::{PodConflict, PodLoad};
-use crate::read::node::{DraDevice, KubeNode};
+use crate::read::node::{DeviceId, DraDevice, KubeNode};
 use crate::read::pod::Pod;
 
 const ANTI_AFFINITY_REASON: &str = "it has a pod that podAntiAffinity rules out";
@@ -30,7 +31,7 @@ pub(crate) struct JoinedNode<'b> {
     /// MIG and VFIO devices.
     partitions: Vec<&'b DraDevice>,
     /// The DRA device of each GPU, by GPU index.
-    pub(crate) devices: Vec<Option<&'b DraDevice>>,
+    devices: Vec<Option<&'b DraDevice>>,
 }
 
 impl Bridge {
@@ -59,19 +60,19 @@ impl Bridge {
             };
             // Usage beyond the task's allocation counts as foreign: growth from a resize, and replicas if the plugin
             // has switched back to whole GPUs.
-            let gpus = self
-                .settings
-                .gpu_resources
-                .iter()
-                .filter(|_| task.gpus.is_empty() && !is_replicated);
-            let allocated = [("cpu", task.millicpu.into()), ("memory", task.mem_bytes)];
-            for (resource, allocated) in gpus.map(|name| (name.as_str(), 0)).chain(allocated) {
-                if let Some(excess @ 1..) = amounts.amount(resource).checked_sub(allocated) {
-                    let sum = foreign_load.amounts.amount(resource).saturating_add(excess);
-                    foreign_load.amounts.0.insert(resource.into(), sum);
+            let mut count_excess = |resource: &str, allocated: u64| {
+                let excess = amounts.amount(resource).saturating_sub(allocated);
+                foreign_load.amounts.add(resource, excess);
+            };
+            count_excess("cpu", task.millicpu.into());
+            count_excess("memory", task.mem_bytes);
+            if task.gpus.is_empty() && !is_replicated {
+                for resource in &self.settings.gpu_resources {
+                    count_excess(resource, 0);
                 }
             }
         }
+
         let mut partitions = self.published_devices(name);
         let devices = Self::match_gpu_devices(agent, &partitions);
         partitions
@@ -89,11 +90,8 @@ impl Bridge {
         })
     }
 
-    fn pods_bound_to(&self, node: &String) -> impl Iterator<Item = &Pod> {
-        self.cache
-            .bound
-            .lookup(node)
-            .filter_map(|uid| Some(&**self.cache.pods.get(uid)?))
+    fn pods_bound_to(&self, node: &String) -> impl Iterator<Item = &Arc<Pod>> {
+        self.cache.pods_by_uid(self.cache.bound.lookup(node))
     }
 
     /// A node's devices, from the newest generation of each pool.
@@ -102,7 +100,8 @@ impl Bridge {
             self.cache
                 .slices_by_node
                 .lookup(node)
-                .filter_map(|name| Some(&self.cache.slices.get(name)?.1))
+                .filter_map(|name| self.cache.slices.get(name))
+                .map(|(_, devices)| devices)
         };
         let is_newest = |device: &DraDevice| {
             slices().filter_map(|devices| devices.first()).all(|other| {
@@ -117,21 +116,16 @@ impl Bridge {
     }
 
     pub(crate) fn is_claimed_by_others(&self, device: &DraDevice) -> bool {
-        let mut claims = self
-            .cache
+        let pods = &self.cache.pods;
+        let is_foreign = |uid: &String| {
+            self.placement_of(uid).is_none()
+                || pods.get(uid).is_some_and(|pod| self.is_overdue(pod))
+        };
+        self.cache
             .allocated
             .lookup(&device.id)
-            .filter_map(|name| self.cache.claims.get(name));
-        claims.any(|claim| {
-            claim.holders().iter().all(|uid| {
-                self.placement_of(uid).is_none()
-                    || self
-                        .cache
-                        .pods
-                        .get(uid)
-                        .is_some_and(|pod| self.is_overdue(pod))
-            })
-        })
+            .filter_map(|name| self.cache.claims.get(name))
+            .any(|claim| claim.holders().iter().all(is_foreign))
     }
 
     /// The DRA devices of a node's GPUs, by index.
@@ -146,19 +140,18 @@ impl Bridge {
         agent: &PodNode,
         published: &[&'b DraDevice],
     ) -> Vec<Option<&'b DraDevice>> {
-        let mut newest: Vec<_> = published
+        let mut gpus: Vec<_> = published
             .iter()
             .copied()
             .filter(|device| device.is_whole_gpu)
             .collect();
-        newest.sort_by_key(|gpu| (gpu.id.name.len(), &gpu.id.name));
+        gpus.sort_by_key(|gpu| (gpu.id.name.len(), &gpu.id.name));
         // Matching by order is only meaningful if no device is missing.
-        if agent.declares_gpus && newest.len() == agent.gpus.len() {
-            return newest.into_iter().map(Some).collect();
+        if agent.declares_gpus && gpus.len() == agent.gpus.len() {
+            return gpus.into_iter().map(Some).collect();
         }
         let with_uuid = |uuid: &str| {
-            newest
-                .iter()
+            gpus.iter()
                 .find(|device| !uuid.is_empty() && device.uuid.eq_ignore_ascii_case(uuid))
                 .copied()
         };
@@ -166,14 +159,15 @@ impl Bridge {
     }
 
     pub(crate) fn reconcile_node(&mut self, name: &String) {
-        let mut crowded = self.avoided.remove(name).unwrap_or_default();
-        if let Some(node) = self.joined_node(name)
-            && !crowded.is_empty()
+        if let Some(mut avoided) = self.avoided.remove(name)
+            && !avoided.is_empty()
+            && let Some(node) = self.joined_node(name)
         {
-            let shortage = |id: &u64| node.current_shortage(&self.selectors.get(id)?.0);
-            crowded.retain(|id, until_ms| self.now_ms < *until_ms || shortage(id).is_some());
-            self.avoided.insert(name.clone(), crowded);
+            let shortage = |id: u64| node.current_shortage(self.selector(id)?);
+            avoided.retain(|id, until_ms| self.now_ms < *until_ms || shortage(*id).is_some());
+            self.avoided.insert(name.clone(), avoided);
         }
+
         let Some(agent) = self.agents.get(name) else {
             return;
         };
@@ -185,22 +179,14 @@ impl Bridge {
         if kubelet.as_ref() != recorded {
             self.report.kubelets.push((name.clone(), kubelet));
         }
+
         // Evict orphans only on lost nodes. Elsewhere, a pod without a task may just be unknown to masters that were
         // restored.
-        if agent.is_lost
-            && self
-                .cache
-                .nodes
-                .get(name)
-                .is_some_and(|node| !node.is_ready)
-        {
-            let uids = self
-                .cache
-                .bound
-                .lookup(name)
-                .filter(|uid| self.placement_of(uid).is_none());
-            let orphans = uids
-                .filter_map(|uid| self.cache.pods.get(uid))
+        let node = self.cache.nodes.get(name);
+        if agent.is_lost && node.is_some_and(|node| !node.is_ready) {
+            let orphans = self
+                .pods_bound_to(name)
+                .filter(|pod| self.placement_of(&pod.uid).is_none())
                 .filter(|pod| pod.member.is_some() && pod.bound_attempt.is_some());
             for pod in Vec::from_iter(orphans.cloned()) {
                 self.evict(&pod, "its node is lost, and was given up");
@@ -212,17 +198,19 @@ impl Bridge {
 impl JoinedNode<'_> {
     /// Sums the load of the pods that pass `include` and are bound, or about to be bound, to this node.
     pub(crate) fn load(&self, include: impl Fn(&Pod) -> bool) -> PodLoad {
-        let mirror = &self.bridge.cache;
+        let cache = &self.bridge.cache;
         let name = &self.node.name;
         let mut load = PodLoad::default();
-        let uids: BTreeSet<_> = mirror
+        let uids: BTreeSet<_> = cache
             .bound
             .lookup(name)
             .chain(self.bridge.assumed.lookup(name))
             .collect();
-        let pods = uids.into_iter().filter_map(|uid| mirror.pods.get(uid));
-        pods.filter(|pod| pod.termination.is_none() && include(pod))
-            .for_each(|pod| load.add(&pod.load));
+        for pod in cache.pods_by_uid(uids) {
+            if pod.termination.is_none() && include(pod) {
+                load.add(&pod.load);
+            }
+        }
         load
     }
 
@@ -237,14 +225,12 @@ impl JoinedNode<'_> {
     pub(crate) fn shortage(&self, requested: &PodLoad, used: &PodLoad) -> Option<String> {
         match requested.conflict_with(used) {
             Some(PodConflict::HostPort(port)) => return Some(format!("host port {port} is taken")),
-            Some(PodConflict::AntiAffinity) => {
-                return Some(ANTI_AFFINITY_REASON.into());
-            }
+            Some(PodConflict::AntiAffinity) => return Some(ANTI_AFFINITY_REASON.into()),
             None => {}
         }
         let is_counted =
             |name| self.has_plugin || !self.bridge.settings.gpu_resources.contains(name);
-        let mut amounts = requested.amounts.0.iter();
+        let mut amounts = requested.amounts.iter();
         let (name, _) = amounts
             .find(|(name, amount)| is_counted(*name) && **amount > self.remaining(name, used))?;
         Some(format!("not enough of the resource {name}"))
@@ -252,7 +238,7 @@ impl JoinedNode<'_> {
 
     /// The number of pods with `selector` for which extended resources remain after `used`.
     pub(crate) fn max_pods_beside(&self, selector: &PodSelector, used: &PodLoad) -> u64 {
-        let amounts = selector.load.amounts.0.iter();
+        let amounts = selector.load.amounts.iter();
         amounts
             .map(|(name, amount)| self.remaining(name, used) / amount)
             .min()
@@ -262,12 +248,8 @@ impl JoinedNode<'_> {
     /// The number of pods with `selector` that fit, ignoring CPUs, memory and GPUs.
     pub(crate) fn max_pods(&self, selector: &PodSelector) -> u64 {
         let limit = self.max_pods_beside(selector, &self.foreign_load);
-        if selector
-            .devices
-            .iter()
-            .flat_map(|requests| requests.iter())
-            .all(|request| request.is_gpu)
-        {
+        let mut requests = selector.devices.iter().flat_map(|claim| claim.iter());
+        if requests.all(|request| request.is_gpu) {
             return limit;
         }
         let mut devices = self
@@ -276,9 +258,14 @@ impl JoinedNode<'_> {
         if devices.allocation_error(selector.shared.values()).is_some() {
             return 0;
         }
-        (0..limit)
-            .take_while(|_| devices.allocation_error(selector.devices.iter()).is_none())
-            .count() as u64
+        let mut count = 0;
+        while count < limit {
+            if devices.allocation_error(selector.devices.iter()).is_some() {
+                break;
+            }
+            count += 1;
+        }
+        count
     }
 
     /// The CPUs and memory of non-Kubernetes jobs are not known here, and count as free.
@@ -303,18 +290,14 @@ impl JoinedNode<'_> {
     }
 
     fn device_shortage(&self, selector: &PodSelector, taken_by: TakenBy) -> Option<String> {
-        let claims = selector.shared.values().chain(&selector.devices);
-        claims.clone().next()?;
-        match taken_by {
-            TakenBy::AnyPod => self
-                .bridge
-                .unreserved_devices(&self.node.name, None)
-                .allocation_error(claims),
-            TakenBy::ForeignPods => self
-                .bridge
-                .device_inventory(&self.node.name, TakenBy::ForeignPods)
-                .allocation_error(claims),
+        if selector.shared.is_empty() && selector.devices.is_empty() {
+            return None;
         }
+        let mut inventory = match taken_by {
+            TakenBy::AnyPod => self.bridge.unreserved_devices(&self.node.name, None),
+            TakenBy::ForeignPods => self.bridge.device_inventory(&self.node.name, taken_by),
+        };
+        inventory.allocation_error(selector.shared.values().chain(&selector.devices))
     }
 
     /// Explains why a pod with `selector` does not fit alongside the node's pods and kept placements.
@@ -327,74 +310,65 @@ impl JoinedNode<'_> {
 
     /// Explains why the node would not match `selector` even if Berth's pods left it.
     pub(crate) fn mismatch_reason(&self, selector: &PodSelector) -> Option<String> {
-        selector.rules.mismatch_reason(self.node)
-            .or_else(|| {
-                self.bridge
-                    .active_rejection(&self.node.name)
-                    .map(|_| "its kubelet has failed to start a pod lately".into())
-            })
-            .or_else(|| {
-                let (name, _) = selector
-                    .joined
-                    .iter()
-                    .find(|(_, nodes)| !nodes.matches_node(self.node))?;
-                Some(format!(
+        if let Some(reason) = selector.rules.mismatch_reason(self.node) {
+            return Some(reason);
+        }
+        if self.bridge.active_rejection(&self.node.name).is_some() {
+            return Some("its kubelet has failed to start a pod lately".into());
+        }
+        for (name, nodes) in &selector.joined {
+            if !nodes.matches_node(self.node) {
+                return Some(format!(
                     "the ResourceClaim {name} is in use on another node (a ResourceClaimTemplate gives each pod its own)"
-                ))
-            })
-            .or_else(|| {
-                selector
-                    .rejected_by
-                    .contains(&self.node.name)
-                    .then(|| "its kubelet has rejected a similar pod lately".into())
-            })
-            .or_else(|| self.shortage(&selector.load, &self.foreign_load))
+                ));
+            }
+        }
+        if selector.rejected_by.contains(&self.node.name) {
+            return Some("its kubelet has rejected a similar pod lately".into());
+        }
+        let volumes = &self.bridge.cache.volumes;
+        self.shortage(&selector.load, &self.foreign_load)
             .or_else(|| self.gpu_mismatch(&selector.gpus))
             .or_else(|| self.device_shortage(selector, TakenBy::ForeignPods))
-            .or_else(|| self.bridge.cache.volumes.shortage(&selector.volume_requests, self.node))
+            .or_else(|| volumes.shortage(&selector.volume_requests, self.node))
     }
 
     /// Explains why the node does not match `selector` now, including constraints across nodes.
     pub(crate) fn exclusion_reason(&self, id: u64, selector: &PodSelector) -> Option<String> {
-        self.local_exclusion_reason(id, selector).or_else(|| {
-            if let Some(route) = self.bridge.steered_nodes.get(&id) {
-                let reason = "not among the nodes chosen for the gang's topology";
-                return (!route.nodes.contains_key(&self.node.name)).then(|| reason.into());
-            }
-            let (violation, key) = self
-                .bridge
-                .topologies
-                .get(&id)?
-                .violation(selector, self.node)?;
-            Some(format!("{violation}{key}"))
-        })
+        if let Some(reason) = self.local_exclusion_reason(id, selector) {
+            return Some(reason);
+        }
+        if let Some(steered) = self.bridge.steered_nodes.get(&id) {
+            let reason = "not among the nodes chosen for the gang's topology";
+            return (!steered.nodes.contains_key(&self.node.name)).then(|| reason.into());
+        }
+        let view = self.bridge.topologies.get(&id)?;
+        let (violation, key) = view.violation(selector, self.node)?;
+        Some(format!("{violation}{key}"))
     }
 
     /// Explains why the node does not match `selector` now, ignoring pods on other nodes.
     pub(crate) fn local_exclusion_reason(&self, id: u64, selector: &PodSelector) -> Option<String> {
+        if let Some(reason) = self.mismatch_reason(selector) {
+            return Some(reason);
+        }
         // Ports and resource amounts are checked only during an attempt, since the pods that use them may be evicted
         // for their GPUs.
-        let anti_affinity = || {
-            selector.load.host_anti_affinity.first()?;
-            let has_conflict = selector.load.has_anti_affinity_to(&self.load(|_| true));
-            has_conflict.then(|| ANTI_AFFINITY_REASON.into())
-        };
-        self.mismatch_reason(selector)
-            .or_else(anti_affinity)
-            .or_else(|| {
-                self.bridge.avoided.get(&self.node.name)?.get(&id)?;
-                self.current_shortage(selector).or(Some(
-                    "no room for a gang or the users of a claim a moment ago".into(),
-                ))
-            })
+        if !selector.load.host_anti_affinity.is_empty()
+            && selector.load.has_anti_affinity_to(&self.load(|_| true))
+        {
+            return Some(ANTI_AFFINITY_REASON.into());
+        }
+        if !self.bridge.avoided.get(&self.node.name)?.contains_key(&id) {
+            return None;
+        }
+        self.current_shortage(selector)
+            .or_else(|| Some("no room for a gang or the users of a claim a moment ago".into()))
     }
 
     fn gpu_mismatch(&self, gpus: &GpuRequestMode) -> Option<String> {
-        let class = self
-            .bridge
-            .cache
-            .classes
-            .get(&self.bridge.settings.device_class);
+        let classes = &self.bridge.cache.classes;
+        let class = classes.get(&self.bridge.settings.device_class);
         let agent_gpus = &self.agent.gpus;
         let has_devices = self.devices.iter().any(Option::is_some);
         Some(match (gpus, self.has_plugin) {
@@ -435,30 +409,31 @@ impl JoinedNode<'_> {
         })
     }
 
+    pub(crate) fn device(&self, gpu: u16) -> Option<&DraDevice> {
+        self.devices.get(usize::from(gpu)).copied().flatten()
+    }
+
+    pub(crate) fn is_gpu_available(&self, gpu: u16) -> bool {
+        let info = self.agent.gpus.get(usize::from(gpu));
+        info.is_some_and(|info| !info.is_out) && !self.is_gpu_taken(gpu)
+    }
+
     /// True if DRA cannot give this GPU to one of Berth's pods.
-    pub(crate) fn is_gpu_taken(&self, gpu: u16) -> bool {
-        let device = self.devices.get(usize::from(gpu)).copied().flatten();
-        device.is_none_or(|device| {
-            let mut partitions = self.partitions.iter().filter(|part| part.overlaps(device));
-            let mut claims = self.bridge.cache.allocated.lookup(&device.id);
-            device.is_withheld
-                || claims.any(|name| {
-                    self.bridge
-                        .lender_of_gpu(name, &self.node.name, gpu)
-                        .is_none()
-                })
-                || self.bridge.is_claimed_by_others(device)
-                || partitions.any(|part| self.is_allocated(part))
-        })
+    fn is_gpu_taken(&self, gpu: u16) -> bool {
+        let Some(device) = self.device(gpu) else {
+            return true;
+        };
+        let bridge = self.bridge;
+        let mut partitions = self.partitions.iter().filter(|part| part.overlaps(device));
+        let mut claims = bridge.cache.allocated.lookup(&device.id);
+        device.is_withheld
+            || claims.any(|name| bridge.lender_of_gpu(name, &self.node.name, gpu).is_none())
+            || bridge.is_claimed_by_others(device)
+            || partitions.any(|part| self.is_allocated(part))
     }
 
     fn is_allocated(&self, device: &DraDevice) -> bool {
-        self.bridge
-            .cache
-            .allocated
-            .lookup(&device.id)
-            .next()
-            .is_some()
+        self.bridge.cache.allocated.contains_key(&device.id)
     }
 
     /// Returns every possible GPU index if an overdue pod holds a GPU that the agent has lost, since that GPU may
@@ -469,9 +444,7 @@ impl JoinedNode<'_> {
         let overdue = bridge
             .pods_bound_to(name)
             .filter(|pod| pod.member.is_some() && bridge.is_overdue(pod));
-        let claims = overdue
-            .flat_map(|pod| bridge.cache.claims_by_holder.lookup(&pod.uid))
-            .filter_map(|name| bridge.cache.claims.get(name));
+        let claims = overdue.flat_map(|pod| bridge.cache.claims_held_by(pod));
         let mut allocated = claims.flat_map(|claim| claim.devices.iter().flatten());
         let whole = || {
             bridge
@@ -479,12 +452,14 @@ impl JoinedNode<'_> {
                 .into_iter()
                 .filter(|device| device.is_whole_gpu)
         };
-        allocated
-            .any(|id| {
-                whole().any(|device| device.id == *id)
-                    && self.devices.iter().flatten().all(|device| device.id != *id)
-            })
-            .then(|| (0..whole().count().min(MAX_GPUS) as u16).collect())
+        let is_lost = |id: &DeviceId| {
+            whole().any(|device| device.id == *id)
+                && self.devices.iter().flatten().all(|device| device.id != *id)
+        };
+        if !allocated.any(is_lost) {
+            return None;
+        }
+        Some((0..whole().count().min(MAX_GPUS) as u16).collect())
     }
 
     fn taken_gpus(&self) -> Vec<u16> {
@@ -505,11 +480,10 @@ impl JoinedNode<'_> {
             let remaining = names
                 .map(|name| self.remaining(name, &self.foreign_load))
                 .fold(0, u64::saturating_add);
+            // Only their number is known. Prefer idle GPUs, then those that were reported before.
             gpus.sort_by_key(|gpu| {
-                (
-                    self.agent.gpus[usize::from(*gpu)].is_used,
-                    !previous.contains(gpu),
-                )
+                let is_used = self.agent.gpus[usize::from(*gpu)].is_used;
+                (is_used, !previous.contains(gpu))
             });
             gpus.truncate(gpus.len().saturating_sub(remaining as usize));
             gpus.sort_unstable();
@@ -517,12 +491,11 @@ impl JoinedNode<'_> {
             // Without a DRA driver, all GPUs are available to non-Kubernetes jobs.
             let has_devices = self.devices.iter().any(Option::is_some);
             let is_split = |gpu: u16| {
+                let uuid = &self.agent.gpus[usize::from(gpu)].uuid;
                 self.partitions.iter().any(|part| {
                     // The driver stops publishing a GPU that it has passed through.
-                    part.is_vfio && self.is_allocated(part)
-                        || part
-                            .uuid
-                            .eq_ignore_ascii_case(&self.agent.gpus[usize::from(gpu)].uuid)
+                    let is_passed_through = part.is_vfio && self.is_allocated(part);
+                    is_passed_through || part.uuid.eq_ignore_ascii_case(uuid)
                 })
             };
             gpus.retain(|gpu| (has_devices || is_split(*gpu)) && self.is_gpu_taken(*gpu));
@@ -537,17 +510,13 @@ impl JoinedNode<'_> {
         }
         let taken = taken.iter().copied();
         if self.has_plugin {
-            let offered = self
-                .node
-                .allocatable
-                .sum(&self.bridge.settings.gpu_resources);
-            return taken
-                .skip(self.agent.gpus.len().saturating_sub(offered as usize))
-                .collect();
+            let resources = &self.bridge.settings.gpu_resources;
+            let offered = self.node.allocatable.sum(resources);
+            let withheld = self.agent.gpus.len().saturating_sub(offered as usize);
+            return taken.skip(withheld).collect();
         }
-        let device = |gpu: u16| self.devices.get(usize::from(gpu)).copied().flatten();
         taken
-            .filter(|gpu| device(*gpu).is_some_and(|device| !device.is_withheld))
+            .filter(|gpu| self.device(*gpu).is_some_and(|device| !device.is_withheld))
             .collect()
     }
 
@@ -570,12 +539,8 @@ impl JoinedNode<'_> {
         let mut matched = Vec::new();
         for (id, (selector, _)) in &self.bridge.selectors {
             if self.exclusion_reason(*id, selector).is_none() {
-                match self
-                    .bridge
-                    .steered_nodes
-                    .get(id)
-                    .and_then(|route| route.nodes.get(&self.node.name))
-                {
+                let steered = self.bridge.steered_nodes.get(id);
+                match steered.and_then(|steered| steered.nodes.get(&self.node.name)) {
                     Some(subgroups) => matched.extend(subgroups),
                     None => matched.push(*id),
                 }
@@ -589,7 +554,7 @@ impl JoinedNode<'_> {
     fn kubelet_report(&self) -> KubeletStatus {
         // A node that has not reported its allocatable resources yet takes no pods, but still runs non-Kubernetes jobs.
         let remaining = |name| {
-            if self.node.allocatable.0.is_empty() {
+            if self.node.allocatable.is_empty() {
                 u64::MAX
             } else {
                 self.remaining(name, &self.foreign_load)
@@ -599,12 +564,10 @@ impl JoinedNode<'_> {
         let taken_gpus = self.taken_gpus();
         KubeletStatus {
             is_cordoned: is_supported && self.node.is_cordoned,
-            rejection: self
-                .bridge
-                .active_rejection(&self.node.name)
-                .filter(|_| is_supported)
-                .unwrap_or_default()
-                .into(),
+            rejection: match self.bridge.active_rejection(&self.node.name) {
+                Some(reason) if is_supported => reason.into(),
+                _ => String::new(),
+            },
             topology: if is_supported {
                 self.node.topology.clone()
             } else {

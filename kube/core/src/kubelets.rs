@@ -29,8 +29,8 @@ const OVERDUE_AFTER_MS: u64 = 120_000;
 struct NodeRejections {
     count: u32,
     until_ms: u64,
-    /// The last pod's UID, and the reason.
-    last: (String, String),
+    last_pod_uid: String,
+    last_reason: String,
 }
 
 #[derive(Default)]
@@ -55,16 +55,14 @@ impl Bridge {
     /// Returns the node's last rejection message while its backoff lasts.
     pub(crate) fn active_rejection(&self, node: &str) -> Option<&str> {
         let entry = self.kubelets.rejections.get(node)?;
-        (self.now_ms < entry.until_ms).then_some(&entry.last.1)
+        (self.now_ms < entry.until_ms).then_some(&entry.last_reason)
     }
 
     pub(crate) fn rejected_by(&self, pod: &Pod) -> Vec<String> {
-        let nodes = self.kubelets.avoided_nodes.get(&similarity_key(pod));
-        nodes
-            .into_iter()
-            .flat_map(BTreeMap::keys)
-            .cloned()
-            .collect()
+        match self.kubelets.avoided_nodes.get(&similarity_key(pod)) {
+            Some(nodes) => nodes.keys().cloned().collect(),
+            None => Vec::new(),
+        }
     }
 
     /// Returns true if a pod should have terminated long ago. It then counts as another scheduler's pod, and nothing
@@ -87,17 +85,15 @@ impl Bridge {
 
     /// Handles a bound pod that was rejected, has not started or has not terminated.
     pub(crate) fn check_kubelet(&mut self, job: &PodJob, (task, pod): TaskPod) {
-        match pod
-            .termination
-            .as_ref()
-            .and_then(|end| Some((end.rejection?, &end.reason)))
-        {
-            Some((RejectionScope::Any, reason)) => self.record_rejection((task, pod), reason, 0),
-            Some((RejectionScope::Similar, _)) => {
-                self.avoid_node_for_owner((task, pod));
-                self.release_placement(job.id, task);
+        if let Some(end) = &pod.termination {
+            match end.rejection {
+                Some(RejectionScope::Any) => self.record_rejection((task, pod), &end.reason, 0),
+                Some(RejectionScope::Similar) => {
+                    self.avoid_node_for_owner((task, pod));
+                    self.release_placement(job.id, task);
+                }
+                None => {}
             }
-            None => {}
         }
         if self.is_overdue(pod) {
             self.cache.dirty.nodes.insert(task.node.clone());
@@ -122,29 +118,28 @@ impl Bridge {
         // Nothing would create a bare pod again, and nobody waits for it.
         let is_bare = pod.request.owner_uid.is_empty() && pod.gang().is_none();
         let is_awaited = pod.is_alive() && timeout_ms > 0 && !is_bare;
-        let Some(state) = pod
-            .stall_reason
-            .as_ref()
-            .filter(|_| is_awaited && !self.cache.is_pod_unreadable(&pod.namespace, &pod.uid))
-        else {
-            self.kubelets.stalled_since_ms.remove(&pod.uid);
-            return None;
+        let is_readable = || !self.cache.is_pod_unreadable(&pod.namespace, &pod.uid);
+        let state = match &pod.stall_reason {
+            Some(state) if is_awaited && is_readable() => state,
+            _ => {
+                self.kubelets.stalled_since_ms.remove(&pod.uid);
+                return None;
+            }
         };
         if STARTING_REASONS.contains(&state.as_str()) {
             timeout_ms = timeout_ms.saturating_mul(PULL_TIMEOUT_FACTOR);
         }
-        let since_ms = *self
-            .kubelets
-            .stalled_since_ms
-            .entry(pod.uid.clone())
-            .or_insert(self.now_ms);
+
+        let stalled = self.kubelets.stalled_since_ms.entry(pod.uid.clone());
+        let since_ms = *stalled.or_insert(self.now_ms);
+        if self.now_ms - since_ms < timeout_ms {
+            return None;
+        }
         let timeout = humantime::format_duration(Duration::from_millis(timeout_ms));
-        (self.now_ms - since_ms >= timeout_ms).then(|| {
-            format!(
-                "pod {}: not started within {timeout} ({state:.60})",
-                pod.name
-            )
-        })
+        Some(format!(
+            "pod {}: not started within {timeout} ({state:.60})",
+            pod.name
+        ))
     }
 
     /// Applies the start timeout to pods that a fence or a restore has left without a job.
@@ -163,26 +158,21 @@ impl Bridge {
     }
 
     fn avoid_node_for_owner(&mut self, (task, pod): TaskPod) {
-        let nodes = self
-            .kubelets
-            .avoided_nodes
-            .entry(similarity_key(pod))
-            .or_default();
+        let key = similarity_key(pod);
+        let nodes = self.kubelets.avoided_nodes.entry(key).or_default();
         nodes.insert(task.node.clone(), self.now_ms + OWNER_BACKOFF_MS);
     }
 
     fn record_rejection(&mut self, (task, pod): TaskPod, reason: &str, min_doublings: u32) {
-        let entry = self
-            .kubelets
-            .rejections
-            .entry(task.node.clone())
-            .or_default();
+        let rejections = &mut self.kubelets.rejections;
+        let entry = rejections.entry(task.node.clone()).or_default();
         // Pods that were bound together count once.
-        if entry.until_ms <= self.now_ms && entry.last.0 != pod.uid {
-            entry.until_ms =
-                self.now_ms + (NODE_BACKOFF_MS << entry.count.clamp(min_doublings, MAX_DOUBLINGS));
-            entry.count = entry.count + 1;
-            entry.last = (pod.uid.clone(), reason.to_owned());
+        if entry.until_ms <= self.now_ms && entry.last_pod_uid != pod.uid {
+            let doublings = entry.count.clamp(min_doublings, MAX_DOUBLINGS);
+            entry.until_ms = self.now_ms + (NODE_BACKOFF_MS << doublings);
+            entry.count += 1;
+            entry.last_pod_uid = pod.uid.clone();
+            entry.last_reason = reason.to_owned();
             self.cache.dirty.nodes.insert(task.node.clone());
         }
     }
@@ -201,10 +191,8 @@ impl Bridge {
             !nodes.is_empty()
         });
         stalled_since_ms.retain(|uid, _| {
-            self.cache
-                .pods
-                .get(uid)
-                .is_some_and(|pod| pod.stall_reason.is_some())
+            let pod = self.cache.pods.get(uid);
+            pod.is_some_and(|pod| pod.stall_reason.is_some())
         });
     }
 }

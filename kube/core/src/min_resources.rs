@@ -1,8 +1,8 @@
 //! A PodGroup's `minResources`: the group starts only if they fit, so that drivers cannot starve their executors.
 //!
-//! What the first pods do not request becomes placeholders in their job. The later pods' size is unknown, so a placeholder has one
-//! GPU, or else the CPUs of a first pod. A later pod of that size takes one over. Any other becomes a job at the head of the queue, and
-//! the placeholders that it stands for are released.
+//! What the first pods do not request becomes placeholders in their job. The later pods' size is unknown, so a
+//! placeholder has one GPU, or else the CPUs of a first pod. A later pod of that size takes one over. Any other becomes
+//! a job at the head of the queue, and the placeholders that it stands for are released.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use crate::vacancy::STUCK_PENDING_MS;
 const PLACEHOLDER_ROLE: &str = "min-resources";
 /// Limits the placeholders of a group that reserves only CPUs and memory.
 const MAX_CPU_PLACEHOLDERS: u64 = 64;
+const GIB: u64 = 1 << 30;
 
 /// True if a task was submitted as a placeholder. A pod may have taken it over since.
 pub(crate) fn is_placeholder(task: &PodTask) -> bool {
@@ -43,42 +44,49 @@ impl Bridge {
         id: &GangId,
         pods: impl IntoIterator<Item = &'p Arc<Pod>>,
     ) -> ResourceAmounts {
-        let group = self.owner(id.kind, &id.namespace, &id.name);
-        let group = group.filter(|_| self.is_enabled(self.settings.reserve_min_resources));
-        let Some(group) = group.filter(|group| !group.min_resources.0.is_empty()) else {
-            return ResourceAmounts::default();
-        };
-        let mut remaining = group.min_resources.clone();
-        for pod in pods {
-            for (name, amount) in &mut remaining.0 {
-                *amount = amount.saturating_sub(pod.load.amounts.amount(name));
+        let is_enabled = self.is_enabled(self.settings.reserve_min_resources);
+        let mut remaining = match self.owner(id.kind, &id.namespace, &id.name) {
+            Some(group) if is_enabled && !group.min_resources.is_empty() => {
+                group.min_resources.clone()
             }
+            _ => return ResourceAmounts::default(),
+        };
+        for pod in pods {
+            remaining.subtract(&pod.load.amounts);
         }
-        remaining.0.retain(|name, amount| {
+        remaining.retain(|name, amount| {
             *amount > 0
                 && (name == "cpu" || name == "memory" || self.settings.is_gpu_or_slice(name))
         });
         remaining
     }
 
+    /// The largest amount of any kind of GPU or slice.
+    fn max_gpu_count(&self, amounts: &ResourceAmounts) -> Option<u64> {
+        amounts
+            .iter()
+            .filter(|(name, _)| self.settings.is_gpu_or_slice(name))
+            .map(|(_, count)| *count)
+            .max()
+    }
+
     /// How many placeholders go with a group's first pods, and what each requests.
     fn placeholder_size(&self, id: &GangId, first: &[Arc<Pod>]) -> Option<(u64, ResourceAmounts)> {
         let mut remaining = self.unmet_min_resources(id, first);
-        let gpus = remaining
-            .0
-            .iter()
-            .filter(|(name, _)| self.settings.is_gpu_or_slice(name));
-        let count = gpus.map(|(_, count)| *count).max().or_else(|| {
-            let (name, amount) = remaining.0.first_key_value()?;
-            let min_size = if name == "cpu" { MILLI.into() } else { 1 << 30 };
+        let count = self.max_gpu_count(&remaining).or_else(|| {
+            // Names are sorted, so memory decides only if no CPUs remain.
+            let (name, amount) = remaining.iter().next()?;
+            let min_size = if name == "cpu" { MILLI.into() } else { GIB };
             let size = first
                 .iter()
                 .map(|pod| pod.load.amounts.amount(name))
                 .fold(min_size, u64::max);
             Some(amount.div_ceil(size).min(MAX_CPU_PLACEHOLDERS))
         })?;
-        remaining.0.values_mut().for_each(|amount| *amount /= count);
-        remaining.0.retain(|_, amount| *amount > 0);
+        remaining.retain(|_, amount| {
+            *amount /= count;
+            *amount > 0
+        });
         (count <= MAX_PODS.saturating_sub(first.len()) as u64).then_some((count, remaining))
     }
 
@@ -90,31 +98,25 @@ impl Bridge {
         first: &[Arc<Pod>],
     ) -> Option<Vec<(Arc<Pod>, PodRequest)>> {
         let (count, size) = self.placeholder_size(id, first)?;
-        let mut pod_errors = first.iter().filter_map(|pod| self.pod_errors.get(&pod.uid));
-        if !self.supports_workloads || pod_errors.any(|errors| errors.is_too_large) {
+        if !self.supports_workloads || self.is_too_large(first) {
             return None;
         }
         let sibling = first.iter().min_by_key(|pod| &pod.uid)?;
-        let requests: BTreeMap<_, _> = size
-            .0
-            .iter()
-            .map(|(name, amount)| {
-                (
-                    name,
-                    format!("{amount}{}", if name == "cpu" { "m" } else { "" }),
-                )
-            })
-            .collect();
-        // GPU nodes are commonly tainted with the name of their resource.
-        let gpus = size
-            .0
-            .keys()
-            .filter(|name| self.settings.is_gpu_or_slice(name));
-        let tolerations =
-            Vec::from_iter(gpus.map(|name| json!({ "key": name, "operator": "Exists" })));
+
+        let mut requests = BTreeMap::new();
+        let mut tolerations = Vec::new();
+        for (name, amount) in size.iter() {
+            let unit = if name == "cpu" { "m" } else { "" };
+            requests.insert(name, format!("{amount}{unit}"));
+            // GPU nodes are commonly tainted with the name of their resource.
+            if self.settings.is_gpu_or_slice(name) {
+                tolerations.push(json!({ "key": name, "operator": "Exists" }));
+            }
+        }
         let container =
             json!({ "image": sibling.request.image, "resources": { "requests": requests } });
         let template = json!({ "spec": { "tolerations": tolerations, "containers": [container] } });
+
         let mut pod =
             Pod::from_template(&template, PLACEHOLDER_ROLE, sibling, &self.settings).ok()?;
         // A driver without GPUs often selects other nodes than its executors with GPUs do.
@@ -154,13 +156,12 @@ impl Bridge {
     /// How many of a placed job's placeholders are still needed for pods that have no job yet.
     pub(crate) fn needed_placeholders(&self, job: &PodJob, key: &GangKey<'_>) -> Option<usize> {
         let placeholder = job.tasks.iter().find(|task| is_placeholder(task))?;
-        let alive = self
+        let assigned: Vec<_> = self
             .cache
             .members(&job.namespace, key)
-            .filter(|pod| pod.is_alive());
-        let assigned = Vec::from_iter(
-            alive.filter(|pod| !pod.is_pending() || self.task_of(&pod.uid).is_some()),
-        );
+            .filter(|pod| pod.is_alive())
+            .filter(|pod| !pod.is_pending() || self.task_of(&pod.uid).is_some())
+            .collect();
         // The placeholders may be what keeps such a pod from fitting.
         let is_stuck = |pod: &&Arc<Pod>| {
             pod.is_pending()
@@ -173,47 +174,39 @@ impl Bridge {
         let remaining =
             self.unmet_min_resources(assigned.first()?.gang()?, assigned.iter().copied());
         let count = if placeholder.gpus.is_empty() && placeholder.slice_milligpu == 0 {
-            remaining
-                .amount("cpu")
-                .checked_div(placeholder.millicpu.into())
-                .or_else(|| {
-                    remaining
-                        .amount("memory")
-                        .checked_div(placeholder.mem_bytes)
-                })
+            let count_by = |name: &str, size: u64| remaining.amount(name).checked_div(size);
+            count_by("cpu", placeholder.millicpu.into())
+                .or_else(|| count_by("memory", placeholder.mem_bytes))
         } else {
-            remaining
-                .0
-                .iter()
-                .filter(|(name, _)| self.settings.is_gpu_or_slice(name))
-                .map(|(_, count)| *count)
-                .max()
+            self.max_gpu_count(&remaining)
         };
         count?.try_into().ok()
     }
 
     /// Counts the leading pods of `later` that the group's `minResources` cover.
     pub(crate) fn covered_count(&self, id: &GangId, later: &[Arc<Pod>]) -> usize {
-        let members = self
+        let earlier = self
             .cache
-            .gangs
-            .lookup(id)
-            .filter_map(|uid| self.cache.pods.get(uid));
-        let mut remaining = self.unmet_min_resources(
-            id,
-            members.filter(|pod| pod.is_alive() && later.iter().all(|other| other.uid != pod.uid)),
-        );
-        if remaining.0.len() > 1 {
-            remaining.0.remove("memory");
+            .gang_pods(id)
+            .filter(|pod| pod.is_alive() && later.iter().all(|other| other.uid != pod.uid));
+        let mut remaining = self.unmet_min_resources(id, earlier);
+        if remaining.is_empty() {
+            return 0;
         }
-        let fits = |pod: &&Arc<Pod>| {
-            !remaining.0.is_empty()
-                && remaining.0.iter_mut().all(|(name, amount)| {
-                    let rest = amount.checked_sub(pod.load.amounts.amount(name));
-                    *amount = rest.unwrap_or(0);
-                    rest.is_some()
-                })
-        };
-        later.iter().take_while(fits).count()
+        // Memory counts only if nothing else is reserved.
+        if remaining.names().any(|name| name != "memory") {
+            remaining.retain(|name, _| name != "memory");
+        }
+        for (index, pod) in later.iter().enumerate() {
+            let used = &pod.load.amounts;
+            if remaining
+                .iter()
+                .any(|(name, left)| used.amount(name) > *left)
+            {
+                return index;
+            }
+            remaining.subtract(used);
+        }
+        later.len()
     }
 }

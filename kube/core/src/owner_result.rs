@@ -64,7 +64,8 @@ impl OwnerResults {
 
     pub(crate) fn sweep(&mut self, now_ms: u64, has_job: impl Fn(&str) -> bool) {
         let expired = self.deleted_ms.extract_if(.., |identity, since_ms| {
-            *since_ms.get_or_insert(now_ms) + RETENTION_MS <= now_ms && !has_job(identity)
+            let since_ms = *since_ms.get_or_insert(now_ms);
+            since_ms + RETENTION_MS <= now_ms && !has_job(identity)
         });
         for (identity, _) in expired {
             self.by_identity.remove(&identity);
@@ -76,13 +77,8 @@ impl Bridge {
     /// The result of an owner, or of a pod that owns others.
     fn result_of(&self, identity: &str) -> OwnerResult {
         let Some(pod) = self.cache.pods.get(identity) else {
-            return self
-                .cache
-                .results
-                .by_identity
-                .get(identity)
-                .copied()
-                .unwrap_or(Unknown);
+            let result = self.cache.results.by_identity.get(identity);
+            return result.copied().unwrap_or(Unknown);
         };
         match pod.termination.as_ref().map(|end| end.step) {
             None => Pending,
@@ -106,14 +102,14 @@ impl Bridge {
                 .as_ref()
                 .is_some_and(|member| member.is_driver || !pod.request.owner_uid.is_empty())
         });
-        let readable = existing.filter(|pod| !has_owner || !pod.result_source.is_empty());
-        let results = Vec::from_iter(readable.map(
-            |pod| match self.result_of(&pod.result_source) {
+        let results: Vec<_> = existing
+            .filter(|pod| !has_owner || !pod.result_source.is_empty())
+            .map(|pod| match self.result_of(&pod.result_source) {
                 // A bare pod may yet be replaced.
                 Failed if pod.result_source == pod.uid => Unknown,
                 result => result,
-            },
-        ));
+            })
+            .collect();
         let by_precedence = [Failed, Pending, Aborted, Unknown, Succeeded];
         by_precedence
             .into_iter()
@@ -123,10 +119,10 @@ impl Bridge {
 
     /// Reports the owner's result to the masters, once it is known or the job has lost a pod.
     pub(crate) fn report_owner_result(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
-        let has_pods = job.tasks.iter().any(|task| !task.pod.is_vacant);
-        let Some(key) =
-            GangKey::parse(&job.workload).filter(|_| has_pods && self.has_release_0_5())
-        else {
+        if !self.has_release_0_5() || job.tasks.iter().all(|task| task.pod.is_vacant) {
+            return;
+        }
+        let Some(key) = GangKey::parse(&job.workload) else {
             return;
         };
         let mut result = match key.kind {
@@ -139,14 +135,12 @@ impl Bridge {
         {
             result = Unknown;
         }
+
+        let mut pairs = job.tasks.iter().zip(pods);
         let is_intact = job.owner_result.is_none()
-            && job
-                .tasks
-                .iter()
-                .zip(pods)
-                .all(|(task, pod)| !task.has_ended && pod.is_alive());
-        if result.replaces(job.owner_result) && !(is_intact && matches!(result, Pending | Unknown))
-        {
+            && pairs.all(|(task, pod)| !task.has_ended && pod.is_alive());
+        let is_known = !matches!(result, Pending | Unknown);
+        if result.replaces(job.owner_result) && (is_known || !is_intact) {
             self.report.owner_results.insert(job.id, result);
         }
     }
@@ -164,10 +158,9 @@ impl Bridge {
     /// Returns the step to report for a deleted pod, for masters that do not record owners' results.
     pub(crate) fn deletion_step(&self, job: &PodJob, pods: &[Arc<Pod>]) -> PodTransition {
         let has_pods = job.stop.is_none() && job.tasks.iter().any(|task| !task.pod.is_vacant);
-        let Some(key) =
-            GangKey::parse(&job.workload).filter(|key| has_pods && key.kind.rules().has_result)
-        else {
-            return PodTransition::Left;
+        let key = match GangKey::parse(&job.workload) {
+            Some(key) if has_pods && key.kind.rules().has_result => key,
+            _ => return PodTransition::Left,
         };
         match self.result_of(key.identity) {
             Succeeded => PodTransition::Dismissed,

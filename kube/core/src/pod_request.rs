@@ -85,8 +85,8 @@ pub(crate) struct PodRequest {
 
 fn check_still_pending(pod: &Pod, task: &PodTask) -> Result<(), String> {
     let amounts = &pod.load.amounts;
-    let millicpu = amounts.amount("cpu").try_into().unwrap_or(u32::MAX);
-    let problem = if pod.termination.is_some() || pod.is_deleting {
+    let millicpu = amounts.millicpu();
+    let problem = if !pod.is_alive() {
         "is gone"
     } else if !pod.is_pending() {
         "is no longer pending"
@@ -110,14 +110,13 @@ impl Bridge {
             return Err(PendingReason::unsupported(reason.clone()));
         }
         self.check_group_exists(pod)?;
-        let claims = pod
+        let claims: Vec<_> = pod
             .request
             .claims
             .iter()
-            .map(|claim| self.claim_requests(pod, claim));
-        let claims: Vec<_> = claims.collect::<Result<_, _>>()?;
+            .map(|claim| self.claim_requests(pod, claim))
+            .collect::<Result<_, _>>()?;
         let (gpus, mut count) = self.gpu_request(pod, &claims)?;
-        let mut pending_volume = None;
         let mut selector = PodSelector {
             rules: pod.request.rules.clone(),
             gpus,
@@ -138,6 +137,8 @@ impl Bridge {
             .map(|requests| whole_gpu_count(requests))
             .sum();
         selector.inter_pod = self.inter_pod_constraints(pod, count - shared as u32);
+
+        let mut pending_volume = None;
         for state in self.cache.volumes.claim_states(pod)? {
             match state {
                 VolumeClaimState::Bound(nodes) => selector.rules.volumes.push(nodes.clone()),
@@ -147,15 +148,13 @@ impl Bridge {
                 VolumeClaimState::Pending(_, reason) => pending_volume = Some(reason),
             }
         }
-        let backoff = self
-            .pod_errors
-            .get(&pod.uid)
-            .and_then(|errors| errors.backoff.as_ref());
-        if let Some((_, reason)) = backoff.filter(|(until_ms, _)| self.now_ms < *until_ms) {
+        if let Some(reason) = self.active_backoff(pod) {
             return Err(reason.clone());
         }
+
+        // The masters account for CPUs, memory and whole GPUs.
         let are_replicas = matches!(selector.gpus, GpuRequestMode::Replicas { .. });
-        selector.load.amounts.0.retain(|name, _| {
+        selector.load.amounts.retain(|name, _| {
             name != "cpu"
                 && name != "memory"
                 && (are_replicas || !self.settings.gpu_resources.contains(name))
@@ -177,7 +176,7 @@ impl Bridge {
         Ok(())
     }
 
-    /// Adds the requests of a pod's claims to its selector. Returns how many of their GPUs are allocated for other pods.
+    /// Adds the requests of a pod's claims to its selector. Returns how many of their GPUs are allocated for others.
     fn add_claims(
         &self,
         selector: &mut PodSelector,
@@ -187,24 +186,23 @@ impl Bridge {
         let mut borrowed = 0;
         for (name, requests) in pod.request.claims.iter().zip(claims) {
             let existing = name.as_ref().ok().and_then(|name| {
-                self.cache
-                    .claims
-                    .get_key_value(&(pod.namespace.clone(), name.clone()))
+                let key = (pod.namespace.clone(), name.clone());
+                self.cache.claims.get_key_value(&key)
             });
+            let is_plain_gpu =
+                |request: &DeviceRequest| request.is_gpu && request.filters.is_empty();
             match existing {
-                Some((name, claim)) if claim.is_allocated_for_others(&pod.uid) => {
-                    self.check_can_share(pod, name, claim)?;
+                Some((key @ (_, name), claim)) if claim.is_allocated_for_others(&pod.uid) => {
+                    self.check_can_share(pod, key, claim)?;
                     selector
                         .joined
-                        .insert(name.1.clone(), claim.node_selector.clone());
+                        .insert(name.clone(), claim.node_selector.clone());
                     borrowed += whole_gpu_count(&requests);
                 }
                 Some(((_, name), _)) if self.is_shared_in_gang(pod, name) => {
                     selector.shared.insert(name.clone(), requests);
                 }
-                _ if requests
-                    .iter()
-                    .all(|request| request.is_gpu && request.filters.is_empty()) => {}
+                _ if requests.iter().all(is_plain_gpu) => {}
                 _ => selector.devices.push(requests),
             }
         }
@@ -225,15 +223,15 @@ impl Bridge {
     }
 
     pub(crate) fn selector_hash(&self, selector: &PodSelector) -> u64 {
-        let bytes = serde_json::to_vec(&(&self.settings.cluster, selector)).expect("plain data");
-        Sha256::digest(bytes)[..8]
-            .iter()
-            .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
-            | selector
-                .inter_pod
-                .gang
-                .as_ref()
-                .map_or(1, |_| SUBGROUP_BITS)
+        let bytes = serde_json::to_vec(&(&self.settings.cluster, selector))
+            .expect("all maps in a selector have string keys");
+        let digest = Sha256::digest(bytes);
+        let hash = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
+        // Every hash is odd, since even IDs name subgroups.
+        match selector.inter_pod.gang {
+            Some(_) => hash | SUBGROUP_BITS,
+            None => hash | 1,
+        }
     }
 
     /// Computes a pod's request, and registers its selector so that nodes are matched against it.
@@ -261,12 +259,7 @@ impl Bridge {
             selector: hash,
             gpus: count,
             slice_milligpu,
-            millicpu: pod
-                .load
-                .amounts
-                .amount("cpu")
-                .try_into()
-                .unwrap_or(u32::MAX),
+            millicpu: pod.load.amounts.millicpu(),
             mem_bytes: pod.load.amounts.amount("memory"),
         })
     }
@@ -295,7 +288,8 @@ impl Bridge {
     ) -> Result<PodSelector, String> {
         check_still_pending(pod, task)?;
         let describe = |reason: PendingReason| format!("pod {}: {}", task.pod.name, reason.text);
-        Ok(self.build_selector(pod).map_err(describe)?.0)
+        let (selector, ..) = self.build_selector(pod).map_err(describe)?;
+        Ok(selector)
     }
 
     fn gpu_request(
@@ -309,7 +303,7 @@ impl Bridge {
             .fold(0, u64::saturating_add);
         let count = claimed.saturating_add(pod.load.amounts.sum(&self.settings.gpu_resources));
         let containers = &pod.request.gpu_containers;
-        let mut names = pod.load.amounts.0.keys();
+        let mut names = pod.load.amounts.names();
         if let Some(name) =
             names.find(|name| name.starts_with("deviceclass.resource.kubernetes.io/"))
         {
@@ -317,43 +311,39 @@ impl Bridge {
                 "{name} is not supported: ask by a ResourceClaimTemplate"
             )));
         }
-        let gpus = match containers.first() {
-            _ if count > MAX_GPUS as u64 => {
-                return Err(PendingReason::unsupported(format!(
-                    "{count} GPUs in one pod: at most {MAX_GPUS}"
-                )));
-            }
-            None if claimed == 0 && self.settings.has_renamed_replicas(&pod.load.amounts) => {
+        if count > MAX_GPUS as u64 {
+            return Err(PendingReason::unsupported(format!(
+                "{count} GPUs in one pod: at most {MAX_GPUS}"
+            )));
+        }
+
+        let Some(first) = containers.first() else {
+            let mode = if claimed > 0 {
+                GpuRequestMode::Claimed
+            } else if self.settings.has_renamed_replicas(&pod.load.amounts) {
                 GpuRequestMode::Replicas { is_renamed: true }
-            }
-            Some(_) if claimed == 0 && self.requests_replicas(pod) => {
-                return Ok((GpuRequestMode::Replicas { is_renamed: false }, 0));
-            }
-            None if claimed == 0 => GpuRequestMode::None,
-            None => GpuRequestMode::Claimed,
-            Some(first)
-                if claimed == 0
-                    && containers
-                        .iter()
-                        .all(|container| container.resource == first.resource) =>
-            {
-                let long_running = containers
-                    .iter()
-                    .filter(|container| container.is_long_running)
-                    .map(|container| container.count);
-                GpuRequestMode::Counted(
-                    first.resource.clone(),
-                    request_mappings(pod).is_some() && long_running.sum::<u64>() == count,
-                )
-            }
-            Some(first) => {
-                return Err(PendingReason::unsupported(format!(
-                    "it asks for GPUs by {} and in another way: keep one",
-                    first.resource
-                )));
-            }
+            } else {
+                GpuRequestMode::None
+            };
+            return Ok((mode, count as u32));
         };
-        Ok((gpus, count as u32))
+        if claimed == 0 && self.requests_replicas(pod) {
+            return Ok((GpuRequestMode::Replicas { is_renamed: false }, 0));
+        }
+        let resource = &first.resource;
+        if claimed > 0 || containers.iter().any(|other| other.resource != *resource) {
+            return Err(PendingReason::unsupported(format!(
+                "it asks for GPUs by {resource} and in another way: keep one"
+            )));
+        }
+        let long_running: u64 = containers
+            .iter()
+            .filter(|container| container.is_long_running)
+            .map(|container| container.count)
+            .sum();
+        let can_use_claim = request_mappings(pod).is_some() && long_running == count;
+        let mode = GpuRequestMode::Counted(resource.clone(), can_use_claim);
+        Ok((mode, count as u32))
     }
 
     /// Returns a claim's device requests. `claim` is `Ok` with the claim's name, or `Err` with its template's name.
@@ -365,15 +355,13 @@ impl Bridge {
         let (Ok(name) | Err(name)) = claim;
         let key = (pod.namespace.clone(), name.clone());
         let requests = if claim.is_ok() {
-            let claim = self
-                .cache
-                .claims
-                .get(&key)
-                .filter(|claim| !claim.is_deleting);
-            let claim = claim.ok_or_else(|| {
-                PendingReason::waiting(format!("the ResourceClaim {name} does not exist"))
-            })?;
-            &claim.requests
+            match self.cache.claims.get(&key) {
+                Some(claim) if !claim.is_deleting => &claim.requests,
+                _ => {
+                    let reason = format!("the ResourceClaim {name} does not exist");
+                    return Err(PendingReason::waiting(reason));
+                }
+            }
         } else if let Some(template) = self.cache.claim_templates.get(&key)
             && pod.uid.is_empty()
         {
@@ -383,6 +371,7 @@ impl Bridge {
                 "no claim was made from the ResourceClaimTemplate {name} yet: does it exist?"
             )));
         };
+
         let unsupported = |kind: &str, name: &str, problem: &str| {
             PendingReason::unsupported(format!(
                 "the {kind} {name} is not supported, since it has {problem}"

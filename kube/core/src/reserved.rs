@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::JobId;
-use berth_types::pods::{PodJob, PodTask, PodTransition};
+use berth_types::pods::{PodJob, PodTask};
 
 use crate::Bridge;
 use crate::devices::{DeviceInventory, TakenBy};
@@ -37,17 +37,10 @@ impl PodFootprint {
 impl Bridge {
     /// Records the footprints of the changed jobs that can keep placements.
     pub(crate) fn record_footprints(&mut self) {
-        let changed = self
-            .cache
-            .dirty
-            .jobs
-            .iter()
-            .filter_map(|id| self.jobs.get(id));
+        let ids = &self.cache.dirty.jobs;
+        let changed = ids.iter().filter_map(|id| self.jobs.get(id));
         for job in Vec::from_iter(changed.filter(|job| !job.workload.is_empty()).cloned()) {
-            for group in job
-                .tasks
-                .chunk_by(|task, next| task.pod.selector == next.pod.selector)
-            {
+            for group in job.tasks.chunk_by(|a, b| a.pod.selector == b.pod.selector) {
                 let key = (job.id, group[0].pod.selector);
                 if !group[0].node.is_empty()
                     && !self.footprints.contains_key(&key)
@@ -62,14 +55,12 @@ impl Bridge {
     /// A restarted bridge does not have the group's selector, so it falls back to one of the group's pods, then to the
     /// template.
     fn group_footprint(&mut self, job: &PodJob, group: &[PodTask]) -> Option<PodFootprint> {
-        if let Some((selector, _)) = self.selectors.get(&group[0].pod.selector) {
+        if let Some(selector) = self.selector(group[0].pod.selector) {
             return Some(PodFootprint::from_selector(selector));
         }
         let pod_of = |task: &PodTask| {
-            self.cache
-                .pods
-                .get(&task.pod.uid)
-                .filter(|pod| pod.member.is_some())
+            let pod = self.cache.pods.get(&task.pod.uid);
+            pod.filter(|pod| pod.member.is_some())
         };
         if let Some((selector, ..)) = group
             .iter()
@@ -78,25 +69,33 @@ impl Bridge {
             return Some(PodFootprint::from_selector(&selector));
         }
         let present: Vec<_> = job.tasks.iter().filter_map(pod_of).cloned().collect();
-        let (_, request) = self
-            .expected_pod(
-                &GangKey::parse(&job.workload)?,
-                &group[0].pod.role,
-                &present,
-            )
-            .ok()?;
-        Some(PodFootprint::from_selector(
-            &self.selectors.get(&request.selector)?.0,
-        ))
+        let key = GangKey::parse(&job.workload)?;
+        let (_, request) = self.expected_pod(&key, &group[0].pod.role, &present).ok()?;
+        self.selector(request.selector)
+            .map(PodFootprint::from_selector)
     }
 
     /// True if a task's pod is pending and not yet included in its node's load.
     fn is_unaccounted(&self, task: &PodTask) -> bool {
         self.cache.pending.contains(&task.pod.uid)
-            && self
-                .assumed
-                .lookup(&task.node)
-                .all(|uid| *uid != task.pod.uid)
+            && !self.assumed.contains(&task.node, &task.pod.uid)
+    }
+
+    /// True if a task's placement waits for a pod whose load its node does not count yet.
+    fn is_kept(&self, job: &PodJob, task: &PodTask) -> bool {
+        let is_in_takeover = task.pod.is_late && self.is_unaccounted(task);
+        let lacks_pod = match self.cache.pods.get(&task.pod.uid) {
+            Some(pod) if pod.termination.is_some() => !pod.has_succeeded(),
+            Some(_) => is_in_takeover,
+            None => true,
+        };
+        if !lacks_pod || job.stop.is_some() || self.is_released(task) || !self.is_reusable(task) {
+            return false;
+        }
+        let mut initial = job.tasks.iter().filter(|task| !task.pod.is_late);
+        let has_begun = initial.all(|task| !self.is_unaccounted(task));
+        // A task that only lends its GPUs has no deadline, and reserves nothing.
+        has_begun && (is_in_takeover || self.borrowers(task).is_empty())
     }
 
     /// The kept placements of a node, by the UIDs of their tasks.
@@ -108,38 +107,26 @@ impl Bridge {
         self.placed.lookup(node).filter_map(move |uid| {
             let (job, task) = self.task_of(uid)?;
             let footprint = self.footprints.get(&(job.id, task.pod.selector))?;
-            let lacks_pod = self.cache.pods.get(uid).is_none_or(|pod| match &pod.termination {
-                Some(end) => end.step != PodTransition::Exited(0),
-                None => task.pod.is_late && self.is_unaccounted(task),
-            });
-            let is_kept = lacks_pod
-                && Some(job.id) != except
-                && job.stop.is_none()
-                && self.kept_since_ms.get(uid) != Some(&None)
-                && self.is_reusable(task)
-                && job.tasks.iter().all(|task| task.pod.is_late || !self.is_unaccounted(task))
-                // A task that only lends its GPUs has no deadline, and reserves nothing.
-                && (task.pod.is_late && self.is_unaccounted(task) || self.borrowers(task).is_empty());
-            is_kept.then_some((uid, footprint))
+            (Some(job.id) != except && self.is_kept(job, task)).then_some((uid, footprint))
         })
     }
 
     /// The load of the pods that a node's kept placements wait for.
     pub(crate) fn reserved_load(&self, node: &String, except: Option<JobId>) -> PodLoad {
         let mut load = PodLoad::default();
-        self.kept_placements(node, except)
-            .for_each(|(_, footprint)| load.add(&footprint.load));
+        for (_, footprint) in self.kept_placements(node, except) {
+            load.add(&footprint.load);
+        }
         load
     }
 
     /// The load that these pods of one job must leave free on their node. `None` once the job has begun to start there.
     pub(crate) fn reserved_for_other_jobs(&self, placed: &[TaskPod]) -> Option<PodLoad> {
-        let (job, task) = self.task_of(&placed.first()?.1.uid)?;
+        let (_, first) = placed.first()?;
+        let (job, task) = self.task_of(&first.uid)?;
         let is_bound = |task: &PodTask| {
-            self.cache
-                .pods
-                .get(&task.pod.uid)
-                .is_some_and(|pod| !pod.node.is_empty())
+            let pod = self.cache.pods.get(&task.pod.uid);
+            pod.is_some_and(|pod| !pod.node.is_empty())
         };
         if task.pod.is_late || !self.is_unaccounted(task) {
             return None;
@@ -155,13 +142,10 @@ impl Bridge {
         except: Option<JobId>,
     ) -> DeviceInventory<'_> {
         let mut devices = self.device_inventory(node, TakenBy::AnyPod);
+        let chosen = self.chosen_devices.get(node);
         for (uid, footprint) in self.kept_placements(node, except) {
             // Skip a task whose previous pod's devices still count as taken.
-            if self
-                .chosen_devices
-                .get(node)
-                .is_none_or(|pods| !pods.contains_key(uid))
-            {
+            if chosen.is_none_or(|pods| !pods.contains_key(uid)) {
                 for requests in &footprint.claims {
                     _ = devices.allocate(requests);
                 }

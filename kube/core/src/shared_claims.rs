@@ -1,8 +1,8 @@
 //! ResourceClaims that several pods use. Those pods run on one node, and the claim is freed after the last of them.
 //!
-//! One task, the *lender*, holds the GPUs of such a claim, and the other pods ask the masters for none. That task lasts as long as any
-//! of them has the claim, so the GPUs stay allocated and count towards a quota. If it must stop, they are all evicted.
-//! A replacement that names the claim takes that task over.
+//! One task, the *lender*, holds the GPUs of such a claim, and the other pods ask the masters for none. That task lasts
+//! as long as any of them has the claim, so the GPUs stay allocated and count towards a quota. If it must stop, they
+//! are all evicted. A replacement that names the claim takes that task over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::capacity::ResourceVector;
 use crate::explain::PendingReason;
 use crate::joined_node::JoinedNode;
 use crate::pod_request::PodRequest;
+use crate::read::NamespacedName;
 use crate::read::claim::{ResourceClaim, whole_gpu_count};
 use crate::read::pod::Pod;
-use crate::read::{NamespacedName, ObjectKind};
 use crate::write::ApiVerb;
 
 /// The number of attempts in which a claim's first user looks for a node that fits the other users too. It is bounded
@@ -36,24 +36,19 @@ impl Bridge {
         claim: &str,
     ) -> impl Iterator<Item = &'b Arc<Pod>> + use<'b> {
         let name = (pod.namespace.clone(), claim.to_owned());
-        let is_unallocated = self
-            .cache
-            .claims
-            .get(&name)
-            .is_some_and(|claim| claim.devices.is_none());
-        let uids = self
-            .cache
-            .claimants
-            .lookup(&name)
-            .take_while(move |_| is_unallocated);
-        uids.filter_map(|uid| self.cache.pods.get(uid))
+        let uids = match self.cache.claims.get(&name) {
+            Some(claim) if claim.devices.is_none() => Some(self.cache.claimants.lookup(&name)),
+            _ => None,
+        };
+        self.cache
+            .pods_by_uid(uids.into_iter().flatten())
             .filter(|other| other.uid != pod.uid && other.is_alive())
     }
 
     /// True if a claim is yet to be allocated, for this pod and others of its gang.
     pub(crate) fn is_shared_in_gang(&self, pod: &Pod, claim: &str) -> bool {
         !pod.uid.is_empty()
-            && pod.member.as_ref().is_some_and(|member| member.is_coupled)
+            && pod.is_coupled()
             && self
                 .other_claimants(pod, claim)
                 .any(|other| other.gang() == pod.gang())
@@ -64,7 +59,7 @@ impl Bridge {
         pod: &'b Pod,
     ) -> impl Iterator<Item = &'b ResourceClaim> {
         pod.claim_names()
-            .filter(|name| self.other_claimants(pod, &name.1).next().is_some())
+            .filter(|(_, name)| self.other_claimants(pod, name).next().is_some())
             .filter_map(|name| self.cache.claims.get(&name))
     }
 
@@ -86,13 +81,14 @@ impl Bridge {
     /// node.
     fn fits_sharers(
         &self,
-        site: &JoinedNode,
-        (id, pod): (JobId, &Pod),
+        joined: &JoinedNode,
+        id: JobId,
+        pod: &Pod,
         extra: ResourceVector,
     ) -> bool {
         let earlier = self
             .placed
-            .lookup(&site.node.name)
+            .lookup(&joined.node.name)
             .filter(|uid| self.task_of(uid).is_some_and(|(job, _)| job.id < id));
         let users = earlier
             .filter_map(|uid| Some(&**self.cache.pods.get(uid)?))
@@ -102,15 +98,12 @@ impl Bridge {
             .iter()
             .flat_map(|name| self.cache.claimants.lookup(name))
             .collect();
-        let pending = uids
-            .into_iter()
-            .filter_map(|uid| self.cache.pods.get(uid))
-            .filter(|other| other.is_pending() && self.placement_of(&other.uid).is_none());
-        let mut demands = pending
+        self.cache
+            .pods_by_uid(uids)
+            .filter(|other| other.is_pending() && self.placement_of(&other.uid).is_none())
             .filter_map(|other| self.unshared_demand(other))
-            .chain([extra]);
-        demands
-            .try_fold(site.free_capacity().now, ResourceVector::checked_sub)
+            .chain([extra])
+            .try_fold(joined.free_capacity().now, ResourceVector::checked_sub)
             .is_some()
     }
 
@@ -121,10 +114,10 @@ impl Bridge {
         pod: &Pod,
         task: &PodTask,
     ) -> Result<(), String> {
-        let (Some((job, _)), Some((selector, _))) = (
-            self.task_of(&pod.uid),
-            self.selectors.get(&task.pod.selector),
-        ) else {
+        let Some((job, _)) = self.task_of(&pod.uid) else {
+            return Ok(());
+        };
+        let Some(selector) = self.selector(task.pod.selector) else {
             return Ok(());
         };
         let may_relocate =
@@ -132,12 +125,13 @@ impl Bridge {
         if !may_relocate
             || self.unallocated_shared_claims(pod).next().is_none()
             || !self.has_no_claims(pod)
-            || self.joined_node(&task.node).is_none_or(|site| {
-                self.fits_sharers(&site, (job.id, pod), ResourceVector::default())
+            || self.joined_node(&task.node).is_none_or(|joined| {
+                self.fits_sharers(&joined, job.id, pod, ResourceVector::default())
             })
         {
             return Ok(());
         }
+
         let demand = ResourceVector {
             gpus: task.gpus.len() as u64,
             millicpu: task.millicpu.into(),
@@ -149,17 +143,17 @@ impl Bridge {
             .filter(|agent| !agent.is_closed && !agent.is_lost);
         let (fitting, full): (Vec<_>, Vec<_>) =
             open.map(|agent| agent.name.clone()).partition(|node| {
-                self.joined_node(node).is_some_and(|site| {
-                    site.exclusion_reason(task.pod.selector, selector).is_none()
-                        && self.fits_sharers(&site, (job.id, pod), demand)
+                self.joined_node(node).is_some_and(|joined| {
+                    let exclusion = joined.exclusion_reason(task.pod.selector, selector);
+                    exclusion.is_none() && self.fits_sharers(&joined, job.id, pod, demand)
                 })
             });
         if fitting.is_empty() {
             return Ok(());
         }
         for node in full {
-            let crowded = self.avoided.entry(node.clone()).or_default();
-            let until_ms = crowded.entry(task.pod.selector).or_default();
+            let avoided = self.avoided.entry(node.clone()).or_default();
+            let until_ms = avoided.entry(task.pod.selector).or_default();
             *until_ms = (self.now_ms + AVOID_NODE_MS).max(*until_ms);
             self.cache.dirty.nodes.insert(node);
         }
@@ -181,14 +175,13 @@ impl Bridge {
         let mut siblings = earlier
             .filter(|other| !other.pod.is_late && !other.has_ended)
             .filter_map(|other| self.cache.pods.get(&other.pod.uid));
+        let (_, claim_name) = name;
         !task.pod.is_late
-            && self.is_shared_in_gang(pod, &name.1)
+            && self.is_shared_in_gang(pod, claim_name)
             && siblings.any(|sibling| {
-                let key = (sibling.namespace.clone(), sibling.name.clone());
                 sibling.is_pending()
                     && sibling.claim_names().any(|other| other == *name)
-                    && self.in_flight_verb(ObjectKind::Pod, key, &sibling.resource_version)
-                        != Some(ApiVerb::Bind)
+                    && !self.is_in_flight(ApiVerb::Bind, sibling)
             })
     }
 
@@ -212,16 +205,14 @@ impl Bridge {
                 // A replacement has the task before the claim is reserved for it, and may be released again.
                 let is_inherited = task.pod.is_late && claim.generated_for.is_none();
                 match self.cache.pods.get(&task.pod.uid) {
-                    Some(pod) => {
-                        pod.termination.is_some()
-                            || is_inherited && pod.claim_names().any(|named| named == *name)
-                    }
+                    Some(pod) if pod.termination.is_some() => true,
+                    Some(pod) => is_inherited && pod.claim_names().any(|named| named == *name),
                     None => !task.pod.is_vacant || is_inherited,
                 }
             });
-        let mut placements = holders.chain(others);
-        placements.find(|(job, task)| {
-            job.namespace == name.0 && task.node == *node && task.gpus.contains(&gpu)
+        let (namespace, _) = name;
+        holders.chain(others).find(|(job, task)| {
+            job.namespace == *namespace && task.node == *node && task.gpus.contains(&gpu)
         })
     }
 
@@ -248,28 +239,27 @@ impl Bridge {
         let devices = self.gpu_devices(&task.node);
         let mut lent = BTreeMap::new();
         for gpu in &task.gpus {
-            let device = devices.get(usize::from(*gpu)).copied().flatten();
-            let names = device
-                .into_iter()
-                .flat_map(|device| self.cache.allocated.lookup(&device.id));
-            let claims = names.filter_map(|name| self.cache.claims.get_key_value(name));
-            lent.extend(claims.filter(|(name, claim)| {
-                claim.is_allocated_for_others(&task.pod.uid)
-                    && self
-                        .lender_of_gpu(name, &task.node, *gpu)
-                        .is_some_and(|(_, lender)| lender.pod.uid == task.pod.uid)
-            }));
+            let Some(Some(device)) = devices.get(usize::from(*gpu)) else {
+                continue;
+            };
+            for name in self.cache.allocated.lookup(&device.id) {
+                if let Some(claim) = self.cache.claims.get(name)
+                    && claim.is_allocated_for_others(&task.pod.uid)
+                    && let Some((_, lender)) = self.lender_of_gpu(name, &task.node, *gpu)
+                    && lender.pod.uid == task.pod.uid
+                {
+                    lent.insert(name, claim);
+                }
+            }
         }
         lent
     }
 
     /// The placements of the other pods that use a task's GPUs.
     pub(crate) fn borrowers(&self, task: &PodTask) -> Vec<PlacedTask<'_>> {
-        let users = self
-            .lent_claims(task)
+        self.lent_claims(task)
             .into_values()
-            .flat_map(ResourceClaim::holders);
-        users
+            .flat_map(ResourceClaim::holders)
             .filter(|uid| **uid != task.pod.uid)
             .filter_map(|uid| self.placement_of(uid))
             .filter(|(_, other)| other.node == task.node)
@@ -326,15 +316,11 @@ impl Bridge {
         let job_of = |uid| self.placement_of(uid).map(|(job, _)| job.id);
         let has_gpus = whole_gpu_count(claim.supported_requests()) > 0;
         // Another job may yet give up its placement, which would evict the pods that use its GPUs.
-        let has_active_user = claim
-            .reserved_for
-            .iter()
-            .filter_map(|uid| self.cache.pods.get(uid))
-            .any(|user| {
-                let is_starting =
-                    job_of(&user.uid).is_some_and(|id| !has_gpus || job_of(&pod.uid) == Some(id));
-                user.termination.is_none() && (!user.node.is_empty() || is_starting)
-            });
+        let has_active_user = self.cache.pods_by_uid(&claim.reserved_for).any(|user| {
+            let is_starting =
+                job_of(&user.uid).is_some_and(|id| !has_gpus || job_of(&pod.uid) == Some(id));
+            user.termination.is_none() && (!user.node.is_empty() || is_starting)
+        });
         let problem = match self.lender(name, claim) {
             _ if !has_active_user => "is allocated, but no bound pod uses it",
             _ if !has_gpus => return Ok(()),
@@ -342,9 +328,9 @@ impl Bridge {
             Some((job, _)) if job.stop.is_some() => "has the GPUs of a job that is stopping",
             Some(_) => return Ok(()),
         };
+        let (_, claim_name) = name;
         Err(PendingReason::waiting(format!(
-            "the ResourceClaim {} {problem}: wait, or give each pod its own claim with a ResourceClaimTemplate",
-            name.1
+            "the ResourceClaim {claim_name} {problem}: wait, or give each pod its own claim with a ResourceClaimTemplate"
         )))
     }
 
@@ -353,42 +339,30 @@ impl Bridge {
         let Some(job) = self.jobs.get(&id).cloned() else {
             return;
         };
-        for task in job
-            .tasks
-            .iter()
-            .filter(|task| !task.has_ended && !task.gpus.is_empty())
-        {
-            let uid = &task.pod.uid;
-            let has_terminated = self
-                .cache
-                .pods
-                .get(uid)
-                .is_some_and(|pod| pod.termination.is_some());
+        for task in &job.tasks {
+            if task.has_ended || task.gpus.is_empty() {
+                continue;
+            }
+            let pod = self.cache.pods.get(&task.pod.uid);
+            let has_terminated = pod.is_some_and(|pod| pod.termination.is_some());
             let is_in_takeover = task.pod.is_late && !task.runs;
             if !has_terminated && !is_in_takeover && job.stop.is_none() {
                 continue;
             }
             // If the task ends while the claim stays allocated, the same report must withhold the GPUs.
             self.cache.dirty.nodes.insert(task.node.clone());
-            let mut borrowers: Vec<_> = self
+            let borrowers: BTreeMap<_, _> = self
                 .borrowers(task)
                 .into_iter()
-                .map(|(job, _)| Arc::clone(job))
+                .map(|(job, _)| (job.id, Arc::clone(job)))
                 .collect();
-            borrowers.sort_by_key(|other| other.id);
-            borrowers.dedup_by_key(|other| other.id);
             if has_terminated && !borrowers.is_empty() {
-                self.chosen_devices
-                    .get_mut(&task.node)
-                    .and_then(|pods| pods.remove(uid));
+                self.forget_chosen_devices(task);
             }
-            let Some(reason) = &job.stop else { continue };
-            for other in borrowers.iter().filter(|other| other.stop.is_none()) {
-                self.stop_job(
-                    other,
-                    PodStopKind::Evict,
-                    format!("it shares the GPUs of job {id}, which stops: {reason}"),
-                );
+            let Some(cause) = &job.stop else { continue };
+            for other in borrowers.values().filter(|other| other.stop.is_none()) {
+                let reason = format!("it shares the GPUs of job {id}, which stops: {cause}");
+                self.stop_job(other, PodStopKind::Evict, reason);
             }
         }
     }

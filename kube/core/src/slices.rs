@@ -1,7 +1,8 @@
 //! Computes a pod's quota charge for GPUs that the masters do not place.
 //!
-//! A MIG instance or an AMD partition counts as one GPU, as it does for native jobs, and so does a VFIO device. A time-sliced or MPS
-//! replica counts as its share of one. The node is not known yet, so the largest share on any node that the pod allows counts.
+//! A MIG instance or an AMD partition counts as one GPU, as it does for native jobs, and so does a VFIO device. A
+//! time-sliced or MPS replica counts as its share of one. The node is not known yet, so the largest share on any node
+//! that the pod allows counts.
 
 use berth_types::MILLI;
 
@@ -21,7 +22,7 @@ impl BridgeSettings {
             .iter()
             .any(|gpu| gpu == name || gpu == resource)
             || name.starts_with("nvidia.com/mig-")
-            || name.starts_with("amd.com/") && name.contains("px_nps")
+            || (name.starts_with("amd.com/") && name.contains("px_nps"))
     }
 }
 
@@ -40,20 +41,16 @@ impl Bridge {
     /// Finds out which of the changed nodes offer replicas, or slices under DRA.
     pub(crate) fn update_sliced_nodes(&mut self) {
         for name in &self.cache.dirty.nodes {
-            let mut resources = self
-                .cache
-                .nodes
-                .get(name)
-                .into_iter()
-                .flat_map(|node| node.capacity.0.keys());
+            let node = self.cache.nodes.get(name);
+            let mut resources = node.into_iter().flat_map(|node| node.capacity.names());
             let has_slices = self.replicated.contains(name)
                 || resources.any(|resource| resource.ends_with(".shared"))
                 || self.slice_devices(name).next().is_some();
             if has_slices {
-                self.sliced.insert(name.clone())
+                self.sliced.insert(name.clone());
             } else {
-                self.sliced.remove(name)
-            };
+                self.sliced.remove(name);
+            }
         }
     }
 
@@ -62,35 +59,34 @@ impl Bridge {
         let name = resource.trim_end_matches(".shared");
         let count = node.capacity.amount(resource);
         let is_gpu = self.settings.gpu_resources.iter().any(|gpu| gpu == name);
-        if count == 0 || name == resource && !(is_gpu && self.replicated.contains(&node.name)) {
+        let is_renamed = name != resource;
+        let has_replicas = is_renamed || (is_gpu && self.replicated.contains(&node.name));
+        if count == 0 || !has_replicas {
             return None;
         }
         let label = node.labels.get(&format!("{name}.replicas"));
-        let replicas = label
+        let mut replicas = label
             .and_then(|text| text.parse::<u64>().ok())
-            .filter(|replicas| *replicas > 1)
-            .or_else(|| {
-                let agent = self.agents.get(&node.name).filter(|_| is_gpu)?;
-                count.checked_div(agent.gpus.len() as u64)
-            });
+            .filter(|replicas| *replicas > 1);
+        if replicas.is_none()
+            && is_gpu
+            && let Some(agent) = self.agents.get(&node.name)
+        {
+            replicas = count.checked_div(agent.gpus.len() as u64);
+        }
         Some(WHOLE_GPU / replicas.unwrap_or(1).clamp(1, WHOLE_GPU))
     }
 
     /// How many MIG or VFIO devices a request gets on a node.
     fn slice_count(&self, node: &KubeNode, request: &DeviceRequest) -> Option<u64> {
-        let class = self
-            .cache
-            .classes
-            .get(&request.class)
-            .filter(|_| !request.is_gpu)?;
-        let filters = class.filters.as_ref().ok()?.iter().chain(&request.filters);
+        if request.is_gpu {
+            return None;
+        }
+        let class = self.cache.classes.get(&request.class)?;
+        let class_filters = class.filters.as_ref().ok()?;
         let matching = self
             .slice_devices(&node.name)
-            .filter(|device| {
-                filters
-                    .clone()
-                    .all(|filter| filter.selects(&device.properties))
-            })
+            .filter(|device| device.matches(class_filters) && device.matches(&request.filters))
             .count();
         (matching > 0).then(|| request.count.unwrap_or(matching as u64))
     }
@@ -106,15 +102,6 @@ impl Bridge {
                 .filter_map(|name| self.cache.nodes.get(name))
                 .filter(|node| selector.rules.normally_allows(node))
         };
-        let amounts = selector.load.amounts.0.iter();
-        let extended = amounts
-            .filter(|(name, _)| self.settings.is_gpu_or_slice(name))
-            .map(|(name, count)| {
-                let share = nodes()
-                    .filter_map(|node| self.replica_milligpu(node, name))
-                    .max();
-                count.saturating_mul(share.unwrap_or(WHOLE_GPU))
-            });
         let claim_milligpu = |requests: &[DeviceRequest]| {
             let counts = requests.iter().filter_map(|request| {
                 request
@@ -126,28 +113,27 @@ impl Bridge {
                 .fold(0, u64::saturating_add)
                 .saturating_mul(WHOLE_GPU)
         };
-        // The pods of a gang split the charge for a claim that they share.
-        let shared = selector.shared.iter().map(|(name, requests)| {
-            let users = self
-                .cache
-                .claimants
-                .lookup(&(pod.namespace.clone(), name.clone()));
-            let peers = users
-                .filter_map(|uid| self.cache.pods.get(uid))
-                .filter(|user| user.is_alive() && user.gang() == pod.gang());
-            match claim_milligpu(requests) {
-                0 => 0,
-                milligpu => milligpu / peers.count().max(1) as u64,
+
+        let mut sum: u64 = 0;
+        for (name, count) in selector.load.amounts.iter() {
+            if self.settings.is_gpu_or_slice(name) {
+                let shares = nodes().filter_map(|node| self.replica_milligpu(node, name));
+                sum = sum.saturating_add(count.saturating_mul(shares.max().unwrap_or(WHOLE_GPU)));
             }
-        });
-        let claimed = selector
-            .devices
-            .iter()
-            .map(|requests| claim_milligpu(requests));
-        let sum = extended
-            .chain(claimed)
-            .chain(shared)
-            .fold(0, u64::saturating_add);
+        }
+        for requests in &selector.devices {
+            sum = sum.saturating_add(claim_milligpu(requests));
+        }
+        // The pods of a gang split the charge for a claim that they share.
+        for (name, requests) in &selector.shared {
+            let milligpu = claim_milligpu(requests);
+            if milligpu > 0 {
+                let key = (pod.namespace.clone(), name.clone());
+                let users = self.cache.pods_by_uid(self.cache.claimants.lookup(&key));
+                let peers = users.filter(|user| user.is_alive() && user.gang() == pod.gang());
+                sum = sum.saturating_add(milligpu / peers.count().max(1) as u64);
+            }
+        }
         sum.try_into().unwrap_or(u32::MAX)
     }
 }

@@ -1,10 +1,12 @@
 //! Enforces affinity, spread and topology constraints among the pods of one job by *steering* it.
 //!
-//! The masters can keep a whole job within one domain of a layer. For all else, such as a zone, one role alone or a spread, the bridge
-//! looks for a valid arrangement and lets the job's selectors match only its domains or nodes. The masters still decide when it starts.
+//! The masters can keep a whole job within one domain of a layer. For all else, such as a zone, one role alone or a
+//! spread, the bridge looks for a valid arrangement and lets the job's selectors match only its domains or nodes. The
+//! masters still decide when it starts.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use berth_types::pods::{PodJob, PodStopKind};
 use berth_types::{JobId, TopologyScope};
@@ -20,7 +22,7 @@ use crate::subgroups::{self, MAX_PER_NODE, SpreadSubgroup, SubgroupsBySelector};
 
 /// The interval between searches for one job. Each steered selector adds 5 %.
 const REPLAN_MS: u64 = 2_000;
-/// How often the search rotates to the next free domain. The masters may withhold nodes from a job, as for a reservation.
+/// How often the search rotates to the next free domain. The masters may withhold nodes, as for a reservation.
 const FREE_ROTATION_MS: u64 = 30_000;
 /// How often the search rotates to the next domain if all are busy.
 const BUSY_ROTATION_MS: u64 = 1_800_000;
@@ -55,6 +57,7 @@ impl SteeringPlan {
     ) -> Self {
         let mut steering = Self::default();
         for (group_index, group) in groups.iter().enumerate() {
+            // Another group must share a domain with this one, but not the other way round.
             let is_followed = groups.iter().any(|other| {
                 shared_keys(other.selector, group.selector).any(|key| {
                     shared_keys(group.selector, other.selector).all(|mutual| mutual != key)
@@ -65,6 +68,7 @@ impl SteeringPlan {
                 .filter(|other| other.id == group.id)
                 .count();
             let nodes = steering.nodes.entry(group.id).or_default();
+            let view = &draft.views[group_index];
             for (index, host) in hosts.iter().enumerate() {
                 let id = match draft.pod_counts.get(&(group_index, index)) {
                     Some(&per_node) if group.is_scattered && group.selector.shared.is_empty() => {
@@ -76,14 +80,8 @@ impl SteeringPlan {
                             .pods += per_node as usize;
                         id
                     }
-                    None if group.is_scattered
-                        || is_followed
-                        || draft.views[group_index]
-                            .violation(group.selector, host.node)
-                            .is_some() =>
-                    {
-                        continue;
-                    }
+                    None if group.is_scattered || is_followed => continue,
+                    None if view.violation(group.selector, host.node).is_some() => continue,
                     _ => group.id,
                 };
                 nodes.entry(host.node.name.clone()).or_default().insert(id);
@@ -120,6 +118,12 @@ struct SteeringHost<'b> {
     max_pods: Vec<u64>,
 }
 
+/// A host's index, and how many more pods of one group it can take.
+struct HostSlots {
+    host: usize,
+    pods: u64,
+}
+
 /// A partial assignment of pods to hosts.
 #[derive(Clone)]
 struct Arrangement {
@@ -144,16 +148,10 @@ fn shared_keys<'s>(
     pod: &'s PodSelector,
     other: &'s PodSelector,
 ) -> impl Iterator<Item = &'s String> {
-    let near = pod
-        .inter_pod
-        .affinity
-        .affinity_terms
-        .iter()
-        .filter(|term| pod.has_affinity_to(term, other));
-    let topologies = pod
-        .inter_pod
-        .together
-        .intersection(&other.inter_pod.together);
+    let terms = &pod.inter_pod.affinity.affinity_terms;
+    let near = terms.iter().filter(|term| pod.has_affinity_to(term, other));
+    let together = &pod.inter_pod.together;
+    let topologies = together.intersection(&other.inter_pod.together);
     near.map(|term| &term.key)
         .chain(topologies.map(|topology| &topology.key))
 }
@@ -184,9 +182,10 @@ fn rotate<T>(items: &mut [T], rotation: usize) {
 }
 
 impl ArrangementSearch<'_> {
-    /// The sets of hosts that can hold a group, each host with its number of pods.
-    fn candidates(&self, group_index: usize, draft: &Arrangement) -> Vec<Vec<(usize, u64)>> {
+    /// The sets of hosts that can hold a group, one for each combination of domains.
+    fn candidates(&self, group_index: usize, draft: &Arrangement) -> Vec<Vec<HostSlots>> {
         let group = &self.groups[group_index];
+        let view = &draft.views[group_index];
         let keys: Vec<_> = self
             .groups
             .iter()
@@ -195,22 +194,20 @@ impl ArrangementSearch<'_> {
                     .chain(shared_keys(other.selector, group.selector))
             })
             .collect();
-        let mut domains: BTreeMap<_, Vec<(usize, u64)>> = BTreeMap::new();
+
+        let mut domains: BTreeMap<_, Vec<HostSlots>> = BTreeMap::new();
         for (index, host) in self.hosts.iter().enumerate() {
             let free = draft.free[index];
             let Some(gpus) = free.gpus.checked_sub(group.shared_gpus) else {
                 continue;
             };
-            let max_pods = ResourceVector { gpus, ..free }
-                .max_pods(group.per_pod)
-                .into_iter()
-                .chain(group.is_scattered.then_some(self.per_node.into()))
-                .fold(host.max_pods[group_index], u64::min);
-            if max_pods > 0
-                && (group.is_scattered
-                    || draft.views[group_index]
-                        .violation(group.selector, host.node)
-                        .is_none())
+            let by_resources = ResourceVector { gpus, ..free }.max_pods(group.per_pod);
+            let mut pods = host.max_pods[group_index].min(by_resources.unwrap_or(u64::MAX));
+            if group.is_scattered {
+                pods = pods.min(self.per_node.into());
+            }
+            if pods > 0
+                && (group.is_scattered || view.violation(group.selector, host.node).is_none())
             {
                 let domain = keys
                     .iter()
@@ -218,31 +215,26 @@ impl ArrangementSearch<'_> {
                         Some(layer) => host.node.topology.get(layer),
                         None => host.node.domain(key),
                     });
-                domains
-                    .entry(Vec::from_iter(domain))
-                    .or_default()
-                    .push((index, max_pods));
+                let set = domains.entry(Vec::from_iter(domain)).or_default();
+                set.push(HostSlots { host: index, pods });
             }
         }
+
         let mut sets: Vec<_> = domains
             .into_values()
-            .filter(|set| set.iter().map(|host| host.1).sum::<u64>() >= group.count)
+            .filter(|set| set.iter().map(|slots| slots.pods).sum::<u64>() >= group.count)
             .collect();
-        sets.sort_by_cached_key(|set| {
-            Reverse(
-                set.iter()
-                    .map(|host| self.hosts[host.0].free.now.gpus)
-                    .sum::<u64>(),
-            )
-        });
+        let free_gpus = |slots: &HostSlots| self.hosts[slots.host].free.now.gpus;
+        sets.sort_by_cached_key(|set| Reverse(set.iter().map(free_gpus).sum::<u64>()));
         rotate(&mut sets, self.rotation);
         sets
     }
 
+    /// Puts each pod of a group on the first host of `set` that allows it.
     fn fill(
         &self,
         group_index: usize,
-        mut set: Vec<(usize, u64)>,
+        mut set: Vec<HostSlots>,
         mut draft: Arrangement,
     ) -> Option<Arrangement> {
         let group = &self.groups[group_index];
@@ -253,10 +245,10 @@ impl ArrangementSearch<'_> {
                     .violation(group.selector, self.hosts[host].node)
                     .is_none()
             };
-            let (host, left) = set
+            let HostSlots { host, pods } = set
                 .iter_mut()
-                .find(|(host, left)| *left > 0 && is_valid(*host))?;
-            *left -= 1;
+                .find(|slots| slots.pods > 0 && is_valid(slots.host))?;
+            *pods -= 1;
             draft.free[*host] = draft.free[*host].checked_sub(group.per_pod)?;
             let on_host = draft.pod_counts.entry((group_index, *host)).or_default();
             if *on_host == 0 {
@@ -275,82 +267,69 @@ impl ArrangementSearch<'_> {
         if group_index == self.groups.len() {
             return Some(draft);
         }
-        self.candidates(group_index, &draft)
-            .into_iter()
-            .find_map(|set| {
-                self.tries_left = self.tries_left.checked_sub(1)?;
-                self.arrange(group_index + 1, self.fill(group_index, set, draft.clone())?)
-            })
+        for set in self.candidates(group_index, &draft) {
+            self.tries_left = self.tries_left.checked_sub(1)?;
+            if let Some(filled) = self.fill(group_index, set, draft.clone())
+                && let Some(complete) = self.arrange(group_index + 1, filled)
+            {
+                return Some(complete);
+            }
+        }
+        None
     }
 }
 
 impl Bridge {
     fn constrained_groups(&self, requests: &[(PodRequest, u64)]) -> Vec<PodGroupDemand<'_>> {
-        let resolved: Vec<_> = requests
-            .iter()
-            .enumerate()
-            .filter_map(|(index, (request, count))| {
-                Some((
-                    index,
-                    request,
-                    *count,
-                    &self.selectors.get(&request.selector)?.0,
-                ))
-            })
-            .collect();
         let scatters = |pod: &PodSelector, other: &PodSelector| {
-            pod.inter_pod
-                .affinity
-                .spreading_terms()
-                .any(|term| term.matches(other.load.labels()))
+            let mut terms = pod.inter_pod.affinity.spreading_terms();
+            terms.any(|term| term.matches(other.load.labels()))
         };
-        let constrained = resolved
-            .iter()
-            .filter_map(|(index, request, count, selector)| {
-                Some(PodGroupDemand {
-                    index: *index,
+        let mut groups = Vec::new();
+        for (index, (request, count)) in requests.iter().enumerate() {
+            if let Some(selector) = self.selector(request.selector)
+                && let Some((_, gpus)) = &selector.inter_pod.gang
+            {
+                groups.push(PodGroupDemand {
+                    index,
                     shared_gpus: 0,
                     id: request.selector,
                     selector,
                     count: *count,
                     per_pod: ResourceVector {
-                        gpus: selector.inter_pod.gang.as_ref()?.1.into(),
+                        gpus: u64::from(*gpus),
                         millicpu: request.millicpu.into(),
                         mem_bytes: request.mem_bytes,
                     },
-                    is_scattered: resolved
+                    is_scattered: requests
                         .iter()
-                        .any(|(.., other)| scatters(selector, other) || scatters(other, selector)),
-                })
-            });
-        let mut groups = Vec::from_iter(constrained);
+                        .filter_map(|(other, _)| self.selector(other.selector))
+                        .any(|other| scatters(selector, other) || scatters(other, selector)),
+                });
+            }
+        }
+
         // A group that follows others comes after them. An exclusive Job is arranged whole before the next.
-        groups.sort_by_key(
-            |&PodGroupDemand {
-                 selector, per_pod, ..
-             }| {
-                let follows = selector
-                    .inter_pod
-                    .affinity
-                    .affinity_terms
-                    .iter()
-                    .any(|term| !term.matches(selector.load.labels()));
-                (
-                    follows,
-                    Reverse(selector.exclusive_job()),
-                    selector.inter_pod.is_expected,
-                    Reverse(per_pod),
-                )
-            },
-        );
+        groups.sort_by_key(|group| {
+            let selector = group.selector;
+            let mut terms = selector.inter_pod.affinity.affinity_terms.iter();
+            let follows = terms.any(|term| !term.matches(selector.load.labels()));
+            (
+                follows,
+                Reverse(selector.exclusive_job()),
+                selector.inter_pod.is_expected,
+                Reverse(group.per_pod),
+            )
+        });
+
         let mut claims = BTreeSet::new();
         for group in &mut groups {
-            let first = group
-                .selector
-                .shared
-                .iter()
-                .filter(|(name, _)| claims.insert(*name));
-            group.shared_gpus = first.map(|(_, requests)| whole_gpu_count(requests)).sum();
+            for (name, requests) in &group.selector.shared {
+                let is_first_user = claims.insert(name);
+                if is_first_user {
+                    group.shared_gpus += whole_gpu_count(requests);
+                }
+            }
         }
         groups
     }
@@ -360,21 +339,23 @@ impl Bridge {
         if key == HOSTNAME {
             return Some(TopologyScope::Node);
         }
-        let (layer, _) = self
-            .settings
-            .topology_labels
-            .iter()
-            .find(|(_, label)| self.supports_workloads && label == key)?;
+        if !self.supports_workloads {
+            return None;
+        }
+        let labels = &self.settings.topology_labels;
+        let (layer, _) = labels.iter().find(|(_, label)| label == key)?;
         let agrees = |node: &KubeNode| {
             node.labels
                 .get(key)
                 .is_none_or(|domain| node.topology.get(layer.name()) == Some(domain))
         };
-        let within = TopologyScope::ALL
+        if !self.cache.nodes.values().all(agrees) {
+            return None;
+        }
+        TopologyScope::ALL
             .into_iter()
             .map(|(_, within)| within)
-            .find(|within| within.layer() == Some(*layer));
-        within.filter(|_| self.cache.nodes.values().all(agrees))
+            .find(|within| within.layer() == Some(*layer))
     }
 
     fn candidate_hosts(&self, groups: &[PodGroupDemand]) -> Vec<SteeringHost<'_>> {
@@ -385,18 +366,13 @@ impl Bridge {
         let mut hosts: Vec<_> = open
             .filter_map(|agent| self.joined_node(&agent.name))
             .map(|joined| {
-                let max_pods = groups.iter().map(
-                    |PodGroupDemand {
-                         id,
-                         selector,
-                         count,
-                         ..
-                     }| match joined.local_exclusion_reason(*id, selector) {
+                let max_pods = groups.iter().map(|group| {
+                    match joined.local_exclusion_reason(group.id, group.selector) {
                         Some(_) => 0,
-                        None if selector.load.conflict_with(&selector.load).is_some() => 1,
-                        None => joined.max_pods(selector).min(*count),
-                    },
-                );
+                        None if group.selector.load.needs_own_node() => 1,
+                        None => joined.max_pods(group.selector).min(group.count),
+                    }
+                });
                 SteeringHost {
                     node: joined.node,
                     free: joined.free_capacity(),
@@ -440,6 +416,8 @@ impl Bridge {
             }
             .arrange(0, draft)
         };
+
+        // Find the fewest pods per node with which the job can fit at all, then look for nodes that are free now.
         let max_per_node = if groups.iter().any(|group| group.is_scattered) {
             MAX_PER_NODE
         } else {
@@ -449,17 +427,17 @@ impl Bridge {
         let (per_node, fallback) = busy_tiers.into_iter().find_map(|tier| {
             (1..=max_per_node).find_map(|per_node| Some((per_node, arrange(tier, per_node)?)))
         })?;
-        let drafts = (per_node..=max_per_node)
-            .find_map(|per_node| arrange(CapacityTier::Now, per_node))
+        let immediate =
+            (per_node..=max_per_node).find_map(|per_node| arrange(CapacityTier::Now, per_node));
+        [immediate, Some(fallback)]
             .into_iter()
-            .chain([fallback]);
-        drafts
+            .flatten()
             .map(|draft| SteeringPlan::from_arrangement(groups, hosts, &draft))
             .min_by_key(|steering| !steering.matches_submitted(submitted))
     }
 
-    /// Steers a job, given each group's request and size. Once the masters have the job, `job` is its ID and `submitted`
-    /// holds its pods' selectors.
+    /// Steers a job, given each group's request and size. Once the masters have the job, `job` is its ID and
+    /// `submitted` holds its pods' selectors.
     pub(crate) fn steer(
         &mut self,
         requests: &[(PodRequest, u64)],
@@ -477,22 +455,23 @@ impl Bridge {
                     .map(|other| shared_keys(group.selector, other.selector))
             })
         };
-        let keys = BTreeSet::from_iter(
-            pairs()
-                .flatten()
-                .filter(|key| !key.starts_with(WITHIN_KEY_PREFIX)),
-        );
+        let keys: BTreeSet<_> = pairs()
+            .flatten()
+            .filter(|key| !key.starts_with(WITHIN_KEY_PREFIX))
+            .collect();
+
+        // The masters can enforce a key that names a layer and ties every pair of groups.
         let layers: Vec<_> = keys
             .iter()
-            .map(|key| {
-                let is_common = groups.len() == requests.len()
-                    && pairs().all(|mut keys| keys.any(|other| other == *key));
-                self.within_for_key(key).filter(|_| is_common)
+            .filter(|key| {
+                groups.len() == requests.len()
+                    && pairs().all(|mut shared| shared.any(|other| other == **key))
             })
+            .filter_map(|key| self.within_for_key(key))
             .collect();
-        let within = layers.iter().flatten().min().copied();
+        let within = layers.iter().min().copied();
         if job.is_none_or(|id| !self.misplaced.contains(&id))
-            && !layers.contains(&None)
+            && layers.len() == keys.len()
             && groups.iter().all(|group| !group.is_scattered)
         {
             return Ok(SteeringPlan {
@@ -500,37 +479,38 @@ impl Bridge {
                 ..SteeringPlan::default()
             });
         }
+
         let previous = requests
             .iter()
             .find_map(|(request, _)| self.steered_nodes.get(&request.selector));
-        let since_ms = previous.map_or(self.now_ms, |route| route.since_ms);
+        let since_ms = previous.map_or(self.now_ms, |steered| steered.since_ms);
         let Some(mut steering) = self.find_arrangement(&groups, self.now_ms - since_ms, submitted)
         else {
             let reason = no_arrangement_message(&groups, keys);
-            return Err(PendingReason::unschedulable(
-                reason + &self.node_summary(requests[0].0.selector).1,
-            ));
+            let (first, _) = requests[0];
+            let details = self.node_summary(first.selector).details;
+            return Err(PendingReason::unschedulable(reason + &details));
         };
         if !submitted.is_empty() && !steering.matches_submitted(submitted) {
             return Err(PendingReason::waiting(
                 "its pods must be spread differently now".into(),
             ));
         }
-        for (id, nodes) in std::mem::take(&mut steering.nodes) {
-            self.cache.dirty.all_nodes |= self
-                .steered_nodes
-                .get(&id)
-                .is_none_or(|route| route.nodes != nodes);
-            self.steered_nodes.insert(
-                id,
-                SteeredNodes {
-                    nodes,
-                    since_ms,
-                    planned_ms: self.now_ms,
-                },
-            );
-        }
+        self.restrict_selectors(std::mem::take(&mut steering.nodes), since_ms);
         Ok(SteeringPlan { within, ..steering })
+    }
+
+    fn restrict_selectors(&mut self, allowed: BTreeMap<u64, SelectorsByNode>, since_ms: u64) {
+        for (id, nodes) in allowed {
+            let previous = self.steered_nodes.get(&id);
+            self.cache.dirty.all_nodes |= previous.is_none_or(|steered| steered.nodes != nodes);
+            let steered = SteeredNodes {
+                nodes,
+                since_ms,
+                planned_ms: self.now_ms,
+            };
+            self.steered_nodes.insert(id, steered);
+        }
     }
 
     /// Lifts the restriction of a job's selectors to the steered nodes.
@@ -543,22 +523,19 @@ impl Bridge {
     /// Keeps the arrangement of a waiting job up to date.
     pub(crate) fn refresh_steering(&mut self, id: JobId) {
         let is_pending = |job: &PodJob| job.tasks.len() > 1 && job.tasks[0].node.is_empty();
-        let Some(job) = self
-            .jobs
-            .get(&id)
-            .filter(|job| !self.topologies.is_empty() && is_pending(job))
-            .cloned()
-        else {
-            return;
+        let job = match self.jobs.get(&id) {
+            Some(job) if !self.topologies.is_empty() && is_pending(job) => Arc::clone(job),
+            _ => return,
         };
         let pause_ms = REPLAN_MS + REPLAN_MS * self.steered_nodes.len() as u64 / 20;
-        let route = job
+        let steered = job
             .tasks
             .iter()
             .find_map(|task| self.steered_nodes.get(&task.pod.selector));
-        if route.is_some_and(|route| self.now_ms < route.planned_ms + pause_ms) {
+        if steered.is_some_and(|steered| self.now_ms < steered.planned_ms + pause_ms) {
             return;
         }
+
         // `gpus` can be 0, since a steered selector already includes the GPU count.
         let requests: Vec<_> = job
             .tasks
@@ -571,16 +548,14 @@ impl Bridge {
                 mem_bytes: task.mem_bytes,
             })
             .collect();
-        let groups = Vec::from_iter(
-            requests
-                .chunk_by(PodRequest::eq)
-                .map(|group| (group[0], group.len() as u64)),
-        );
-        let submitted = self
-            .subgroups
-            .get(&id)
-            .cloned()
-            .unwrap_or_else(|| requests.iter().map(|request| request.selector).collect());
+        let groups: Vec<_> = requests
+            .chunk_by(PodRequest::eq)
+            .map(|group| (group[0], group.len() as u64))
+            .collect();
+        let submitted = match self.subgroups.get(&id) {
+            Some(selectors) => selectors.clone(),
+            None => requests.iter().map(|request| request.selector).collect(),
+        };
         if let Err(reason) = self.steer(&groups, Some(id), &submitted) {
             self.stop_job(&job, PodStopKind::Withdraw, reason.text);
         }

@@ -1,12 +1,12 @@
 //! Makes the masters place an exact number of pods on each node, as a spread constraint requires.
 //!
-//! The masters know only a group's maximum per node, and would place four pods on three nodes as 2, 2 and 0. So a spread group is
-//! submitted as one subgroup for each number of pods on a node, with just enough nodes. The low bits of a selector's hash name the
-//! subgroup. Only the masters see them.
+//! The masters know only a group's maximum per node, and would place four pods on three nodes as 2, 2 and 0. So a
+//! spread group is submitted as one subgroup for each number of pods on a node, with just enough nodes. The low bits of
+//! a selector's hash name the subgroup. Only the masters see them.
 
 use std::collections::BTreeMap;
 
-use berth_types::pods::PodJob;
+use berth_types::pods::{PodJob, PodTask};
 
 /// Set in the hash of every selector that may have subgroups. All other hashes are odd too.
 pub(crate) const SUBGROUP_BITS: u64 = 0x3ff;
@@ -24,25 +24,22 @@ pub(crate) type SubgroupsBySelector = BTreeMap<u64, SpreadSubgroup>;
 
 /// The selector of a subgroup. `ordinal` distinguishes a job's groups that have the same selector.
 pub(crate) fn subgroup_selector(selector: u64, ordinal: usize, per_node: u32) -> u64 {
-    match (ordinal as u64) << 5 | u64::from(per_node - 1) << 1 {
+    // Bit 0 stays clear to mark a subgroup, bits 1 to 4 hold the count, and the bits above them the ordinal.
+    match ((ordinal as u64) << 5) | (u64::from(per_node - 1) << 1) {
         0 => selector,
-        bits => selector & !SUBGROUP_BITS | bits,
+        bits => (selector & !SUBGROUP_BITS) | bits,
     }
 }
 
 /// Replaces subgroup selectors in a job's tasks with those of the whole groups. Returns the previous selectors, or
 /// `None` if the job has no subgroups.
 pub(crate) fn merge(job: &mut PodJob) -> Option<Vec<u64>> {
-    let selectors = job.tasks.iter().map(|task| task.pod.selector);
-    let submitted = selectors
-        .clone()
-        .any(|id| id.is_multiple_of(2))
-        .then(|| selectors.collect())?;
-    for task in job
-        .tasks
-        .iter_mut()
-        .filter(|task| task.pod.selector.is_multiple_of(2))
-    {
+    let is_in_subgroup = |task: &PodTask| task.pod.selector.is_multiple_of(2);
+    if !job.tasks.iter().any(is_in_subgroup) {
+        return None;
+    }
+    let submitted = job.tasks.iter().map(|task| task.pod.selector).collect();
+    for task in job.tasks.iter_mut().filter(|task| is_in_subgroup(task)) {
         task.pod.selector |= SUBGROUP_BITS;
     }
     Some(submitted)

@@ -9,7 +9,7 @@ use berth_types::{GroupSpec, JobAccounting, JobSpec, MILLI, WorkerResources};
 
 use crate::Bridge;
 use crate::explain::PendingReason;
-use crate::pod_request::{GpuRequestMode, PodRequest};
+use crate::pod_request::{GpuRequestMode, PodRequest, PodSelector};
 use crate::read::claim::whole_gpu_count;
 use crate::read::hints::{ACCOUNTING_KEYS, AccountingNames};
 use crate::read::pod::Pod;
@@ -42,7 +42,8 @@ fn pod_refs(
         .map(|(rank, (selector, pod))| PodRef {
             name: pod.name.clone(),
             uid: if pod.uid.is_empty() {
-                format!("{}/{rank}", pods[0].0.uid)
+                let (first, _) = &pods[0];
+                format!("{}/{rank}", first.uid)
             } else {
                 pod.uid.clone()
             },
@@ -60,17 +61,14 @@ fn group_by_request(
     let mut groups = Vec::<(PodRequest, Vec<&Pod>)>::new();
     for (pod, request) in pods {
         // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
-        let needs_own_node = pod.load.conflict_with(&pod.load).is_some();
-        let is_compatible = |group_request: &PodRequest| {
-            group_request == request
+        let needs_own_node = pod.load.needs_own_node();
+        let is_compatible = |other: &PodRequest| {
+            other == request
                 || (needs_own_node
-                    && (group_request.selector, group_request.gpus)
-                        == (request.selector, request.gpus))
+                    && other.selector == request.selector
+                    && other.gpus == request.gpus)
         };
-        match groups
-            .iter_mut()
-            .find(|(group_request, _)| is_compatible(group_request))
-        {
+        match groups.iter_mut().find(|(other, _)| is_compatible(other)) {
             Some((group_request, members)) => {
                 group_request.millicpu = group_request.millicpu.max(request.millicpu);
                 group_request.mem_bytes = group_request.mem_bytes.max(request.mem_bytes);
@@ -95,9 +93,8 @@ impl Bridge {
         purpose: JobPurpose,
         workload: &str,
     ) -> Result<(), PendingReason> {
-        if pods
-            .first()
-            .is_some_and(|(pod, request)| self.must_wait_for_previous(pod, request))
+        if let Some((pod, request)) = pods.first()
+            && self.must_wait_for_previous(pod, request)
         {
             self.cache.dirty.gangs.insert(id.clone());
             return Ok(());
@@ -110,7 +107,12 @@ impl Bridge {
             .map(|(request, pods)| (*request, pods.len() as u64));
         let steering = self.steer(&Vec::from_iter(sizes), None, &[])?;
         let (groups, members) = self.split_groups(&groups, &steering);
+
         let requests = || pods.iter().map(|(pod, _)| &pod.request);
+        let priority = requests().map(|request| request.priority).max();
+        let expected_ms = requests().map(|request| request.expected_ms).max();
+        let grace_ms = requests().map(|request| request.grace_ms).max();
+        let created_ms = requests().map(|request| request.created_ms).max();
         let pod_set = JobPods {
             cluster: self.settings.cluster.clone(),
             namespace: id.namespace.clone(),
@@ -131,28 +133,13 @@ impl Bridge {
                     ..JobAccounting::default()
                 })
             }),
-            priority: requests()
-                .map(|request| request.priority)
-                .max()
-                .unwrap_or(0),
+            priority: priority.unwrap_or(0),
             groups,
-            expected_ms: requests()
-                .map(|request| request.expected_ms)
-                .max()
-                .unwrap_or(0),
-            grace_ms: requests()
-                .map(|request| request.grace_ms.min(MAX_GRACE_MS))
-                .max()
-                .unwrap_or(0),
+            expected_ms: expected_ms.unwrap_or(0),
+            grace_ms: grace_ms.unwrap_or(0).min(MAX_GRACE_MS),
             ..pod_set.into_job()
         };
-        self.submissions.push((
-            requests()
-                .map(|request| request.created_ms)
-                .max()
-                .unwrap_or(0),
-            spec,
-        ));
+        self.submissions.push((created_ms.unwrap_or(0), spec));
         Ok(())
     }
 
@@ -162,18 +149,16 @@ impl Bridge {
         pods: &[(Arc<Pod>, PodRequest)],
     ) -> Result<Vec<(Arc<Pod>, PodRequest)>, PendingReason> {
         let mut pods = pods.to_vec();
+        // By claim, whether the last pod that referenced it shares it with the gang.
         let mut seen = BTreeMap::new();
         for (pod, request) in &mut pods {
-            let Some((selector, _)) = self.selectors.get(&request.selector) else {
+            let Some(selector) = self.selector(request.selector) else {
                 continue;
             };
-            for name in pod
-                .request
-                .claims
-                .iter()
-                .flatten()
-                .filter(|name| !selector.joined.contains_key(*name))
-            {
+            for name in pod.created_claims() {
+                if selector.joined.contains_key(name) {
+                    continue;
+                }
                 // Otherwise each pod would preempt for all of the claim's GPUs.
                 if !seen.contains_key(name)
                     && let Some(first) = self.first_claimant(pod, name, *request)
@@ -184,7 +169,8 @@ impl Bridge {
                     )));
                 }
                 let shared = selector.shared.get(name);
-                match (seen.insert(name.clone(), shared.is_some()), shared) {
+                let was_shared = seen.insert(name.clone(), shared.is_some());
+                match (was_shared, shared) {
                     (None, _) => {}
                     (Some(true), Some(requests)) => {
                         request.gpus -= whole_gpu_count(requests) as u32
@@ -210,29 +196,23 @@ impl Bridge {
         let mut members = Vec::new();
         for (index, (request, pods)) in groups.iter().enumerate() {
             let mut add = |selector: u64, pods: &[&'p Pod], per_node| {
-                specs.push(Self::group_spec(
-                    specs.len(),
-                    *request,
-                    pods,
-                    per_node,
-                    steering,
-                ));
+                let spec = Self::group_spec(specs.len(), *request, pods, per_node, steering);
+                specs.push(spec);
                 members.extend(pods.iter().map(|pod| (selector, *pod)));
             };
             let Some(subgroups) = steering.subgroups.get(&index) else {
-                let per_node = pods
-                    .get(1)
-                    .and_then(|_| self.max_pods_per_node(*request, pods));
+                let per_node = if pods.len() > 1 {
+                    self.max_pods_per_node(*request, pods)
+                } else {
+                    None
+                };
                 add(request.selector, pods, per_node);
                 continue;
             };
             let mut rest = pods.iter().copied();
             for (selector, subgroup) in subgroups {
-                add(
-                    *selector,
-                    &Vec::from_iter(rest.by_ref().take(subgroup.pods)),
-                    Some(subgroup.per_node),
-                );
+                let taken: Vec<_> = rest.by_ref().take(subgroup.pods).collect();
+                add(*selector, &taken, Some(subgroup.per_node));
             }
         }
         (specs, members)
@@ -246,7 +226,8 @@ impl Bridge {
         let named = pods
             .iter()
             .flat_map(|(pod, _)| self.accounting(pod).into_iter().enumerate());
-        for (index, name) in named.filter_map(|(index, name)| Some((index, name?))) {
+        for (index, name) in named {
+            let Some(name) = name else { continue };
             let first = common[index].get_or_insert_with(|| name.clone());
             if *first != name {
                 return Err(PendingReason::unsupported(format!(
@@ -258,42 +239,37 @@ impl Bridge {
         Ok(common)
     }
 
-    /// Submits replicas one at a time if they have mutual anti-affinity, are spread, share a claim, or each need an
-    /// existing volume. Otherwise the masters would put them on one node, and back off after each attempt.
+    /// Replicas are submitted one at a time if they have mutual anti-affinity, are spread, share a claim, or each need
+    /// an existing volume. Otherwise the masters would put them on one node, and back off after each attempt.
+    fn is_submitted_serially(&self, pod: &Pod, request: &PodRequest) -> bool {
+        let mut spreading_terms = pod.affinity.spreading_terms();
+        let is_shared = |claim: &String| self.other_claimants(pod, claim).next().is_some();
+        let needs_existing_volume = |selector: &PodSelector| {
+            let mut volumes = selector.volume_requests.iter();
+            volumes.any(|volume| self.cache.volumes.provisioning_topology(volume).is_none())
+        };
+        pod.load.has_anti_affinity_to(&pod.load)
+            || spreading_terms.any(|term| term.matches(pod.load.labels()))
+            || pod.created_claims().any(is_shared)
+            || self
+                .selector(request.selector)
+                .is_some_and(needs_existing_volume)
+    }
+
+    /// A serially submitted pod without a pending predecessor becomes the one that the next waits for.
     fn must_wait_for_previous(&mut self, pod: &Pod, request: &PodRequest) -> bool {
-        let mut volume_requests = self
-            .selectors
-            .get(&request.selector)
-            .into_iter()
-            .flat_map(|entry| &entry.0.volume_requests);
-        if !pod.load.has_anti_affinity_to(&pod.load)
-            && !pod
-                .affinity
-                .spreading_terms()
-                .any(|term| term.matches(pod.load.labels()))
-            && pod
-                .request
-                .claims
-                .iter()
-                .flatten()
-                .all(|name| self.other_claimants(pod, name).next().is_none())
-            && volume_requests
-                .all(|volume| self.cache.volumes.provisioning_topology(volume).is_some())
-        {
+        if !self.is_submitted_serially(pod, request) {
             return false;
         }
-        match self.last_serial.get(&request.selector) {
-            Some((uid, until_ms)) if *uid != pod.uid && self.cache.pending.contains(uid) => {
-                self.now_ms < *until_ms
-            }
-            _ => {
-                self.last_serial.insert(
-                    request.selector,
-                    (pod.uid.clone(), self.now_ms + SERIAL_WAIT_MS),
-                );
-                false
-            }
+        if let Some((uid, until_ms)) = self.last_serial.get(&request.selector)
+            && *uid != pod.uid
+            && self.cache.pending.contains(uid)
+        {
+            return self.now_ms < *until_ms;
         }
+        let latest = (pod.uid.clone(), self.now_ms + SERIAL_WAIT_MS);
+        self.last_serial.insert(request.selector, latest);
+        false
     }
 
     fn group_spec(
@@ -330,11 +306,8 @@ impl Bridge {
     /// Estimates the limit from resources that the masters do not track, such as network adapters and free volumes. A
     /// placement on a smaller node is detected before any pod is bound.
     fn max_pods_per_node(&self, request: PodRequest, pods: &[&Pod]) -> Option<u32> {
-        let (selector, _) = self.selectors.get(&request.selector)?;
-        if pods
-            .iter()
-            .any(|pod| pod.load.conflict_with(&pod.load).is_some())
-        {
+        let selector = self.selector(request.selector)?;
+        if pods.iter().any(|pod| pod.load.needs_own_node()) {
             return Some(1);
         }
         let volumes = &self.cache.volumes;
@@ -342,6 +315,7 @@ impl Bridge {
         let volume_requests = volumes.unshared_requests(pods.first()?, pods.last()?);
         let nodes = self.agents.keys().filter_map(|name| self.joined_node(name));
         let suitable = nodes.filter(|node| node.mismatch_reason(selector).is_none());
+
         // No pod is preempted for a replica, so only the free ones count, if they are enough.
         if matches!(selector.gpus, GpuRequestMode::Replicas { .. }) && volume_requests.is_empty() {
             let free = Vec::from_iter(suitable.clone().map(|node| {
@@ -349,23 +323,18 @@ impl Bridge {
                     .min(pod_count)
             }));
             let is_enough = |per_node: &u64| {
-                free.iter().filter(|free| *free >= per_node).count() as u64 * per_node >= pod_count
+                let nodes = free.iter().filter(|free| *free >= per_node).count() as u64;
+                nodes * per_node >= pod_count
             };
             if let Some(per_node) = (1..=free.iter().copied().max().unwrap_or(0)).rfind(is_enough) {
                 return per_node.try_into().ok();
             }
         }
-        suitable
-            .take(SAMPLED_NODES)
-            .map(|node| {
-                volumes.max_pods(
-                    &volume_requests,
-                    node.node,
-                    node.max_pods(selector).min(pod_count),
-                )
-            })
-            .max()?
-            .try_into()
-            .ok()
+
+        let limits = suitable.take(SAMPLED_NODES).map(|joined| {
+            let limit = joined.max_pods(selector).min(pod_count);
+            volumes.max_pods(&volume_requests, joined.node, limit)
+        });
+        limits.max()?.try_into().ok()
     }
 }

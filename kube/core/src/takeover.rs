@@ -11,24 +11,33 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodRef, PodStopKind, PodTakeover, PodTask, PodTransition};
+use berth_types::pods::{PodJob, PodRef, PodStopKind, PodTakeover, PodTask};
 use berth_types::{JobId, Rank, TaskKey};
 
 use crate::Bridge;
-use crate::explain::{PendingReason, WAITING};
-use crate::job::{TaskPod, abandon_mark, abandon_reason};
+use crate::explain::PendingReason;
+use crate::job::{TaskPod, abandon_reason};
 use crate::min_resources::{fills_placeholder, is_placeholder};
 use crate::pod_request::PodRequest;
 use crate::read::ObjectKind;
 use crate::read::owner::WorkloadOwner;
 use crate::read::pod::Pod;
 use crate::read::workload::{GangKey, matches_accounting};
-use crate::write::ApiCall;
 
 pub(crate) const OWNER_INACTIVE_REASON: &str = "its owner has finished or is suspended";
 
-/// A job, a rank, and whether the rank's placement can be taken over now.
-type KeptPlacement = (Arc<PodJob>, usize, bool);
+struct KeptPlacement {
+    job: Arc<PodJob>,
+    rank: usize,
+    /// Whether the placement can be taken over now.
+    is_free: bool,
+}
+
+impl KeptPlacement {
+    fn task(&self) -> &PodTask {
+        &self.job.tasks[self.rank]
+    }
+}
 
 /// Whether a pod takes a placement or leaves it vacant.
 enum Handover {
@@ -101,17 +110,13 @@ impl Bridge {
         let has_placeholders = job.tasks.iter().any(is_placeholder);
         if let Some(key) = GangKey::parse(&job.workload) {
             let reason = self.explanations.reasons.get(&job.id);
-            if (key.kind.rules().is_elastic || has_placeholders)
-                && pods.len() > 1
-                && reason.is_some_and(|(code, _)| {
-                    ["ReqNodeNotAvail", "BadConstraints"].contains(&code.as_str())
-                })
-            {
+            let never_fits = reason
+                .is_some_and(|(code, _)| code == "ReqNodeNotAvail" || code == "BadConstraints");
+            let can_start_singly = key.kind.rules().is_elastic || has_placeholders;
+            if never_fits && can_start_singly && pods.len() > 1 {
                 for pod in pods {
-                    self.pod_errors
-                        .entry(pod.uid.clone())
-                        .or_default()
-                        .is_too_large = true;
+                    let errors = self.pod_errors.entry(pod.uid.clone()).or_default();
+                    errors.is_too_large = true;
                 }
                 return Err("its nodes cannot hold all of it, so it starts pod by pod".into());
             }
@@ -127,6 +132,7 @@ impl Bridge {
         if has_placeholders {
             return self.check_placeholders(job, pods);
         }
+
         let mut vacant: Vec<_> = job
             .tasks
             .iter()
@@ -134,40 +140,39 @@ impl Bridge {
             .filter(|pod| pod.is_vacant)
             .collect();
         vacant.dedup_by_key(|pod| &pod.role);
-        vacant.into_iter().try_for_each(|pod| {
+        for pod in vacant {
             let key = GangKey::parse(&job.workload).ok_or("its workload is of an unknown kind")?;
             let (_, request) = self
                 .expected_pod(&key, &pod.role, pods)
                 .map_err(|reason| reason.text)?;
-            (request.selector == pod.selector)
-                .then_some(())
-                .ok_or_else(|| format!("the role {} asks for something else now", pod.role))
-        })
+            if request.selector != pod.selector {
+                return Err(format!("the role {} asks for something else now", pod.role));
+            }
+        }
+        Ok(())
     }
 
     /// True if another pod could start in a task's placement.
     pub(crate) fn is_reusable(&self, task: &PodTask) -> bool {
-        let is_open = self
-            .agents
-            .get(&task.node)
-            .is_some_and(|agent| !agent.is_closed)
-            && self
-                .cache
-                .nodes
-                .get(&task.node)
-                .is_some_and(|node| node.is_ready && !node.is_cordoned);
-        let is_released = task.pod.is_vacant && task.pod.is_late;
-        is_open && !is_released && !task.has_ended && self.active_rejection(&task.node).is_none()
+        let agent = self.agents.get(&task.node);
+        let node = self.cache.nodes.get(&task.node);
+        let is_open = agent.is_some_and(|agent| !agent.is_closed)
+            && node.is_some_and(|node| node.is_ready && !node.is_cordoned);
+        let was_abandoned = task.pod.is_vacant && task.pod.is_late;
+        is_open && !was_abandoned && !task.has_ended && self.active_rejection(&task.node).is_none()
+    }
+
+    /// The jobs of a workload that are not stopping.
+    fn active_jobs(&self, namespace: &str, workload: &str) -> impl Iterator<Item = &Arc<PodJob>> {
+        let ids = self.workloads.lookup(&(namespace.into(), workload.into()));
+        ids.filter_map(|id| self.jobs.get(id))
+            .filter(|job| job.stop.is_none())
     }
 
     /// The tasks of a workload's jobs that have no pod or are losing it.
     fn open_placements(&self, namespace: &str, workload: &str) -> Vec<KeptPlacement> {
-        let ids = self.workloads.lookup(&(namespace.into(), workload.into()));
         let mut kept = Vec::new();
-        for job in ids
-            .filter_map(|id| self.jobs.get(id))
-            .filter(|job| job.stop.is_none())
-        {
+        for job in self.active_jobs(namespace, workload) {
             let pod = |task: &PodTask| self.cache.pods.get(&task.pod.uid);
             let mut initial = job
                 .tasks
@@ -176,34 +181,28 @@ impl Bridge {
             let has_begun = initial.all(|task| pod(task).is_some_and(|pod| !pod.is_pending()));
             for (rank, task) in job.tasks.iter().enumerate() {
                 let is_free = match pod(task) {
-                    Some(pod)
-                        if pod.termination.as_ref().map_or(!pod.is_deleting, |end| {
-                            end.step == PodTransition::Exited(0)
-                        }) =>
-                    {
-                        continue;
-                    }
+                    Some(pod) if pod.is_alive() || pod.has_succeeded() => continue,
                     Some(pod) => pod.termination.is_some() && self.has_no_claims(pod),
                     None => task.pod.is_vacant,
                 };
-                if self.is_reusable(task) && self.kept_since_ms.get(&task.pod.uid) != Some(&None) {
-                    kept.push((Arc::clone(job), rank, is_free && has_begun));
+                if self.is_reusable(task) && !self.is_released(task) {
+                    kept.push(KeptPlacement {
+                        job: Arc::clone(job),
+                        rank,
+                        is_free: is_free && has_begun,
+                    });
                 }
             }
         }
         kept
     }
 
-    /// How many of a workload's placements have live pods. In a restart, the first new pod may come before those are deleted.
+    /// How many of a workload's placements have live pods. In a restart, the first new pod may come before those are
+    /// deleted.
     fn occupied_count(&self, namespace: &str, workload: &str) -> usize {
-        let ids = self.workloads.lookup(&(namespace.into(), workload.into()));
-        let jobs = ids
-            .filter_map(|id| self.jobs.get(id))
-            .filter(|job| job.stop.is_none());
-        let tasks = jobs
+        self.active_jobs(namespace, workload)
             .flat_map(|job| &job.tasks)
-            .filter(|task| self.is_reusable(task));
-        tasks
+            .filter(|task| self.is_reusable(task))
             .filter_map(|task| self.cache.pods.get(&task.pod.uid))
             .filter(|pod| pod.is_alive())
             .count()
@@ -223,20 +222,19 @@ impl Bridge {
         queued: &BTreeMap<JobId, Arc<PodJob>>,
     ) -> Vec<String> {
         let mut kept = self.open_placements(namespace, workload);
-        let mut roles = Vec::new();
-        kept.retain(|(job, rank, _)| !is_placeholder(&job.tasks[*rank]));
+        kept.retain(|placement| !is_placeholder(placement.task()));
         if min_pods > 0
             && ((kept.len() + self.occupied_count(namespace, workload)) as u64) < min_pods
         {
-            for (job, rank, _) in kept.drain(..) {
-                self.release_placement(job.id, &job.tasks[rank]);
+            for placement in kept.drain(..) {
+                self.release_placement(placement.job.id, placement.task());
             }
         }
+
+        let mut roles = Vec::new();
         let mut unmatched = Vec::new();
         for pod in std::mem::take(unassigned) {
-            let request = (!kept.is_empty() && self.release_mark(&pod).is_none())
-                .then(|| self.register_request(&pod));
-            let Some(Ok(request)) = request else {
+            let Some(request) = self.takeover_request(&kept, &pod) else {
                 unassigned.push(pod);
                 continue;
             };
@@ -245,7 +243,7 @@ impl Bridge {
                 unassigned.push(pod);
                 continue;
             };
-            let (job, rank, is_free) = kept.remove(index);
+            let KeptPlacement { job, rank, is_free } = kept.remove(index);
             roles.push(pod.role().to_owned());
             if is_free {
                 self.hand_over(&job, rank, &pod, Handover::ToPod);
@@ -257,33 +255,37 @@ impl Bridge {
                 self.explain(&pod, &PendingReason::waiting(reason));
             }
         }
+
+        // A leftover placement is released if a pod of its role did not fit it.
         let mut queued: Vec<_> = queued.values().collect();
-        for (job, rank, is_free) in kept {
+        for KeptPlacement { job, rank, is_free } in kept {
             let task = &job.tasks[rank];
-            match unmatched.iter().position(|role| *role == task.pod.role) {
-                Some(index) => {
-                    unmatched.swap_remove(index);
-                    self.release_placement(job.id, task);
-                }
-                None => {
-                    roles.push(task.pod.role.clone());
-                    let has_role = |other: &&Arc<PodJob>| {
-                        is_free
-                            && other.tasks.iter().any(|queued_task| {
-                                self.cache
-                                    .pods
-                                    .get(&queued_task.pod.uid)
-                                    .is_some_and(|pod| pod.role() == task.pod.role)
-                            })
-                    };
-                    if let Some(index) = queued.iter().position(has_role) {
-                        let reason = format!("job {} keeps a placement for it", job.id);
-                        self.stop_job(queued.remove(index), PodStopKind::Withdraw, reason);
-                    }
-                }
+            let role = &task.pod.role;
+            if let Some(index) = unmatched.iter().position(|other| other == role) {
+                unmatched.swap_remove(index);
+                self.release_placement(job.id, task);
+                continue;
+            }
+            roles.push(role.clone());
+            if is_free && let Some(index) = queued.iter().position(|job| self.has_role(job, role)) {
+                let reason = format!("job {} keeps a placement for it", job.id);
+                self.stop_job(queued.remove(index), PodStopKind::Withdraw, reason);
             }
         }
         roles
+    }
+
+    fn has_role(&self, job: &PodJob, role: &str) -> bool {
+        let uids = job.tasks.iter().map(|task| &task.pod.uid);
+        self.cache.pods_by_uid(uids).any(|pod| pod.role() == role)
+    }
+
+    /// Registers a pod's request, unless no placement is left for it or its claims are about to be freed.
+    fn takeover_request(&mut self, kept: &[KeptPlacement], pod: &Pod) -> Option<PodRequest> {
+        if kept.is_empty() || self.release_mark(pod).is_some() {
+            return None;
+        }
+        self.register_request(pod).ok()
     }
 
     /// Removes the pods that fill a [placeholder](crate::min_resources) from `unassigned`. Returns true if placeholders
@@ -295,26 +297,28 @@ impl Bridge {
         unassigned: &mut Vec<Arc<Pod>>,
     ) -> bool {
         let mut kept = self.open_placements(namespace, workload);
-        kept.retain(|(job, rank, _)| is_placeholder(&job.tasks[*rank]));
+        kept.retain(|placement| is_placeholder(placement.task()));
         unassigned.retain(|pod| {
-            let request = (!kept.is_empty() && self.release_mark(pod).is_none())
-                .then(|| self.register_request(pod));
-            let Some(Ok(request)) = request else {
+            let Some(request) = self.takeover_request(&kept, pod) else {
                 return true;
             };
-            let fits = |(job, rank, _): &KeptPlacement| {
-                fills_placeholder(&job.tasks[*rank], request)
-                    && self.fits_placement(job, *rank, pod, request)
+            let fits = |placement: &KeptPlacement| {
+                fills_placeholder(placement.task(), request)
+                    && self.fits_placement(placement, pod, request)
             };
-            let found = kept.iter().position(fits).map(|index| kept.remove(index));
-            if let Some((job, rank, true)) = &found {
-                self.hand_over(job, *rank, pod, Handover::ToPod);
+            let Some(index) = kept.iter().position(fits) else {
+                return true;
+            };
+            let KeptPlacement { job, rank, is_free } = kept.remove(index);
+            if is_free {
+                self.hand_over(&job, rank, pod, Handover::ToPod);
             }
-            found.is_none()
+            false
         });
         !kept.is_empty()
     }
 
+    /// Returns an index into `kept`. Prefers the closest number of CPUs, then the pod's name, then a free placement.
     fn best_placement(
         &self,
         kept: &[KeptPlacement],
@@ -323,21 +327,18 @@ impl Bridge {
     ) -> Option<usize> {
         let mut order: Vec<_> = (0..kept.len())
             .filter(|index| {
-                let task = &kept[*index].0.tasks[kept[*index].1];
+                let task = kept[*index].task();
                 task.pod.role == pod.role() && task.gpus.len() >= request.gpus as usize
             })
             .collect();
         order.sort_by_key(|index| {
-            let (job, rank, is_free) = &kept[*index];
-            (
-                job.tasks[*rank].millicpu.abs_diff(request.millicpu),
-                job.tasks[*rank].pod.name != pod.name,
-                !is_free,
-            )
+            let task = kept[*index].task();
+            let cpu_gap = task.millicpu.abs_diff(request.millicpu);
+            (cpu_gap, task.pod.name != pod.name, !kept[*index].is_free)
         });
         order
             .into_iter()
-            .find(|index| self.fits_placement(&kept[*index].0, kept[*index].1, pod, request))
+            .find(|index| self.fits_placement(&kept[*index], pod, request))
     }
 
     pub(crate) fn release_placement(&mut self, job: JobId, task: &PodTask) {
@@ -345,18 +346,22 @@ impl Bridge {
         self.cache.dirty.jobs.insert(job);
     }
 
+    pub(crate) fn is_released(&self, task: &PodTask) -> bool {
+        self.kept_since_ms.get(&task.pod.uid) == Some(&None)
+    }
+
     /// Ignores CPUs and memory: webhooks add sidecars to a template, so a pod may be larger than its placement. The
     /// kubelet's free capacity is checked before binding.
-    fn fits_placement(&self, job: &PodJob, rank: usize, pod: &Pod, request: PodRequest) -> bool {
-        if !self.has_gpus_for(&job.tasks[rank], pod, request) {
+    fn fits_placement(&self, kept: &KeptPlacement, pod: &Pod, request: PodRequest) -> bool {
+        if !self.has_gpus_for(kept.task(), pod, request) {
             return false;
         }
-        let node = self.joined_node(&job.tasks[rank].node);
+        let node = self.joined_node(&kept.task().node);
         let released = released_uid(pod);
-        node.zip(self.selectors.get(&request.selector))
-            .is_some_and(|(node, (selector, _))| node.mismatch_reason(selector).is_none())
-            && matches_accounting(&job.workload, &self.accounting(pod))
-            && job.tasks.iter().all(|task| task.pod.uid != released)
+        node.zip(self.selector(request.selector))
+            .is_some_and(|(node, selector)| node.mismatch_reason(selector).is_none())
+            && matches_accounting(&kept.job.workload, &self.accounting(pod))
+            && kept.job.tasks.iter().all(|task| task.pod.uid != released)
     }
 
     fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, handover: Handover) {
@@ -389,18 +394,13 @@ impl Bridge {
 
     /// Advances an unbound pod that has taken over a placement: binds it, or else marks and releases it.
     pub(crate) fn start_late_pod(&mut self, job: &PodJob, rank: usize, placed: TaskPod) {
-        let pod = placed.1;
+        let (_, pod) = placed;
         if abandon_reason(pod, job).is_some() {
             if self.has_no_claims(pod) {
                 self.hand_over(job, rank, pod, Handover::FromPod);
             }
         } else if let Err(reason) = self.advance_binding(job, &[placed]) {
-            self.send(ApiCall::unscheduled(
-                pod,
-                WAITING,
-                &abandon_mark(job, &reason),
-                self.now_ms,
-            ));
+            self.mark_abandoned(job, pod, &reason);
         }
     }
 }

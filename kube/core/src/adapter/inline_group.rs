@@ -36,7 +36,10 @@ impl OwnerAdapter for InlineGroupAdapter {
             .find_map(|(name, size)| Some((metadata_value(pod, name)?, size)))?;
         // With fast admission, the next pod is created only once this one runs.
         let fast_admission = metadata_value(pod, "kueue.x-k8s.io/pod-group-fast-admission");
-        (fast_admission.as_deref() != Some("true")).then(|| GangMembership {
+        if fast_admission.as_deref() == Some("true") {
+            return None;
+        }
+        Some(GangMembership {
             size: parse_size(pod, size_key),
             ..GangMembership::new(Precedence::InlineGroup, kind, name)
         })

@@ -54,7 +54,8 @@ pub(crate) trait OwnerAdapter {
         &self,
         _bridge: &Bridge,
         _gang: &GangId,
-        _role: (&String, &WorkloadRole),
+        _role_name: &str,
+        _role: &WorkloadRole,
         _pods: &[Arc<Pod>],
     ) -> u64 {
         0

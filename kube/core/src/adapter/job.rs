@@ -55,6 +55,7 @@ impl OwnerAdapter for JobAdapter {
         member: &GangMember,
         owner: Option<&WorkloadOwner>,
     ) -> Option<(String, u64)> {
+        // Pods that run in waves cannot depend on each other, so each starts alone.
         (owner?.runs_in_waves && !member.is_forced).then(|| (String::new(), 1))
     }
 }
@@ -86,19 +87,15 @@ fn count_indices(list: &str) -> u64 {
     list.split(',').filter_map(length).sum()
 }
 
-fn read_job(
-    Object {
-        metadata,
-        spec,
-        status,
-    }: Object<Job>,
-) -> WorkloadOwner {
+fn read_job(job: Object<Job>) -> WorkloadOwner {
+    let Object { spec, status, .. } = job;
+    let wave_size = spec.concurrent_pods(0);
     let size = spec.concurrent_pods(status.succeeded + count_indices(&status.failed_indexes));
     WorkloadOwner {
         size: Some(size),
-        runs_in_waves: spec.completions > Some(spec.concurrent_pods(0)),
+        runs_in_waves: spec.completions.is_some_and(|total| total > wave_size),
         is_inactive: spec.suspend,
-        roles: if is_exclusive(|key| metadata.annotations.contains_key(key)) {
+        roles: if is_exclusive(|key| job.metadata.annotations.contains_key(key)) {
             leader_and_workers(size, spec.template)
         } else {
             BTreeMap::new()

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::job::MAX_GROUPS;
-use berth_types::pods::PodTransition;
 use serde_json::{Value, json};
 
 use super::job::Job;
@@ -59,24 +58,29 @@ impl OwnerAdapter for JobSetAdapter {
                 ..GangMembership::new(Precedence::Set, kind, label(pod, "jobset-name")?)
             })
         };
-        let Some(job) = exclusive_job(&pod.metadata).filter(|_| owner.kind == "Job") else {
-            return in_set(label(pod, "replicatedjob-name").unwrap_or_default());
+        let job = match exclusive_job(&pod.metadata) {
+            Some(job) if owner.kind == "Job" => job,
+            _ => return in_set(label(pod, "replicatedjob-name").unwrap_or_default()),
         };
-        let role = role_for_index(metadata_value(
-            pod,
-            "batch.kubernetes.io/job-completion-index",
-        ));
-        let jobs = label(pod, "replicatedjob-replicas").and_then(|count| count.parse().ok());
-        let joint = in_set(format!("{job}.{role}")).filter(|_| jobs <= Some(MAX_EXCLUSIVE_JOBS));
-        Some(joint.unwrap_or_else(|| GangMembership {
+        let index = metadata_value(pod, "batch.kubernetes.io/job-completion-index");
+        let role = role_for_index(index);
+        let jobs = label(pod, "replicatedjob-replicas").and_then(|count| count.parse::<u64>().ok());
+        if jobs.is_none_or(|jobs| jobs <= MAX_EXCLUSIVE_JOBS)
+            && let Some(joint) = in_set(format!("{job}.{role}"))
+        {
+            return Some(joint);
+        }
+        Some(GangMembership {
             part: owner.uid.clone(),
             role,
             ..GangMembership::new(Precedence::Set, ObjectKind::Job, owner.name.clone())
-        }))
+        })
     }
 
     fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
-        member.gang.restart.extend(label(pod, "restart-attempt"));
+        if let Some(attempt) = label(pod, "restart-attempt") {
+            member.gang.restart.push_str(&attempt);
+        }
         if let Some(name) = label(pod, "jobset-name") {
             if member.gang.kind != ObjectKind::JobSet {
                 member.parents.push((ObjectKind::JobSet, name.clone()));
@@ -94,27 +98,22 @@ impl OwnerAdapter for JobSetAdapter {
         &self,
         bridge: &Bridge,
         gang: &GangId,
-        (name, role): (&String, &WorkloadRole),
+        role_name: &str,
+        role: &WorkloadRole,
         pods: &[Arc<Pod>],
     ) -> u64 {
         // Check the role's Job directly, because the JobSet's status has only counts.
-        let job = role.job.as_ref().and_then(|job| {
-            bridge.owner(
-                ObjectKind::Job,
-                &gang.namespace,
-                &format!("{}-{job}", gang.name),
-            )
+        let job = role.job.as_ref().and_then(|suffix| {
+            let name = format!("{}-{suffix}", gang.name);
+            bridge.owner(ObjectKind::Job, &gang.namespace, &name)
         });
         if job.is_some_and(|job| job.has_succeeded) {
             return role.count;
         }
         let in_role = pods
             .iter()
-            .filter(|pod| pod.role() == name && !pod.is_deleting);
-        let succeeded = in_role
-            .clone()
-            .flat_map(|pod| &pod.termination)
-            .filter(|end| end.step == PodTransition::Exited(0));
+            .filter(|pod| pod.role() == role_name && !pod.is_deleting);
+        let succeeded = in_role.clone().filter(|pod| pod.has_succeeded());
         let alive = in_role.filter(|pod| pod.is_alive()).count() as u64;
         role.succeeded
             .max(succeeded.count() as u64)
@@ -157,14 +156,12 @@ fn exclusive_job(meta: &api::Metadata) -> Option<String> {
 impl ReplicatedJob {
     /// The exclusive-topology node label, if each Job gets a domain to itself.
     fn exclusive_key<'m>(&'m self, set: &'m Metadata) -> Option<&'m String> {
-        let annotation = |key: &str| {
-            self.template
-                .metadata
-                .annotations
-                .get(key)
-                .or(set.annotations.get(key))
-        };
-        annotation(EXCLUSIVE_TOPOLOGY).filter(|_| is_exclusive(|key| annotation(key).is_some()))
+        let overrides = &self.template.metadata.annotations;
+        let annotation = |key: &str| overrides.get(key).or(set.annotations.get(key));
+        if !is_exclusive(|key| annotation(key).is_some()) {
+            return None;
+        }
+        annotation(EXCLUSIVE_TOPOLOGY)
     }
 
     /// The stage of a role that joins no other. Roles with the same dependencies share it.
@@ -178,7 +175,7 @@ impl ReplicatedJob {
         awaited.join(",")
     }
 
-    /// Splits the role `whole` into a leader and workers for each exclusive Job. Unless `is_joint`, each Job is a stage.
+    /// Splits the role `whole` into a leader and workers per exclusive Job. Unless `is_joint`, each Job is a stage.
     fn exclusive_roles(
         &self,
         key: &str,
@@ -200,10 +197,13 @@ impl ReplicatedJob {
                 format!("{JOBSET_PREFIX}/job-index"),
                 index.to_string().into(),
             );
-            let template = json!({ "metadata": { "labels": meta["labels"], "annotations": annotations }, "spec": spec.template["spec"] });
+            let template = json!({
+                "metadata": { "labels": meta["labels"], "annotations": annotations },
+                "spec": spec.template["spec"],
+            });
+            let stage = if is_joint { &whole.stage } else { &job };
             for (name, mut role) in leader_and_workers(spec.concurrent_pods(0), template) {
-                role.stage
-                    .clone_from(if is_joint { &whole.stage } else { &job });
+                role.stage.clone_from(stage);
                 role.count = role.count.min(whole.count);
                 role.job = Some(format!("{}-{index}", self.name));
                 roles.push((format!("{job}.{name}"), role));
@@ -215,17 +215,11 @@ impl ReplicatedJob {
 
 /// Assigns a JobSet's roles to stages. A role that waits for another to be ready joins that role's stage. A role that
 /// waits for completion starts a new stage, so that no GPU idles during a download.
-fn read_job_set(
-    Object {
-        metadata,
-        spec: set,
-        status,
-    }: Object<JobSet>,
-    settings: &BridgeSettings,
-) -> WorkloadOwner {
-    let exclusive_count = |job: &ReplicatedJob| {
-        job.exclusive_key(&metadata)
-            .map(|_| job.replicas.unwrap_or(1))
+fn read_job_set(object: Object<JobSet>, settings: &BridgeSettings) -> WorkloadOwner {
+    let set = object.spec;
+    let job_count = |job: &ReplicatedJob| match job.exclusive_key(&object.metadata) {
+        Some(_) => job.replicas.unwrap_or(1),
+        None => 1,
     };
     let mut jobs = gang_parts(
         set.replicated_jobs,
@@ -233,28 +227,24 @@ fn read_job_set(
         settings,
     );
     // Beyond this limit, each exclusive Job is a separate gang.
-    jobs.retain(|job| exclusive_count(job) <= Some(MAX_EXCLUSIVE_JOBS));
-    let fit_one_gang = jobs
-        .iter()
-        .map(|job| exclusive_count(job).unwrap_or(1))
-        .sum::<u64>()
-        <= MAX_EXCLUSIVE_JOBS;
+    jobs.retain(|job| job_count(job) <= MAX_EXCLUSIVE_JOBS);
+    let fit_one_gang = jobs.iter().map(job_count).sum::<u64>() <= MAX_EXCLUSIVE_JOBS;
     let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
+
     let mut roles = BTreeMap::new();
     let mut stages = BTreeMap::<&String, String>::new();
     for job in &jobs {
-        let mut ready = job
+        let mut joined_stage = job
             .depends_on
             .iter()
-            .filter(|dependency| dependency.status == "Ready");
-        let joined_stage = ready
-            .find_map(|dependency| stages.get(&dependency.name))
-            .or(stages.values().next().filter(|_| is_in_order));
+            .filter(|dependency| dependency.status == "Ready")
+            .find_map(|dependency| stages.get(&dependency.name));
+        if joined_stage.is_none() && is_in_order {
+            joined_stage = stages.values().next();
+        }
         let pods = |jobs| job.template.spec.concurrent_pods(0).saturating_mul(jobs);
-        let status = status
-            .replicated_jobs_status
-            .iter()
-            .find(|role| role.name == job.name);
+        let statuses = &object.status.replicated_jobs_status;
+        let status = statuses.iter().find(|role| role.name == job.name);
         let role = WorkloadRole {
             stage: joined_stage.map_or_else(|| job.own_stage(), String::clone),
             count: pods(job.replicas.unwrap_or(1)),
@@ -264,14 +254,15 @@ fn read_job_set(
             late_template: joined_stage.map(|_| job.template.spec.template.clone()),
         };
         // A template lacks the anti-affinity that keeps late Jobs apart.
-        let key = job.exclusive_key(&metadata);
+        let key = job.exclusive_key(&object.metadata);
         let is_joint = fit_one_gang && joined_stage.is_none();
         if key.is_none() || is_joint {
             stages.insert(&job.name, role.stage.clone());
         }
-        match key {
-            Some(key) => roles.extend(job.exclusive_roles(key, &role, is_joint)),
-            None => _ = roles.insert(job.name.clone(), role),
+        if let Some(key) = key {
+            roles.extend(job.exclusive_roles(key, &role, is_joint));
+        } else {
+            roles.insert(job.name.clone(), role);
         }
     }
     WorkloadOwner {

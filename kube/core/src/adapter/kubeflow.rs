@@ -51,14 +51,14 @@ impl OwnerAdapter for KubeflowAdapter {
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
-        let (name, role) = match self {
-            _ if !is_mpi_pod(pod) => (
-                controller_name(pod, kind)?,
-                label(pod, "replica-type")?.to_lowercase(),
-            ),
+        let (name, role) = if !is_mpi_pod(pod) {
+            let role = label(pod, "replica-type")?.to_lowercase();
+            (controller_name(pod, kind)?, role)
+        } else if *self == Self::Mpi {
             // An MPIJob's launcher is owned by a Job, so use the labels instead of the owner.
-            Self::Mpi => (label(pod, "job-name")?, label(pod, "job-role")?),
-            Self::Training => return None,
+            (label(pod, "job-name")?, label(pod, "job-role")?)
+        } else {
+            return None;
         };
         Some(GangMembership {
             role,
@@ -78,45 +78,39 @@ pub(super) fn is_mpi_pod(pod: &api::Pod) -> bool {
 }
 
 fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwner {
-    let parts = gang_parts(
-        Vec::from_iter(job.replica_specs),
-        |(_, part)| &part.template,
-        settings,
-    );
-    let elastic = job.elastic_policy.and_then(|policy| policy.min_replicas);
-    let min_pods = elastic
-        .into_iter()
-        .chain(job.run_policy.scheduling_policy.min_available)
-        .min();
+    let parts = Vec::from_iter(job.replica_specs);
+    let parts = gang_parts(parts, |(_, part)| &part.template, settings);
+    let min_replicas = job.elastic_policy.and_then(|policy| policy.min_replicas);
+    let min_available = job.run_policy.scheduling_policy.min_available;
+    let min_pods = [min_replicas, min_available].into_iter().flatten().min();
     let has_launcher = parts
         .iter()
         .any(|(name, _)| name.eq_ignore_ascii_case("launcher"));
     let non_workers = parts
         .iter()
-        .filter(|(name, _)| !name.eq_ignore_ascii_case("worker"));
-    let non_workers = non_workers
+        .filter(|(name, _)| !name.eq_ignore_ascii_case("worker"))
         .map(|(_, part)| part.replicas.unwrap_or(1))
         .fold(0, u64::saturating_add);
-    let roles = parts.into_iter().map(|(name, part)| {
+
+    let mut roles = BTreeMap::new();
+    for (name, part) in parts {
         let name = name.to_lowercase();
-        let replicas = part.replicas.unwrap_or(1);
-        let role = WorkloadRole {
-            // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
-            count: match min_pods
-                .filter(|min_pods| name == "worker" && !(has_launcher && *min_pods == replicas))
-            {
-                Some(min_pods) => replicas.min(min_pods.saturating_sub(non_workers)),
-                None => replicas,
-            },
-            // Whether the launcher waits for the workers depends on the operator and its settings.
-            late_template: (name == "launcher").then_some(part.template),
-            ..WorkloadRole::default()
-        };
-        (name, role)
-    });
+        let mut count = part.replicas.unwrap_or(1);
+        // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
+        let omits_launcher = has_launcher && min_pods == Some(count);
+        if let Some(min_pods) = min_pods
+            && name == "worker"
+            && !omits_launcher
+        {
+            count = count.min(min_pods.saturating_sub(non_workers));
+        }
+        // Whether the launcher waits for the workers depends on the operator and its settings.
+        let late_template = (name == "launcher").then_some(part.template);
+        roles.insert(name, WorkloadRole::new(count, late_template));
+    }
     WorkloadOwner {
         size: Some(1),
-        roles: roles.collect(),
+        roles,
         is_inactive: job.run_policy.suspend,
         ..WorkloadOwner::default()
     }

@@ -47,10 +47,9 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
     }
 
     fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
-        member
-            .gang
-            .restart
-            .extend(label(pod, "template-revision-hash"));
+        if let Some(revision) = label(pod, "template-revision-hash") {
+            member.gang.restart.push_str(&revision);
+        }
     }
 
     fn separate_stage(
@@ -58,11 +57,14 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
         member: &GangMember,
         owner: Option<&WorkloadOwner>,
     ) -> Option<(String, u64)> {
-        let group_size = member.size.filter(|_| member.role == "worker");
-        let size = group_size.map_or(1, |size| size.saturating_sub(1));
-        owner?
-            .is_leader_separate
-            .then(|| (member.role.clone(), size))
+        if !owner?.is_leader_separate {
+            return None;
+        }
+        let size = match member.size {
+            Some(group_size) if member.role == "worker" => group_size.saturating_sub(1),
+            _ => 1,
+        };
+        Some((member.role.clone(), size))
     }
 
     fn late_count(&self, _unfinished: u64, stage_size: u64) -> u64 {
@@ -85,18 +87,15 @@ fn admission_digest(size: Option<u64>, templates: &[&Value], settings: &BridgeSe
             .into_iter()
             .chain(settings.queue_labels.iter().map(String::as_str));
         let names = keys.flat_map(|key| [&meta["labels"][key], &meta["annotations"][key]]);
-        let resources = spec["containers"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(|container| &container["resources"]);
+        let containers = spec["containers"].as_array().into_iter().flatten();
+        let resources = containers.map(|container| &container["resources"]);
         names
             .chain(resources)
             .chain([&spec["priorityClassName"]])
             .collect::<Vec<_>>()
     });
     let digest = Sha256::digest(json!([size, Vec::from_iter(fields)]).to_string());
-    u32::from_be_bytes([0, 1, 2, 3].map(|index| digest[index])).to_string()
+    u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]).to_string()
 }
 
 fn read_leader_worker_set(
@@ -119,11 +118,11 @@ fn read_leader_worker_set(
         ..WorkloadOwner::default()
     };
     // With an exclusive topology, the controller copies the domain of the leader's node into the workers.
-    let are_late = spec.startup_policy == "LeaderReady"
+    let has_late_workers = spec.startup_policy == "LeaderReady"
         || metadata
             .annotations
             .contains_key("leaderworkerset.sigs.k8s.io/exclusive-topology");
-    if are_late && !workload.is_leader_separate {
+    if has_late_workers && !workload.is_leader_separate {
         workload.roles = leader_and_workers(size.unwrap_or(1), worker_template);
     }
     workload

@@ -22,6 +22,7 @@ mod spark;
 
 pub(crate) use interface::{GangMembership, OwnerAdapter, OwnerRules, Precedence};
 
+/// Defines [`ObjectKind`] from rows of the form `Kind (API group, plural, version) => adapter`.
 macro_rules! object_kinds {
     (
         watched { $($kind:ident $resource:tt $(=> $adapter:expr)?,)* }

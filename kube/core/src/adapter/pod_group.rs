@@ -7,8 +7,7 @@ use serde_json::Value;
 use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
 use crate::BridgeSettings;
 use crate::read::amounts::ResourceAmounts;
-use crate::read::api;
-use crate::read::api::Quantities;
+use crate::read::api::{self, Quantities};
 use crate::read::owner::{Object, WorkloadOwner, objects, read_as};
 use crate::read::workload::{GangMember, metadata_value};
 
@@ -18,6 +17,12 @@ const POD_GROUP_KEYS: [(ObjectKind, &str); 4] = [
     (ObjectKind::Coscheduling, "pod-group.scheduling.sigs.k8s.io"),
     (ObjectKind::Volcano, "scheduling.k8s.io/group-name"),
     (ObjectKind::Volcano, "scheduling.volcano.sh/group-name"),
+];
+/// A group that sets one of these fields is refused, unless the field's `mode` is `soft`.
+const UNSUPPORTED_FIELDS: [&str; 3] = [
+    "resourceClaims",
+    "parentCompositePodGroupName",
+    "networkTopology",
 ];
 
 objects! {
@@ -62,37 +67,32 @@ impl OwnerAdapter for PodGroupAdapter {
     }
 
     fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
-        member.group = member.group.take().or_else(|| pod_group(pod));
+        if member.group.is_none() {
+            member.group = pod_group(pod);
+        }
     }
 }
 
 /// The PodGroup that a pod names.
 fn pod_group(pod: &api::Pod) -> Option<(ObjectKind, String)> {
-    let native = pod.spec.scheduling_group.pod_group_name.as_deref();
-    let mut keys = POD_GROUP_KEYS.into_iter();
-    native
-        .map(|name| (ObjectKind::PodGroup, name.into()))
-        .or_else(|| keys.find_map(|(kind, key)| Some((kind, metadata_value(pod, key)?))))
+    if let Some(name) = &pod.spec.scheduling_group.pod_group_name {
+        return Some((ObjectKind::PodGroup, name.clone()));
+    }
+    POD_GROUP_KEYS
+        .into_iter()
+        .find_map(|(kind, key)| Some((kind, metadata_value(pod, key)?)))
 }
 
 fn read_pod_group(Object { spec, .. }: Object<PodGroup>) -> WorkloadOwner {
-    let unchecked = [
-        "resourceClaims",
-        "parentCompositePodGroupName",
-        "networkTopology",
-    ];
+    let min_size = spec.min_member.or(spec.scheduling_policy.gang.min_count);
     let is_required = |key: &&str| {
         spec.others
             .get(*key)
             .is_some_and(|field| !field.is_null() && field["mode"] != "soft")
     };
     WorkloadOwner {
-        size: Some(
-            spec.min_member
-                .or(spec.scheduling_policy.gang.min_count)
-                .unwrap_or(1),
-        ),
-        unsupported: unchecked.into_iter().find(is_required),
+        size: Some(min_size.unwrap_or(1)),
+        unsupported: UNSUPPORTED_FIELDS.into_iter().find(is_required),
         min_resources: ResourceAmounts::read(spec.min_resources.iter().flatten()),
         ..WorkloadOwner::default()
     }

@@ -1,5 +1,7 @@
 //! KubeRay's RayCluster and RayJob.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use super::kubeflow::is_mpi_pod;
@@ -46,7 +48,10 @@ impl OwnerAdapter for RayClusterAdapter {
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
-        let name = controller_name(pod, kind).filter(|_| !is_mpi_pod(pod))?;
+        if is_mpi_pod(pod) {
+            return None;
+        }
+        let name = controller_name(pod, kind)?;
         Some(GangMembership {
             role: metadata_value(pod, "ray.io/group")?,
             ..GangMembership::new(Precedence::Operator, kind, name)
@@ -107,30 +112,27 @@ fn read_ray_cluster(ray: RayCluster, settings: &BridgeSettings) -> WorkloadOwner
         min_replicas: Some(1),
         ..ray.head_group_spec
     });
-    let roles = gang_parts(groups, |group| &group.template, settings)
-        .into_iter()
-        .map(|group| {
-            let desired = group
-                .replicas
-                .filter(|_| !ray.enable_in_tree_autoscaling)
-                .max(group.min_replicas);
-            let replicas = desired
-                .filter(|_| !group.suspend)
-                .unwrap_or(0)
-                .min(group.max_replicas.unwrap_or(u64::MAX));
-            let count = replicas.saturating_mul(group.num_of_hosts.unwrap_or(1).max(1));
-            (
-                group.group_name,
-                WorkloadRole {
-                    count,
-                    hosts_per_replica: group.num_of_hosts,
-                    ..WorkloadRole::default()
-                },
-            )
-        });
+    let mut roles = BTreeMap::new();
+    for group in gang_parts(groups, |group| &group.template, settings) {
+        let min_replicas = group.min_replicas.unwrap_or(0);
+        let desired = if group.suspend {
+            0
+        } else if ray.enable_in_tree_autoscaling {
+            min_replicas
+        } else {
+            group.replicas.unwrap_or(0).max(min_replicas)
+        };
+        let replicas = desired.min(group.max_replicas.unwrap_or(u64::MAX));
+        let role = WorkloadRole {
+            count: replicas.saturating_mul(group.num_of_hosts.unwrap_or(1).max(1)),
+            hosts_per_replica: group.num_of_hosts,
+            ..WorkloadRole::default()
+        };
+        roles.insert(group.group_name, role);
+    }
     WorkloadOwner {
         size: Some(1),
-        roles: roles.collect(),
+        roles,
         is_inactive: ray.suspend,
         ..WorkloadOwner::default()
     }
@@ -141,15 +143,15 @@ fn read_ray_job(job: &Value) -> WorkloadOwner {
     let meta = &job["metadata"];
     let status = &job["status"];
     let selector = job["spec"]["clusterSelector"].as_object();
-    let cluster = status["rayClusterName"]
-        .as_str()
-        .filter(|_| selector.is_none_or(|labels| labels.is_empty()));
+    let owns_cluster = selector.is_none_or(|labels| labels.is_empty());
+    let identity = match status["rayClusterName"].as_str() {
+        Some(name) if owns_cluster => ray_identity(&string_or_empty(&meta["namespace"]), name),
+        _ => String::new(),
+    };
     let has_succeeded = status["jobStatus"] == "SUCCEEDED";
     let has_failed = status["jobStatus"] == "FAILED" || status["jobDeploymentStatus"] == "Failed";
     WorkloadOwner {
-        identity: cluster
-            .map(|name| ray_identity(&string_or_empty(&meta["namespace"]), name))
-            .unwrap_or_default(),
+        identity,
         is_inactive: has_succeeded
             || has_failed
             || status["jobStatus"] == "STOPPED"

@@ -14,6 +14,12 @@ const DRIVER: &str = "driver";
 const EXECUTOR: &str = "executor";
 const MIB: u64 = 1 << 20;
 
+// Spark's own defaults.
+const DEFAULT_EXECUTORS: u64 = 2;
+const DEFAULT_HEAP_MIB: u64 = 1_024;
+const DEFAULT_OVERHEAD_FACTOR: f64 = 0.1;
+const DEFAULT_MIN_OVERHEAD_MIB: u64 = 384;
+
 pub(super) struct SparkAdapter;
 
 impl OwnerAdapter for SparkAdapter {
@@ -85,9 +91,6 @@ fn is_driver(meta: &api::Metadata) -> bool {
     meta.label_or_annotation("spark-role") == Some(DRIVER)
 }
 
-/// The contents of `spark.properties`, keyed without the `spark.` prefix.
-struct SparkProperties(BTreeMap<String, String>);
-
 /// The name of a driver's ConfigMap. It becomes part of a URL, and the API server has not validated it.
 fn config_map_name(pod: &api::Pod) -> Option<String> {
     let volume = pod
@@ -102,17 +105,17 @@ fn config_map_name(pod: &api::Pod) -> Option<String> {
     (is_url_safe && name.contains("spark-drv")).then(|| name.clone())
 }
 
+/// The contents of `spark.properties`, keyed without the `spark.` prefix.
+struct SparkProperties(BTreeMap<String, String>);
+
 impl SparkProperties {
     /// Parses a Java properties file, which has one property per line and escapes punctuation with a backslash.
     fn parse(text: &str) -> Self {
         let pairs = text
             .lines()
-            .filter_map(|line| line.strip_prefix("spark.")?.split_once('='));
-        Self(
-            pairs
-                .map(|(key, value)| (key.into(), value.replace('\\', "").trim().into()))
-                .collect(),
-        )
+            .filter_map(|line| line.strip_prefix("spark.")?.split_once('='))
+            .map(|(key, value)| (key.into(), value.replace('\\', "").trim().into()));
+        Self(pairs.collect())
     }
 
     fn get(&self, key: &str) -> Option<&str> {
@@ -133,6 +136,7 @@ impl SparkProperties {
         let size = self.get(key)?.to_lowercase();
         let digits = size.trim_end_matches(char::is_alphabetic);
         let unit = match size[digits.len()..].chars().next() {
+            // Each unit is 2^10 times the previous one.
             Some(letter) => 1 << (10 * "bkmgtp".find(letter)?),
             None => unit,
         };
@@ -166,35 +170,36 @@ impl SparkProperties {
         let driver_owns_pods = self
             .get("kubernetes.allocation.pods.allocator")
             .is_none_or(|name| name == "direct");
-        let instances = self.number("executor.instances");
         if !uses_berth || is_local || !driver_owns_pods {
             0
         } else if self.is_true("dynamicAllocation.enabled") {
-            let initial = instances.max(self.number("dynamicAllocation.initialExecutors"));
-            self.number("dynamicAllocation.minExecutors")
-                .max(initial.min(Some(1)))
-                .unwrap_or(0)
+            // An application that begins with any executors needs at least one.
+            let count = |key: &str| self.number::<u64>(key).unwrap_or(0);
+            let initial =
+                count("executor.instances").max(count("dynamicAllocation.initialExecutors"));
+            count("dynamicAllocation.minExecutors").max(initial.min(1))
         } else {
-            instances.unwrap_or(2)
+            self.number("executor.instances")
+                .unwrap_or(DEFAULT_EXECUTORS)
         }
     }
 
     fn executor_mebibytes(&self) -> u64 {
         let size = |key| self.mebibytes(key, MIB);
-        let heap = size("executor.memory").unwrap_or(1_024);
+        let heap = size("executor.memory").unwrap_or(DEFAULT_HEAP_MIB);
         let factor = self
             .number("executor.memoryOverheadFactor")
             .or(self.number("kubernetes.memoryOverheadFactor"));
-        let overhead = ((heap as f64 * factor.unwrap_or(0.1)) as u64)
-            .max(size("executor.minMemoryOverhead").unwrap_or(384));
-        let extras = [
-            size("executor.memoryOverhead").or(Some(overhead)),
-            size("executor.pyspark.memory")
-                .filter(|_| self.get("kubernetes.resource.type") == Some("python")),
-            self.mebibytes("memory.offHeap.size", 1)
-                .filter(|_| self.is_true("memory.offHeap.enabled")),
-        ];
-        extras.into_iter().flatten().fold(heap, u64::saturating_add)
+        let overhead = ((heap as f64 * factor.unwrap_or(DEFAULT_OVERHEAD_FACTOR)) as u64)
+            .max(size("executor.minMemoryOverhead").unwrap_or(DEFAULT_MIN_OVERHEAD_MIB));
+        let mut total = heap.saturating_add(size("executor.memoryOverhead").unwrap_or(overhead));
+        if self.get("kubernetes.resource.type") == Some("python") {
+            total = total.saturating_add(size("executor.pyspark.memory").unwrap_or(0));
+        }
+        if self.is_true("memory.offHeap.enabled") {
+            total = total.saturating_add(self.mebibytes("memory.offHeap.size", 1).unwrap_or(0));
+        }
+        total
     }
 
     fn executor_template(&self) -> Value {
@@ -209,7 +214,8 @@ impl SparkProperties {
                 && let Some(vendor) = resources.get(&*format!("{name}.vendor"))
             {
                 let resource = format!("{vendor}/{name}");
-                // Nodes are commonly tainted with the name of their resource, and a pod template or admission plugin tolerates that.
+                // Nodes are commonly tainted with the name of their resource, and a pod template or admission plugin
+                // tolerates that.
                 tolerations.push(json!({ "key": resource, "operator": "Exists" }));
                 requests[resource] = json!(amount);
             }
@@ -220,7 +226,10 @@ impl SparkProperties {
             .get("kubernetes.executor.container.image")
             .or(self.get("kubernetes.container.image"));
         json!({
-            "metadata": { "labels": self.with_prefix("kubernetes.executor.label."), "annotations": self.with_prefix("kubernetes.executor.annotation.") },
+            "metadata": {
+                "labels": self.with_prefix("kubernetes.executor.label."),
+                "annotations": self.with_prefix("kubernetes.executor.annotation."),
+            },
             "spec": {
                 "nodeSelector": node_selector,
                 "tolerations": tolerations,
@@ -232,37 +241,17 @@ impl SparkProperties {
 
 /// Reads a driver's ConfigMap. Without properties, the workload has no executors.
 fn read_config_map(config_map: &Value, settings: &BridgeSettings) -> WorkloadOwner {
-    let properties = config_map["data"]["spark.properties"]
-        .as_str()
-        .map(SparkProperties::parse);
-    let executors = properties.map(|properties| {
-        (
-            properties.executor_count(settings),
-            properties.executor_template(),
-        )
-    });
-    let executors = gang_parts(
-        Vec::from_iter(executors),
-        |(_, template)| template,
-        settings,
-    )
-    .into_iter();
-    let roles = executors
-        .map(|(count, template)| (EXECUTOR, count, Some(template)))
-        .chain([(DRIVER, 1, None)]);
+    let mut roles = BTreeMap::from([(DRIVER.to_owned(), WorkloadRole::new(1, None))]);
+    if let Some(text) = config_map["data"]["spark.properties"].as_str() {
+        let properties = SparkProperties::parse(text);
+        let templates = vec![properties.executor_template()];
+        for template in gang_parts(templates, |template| template, settings) {
+            let count = properties.executor_count(settings);
+            roles.insert(EXECUTOR.into(), WorkloadRole::new(count, Some(template)));
+        }
+    }
     WorkloadOwner {
-        roles: roles
-            .map(|(name, count, late_template)| {
-                (
-                    name.into(),
-                    WorkloadRole {
-                        count,
-                        late_template,
-                        ..WorkloadRole::default()
-                    },
-                )
-            })
-            .collect(),
+        roles,
         ..WorkloadOwner::default()
     }
 }

@@ -1,5 +1,7 @@
 //! Required pod affinity, anti-affinity and spread: where a pod may go, given where other pods are.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::api::{self, Labels};
@@ -44,7 +46,7 @@ pub(crate) struct PodAffinityRules {
     pub(crate) spread: Vec<SpreadConstraint>,
 }
 
-/// The bridge does not watch namespaces, so it does not know their labels.
+/// True if a term selects namespaces by their labels, which the bridge does not watch.
 pub(super) fn selects_namespaces(term: &api::PodTerm) -> bool {
     term.namespace_selector.as_ref().is_some_and(|selector| {
         SelectorTerms::from_label_selector(selector) != SelectorTerms::default()
@@ -53,10 +55,13 @@ pub(super) fn selects_namespaces(term: &api::PodTerm) -> bool {
 
 impl PodAffinityTerm {
     fn read(term: &api::PodTerm, pod: &api::Metadata) -> Self {
-        let namespaces = match &term.namespaces[..] {
-            _ if term.namespace_selector.is_some() && !selects_namespaces(term) => None,
-            [] => Some(vec![pod.namespace.clone()]),
-            listed => Some(listed.to_vec()),
+        // An empty selector matches every namespace.
+        let namespaces = if term.namespace_selector.is_some() && !selects_namespaces(term) {
+            None
+        } else if term.namespaces.is_empty() {
+            Some(vec![pod.namespace.clone()])
+        } else {
+            Some(term.namespaces.clone())
         };
         Self {
             key: term.topology_key.clone(),
@@ -77,14 +82,35 @@ impl PodAffinityTerm {
 
     /// Returns true if the term would select `pod`, given the right labels on its namespace.
     pub(crate) fn may_match(&self, pod: &PodLabels) -> bool {
-        self.has_unknown_namespaces && self.labels.matches(None, &pod.labels)
+        self.has_unknown_namespaces && self.labels.matches_labels(&pod.labels)
     }
 
     pub(crate) fn matches(&self, pod: &PodLabels) -> bool {
         self.namespaces
             .as_ref()
             .is_none_or(|namespaces| namespaces.contains(&pod.namespace))
-            && self.labels.matches(None, &pod.labels)
+            && self.labels.matches_labels(&pod.labels)
+    }
+}
+
+impl SpreadConstraint {
+    /// True if adding `pod` to `domain` would exceed `max_skew`, given the pod count of each domain.
+    pub(crate) fn is_exceeded_by(
+        &self,
+        pod: &PodLabels,
+        domain: &str,
+        counts: &BTreeMap<String, u32>,
+    ) -> bool {
+        let Some(mut count) = counts.get(domain).copied() else {
+            return false;
+        };
+        if self.term.matches(pod) {
+            count += 1;
+        }
+        // With fewer than `min_domains` domains, the smallest count is taken to be 0.
+        let required = count.saturating_sub(self.max_skew);
+        required > 0
+            && (counts.len() < self.min_domains || counts.values().any(|other| *other < required))
     }
 }
 
@@ -103,15 +129,11 @@ impl PodAffinityRules {
             honours_affinity: term.node_affinity_policy != "Ignore",
             honours_taints: term.node_taints_policy == "Honor",
         });
-        let affinity = &pod.spec.affinity;
+        let affinity = &pod.spec.affinity.pod_affinity;
+        let anti_affinity = &pod.spec.affinity.pod_anti_affinity;
         Self {
-            affinity_terms: affinity.pod_affinity.required.iter().map(read).collect(),
-            anti_terms: affinity
-                .pod_anti_affinity
-                .required
-                .iter()
-                .map(read)
-                .collect(),
+            affinity_terms: affinity.required.iter().map(read).collect(),
+            anti_terms: anti_affinity.required.iter().map(read).collect(),
             spread: spread.collect(),
         }
     }

@@ -1,6 +1,6 @@
 //! Computes the node resources that a pod uses, as the kubelet counts them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -11,9 +11,12 @@ use super::api;
 use super::node::HOSTNAME;
 use super::node_constraints::SelectorTerms;
 
+/// The scale with which [`parse_quantity`] returns thousandths.
+pub(super) const MILLI_SCALE: i32 = 3;
+
 /// Resources by name; CPUs in thousandths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct ResourceAmounts(pub(crate) BTreeMap<String, u64>);
+pub(crate) struct ResourceAmounts(BTreeMap<String, u64>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct HostPort {
@@ -47,17 +50,20 @@ pub(super) fn parse_quantity(text: &str, scale: i32) -> Option<u64> {
     let (number, suffix) = text.split_at(end.unwrap_or(text.len()));
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+
+    // Pair each unit with its power of 1,024 or of 1,000. Any other suffix must be an exponent.
     let binary = (1..)
         .zip(["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"])
-        .find(|unit| unit.1 == suffix);
+        .find(|(_, unit)| *unit == suffix);
     let decimal = (-3..)
         .zip(["n", "u", "m", "", "k", "M", "G", "T", "P", "E"])
-        .find(|unit| unit.1 == suffix);
+        .find(|(_, unit)| *unit == suffix);
     let (factor, power): (u128, i32) = match (binary, decimal) {
         (Some((power, _)), _) => (1024u128.pow(power), 0),
         (_, Some((power, _))) => (1, 3 * power),
         _ => (1, suffix.strip_prefix(['e', 'E'])?.parse().ok()?),
     };
+
     let power = power.checked_add(scale - i32::try_from(fraction.len()).ok()?)?;
     let value = digits.checked_mul(factor)?;
     let power_of_ten = 10u128.checked_pow(power.unsigned_abs())?;
@@ -81,7 +87,7 @@ impl ResourceAmounts {
 
     pub(crate) fn read<'v>(list: impl IntoIterator<Item = (&'v String, &'v Value)>) -> Self {
         let pairs = list.into_iter().map(|(name, value)| {
-            let scale = if name == "cpu" { 3 } else { 0 };
+            let scale = if name == "cpu" { MILLI_SCALE } else { 0 };
             let amount = match value {
                 Value::String(text) => parse_quantity(text, scale),
                 number => parse_quantity(&number.to_string(), scale),
@@ -95,6 +101,40 @@ impl ResourceAmounts {
         self.0.get(name).copied().unwrap_or(0)
     }
 
+    pub(crate) fn millicpu(&self) -> u32 {
+        self.amount("cpu").try_into().unwrap_or(u32::MAX)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> btree_map::Iter<'_, String, u64> {
+        self.0.iter()
+    }
+
+    pub(crate) fn names(&self) -> btree_map::Keys<'_, String, u64> {
+        self.0.keys()
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&String, &mut u64) -> bool) {
+        self.0.retain(keep);
+    }
+
+    pub(crate) fn add(&mut self, name: &str, amount: u64) {
+        if amount > 0 {
+            let sum = self.amount(name).saturating_add(amount);
+            self.0.insert(name.into(), sum);
+        }
+    }
+
+    /// A resource that runs out stays listed, with an amount of 0.
+    pub(crate) fn subtract(&mut self, other: &Self) {
+        for (name, amount) in &mut self.0 {
+            *amount = amount.saturating_sub(other.amount(name));
+        }
+    }
+
     pub(crate) fn sum(&self, names: &[String]) -> u64 {
         names
             .iter()
@@ -104,9 +144,10 @@ impl ResourceAmounts {
 
     fn merge(&mut self, other: &Self, combine: fn(u64, u64) -> u64) {
         for (name, amount) in &other.0 {
-            match self.0.get_mut(name) {
-                Some(current) => *current = combine(*current, *amount),
-                None => _ = self.0.insert(name.clone(), *amount),
+            if let Some(current) = self.0.get_mut(name) {
+                *current = combine(*current, *amount);
+            } else {
+                self.0.insert(name.clone(), *amount);
             }
         }
     }
@@ -121,36 +162,28 @@ impl PodLoad {
         for (container, is_long_running) in spec.all_containers() {
             let mut amounts = ResourceAmounts::requested(&container.resources);
             // A container that is being resized may still hold more than it requests.
-            if let Some(status) = pod
-                .status
-                .containers()
-                .find(|status| status.name == container.name)
-            {
+            let mut statuses = pod.status.containers();
+            if let Some(status) = statuses.find(|status| status.name == container.name) {
                 if resize.is_some_and(|resize| resize.reason == "Infeasible") {
-                    amounts
-                        .0
-                        .retain(|name, _| name != "cpu" && name != "memory");
+                    amounts.retain(|name, _| name != "cpu" && name != "memory");
                 }
-                amounts.merge(
-                    &ResourceAmounts::read(&status.allocated_resources),
-                    u64::max,
-                );
+                let allocated = ResourceAmounts::read(&status.allocated_resources);
+                amounts.merge(&allocated, u64::max);
                 amounts.merge(&ResourceAmounts::read(&status.resources.requests), u64::max);
             }
+            // Each container runs beside the long-running ones that started before it.
             amounts.merge(&load.amounts, u64::saturating_add);
             peak.merge(&amounts, u64::max);
             if is_long_running {
                 load.amounts = amounts;
-                load.ports.extend(
-                    container
-                        .ports
-                        .iter()
-                        .filter_map(|port| HostPort::read(port, spec.host_network)),
-                );
+                let read = |port| HostPort::read(port, spec.host_network);
+                load.ports.extend(container.ports.iter().filter_map(read));
             }
         }
-        peak.0
-            .extend(ResourceAmounts::read(&spec.resources.requests).0);
+
+        // Pod-level requests replace those of the containers.
+        let pod_level = ResourceAmounts::read(&spec.resources.requests);
+        peak.merge(&pod_level, |_, requested| requested);
         peak.merge(&ResourceAmounts::read(&spec.overhead), u64::saturating_add);
         peak.0.insert("pods".into(), 1);
         Self {
@@ -189,16 +222,20 @@ impl PodLoad {
         let is_taken = |needed: &&HostPort| others.ports.iter().any(|port| needed.overlaps(port));
         match self.ports.iter().find(is_taken) {
             Some(port) => Some(PodConflict::HostPort(port.number)),
-            None => self
-                .has_anti_affinity_to(others)
-                .then_some(PodConflict::AntiAffinity),
+            None if self.has_anti_affinity_to(others) => Some(PodConflict::AntiAffinity),
+            None => None,
         }
+    }
+
+    /// True if two pods with this load cannot share a node.
+    pub(crate) fn needs_own_node(&self) -> bool {
+        self.conflict_with(self).is_some()
     }
 
     pub(crate) fn has_labels(&self, selector: &SelectorTerms) -> bool {
         self.labels
             .iter()
-            .any(|pod| selector.matches(None, &pod.labels))
+            .any(|pod| selector.matches_labels(&pod.labels))
     }
 
     pub(crate) fn has_anti_affinity_to(&self, others: &Self) -> bool {
@@ -218,9 +255,10 @@ impl HostPort {
         (number > 0).then(|| Self {
             number,
             protocol: port.protocol.as_deref().unwrap_or("TCP").into(),
-            address: Some(port.host_ip.clone())
-                .filter(|address| address != "0.0.0.0")
-                .unwrap_or_default(),
+            address: match port.host_ip.as_str() {
+                "0.0.0.0" => String::new(),
+                address => address.into(),
+            },
         })
     }
 

@@ -25,6 +25,7 @@ pub(crate) fn parse<'v, T: Deserialize<'v>>(
     object.map(T::deserialize).transpose()
 }
 
+/// Declares structs whose fields have camel-case JSON keys. `field = "key": Type` gives another key.
 macro_rules! objects {
     ($($name:ident { $($field:ident $(= $key:literal)?: $type:ty),* $(,)? })*) => {$(
         #[derive(Default, Deserialize)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use regex::Regex;
 use serde::Serialize;
 
-use super::amounts::parse_quantity;
+use super::amounts::{MILLI_SCALE, parse_quantity};
 
 /// Bounds the recursion of parsing and evaluating.
 const MAX_TOKENS: usize = 512;
@@ -14,6 +14,8 @@ const MAX_DEPTH: usize = 16;
 /// Binary operators, from the lowest precedence.
 const PRECEDENCE_LEVELS: [&[&str]; 3] =
     [&["||"], &["&&"], &["==", "!=", "<=", ">=", "<", ">", "in"]];
+const DEVICE_FIELDS: [&str; 3] = ["driver", "attributes", "capacity"];
+const UNARY_METHODS: [&str; 2] = ["lowerAscii", "upperAscii"];
 const METHODS: [&str; 6] = [
     "startsWith",
     "endsWith",
@@ -44,7 +46,7 @@ enum Expr {
     List(Vec<Expr>),
     Matches(Box<Expr>, Regex),
     Unary(&'static str, Box<Expr>),
-    Binary(&'static str, Box<[Expr; 2]>),
+    Binary(&'static str, Box<Expr>, Box<Expr>),
 }
 
 /// A parsed device selector expression.
@@ -55,6 +57,7 @@ pub(crate) struct CelSelector {
     expr: Expr,
 }
 
+/// Fails with the rest of the input if a string is not closed.
 fn tokenise(mut rest: &str) -> Result<Vec<&str>, &str> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut tokens = Vec::new();
@@ -62,6 +65,7 @@ fn tokenise(mut rest: &str) -> Result<Vec<&str>, &str> {
         rest = rest.trim_start();
         let length = match rest.chars().next() {
             None => return Ok(tokens),
+            // A string's token includes both quotes.
             Some(quote @ ('"' | '\'')) => rest[1..].find(quote).ok_or(rest)? + 2,
             Some(c) if is_word(c) => rest.find(|c| !is_word(c)).unwrap_or(rest.len()),
             Some(c) => PRECEDENCE_LEVELS
@@ -90,7 +94,9 @@ impl<'s> CelParser<'s> {
 
     fn eat(&mut self, token: &str) -> bool {
         let is_next = self.tokens.get(self.position) == Some(&token);
-        self.position += usize::from(is_next);
+        if is_next {
+            self.position += 1;
+        }
         is_next
     }
 
@@ -101,7 +107,8 @@ impl<'s> CelParser<'s> {
     /// Parses an expression and its closing bracket.
     fn expr_until(&mut self, close: &str) -> Option<Expr> {
         let expr = self.binary(0)?;
-        self.expect(close).map(|()| expr)
+        self.expect(close)?;
+        Some(expr)
     }
 
     fn string_until(&mut self, close: &str) -> Option<String> {
@@ -111,23 +118,28 @@ impl<'s> CelParser<'s> {
         }
     }
 
+    /// Parses an expression whose operators have at least the precedence `level`.
     fn binary(&mut self, level: usize) -> Option<Expr> {
         let Some(operators) = PRECEDENCE_LEVELS.get(level) else {
+            if self.depth >= MAX_DEPTH {
+                return None;
+            }
             self.depth += 1;
-            let expr = (self.depth <= MAX_DEPTH).then(|| self.member())?;
+            let expr = self.member();
             self.depth -= 1;
             return expr;
         };
         let mut left = self.binary(level + 1)?;
         while let Some(operator) = operators.iter().find(|operator| self.eat(operator)) {
             left = match (*operator, left, self.binary(level + 1)?) {
+                // As in `"NAME" in device.attributes["DOMAIN"]`.
                 ("in", Expr::Constant(CelValue::Text(name)), Expr::Path(path))
                     if path.len() == 2 =>
                 {
                     Expr::Has(format!("{}/{name}", path.join("/")))
                 }
                 ("in", _, right) if !matches!(right, Expr::List(_)) => return None,
-                (_, left, right) => Expr::Binary(operator, [left, right].into()),
+                (_, left, right) => Expr::Binary(operator, left.into(), right.into()),
             };
         }
         Some(left)
@@ -136,38 +148,37 @@ impl<'s> CelParser<'s> {
     fn member(&mut self) -> Option<Expr> {
         let mut expr = self.primary()?;
         loop {
-            let name = match () {
-                () if self.eat("[") => self.string_until("]")?,
-                () if self.eat(".") => self.next().filter(|name| *name != "?")?.to_owned(),
-                () => return Some(expr),
+            let name = if self.eat("[") {
+                self.string_until("]")?
+            } else if self.eat(".") {
+                self.next().filter(|name| *name != "?")?.to_owned()
+            } else {
+                return Some(expr);
             };
-            match &mut expr {
-                _ if self.eat("(") => expr = self.method(expr, &name)?,
-                Expr::Path(path)
-                    if !path.is_empty()
-                        || ["driver", "attributes", "capacity"].contains(&&*name) =>
-                {
-                    path.push(name)
-                }
-                _ => return None,
+            if self.eat("(") {
+                expr = self.method(expr, &name)?;
+            } else if let Expr::Path(path) = &mut expr
+                && (!path.is_empty() || DEVICE_FIELDS.contains(&name.as_str()))
+            {
+                path.push(name);
+            } else {
+                return None;
             }
         }
     }
 
     fn method(&mut self, target: Expr, name: &str) -> Option<Expr> {
         if name == "matches" {
-            Some(Expr::Matches(
-                target.into(),
-                Regex::new(&self.string_until(")")?).ok()?,
-            ))
-        } else if let Some(name) = ["lowerAscii", "upperAscii"]
-            .into_iter()
-            .find(|method| *method == name)
-        {
-            self.expect(")").map(|()| Expr::Unary(name, target.into()))
+            let pattern = Regex::new(&self.string_until(")")?).ok()?;
+            Some(Expr::Matches(target.into(), pattern))
+        } else if let Some(name) = UNARY_METHODS.into_iter().find(|method| *method == name) {
+            self.expect(")")?;
+            Some(Expr::Unary(name, target.into()))
         } else if let Some(name) = METHODS.into_iter().find(|method| *method == name) {
-            Some(Expr::Binary(name, [target, self.expr_until(")")?].into()))
+            let argument = self.expr_until(")")?;
+            Some(Expr::Binary(name, target.into(), argument.into()))
         } else {
+            // Blame the method's name rather than its bracket.
             self.position -= 1;
             None
         }
@@ -183,17 +194,18 @@ impl<'s> CelParser<'s> {
                 while self.eat(",") {
                     items.push(self.binary(0)?);
                 }
-                self.expect("]").map(|()| Expr::List(items))?
+                self.expect("]")?;
+                Expr::List(items)
             }
             "device" => Expr::Path(Vec::new()),
             "has" if self.eat("(") => match self.expr_until(")")? {
                 Expr::Path(path) if path.len() == 3 => Expr::Has(path.join("/")),
                 _ => return None,
             },
-            "quantity" if self.eat("(") => Expr::Constant(CelValue::Quantity(parse_quantity(
-                &self.string_until(")")?,
-                3,
-            )?)),
+            "quantity" if self.eat("(") => {
+                let text = self.string_until(")")?;
+                Expr::Constant(CelValue::Quantity(parse_quantity(&text, MILLI_SCALE)?))
+            }
             word @ ("true" | "false") => Expr::Constant(CelValue::Bool(word == "true")),
             text if text.starts_with(['"', '\'']) && !text.contains('\\') => {
                 Expr::Constant(CelValue::Text(text[1..text.len() - 1].into()))
@@ -240,8 +252,8 @@ impl Expr {
                 ("upperAscii", CelValue::Text(text)) => CelValue::Text(text.to_ascii_uppercase()),
                 _ => return None,
             },
-            Self::Binary(operator, operands) => {
-                match (*operator, operands[0].evaluate(properties), &operands[1]) {
+            Self::Binary(operator, left, right) => {
+                match (*operator, left.evaluate(properties), &**right) {
                     // Either operand can decide the result, even if the other is an error.
                     ("&&" | "||", left, right) => {
                         let decisive = Some(CelValue::Bool(*operator == "||"));
@@ -249,7 +261,10 @@ impl Expr {
                             return left;
                         }
                         let right = right.evaluate(properties);
-                        (right == decisive || right == left).then_some(right)??
+                        if right != decisive && right != left {
+                            return None;
+                        }
+                        right?
                     }
                     ("in", left @ Some(_), Self::List(items)) => {
                         CelValue::Bool(items.iter().any(|item| item.evaluate(properties) == left))
@@ -283,15 +298,16 @@ impl CelSelector {
             position: 0,
             depth: 0,
         };
-        match parser.binary(0).filter(|_| parser.next().is_none()) {
-            Some(expr) => Ok(Self {
+        if let Some(expr) = parser.binary(0)
+            && parser.next().is_none()
+        {
+            return Ok(Self {
                 source: source.into(),
                 expr,
-            }),
-            None => Err(unsupported(
-                parser.tokens.get(parser.position - 1).unwrap_or(&source),
-            )),
+            });
         }
+        let token = parser.tokens.get(parser.position - 1).unwrap_or(&source);
+        Err(unsupported(token))
     }
 
     pub(crate) fn selects(&self, properties: &DeviceProperties) -> bool {

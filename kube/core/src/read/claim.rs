@@ -100,7 +100,7 @@ fn read_first_available(
         .ok_or("a request of an unknown kind: use `exactly` or `firstAvailable`")??;
     for other in alternatives {
         let other = other?;
-        if other.is_gpu != first.is_gpu || first.is_gpu && other.count != first.count {
+        if other.is_gpu != first.is_gpu || (first.is_gpu && other.count != first.count) {
             return Err("firstAvailable with different numbers of whole GPUs: keep only alternatives with the same number".into());
         }
         first.has_tolerations |= other.has_tolerations;
@@ -112,12 +112,7 @@ fn read_first_available(
 fn read_requests(claim: &api::DeviceClaim, settings: &BridgeSettings) -> ClaimRequests {
     let constraint = match &claim.constraints[..] {
         [] => None,
-        [
-            api::Constraint {
-                requests,
-                match_attribute: Some(attribute),
-            },
-        ] => Some((requests, attribute)),
+        [only] if only.match_attribute.is_some() => Some(only),
         _ => {
             return Err(
                 "constraints other than one matchAttribute: drop them, or split the claim".into(),
@@ -136,57 +131,48 @@ fn read_requests(claim: &api::DeviceClaim, settings: &BridgeSettings) -> ClaimRe
     let read = |request: &api::Request| match &request.exactly {
         Some(exact) => read_exact_request(request.name.clone(), exact, constraint, settings),
         None => read_first_available(request.first_available.iter().map(|exact| {
-            read_exact_request(
-                format!("{}/{}", request.name, exact.name),
-                exact,
-                constraint,
-                settings,
-            )
+            let name = format!("{}/{}", request.name, exact.name);
+            read_exact_request(name, exact, constraint, settings)
         })),
     };
     claim.requests.iter().map(read).collect()
 }
 
-/// Reads a request or subrequest. `constraint` has the requests and the attribute of the claim's `matchAttribute`.
+/// Reads a request or subrequest. `constraint` is the claim's `matchAttribute` constraint.
 fn read_exact_request(
     name: String,
     exact: &api::ExactRequest,
-    constraint: Option<(&Vec<String>, &String)>,
+    constraint: Option<&api::Constraint>,
     settings: &BridgeSettings,
 ) -> Result<DeviceRequest, String> {
     let is_gpu = exact.device_class_name == settings.device_class;
     let takes_all = exact.allocation_mode == "All";
-    let constraint = constraint.filter(|(names, _)| {
-        names.is_empty() || names.iter().any(|listed| refers_to(listed, &name))
+    let constraint = constraint.filter(|api::Constraint { requests, .. }| {
+        requests.is_empty() || requests.iter().any(|listed| refers_to(listed, &name))
     });
-    let unsupported = [
-        (
-            is_gpu && takes_all,
-            "allocationMode All for GPUs: give their count",
-        ),
-        (
-            is_gpu && constraint.is_some(),
-            "a constraint on GPUs: drop it, or list only the other requests in it",
-        ),
-        (
-            exact.admin_access,
-            "adminAccess: remove schedulerName, since such a pod takes no device from others",
-        ),
-        (
-            exact.capacity.is_some(),
-            "a capacity request: drop it, and request a whole device",
-        ),
-    ];
-    if let Some((_, message)) = unsupported.into_iter().find(|(applies, _)| *applies) {
-        return Err(message.to_owned());
+    if is_gpu && takes_all {
+        return Err("allocationMode All for GPUs: give their count".into());
     }
+    if is_gpu && constraint.is_some() {
+        return Err("a constraint on GPUs: drop it, or list only the other requests in it".into());
+    }
+    if exact.admin_access {
+        return Err(
+            "adminAccess: remove schedulerName, since such a pod takes no device from others"
+                .into(),
+        );
+    }
+    if exact.capacity.is_some() {
+        return Err("a capacity request: drop it, and request a whole device".into());
+    }
+    let attribute = constraint.and_then(|constraint| constraint.match_attribute.as_ref());
     Ok(DeviceRequest {
         name,
         class: exact.device_class_name.clone(),
         is_gpu,
         filters: parse_selectors(&exact.selectors)?,
         count: (!takes_all).then(|| exact.count.unwrap_or(1)),
-        shared_attribute: constraint.map(|(_, attribute)| format!("attributes/{attribute}")),
+        shared_attribute: attribute.map(|name| format!("attributes/{name}")),
         has_tolerations: !exact.tolerations.is_empty(),
         fallbacks: Vec::new(),
     })
@@ -214,12 +200,9 @@ impl ResourceClaim {
             .map(|nodes| SelectorTerms::any_of(&nodes.node_selector_terms))
             .unwrap_or_default();
         let devices = status.allocation.map(|allocation| {
-            let results = allocation
-                .devices
-                .results
-                .into_iter()
-                .filter(|result| !result.admin_access);
+            let results = allocation.devices.results.into_iter();
             results
+                .filter(|result| !result.admin_access)
                 .map(|result| DeviceId {
                     name: result.device,
                     pool: result.pool,

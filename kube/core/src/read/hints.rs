@@ -10,6 +10,8 @@ use crate::BridgeSettings;
 
 /// The label or annotation keys of [`AccountingNames`], in the same order.
 pub(crate) const ACCOUNTING_KEYS: [&str; 3] = ["berth/queue", "berth/team", "berth/qos"];
+/// These keys have no effect as labels.
+const ANNOTATION_ONLY_KEYS: [&str; 3] = ["berth/gang", "berth/expected", "berth/within"];
 const VOLCANO_QUEUE: &str = "scheduling.volcano.sh/queue-name";
 const FOREIGN_QUEUE_KEYS: [&str; 6] = [
     "kueue.x-k8s.io/queue-name",
@@ -30,6 +32,7 @@ const EXCLUSIVE_JOB_PREFIX: &str = "Job ";
 
 const PACKING_ADVICE: &str = "Berth places a gang as compactly as it can";
 const PRIORITY_ADVICE: &str = "set the pod's spec.priorityClassName";
+const SIZE_ADVICE: &str = "only minMember counts";
 /// Key prefixes, each with advice for the user. The first match wins. Empty advice marks a key that is honoured or
 /// requests nothing.
 const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
@@ -128,7 +131,34 @@ impl RequiredTopology {
     }
 }
 
+/// The labels and annotations that have no effect, each with advice.
+fn ignored_keys(meta: &api::Metadata, settings: &BridgeSettings) -> BTreeSet<String> {
+    let mut ignored = BTreeSet::new();
+    for key in meta.labels.keys().chain(meta.annotations.keys()) {
+        let mut prefixes = IGNORED_KEY_PREFIXES.iter();
+        if let Some((_, advice)) = prefixes.find(|(prefix, _)| key.starts_with(prefix))
+            && !advice.is_empty()
+            && !FOREIGN_QUEUE_KEYS.contains(&key.as_str())
+            && !settings.queue_labels.contains(key)
+        {
+            ignored.insert(format!("{key} ({advice})"));
+        }
+    }
+    for key in ANNOTATION_ONLY_KEYS {
+        if meta.labels.contains_key(key) {
+            ignored.insert(format!(
+                "the label {key} (make it an annotation of the pod)"
+            ));
+        }
+    }
+    ignored
+}
+
 impl SchedulingHints {
+    fn ignore(&mut self, note: impl Into<String>) {
+        self.ignored.insert(note.into());
+    }
+
     fn read(meta: &api::Metadata, settings: &BridgeSettings) -> Self {
         let value = |key: &str| meta.label_or_annotation(key).map(String::from);
         let [queue, team, qos] = ACCOUNTING_KEYS.map(value);
@@ -141,19 +171,6 @@ impl SchedulingHints {
             .into_iter()
             .filter_map(value)
             .map(RequiredTopology::whole_gang);
-        let keys = meta.labels.keys().chain(meta.annotations.keys());
-        let ignored = keys.filter_map(|key| {
-            let (_, advice) = IGNORED_KEY_PREFIXES
-                .iter()
-                .find(|(prefix, _)| key.starts_with(prefix))?;
-            let is_queue =
-                FOREIGN_QUEUE_KEYS.contains(&key.as_str()) || settings.queue_labels.contains(key);
-            (!advice.is_empty() && !is_queue).then(|| format!("{key} ({advice})"))
-        });
-        let misplaced = meta
-            .labels
-            .keys()
-            .filter(|key| ["berth/gang", "berth/expected", "berth/within"].contains(&key.as_str()));
         Self {
             accounting: [queue, team, qos],
             topologies: gang.chain(podset).collect(),
@@ -162,12 +179,7 @@ impl SchedulingHints {
                 .into_iter()
                 .filter_map(|key| Some((key, value(key)?)))
                 .collect(),
-            ignored: ignored
-                .chain(
-                    misplaced
-                        .map(|key| format!("the label {key} (make it an annotation of the pod)")),
-                )
-                .collect(),
+            ignored: ignored_keys(meta, settings),
         }
     }
 
@@ -183,31 +195,18 @@ impl SchedulingHints {
             ("podAffinity", &affinity.pod_affinity.preferred),
             ("podAntiAffinity", &affinity.pod_anti_affinity.preferred),
         ] {
-            hints.ignored.extend(
-                terms
-                    .first()
-                    .map(|_| format!("the preferred {field} (make it required)")),
-            );
+            if !terms.is_empty() {
+                hints.ignore(format!("the preferred {field} (make it required)"));
+            }
         }
-        if pod
-            .spec
-            .topology_spread_constraints
-            .iter()
-            .any(|term| term.when_unsatisfiable == "ScheduleAnyway")
-        {
-            hints
-                .ignored
-                .insert("topologySpreadConstraints with ScheduleAnyway (use DoNotSchedule)".into());
+        let mut spread = pod.spec.topology_spread_constraints.iter();
+        if spread.any(|term| term.when_unsatisfiable == "ScheduleAnyway") {
+            hints.ignore("topologySpreadConstraints with ScheduleAnyway (use DoNotSchedule)");
         }
-        let is_alone = pod
-            .metadata
-            .annotations
-            .get("berth/gang")
-            .is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+        let gang = pod.metadata.annotations.get("berth/gang");
+        let is_alone = gang.is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
         if is_alone && pod.spec.scheduling_group.pod_group_name.is_some() {
-            hints
-                .ignored
-                .insert("schedulingGroup and its topology (drop berth/gang)".into());
+            hints.ignore("schedulingGroup and its topology (drop berth/gang)");
         }
         hints
     }
@@ -227,17 +226,10 @@ impl SchedulingHints {
             hints.topologies.push(RequiredTopology { key, set });
             hints.has_group_topology = true;
         }
+
         for (field, value, advice) in [
-            (
-                "minTaskMember",
-                spec.min_task_member,
-                "only minMember counts",
-            ),
-            (
-                "subGroupPolicy",
-                spec.sub_group_policy,
-                "only minMember counts",
-            ),
+            ("minTaskMember", spec.min_task_member, SIZE_ADVICE),
+            ("subGroupPolicy", spec.sub_group_policy, SIZE_ADVICE),
             (
                 "priorityClassName",
                 spec.priority_class_name,
@@ -245,22 +237,23 @@ impl SchedulingHints {
             ),
             ("networkTopology", spec.network_topology, PACKING_ADVICE),
         ] {
-            hints
-                .ignored
-                .extend(value.map(|_| format!("{field} of its PodGroup ({advice})")));
+            if value.is_some() {
+                hints.ignore(format!("{field} of its PodGroup ({advice})"));
+            }
         }
         if spec.startup_policy == "LeaderReady"
             && metadata.label_or_annotation(SUBGROUP_TOPOLOGY).is_some()
         {
-            hints.ignored.insert(format!("{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"));
+            hints.ignore(format!(
+                "{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"
+            ));
         }
-        let misplaced = metadata
-            .annotations
-            .keys()
-            .filter(|key| key.starts_with("berth/") && !ACCOUNTING_KEYS.contains(&key.as_str()));
-        hints.ignored.extend(
-            misplaced.map(|key| format!("{key} on {} (annotate the pod template)", metadata.name)),
-        );
+        let name = &metadata.name;
+        for key in metadata.annotations.keys() {
+            if key.starts_with("berth/") && !ACCOUNTING_KEYS.contains(&key.as_str()) {
+                hints.ignore(format!("{key} on {name} (annotate the pod template)"));
+            }
+        }
         (hints != Self::default()).then_some(hints)
     }
 }

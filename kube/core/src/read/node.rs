@@ -2,9 +2,9 @@
 
 use berth_types::TopologyLayer;
 
-use super::amounts::{ResourceAmounts, parse_quantity};
+use super::amounts::{MILLI_SCALE, ResourceAmounts, parse_quantity};
 use super::api::{self, Labels};
-use super::cel::{CelValue, DeviceProperties};
+use super::cel::{CelSelector, CelValue, DeviceProperties};
 use super::node_constraints::Taint;
 use crate::BridgeSettings;
 
@@ -119,7 +119,7 @@ impl KubeNode {
             name: metadata.name,
             labels: metadata.labels,
             topology,
-            taints: Taint::hard_taints(&spec.taints, spec.unschedulable),
+            taints: Taint::node_taints(&spec),
             soft_taints: Taint::soft_taints(&spec.taints),
             is_ready: api::is_condition_true(&status.conditions, "Ready"),
             is_cordoned: spec.unschedulable,
@@ -141,6 +141,7 @@ impl KubeNode {
 }
 
 fn device_properties(device: &api::Device, driver: &str) -> DeviceProperties {
+    // A name without a domain belongs to the driver's.
     let path = |table: &str, name: &str| {
         if name.contains('/') {
             format!("{table}/{name}")
@@ -159,10 +160,8 @@ fn device_properties(device: &api::Device, driver: &str) -> DeviceProperties {
         Some((path("attributes", name), value))
     });
     let capacity = device.capacity.iter().filter_map(|(name, amount)| {
-        Some((
-            path("capacity", name),
-            CelValue::Quantity(parse_quantity(&amount.value, 3)?),
-        ))
+        let quantity = parse_quantity(&amount.value, MILLI_SCALE)?;
+        Some((path("capacity", name), CelValue::Quantity(quantity)))
     });
     attributes
         .chain(capacity)
@@ -171,19 +170,27 @@ fn device_properties(device: &api::Device, driver: &str) -> DeviceProperties {
 }
 
 impl DraDevice {
+    pub(crate) fn matches(&self, selectors: &[CelSelector]) -> bool {
+        selectors
+            .iter()
+            .all(|selector| selector.selects(&self.properties))
+    }
+
+    fn pci_address(&self) -> Option<&CelValue> {
+        PCI_ADDRESS_PATHS
+            .iter()
+            .find_map(|path| self.properties.get(*path))
+    }
+
     /// True if this device is `gpu` or a part of it. A VFIO device may be any GPU unless both have a PCI address.
     pub(crate) fn overlaps(&self, gpu: &Self) -> bool {
         if !self.is_vfio {
             return self.uuid == gpu.uuid;
         }
-        let [address, other] = [self, gpu].map(|device| {
-            PCI_ADDRESS_PATHS
-                .iter()
-                .find_map(|path| device.properties.get(*path))
-        });
-        address
-            .zip(other)
-            .is_none_or(|(address, other)| address == other)
+        match (self.pci_address(), gpu.pci_address()) {
+            (Some(address), Some(other)) => address == other,
+            _ => true,
+        }
     }
 
     /// Returns a ResourceSlice's node name and devices.
@@ -199,8 +206,9 @@ impl DraDevice {
                 Some(CelValue::Text(text)) if !text.is_empty() => Some(text),
                 _ => None,
             };
-            let [is_mig, is_vfio] = ["mig", "vfio"]
-                .map(|prefix| text("type").is_some_and(|kind| kind.starts_with(prefix)));
+            let kind = text("type").map_or("", String::as_str);
+            let is_mig = kind.starts_with("mig");
+            let is_vfio = kind.starts_with("vfio");
             Self {
                 id: DeviceId {
                     pool: spec.pool.name.clone(),
@@ -214,7 +222,7 @@ impl DraDevice {
                 is_whole_gpu: spec.driver == settings.driver && !is_mig && !is_vfio,
                 is_vfio,
                 generation: spec.pool.generation,
-                is_withheld: !Taint::hard_taints(&device.taints, false).is_empty()
+                is_withheld: device.taints.iter().any(Taint::is_hard)
                     || !device.binding_conditions.is_empty(),
                 is_divisible: device.allow_multiple_allocations
                     || !device.consumes_counters.is_empty(),

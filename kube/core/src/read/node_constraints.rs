@@ -1,8 +1,5 @@
 //! Node selectors, affinity and tolerations.
 
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
-
 use serde::Serialize;
 
 use super::api::{self, Labels};
@@ -36,7 +33,7 @@ pub(crate) struct Taint {
 /// A pod's constraints on the nodes that it can run on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct NodeConstraints {
-    labels: BTreeMap<String, String>,
+    labels: Labels,
     affinity: SelectorTerms,
     tolerations: Vec<Taint>,
     pub(crate) volumes: Vec<SelectorTerms>,
@@ -44,12 +41,11 @@ pub(crate) struct NodeConstraints {
 
 /// Evaluates the operators `Gt` and `Lt`.
 fn compare_integers(actual: &str, operator: &str, bound: &str) -> bool {
-    let numbers = actual.parse::<i64>().ok().zip(bound.parse::<i64>().ok());
-    let order = numbers.map(|(actual, bound)| actual.cmp(&bound));
-    matches!(
-        (operator, order),
-        ("Gt", Some(Ordering::Greater)) | ("Lt", Some(Ordering::Less))
-    )
+    match (operator, actual.parse::<i64>(), bound.parse::<i64>()) {
+        ("Gt", Ok(actual), Ok(bound)) => actual > bound,
+        ("Lt", Ok(actual), Ok(bound)) => actual < bound,
+        _ => false,
+    }
 }
 
 impl SelectorRequirement {
@@ -62,11 +58,8 @@ impl SelectorRequirement {
     }
 
     fn read(requirement: &api::Requirement) -> Self {
-        Self::new(
-            &requirement.key,
-            requirement.operator.as_deref().unwrap_or("In"),
-            requirement.values.clone(),
-        )
+        let operator = requirement.operator.as_deref().unwrap_or("In");
+        Self::new(&requirement.key, operator, requirement.values.clone())
     }
 
     fn from_selector(selector: &api::LabelSelector) -> impl Iterator<Item = Self> {
@@ -77,7 +70,7 @@ impl SelectorRequirement {
         equal.chain(selector.match_expressions.iter().map(Self::read))
     }
 
-    fn matches(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
+    fn matches(&self, name: Option<&String>, labels: &Labels) -> bool {
         let actual = self.key.as_ref().map_or(name, |key| labels.get(key));
         let is_in = actual.is_some_and(|value| self.values.contains(value));
         match self.operator.as_str() {
@@ -147,29 +140,26 @@ impl SelectorTerms {
         let Some(selector) = &term.label_selector else {
             return Self(Some(Vec::new()));
         };
-        let lists = [
+        let mut requirements: Vec<_> = SelectorRequirement::from_selector(selector).collect();
+        for (operator, keys) in [
             ("In", &term.match_label_keys),
             ("NotIn", &term.mismatch_label_keys),
-        ];
-        let by_keys = lists.into_iter().flat_map(|(operator, keys)| {
-            keys.iter().filter_map(move |key| {
-                Some(SelectorRequirement::new(
-                    key,
-                    operator,
-                    vec![labels.get(key)?.clone()],
-                ))
-            })
-        });
-        Self::all_of(SelectorRequirement::from_selector(selector).chain(by_keys))
+        ] {
+            for (key, value) in keys.iter().filter_map(|key| labels.get_key_value(key)) {
+                requirements.push(SelectorRequirement::new(key, operator, vec![value.clone()]));
+            }
+        }
+        Self::all_of(requirements)
     }
 
     /// Returns a copy with the values of every `NotIn` requirement removed.
     pub(super) fn widened(&self) -> Self {
         let mut wide = self.clone();
-        let requirements = wide.0.iter_mut().flatten().flatten();
-        requirements
-            .filter(|requirement| requirement.operator == "NotIn")
-            .for_each(|requirement| requirement.values.clear());
+        for requirement in wide.0.iter_mut().flatten().flatten() {
+            if requirement.operator == "NotIn" {
+                requirement.values.clear();
+            }
+        }
         wide
     }
 
@@ -177,7 +167,11 @@ impl SelectorTerms {
         self.matches(Some(&node.name), &node.labels)
     }
 
-    pub(super) fn matches(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
+    pub(super) fn matches_labels(&self, labels: &Labels) -> bool {
+        self.matches(None, labels)
+    }
+
+    fn matches(&self, name: Option<&String>, labels: &Labels) -> bool {
         let term_matches = |term: &Vec<SelectorRequirement>| {
             !term.is_empty()
                 && term
@@ -200,19 +194,21 @@ impl Taint {
         }
     }
 
-    /// The taints of a node or device that exclude Berth's pods.
-    pub(super) fn hard_taints(taints: &[api::Taint], is_cordoned: bool) -> Vec<Self> {
-        let cordon = is_cordoned.then(|| Self {
+    /// True if a taint of a node or device excludes Berth's pods.
+    pub(super) fn is_hard(taint: &api::Taint) -> bool {
+        taint.effect == "NoExecute"
+            || (taint.effect == "NoSchedule" && taint.key != BERTH_ONLY_TAINT)
+    }
+
+    /// A node's hard taints, beginning with its cordon.
+    pub(super) fn node_taints(spec: &api::NodeSpec) -> Vec<Self> {
+        let cordon = spec.unschedulable.then(|| Self {
             key: CORDON_TAINT.into(),
             effect: "NoSchedule".into(),
             ..Self::default()
         });
-        let all = cordon.into_iter().chain(taints.iter().map(Self::read));
-        all.filter(|taint| {
-            taint.effect == "NoExecute"
-                || (taint.effect == "NoSchedule" && taint.key != BERTH_ONLY_TAINT)
-        })
-        .collect()
+        let hard = spec.taints.iter().filter(|taint| Self::is_hard(taint));
+        cordon.into_iter().chain(hard.map(Self::read)).collect()
     }
 
     /// The `PreferNoSchedule` taints that apply to Berth's pods.
@@ -240,14 +236,10 @@ impl NodeConstraints {
     pub(super) fn read(spec: &api::PodSpec) -> Self {
         Self {
             labels: spec.node_selector.clone(),
-            affinity: spec
-                .affinity
-                .node_affinity
-                .required
-                .as_ref()
-                .map_or(SelectorTerms(None), |selector| {
-                    SelectorTerms::any_of(&selector.node_selector_terms)
-                }),
+            affinity: match &spec.affinity.node_affinity.required {
+                Some(selector) => SelectorTerms::any_of(&selector.node_selector_terms),
+                None => SelectorTerms(None),
+            },
             tolerations: spec.tolerations.iter().map(Taint::read).collect(),
             volumes: Vec::new(),
         }
@@ -288,33 +280,32 @@ impl NodeConstraints {
 
     /// The key of the first `PreferNoSchedule` taint that the pod does not tolerate.
     pub(crate) fn untolerated_soft_taint<'n>(&self, node: &'n KubeNode) -> Option<&'n str> {
-        Some(
-            &node
-                .soft_taints
-                .iter()
-                .find(|taint| !self.tolerates(taint))?
-                .key,
-        )
+        node.soft_taints
+            .iter()
+            .find(|taint| !self.tolerates(taint))
+            .map(|taint| taint.key.as_str())
     }
 
     /// Explains why the pod cannot run on `node`; `None` if it can.
     pub(crate) fn mismatch_reason(&self, node: &KubeNode) -> Option<String> {
-        let label = self
-            .labels
-            .iter()
-            .find(|(key, value)| node.labels.get(*key) != Some(value));
-        Some(match (label, self.untolerated_taint(node)) {
-            (Some((key, value)), _) => format!("no label {key}={value}, as nodeSelector asks"),
-            _ if !self.affinity.matches_node(node) => "outside the node affinity".into(),
-            _ if !self.volumes.iter().all(|terms| terms.matches_node(node)) => {
-                "a volume is out of reach".into()
+        for (key, value) in &self.labels {
+            if node.labels.get(key) != Some(value) {
+                return Some(format!("no label {key}={value}, as nodeSelector asks"));
             }
-            (_, Some(taint)) if taint.key == CORDON_TAINT => "cordoned".into(),
-            (_, Some(taint)) => {
-                format!("the taint {}:{} is not tolerated", taint.key, taint.effect)
+        }
+        if !self.affinity.matches_node(node) {
+            return Some("outside the node affinity".into());
+        }
+        if !self.volumes.iter().all(|terms| terms.matches_node(node)) {
+            return Some("a volume is out of reach".into());
+        }
+        match self.untolerated_taint(node) {
+            Some(taint) if taint.key == CORDON_TAINT => Some("cordoned".into()),
+            Some(Taint { key, effect, .. }) => {
+                Some(format!("the taint {key}:{effect} is not tolerated"))
             }
-            _ if !node.is_ready => "not ready".into(),
-            _ => return None,
-        })
+            None if !node.is_ready => Some("not ready".into()),
+            None => None,
+        }
     }
 }

@@ -53,6 +53,16 @@ pub(crate) struct WorkloadRole {
     pub(crate) late_template: Option<Value>,
 }
 
+impl WorkloadRole {
+    pub(crate) fn new(count: u64, late_template: Option<Value>) -> Self {
+        Self {
+            count,
+            late_template,
+            ..Self::default()
+        }
+    }
+}
+
 /// Structs for parts of Kubernetes' objects, in which any field may be absent.
 macro_rules! objects {
     ($($item:item)*) => {
@@ -83,31 +93,20 @@ pub(crate) fn gang_parts<T>(
     let is_named = parts.iter().any(uses_berth);
     parts.retain(|part| {
         let gang = template(part)["metadata"]["annotations"]["berth/gang"].as_str();
-        (uses_berth(part) || !is_named)
-            && gang.is_none_or(|value| !value.trim().eq_ignore_ascii_case("false"))
+        let opts_out = gang.is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
+        (uses_berth(part) || !is_named) && !opts_out
     });
     parts
 }
 
+/// The roles of `size` pods whose workers are created from `template` after their leader.
 pub(crate) fn leader_and_workers(size: u64, template: Value) -> BTreeMap<String, WorkloadRole> {
-    let roles = [
-        ("leader", 1, None),
-        ("worker", size.saturating_sub(1), Some(template)),
-    ];
-    roles
-        .map(|(name, count, late_template)| {
-            (
-                name.into(),
-                WorkloadRole {
-                    count,
-                    late_template,
-                    ..WorkloadRole::default()
-                },
-            )
-        })
-        .into()
+    let leader = WorkloadRole::new(1, None);
+    let workers = WorkloadRole::new(size.saturating_sub(1), Some(template));
+    BTreeMap::from([("leader".into(), leader), ("worker".into(), workers)])
 }
 
+/// Deserialises an owner for `read`, then adds the identity and status that all kinds express alike.
 pub(crate) fn read_as<'v, S: Default + Deserialize<'v>>(
     object: &'v Value,
     read: impl FnOnce(Object<S>) -> WorkloadOwner,
@@ -124,6 +123,7 @@ pub(crate) fn read_as<'v, S: Default + Deserialize<'v>>(
     let has_failed = has_condition(&["Failed", "FailureTarget"]);
     let is_inactive = has_succeeded || has_failed || object.metadata.deletion_timestamp.is_some();
     let uid = object.metadata.uid.clone();
+
     let mut workload = read(object);
     workload.identity += &uid;
     workload.is_inactive |= is_inactive;
@@ -141,10 +141,7 @@ impl WorkloadOwner {
 
     /// The number of pods of a stage that start together, if the owner declares it.
     pub(crate) fn stage_size(&self, stage: &str) -> Option<u64> {
-        let total = self
-            .roles_in(stage)
-            .map(|(_, role)| role.count)
-            .reduce(u64::saturating_add);
-        total.or(self.size)
+        let counts = self.roles_in(stage).map(|(_, role)| role.count);
+        counts.reduce(u64::saturating_add).or(self.size)
     }
 }

@@ -27,6 +27,10 @@ const TOO_MANY_REPLICAS: &str = "maximum request size for shared resources";
 pub(crate) const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 /// The stall reason of a pod whose kubelet reports none.
 pub(crate) const UNKNOWN_STALL_REASON: &str = "Pending";
+/// Kubernetes reports whole seconds, so a pod's end time is rounded up by this much.
+pub(crate) const END_ROUNDING_MS: u64 = 999;
+/// Limits a reason that is reported to the masters.
+pub(crate) const MAX_REASON_BYTES: usize = 400;
 
 #[derive(Default)]
 pub(crate) struct Pod {
@@ -117,37 +121,37 @@ impl PodTermination {
         rejection: None,
     };
 
-    fn read(
-        api::Pod {
-            metadata,
-            spec,
-            status,
-        }: &api::Pod,
-    ) -> Option<Self> {
+    fn read(pod: &api::Pod) -> Option<Self> {
+        let metadata = &pod.metadata;
+        let status = &pod.status;
+        // The deletion timestamp is the end of the grace period.
         let grace_ms = seconds_to_ms(metadata.deletion_grace_period_seconds);
         let deleted_ms =
             parse_timestamp_ms(&metadata.deletion_timestamp).map(|ms| ms.saturating_sub(grace_ms));
         if status.phase != "Succeeded" && status.phase != "Failed" {
             // The API server binds no pod that is being deleted.
-            return (deleted_ms.is_some() && spec.node_name.is_empty()).then_some(Self::DELETED);
+            let is_gone = deleted_ms.is_some() && pod.spec.node_name.is_empty();
+            return is_gone.then_some(Self::DELETED);
         }
+
         let mut states = status
             .containers()
             .map(|container| &container.state.terminated);
-        // Kubernetes reports whole seconds, so round up.
         let at_ms = states
             .clone()
             .filter_map(|state| parse_timestamp_ms(&state.finished_at))
             .max()
-            .map(|ms| ms + 999);
+            .map(|ms| ms + END_ROUNDING_MS);
         let failed = states.find(|state| state.exit_code != 0);
-        let step = if deleted_ms.is_some_and(|ms| at_ms.is_none_or(|at_ms| ms <= at_ms)) {
+        let was_deleted_first = deleted_ms.is_some_and(|ms| at_ms.is_none_or(|at_ms| ms <= at_ms));
+        let step = if was_deleted_first {
             PodTransition::Left
         } else if status.phase == "Succeeded" {
             PodTransition::Exited(0)
         } else {
             PodTransition::Exited(failed.map_or(-1, |state| state.exit_code))
         };
+
         let mut parts = vec![
             &*metadata.name,
             &status.reason,
@@ -156,7 +160,7 @@ impl PodTermination {
         ];
         parts.retain(|part| !part.is_empty());
         let mut reason = format!("pod {}", parts.join(": "));
-        berth_types::host::truncate_utf8(&mut reason, 400);
+        berth_types::host::truncate_utf8(&mut reason, MAX_REASON_BYTES);
         Some(Self {
             step,
             at_ms,
@@ -192,8 +196,10 @@ fn seconds_to_ms(seconds: i64) -> u64 {
 }
 
 fn stall_reason(pod: &api::Pod) -> Option<String> {
-    let is_pending = pod.status.phase != "Running" && !pod.spec.node_name.is_empty();
-    let states = pod.status.containers().map(|container| &container.state);
+    if pod.status.phase == "Running" || pod.spec.node_name.is_empty() {
+        return None;
+    }
+    let mut states = pod.status.containers().map(|container| &container.state);
     let mut reasons = states
         .clone()
         .map(|state| state.waiting.reason.as_str())
@@ -202,9 +208,12 @@ fn stall_reason(pod: &api::Pod) -> Option<String> {
     let error = reasons
         .clone()
         .find(|reason| !STARTING_REASONS.contains(reason));
-    let is_idle = states.clone().all(|state| state.running.is_none());
-    let reason = error.or_else(|| is_idle.then(|| reasons.next().unwrap_or(UNKNOWN_STALL_REASON)));
-    reason.filter(|_| is_pending).map(String::from)
+    let is_idle = states.all(|state| state.running.is_none());
+    match error {
+        Some(reason) => Some(reason.into()),
+        None if is_idle => Some(reasons.next().unwrap_or(UNKNOWN_STALL_REASON).into()),
+        None => None,
+    }
 }
 
 /// Describes a feature that the pod requires and Berth does not support.
@@ -227,54 +236,70 @@ fn unsupported_feature(pod: &api::Pod) -> Option<String> {
     if terms.any(selects_namespaces) {
         return Some("a namespaceSelector with labels is not supported in podAffinity and podAntiAffinity: list the namespaces instead".into());
     }
-    pod.spec
-        .workload_ref
-        .map(|_| "workloadRef is not supported: drop it, and name a PodGroup".into())
+    if pod.spec.workload_ref.is_some() {
+        return Some("workloadRef is not supported: drop it, and name a PodGroup".into());
+    }
+    None
+}
+
+/// See [`SchedulingRequest::claims`].
+fn read_claims(pod: &api::Pod) -> Vec<Result<String, String>> {
+    let statuses = &pod.status.resource_claim_statuses;
+    let read = |claim: &api::PodClaim| {
+        let status = statuses.iter().find(|status| status.name == claim.name);
+        match (&claim.resource_claim_name, status) {
+            (Some(name), _) => Some(Ok(name.clone())),
+            (None, Some(status)) => status.resource_claim_name.clone().map(Ok),
+            (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
+        }
+    };
+    let mut claims: Vec<_> = pod.spec.resource_claims.iter().filter_map(read).collect();
+    claims.sort();
+    // Each use of a template becomes a claim of its own.
+    claims.dedup_by(|claim, other| claim.is_ok() && claim == other);
+    claims
+}
+
+fn read_gpu_containers(spec: &api::PodSpec, settings: &BridgeSettings) -> Vec<GpuContainer> {
+    let mut containers = Vec::new();
+    for (container, is_long_running) in spec.all_containers() {
+        for (resource, &count) in ResourceAmounts::requested(&container.resources).iter() {
+            if settings.gpu_resources.contains(resource) {
+                containers.push(GpuContainer {
+                    container: container.name.clone(),
+                    resource: resource.clone(),
+                    count,
+                    is_long_running,
+                });
+            }
+        }
+    }
+    containers
+}
+
+fn read_attempt(pod: &api::Pod) -> Option<(JobId, Epoch)> {
+    if pod.spec.node_name.is_empty() {
+        return None;
+    }
+    let annotations = &pod.metadata.annotations;
+    let job = JobId(annotations.get(JOB_ANNOTATION)?.parse().ok()?);
+    let epoch = Epoch(annotations.get(ATTEMPT_ANNOTATION)?.parse().ok()?);
+    Some((job, epoch))
 }
 
 impl SchedulingRequest {
     fn read(pod: &api::Pod, settings: &BridgeSettings) -> Self {
         let meta = &pod.metadata;
         let spec = &pod.spec;
-        let volume = |volume: &api::PodVolume| match volume.ephemeral {
-            None => Some((
-                volume.persistent_volume_claim.as_ref()?.claim_name.clone(),
-                false,
-            )),
-            Some(_) => Some((format!("{}-{}", meta.name, volume.name), true)),
+        let volume = |volume: &api::PodVolume| {
+            let is_ephemeral = volume.ephemeral.is_some();
+            let claim = if is_ephemeral {
+                format!("{}-{}", meta.name, volume.name)
+            } else {
+                volume.persistent_volume_claim.as_ref()?.claim_name.clone()
+            };
+            Some((claim, is_ephemeral))
         };
-        let mut claims: Vec<_> = spec
-            .resource_claims
-            .iter()
-            .filter_map(|claim| {
-                let status = pod
-                    .status
-                    .resource_claim_statuses
-                    .iter()
-                    .find(|status| status.name == claim.name);
-                match (&claim.resource_claim_name, status) {
-                    (Some(name), _) => Some(Ok(name.clone())),
-                    (None, Some(status)) => status.resource_claim_name.clone().map(Ok),
-                    (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
-                }
-            })
-            .collect();
-        claims.sort();
-        claims.dedup_by(|claim, other| claim.is_ok() && claim == other);
-        let gpu_containers = spec
-            .all_containers()
-            .flat_map(|(container, is_long_running)| {
-                let requests = ResourceAmounts::requested(&container.resources)
-                    .0
-                    .into_iter();
-                let gpus = requests.filter(|(name, _)| settings.gpu_resources.contains(name));
-                gpus.map(move |(resource, count)| GpuContainer {
-                    container: container.name.clone(),
-                    resource,
-                    count,
-                    is_long_running,
-                })
-            });
         Self {
             created_ms: parse_timestamp_ms(&meta.creation_timestamp).unwrap_or(0),
             owner_uid: meta.controller().uid.clone(),
@@ -291,8 +316,8 @@ impl SchedulingRequest {
             rules: NodeConstraints::read(spec),
             hints: SchedulingHints::from_pod(pod, settings),
             volume_claims: spec.volumes.iter().filter_map(volume).collect(),
-            claims,
-            gpu_containers: gpu_containers.collect(),
+            claims: read_claims(pod),
+            gpu_containers: read_gpu_containers(spec, settings),
             ..Self::default()
         }
     }
@@ -325,8 +350,8 @@ impl SchedulingRequest {
                 "berth/within" => {
                     self.within = TopologyScope::ALL
                         .into_iter()
-                        .find(|entry| entry.0 == normalised)
-                        .map(|entry| entry.1);
+                        .find(|(name, _)| *name == normalised)
+                        .map(|(_, scope)| scope);
                     (
                         self.within.is_some(),
                         "give node, nvlink, rack, pod or spine",
@@ -341,24 +366,24 @@ impl SchedulingRequest {
                 self.unsupported = Some(format!("the annotation {key} is `{value:.60}`: {hint}"));
             }
         }
-        let within = self
-            .within
-            .map(|within| format!("{WITHIN_KEY_PREFIX}{}", within.name()));
-        self.hints
-            .topologies
-            .extend(within.map(RequiredTopology::whole_gang));
+        if let Some(within) = self.within {
+            let key = format!("{WITHIN_KEY_PREFIX}{}", within.name());
+            self.hints
+                .topologies
+                .push(RequiredTopology::whole_gang(key));
+        }
         is_gang
     }
 }
 
 impl Pod {
     pub(crate) fn read(object: &Value, settings: &BridgeSettings) -> serde_json::Result<Self> {
-        let uses_berth = settings.schedules(&object["spec"]);
-        Ok(Self::new(
-            &api::Pod::deserialize(object)?,
-            uses_berth,
-            settings,
-        ))
+        let api_pod = api::Pod::deserialize(object)?;
+        let mut pod = Self::new(&api_pod);
+        if settings.schedules(&object["spec"]) {
+            pod.read_request(&api_pod, settings);
+        }
+        Ok(pod)
     }
 
     /// Builds a stand-in, without a UID, for the pods of `role` in `sibling`'s gang that have not been created yet.
@@ -384,15 +409,14 @@ impl Pod {
         spec.scheduling_gates.clear();
         spec.volumes.retain(|volume| volume.ephemeral.is_none());
         spec.priority = sibling.request.priority;
-        let mut pod = Self::new(
-            &api::Pod {
-                metadata,
-                spec,
-                ..api::Pod::default()
-            },
-            true,
-            settings,
-        );
+        let api_pod = api::Pod {
+            metadata,
+            spec,
+            ..api::Pod::default()
+        };
+
+        let mut pod = Self::new(&api_pod);
+        pod.read_request(&api_pod, settings);
         let group = pod.member.take().and_then(|member| member.group);
         pod.member = sibling.member.clone().map(|member| GangMember {
             group: group.or(member.group),
@@ -408,27 +432,20 @@ impl Pod {
         Ok(pod)
     }
 
-    fn new(api_pod: &api::Pod, uses_berth: bool, settings: &BridgeSettings) -> Self {
+    fn new(api_pod: &api::Pod) -> Self {
         let api::Pod {
             metadata,
             spec,
             status,
         } = api_pod;
         let scheduled = api::find_condition(&status.conditions, "PodScheduled");
-        let annotations = &metadata.annotations;
         let affinity = PodAffinityRules::read(api_pod);
-        let attempt = || {
-            Some((
-                JobId(annotations.get(JOB_ANNOTATION)?.parse().ok()?),
-                Epoch(annotations.get(ATTEMPT_ANNOTATION)?.parse().ok()?),
-            ))
-        };
-        let mut pod = Self {
+        Self {
             uid: metadata.uid.clone(),
             namespace: metadata.namespace.clone(),
             name: metadata.name.clone(),
             resource_version: metadata.resource_version.clone(),
-            bound_attempt: attempt().filter(|_| !spec.node_name.is_empty()),
+            bound_attempt: read_attempt(api_pod),
             node: spec.node_name.clone(),
             is_deleting: metadata.deletion_timestamp.is_some(),
             is_running: status.phase == "Running",
@@ -445,24 +462,22 @@ impl Pod {
             is_system: metadata.namespace == "kube-system"
                 || matches!(metadata.controller().kind.as_str(), "DaemonSet" | "Node"),
             ..Self::default()
-        };
-        if uses_berth {
-            pod.request = SchedulingRequest::read(api_pod, settings);
-            let mut member = GangMember::read(api_pod, pod.request.read_annotations(annotations))
-                .unwrap_or_else(|reason| {
-                    pod.request.unsupported.get_or_insert(reason);
-                    GangMember::standalone(api_pod)
-                });
-            member.is_coupled |= !pod.request.hints.topologies.is_empty()
-                || pod
-                    .affinity
-                    .affinity_terms
-                    .iter()
-                    .any(|term| term.matches(pod.load.labels()));
-            pod.member = Some(member);
-            pod.result_source = result_source(metadata);
         }
-        pod
+    }
+
+    /// Fills in the fields that only the pods which Berth schedules have.
+    fn read_request(&mut self, api_pod: &api::Pod, settings: &BridgeSettings) {
+        self.request = SchedulingRequest::read(api_pod, settings);
+        let is_gang = self.request.read_annotations(&api_pod.metadata.annotations);
+        let mut member = GangMember::read(api_pod, is_gang).unwrap_or_else(|reason| {
+            self.request.unsupported.get_or_insert(reason);
+            GangMember::standalone(api_pod)
+        });
+        let terms = &self.affinity.affinity_terms;
+        let attracts_peers = terms.iter().any(|term| term.matches(self.load.labels()));
+        member.is_coupled |= attracts_peers || !self.request.hints.topologies.is_empty();
+        self.member = Some(member);
+        self.result_source = result_source(&api_pod.metadata);
     }
 
     /// `None` for a pod that is scheduled alone.
@@ -480,6 +495,19 @@ impl Pod {
         self.termination.is_none() && !self.is_deleting
     }
 
+    pub(crate) fn occupies_node(&self) -> bool {
+        !self.node.is_empty() && self.termination.is_none()
+    }
+
+    pub(crate) fn has_succeeded(&self) -> bool {
+        matches!(&self.termination, Some(end) if end.step == PodTransition::Exited(0))
+    }
+
+    /// False for a pod that can run without the rest of its gang.
+    pub(crate) fn is_coupled(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.is_coupled)
+    }
+
     pub(crate) fn role(&self) -> &str {
         self.member.as_ref().map_or("", |member| &member.role)
     }
@@ -492,17 +520,16 @@ impl Pod {
             && !self.request.is_gated
     }
 
+    /// The ResourceClaims that the pod references, except those that are yet to be made from a template.
+    pub(crate) fn created_claims(&self) -> impl Iterator<Item = &String> {
+        self.request.claims.iter().flatten()
+    }
+
     /// The ResourceClaims that the pod references, plus the one that the bridge may generate for it.
     pub(crate) fn claim_names(&self) -> impl Iterator<Item = NamespacedName> {
         let generated =
             (!self.request.gpu_containers.is_empty()).then(|| generated_claim_name(&self.uid));
-        let names = self
-            .request
-            .claims
-            .iter()
-            .flatten()
-            .cloned()
-            .chain(generated);
+        let names = self.created_claims().cloned().chain(generated);
         names.map(|name| (self.namespace.clone(), name))
     }
 }

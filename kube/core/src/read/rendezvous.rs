@@ -24,6 +24,7 @@ const KEYWORDS: [&str; 7] = [
 const UNKNOWN: &str = "?";
 /// Bounds the expansion of variables that refer to each other.
 const MAX_DEPTH: u32 = 4;
+const MAX_VALUE_CHARS: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RendezvousSetting {
@@ -52,22 +53,22 @@ impl RendezvousSetting {
     fn from_name(word: &str) -> Option<Self> {
         // Hydra and Lightning put a section before the name, and torchrun reads each flag from `PET_NAME` too.
         let name = normalised(word.rsplit('.').next()?);
-        Some(
-            match name.trim_start_matches("pet_").trim_start_matches("jax_") {
-                "nnodes" | "num_nodes" | "num_machines" => Self::Nodes,
-                "master_addr"
-                | "master_address"
-                | "rdzv_endpoint"
-                | "coordinator_address"
-                | "main_process_ip"
-                | "dist_url"
-                | "init_method" => Self::Address,
-                "node_rank" | "machine_rank" => Self::NodeRank,
-                "world_size" => Self::WorldSize,
-                "rdzv_backend" | "rdzv_id" | "rdzv_conf" | "local_world_size" => Self::Neutral,
-                _ => has_keyword(word).then_some(Self::Other)?,
-            },
-        )
+        let setting = match name.trim_start_matches("pet_").trim_start_matches("jax_") {
+            "nnodes" | "num_nodes" | "num_machines" => Self::Nodes,
+            "master_addr"
+            | "master_address"
+            | "rdzv_endpoint"
+            | "coordinator_address"
+            | "main_process_ip"
+            | "dist_url"
+            | "init_method" => Self::Address,
+            "node_rank" | "machine_rank" => Self::NodeRank,
+            "world_size" => Self::WorldSize,
+            "rdzv_backend" | "rdzv_id" | "rdzv_conf" | "local_world_size" => Self::Neutral,
+            _ if has_keyword(word) => Self::Other,
+            _ => return None,
+        };
+        Some(setting)
     }
 }
 
@@ -88,10 +89,8 @@ fn parse_reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
 }
 
 fn env_value(variable: &Variable) -> String {
-    match (
-        &variable.value,
-        variable.value_from["fieldRef"]["fieldPath"].as_str(),
-    ) {
+    let field = variable.value_from["fieldRef"]["fieldPath"].as_str();
+    match (&variable.value, field) {
         (_, Some("status.podIP" | "metadata.name")) => "localhost".into(),
         (Value::String(text), _) => text.trim().into(),
         _ => UNKNOWN.into(),
@@ -127,16 +126,19 @@ struct ShellVariables<'c> {
 
 impl<'c> ShellVariables<'c> {
     fn expand(&self, word: &str, depth: u32) -> String {
-        let Some((name, default, rest)) = parse_reference(word).filter(|_| depth < MAX_DEPTH)
-        else {
+        if depth >= MAX_DEPTH {
+            return word.into();
+        }
+        let Some((name, default, rest)) = parse_reference(word) else {
             return word.into();
         };
         let value = match self.values.get(name) {
             Some(value) => value,
             None if name.eq_ignore_ascii_case("hostname") => "localhost",
-            None => default.filter(|_| self.is_complete).unwrap_or(UNKNOWN),
+            None if self.is_complete => default.unwrap_or(UNKNOWN),
+            None => UNKNOWN,
         };
-        format!("{:.256}{rest}", self.expand(value, depth + 1))
+        format!("{:.MAX_VALUE_CHARS$}{rest}", self.expand(value, depth + 1))
     }
 
     fn assign(&mut self, name: &'c str, value: &str) {
@@ -160,8 +162,9 @@ fn rendezvous_settings(
     for variable in &container.env {
         let value = variables.expand(&env_value(variable), 0);
         variables.assign(&variable.name, &value);
-        settings
-            .extend(RendezvousSetting::from_name(&variable.name).map(|setting| (setting, value)));
+        if let Some(setting) = RendezvousSetting::from_name(&variable.name) {
+            settings.push((setting, value));
+        }
     }
     for (index, word) in words.iter().enumerate() {
         let (name, value) = match (parse_reference(word), &words[index + 1..]) {
@@ -178,8 +181,11 @@ fn rendezvous_settings(
             _ => (word.as_str(), variables.expand(&format!("${word}"), 0)),
         };
         // The URL `env://` only refers to `MASTER_ADDR`.
-        let setting = RendezvousSetting::from_name(name).filter(|_| !value.starts_with("env://"));
-        settings.extend(setting.map(|setting| (setting, value)));
+        if let Some(setting) = RendezvousSetting::from_name(name)
+            && !value.starts_with("env://")
+        {
+            settings.push((setting, value));
+        }
     }
     settings
 }
@@ -198,28 +204,25 @@ fn is_loopback(address: &str) -> bool {
 /// False if a container has no rendezvous, or one that stays within its pod.
 pub(crate) fn spans_pods(container: &Container) -> bool {
     let names = container.env.iter().map(|variable| &variable.name);
-    if !names
-        .chain(&container.command)
-        .chain(&container.args)
-        .any(|text| has_keyword(text))
-    {
+    let mut texts = names.chain(&container.command).chain(&container.args);
+    if !texts.any(|text| has_keyword(text)) {
         return false;
     }
+
     let words = command_words(container);
     let settings = rendezvous_settings(container, &words);
-    // `None` if the setting is absent.
+    // Whether every value of a setting passes a test, or `None` if the setting is absent.
     let all_values = |setting: RendezvousSetting, test: fn(&str) -> bool| {
         let values = settings.iter().filter(|(other, _)| *other == setting);
         values
             .map(|(_, value)| test(value))
             .reduce(|all, next| all && next)
     };
+    // A count is `N`, or torchrun's elastic `MIN:MAX`.
     let is_one = |count: &str| matches!(count, "1" | "1:1");
     let allows_one = |count: &str| {
-        !matches!(
-            count.split(':').next().map(str::parse::<u64>),
-            Some(Ok(2..))
-        )
+        let minimum = count.split(':').next().unwrap_or_default();
+        !matches!(minimum.parse::<u64>(), Ok(2..))
     };
     let one_node = all_values(RendezvousSetting::Nodes, is_one);
     let one_process = all_values(RendezvousSetting::WorldSize, is_one);
@@ -230,6 +233,8 @@ pub(crate) fn spans_pods(container: &Container) -> bool {
             .env
             .iter()
             .any(|variable| variable.name == "PET_STANDALONE" && variable.value == "1");
+
+    // A definite node count decides. Failing that, signs of a single process do, and then the address.
     let is_local = match (one_node, loopback) {
         (Some(true), _) => true,
         _ if all_values(RendezvousSetting::Nodes, allows_one) == Some(false) => false,

@@ -64,7 +64,8 @@ pub(crate) struct StorageClass {
 }
 
 impl StorageSpec {
-    fn read(api::Volume { metadata, spec, .. }: &api::Volume, amounts: &api::Quantities) -> Self {
+    fn read(volume: &api::Volume, amounts: &api::Quantities) -> Self {
+        let api::Volume { metadata, spec, .. } = volume;
         let legacy_class = metadata
             .annotations
             .get("volume.beta.kubernetes.io/storage-class");
@@ -102,21 +103,23 @@ impl PersistentVolume {
     pub(crate) fn surplus_bytes(&self, request: &VolumeRequest) -> Option<u64> {
         let offered = &self.storage;
         let required = &request.storage;
-        let is_compatible = (&offered.class, &offered.form) == (&required.class, &required.form)
+        let is_compatible = offered.class == required.class
+            && offered.form == required.form
             && required
                 .access
                 .iter()
                 .all(|mode| offered.access.contains(mode))
-            && request.labels.matches(None, &self.labels);
-        offered
-            .bytes
-            .checked_sub(required.bytes)
-            .filter(|_| is_compatible)
+            && request.labels.matches_labels(&self.labels);
+        if !is_compatible {
+            return None;
+        }
+        offered.bytes.checked_sub(required.bytes)
     }
 }
 
 impl VolumeClaim {
     pub(crate) fn read(mut claim: api::Volume) -> Self {
+        let selected_node = claim.metadata.annotations.remove(SELECTED_NODE);
         Self {
             request: VolumeRequest {
                 storage: StorageSpec::read(&claim, &claim.spec.resources.requests),
@@ -128,11 +131,7 @@ impl VolumeClaim {
             is_deleting: claim.metadata.deletion_timestamp.is_some(),
             is_bound: claim.status.phase == "Bound",
             volume: claim.spec.volume_name,
-            selected_node: claim
-                .metadata
-                .annotations
-                .remove(SELECTED_NODE)
-                .unwrap_or_default(),
+            selected_node: selected_node.unwrap_or_default(),
             awaited_since_ms: None,
         }
     }
@@ -140,9 +139,10 @@ impl VolumeClaim {
 
 impl StorageClass {
     pub(crate) fn read(class: api::StorageClass) -> Self {
+        let has_provisioner = class.provisioner != "kubernetes.io/no-provisioner";
         Self {
             waits_for_consumer: class.volume_binding_mode == "WaitForFirstConsumer",
-            provisioning_topology: (class.provisioner != "kubernetes.io/no-provisioner")
+            provisioning_topology: has_provisioner
                 .then(|| SelectorTerms::from_allowed_topologies(&class.allowed_topologies)),
         }
     }

@@ -1,10 +1,14 @@
 //! Derives a pod's gang from the labels, annotations and owner references that each kind of controller sets.
 
+use berth_types::host::truncate_utf8;
+
 use super::ObjectKind;
 use super::api::{Metadata, Pod};
 pub(crate) use super::gang_id::GangId;
 use super::hints::AccountingNames;
 
+const MAX_KEY_BYTES: usize = 700;
+const MAX_WORKLOAD_BYTES: usize = 1_000;
 /// Keys that ask for a gang but do not define one. A pod that has only these is refused.
 const GANG_INTENT_KEYS: [&str; 3] = [
     "berth/gang",
@@ -36,7 +40,7 @@ impl<'a> GangKey<'a> {
     pub(crate) fn encode(&self) -> String {
         let (api, plural, _) = self.kind.resource();
         let mut text = [api, plural, self.name, self.part, self.stage, self.identity].join("/");
-        berth_types::host::truncate_utf8(&mut text, 700);
+        truncate_utf8(&mut text, MAX_KEY_BYTES);
         text
     }
 
@@ -55,16 +59,15 @@ impl<'a> GangKey<'a> {
 /// Builds a job's `workload`: the encoded [`GangKey`], then one line each for the queue, team and QOS that its pods
 /// specify.
 pub(crate) fn with_accounting(workload: &str, accounting: &AccountingNames) -> String {
-    let names = accounting
-        .iter()
-        .map(|name| name.as_deref().unwrap_or_default())
-        .filter(|_| !workload.is_empty());
-    let mut text = [gang_key_text(workload)]
-        .into_iter()
-        .chain(names)
-        .collect::<Vec<_>>()
-        .join("\n");
-    berth_types::host::truncate_utf8(&mut text, 1_000);
+    if workload.is_empty() {
+        return String::new();
+    }
+    let mut text = gang_key_text(workload).to_owned();
+    for name in accounting {
+        text.push('\n');
+        text.push_str(name.as_deref().unwrap_or_default());
+    }
+    truncate_utf8(&mut text, MAX_WORKLOAD_BYTES);
     text.trim_end().into()
 }
 
@@ -80,8 +83,10 @@ pub(crate) fn matches_accounting(workload: &str, accounting: &AccountingNames) -
 }
 
 fn kind_for_resource(api: &str, plural: &str) -> Option<ObjectKind> {
-    ObjectKind::watched_and_fetched()
-        .find(|kind| (kind.resource().0, kind.resource().1) == (api, plural))
+    ObjectKind::watched_and_fetched().find(|kind| {
+        let (kind_api, kind_plural, _) = kind.resource();
+        kind_api == api && kind_plural == plural
+    })
 }
 
 /// A pod's gang membership, as the pod itself declares it.
@@ -151,6 +156,7 @@ pub(super) fn result_source(meta: &Metadata) -> String {
 }
 
 impl GangMember {
+    /// `is_gang` is the value of the annotation `berth/gang`.
     pub(super) fn read(pod: &Pod, is_gang: Option<bool>) -> Result<Self, String> {
         let mut member = Self::standalone(pod);
         if is_gang == Some(false) {
@@ -168,6 +174,7 @@ impl GangMember {
                 None => Ok(member),
             };
         };
+
         member.gang.kind = membership.kind;
         member.gang.name = membership.name;
         member.gang.part = membership.part;
@@ -191,16 +198,13 @@ impl GangMember {
         } else {
             &meta.name
         };
-        let hash = format!(
-            "-{}",
-            meta.label_or_annotation("pod-template-hash")
-                .unwrap_or_default()
-        );
+        let hash = meta.label_or_annotation("pod-template-hash");
+        let suffix = format!("-{}", hash.unwrap_or_default());
         Self {
             gang: GangId {
                 kind: ObjectKind::Pod,
                 namespace: meta.namespace.clone(),
-                name: name.strip_suffix(&hash).unwrap_or(name).into(),
+                name: name.strip_suffix(&suffix).unwrap_or(name).into(),
                 part: meta.uid.clone(),
                 restart: String::new(),
             },
