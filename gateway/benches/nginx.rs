@@ -2,21 +2,22 @@
 //!
 //! Each proxy is a single-threaded process. This binary is the load generator and the backend, and re-executes itself
 //! as the gateway.
-#![allow(clippy::unwrap_used, clippy::print_stdout)] // a benchmark prints, and fails as tests do
+#![allow(clippy::unwrap_used, clippy::print_stdout)] // A benchmark prints its results and panics on errors.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use berth_gateway::{Gateway, GatewayConfig};
-use berth_types::GatewayRoutes;
 use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
+use berth_types::{GatewayRoutes, ServiceName};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
 const ROUNDS: usize = 5;
 const REQUESTS: usize = 32_000;
+const LATENCY_SAMPLES: usize = 2_000;
 const CLIENTS: usize = 16;
 const STREAMS: usize = 1_000;
 /// The last byte of every request and response, which occurs nowhere else in them.
@@ -36,6 +37,11 @@ fn any_port() -> (SocketAddr, TcpListener) {
     (listener.local_addr().unwrap(), listener)
 }
 
+fn free_address() -> SocketAddr {
+    let (address, _) = any_port();
+    address
+}
+
 async fn run_gateway(address: SocketAddr, backend: String) {
     let gateway = Gateway::new(GatewayConfig {
         listen: address,
@@ -43,7 +49,7 @@ async fn run_gateway(address: SocketAddr, backend: String) {
         require_keys: false,
     });
     let route = ServiceRoute {
-        service: berth_types::ServiceName {
+        service: ServiceName {
             user: "ada".into(),
             name: "chat".into(),
         },
@@ -72,7 +78,8 @@ async fn serve_backend(stream: TcpStream) -> std::io::Result<()> {
         ""
     );
     while stream.read_until(TERMINATOR, &mut request).await? > 0 {
-        if request.ends_with(b"true}") {
+        let is_streaming = request.ends_with(b"true}");
+        if is_streaming {
             stream
                 .write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
                 .await?;
@@ -140,54 +147,60 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-struct ProxyProcess(Child, SocketAddr);
+struct ProxyProcess {
+    child: Child,
+    address: SocketAddr,
+}
+
+/// A proxy's results in microseconds, with one value per round.
+#[derive(Default)]
+struct ProxySamples {
+    cpu_per_request: Vec<f64>,
+    added_latency: Vec<f64>,
+}
 
 impl Drop for ProxyProcess {
     fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
+        let _ = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 
 impl ProxyProcess {
     fn proc_field(&self, file: &str, index: usize) -> f64 {
-        let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.0.id())).unwrap();
+        let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.child.id())).unwrap();
         text.split(' ').nth(index).unwrap().parse().unwrap()
     }
 
-    /// Returns CPU time per request and median latency, both in microseconds.
-    async fn measure(&self) -> [f64; 2] {
+    /// Adds one round to `samples`. `direct_us` is the median latency without a proxy.
+    async fn measure(&self, direct_us: f64, samples: &mut ProxySamples) {
         // `utime` plus `stime`, in ticks of 10 ms.
         let cpu_us = || (self.proc_field("stat", 13) + self.proc_field("stat", 14)) * 1e4;
         let before = cpu_us();
-        JoinSet::from_iter((0..CLIENTS).map(|_| time_requests(self.1, REQUESTS / CLIENTS)))
-            .join_all()
-            .await;
-        [
-            (cpu_us() - before) / REQUESTS as f64,
-            median(time_requests(self.1, 2_000).await),
-        ]
+        let clients = (0..CLIENTS).map(|_| time_requests(self.address, REQUESTS / CLIENTS));
+        JoinSet::from_iter(clients).join_all().await;
+        let used_us = cpu_us() - before;
+        samples.cpu_per_request.push(used_us / REQUESTS as f64);
+
+        let latency_us = median(time_requests(self.address, LATENCY_SAMPLES).await);
+        samples.added_latency.push(latency_us - direct_us);
     }
 
     /// Returns resident memory in MiB after 5, 15 and 30 seconds of streaming.
     async fn measure_memory(&self) -> String {
         let mut streams = JoinSet::new();
         for _ in 0..STREAMS {
-            let mut connection = connect(self.1).await;
+            let mut connection = connect(self.address).await;
             connection
                 .write_all(request(true).as_bytes())
                 .await
                 .unwrap();
-            streams.spawn(async move {
-                while connection
-                    .read(&mut [0; 512])
-                    .await
-                    .is_ok_and(|count| count > 0)
-                {}
-            });
+            streams
+                .spawn(async move { while let Ok(1..) = connection.read(&mut [0; 512]).await {} });
         }
         let mut samples = Vec::new();
         for seconds in [5, 10, 15] {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
+            // The resident set, in pages of 4 KiB.
             samples.push(format!("{:.1}", self.proc_field("statm", 1) * 4.0 / 1024.0));
         }
         assert!(streams.try_join_next().is_none(), "a stream has ended");
@@ -196,7 +209,7 @@ impl ProxyProcess {
 }
 
 fn start_nginx(backend: SocketAddr) -> ProxyProcess {
-    let address = any_port().0;
+    let address = free_address();
     let dir = concat!(env!("CARGO_TARGET_TMPDIR"), "/nginx");
     let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {dir};"))
@@ -213,11 +226,16 @@ fn start_nginx(backend: SocketAddr) -> ProxyProcess {
     std::fs::write(format!("{dir}/conf"), settings).unwrap();
     let child = Command::new("nginx")
         .args(["-e", "stderr", "-c", &format!("{dir}/conf")])
-        .spawn();
-    ProxyProcess(
-        child.expect("nginx is missing; hint: make bench-gateway"),
-        address,
-    )
+        .spawn()
+        .expect("nginx is missing; hint: make bench-gateway");
+    ProxyProcess { child, address }
+}
+
+fn print_medians(label: &str, gateway: Vec<f64>, nginx: Vec<f64>) {
+    let gateway = median(gateway);
+    let nginx = median(nginx);
+    let ratio = gateway / nginx;
+    println!("| {label} | {gateway:.0} | {nginx:.0} | {ratio:.2} |");
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -228,46 +246,43 @@ async fn main() {
     {
         return run_gateway(address.parse().unwrap(), backend.clone()).await;
     }
+
     let (backend, listener) = any_port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve_backend(stream));
         }
     });
-    let address = any_port().0;
-    let gateway = Command::new(&arguments[0])
+    let address = free_address();
+    let child = Command::new(&arguments[0])
         .args(["gateway", &address.to_string(), &backend.to_string()])
-        .spawn();
-    let proxies = [
-        ProxyProcess(gateway.unwrap(), address),
-        start_nginx(backend),
-    ];
-    let mut rounds = [Vec::new(), Vec::new()];
+        .spawn()
+        .unwrap();
+    let gateway = ProxyProcess { child, address };
+    let nginx = start_nginx(backend);
+
+    let mut ours = ProxySamples::default();
+    let mut theirs = ProxySamples::default();
     for _ in 0..ROUNDS {
-        let direct_us = median(time_requests(backend, 2_000).await);
-        for (proxy, rounds) in proxies.iter().zip(&mut rounds) {
-            let [cpu_us, latency_us] = proxy.measure().await;
-            rounds.push([cpu_us, latency_us - direct_us]);
-        }
+        let direct_us = median(time_requests(backend, LATENCY_SAMPLES).await);
+        gateway.measure(direct_us, &mut ours).await;
+        nginx.measure(direct_us, &mut theirs).await;
     }
-    let metric = |proxy: usize, index: usize| {
-        median(rounds[proxy].iter().map(|round| round[index]).collect())
-    };
+
     println!("| | gateway | nginx | ratio |\n| --- | --- | --- | --- |");
-    for (index, label) in ["CPU for a request, µs", "added at the median, µs"]
-        .into_iter()
-        .enumerate()
-    {
-        println!(
-            "| {label} | {:.0} | {:.0} | {:.2} |",
-            metric(0, index),
-            metric(1, index),
-            metric(0, index) / metric(1, index)
-        );
-    }
+    print_medians(
+        "CPU for a request, µs",
+        ours.cpu_per_request,
+        theirs.cpu_per_request,
+    );
+    print_medians(
+        "added at the median, µs",
+        ours.added_latency,
+        theirs.added_latency,
+    );
     println!(
         "| MiB after 5, 15 and 30 s of {STREAMS} streams | {} | {} | |",
-        proxies[0].measure_memory().await,
-        proxies[1].measure_memory().await
+        gateway.measure_memory().await,
+        nginx.measure_memory().await
     );
 }

@@ -1,6 +1,7 @@
 //! Extracts the ids, sessions and cookies that tie a request to the replica of an earlier one.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::RangeInclusive;
 
 use berth_routing::ReplicaAffinity;
 use berth_types::{JobId, ServiceName};
@@ -15,6 +16,7 @@ static SESSION_HEADER: HeaderName = HeaderName::from_static("berth-session");
 pub(crate) static MCP_SESSION: HeaderName = HeaderName::from_static("mcp-session-id");
 /// The maximum number of ids looked up per request.
 const MAX_IDS: usize = 8;
+const ID_LENGTHS: RangeInclusive<usize> = 8..=128;
 
 pub(crate) fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -24,11 +26,10 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
 
 /// Distinguishes generated ids from ordinary words.
 pub(crate) fn looks_like_id(text: &[u8]) -> bool {
-    (8..=128).contains(&text.len())
+    let is_id_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+    ID_LENGTHS.contains(&text.len())
         && text.iter().any(u8::is_ascii_digit)
-        && text
-            .iter()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+        && text.iter().all(is_id_byte)
 }
 
 /// Hashes the method and path, ignoring path segments with digits, such as ids.
@@ -69,29 +70,45 @@ pub(crate) fn is_gradio(headers: &HeaderMap) -> bool {
 }
 
 fn query_pairs(head: &Parts) -> impl Iterator<Item = (&str, &str)> {
-    let pairs = head
-        .uri
-        .query()
-        .into_iter()
-        .flat_map(|query| query.split('&'));
-    pairs.filter_map(|pair| pair.split_once('='))
+    let query = head.uri.query().unwrap_or_default();
+    query.split('&').filter_map(|pair| pair.split_once('='))
 }
 
 /// Returns the hashes of all strings that may be ids from earlier responses.
 pub(crate) fn candidate_ids(head: &Parts, payload: &RequestPayload) -> Vec<u64> {
-    let explicit = payload
-        .previous_response
-        .as_deref()
-        .map(str::as_bytes)
-        .into_iter()
-        .chain(head.headers.get(&MCP_SESSION).map(HeaderValue::as_bytes));
-    let words = head
-        .uri
-        .path()
-        .split('/')
-        .chain(query_pairs(head).map(|(_, value)| value));
+    let previous_response = payload.previous_response.as_deref().map(str::as_bytes);
+    let mcp_session = head.headers.get(&MCP_SESSION).map(HeaderValue::as_bytes);
+    let explicit = [previous_response, mcp_session].into_iter().flatten();
+
+    let query_values = query_pairs(head).map(|(_, value)| value);
+    let words = head.uri.path().split('/').chain(query_values);
     let guessed = words.map(str::as_bytes).filter(|word| looks_like_id(word));
     explicit.chain(guessed).take(MAX_IDS).map(hash).collect()
+}
+
+fn cookie_replica(headers: &HeaderMap, service: &ServiceName) -> Option<JobId> {
+    // Checking the prefix first saves hashing the service's name for unrelated cookies.
+    let (_, job) = headers
+        .get_all(COOKIE)
+        .iter()
+        .filter_map(|line| line.to_str().ok())
+        .flat_map(|line| line.split(';'))
+        .filter_map(|pair| pair.trim().split_once('='))
+        .find(|(name, _)| name.starts_with("berth-") && *name == cookie_name(service))?;
+    job.parse().ok().map(JobId)
+}
+
+/// Looks for a session name in the header, the body, the query and the path, in that order.
+fn session_name<'r>(head: &'r Parts, payload: &'r RequestPayload) -> Option<&'r [u8]> {
+    if let Some(header) = head.headers.get(&SESSION_HEADER) {
+        return Some(header.as_bytes());
+    }
+    if let Some(session) = &payload.session {
+        return Some(session.as_bytes());
+    }
+    let in_query = query_pairs(head).find(|(name, _)| *name == "session_hash");
+    let (_, session) = in_query.or_else(|| head.uri.path().rsplit_once("/heartbeat/"))?;
+    Some(session.as_bytes())
 }
 
 pub(crate) fn from_request(
@@ -99,25 +116,10 @@ pub(crate) fn from_request(
     payload: &RequestPayload,
     service: &ServiceName,
 ) -> ReplicaAffinity {
-    let cookies = head.headers.get_all(COOKIE).iter();
-    let mut cookies = cookies
-        .filter_map(|line| line.to_str().ok())
-        .flat_map(|line| line.split(';'))
-        .filter_map(|pair| pair.trim().split_once('='));
-    let replica =
-        cookies.find(|(name, _)| name.starts_with("berth-") && *name == cookie_name(service));
-    let in_query = || query_pairs(head).find(|(name, _)| *name == "session_hash");
-    let in_path = || head.uri.path().rsplit_once("/heartbeat/");
-    let session = head
-        .headers
-        .get(&SESSION_HEADER)
-        .map(HeaderValue::as_bytes)
-        .or(payload.session.as_deref().map(str::as_bytes))
-        .or_else(|| Some(in_query().or_else(in_path)?.1.as_bytes()));
     ReplicaAffinity {
         ids: candidate_ids(head, payload),
-        replica: replica.and_then(|(_, job)| job.parse().ok()).map(JobId),
-        session: session.map(hash),
+        replica: cookie_replica(&head.headers, service),
+        session: session_name(head, payload).map(hash),
     }
 }
 

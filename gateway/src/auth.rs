@@ -26,12 +26,25 @@ fn unauthorised(message: impl Into<String>) -> GatewayError {
 
 fn missing_key() -> GatewayError {
     unauthorised(
-        "send a key of the service's owner as `Authorization: Bearer KEY`; the owner makes one with `berth key create NAME --service SERVICE`",
+        "send a key of the service's owner as `Authorization: Bearer KEY`; \
+         the owner makes one with `berth key create NAME --service SERVICE`",
     )
 }
 
+/// Looks up the header's last word, which skips a scheme such as `Bearer`.
 fn key_from_header(table: &RoutingTable, value: &HeaderValue) -> Option<Arc<AccessKey>> {
     table.key(value.to_str().ok()?.rsplit(' ').next()?)
+}
+
+/// A web page can reach loopback too, even under its own host name (DNS rebinding).
+fn require_local(headers: &HeaderMap) -> Result<(), GatewayError> {
+    let is_foreign = |name: HeaderName| headers.get(name).is_some_and(|value| !is_local(value));
+    if is_foreign(HOST) || is_foreign(ORIGIN) {
+        let message = "without keys, this gateway serves only requests addressed to localhost; \
+                       behind a proxy, start it with --keys";
+        return Err(GatewayError::forbidden("not_local", message));
+    }
+    Ok(())
 }
 
 impl Gateway {
@@ -42,18 +55,10 @@ impl Gateway {
         arrived: Instant,
     ) -> Result<CallerKey, GatewayError> {
         if !self.options.requires_keys() {
-            // A web page can reach loopback too, even under its own host name (DNS rebinding).
-            let is_foreign = |name| headers.get(name).is_some_and(|value| !is_local(value));
-            if is_foreign(HOST) || is_foreign(ORIGIN) {
-                let message = "without keys, this gateway serves only requests addressed to localhost; behind a proxy, start it with --keys";
-                return Err(GatewayError::new(
-                    StatusCode::FORBIDDEN,
-                    "not_local",
-                    message,
-                ));
-            }
+            require_local(headers)?;
             return Ok(CallerKey(None));
         }
+
         let values = || KEY_HEADERS.iter().flat_map(|name| headers.get_all(name));
         let count = values().count();
         if count == 0 {
@@ -65,27 +70,25 @@ impl Gateway {
                 .ok_or_else(missing_key)
         };
         let key = self.look_up(arrived, find).await?;
+
         let table = lock(&self.table);
+        let is_key = |value: &HeaderValue| key_from_header(&table, value).is_some();
         for name in &KEY_HEADERS {
-            if count == 1
-                || headers
-                    .get_all(name)
-                    .iter()
-                    .any(|value| key_from_header(&table, value).is_some())
-            {
+            // A lone value is the key that was just found, and needs no second lookup.
+            if count == 1 || headers.get_all(name).iter().any(is_key) {
                 headers.remove(name);
             }
         }
+
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         if key.has_expired(now.as_millis() as u64) {
-            Err(unauthorised(format!(
+            return Err(unauthorised(format!(
                 "the key `{}` has expired; ask {} for a new one",
                 key.name, key.user
-            )))
-        } else {
-            Ok(CallerKey(Some(key)))
+            )));
         }
+        Ok(CallerKey(Some(key)))
     }
 }

@@ -21,7 +21,7 @@ use serde_json::json;
 
 use crate::error::{GatewayError, json_response};
 use crate::replica::lock;
-use crate::service::{self, RoutedService, VERDICT_LABELS};
+use crate::service::{RoutedService, RoutingState, VERDICT_LABELS};
 use crate::table::{CallerKey, RoutingTable};
 
 /// Answered without a key, for a balancer in front of several gateways.
@@ -31,18 +31,18 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 type SharedTable = State<Arc<Mutex<RoutingTable>>>;
 
 pub(crate) fn not_found() -> GatewayError {
-    let message = "call /services/USER/NAME/PATH, or name a `model` in a JSON body; there are also /v1/models, /metrics, /targets and /health";
+    let message = "call /services/USER/NAME/PATH, or name a `model` in a JSON body; \
+                   there are also /v1/models, /metrics, /targets and /health";
     GatewayError::new(StatusCode::NOT_FOUND, "not_found", message)
 }
 
 pub(crate) fn router(table: Arc<Mutex<RoutingTable>>) -> Router {
-    let router = Router::new()
+    Router::new()
         .route(HEALTH_PATH, get(async || "ok\n"))
         .route("/v1/models", get(crate::models::list))
         .route("/v1/models/{*model}", get(crate::models::retrieve))
         .route("/metrics", get(metrics))
-        .route("/targets", get(targets));
-    router
+        .route("/targets", get(targets))
         .fallback(async || not_found().into_http_response())
         .with_state(table)
 }
@@ -55,11 +55,7 @@ fn visible_services(
 ) -> Result<Vec<Arc<RoutedService>>, GatewayError> {
     if caller.0.as_ref().is_some_and(|key| key.is_restricted()) {
         let message = "this takes a key without a scope or an expiry";
-        return Err(GatewayError::new(
-            StatusCode::FORBIDDEN,
-            "restricted_key",
-            message,
-        ));
+        return Err(GatewayError::forbidden("restricted_key", message));
     }
     Ok(lock(table).visible_to(caller).cloned().collect())
 }
@@ -68,32 +64,33 @@ fn visible_services(
 async fn targets(
     State(table): SharedTable,
     Extension(caller): Extension<CallerKey>,
-) -> Response<Body> {
-    visible_services(&table, &caller).map_or_else(GatewayError::into_http_response, |services| {
-        let mut targets = Vec::new();
-        for service in services {
-            let state = lock(&service.state);
-            targets.extend(state.balancer.route().endpoints.iter().map(|endpoint| {
-                let labels = json!({ "user": service.name.user, "service": service.name.name, "replica": endpoint.job.to_string() });
-                json!({ "targets": [endpoint.address], "labels": labels })
-            }));
+) -> Result<Response<Body>, GatewayError> {
+    let mut targets = Vec::new();
+    for service in visible_services(&table, &caller)? {
+        let state = lock(&service.state);
+        for endpoint in &state.balancer.route().endpoints {
+            let labels = json!({
+                "user": service.name.user,
+                "service": service.name.name,
+                "replica": endpoint.job.to_string(),
+            });
+            targets.push(json!({ "targets": [endpoint.address], "labels": labels }));
         }
-        json_response(&targets.into())
-    })
+    }
+    Ok(json_response(&targets.into()))
 }
 
 async fn metrics(
     State(table): SharedTable,
     Extension(caller): Extension<CallerKey>,
-) -> Response<Body> {
-    visible_services(&table, &caller).map_or_else(GatewayError::into_http_response, |services| {
-        let mut registry = Registry::default();
-        let mut text = String::new();
-        registry.register_collector(Box::new(ServiceCollector(services)));
-        // Writing to a `String` cannot fail.
-        let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
-        ([(CONTENT_TYPE, OPEN_METRICS)], text).into_response()
-    })
+) -> Result<Response<Body>, GatewayError> {
+    let services = visible_services(&table, &caller)?;
+    let mut registry = Registry::default();
+    let mut text = String::new();
+    registry.register_collector(Box::new(ServiceCollector(services)));
+    // Writing to a `String` cannot fail.
+    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    Ok(([(CONTENT_TYPE, OPEN_METRICS)], text).into_response())
 }
 
 struct ServiceCollector(Vec<Arc<RoutedService>>);
@@ -113,11 +110,8 @@ fn labels(service: &RoutedService) -> Vec<(&'static str, String)> {
     ]
 }
 
-type GaugeSpec = (
-    &'static str,
-    &'static str,
-    fn(&service::RoutingState) -> u32,
-);
+/// A gauge's name, its help text and the function that reads it.
+type GaugeSpec = (&'static str, &'static str, fn(&RoutingState) -> u32);
 
 const GAUGES: [GaugeSpec; 4] = [
     (
@@ -146,6 +140,7 @@ const REQUEST_COUNTER_NAME: &str = "berth_gateway_requests";
 const REQUEST_COUNTER_HELP: &str =
     "Requests that ended `in_time`, `late` or `failed`, or whose client `left`";
 
+/// A histogram's name, its help text and the function that finds it.
 type HistogramSpec = (&'static str, &'static str, fn(&RoutedService) -> &Histogram);
 
 const HISTOGRAMS: [HistogramSpec; 2] = [
@@ -164,10 +159,8 @@ const HISTOGRAMS: [HistogramSpec; 2] = [
 /// Returns each metric's exported name, with any extra label, and its help text. docs/reference/metrics.md is generated
 /// from this.
 pub fn metric_reference() -> Vec<(String, &'static str)> {
-    let mut entries = vec![(
-        format!("{REQUEST_COUNTER_NAME}_total{{end}}"),
-        REQUEST_COUNTER_HELP,
-    )];
+    let counter = format!("{REQUEST_COUNTER_NAME}_total{{end}}");
+    let mut entries = vec![(counter, REQUEST_COUNTER_HELP)];
     entries.extend(HISTOGRAMS.map(|(name, help, _)| (name.to_owned(), help)));
     entries.extend(GAUGES.map(|(name, help, _)| (name.to_owned(), help)));
     entries
@@ -184,7 +177,8 @@ impl Collector for ServiceCollector {
         for service in &self.0 {
             let ended = lock(&service.state).verdict_counts;
             for (end, count) in VERDICT_LABELS.into_iter().zip(ended) {
-                let labels = [labels(service), vec![("end", end.to_owned())]].concat();
+                let mut labels = labels(service);
+                labels.push(("end", end.to_owned()));
                 ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }

@@ -1,9 +1,12 @@
 //! The gateway's own error responses, in the format that OpenAI clients expect.
 
 use axum::body::Body;
+use axum::response::IntoResponse;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
+
+const RETRY_AFTER_S: &str = "5";
 
 #[derive(Debug)]
 pub(crate) struct GatewayError {
@@ -29,6 +32,10 @@ impl GatewayError {
         }
     }
 
+    pub(crate) fn forbidden(code: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, code, message)
+    }
+
     pub(crate) fn unavailable(code: &'static str, message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
     }
@@ -39,18 +46,22 @@ impl GatewayError {
         } else {
             "invalid_request_error"
         };
-        let mut response = json_response(
-            &json!({ "error": { "message": self.message, "type": kind, "param": null, "code": self.code } }),
-        );
+        let mut response = json_response(&json!({
+            "error": { "message": self.message, "type": kind, "param": null, "code": self.code }
+        }));
         *response.status_mut() = self.status;
-        let extra_header = match self.status {
-            StatusCode::SERVICE_UNAVAILABLE => Some((RETRY_AFTER, "5")),
-            StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, "Bearer")),
-            _ => None,
-        };
+        let headers = response.headers_mut();
+        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            headers.insert(RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_S));
+        } else if self.status == StatusCode::UNAUTHORIZED {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
         response
-            .headers_mut()
-            .extend(extra_header.map(|(name, value)| (name, HeaderValue::from_static(value))));
-        response
+    }
+}
+
+impl IntoResponse for GatewayError {
+    fn into_response(self) -> Response<Body> {
+        self.into_http_response()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use berth_routing::RequestInfo;
+use berth_routing::{HashedPrompt, RequestInfo};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Body as _, Incoming};
@@ -16,6 +16,7 @@ use tower::ServiceExt;
 
 use crate::affinity;
 use crate::cors::{self, is_local};
+use crate::endpoints::{HEALTH_PATH, not_found};
 use crate::error::GatewayError;
 use crate::payload::RequestPayload;
 use crate::proxy::{self, UpstreamRequest};
@@ -56,6 +57,11 @@ fn too_large() -> GatewayError {
     GatewayError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message)
 }
 
+fn too_slow() -> GatewayError {
+    let message = "timed out reading the request body";
+    GatewayError::new(StatusCode::REQUEST_TIMEOUT, "body_too_slow", message)
+}
+
 fn bad_request(code: &'static str, message: impl Into<String>) -> GatewayError {
     GatewayError::new(StatusCode::BAD_REQUEST, code, message)
 }
@@ -82,11 +88,37 @@ async fn parse_payload(head: &Parts, bytes: &Bytes) -> Result<RequestPayload, St
     parsed.await.map_err(|error| error.to_string())?
 }
 
-/// Splits `/services/USER/NAME/REST` into the user, the name, and the remaining path and query.
-fn split_service_path(target: &str) -> Option<(&str, &str, &str)> {
-    let (user, rest) = target.strip_prefix(SERVICES_PREFIX)?.split_once('/')?;
-    let (name, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    Some((user, name, rest))
+/// A service that a request names explicitly.
+struct NamedService<'r> {
+    user: &'r str,
+    name: &'r str,
+    /// The path and query to send to the replica.
+    rest: &'r str,
+}
+
+/// Reads the service from a target of the form `/services/USER/NAME/REST`, or else from the service header.
+fn named_service<'r>(
+    target: &'r str,
+    header: Option<&'r HeaderValue>,
+) -> Result<Option<NamedService<'r>>, GatewayError> {
+    if let Some(path) = target.strip_prefix(SERVICES_PREFIX)
+        && let Some((user, tail)) = path.split_once('/')
+    {
+        let (name, rest) = tail.split_at(tail.find(['/', '?']).unwrap_or(tail.len()));
+        return Ok(Some(NamedService { user, name, rest }));
+    }
+    let Some(header) = header else {
+        return Ok(None);
+    };
+    let Some((user, name)) = header.to_str().unwrap_or_default().split_once('/') else {
+        let message = format!("`{SERVICE_HEADER}` is USER/NAME");
+        return Err(bad_request("service_not_found", message));
+    };
+    Ok(Some(NamedService {
+        user,
+        name,
+        rest: target,
+    }))
 }
 
 impl ResolvedRequest {
@@ -95,11 +127,10 @@ impl ResolvedRequest {
         let service = self.service;
         let head = self.head;
         let payload = self.payload;
-        let model = payload
-            .model
-            .as_ref()
-            .map(|model| model.name.clone())
-            .or_else(|| model_in_query(&head.uri));
+        let model = match &payload.model {
+            Some(model) => Some(model.name.clone()),
+            None => model_in_query(&head.uri),
+        };
         let (lists_models, replicas) = {
             let state = lock(&service.state);
             let route = state.balancer.route();
@@ -115,11 +146,12 @@ impl ResolvedRequest {
             prompt: if payload.is_chat || lists_models {
                 payload.prompt(replicas != 1)
             } else {
-                Default::default()
+                HashedPrompt::default()
             },
             model,
             affinity: affinity::from_request(&head, &payload, &service.name),
         };
+
         let is_follow_up = self.stream.is_none() && affinity::is_follow_up(&head, &payload);
         let body = match self.stream {
             Some(body) => Either::Right(Limited::new(body, MAX_BODY_BYTES)),
@@ -132,10 +164,8 @@ impl ResolvedRequest {
             alias,
             is_follow_up,
         };
-        (
-            ActiveRequest::new(service, caller.0, info),
-            Box::new(outgoing),
-        )
+        let CallerKey(key) = caller;
+        (ActiveRequest::new(service, key, info), Box::new(outgoing))
     }
 }
 
@@ -150,12 +180,14 @@ impl Gateway {
             self.options.requires_keys() || is_local(origin)
         });
         let origin = origin.cloned();
-        let mut response = match origin.as_ref().and_then(|_| cors::preflight(&request)) {
-            Some(allowed) => allowed.map(Either::Right),
-            None => self
-                .try_handle(request, client)
+        let mut response = if origin.is_some()
+            && let Some(allowed) = cors::preflight(&request)
+        {
+            allowed.map(Either::Right)
+        } else {
+            self.try_handle(request, client)
                 .await
-                .unwrap_or_else(|error| error.into_http_response().map(Either::Right)),
+                .unwrap_or_else(|error| error.into_http_response().map(Either::Right))
         };
         if let Some(origin) = origin {
             cors::allow_origin(response.headers_mut(), origin);
@@ -170,58 +202,45 @@ impl Gateway {
     ) -> Result<GatewayResponse, GatewayError> {
         let arrived = Instant::now();
         let (mut head, body) = request.into_parts();
-        if let Some(host) = head.uri.authority() {
-            head.headers
-                .extend(HeaderValue::from_str(host.as_str()).map(|host| (HOST, host)));
+        if let Some(authority) = head.uri.authority()
+            && let Ok(host) = HeaderValue::from_str(authority.as_str())
+        {
+            head.headers.append(HOST, host);
         }
-        let header = head.headers.remove(&SERVICE_HEADER);
-        if head.uri.path() == crate::endpoints::HEALTH_PATH && header.is_none() {
+        let service_header = head.headers.remove(&SERVICE_HEADER);
+        if head.uri.path() == HEALTH_PATH && service_header.is_none() {
             self.check_health()?;
             return Ok(Box::pin(self.serve_builtin(CallerKey(None), head)).await);
         }
+
         self.await_routes(arrived).await?;
         let caller = self.authenticate(&mut head.headers, arrived).await?;
         if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
             return Err(too_large());
         }
+
         let uri = head.uri.clone();
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
-        let header = header.as_ref().map(|header| {
-            header
-                .to_str()
-                .ok()
-                .and_then(|header| header.split_once('/'))
-        });
-        let may_name_model = !head.method.is_safe()
-            || target.starts_with("/v1/") && !target.starts_with("/v1/models");
-        let in_path = match (split_service_path(target), header) {
-            (Some(in_path), _) => Some(in_path),
-            (None, Some(Some((user, name)))) => Some((user, name, target)),
-            (None, Some(None)) => {
-                return Err(bad_request(
-                    "service_not_found",
-                    format!("`{SERVICE_HEADER}` is USER/NAME"),
-                ));
-            }
-            (None, None) if may_name_model => None,
-            (None, None) => return Ok(Box::pin(self.serve_builtin(caller, head)).await),
-        };
-        let (mut request, prefix) = match in_path {
-            Some((user, name, rest)) => {
-                let service =
-                    self.look_up(arrived, |table| table.find_by_name(&caller, user, name));
-                let request = self
-                    .resolve_by_name(service.await?, (head, body), rest)
+        let is_inference = target.starts_with("/v1/") && !target.starts_with("/v1/models");
+        let may_name_model = is_inference || !head.method.is_safe();
+        let named = named_service(target, service_header.as_ref())?;
+        let (mut request, prefix) = match named {
+            Some(NamedService { user, name, rest }) => {
+                let service = self
+                    .look_up(arrived, |table| table.find_by_name(&caller, user, name))
                     .await?;
+                let request = self.resolve_by_name(service, head, body, rest).await?;
                 (request, &target[..target.len() - rest.len()])
             }
-            None => (
-                self.resolve_by_model(&caller, (head, body), arrived)
-                    .await?,
-                "",
-            ),
+            None if may_name_model => {
+                let request = self.resolve_by_model(&caller, head, body, arrived).await?;
+                (request, "")
+            }
+            None => return Ok(Box::pin(self.serve_builtin(caller, head)).await),
         };
+
         self.set_forwarded_headers(&mut request.head, client, prefix);
+        // The body counts against the memory budget until forwarding returns.
         let _permit = request.permit.take();
         let (active, outgoing) = request.admit(caller);
         proxy::forward(active, outgoing, prefix).await
@@ -239,15 +258,17 @@ impl Gateway {
     async fn resolve_by_name(
         &self,
         service: Arc<RoutedService>,
-        (mut head, body): (Parts, Incoming),
+        mut head: Parts,
+        body: Incoming,
         rest: &str,
     ) -> Result<Box<ResolvedRequest>, GatewayError> {
-        let rest = if rest.starts_with('/') {
+        let uri = if rest.starts_with('/') {
             rest.parse()
         } else {
             format!("/{rest}").parse::<Uri>()
         };
-        head.uri = rest.map_err(|error| bad_request("bad_path", error.to_string()))?;
+        head.uri = uri.map_err(|error| bad_request("bad_path", error.to_string()))?;
+
         let may_name_model = || {
             (has_content_type(&head, "application/json") || has_content_type(&head, "multipart/"))
                 && head.uri.path().starts_with("/v1/")
@@ -259,12 +280,9 @@ impl Gateway {
             .is_some_and(|bytes| bytes <= SMALL_BODY_BYTES);
         let (payload, stream, permit) = if is_small || may_name_model() {
             let (bytes, permit) = self.read_body(body).await?;
-            let payload = parse_payload(&head, &bytes).await;
-            (
-                payload.unwrap_or_else(|_| RequestPayload::opaque(bytes)),
-                None,
-                permit,
-            )
+            let parsed = parse_payload(&head, &bytes).await;
+            let payload = parsed.unwrap_or_else(|_| RequestPayload::opaque(bytes));
+            (payload, None, permit)
         } else {
             (RequestPayload::default(), Some(body), None)
         };
@@ -281,38 +299,37 @@ impl Gateway {
     async fn resolve_by_model(
         &self,
         caller: &CallerKey,
-        (mut head, body): (Parts, Incoming),
+        mut head: Parts,
+        body: Incoming,
         arrived: Instant,
     ) -> Result<Box<ResolvedRequest>, GatewayError> {
         let (bytes, permit) = self.read_body(body).await?;
+        let is_api_path = head.uri.path().starts_with("/v1/");
         let payload = match parse_payload(&head, &bytes).await {
-            Ok(payload) if payload.model.is_some() || head.uri.path().starts_with("/v1/") => {
-                payload
-            }
-            Err(message) if head.uri.path().starts_with("/v1/") => {
-                return Err(bad_request("invalid_body", message));
-            }
-            _ => return Err(crate::endpoints::not_found()),
+            Ok(payload) if is_api_path || payload.model.is_some() => payload,
+            Err(message) if is_api_path => return Err(bad_request("invalid_body", message)),
+            _ => return Err(not_found()),
         };
+
         let in_query = model_in_query(&head.uri);
-        let name = payload
-            .model
-            .as_ref()
-            .map(|model| &*model.name)
-            .or(in_query.as_deref());
-        let by_id =
-            || lock(&self.table).find_by_id(caller, &affinity::candidate_ids(&head, &payload));
-        let service = match name.is_none().then(by_id).flatten() {
-            Some(service) => service,
-            None => (self.look_up(arrived, |table| table.find_by_model(caller, name))).await?,
+        let name = match &payload.model {
+            Some(model) => Some(&*model.name),
+            None => in_query.as_deref(),
         };
+        let find_by_id =
+            || lock(&self.table).find_by_id(caller, &affinity::candidate_ids(&head, &payload));
+        let service = if name.is_none()
+            && let Some(service) = find_by_id()
+        {
+            service
+        } else {
+            self.look_up(arrived, |table| table.find_by_model(caller, name))
+                .await?
+        };
+
         if head.uri.authority().is_some() {
-            head.uri = head
-                .uri
-                .path_and_query()
-                .cloned()
-                .map(Uri::from)
-                .unwrap_or_default();
+            let target = head.uri.path_and_query().cloned();
+            head.uri = target.map(Uri::from).unwrap_or_default();
         }
         Ok(Box::new(ResolvedRequest {
             service,
@@ -332,48 +349,41 @@ impl Gateway {
         });
         head.headers.insert(proxy::FORWARDED_FOR, client);
         head.headers.insert(proxy::FORWARDED_PROTO, scheme);
-        match HeaderValue::from_str(prefix)
-            .ok()
-            .filter(|prefix| !prefix.is_empty())
+        if !prefix.is_empty()
+            && let Ok(value) = HeaderValue::from_str(prefix)
         {
-            Some(prefix) => head.headers.insert(proxy::FORWARDED_PREFIX, prefix),
-            None => head.headers.remove(proxy::FORWARDED_PREFIX),
-        };
+            head.headers.insert(proxy::FORWARDED_PREFIX, value);
+        } else {
+            head.headers.remove(proxy::FORWARDED_PREFIX);
+        }
     }
 
     async fn read_body(&self, mut body: Incoming) -> Result<BufferedBody, GatewayError> {
         let mut buffer = BytesMut::new();
         let mut permit = None::<OwnedSemaphorePermit>;
         while !body.is_end_stream() {
-            let frame = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await;
-            let frame = frame.map_err(|_| {
-                GatewayError::new(
-                    StatusCode::REQUEST_TIMEOUT,
-                    "body_too_slow",
-                    "timed out reading the request body",
-                )
-            })?;
-            let Some(frame) = frame
-                .transpose()
-                .map_err(|error| bad_request("invalid_body", error.to_string()))?
-            else {
-                break;
+            let next = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await;
+            let frame = match next.map_err(|_| too_slow())? {
+                Some(Ok(frame)) => frame,
+                Some(Err(error)) => return Err(bad_request("invalid_body", error.to_string())),
+                None => break,
             };
             let data = frame.into_data().unwrap_or_default();
             if buffer.len() + data.len() > MAX_BODY_BYTES {
                 return Err(too_large());
             }
-            let acquired = Arc::clone(&self.body_budget).try_acquire_many_owned(data.len() as u32);
-            let acquired = acquired.map_err(|_| {
-                GatewayError::unavailable(
-                    "too_many_bodies",
-                    "the gateway holds too many large requests",
-                )
-            })?;
+
+            let budget = Arc::clone(&self.body_budget);
+            let Ok(acquired) = budget.try_acquire_many_owned(data.len() as u32) else {
+                let message = "the gateway holds too many large requests";
+                return Err(GatewayError::unavailable("too_many_bodies", message));
+            };
             match &mut permit {
                 Some(permit) => permit.merge(acquired),
                 None => permit = Some(acquired),
             }
+
+            // A body of one frame needs no copy.
             if buffer.is_empty() && body.is_end_stream() {
                 return Ok((data, permit));
             }

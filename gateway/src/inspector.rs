@@ -77,30 +77,34 @@ pub(crate) struct ResponseSummary {
     pub(crate) is_done: bool,
 }
 
+#[derive(Clone, Copy, Default)]
+struct ReportedUsage {
+    input: Option<u64>,
+    output: Option<u64>,
+}
+
 pub(crate) struct ResponseInspector {
     format: BodyFormat,
     has_begun: bool,
     /// The incomplete line, buffered only until a stream's first token.
     line: Vec<u8>,
     tail: Vec<u8>,
-    /// Input and output token counts from data that has left `tail`.
-    tokens: [Option<u64>; 2],
+    /// Token counts from data that has left `tail`.
+    usage: ReportedUsage,
 }
 
 /// The value that follows a field's name.
 fn value_after(rest: &[u8]) -> Option<&[u8]> {
-    Some(
-        rest.trim_ascii_start()
-            .strip_prefix(b":")?
-            .trim_ascii_start(),
-    )
+    let value = rest.trim_ascii_start().strip_prefix(b":")?;
+    Some(value.trim_ascii_start())
 }
 
 /// Returns the last numeric value of one of `fields`. Text inside a JSON string cannot match, because its quotes are
 /// escaped.
 fn last_number(text: &[u8], fields: &[&[u8]]) -> Option<u64> {
     fields.iter().find_map(|field| {
-        let value = value_after(&text[memmem::rfind(text, field)? + field.len()..])?;
+        let name_end = memmem::rfind(text, field)? + field.len();
+        let value = value_after(&text[name_end..])?;
         let digits = value
             .iter()
             .take_while(|byte| byte.is_ascii_digit())
@@ -113,13 +117,15 @@ fn last_number(text: &[u8], fields: &[&[u8]]) -> Option<u64> {
 pub(crate) fn ids(data: &[u8]) -> impl Iterator<Item = &[u8]> {
     let head = &data[..data.len().min(HEAD_BYTES)];
     memchr::memchr_iter(b'"', head).filter_map(move |offset| {
-        ID_FIELDS
-            .iter()
-            .find(|field| head[..offset].ends_with(field))?;
+        // Look for the quote that closes the name of an id field.
+        let before = &head[..offset];
+        if !ID_FIELDS.iter().any(|field| before.ends_with(field)) {
+            return None;
+        }
         let value = value_after(&head[offset + 1..])?.strip_prefix(b"\"")?;
         let id = &value[..memchr::memchr(b'"', value)?];
-        (looks_like_id(id) && !id.starts_with(b"chatcmpl") && !id.starts_with(b"cmpl"))
-            .then_some(id)
+        let is_completion = id.starts_with(b"chatcmpl") || id.starts_with(b"cmpl");
+        (looks_like_id(id) && !is_completion).then_some(id)
     })
 }
 
@@ -138,17 +144,20 @@ fn is_role_only(event: &Value) -> bool {
         value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty)
     };
     let has_no_content = |choice: &Value| {
-        let delta = choice["delta"].as_object();
-        choice["finish_reason"].is_null()
-            && delta.is_some_and(|delta| {
-                delta
-                    .iter()
-                    .all(|(name, value)| name == "role" || is_empty(value))
-            })
+        let Some(delta) = choice["delta"].as_object() else {
+            return false;
+        };
+        let mut content = delta.iter().filter(|(name, _)| *name != "role");
+        choice["finish_reason"].is_null() && content.all(|(_, value)| is_empty(value))
     };
     event["choices"]
         .as_array()
         .is_some_and(|choices| choices.iter().all(has_no_content))
+}
+
+fn is_client_error(event: &[u8]) -> bool {
+    let code = last_number(event, &[b"\"code\""]);
+    matches!(code, Some(400..500)) || memmem::find(event, b"invalid_request").is_some()
 }
 
 impl ResponseInspector {
@@ -156,19 +165,23 @@ impl ResponseInspector {
         let content_type = headers
             .get(CONTENT_TYPE)
             .map_or(&[][..], |value| value.as_bytes());
-        let format = match content_type {
-            _ if headers.contains_key(CONTENT_ENCODING) => BodyFormat::Other,
-            _ if content_type.starts_with(b"text/event-stream") => BodyFormat::ServerSentEvents,
-            _ if content_type.starts_with(b"application/x-ndjson") => BodyFormat::JsonLines,
-            _ if content_type.starts_with(b"application/json") => BodyFormat::Json,
-            _ => BodyFormat::Other,
+        let format = if headers.contains_key(CONTENT_ENCODING) {
+            BodyFormat::Other
+        } else if content_type.starts_with(b"text/event-stream") {
+            BodyFormat::ServerSentEvents
+        } else if content_type.starts_with(b"application/x-ndjson") {
+            BodyFormat::JsonLines
+        } else if content_type.starts_with(b"application/json") {
+            BodyFormat::Json
+        } else {
+            BodyFormat::Other
         };
         Self {
             format,
             has_begun: false,
             line: Vec::new(),
             tail: Vec::new(),
-            tokens: [None; 2],
+            usage: ReportedUsage::default(),
         }
     }
 
@@ -194,19 +207,24 @@ impl ResponseInspector {
         if self.format != BodyFormat::Other {
             for piece in data.chunks(TAIL_BYTES) {
                 if self.tail.len() + piece.len() > 2 * TAIL_BYTES {
-                    self.tokens = self.reported_usage();
+                    self.usage = self.reported_usage();
                     self.tail.drain(..self.tail.len() - TAIL_BYTES);
                 }
                 self.tail.extend_from_slice(piece);
             }
         }
-        let begins = !self.has_begun
-            && (self.format != BodyFormat::ServerSentEvents || self.scan_for_token(data));
-        if begins {
-            self.has_begun = true;
+
+        if self.has_begun {
+            return false;
+        }
+        self.has_begun = match self.format {
+            BodyFormat::ServerSentEvents => self.scan_for_token(data),
+            _ => true,
+        };
+        if self.has_begun {
             self.line = Vec::new();
         }
-        begins
+        self.has_begun
     }
 
     fn scan_for_token(&mut self, data: &[u8]) -> bool {
@@ -232,18 +250,20 @@ impl ResponseInspector {
 
     /// Returns the latest token counts. Counts outside a usage report, such as a tokenizer endpoint's, do not represent
     /// work and are ignored.
-    fn reported_usage(&self) -> [Option<u64>; 2] {
+    fn reported_usage(&self) -> ReportedUsage {
         static USAGE_MARKERS: LazyLock<[memmem::Finder<'_>; 2]> =
             LazyLock::new(|| ["\"usage\"", "\"prompt_eval_count\""].map(memmem::Finder::new));
         let Some(from) = USAGE_MARKERS
             .iter()
             .find_map(|marker| marker.find(&self.tail))
         else {
-            return self.tokens;
+            return self.usage;
         };
-        let [input, output] =
-            [INPUT_FIELDS, OUTPUT_FIELDS].map(|fields| last_number(&self.tail[from..], &fields));
-        [input.or(self.tokens[0]), output.or(self.tokens[1])]
+        let report = &self.tail[from..];
+        ReportedUsage {
+            input: last_number(report, &INPUT_FIELDS).or(self.usage.input),
+            output: last_number(report, &OUTPUT_FIELDS).or(self.usage.output),
+        }
     }
 
     pub(crate) fn summary(&self) -> ResponseSummary {
@@ -251,20 +271,17 @@ impl ResponseInspector {
         if tail.is_empty() {
             return ResponseSummary::default();
         }
-        let [input, output] = self.reported_usage();
-        let error = ERROR_MARKERS
-            .iter()
-            .filter(|_| self.format == BodyFormat::ServerSentEvents)
-            .find_map(|marker| memmem::find(tail, marker));
-        let is_invalid = |offset: usize| {
-            last_number(&tail[offset..], &[b"\"code\""])
-                .is_some_and(|code| (400..500).contains(&code))
-                || memmem::find(&tail[offset..], b"invalid_request").is_some()
+        let ReportedUsage { input, output } = self.reported_usage();
+        let error_offset = match self.format {
+            BodyFormat::ServerSentEvents => ERROR_MARKERS
+                .iter()
+                .find_map(|marker| memmem::find(tail, marker)),
+            _ => None,
         };
         ResponseSummary {
             // Embeddings generate nothing.
             tokens: input.map(|input| (input, output.unwrap_or(0))),
-            error: error.map(is_invalid),
+            error: error_offset.map(|offset| is_client_error(&tail[offset..])),
             is_done: tail.trim_ascii_end().ends_with(b"[DONE]"),
         }
     }
@@ -274,17 +291,26 @@ impl ResponseInspector {
 mod tests {
     use super::*;
 
-    /// Feeds `body` byte by byte. Returns the offset at which the first token is detected, and the summary.
-    fn inspect(content_type: &'static str, body: &str) -> (Option<usize>, ResponseSummary) {
-        let mut inspector = ResponseInspector::new(&HeaderMap::from_iter([(
-            CONTENT_TYPE,
-            content_type.parse().unwrap(),
-        )]));
-        let firsts: Vec<_> = body.bytes().map(|byte| inspector.feed(&[byte])).collect();
-        (
-            firsts.iter().position(|is_first| *is_first),
-            inspector.summary(),
-        )
+    const EVENTS: &str = "text/event-stream";
+    const JSON: &str = "application/json";
+
+    fn inspector(content_type: &str) -> ResponseInspector {
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, content_type.parse().unwrap());
+        ResponseInspector::new(&headers)
+    }
+
+    fn first_token_offset(content_type: &str, body: &str) -> Option<usize> {
+        let mut inspector = inspector(content_type);
+        body.bytes().position(|byte| inspector.feed(&[byte]))
+    }
+
+    fn summarise(content_type: &str, body: &str) -> ResponseSummary {
+        let mut inspector = inspector(content_type);
+        for byte in body.bytes() {
+            inspector.feed(&[byte]);
+        }
+        inspector.summary()
     }
 
     #[test]
@@ -294,54 +320,41 @@ mod tests {
             "event: response.created\r\ndata: {\"type\":\"response.created\"}\r\n\r\n",
             "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\",\"content\":\"\"},\"finish_reason\":null}]}\n\n",
         ] {
-            assert_eq!(inspect("text/event-stream", opening).0, None, "{opening}");
+            assert_eq!(first_token_offset(EVENTS, opening), None, "{opening}");
             for token in [
                 "data: {\"choices\":[{\"delta\":{\"reasoning\":\"x\"}}]}\n",
                 "data: plain\n",
             ] {
                 let body = format!("{opening}{token}\ndata: [DONE]\n\n");
-                let first = inspect("text/event-stream; charset=utf-8", &body).0;
+                let first = first_token_offset("text/event-stream; charset=utf-8", &body);
                 assert_eq!(first, Some(opening.len() + token.len() - 1), "{body}");
             }
         }
-        assert_eq!(inspect("application/json", "{}").0, Some(0));
+        assert_eq!(first_token_offset(JSON, "{}"), Some(0));
     }
 
     #[test]
     fn token_counts_come_only_from_reported_usage() {
         let long = "data: {\"choices\":[{\"text\":\"\\\"prompt_tokens\\\": 9\"}]}\n\n".repeat(200);
         let start = "data: {\"type\":\"message_start\",\"message\":{\"usage\":{\"input_tokens\":7,\"output_tokens\":1}}}\n\n";
+        let usage = "data: {\"usage\":{\"prompt_tokens\": 12,\"completion_tokens\":34}}\n\n";
+        let output_usage = "data: {\"usage\":{\"output_tokens\":5}}\n\n";
         for (body, tokens) in [
             (long.clone(), None),
-            (
-                format!(
-                    "{long}data: {{\"usage\":{{\"prompt_tokens\": 12,\"completion_tokens\":34}}}}\n\n"
-                ),
-                Some((12, 34)),
-            ),
-            (
-                format!("{start}{long}data: {{\"usage\":{{\"output_tokens\":5}}}}\n\n"),
-                Some((7, 5)),
-            ),
+            (format!("{long}{usage}"), Some((12, 34))),
+            (format!("{start}{long}{output_usage}"), Some((7, 5))),
         ] {
-            assert_eq!(inspect("text/event-stream", &body).1.tokens, tokens);
+            assert_eq!(summarise(EVENTS, &body).tokens, tokens);
         }
+
         let embedding = r#"{"data":[],"usage":{"prompt_tokens":3,"total_tokens":3}}"#;
-        assert_eq!(
-            inspect("application/json", embedding).1.tokens,
-            Some((3, 0))
-        );
+        assert_eq!(summarise(JSON, embedding).tokens, Some((3, 0)));
         let early = format!(
             r#"{{"usage":{{"prompt_tokens":3}},"ids":{:?}}}"#,
             [1; 9_000]
         );
-        assert_eq!(inspect("application/json", &early).1.tokens, Some((3, 0)));
-        assert_eq!(
-            inspect("application/json", r#"{"input_tokens":3}"#)
-                .1
-                .tokens,
-            None
-        );
+        assert_eq!(summarise(JSON, &early).tokens, Some((3, 0)));
+        assert_eq!(summarise(JSON, r#"{"input_tokens":3}"#).tokens, None);
     }
 
     #[test]
@@ -350,10 +363,7 @@ mod tests {
             let body = format!(
                 "data: {{\"error\": {{\"message\": \"no\", \"code\": {code}}}}}\n\ndata: [DONE]\n\n"
             );
-            assert_eq!(
-                inspect("text/event-stream", &body).1.error,
-                Some(is_invalid)
-            );
+            assert_eq!(summarise(EVENTS, &body).error, Some(is_invalid));
         }
     }
 

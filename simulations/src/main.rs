@@ -8,8 +8,8 @@ use clap::FromArgMatches;
 use berth_sim::cli::{ChaosOptions, Command, OutputFormat, SimArgs};
 use berth_sim::output::EXIT_INTERRUPTED;
 use berth_sim::{
-    chaos, checkpoints, compare, describe, experiment, forecast, generate, policy_server, report,
-    reproduce, stragglers, whatif,
+    chaos, checkpoints, compare, describe, experiment, forecast, gains, generate, policy_server,
+    report, reproduce, scale, serve, stragglers, whatif,
 };
 
 #[global_allocator]
@@ -23,17 +23,17 @@ fn main() -> ExitCode {
         // A reader that closes the pipe early is not an error.
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            let _ = writeln!(std::io::stderr(), "error: {error:#}");
+            let _ = writeln!(io::stderr(), "error: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    let mut causes = error
+    error
         .chain()
-        .filter_map(|cause| cause.downcast_ref::<io::Error>());
-    causes.any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
 }
 
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
@@ -42,11 +42,11 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Run(options) => experiment::run::run(&options),
         Command::Replay(options) => experiment::replay::run(&options),
         Command::Compare(options) => compare::run(&options),
-        Command::Gains(options) => berth_sim::gains::run(&options),
+        Command::Gains(options) => gains::run(&options),
         Command::Reproduce(options) => reproduce::command::run(&options),
         Command::Checkpoints(options) => checkpoints::run(&options),
-        Command::Scale(options) => berth_sim::scale::run(&options),
-        Command::Serve(options) => to_exit_code(berth_sim::serve::run(&options)),
+        Command::Scale(options) => scale::run(&options),
+        Command::Serve(options) => to_exit_code(serve::run(&options)),
         Command::Describe(options) => to_exit_code(describe::run(&options)),
         Command::Generate(options) => to_exit_code(generate::run(&options)),
         Command::Forecast(options) => forecast::run(&options),
@@ -61,12 +61,14 @@ fn to_exit_code(result: anyhow::Result<()>) -> anyhow::Result<ExitCode> {
 }
 
 fn run_chaos(options: &ChaosOptions) -> anyhow::Result<ExitCode> {
-    let campaign = chaos::run(options, options.output == OutputFormat::Json);
+    let quiet = options.output == OutputFormat::Json;
+    let campaign = chaos::run(options, quiet);
     report::print(&campaign, options)?;
-    let passed = campaign.failures().next().is_none();
-    Ok(match (passed, campaign.interrupted) {
-        (false, _) => ExitCode::FAILURE,
-        (true, true) => ExitCode::from(EXIT_INTERRUPTED),
-        (true, false) => ExitCode::SUCCESS,
-    })
+    if campaign.failures().next().is_some() {
+        Ok(ExitCode::FAILURE)
+    } else if campaign.interrupted {
+        Ok(ExitCode::from(EXIT_INTERRUPTED))
+    } else {
+        Ok(ExitCode::SUCCESS)
+    }
 }

@@ -69,6 +69,7 @@ pub fn in_parallel<T: Send>(
             });
         }
         drop(sender);
+
         loop {
             match receiver.recv_timeout(PROGRESS_INTERVAL) {
                 Ok((index, result)) => {
@@ -77,8 +78,9 @@ pub fn in_parallel<T: Send>(
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
-            let unfinished = (0..)
-                .zip(&progress)
+            let unfinished = progress
+                .iter()
+                .enumerate()
                 .filter(|(index, _)| !results.contains_key(index));
             let partial: f64 = unfinished.map(|(_, item)| item.fraction()).sum();
             bar.set_progress(results.len() as f64 + partial);
@@ -101,10 +103,12 @@ pub(crate) fn run_each<K: Copy + Ord + Sync, T: Send>(
     if interrupt.is_set() {
         return Ok(None);
     }
-    let results = results
-        .into_iter()
-        .map(|(index, result)| Ok((keys[index], result.map_err(|error| anyhow!(error))??)));
-    results.collect::<anyhow::Result<_>>().map(Some)
+    let mut by_key = BTreeMap::new();
+    for (index, result) in results {
+        let outcome = result.map_err(|panic| anyhow!(panic))?;
+        by_key.insert(keys[index], outcome?);
+    }
+    Ok(Some(by_key))
 }
 
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
@@ -119,14 +123,15 @@ mod tests {
 
     #[test]
     fn results_are_keyed_by_index_and_panics_become_errors() {
-        let mut bar = ProgressReporter::new(9, "turns");
+        let mut bar = ProgressReporter::new(9, "items");
         let work = |index, _: &WorkProgress| match index {
             4 => panic!("four"),
             _ => index * index,
         };
         let results = in_parallel(3, 9, &InterruptFlag::default(), &mut bar, work);
         assert_eq!(results.len(), 9);
-        assert_eq!((&results[&3], &results[&8]), (&Ok(9), &Ok(64)));
+        assert_eq!(results[&3], Ok(9));
+        assert_eq!(results[&8], Ok(64));
         assert_eq!(results[&4], Err("panic: four".to_owned()));
     }
 }

@@ -1,6 +1,7 @@
 //! Prints the results of a chaos campaign as a table or JSON, with the logs of failed seeds.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::{self, Write};
 
 use berth_world::{FaultKind, StableHasher};
@@ -107,12 +108,13 @@ impl CampaignTotals {
             totals.processes += report.jobs.spawned;
             hashes.push((report.seed, report.hash));
         }
+
         totals.virtual_seconds = virtual_ms / 1000;
         totals.seeds_per_second = totals.seeds as f64 / totals.seconds.max(0.001);
         totals.hash = format!("{:016x}", StableHasher::hash_value(&hashes));
-        let failures = campaign.failures();
-        totals.failures = failures
-            .map(|f| SeedFailure::from_outcome(f, campaign.gang))
+        totals.failures = campaign
+            .failures()
+            .map(|outcome| SeedFailure::from_outcome(outcome, campaign.gang))
             .collect();
         totals.violations = totals.failures.len() as u64;
         totals
@@ -140,7 +142,10 @@ pub fn print(campaign: &ChaosCampaign, options: &ChaosOptions) -> anyhow::Result
         writeln!(out)?;
         return Ok(());
     }
-    if let (Some(seed), true) = (options.seed, options.verbose) {
+
+    if options.verbose
+        && let Some(seed) = options.seed
+    {
         writeln!(out, "{:#?}", chaos::options_for_seed(options, seed))?;
         for line in campaign.reports().flat_map(|report| &report.lines) {
             writeln!(out, "{line}")?;
@@ -148,84 +153,62 @@ pub fn print(campaign: &ChaosCampaign, options: &ChaosOptions) -> anyhow::Result
     }
     let log_printed = options.seed.is_some() && options.verbose;
     for outcome in campaign.failures() {
-        print_failure(&mut out, outcome, campaign.gang, !log_printed)?;
+        let SeedFailure {
+            seed,
+            what,
+            command,
+        } = SeedFailure::from_outcome(outcome, campaign.gang);
+        if !log_printed && let SeedOutcome::Ran(report) = outcome {
+            writeln!(out, "seed {seed}: the last lines of its log")?;
+            for line in &report.lines {
+                writeln!(out, "  {line}")?;
+            }
+        }
+        writeln!(out, "seed {seed} violated an invariant: {what}")?;
+        writeln!(out, "again: {command}\n")?;
     }
     writeln!(out, "{}", totals_table(&totals))?;
     Ok(())
 }
 
-fn print_failure(
-    out: &mut impl Write,
-    outcome: &SeedOutcome,
-    gang: Option<u32>,
-    print_log: bool,
-) -> io::Result<()> {
-    let failure = SeedFailure::from_outcome(outcome, gang);
-    if let (SeedOutcome::Ran(report), true) = (outcome, print_log) {
-        writeln!(out, "seed {}: the last lines of its log", failure.seed)?;
-        for line in &report.lines {
-            writeln!(out, "  {line}")?;
-        }
-    }
-    writeln!(
-        out,
-        "seed {} violated an invariant: {}",
-        failure.seed, failure.what
-    )?;
-    writeln!(out, "again: {}\n", failure.command)
-}
-
 fn totals_table(totals: &CampaignTotals) -> Table {
+    let seeds = format!("{} of {}", totals.seeds, totals.seeds_asked);
+    let seed_rate = format!("{:.1}", totals.seeds_per_second);
+    let [sent, lost, cut, duplicated, late] = totals.messages;
+    let messages = format!(
+        "{sent}, of which {lost} lost, {cut} cut off, {duplicated} duplicated, {late} reordered"
+    );
+
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
-    let faults: u64 = totals.faults.values().sum();
-    let [sent, lost, cut, doubled, late] = totals.messages;
-    let rows = [
-        (
-            "seeds",
-            format!("{} of {}", totals.seeds, totals.seeds_asked),
-        ),
-        (
-            "seeds per second",
-            format!("{:.1}", totals.seeds_per_second),
-        ),
-        ("virtual time", format!("{} s", totals.virtual_seconds)),
-        ("wall-clock time", format!("{:.1} s", totals.seconds)),
-        ("inputs to masters", totals.inputs.to_string()),
-        ("events", totals.events.to_string()),
-        ("leaders elected", totals.elections.to_string()),
-        ("entries applied", totals.applied.to_string()),
-        ("snapshots", totals.snapshots.to_string()),
-        ("disk writes lost", totals.writes_lost.to_string()),
-        (
-            "messages",
-            format!(
-                "{sent}, of which {lost} lost, {cut} cut off, {doubled} duplicated, {late} reordered"
-            ),
-        ),
-        ("faults injected", faults.to_string()),
-    ];
-    for (name, value) in rows {
-        table.add_row([name.to_owned(), value]);
-    }
+    let mut row = |name: &str, value: &dyn Display| {
+        table.add_row([name.to_owned(), value.to_string()]);
+    };
+    row("seeds", &seeds);
+    row("seeds per second", &seed_rate);
+    row("virtual time", &format!("{} s", totals.virtual_seconds));
+    row("wall-clock time", &format!("{:.1} s", totals.seconds));
+    row("inputs to masters", &totals.inputs);
+    row("events", &totals.events);
+    row("leaders elected", &totals.elections);
+    row("entries applied", &totals.applied);
+    row("snapshots", &totals.snapshots);
+    row("disk writes lost", &totals.writes_lost);
+    row("messages", &messages);
+    row("faults injected", &totals.faults.values().sum::<u64>());
     for kind in FaultKind::ALL {
         let count = totals.faults.get(kind.name()).copied().unwrap_or(0);
-        table.add_row([format!("  {kind}"), count.to_string()]);
+        row(&format!("  {kind}"), &count);
     }
-    let rows = [
-        ("jobs acknowledged", totals.jobs_acknowledged.to_string()),
-        ("  completed", totals.jobs_completed.to_string()),
-        ("  failed as expected", totals.jobs_failed.to_string()),
-        ("  cancelled", totals.jobs_cancelled.to_string()),
-        ("  timed out", totals.jobs_timed_out.to_string()),
-        ("restarts", totals.jobs_restarted.to_string()),
-        ("in-place resizes", totals.jobs_regrouped.to_string()),
-        ("processes", totals.processes.to_string()),
-        ("violations", totals.violations.to_string()),
-        ("hash of hashes", totals.hash.clone()),
-    ];
-    for (name, value) in rows {
-        table.add_row([name.to_owned(), value]);
-    }
+    row("jobs acknowledged", &totals.jobs_acknowledged);
+    row("  completed", &totals.jobs_completed);
+    row("  failed as expected", &totals.jobs_failed);
+    row("  cancelled", &totals.jobs_cancelled);
+    row("  timed out", &totals.jobs_timed_out);
+    row("restarts", &totals.jobs_restarted);
+    row("in-place resizes", &totals.jobs_regrouped);
+    row("processes", &totals.processes);
+    row("violations", &totals.violations);
+    row("hash of hashes", &totals.hash);
     table
 }

@@ -12,13 +12,16 @@ use berth_scaling::network::ScalerNetwork;
 use berth_scaling::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
 use berth_serving::scalers::{self, ServiceDemand, ServingWorkload};
 use clap::Args;
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use crate::load::prompts;
 use crate::load::requests::{self, RequestSeries};
 use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
 use crate::parallel::in_parallel;
 use crate::serve::ServerOptions;
+
+/// Training needs two days in the first half of the trace.
+const MIN_TRACE_DAYS: u32 = 4;
 
 /// Whose requests, and what a replica is like.
 #[derive(Clone, Debug, Args)]
@@ -80,16 +83,17 @@ fn load_series(options: &ScaleOptions) -> anyhow::Result<RequestSeries> {
         (1..=86_400).contains(&options.step.as_secs()),
         "--step is from 1s to 1d"
     );
+
     let mut series = requests::load(
         &options.file,
         options.column.as_deref(),
         options.step.as_secs_f64(),
     )?;
     let rows = |days: u32| (f64::from(days) * 86_400.0 / series.step_s).ceil() as usize;
-    series
-        .counts
-        .truncate(options.days.map_or(usize::MAX, rows));
-    if series.counts.len() < rows(4) {
+    if let Some(days) = options.days {
+        series.counts.truncate(rows(days));
+    }
+    if series.counts.len() < rows(MIN_TRACE_DAYS) {
         series
             .notes
             .push("the trace is short: its first half must cover six hours for a forecast, and two days for training".to_owned());
@@ -115,21 +119,20 @@ fn selected_scalers(options: &ScaleOptions) -> anyhow::Result<Vec<(&'static str,
     Ok(SCALERS
         .into_iter()
         .filter(|(name, _)| is_supported(name) && is_requested(name))
-        .collect::<Vec<_>>())
+        .collect())
 }
 
 /// Runs the scalers and prints a row for each.
 pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
-    options
-        .json
-        .as_deref()
-        .map(output::check_writable)
-        .transpose()?;
+    if let Some(path) = &options.json {
+        output::check_writable(path)?;
+    }
     let selected = selected_scalers(options)?;
     let series = load_series(options)?;
     let network = ScalerNetwork::shipped();
     let lengths = options.lengths.as_deref().map(prompts::load).transpose()?;
     let server = options.server.server()?;
+
     let budget = options.missed / 100.0;
     let workload = lengths.as_deref().map(|lengths| {
         let demand = ServiceDemand {
@@ -146,28 +149,32 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
             options.seed,
         )
     });
-    let load = workload.as_ref().map(|workload| workload.load().clone());
-    let load = load.unwrap_or_else(|| {
+    let load = if let Some(workload) = &workload {
+        workload.load().clone()
+    } else {
         let ticks = spread_over_ticks(&series.counts, series.step_s, options.seed);
         LoadTrace::for_replicas(ticks, options.replicas, options.start.as_secs_f64(), budget)
-    });
+    };
+
     let interrupt = InterruptFlag::install();
     let mut bar = ProgressReporter::new(selected.len() as u64, "scalers");
-    let work = |index: usize, _: &_| match &workload {
-        Some(workload) => workload.outcome(selected[index].0, &network),
-        None => evaluate_scaler(selected[index].0, &load, &network, options.seed),
+    let work = |index: usize, _: &_| {
+        let (scaler, _) = selected[index];
+        match &workload {
+            Some(workload) => workload.outcome(scaler, &network),
+            None => evaluate_scaler(scaler, &load, &network, options.seed),
+        }
     };
     let outcomes = in_parallel(options.jobs, selected.len(), &interrupt, &mut bar, work);
     drop(bar);
     if outcomes.len() < selected.len() {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     }
-    let days = load.halves()[1].len() as f64 / (MINUTES_PER_DAY * TICKS_PER_MINUTE) as f64;
-    print_results(
-        options,
-        selected.into_iter().zip(outcomes.into_values()),
-        days,
-    )?;
+
+    let [_, measured_ticks] = load.halves();
+    let days = measured_ticks.len() as f64 / (MINUTES_PER_DAY * TICKS_PER_MINUTE) as f64;
+    let results = selected.into_iter().zip(outcomes.into_values());
+    print_results(options, results, days)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -188,18 +195,21 @@ fn print_results<'n>(
             100.0 * outcome.miss_rate,
             outcome.starts
         );
-        metrics.insert(name.to_owned(), json!({ "replica_hours": outcome.replica_hours, "missed": outcome.miss_rate, "starts": outcome.starts }));
+        let value = json!({
+            "replica_hours": outcome.replica_hours,
+            "missed": outcome.miss_rate,
+            "starts": outcome.starts,
+        });
+        metrics.insert(name.to_owned(), value);
     }
     if let Some(path) = &options.json {
-        output::write(path, |file| {
-            writeln!(file, "{:#}", serde_json::Value::from(metrics))
-        })?;
+        output::write(path, |file| writeln!(file, "{:#}", Value::from(metrics)))?;
     }
     let missed = options.missed;
     writeln!(
         std::io::stdout(),
-        "{text}\nMeasured on the last {days:.1} days. All scalers but learned-untuned and reactive are tuned in hindsight to miss at most {missed} \
-         % of requests."
+        "{text}\nMeasured on the last {days:.1} days. All scalers but learned-untuned and reactive are tuned in \
+         hindsight to miss at most {missed} % of requests."
     )?;
     Ok(())
 }

@@ -15,6 +15,9 @@ use serde_json::{Map, Value, json};
 use crate::load::prompts;
 use crate::output;
 
+const TABLE_HEADER: &str =
+    "router          mean TTFT s  p99 TTFT s  missed %  cache hits %  replica-hours  starts";
+
 /// What a simulated inference server is like, and what is asked of it.
 #[derive(Clone, Debug, Args)]
 pub struct ServerOptions {
@@ -84,8 +87,8 @@ fn parse_replica_range(text: &str) -> Option<(u32, u32)> {
     (min <= max && (1..=MAX_REPLICAS).contains(&max)).then_some((min, max))
 }
 
-fn format_outcome(name: &str, outcome: &ServingOutcome) -> (String, Value) {
-    let text = format!(
+fn table_row(name: &str, outcome: &ServingOutcome) -> String {
+    format!(
         "{name:<14}  {:>11.3}  {:>10.3}  {:>8.2}  {:>12.1}  {:>13.3}  {:>6}\n",
         outcome.mean_ttft_s,
         outcome.p99_ttft_s,
@@ -93,8 +96,11 @@ fn format_outcome(name: &str, outcome: &ServingOutcome) -> (String, Value) {
         100.0 * outcome.cache_hit_rate,
         outcome.replica_hours,
         outcome.starts
-    );
-    let value = json!({
+    )
+}
+
+fn to_json(outcome: &ServingOutcome) -> Value {
+    json!({
         "requests": outcome.requests,
         "mean_first_token_seconds": outcome.mean_ttft_s,
         "p99_first_token_seconds": outcome.p99_ttft_s,
@@ -102,13 +108,12 @@ fn format_outcome(name: &str, outcome: &ServingOutcome) -> (String, Value) {
         "cache_hits": outcome.cache_hit_rate,
         "replica_hours": outcome.replica_hours,
         "starts": outcome.starts,
-    });
-    (text, value)
+    })
 }
 
 /// Prints results for the gateway's routing and, if the replica count is fixed, for a least-requests baseline.
 pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
-    let range = parse_replica_range(&options.replicas).with_context(|| {
+    let (min, max) = parse_replica_range(&options.replicas).with_context(|| {
         format!("--replicas is a number or a range such as 0-8, up to {MAX_REPLICAS}")
     })?;
     ensure!(
@@ -119,18 +124,17 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
         (1..=3_600).contains(&options.start.as_secs()),
         "--start is from 1s to 1h"
     );
-    options
-        .json
-        .as_deref()
-        .map(output::check_writable)
-        .transpose()?;
+    if let Some(path) = &options.json {
+        output::check_writable(path)?;
+    }
+
     let server = options.server.server()?;
     let requests = prompts::load(&options.file)?;
     let mut setup = ServingConfig {
         server,
         router: RoutingPolicy::Berth,
-        replica_range: range,
-        initial_replicas: range.0.max(1),
+        replica_range: (min, max),
+        initial_replicas: min.max(1),
         startup: options.start.as_micros() as u64,
         ttft_target: options.server.within.as_micros() as u64,
         miss_budget: options.missed / 100.0,
@@ -138,19 +142,15 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
         from: 0,
         measured: 0..requests.last().map_or(0, |last| last.arrival) + 1,
     };
-    let mut text =
-        "router          mean TTFT s  p99 TTFT s  missed %  cache hits %  replica-hours  starts\n"
-            .to_owned();
+    let mut routers = vec![("berth", RoutingPolicy::Berth)];
+    if min == max {
+        routers.push(("least-requests", RoutingPolicy::LeastRequests));
+    }
+
+    let mut text = format!("{TABLE_HEADER}\n");
     let mut metrics = Map::new();
     let forecast = ScalerNetwork::zeros();
-    let routers = [
-        ("berth", RoutingPolicy::Berth),
-        ("least-requests", RoutingPolicy::LeastRequests),
-    ];
-    for (name, router) in routers
-        .into_iter()
-        .take(if range.0 == range.1 { 2 } else { 1 })
-    {
+    for (name, router) in routers {
         setup.router = router;
         let outcome = simulate(
             &setup,
@@ -158,17 +158,15 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
             ServiceAutoscaler::default(),
             |autoscaler, _, review| autoscaler.decide(review, Some(&forecast)).replicas,
         );
-        let (line, value) = format_outcome(name, &outcome);
-        text += &line;
-        metrics.insert(name.to_owned(), value);
+        text += &table_row(name, &outcome);
+        metrics.insert(name.to_owned(), to_json(&outcome));
     }
+
     if let Some(path) = &options.json {
         output::write(path, |file| writeln!(file, "{:#}", Value::from(metrics)))?;
     }
     let span = humantime::format_duration(Duration::from_secs(setup.measured.end / 1_000_000));
-    Ok(writeln!(
-        std::io::stdout(),
-        "{text}\n{} requests in {span}.",
-        requests.len()
-    )?)
+    let count = requests.len();
+    writeln!(std::io::stdout(), "{text}\n{count} requests in {span}.")?;
+    Ok(())
 }

@@ -49,8 +49,6 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
     if options.fit {
         return sweep_thresholds();
     }
-    let mut table = Table::new();
-    table.load_style(ASCII_MARKDOWN);
     let kinds = [
         ("uneven ranks", StragglerTrials::ragged()),
         ("stages", StragglerTrials::pipeline()),
@@ -59,6 +57,9 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
     let Some(measured) = measure(&kinds.map(|(_, trials)| trials), options)? else {
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
+
+    let mut table = Table::new();
+    table.load_style(ASCII_MARKDOWN);
     let names = kinds.each_ref().map(|(name, _)| *name);
     table.set_header([&["gangs of 64 ranks"], &names[..], &["bound"]].concat());
     for (index, first) in measured[0].iter().enumerate() {
@@ -90,35 +91,39 @@ enum TrialKind {
     Mitigation,
 }
 
-/// Returns the metrics for each kind of gang, or `None` after Ctrl-C. Work items are small, so that the remaining time
-/// can be estimated.
+/// One work item. Items are small, so that the remaining time can be estimated.
+#[derive(Clone)]
+struct TrialBatch {
+    /// Index of the kind of gang.
+    kind: usize,
+    trial: TrialKind,
+    seeds: Range<u64>,
+}
+
+/// Returns the metrics for each kind of gang, or `None` after Ctrl-C.
 fn measure(
     kinds: &[StragglerTrials],
     options: &StragglerOptions,
 ) -> anyhow::Result<Option<Vec<Vec<MetricRow>>>> {
     let healthy_gangs = options.hours.div_ceil(HOURS_PER_GANG);
-    let counts = [
-        (TrialKind::Detection, options.gangs),
-        (TrialKind::Healthy, healthy_gangs),
-        (TrialKind::Mitigation, options.cured),
-    ];
-    let mut batches: Vec<(usize, TrialKind, Range<u64>)> = Vec::new();
-    for (kind, (trial, gangs)) in
-        (0..kinds.len()).flat_map(|kind| counts.map(|trial| (kind, trial)))
-    {
-        let batch_size = match trial {
-            TrialKind::Detection => DETECTION_BATCH,
-            TrialKind::Healthy | TrialKind::Mitigation => 1,
-        };
-        let offsets = (0..gangs).step_by(batch_size as usize);
-        batches.extend(offsets.map(|first| {
-            let last = gangs.min(first + batch_size);
-            (kind, trial, FIRST_TEST_SEED + first..FIRST_TEST_SEED + last)
-        }));
+    let mut batches = Vec::new();
+    for kind in 0..kinds.len() {
+        for (trial, gangs, batch_size) in [
+            (TrialKind::Detection, options.gangs, DETECTION_BATCH),
+            (TrialKind::Healthy, healthy_gangs, 1),
+            (TrialKind::Mitigation, options.cured, 1),
+        ] {
+            for start in (0..gangs).step_by(batch_size as usize) {
+                let end = gangs.min(start + batch_size);
+                let seeds = FIRST_TEST_SEED + start..FIRST_TEST_SEED + end;
+                batches.push(TrialBatch { kind, trial, seeds });
+            }
+        }
     }
+
     let thresholds = SlowdownThresholds::default();
     let run_batch = |index: usize, _: &WorkProgress| {
-        let (kind, trial, seeds) = batches[index].clone();
+        let TrialBatch { kind, trial, seeds } = batches[index].clone();
         let trials = &kinds[kind];
         let mut totals = TrialTotals::default();
         match trial {
@@ -136,19 +141,21 @@ fn measure(
     let mut bar = ProgressReporter::new(batches.len() as u64, "parts");
     let results = in_parallel(options.jobs, batches.len(), &interrupt, &mut bar, run_batch);
     drop(bar);
+
     let mut sums = vec![TrialTotals::default(); kinds.len()];
     for (index, totals) in results {
         let totals = totals.map_err(anyhow::Error::msg)?;
-        let sum = &mut sums[batches[index].0];
+        let sum = &mut sums[batches[index].kind];
         sum.score += totals.score;
         sum.false_alarms += totals.false_alarms;
         sum.mitigation += totals.mitigation;
     }
+    if interrupt.is_set() {
+        return Ok(None);
+    }
     let hours = healthy_gangs * HOURS_PER_GANG;
-    let rows = sums
-        .iter()
-        .map(|sum| metric_rows(&sum.score, sum.false_alarms, hours, &sum.mitigation));
-    Ok((!interrupt.is_set()).then(|| rows.collect()))
+    let rows = sums.iter().map(|sum| metric_rows(sum, hours));
+    Ok(Some(rows.collect()))
 }
 
 struct MetricRow {
@@ -158,12 +165,12 @@ struct MetricRow {
     passed: bool,
 }
 
-fn metric_rows(
-    score: &DetectionScore,
-    false_alarms: u32,
-    hours: u64,
-    mitigation: &MitigationGain,
-) -> Vec<MetricRow> {
+fn mean_detection_steps(score: &DetectionScore) -> f64 {
+    score.detection_steps as f64 / f64::from(score.detected.max(1))
+}
+
+fn metric_rows(totals: &TrialTotals, hours: u64) -> Vec<MetricRow> {
+    let score = &totals.score;
     let ratio = |count: u32, total: u32| f64::from(count) / f64::from(total.max(1));
     let at_least = |label: &str, value: f64, bound: f64| MetricRow {
         label: label.to_owned(),
@@ -173,7 +180,9 @@ fn metric_rows(
     };
     let max_steps = trial::DETECTION_DEADLINE_STEPS;
     let precision = 1.0 - ratio(score.false_alarms, score.alarms);
-    let per_ten_hours = f64::from(false_alarms) * 10.0 / hours as f64;
+    let diagnosed = ratio(score.diagnosed, score.detected);
+    let recovered = totals.mitigation.recovered_s / totals.mitigation.lost_s;
+    let per_ten_hours = f64::from(totals.false_alarms) * 10.0 / hours as f64;
     vec![
         at_least(
             &format!("recall: found within {max_steps} steps"),
@@ -182,24 +191,13 @@ fn metric_rows(
         ),
         MetricRow {
             label: "steps until found, mean".into(),
-            text: format!(
-                "{:.1}",
-                score.detection_steps as f64 / f64::from(score.detected.max(1))
-            ),
+            text: format!("{:.1}", mean_detection_steps(score)),
             bound: format!("at most {max_steps}"),
             passed: true,
         },
         at_least("precision: alarms that are right", precision, 0.95),
-        at_least(
-            "cause diagnosed correctly",
-            ratio(score.diagnosed, score.detected),
-            0.9,
-        ),
-        at_least(
-            "lost time recovered",
-            mitigation.recovered_s / mitigation.lost_s,
-            0.6,
-        ),
+        at_least("cause diagnosed correctly", diagnosed, 0.9),
+        at_least("lost time recovered", recovered, 0.6),
         MetricRow {
             label: format!("false alarms per 10 healthy hours ({hours} simulated)"),
             text: format!("{per_ten_hours:.2}"),
@@ -228,14 +226,12 @@ fn sweep_thresholds() -> anyhow::Result<ExitCode> {
                     ..SlowdownThresholds::default()
                 };
                 let score = trials.score_detection(TUNING_SEEDS, thresholds);
-                let steps = score.detection_steps as f64 / f64::from(score.detected.max(1));
+                let steps = mean_detection_steps(&score);
                 let healthy_alarms = trials.count_false_alarms(0..10, HOURS_PER_GANG, thresholds);
-                let detected = score.detected;
-                let total = score.injected;
-                let false_alarms = score.false_alarms;
                 writeln!(
                     out,
-                    "| {tolerated} | {log_odds} | {min_samples} | {detected} of {total} | {steps:.1} | {false_alarms} | {healthy_alarms} |"
+                    "| {tolerated} | {log_odds} | {min_samples} | {} of {} | {steps:.1} | {} | {healthy_alarms} |",
+                    score.detected, score.injected, score.false_alarms
                 )?;
             }
         }

@@ -8,7 +8,7 @@ use crate::prefix::{PrefixIndex, PrefixUse};
 use crate::recent::RecentMap;
 use crate::replica::ReplicaState;
 use crate::request_class::{MAX_CLASSES, RequestClasses};
-use crate::selection::ReplicaChoice;
+use crate::selection::{MeasuredLimit, ReplicaChoice};
 use crate::{Micros, RejectReason, RequestInfo, RequestTicket, RoutingDecision, SECOND};
 
 /// The queue limit per service and gateway.
@@ -48,11 +48,10 @@ impl ReplicaAssignment {
         class: usize,
         replicas: &mut BTreeMap<u32, ReplicaState>,
     ) {
-        if let Some((tokens, replica)) = self
-            .pending_tokens
-            .take()
-            .zip(replicas.get_mut(&self.replica))
-        {
+        let Some(tokens) = self.pending_tokens.take() else {
+            return;
+        };
+        if let Some(replica) = replicas.get_mut(&self.replica) {
             replica.pending[class] -= 1;
             replica.pending_tokens -= u64::from(tokens);
         }
@@ -62,7 +61,9 @@ impl ReplicaAssignment {
         self.clear_pending(class, replicas);
         if let Some(replica) = replicas.get_mut(&self.replica) {
             replica.in_flight -= 1;
-            replica.health.is_probing &= !self.is_probe;
+            if self.is_probe {
+                replica.health.is_probing = false;
+            }
         }
     }
 }
@@ -88,7 +89,8 @@ pub(crate) struct TrackedRequest {
 
 impl TrackedRequest {
     pub(crate) fn record_miss(&mut self, counts: &mut RequestCounts) {
-        if !std::mem::replace(&mut self.has_missed, true) {
+        if !self.has_missed {
+            self.has_missed = true;
             counts.missed = counts.missed.saturating_add(1);
         }
     }
@@ -96,8 +98,8 @@ impl TrackedRequest {
 
 /// Routes the requests of one service.
 ///
-/// Every request that [arrives](Self::arrive) must be [ended](Self::end). Any call may send or reject queued requests, which
-/// [`take_decided`](Self::take_decided) then returns.
+/// Every request that [arrives](Self::arrive) must be [ended](Self::end). Any call may send or reject queued requests,
+/// which [`take_decided`](Self::take_decided) then returns.
 #[derive(Debug, Default)]
 pub struct LoadBalancer {
     pub(crate) route: ServiceRoute,
@@ -133,6 +135,8 @@ impl LoadBalancer {
             replica.remote_in_flight = 0;
             ids.insert(replica.attempt, *id);
         }
+
+        let has_traffic = self.last_ticket != RequestTicket::default();
         for endpoint in &route.endpoints {
             let attempt = (endpoint.job, endpoint.epoch);
             let id = ids.entry(attempt).or_insert_with(|| {
@@ -140,7 +144,7 @@ impl LoadBalancer {
                 self.last_replica_id
             });
             let replica = self.replicas.entry(*id).or_insert_with(|| ReplicaState {
-                trials_left: TRIAL_REQUESTS * u32::from(self.last_ticket.0 > 0),
+                trials_left: if has_traffic { TRIAL_REQUESTS } else { 0 },
                 ..ReplicaState::default()
             });
             replica.attempt = attempt;
@@ -164,7 +168,9 @@ impl LoadBalancer {
         let is_light = self.classes.is_light(class);
         self.classes.slots[class].requests += 1;
         self.counts.requests = self.counts.requests.saturating_add(1);
-        self.counts.light = self.counts.light.saturating_add(u32::from(is_light));
+        if is_light {
+            self.counts.light = self.counts.light.saturating_add(1);
+        }
         let request = TrackedRequest {
             info,
             arrived_at: now,
@@ -180,22 +186,27 @@ impl LoadBalancer {
     }
 
     fn enqueue(&mut self, now: Micros, ticket: RequestTicket, class: usize) {
-        if self.queue.is_empty() && self.try_send(now, ticket, false).is_ok() {
-            return;
+        if self.queue.is_empty() {
+            let sent = self.try_send(now, ticket, MeasuredLimit::Enforced);
+            if sent.is_ok() {
+                return;
+            }
         }
         self.queue.insert((class, ticket));
         self.dispatch(now);
         if self.queue.len() > MAX_QUEUED {
             // Waiting inside a replica is better than being rejected.
-            let oldest = self
-                .first_queued(class, RequestTicket::default())
-                .unwrap_or(ticket);
-            match self.try_send(now, oldest, true) {
+            let oldest = self.oldest_queued(class).unwrap_or(ticket);
+            match self.try_send(now, oldest, MeasuredLimit::Ignored) {
                 Ok(()) => self.dequeue(class, oldest),
                 Err(_) => self.reject(class, ticket, RejectReason::QueueFull),
             }
         }
         self.decided.retain(|decided| *decided != ticket);
+    }
+
+    fn oldest_queued(&self, class: usize) -> Option<RequestTicket> {
+        self.first_queued(class, RequestTicket::default())
     }
 
     /// Returns the oldest queued request of `class` whose ticket is at least `from`.
@@ -223,6 +234,7 @@ impl LoadBalancer {
         if self.queue.is_empty() {
             return;
         }
+        // Find the oldest request of each class. Each lookup skips the classes without a queue.
         let mut heads = BTreeSet::new();
         let mut class = 0;
         while class < MAX_CLASSES
@@ -232,16 +244,16 @@ impl LoadBalancer {
             heads.insert((*ticket, *head_class));
             class = head_class + 1;
         }
+
         while let Some((ticket, class)) = heads.pop_first() {
-            match self.try_send(now, ticket, false) {
+            match self.try_send(now, ticket, MeasuredLimit::Enforced) {
                 Ok(()) => self.dequeue(class, ticket),
                 Err(ReplicaChoice::ClassFull) => continue,
                 Err(_) => {}
             }
-            heads.extend(
-                self.first_queued(class, RequestTicket(ticket.0 + 1))
-                    .map(|next| (next, class)),
-            );
+            if let Some(next) = self.first_queued(class, RequestTicket(ticket.0 + 1)) {
+                heads.insert((next, class));
+            }
         }
     }
 
@@ -249,30 +261,33 @@ impl LoadBalancer {
         &mut self,
         now: Micros,
         ticket: RequestTicket,
-        ignore_limit: bool,
+        limit: MeasuredLimit,
     ) -> Result<(), ReplicaChoice> {
         let request = self.requests.get(&ticket).ok_or(ReplicaChoice::Wait)?;
-        let (id, cached) = match self.choose(now, request, ignore_limit) {
-            ReplicaChoice::Replica(id, cached) => (id, cached),
+        let (id, cached) = match self.choose(now, request, limit) {
+            ReplicaChoice::Replica { id, cached } => (id, cached),
             other => return Err(other),
         };
         let may_probe = !self.knows_any_id(&request.info.affinity.ids);
-        let (request, replica) = self
-            .requests
-            .get_mut(&ticket)
-            .zip(self.replicas.get_mut(&id))
-            .ok_or(ReplicaChoice::Wait)?;
+
+        let request = self.requests.get_mut(&ticket).ok_or(ReplicaChoice::Wait)?;
+        let replica = self.replicas.get_mut(&id).ok_or(ReplicaChoice::Wait)?;
         let info = &request.info;
         let is_probe = may_probe && replica.health.is_probe_due(now);
         if is_probe {
             replica.health.back_off(now);
             replica.health.is_probing = true;
         }
+        if !request.is_light {
+            replica.trials_left = replica.trials_left.saturating_sub(1);
+        }
+
         let uncached = info.prompt.tokens - cached;
-        let tokens = uncached.saturating_add(PENDING_STREAM_TOKENS * u32::from(info.is_stream));
-        replica.trials_left = replica
-            .trials_left
-            .saturating_sub(u32::from(!request.is_light));
+        let tokens = if info.is_stream {
+            uncached.saturating_add(PENDING_STREAM_TOKENS)
+        } else {
+            uncached
+        };
         self.classes.slots[request.class]
             .first_sent
             .get_or_insert(now);
@@ -281,6 +296,7 @@ impl LoadBalancer {
         replica.pending_tokens += u64::from(tokens);
         replica.sent_tokens += u64::from(uncached);
         replica.last_ticket = self.last_ticket;
+
         if self.route.endpoints.len() > 1 {
             let sent = PrefixUse {
                 ticket,
@@ -305,12 +321,10 @@ impl LoadBalancer {
 
     pub fn decision(&self, ticket: RequestTicket) -> RoutingDecision {
         match self.requests.get(&ticket).map(|request| request.stage) {
-            Some(RequestStage::Sent(assignment)) => self
-                .replicas
-                .get(&assignment.replica)
-                .map_or(RoutingDecision::Queued, |replica| {
-                    RoutingDecision::Send(replica.attempt)
-                }),
+            Some(RequestStage::Sent(assignment)) => match self.replicas.get(&assignment.replica) {
+                Some(replica) => RoutingDecision::Send(replica.attempt),
+                None => RoutingDecision::Queued,
+            },
             Some(RequestStage::Rejected(reason)) => RoutingDecision::Reject(reason),
             Some(RequestStage::Queued) | None => RoutingDecision::Queued,
         }
@@ -328,13 +342,14 @@ impl LoadBalancer {
     /// Returns how long the oldest request has waited under `max_concurrency`. Returns `None` if no replica is
     /// reachable, so that other gateways do not yield to this one.
     pub(crate) fn oldest_wait(&self, now: Micros) -> Option<Micros> {
-        self.route.max_concurrency?;
-        let is_unreachable =
-            |replica: &ReplicaState| replica.unreachable_until > now.saturating_sub(PEER_LOAD_TTL);
-        let mut ready = self.replicas.values().filter(|replica| replica.is_ready);
-        ready.find(|replica| !is_unreachable(replica))?;
+        let is_reachable = |replica: &ReplicaState| {
+            replica.is_ready && replica.unreachable_until <= now.saturating_sub(PEER_LOAD_TTL)
+        };
+        if self.route.max_concurrency.is_none() || !self.replicas.values().any(is_reachable) {
+            return None;
+        }
         let oldest = (0..MAX_CLASSES)
-            .filter_map(|class| self.first_queued(class, RequestTicket::default()))
+            .filter_map(|class| self.oldest_queued(class))
             .min()?;
         Some(now.saturating_sub(self.requests.get(&oldest)?.arrived_at))
     }
@@ -354,10 +369,8 @@ impl LoadBalancer {
 
     /// Returns the arrival time of the oldest unfinished request.
     pub fn oldest_arrival(&self) -> Option<Micros> {
-        self.requests
-            .values()
-            .next()
-            .map(|request| request.arrived_at)
+        let (_, oldest) = self.requests.first_key_value()?;
+        Some(oldest.arrived_at)
     }
 
     /// Returns the model name to substitute for `name` at the request's replica. Returns `None` if the replica lists
@@ -367,10 +380,11 @@ impl LoadBalancer {
             return None;
         };
         let replica = self.replicas.get(&assignment.replica)?;
+        if self.serves_model(replica, name) {
+            return None;
+        }
         let first = replica.models.first().or(self.route.models.first());
-        first
-            .filter(|_| !self.serves_model(replica, name))
-            .map(String::as_str)
+        first.map(String::as_str)
     }
 
     /// Returns true if a replica of this service issued one of `ids`.
@@ -404,9 +418,7 @@ impl LoadBalancer {
             let class = request.class;
             request.stage = RequestStage::Queued;
             assignment.release(class, &mut self.replicas);
-            if let Some(replica) = (self.replicas.get_mut(&assignment.replica))
-                && is_unreachable
-            {
+            if is_unreachable && let Some(replica) = self.replicas.get_mut(&assignment.replica) {
                 replica.unreachable_until = now + UNREACHABLE_BACKOFF;
             }
             self.enqueue(now, ticket, class);
@@ -430,47 +442,44 @@ impl LoadBalancer {
         let has_another = request.tried.len() < MAX_REPLICAS_TRIED
             && !request.info.affinity.ids.iter().any(is_known)
             && self.candidates(request).next().is_some();
-        has_another.then(|| self.retry(now, ticket, false))
+        if !has_another {
+            return None;
+        }
+        let is_unreachable = false;
+        Some(self.retry(now, ticket, is_unreachable))
     }
 
     /// Advances time: ends backoffs, and rejects requests that have waited too long.
     pub fn tick(&mut self, now: Micros) {
         if now > self.updated_at + PEER_LOAD_TTL {
             self.route.waited_ms = 0;
-            self.replicas
-                .values_mut()
-                .for_each(|replica| replica.remote_in_flight = 0);
+            for replica in self.replicas.values_mut() {
+                replica.remote_in_flight = 0;
+            }
         }
         self.dispatch(now);
+        self.reject_overdue(now);
+    }
+
+    fn reject_overdue(&mut self, now: Micros) {
         // A single-threaded server fails its readiness probe while it works on a long request.
+        let is_working = |replica: &ReplicaState| replica.concurrency() > 0;
         let is_busy = self.route.hold_ms > 0
-            && (self.route.waited_ms > 0
-                || self
-                    .replicas
-                    .values()
-                    .any(|replica| replica.concurrency() > 0));
-        let (max_wait, reason) = if is_busy {
-            (MAX_BUSY_WAIT, RejectReason::Overloaded)
-        } else {
-            (
-                self.route.hold_ms.saturating_mul(1_000),
-                RejectReason::NoReplica,
-            )
-        };
-        if is_busy {
+            && (self.route.waited_ms > 0 || self.replicas.values().any(is_working));
+        let (counted_from, max_wait, reason) = if is_busy {
             self.busy_at = now;
-        }
+            (0, MAX_BUSY_WAIT, RejectReason::Overloaded)
+        } else {
+            // The wait for a new replica begins when the last one has gone.
+            let hold = self.route.hold_ms.saturating_mul(1_000);
+            (self.busy_at, hold, RejectReason::NoReplica)
+        };
+
         for class in 0..MAX_CLASSES {
-            while let Some(ticket) = self.first_queued(class, RequestTicket::default())
+            while let Some(ticket) = self.oldest_queued(class)
                 && let Some(request) = self.requests.get(&ticket)
+                && now.saturating_sub(request.arrived_at.max(counted_from)) >= max_wait
             {
-                // The wait for a new replica begins when the last one has gone.
-                let since = request
-                    .arrived_at
-                    .max(if is_busy { 0 } else { self.busy_at });
-                if now.saturating_sub(since) < max_wait {
-                    break;
-                }
                 self.reject(class, ticket, reason);
             }
         }

@@ -3,10 +3,13 @@
 use berth_types::gateway::{BucketStats, CONCURRENCY_BUCKETS, ReplicaEndpoint, RequestCounts};
 
 use crate::balancer::{LoadBalancer, ReplicaAssignment, RequestStage, TrackedRequest};
+use crate::replica::ReplicaState;
 use crate::{LatencyVerdict, Micros, ReplicaAffinity, ReplicaOutcome, RequestTicket, SECOND};
 
 /// A request abandoned after this long without a response may have hung.
 const HANG_THRESHOLD: Micros = 5 * SECOND;
+/// A request without streaming counts as hung only after this multiple of its class's mean cost.
+const HANG_COST_FACTOR: f64 = 2.0;
 /// The weight of the newest request in a class's accept rate.
 const ACCEPT_RATE_WEIGHT: f64 = 0.2;
 /// A canary must accept the requests of a class whose accept rate is above this.
@@ -34,6 +37,7 @@ impl LoadBalancer {
         if assignment.response.is_some() {
             return None;
         }
+
         let waited = now.saturating_sub(assignment.sent_at);
         let queued =
             self.classes.slots[request.class].record_response(assignment.pending, waited, target);
@@ -41,8 +45,8 @@ impl LoadBalancer {
         assignment.response = Some((waited, at_replica));
         let latency = assignment.sent_at.saturating_sub(request.arrived_at) + at_replica;
         assignment.clear_pending(request.class, &mut self.replicas);
-        if let Some(replica) = (self.replicas.get_mut(&assignment.replica))
-            && !request.is_light
+        if !request.is_light
+            && let Some(replica) = self.replicas.get_mut(&assignment.replica)
         {
             replica.answered_at = Some(now);
         }
@@ -64,38 +68,38 @@ impl LoadBalancer {
             return LatencyVerdict::ClientLeft;
         };
         self.classes.slots[request.class].requests -= 1;
-        let has_failed = match (request.stage, outcome) {
-            (RequestStage::Rejected(_), _) => true,
-            (
-                _,
-                ReplicaOutcome::Failed | ReplicaOutcome::Unavailable | ReplicaOutcome::Throttled,
-            ) => true,
-            (_, ReplicaOutcome::Served | ReplicaOutcome::Invalid | ReplicaOutcome::Abandoned) => {
-                false
-            }
-        };
+
+        let has_failed = matches!(request.stage, RequestStage::Rejected(_)) || outcome.is_failure();
         let has_response =
             matches!(request.stage, RequestStage::Sent(sent) if sent.response.is_some());
         let gave_up = outcome == ReplicaOutcome::Abandoned && !has_response;
-        if has_failed || gave_up && now.saturating_sub(request.arrived_at) > self.latency_target() {
+        let is_overdue = now.saturating_sub(request.arrived_at) > self.latency_target();
+        if has_failed || (gave_up && is_overdue) {
             request.record_miss(&mut self.counts);
         }
+
         match request.stage {
-            RequestStage::Queued => drop(self.queue.remove(&(request.class, ticket))),
+            RequestStage::Queued => {
+                self.queue.remove(&(request.class, ticket));
+            }
             RequestStage::Sent(assignment) => {
-                let verdict = self.attribute_failure(now, &request, &assignment, outcome);
-                self.update_health(now, &request, &assignment, verdict);
+                let attributed = self.attribute_failure(now, &request, &assignment, outcome);
+                self.update_health(now, &request, &assignment, attributed);
                 self.record_load(now, &request, &assignment, outcome);
                 assignment.release(request.class, &mut self.replicas);
                 self.dispatch(now);
             }
             RequestStage::Rejected(_) => {}
         }
-        match () {
-            () if has_failed => LatencyVerdict::Failed,
-            () if request.has_missed => LatencyVerdict::Late,
-            () if gave_up => LatencyVerdict::ClientLeft,
-            () => LatencyVerdict::InTime,
+
+        if has_failed {
+            LatencyVerdict::Failed
+        } else if request.has_missed {
+            LatencyVerdict::Late
+        } else if gave_up {
+            LatencyVerdict::ClientLeft
+        } else {
+            LatencyVerdict::InTime
         }
     }
 
@@ -108,24 +112,25 @@ impl LoadBalancer {
         sent: &ReplicaAssignment,
         outcome: ReplicaOutcome,
     ) -> ReplicaOutcome {
-        let Some(replica) = self
-            .replicas
-            .get(&sent.replica)
-            .filter(|_| !request.is_light)
-        else {
+        if request.is_light {
+            return outcome;
+        }
+        let Some(replica) = self.replicas.get(&sent.replica) else {
             return outcome;
         };
         let class = &mut self.classes.slots[request.class];
         let waited = now.saturating_sub(sent.sent_at);
         let is_replica_fault = match outcome {
             ReplicaOutcome::Abandoned if sent.response.is_none() && waited >= HANG_THRESHOLD => {
-                let is_overdue = |mean_s| waited as f64 > 2.0 * mean_s * SECOND as f64;
-                replica.answered_at <= Some(sent.sent_at)
-                    && (request.info.is_stream || class.mean_cost_s().is_some_and(is_overdue))
+                let is_overdue =
+                    |mean_s: f64| waited as f64 > HANG_COST_FACTOR * mean_s * SECOND as f64;
+                let is_silent = replica.answered_at.is_none_or(|at| at <= sent.sent_at);
+                is_silent && (request.info.is_stream || class.mean_cost_s().is_some_and(is_overdue))
             }
             ReplicaOutcome::Served | ReplicaOutcome::Invalid if replica.canary_since.is_none() => {
-                class.accept_rate += ACCEPT_RATE_WEIGHT
-                    * (f64::from(outcome == ReplicaOutcome::Served) - class.accept_rate);
+                let is_accepted = outcome == ReplicaOutcome::Served;
+                let sample = if is_accepted { 1.0 } else { 0.0 };
+                class.accept_rate += ACCEPT_RATE_WEIGHT * (sample - class.accept_rate);
                 false
             }
             // A session that has moved may rightly be rejected.
@@ -155,39 +160,47 @@ impl LoadBalancer {
         if outcome != ReplicaOutcome::Served && uses_state {
             return;
         }
-        let mut others = 0.0f64;
-        let mut errors = 0.0;
-        let mut in_flight = 0.0;
-        if matches!(
-            outcome,
-            ReplicaOutcome::Failed | ReplicaOutcome::Unavailable
-        ) {
-            for (_, other) in self.replicas.iter().filter(|(id, _)| **id != sent.replica) {
-                others += 1.0;
-                errors += other.health.error_rate;
-                in_flight += f64::from(other.concurrency());
+        let is_failure = match outcome {
+            ReplicaOutcome::Failed => true,
+            // A replica with far less to do than the others is not unavailable because it is full.
+            ReplicaOutcome::Unavailable => {
+                let peer_load = self.peer_mean(sent.replica, |peer| f64::from(peer.concurrency()));
+                f64::from(sent.concurrency - 1) <= peer_load / 2.0
+            }
+            _ => false,
+        };
+
+        if is_failure {
+            let peer_errors = self.peer_mean(sent.replica, |peer| peer.health.error_rate);
+            if let Some(replica) = self.replicas.get_mut(&sent.replica) {
+                replica.failed = replica.failed.saturating_add(1);
+                replica
+                    .health
+                    .record_failure(now, sent.is_probe, peer_errors);
+            }
+        } else if outcome == ReplicaOutcome::Served
+            && let Some(replica) = self.replicas.get_mut(&sent.replica)
+        {
+            // A replica whose background work is polled is not idle.
+            if !request.is_light || uses_state {
+                replica.succeeded = replica.succeeded.saturating_add(1);
+            }
+            if !request.is_light {
+                replica.health.record_success();
+                replica.answered_at = Some(now);
             }
         }
-        // A replica with far less to do than the others is not unavailable because it is full.
-        let has_capacity = f64::from(sent.concurrency - 1) <= in_flight / others.max(1.0) / 2.0;
-        let Some(replica) = self.replicas.get_mut(&sent.replica) else {
-            return;
-        };
-        if outcome == ReplicaOutcome::Failed
-            || outcome == ReplicaOutcome::Unavailable && has_capacity
-        {
-            replica.failed = replica.failed.saturating_add(1);
-            replica
-                .health
-                .record_failure(now, sent.is_probe, errors / others.max(1.0));
-        } else if outcome == ReplicaOutcome::Served && !request.is_light {
-            replica.succeeded = replica.succeeded.saturating_add(1);
-            replica.health.record_success();
-            replica.answered_at = Some(now);
-        } else if outcome == ReplicaOutcome::Served && uses_state {
-            // A replica whose background work is polled is not idle.
-            replica.succeeded = replica.succeeded.saturating_add(1);
+    }
+
+    /// Returns the mean of `metric` over all replicas but `except`, or 0 if there are no others.
+    fn peer_mean(&self, except: u32, metric: impl Fn(&ReplicaState) -> f64) -> f64 {
+        let mut sum = 0.0;
+        let mut count = 0.0f64;
+        for (_, peer) in self.replicas.iter().filter(|(id, _)| **id != except) {
+            sum += metric(peer);
+            count += 1.0;
         }
+        sum / count.max(1.0)
     }
 
     fn record_load(
@@ -205,8 +218,8 @@ impl LoadBalancer {
             (_, Some((_, latency))) => latency > target,
             (_, None) => false,
         };
-        if let (ReplicaOutcome::Served | ReplicaOutcome::Abandoned, Some((waited, _))) =
-            (outcome, sent.response)
+        if matches!(outcome, ReplicaOutcome::Served | ReplicaOutcome::Abandoned)
+            && let Some((waited, _)) = sent.response
         {
             // A download or a WebSocket is open for long without being much work.
             let work = if request.info.is_stream {
@@ -221,12 +234,15 @@ impl LoadBalancer {
         if request.is_light {
             return;
         }
+
         let level = CONCURRENCY_BUCKETS.partition_point(|from| *from <= sent.concurrency) - 1;
         let levels = &mut self.counts.answered;
         levels.resize(levels.len().max(level + 1), BucketStats::default());
         let answered = &mut levels[level];
         answered.requests = answered.requests.saturating_add(1);
-        answered.late = answered.late.saturating_add(u32::from(is_late));
+        if is_late {
+            answered.late = answered.late.saturating_add(1);
+        }
         answered.busy_us = answered.busy_us.saturating_add(elapsed);
     }
 
@@ -253,13 +269,10 @@ impl LoadBalancer {
                 request.record_miss(&mut self.counts);
             }
         }
+
         self.replicas
             .retain(|_, replica| replica.is_ready || replica.in_flight > 0);
-        endpoints.extend(
-            self.replicas
-                .values_mut()
-                .map(|replica| replica.take_report()),
-        );
+        endpoints.extend(self.replicas.values_mut().map(ReplicaState::take_report));
         RequestCounts {
             held: self.queued(),
             waited_ms: self.oldest_wait(now).unwrap_or(0) / 1_000,

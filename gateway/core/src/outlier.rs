@@ -1,6 +1,7 @@
 //! Ejects replicas that fail requests, following Envoy's outlier detection.
 //!
-//! An ejected replica gets one request as a probe whenever its backoff is over. It also gets requests while all others are ejected too.
+//! An ejected replica gets one request as a probe whenever its backoff is over. It also gets requests while all others
+//! are ejected too.
 
 use crate::{Micros, SECOND};
 
@@ -58,14 +59,16 @@ impl ReplicaHealth {
         }
     }
 
-    /// Requests that were already in flight at an ejection do not prolong it.
     pub(crate) fn record_failure(&mut self, now: Micros, is_probe: bool, peer_error_rate: f64) {
         self.failures = self.failures.saturating_add(1);
         self.successes = 0;
         self.error_rate += EWMA_WEIGHT * (1.0 - self.error_rate);
         let is_outlier =
             self.error_rate > OUTLIER_ERROR_RATE.max(OUTLIER_PEER_FACTOR * peer_error_rate);
-        if (self.failures >= EJECTION_STREAK || is_outlier) && (is_probe || !self.is_ejected()) {
+        let is_unhealthy = self.failures >= EJECTION_STREAK || is_outlier;
+        // Requests that were already in flight at an ejection do not prolong it.
+        let is_new_evidence = is_probe || !self.is_ejected();
+        if is_unhealthy && is_new_evidence {
             self.ejections = (self.ejections + 1).min(MAX_EJECTIONS);
             self.back_off(now);
         }

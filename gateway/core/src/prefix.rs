@@ -13,6 +13,7 @@ const MIN_STEP_TOKENS: u32 = 8;
 /// Each prefix is longer than the previous one by at least its length divided by this, so that long prompts need few
 /// hashes.
 const GROWTH_DIVISOR: u32 = 8;
+const REMEMBERED_PREFIXES: usize = 65_536;
 
 /// A prompt, as hashes of its prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,9 +38,16 @@ pub(crate) struct PrefixUse {
     pub(crate) replica_tokens: u64,
 }
 
+/// The part of a prompt that a replica has been sent before.
+#[derive(Clone, Copy)]
+pub(crate) struct PrefixMatch {
+    pub(crate) tokens: u32,
+    pub(crate) last_use: PrefixUse,
+}
+
 /// Recently sent prefixes, keyed by hash and replica id.
 #[derive(Debug, Default)]
-pub(crate) struct PrefixIndex(RecentMap<(u64, u32), PrefixUse, 65_536>);
+pub(crate) struct PrefixIndex(RecentMap<(u64, u32), PrefixUse, REMEMBERED_PREFIXES>);
 
 impl PrefixIndex {
     pub(crate) fn insert(&mut self, prompt: &HashedPrompt, replica: u32, last_use: PrefixUse) {
@@ -48,15 +56,17 @@ impl PrefixIndex {
         }
     }
 
-    /// Returns the length and last use of the longest matching prefix at each replica that has one.
-    pub(crate) fn longest_matches(&self, prompt: &HashedPrompt) -> BTreeMap<u32, (u32, PrefixUse)> {
+    /// Returns the longest matching prefix at each replica that has one.
+    pub(crate) fn longest_matches(&self, prompt: &HashedPrompt) -> BTreeMap<u32, PrefixMatch> {
         let mut matches = BTreeMap::new();
-        for (length, hash) in prefix_lengths(prompt.tokens).zip(&prompt.hashes) {
+        for (tokens, &hash) in prefix_lengths(prompt.tokens).zip(&prompt.hashes) {
             let mut has_match = false;
-            for ((_, replica), last_use) in self.0.range((*hash, 0)..=(*hash, u32::MAX)) {
-                let longest = matches.entry(*replica).or_insert((length, *last_use));
-                if longest.0 < length {
-                    *longest = (length, *last_use);
+            for (&(_, replica), &last_use) in self.0.range((hash, 0)..=(hash, u32::MAX)) {
+                let found = PrefixMatch { tokens, last_use };
+                let longest = matches.entry(replica).or_insert(found);
+                // A prefix may be listed twice, and then its first entry is the newer one.
+                if longest.tokens < tokens {
+                    *longest = found;
                 }
                 has_match = true;
             }

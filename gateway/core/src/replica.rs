@@ -1,5 +1,6 @@
 //! A load balancer's state for one replica.
 
+use berth_types::JobId;
 use berth_types::gateway::ReplicaEndpoint;
 
 use crate::outlier::ReplicaHealth;
@@ -40,6 +41,11 @@ pub(crate) struct ReplicaState {
 }
 
 impl ReplicaState {
+    pub(crate) fn job(&self) -> JobId {
+        let (job, _) = self.attempt;
+        job
+    }
+
     /// In-flight requests of all gateways.
     pub(crate) fn concurrency(&self) -> u32 {
         self.in_flight.saturating_add(self.remote_in_flight)
@@ -55,9 +61,10 @@ impl ReplicaState {
     }
 
     pub(crate) fn take_report(&mut self) -> ReplicaEndpoint {
+        let (job, epoch) = self.attempt;
         ReplicaEndpoint {
-            job: self.attempt.0,
-            epoch: self.attempt.1,
+            job,
+            epoch,
             open: self.in_flight,
             succeeded: std::mem::take(&mut self.succeeded),
             failed: std::mem::take(&mut self.failed),

@@ -71,6 +71,12 @@ pub enum ReplicaOutcome {
     Abandoned,
 }
 
+impl ReplicaOutcome {
+    pub(crate) fn is_failure(self) -> bool {
+        matches!(self, Self::Failed | Self::Unavailable | Self::Throttled)
+    }
+}
+
 /// How a request counts against the latency target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LatencyVerdict {

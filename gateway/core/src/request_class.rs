@@ -4,8 +4,9 @@
 use crate::saturation::{SaturationKnee, ThroughputCurve};
 use crate::{Micros, RequestInfo, SECOND};
 
-/// The last class takes all requests that fit no other, and has no limit.
 pub(crate) const MAX_CLASSES: usize = 16;
+/// Takes all requests that fit no other class, and has no limit.
+const OVERFLOW_CLASS: usize = MAX_CLASSES - 1;
 /// The initial limit for streams and other language model requests. Plain requests have no limit until saturation is
 /// seen.
 const INITIAL_LIMIT: u32 = 16;
@@ -20,11 +21,14 @@ const TARGET_SHARE: f64 = 0.25;
 const PROBE_EVERY: u64 = 8;
 /// For fast responses, the limit is recomputed only once per this many.
 const UPDATE_EVERY: u64 = 16;
+const FAST_RESPONSE: Micros = SECOND / 10;
 /// A class is light if its mean cost is below this fraction of that of the class with the most work.
 const LIGHT_COST_RATIO: f64 = 0.02;
 const WORK_HALF_LIFE: Micros = 6 * 3_600 * SECOND;
 /// A pending request counts against the limit for at least this long. After that it may be a long poll, or hung.
 const MIN_PENDING_TIMEOUT: Micros = 60 * SECOND;
+/// The pending timeout, as a multiple of the typical wait at the limit.
+const PENDING_TIMEOUT_FACTOR: f64 = 8.0;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RequestClass {
@@ -39,8 +43,10 @@ pub(crate) struct RequestClass {
     initial_limit: Option<u32>,
     responses: u64,
     pub(crate) first_sent: Option<Micros>,
-    /// The total seconds and the number of recent requests.
-    work: (f64, f64),
+    /// The total duration of recent requests.
+    work_s: f64,
+    /// The number of requests in `work_s`.
+    work_samples: f64,
     /// The recent fraction of requests that non-canary replicas served rather than rejected.
     pub(crate) accept_rate: f64,
 }
@@ -69,6 +75,7 @@ impl RequestClass {
         {
             return limit << self.doublings(now.saturating_sub(since));
         }
+        // A round is one response for each slot of each replica.
         let round = self.responses / (u64::from(limit) * replicas.max(1) as u64);
         if round % PROBE_EVERY == PROBE_EVERY - 1 {
             limit.saturating_mul(2)
@@ -88,15 +95,17 @@ impl RequestClass {
             return 0;
         }
         self.curve.record(pending, waited as f64 / SECOND as f64);
-        if self.responses == 0 {
-            self.initial_limit = self
-                .initial_limit
-                .map(|limit| limit << self.doublings(waited));
+        if self.responses == 0
+            && let Some(limit) = self.initial_limit
+        {
+            self.initial_limit = Some(limit << self.doublings(waited));
         }
         self.responses += 1;
-        if waited > SECOND / 10 || self.responses.is_multiple_of(UPDATE_EVERY) {
+        if waited > FAST_RESPONSE || self.responses.is_multiple_of(UPDATE_EVERY) {
             self.update_limit(target);
         }
+
+        // Requests beyond the knee queue inside the replica.
         let ahead = self
             .knee
             .map_or(0, |knee| pending.saturating_sub(knee.pending));
@@ -118,22 +127,20 @@ impl RequestClass {
 
     /// Returns how long a pending request counts against the limit.
     pub(crate) fn pending_timeout(&self) -> Micros {
-        let typical_s = self
-            .knee
-            .zip(self.limit)
-            .map(|(knee, limit)| knee.interval * f64::from(limit));
-        MIN_PENDING_TIMEOUT.max((8.0 * typical_s.unwrap_or(0.0) * SECOND as f64) as Micros)
+        let (Some(knee), Some(limit)) = (self.knee, self.limit) else {
+            return MIN_PENDING_TIMEOUT;
+        };
+        let typical_s = knee.interval * f64::from(limit);
+        MIN_PENDING_TIMEOUT.max((PENDING_TIMEOUT_FACTOR * typical_s * SECOND as f64) as Micros)
     }
 
     pub(crate) fn add_work(&mut self, duration: Micros) {
-        self.work = (
-            self.work.0 + duration as f64 / SECOND as f64,
-            self.work.1 + 1.0,
-        );
+        self.work_s += duration as f64 / SECOND as f64;
+        self.work_samples += 1.0;
     }
 
     pub(crate) fn mean_cost_s(&self) -> Option<f64> {
-        (self.work.1 > 0.0).then(|| self.work.0 / self.work.1)
+        (self.work_samples > 0.0).then(|| self.work_s / self.work_samples)
     }
 }
 
@@ -151,11 +158,13 @@ impl RequestClasses {
         if let Some(index) = self.slots.iter().position(|class| class.key == key) {
             return index;
         }
-        let unused = (0..MAX_CLASSES - 1).filter(|index| self.slots[*index].requests == 0);
-        let rank = |index: &usize| (self.slots[*index].key.is_some(), self.slots[*index].work.0);
-        let victim = unused.reduce(|a, b| if rank(&b) < rank(&a) { b } else { a });
+
+        let idle = (0..OVERFLOW_CLASS).filter(|index| self.slots[*index].requests == 0);
+        // Slots that were never used rank first.
+        let rank = |index: usize| (self.slots[index].key.is_some(), self.slots[index].work_s);
+        let victim = idle.reduce(|a, b| if rank(b) < rank(a) { b } else { a });
         let Some(index) = victim else {
-            return MAX_CLASSES - 1;
+            return OVERFLOW_CLASS;
         };
         let limit = (info.is_stream || info.prompt.tokens > 0).then_some(INITIAL_LIMIT);
         self.slots[index] = RequestClass {
@@ -172,18 +181,21 @@ impl RequestClasses {
         let heaviest = self
             .slots
             .iter()
-            .max_by(|a, b| a.work.0.total_cmp(&b.work.0));
-        let costs = self.slots[index]
+            .max_by(|a, b| a.work_s.total_cmp(&b.work_s));
+        let Some(heaviest_s) = heaviest.and_then(RequestClass::mean_cost_s) else {
+            return false;
+        };
+        self.slots[index]
             .mean_cost_s()
-            .zip(heaviest.and_then(RequestClass::mean_cost_s));
-        costs.is_some_and(|(cost, heaviest)| cost < LIGHT_COST_RATIO * heaviest)
+            .is_some_and(|cost_s| cost_s < LIGHT_COST_RATIO * heaviest_s)
     }
 
     pub(crate) fn decay(&mut self, now: Micros) {
         if now >= self.decayed_at + WORK_HALF_LIFE {
             self.decayed_at = now;
             for class in &mut self.slots {
-                class.work = (class.work.0 / 2.0, class.work.1 / 2.0);
+                class.work_s /= 2.0;
+                class.work_samples /= 2.0;
             }
         }
     }

@@ -1,9 +1,10 @@
-//! Estimates how many pending requests keep a replica busy. A request is pending from being sent until its first token or response.
+//! Estimates how many pending requests keep a replica busy. A request is pending from being sent until its first token
+//! or response.
 //!
-//! With `n` pending requests that each wait `w`, a replica finishes one every `w / n` (Little's law). That interval shrinks as `n`
-//! grows, until the replica is saturated. From this knee on, further requests only queue inside the replica, and are better kept at the
-//! gateway, where another replica can take them. A limit that is too low would cost throughput, so one is set only on significant
-//! evidence, at twice the knee, and twice that is tried regularly.
+//! With `n` pending requests that each wait `w`, a replica finishes one every `w / n` (Little's law). That interval
+//! shrinks as `n` grows, until the replica is saturated. From this knee on, further requests only queue inside the
+//! replica, and are better kept at the gateway, where another replica can take them. A limit that is too low would cost
+//! throughput, so one is set only on significant evidence, at twice the knee, and twice that is tried regularly.
 
 /// Levels of concurrency: 1, 2, up to 4, up to 8, and so on.
 const LEVELS: usize = 13;
@@ -14,6 +15,8 @@ const WINDOW_SAMPLES: f64 = 200.0;
 const SATURATION_RATIO: f64 = 0.7;
 /// A higher level that is slower by more than this factor had costlier requests, and says nothing about saturation.
 const MAX_COST_RATIO: f64 = 2.0;
+/// A higher level is evidence of saturation only if it had this multiple of the pending requests.
+const MIN_PENDING_RATIO: f64 = 1.5;
 /// No knee is reported until this many pending requests have been measured.
 const MIN_MEASURED_PENDING: u32 = 8;
 /// The margin, in standard errors, by which saturation must hold.
@@ -42,10 +45,11 @@ impl LevelStats {
     }
 
     fn keeps_up_with(&self, higher: &Self) -> bool {
-        higher.pending >= 1.5 * self.pending
-            && higher.interval <= MAX_COST_RATIO * self.interval
-            && SATURATION_RATIO * (self.interval + CONFIDENCE * self.standard_error())
-                <= higher.interval - CONFIDENCE * higher.standard_error()
+        let is_comparable = higher.pending >= MIN_PENDING_RATIO * self.pending
+            && higher.interval <= MAX_COST_RATIO * self.interval;
+        let interval_at_worst = self.interval + CONFIDENCE * self.standard_error();
+        let higher_at_best = higher.interval - CONFIDENCE * higher.standard_error();
+        is_comparable && SATURATION_RATIO * interval_at_worst <= higher_at_best
     }
 }
 
@@ -90,6 +94,10 @@ impl ThroughputCurve {
 
     /// `None` unless saturation was seen.
     pub(crate) fn knee(&self) -> Option<SaturationKnee> {
+        if self.max_measured() < MIN_MEASURED_PENDING {
+            return None;
+        }
+        // Descend until throughput drops. The knee is the lowest level that still keeps up with a higher one.
         let mut knee = None;
         for (index, level) in self.measured_levels(0).rev() {
             let higher = || self.measured_levels(index + 1).map(|(_, higher)| higher);
@@ -103,6 +111,6 @@ impl ThroughputCurve {
                 });
             }
         }
-        knee.filter(|_| self.max_measured() >= MIN_MEASURED_PENDING)
+        knee
     }
 }

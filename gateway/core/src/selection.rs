@@ -4,10 +4,8 @@
 //! compute, minus the part of this prompt that it has cached. Without a prompt, this reduces to choosing the fewest
 //! in-flight requests.
 
-use std::collections::BTreeMap;
-
 use crate::balancer::{LoadBalancer, TrackedRequest};
-use crate::prefix::PrefixUse;
+use crate::prefix::PrefixMatch;
 use crate::replica::ReplicaState;
 use crate::{Micros, ReplicaAffinity, SECOND};
 
@@ -24,9 +22,16 @@ const YIELD_MARGIN: Micros = 2 * SECOND;
 /// A canary that is still untried after this time also gets sessions, which the update would move anyway.
 const CANARY_WAIT: Micros = 30 * SECOND;
 
+/// Whether a class's measured limit applies. `max_concurrency` always does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MeasuredLimit {
+    Enforced,
+    Ignored,
+}
+
 pub(crate) enum ReplicaChoice {
-    /// The replica's id, and the prompt tokens that it has probably cached.
-    Replica(u32, u32),
+    /// `cached` is the number of prompt tokens that the replica has probably cached.
+    Replica { id: u32, cached: u32 },
     /// No replica has capacity for any request of this class.
     ClassFull,
     /// No replica that suits this particular request has capacity.
@@ -69,21 +74,22 @@ impl LoadBalancer {
             .map(|(id, replica)| (*id, replica))
     }
 
-    /// `ignore_limit` overrides the measured limit, but not `max_concurrency`.
     pub(crate) fn choose(
         &self,
         now: Micros,
         request: &TrackedRequest,
-        ignore_limit: bool,
+        measured_limit: MeasuredLimit,
     ) -> ReplicaChoice {
         let waited = self.updated_at.saturating_sub(request.arrived_at);
         if self.route.waited_ms.saturating_mul(1_000) > waited + YIELD_MARGIN {
             return ReplicaChoice::ClassFull;
         }
+
         let reachable = self
             .candidates(request)
             .filter(|(_, replica)| now >= replica.unreachable_until);
         let limit = self.classes.slots[request.class].limit(now, self.route.endpoints.len());
+        let ignore_limit = measured_limit == MeasuredLimit::Ignored;
         let has_capacity = |replica: &ReplicaState| match self.route.max_concurrency {
             Some(max) => replica.concurrency() < max,
             None => ignore_limit || replica.pending[request.class] < limit,
@@ -92,78 +98,84 @@ impl LoadBalancer {
             .clone()
             .any(|(_, replica)| !replica.health.is_ejected());
         let usable = |replica: &ReplicaState| !has_healthy || !replica.health.is_ejected();
+
         let pinned = self.pinned_replica(&request.info.affinity, &reachable, usable);
         let may_try = |replica: &ReplicaState| {
+            let is_overdue_canary = replica
+                .canary_since
+                .is_some_and(|since| now >= since + CANARY_WAIT);
             pinned.is_none()
-                || replica
-                    .canary_since
-                    .is_some_and(|tokens_since| now >= tokens_since + CANARY_WAIT)
-                    && !self.knows_any_id(&request.info.affinity.ids)
+                || (is_overdue_canary && !self.knows_any_id(&request.info.affinity.ids))
         };
-        let mut trials = reachable.clone().filter(|(_, replica)| {
+        let trial = reachable.clone().find(|(_, replica)| {
             replica.needs_trial(now) && has_capacity(replica) && may_try(replica)
         });
-        if let Some((id, _)) = trials.next()
-            && !request.is_light
+        if !request.is_light
+            && let Some((id, _)) = trial
         {
-            return ReplicaChoice::Replica(id, 0);
+            return ReplicaChoice::Replica { id, cached: 0 };
         }
         if let Some((id, replica)) = pinned {
             return if has_capacity(replica) {
-                ReplicaChoice::Replica(id, 0)
+                ReplicaChoice::Replica { id, cached: 0 }
             } else {
                 ReplicaChoice::Wait
             };
         }
-        let available = reachable.filter(|(_, replica)| usable(replica) && has_capacity(replica));
-        let Some(min_load) = available
-            .clone()
-            .map(|(_, replica)| replica.concurrency())
-            .min()
-        else {
-            let is_restricted = request.info.model.is_some() || !request.tried.is_empty();
-            let is_free = |replica: &ReplicaState| {
-                replica.is_ready && usable(replica) && has_capacity(replica)
-            };
-            let is_full = || !self.replicas.values().any(is_free);
-            return if !is_restricted || is_full() {
-                ReplicaChoice::ClassFull
-            } else {
-                ReplicaChoice::Wait
-            };
-        };
+
+        let is_free =
+            |replica: &ReplicaState| replica.is_ready && usable(replica) && has_capacity(replica);
+        let available = reachable.filter(|(_, replica)| is_free(replica));
+        if let Some(choice) = self.cheapest(request, available) {
+            return choice;
+        }
+        let is_restricted = request.info.model.is_some() || !request.tried.is_empty();
+        if is_restricted && self.replicas.values().any(is_free) {
+            ReplicaChoice::Wait
+        } else {
+            ReplicaChoice::ClassFull
+        }
+    }
+
+    /// Picks the replica with the lowest cost. The least recently used one wins a tie.
+    fn cheapest<'b>(
+        &self,
+        request: &TrackedRequest,
+        available: impl Iterator<Item = (u32, &'b ReplicaState)> + Clone,
+    ) -> Option<ReplicaChoice> {
+        let loads = available.clone().map(|(_, replica)| replica.concurrency());
+        let min_load = loads.min()?;
         let prefixes = self.prefixes.longest_matches(&request.info.prompt);
         let costs = available.map(|(id, replica)| {
-            let cached = self.cached_tokens(&prefixes, (id, replica), min_load);
+            let cached = prefixes
+                .get(&id)
+                .map_or(0, |prefix| self.cached_tokens(prefix, replica, min_load));
             let work = replica.pending_tokens
                 + IN_FLIGHT_COST_TOKENS * u64::from(replica.concurrency())
                 + u64::from(request.info.prompt.tokens - cached);
-            ((work, replica.last_ticket), id, cached)
+            (work, replica.last_ticket, id, cached)
         });
-        costs.min().map_or(ReplicaChoice::Wait, |(_, id, cached)| {
-            ReplicaChoice::Replica(id, cached)
-        })
+        let (.., id, cached) = costs.min()?;
+        Some(ReplicaChoice::Replica { id, cached })
     }
 
     /// Estimates how many tokens of the prompt a replica has cached.
     fn cached_tokens(
         &self,
-        prefixes: &BTreeMap<u32, (u32, PrefixUse)>,
-        (id, replica): (u32, &ReplicaState),
+        prefix: &PrefixMatch,
+        replica: &ReplicaState,
         min_concurrency: u32,
     ) -> u32 {
-        let Some((tokens, sent)) = prefixes.get(&id) else {
-            return 0;
-        };
-        // The turns of a conversation do not overlap. A prefix that is in use is shared, and worth copying to an idle replica.
-        let is_shared = min_concurrency == 0 && self.requests.contains_key(&sent.ticket);
+        // The turns of a conversation do not overlap. A prefix that is in use is shared, and worth copying to an idle
+        // replica.
+        let is_shared = min_concurrency == 0 && self.requests.contains_key(&prefix.last_use.ticket);
         let max = min_concurrency.saturating_add(min_concurrency / 2 + IMBALANCE_SLACK);
         // A retry must not follow its prefix to the replica that has failed it.
         if is_shared || replica.concurrency() > max || replica.health.has_just_failed() {
             return 0;
         }
-        let tokens_since = replica.sent_tokens - sent.replica_tokens;
-        (u64::from(*tokens) * CACHE_DECAY_TOKENS / (CACHE_DECAY_TOKENS + tokens_since)) as u32
+        let tokens_since = replica.sent_tokens - prefix.last_use.replica_tokens;
+        (u64::from(prefix.tokens) * CACHE_DECAY_TOKENS / (CACHE_DECAY_TOKENS + tokens_since)) as u32
     }
 
     /// Finds the replica that has the request's state. Every gateway picks the same replica for a new session.
@@ -171,27 +183,28 @@ impl LoadBalancer {
         &self,
         affinity: &ReplicaAffinity,
         replicas: &(impl Iterator<Item = (u32, &'b ReplicaState)> + Clone),
-        usable: impl Fn(&ReplicaState) -> bool,
+        is_usable: impl Fn(&ReplicaState) -> bool,
     ) -> Option<(u32, &'b ReplicaState)> {
         let pinned_to = |key: &u64| {
             let pinned_id = self.affinities.get(key)?;
             replicas.clone().find(|(id, _)| id == pinned_id)
         };
-        // An id works only on its own replica, even an ejected one. A session restarts elsewhere rather than keep
-        // failing.
-        affinity.ids.iter().find_map(pinned_to).or_else(|| {
-            let usable = replicas.clone().filter(|(_, replica)| usable(replica));
-            let by_job = |job| usable.clone().find(|(_, replica)| replica.attempt.0 == job);
-            affinity.replica.and_then(by_job).or_else(|| {
-                let session = affinity.session?;
-                let current = pinned_to(&session)
-                    .filter(|current| usable.clone().any(|entry| entry.0 == current.0));
-                current.or_else(|| {
-                    usable
-                        .clone()
-                        .max_by_key(|(_, replica)| mix(session, replica.attempt.0.0))
-                })
-            })
-        })
+        // An id works only on its own replica, even an ejected one.
+        if let Some(issuer) = affinity.ids.iter().find_map(pinned_to) {
+            return Some(issuer);
+        }
+
+        // A session restarts elsewhere rather than keep failing.
+        let usable = replicas.clone().filter(|(_, replica)| is_usable(replica));
+        if let Some(job) = affinity.replica
+            && let Some(named) = usable.clone().find(|(_, replica)| replica.job() == job)
+        {
+            return Some(named);
+        }
+        let session = affinity.session?;
+        match pinned_to(&session) {
+            Some((id, replica)) if is_usable(replica) => Some((id, replica)),
+            _ => usable.max_by_key(|(_, replica)| mix(session, replica.job().0)),
+        }
     }
 }

@@ -1,11 +1,14 @@
 //! Tests the load balancer against simulated replicas in virtual time.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+#![allow(clippy::unwrap_used)] // Test helpers may panic.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use berth_routing::RejectReason::{NoReplica, Overloaded, QueueFull};
+use berth_routing::ReplicaOutcome::{Abandoned, Failed, Invalid, Served, Unavailable};
+use berth_routing::RoutingDecision::{Queued, Reject};
 use berth_routing::{
-    HashedPrompt, LoadBalancer, MAX_QUEUED, Micros, RejectReason, ReplicaAffinity, ReplicaOutcome,
-    RequestInfo, RequestTicket, RoutingDecision, SECOND, prefix_lengths,
+    HashedPrompt, LoadBalancer, MAX_QUEUED, Micros, ReplicaAffinity, ReplicaOutcome, RequestInfo,
+    RequestTicket, RoutingDecision, SECOND, prefix_lengths,
 };
 use berth_types::JobId;
 use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
@@ -31,9 +34,15 @@ fn balancer(route: ServiceRoute) -> LoadBalancer {
 
 fn chosen_replica(decision: RoutingDecision) -> u64 {
     let RoutingDecision::Send((job, _)) = decision else {
-        panic!("{decision:?}")
+        panic!("the request was not sent: {decision:?}")
     };
     job.0
+}
+
+/// Sends a request that stays in flight, and returns its replica.
+fn send(balancer: &mut LoadBalancer, now: Micros, request: RequestInfo) -> u64 {
+    let (_, decision) = balancer.arrive(now, request);
+    chosen_replica(decision)
 }
 
 /// Sends a request that ends immediately, and returns its replica.
@@ -41,15 +50,16 @@ fn round_trip(
     balancer: &mut LoadBalancer,
     now: Micros,
     request: RequestInfo,
-    outcome: impl Fn(u64) -> ReplicaOutcome,
+    outcome_at: impl FnOnce(u64) -> ReplicaOutcome,
 ) -> u64 {
     let (ticket, decision) = balancer.arrive(now, request);
-    let outcome = outcome(chosen_replica(decision));
-    if outcome == ReplicaOutcome::Served {
+    let replica = chosen_replica(decision);
+    let outcome = outcome_at(replica);
+    if outcome == Served {
         balancer.record_response(now, ticket, false);
     }
     balancer.end(now, ticket, outcome);
-    chosen_replica(decision)
+    replica
 }
 
 fn stream() -> RequestInfo {
@@ -61,7 +71,7 @@ fn stream() -> RequestInfo {
 
 fn conversation(name: u64, tokens: u32) -> RequestInfo {
     let hashes = prefix_lengths(tokens)
-        .map(|length| name << 32 | u64::from(length))
+        .map(|length| (name << 32) | u64::from(length))
         .collect();
     RequestInfo {
         prompt: HashedPrompt { tokens, hashes },
@@ -74,8 +84,10 @@ struct SimulatedService {
     balancer: LoadBalancer,
     slots: usize,
     now: Micros,
+    /// Whether each request streams, and its duration.
     requests: BTreeMap<RequestTicket, (bool, Micros)>,
     waiting: BTreeMap<u64, VecDeque<RequestTicket>>,
+    /// End time, ticket and replica.
     running: BTreeSet<(Micros, RequestTicket, u64)>,
     served: BTreeMap<u64, usize>,
     max_queued: u32,
@@ -98,18 +110,20 @@ impl SimulatedService {
     }
 
     fn sample_exponential(&mut self, mean: Micros) -> Micros {
+        // A linear congruential generator, of which the top 53 bits are used.
         self.rng_state = self
             .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        (-((self.rng_state >> 11) as f64 / (1u64 << 53) as f64).ln() * mean as f64) as Micros
+        let uniform = (self.rng_state >> 11) as f64 / (1u64 << 53) as f64;
+        (-uniform.ln() * mean as f64) as Micros
     }
 
     fn arrive(&mut self, request: RequestInfo, duration: Micros) {
         let is_stream = request.is_stream;
         let (ticket, decision) = self.balancer.arrive(self.now, request);
         self.requests.insert(ticket, (is_stream, duration));
-        if decision != RoutingDecision::Queued {
+        if decision != Queued {
             self.waiting
                 .entry(chosen_replica(decision))
                 .or_default()
@@ -118,14 +132,23 @@ impl SimulatedService {
         self.settle();
     }
 
+    fn burst(&mut self, count: u32, request: &RequestInfo, duration: Micros) {
+        for _ in 0..count {
+            self.arrive(request.clone(), duration);
+        }
+    }
+
+    /// Starts waiting requests until no replica can take another.
     fn settle(&mut self) {
         loop {
             for ticket in Vec::from_iter(self.balancer.take_decided()) {
                 let chosen = chosen_replica(self.balancer.decision(ticket));
                 self.waiting.entry(chosen).or_default().push_back(ticket);
             }
-            let has_slot =
-                |job: u64| self.running.iter().filter(|entry| entry.2 == job).count() < self.slots;
+            let has_slot = |job: u64| {
+                let running = self.running.iter().filter(|(.., replica)| *replica == job);
+                running.count() < self.slots
+            };
             let mut queues = self.waiting.iter_mut().filter(|(job, _)| has_slot(**job));
             let Some((job, ticket)) =
                 queues.find_map(|(job, queue)| Some((*job, queue.pop_front()?)))
@@ -142,13 +165,13 @@ impl SimulatedService {
     }
 
     fn run_until(&mut self, end: Micros) {
-        while let Some((end_time, ticket, job)) =
-            self.running.first().copied().filter(|first| first.0 <= end)
+        while let Some(&(end_time, ticket, job)) = self.running.first()
+            && end_time <= end
         {
             self.running.pop_first();
             self.now = end_time;
             self.balancer.record_response(end_time, ticket, false);
-            self.balancer.end(end_time, ticket, ReplicaOutcome::Served);
+            self.balancer.end(end_time, ticket, Served);
             *self.served.entry(job).or_default() += 1;
             self.settle();
         }
@@ -172,10 +195,11 @@ fn new_replicas_take_the_backlog() {
         (RequestInfo::default(), 40),
     ] {
         let mut service = SimulatedService::new(1, 4);
-        (0..warm_up).for_each(|_| service.arrive(request.clone(), 2 * SECOND));
+        service.burst(warm_up, &request, 2 * SECOND);
         service.finish();
         service.served.clear();
-        (0..200).for_each(|_| service.arrive(request.clone(), 2 * SECOND));
+
+        service.burst(200, &request, 2 * SECOND);
         service.balancer.update(service.now, route(4));
         service.settle();
         assert!(service.finish() <= 32.0, "{request:?}");
@@ -191,7 +215,9 @@ fn new_replicas_take_the_backlog() {
 fn silent_replica_gets_full_batch_but_not_whole_backlog() {
     for request in [stream(), conversation(1, 4)] {
         let mut service = balancer(route(1));
-        (0..1_000).for_each(|_| _ = service.arrive(0, request.clone()));
+        for _ in 0..1_000 {
+            service.arrive(0, request.clone());
+        }
         assert_eq!(service.in_flight(), 16);
         service.tick(30 * SECOND);
         assert_eq!(service.in_flight(), 128);
@@ -212,6 +238,7 @@ fn measured_limit_preserves_throughput_for_varied_lengths() {
                 service.run_until(service.now + pause);
             }
             service.finish();
+
             for _ in 0..1_900 {
                 let duration = service.sample_exponential(3 * SECOND);
                 work += duration;
@@ -231,7 +258,7 @@ fn measured_limit_preserves_throughput_for_varied_lengths() {
 fn requests_are_not_queued_without_saturation() {
     let mut service = SimulatedService::new(1, usize::MAX);
     for burst in [10, 100, 1_000] {
-        (0..burst).for_each(|_| service.arrive(RequestInfo::default(), 30 * SECOND));
+        service.burst(burst, &RequestInfo::default(), 30 * SECOND);
         assert_eq!((service.finish(), service.max_queued), (30.0, 0));
     }
 }
@@ -245,12 +272,10 @@ fn polls_bypass_queue_and_count_as_light() {
         kind: 7,
         ..RequestInfo::default()
     };
-    (0..100).for_each(|_| service.arrive(stream(), 2 * SECOND));
+    service.burst(100, &stream(), 2 * SECOND);
     assert!(service.balancer.queued() > 50);
     for _ in 0..10 {
-        round_trip(&mut service.balancer, service.now, poll.clone(), |_| {
-            ReplicaOutcome::Served
-        });
+        round_trip(&mut service.balancer, service.now, poll.clone(), |_| Served);
     }
     let counts = service.balancer.report(service.now, &mut Vec::new());
     assert_eq!((counts.requests, counts.light), (111, 9));
@@ -259,16 +284,12 @@ fn polls_bypass_queue_and_count_as_light() {
 #[test]
 fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
     let mut service = SimulatedService::new(1, 2);
-    (0..12).for_each(|_| service.arrive(stream(), 9 * SECOND));
-    assert_eq!(
-        service.balancer.report(3 * SECOND, &mut Vec::new()).missed,
-        10
-    );
+    service.burst(12, &stream(), 9 * SECOND);
+    let during = service.balancer.report(3 * SECOND, &mut Vec::new());
+    assert_eq!(during.missed, 10);
     service.finish();
-    assert_eq!(
-        service.balancer.report(service.now, &mut Vec::new()).missed,
-        0
-    );
+    let after = service.balancer.report(service.now, &mut Vec::new());
+    assert_eq!(after.missed, 0);
 
     let mut service = SimulatedService::new(1, 4);
     for (burst, missed) in [
@@ -278,14 +299,10 @@ fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
         (40, 32..=36),
         (4, 0..=0),
     ] {
-        (0..burst).for_each(|_| service.arrive(RequestInfo::default(), 9 * SECOND));
+        service.burst(burst, &RequestInfo::default(), 9 * SECOND);
         service.finish();
         let counts = service.balancer.report(service.now, &mut Vec::new());
-        assert!(
-            missed.contains(&counts.missed),
-            "{burst}: {}",
-            counts.missed
-        );
+        assert!(missed.contains(&counts.missed), "{burst}: {counts:?}");
     }
 }
 
@@ -293,93 +310,67 @@ fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
 fn queue_is_bounded_in_length_and_wait() {
     let mut empty = balancer(route(0));
     let tickets: Vec<_> = (0..MAX_QUEUED)
-        .map(|_| empty.arrive(0, RequestInfo::default()).0)
+        .map(|_| empty.arrive(0, RequestInfo::default()))
+        .map(|(ticket, _)| ticket)
         .collect();
-    assert_eq!(
-        empty.arrive(0, RequestInfo::default()).1,
-        RoutingDecision::Reject(RejectReason::QueueFull)
-    );
+    let (_, overflow) = empty.arrive(0, RequestInfo::default());
+    assert_eq!(overflow, Reject(QueueFull));
     empty.tick(59 * SECOND);
     assert_eq!(empty.take_decided().count(), 0);
     empty.tick(60 * SECOND);
     assert_eq!(Vec::from_iter(empty.take_decided()), tickets);
-    assert_eq!(
-        empty.decision(tickets[0]),
-        RoutingDecision::Reject(RejectReason::NoReplica)
-    );
+    assert_eq!(empty.decision(tickets[0]), Reject(NoReplica));
 
     // A full queue overrides the measured limit, but not `max_concurrency`.
-    for (max_concurrency, last) in [
-        (None, RoutingDecision::Queued),
-        (Some(2), RoutingDecision::Reject(RejectReason::QueueFull)),
-    ] {
+    for (max_concurrency, last) in [(None, Queued), (Some(2), Reject(QueueFull))] {
         let mut busy = balancer(ServiceRoute {
             max_concurrency,
             ..route(1)
         });
-        let arrivals: Vec<_> = (0..3_000).map(|_| busy.arrive(0, stream())).collect();
-        assert_eq!(
-            (busy.queued() as usize, arrivals[2_999].1),
-            (MAX_QUEUED, last)
-        );
+        let (tickets, decisions): (Vec<_>, Vec<_>) =
+            (0..3_000).map(|_| busy.arrive(0, stream())).unzip();
+        assert_eq!(busy.queued() as usize, MAX_QUEUED);
+        assert_eq!(decisions.last(), Some(&last));
         busy.tick(899 * SECOND);
         assert_eq!(busy.queued() as usize, MAX_QUEUED);
         busy.tick(900 * SECOND);
-        assert_eq!(
-            busy.decision(arrivals[2_000].0),
-            RoutingDecision::Reject(RejectReason::Overloaded)
-        );
+        assert_eq!(busy.decision(tickets[2_000]), Reject(Overloaded));
     }
 }
 
 #[test]
 fn failing_replica_is_ejected_probed_and_restored() {
-    for error in [ReplicaOutcome::Failed, ReplicaOutcome::Unavailable] {
+    for error in [Failed, Unavailable] {
         let mut service = balancer(route(3));
-        let mut count_at_first = |from: u64, fails: bool| {
-            let outcome = |job| {
-                if job == 1 && fails {
-                    error
-                } else {
-                    ReplicaOutcome::Served
-                }
-            };
+        let mut count_at_first = |from: u64, at_first: ReplicaOutcome| {
+            let outcome = |job| if job == 1 { at_first } else { Served };
             let chosen = (from..from + 1_000).map(|number| {
-                round_trip(
-                    &mut service,
-                    number * SECOND / 10,
-                    RequestInfo::default(),
-                    outcome,
-                )
+                let now = number * SECOND / 10;
+                round_trip(&mut service, now, RequestInfo::default(), outcome)
             });
             chosen.filter(|job| *job == 1).count()
         };
-        assert!((5..10).contains(&count_at_first(0, true)));
-        assert!(count_at_first(1_000, false) > 200);
+        assert!((5..10).contains(&count_at_first(0, error)));
+        assert!(count_at_first(1_000, Served) > 200);
     }
 }
 
 #[test]
 fn replica_failing_every_other_request_is_ejected() {
     let mut service = balancer(route(3));
-    let toggle = std::cell::Cell::new(false);
     let mut sent_to_flaky = 0;
     for number in 0..3_000 {
-        let outcome = |job| {
-            if job == 1 && toggle.replace(!toggle.get()) {
-                ReplicaOutcome::Failed
-            } else {
-                ReplicaOutcome::Served
-            }
+        let at_flaky = if sent_to_flaky % 2 == 0 {
+            Served
+        } else {
+            Failed
         };
-        sent_to_flaky += usize::from(
-            round_trip(
-                &mut service,
-                number * SECOND / 10,
-                RequestInfo::default(),
-                outcome,
-            ) == 1,
-        );
+        let outcome = |job| if job == 1 { at_flaky } else { Served };
+        let now = number * SECOND / 10;
+        let chosen = round_trip(&mut service, now, RequestInfo::default(), outcome);
+        if chosen == 1 {
+            sent_to_flaky += 1;
+        }
     }
     assert!(sent_to_flaky < 60, "{sent_to_flaky}");
 }
@@ -388,47 +379,29 @@ fn replica_failing_every_other_request_is_ejected() {
 fn client_errors_and_failures_on_all_replicas_leave_service_available() {
     let mut service = balancer(route(3));
     for _ in 0..50 {
-        round_trip(&mut service, 0, RequestInfo::default(), |_| {
-            ReplicaOutcome::Invalid
-        });
+        round_trip(&mut service, 0, RequestInfo::default(), |_| Invalid);
     }
     assert_eq!(service.ejected(), 0);
     for _ in 0..50 {
-        round_trip(&mut service, 0, RequestInfo::default(), |_| {
-            ReplicaOutcome::Failed
-        });
+        round_trip(&mut service, 0, RequestInfo::default(), |_| Failed);
     }
-    let used = (0..9).map(|_| {
-        round_trip(&mut service, 3 * SECOND, RequestInfo::default(), |_| {
-            ReplicaOutcome::Served
-        })
-    });
+    let used =
+        (0..9).map(|_| round_trip(&mut service, 3 * SECOND, RequestInfo::default(), |_| Served));
     assert_eq!(BTreeSet::from_iter(used).len(), 3);
 }
 
 #[test]
 fn conversation_stays_on_its_replica_unless_it_is_backlogged() {
     let mut service = balancer(route(3));
-    let homes = [1, 2, 3].map(|name| {
-        round_trip(&mut service, 0, conversation(name, 100), |_| {
-            ReplicaOutcome::Served
-        })
-    });
+    let homes =
+        [1, 2, 3].map(|name| round_trip(&mut service, 0, conversation(name, 100), |_| Served));
     assert_eq!(BTreeSet::from(homes).len(), 3);
     for (name, tokens) in [(3, 200), (3, 300), (1, 200), (2, 4_000)] {
-        let chosen = round_trip(&mut service, 0, conversation(name, tokens), |_| {
-            ReplicaOutcome::Served
-        });
+        let chosen = round_trip(&mut service, 0, conversation(name, tokens), |_| Served);
         assert_eq!(chosen, homes[name as usize - 1]);
     }
-    assert_eq!(
-        chosen_replica(service.arrive(0, conversation(2, 50_000)).1),
-        homes[1]
-    );
-    assert_ne!(
-        chosen_replica(service.arrive(0, conversation(2, 4_100)).1),
-        homes[1]
-    );
+    assert_eq!(send(&mut service, 0, conversation(2, 50_000)), homes[1]);
+    assert_ne!(send(&mut service, 0, conversation(2, 4_100)), homes[1]);
 }
 
 #[test]
@@ -456,9 +429,7 @@ fn ids_cookies_and_sessions_pin_a_request_while_its_replica_is_ready() {
         session: Some(5),
         ..ReplicaAffinity::default()
     };
-    round_trip(&mut service, 0, pinned(&session), |_| {
-        ReplicaOutcome::Served
-    });
+    round_trip(&mut service, 0, pinned(&session), |_| Served);
     let id = ReplicaAffinity {
         ids: vec![3, 77],
         ..ReplicaAffinity::default()
@@ -467,38 +438,33 @@ fn ids_cookies_and_sessions_pin_a_request_while_its_replica_is_ready() {
         replica: Some(JobId(1)),
         ..ReplicaAffinity::default()
     };
+
     let mut grown = route(9);
     service.update(0, grown.clone());
     for affinity in [&id, &cookie, &session] {
-        assert_eq!(chosen_replica(service.arrive(0, pinned(affinity)).1), 1);
+        assert_eq!(send(&mut service, 0, pinned(affinity)), 1);
     }
+
     grown.endpoints.remove(0);
     service.update(0, grown.clone());
     for affinity in [&id, &cookie, &session] {
-        assert_ne!(chosen_replica(service.arrive(0, pinned(affinity)).1), 1);
+        assert_ne!(send(&mut service, 0, pinned(affinity)), 1);
     }
-    let at_another_gateway = balancer(grown).arrive(0, pinned(&session)).1;
-    assert_eq!(service.arrive(0, pinned(&session)).1, at_another_gateway);
+    let at_another_gateway = send(&mut balancer(grown), 0, pinned(&session));
+    assert_eq!(send(&mut service, 0, pinned(&session)), at_another_gateway);
 }
 
 #[test]
 fn unknown_id_is_tried_once_on_each_replica() {
     let mut service = balancer(route(3));
     let (ticket, first) = service.arrive(0, RequestInfo::default());
-    let others = std::iter::from_fn(|| service.try_next_replica(0, ticket));
-    let chosen: Vec<_> = [first]
-        .into_iter()
-        .chain(others)
-        .map(chosen_replica)
-        .collect();
-    assert_eq!(
-        (
-            chosen.len(),
-            BTreeSet::from_iter(chosen).len(),
-            service.in_flight()
-        ),
-        (3, 3, 1)
-    );
+    let mut chosen = vec![chosen_replica(first)];
+    while let Some(next) = service.try_next_replica(0, ticket) {
+        chosen.push(chosen_replica(next));
+    }
+    chosen.sort_unstable();
+    assert_eq!(chosen, [1, 2, 3]);
+    assert_eq!(service.in_flight(), 1);
 }
 
 #[test]
@@ -516,64 +482,51 @@ fn model_is_routed_to_replicas_that_list_it() {
             model: Some("new".into()),
             ..RequestInfo::default()
         };
-        assert_eq!(chosen_replica(service.arrive(0, request).1), 3);
+        assert_eq!(send(&mut service, 0, request), 3);
     }
     let (ticket, _) = service.arrive(0, RequestInfo::default());
-    assert_eq!(
-        (
-            service.replica_model_name(ticket, "chat"),
-            service.replica_model_name(ticket, "old")
-        ),
-        (Some("old"), None)
-    );
+    assert_eq!(service.replica_model_name(ticket, "chat"), Some("old"));
+    assert_eq!(service.replica_model_name(ticket, "old"), None);
 }
 
 #[test]
 fn hung_replica_loses_conversation_and_gets_one_probe_at_a_time() {
     let mut service = balancer(route(2));
     let mut now = 0;
-    let hung = round_trip(&mut service, 0, conversation(1, 900), |_| {
-        ReplicaOutcome::Served
-    });
-    for (request, expected) in [
-        (conversation(1, 900), (1, 0)),
-        (RequestInfo::default(), (2, 1)),
-    ] {
+    let hung = round_trip(&mut service, 0, conversation(1, 900), |_| Served);
+    for (request, expected_timeouts, ejected) in
+        [(conversation(1, 900), 1, 0), (RequestInfo::default(), 2, 1)]
+    {
         let mut timeouts = 0;
         for _ in 0..4 {
             let (ticket, decision) = service.arrive(now, request.clone());
-            let hangs = chosen_replica(decision) == hung;
-            timeouts = timeouts + u32::from(hangs);
-            now = now + u64::from(hangs) * 10 * SECOND;
-            service.end(
-                now,
-                ticket,
-                if hangs {
-                    ReplicaOutcome::Abandoned
-                } else {
-                    ReplicaOutcome::Served
-                },
-            );
+            if chosen_replica(decision) == hung {
+                timeouts += 1;
+                now += 10 * SECOND;
+                service.end(now, ticket, Abandoned);
+            } else {
+                service.end(now, ticket, Served);
+            }
         }
-        assert_eq!((timeouts, service.ejected()), expected);
+        assert_eq!(timeouts, expected_timeouts);
+        assert_eq!(service.ejected(), ejected);
     }
-    let later =
-        (1..=9).map(|minute| service.arrive(now + minute * 60 * SECOND, RequestInfo::default()));
-    assert_eq!(
-        later
-            .filter(|(_, decision)| chosen_replica(*decision) == hung)
-            .count(),
-        1
-    );
+
+    let probes = (1..=9)
+        .map(|minute| now + minute * 60 * SECOND)
+        .map(|later| send(&mut service, later, RequestInfo::default()))
+        .filter(|replica| *replica == hung);
+    assert_eq!(probes.count(), 1);
 }
 
 #[test]
 fn canary_is_ejected_for_failing_sessions_or_rejecting_valid_requests() {
+    // The session, the outcomes at the old replica and at the canary, and the number of ejected replicas.
     for (session, old, new, ejected) in [
-        (None, ReplicaOutcome::Served, ReplicaOutcome::Invalid, 1),
-        (None, ReplicaOutcome::Invalid, ReplicaOutcome::Invalid, 0),
-        (Some(5), ReplicaOutcome::Served, ReplicaOutcome::Failed, 1),
-        (Some(5), ReplicaOutcome::Served, ReplicaOutcome::Invalid, 0),
+        (None, Served, Invalid, 1),
+        (None, Invalid, Invalid, 0),
+        (Some(5), Served, Failed, 1),
+        (Some(5), Served, Invalid, 0),
     ] {
         let mut service = balancer(route(1));
         let mut updated = route(2);
@@ -605,29 +558,22 @@ fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
     };
     let mut first = balancer(peer_route(0, 0));
     let mut second = balancer(peer_route(1, 0));
-    let running = first.arrive(0, stream()).0;
-    let older = second.arrive(0, stream()).0;
+    let (running, _) = first.arrive(0, stream());
+    let (older, _) = second.arrive(0, stream());
     let now = 3 * SECOND;
-    let newer = first.arrive(now, stream()).0;
-    first.update(
-        now,
-        peer_route(0, second.report(now, &mut Vec::new()).waited_ms),
-    );
-    first.end(now, running, ReplicaOutcome::Served);
-    second.update(
-        now,
-        peer_route(
-            first.in_flight(),
-            first.report(now, &mut Vec::new()).waited_ms,
-        ),
-    );
-    assert_eq!(
-        (
-            first.decision(newer),
-            chosen_replica(second.decision(older))
-        ),
-        (RoutingDecision::Queued, 1)
-    );
+    let (newer, _) = first.arrive(now, stream());
+
+    // The first gateway learns of the older request, and leaves the freed replica to it.
+    let second_wait_ms = second.report(now, &mut Vec::new()).waited_ms;
+    first.update(now, peer_route(0, second_wait_ms));
+    first.end(now, running, Served);
+    let first_load = first.in_flight();
+    let first_wait_ms = first.report(now, &mut Vec::new()).waited_ms;
+    second.update(now, peer_route(first_load, first_wait_ms));
+    assert_eq!(first.decision(newer), Queued);
+    assert_eq!(chosen_replica(second.decision(older)), 1);
+
+    // Without further updates, the second gateway's load expires.
     first.update(now, peer_route(1, 0));
     first.tick(now + 6 * SECOND);
     assert_eq!(chosen_replica(first.decision(newer)), 1);
@@ -639,15 +585,20 @@ fn polls_count_as_replica_use_only_with_known_id() {
     let (ticket, _) = service.arrive(0, RequestInfo::default());
     service.pin_id(ticket, 77);
     service.record_response(SECOND, ticket, false);
-    service.end(SECOND, ticket, ReplicaOutcome::Served);
-    let reported = [vec![], vec![], vec![77]].map(|ids| {
-        let mut poll = RequestInfo::default();
-        let mut endpoints = Vec::new();
-        poll.kind = 7;
+    service.end(SECOND, ticket, Served);
+    let mut successes_after_poll = |ids: Vec<u64>| {
+        let mut poll = RequestInfo {
+            kind: 7,
+            ..RequestInfo::default()
+        };
         poll.affinity.ids = ids;
-        round_trip(&mut service, SECOND, poll, |_| ReplicaOutcome::Served);
+        round_trip(&mut service, SECOND, poll, |_| Served);
+        let mut endpoints = Vec::new();
         service.report(SECOND, &mut endpoints);
         endpoints[0].succeeded
-    });
-    assert_eq!(reported[1..], [0, 1]);
+    };
+    // The first poll establishes that its class is light.
+    successes_after_poll(vec![]);
+    assert_eq!(successes_after_poll(vec![]), 0);
+    assert_eq!(successes_after_poll(vec![77]), 1);
 }

@@ -12,10 +12,11 @@ use berth_types::{GroupSpec, JobSpec, MILLI, WorkerResources};
 use berth_world::workload_sim::adaptive::{AdaptiveModel, BatchTuning, SpeedKnowledge};
 use berth_world::workload_sim::{JobTruth, TraceJob};
 
-use super::sia_profiles::{self, Applications, GPU_TYPES, GpuType};
+use super::sia_profiles::{self, Applications, GPU_TYPES};
 use super::{ClusterLimits, LoadedTrace, TimeOrigin, TraceBuilder};
 use crate::input::{
-    InputError, InputLocation, InputSource, TableDialect, TableReader, TableRow, traces_dir,
+    InputError, InputLocation, InputSource, TableColumn, TableDialect, TableReader, TableRow,
+    traces_dir,
 };
 
 const PROFILES_ARCHIVE: &str = "scaling_profiles.tar.gz";
@@ -67,16 +68,12 @@ pub fn load(
     options: &SiaOptions,
 ) -> Result<LoadedTrace, InputError> {
     let path = find_profiles(&source, profiles)?;
-    let types: Vec<GpuType> = GPU_TYPES
-        .into_iter()
-        .filter(|kind| limits.has_model(kind.model))
-        .collect();
+    let mut types = GPU_TYPES.to_vec();
+    types.retain(|gpu_type| limits.has_model(gpu_type.model));
     // Without a cluster, or if it has none of these GPUs, load all types.
-    let types = if types.is_empty() {
-        GPU_TYPES.to_vec()
-    } else {
-        types
-    };
+    if types.is_empty() {
+        types = GPU_TYPES.to_vec();
+    }
     let applications = sia_profiles::read(&path, &types)?;
     read(source, &applications, limits, options)
 }
@@ -100,12 +97,12 @@ pub fn read(
 }
 
 struct SiaColumns {
-    name: crate::input::TableColumn,
-    time: crate::input::TableColumn,
-    application: crate::input::TableColumn,
-    gpus: crate::input::TableColumn,
-    batch: crate::input::TableColumn,
-    category: Option<crate::input::TableColumn>,
+    name: TableColumn,
+    time: TableColumn,
+    application: TableColumn,
+    gpus: TableColumn,
+    batch: TableColumn,
+    category: Option<TableColumn>,
 }
 
 impl SiaColumns {
@@ -137,16 +134,19 @@ impl SiaColumns {
             let message = format!("no profiles are known for `{family}`");
             return Err(row.error(&self.application, message, &hint));
         };
+
         let gpus = row.count(&self.gpus, MAX_GPUS)?.max(1);
         let requested_batch = row.count(&self.batch, MAX_BATCH)?;
-        let first = application.initial_batch();
-        let max = application.max_batch();
-        if !(first..=max).contains(&requested_batch) {
+        let min_batch = application.initial_batch();
+        let max_batch = application.max_batch();
+        if !(min_batch..=max_batch).contains(&requested_batch) {
             let message = format!("`{requested_batch}` is not a valid batch size for `{family}`");
-            return Err(row.error(&self.batch, message, &format!("from {first} to {max}")));
+            let hint = format!("from {min_batch} to {max_batch}");
+            return Err(row.error(&self.batch, message, &hint));
         }
+
         let (is_rigid, tuning) = self.parse_category(row, options)?;
-        let (min, max) = match (is_rigid, tuning) {
+        let (min_workers, max_workers) = match (is_rigid, tuning) {
             (true, _) => (gpus, gpus),
             (false, BatchTuning::Fixed) => (1, gpus),
             (false, _) => (1, options.max_gpus),
@@ -156,12 +156,12 @@ impl SiaColumns {
             tuning,
             knowledge: options.knowledge,
             requested_batch,
-            max_workers: max,
+            max_workers,
             free_moves: true,
         };
         Ok(TraceJob {
             submit_ms: row.seconds_as_ms(&self.time)?,
-            spec: Arc::new(spec(&key, family, min, max)),
+            spec: Arc::new(job_spec(&key, family, min_workers, max_workers)),
             key,
             truth: JobTruth::Model(Arc::new(truth)),
         })
@@ -188,18 +188,15 @@ impl SiaColumns {
     }
 }
 
-fn spec(key: &str, family: &str, min: u32, max: u32) -> JobSpec {
+fn job_spec(key: &str, family: &str, min_workers: u32, max_workers: u32) -> JobSpec {
     let worker = GroupSpec {
-        name: "worker".into(),
         command: vec!["replayed".into()],
-        min_workers: min,
-        max_workers: max,
-        gang: true,
+        min_workers,
+        max_workers,
         resources: WorkerResources {
             milligpu: MILLI,
             ..WorkerResources::default()
         },
-        node_labels: std::collections::BTreeMap::new(),
         ..GroupSpec::default()
     };
     JobSpec {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use berth_planner::goodput::GradientNoise;
@@ -17,11 +17,15 @@ use berth_world::workload_sim::adaptive::{
     smallest_rotation,
 };
 
-use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader};
+use crate::input::{
+    InputError, InputLocation, InputSource, TableColumn, TableDialect, TableReader, TableRow,
+    read_error,
+};
 
 const INTERPOLATED_FILE: &str = "interp_unmeasured.csv.gz";
 const ARCHIVE_HINT: &str =
     "a tar with APP/placements-TYPE.csv and so on, as the Sia artifact has them";
+const REFETCH_HINT: &str = "fetch the profiles again";
 /// Limits on what is read from the archive.
 const MAX_FILE_BYTES: u64 = 1 << 26;
 const MAX_FILES: usize = 10_000;
@@ -81,6 +85,7 @@ struct AppConstants {
 }
 
 const APPLICATIONS: [AppConstants; 6] = [
+    // Name, epochs, restart seconds, assumed restart seconds, slowdown.
     constants("cifar10", 100, 50, 30, 1.8),
     constants("bert", 2, 120, 120, 1.2),
     constants("deepspeech2", 80, 25, 25, 1.2),
@@ -133,9 +138,9 @@ pub type Applications = BTreeMap<String, Arc<TrainingApplication>>;
 /// Reports file, line and column if the archive or one of its tables is malformed.
 pub fn read(path: &Path, types: &[GpuType]) -> Result<Applications, InputError> {
     let files = unpack(path)?;
-    let interpolated = path.with_file_name(INTERPOLATED_FILE);
-    let interpolated = if interpolated.is_file() {
-        read_interpolated(InputSource::open(&interpolated)?)?
+    let interpolated_path = path.with_file_name(INTERPOLATED_FILE);
+    let interpolated = if interpolated_path.is_file() {
+        read_interpolated(InputSource::open(&interpolated_path)?)?
     } else {
         InterpolatedCurves::new()
     };
@@ -147,22 +152,26 @@ pub fn read(path: &Path, types: &[GpuType]) -> Result<Applications, InputError> 
         }
     }
     if applications.is_empty() {
-        let place = InputLocation::file(&path.display().to_string().into());
-        return Err(place.error("it contains no known application", ARCHIVE_HINT));
+        let location = InputLocation::file(&path.display().to_string().into());
+        return Err(location.error("it contains no known application", ARCHIVE_HINT));
     }
     Ok(applications)
 }
 
 /// File contents by application and file name.
 type ArchiveFiles = BTreeMap<(String, String), Vec<u8>>;
-/// Step times by GPU type and application, then by node and GPU count.
-type InterpolatedCurves =
-    BTreeMap<(String, String), BTreeMap<(u32, u32), Vec<(u32, MeasuredStepTime)>>>;
+/// A node count and a GPU count.
+type JobSize = (u32, u32);
+/// Step times, each with its local batch size.
+type CurvePoints = Vec<(u32, MeasuredStepTime)>;
+/// Curves by GPU type and application, then by job size.
+type InterpolatedCurves = BTreeMap<(String, String), BTreeMap<JobSize, CurvePoints>>;
+/// All measurements by job size, then by local batch size.
+type TimesBySize = BTreeMap<JobSize, BTreeMap<u32, Vec<MeasuredStepTime>>>;
 
 fn unpack(path: &Path) -> Result<ArchiveFiles, InputError> {
     let (name, bytes) = InputSource::open(path)?.into_reader();
-    let archive_error = |source| match crate::input::read_error(InputLocation::file(&name), source)
-    {
+    let archive_error = |source| match read_error(InputLocation::file(&name), source) {
         InputError::Unreadable { source, .. } if source.raw_os_error().is_none() => {
             InputLocation::file(&name).error("no tar archive, or a damaged one", ARCHIVE_HINT)
         }
@@ -172,15 +181,13 @@ fn unpack(path: &Path) -> Result<ArchiveFiles, InputError> {
     let mut files = ArchiveFiles::new();
     for entry in archive.entries().map_err(archive_error)?.take(MAX_FILES) {
         let mut entry = entry.map_err(archive_error)?;
-        let path: PathBuf = entry.path().map_err(archive_error)?.into_owned();
-        let file = path
-            .file_name()
-            .map(|name| name.to_string_lossy().into_owned());
-        let folder = path.parent().and_then(Path::file_name);
-        let folder = folder.map(|name| name.to_string_lossy().into_owned());
-        let (Some(folder), Some(file)) = (folder, file) else {
+        let entry_path = entry.path().map_err(archive_error)?.into_owned();
+        let folder = entry_path.parent().and_then(Path::file_name);
+        let (Some(folder), Some(file)) = (folder, entry_path.file_name()) else {
             continue;
         };
+        let folder = folder.to_string_lossy().into_owned();
+        let file = file.to_string_lossy().into_owned();
         if !entry.header().entry_type().is_file() || !file.ends_with(".csv") {
             continue;
         }
@@ -205,11 +212,8 @@ fn open_table(
         return Ok(None);
     };
     let name = format!("{}:{app}/{file}", archive.display());
-    TableReader::open(
-        InputSource::from_bytes(&name, contents.clone())?,
-        TableDialect::CSV,
-    )
-    .map(Some)
+    let source = InputSource::from_bytes(&name, contents.clone())?;
+    TableReader::open(source, TableDialect::CSV).map(Some)
 }
 
 fn read_application(
@@ -223,16 +227,16 @@ fn read_application(
     let (noise, epochs) = read_validation(archive, files, constants)?;
     let mut profiles = Vec::new();
     for gpu_type in types {
-        let placements = format!("placements-{}.csv", gpu_type.artifact_name);
-        let Some(placements) = open_table(archive, files, app, &placements)? else {
+        let placements_file = format!("placements-{}.csv", gpu_type.artifact_name);
+        let Some(placements) = open_table(archive, files, app, &placements_file)? else {
             continue;
         };
-        let scalability = format!("scalability-{}.csv", gpu_type.artifact_name);
-        let scalability = open_table(archive, files, app, &scalability)?;
+        let scalability_file = format!("scalability-{}.csv", gpu_type.artifact_name);
+        let scalability = open_table(archive, files, app, &scalability_file)?;
         let key = (gpu_type.artifact_name.to_owned(), app.to_owned());
         let interpolated_curves = interpolated.get(&key).cloned().unwrap_or_default();
         let mut profile = read_profile(gpu_type, placements, scalability, interpolated_curves)?;
-        if (app, gpu_type.artifact_name) == (CAPPED_APP, CAPPED_GPU_TYPE) {
+        if app == CAPPED_APP && gpu_type.artifact_name == CAPPED_GPU_TYPE {
             profile.max_local_batch = CAPPED_MICRO_BATCH;
         }
         profiles.push(Arc::new(profile));
@@ -271,11 +275,10 @@ fn read_validation(
         let Some(mut table) = open_table(archive, files, app, file)? else {
             continue;
         };
-        let columns = ["progress", "grad_sqr", "grad_var"].map(|name| table.column(name));
-        let [progress, squared_norm, variance] = columns;
-        let progress = progress?;
-        let squared_norm = squared_norm?;
-        let variance = variance?;
+        let progress = table.column("progress")?;
+        let squared_norm = table.column("grad_sqr")?;
+        let variance = table.column("grad_var")?;
+
         let mut rows = Vec::new();
         while let Some(row) = table.next_row()? {
             if let Some(min_progress) = epochs.get_mut(rows.len()) {
@@ -295,11 +298,12 @@ fn read_validation(
         }
         noise.push((batch, rows));
     }
+
     noise.sort_by_key(|(batch, _)| *batch);
     if noise.is_empty() {
-        let place = InputLocation::file(&archive.display().to_string().into());
+        let location = InputLocation::file(&archive.display().to_string().into());
         let message = format!("{}/validation-BATCH.csv is missing", constants.name);
-        return Err(place.error(message, "fetch the profiles again"));
+        return Err(location.error(message, REFETCH_HINT));
     }
     Ok((noise, epochs))
 }
@@ -308,7 +312,7 @@ fn read_profile(
     gpu_type: &GpuType,
     placements: TableReader,
     scalability: Option<TableReader>,
-    interpolated_curves: BTreeMap<(u32, u32), Vec<(u32, MeasuredStepTime)>>,
+    interpolated_curves: BTreeMap<JobSize, CurvePoints>,
 ) -> Result<ThroughputProfile, InputError> {
     let mut profile = ThroughputProfile {
         gpu_model: gpu_type.model.into(),
@@ -317,76 +321,59 @@ fn read_profile(
         min_local_batch: u32::MAX,
         ..ThroughputProfile::default()
     };
-    let mut spans: BTreeMap<(u32, u32), BTreeMap<u32, Vec<MeasuredStepTime>>> = BTreeMap::new();
-    read_placements(placements, &mut profile, &mut spans)?;
+    let mut times_by_size = TimesBySize::new();
+    read_placements(placements, &mut profile, &mut times_by_size)?;
     if let Some(scalability) = scalability {
-        read_scalability(scalability, &mut profile, &mut spans)?;
+        read_scalability(scalability, &mut profile, &mut times_by_size)?;
     }
-    for (span, batches) in spans {
-        let points = batches
-            .iter()
-            .map(|(samples, times)| (*samples, mean(times)));
-        profile
-            .by_size
-            .insert(span, Arc::new(StepTimeCurve::new(points.collect())));
+
+    for (size, by_batch) in times_by_size {
+        let points = by_batch.iter().map(|(batch, times)| (*batch, mean(times)));
+        let curve = StepTimeCurve::new(points.collect());
+        profile.by_size.insert(size, Arc::new(curve));
     }
-    for (span, points) in interpolated_curves {
-        profile
-            .by_size
-            .insert(span, Arc::new(StepTimeCurve::new(points)));
+    for (size, points) in interpolated_curves {
+        let curve = StepTimeCurve::new(points);
+        profile.by_size.insert(size, Arc::new(curve));
     }
     Ok(profile)
 }
 
-type TimesBySpan = BTreeMap<(u32, u32), BTreeMap<u32, Vec<MeasuredStepTime>>>;
-
 fn read_placements(
     mut table: TableReader,
     profile: &mut ThroughputProfile,
-    spans: &mut TimesBySpan,
+    times_by_size: &mut TimesBySize,
 ) -> Result<(), InputError> {
     let placement_column = table.column("placement")?;
     let columns = StepTimeColumns::from_table(&table)?;
-    let mut curves: BTreeMap<Vec<u8>, Vec<(u32, MeasuredStepTime)>> = BTreeMap::new();
+    let mut curves: BTreeMap<Vec<u8>, CurvePoints> = BTreeMap::new();
     while let Some(row) = table.next_row()? {
         let (samples, time) = columns.read(&row)?;
         let text = row.text(&placement_column)?;
-        let digits: Vec<u8> = text
-            .bytes()
-            .filter(u8::is_ascii_digit)
-            .map(|b| b - b'0')
-            .collect();
-        if digits.len() != text.len() || digits.is_empty() || digits.contains(&0) {
+        if text.is_empty() || !text.bytes().all(|byte| matches!(byte, b'1'..=b'9')) {
             let message = format!("`{text}` is not a placement");
-            return Err(row.error(
-                &placement_column,
-                message,
-                "GPUs per node, a digit from 1 each",
-            ));
+            let hint = "GPUs per node, a digit from 1 each";
+            return Err(row.error(&placement_column, message, hint));
         }
+        let digits: Vec<u8> = text.bytes().map(|byte| byte - b'0').collect();
         let gpus: u32 = digits.iter().map(|&digit| u32::from(digit)).sum();
         let nodes = digits.len() as u32;
+
         profile.min_local_batch = profile.min_local_batch.min(samples);
         profile.max_local_batch = profile.max_local_batch.max(samples);
         profile.measured.push((nodes, gpus, samples, time));
-        spans
-            .entry((nodes, gpus))
-            .or_default()
-            .entry(samples)
-            .or_default()
-            .push(time);
+        let by_batch = times_by_size.entry((nodes, gpus)).or_default();
+        by_batch.entry(samples).or_default().push(time);
         curves
             .entry(smallest_rotation(&digits))
             .or_default()
             .push((samples, time));
     }
     if curves.is_empty() {
-        return Err(
-            InputLocation::file(table.file()).error("no placement", "fetch the profiles again")
-        );
+        return Err(InputLocation::file(table.file()).error("no placement", REFETCH_HINT));
     }
-    let curves = curves.into_iter();
     profile.placements = curves
+        .into_iter()
         .map(|(key, points)| (key, Arc::new(StepTimeCurve::new(points))))
         .collect();
     Ok(())
@@ -395,7 +382,7 @@ fn read_placements(
 fn read_scalability(
     mut table: TableReader,
     profile: &mut ThroughputProfile,
-    spans: &mut TimesBySpan,
+    times_by_size: &mut TimesBySize,
 ) -> Result<(), InputError> {
     let nodes_column = table.column("num_nodes")?;
     let gpus_column = table.column("num_replicas")?;
@@ -404,29 +391,26 @@ fn read_scalability(
         let (samples, time) = columns.read(&row)?;
         let nodes = row.count(&nodes_column, MAX_GPUS)?;
         let gpus = row.count(&gpus_column, MAX_GPUS)?;
-        profile.max_batch_by_size.push((nodes, gpus, samples));
+        let configuration = (nodes, gpus, samples);
+        profile.max_batch_by_size.push(configuration);
         let is_duplicate = profile
             .measured
             .iter()
-            .any(|m| (m.0, m.1, m.2) == (nodes, gpus, samples));
+            .any(|&(nodes, gpus, samples, _)| (nodes, gpus, samples) == configuration);
         if !is_duplicate {
             profile.measured.push((nodes, gpus, samples, time));
         }
-        spans
-            .entry((nodes, gpus))
-            .or_default()
-            .entry(samples)
-            .or_default()
-            .push(time);
+        let by_batch = times_by_size.entry((nodes, gpus)).or_default();
+        by_batch.entry(samples).or_default().push(time);
     }
     Ok(())
 }
 
 /// The columns common to all step time tables.
 struct StepTimeColumns {
-    samples: crate::input::TableColumn,
-    step: crate::input::TableColumn,
-    synchronise: crate::input::TableColumn,
+    samples: TableColumn,
+    step: TableColumn,
+    synchronise: TableColumn,
 }
 
 impl StepTimeColumns {
@@ -438,10 +422,7 @@ impl StepTimeColumns {
         })
     }
 
-    fn read(
-        &self,
-        row: &crate::input::TableRow<'_>,
-    ) -> Result<(u32, MeasuredStepTime), InputError> {
+    fn read(&self, row: &TableRow<'_>) -> Result<(u32, MeasuredStepTime), InputError> {
         let samples = row.count(&self.samples, MAX_BATCH)?;
         let time = MeasuredStepTime {
             step_s: row.number(&self.step)?,
@@ -466,14 +447,9 @@ fn read_interpolated(source: InputSource) -> Result<InterpolatedCurves, InputErr
     let mut curves = InterpolatedCurves::new();
     while let Some(row) = table.next_row()? {
         let key = (row.text(&gpu_type)?.to_owned(), row.text(&app)?.to_owned());
-        let span = (row.count(&nodes, MAX_GPUS)?, row.count(&gpus, MAX_GPUS)?);
-        let point = columns.read(&row)?;
-        curves
-            .entry(key)
-            .or_default()
-            .entry(span)
-            .or_default()
-            .push(point);
+        let size = (row.count(&nodes, MAX_GPUS)?, row.count(&gpus, MAX_GPUS)?);
+        let by_size = curves.entry(key).or_default();
+        by_size.entry(size).or_default().push(columns.read(&row)?);
     }
     Ok(curves)
 }

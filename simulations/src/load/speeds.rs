@@ -6,25 +6,29 @@
 //! resnet,k80,140
 //! ```
 //!
-//! A speed may have any unit, which must be the same within a family. Gavel's `simulation_throughputs.json` and the folder of Zeus'
-//! `summary_power_MODEL.csv` files are read as well.
+//! A speed may have any unit, which must be the same within a family. Gavel's `simulation_throughputs.json` and the
+//! folder of Zeus' `summary_power_MODEL.csv` files are read as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_policy::history::family_name;
 use berth_scaling::random::ScalingRng;
 use berth_types::JobSpec;
-use berth_world::workload_sim::{FamilySpeeds, SimSettings, job_family};
+use berth_world::workload_sim::{FamilySpeeds, SimSettings, TraceJob, job_family};
 
 use super::interference;
 use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableReader};
 
 /// Number of families assigned at random in a trace without job names.
 const RANDOM_FAMILIES: f64 = 200.0;
+const FAMILY_RNG_STREAM: u64 = 11;
 /// Speed variation within a family, as the standard deviation of the logarithm.
 const JOB_SD: f64 = 0.05;
 const ZEUS_FILE_PREFIX: &str = "summary_power_";
+
+type SpeedsByFamily = BTreeMap<String, BTreeMap<String, f64>>;
 
 /// Speeds by family, then by GPU model in lower case.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -32,7 +36,7 @@ pub struct SpeedTable {
     /// The table's path, for error messages.
     pub name: Arc<str>,
     /// All speeds are positive.
-    pub families: BTreeMap<String, BTreeMap<String, f64>>,
+    pub families: SpeedsByFamily,
 }
 
 impl SpeedTable {
@@ -70,59 +74,68 @@ impl SpeedTable {
             .filter_map(|(name, speeds)| Some((name, normalised_speeds(&models, speeds)?)))
             .collect();
         if rows.is_empty() {
-            let table_models: BTreeSet<_> = self
-                .families
-                .values()
-                .flat_map(BTreeMap::keys)
-                .map(String::as_str)
-                .collect();
-            let message = format!(
-                "no family has a speed on each of the cluster's GPU models ({})",
-                Vec::from_iter(models).join(", ")
-            );
-            let hint = if table_models.is_empty() {
-                "the table has no rows".to_owned()
-            } else {
-                format!(
-                    "a model's name must contain the table's, which has: {}",
-                    Vec::from_iter(table_models).join(", ")
-                )
-            };
-            return Err(InputLocation::file(&self.name).error(message, hint));
+            return Err(self.missing_models_error(models));
         }
+
         let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
-        let listed_row = |spec: &JobSpec| {
-            rows.binary_search_by(|(name, _)| name.as_str().cmp(job_family(spec)))
-                .ok()
-        };
         let is_nameless = jobs.iter().all(|job| {
             job.spec.name == job.key.replace('/', "_") && !job.spec.labels.contains_key("family")
         });
-        let mut rng = ScalingRng::new(setting.seed, 11);
+        let mut notice = None;
+        if is_nameless {
+            assign_random_families(jobs, setting.seed);
+            notice = Some(format!(
+                "the trace has no job names, so each job gets one of {RANDOM_FAMILIES} families at random"
+            ));
+        }
+
         let mut by_family = BTreeMap::new();
         for job in jobs {
-            if is_nameless {
-                // Squaring skews the draw, so that a few families get many of the jobs.
-                let label = format!(
-                    "family-{}",
-                    (rng.uniform().powi(2) * RANDOM_FAMILIES) as u32
-                );
-                Arc::make_mut(&mut job.spec)
-                    .labels
-                    .insert("family".to_owned(), label);
+            let family = job_family(&job.spec);
+            if by_family.contains_key(family) {
+                continue;
             }
-            if !by_family.contains_key(job_family(&job.spec)) {
-                let row = listed_row(&job.spec).unwrap_or_else(|| {
-                    ScalingRng::new(setting.seed, family_seed(&job.spec)).index(rows.len())
-                });
-                by_family.insert(job_family(&job.spec).to_owned(), rows[row].1.clone());
-            }
+            let index = match rows.binary_search_by(|(name, _)| name.as_str().cmp(family)) {
+                Ok(listed) => listed,
+                Err(_) => ScalingRng::new(setting.seed, family_seed(&job.spec)).index(rows.len()),
+            };
+            let (_, speeds) = &rows[index];
+            by_family.insert(family.to_owned(), speeds.clone());
         }
         setting.speeds = FamilySpeeds {
             by_family,
             job_sd: JOB_SD,
         };
-        Ok(is_nameless.then(|| format!("the trace has no job names, so each job gets one of {RANDOM_FAMILIES} families at random")))
+        Ok(notice)
+    }
+
+    fn missing_models_error(&self, cluster_models: BTreeSet<&str>) -> InputError {
+        let needed = Vec::from_iter(cluster_models).join(", ");
+        let message =
+            format!("no family has a speed on each of the cluster's GPU models ({needed})");
+        let table_models: BTreeSet<_> = self
+            .families
+            .values()
+            .flat_map(BTreeMap::keys)
+            .map(String::as_str)
+            .collect();
+        let hint = if table_models.is_empty() {
+            "the table has no rows".to_owned()
+        } else {
+            let listed = Vec::from_iter(table_models).join(", ");
+            format!("a model's name must contain the table's, which has: {listed}")
+        };
+        InputLocation::file(&self.name).error(message, hint)
+    }
+}
+
+fn assign_random_families(jobs: &mut [TraceJob], seed: u64) {
+    let mut rng = ScalingRng::new(seed, FAMILY_RNG_STREAM);
+    for job in jobs {
+        // Squaring skews the draw, so that a few families get many of the jobs.
+        let number = (rng.uniform().powi(2) * RANDOM_FAMILIES) as u32;
+        let labels = &mut Arc::make_mut(&mut job.spec).labels;
+        labels.insert("family".to_owned(), format!("family-{number}"));
     }
 }
 
@@ -130,11 +143,7 @@ impl SpeedTable {
 fn family_seed(spec: &JobSpec) -> u64 {
     let name = match spec.labels.get("family") {
         Some(label) => label.clone(),
-        None => format!(
-            "{}/{}",
-            spec.user,
-            berth_policy::history::family_name(&spec.name)
-        ),
+        None => format!("{}/{}", spec.user, family_name(&spec.name)),
     };
     name.bytes().fold(0, |seed: u64, byte| {
         seed.wrapping_mul(257) ^ u64::from(byte)
@@ -146,7 +155,8 @@ fn normalised_speeds(
     models: &BTreeSet<&str>,
     speeds: &BTreeMap<String, f64>,
 ) -> Option<BTreeMap<String, f64>> {
-    let speed = |model: &&str| {
+    let mut row = BTreeMap::new();
+    for &model in models {
         let lower = model.to_lowercase();
         // `a10` must not match `a100`.
         let matches_model = |name: &str| {
@@ -158,20 +168,19 @@ fn normalised_speeds(
             .iter()
             .filter(|(name, _)| matches_model(name))
             .max_by_key(|(name, _)| name.len())?;
-        Some(((*model).to_owned(), *speed))
-    };
-    let mut row: BTreeMap<String, f64> = models.iter().map(speed).collect::<Option<_>>()?;
+        row.insert(model.to_owned(), *speed);
+    }
     let mean = row.values().sum::<f64>() / row.len() as f64;
     row.values_mut().for_each(|speed| *speed /= mean);
     Some(row)
 }
 
-fn read_csv(source: InputSource) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
+fn read_csv(source: InputSource) -> Result<SpeedsByFamily, InputError> {
     let mut table = TableReader::open(source, TableDialect::CSV)?;
     let family = table.column("family")?;
     let model = table.column("gpu_model")?;
     let speed = table.column("speed")?;
-    let mut families: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
+    let mut families = SpeedsByFamily::new();
     while let Some(row) = table.next_row()? {
         let name = row.text(&model)?.to_lowercase();
         let value = row.number(&speed)?;
@@ -179,36 +188,25 @@ fn read_csv(source: InputSource) -> Result<BTreeMap<String, BTreeMap<String, f64
             return Err(row.error(&model, "empty".to_owned(), "a GPU model, such as v100"));
         }
         if value <= 0.0 {
-            return Err(row.error(
-                &speed,
-                format!("{value} is not a speed"),
-                "a number above 0, such as steps per second",
-            ));
+            let hint = "a number above 0, such as steps per second";
+            return Err(row.error(&speed, format!("{value} is not a speed"), hint));
         }
-        if families
-            .entry(row.text(&family)?.to_owned())
-            .or_default()
-            .insert(name, value)
-            .is_some()
-        {
-            return Err(row.error(
-                &model,
-                "this family has a speed on this model already".to_owned(),
-                "remove one of the rows",
-            ));
+        let speeds = families.entry(row.text(&family)?.to_owned()).or_default();
+        let previous = speeds.insert(name, value);
+        if previous.is_some() {
+            let message = "this family has a speed on this model already".to_owned();
+            return Err(row.error(&model, message, "remove one of the rows"));
         }
     }
     Ok(families)
 }
 
 /// Reads speeds as epochs per second at each job's highest power limit.
-fn read_zeus(
-    folder: &Path,
-    name: &Arc<str>,
-) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
+fn read_zeus(folder: &Path, name: &Arc<str>) -> Result<SpeedsByFamily, InputError> {
     let hint = "a speed table, or the folder of Zeus' summary_power_MODEL.csv files";
     let unreadable =
         |error: std::io::Error| InputLocation::file(name).error(error.to_string(), hint);
+    // The highest power limit and the speed at it, by family and model.
     let mut best: BTreeMap<(String, String), (f64, f64)> = BTreeMap::new();
     for entry in std::fs::read_dir(folder).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
@@ -222,6 +220,7 @@ fn read_zeus(
         else {
             continue;
         };
+
         let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
         let parts =
             ["dataset", "network", "batch_size", "optimizer"].map(|part| table.column(part));
@@ -237,22 +236,21 @@ fn read_zeus(
             let watts = row.number(&limit)?;
             let seconds = row.number(&time)?;
             if seconds <= 0.0 {
-                return Err(row.error(
-                    &time,
-                    format!("{seconds} is not a time"),
-                    "seconds above 0",
-                ));
+                let message = format!("{seconds} is not a time");
+                return Err(row.error(&time, message, "seconds above 0"));
             }
-            let highest = best.entry((family, model.to_lowercase())).or_default();
-            if watts >= highest.0 {
-                *highest = (watts, 1.0 / seconds);
+            let (max_watts, speed) = best.entry((family, model.to_lowercase())).or_default();
+            if watts >= *max_watts {
+                *max_watts = watts;
+                *speed = 1.0 / seconds;
             }
         }
     }
+
     if best.is_empty() {
         return Err(InputLocation::file(name).error("the folder has no measurements", hint));
     }
-    let mut families: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
+    let mut families = SpeedsByFamily::new();
     for ((family, model), (_, speed)) in best {
         families.entry(family).or_default().insert(model, speed);
     }

@@ -35,6 +35,18 @@ const FIELD_NAMES: [&str; 18] = [
     "preceding job",
     "think time",
 ];
+// Positions of the fields that are used.
+const JOB_NUMBER: usize = 0;
+const SUBMIT_TIME: usize = 1;
+const WAIT_TIME: usize = 2;
+const RUN_TIME: usize = 3;
+const ALLOCATED_PROCESSORS: usize = 4;
+const REQUESTED_PROCESSORS: usize = 7;
+const REQUESTED_TIME: usize = 8;
+const STATUS: usize = 10;
+const USER_ID: usize = 11;
+const QUEUE: usize = 14;
+
 /// Sanity limit for numeric fields.
 const MAX_VALUE: f64 = 1e12;
 /// Longer values are truncated in error messages.
@@ -66,19 +78,24 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
             }
         }
     }
-    builder.finish_lenient(&name, TimeOrigin::FirstSubmission, start_s.map(|_| 0))
+    // With a `UnixStartTime`, the submission times are already Unix times.
+    let clock_s = start_s.is_some().then_some(0);
+    builder.finish_lenient(&name, TimeOrigin::FirstSubmission, clock_s)
 }
 
 /// Parses the header comment that gives the Unix time of time 0.
 fn parse_unix_start(comment: &str) -> Option<u64> {
     let (key, value) = comment.split_once(':')?;
-    let seconds = (key.trim() == "UnixStartTime").then(|| value.trim().parse::<u64>().ok())?;
-    seconds.filter(|seconds| *seconds as f64 <= MAX_VALUE)
+    if key.trim() != "UnixStartTime" {
+        return None;
+    }
+    let seconds: u64 = value.trim().parse().ok()?;
+    (seconds as f64 <= MAX_VALUE).then_some(seconds)
 }
 
 struct SwfRecord {
     location: InputLocation,
-    values: [f64; 18],
+    values: [f64; FIELD_NAMES.len()],
     /// The optional nineteenth field.
     gpus: Option<f64>,
 }
@@ -88,7 +105,7 @@ impl SwfRecord {
         let mut parts = text
             .split(|c: char| c == ',' || c.is_ascii_whitespace())
             .filter(|part| !part.is_empty());
-        let mut values = [0.0; 18];
+        let mut values = [0.0; FIELD_NAMES.len()];
         for (index, value) in values.iter_mut().enumerate() {
             let Some(part) = parts.next() else {
                 let message = format!("{index} fields where 18 are expected");
@@ -115,7 +132,8 @@ impl SwfRecord {
 
     /// Returns `None` for a negative value, which means unknown.
     fn field(&self, index: usize) -> Option<f64> {
-        Some(self.values[index]).filter(|value| *value >= 0.0)
+        let value = self.values[index];
+        (value >= 0.0).then_some(value)
     }
 
     /// Converts a field from seconds to milliseconds.
@@ -130,12 +148,10 @@ impl SwfRecord {
     }
 
     fn submit_ms(&self) -> Result<u64, InputError> {
-        self.field_ms(1)?.ok_or_else(|| {
-            let location = self.location.clone().column(FIELD_NAMES[1]);
-            location.error(
-                "unknown",
-                "a job without a time of submission cannot be replayed",
-            )
+        self.field_ms(SUBMIT_TIME)?.ok_or_else(|| {
+            let location = self.location.clone().column(FIELD_NAMES[SUBMIT_TIME]);
+            let hint = "a job without a time of submission cannot be replayed";
+            location.error("unknown", hint)
         })
     }
 
@@ -145,23 +161,24 @@ impl SwfRecord {
         start_s: u64,
         limits: &ClusterLimits,
     ) -> Result<Result<(InputLocation, RecordedJob), &'static str>, InputError> {
-        let status = self.values[10];
+        let status = self.values[STATUS];
         if (2.0..=4.0).contains(&status) {
             return Ok(Err("part of a job that has a line of its own"));
         }
-        let (Some(run_ms), Some(processors)) = (
-            self.field_ms(3)?,
-            self.field(4).filter(|n| *n > 0.0).or(self.field(7)),
-        ) else {
+        let processors = match self.field(ALLOCATED_PROCESSORS) {
+            Some(allocated) if allocated > 0.0 => Some(allocated),
+            _ => self.field(REQUESTED_PROCESSORS),
+        };
+        let (Some(run_ms), Some(processors)) = (self.field_ms(RUN_TIME)?, processors) else {
             return Ok(Err("it never ran"));
         };
-        let count = match self.gpus {
-            Some(gpus) => gpus.max(0.0),
-            None => processors,
+
+        let (count, min_count) = match self.gpus {
+            Some(gpus) => (gpus.max(0.0), 0.0),
+            None => (processors, 1.0),
         };
-        let min_count = if self.gpus.is_some() { 0.0 } else { 1.0 };
         if count < min_count || count.fract() != 0.0 || count > f64::from(u32::MAX) {
-            let location = self.location.column(FIELD_NAMES[4]);
+            let location = self.location.column(FIELD_NAMES[ALLOCATED_PROCESSORS]);
             let message = format!("`{count}` processors");
             return Err(location.error(message, "a whole number, 1 or more"));
         }
@@ -170,6 +187,7 @@ impl SwfRecord {
             Some(_) => (1, WorkerResources::default()),
             None => limits.processors(count as u32),
         };
+
         let end = match status {
             0.0 => RecordedEnd::Failed,
             5.0 => RecordedEnd::Cancelled,
@@ -180,18 +198,18 @@ impl SwfRecord {
             None => "unknown".to_owned(),
         };
         let job = RecordedJob {
-            key: format!("{}", self.values[0]),
+            key: self.values[JOB_NUMBER].to_string(),
             submit_ms: start_s * 1000 + self.submit_ms()?,
-            user: id("user", 11),
-            queue: id("queue", 14),
+            user: id("user", USER_ID),
+            queue: id("queue", QUEUE),
             workers,
             accounting: None,
             virtual_cluster: false,
             family: String::new(),
             times: LoggedTimes {
                 expected_ms: 0,
-                time_limit_ms: self.field_ms(8)?.unwrap_or(0),
-                wait_ms: self.field_ms(2).ok().flatten(),
+                time_limit_ms: self.field_ms(REQUESTED_TIME)?.unwrap_or(0),
+                wait_ms: self.field_ms(WAIT_TIME).ok().flatten(),
             },
             truth: RecordedRun { run_ms, end },
         };

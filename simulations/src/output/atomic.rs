@@ -26,12 +26,15 @@ pub enum OutputError {
 /// # Errors
 /// Fails if `path` is a folder, or if its parent is missing.
 pub fn check_writable(path: &Path) -> Result<(), OutputError> {
-    let folder = parent_folder(path);
-    if !is_stdout(path) && path.is_dir() {
+    if is_stdout(path) {
+        return Ok(());
+    }
+    if path.is_dir() {
         let path = path.to_owned();
         return Err(OutputError::IsFolder { path });
     }
-    if !is_stdout(path) && !folder.is_dir() {
+    let folder = parent_folder(path);
+    if !folder.is_dir() {
         let path = path.to_owned();
         let folder = folder.to_owned();
         return Err(OutputError::MissingFolder { path, folder });
@@ -67,7 +70,7 @@ pub fn write(
 /// Checks that `--report` names a writable file, beside which plots can go.
 pub(crate) fn check_report_path(report: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
-        report.as_os_str() != "-",
+        !is_stdout(report),
         "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
     );
     check_writable(report)?;
@@ -104,15 +107,16 @@ mod tests {
     fn failed_write_keeps_previous_contents() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("out.json");
-        write(&path, |out| out.write_all(b"first")).expect("it can be written");
+        write(&path, |out| out.write_all(b"first")).unwrap();
         let failed = write(&path, |out| {
             out.write_all(b"half")?;
             Err(io::Error::other("the disk is full"))
         });
         assert!(failed.is_err());
-        assert_eq!(fs::read(&path).expect("it is there"), b"first");
-        let files = fs::read_dir(folder.path()).expect("it is there").count();
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        let files = fs::read_dir(folder.path()).unwrap().count();
         assert_eq!(files, 1, "no temporary file is left");
+
         let nowhere = folder.path().join("nowhere/out.json");
         let error = write(&nowhere, |_| Ok(())).expect_err("no such folder");
         assert!(

@@ -31,7 +31,8 @@ impl InterruptFlag {
         let flag = interrupt.clone();
         let handler = move || {
             PRESSED.store(true, Ordering::Relaxed);
-            if flag.0.swap(true, Ordering::Relaxed) {
+            let is_second_press = flag.0.swap(true, Ordering::Relaxed);
+            if is_second_press {
                 std::process::exit(EXIT_INTERRUPTED.into());
             }
         };

@@ -29,14 +29,14 @@ impl ProgressReporter {
     pub fn new(total: u64, unit: &str) -> Self {
         let length = total.saturating_mul(STEPS_PER_ITEM);
         let bar = ProgressBar::with_draw_target(Some(length), ProgressDrawTarget::hidden());
-        let style = format!(
+        let template = format!(
             "{{bar:40}} {{done}}/{total} {unit}, {{elapsed}} so far, {{eta}} to go {{msg}}"
         );
         let done = |state: &ProgressState, out: &mut dyn fmt::Write| {
             // Progress output is best effort.
             let _ = write!(out, "{}", state.pos() / STEPS_PER_ITEM);
         };
-        let bar = match ProgressStyle::with_template(&style) {
+        let bar = match ProgressStyle::with_template(&template) {
             Ok(style) => bar.with_style(style.with_key("done", done)),
             Err(_) => bar,
         };
@@ -62,26 +62,29 @@ impl ProgressReporter {
             self.shown = true;
         }
         self.bar.set_position((done * STEPS_PER_ITEM as f64) as u64);
-        if !stderr().is_terminal()
-            && self.started.elapsed() >= LINE_INTERVAL * (self.lines_printed + 1)
-        {
-            self.lines_printed += 1;
-            let total = self.total;
-            let elapsed = self.started.elapsed();
-            let remaining_ratio = (total as f64 - done).max(0.0) / done;
-            let eta = match Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining_ratio) {
-                Ok(eta) => HumanDuration(eta).to_string(),
-                Err(_) => "an unknown time".to_owned(),
-            };
-            let done = done as u64;
-            let unit = &self.unit;
-            let elapsed = HumanDuration(elapsed);
-            // A closed pipe is not an error.
-            let _ = writeln!(
-                stderr(),
-                "{done}/{total} {unit}, {elapsed} so far, {eta} to go"
-            );
+        let is_line_due = self.started.elapsed() >= LINE_INTERVAL * (self.lines_printed + 1);
+        if is_line_due && !stderr().is_terminal() {
+            self.print_line(done);
         }
+    }
+
+    fn print_line(&mut self, done: f64) {
+        self.lines_printed += 1;
+        let total = self.total;
+        let elapsed = self.started.elapsed();
+        let remaining_ratio = (total as f64 - done).max(0.0) / done;
+        let eta = match Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining_ratio) {
+            Ok(eta) => HumanDuration(eta).to_string(),
+            Err(_) => "an unknown time".to_owned(),
+        };
+        let done = done as u64;
+        let unit = &self.unit;
+        let elapsed = HumanDuration(elapsed);
+        // A closed pipe is not an error.
+        let _ = writeln!(
+            stderr(),
+            "{done}/{total} {unit}, {elapsed} so far, {eta} to go"
+        );
     }
 
     /// Sets the text shown after the bar.

@@ -58,26 +58,29 @@ pub fn run(options: &PolicyServerOptions) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    let result = runtime.block_on(async {
-        let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-        let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
-        let listener = TcpListener::bind(options.listen).await;
-        let listener = listener.with_context(|| format!("cannot listen on {}", options.listen))?;
-        let address = listener.local_addr()?;
-        writeln!(
-            std::io::stdout(),
-            "listening on {address}, policy {}",
-            options.policy
-        )?;
-        let stop = async {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-        };
-        serve::serve(listener, sessions, stop).await
-    });
+    let result = runtime.block_on(serve_until_signal(options, sessions));
     // Do not wait for running decisions, whose callers are gone.
     runtime.shutdown_background();
     result
+}
+
+async fn serve_until_signal(
+    options: &PolicyServerOptions,
+    sessions: PolicySessions,
+) -> anyhow::Result<()> {
+    let PolicyServerOptions { policy, listen } = options;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+    let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
+    let listener = TcpListener::bind(*listen)
+        .await
+        .with_context(|| format!("cannot listen on {listen}"))?;
+    let address = listener.local_addr()?;
+    writeln!(std::io::stdout(), "listening on {address}, policy {policy}")?;
+    let stop = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    };
+    serve::serve(listener, sessions, stop).await
 }

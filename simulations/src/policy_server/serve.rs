@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 use berth_api::planning::PlanningRequest;
 use berth_proto::{MAX_RESPONSE_BYTES, to_status, v1};
-use berth_state::command::PlanBundle;
+use berth_state::command::{Eviction, JobStart, PlanBundle};
 use berth_types::JobId;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -48,6 +48,7 @@ pub async fn serve(
     // A snapshot can be as large as a master's response.
     let policy = v1::policy_server::PolicyServer::new(PolicyService(sessions))
         .max_decoding_message_size(MAX_RESPONSE_BYTES);
+
     // Disable Nagle's algorithm: responses are small, and callers block on them.
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let (close, closed) = oneshot::channel::<()>();
@@ -61,6 +62,7 @@ pub async fn serve(
         .serve_with_incoming_shutdown(incoming, async {
             let _ = closed.await;
         });
+
     let mut server = std::pin::pin!(server);
     tokio::select! {
         result = &mut server => return result.context("the server has ended"),
@@ -111,12 +113,12 @@ fn to_response(decision: SessionDecision) -> v1::ProposeResponse {
 }
 
 fn to_planned_bundle(bundle: PlanBundle) -> v1::PlannedBundle {
-    let stop = |eviction: berth_state::command::Eviction| v1::JobReason {
+    let stop = |eviction: Eviction| v1::JobReason {
         job: eviction.job.0,
         code: String::new(),
         text: eviction.reason,
     };
-    let start = |start: berth_state::command::JobStart| v1::PlannedStart {
+    let start = |start: JobStart| v1::PlannedStart {
         job: start.job.0,
         tasks: start.placements.iter().map(Into::into).collect(),
         reason: start.reason,

@@ -31,7 +31,16 @@ struct SessionCache {
     request_count: u64,
 }
 
-#[derive(Debug)]
+impl SessionCache {
+    fn evict_oldest(&mut self) {
+        let oldest = self.entries.iter().min_by_key(|(_, entry)| entry.last_used);
+        if let Some(key) = oldest.map(|(key, _)| key.clone()) {
+            self.entries.remove(&key);
+        }
+    }
+}
+
+#[derive(Debug, Default)]
 struct SessionEntry {
     /// The value of `request_count` at the last use.
     last_used: u64,
@@ -83,6 +92,7 @@ impl PolicySessions {
         if query.policy.is_empty() {
             query.policy.clone_from(&self.default_policy);
         }
+
         let mut guard = self.session_for(&query).lock_owned().await;
         // Take the session out, so that a policy that panics is not reused.
         let mut session = match guard.take() {
@@ -93,12 +103,12 @@ impl PolicySessions {
                 now_ms: 0,
             },
         };
-        let decision = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let decision = session.decide(query);
             *guard = Some(session);
             decision
         });
-        decision.await.unwrap_or_else(|_| {
+        task.await.unwrap_or_else(|_| {
             let hint = "the session is reset; please report this with the request";
             let message = "the policy failed on this snapshot";
             let kind = ErrorKind::Internal;
@@ -129,18 +139,9 @@ impl PolicySessions {
         let last_used = cache.request_count;
         let key = (query.session.clone(), query.policy.clone());
         if cache.entries.len() >= MAX_SESSIONS && !cache.entries.contains_key(&key) {
-            let oldest = cache
-                .entries
-                .iter()
-                .min_by_key(|(_, entry)| entry.last_used);
-            if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
-                cache.entries.remove(&oldest);
-            }
+            cache.evict_oldest();
         }
-        let entry = cache.entries.entry(key).or_insert_with(|| SessionEntry {
-            last_used,
-            session: Arc::default(),
-        });
+        let entry = cache.entries.entry(key).or_default();
         entry.last_used = last_used;
         Arc::clone(&entry.session)
     }

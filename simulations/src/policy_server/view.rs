@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use berth_api::planning::{ExternalJob, ExternalNode, PlanningRequest, ThroughputPoint};
-use berth_planner::estimate::{JobEstimate, JobSpeed, TrainingHistory, WorkerConfiguration};
+use berth_planner::estimate::{
+    JobEstimate, JobEstimates, JobSpeed, TrainingHistory, WorkerConfiguration,
+};
 use berth_planner::policy::ClusterSnapshot;
 use berth_state::{Job, Node, Queue, State};
 use berth_types::{
@@ -21,6 +23,7 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
     for node in query.nodes {
         state.nodes.insert(node.id, Arc::new(to_node(node)));
     }
+
     let queue = |quota| Queue {
         quota,
         usage_until_ms: now_ms,
@@ -33,7 +36,8 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
     for (name, quota) in query.queues {
         state.queues.insert(name.into(), queue(quota));
     }
-    let mut estimates = berth_planner::estimate::JobEstimates::new();
+
+    let mut estimates = JobEstimates::new();
     for reported in query.jobs {
         state.next_job = state.next_job.max(reported.id.0.saturating_add(1));
         if let Some(estimate) = to_estimate(&reported, now_ms) {
@@ -42,6 +46,7 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
         state.jobs.insert(reported.id, Arc::new(to_job(reported)));
     }
     state.rebuild_derived();
+
     ClusterSnapshot {
         round,
         // The workload simulator derives its seeds in the same way.
@@ -95,6 +100,7 @@ fn to_job(reported: ExternalJob) -> Job {
         job.attained_gpu_ms = reported.ran_ms.saturating_mul(milligpu) / u64::from(MILLI);
         job.first_started_ms = Some(reported.submitted_ms);
     }
+
     if !reported.tasks.is_empty() {
         let since_ms = reported.since_ms;
         let phase = TaskPhase::Running { since_ms };
@@ -125,7 +131,7 @@ fn to_estimate(reported: &ExternalJob, now_ms: u64) -> Option<JobEstimate> {
         return None;
     }
     let speeds = (!reported.speeds.is_empty()).then(|| ReportedSpeeds::new(&reported.speeds));
-    let record = reported.work_left.map(|left| TrainingHistory {
+    let history = reported.work_left.map(|left| TrainingHistory {
         // Only the remaining work is known, so progress counts up towards 0.
         progress: -left,
         total: Some(0.0),
@@ -136,7 +142,7 @@ fn to_estimate(reported: &ExternalJob, now_ms: u64) -> Option<JobEstimate> {
         speed: speeds.map(|speeds| Arc::new(speeds) as Arc<dyn JobSpeed>),
         restart_ms: reported.restart_ms,
         restarts: reported.restarts,
-        history: record.map(Arc::new),
+        history: history.map(Arc::new),
         ..JobEstimate::default()
     })
 }
@@ -162,12 +168,12 @@ impl ReportedSpeeds {
         if sizes.is_empty() {
             sizes = for_model("");
         }
-        let above = sizes.partition_point(|speed| speed.workers <= workers);
-        let below = above.checked_sub(1).map(|index| sizes[index]);
-        match (below, sizes.get(above)) {
+        let split = sizes.partition_point(|speed| speed.workers <= workers);
+        match (sizes[..split].last(), sizes.get(split)) {
             (None, None) => None,
             (Some(below), None) => Some(below.per_s),
             (below, Some(above)) => {
+                // Interpolate linearly, from the origin if no smaller size was reported.
                 let (from, from_per_s) = below.map_or((0, 0.0), |b| (b.workers, b.per_s));
                 let fraction = f64::from(workers - from) / f64::from(above.workers - from);
                 Some(from_per_s + fraction * (above.per_s - from_per_s))

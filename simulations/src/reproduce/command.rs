@@ -76,18 +76,25 @@ pub enum ExperimentKind {
 impl ExperimentKind {
     /// False for synthetic workloads.
     fn needs_traces(&self) -> bool {
-        !matches!(
-            self,
-            ExperimentKind::Preemption | ExperimentKind::Datasets | ExperimentKind::Conservation
-        )
+        !matches!(self, Self::Preemption | Self::Datasets | Self::Conservation)
     }
 }
 
-/// A measurement's name, and the function that produces its rows.
-type MeasurementTask<'t> = (
-    String,
-    Box<dyn Fn() -> anyhow::Result<Vec<ReportRow>> + Sync + 't>,
-);
+struct MeasurementTask<'t> {
+    /// Labels the report's row if the measurement fails.
+    name: String,
+    measure: Box<dyn Fn() -> anyhow::Result<Vec<ReportRow>> + Sync + 't>,
+}
+
+fn task<'t>(
+    name: &str,
+    measure: impl Fn() -> anyhow::Result<Vec<ReportRow>> + Sync + 't,
+) -> MeasurementTask<'t> {
+    MeasurementTask {
+        name: name.to_owned(),
+        measure: Box::new(measure),
+    }
+}
 
 /// Runs the experiments and prints the table. The exit code is 1 if a result is out of tolerance, and 130 after Ctrl-C.
 ///
@@ -106,21 +113,12 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
     if let Some(path) = &options.report {
         output::check_writable(path)?;
     }
-    let tasks = untimed_tasks(options, &traces)?;
-    let timed = timed_tasks(options, &traces);
+
+    let untimed = untimed_tasks(options, &traces)?;
     let interrupt = InterruptFlag::install();
-    let mut rows = Vec::new();
-    for (threads, tasks) in [(options.jobs, tasks), (1, timed)] {
-        let mut bar = ProgressReporter::new(tasks.len() as u64, "results");
-        let work =
-            |index: usize, _: &WorkProgress| tasks[index].1().map_err(|error| format!("{error:#}"));
-        for (index, result) in in_parallel(threads, tasks.len(), &interrupt, &mut bar, work) {
-            match result.flatten() {
-                Ok(measured) => rows.extend(measured),
-                Err(error) => rows.push(ReportRow::failed("-", tasks[index].0.clone(), error)),
-            }
-        }
-    }
+    let mut rows = run_tasks(&untimed, options.jobs, &interrupt);
+    rows.extend(run_tasks(&timed_tasks(options, &traces), 1, &interrupt));
+
     table::write_markdown(&rows, &mut std::io::stdout().lock())?;
     if let Some(path) = &options.report {
         output::write(path, |out| match path.extension() {
@@ -131,23 +129,39 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
             _ => table::write_markdown(&rows, out),
         })?;
     }
-    let failed = rows
-        .iter()
-        .filter(|row| row.verdict == RowVerdict::Fail)
-        .count();
-    let passed = rows
-        .iter()
-        .filter(|row| row.verdict == RowVerdict::Pass)
-        .count();
+    let count = |verdict: RowVerdict| rows.iter().filter(|row| row.verdict == verdict).count();
+    let failed = count(RowVerdict::Fail);
+    let passed = count(RowVerdict::Pass);
     writeln!(
         std::io::stdout(),
         "\n{passed} within tolerance, {failed} not"
     )?;
-    Ok(match (interrupt.is_set(), failed) {
-        (true, _) => ExitCode::from(EXIT_INTERRUPTED),
-        (false, 0) => ExitCode::SUCCESS,
-        (false, _) => ExitCode::FAILURE,
-    })
+    if interrupt.is_set() {
+        Ok(ExitCode::from(EXIT_INTERRUPTED))
+    } else if failed > 0 {
+        Ok(ExitCode::FAILURE)
+    } else {
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn run_tasks(
+    tasks: &[MeasurementTask<'_>],
+    threads: usize,
+    interrupt: &InterruptFlag,
+) -> Vec<ReportRow> {
+    let mut bar = ProgressReporter::new(tasks.len() as u64, "results");
+    let work = |index: usize, _: &WorkProgress| {
+        (tasks[index].measure)().map_err(|error| format!("{error:#}"))
+    };
+    let mut rows = Vec::new();
+    for (index, result) in in_parallel(threads, tasks.len(), interrupt, &mut bar, work) {
+        match result.flatten() {
+            Ok(measured) => rows.extend(measured),
+            Err(error) => rows.push(ReportRow::failed("-", tasks[index].name.clone(), error)),
+        }
+    }
+    rows
 }
 
 fn is_selected(options: &ReproduceOptions, kind: ExperimentKind) -> bool {
@@ -171,26 +185,16 @@ fn untimed_tasks<'t>(
         tasks.extend(queue_tasks(traces, options.short));
     }
     if selected(ExperimentKind::Preemption) {
-        tasks.push((
-            "preemption".to_owned(),
-            Box::new(|| preemption::rows(&preemption::SEEDS)),
-        ));
+        tasks.push(task("preemption", || preemption::rows(&preemption::SEEDS)));
     }
     if selected(ExperimentKind::Datasets) {
-        tasks.push((
-            "datasets".to_owned(),
-            Box::new(|| datasets::rows(&preemption::SEEDS)),
-        ));
+        tasks.push(task("datasets", || datasets::rows(&preemption::SEEDS)));
     }
     if selected(ExperimentKind::Conservation) {
-        tasks.extend(
-            registry::NAMES
-                .into_iter()
-                .map(|policy| -> MeasurementTask<'_> {
-                    let row = move || conservation::row(policy).map(|row| vec![row]);
-                    (format!("conservation under {policy}"), Box::new(row))
-                }),
-        );
+        for policy in registry::NAMES {
+            let rows = move || conservation::row(policy).map(|row| vec![row]);
+            tasks.push(task(&format!("conservation under {policy}"), rows));
+        }
     }
     Ok(tasks)
 }
@@ -200,46 +204,28 @@ fn timed_tasks<'t>(options: &'t ReproduceOptions, traces: &'t Path) -> Vec<Measu
     if !is_selected(options, ExperimentKind::Speed) {
         return Vec::new();
     }
+    let report = options.report.as_ref();
+    let plot = report.map(|report| report.with_file_name(SCALING_PLOT));
     vec![
-        (
-            "philly-1 under sia".to_owned(),
-            Box::new(|| speed::sia(traces)),
-        ),
-        (
-            "Venus under fifo".to_owned(),
-            Box::new(|| speed::venus(traces)),
-        ),
-        (
-            "planning rounds".to_owned(),
-            Box::new(|| {
-                let report = options.report.as_ref();
-                let plot = report.map(|report| report.with_file_name(SCALING_PLOT));
-                speed::rounds(plot.as_deref())
-            }),
-        ),
+        task("philly-1 under sia", move || speed::sia(traces)),
+        task("Venus under fifo", move || speed::venus(traces)),
+        task("planning rounds", move || speed::rounds(plot.as_deref())),
     ]
 }
 
 fn queue_tasks(traces: &Path, short: bool) -> Vec<MeasurementTask<'_>> {
-    let philly = || {
-        Ok(queues::to_report_rows(&queues::philly(
-            traces,
-            QUEUES_SEED,
-        )?))
-    };
-    let venus = || {
-        Ok(queues::to_report_rows(&queues::venus(
-            traces,
-            VENUS_LOAD,
-            QUEUES_SEED,
-        )?))
-    };
-    let mut tasks: Vec<MeasurementTask<'_>> =
-        vec![("Philly's queues".to_owned(), Box::new(philly))];
-    if !short {
-        tasks.push(("Venus' queue".to_owned(), Box::new(venus)));
+    let philly = task("Philly's queues", move || {
+        let results = queues::philly(traces, QUEUES_SEED)?;
+        Ok(queues::to_report_rows(&results))
+    });
+    if short {
+        return vec![philly];
     }
-    tasks
+    let venus = task("Venus' queue", move || {
+        let results = queues::venus(traces, VENUS_LOAD, QUEUES_SEED)?;
+        Ok(queues::to_report_rows(&results))
+    });
+    vec![philly, venus]
 }
 
 fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'_>>> {
@@ -249,7 +235,7 @@ fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask
     } else {
         &openb::POD_LISTS[..]
     };
-    let mut tasks: Vec<MeasurementTask<'_>> = Vec::new();
+    let mut tasks = Vec::new();
     for &list in lists {
         for (policy, ..) in openb::POLICIES {
             let published = Arc::clone(&published);
@@ -257,7 +243,7 @@ fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask
                 let cells = openb::measure(traces, &published, list, policy, &openb::SEEDS)?;
                 Ok(cells.iter().map(openb_row).collect())
             };
-            tasks.push((format!("openb {list} under {policy}"), Box::new(rows)));
+            tasks.push(task(&format!("openb {list} under {policy}"), rows));
         }
     }
     Ok(tasks)
@@ -269,13 +255,8 @@ fn openb_row(cell: &openb::AllocationComparison) -> ReportRow {
     let load = cell.load;
     let label = format!("{list} under {policy}, allocated % at arrived {load} %");
     let tolerance = Tolerance::Absolute(cell.tolerance);
-    ReportRow::new(
-        "openb",
-        label,
-        cell.measured,
-        Some(cell.published),
-        tolerance,
-    )
+    let published = Some(cell.published);
+    ReportRow::new("openb", label, cell.measured, published, tolerance)
 }
 
 fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'_>>> {
@@ -284,7 +265,7 @@ fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'
     } else {
         &SIA_WORKLOADS[..]
     };
-    let mut tasks: Vec<MeasurementTask<'_>> = Vec::new();
+    let mut tasks = Vec::new();
     for (case, reference) in sia::cases(traces)? {
         let published = ["sia", "sia-oracle", "gavel", "pollux"].contains(&case.policy.as_str());
         let in_scope = case.cluster == "het64" && workloads.contains(&case.workload.as_str());
@@ -292,49 +273,9 @@ fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'
             continue;
         }
         let name = format!("{} under {}", case.workload, case.policy);
-        tasks.push((
-            name,
-            Box::new(move || {
-                let comparison = sia::measure(&case, reference, traces)?;
-                Ok(sia_rows(&comparison))
-            }),
-        ));
+        tasks.push(task(&name, move || {
+            Ok(sia::measure(&case, reference, traces)?.rows())
+        }));
     }
     Ok(tasks)
-}
-
-fn sia_rows(comparison: &sia::SiaComparison) -> Vec<ReportRow> {
-    let case = &comparison.case;
-    let is_randomised = case.policy == "pollux";
-    let label = |metric: &str| format!("{} under {}, {metric}", case.workload, case.policy);
-    let metrics = comparison
-        .measured
-        .with_tolerances()
-        .into_iter()
-        .zip(comparison.reference.with_tolerances());
-    let mut rows: Vec<ReportRow> = metrics
-        .map(|((name, measured, tolerance), (_, reference, _))| {
-            let tolerance = match (is_randomised, name) {
-                (false, _) => Tolerance::Relative(tolerance),
-                (true, "avg JCT h") => Tolerance::Relative(0.10),
-                (true, _) => Tolerance::Unchecked,
-            };
-            ReportRow::new("sia", label(name), measured, Some(reference), tolerance)
-        })
-        .collect();
-    if let Some(error) = comparison.job_error {
-        let tolerance = if is_randomised {
-            Tolerance::Unchecked
-        } else {
-            Tolerance::AtMost
-        };
-        rows.push(ReportRow::new(
-            "sia",
-            label("median error of a job's JCT"),
-            error,
-            Some(0.10),
-            tolerance,
-        ));
-    }
-    rows
 }

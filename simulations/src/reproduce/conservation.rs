@@ -9,13 +9,16 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use berth_baselines::by_name;
-use berth_world::workload_sim::{self, NodeFaultRates, ScalingModel};
+use berth_world::workload_sim::{self, NodeFaultRates, ScalingModel, TimelineSpan};
 
 use super::preemption;
 use super::table::{ReportRow, Tolerance};
 use crate::output::until_interrupted;
 
 const JOB_COUNT: usize = 400;
+const NODE_COUNT: usize = 8;
+const SEED: u64 = 1;
+const LOWER_PRIORITIES: u64 = 1;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Compares ledger time with allocated time under `policy`.
@@ -23,9 +26,10 @@ const HOUR_MS: u64 = 3_600_000;
 /// # Errors
 /// Fails if an invariant is violated or the simulation cannot run.
 pub fn row(policy: &str) -> anyhow::Result<ReportRow> {
-    let mut setting = preemption::setting(1, 1);
+    let mut setting = preemption::setting(SEED, LOWER_PRIORITIES);
     Arc::make_mut(&mut setting.trace).jobs.truncate(JOB_COUNT);
-    Arc::make_mut(&mut setting.cluster).nodes.truncate(8);
+    let cluster = Arc::make_mut(&mut setting.cluster);
+    cluster.nodes.truncate(NODE_COUNT);
     setting.scaling = ScalingModel::DataParallel;
     setting.faults.default = NodeFaultRates {
         fails_every_ms: 100 * HOUR_MS,
@@ -41,19 +45,17 @@ pub fn row(policy: &str) -> anyhow::Result<ReportRow> {
     setting.timeline = true;
     let outcome = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted)
         .with_context(|| policy.to_owned())?;
-    let span_time = |span: &workload_sim::TimelineSpan| {
-        u64::from(span.milligpu) * (span.end_ms - span.start_ms)
-    };
+
+    let span_time = |span: &TimelineSpan| u64::from(span.milligpu) * (span.end_ms - span.start_ms);
     let allocated: u64 = outcome.timeline.iter().map(span_time).sum();
     let ledger: u64 = outcome.jobs.iter().map(|job| job.ledger.total()).sum();
     let label = format!("{policy}: GPU-hours in the ledger, and held by jobs");
     let hours = |milligpu_ms: u64| milligpu_ms as f64 / 1_000.0 / HOUR_MS as f64;
-    let row = ReportRow::new(
+    Ok(ReportRow::new(
         "conservation",
         label,
         hours(ledger),
         Some(hours(allocated)),
         Tolerance::Absolute(0.0),
-    );
-    Ok(row)
+    ))
 }

@@ -9,11 +9,13 @@ use berth_types::{JobEnvironment, MILLI, TimeClass};
 use berth_world::workload_sim::{self, FamilyOverheads, SimDatasetCache, SimSettings};
 
 use super::preemption;
-use super::table::{ReportRow, Tolerance};
+use super::table::ReportRow;
 use crate::output::until_interrupted;
 
 const DATASETS: u64 = 20;
 const FETCH_MS: u64 = 600_000;
+const MINUTE_MS: f64 = 60_000.0;
+const HOUR_MS: f64 = 3_600_000.0;
 /// Label, datasets cached per node, and whether the planner sees the caches.
 const VARIANTS: [(&str, usize, bool); 3] = [
     ("no store", 0, false),
@@ -25,68 +27,54 @@ const VARIANTS: [(&str, usize, bool); 3] = [
 pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
     let mut rows = Vec::new();
     let mut max_fetches = None;
-    for (variant, cache_size, planner_aware) in VARIANTS {
+    for (variant, capacity, is_reported) in VARIANTS {
         let mut fetches = 0.0;
         let mut jobs = Vec::new();
         for seed in seeds.clone() {
-            let setting = setting(
-                seed,
-                SimDatasetCache {
-                    fetch_ms: FETCH_MS,
-                    capacity: cache_size,
-                    is_reported: planner_aware,
-                },
-            );
+            let cache = SimDatasetCache {
+                fetch_ms: FETCH_MS,
+                capacity,
+                is_reported,
+            };
+            let setting = setting(seed, cache);
             let outcome =
                 workload_sim::run(&setting, by_name("fifo")?.as_mut(), &mut until_interrupted)?;
             fetches += outcome.fetches as f64;
             jobs.extend(outcome.jobs);
         }
-        let waits = jobs
-            .iter()
-            .map(|job| job.ledger[TimeClass::Startup] as f64 / f64::from(MILLI) / 3_600_000.0);
-        let minutes = jobs
-            .iter()
-            .filter_map(|job| Some((job.end_ms? - job.submit_ms) as f64 / 60_000.0));
-        rows.push(ReportRow::new(
-            "datasets",
-            format!("{variant}: fetches"),
-            fetches,
-            max_fetches,
-            max_fetches.map_or(Tolerance::Unchecked, |_| Tolerance::AtMost),
-        ));
-        rows.extend(
-            [
-                (
-                    "% of jobs that start without a fetch",
-                    100.0 * waits.clone().filter(|hours| *hours == 0.0).count() as f64
-                        / jobs.len() as f64,
-                ),
-                ("GPU-hours that wait for data", waits.sum()),
-                (
-                    "minutes from submission to end",
-                    minutes.sum::<f64>() / jobs.len() as f64,
-                ),
-            ]
-            .map(|(label, value)| {
-                ReportRow::new(
-                    "datasets",
-                    format!("{variant}: {label}"),
-                    value,
-                    None,
-                    Tolerance::Unchecked,
-                )
-            }),
-        );
+
+        let label = format!("{variant}: fetches");
+        rows.push(match max_fetches {
+            Some(bound) => ReportRow::at_most("datasets", label, fetches, bound),
+            None => ReportRow::unchecked("datasets", label, fetches),
+        });
         max_fetches = Some(fetches - 1.0);
+
+        let wait_hours = jobs
+            .iter()
+            .map(|job| job.ledger[TimeClass::Startup] as f64 / f64::from(MILLI) / HOUR_MS);
+        let cache_hits = wait_hours.clone().filter(|hours| *hours == 0.0).count();
+        let hit_percent = 100.0 * cache_hits as f64 / jobs.len() as f64;
+        let jct_minutes = jobs
+            .iter()
+            .filter_map(|job| Some((job.end_ms? - job.submit_ms) as f64 / MINUTE_MS));
+        let mean_jct_minutes = jct_minutes.sum::<f64>() / jobs.len() as f64;
+        for (metric, value) in [
+            ("% of jobs that start without a fetch", hit_percent),
+            ("GPU-hours that wait for data", wait_hours.sum()),
+            ("minutes from submission to end", mean_jct_minutes),
+        ] {
+            let label = format!("{variant}: {metric}");
+            rows.push(ReportRow::unchecked("datasets", label, value));
+        }
     }
     Ok(rows)
 }
 
-fn setting(seed: u64, datasets: SimDatasetCache) -> SimSettings {
+fn setting(seed: u64, cache: SimDatasetCache) -> SimSettings {
     let mut setting = preemption::setting(seed, 1);
     setting.overheads = FamilyOverheads::default();
-    setting.datasets = Some(datasets);
+    setting.datasets = Some(cache);
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let spec = Arc::make_mut(&mut job.spec);
         let family: u64 = spec.name.trim_start_matches("family-").parse().unwrap_or(0);
@@ -110,12 +98,7 @@ mod tests {
     #[test]
     fn caching_saves_fetches_and_cache_aware_placement_saves_more() {
         let rows = super::rows(&(1..2)).unwrap();
-        assert_eq!(
-            rows.iter()
-                .filter(|row| row.verdict == RowVerdict::Pass)
-                .count(),
-            2,
-            "{rows:#?}"
-        );
+        let passed = rows.iter().filter(|row| row.verdict == RowVerdict::Pass);
+        assert_eq!(passed.count(), 2, "{rows:#?}");
     }
 }

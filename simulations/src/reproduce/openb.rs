@@ -14,7 +14,9 @@ use berth_baselines::by_name_with_workload;
 use berth_planner::policy::Policy;
 use berth_policy::PolicyNameError;
 use berth_policy::packing::TypicalWorkload;
-use berth_world::workload_sim::{self, SimCluster, SimSettings, WorkloadSimError, WorkloadTrace};
+use berth_world::workload_sim::{
+    self, GuaranteeMode, SimCluster, SimSettings, WorkloadSimError, WorkloadTrace,
+};
 use thiserror::Error;
 
 use crate::cluster;
@@ -43,7 +45,8 @@ pub const POD_LISTS: [&str; 13] = [
 pub const SEEDS: [u64; 5] = [42, 43, 44, 45, 46];
 
 /// Loads at which results are compared, in percent of the cluster.
-pub const LOADS: [u32; 3] = [95, 100, 130];
+pub const LOADS: [u32; 3] = [95, 100, MAX_LOAD];
+const MAX_LOAD: u32 = 130;
 
 /// Berth's policy name, its published name, and the tolerance of the mean in percentage points.
 pub const POLICIES: [(&str, &str, f64); 6] = [
@@ -142,7 +145,7 @@ impl PackingExperiment {
     ) -> Result<BTreeMap<u32, f64>, OpenbError> {
         let name = policy.name().to_owned();
         let mut setting = SimSettings::new(Arc::clone(&self.cluster), Arc::clone(&self.trace));
-        setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
+        setting.guarantees = GuaranteeMode::Off;
         setting.seed = seed;
         let outcome =
             workload_sim::run(&setting, policy, &mut until_interrupted).map_err(|source| {
@@ -156,7 +159,7 @@ impl PackingExperiment {
         let capacity = self.cluster.milligpu();
         let allocation_at =
             |load: u32| Some((load, outcome.gpu_allocation_at(load.into(), capacity)?));
-        Ok((0..=130).filter_map(allocation_at).collect())
+        Ok((0..=MAX_LOAD).filter_map(allocation_at).collect())
     }
 }
 
@@ -173,12 +176,12 @@ pub struct PublishedAllocations {
 
 impl PublishedAllocations {
     pub fn read(traces: &Path) -> Result<Self, InputError> {
-        let file: PathBuf = traces.join("openb-2023/fgd_published/analysis_allo_discrete.csv.gz");
+        let file = traces.join("openb-2023/fgd_published/analysis_allo_discrete.csv.gz");
         let mut table = TableReader::open(InputSource::open(&file)?, TableDialect::CSV)?;
         let list = table.column("workload")?;
         let policy = table.column("sc_policy")?;
         let seed = table.column("seed")?;
-        let loads = (0..=130).map(|load: u32| table.column(&load.to_string()));
+        let loads = (0..=MAX_LOAD).map(|load| table.column(&load.to_string()));
         let loads: Vec<_> = loads.collect::<Result<_, _>>()?;
         let mut rows = BTreeMap::new();
         while let Some(row) = table.next_row()? {
@@ -236,32 +239,31 @@ pub fn compare_runs(
     runs: &[(u64, BTreeMap<u32, f64>)],
 ) -> Vec<AllocationComparison> {
     let Some(&(policy, published_name, tolerance)) =
-        POLICIES.iter().find(|entry| entry.0 == policy)
+        POLICIES.iter().find(|(name, ..)| *name == policy)
     else {
         return Vec::new();
     };
-    let mean = |values: Option<Vec<f64>>| {
-        let values = values.filter(|values| !values.is_empty())?;
-        Some(values.iter().sum::<f64>() / values.len() as f64)
-    };
     let compare_at = |&load: &u32| {
-        let measured = runs
+        let measured = runs.iter().map(|(_, by_load)| by_load.get(&load).copied());
+        let reference = runs
             .iter()
-            .map(|(_, by_load)| by_load.get(&load).copied())
-            .collect();
-        let reference = runs.iter();
-        let reference =
-            reference.map(|(seed, _)| published.allocation_at(list, published_name, *seed, load));
+            .map(|(seed, _)| published.allocation_at(list, published_name, *seed, load));
         Some(AllocationComparison {
             list: list.to_owned(),
             policy,
             load,
             measured: mean(measured)?,
-            published: mean(reference.collect())?,
+            published: mean(reference)?,
             tolerance,
         })
     };
     LOADS.iter().filter_map(compare_at).collect()
+}
+
+/// Returns `None` if there are no values, or if one is missing.
+fn mean(values: impl Iterator<Item = Option<f64>>) -> Option<f64> {
+    let values: Vec<f64> = values.collect::<Option<_>>()?;
+    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
 /// Runs to average per arrival order under `random`. Single runs differ by 0.3 points or more, which says nothing about

@@ -4,6 +4,7 @@
 //! A synthetic workload modelled on Philly keeps 256 GPUs busy, and one job in ten is urgent. Jobs checkpoint every
 //! half hour, and an eviction loses the work since the last checkpoint.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -15,35 +16,37 @@ use berth_world::workload_sim::generate::{
     GeneratedJob, GeneratorConfig, PublishedTrace, generate,
 };
 use berth_world::workload_sim::{
-    self, FamilyOverheads, JobOverhead, JobTruth, RecordedRun, SimCluster, SimOutcome, SimSettings,
-    TraceJob, WorkloadTrace,
+    self, FamilyOverheads, GuaranteeMode, JobOverhead, JobTruth, RecordedRun, SimCluster,
+    SimOutcome, SimSettings, TraceJob, WorkloadTrace,
 };
 
-use super::table::{ReportRow, Tolerance};
+use super::table::ReportRow;
 use crate::output::until_interrupted;
 
-/// For each eviction timing, the priority-only baseline and the loss-aware policy.
-const VARIANTS: [(&str, [(&str, &str); 2]); 2] = [
-    (
-        "at once",
-        [
-            (
-                "by priority alone",
-                "fifo:preempt=yes,victims=lowest,patience=0",
-            ),
-            ("by what is lost", "fifo:preempt=yes,patience=0"),
-        ],
-    ),
-    (
-        "once that pays",
-        [
-            ("by priority alone", "fifo:preempt=yes,victims=lowest"),
-            ("by what is lost", "fifo:preempt=yes"),
-        ],
-    ),
+/// The two policies that are compared under one eviction timing.
+struct TimingVariant {
+    label: &'static str,
+    is_delayed: bool,
+    priority_only: &'static str,
+    loss_aware: &'static str,
+}
+
+const VARIANTS: [TimingVariant; 2] = [
+    TimingVariant {
+        label: "at once",
+        is_delayed: false,
+        priority_only: "fifo:preempt=yes,victims=lowest,patience=0",
+        loss_aware: "fifo:preempt=yes,patience=0",
+    },
+    TimingVariant {
+        label: "once that pays",
+        is_delayed: true,
+        priority_only: "fifo:preempt=yes,victims=lowest",
+        loss_aware: "fifo:preempt=yes",
+    },
 ];
 /// Each seed generates a different workload.
-pub const SEEDS: std::ops::Range<u64> = 1..6;
+pub const SEEDS: Range<u64> = 1..6;
 /// Upper bound on the loss-aware policy's loss, relative to the baseline.
 const MAX_LOSS_RATIO: f64 = 0.5;
 const NODES: usize = 32;
@@ -73,74 +76,70 @@ struct PreemptionLoss {
 }
 
 /// Runs all variants on one workload per seed, first with one lower priority and then with three.
-pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
+pub fn rows(seeds: &Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
     let mut rows = Vec::new();
     for levels in [1, 3] {
         let scenario = match levels {
             1 => "one lower priority".to_owned(),
             _ => format!("{levels} lower priorities"),
         };
-        for (timing, policies) in VARIANTS {
-            let mut totals = [0.0; 2];
-            for ((name, policy), total) in policies.into_iter().zip(&mut totals) {
-                let loss = measure_loss(policy, levels, seeds)?;
-                let waited_min = loss.waited_min / loss.urgent_jobs.max(1) as f64;
-                let metrics = [
-                    ("evictions", loss.evictions as f64),
-                    ("GPU-hours of work lost", loss.rework_hours),
-                    ("GPU-hours of further starts", loss.restart_hours),
-                    ("minutes that urgent jobs wait", waited_min),
-                ];
-                rows.extend(metrics.map(|(label, value)| {
-                    let label = format!("{scenario}, evicted {timing}, {name}: {label}");
-                    ReportRow::new("preemption", label, value, None, Tolerance::Unchecked)
-                }));
-                *total = loss.rework_hours + loss.restart_hours;
-            }
+        for variant in VARIANTS {
+            let prefix = format!("{scenario}, evicted {}", variant.label);
+            let baseline = measure_loss(variant.priority_only, levels, seeds)?;
+            let loss_aware = measure_loss(variant.loss_aware, levels, seeds)?;
+            rows.extend(baseline.rows(&format!("{prefix}, by priority alone")));
+            rows.extend(loss_aware.rows(&format!("{prefix}, by what is lost")));
+
+            let label = format!("{prefix}: lost by what is lost, of that by priority alone");
+            let ratio = loss_aware.total_hours() / baseline.total_hours();
             // With more priorities there are fewer victims of the lowest to choose from, and evictions cascade.
-            let (bound, tolerance) = match (levels, timing) {
-                (1, _) | (_, "once that pays") => (Some(MAX_LOSS_RATIO), Tolerance::AtMost),
-                _ => (None, Tolerance::Unchecked),
-            };
-            let label = format!(
-                "{scenario}, evicted {timing}: lost by what is lost, of that by priority alone"
-            );
-            rows.push(ReportRow::new(
-                "preemption",
-                label,
-                totals[1] / totals[0],
-                bound,
-                tolerance,
-            ));
+            rows.push(if levels == 1 || variant.is_delayed {
+                ReportRow::at_most("preemption", label, ratio, MAX_LOSS_RATIO)
+            } else {
+                ReportRow::unchecked("preemption", label, ratio)
+            });
         }
     }
     Ok(rows)
 }
 
-fn measure_loss(
-    policy: &str,
-    levels: u64,
-    seeds: &std::ops::Range<u64>,
-) -> anyhow::Result<PreemptionLoss> {
+fn measure_loss(policy: &str, levels: u64, seeds: &Range<u64>) -> anyhow::Result<PreemptionLoss> {
     let mut loss = PreemptionLoss::default();
     for seed in seeds.clone() {
         let setting = setting(seed, levels);
         let run = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted);
-        loss.add(
-            &setting,
-            &run.with_context(|| format!("{policy}, seed {seed}"))?,
-        );
+        let outcome = run.with_context(|| format!("{policy}, seed {seed}"))?;
+        loss.add(&setting, &outcome);
     }
     Ok(loss)
 }
 
 impl PreemptionLoss {
+    fn total_hours(&self) -> f64 {
+        self.rework_hours + self.restart_hours
+    }
+
+    fn rows(&self, prefix: &str) -> [ReportRow; 4] {
+        let row = |metric: &str, value| {
+            ReportRow::unchecked("preemption", format!("{prefix}: {metric}"), value)
+        };
+        let mean_wait_min = self.waited_min / self.urgent_jobs.max(1) as f64;
+        [
+            row("evictions", self.evictions as f64),
+            row("GPU-hours of work lost", self.rework_hours),
+            row("GPU-hours of further starts", self.restart_hours),
+            row("minutes that urgent jobs wait", mean_wait_min),
+        ]
+    }
+
     fn add(&mut self, setting: &SimSettings, outcome: &SimOutcome) {
         self.evictions += outcome.evictions;
-        for (job, outcome) in setting.trace.jobs.iter().zip(&outcome.jobs) {
-            if let (URGENT_PRIORITY, Some(start_ms)) = (job.spec.priority, outcome.first_start_ms) {
+        for (job, result) in setting.trace.jobs.iter().zip(&outcome.jobs) {
+            if job.spec.priority == URGENT_PRIORITY
+                && let Some(start_ms) = result.first_start_ms
+            {
                 self.urgent_jobs += 1;
-                self.waited_min += (start_ms - outcome.submit_ms) as f64 / 60_000.0;
+                self.waited_min += (start_ms - result.submit_ms) as f64 / 60_000.0;
             }
         }
         for job in outcome.jobs.iter().filter(|job| job.restarts > 0) {
@@ -152,6 +151,7 @@ impl PreemptionLoss {
     }
 }
 
+/// Builds the simulation. Jobs that are not urgent are spread over `levels` priorities.
 pub(super) fn setting(seed: u64, levels: u64) -> SimSettings {
     let jobs = generate(&GeneratorConfig {
         jobs: 2_000,
@@ -175,7 +175,7 @@ pub(super) fn setting(seed: u64, levels: u64) -> SimSettings {
         ..SimCluster::default()
     };
     let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
+    setting.guarantees = GuaranteeMode::Off;
     setting.overheads = FamilyOverheads {
         default: OVERHEAD,
         ..FamilyOverheads::default()
@@ -186,16 +186,13 @@ pub(super) fn setting(seed: u64, levels: u64) -> SimSettings {
 fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
     let workers = (job.milligpu / MILLI).max(1);
     let group = GroupSpec {
-        name: "worker".to_owned(),
         command: vec!["made-up".to_owned()],
         min_workers: workers,
         max_workers: workers,
-        gang: true,
         resources: WorkerResources {
             milligpu: job.milligpu.min(MILLI),
             ..WorkerResources::default()
         },
-        node_labels: Default::default(),
         ..GroupSpec::default()
     };
     let spec = JobSpec {

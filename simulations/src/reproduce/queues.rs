@@ -19,24 +19,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use berth_baselines::by_name;
-use berth_planner::policy::Policy;
 use berth_policy::PolicyNameError;
 use berth_types::{JobSpec, MILLI};
 use berth_world::workload_sim::{
-    self, FamilyOverheads, JobOverhead, JobTruth, RuntimeVisibility, SimCluster, SimSettings,
-    TraceJob, WorkloadSimError, WorkloadTrace,
+    self, FamilyOverheads, GuaranteeMode, JobOverhead, JobTruth, RuntimeVisibility, SimCluster,
+    SimSettings, TraceJob, WorkloadSimError, WorkloadTrace,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use thiserror::Error;
 
-use super::table::{self, Tolerance};
+use super::table::{ReportRow, Tolerance};
 use crate::cluster;
 use crate::input::{InputError, InputSource};
 use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
 use crate::output::until_interrupted;
 
 const GPUS_PER_NODE: u64 = 8;
+/// The most by which a job's run time may differ between Philly's two lists.
+const DUPLICATE_TOLERANCE_MS: u64 = 2_000;
+/// FIFO's published mean completion time on Venus.
+const VENUS_FIFO_JCT_S: f64 = 64_702.0;
 
 /// October and November 2017, the period of the published runs, in Unix seconds by the trace's clock.
 const PHILLY_PERIOD_S: std::ops::Range<u64> = 1_506_816_000..1_512_086_400;
@@ -192,10 +195,9 @@ pub fn philly(traces: &Path, seed: u64) -> Result<Vec<QueueingResult>, QueuesErr
 pub fn venus(traces: &Path, load: f64, seed: u64) -> Result<Vec<QueueingResult>, QueuesError> {
     let path = traces.join("helios-venus-2020/jobs.csv.gz");
     let mut cluster = cluster::open("venus")?.cluster;
-    cluster
-        .nodes
-        .iter_mut()
-        .for_each(|node| node.labels.clear());
+    for node in &mut cluster.nodes {
+        node.labels.clear();
+    }
     let mut limits = ClusterLimits::from_cluster(&cluster);
     limits.skip_oversized = true;
     let mut loaded = load::load(
@@ -211,7 +213,9 @@ pub fn venus(traces: &Path, load: f64, seed: u64) -> Result<Vec<QueueingResult>,
     let mut rows = Vec::new();
     for entry in &POLICIES {
         let mut row = measure(&setting, entry, seed, VENUS_CAVEAT)?;
-        row.published_jct_s = (entry.name == "FIFO" && load == 1.0).then_some(64_702.0);
+        if entry.name == "FIFO" && load == 1.0 {
+            row.published_jct_s = Some(VENUS_FIFO_JCT_S);
+        }
         rows.push(row);
     }
     Ok(rows)
@@ -249,37 +253,30 @@ pub const PUBLISHED_ORDER: [&str; 4] = ["SRTF", "SJF", "QSSF", "FIFO"];
 
 /// Converts results to report rows. Individual values are informational; only the ranking of the overall means must
 /// match the published one.
-pub fn to_report_rows(rows: &[QueueingResult]) -> Vec<table::ReportRow> {
+pub fn to_report_rows(rows: &[QueueingResult]) -> Vec<ReportRow> {
     let mut report = Vec::new();
     for row in rows {
-        let label = |metric: &str| format!("{} under {}, {metric}", row.cluster, row.policy);
-        let metrics = [
+        for (metric, measured, published) in [
             ("avg JCT s", row.avg_jct_s, row.published_jct_s),
             ("avg queue s", row.avg_queue_s, row.published_queue_s),
-        ];
-        let metrics = metrics.map(|(metric, measured, published)| {
-            let tolerance = Tolerance::Unchecked;
-            table::ReportRow::new("queues", label(metric), measured, published, tolerance)
-                .with_remark(row.caveat)
-        });
-        report.extend(metrics);
+        ] {
+            let label = format!("{} under {}, {metric}", row.cluster, row.policy);
+            let line = ReportRow::new("queues", label, measured, published, Tolerance::Unchecked);
+            report.push(line.with_remark(row.caveat));
+        }
     }
+
+    // The overall results come last, one for each policy.
     let overall = rows.last_chunk::<{ POLICIES.len() }>();
     let row_for = |policy: &str| overall?.iter().find(|row| row.policy == policy);
     for pair in PUBLISHED_ORDER.windows(2) {
         if let (Some(better), Some(worse)) = (row_for(pair[0]), row_for(pair[1])) {
             let label = format!(
                 "{}: avg JCT under {} over {}",
-                better.cluster, pair[0], pair[1]
+                better.cluster, better.policy, worse.policy
             );
             let ratio = better.avg_jct_s / worse.avg_jct_s;
-            report.push(table::ReportRow::new(
-                "queues",
-                label,
-                ratio,
-                Some(1.0),
-                Tolerance::AtMost,
-            ));
+            report.push(ReportRow::at_most("queues", label, ratio, 1.0));
         }
     }
     report
@@ -288,6 +285,7 @@ pub fn to_report_rows(rows: &[QueueingResult]) -> Vec<table::ReportRow> {
 /// Merges Philly's two job lists for the published period, without duplicates. Jobs are grouped by virtual cluster and
 /// sorted by submission time.
 fn philly_jobs(traces: &Path) -> Result<BTreeMap<String, Vec<TraceJob>>, QueuesError> {
+    // Run times of the earlier list's jobs, by virtual cluster, second of submission and size.
     let mut seen: BTreeMap<(String, u64, u64), Vec<u64>> = BTreeMap::new();
     let mut lists: BTreeMap<String, Vec<TraceJob>> = BTreeMap::new();
     for file in ["derived_jobs_ge20min.csv.gz", "jobs.csv.gz"] {
@@ -314,19 +312,22 @@ fn philly_jobs(traces: &Path) -> Result<BTreeMap<String, Vec<TraceJob>>, QueuesE
                 continue;
             }
             let run_ms = truth.run_ms;
-            let duplicate = seen.get_mut(&key).and_then(|runs| {
-                let index = runs.iter().position(|run| run.abs_diff(run_ms) <= 2_000)?;
-                Some(runs.swap_remove(index))
-            });
-            if duplicate.is_none() {
+            let is_same_run = |seen_ms: &u64| seen_ms.abs_diff(run_ms) <= DUPLICATE_TOLERANCE_MS;
+            if let Some(runs) = seen.get_mut(&key)
+                && let Some(index) = runs.iter().position(is_same_run)
+            {
+                // Each earlier job accounts for only one duplicate.
+                runs.swap_remove(index);
+            } else {
                 new_jobs.push((key, run_ms, job));
             }
         }
         for (key, run_ms, job) in new_jobs {
-            lists.entry(key.0.clone()).or_default().push(job);
+            lists.entry(job.spec.queue.clone()).or_default().push(job);
             seen.entry(key).or_default().push(run_ms);
         }
     }
+
     for jobs in lists.values_mut() {
         jobs.sort_by_key(|job| job.submit_ms);
         for job in jobs {
@@ -359,7 +360,6 @@ fn requested_milligpu(spec: &JobSpec) -> u64 {
 
 /// Builds a simulation with the published eviction costs for each job size.
 fn setting(cluster: SimCluster, name: &str, mut jobs: Vec<TraceJob>) -> SimSettings {
-    let sizes = [("one", 7_000), ("node", 30_000), ("more", 60_000)];
     for job in &mut jobs {
         let gpus = requested_milligpu(&job.spec) / u64::from(MILLI);
         let size = match gpus {
@@ -375,19 +375,16 @@ fn setting(cluster: SimCluster, name: &str, mut jobs: Vec<TraceJob>) -> SimSetti
         jobs,
     };
     let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
-    setting.overheads = FamilyOverheads {
-        by_family: sizes
-            .map(|(size, restart_ms)| {
-                let overhead = JobOverhead {
-                    restart_ms,
-                    ..JobOverhead::default()
-                };
-                (size.to_owned(), overhead)
-            })
-            .into(),
-        ..FamilyOverheads::default()
-    };
+    setting.guarantees = GuaranteeMode::Off;
+    let mut overheads = FamilyOverheads::default();
+    for (size, restart_ms) in [("one", 7_000), ("node", 30_000), ("more", 60_000)] {
+        let overhead = JobOverhead {
+            restart_ms,
+            ..JobOverhead::default()
+        };
+        overheads.by_family.insert(size.to_owned(), overhead);
+    }
+    setting.overheads = overheads;
     setting
 }
 
@@ -405,7 +402,7 @@ fn measure(
             setting.trace = Arc::new(with_noisy_estimates(&setting.trace, seed))
         }
     }
-    let mut policy: Box<dyn Policy> = by_name(entry.policy)?;
+    let mut policy = by_name(entry.policy)?;
     let name = setting.trace.name.clone();
     let run = workload_sim::run(&setting, policy.as_mut(), &mut until_interrupted);
     let outcome = run.map_err(|source| QueuesError::Run {

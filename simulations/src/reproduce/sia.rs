@@ -4,20 +4,26 @@
 //! policy, and `sia-2023/reference/` has per-job results.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use berth_baselines::registry;
 use berth_planner::policy::Policy;
 use berth_world::workload_sim::adaptive::{BatchTuning, SpeedKnowledge};
-use berth_world::workload_sim::{self, RoundSchedule, SimOutcome, SimSettings};
+use berth_world::workload_sim::{self, GuaranteeMode, RoundSchedule, SimOutcome, SimSettings};
 
+use super::table::{ReportRow, Tolerance};
 use crate::cluster;
 use crate::input::{InputSource, TableDialect, TableReader};
+use crate::load::ClusterLimits;
 use crate::load::sia::{self, SiaOptions};
-use crate::load::{ClusterLimits, LoadedTrace};
 use crate::output::until_interrupted;
+
+/// Allowed relative deviation of the mean completion time under a deterministic policy.
+const MEAN_TOLERANCE: f64 = 0.05;
+/// Allowed relative deviation of everything else.
+const DEFAULT_TOLERANCE: f64 = 0.10;
 
 /// Identifies one row of the reference results.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,54 +60,44 @@ pub struct SiaComparison {
     pub reference: SiaMetrics,
     /// Median relative error of the jobs' completion times, if the reference has per-job results.
     pub job_error: Option<f64>,
-    /// The result of `compare_jobs`.
-    pub jobs: Vec<(String, [f64; 4])>,
+    pub jobs: Vec<SiaJobResult>,
 }
 
-impl SiaMetrics {
-    /// Returns the name, value and relative tolerance of each metric except GPU-hours.
-    pub fn with_tolerances(&self) -> [(&'static str, f64, f64); 4] {
-        [
-            ("avg JCT h", self.avg_jct_h, 0.05),
-            ("p99 JCT h", self.p99_jct_h, 0.10),
-            ("makespan h", self.makespan_h, 0.10),
-            ("restarts", self.restarts, 0.10),
-        ]
-    }
+/// Measured and reference results for one job.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SiaJobResult {
+    pub key: String,
+    pub jct_s: f64,
+    pub reference_jct_s: f64,
+    pub restarts: f64,
+    pub reference_restarts: f64,
 }
 
 impl SiaComparison {
-    /// Returns each metric's name, measured value, reference value, relative deviation and whether it passes. `pollux`
-    /// is randomised, so only its mean is checked, with a tolerance of 10 %.
-    pub fn rows(&self) -> Vec<(&'static str, f64, f64, f64, bool)> {
-        let is_randomised = self.case.policy == "pollux";
-        let pairs = self
-            .measured
-            .with_tolerances()
-            .into_iter()
-            .zip(self.reference.with_tolerances());
-        let mut rows: Vec<_> = pairs
-            .map(|((name, measured, tolerance), (_, reference, _))| {
-                let deviation = measured / reference - 1.0;
-                let tolerance = if is_randomised { 0.10 } else { tolerance };
-                let is_checked = !is_randomised || name == "avg JCT h";
-                (
-                    name,
-                    measured,
-                    reference,
-                    deviation,
-                    !is_checked || deviation.abs() <= tolerance,
-                )
-            })
-            .collect();
+    /// Returns a row for each metric except GPU-hours. `pollux` is randomised, so only its mean is checked.
+    pub fn rows(&self) -> Vec<ReportRow> {
+        use Tolerance::{AtMost, Relative, Unchecked};
+        let case = &self.case;
+        let (mean_tolerance, tolerance, job_tolerance) = match case.policy.as_str() {
+            "pollux" => (DEFAULT_TOLERANCE, Unchecked, Unchecked),
+            _ => (MEAN_TOLERANCE, Relative(DEFAULT_TOLERANCE), AtMost),
+        };
+        let row = |name: &str, measured: f64, reference: f64, tolerance: Tolerance| {
+            let label = format!("{} under {}, {name}", case.workload, case.policy);
+            ReportRow::new("sia", label, measured, Some(reference), tolerance)
+        };
+        let metric_row = |name: &str, value: fn(SiaMetrics) -> f64, tolerance: Tolerance| {
+            row(name, value(self.measured), value(self.reference), tolerance)
+        };
+        let mut rows = vec![
+            metric_row("avg JCT h", |run| run.avg_jct_h, Relative(mean_tolerance)),
+            metric_row("p99 JCT h", |run| run.p99_jct_h, tolerance),
+            metric_row("makespan h", |run| run.makespan_h, tolerance),
+            metric_row("restarts", |run| run.restarts, tolerance),
+        ];
         if let Some(error) = self.job_error {
-            rows.push((
-                "median job error",
-                error,
-                0.0,
-                error,
-                is_randomised || error <= 0.10,
-            ));
+            let name = "median error of a job's JCT";
+            rows.push(row(name, error, DEFAULT_TOLERANCE, job_tolerance));
         }
         rows
     }
@@ -111,10 +107,9 @@ impl SiaComparison {
 pub fn cases(traces: &Path) -> anyhow::Result<Vec<(SiaCase, SiaMetrics)>> {
     let path = traces.join("sia-2023/REFERENCE.csv");
     let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
-    let [setting, workload, policy] = ["setting", "workload", "policy"].map(|c| table.column(c));
-    let setting = setting?;
-    let workload = workload?;
-    let policy = policy?;
+    let setting = table.column("setting")?;
+    let workload = table.column("workload")?;
+    let policy = table.column("policy")?;
     let avg = table.column("avg_jct_h")?;
     let p99 = table.column("p99_jct_h")?;
     let makespan = table.column("makespan_h")?;
@@ -172,16 +167,12 @@ pub fn setting(case: &SiaCase, traces: &Path) -> anyhow::Result<SimSettings> {
     let (options, round_ms, _) = policy_setup(&case.policy)?;
     let cluster = cluster::open(&format!("sia-{}", case.cluster))?.cluster;
     let path = traces.join(format!("sia-2023/workloads/{}.csv", case.workload));
-    let profiles: PathBuf = traces.join("sia-2023/scaling_profiles.tar.gz");
+    let profiles = traces.join("sia-2023/scaling_profiles.tar.gz");
     let limits = ClusterLimits::from_cluster(&cluster);
-    let LoadedTrace { trace, .. } = sia::load(
-        InputSource::open(&path)?,
-        Some(&profiles),
-        &limits,
-        &options,
-    )?;
+    let source = InputSource::open(&path)?;
+    let trace = sia::load(source, Some(&profiles), &limits, &options)?.trace;
     let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::workload_sim::GuaranteeMode::Off;
+    setting.guarantees = GuaranteeMode::Off;
     setting.rounds = RoundSchedule::Every { ms: round_ms };
     Ok(setting)
 }
@@ -207,6 +198,7 @@ pub fn measure(
         let mut policy = registry::by_name(name)?;
         runs.push(compare(case, reference, policy.as_mut(), seed, traces)?);
     }
+
     let mean =
         |metric: fn(&SiaComparison) -> f64| runs.iter().map(metric).sum::<f64>() / repeats as f64;
     let measured = SiaMetrics {
@@ -252,7 +244,7 @@ pub fn compare(
     let jobs = compare_jobs(case, &outcome, traces)?;
     let mut errors: Vec<f64> = jobs
         .iter()
-        .map(|(_, [actual, expected, ..])| (actual / expected - 1.0).abs())
+        .map(|job| (job.jct_s / job.reference_jct_s - 1.0).abs())
         .collect();
     errors.sort_by(f64::total_cmp);
     Ok(SiaComparison {
@@ -279,8 +271,7 @@ fn total_restarts(outcome: &SimOutcome) -> f64 {
         .sum()
 }
 
-/// Returns each job's measured and reference completion time in seconds, then its measured and reference restarts. The
-/// list is empty if there is no per-job reference.
+/// Pairs each job's results with the reference. The list is empty if there is no per-job reference.
 ///
 /// # Errors
 /// Fails if the reference cannot be read, or if one of its jobs did not finish.
@@ -288,28 +279,19 @@ pub fn compare_jobs(
     case: &SiaCase,
     outcome: &SimOutcome,
     traces: &Path,
-) -> anyhow::Result<Vec<(String, [f64; 4])>> {
-    let name = format!(
-        "{}-{}-{}",
-        case.cluster,
-        case.workload.replace('/', "-"),
-        case.policy
-    );
-    let path = traces.join(format!("sia-2023/reference/{name}.jobs.csv.gz"));
+) -> anyhow::Result<Vec<SiaJobResult>> {
+    let workload = case.workload.replace('/', "-");
+    let stem = format!("{}-{workload}-{}", case.cluster, case.policy);
+    let path = traces.join(format!("sia-2023/reference/{stem}.jobs.csv.gz"));
     if !path.is_file() {
         return Ok(Vec::new());
     }
-    let measured: BTreeMap<&str, (f64, f64)> = outcome
+    let ended: BTreeMap<&str, _> = outcome
         .jobs
         .iter()
-        .filter_map(|job| {
-            let jct_s = job.end_ms?.saturating_sub(job.submit_ms) as f64 / 1000.0;
-            Some((
-                &*job.key,
-                (jct_s, f64::from(job.restarts - job.free_restarts)),
-            ))
-        })
+        .filter_map(|job| Some((&*job.key, (job, job.end_ms?))))
         .collect();
+
     let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
     let name = table.column("name")?;
     let jct = table.column("jct")?;
@@ -317,16 +299,16 @@ pub fn compare_jobs(
     let mut jobs = Vec::new();
     while let Some(row) = table.next_row()? {
         let key = row.text(&name)?;
-        let Some((jct_s, restarted)) = measured.get(key) else {
+        let Some((job, end_ms)) = ended.get(key) else {
             bail!("job `{key}` of {} has not ended", path.display());
         };
-        let metrics = [
-            *jct_s,
-            row.number(&jct)?,
-            *restarted,
-            row.number(&restarts)?,
-        ];
-        jobs.push((key.to_owned(), metrics));
+        jobs.push(SiaJobResult {
+            key: key.to_owned(),
+            jct_s: end_ms.saturating_sub(job.submit_ms) as f64 / 1000.0,
+            reference_jct_s: row.number(&jct)?,
+            restarts: f64::from(job.restarts - job.free_restarts),
+            reference_restarts: row.number(&restarts)?,
+        });
     }
     Ok(jobs)
 }

@@ -1,16 +1,14 @@
 //! Measures single-core CPU time: of whole simulations of recorded workloads, and of one planning round on a full
 //! cluster of growing size.
 
-use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use berth_baselines::registry;
-use berth_planner::ClusterSnapshot;
 use berth_planner::estimate::JobEstimates;
-use berth_planner::{PlanLimits, decide};
+use berth_planner::{ClusterSnapshot, PlanLimits, decide};
 use berth_state::{Job, Node, State};
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId,
@@ -20,7 +18,7 @@ use berth_world::workload_sim::{self, SimSettings};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::sia::{self, SiaCase};
-use super::table::{ReportRow, Tolerance};
+use super::table::ReportRow;
 use crate::cluster;
 use crate::compare::plots::log_chart;
 use crate::experiment::StopCosts;
@@ -35,7 +33,8 @@ const MAX_VENUS_CPU_S: f64 = 5.0;
 /// Limit for one round at the design point, the largest cluster size.
 const MAX_ROUND_CPU_S: f64 = 1.0;
 /// Cluster sizes for timing rounds. Each has ten pending jobs per node.
-const NODE_COUNTS: [u32; 3] = [100, 1_000, 10_000];
+const NODE_COUNTS: [u32; 3] = [100, 1_000, MAX_NODES];
+const MAX_NODES: u32 = 10_000;
 /// Limit on the cost per node in the largest cluster, relative to the smallest.
 const MAX_GROWTH: f64 = 1.5;
 const GPUS_PER_NODE: u16 = 8;
@@ -52,7 +51,7 @@ fn process_cpu_s() -> f64 {
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), nanos).as_secs_f64()
 }
 
-fn fastest_cpu_s(run: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+fn fastest_cpu_s(mut run: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<f64> {
     let mut min_s = f64::INFINITY;
     for _ in 0..RUNS {
         let start_s = process_cpu_s();
@@ -76,26 +75,20 @@ pub fn sia(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
         Ok(())
     })?;
     let label = "philly-1 under sia, CPU s".to_owned();
-    let row = ReportRow::new(
-        "speed",
-        label,
-        cpu_s,
-        Some(MAX_SIA_CPU_S),
-        Tolerance::AtMost,
-    );
+    let row = ReportRow::at_most("speed", label, cpu_s, MAX_SIA_CPU_S);
     Ok(vec![row])
 }
 
 /// Times all Venus jobs under `fifo` with backfill, as in `berth-sim run`, including reading the trace.
 pub fn venus(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
-    let jobs = Cell::new(0);
+    let mut jobs = 0;
     let cpu_s = fastest_cpu_s(|| {
         let cluster = cluster::open("venus")?.cluster;
         let source = InputSource::open(&traces.join("helios-venus-2020/jobs.csv.gz"))?;
-        let extras = LoadOptions::default();
+        let options = LoadOptions::default();
         let limits = ClusterLimits::from_cluster(&cluster);
-        let trace = load::load(TraceFormat::Helios, source, &extras, &limits)?.trace;
-        jobs.set(trace.jobs.len());
+        let trace = load::load(TraceFormat::Helios, source, &options, &limits)?.trace;
+        jobs = trace.jobs.len();
         let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = StopCosts::default().overheads();
         let mut policy = registry::by_name("fifo")?;
@@ -103,14 +96,8 @@ pub fn venus(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
             .context("Venus under fifo")?;
         Ok(())
     })?;
-    let label = format!("{} Venus jobs under fifo with backfill, CPU s", jobs.get());
-    let row = ReportRow::new(
-        "speed",
-        label,
-        cpu_s,
-        Some(MAX_VENUS_CPU_S),
-        Tolerance::AtMost,
-    );
+    let label = format!("{jobs} Venus jobs under fifo with backfill, CPU s");
+    let row = ReportRow::at_most("speed", label, cpu_s, MAX_VENUS_CPU_S);
     Ok(vec![row])
 }
 
@@ -119,64 +106,32 @@ pub fn rounds(plot_path: Option<&Path>) -> anyhow::Result<Vec<ReportRow>> {
     let mut rows = Vec::new();
     let mut points = Vec::new();
     for nodes in NODE_COUNTS {
-        let view = full_cluster(nodes);
-        let mut policy = registry::by_name("best-fit")?;
-        let mut cpu_s: Vec<f64> = (0..ROUNDS)
-            .map(|_| {
-                let start_s = process_cpu_s();
-                decide(&mut *policy, &view, &PlanLimits::default());
-                process_cpu_s() - start_s
-            })
-            .collect();
-        cpu_s.sort_by(f64::total_cmp);
+        let cpu_s = median_round_cpu_s(nodes)?;
         let label = format!(
             "a round of best-fit, {nodes} nodes ({} GPUs), {} jobs wait, CPU s",
             nodes * u32::from(GPUS_PER_NODE),
             pending_count(nodes)
         );
-        let is_last = Some(&nodes) == NODE_COUNTS.last();
-        let (bound, tolerance) = if is_last {
-            (Some(MAX_ROUND_CPU_S), Tolerance::AtMost)
+        rows.push(if nodes == MAX_NODES {
+            ReportRow::at_most("speed", label, cpu_s, MAX_ROUND_CPU_S)
         } else {
-            (None, Tolerance::Unchecked)
-        };
-        rows.push(ReportRow::new(
-            "speed",
-            label,
-            cpu_s[ROUNDS / 2],
-            bound,
-            tolerance,
-        ));
-        points.push((f64::from(nodes), cpu_s[ROUNDS / 2]));
+            ReportRow::unchecked("speed", label, cpu_s)
+        });
+        points.push((f64::from(nodes), cpu_s));
     }
-    for pair in points.windows(2) {
-        let label = format!(
-            "a round with {} nodes, times as long as with a tenth of nodes and jobs",
-            pair[1].0
-        );
-        let ratio = pair[1].1 / pair[0].1.max(1e-9);
-        rows.push(ReportRow::new(
-            "speed",
-            label,
-            ratio,
-            None,
-            Tolerance::Unchecked,
-        ));
+
+    for (&(_, previous_s), &(nodes, cpu_s)) in points.iter().zip(&points[1..]) {
+        let label =
+            format!("a round with {nodes} nodes, times as long as with a tenth of nodes and jobs");
+        let ratio = cpu_s / previous_s.max(1e-9);
+        rows.push(ReportRow::unchecked("speed", label, ratio));
     }
-    if let [first, .., last] = points.as_slice() {
-        let label = format!(
-            "the time for each of {} nodes, of that with {}",
-            last.0, first.0
-        );
-        let growth = (last.1 / last.0) / (first.1 / first.0).max(1e-9);
-        rows.push(ReportRow::new(
-            "speed",
-            label,
-            growth,
-            Some(MAX_GROWTH),
-            Tolerance::AtMost,
-        ));
+    if let [(first_nodes, first_s), .., (last_nodes, last_s)] = points[..] {
+        let label = format!("the time for each of {last_nodes} nodes, of that with {first_nodes}");
+        let growth = (last_s / last_nodes) / (first_s / first_nodes).max(1e-9);
+        rows.push(ReportRow::at_most("speed", label, growth, MAX_GROWTH));
     }
+
     if let Some(plot_path) = plot_path {
         let svg = plot_scaling(&points)?;
         output::write(plot_path, |out| out.write_all(svg.as_bytes()))?;
@@ -184,11 +139,24 @@ pub fn rounds(plot_path: Option<&Path>) -> anyhow::Result<Vec<ReportRow>> {
     Ok(rows)
 }
 
+fn median_round_cpu_s(nodes: u32) -> anyhow::Result<f64> {
+    let view = full_cluster(nodes);
+    let mut policy = registry::by_name("best-fit")?;
+    let mut cpu_s = Vec::with_capacity(ROUNDS);
+    for _ in 0..ROUNDS {
+        let start_s = process_cpu_s();
+        decide(&mut *policy, &view, &PlanLimits::default());
+        cpu_s.push(process_cpu_s() - start_s);
+    }
+    cpu_s.sort_by(f64::total_cmp);
+    Ok(cpu_s[ROUNDS / 2])
+}
+
 /// Plots round time per node as SVG. A flat line means linear scaling.
 fn plot_scaling(points: &[(f64, f64)]) -> anyhow::Result<String> {
     let per_node = points.iter().map(|(nodes, s)| (*nodes, s * 1e6 / nodes));
     let per_node: Vec<(f64, f64)> = per_node.collect();
-    let top = per_node.iter().map(|point| point.1).fold(0.0, f64::max);
+    let top = per_node.iter().map(|&(_, us)| us).fold(0.0, f64::max);
     log_chart(
         "A planning round of best-fit, every GPU held, ten jobs waiting for each node",
         [
@@ -255,17 +223,12 @@ fn node_spec(id: NodeId) -> NodeSpec {
 
 fn job_spec(gpus: u32) -> JobSpec {
     let group = GroupSpec {
-        name: "worker".to_owned(),
         command: vec!["train".to_owned()],
-        min_workers: 1,
-        max_workers: 1,
-        gang: true,
         resources: WorkerResources {
             milligpu: gpus * MILLI,
             millicpu: gpus * MILLI,
             ..WorkerResources::default()
         },
-        node_labels: Default::default(),
         ..GroupSpec::default()
     };
     JobSpec {

@@ -71,12 +71,7 @@ impl ReportRow {
         });
         let verdict = match (tolerance, deviation) {
             (Tolerance::Unchecked, _) => RowVerdict::Unchecked,
-            (Tolerance::Absolute(max) | Tolerance::Relative(max), Some(deviation))
-                if deviation.abs() <= max =>
-            {
-                RowVerdict::Pass
-            }
-            (Tolerance::AtMost, Some(deviation)) if deviation <= 0.0 => RowVerdict::Pass,
+            (_, Some(deviation)) if tolerance.allows(deviation) => RowVerdict::Pass,
             _ => RowVerdict::Fail,
         };
         Self {
@@ -89,6 +84,16 @@ impl ReportRow {
             verdict,
             remark: String::new(),
         }
+    }
+
+    /// Creates a row that fails if `measured` exceeds `bound`.
+    pub fn at_most(experiment: &'static str, metric: String, measured: f64, bound: f64) -> Self {
+        Self::new(experiment, metric, measured, Some(bound), Tolerance::AtMost)
+    }
+
+    /// Creates an informational row without a reference.
+    pub fn unchecked(experiment: &'static str, metric: String, measured: f64) -> Self {
+        Self::new(experiment, metric, measured, None, Tolerance::Unchecked)
     }
 
     /// Creates a failing row for a measurement that could not be made.
@@ -109,6 +114,16 @@ impl ReportRow {
     pub fn with_remark(mut self, remark: &str) -> Self {
         remark.clone_into(&mut self.remark);
         self
+    }
+}
+
+impl Tolerance {
+    fn allows(self, deviation: f64) -> bool {
+        match self {
+            Tolerance::Absolute(max) | Tolerance::Relative(max) => deviation.abs() <= max,
+            Tolerance::AtMost => deviation <= 0.0,
+            Tolerance::Unchecked => true,
+        }
     }
 }
 
@@ -147,19 +162,16 @@ pub fn write_markdown(rows: &[ReportRow], out: &mut dyn Write) -> io::Result<()>
             RowVerdict::Fail => "FAIL",
             RowVerdict::Unchecked => "",
         };
+        let needs_separator = !verdict.is_empty() && !row.remark.is_empty();
+        let separator = if needs_separator { ": " } else { "" };
         writeln!(
             out,
-            "| {} | {} | {} | {} | {} | {deviation} | {verdict}{}{} |",
+            "| {} | {} | {} | {} | {} | {deviation} | {verdict}{separator}{} |",
             row.experiment,
             row.metric,
             number(row.measured),
             number(row.reference),
             row.tolerance,
-            if verdict.is_empty() || row.remark.is_empty() {
-                ""
-            } else {
-                ": "
-            },
             row.remark,
         )?;
     }
@@ -172,34 +184,23 @@ mod tests {
 
     #[test]
     fn verdict_follows_tolerance() {
-        let verdict = |measured, reference, tolerance| {
-            ReportRow::new("x", String::new(), measured, reference, tolerance).verdict
-        };
-        assert_eq!(
-            verdict(95.1, Some(95.0), Tolerance::Absolute(0.2)),
-            RowVerdict::Pass
-        );
-        assert_eq!(
-            verdict(95.3, Some(95.0), Tolerance::Absolute(0.2)),
-            RowVerdict::Fail
-        );
-        assert_eq!(
-            verdict(0.95, Some(1.0), Tolerance::Relative(0.051)),
-            RowVerdict::Pass
-        );
-        assert_eq!(
-            verdict(0.90, Some(1.0), Tolerance::Relative(0.05)),
-            RowVerdict::Fail
-        );
-        assert_eq!(verdict(1.0, Some(1.1), Tolerance::AtMost), RowVerdict::Pass);
-        assert_eq!(verdict(1.2, Some(1.1), Tolerance::AtMost), RowVerdict::Fail);
-        assert_eq!(
-            verdict(1.0, None, Tolerance::Absolute(1.0)),
-            RowVerdict::Fail
-        );
-        assert_eq!(
-            verdict(1.0, None, Tolerance::Unchecked),
-            RowVerdict::Unchecked
-        );
+        for (measured, reference, tolerance, verdict) in [
+            (95.1, Some(95.0), Tolerance::Absolute(0.2), RowVerdict::Pass),
+            (95.3, Some(95.0), Tolerance::Absolute(0.2), RowVerdict::Fail),
+            (
+                0.95,
+                Some(1.0),
+                Tolerance::Relative(0.051),
+                RowVerdict::Pass,
+            ),
+            (0.90, Some(1.0), Tolerance::Relative(0.05), RowVerdict::Fail),
+            (1.0, Some(1.1), Tolerance::AtMost, RowVerdict::Pass),
+            (1.2, Some(1.1), Tolerance::AtMost, RowVerdict::Fail),
+            (1.0, None, Tolerance::Absolute(1.0), RowVerdict::Fail),
+            (1.0, None, Tolerance::Unchecked, RowVerdict::Unchecked),
+        ] {
+            let row = ReportRow::new("x", String::new(), measured, reference, tolerance);
+            assert_eq!(row.verdict, verdict, "{row:?}");
+        }
     }
 }

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::{Context, bail, ensure};
-use berth_state::State;
-use berth_state::{Node, NodeShape};
+use berth_state::{Node, NodeShape, State};
 use berth_types::{JobSpec, NodeSpec, ServiceName};
 
 use super::WhatIfOptions;
+use super::services::parse_replica_count;
 
 const MAX_ADDED_NODES: u32 = 10_000;
+const MAX_NAMES_IN_HINT: usize = 20;
 const POOL_LABEL: &str = "pool";
 
 /// A parsed `--add-nodes POOL=COUNT` argument.
@@ -26,14 +27,11 @@ impl FromStr for AddNodes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let syntax_error = || format!("`{text}` is not POOL=COUNT; hint: such as a100x8=4");
-        let (template, count) = text.rsplit_once('=').ok_or_else(syntax_error)?;
-        let count = count.parse().map_err(|_| syntax_error())?;
+        let usage = format!("`{text}` is not POOL=COUNT; hint: such as a100x8=4");
+        let (template, count) = text.rsplit_once('=').ok_or_else(|| usage.clone())?;
+        let count = count.parse().map_err(|_| usage.clone())?;
         if template.is_empty() || !(1..=MAX_ADDED_NODES).contains(&count) {
-            return Err(format!(
-                "{}, 1 to {MAX_ADDED_NODES} of them",
-                syntax_error()
-            ));
+            return Err(format!("{usage}, 1 to {MAX_ADDED_NODES} of them"));
         }
         let template = template.to_owned();
         Ok(Self { template, count })
@@ -60,10 +58,9 @@ impl ClusterChange {
         let mut change = Self::default();
         for add in &options.add_nodes {
             let template = matching_nodes(state, &add.template)?[0];
-            let offset = change.added.len() as u32;
-            for number in offset..offset + add.count {
+            for _ in 0..add.count {
                 let mut spec = NodeSpec::clone(&template.spec);
-                spec.name = format!("added-{}", number + 1);
+                spec.name = format!("added-{}", change.added.len() + 1);
                 ensure!(
                     state.node_named(&spec.name).is_none(),
                     "--add-nodes: a node is called `{}` already",
@@ -84,8 +81,7 @@ impl ClusterChange {
             change.submitted.push(read_spec(path)?);
         }
         for text in &options.replicas {
-            let (name, count) =
-                super::services::parse_replica_count(state, &change.submitted, text)?;
+            let (name, count) = parse_replica_count(state, &change.submitted, text)?;
             change.replicas.insert(name, count);
         }
         Ok(change)
@@ -95,33 +91,27 @@ impl ClusterChange {
 /// Resolves `name` as a node, pool, rack or class, in that order. The result is never empty.
 fn matching_nodes<'s>(state: &'s State, name: &str) -> anyhow::Result<Vec<&'s Node>> {
     let nodes = || state.nodes.values().map(|node| &**node);
-    let matchers: [&dyn Fn(&Node) -> bool; 4] = [
-        &|node| node.spec.name == name,
-        &|node| {
-            node.spec
-                .labels
-                .get(POOL_LABEL)
-                .is_some_and(|pool| pool == name)
-        },
-        &|node| !node.spec.rack.is_empty() && node.spec.rack == name,
-        &|node| node_class(&node.spec) == name.to_lowercase(),
+    let matchers: [&dyn Fn(&NodeSpec) -> bool; 4] = [
+        &|spec| spec.name == name,
+        &|spec| spec.labels.get(POOL_LABEL).is_some_and(|pool| pool == name),
+        &|spec| !spec.rack.is_empty() && spec.rack == name,
+        &|spec| node_class(spec) == name.to_lowercase(),
     ];
     for matches in matchers {
-        let found: Vec<&Node> = nodes().filter(|node| matches(node)).collect();
+        let found: Vec<&Node> = nodes().filter(|node| matches(&node.spec)).collect();
         if !found.is_empty() {
             return Ok(found);
         }
     }
-    let classes: BTreeSet<String> = nodes().map(|node| node_class(&node.spec)).collect();
+
+    let classes = nodes().map(|node| node_class(&node.spec));
     let pools = nodes().filter_map(|node| node.spec.labels.get(POOL_LABEL).cloned());
     let racks = nodes()
         .map(|node| node.spec.rack.clone())
-        .filter(|r| !r.is_empty());
-    let names: BTreeSet<String> = classes.into_iter().chain(pools).chain(racks).collect();
-    if names.is_empty() {
-        bail!("`{name}`: the cluster has no node yet");
-    }
-    let names: Vec<String> = names.into_iter().take(20).collect();
+        .filter(|rack| !rack.is_empty());
+    let names: BTreeSet<String> = classes.chain(pools).chain(racks).collect();
+    ensure!(!names.is_empty(), "`{name}`: the cluster has no node yet");
+    let names: Vec<String> = names.into_iter().take(MAX_NAMES_IN_HINT).collect();
     bail!(
         "no node, rack, pool or class is called `{name}`; hint: a node's name, or one of: {}",
         names.join(", ")

@@ -29,7 +29,7 @@ use crate::experiment::StopCosts;
 use crate::output::ProgressReporter;
 use change::{AddNodes, ClusterChange};
 use report::{WhatIfReport, assumptions};
-use scenario::WhatIfScenario;
+use scenario::{ScenarioRun, WhatIfScenario};
 use snapshot::ClusterBackup;
 
 /// What is asked.
@@ -87,21 +87,24 @@ pub fn evaluate(options: &WhatIfOptions, snapshot: &ClusterBackup) -> anyhow::Re
     let now = WhatIfScenario::new(snapshot, &ClusterChange::default(), &options.costs);
     let changed = WhatIfScenario::new(snapshot, &change, &options.costs);
     let mut bar = ProgressReporter::new((now.jobs.len() + changed.jobs.len()) as u64, "jobs");
-    let mut simulate = |scenario: &WhatIfScenario, policy: &str, offset: usize| {
-        let mut policy = registry::by_name(policy)?;
+
+    let mut simulate = |scenario: WhatIfScenario, policy_name: &str, offset: usize| {
+        let mut policy = registry::by_name(policy_name)?;
         let mut on_progress = |progress: SimProgress| {
             bar.set_done((offset + progress.finished) as u64);
             ControlFlow::Continue(())
         };
-        workload_sim::run(&scenario.setting, &mut *policy, &mut on_progress)
-            .with_context(|| format!("{}: it cannot be simulated", options.snapshot.display()))
+        let outcome = workload_sim::run(&scenario.setting, &mut *policy, &mut on_progress)
+            .with_context(|| format!("{}: it cannot be simulated", options.snapshot.display()))?;
+        anyhow::Ok(ScenarioRun {
+            scenario,
+            policy: policy_name.to_owned(),
+            outcome,
+        })
     };
-    let now_outcome = simulate(&now, &options.current_policy, 0)?;
-    let changed_outcome = simulate(&changed, policy, now.jobs.len())?;
-    Ok(WhatIfReport::new(
-        (&now, &now_outcome),
-        (&changed, &changed_outcome),
-        (&options.current_policy, policy),
-        assumptions(&changed, snapshot, &options.costs),
-    ))
+    let now_run = simulate(now, &options.current_policy, 0)?;
+    let changed_run = simulate(changed, policy, now_run.scenario.jobs.len())?;
+
+    let assumptions = assumptions(&changed_run.scenario, snapshot, &options.costs);
+    Ok(WhatIfReport::new(&now_run, &changed_run, assumptions))
 }

@@ -3,15 +3,14 @@
 use std::io::Write;
 use std::time::Duration;
 
-use berth_types::JobSpec;
-use berth_world::workload_sim::SimOutcome;
+use berth_types::{JobSpec, MILLI};
 use berth_world::workload_sim::scaling::throughput;
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use super::WhatIfOptions;
-use super::scenario::{DurationSource, WhatIfScenario};
+use super::scenario::{DurationSource, ScenarioRun, WhatIfScenario};
 use super::services::{self, ReplicaSummary, ServiceComparison};
 use super::snapshot::ClusterBackup;
 use crate::cli::OutputFormat;
@@ -83,25 +82,26 @@ struct JobTimes {
 }
 
 impl JobTimes {
-    fn from_outcome(scenario: &WhatIfScenario, outcome: &SimOutcome) -> Self {
+    fn from_run(run: &ScenarioRun) -> Self {
+        let scenario = &run.scenario;
         let from_now = |at_ms: u64| at_ms.saturating_sub(scenario.now_ms) as f64 / MS_PER_SECOND;
-        let jobs = || outcome.jobs.iter().take(scenario.jobs.len());
+        let jobs = || run.outcome.jobs.iter().take(scenario.jobs.len());
         Self {
             wait_s: jobs().map(|job| job.first_start_ms.map(from_now)).collect(),
             end_s: jobs().map(|job| job.end_ms.map(from_now)).collect(),
         }
     }
 
-    fn summary(&self, scenario: &WhatIfScenario, policy: &str) -> ScenarioSummary {
+    fn summary(&self, run: &ScenarioRun) -> ScenarioSummary {
         let pending = || {
-            let jobs = scenario.jobs.iter().zip(&self.wait_s);
+            let jobs = run.scenario.jobs.iter().zip(&self.wait_s);
             jobs.filter(|(job, _)| !job.running).map(|(_, wait)| *wait)
         };
         let ends: Vec<f64> = self.end_s.iter().copied().flatten().collect();
         let waits: Vec<f64> = pending().flatten().collect();
         ScenarioSummary {
-            policy: policy.to_owned(),
-            gpus: scenario.milligpu as f64 / f64::from(berth_types::MILLI),
+            policy: run.policy.clone(),
+            gpus: run.scenario.milligpu as f64 / f64::from(MILLI),
             waiting: pending()
                 .filter(|wait| wait.is_none_or(|s| s >= 1.0))
                 .count(),
@@ -120,13 +120,11 @@ impl JobTimes {
 impl ScenarioSummary {
     /// Formats a mean, noting whether it excludes jobs that never start.
     fn format_mean(&self, seconds: Option<f64>) -> String {
+        let text = format_seconds(seconds);
         match (seconds, self.never) {
             (None, 0) => "-".to_owned(),
-            (Some(_), 1..) => format!(
-                "{}, without those that never start",
-                format_seconds(seconds)
-            ),
-            _ => format_seconds(seconds),
+            (Some(_), 1..) => format!("{text}, without those that never start"),
+            _ => text,
         }
     }
 }
@@ -137,16 +135,14 @@ fn mean(values: &[f64]) -> Option<f64> {
 
 impl WhatIfReport {
     /// Compares two simulated scenarios. The jobs of `now` must be a prefix of those of `changed`.
-    pub fn new(
-        now: (&WhatIfScenario, &SimOutcome),
-        changed: (&WhatIfScenario, &SimOutcome),
-        policies: (&str, &str),
-        assumptions: Vec<String>,
-    ) -> Self {
-        let before = JobTimes::from_outcome(now.0, now.1);
-        let after = JobTimes::from_outcome(changed.0, changed.1);
-        let jobs = changed.0.jobs.iter().enumerate();
-        let mut jobs: Vec<JobComparison> = jobs
+    pub fn new(now: &ScenarioRun, changed: &ScenarioRun, assumptions: Vec<String>) -> Self {
+        let before = JobTimes::from_run(now);
+        let after = JobTimes::from_run(changed);
+        let mut jobs: Vec<JobComparison> = changed
+            .scenario
+            .jobs
+            .iter()
+            .enumerate()
             .map(|(index, job)| JobComparison {
                 job: job.id.map(|id| id.0),
                 element: job.element.map(|element| element.to_string()),
@@ -166,8 +162,8 @@ impl WhatIfReport {
                 .then(a.job.cmp(&b.job))
         });
         Self {
-            now: before.summary(now.0, policies.0),
-            changed: after.summary(changed.0, policies.1),
+            now: before.summary(now),
+            changed: after.summary(changed),
             jobs,
             services: services::compare(now, changed),
             assumptions,
@@ -199,29 +195,9 @@ impl WhatIfReport {
             "WITH",
         ]);
         for job in self.jobs.iter().take(limit) {
-            let wait = |s: Option<f64>| {
-                if job.running {
-                    "runs".to_owned()
-                } else {
-                    format_seconds(s)
-                }
-            };
-            let is_new = job.job.is_none();
-            let before = |text: String| if is_new { "-".to_owned() } else { text };
-            jobs.add_row([
-                match (&job.element, job.job) {
-                    (Some(element), _) => element.clone(),
-                    (None, Some(id)) => id.to_string(),
-                    (None, None) => "(new)".to_owned(),
-                },
-                job.name.clone(),
-                job.user.clone(),
-                before(wait(job.wait_s)),
-                wait(job.wait_changed_s),
-                before(format_seconds(job.end_s)),
-                format_seconds(job.end_changed_s),
-            ]);
+            jobs.add_row(job.cells());
         }
+
         let hidden = self.jobs.len().saturating_sub(limit);
         let mut text = self.summary_table().to_string();
         if !self.jobs.is_empty() && limit > 0 {
@@ -240,10 +216,8 @@ impl WhatIfReport {
         let mut summaries = Table::new();
         summaries.load_style(UTF8_BORDERS_ONLY);
         summaries.set_header(["", "NOW", "WITH THE CHANGE"]);
-        let now = &self.now;
-        let changed = &self.changed;
         let mut row = |label: &str, value: &dyn Fn(&ScenarioSummary) -> String| {
-            summaries.add_row([label.to_owned(), value(now), value(changed)]);
+            summaries.add_row([label.to_owned(), value(&self.now), value(&self.changed)]);
         };
         row("policy", &|summary| summary.policy.clone());
         row("GPUs in service", &|summary| summary.gpus.to_string());
@@ -272,6 +246,32 @@ impl WhatIfReport {
 }
 
 impl JobComparison {
+    fn cells(&self) -> [String; 7] {
+        let id = match (&self.element, self.job) {
+            (Some(element), _) => element.clone(),
+            (None, Some(id)) => id.to_string(),
+            (None, None) => "(new)".to_owned(),
+        };
+        let wait = |seconds: Option<f64>| {
+            if self.running {
+                "runs".to_owned()
+            } else {
+                format_seconds(seconds)
+            }
+        };
+        let is_new = self.job.is_none();
+        let unless_new = |text: String| if is_new { "-".to_owned() } else { text };
+        [
+            id,
+            self.name.clone(),
+            self.user.clone(),
+            unless_new(wait(self.wait_s)),
+            wait(self.wait_changed_s),
+            unless_new(format_seconds(self.end_s)),
+            format_seconds(self.end_changed_s),
+        ]
+    }
+
     /// Returns the larger of the shifts in start and end time. A time that exists in only one scenario counts as the
     /// maximum shift.
     fn max_shift_s(&self) -> f64 {
@@ -306,6 +306,7 @@ pub fn assumptions(
         .filter(|(count, _)| *count > 0)
         .map(|(count, text)| format!("{count} {text}"))
         .collect();
+
     let mut lines = vec!["nothing else is submitted, and nothing fails".to_owned()];
     if !parts.is_empty() {
         lines.push(format!("job runtimes: {}", parts.join(", ")));
@@ -314,11 +315,16 @@ pub fn assumptions(
         lines.push("services keep their number of replicas, and a new replica waits as a job of its priority does".to_owned());
     }
     lines.push(costs.to_string());
-    lines.extend(snapshot.speeds.describe());
+    if let Some(speeds) = snapshot.speeds.describe() {
+        lines.push(speeds);
+    }
     let is_elastic =
         |spec: &JobSpec| matches!(&spec.groups[..], [g] if g.max_workers > g.min_workers);
-    let elastic = scenario.jobs.iter().filter(|job| is_elastic(&job.spec));
-    let elastic = elastic.count();
+    let elastic = scenario
+        .jobs
+        .iter()
+        .filter(|job| is_elastic(&job.spec))
+        .count();
     if elastic > 0 {
         lines.push(format!(
             "{elastic} elastic jobs scale like typical data-parallel training: {:.1} times the speed with 2 workers, {:.1} with 8",
@@ -329,17 +335,16 @@ pub fn assumptions(
     lines
 }
 
-fn format_replicas(
-    ReplicaSummary {
-        wanted,
-        placed,
-        wait_s,
-    }: ReplicaSummary,
-) -> String {
-    match (wanted - placed, wait_s >= 1.0) {
-        (0, false) => wanted.to_string(),
-        (0, true) => format!("{wanted}, all placed in {}", format_seconds(Some(wait_s))),
-        (unplaced, _) => format!("{wanted}, of which {unplaced} cannot be placed"),
+fn format_replicas(replicas: ReplicaSummary) -> String {
+    let wanted = replicas.wanted;
+    let unplaced = wanted - replicas.placed;
+    if unplaced > 0 {
+        format!("{wanted}, of which {unplaced} cannot be placed")
+    } else if replicas.wait_s >= 1.0 {
+        let wait = format_seconds(Some(replicas.wait_s));
+        format!("{wanted}, all placed in {wait}")
+    } else {
+        wanted.to_string()
     }
 }
 

@@ -5,15 +5,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use berth_policy::duration::declared_ms;
-use berth_state::element_spec;
-use berth_state::{Job, State};
+use berth_state::{Job, State, element_spec, query};
+use berth_types::job_rules::MAX_DEPENDENCIES;
 use berth_types::{
-    ArrayElement, AttemptPhase, DependencyKind, JobDependency, JobId, JobSpec, NodeId, NodeSpec,
-    NodeState, ServiceName, StartRules, TaskPlacement,
+    ArrayElement, AttemptPhase, CalendarPeriod, DependencyKind, JobDependency, JobId, JobSpec,
+    MILLI, NodeId, NodeSpec, NodeState, ServiceName, SiteConfig, StartRules, TaskPlacement,
 };
 use berth_world::workload_sim::{
-    JobTruth, RecordedEnd, RecordedRun, ScalingModel, SimCluster, SimSettings, TraceJob, WarmStart,
-    WorkloadTrace,
+    JobTruth, RecordedEnd, RecordedRun, ScalingModel, SimCluster, SimOutcome, SimSettings,
+    TraceJob, WarmStart, WorkloadTrace,
 };
 
 use super::change::ClusterChange;
@@ -26,6 +26,8 @@ const DEFAULT_RUN_MS: u64 = 3_600_000;
 /// A job that overruns its prediction is assumed to need this percentage of its past work again.
 const OVERRUN_PERCENT: u64 = 10;
 const MIN_REMAINING_MS: u64 = 1_000;
+/// The slowdown of jobs that the simulation's time limit allows for.
+const MAX_SLOWDOWN: u64 = 10;
 
 /// The source of a job's duration estimate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,11 +79,36 @@ pub struct WhatIfScenario {
     pub milligpu: u64,
 }
 
+/// A scenario that has been simulated under a policy.
+pub struct ScenarioRun {
+    pub scenario: WhatIfScenario,
+    pub policy: String,
+    pub outcome: SimOutcome,
+}
+
 impl WhatIfScenario {
     pub fn new(snapshot: &ClusterBackup, change: &ClusterChange, costs: &StopCosts) -> Self {
         let state = &snapshot.state;
-        let mut cluster = SimCluster {
+        let nodes = ScenarioNodes::new(state, change);
+        let mut builder = ScenarioBuilder::new(snapshot);
+        for job in &expand_arrays(state) {
+            builder.add_existing(job, &nodes.ids);
+        }
+        for spec in &change.submitted {
+            if spec.service.is_none() {
+                builder.add_submitted(spec);
+            }
+        }
+        let now_ms = builder.now_ms();
+        let until_ms = builder.horizon_ms();
+        let mut replicas = BTreeMap::new();
+        for (name, service) in services::desired(state, change) {
+            replicas.insert(name, builder.add_replicas(&service, &nodes.ids));
+        }
+
+        let cluster = SimCluster {
             name: format!("cluster {:016x}", state.cluster_id),
+            nodes: nodes.specs,
             queues: state
                 .queues
                 .iter()
@@ -91,43 +118,6 @@ impl WhatIfScenario {
             gpu_models: snapshot.speeds.models().clone(),
             ..SimCluster::default()
         };
-        let mut drained = Vec::new();
-        let mut node_ids = BTreeMap::new();
-        let mut milligpu = 0;
-        let mut add = |spec: &NodeSpec, in_service: bool| {
-            if in_service {
-                milligpu += spec.gpus.len() as u64 * u64::from(berth_types::MILLI);
-            } else {
-                drained.push(spec.name.clone());
-            }
-            cluster.nodes.push(spec.clone());
-            NodeId(u32::try_from(cluster.nodes.len()).unwrap_or(u32::MAX))
-        };
-        for node in state.nodes.values().filter(|node| !node.lost) {
-            let in_service =
-                node.state() == NodeState::Ready && !change.drained.contains(&node.spec.name);
-            node_ids.insert(node.id, add(&node.spec, in_service));
-        }
-        for spec in &change.added {
-            add(spec, true);
-        }
-        let mut builder = ScenarioBuilder::new(snapshot);
-        for job in &expand_arrays(state) {
-            builder.add_existing(job, &node_ids);
-        }
-        for spec in change
-            .submitted
-            .iter()
-            .filter(|spec| spec.service.is_none())
-        {
-            builder.add_submitted(spec);
-        }
-        let now_ms = builder.now_ms();
-        let until_ms = builder.horizon_ms();
-        let desired = services::desired(state, change).into_iter();
-        let replicas = BTreeMap::from_iter(
-            desired.map(|(name, service)| (name, builder.add_replicas(&service, &node_ids))),
-        );
         let trace = WorkloadTrace {
             name: "what is there".to_owned(),
             jobs: builder.trace,
@@ -140,34 +130,63 @@ impl WhatIfScenario {
         setting.warm_start = Some(WarmStart {
             at_ms: now_ms,
             running: builder.placed,
-            drained,
+            drained: nodes.drained,
         });
         Self {
             setting,
             jobs: builder.jobs,
             replicas,
             now_ms,
-            milligpu,
+            milligpu: nodes.milligpu,
         }
     }
 }
 
+/// The cluster's nodes after the change, without lost ones.
+#[derive(Default)]
+struct ScenarioNodes {
+    specs: Vec<NodeSpec>,
+    /// Maps a node's id in the cluster to its id in the simulation.
+    ids: BTreeMap<NodeId, NodeId>,
+    drained: Vec<String>,
+    /// Excludes drained nodes.
+    milligpu: u64,
+}
+
+impl ScenarioNodes {
+    fn new(state: &State, change: &ClusterChange) -> Self {
+        let milligpu = |spec: &NodeSpec| spec.gpus.len() as u64 * u64::from(MILLI);
+        let mut nodes = Self::default();
+        for node in state.nodes.values().filter(|node| !node.lost) {
+            let spec = NodeSpec::clone(&node.spec);
+            if node.state() == NodeState::Ready && !change.drained.contains(&spec.name) {
+                nodes.milligpu += milligpu(&spec);
+            } else {
+                nodes.drained.push(spec.name.clone());
+            }
+            nodes.specs.push(spec);
+            let number = u32::try_from(nodes.specs.len()).unwrap_or(u32::MAX);
+            nodes.ids.insert(node.id, NodeId(number));
+        }
+        for spec in &change.added {
+            nodes.milligpu += milligpu(spec);
+            nodes.specs.push(spec.clone());
+        }
+        nodes
+    }
+}
+
 /// Returns the teams and QOS with their remaining budgets. The simulation has no calendar, so budgets never renew.
-fn site_config(
-    ClusterBackup { state, now_ms, .. }: &ClusterBackup,
-) -> Option<berth_types::SiteConfig> {
-    let mut config = state
-        .teams
-        .is_active()
-        .then(|| berth_state::query::site_config(state))?;
-    for (team, view) in config
-        .teams
-        .values_mut()
-        .zip(berth_state::query::team_views(state, *now_ms))
-    {
+fn site_config(snapshot: &ClusterBackup) -> Option<SiteConfig> {
+    if !snapshot.state.teams.is_active() {
+        return None;
+    }
+    let mut config = query::site_config(&snapshot.state);
+    let views = query::team_views(&snapshot.state, snapshot.now_ms);
+    for (team, view) in config.teams.values_mut().zip(views) {
         if let Some(budget) = &mut team.budget {
             budget.gpu_ms = budget.gpu_ms.saturating_sub(view.spent_gpu_ms);
-            budget.period = berth_types::CalendarPeriod::Total;
+            budget.period = CalendarPeriod::Total;
         }
     }
     Some(config)
@@ -198,8 +217,6 @@ fn expand_arrays(state: &State) -> Vec<Arc<Job>> {
     jobs.sort_by_key(|job| job.id);
     jobs
 }
-
-const MAX_DEPENDENCIES: usize = berth_types::job_rules::MAX_DEPENDENCIES;
 
 struct ScenarioBuilder<'s> {
     snapshot: &'s ClusterBackup,
@@ -239,66 +256,62 @@ impl<'s> ScenarioBuilder<'s> {
         let array = job
             .element
             .and_then(|element| state.jobs.get(&element.array));
-        let is_new = !state.jobs.contains_key(&job.id);
-        let waits_for = array
-            .filter(|_| is_new)
-            .map_or(&job.waits_for, |array| &array.waits_for);
-        let mut after: Vec<JobDependency> = Vec::new();
-        for dependency in waits_for {
-            let single = self.indices.get(&dependency.job).copied();
-            let elements = self
-                .elements
-                .get(&dependency.job)
-                .map_or(&[][..], Vec::as_slice);
-            let when = match dependency.when {
-                DependencyKind::Each => DependencyKind::Ok,
-                when => when,
-            };
-            let indices = single
-                .into_iter()
-                .chain(elements.iter().rev().take(MAX_DEPENDENCIES).copied());
-            after.extend(indices.map(|index| JobDependency {
-                job: job_id_at(index),
-                when,
-            }));
-        }
+        // An element that has not been created yet follows the rules of its array.
+        let rule_source: &Job = match array {
+            Some(array) if !state.jobs.contains_key(&job.id) => array,
+            _ => job,
+        };
+        let mut after = self.translate_dependencies(&rule_source.waits_for);
+
         let limit = array
             .and_then(|array| array.array.as_ref())
             .map_or(0, |progress| progress.limit);
-        let siblings = job
-            .element
-            .and_then(|element| self.elements.get(&element.array));
         // Model the limit as dependencies: with a limit of two, the third element waits for the first.
-        let predecessor = siblings.and_then(|elements| {
-            elements
-                .len()
-                .checked_sub(limit as usize)
-                .and_then(|position| elements.get(position))
-        });
-        if let (true, Some(index)) = (limit > 0 && job.attempt.is_none(), predecessor) {
-            let when = DependencyKind::Any;
+        if limit > 0
+            && job.attempt.is_none()
+            && let Some(element) = job.element
+            && let Some(siblings) = self.elements.get(&element.array)
+            && let Some(predecessor) = siblings.len().checked_sub(limit as usize)
+        {
             after.push(JobDependency {
-                job: job_id_at(*index),
-                when,
+                job: job_id_at(siblings[predecessor]),
+                when: DependencyKind::Any,
             });
         }
         after.truncate(MAX_DEPENDENCIES);
+
         let held = job.hold.is_some()
             || state.suspension_reason(&job.spec).is_some()
             || array.is_some_and(|array| array.hold.is_some());
         StartRules {
             after,
             held,
-            one_of: limit == 0
-                && array
-                    .filter(|_| is_new)
-                    .map_or(job, |array| array)
-                    .spec
-                    .starts
-                    .one_of,
+            one_of: limit == 0 && rule_source.spec.starts.one_of,
             begin_ms: job.not_before_ms.saturating_sub(self.origin_ms),
             ..StartRules::default()
         }
+    }
+
+    /// Rewrites dependencies with the simulation's job ids. An array is replaced by its last elements.
+    fn translate_dependencies(&self, waits_for: &[JobDependency]) -> Vec<JobDependency> {
+        let mut translated = Vec::new();
+        for dependency in waits_for {
+            let when = match dependency.when {
+                DependencyKind::Each => DependencyKind::Ok,
+                when => when,
+            };
+            let depend_on = |&index: &usize| JobDependency {
+                job: job_id_at(index),
+                when,
+            };
+            if let Some(index) = self.indices.get(&dependency.job) {
+                translated.push(depend_on(index));
+            }
+            if let Some(elements) = self.elements.get(&dependency.job) {
+                translated.extend(elements.iter().rev().take(MAX_DEPENDENCIES).map(depend_on));
+            }
+        }
+        translated
     }
 
     /// Adds a job from the snapshot. Submission times are clamped to follow id order, even if clocks disagreed.
@@ -309,39 +322,36 @@ impl<'s> ScenarioBuilder<'s> {
             .saturating_sub(self.origin_ms)
             .clamp(latest, self.now_ms().max(latest));
         let (total_ms, source) = estimate_work_ms(self.snapshot, job);
-        let current = current_placement(job, node_ids);
+        let placement = current_placement(job, node_ids);
+        let running = placement.is_some();
         let mut spec = Arc::clone(&job.spec);
         // Simulated jobs train equally well at every size, but the real job may not.
         if job.may_borrow() && spec.borrow.is_none() && job.generation().is_none() {
             Arc::make_mut(&mut spec).borrow = Some(false);
         }
+
         let ClusterBackup { state, speeds, .. } = self.snapshot;
         let resumes = match &job.attempt {
             Some(attempt) => attempt.resumed_step.is_some(),
             None => !job.checkpoints.is_empty(),
         };
-        let before_ms = if resumes {
+        let mut done_ms = if resumes {
             past_work_ms(speeds, state, job)
         } else {
             0.0
         };
-        let mut run_ms = remaining_ms(total_ms, before_ms as u64);
-        if let (Some((started_ms, _)), Some(attempt)) = (&current, &job.attempt) {
-            let age_ms = self.snapshot.now_ms.saturating_sub(*started_ms);
+        if running && let Some(attempt) = &job.attempt {
+            let age_ms = self.snapshot.now_ms.saturating_sub(attempt.started_ms);
             let nodes = attempt.tasks.iter().map(|task| task.placement.node);
             let nodes: Vec<NodeId> = nodes.collect();
-            let done_ms = before_ms + age_ms as f64 * speeds.job_speed(state, &job.spec, &nodes);
-            run_ms = remaining_ms(total_ms, done_ms as u64);
+            done_ms += age_ms as f64 * speeds.job_speed(state, &job.spec, &nodes);
             if spec.time_limit_ms > 0 {
                 // Part of the time limit is already used.
-                let limit_ms = spec
-                    .time_limit_ms
-                    .saturating_sub(age_ms)
-                    .max(MIN_REMAINING_MS);
-                Arc::make_mut(&mut spec).time_limit_ms = limit_ms;
+                let left_ms = spec.time_limit_ms.saturating_sub(age_ms);
+                Arc::make_mut(&mut spec).time_limit_ms = left_ms.max(MIN_REMAINING_MS);
             }
         }
-        let running = current.is_some();
+
         let starts = if running {
             StartRules::default()
         } else {
@@ -350,15 +360,16 @@ impl<'s> ScenarioBuilder<'s> {
         if spec.starts != starts {
             Arc::make_mut(&mut spec).starts = starts;
         }
+
         let index = self.trace.len();
         self.indices.insert(job.id, index);
         if let Some(element) = job.element {
             self.elements.entry(element.array).or_default().push(index);
         }
-        if let Some((_, tasks)) = current {
-            self.placed.push((self.trace.len(), tasks));
+        if let Some(tasks) = placement {
+            self.placed.push((index, tasks));
         }
-        self.push(submit_ms, spec, run_ms);
+        self.push(submit_ms, spec, remaining_ms(total_ms, done_ms as u64));
         self.jobs.push(ScenarioJob {
             id: Some(job.id),
             element: job.element,
@@ -377,12 +388,11 @@ impl<'s> ScenarioBuilder<'s> {
         // The job's dependencies may have finished long ago.
         Arc::make_mut(&mut spec).starts = StartRules::default();
         for _ in 0..count {
-            self.add_hypothetical(&spec);
+            self.add_hypothetical(Arc::clone(&spec));
         }
     }
 
-    fn add_hypothetical(&mut self, spec: &Arc<JobSpec>) {
-        let spec = Arc::clone(spec);
+    fn add_hypothetical(&mut self, spec: Arc<JobSpec>) {
         let job = Job::new(JobId(0), Arc::clone(&spec), self.snapshot.now_ms);
         let (total_ms, source) = estimate_work_ms(self.snapshot, &job);
         self.push(self.now_ms(), Arc::clone(&spec), total_ms);
@@ -398,18 +408,16 @@ impl<'s> ScenarioBuilder<'s> {
     /// Returns a time by which all jobs have ended, even if they run serially on slow GPUs. A simulation with replicas
     /// needs this limit, because they never end.
     fn horizon_ms(&self) -> u64 {
-        let times = self.trace.iter().map(|job| match job.truth {
+        let run_times = self.trace.iter().map(|job| match job.truth {
             JobTruth::Rigid(rigid) => rigid
                 .run_ms
                 .saturating_add(DEFAULT_RUN_MS)
-                .saturating_mul(10),
+                .saturating_mul(MAX_SLOWDOWN),
             JobTruth::Model(_) => 0,
         });
         let begins = self.trace.iter().map(|job| job.spec.starts.begin_ms);
-        times.fold(
-            begins.fold(self.now_ms() + DEFAULT_RUN_MS, u64::max),
-            u64::saturating_add,
-        )
+        let last_begin_ms = begins.fold(self.now_ms() + DEFAULT_RUN_MS, u64::max);
+        run_times.fold(last_begin_ms, u64::saturating_add)
     }
 
     fn add_replicas(
@@ -423,8 +431,9 @@ impl<'s> ScenarioBuilder<'s> {
             .filter_map(|job| current_placement(job, node_ids));
         let indices = self.trace.len()..self.trace.len() + service.count as usize;
         for index in indices.clone() {
-            self.placed
-                .extend(existing.next().map(|(_, tasks)| (index, tasks)));
+            if let Some(tasks) = existing.next() {
+                self.placed.push((index, tasks));
+            }
             self.push(self.now_ms(), Arc::clone(&service.spec), u64::MAX);
         }
         indices
@@ -452,19 +461,17 @@ fn job_id_at(index: usize) -> JobId {
 /// Estimates a job's total work, as run time at its minimum size on the most common GPU model.
 fn estimate_work_ms(snapshot: &ClusterBackup, job: &Job) -> (u64, DurationSource) {
     let history = &snapshot.history;
-    // The submitter's estimate refers to the GPUs that the job is likely to get.
-    let speed = snapshot.speeds.expected_speed(&job.spec);
-    let declared_ms = declared_ms(job).map(|ms| (ms as f64 * speed) as u64);
-    let estimate = history
-        .predict_by_name_ms(job)
-        .map(|ms| (ms, DurationSource::History))
-        .or_else(|| declared_ms.map(|ms| (ms, DurationSource::Submitter)))
-        .or_else(|| {
-            history
-                .predict_ms(job)
-                .map(|ms| (ms, DurationSource::OtherJobs))
-        });
-    let (ms, source) = estimate.unwrap_or((DEFAULT_RUN_MS, DurationSource::Unknown));
+    let (ms, source) = if let Some(ms) = history.predict_by_name_ms(job) {
+        (ms, DurationSource::History)
+    } else if let Some(ms) = declared_ms(job) {
+        // The submitter's estimate refers to the GPUs that the job is likely to get.
+        let speed = snapshot.speeds.expected_speed(&job.spec);
+        ((ms as f64 * speed) as u64, DurationSource::Submitter)
+    } else if let Some(ms) = history.predict_ms(job) {
+        (ms, DurationSource::OtherJobs)
+    } else {
+        (DEFAULT_RUN_MS, DurationSource::Unknown)
+    };
     (ms.max(MIN_REMAINING_MS), source)
 }
 
@@ -476,21 +483,19 @@ fn remaining_ms(total_ms: u64, done_ms: u64) -> u64 {
         .max(MIN_REMAINING_MS)
 }
 
-/// Returns the start time and placement of a running job, or `None` if it is stopping or has lost a node.
-fn current_placement(
-    job: &Job,
-    node_ids: &BTreeMap<NodeId, NodeId>,
-) -> Option<(u64, Vec<TaskPlacement>)> {
-    let attempt = job.attempt.as_ref().filter(|attempt| {
-        job.fencing.is_none() && !matches!(attempt.phase, AttemptPhase::Stopping(_))
-    })?;
+/// Returns the placement of a running job, or `None` if it is stopping or has lost a node.
+fn current_placement(job: &Job, node_ids: &BTreeMap<NodeId, NodeId>) -> Option<Vec<TaskPlacement>> {
+    let attempt = job.attempt.as_ref()?;
+    if job.fencing.is_some() || matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+        return None;
+    }
     let tasks = attempt.tasks.iter().map(|task| {
         Some(TaskPlacement {
             node: *node_ids.get(&task.placement.node)?,
             ..task.placement.clone()
         })
     });
-    Some((attempt.started_ms, tasks.collect::<Option<Vec<_>>>()?))
+    tasks.collect()
 }
 
 #[cfg(test)]

@@ -1,18 +1,16 @@
 //! Services in a what-if run. Each has a fixed number of replicas, modelled as jobs that never end.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use berth_state::{Job, State};
 use berth_types::service::MAX_REPLICAS;
 use berth_types::{JobSpec, ServiceName, StartRules};
-use berth_world::workload_sim::SimOutcome;
 use serde::Serialize;
 
 use super::change::ClusterChange;
-use super::scenario::WhatIfScenario;
+use super::scenario::ScenarioRun;
 
 pub(super) struct DesiredService<'s> {
     pub(super) spec: Arc<JobSpec>,
@@ -49,14 +47,11 @@ pub(super) fn parse_replica_count(
 ) -> anyhow::Result<(ServiceName, u32)> {
     let parts = text
         .rsplit_once('=')
-        .and_then(|(name, count)| Some((name, count.parse().ok()?)));
-    let (name, count) = parts
-        .filter(|(_, count)| *count <= MAX_REPLICAS)
-        .with_context(|| {
-            format!(
-                "--replicas {text}: not SERVICE=COUNT; hint: such as chat=8, up to {MAX_REPLICAS}"
-            )
-        })?;
+        .and_then(|(name, count)| Some((name, count.parse::<u32>().ok()?)));
+    let Some((name, count)) = parts.filter(|(_, count)| *count <= MAX_REPLICAS) else {
+        bail!("--replicas {text}: not SERVICE=COUNT; hint: such as chat=8, up to {MAX_REPLICAS}");
+    };
+
     let mut services = BTreeMap::from_iter(state.services.clone());
     for spec in submitted.iter().filter(|spec| spec.service.is_some()) {
         services.entry(ServiceName::from_spec(spec)).or_default();
@@ -91,44 +86,37 @@ pub(super) fn desired<'s>(
     change: &ClusterChange,
 ) -> BTreeMap<ServiceName, DesiredService<'s>> {
     let can_stay = |job: &&Arc<Job>| {
-        let nodes = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
-        let mut nodes = nodes.filter_map(|task| state.nodes.get(&task.placement.node));
+        let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        let mut nodes = tasks.filter_map(|task| state.nodes.get(&task.placement.node));
         state.replacement_reason(job).is_none()
             && !nodes.any(|node| change.drained.contains(node.name()))
     };
     let mut services = BTreeMap::new();
     for name in state.services.keys() {
         if let Some((job, service)) = state.service_versions(name).pop() {
-            let existing = state.replicas_of(service).filter(can_stay).collect();
-            services.insert(
-                name.clone(),
-                DesiredService {
-                    spec: replica_spec(&job.spec),
-                    count: service.desired,
-                    existing,
-                },
-            );
+            let current = DesiredService {
+                spec: replica_spec(&job.spec),
+                count: service.desired,
+                existing: state.replicas_of(service).filter(can_stay).collect(),
+            };
+            services.insert(name.clone(), current);
         }
     }
-    for (spec, service) in change
-        .submitted
-        .iter()
-        .filter_map(|spec| Some((spec, spec.service.as_ref()?)))
-    {
+
+    for spec in &change.submitted {
+        let Some(service) = &spec.service else {
+            continue;
+        };
         let name = ServiceName::from_spec(spec);
-        let count = services
-            .get(&name)
-            .map_or(1, |previous: &DesiredService<'_>| previous.count.max(1));
-        let count = count.max(service.min_replicas).min(service.max_replicas);
-        services.insert(
-            name,
-            DesiredService {
-                spec: replica_spec(spec),
-                count,
-                existing: Vec::new(),
-            },
-        );
+        let count = services.get(&name).map_or(1, |old| old.count.max(1));
+        let submitted = DesiredService {
+            spec: replica_spec(spec),
+            count: count.max(service.min_replicas).min(service.max_replicas),
+            existing: Vec::new(),
+        };
+        services.insert(name, submitted);
     }
+
     for (name, service) in &mut services {
         service.count = change.replicas.get(name).copied().unwrap_or(service.count);
     }
@@ -136,19 +124,16 @@ pub(super) fn desired<'s>(
 }
 
 /// Compares every service that exists after the change.
-pub(super) fn compare(
-    now: (&WhatIfScenario, &SimOutcome),
-    changed: (&WhatIfScenario, &SimOutcome),
-) -> Vec<ServiceComparison> {
-    let summarise = |(scenario, outcome): (&WhatIfScenario, &SimOutcome), name: &ServiceName| {
-        let indices: Range<usize> = scenario.replicas.get(name).cloned().unwrap_or_default();
-        let starts = outcome.jobs[indices.clone()]
-            .iter()
-            .filter_map(|job| job.first_start_ms);
+pub(super) fn compare(now: &ScenarioRun, changed: &ScenarioRun) -> Vec<ServiceComparison> {
+    let summarise = |run: &ScenarioRun, name: &ServiceName| {
+        let indices = run.scenario.replicas.get(name).cloned().unwrap_or_default();
+        let replicas = &run.outcome.jobs[indices];
+        let starts = replicas.iter().filter_map(|job| job.first_start_ms);
+        let last_start_ms = starts.clone().max().unwrap_or(0);
         ReplicaSummary {
-            wanted: indices.len(),
-            placed: starts.clone().count(),
-            wait_s: starts.max().unwrap_or(0).saturating_sub(scenario.now_ms) as f64 / 1_000.0,
+            wanted: replicas.len(),
+            placed: starts.count(),
+            wait_s: last_start_ms.saturating_sub(run.scenario.now_ms) as f64 / 1_000.0,
         }
     };
     let comparison = |name: &ServiceName| ServiceComparison {
@@ -156,5 +141,5 @@ pub(super) fn compare(
         now: summarise(now, name),
         changed: summarise(changed, name),
     };
-    changed.0.replicas.keys().map(comparison).collect()
+    changed.scenario.replicas.keys().map(comparison).collect()
 }

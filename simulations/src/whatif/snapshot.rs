@@ -4,8 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use berth_policy::history::RuntimeHistory;
-use berth_state::Job;
-use berth_state::{State, codec};
+use berth_state::{Job, State, codec};
 use berth_types::FinalOutcome;
 use berth_world::workload_sim::SimCluster;
 
@@ -29,13 +28,13 @@ impl ClusterBackup {
     /// # Errors
     /// Fails if the backup is corrupt or has an unknown version.
     pub fn read(path: &Path, speed_source: &SimCluster) -> anyhow::Result<Self> {
-        let (info, state, finished) = berth_raft_store::read_backup(path)?;
-        let state = codec::decode_state(&state).with_context(|| path.display().to_string())?;
+        let file_name = || path.display().to_string();
+        let (info, state_bytes, finished_records) = berth_raft_store::read_backup(path)?;
+        let state = codec::decode_state(&state_bytes).with_context(file_name)?;
         let speeds = RelativeGpuSpeeds::for_cluster(&state, speed_source);
         let mut history = RuntimeHistory::default();
-        for (_, _, record) in &finished {
-            let finished =
-                codec::decode_finished(record).with_context(|| path.display().to_string())?;
+        for (_, _, record) in &finished_records {
+            let finished = codec::decode_finished(record).with_context(file_name)?;
             if finished.outcome == FinalOutcome::Completed && !finished.job.past.is_empty() {
                 let work_ms = past_work_ms(&speeds, &state, &finished.job);
                 history.learn(&finished.job, work_ms as u64);

@@ -23,37 +23,28 @@ impl RelativeGpuSpeeds {
     /// Looks up the cluster's GPU models in `file`. If any is missing, they cannot be compared, and all are treated as
     /// equally fast.
     pub fn for_cluster(state: &State, file: &SimCluster) -> Self {
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let mut speeds = Self::default();
         for gpu in state.nodes.values().flat_map(|node| &node.spec.gpus) {
-            *counts.entry(gpu.model.clone()).or_default() += 1;
+            *speeds.counts.entry(gpu.model.clone()).or_default() += 1;
         }
-        let mut speeds = Self {
-            counts,
-            ..Self::default()
-        };
         if speeds.counts.len() < 2 {
             return speeds;
         }
-        let found = speeds
-            .counts
-            .keys()
-            .map(|model| (model, lookup_speed(file, model)));
-        let (listed, unknown): (Vec<_>, Vec<_>) = found.partition(|(_, speed)| speed.is_some());
-        speeds.unknown = unknown
-            .into_iter()
-            .map(|(model, _)| model.clone())
-            .collect();
-        if speeds.unknown.is_empty() {
-            let baseline = speeds
-                .most_common_model(&[])
-                .and_then(|model| lookup_speed(file, model));
-            let relative = |speed: Option<f64>| SimGpuModel {
-                speed: speed.unwrap_or(1.0) / baseline.unwrap_or(1.0),
-            };
-            let listed = listed
-                .into_iter()
-                .map(|(model, speed)| (model.clone(), relative(speed)));
-            speeds.models = listed.collect();
+
+        let baseline = speeds
+            .most_common_model(&[])
+            .and_then(|model| lookup_speed(file, model))
+            .unwrap_or(1.0);
+        for model in speeds.counts.keys() {
+            if let Some(listed) = lookup_speed(file, model) {
+                let speed = listed / baseline;
+                speeds.models.insert(model.clone(), SimGpuModel { speed });
+            } else {
+                speeds.unknown.push(model.clone());
+            }
+        }
+        if !speeds.unknown.is_empty() {
+            speeds.models.clear();
         }
         speeds
     }
@@ -64,8 +55,8 @@ impl RelativeGpuSpeeds {
 
     /// Returns the speed of the model that a job is most likely to get: the most common one it accepts.
     pub fn expected_speed(&self, spec: &JobSpec) -> f64 {
-        let mut accepted = spec.groups.iter().map(|group| &group.resources.gpu_types);
-        let accepted = accepted.find(|types| !types.is_empty());
+        let mut by_group = spec.groups.iter().map(|group| &group.resources.gpu_types);
+        let accepted = by_group.find(|types| !types.is_empty());
         let model = self.most_common_model(accepted.map_or(&[], Vec::as_slice));
         model.map_or(1.0, |model| self.speed(model))
     }
@@ -86,9 +77,11 @@ impl RelativeGpuSpeeds {
                 self.unknown.join(", ")
             ));
         }
-        let speeds = self.models.iter();
-        let speeds = speeds.map(|(model, entry)| format!("{model} {:.2}", entry.speed));
-        let speeds: Vec<String> = speeds.collect();
+        let speeds: Vec<String> = self
+            .models
+            .iter()
+            .map(|(model, entry)| format!("{model} {:.2}", entry.speed))
+            .collect();
         (!speeds.is_empty()).then(|| format!("relative speeds of GPUs: {}", speeds.join(", ")))
     }
 
@@ -103,12 +96,11 @@ impl RelativeGpuSpeeds {
 
     /// An empty `accepted` allows every model.
     fn most_common_model(&self, accepted: &[String]) -> Option<&str> {
-        let candidates = self
-            .counts
+        self.counts
             .iter()
-            .filter(|(model, _)| accepts_model(accepted, model));
-        let largest = candidates.max_by_key(|(_, count)| **count);
-        largest.map(|(model, _)| model.as_str())
+            .filter(|(model, _)| accepts_model(accepted, model))
+            .max_by_key(|(_, count)| **count)
+            .map(|(model, _)| model.as_str())
     }
 }
 
@@ -133,7 +125,7 @@ mod tests {
 
     #[test]
     fn lookup_matches_long_driver_names() {
-        let file = cluster::open("sia-het64").expect("it is shipped").cluster;
+        let file = cluster::open("sia-het64").unwrap().cluster;
         let cases = [
             ("a100", Some(2.4)),
             ("NVIDIA A100-SXM4-80GB", Some(2.4)),

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use berth_baselines::registry;
-use berth_sim::cluster;
-use berth_sim::input::InputSource;
-use berth_sim::load::{self, ClusterLimits, LoadOptions, TraceFormat};
-use berth_world::workload_sim::{self, JobOverhead, SimOutcome, SimSettings};
+use berth_world::workload_sim::{JobOverhead, PoolUsage, SimOutcome, SimSettings};
+
+use crate::support::{csv_setting, simulate};
 
 const CLUSTER: &str = r#"
 [gpu_models.a]
@@ -30,45 +28,35 @@ boot_delay = "5m"
 price_per_hour = 2
 "#;
 
-const HEADER: &str = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n";
+/// A job's submission time in seconds, its GPUs and its run time in seconds.
+type JobRow = (u64, u32, u64);
 
-fn run(cluster: &str, jobs: &[(u64, u32, u64)], policy: &str) -> SimOutcome {
+fn run(cluster: &str, jobs: &[JobRow], policy: &str) -> SimOutcome {
     simulate(&setting(cluster, jobs), policy)
 }
 
-fn setting(cluster: &str, jobs: &[(u64, u32, u64)]) -> SimSettings {
-    let cluster = cluster::read("c.toml", cluster)
-        .expect("it is sound")
-        .cluster;
-    let rows = jobs
-        .iter()
-        .enumerate()
-        .map(|(id, (submit_s, gpus, run_s))| {
-            format!("{id},{submit_s},u,f,{gpus},{run_s},completed,0\n")
-        });
-    let table = HEADER.to_owned() + &rows.collect::<String>();
-    let source = InputSource::from_bytes("jobs.csv", table).expect("it is in memory");
-    let limits = ClusterLimits::from_cluster(&cluster);
-    let loaded = load::load(
-        TraceFormat::BerthCsv,
-        source,
-        &LoadOptions::default(),
-        &limits,
-    );
-    let trace = loaded.expect("it is sound").trace;
-    let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
+fn setting(cluster: &str, jobs: &[JobRow]) -> SimSettings {
+    let mut rows = String::new();
+    for (id, (submit_s, gpus, run_s)) in jobs.iter().enumerate() {
+        rows += &format!("{id},{submit_s},u,f,{gpus},{run_s},completed,0\n");
+    }
+    let mut setting = csv_setting(cluster, &rows);
     setting.checks = true;
     setting
-}
-
-fn simulate(setting: &SimSettings, policy: &str) -> SimOutcome {
-    let mut policy = registry::by_name(policy).expect("it is listed");
-    workload_sim::run(setting, &mut *policy, &mut workload_sim::ignore_progress).expect("it runs")
 }
 
 fn ends_s(outcome: &SimOutcome) -> Vec<Option<u64>> {
     let ends = outcome.jobs.iter().map(|job| job.end_ms);
     ends.map(|end| end.map(|ms| ms / 1_000)).collect()
+}
+
+fn pool_usage<'o>(outcome: &'o SimOutcome, pool: &str) -> &'o PoolUsage {
+    let usage = outcome.nodes.iter().find(|usage| usage.pool == pool);
+    usage.expect("the pool exists")
+}
+
+fn total_node_ms(outcome: &SimOutcome) -> u64 {
+    outcome.nodes.iter().map(|usage| usage.node_ms).sum()
 }
 
 #[test]
@@ -80,23 +68,15 @@ fn pending_jobs_get_cheapest_nodes_and_idle_nodes_are_released() {
         ends_s(&scaled),
         [Some(7_200), Some(60 + 300 + 600), Some(20_010)]
     );
-    let pool_usage = |name: &str| {
-        scaled
-            .nodes
-            .iter()
-            .find(|usage| usage.pool == name)
-            .unwrap()
-    };
-    assert_eq!(
-        (pool_usage("dear").peak_nodes, pool_usage("dear").granted),
-        (0, 0)
-    );
-    let cheap = pool_usage("cheap");
+    let expensive = pool_usage(&scaled, "dear");
+    assert_eq!((expensive.peak_nodes, expensive.granted), (0, 0));
+    let cheap = pool_usage(&scaled, "cheap");
     assert_eq!((cheap.peak_nodes, cheap.granted), (3, 2));
     // Two nodes for boot, run and ten idle minutes.
     assert_eq!(cheap.node_ms, (20_010 + 2 * (300 + 600 + 600)) * 1_000);
+
     let fixed = run(CLUSTER, &jobs, "fifo");
-    assert_eq!(ends_s(&fixed)[1], None, "nobody asked for more nodes");
+    assert_eq!(ends_s(&fixed)[1], None, "the gang needs the autoscaler");
 }
 
 #[test]
@@ -127,29 +107,21 @@ fn denied_pool_falls_back_to_another() {
         "nodes = 1\nmax_nodes = 3\nquota_nodes = 1",
     );
     let outcome = run(&denied, &[(0, 4, 1_000), (0, 4, 1_000)], "autoscale+fifo");
-    let cheap = outcome
-        .nodes
-        .iter()
-        .find(|usage| usage.pool == "cheap")
-        .unwrap();
-    assert_eq!((cheap.granted, cheap.denied > 0), (0, true));
-    let expensive = outcome
-        .nodes
-        .iter()
-        .find(|usage| usage.pool == "dear")
-        .unwrap();
-    assert_eq!(expensive.granted, 1);
+    let cheap = pool_usage(&outcome, "cheap");
+    assert_eq!(cheap.granted, 0);
+    assert!(cheap.denied > 0);
+    assert_eq!(pool_usage(&outcome, "dear").granted, 1);
     assert_eq!(outcome.unfinished, 0);
 }
 
 #[test]
 fn learned_idle_timeout_releases_nodes_sooner() {
     // Each job is followed by most of an hour without demand.
-    let jobs: Vec<(u64, u32, u64)> = (0..60).map(|hour| (hour * 3_600, 12, 600)).collect();
+    let jobs: Vec<JobRow> = (0..60).map(|hour| (hour * 3_600, 12, 600)).collect();
     let node_ms = |policy: &str| {
         let outcome = run(CLUSTER, &jobs, policy);
         assert_eq!(outcome.unfinished, 0);
-        outcome.nodes.iter().map(|usage| usage.node_ms).sum::<u64>()
+        total_node_ms(&outcome)
     };
     let fixed = node_ms("autoscale+fifo");
     let learned = node_ms("autoscale:learn=yes+fifo");
@@ -175,9 +147,7 @@ fn jobs_are_consolidated_once_node_cost_exceeds_migration_cost() {
         let baseline = simulate(&setting, "autoscale+fifo");
         let consolidated = simulate(&setting, CONSOLIDATE);
         assert_eq!((baseline.evictions, consolidated.evictions), (0, moves));
-        let node_ms =
-            |outcome: &SimOutcome| outcome.nodes.iter().map(|usage| usage.node_ms).sum::<u64>();
-        let saved_ms = node_ms(&baseline) - node_ms(&consolidated);
+        let saved_ms = total_node_ms(&baseline) - total_node_ms(&consolidated);
         assert_eq!(saved_ms > 17_000_000, moves > 0, "{saved_ms}");
     }
 }

@@ -1,13 +1,12 @@
 //! Tests errors for malformed rows and files in every trace format.
 
 use std::collections::HashMap;
-use std::io::Write;
 
 use berth_sim::cluster;
-use berth_sim::input::{InputError, InputSource};
-use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, load, philly_gavel};
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use berth_sim::input::InputError;
+use berth_sim::load::{ClusterLimits, LoadedTrace, TraceFormat, philly_gavel};
+
+use crate::support::{corrupt, first_error, gzip, load_within, memory_source};
 
 /// A valid file, and ways to corrupt it. Each corruption is `[from, to, expected error prefix]`, or `NOT_APPLICABLE`.
 struct FormatCase {
@@ -24,6 +23,7 @@ struct FormatCase {
 }
 
 const NOT_APPLICABLE: [&str; 3] = ["", "", ""];
+const GAVEL: &str = "R\tcd x\t--steps\t0\t1000\t5\t2\nR\tcd x\t--steps\t0\t2000\t6\t1\n";
 
 const PHILLY_LOG: &str = r#"[
     {"status": "Pass", "vc": "aa", "jobid": "app_1", "submitted_time": "2017-10-07 01:00:00", "user": "u1",
@@ -221,7 +221,7 @@ const CASES: &[FormatCase] = &[
     },
     FormatCase {
         format: TraceFormat::PhillyGavel,
-        text: "R\tcd x\t--steps\t0\t1000\t5\t2\nR\tcd x\t--steps\t0\t2000\t6\t1\n",
+        text: GAVEL,
         missing: ["\t6\t1", "\t6", "x:2: 6 fields where 7"],
         negative: ["2000", "-2000", "x:2: column `total_steps`"],
         duplicate: NOT_APPLICABLE,
@@ -234,16 +234,16 @@ const CASES: &[FormatCase] = &[
 ];
 
 fn read(format: TraceFormat, bytes: impl Into<Vec<u8>>) -> Result<LoadedTrace, InputError> {
-    let cluster = cluster::open("sia-het64").expect("it is shipped").cluster;
-    let limits = ClusterLimits::from_cluster(&cluster);
-    let source = InputSource::from_bytes("x", bytes).expect("memory can be read");
+    let file = cluster::open("sia-het64").expect("the cluster is built in");
+    let limits = ClusterLimits::from_cluster(&file.cluster);
+    let source = memory_source("x", bytes);
     match format {
         // Gavel keeps the rates of job types in a separate file.
         TraceFormat::PhillyGavel => {
             let rates = HashMap::from([("R".to_owned(), 4.0)]);
             philly_gavel::read(source, &rates, &limits)
         }
-        _ => load(format, source, &LoadOptions::default(), &limits),
+        _ => load_within(format, source, &limits),
     }
 }
 
@@ -251,26 +251,18 @@ fn read(format: TraceFormat, bytes: impl Into<Vec<u8>>) -> Result<LoadedTrace, I
 fn row_errors_report_their_location_in_every_format() {
     let mut failures = Vec::new();
     for case in CASES {
-        read(case.format, case.text).unwrap_or_else(|e| panic!("{:?}: {e}", case.format));
+        let format = case.format;
+        read(format, case.text).unwrap_or_else(|error| panic!("{format:?}: {error}"));
         for [from, to, expected] in [case.missing, case.negative, case.duplicate, case.oversized] {
             if expected.is_empty() {
                 continue;
             }
             let corrupted = case.text.replacen(from, to, 1);
             assert_ne!(corrupted, case.text, "{from}");
-            // Some formats skip the bad row instead of failing.
-            let result = read(case.format, corrupted).and_then(|loaded| {
-                let first = loaded.bad_rows.first.into_iter().next();
-                first.map_or(Ok(()), Err)
-            });
-            let result = result.map_err(|error| error.to_string());
-            let is_expected =
-                |message: &String| message.starts_with(expected) && message.contains("; hint: ");
-            if !result.as_ref().is_err_and(is_expected) {
-                failures.push(format!(
-                    "{:?}, {to}: {result:?} instead of {expected}",
-                    case.format
-                ));
+            let error = first_error(read(format, corrupted));
+            let message = error.map_or("no error".to_owned(), |error| error.to_string());
+            if !message.starts_with(expected) || !message.contains("; hint: ") {
+                failures.push(format!("{format:?}, {to}: {message} instead of {expected}"));
             }
         }
     }
@@ -280,16 +272,10 @@ fn row_errors_report_their_location_in_every_format() {
 #[test]
 fn truncated_file_is_reported_in_every_format() {
     for case in CASES {
-        let mut compressed = GzEncoder::new(Vec::new(), Compression::default());
-        compressed
-            .write_all(case.text.as_bytes())
-            .expect("it is memory");
-        let compressed = compressed.finish().expect("it is memory");
+        let compressed = gzip(case.text.as_bytes());
         assert!(read(case.format, compressed.clone()).is_ok());
         let truncated = &compressed[..compressed.len() - 12];
-        let message = read(case.format, truncated)
-            .expect_err("it is cut")
-            .to_string();
+        let message = read(case.format, truncated).unwrap_err().to_string();
         assert!(
             message.starts_with("x") && message.contains("cut short or damaged"),
             "{:?}: {message}",
@@ -301,12 +287,7 @@ fn truncated_file_is_reported_in_every_format() {
 proptest::proptest! {
     #[test]
     fn gavel_loader_never_panics(bytes: Vec<u8>, start in 0usize..80) {
-        let text = CASES.iter().find(|case| case.format == TraceFormat::PhillyGavel);
-        let mut mutated = text.map(|case| case.text.as_bytes().to_vec()).unwrap_or_default();
-        let start = start.min(mutated.len());
-        let end = (start + bytes.len() / 2).min(mutated.len());
-        mutated.splice(start..end, bytes.iter().copied());
-        let _ = read(TraceFormat::PhillyGavel, mutated);
+        let _ = read(TraceFormat::PhillyGavel, corrupt(GAVEL.as_bytes(), start, &bytes));
         let _ = read(TraceFormat::PhillyGavel, bytes);
     }
 }

@@ -1,29 +1,32 @@
 //! Runs the whole control plane under injected faults, with the policies that masters support.
 
+use std::ops::Range;
+
 use berth_sim::chaos;
 use berth_sim::cli::{ChaosOptions, OutputFormat};
 use berth_sim::report::CampaignTotals;
 
-fn options(start: u64, seeds: u64) -> ChaosOptions {
-    ChaosOptions {
-        seeds,
-        start,
+fn run_campaign(seeds: Range<u64>, threads: usize) -> CampaignTotals {
+    let options = ChaosOptions {
+        seeds: seeds.end - seeds.start,
+        start: seeds.start,
         seed: None,
         gang: None,
-        jobs: 1,
+        jobs: threads,
         keep_going: true,
         verbose: false,
         output: OutputFormat::Table,
-    }
+    };
+    let quiet = true;
+    CampaignTotals::from_campaign(&chaos::run(&options, quiet))
 }
 
-fn assert_invariants_hold(start: u64, seeds: u64) -> CampaignTotals {
-    let campaign = chaos::run(&options(start, seeds), true);
-    let totals = CampaignTotals::from_campaign(&campaign);
+fn assert_invariants_hold(seeds: Range<u64>) -> CampaignTotals {
+    let totals = run_campaign(seeds, 1);
     let failures: Vec<String> = totals
         .failures
         .iter()
-        .map(|f| format!("{}\n  again: {}", f.what, f.command))
+        .map(|failure| format!("{}\n  again: {}", failure.what, failure.command))
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     totals
@@ -31,7 +34,7 @@ fn assert_invariants_hold(start: u64, seeds: u64) -> CampaignTotals {
 
 #[test]
 fn invariants_hold_in_twenty_seeds() {
-    let totals = assert_invariants_hold(80, 20);
+    let totals = assert_invariants_hold(80..100);
     assert!(totals.faults.len() >= 15, "{:?}", totals.faults);
     assert!(totals.jobs_completed > 100 && totals.jobs_restarted > 10);
 }
@@ -42,7 +45,7 @@ mod full_size {
     /// Seed 199 has a gang of 1,024. `make soak` runs a thousand new seeds.
     #[test]
     fn invariants_hold_in_150_seeds() {
-        let totals = assert_invariants_hold(100, 150);
+        let totals = assert_invariants_hold(100..250);
         // Guard against a campaign that passes because it injects nothing.
         assert!(totals.faults.len() >= 15, "{:?}", totals.faults);
         assert!(totals.jobs_completed > 1_000 && totals.jobs_restarted > 100);
@@ -51,13 +54,7 @@ mod full_size {
 
     #[test]
     fn campaign_hash_is_independent_of_thread_count() {
-        let hash = |jobs| {
-            let options = ChaosOptions {
-                jobs,
-                ..options(500, 6)
-            };
-            CampaignTotals::from_campaign(&chaos::run(&options, true)).hash
-        };
+        let hash = |threads| run_campaign(500..506, threads).hash;
         assert_eq!(hash(1), hash(3));
     }
 }

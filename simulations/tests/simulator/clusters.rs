@@ -1,7 +1,10 @@
 //! Tests the parsing of cluster files and its error messages.
 
-use berth_sim::cluster::{self, ClusterFile};
+use berth_sim::cluster;
 
+use crate::support::{assert_contains, assert_starts_with, parse_cluster};
+
+const HOUR_MS: u64 = 3_600_000;
 const SMALL: &str = r#"
 name = "small"
 
@@ -36,17 +39,14 @@ nodes = 1
 cpus = 8
 "#;
 
-fn small() -> ClusterFile {
-    cluster::read("small.toml", SMALL).expect("it is sound")
-}
-
 #[test]
 fn pools_become_nodes_with_gpus_racks_and_labels() {
-    let file = small();
+    let file = cluster::read("small.toml", SMALL).unwrap();
     let names: Vec<&str> = file.cluster.nodes.iter().map(|n| n.name.as_str()).collect();
     assert_eq!(names, ["big-0000", "big-0001", "big-0002", "front-0000"]);
     assert_eq!(file.cluster.milligpu(), 12_000);
     assert_eq!(file.cluster.gpu_models["a100"].speed, 2.5);
+
     let node = &file.cluster.nodes[2];
     assert_eq!((node.millicpu, node.mem_bytes), (96_000, 1 << 40));
     let groups: Vec<u16> = node.gpus.iter().map(|gpu| gpu.nvlink_group).collect();
@@ -59,19 +59,13 @@ fn pools_become_nodes_with_gpus_racks_and_labels() {
         .map(|(k, v)| format!("{k}={v}"))
         .collect();
     assert_eq!(labels, ["pod=pod1", "pool=big", "zone=north"]);
+
     let pool = &file.pools[0];
     assert_eq!((pool.nodes.clone(), pool.max_nodes), (0..3, 9));
-    let later: Vec<&str> = file
-        .cluster
-        .spare_nodes
-        .iter()
-        .map(|n| n.name.as_str())
-        .collect();
-    assert_eq!((later[0], later.len()), ("big-0003", 6));
-    assert_eq!(
-        file.cluster.spare_nodes[0].rack, "rack2",
-        "behind those that are there"
-    );
+    let spare = &file.cluster.spare_nodes;
+    assert_eq!(spare.len(), 6);
+    assert_eq!(spare[0].name, "big-0003");
+    assert_eq!(spare[0].rack, "rack2", "spare nodes follow initial ones");
     let limits = &file.cluster.pools[0];
     assert_eq!((limits.min_nodes, limits.quota_nodes), (1, Some(7)));
     assert_eq!((limits.boot_ms, limits.denied_per_mille), (180_000, 250));
@@ -82,13 +76,9 @@ fn pools_become_nodes_with_gpus_racks_and_labels() {
 fn oversubscribed_uplinks_slow_cross_rack_traffic() {
     let keys = "racks_per_pod = 1\nrack_oversubscription = 2\npod_oversubscription = 1.5\n";
     let text = SMALL.replace("racks_per_pod = 1\n", keys);
-    let cluster = cluster::read("c.toml", &text).expect("it is sound").cluster;
+    let cluster = parse_cluster(&text);
     assert_eq!(cluster.network_slowdown(&[0, 1]), 1.0, "in one rack");
-    assert_eq!(
-        cluster.network_slowdown(&[0, 2]),
-        3.0,
-        "each rack is a pod here"
-    );
+    assert_eq!(cluster.network_slowdown(&[0, 2]), 3.0, "across pods");
 }
 
 #[test]
@@ -100,27 +90,21 @@ fn gpu_fault_settings_apply_to_initial_and_autoscaled_nodes() {
         "boot_delay = \"3m\"\n",
         &format!("boot_delay = \"3m\"\n{keys}"),
     );
-    let faults = cluster::read("c.toml", &text)
-        .expect("it is sound")
-        .faults();
-    const HOUR_MS: u64 = 3_600_000;
+    let faults = cluster::read("c.toml", &text).unwrap().faults();
+
     let node = faults.by_node["big-0000"];
     assert_eq!(node.gpu_fails_every_ms, 400 * HOUR_MS);
     assert_eq!(node.gpu_repair_ms, 24 * HOUR_MS);
-    assert_eq!(
-        (node.degrades_every_ms, node.degraded_ms),
-        (40 * HOUR_MS, 6 * HOUR_MS)
-    );
+    assert_eq!(node.degrades_every_ms, 40 * HOUR_MS);
+    assert_eq!(node.degraded_ms, 6 * HOUR_MS);
     assert_eq!(node.degraded_per_mille, 600);
-    assert_eq!(faults.by_node["big-0008"], node, "a node that may come");
-    assert!(
-        !faults.by_node.contains_key("front-0000"),
-        "nothing fails there"
-    );
+    assert_eq!(faults.by_node["big-0008"], node, "an autoscaled node");
+    assert!(!faults.by_node.contains_key("front-0000"));
 }
 
 #[test]
 fn errors_report_line_and_key() {
+    // Text to replace, its replacement, and part of the expected error.
     let cases = [
         (
             "speed = 2.5",
@@ -178,35 +162,26 @@ fn errors_report_line_and_key() {
     for (from, to, expected) in cases {
         let text = SMALL.replacen(from, to, 1);
         assert_ne!(text, SMALL, "{from}");
-        let error = cluster::read("small.toml", &text)
-            .expect_err(to)
-            .to_string();
-        assert!(error.starts_with("small.toml:"), "{error}");
-        assert!(error.contains(expected), "{to}: {error}");
+        let error = cluster::read("small.toml", &text).expect_err(to);
+        assert_starts_with(&error, "small.toml:");
+        assert_contains(&error, expected);
     }
 }
 
 #[test]
 fn cluster_without_pools_or_with_unknown_name_is_rejected() {
-    let error = cluster::read("x.toml", "name = \"x\"")
-        .expect_err("no pools")
-        .to_string();
-    assert!(error.contains("key `pools`: missing"), "{error}");
-    let error = cluster::open("sia-het6")
-        .expect_err("no such cluster")
-        .to_string();
-    assert!(error.contains("did you mean `sia-het64`?"), "{error}");
+    let error = cluster::read("x.toml", "name = \"x\"").unwrap_err();
+    assert_contains(&error, "key `pools`: missing");
+    let error = cluster::open("sia-het6").unwrap_err();
+    assert_contains(&error, "did you mean `sia-het64`?");
 }
 
 #[test]
 fn sia_clusters_are_self_contained() {
     for (name, nodes) in [("sia-het64", 11), ("sia-hom64-t4", 16)] {
-        let cluster = cluster::open(name).expect("it is shipped").cluster;
-        assert_eq!(
-            (cluster.nodes.len(), cluster.milligpu()),
-            (nodes, 64_000),
-            "{name}"
-        );
+        let cluster = cluster::open(name).unwrap().cluster;
+        assert_eq!(cluster.nodes.len(), nodes, "{name}");
+        assert_eq!(cluster.milligpu(), 64_000, "{name}");
     }
 }
 

@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use berth_planner::policy::{Policy, Proposal};
 use berth_planner::{ClusterSnapshot, PlanLimits, decide};
-use berth_sim::cli::{Command, SimArgs};
-use berth_sim::experiment::PreparedWorkload;
+use berth_types::job_rules::GUARANTEES_SINCE;
 use berth_world::{guarantees, workload_sim};
-use clap::Parser;
 use rand_chacha::ChaCha8Rng;
 
 use crate::run::{CLUSTER, EVICTION_JOBS, job_metric, report};
+use crate::support::{CSV_HEADER, open_workload, write};
 
 fn eight_gpus() -> String {
     CLUSTER.replace("gpus_per_node = 1", "gpus_per_node = 8")
@@ -25,23 +24,11 @@ fn preemption_loses_no_work_for_any_checkpoint_behaviour() {
             ("--no-requeue 100", 0.0),
             ("--checkpoint-every never", 0.0),
         ] {
-            let run = report(
-                CLUSTER,
-                EVICTION_JOBS,
-                &format!("--policy {policy} --per-job jobs.out {behaviour}"),
-            );
-            assert_eq!(
-                (
-                    job_metric(&run, 0, "lost_gpu_s"),
-                    job_metric(&run, 0, "restarts")
-                ),
-                (0.0, restarts),
-                "{policy} {behaviour}"
-            );
-            assert!(
-                job_metric(&run, 0, "end_s") >= 20_000.0,
-                "{policy} {behaviour}"
-            );
+            let options = format!("--policy {policy} --per-job jobs.out {behaviour}");
+            let run = report(CLUSTER, EVICTION_JOBS, &options);
+            assert_eq!(job_metric(&run, 0, "lost_gpu_s"), 0.0, "{options}");
+            assert_eq!(job_metric(&run, 0, "restarts"), restarts, "{options}");
+            assert!(job_metric(&run, 0, "end_s") >= 20_000.0, "{options}");
         }
     }
 }
@@ -52,16 +39,13 @@ fn earlier_job_wait_is_bounded_regardless_of_later_sweep_size() {
         for size in [100, 1_000] {
             let mut jobs =
                 "0,0,u,before,8,300,completed,300\n1,5,u,long,2,90000,completed,90000\n".to_owned();
-            jobs.extend(
-                (2..size).map(|id| {
-                    format!("{id},20,u,sweep,1,{},completed,1000\n", 900 + id * 37 % 600)
-                }),
-            );
-            let run = report(
-                &eight_gpus(),
-                &jobs,
-                &format!("--policy {policy} --per-job jobs.out --checkpoint-every never"),
-            );
+            for id in 2..size {
+                let run_s = 900 + id * 37 % 600;
+                jobs += &format!("{id},20,u,sweep,1,{run_s},completed,1000\n");
+            }
+            let options = format!("--policy {policy} --per-job jobs.out --checkpoint-every never");
+            let run = report(&eight_gpus(), &jobs, &options);
+
             let fifo_start_s = 300.0;
             let max_delay_s = 7_200.0;
             let longest_s = 1_500.0;
@@ -75,6 +59,7 @@ fn earlier_job_wait_is_bounded_regardless_of_later_sweep_size() {
 
 /// Schedules like `fifo`. In each round it also plans with aggressive policies and the guarantees off, and records what
 /// the checkers find.
+#[derive(Default)]
 struct ViolationProbe {
     violations: BTreeSet<String>,
 }
@@ -86,13 +71,14 @@ impl Policy for ViolationProbe {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut unguarded = view.clone();
-        unguarded.state.cluster_version = berth_types::job_rules::GUARANTEES_SINCE - 1;
-        let by_name = |name| berth_baselines::by_name(name).expect("a policy");
+        unguarded.state.cluster_version = GUARANTEES_SINCE - 1;
+        let by_name = |name| berth_baselines::by_name(name).expect("the policy exists");
         for name in ["fifo:backfill=greedy", "sjf", "srtf:preempt=yes"] {
             let plan = decide(&mut *by_name(name), &unguarded, &PlanLimits::default());
-            if let Err(violation) = guarantees::check(view, &plan) {
-                self.violations
-                    .extend(violation.split(':').next().map(str::to_owned));
+            if let Err(violation) = guarantees::check(view, &plan)
+                && let Some(code) = violation.split(':').next()
+            {
+                self.violations.insert(code.to_owned());
             }
         }
         by_name("fifo").propose(view, rng)
@@ -101,44 +87,25 @@ impl Policy for ViolationProbe {
 
 #[test]
 fn checkers_detect_each_violated_guarantee() {
-    let folder = tempfile::tempdir().unwrap();
-    let [cluster, trace] =
-        ["c.toml", "jobs.csv"].map(|name| folder.path().join(name).display().to_string());
-    let mut jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n".to_owned();
-    jobs.extend((0..90).map(|id| {
-        let gpus = if id == 10 { 8 } else { 1 };
+    const URGENT_GANG: usize = 10;
+    let mut jobs = CSV_HEADER.to_owned();
+    for id in 0..90usize {
+        let submit_s = id * 50;
+        let user = id / 70;
+        let gpus = if id == URGENT_GANG { 8 } else { 1 };
         let run_s = 600 + id * 371 % 900;
-        let expected_s = if id % 2 == 0 { run_s } else { 0 };
-        format!(
-            "{id},{},u{},f,{gpus},{run_s},completed,{expected_s}\n",
-            id * 50,
-            id / 70
-        )
-    }));
-    std::fs::write(&cluster, eight_gpus()).unwrap();
-    std::fs::write(&trace, jobs).unwrap();
-    let Command::Run(options) = SimArgs::parse_from([
-        "berth-sim",
-        "run",
-        "--policy",
-        "fifo",
-        "--trace",
-        &trace,
-        "--cluster",
-        &cluster,
-    ])
-    .command
-    else {
-        panic!("it runs")
-    };
-    let mut setting = PreparedWorkload::open(&options.workload, "fifo")
-        .unwrap()
-        .config;
-    Arc::make_mut(&mut Arc::make_mut(&mut setting.trace).jobs[10].spec).priority = 1;
+        let expected_s = if id.is_multiple_of(2) { run_s } else { 0 };
+        jobs += &format!("{id},{submit_s},u{user},f,{gpus},{run_s},completed,{expected_s}\n");
+    }
+    let folder = tempfile::tempdir().unwrap();
+    write(folder.path(), "c.toml", &eight_gpus());
+    write(folder.path(), "jobs.csv", &jobs);
+    let mut setting = open_workload(folder.path(), "fifo").config;
+    let gang = &mut Arc::make_mut(&mut setting.trace).jobs[URGENT_GANG];
+    Arc::make_mut(&mut gang.spec).priority = 1;
     setting.guarantees = workload_sim::GuaranteeMode::Checked;
-    let mut policy = ViolationProbe {
-        violations: BTreeSet::new(),
-    };
+
+    let mut policy = ViolationProbe::default();
     workload_sim::run(&setting, &mut policy, &mut workload_sim::ignore_progress).unwrap();
     assert_eq!(
         Vec::from_iter(policy.violations),

@@ -9,10 +9,7 @@ use berth_policy::flow::{Flow, FlowConfig};
 use berth_policy::learned::feature_stats::{FeatureAccumulator, FeatureStats};
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, features};
 use berth_policy::{FamilyPriors, PolicyGuard};
-use berth_types::{
-    GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, PolicyArtifact, PolicyChange, PolicyMode,
-    WorkerResources,
-};
+use berth_types::{GpuInfo, JobSpec, NodeSpec, PolicyArtifact, PolicyChange, PolicyMode};
 use berth_world::workload_sim::adaptive::{
     AdaptiveModel, BatchTuning, MeasuredStepTime, SpeedKnowledge, StepTimeCurve, ThroughputProfile,
     TrainingApplication,
@@ -24,8 +21,11 @@ use berth_world::workload_sim::{
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
+use crate::support::gpu_workers;
+
 const ROUND_MS: u64 = 60_000;
 const JOBS: u64 = 120;
+const MEAN_ARRIVAL_GAP_MS: f64 = 200_000.0;
 /// GPU model, seconds per sample, node count and GPUs per node.
 const POOLS: [(&str, f64, usize, u16); 2] = [("a100", 0.002, 2, 8), ("t4", 0.006, 3, 4)];
 /// Application sizes, in hours of training on one A100.
@@ -55,7 +55,9 @@ fn application(size: f64) -> Arc<TrainingApplication> {
             min_local_batch: 8,
             max_local_batch: 256,
             placements: [(vec![1], curve(1, 1))].into(),
-            by_size: spans.map(|span| (span, curve(span.0, span.1))).collect(),
+            by_size: spans
+                .map(|(nodes, gpus)| ((nodes, gpus), curve(nodes, gpus)))
+                .collect(),
             ..ThroughputProfile::default()
         })
     };
@@ -80,26 +82,13 @@ fn application(size: f64) -> Arc<TrainingApplication> {
 }
 
 fn job(number: u64, submit_ms: u64, application: &Arc<TrainingApplication>) -> TraceJob {
-    let group = GroupSpec {
-        name: "worker".into(),
-        command: vec!["train".into()],
-        min_workers: 1,
-        max_workers: 16,
-        gang: true,
-        resources: WorkerResources {
-            milligpu: MILLI,
-            ..WorkerResources::default()
-        },
-        node_labels: Default::default(),
-        ..GroupSpec::default()
-    };
     TraceJob {
         key: format!("{}-{number}", application.name),
         submit_ms,
         spec: Arc::new(JobSpec {
             name: format!("{}-{number}", application.name),
             user: "ann".into(),
-            groups: vec![group],
+            groups: vec![gpu_workers(1, 16)],
             labels: [("family".to_owned(), application.name.clone())].into(),
             ..JobSpec::default()
         }),
@@ -125,10 +114,12 @@ fn setting(count: u64) -> SimSettings {
     let mut at_ms = 0.0;
     let mut jobs = Vec::new();
     for number in 0..count {
-        at_ms -= (1.0 - 0.999 * uniform(&mut rng)).ln() * 200_000.0;
+        // Poisson arrivals, with sizes skewed towards the small applications.
+        at_ms -= (1.0 - 0.999 * uniform(&mut rng)).ln() * MEAN_ARRIVAL_GAP_MS;
         let size = (uniform(&mut rng).powi(2) * 3.999) as usize;
         jobs.push(job(number, at_ms as u64, &applications[size]));
     }
+
     let nodes = POOLS.iter().flat_map(|&(model, _, nodes, gpus)| {
         (0..nodes).map(move |node| {
             let gpu = |gpu: u16| GpuInfo {
@@ -167,7 +158,10 @@ fn flow() -> Flow {
 }
 
 /// Runs the heuristic, and records the features that the network would receive.
-struct FeatureRecorder(Flow, FeatureAccumulator);
+struct FeatureRecorder {
+    flow: Flow,
+    samples: FeatureAccumulator,
+}
 
 impl Policy for FeatureRecorder {
     fn name(&self) -> &str {
@@ -175,9 +169,9 @@ impl Policy for FeatureRecorder {
     }
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
-        let Self(flow, samples) = self;
-        flow.propose_with(view, |fleet, prospects| {
-            samples.add(&features::rows(fleet, view.now_ms, prospects).0);
+        self.flow.propose_with(view, |fleet, prospects| {
+            let (rows, ..) = features::rows(fleet, view.now_ms, prospects);
+            self.samples.add(&rows);
         })
     }
 }
@@ -185,7 +179,7 @@ impl Policy for FeatureRecorder {
 fn mean_jct_s(outcome: &SimOutcome) -> f64 {
     assert_eq!(outcome.unfinished, 0);
     let jobs = outcome.jobs.iter();
-    let times = jobs.map(|job| job.end_ms.expect("all ended") - job.submit_ms);
+    let times = jobs.map(|job| job.end_ms.expect("every job has ended") - job.submit_ms);
     times.sum::<u64>() as f64 / 1_000.0 / outcome.jobs.len() as f64
 }
 
@@ -224,18 +218,18 @@ fn adversarial_networks() -> Vec<(&'static str, ScoringNetwork)> {
     let index = |name: &str| features::NAMES.iter().position(|feature| *feature == name);
     // Prefer slow configurations, long jobs and needless changes.
     for (name, weight) in [("speed", -2.0), ("left", 1.0), ("keeps", -2.0)] {
-        inverted.linear[index(name).expect("there is such a feature")] = weight;
+        inverted.linear[index(name).expect("the feature exists")] = weight;
     }
     let mut constant = zeros();
     // This feature is equal for all configurations of a round.
-    constant.linear[index("crowd").expect("there is such a feature")] = 0.5;
+    constant.linear[index("crowd").expect("the feature exists")] = 0.5;
     let mut nan = zeros();
     nan.linear.fill(f32::NAN);
     vec![
         ("random", random),
         ("inverted", inverted),
         ("constant", constant),
-        ("no numbers", nan),
+        ("NaN", nan),
     ]
 }
 
@@ -246,9 +240,10 @@ fn adversarial_weights_violate_no_invariant() {
     let setting = setting(berth_testkit::seed_count(JOBS / 2, JOBS));
     let mut rng = ChaCha8Rng::seed_from_u64(11);
     let mut decisions = 0;
-    let mut jobs = 0;
+    let mut starts = 0;
     while decisions < target {
-        let networks = adversarial_networks().into_iter().map(|(_, mut network)| {
+        let mut networks = adversarial_networks();
+        for (_, network) in &mut networks {
             // Perturb the weights differently each time, up to values that saturate every score.
             let amplitude = 4.0 * uniform(&mut rng);
             for (_, weights) in network.tensors_mut() {
@@ -256,29 +251,26 @@ fn adversarial_weights_violate_no_invariant() {
                     *weight += (amplitude * (uniform(&mut rng) - 0.5)) as f32;
                 }
             }
-            network
-        });
-        let networks: Vec<ScoringNetwork> = networks.collect();
+        }
         let decide = |network| {
             let mut learned =
                 LearnedPolicy::new(FlowConfig::default(), network, FamilyPriors::default());
             run(&setting, &mut learned, &mut ignore_progress).expect("no invariant is broken")
         };
         let outcomes: Vec<SimOutcome> = thread::scope(|scope| {
-            let runs = networks
+            let runs: Vec<_> = networks
                 .into_iter()
-                .map(|network| scope.spawn(|| decide(network)));
-            let runs: Vec<_> = runs.collect();
-            let results = runs.into_iter().map(|run| run.join().expect("it ends"));
-            results.collect()
+                .map(|(_, network)| scope.spawn(|| decide(network)))
+                .collect();
+            runs.into_iter().map(|run| run.join().unwrap()).collect()
         });
         for outcome in outcomes {
             assert_eq!(outcome.unfinished, 0);
             decisions += outcome.decisions;
-            jobs += outcome.starts;
+            starts += outcome.starts;
         }
     }
-    println!("{decisions} decisions, {jobs} starts, no invariant broken, every job ended");
+    println!("{decisions} decisions, {starts} starts, no invariant broken, every job ended");
 }
 
 mod full_size {
@@ -287,9 +279,12 @@ mod full_size {
     #[test]
     fn guard_keeps_mean_jct_near_heuristic_for_any_weights() {
         let setting = setting(JOBS);
-        let mut recorder = FeatureRecorder(flow(), FeatureAccumulator::default());
-        let baseline = run(&setting, &mut recorder, &mut ignore_progress).expect("it runs");
-        let stats = recorder.1.stats();
+        let mut recorder = FeatureRecorder {
+            flow: flow(),
+            samples: FeatureAccumulator::default(),
+        };
+        let baseline = run(&setting, &mut recorder, &mut ignore_progress).unwrap();
+        let stats = recorder.samples.stats();
         let expected_s = mean_jct_s(&baseline);
         let mut worst = 0.0;
         for (name, network) in adversarial_networks() {
@@ -299,8 +294,8 @@ mod full_size {
             let demotion = &outcome.demotion;
             println!("{name}: {ratio:.4} of the heuristic's mean JCT; {counters:?}; {demotion:?}");
             worst = f64::max(worst, ratio);
-            if ["inverted", "no numbers"].contains(&name) {
-                assert!(demotion.is_some(), "{name} keeps its say: {counters:?}");
+            if ["inverted", "NaN"].contains(&name) {
+                assert!(demotion.is_some(), "{name} was not demoted: {counters:?}");
             }
         }
         assert!(worst < 1.02, "{worst}");

@@ -1,11 +1,14 @@
 //! Tests importing job histories: `sacct` exports with any options and encoding, and logs in the Standard Workload
 //! Format.
 
-use berth_sim::cluster;
 use berth_sim::describe::WorkloadSummary;
-use berth_sim::input::{InputError, InputSource};
-use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, detect_format, load};
+use berth_sim::input::InputError;
+use berth_sim::load::{ClusterLimits, LoadedTrace, TraceFormat, detect_format};
 use berth_world::workload_sim::JobTruth;
+
+use crate::support::{
+    assert_contains, assert_starts_with, load_within, memory_source, parse_cluster,
+};
 
 const HEADER: &str = "JobIDRaw|JobName|User|Submit|Start|End|Elapsed|State|AllocTRES";
 const ROWS: [&str; 3] = [
@@ -15,13 +18,13 @@ const ROWS: [&str; 3] = [
 ];
 
 fn open(text: impl Into<Vec<u8>>, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
-    let mut source = InputSource::from_bytes("jobs.txt", text).expect("memory can be read");
+    let mut source = memory_source("jobs.txt", text);
     let format = detect_format(&mut source)?;
     assert!(
         matches!(format, TraceFormat::Sacct | TraceFormat::Swf),
         "{format:?}"
     );
-    load(format, source, &LoadOptions::default(), limits)
+    load_within(format, source, limits)
 }
 
 fn read(text: impl Into<Vec<u8>>) -> LoadedTrace {
@@ -29,7 +32,7 @@ fn read(text: impl Into<Vec<u8>>) -> LoadedTrace {
 }
 
 fn read_error(text: impl Into<Vec<u8>>) -> String {
-    let error = open(text, &ClusterLimits::unlimited()).expect_err("it cannot be read");
+    let error = open(text, &ClusterLimits::unlimited()).expect_err("the input is invalid");
     error.to_string()
 }
 
@@ -48,6 +51,11 @@ fn jobs(loaded: &LoadedTrace) -> Vec<(&str, u32, u32, u64)> {
         )
     });
     jobs.collect()
+}
+
+fn first_run_s(loaded: &LoadedTrace) -> u64 {
+    let (.., run_s) = jobs(loaded)[0];
+    run_s
 }
 
 const EXPECTED_JOBS: [(&str, u32, u32, u64); 3] = [
@@ -155,11 +163,8 @@ fn requeued_job_becomes_separate_runs() {
 fn elapsed_and_suspended_columns_override_timestamps() {
     let run_s = |header: &str, fields: &str| {
         let header = format!("State|AllocTRES{header}");
-        jobs(&read_one_job(
-            &header,
-            &format!("COMPLETED|gres/gpu=1{fields}"),
-        ))[0]
-            .3
+        let fields = format!("COMPLETED|gres/gpu=1{fields}");
+        first_run_s(&read_one_job(&header, &fields))
     };
     assert_eq!(run_s("", ""), 7_200);
     assert_eq!(run_s("|Elapsed", "|00:30:00"), 1_800);
@@ -169,40 +174,29 @@ fn elapsed_and_suspended_columns_override_timestamps() {
 
 #[test]
 fn timestamps_support_zones_clock_changes_and_unix_time() {
-    let seconds = |submit: &str, start: &str, end: &str| {
+    // `times` is `SUBMIT|START|END`.
+    let read_times = |times: &str| {
         let header = "JobIDRaw|User|Submit|Start|End|State|AllocTRES";
-        let loaded = read(format!(
-            "{header}\n7|ana|{submit}|{start}|{end}|COMPLETED|cpu=1\n"
-        ));
-        (loaded.began_s, jobs(&loaded)[0].3)
+        read(format!("{header}\n7|ana|{times}|COMPLETED|cpu=1\n"))
     };
-    let plain = seconds(
-        "2026-01-31T08:00:00",
-        "2026-01-31T08:00:00",
-        "2026-01-31T09:00:00",
-    );
-    assert_eq!(plain, (Some(1_769_846_400), 3_600));
     // Times of day stay local to the site.
-    let zoned = seconds(
-        "2026-01-31T08:00:00+0100",
-        "2026-01-31T08:00:00+0100",
-        "2026-01-31T09:00:00+0100",
-    );
-    assert_eq!(zoned, plain);
+    for times in [
+        "2026-01-31T08:00:00|2026-01-31T08:00:00|2026-01-31T09:00:00",
+        "2026-01-31T08:00:00+0100|2026-01-31T08:00:00+0100|2026-01-31T09:00:00+0100",
+    ] {
+        let loaded = read_times(times);
+        assert_eq!(loaded.began_s, Some(1_769_846_400), "{times}");
+        assert_eq!(first_run_s(&loaded), 3_600, "{times}");
+    }
     // The end of daylight saving time, with and without offsets.
-    let autumn = seconds(
-        "2025-10-26T02:30:00+0200",
-        "2025-10-26T02:50:00+0200",
-        "2025-10-26T02:10:00+0100",
-    );
-    assert_eq!(autumn.1, 1_200);
-    let autumn = seconds(
-        "2025-10-26T02:30:00",
-        "2025-10-26T02:50:00",
-        "2025-10-26T02:10:00",
-    );
-    assert_eq!(autumn.1, 1_200);
-    assert_eq!(seconds("1769842800", "1769842800", "1769846400").1, 3_600);
+    for times in [
+        "2025-10-26T02:30:00+0200|2025-10-26T02:50:00+0200|2025-10-26T02:10:00+0100",
+        "2025-10-26T02:30:00|2025-10-26T02:50:00|2025-10-26T02:10:00",
+    ] {
+        assert_eq!(first_run_s(&read_times(times)), 1_200, "{times}");
+    }
+    let unix = read_times("1769842800|1769842800|1769846400");
+    assert_eq!(first_run_s(&unix), 3_600);
 }
 
 #[test]
@@ -241,34 +235,21 @@ fn gpus_are_read_from_tres_and_gres_columns() {
 
 #[test]
 fn missing_gpu_counts_produce_remarks() {
-    let shards = read_one_job("State|AllocTRES", "COMPLETED|cpu=1,gres/shard=4");
-    let [remark] = shards.remarks.as_slice() else {
-        panic!("{:?}", shards.remarks)
-    };
-    assert!(
-        remark.contains("no GPUs: 1") && remark.contains("gres/shard"),
-        "{remark}"
-    );
-    let none = read_one_job("State|AllocTRES", "COMPLETED|cpu=1");
-    assert!(
-        none.remarks.concat().contains("no job has GPUs"),
-        "{:?}",
-        none.remarks
-    );
-    assert!(
-        read_one_job("State|AllocTRES", "COMPLETED|gres/gpu=1")
-            .remarks
-            .is_empty()
-    );
+    let remarks =
+        |tres: &str| read_one_job("State|AllocTRES", &format!("COMPLETED|{tres}")).remarks;
+    let shards = remarks("cpu=1,gres/shard=4");
+    assert_eq!(shards.len(), 1, "{shards:?}");
+    assert_contains(&shards[0], "no GPUs: 1");
+    assert_contains(&shards[0], "gres/shard");
+    assert_contains(&remarks("cpu=1").concat(), "no job has GPUs");
+    assert!(remarks("gres/gpu=1").is_empty());
 }
 
 #[test]
 fn single_job_trace_has_finite_arrival_rate() {
-    let description = WorkloadSummary::new(
-        &read_one_job("State|AllocTRES", "COMPLETED|gres/gpu=1"),
-        None,
-    );
-    assert_eq!((description.jobs, description.jobs_per_hour), (1, 1.0));
+    let loaded = read_one_job("State|AllocTRES", "COMPLETED|gres/gpu=1");
+    let summary = WorkloadSummary::new(&loaded, None);
+    assert_eq!((summary.jobs, summary.jobs_per_hour), (1, 1.0));
 }
 
 #[test]
@@ -278,8 +259,7 @@ fn gpu_models_map_to_cluster_models() {
         [[pools]]\nname = \"b\"\ngpu = \"rtx4090\"\nnodes = 1\ngpus_per_node = 8\n\
         [[pools]]\nname = \"c\"\ngpu = \"rtx6000\"\nnodes = 1\ngpus_per_node = 8\n\
         [[pools]]\nname = \"d\"\ngpu = \"rtx6000ada\"\nnodes = 1\ngpus_per_node = 8\n";
-    let limits =
-        ClusterLimits::from_cluster(&cluster::read("c.toml", text).expect("it is sound").cluster);
+    let limits = ClusterLimits::from_cluster(&parse_cluster(text));
     let cases: [(&str, &[&str]); 7] = [
         ("a100", &["a100"]),
         ("nvidia_a100-sxm4-80gb", &["a100"]),
@@ -294,7 +274,7 @@ fn gpu_models_map_to_cluster_models() {
         let text = format!(
             "JobIDRaw|Submit|Start|End|State|AllocTRES\n7|{times}|COMPLETED|gres/gpu:{name}=1,gres/gpu=1\n"
         );
-        let loaded = open(text, &limits).expect("it is sound");
+        let loaded = open(text, &limits).unwrap();
         assert_eq!(
             loaded.trace.jobs[0].spec.groups[0].resources.gpu_types, expected,
             "{name}"
@@ -330,27 +310,21 @@ fn malformed_rows_are_skipped_unless_most_are_malformed() {
     let loaded = read(file(HEADER, &[ROWS[0], "(2 rows)", ROWS[1], truncated]));
     assert_eq!(jobs(&loaded), EXPECTED_JOBS[..2]);
     let bad = &loaded.bad_rows;
-    let errors: Vec<String> = bad.first.iter().map(ToString::to_string).collect();
     assert_eq!(bad.count, 2);
-    assert!(
-        errors[0].starts_with("jobs.txt:3: 1 fields where 9"),
-        "{errors:?}"
-    );
-    assert!(
-        errors[1].starts_with("jobs.txt:5: ") && errors[1].contains("before column"),
-        "{errors:?}"
-    );
+    assert_starts_with(&bad.first[0], "jobs.txt:3: 1 fields where 9");
+    assert_starts_with(&bad.first[1], "jobs.txt:5: ");
+    assert_contains(&bad.first[1], "before column");
+
     // A file with mostly malformed rows is rejected.
     let error = read_error(file(HEADER, &[ROWS[0], truncated, truncated, truncated]));
-    assert!(
-        error.starts_with("jobs.txt:3: ") && error.contains("2 more of 4 jobs"),
-        "{error}"
-    );
+    assert_starts_with(&error, "jobs.txt:3: ");
+    assert_contains(&error, "2 more of 4 jobs");
 }
 
 #[test]
 fn fixed_width_columns_are_read_unless_truncated() {
-    let [day, end] = ["2026-01-31T08:00:00", "2026-01-31T09:00:00"];
+    let day = "2026-01-31T08:00:00";
+    let end = "2026-01-31T09:00:00";
     let table = |list: &str| {
         let widths = [12, 9, 19, 19, 19, 10, 24];
         let line = |row: [&str; 7]| {
@@ -379,10 +353,8 @@ fn fixed_width_columns_are_read_unless_truncated() {
     assert_eq!(jobs(&loaded), [("7", 1, 2_000, 3_600)]);
     assert_eq!(loaded.skipped, [("a step of a job", 1)]);
     let error = read_error(table("billing=4,cpu=4,gres/gp+"));
-    assert!(
-        error.contains("cut off") && error.contains("hint: add -P"),
-        "{error}"
-    );
+    assert_contains(&error, "cut off");
+    assert_contains(&error, "hint: add -P");
 }
 
 #[test]
@@ -400,10 +372,8 @@ fn unusable_header_suggests_sacct_options() {
         ),
     ] {
         let error = read_error(text);
-        assert!(
-            error.starts_with("jobs.txt:1: ") && error.contains(expected),
-            "{error}"
-        );
+        assert_starts_with(&error, "jobs.txt:1: ");
+        assert_contains(&error, expected);
     }
 }
 
@@ -424,10 +394,9 @@ fn concatenated_swf_logs_keep_their_start_times() {
     let log = |start: u32| format!("; UnixStartTime: {start}\n{}", row(5));
     let loaded = read(log(2_000_000) + &log(1_000_000));
     let submitted: Vec<u64> = loaded.trace.jobs.iter().map(|job| job.submit_ms).collect();
-    assert_eq!(
-        (loaded.began_s, submitted),
-        (Some(1_000_005), vec![0, 1_000_000_000])
-    );
+    assert_eq!(loaded.began_s, Some(1_000_005));
+    assert_eq!(submitted, [0, 1_000_000_000]);
+
     let loaded = read(format!("{}1 soon 0\n", log(0)));
     assert_eq!((loaded.trace.jobs.len(), loaded.bad_rows.count), (1, 1));
 }

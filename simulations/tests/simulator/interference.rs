@@ -1,9 +1,9 @@
 //! Tests the parsing of interference tables and its error messages.
 
-use berth_sim::cluster;
-use berth_sim::input::InputSource;
 use berth_sim::load::interference;
 use berth_world::workload_sim::GpuInterference;
+
+use crate::support::{memory_source, parse_cluster};
 
 const TABLE: &str = r#"{
   "k80": { "('A', 1)": { "null": 0.0, "('B', 1)": [0.0, 0.0] } },
@@ -32,34 +32,26 @@ gpus_per_node = 1
 "#;
 
 fn read(table: &str) -> Result<GpuInterference, String> {
-    let cluster = cluster::read("c.toml", CLUSTER)
-        .expect("it is sound")
-        .cluster;
-    let source = InputSource::from_bytes("rates.json", table).expect("it is in memory");
-    interference::parse(source, &cluster).map_err(|error| error.to_string())
+    let source = memory_source("rates.json", table);
+    interference::parse(source, &parse_cluster(CLUSTER)).map_err(|error| error.to_string())
 }
 
 #[test]
 fn relative_speed_is_colocated_rate_over_solo_rate() {
-    let parsed = read(TABLE).expect("it is sound");
+    let parsed = read(TABLE).unwrap();
     let models: Vec<&str> = parsed.by_gpu.keys().map(String::as_str).collect();
     assert_eq!(models, ["Tesla-V100-SXM2"], "T4 was not measured");
-    let share = |a: &str, b: &str| {
-        parsed.by_gpu["Tesla-V100-SXM2"]
-            .by_pair
-            .get(&(a.into(), b.into()))
-    };
-    assert_eq!(
-        share("A", "A"),
-        Some(&0.5),
-        "with one worker, on one machine"
-    );
-    assert_eq!(share("A", "B"), Some(&0.8));
-    assert_eq!(share("B", "A"), Some(&0.5));
-    assert_eq!(share("A", "C"), Some(&0.5), "they take turns");
-    assert_eq!(share("B", "C"), Some(&1.0), "nobody gets faster");
-    assert_eq!(share("C", "A"), None);
-    let mean = parsed.by_gpu["Tesla-V100-SXM2"].default;
+
+    let v100 = &parsed.by_gpu["Tesla-V100-SXM2"];
+    let speed = |job: &str, neighbour: &str| v100.by_pair.get(&(job.into(), neighbour.into()));
+    assert_eq!(speed("A", "A"), Some(&0.5), "one worker, on one machine");
+    assert_eq!(speed("A", "B"), Some(&0.8));
+    assert_eq!(speed("B", "A"), Some(&0.5));
+    assert_eq!(speed("A", "C"), Some(&0.5), "rates of 0 mean time slicing");
+    assert_eq!(speed("B", "C"), Some(&1.0), "capped at the solo speed");
+    assert_eq!(speed("C", "A"), None);
+
+    let mean = v100.default;
     assert!((mean - 0.7).abs() < 1e-12, "of 0.5, 0.8, 0.5 and 1: {mean}");
     let pair = ("A".to_owned(), "B".to_owned());
     let fallback = parsed.other_gpus.by_pair[&pair];
@@ -68,6 +60,7 @@ fn relative_speed_is_colocated_rate_over_solo_rate() {
 
 #[test]
 fn errors_report_file_and_key() {
+    // A table, and part of the expected error.
     let cases = [
         ("{", "rates.json:1: EOF while parsing"),
         ("[]", "rates.json:1: invalid type: sequence"),

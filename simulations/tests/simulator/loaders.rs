@@ -1,15 +1,15 @@
 //! Tests each workload loader: its output, its error messages, and that no input makes it panic.
 
-use std::io::Write;
-use std::sync::Arc;
-
 use berth_sim::cluster;
 use berth_sim::input::{InputError, InputSource};
-use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, load};
+use berth_sim::load::{ClusterLimits, LoadedTrace, TraceFormat};
 use berth_world::workload_sim::{JobTruth, RecordedEnd};
 use clap::ValueEnum;
-use flate2::Compression;
-use flate2::write::GzEncoder;
+
+use crate::support::{
+    assert_contains, assert_starts_with, corrupt, first_error, gzip, load_unlimited, load_within,
+    memory_source, parse_cluster,
+};
 
 const HELIOS: &str = "job_id,arrival_s,service_sec,gpu_count\na#0,100.0,50.5,1\nb#1,90.0,7.0,12\n";
 const PHILLY: &str = "timestamp,duration,num_gpus,gpu_time,cluster\n\
@@ -38,54 +38,31 @@ fn read(
     name: &str,
     bytes: impl Into<Vec<u8>>,
 ) -> Result<LoadedTrace, InputError> {
-    let source = InputSource::from_bytes(name, bytes).expect("memory can be read");
-    load(
-        format,
-        source,
-        &LoadOptions::default(),
-        &ClusterLimits::unlimited(),
-    )
-}
-
-fn gzip(text: &str) -> Vec<u8> {
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    encoder
-        .write_all(text.as_bytes())
-        .expect("memory can be written");
-    encoder.finish().expect("memory can be written")
+    load_unlimited(format, memory_source(name, bytes))
 }
 
 /// Returns each job's key, submission time, (workers, milli-GPUs per worker) and run time.
-fn jobs(loaded: &LoadedTrace) -> Vec<(String, u64, (u32, u32), u64)> {
+fn jobs(loaded: &LoadedTrace) -> Vec<(&str, u64, (u32, u32), u64)> {
     let jobs = loaded.trace.jobs.iter().map(|job| {
         let group = &job.spec.groups[0];
         let JobTruth::Rigid(rigid) = job.truth else {
             panic!("{} has no recorded duration", job.key)
         };
         let workers = (group.min_workers, group.resources.milligpu);
-        (job.key.clone(), job.submit_ms, workers, rigid.run_ms)
+        (job.key.as_str(), job.submit_ms, workers, rigid.run_ms)
     });
     jobs.collect()
-}
-
-fn job(
-    key: &str,
-    submit_ms: u64,
-    workers: (u32, u32),
-    run_ms: u64,
-) -> (String, u64, (u32, u32), u64) {
-    (key.to_owned(), submit_ms, workers, run_ms)
 }
 
 #[test]
 fn helios_and_pai_are_sorted_and_start_at_zero() {
     for format in [TraceFormat::Helios, TraceFormat::Pai] {
-        let loaded = read(format, "x/jobs.csv", HELIOS).expect("it is sound");
+        let loaded = read(format, "x/jobs.csv", HELIOS).unwrap();
         assert_eq!(loaded.trace.name, "x/jobs");
         // 12 GPUs do not divide into nodes of 8, so the largest equal workers have 4.
         let expected = [
-            job("b#1", 0, (3, 4_000), 7_000),
-            job("a#0", 10_000, (1, 1_000), 50_500),
+            ("b#1", 0, (3, 4_000), 7_000),
+            ("a#0", 10_000, (1, 1_000), 50_500),
         ];
         assert_eq!(jobs(&loaded), expected);
     }
@@ -93,138 +70,115 @@ fn helios_and_pai_are_sorted_and_start_at_zero() {
 
 #[test]
 fn compression_is_detected_from_content() {
-    let plain = read(TraceFormat::Helios, "jobs.csv", HELIOS).expect("it is sound");
-    let compressed = read(TraceFormat::Helios, "jobs.csv", gzip(HELIOS)).expect("it is sound");
+    let plain = read(TraceFormat::Helios, "jobs.csv", HELIOS).unwrap();
+    let compressed = read(TraceFormat::Helios, "jobs.csv", gzip(HELIOS.as_bytes())).unwrap();
     assert_eq!(plain.trace, compressed.trace);
 }
 
 #[test]
 fn philly_jobs_map_to_virtual_clusters() {
-    let loaded = read(TraceFormat::Philly, "jobs.csv", PHILLY).expect("it is sound");
+    let loaded = read(TraceFormat::Philly, "jobs.csv", PHILLY).unwrap();
     assert_eq!(loaded.began_s, Some(1_507_528_915));
     let expected = [
-        job("6214e9-2", 0, (1, 2_000), 10_000),
-        job("11cb48-1", 3_600_000, (1, 1_000), 66_000),
+        ("6214e9-2", 0, (1, 2_000), 10_000),
+        ("11cb48-1", 3_600_000, (1, 1_000), 66_000),
     ];
     assert_eq!(jobs(&loaded), expected);
     assert_eq!(loaded.trace.jobs[0].spec.queue, "6214e9");
     assert!(loaded.trace.jobs[0].spec.groups[0].node_labels.is_empty());
-    let loaded = read(TraceFormat::Philly, "jobs.csv", PHILLY_DERIVED).expect("it is sound");
-    assert_eq!(jobs(&loaded)[0].3, 3_613_015_000);
+    let loaded = read(TraceFormat::Philly, "jobs.csv", PHILLY_DERIVED).unwrap();
+    let (.., run_ms) = jobs(&loaded)[0];
+    assert_eq!(run_ms, 3_613_015_000);
+}
+
+#[test]
+fn philly_jobs_are_confined_to_their_virtual_cluster() {
     let text = "name = \"vcs\"\n[gpu_models.gpu]\n[[pools]]\nname = \"p\"\ngpu = \"gpu\"\nnodes = 1\n\
         gpus_per_node = 8\nlabels = { vc = \"6214e9\" }";
-    let cluster = cluster::read("c.toml", text).expect("it is sound").cluster;
-    let limits = ClusterLimits::from_cluster(&cluster);
-    let source = InputSource::from_bytes("jobs.csv", PHILLY_DERIVED).expect("memory can be read");
-    let loaded = load(
-        TraceFormat::Philly,
-        source,
-        &LoadOptions::default(),
-        &limits,
-    )
-    .expect("it is sound");
-    assert_eq!(
-        loaded.trace.jobs[0].spec.groups[0].node_labels["vc"],
-        "6214e9"
-    );
+    let limits = ClusterLimits::from_cluster(&parse_cluster(text));
+    let open = |text: &str| {
+        let source = memory_source("jobs.csv", text);
+        load_within(TraceFormat::Philly, source, &limits)
+    };
+    let loaded = open(PHILLY_DERIVED).unwrap();
+    let group = &loaded.trace.jobs[0].spec.groups[0];
+    assert_eq!(group.node_labels["vc"], "6214e9");
+
     // Two of three virtual clusters have no nodes, and a job is too large for the third.
     let rows = "11cb48,2017-08-14 23:27:00,1,5\ned69ec,2017-08-14 23:28:00,64,5\n";
-    let open = |text: String| {
-        let source = InputSource::from_bytes("jobs.csv", text).expect("memory can be read");
-        load(
-            TraceFormat::Philly,
-            source,
-            &LoadOptions::default(),
-            &limits,
-        )
-    };
-    let loaded = open(format!("{PHILLY_DERIVED}{rows}")).expect("it is sound");
+    let loaded = open(&format!("{PHILLY_DERIVED}{rows}")).unwrap();
     let reason = "the cluster has no nodes of its virtual cluster";
     assert_eq!(loaded.skipped, [(reason, 2)]);
     assert_eq!((loaded.trace.jobs.len(), loaded.oversized), (1, 0));
-    let error = open(PHILLY_DERIVED.replace(",1,", ",64,")).expect_err("64 GPUs");
-    assert!(
-        error.to_string().contains("is larger than the cluster"),
-        "{error}"
-    );
+    let error = open(&PHILLY_DERIVED.replace(",1,", ",64,")).unwrap_err();
+    assert_contains(&error, "is larger than the cluster");
 }
 
 #[test]
 fn gavel_duration_is_steps_over_rate() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     let trace = folder.path().join("11cb48.trace");
-    std::fs::write(&trace, GAVEL).expect("it can be written");
-    let open = || {
-        let source = InputSource::open(&trace).expect("it is there");
-        load(
-            TraceFormat::PhillyGavel,
-            source,
-            &LoadOptions::default(),
-            &ClusterLimits::unlimited(),
-        )
-    };
+    std::fs::write(&trace, GAVEL).unwrap();
+    let open = || load_unlimited(TraceFormat::PhillyGavel, InputSource::open(&trace).unwrap());
     if std::env::var_os("BERTH_TRACES").is_none() {
-        let error = open().expect_err("no rates").to_string();
-        assert!(error.contains("name it with --profiles"), "{error}");
+        assert_contains(&open().unwrap_err(), "name it with --profiles");
     }
+
     let rates = folder.path().join("gavel_v100_steps_per_s.csv");
-    std::fs::write(&rates, "job_type,v100_steps_per_s\n\"ResNet-18\",4\n")
-        .expect("it can be written");
+    std::fs::write(&rates, "job_type,v100_steps_per_s\n\"ResNet-18\",4\n").unwrap();
     assert_eq!(
-        jobs(&open().expect("it is sound")),
-        [job("11cb48-1", 0, (1, 2_000), 250_000)]
+        jobs(&open().unwrap()),
+        [("11cb48-1", 0, (1, 2_000), 250_000)]
     );
-    std::fs::write(&rates, "job_type,v100_steps_per_s\nResNet-50,4\n").expect("it can be written");
-    let error = open().expect_err("unknown type").to_string();
-    assert!(
-        error.contains("11cb48.trace:1: column `job_type`: no rate is known"),
-        "{error}"
+
+    std::fs::write(&rates, "job_type,v100_steps_per_s\nResNet-50,4\n").unwrap();
+    let error = open().unwrap_err();
+    assert_contains(
+        &error,
+        "11cb48.trace:1: column `job_type`: no rate is known",
     );
-    assert!(error.contains("the nearest is `ResNet-50`"), "{error}");
+    assert_contains(&error, "the nearest is `ResNet-50`");
 }
 
 #[test]
 fn dlrm_instances_live_from_creation_to_deletion() {
-    let loaded = read(TraceFormat::Dlrm, "instances.csv", DLRM).expect("it is sound");
+    let loaded = read(TraceFormat::Dlrm, "instances.csv", DLRM).unwrap();
     let expected = [
-        job("i0", 0, (1, 1_000), u64::MAX),
-        job("i1", 100_000, (1, 0), 150_000),
+        ("i0", 0, (1, 1_000), u64::MAX),
+        ("i1", 100_000, (1, 0), 150_000),
     ];
     assert_eq!(jobs(&loaded), expected);
     let resources = &loaded.trace.jobs[1].spec.groups[0].resources;
-    assert_eq!(
-        (resources.millicpu, resources.mem_bytes),
-        (12_000, 129 << 29)
-    );
+    assert_eq!(resources.millicpu, 12_000);
+    assert_eq!(resources.mem_bytes, 129 << 29, "64.5 GiB");
 }
 
 #[test]
 fn swf_maps_processors_to_gpus_and_skips_jobs_that_never_ran() {
-    let loaded = read(TraceFormat::Swf, "log.swf", SWF).expect("it is sound");
+    let loaded = read(TraceFormat::Swf, "log.swf", SWF).unwrap();
     let expected = [
-        job("1", 0, (1, 4_000), 60_000),
-        job("3", 20_000, (1, 8_000), 60_000),
+        ("1", 0, (1, 4_000), 60_000),
+        ("3", 20_000, (1, 8_000), 60_000),
     ];
     assert_eq!(jobs(&loaded), expected);
     assert_eq!(loaded.began_s, Some(1_000));
     assert_eq!(loaded.skipped, [("it never ran", 1)]);
     let spec = &loaded.trace.jobs[0].spec;
-    assert_eq!(
-        (spec.time_limit_ms, spec.user.as_str(), spec.queue.as_str()),
-        (120_000, "user7", "queue2")
-    );
+    assert_eq!(spec.time_limit_ms, 120_000);
+    assert_eq!(spec.user, "user7");
+    assert_eq!(spec.queue, "queue2");
     let JobTruth::Rigid(rigid) = loaded.trace.jobs[1].truth else {
-        panic!("it is recorded")
+        panic!("the job has no recorded duration")
     };
     assert_eq!(rigid.end, RecordedEnd::Failed);
 }
 
 #[test]
 fn sacct_loads_jobs_and_skips_steps() {
-    let loaded = read(TraceFormat::Sacct, "sacct.txt", SACCT).expect("it is sound");
+    let loaded = read(TraceFormat::Sacct, "sacct.txt", SACCT).unwrap();
     let expected = [
-        job("7", 0, (2, 4_000), 3_600_000),
-        job("9", 360_000, (1, 0), 10_000),
+        ("7", 0, (2, 4_000), 3_600_000),
+        ("9", 360_000, (1, 0), 10_000),
     ];
     assert_eq!(jobs(&loaded), expected);
     assert_eq!(
@@ -239,10 +193,10 @@ fn sacct_loads_jobs_and_skips_steps() {
 
 #[test]
 fn berth_csv_keeps_families_and_fractional_gpus() {
-    let loaded = read(TraceFormat::BerthCsv, "made.csv", BERTH_CSV).expect("it is sound");
+    let loaded = read(TraceFormat::BerthCsv, "made.csv", BERTH_CSV).unwrap();
     let expected = [
-        job("1", 250, (1, 4_000), 903_118),
-        job("2", 9_000, (1, 500), 1_000),
+        ("1", 250, (1, 4_000), 903_118),
+        ("2", 9_000, (1, 500), 1_000),
     ];
     assert_eq!(jobs(&loaded), expected);
     assert_eq!(loaded.trace.jobs[1].spec.name, "family12");
@@ -440,14 +394,9 @@ fn errors_report_file_line_and_column() {
     for (format, text, from, to, expected) in ERROR_CASES {
         let corrupted = text.replacen(from, to, 1);
         assert_ne!(&corrupted, text, "{from}");
-        // Some formats skip the bad row instead of failing.
-        let result = read(*format, "x.csv", corrupted).and_then(|loaded| {
-            let first = loaded.bad_rows.first.into_iter().next();
-            first.map_or(Ok(()), Err)
-        });
-        let error = result.expect_err(to).to_string();
-        assert!(error.starts_with(expected), "{format:?} {to}: {error}");
-        assert!(error.contains("; hint: "), "{error}");
+        let error = first_error(read(*format, "x.csv", corrupted)).expect(expected);
+        assert_starts_with(&error, expected);
+        assert_contains(&error, "; hint: ");
     }
 }
 
@@ -456,34 +405,26 @@ fn truncated_gzip_is_reported() {
     let rows: String = (0..5_000)
         .map(|n| format!("{n},{n}.5,{},1\n", n * 7_919 % 4_001))
         .collect();
-    let compressed = gzip(&format!("job_id,arrival_s,service_sec,gpu_count\n{rows}"));
+    let compressed = gzip(format!("job_id,arrival_s,service_sec,gpu_count\n{rows}").as_bytes());
     assert!(read(TraceFormat::Helios, "x.csv.gz", compressed.clone()).is_ok());
-    let error = read(
-        TraceFormat::Helios,
-        "x.csv.gz",
-        &compressed[..compressed.len() / 2],
-    )
-    .expect_err("it is cut");
+
+    let half = &compressed[..compressed.len() / 2];
+    let error = read(TraceFormat::Helios, "x.csv.gz", half).unwrap_err();
     assert!(matches!(error, InputError::Compressed { .. }), "{error:?}");
-    let error = error.to_string();
-    assert!(
-        error.starts_with("x.csv.gz:") && error.contains("cut short or damaged"),
-        "{error}"
-    );
-    let error = read(TraceFormat::Swf, "x.swf.gz", &compressed[..40])
-        .expect_err("it is cut")
-        .to_string();
-    assert!(error.contains("cut short or damaged"), "{error}");
+    assert_starts_with(&error, "x.csv.gz:");
+    assert_contains(&error, "cut short or damaged");
+    let error = read(TraceFormat::Swf, "x.swf.gz", &compressed[..40]).unwrap_err();
+    assert_contains(&error, "cut short or damaged");
 }
 
 #[test]
 fn oversized_job_is_rejected_or_skipped() {
-    let cluster = cluster::open("sia-het64").expect("it is shipped").cluster;
+    let cluster = cluster::open("sia-het64").unwrap().cluster;
     let mut limits = ClusterLimits::from_cluster(&cluster);
     let text = HELIOS.replace(",12", ",88");
     let open = |limits: &ClusterLimits| {
-        let source = InputSource::from_bytes("x.csv", text.as_bytes()).expect("memory can be read");
-        load(TraceFormat::Helios, source, &LoadOptions::default(), limits)
+        let source = memory_source("x.csv", text.as_bytes());
+        load_within(TraceFormat::Helios, source, limits)
     };
     let error = open(&limits).expect_err("88 GPUs").to_string();
     assert!(
@@ -491,7 +432,7 @@ fn oversized_job_is_rejected_or_skipped() {
         "{error}"
     );
     limits.skip_oversized = true;
-    let loaded = open(&limits).expect("it is left out");
+    let loaded = open(&limits).unwrap();
     assert_eq!((loaded.trace.jobs.len(), loaded.oversized), (1, 1));
 }
 
@@ -503,12 +444,11 @@ proptest::proptest! {
             (TraceFormat::Dlrm, DLRM), (TraceFormat::Swf, SWF), (TraceFormat::Sacct, SACCT),
             (TraceFormat::BerthCsv, BERTH_CSV), (TraceFormat::Genai, GENAI),
         ] {
-            let mut mutated = text.as_bytes().to_vec();
-            let start = start.min(mutated.len());
-            mutated.splice(start..(start + bytes.len() / 2).min(mutated.len()), bytes.iter().copied());
+            let start = start.min(text.len());
+            let mut mutated = corrupt(text.as_bytes(), start, &bytes);
             if compressed {
-                mutated = gzip(&String::from_utf8_lossy(&mutated));
-                mutated.truncate(mutated.len() - start.min(mutated.len()));
+                mutated = gzip(String::from_utf8_lossy(&mutated).as_bytes());
+                mutated.truncate(mutated.len().saturating_sub(start));
             }
             let _ = read(format, "any", mutated);
         }
@@ -521,13 +461,14 @@ proptest::proptest! {
 
     #[test]
     fn loaded_jobs_are_sorted_and_fit_cluster(times in proptest::collection::vec((0u32..9_000, 1u32..200), 1..40)) {
-        let rows: String = (0..).zip(&times).map(|(n, (submit_s, gpus))| format!("{n},{submit_s},5,{gpus}\n")).collect();
-        let text = format!("job_id,arrival_s,service_sec,gpu_count\n{rows}");
-        let cluster = Arc::new(cluster::open("sia-hom64-t4").expect("it is shipped").cluster);
+        let mut text = "job_id,arrival_s,service_sec,gpu_count\n".to_owned();
+        for (id, (submit_s, gpus)) in times.iter().enumerate() {
+            text += &format!("{id},{submit_s},5,{gpus}\n");
+        }
+        let cluster = cluster::open("sia-hom64-t4").unwrap().cluster;
         let mut limits = ClusterLimits::from_cluster(&cluster);
         limits.skip_oversized = true;
-        let source = InputSource::from_bytes("x.csv", text).expect("memory can be read");
-        let loaded = load(TraceFormat::Helios, source, &LoadOptions::default(), &limits).expect("it is sound");
+        let loaded = load_within(TraceFormat::Helios, memory_source("x.csv", text), &limits).unwrap();
         let kept = times.iter().filter(|(_, gpus)| *gpus <= 64).count();
         assert!(loaded.trace.jobs.is_sorted_by_key(|job| job.submit_ms));
         assert_eq!(loaded.trace.jobs.len(), kept);

@@ -22,5 +22,6 @@ mod published;
 mod recorded;
 mod run;
 mod sia;
+mod support;
 mod teams;
 mod whatif;

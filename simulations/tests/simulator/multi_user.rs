@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use berth_scaling::random::ScalingRng;
 use serde_json::Value;
 
-use crate::run::{CLUSTER, job_metric, report, run_in, write};
+use crate::run::{CLUSTER, job_metric, report, run_in};
+use crate::support::{CSV_HEADER, write};
 
 const NO_CHECKPOINTS: &str = "--per-job jobs.out --checkpoint-every never";
 
@@ -17,39 +18,38 @@ fn cluster(count: u32, gpus: u32) -> String {
 
 fn run_files(files: &[(&str, &str)], options: &str) -> Value {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    files
-        .iter()
-        .for_each(|(name, text)| write(folder.path(), name, text));
-    run_in(
-        folder.path(),
-        &format!("--trace jobs.csv --cluster c.toml {NO_CHECKPOINTS} {options}"),
-    )
+    for (name, text) in files {
+        write(folder.path(), name, text);
+    }
+    let options = format!("--trace jobs.csv --cluster c.toml {NO_CHECKPOINTS} {options}");
+    run_in(folder.path(), &options)
+}
+
+/// Runs a trace that has its own header. `policy` may be followed by further options.
+fn run_trace(cluster: &str, trace: &str, policy: &str) -> Value {
+    let files = [("c.toml", cluster), ("jobs.csv", trace)];
+    run_files(&files, &format!("--policy {policy}"))
 }
 
 #[test]
 fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
     let jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s,wait_s,max_gpus\n\
-        1,0,ann,a,1,1000,completed,,990,0,\n2,10,bo,b,2,100,completed,,,3000,\n3,20,cy,c,1,5,completed,,60,,\n";
-    let run = |options| {
-        run_files(
-            &[("c.toml", &cluster(2, 1)), ("jobs.csv", jobs)],
-            &format!("--policy {options}"),
-        )
-    };
+        1,0,ann,a,1,1000,completed,,990,0,\n\
+        2,10,bo,b,2,100,completed,,,3000,\n\
+        3,20,cy,c,1,5,completed,,60,,\n";
     for (options, wait_s) in [
         ("fifo", 0.0),
         ("easy --no-guarantees", 0.0),
         ("fifo --time-limits expected", 0.0),
         ("fifo --time-limits none", 1_080.0),
     ] {
-        assert_eq!(job_metric(&run(options), 2, "queue_s"), wait_s, "{options}");
+        let run = run_trace(&cluster(2, 1), jobs, options);
+        assert_eq!(job_metric(&run, 2, "queue_s"), wait_s, "{options}");
     }
-    let run = run("fifo");
-    assert_eq!(
-        job_metric(&run, 0, "end_s"),
-        1_000.0,
-        "it ran into its grace period"
-    );
+
+    let run = run_trace(&cluster(2, 1), jobs, "fifo");
+    // The first job ends in the grace period after its time limit.
+    assert_eq!(job_metric(&run, 0, "end_s"), 1_000.0);
     assert_eq!(run["recorded_waits"]["mean_s"], 1_500.0);
     assert_eq!(run["waits"]["by_width"]["2"]["mean_s"], 990.0);
     assert_eq!(run["waits"]["by_user"]["bo"]["bounded_slowdown"], 10.9);
@@ -59,11 +59,8 @@ fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
 #[test]
 fn users_are_assigned_jobs_in_bursts() {
     let jobs = String::from_iter((0..400).map(|id| format!("{id},{id},u,f,1,1,completed,0\n")));
-    let run = report(
-        CLUSTER,
-        &jobs,
-        &format!("--policy fifo --users 5 {NO_CHECKPOINTS}"),
-    );
+    let options = format!("--policy fifo --users 5 {NO_CHECKPOINTS}");
+    let run = report(CLUSTER, &jobs, &options);
     let changes =
         (1..400).filter(|index| run["per_job"][index]["user"] != run["per_job"][index - 1]["user"]);
     assert!((25..60).contains(&changes.count()));
@@ -72,14 +69,14 @@ fn users_are_assigned_jobs_in_bursts() {
 
 #[test]
 fn easy_plus_plus_backfills_by_the_last_two_runtimes_and_multifactor_prefers_the_light_user() {
-    let jobs = "0,0,cy,c,1,10,completed,9000\n1,0,cy,c,1,10,completed,9000\n2,20,ann,a,1,1000,completed,1000\n\
-        3,30,ann,b,2,100,completed,100\n4,500,cy,c,1,10,completed,9000\n";
+    let jobs = "0,0,cy,c,1,10,completed,9000\n\
+        1,0,cy,c,1,10,completed,9000\n\
+        2,20,ann,a,1,1000,completed,1000\n\
+        3,30,ann,b,2,100,completed,100\n\
+        4,500,cy,c,1,10,completed,9000\n";
     for (policy, wait_s) in [("easy", 620.0), ("easy++", 0.0), ("multifactor", 0.0)] {
-        let run = report(
-            &cluster(2, 1),
-            jobs,
-            &format!("--policy {policy} --no-guarantees {NO_CHECKPOINTS}"),
-        );
+        let options = format!("--policy {policy} --no-guarantees {NO_CHECKPOINTS}");
+        let run = report(&cluster(2, 1), jobs, &options);
         assert_eq!(job_metric(&run, 4, "queue_s"), wait_s, "{policy}");
     }
 }
@@ -87,28 +84,22 @@ fn easy_plus_plus_backfills_by_the_last_two_runtimes_and_multifactor_prefers_the
 #[test]
 fn gang_behind_sweep_starts_before_max_delay() {
     for limit_s in [0, 3_600] {
-        let sweep = (1..600).map(|id| {
-            format!(
-                "{id},0,ann,sweep,1,{},completed,,{limit_s}\n",
-                500 + id * 37 % 200
-            )
-        });
-        let jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s\n600,5000,bo,gang,16,900,completed,,\n".to_owned() + &String::from_iter(sweep);
-        let run = run_files(
-            &[("c.toml", &cluster(2, 8)), ("jobs.csv", &jobs)],
-            "--policy learned",
-        );
-        assert!(
-            job_metric(&run, 599, "queue_s") < 3.0 * 700.0,
-            "{}",
-            run["per_job"][599]
-        );
+        let mut jobs = CSV_HEADER.replace("expected_s", "expected_s,time_limit_s");
+        jobs += "600,5000,bo,gang,16,900,completed,,\n";
+        for id in 1..600 {
+            let run_s = 500 + id * 37 % 200;
+            jobs += &format!("{id},0,ann,sweep,1,{run_s},completed,,{limit_s}\n");
+        }
+        let run = run_trace(&cluster(2, 8), &jobs, "learned");
+        let gang_wait_s = job_metric(&run, 599, "queue_s");
+        let longest_run_s = 700.0;
+        assert!(gang_wait_s < 3.0 * longest_run_s, "{}", run["per_job"][599]);
     }
 }
 
 #[test]
 fn trace_saved_by_a_spreadsheet_gives_the_same_waits() {
-    let clean = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n1,0,ann,a,1,100,completed,\n2,10,bo,b,1,5,completed,\n";
+    let clean = format!("{CSV_HEADER}1,0,ann,a,1,100,completed,\n2,10,bo,b,1,5,completed,\n");
     for jobs in [
         clean.replace(',', ";"),
         clean.replace(',', "\t"),
@@ -116,27 +107,27 @@ fn trace_saved_by_a_spreadsheet_gives_the_same_waits() {
         clean.replace('\n', "\n  \n,,,,,,,\n"),
         clean.replace("gpus", "GPUs"),
     ] {
-        let run = run_files(
-            &[("c.toml", &cluster(1, 1)), ("jobs.csv", &jobs)],
-            "--policy fifo",
-        );
+        let run = run_trace(&cluster(1, 1), &jobs, "fifo");
         assert_eq!(job_metric(&run, 1, "queue_s"), 90.0, "{jobs:?}");
     }
 }
 
 const TWO_MODELS: &str = r#"
 gpu_models = { k80 = { speed = 0.25 }, v100 = {} }
-pools = [{ name = "slow", gpu = "k80", nodes = 1, gpus_per_node = 8 }, { name = "fast", gpu = "v100", nodes = 2, gpus_per_node = 8 }]
+pools = [
+    { name = "slow", gpu = "k80", nodes = 1, gpus_per_node = 8 },
+    { name = "fast", gpu = "v100", nodes = 2, gpus_per_node = 8 },
+]
 "#;
 
 #[test]
 fn long_gang_waits_for_fast_model_even_when_overdue() {
-    let jobs = "0,0,ann,a,8,20000,completed,20000\n1,10,bo,gang,16,80000,completed,80000\n2,20,cy,c,1,60,completed,60\n3,9000,cy,c,1,60,completed,60\n";
-    let run = report(
-        TWO_MODELS,
-        jobs,
-        &format!("--policy learned --check {NO_CHECKPOINTS}"),
-    );
+    let jobs = "0,0,ann,a,8,20000,completed,20000\n\
+        1,10,bo,gang,16,80000,completed,80000\n\
+        2,20,cy,c,1,60,completed,60\n\
+        3,9000,cy,c,1,60,completed,60\n";
+    let options = format!("--policy learned --check {NO_CHECKPOINTS}");
+    let run = report(TWO_MODELS, jobs, &options);
     assert_eq!(run["per_job"][1]["gpu_models"], "v100");
     assert_eq!(
         [1, 2, 3].map(|job| job_metric(&run, job, "start_s")),
@@ -150,23 +141,17 @@ fn slow_model_is_probed_by_one_short_job_and_no_long_job() {
         let family =
             (1..30).map(|id| format!("{id},{},bo,f,1,{run_s},completed,{run_s}\n", 5 * id * run_s));
         let jobs = "0,0,ann,a,8,4000000,completed,0\n".to_owned() + &String::from_iter(family);
-        let run = report(
-            TWO_MODELS,
-            &jobs,
-            &format!("--policy learned:weights=no {NO_CHECKPOINTS}"),
-        );
-        assert_eq!(
-            (1..30)
-                .filter(|job| run["per_job"][job]["gpu_models"] == "k80")
-                .count(),
-            probes
-        );
+        let options = format!("--policy learned:weights=no {NO_CHECKPOINTS}");
+        let run = report(TWO_MODELS, &jobs, &options);
+        let on_slow_model = (1..30).filter(|job| run["per_job"][job]["gpu_models"] == "k80");
+        assert_eq!(on_slow_model.count(), probes);
     }
 }
 
 /// Returns each user's GPU time relative to an equal share, in a month in which all demand twice their share.
 fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
     const MONTH_S: f64 = 30.0 * 86_400.0;
+    const DEMAND_GPUS_PER_USER: f64 = 21.0;
     // User, GPUs, mean run time, and the ratio of stated to true run time.
     let users = [
         ("brief", 2, 5_000.0, 1.0),
@@ -177,7 +162,7 @@ fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
         ("understating", 4, 20_000.0, 0.003),
     ];
     let mut rng = ScalingRng::new(1, 0);
-    let mut jobs = String::new();
+    let mut jobs = CSV_HEADER.to_owned();
     for (user, gpus, mean_s, estimate_factor) in users {
         let mut at_s = 0.0;
         while at_s < MONTH_S {
@@ -186,10 +171,10 @@ fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
                 "{user}{at_s:.0},{at_s:.0},{user},f,{gpus},{run_s:.0},completed,{:.0}\n",
                 run_s * estimate_factor
             );
-            at_s += f64::from(gpus) * run_s / 21.0;
+            at_s += f64::from(gpus) * run_s / DEMAND_GPUS_PER_USER;
         }
     }
-    jobs.insert_str(0, "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n");
+
     let cluster = format!("site = 'site.toml'\n{}", cluster(8, 8));
     let run = run_files(
         &[
@@ -199,13 +184,13 @@ fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
         ],
         &format!("--policy {policy}"),
     );
+
     let mut shares = BTreeMap::<String, f64>::new();
     for (index, job) in run["per_job"].as_array().expect("rows").iter().enumerate() {
         let allocated_s = job_metric(&run, index, "end_s").min(MONTH_S)
             - job_metric(&run, index, "start_s").min(MONTH_S);
-        *shares
-            .entry(job["user"].as_str().expect("a name").to_owned())
-            .or_default() += allocated_s * job_metric(&run, index, "gpus");
+        let user = job["user"].as_str().expect("a user name").to_owned();
+        *shares.entry(user).or_default() += allocated_s * job_metric(&run, index, "gpus");
     }
     let equal = shares.values().sum::<f64>() / users.len() as f64;
     shares.values_mut().for_each(|share| *share /= equal);

@@ -1,14 +1,17 @@
 //! Tests learned placement with speed tables and outage traces.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
 
-use berth_sim::cluster;
+use berth_sim::experiment::StopCosts;
 use berth_sim::experiment::workload::{PreparedWorkload, policy_by_name};
-use berth_sim::input::InputSource;
 use berth_sim::load::outages::OutageTrace;
 use berth_sim::load::speeds::SpeedTable;
 use berth_sim::load::{self, ClusterLimits};
 use berth_world::workload_sim::{self, GuaranteeMode, SimOutcome, SimSettings};
+
+use crate::support::{CSV_HEADER, assert_contains, memory_source, parse_cluster};
 
 const CLUSTER: &str = r#"
 [gpu_models.Tesla-K80]
@@ -27,37 +30,31 @@ gpus_per_node = 4
 
 /// Builds jobs of about an hour, `interval_s` apart, from three users and the families `a` and `b`.
 fn setting(jobs: u32, interval_s: u32) -> SimSettings {
-    let cluster = cluster::read("c.toml", CLUSTER)
-        .expect("it is valid")
-        .cluster;
-    let rows = (0..jobs).map(|n| {
+    let mut text = CSV_HEADER.to_owned();
+    for n in 0..jobs {
+        let submit_s = n * interval_s;
+        let user = n % 3;
         let family = ["a", "b"][n as usize % 2];
         let gpus = [1, 2, 4, 1, 1][n as usize % 5];
         let run_s = 3_600 + 97 * (n % 13);
-        format!(
-            "{n},{},user{},{family},{gpus},{run_s},completed,{}\n",
-            n * interval_s,
-            n % 3,
-            3_600 * (n % 2)
-        )
-    });
-    let text = format!(
-        "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n{}",
-        String::from_iter(rows)
-    );
-    let loaded = load::berth_csv::load(
-        InputSource::from_bytes("jobs.csv", text).expect("in memory"),
-        &ClusterLimits::from_cluster(&cluster),
-    );
-    let mut setting = PreparedWorkload::new(cluster, loaded.expect("it is valid").trace).config;
-    setting.overheads = berth_sim::experiment::StopCosts::default().overheads();
+        let expected_s = if n.is_multiple_of(2) { 0 } else { 3_600 };
+        text +=
+            &format!("{n},{submit_s},user{user},{family},{gpus},{run_s},completed,{expected_s}\n");
+    }
+
+    let cluster = parse_cluster(CLUSTER);
+    let limits = ClusterLimits::from_cluster(&cluster);
+    let source = memory_source("jobs.csv", text);
+    let loaded = load::berth_csv::load(source, &limits).expect("the trace is valid");
+    let mut setting = PreparedWorkload::new(cluster, loaded.trace).config;
+    setting.overheads = StopCosts::default().overheads();
     setting
 }
 
-fn with_file<T>(text: &str, read: impl Fn(&std::path::Path) -> T) -> T {
-    let folder = tempfile::tempdir().expect("a folder");
+fn with_file<T>(text: &str, read: impl Fn(&Path) -> T) -> T {
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("table.csv");
-    std::fs::write(&path, text).expect("writable");
+    std::fs::write(&path, text).expect("the folder is writable");
     read(&path)
 }
 
@@ -67,12 +64,9 @@ fn apply_speeds(text: &str, setting: &mut SimSettings) -> Result<(), String> {
 }
 
 fn run(setting: &SimSettings, policy: &str) -> SimOutcome {
-    let outcome = workload_sim::run(
-        setting,
-        &mut *policy_by_name(policy).expect("it is listed"),
-        &mut workload_sim::ignore_progress,
-    )
-    .expect("it ends");
+    let mut policy = policy_by_name(policy).expect("the policy exists");
+    let outcome = workload_sim::run(setting, &mut *policy, &mut workload_sim::ignore_progress)
+        .expect("the simulation succeeds");
     assert_eq!(outcome.unfinished, 0);
     outcome
 }
@@ -80,22 +74,15 @@ fn run(setting: &SimSettings, policy: &str) -> SimOutcome {
 #[test]
 fn speed_tables_are_normalised_and_errors_name_the_file() {
     let mut setting = setting(2, 1);
-    apply_speeds(
-        "\u{feff}speed,family,gpu_model\r\n10,a,K80\r\n 30 ,a,v100\r\n",
-        &mut setting,
-    )
-    .expect("it is valid");
+    let table = "\u{feff}speed,family,gpu_model\r\n10,a,K80\r\n 30 ,a,v100\r\n";
+    apply_speeds(table, &mut setting).unwrap();
     let expected = BTreeMap::from([
         ("Tesla-K80".to_owned(), 0.5),
         ("Tesla-V100".to_owned(), 1.5),
     ]);
-    assert_eq!(
-        (
-            &setting.speeds.by_family["a"],
-            &setting.speeds.by_family["b"]
-        ),
-        (&expected, &expected)
-    );
+    assert_eq!(setting.speeds.by_family["a"], expected);
+    assert_eq!(setting.speeds.by_family["b"], expected);
+
     for (rows, fragment) in [
         ("a,k80,0", "above 0"),
         ("a,k80,fast", "not a number"),
@@ -105,10 +92,8 @@ fn speed_tables_are_normalised_and_errors_name_the_file() {
     ] {
         let error = apply_speeds(&format!("family,gpu_model,speed\n{rows}\n"), &mut setting)
             .expect_err(rows);
-        assert!(
-            error.contains(fragment) && error.contains("table.csv"),
-            "{error}"
-        );
+        assert_contains(&error, fragment);
+        assert_contains(&error, "table.csv");
     }
 }
 
@@ -116,14 +101,12 @@ fn speed_tables_are_normalised_and_errors_name_the_file() {
 fn speed_aware_placement_beats_tightest_fit_and_keeps_guarantees() {
     for (interval_s, max_ratio) in [(1_800, 0.75), (500, 0.97), (200, 1.02)] {
         let mut setting = setting(80, interval_s);
-        apply_speeds(
-            "family,gpu_model,speed\na,k80,1\na,v100,4\nb,k80,1.2\nb,v100,1\n",
-            &mut setting,
-        )
-        .expect("it is valid");
+        let table = "family,gpu_model,speed\na,k80,1\na,v100,4\nb,k80,1.2\nb,v100,1\n";
+        apply_speeds(table, &mut setting).unwrap();
         setting.guarantees = GuaranteeMode::Checked;
-        let [learned, tightest] = ["learned", "learned:placement=tightest"]
-            .map(|policy| run(&setting, policy).metrics("", "").avg_jct_s);
+        let mean_jct_s = |policy| run(&setting, policy).metrics("", "").avg_jct_s;
+        let learned = mean_jct_s("learned");
+        let tightest = mean_jct_s("learned:placement=tightest");
         assert!(
             learned < max_ratio * tightest,
             "every {interval_s} s: {learned} {tightest}"
@@ -134,28 +117,29 @@ fn speed_aware_placement_beats_tightest_fit_and_keeps_guarantees() {
 #[test]
 fn recorded_outages_are_replayed_and_failing_node_is_avoided() {
     let mut setting = setting(120, 3_600);
-    let nodes = &mut std::sync::Arc::make_mut(&mut setting.cluster).nodes;
+    let nodes = &mut Arc::make_mut(&mut setting.cluster).nodes;
     for gpu in nodes.iter_mut().flat_map(|node| &mut node.gpus) {
         "Tesla-V100".clone_into(&mut gpu.model);
     }
+    // The first node is down for ten minutes every six hours.
     let node = nodes[0].name.clone();
     let rows = String::from_iter(
         (0..20).map(|n| format!("{node},{},{}\n", 600 + 21_600 * n, 1_200 + 21_600 * n)),
     );
-    let trace =
-        with_file(&format!("node,start_s,end_s\n{rows}"), OutageTrace::read).expect("it is valid");
+    let trace = with_file(&format!("node,start_s,end_s\n{rows}"), OutageTrace::read).unwrap();
     assert_eq!(trace.apply(&mut setting), None);
+
     let restarts = |policy| {
-        run(&setting, policy)
-            .jobs
-            .iter()
-            .map(|job| job.restarts)
-            .sum::<u32>()
+        let jobs = run(&setting, policy).jobs;
+        jobs.iter().map(|job| job.restarts).sum::<u32>()
     };
     let tightest = restarts("learned:placement=tightest");
     let learned = restarts("learned");
     assert!(tightest >= 10 && learned <= 2, "{tightest} {learned}");
-    let error =
-        with_file("node,start_s,end_s\nn1,9,5\n", OutageTrace::read).expect_err("it is backwards");
-    assert!(error.to_string().contains("end_s"), "{error}");
+}
+
+#[test]
+fn outage_that_ends_before_it_starts_is_rejected() {
+    let error = with_file("node,start_s,end_s\nn1,9,5\n", OutageTrace::read).unwrap_err();
+    assert_contains(&error, "end_s");
 }

@@ -13,22 +13,24 @@ use berth_sim::policy_server::view::build_snapshot;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry};
-use berth_types::{GpuInfo, GroupSpec, JobSpec, NodeSpec, WorkerResources};
+use berth_types::{GpuInfo, JobSpec, NodeSpec};
 use berth_world::workload_sim::{
-    JobTruth, RecordedEnd, RecordedRun, SimCluster, SimSettings, TraceJob, WorkloadTrace,
-    ignore_progress, run,
+    JobTruth, RecordedEnd, RecordedRun, SimCluster, SimSettings, TimelineSpan, TraceJob,
+    WorkloadTrace,
 };
 use proptest::prelude::*;
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 use v1::policy_client::PolicyClient;
 
+use crate::support::{gpu_workers, simulate};
+
 type Client = PolicyClient<Channel>;
 
 /// Starts a server on a free port. The server ends with the test.
 async fn start_server(policy: &str) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("it is bound");
+    let address = listener.local_addr().expect("the listener is bound");
     let sessions = PolicySessions::new(policy).expect("a known policy");
     tokio::spawn(serve(listener, sessions, std::future::pending()));
     let channel = berth_proto::connect(&address.to_string()).expect("an address");
@@ -54,19 +56,7 @@ fn job(number: usize, gpus: u32, seconds: u64) -> JobSpec {
     JobSpec {
         name: format!("job-{number}"),
         user: "ada".to_owned(),
-        groups: vec![GroupSpec {
-            name: "workers".to_owned(),
-            command: vec!["train".to_owned()],
-            min_workers: gpus,
-            max_workers: gpus,
-            gang: true,
-            resources: WorkerResources {
-                milligpu: 1000,
-                ..WorkerResources::default()
-            },
-            node_labels: Default::default(),
-            ..GroupSpec::default()
-        }],
+        groups: vec![gpu_workers(gpus, gpus)],
         expected_ms: seconds * 1000,
         ..JobSpec::default()
     }
@@ -117,10 +107,9 @@ fn setting() -> SimSettings {
 type GpuTimeline = Vec<(usize, u64, u64, u32, u32)>;
 
 fn reference_timeline(policy: &str) -> GpuTimeline {
-    let mut policy = berth_baselines::by_name(policy).expect("a known policy");
-    let outcome = run(&setting(), &mut *policy, &mut ignore_progress).expect("a sound workload");
+    let outcome = simulate(&setting(), policy);
     assert_eq!(outcome.unfinished, 0);
-    let span = |span: &berth_world::workload_sim::TimelineSpan| {
+    let span = |span: &TimelineSpan| {
         let node = span.node as u32 + 1;
         let gpu = span.gpu.into();
         (span.job, span.start_ms, span.end_ms, node, gpu)
@@ -167,29 +156,41 @@ impl ExternalSimulator {
     async fn run(mut self) -> GpuTimeline {
         let mut wake_ms = None;
         while self.arrived < JOBS.len() || !self.request.jobs.is_empty() {
-            let arrival_ms = JOBS.get(self.arrived).map(|job| job.0 * 1000);
-            let ends = self.request.jobs.iter().filter_map(end_ms);
-            let next_ms = ends.chain(arrival_ms).chain(wake_ms).min();
+            let arrival_ms = JOBS.get(self.arrived).map(|&(at_s, ..)| at_s * 1000);
+            let first_end_ms = self.request.jobs.iter().filter_map(end_ms).min();
+            let events = [first_end_ms, arrival_ms, wake_ms];
+            let next_ms = events.into_iter().flatten().min();
             self.now_ms = next_ms.unwrap_or_else(|| panic!("{}: jobs starve", self.policy));
-            let has_ended = |job: &v1::KnownJob| end_ms(job) == Some(self.now_ms);
-            let (ended, rest) = self.request.jobs.drain(..).partition(has_ended);
-            self.request.jobs = rest;
-            ended.iter().for_each(|job| self.record_spans(job));
-            while let Some(&(at_s, gpus, seconds)) = JOBS.get(self.arrived)
-                && at_s * 1000 == self.now_ms
-            {
-                self.request.jobs.push(v1::KnownJob {
-                    id: self.arrived as u64 + 1,
-                    spec: Some((&job(self.arrived, gpus, seconds)).into()),
-                    submitted_ms: self.now_ms,
-                    ..v1::KnownJob::default()
-                });
-                self.arrived += 1;
-            }
+            self.remove_ended_jobs();
+            self.add_arrivals();
             wake_ms = self.run_rounds().await;
         }
         self.timeline.sort_unstable();
         self.timeline
+    }
+
+    fn remove_ended_jobs(&mut self) {
+        for job in std::mem::take(&mut self.request.jobs) {
+            if end_ms(&job) == Some(self.now_ms) {
+                self.record_spans(&job);
+            } else {
+                self.request.jobs.push(job);
+            }
+        }
+    }
+
+    fn add_arrivals(&mut self) {
+        while let Some(&(at_s, gpus, seconds)) = JOBS.get(self.arrived)
+            && at_s * 1000 == self.now_ms
+        {
+            self.request.jobs.push(v1::KnownJob {
+                id: self.arrived as u64 + 1,
+                spec: Some((&job(self.arrived, gpus, seconds)).into()),
+                submitted_ms: self.now_ms,
+                ..v1::KnownJob::default()
+            });
+            self.arrived += 1;
+        }
     }
 
     /// Requests and applies plans until none needs another round. Returns the next wake-up time.
@@ -197,13 +198,14 @@ impl ExternalSimulator {
         while self.request.jobs.iter().any(|job| job.tasks.is_empty()) {
             self.request.now_ms = self.now_ms;
             let response = self.client.propose(self.request.clone()).await;
-            let plan = response.expect("a sound snapshot").into_inner();
+            let plan = response.expect("the snapshot is valid").into_inner();
             for bundle in plan.bundles {
-                bundle.stops.iter().for_each(|stop| self.stop(stop.job));
-                bundle
-                    .starts
-                    .into_iter()
-                    .for_each(|start| self.start(start));
+                for stop in bundle.stops {
+                    self.stop(stop.job);
+                }
+                for start in bundle.starts {
+                    self.start(start);
+                }
             }
             if !plan.again {
                 return plan.wake_ms;
@@ -214,13 +216,13 @@ impl ExternalSimulator {
 
     fn job(&mut self, id: u64) -> &mut v1::KnownJob {
         let mut jobs = self.request.jobs.iter_mut();
-        jobs.find(|job| job.id == id).expect("a job that is there")
+        jobs.find(|job| job.id == id).expect("the job exists")
     }
 
     fn start(&mut self, start: v1::PlannedStart) {
         let now_ms = self.now_ms;
         let job = self.job(start.job);
-        assert!(job.tasks.is_empty(), "it waits");
+        assert!(job.tasks.is_empty(), "the job is already running");
         job.tasks = start.tasks;
         job.since_ms = Some(now_ms);
     }
@@ -230,14 +232,14 @@ impl ExternalSimulator {
         let stopped = self.job(id).clone();
         self.record_spans(&stopped);
         let job = self.job(id);
-        job.ran_ms += now_ms - stopped.since_ms.expect("it ran");
+        job.ran_ms += now_ms - stopped.since_ms.expect("the job has started");
         job.tasks = Vec::new();
         job.since_ms = Some(now_ms);
     }
 
     /// Adds the job's current allocation to the timeline.
     fn record_spans(&mut self, job: &v1::KnownJob) {
-        let since_ms = job.since_ms.expect("it ran");
+        let since_ms = job.since_ms.expect("the job has started");
         for task in &job.tasks {
             for share in &task.gpus {
                 let index = job.id as usize - 1;
@@ -265,6 +267,7 @@ async fn external_simulator_reproduces_workload_simulator_schedule() {
         timelines.push(timeline);
     }
     assert_ne!(timelines[0], timelines[1], "fifo and srtf differ here");
+    // An eviction splits a job's spans, and `fifo` evicts nothing.
     let evicted = |timeline: &GpuTimeline| timeline.len() > timelines[0].len();
     assert!(evicted(&timelines[2]) && evicted(&timelines[3]));
 }
@@ -317,6 +320,7 @@ async fn server_runs_every_policy_and_sessions_keep_state() {
             .collect();
         assert_eq!(starts, [2], "{policy}");
     }
+
     let mut request = v1::ProposeRequest {
         session: "a".to_owned(),
         ..small_request()
@@ -325,19 +329,25 @@ async fn server_runs_every_policy_and_sessions_keep_state() {
         let response = client.propose(request.clone()).await;
         response.map(|plan| plan.into_inner())
     };
-    let first = propose(&request).await.expect("a sound snapshot");
+    let first = propose(&request).await.unwrap();
     assert_eq!((first.round, first.bundles.len()), (1, 1));
     // Sia decides once a minute.
     request.now_ms = 2000;
-    let second = propose(&request).await.expect("a sound snapshot");
+    let second = propose(&request).await.unwrap();
     assert_eq!((second.round, second.bundles.len()), (2, 0));
     assert_eq!(second.wake_ms, Some(61_000));
+
     request.now_ms = 1999;
     let error = from_status(&propose(&request).await.expect_err("time ran backwards"));
-    assert_eq!(error.fields[0].0, "now_ms");
+    let (field, ..) = &error.fields[0];
+    assert_eq!(field, "now_ms");
     request.session = "b".to_owned();
     let other = propose(&request).await.expect("another session");
     assert_eq!((other.round, other.bundles.len()), (1, 1));
+}
+
+fn first_spec(request: &mut v1::ProposeRequest) -> &mut v1::JobSpec {
+    request.jobs[0].spec.as_mut().expect("the job has a spec")
 }
 
 /// The field that the error must name, and a mutation that invalidates it.
@@ -352,13 +362,11 @@ const INVALID_CASES: &[InvalidCase] = &[
     ("policy", |r| r.policy = "a".repeat(1 << 20)),
     ("jobs[1].id", |r| r.jobs = vec![r.jobs[1].clone(); 1_000]),
     ("jobs[0].spec.env", |r| {
-        let spec = r.jobs[0].spec.as_mut().expect("it has one");
-        spec.work_dir = "a".repeat(1 << 20);
+        first_spec(r).work_dir = "a".repeat(1 << 20);
     }),
     ("jobs[0].spec.groups[0].resources.milligpu", |r| {
-        let spec = r.jobs[0].spec.as_mut().expect("it has one");
-        let resources = spec.groups[0].resources.as_mut();
-        resources.expect("it has some").milligpu = 1500;
+        let resources = first_spec(r).groups[0].resources.as_mut();
+        resources.expect("the group has resources").milligpu = 1500;
     }),
     ("now_ms", |r| r.now_ms = u64::MAX),
     ("jobs[1].ran_ms", |r| r.jobs[1].ran_ms = u64::MAX),
@@ -395,12 +403,12 @@ const INVALID_CASES: &[InvalidCase] = &[
         r.jobs[1].tasks = r.jobs[0].tasks.clone()
     }),
     ("jobs[1].tasks[0].gpus[0]", |r| {
-        (r.jobs[1].spec, r.jobs[1].tasks) = (r.jobs[0].spec.clone(), r.jobs[0].tasks.clone());
+        r.jobs[1].spec = r.jobs[0].spec.clone();
+        r.jobs[1].tasks = r.jobs[0].tasks.clone();
     }),
     ("jobs[0].tasks[0].node", |r| {
-        let spec = r.jobs[0].spec.as_mut().expect("it has one");
-        let resources = spec.groups[0].resources.as_mut();
-        resources.expect("it has some").mem_bytes = 1;
+        let resources = first_spec(r).groups[0].resources.as_mut();
+        resources.expect("the group has resources").mem_bytes = 1;
     }),
     ("jobs[0].work_left", |r| r.jobs[0].work_left = Some(1.0)),
     ("jobs[0].speeds[0].per_s", |r| {
@@ -434,7 +442,7 @@ const IGNORED_VIOLATIONS: [&str; 3] = ["PORT_MISSING", "JOBS_CONSERVED", "QUEUE_
 
 /// Plans as the server does, and checks that the state machine accepts the plan.
 fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
-    let query = PlanningRequest::try_from(request.clone()).expect("it is well-formed");
+    let query = PlanningRequest::try_from(request.clone()).expect("the request is well-formed");
     assert_eq!(query.validation_errors(), []);
     let mut view = build_snapshot(query, 1);
     let violations = view.state.check().err().unwrap_or_default();
@@ -443,7 +451,8 @@ fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
         .filter(|violation| !IGNORED_VIOLATIONS.contains(&violation.code))
         .collect();
     assert!(violations.is_empty(), "{violations:?}");
-    let mut instance = berth_baselines::by_name(policy).expect("it is listed");
+
+    let mut instance = berth_baselines::by_name(policy).expect("the policy exists");
     let plan = berth_planner::decide(&mut *instance, &view, &PlanLimits::default());
     let entry = LogEntry {
         tag: ProposalTag::default(),
@@ -459,49 +468,38 @@ fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
     plan
 }
 
-fn any_job() -> impl Strategy<Value = v1::KnownJob> {
-    let size = (
-        1u32..4,
-        0u32..3,
-        prop::sample::select(vec![0, 250, 1000, 2000]),
-    );
-    let past = (0u64..3, 0u32..3, 0u64..2);
-    let speed_info = (any::<bool>(), prop::option::of(0.0..100.0));
-    (size, past, speed_info, -1i32..2, any::<bool>()).prop_map(
-        |(
-            (workers, extra_workers, milligpu),
-            (ran, restarts, later),
-            (has_speeds, left),
-            priority,
-            in_custom_queue,
-        )| {
-            let mut spec = job(0, workers, 60);
-            spec.groups[0].max_workers += extra_workers;
-            spec.groups[0].resources.milligpu = milligpu;
-            spec.priority = priority;
-            spec.start_now = ran == 0 && in_custom_queue && has_speeds;
-            spec.queue = if in_custom_queue { "mine" } else { "default" }.to_owned();
-            let speed = |workers| v1::KnownSpeed {
-                workers,
-                per_s: f64::from(workers).sqrt(),
-                ..v1::KnownSpeed::default()
-            };
-            v1::KnownJob {
-                spec: Some((&spec).into()),
-                ran_ms: ran * 10_000,
-                restarts,
-                restart_ms: u64::from(restarts) * 5_000,
-                not_before_ms: later * 200_000,
-                speeds: if has_speeds {
-                    vec![speed(1), speed(4)]
-                } else {
-                    Vec::new()
-                },
-                work_left: left.filter(|_| has_speeds),
-                ..v1::KnownJob::default()
-            }
-        },
-    )
+prop_compose! {
+    fn any_job()(
+        (workers, extra_workers) in (1u32..4, 0u32..3),
+        milligpu in prop::sample::select(vec![0u32, 250, 1000, 2000]),
+        (ran, restarts, delay) in (0u64..3, 0u32..3, 0u64..2),
+        has_speeds in any::<bool>(),
+        work_left in prop::option::of(0.0..100.0f64),
+        priority in -1i32..2,
+        in_custom_queue in any::<bool>(),
+    ) -> v1::KnownJob {
+        let mut spec = job(0, workers, 60);
+        spec.groups[0].max_workers += extra_workers;
+        spec.groups[0].resources.milligpu = milligpu;
+        spec.priority = priority;
+        spec.start_now = ran == 0 && in_custom_queue && has_speeds;
+        spec.queue = if in_custom_queue { "mine" } else { "default" }.to_owned();
+        let speed = |workers| v1::KnownSpeed {
+            workers,
+            per_s: f64::from(workers).sqrt(),
+            ..v1::KnownSpeed::default()
+        };
+        v1::KnownJob {
+            spec: Some((&spec).into()),
+            ran_ms: ran * 10_000,
+            restarts,
+            restart_ms: u64::from(restarts) * 5_000,
+            not_before_ms: delay * 200_000,
+            speeds: if has_speeds { vec![speed(1), speed(4)] } else { Vec::new() },
+            work_left: if has_speeds { work_left } else { None },
+            ..v1::KnownJob::default()
+        }
+    }
 }
 
 fn any_snapshot() -> impl Strategy<Value = v1::ProposeRequest> {
@@ -513,7 +511,9 @@ fn any_snapshot() -> impl Strategy<Value = v1::ProposeRequest> {
             spec: Some((&node(&format!("n{id}"), gpus)).into()),
             draining,
         };
-        (1..).zip(&mut jobs).for_each(|(id, job)| job.id = id);
+        for (id, job) in (1..).zip(&mut jobs) {
+            job.id = id;
+        }
         let queue = |gpus| v1::Queue {
             name: "mine".to_owned(),
             limit_milligpu: Some(gpus * 1000),
@@ -540,9 +540,11 @@ proptest! {
         before.nodes.iter_mut().for_each(|node| node.draining = false);
         let starts = decide(&before, "fifo").bundles.into_iter().flat_map(|b| b.starts);
         let mut busy = snapshot;
+        // Every third job stays pending.
         for start in starts.filter(|start| start.job.0 % 3 > 0) {
             let job = &mut busy.jobs[start.job.0 as usize - 1];
-            (job.tasks, job.since_ms) = (start.placements.iter().map(Into::into).collect(), Some(90_000));
+            job.tasks = start.placements.iter().map(Into::into).collect();
+            job.since_ms = Some(90_000);
         }
         for policy in NAMES.into_iter().chain(["fifo:preempt=yes", "srtf:preempt=yes"]) {
             decide(&busy, policy);
@@ -561,16 +563,20 @@ proptest! {
     fn boundary_values_are_rejected_or_planned(
         now_ms in boundary_value(),
         values in prop::collection::vec(boundary_value(), 12),
-        use_running_job in any::<bool>(),
+        job_index in 0usize..2,
     ) {
         let mut request = small_request();
         request.now_ms = now_ms;
-        let job = &mut request.jobs[usize::from(!use_running_job)];
-        let spec = job.spec.as_mut().expect("it has one");
-        (spec.expected_ms, spec.time_limit_ms) = (values[0], values[1]);
+        let job = &mut request.jobs[job_index];
+        let spec = job.spec.as_mut().unwrap();
+        spec.expected_ms = values[0];
+        spec.time_limit_ms = values[1];
         spec.priority = values[2] as i32;
-        (job.submitted_ms, job.since_ms) = (values[3], Some(values[4]));
-        (job.not_before_ms, job.ran_ms, job.restart_ms) = (values[5], values[6], values[7]);
+        job.submitted_ms = values[3];
+        job.since_ms = Some(values[4]);
+        job.not_before_ms = values[5];
+        job.ran_ms = values[6];
+        job.restart_ms = values[7];
         job.restarts = values[8] as u32;
         job.speeds = vec![v1::KnownSpeed {
             workers: values[9].max(1) as u32,
@@ -578,7 +584,7 @@ proptest! {
             ..v1::KnownSpeed::default()
         }];
         job.work_left = Some(values[11] as f64);
-        let query = PlanningRequest::try_from(request.clone()).expect("it is well-formed");
+        let query = PlanningRequest::try_from(request.clone()).unwrap();
         if query.validation_errors().is_empty() {
             for policy in NAMES.into_iter().chain(["fifo:preempt=yes", "srtf:preempt=yes"]) {
                 decide(&request, policy);

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use berth_baselines::by_name;
-use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, WorkerResources};
+use berth_types::{GpuInfo, JobSpec, NodeSpec};
 use berth_world::workload_sim::{
     JobTruth, RecordedEnd, RecordedRun, RuntimeVisibility, SimCluster, SimOutcome, SimSettings,
-    TraceJob, WorkloadTrace, run,
+    TraceJob, WorkloadTrace,
 };
+
+use crate::support::{gpu_workers, simulate};
 
 fn cluster() -> SimCluster {
     SimCluster {
@@ -30,26 +31,13 @@ fn cluster() -> SimCluster {
 }
 
 fn job(key: &str, submit_ms: u64, run_ms: u64) -> TraceJob {
-    let group = GroupSpec {
-        name: "w".into(),
-        command: vec!["train".into()],
-        min_workers: 1,
-        max_workers: 1,
-        gang: true,
-        resources: WorkerResources {
-            milligpu: MILLI,
-            ..WorkerResources::default()
-        },
-        node_labels: Default::default(),
-        ..GroupSpec::default()
-    };
     TraceJob {
         key: key.into(),
         submit_ms,
         spec: Arc::new(JobSpec {
             name: key.into(),
             user: "u".into(),
-            groups: vec![group],
+            groups: vec![gpu_workers(1, 1)],
             ..JobSpec::default()
         }),
         truth: JobTruth::Rigid(RecordedRun {
@@ -74,17 +62,11 @@ fn trace() -> WorkloadTrace {
     }
 }
 
-fn run_policy(policy: &str, foresight: RuntimeVisibility) -> SimOutcome {
+fn run_policy(policy: &str, visibility: RuntimeVisibility) -> SimOutcome {
     let mut setting = SimSettings::new(Arc::new(cluster()), Arc::new(trace()));
     setting.checks = true;
-    setting.runtime_visibility = foresight;
-    let mut policy = by_name(policy).expect("it is a policy");
-    run(
-        &setting,
-        &mut *policy,
-        &mut berth_world::workload_sim::ignore_progress,
-    )
-    .expect("it runs")
+    setting.runtime_visibility = visibility;
+    simulate(&setting, policy)
 }
 
 fn completion_order(outcome: &SimOutcome) -> Vec<&str> {
@@ -112,30 +94,19 @@ fn family_history_predicts_short_jobs() {
         ("srtf:preempt=yes", by_arrival),
         ("srtf:preempt=yes,durations=predicted", evicting),
     ] {
-        assert_eq!(
-            completion_order(&run_policy(policy, RuntimeVisibility::Unknown)),
-            expected,
-            "{policy}"
-        );
+        let outcome = run_policy(policy, RuntimeVisibility::Unknown);
+        assert_eq!(completion_order(&outcome), expected, "{policy}");
     }
 }
 
 #[test]
 fn predictions_ignore_true_durations() {
-    for policy in [
-        "sjf:durations=predicted",
-        "srtf:preempt=yes,durations=predicted",
-    ] {
+    let uses_oracle = |policy: &str| {
         let blind = run_policy(policy, RuntimeVisibility::Unknown);
-        assert_eq!(
-            blind.hash,
-            run_policy(policy, RuntimeVisibility::Oracle).hash,
-            "{policy}"
-        );
-    }
-    let srtf_hash = |foresight| run_policy("srtf:preempt=yes", foresight).hash;
-    assert_ne!(
-        srtf_hash(RuntimeVisibility::Unknown),
-        srtf_hash(RuntimeVisibility::Oracle)
-    );
+        let informed = run_policy(policy, RuntimeVisibility::Oracle);
+        blind.hash != informed.hash
+    };
+    assert!(!uses_oracle("sjf:durations=predicted"));
+    assert!(!uses_oracle("srtf:preempt=yes,durations=predicted"));
+    assert!(uses_oracle("srtf:preempt=yes"));
 }

@@ -8,19 +8,15 @@ mod full_size {
 
     #[test]
     fn loss_aware_victim_selection_halves_lost_work() {
-        let rows = preemption::rows(&preemption::SEEDS).expect("all runs come to their end");
-        for row in &rows {
+        for row in preemption::rows(&preemption::SEEDS).unwrap() {
             assert_ne!(row.verdict, RowVerdict::Fail, "{row:?}");
-            // Urgent jobs may start at once.
-            let lower_bound = if row.metric.contains("wait") {
-                -1.0
+            let measured = row.measured.unwrap();
+            if row.metric.contains("wait") {
+                // Urgent jobs may start at once.
+                assert!(measured >= 0.0, "{row:?}");
             } else {
-                0.0
-            };
-            assert!(
-                row.measured.is_some_and(|measured| measured > lower_bound),
-                "{row:?}"
-            );
+                assert!(measured > 0.0, "{row:?}");
+            }
         }
     }
 }

@@ -1,13 +1,16 @@
 //! Tests traces in their publishers' original layouts. The columns, archives and gaps are authentic; the rows are
 //! synthetic.
 
-use berth_sim::cluster;
 use berth_sim::input::{InputError, InputSource};
 use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, detect_format, load};
+use berth_world::workload_sim::RecordedEnd::{Cancelled, Completed, Failed};
 use berth_world::workload_sim::{JobTruth, RecordedEnd};
 use clap::ValueEnum;
-use flate2::Compression;
-use flate2::write::GzEncoder;
+
+use crate::support::{
+    assert_contains, assert_starts_with, corrupt, gzip, load_unlimited, load_within, memory_source,
+    parse_cluster,
+};
 
 const HELIOS: &str = "job_id,user,vc,gpu_num,cpu_num,node_num,state,submit_time,start_time,end_time,duration,queue\n\
     71,uAnn,vcA,4,16,1,COMPLETED,2020-06-01 08:00:00,2020-06-01 08:00:10,2020-06-01 08:01:50,100,10\n\
@@ -65,13 +68,7 @@ const THROUGHPUTS: &str = r#"{
 const GAVEL: &str = "ResNet-18\tcd x\t--steps\t0\t1000\t5\t2\n";
 
 fn read(format: TraceFormat, bytes: impl Into<Vec<u8>>) -> Result<LoadedTrace, InputError> {
-    let source = InputSource::from_bytes("x", bytes)?;
-    load(
-        format,
-        source,
-        &LoadOptions::default(),
-        &ClusterLimits::unlimited(),
-    )
+    load_unlimited(format, InputSource::from_bytes("x", bytes)?)
 }
 
 /// Key, submission time, (workers, milli-GPUs per worker), run time and end state.
@@ -84,39 +81,36 @@ fn jobs(loaded: &LoadedTrace) -> Vec<JobRow<'_>> {
             panic!("{} has no recorded duration", job.key)
         };
         let workers = (group.min_workers, group.resources.milligpu);
-        (
-            job.key.as_str(),
-            job.submit_ms,
-            workers,
-            rigid.run_ms,
-            rigid.end,
-        )
+        (&*job.key, job.submit_ms, workers, rigid.run_ms, rigid.end)
     });
     jobs.collect()
 }
 
 /// Builds a `.tar.gz` with the files under `data/`.
 fn archive(files: &[(&str, &str)]) -> Vec<u8> {
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    gzip(&uncompressed_archive(files))
+}
+
+fn uncompressed_archive(files: &[(&str, &str)]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o644);
         archive
             .append_data(&mut header, format!("data/{name}"), text.as_bytes())
-            .expect("it is memory");
+            .expect("memory is writable");
     }
-    let archived = archive.into_inner().and_then(GzEncoder::finish);
-    archived.expect("it is memory")
+    archive.into_inner().expect("memory is writable")
 }
 
 #[test]
 fn helios_loads_users_virtual_clusters_and_end_states() {
-    let loaded = read(TraceFormat::Helios, HELIOS).expect("it is sound");
+    let loaded = read(TraceFormat::Helios, HELIOS).unwrap();
     let expected = [
-        ("71", 0, (1, 4_000), 100_000, RecordedEnd::Completed),
-        ("73", 3_600_000, (2, 8_000), 50_000, RecordedEnd::Cancelled),
-        ("74", 7_200_000, (1, 1_000), 7_000, RecordedEnd::Failed),
+        ("71", 0, (1, 4_000), 100_000, Completed),
+        ("73", 3_600_000, (2, 8_000), 50_000, Cancelled),
+        ("74", 7_200_000, (1, 1_000), 7_000, Failed),
     ];
     assert_eq!(jobs(&loaded), expected);
     assert_eq!(loaded.began_s, Some(1_590_998_400));
@@ -124,10 +118,11 @@ fn helios_loads_users_virtual_clusters_and_end_states() {
     let spec = &loaded.trace.jobs[1].spec;
     assert_eq!((spec.user.as_str(), spec.queue.as_str()), ("uBob", "vcB"));
     assert_eq!(spec.name, "73");
+
     let named = HELIOS
         .replace(",queue\n", ",jobname\n")
         .replace(",0\n", ",train/a\n");
-    let loaded = read(TraceFormat::Helios, named).expect("it is sound");
+    let loaded = read(TraceFormat::Helios, named).unwrap();
     assert_eq!(loaded.trace.jobs[1].spec.name, "train_a");
 }
 
@@ -135,16 +130,8 @@ fn helios_loads_users_virtual_clusters_and_end_states() {
 fn helios_jobs_stay_in_their_virtual_cluster() {
     let text = "name = \"vcs\"\n[gpu_models.gpu]\n[[pools]]\nname = \"p\"\ngpu = \"gpu\"\nnodes = 2\n\
         gpus_per_node = 8\nlabels = { vc = \"vcA\" }";
-    let limits =
-        ClusterLimits::from_cluster(&cluster::read("c.toml", text).expect("it is sound").cluster);
-    let source = InputSource::from_bytes("x", HELIOS).expect("memory can be read");
-    let loaded = load(
-        TraceFormat::Helios,
-        source,
-        &LoadOptions::default(),
-        &limits,
-    )
-    .expect("it is sound");
+    let limits = ClusterLimits::from_cluster(&parse_cluster(text));
+    let loaded = load_within(TraceFormat::Helios, memory_source("x", HELIOS), &limits).unwrap();
     let reason = "the cluster has no nodes of its virtual cluster";
     assert_eq!(loaded.skipped, [("a job without GPUs", 1), (reason, 2)]);
     assert_eq!(loaded.trace.jobs.len(), 1);
@@ -154,23 +141,11 @@ fn helios_jobs_stay_in_their_virtual_cluster() {
 
 #[test]
 fn pai_keeps_fractional_gpus() {
-    let loaded = read(TraceFormat::Pai, PAI).expect("it is sound");
+    let loaded = read(TraceFormat::Pai, PAI).unwrap();
     let expected = [
-        ("j2-tensorflow", 0, (1, 250), 50_000, RecordedEnd::Failed),
-        (
-            "j1-worker",
-            600_000,
-            (2, 500),
-            300_000,
-            RecordedEnd::Completed,
-        ),
-        (
-            "j4-tensorflow",
-            1_000_000,
-            (3, 2_000),
-            10_000,
-            RecordedEnd::Completed,
-        ),
+        ("j2-tensorflow", 0, (1, 250), 50_000, Failed),
+        ("j1-worker", 600_000, (2, 500), 300_000, Completed),
+        ("j4-tensorflow", 1_000_000, (3, 2_000), 10_000, Completed),
     ];
     assert_eq!(jobs(&loaded), expected);
     let skipped = [
@@ -181,21 +156,19 @@ fn pai_keeps_fractional_gpus() {
         ("it ended before it started", 1),
     ];
     assert_eq!(loaded.skipped, skipped);
+
     let archived = archive(&[("pai_task_table.csv", PAI)]);
     for other in [format!("{PAI_HEADER}{PAI}").into_bytes(), archived] {
-        let other = read(TraceFormat::Pai, other).expect("it is sound");
+        let other = read(TraceFormat::Pai, other).unwrap();
         assert_eq!(other.trace, loaded.trace);
     }
 }
 
 #[test]
 fn philly_jobs_keep_total_gpu_time_of_attempts() {
-    let loaded = read(TraceFormat::Philly, PHILLY).expect("it is sound");
+    let loaded = read(TraceFormat::Philly, PHILLY).unwrap();
     // A minute on 4 GPUs and another on 2 are 90 s on 4.
-    assert_eq!(
-        jobs(&loaded),
-        [("app_1", 0, (1, 4_000), 90_000, RecordedEnd::Cancelled)]
-    );
+    assert_eq!(jobs(&loaded), [("app_1", 0, (1, 4_000), 90_000, Cancelled)]);
     let spec = &loaded.trace.jobs[0].spec;
     assert_eq!((spec.user.as_str(), spec.queue.as_str()), ("u1", "aa"));
     let skipped = [
@@ -204,16 +177,18 @@ fn philly_jobs_keep_total_gpu_time_of_attempts() {
         ("it held no GPU for as long as a second", 1),
     ];
     assert_eq!(loaded.skipped, skipped);
+
     let archived = archive(&[
         ("cluster_machine_list", "m1,8, 24GB\n"),
         ("cluster_job_log", PHILLY),
     ]);
-    let other = read(TraceFormat::Philly, archived).expect("it is sound");
+    let other = read(TraceFormat::Philly, archived).unwrap();
     assert_eq!(other.trace, loaded.trace);
 }
 
 #[test]
 fn philly_log_errors_report_line_and_key() {
+    // Text to replace, its replacement, and the start of the expected error.
     let cases = [
         (
             "Killed",
@@ -247,65 +222,45 @@ fn philly_log_errors_report_line_and_key() {
     for (from, to, expected) in cases {
         let corrupted = PHILLY.replacen(from, to, 1);
         assert_ne!(corrupted, PHILLY, "{from}");
-        let error = read(TraceFormat::Philly, corrupted)
-            .expect_err(to)
-            .to_string();
-        assert!(error.starts_with(expected), "{to}: {error}");
-        assert!(error.contains("; hint: "), "{error}");
+        let error = read(TraceFormat::Philly, corrupted).expect_err(to);
+        assert_starts_with(&error, expected);
+        assert_contains(&error, "; hint: ");
     }
 }
 
 #[test]
 fn truncated_archive_or_missing_member_is_reported() {
     let other = archive(&[("pai_job_table.csv", "a,b\n")]);
-    let error = read(TraceFormat::Pai, other)
-        .expect_err("another table")
-        .to_string();
-    assert!(
-        error.starts_with("x: the archive has no file pai_task_table.csv"),
-        "{error}"
-    );
-    let mut plain = Vec::new();
-    let archived = archive(&[("pai_task_table.csv", PAI)]);
-    std::io::copy(
-        &mut flate2::read::GzDecoder::new(archived.as_slice()),
-        &mut plain,
-    )
-    .expect("it is memory");
+    let error = read(TraceFormat::Pai, other).unwrap_err();
+    assert_starts_with(&error, "x: the archive has no file pai_task_table.csv");
+
+    let plain = uncompressed_archive(&[("pai_task_table.csv", PAI)]);
     for length in [300, 700, 900] {
-        let error = read(TraceFormat::Pai, &plain[..length])
-            .expect_err("it is cut")
-            .to_string();
-        assert!(error.contains("cut short or damaged"), "{length}: {error}");
+        let error = read(TraceFormat::Pai, &plain[..length]).unwrap_err();
+        assert_contains(&error, "cut short or damaged");
     }
 }
 
 #[test]
 fn gavel_json_rates_are_solo_v100_rates() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     let rates = folder.path().join("rates.json");
     let open = |rates_text: &str, trace: &str| {
-        std::fs::write(&rates, rates_text).expect("it can be written");
-        let extras = LoadOptions {
+        std::fs::write(&rates, rates_text).unwrap();
+        let options = LoadOptions {
             profiles: Some(rates.clone()),
             ..LoadOptions::default()
         };
         let source = InputSource::from_bytes("11cb48.trace", trace)?;
-        load(
-            TraceFormat::PhillyGavel,
-            source,
-            &extras,
-            &ClusterLimits::unlimited(),
-        )
+        let limits = ClusterLimits::unlimited();
+        load(TraceFormat::PhillyGavel, source, &options, &limits)
     };
-    let loaded = open(THROUGHPUTS, GAVEL).expect("it is sound");
-    let expected = [("11cb48-1", 0, (1, 2_000), 250_000, RecordedEnd::Completed)];
+    let loaded = open(THROUGHPUTS, GAVEL).unwrap();
+    let expected = [("11cb48-1", 0, (1, 2_000), 250_000, Completed)];
     assert_eq!(jobs(&loaded), expected);
     let error = open(THROUGHPUTS, &GAVEL.replace("ResNet-18", "A3C")).expect_err("no rate");
-    assert!(
-        error.to_string().contains("no rate is known for `A3C`"),
-        "{error}"
-    );
+    assert_contains(&error, "no rate is known for `A3C`");
+
     for (corrupted, expected) in [
         (
             THROUGHPUTS.replace("4.0", "\"fast\""),
@@ -322,10 +277,7 @@ fn gavel_json_rates_are_solo_v100_rates() {
             "rates.json: key `v100`: no rates",
         ),
     ] {
-        let error = open(&corrupted, GAVEL)
-            .expect_err("it is wrong")
-            .to_string();
-        assert!(error.contains(expected), "{error}");
+        assert_contains(&open(&corrupted, GAVEL).unwrap_err(), expected);
     }
 }
 
@@ -390,7 +342,7 @@ fn format_is_detected_from_start_of_file() {
         ),
     ];
     for (bytes, expected) in cases {
-        let mut source = InputSource::from_bytes("x", bytes).expect("memory can be read");
+        let mut source = memory_source("x", bytes);
         assert_eq!(detect_format(&mut source).ok(), Some(expected));
     }
 }
@@ -398,34 +350,21 @@ fn format_is_detected_from_start_of_file() {
 #[test]
 fn unknown_format_error_lists_formats() {
     for bytes in ["a,b\n1,2\n", "{}", "[1]", "1 2 3\n"] {
-        let mut source = InputSource::from_bytes("x", bytes).expect("memory can be read");
-        let error = detect_format(&mut source).expect_err(bytes).to_string();
-        let formats = TraceFormat::value_variants().iter();
-        assert!(
-            error.starts_with("x: ") && formats.clone().all(|f| error.contains(&f.name())),
-            "{error}"
-        );
+        let error = detect_format(&mut memory_source("x", bytes)).expect_err(bytes);
+        assert_starts_with(&error, "x: ");
+        for format in TraceFormat::value_variants() {
+            assert_contains(&error, &format.name());
+        }
     }
 }
 
 #[test]
 fn format_detection_consumes_no_input() {
-    let mut source = InputSource::from_bytes("x", archive(&[("cluster_job_log", PHILLY)]))
-        .expect("it is memory");
-    let format = detect_format(&mut source).expect("it is known");
-    let loaded = load(
-        format,
-        source,
-        &LoadOptions::default(),
-        &ClusterLimits::unlimited(),
-    )
-    .expect("it is sound");
-    assert_eq!(
-        loaded.trace,
-        read(TraceFormat::Philly, PHILLY)
-            .expect("it is sound")
-            .trace
-    );
+    let mut source = memory_source("x", archive(&[("cluster_job_log", PHILLY)]));
+    let format = detect_format(&mut source).unwrap();
+    let loaded = load_unlimited(format, source).unwrap();
+    let expected = read(TraceFormat::Philly, PHILLY).unwrap();
+    assert_eq!(loaded.trace, expected.trace);
 }
 
 #[test]
@@ -438,25 +377,13 @@ fn options_unsupported_by_format_are_rejected() {
         profiles: Some("rates.csv".into()),
         ..LoadOptions::default()
     };
-    for (extras, expected) in [
-        (
-            arrivals,
-            "--arrivals: workloads of the format helios have none; hint: leave it out",
-        ),
-        (
-            profiles,
-            "--profiles: workloads of the format helios have none; hint: leave it out",
-        ),
-    ] {
-        let source = InputSource::from_bytes("x", HELIOS).expect("memory can be read");
-        let error = load(
-            TraceFormat::Helios,
-            source,
-            &extras,
-            &ClusterLimits::unlimited(),
-        )
-        .expect_err(expected);
-        assert!(error.to_string().starts_with(expected), "{error}");
+    let limits = ClusterLimits::unlimited();
+    for (options, flag) in [(arrivals, "--arrivals"), (profiles, "--profiles")] {
+        let source = memory_source("x", HELIOS);
+        let error = load(TraceFormat::Helios, source, &options, &limits).unwrap_err();
+        let expected =
+            format!("{flag}: workloads of the format helios have none; hint: leave it out");
+        assert_starts_with(&error, &expected);
     }
 }
 
@@ -465,21 +392,13 @@ proptest::proptest! {
     fn loaders_never_panic(bytes: Vec<u8>, start in 0usize..900, archived: bool) {
         let published = [(TraceFormat::Helios, HELIOS), (TraceFormat::Pai, PAI), (TraceFormat::Philly, PHILLY)];
         for (format, text) in published {
-            let mut mutated = match archived {
-                true => archive(&[("pai_task_table.csv", PAI), ("cluster_job_log", PHILLY)]),
-                false => text.as_bytes().to_vec(),
+            let original = if archived {
+                uncompressed_archive(&[("pai_task_table.csv", PAI), ("cluster_job_log", PHILLY)])
+            } else {
+                text.as_bytes().to_vec()
             };
-            if archived {
-                let mut plain = Vec::new();
-                let mut reader = flate2::read::GzDecoder::new(mutated.as_slice());
-                std::io::copy(&mut reader, &mut plain).expect("it is memory");
-                mutated = plain;
-            }
-            let start = start.min(mutated.len());
-            let end = (start + bytes.len() / 2).min(mutated.len());
-            mutated.splice(start..end, bytes.iter().copied());
-            let mut source = InputSource::from_bytes("x", mutated.clone()).expect("memory can be read");
-            let _ = detect_format(&mut source);
+            let mutated = corrupt(&original, start, &bytes);
+            let _ = detect_format(&mut memory_source("x", mutated.clone()));
             let _ = read(format, mutated);
         }
     }

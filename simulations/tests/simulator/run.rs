@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use berth_sim::cli::{Command, SimArgs};
-use berth_sim::experiment::{PreparedWorkload, run};
+use berth_sim::experiment::run;
 use berth_sim::generate;
 use berth_sim::input::InputSource;
-use berth_sim::load::{self, ClusterLimits, LoadOptions, TraceFormat};
+use berth_sim::load::TraceFormat;
 use clap::Parser;
 use serde_json::Value;
+
+use crate::support::{CSV_HEADER, assert_starts_with, load_unlimited, open_workload, write};
 
 pub(crate) const CLUSTER: &str = r#"
 [gpu_models.a]
@@ -21,44 +23,45 @@ nodes = 1
 gpus_per_node = 1
 "#;
 
-const HEADER: &str = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n";
-
 /// Runs jobs on a cluster, with further options, and reads the report.
 pub(crate) fn report(cluster: &str, jobs: &str, options: &str) -> Value {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", cluster);
-    write(folder.path(), "jobs.csv", &(HEADER.to_owned() + jobs));
+    write(folder.path(), "jobs.csv", &(CSV_HEADER.to_owned() + jobs));
     let options = format!("--trace jobs.csv --format berth-csv --cluster c.toml {options}");
     run_in(folder.path(), &options)
 }
 
-pub(crate) fn write(folder: &Path, name: &str, text: &str) {
-    std::fs::write(folder.join(name), text).expect("it can be written");
-}
-
-/// Runs `berth-sim run` and returns its report. Arguments with a dot are files in `folder`.
-pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
-    let options = options.split_whitespace().map(|word| {
-        if word.contains('.') {
+/// Parses a command line of `berth-sim`. Arguments that look like `name.extension` are files in `folder`.
+fn parse_command(folder: &Path, line: &str) -> Command {
+    let arguments = line.split_whitespace().map(|word| {
+        if word.contains('.') && word.parse::<f64>().is_err() {
             folder.join(word).display().to_string()
         } else {
             word.to_owned()
         }
     });
-    let json = folder.join("out.json");
-    let first = ["berth-sim", "run", "--json"].map(str::to_owned);
-    let args = first.into_iter().chain([json.display().to_string()]);
-    let parsed = SimArgs::try_parse_from(args.chain(options)).expect("it is a command line");
-    let Command::Run(options) = parsed.command else {
-        panic!("it runs")
+    let parsed = SimArgs::try_parse_from(arguments).expect("the command line is valid");
+    parsed.command
+}
+
+/// Runs `berth-sim run` on files in `folder`, and returns its report.
+pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
+    let line = format!("berth-sim run --json out.json {options}");
+    let Command::Run(parsed) = parse_command(folder, &line) else {
+        panic!("expected the `run` command")
     };
-    run::run(&options).expect("it runs");
-    let text = std::fs::read(json).expect("it was written");
-    serde_json::from_slice(&text).expect("it is JSON")
+    run::run(&parsed).expect("the simulation succeeds");
+    let text = std::fs::read(folder.join("out.json")).expect("the report exists");
+    serde_json::from_slice(&text).expect("the report is JSON")
+}
+
+fn metric(object: &Value, key: &str) -> f64 {
+    object[key].as_f64().expect("the metric is a number")
 }
 
 pub(crate) fn job_metric(report: &Value, job: usize, key: &str) -> f64 {
-    report["per_job"][job][key].as_f64().expect("a number")
+    metric(&report["per_job"][job], key)
 }
 
 /// A long job, and a short one that takes its GPU after 40 minutes.
@@ -73,11 +76,8 @@ fn eviction_costs_restart_and_loses_work_only_without_checkpoints() {
     };
     let defaults = run("");
     assert_eq!(job_metric(&defaults, 0, "restarts"), 1.0, "{defaults}");
-    assert_eq!(
-        job_metric(&defaults, 0, "lost_gpu_s"),
-        0.0,
-        "it was asked to save"
-    );
+    // The job is asked to save before its eviction.
+    assert_eq!(job_metric(&defaults, 0, "lost_gpu_s"), 0.0);
     assert_eq!(job_metric(&defaults, 0, "restart_gpu_s"), 30.0);
     assert_eq!(job_metric(&defaults, 0, "end_s"), 20_000.0 + 60.0 + 30.0);
 
@@ -98,10 +98,8 @@ fn node_failure_loses_work_since_last_checkpoint() {
     let job = "0,0,u,f,1,100000,completed,0\n";
     let run = |options: &str| report(&failing, job, &format!("--policy fifo {options}"));
     let defaults = run("");
-    let restarts = &defaults["restarts_per_job"];
-    let lost = &defaults["lost_gpu_hours"];
-    let restarts = restarts.as_f64().unwrap();
-    let lost = lost.as_f64().unwrap();
+    let restarts = metric(&defaults, "restarts_per_job");
+    let lost = metric(&defaults, "lost_gpu_hours");
     assert!(restarts > 1.0, "{defaults}");
     assert!(lost > 0.0 && lost < 0.5 * restarts, "{defaults}");
     let free = run("--restart-cost 0s --checkpoint-every 0s");
@@ -115,18 +113,18 @@ fn gpu_failure_restarts_job_and_slowdown_delays_it() {
     let healthy = run("");
     assert_eq!(healthy["makespan_s"], 100_000.0);
     let slow = run("gpu_mean_time_between_slowdowns = \"2h\"\ngpu_slowdown_time = \"2h\"\n");
-    assert!(slow["makespan_s"].as_f64() > Some(110_000.0), "{slow}");
+    assert!(metric(&slow, "makespan_s") > 110_000.0, "{slow}");
     let broken = run("gpu_mean_time_between_failures = \"5h\"\ngpu_repair_time = \"1h\"\n");
-    assert!(broken["restarts_per_job"].as_f64() > Some(0.0), "{broken}");
-    assert!(broken["lost_gpu_hours"].as_f64() > Some(0.0), "{broken}");
+    assert!(metric(&broken, "restarts_per_job") > 0.0, "{broken}");
+    assert!(metric(&broken, "lost_gpu_hours") > 0.0, "{broken}");
 }
 
 #[test]
 fn elastic_jobs_use_free_gpus() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     let cluster = CLUSTER.replace("gpus_per_node = 1", "gpus_per_node = 8");
     write(folder.path(), "c.toml", &cluster);
-    let jobs = HEADER.replace("expected_s", "expected_s,max_gpus")
+    let jobs = CSV_HEADER.replace("expected_s", "expected_s,max_gpus")
         + "0,0,u,f,1,6000,completed,0,8\n1,100000,u,f,1,6000,completed,0,1\n";
     write(folder.path(), "jobs.csv", &jobs);
     let options =
@@ -149,13 +147,15 @@ fn elastic_jct_s(cluster: &str, steps: Option<&str>) -> f64 {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", cluster);
     let jobs =
-        HEADER.replace("expected_s", "expected_s,max_gpus") + "0,0,u,f,1,6000,completed,0,4\n";
+        CSV_HEADER.replace("expected_s", "expected_s,max_gpus") + "0,0,u,f,1,6000,completed,0,4\n";
     write(folder.path(), "jobs.csv", &jobs);
-    write(folder.path(), "steps.toml", steps.unwrap_or_default());
-    let steps = steps.map_or("", |_| "--steps steps.toml");
-    let options = format!(
-        "--trace jobs.csv --format berth-csv --cluster c.toml --policy fifo --per-job j.out {steps}"
-    );
+    let mut options =
+        "--trace jobs.csv --format berth-csv --cluster c.toml --policy fifo --per-job j.out"
+            .to_owned();
+    if let Some(steps) = steps {
+        write(folder.path(), "steps.toml", steps);
+        options += " --steps steps.toml";
+    }
     job_metric(&run_in(folder.path(), &options), 0, "jct_s")
 }
 
@@ -197,32 +197,17 @@ fn oversubscribed_uplinks_slow_elastic_jobs() {
 
 #[test]
 fn generated_elastic_jobs_load_as_elastic() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("jobs.csv");
     let count_elastic = |share: &str| {
-        let args = [
-            "berth-sim",
-            "generate",
-            "--jobs",
-            "400",
-            "--elastic",
-            share,
-            "-o",
-        ];
-        let args = args.map(str::to_owned).into_iter();
-        let parsed = SimArgs::try_parse_from(args.chain([file.display().to_string()]));
-        let Command::Generate(options) = parsed.expect("it is a command line").command else {
-            panic!("it makes jobs")
+        let line = format!("berth-sim generate --jobs 400 --elastic {share} -o jobs.csv");
+        let Command::Generate(options) = parse_command(folder.path(), &line) else {
+            panic!("expected the `generate` command")
         };
-        generate::run(&options).expect("it can be written");
-        let source = InputSource::open(&file).expect("it is there");
-        let loaded = load::load(
-            TraceFormat::BerthCsv,
-            source,
-            &LoadOptions::default(),
-            &ClusterLimits::unlimited(),
-        );
-        let jobs = loaded.expect("it is sound").trace.jobs;
+        generate::run(&options).unwrap();
+        let source = InputSource::open(&file).unwrap();
+        let loaded = load_unlimited(TraceFormat::BerthCsv, source).unwrap();
+        let jobs = loaded.trace.jobs;
         assert_eq!(jobs.len(), 400);
         let groups = jobs.iter().map(|job| &job.spec.groups[0]);
         groups
@@ -236,34 +221,13 @@ fn generated_elastic_jobs_load_as_elastic() {
 
 #[test]
 fn jobs_needing_pool_growth_are_noted_without_autoscaler() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     let growable = CLUSTER.replace("nodes = 1\n", "nodes = 1\nmax_nodes = 4\n");
     write(folder.path(), "c.toml", &growable);
-    let jobs = HEADER.to_owned() + "0,0,u,f,1,60,completed,60\n1,0,u,f,4,60,completed,60\n";
+    let jobs = CSV_HEADER.to_owned() + "0,0,u,f,1,60,completed,60\n1,0,u,f,4,60,completed,60\n";
     write(folder.path(), "jobs.csv", &jobs);
-    let notes = |policy: &str| {
-        let file = |name: &str| folder.path().join(name).display().to_string();
-        let args = [
-            "berth-sim",
-            "run",
-            "--format",
-            "berth-csv",
-            "--policy",
-            policy,
-        ];
-        let files = ["--trace", &file("jobs.csv"), "--cluster", &file("c.toml")];
-        let parsed = SimArgs::try_parse_from(args.iter().chain(&files)).expect("it is sound");
-        let Command::Run(options) = parsed.command else {
-            panic!("it runs")
-        };
-        let workload = PreparedWorkload::open(&options.workload, policy).expect("it is sound");
-        workload.notes.join("\n")
-    };
-    let notice = notes("fifo");
-    assert!(
-        notice.starts_with("1 jobs only fit once pools have grown"),
-        "{notice}"
-    );
+    let notes = |policy: &str| open_workload(folder.path(), policy).notes.join("\n");
+    assert_starts_with(&notes("fifo"), "1 jobs only fit once pools have grown");
     assert_eq!(notes("autoscale+fifo"), "");
 }
 
@@ -315,8 +279,8 @@ fn json_report_has_exactly_the_documented_keys() {
         row.split_whitespace().collect()
     );
 
-    let priced = CLUSTER.to_owned() + "price_per_hour = 2\n";
-    let priced = report(&priced, EVICTION_JOBS, "--policy fifo");
+    let priced_cluster = CLUSTER.to_owned() + "price_per_hour = 2\n";
+    let priced = report(&priced_cluster, EVICTION_JOBS, "--policy fifo");
     assert_eq!(
         keys(&priced),
         common_keys_and(&["node_hours", "cost", "pools"])
@@ -325,20 +289,18 @@ fn json_report_has_exactly_the_documented_keys() {
 
 #[test]
 fn service_reports_unserved_requests() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     write(folder.path(), "c.toml", CLUSTER);
     // 60 requests of 10 s each in 5 minutes would need two GPUs.
     let rows = (0..60).map(|n| format!("2024-11-15 16:{:02}:{:02},10.0,m\n", n / 12, n % 12 * 5));
-    let requests = "gmt_create,exec_time_seconds,checkpoint_model_version_id\n".to_owned();
-    write(
-        folder.path(),
-        "r.csv",
-        &(requests + &rows.collect::<String>()),
-    );
+    let mut trace = "gmt_create,exec_time_seconds,checkpoint_model_version_id\n".to_owned();
+    trace.extend(rows);
+    write(folder.path(), "r.csv", &trace);
+
     let options = "--trace r.csv --format genai --cluster c.toml --policy fifo";
     let report = run_in(folder.path(), options);
     assert_eq!(keys(&report), common_keys_and(&["requests"]));
-    let requests = |key: &str| report["requests"][key].as_f64().expect("a number");
+    let requests = |key: &str| metric(&report["requests"], key);
     assert!((requests("asked") - 60.0).abs() < 1e-6, "{report}");
     // After a warm-up of 22.7 s, the GPU serves 0.1 of the 0.2 requests per second.
     let unserved = 60.0 - 0.1 * (300.0 - 22.7);
@@ -347,7 +309,7 @@ fn service_reports_unserved_requests() {
 
 #[test]
 fn packing_run_reports_allocation_at_each_load() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().unwrap();
     let cluster = CLUSTER.replace("nodes = 1", "nodes = 100");
     write(folder.path(), "c.toml", &cluster);
     let numbers = |count: usize| {
@@ -362,10 +324,10 @@ fn packing_run_reports_allocation_at_each_load() {
         numbers(100)
     );
     write(folder.path(), "order.tsv", &order);
-    let pods = (0..135).map(|pod| format!("p{pod:03},0,0,1,1000\n"));
-    let pods =
-        "name,cpu_milli,memory_mib,num_gpu,gpu_milli\n".to_owned() + &pods.collect::<String>();
+    let mut pods = "name,cpu_milli,memory_mib,num_gpu,gpu_milli\n".to_owned();
+    pods.extend((0..135).map(|pod| format!("p{pod:03},0,0,1,1000\n")));
     write(folder.path(), "pods.csv", &pods);
+
     let options = "--trace pods.csv --format openb --cluster c.toml --policy fgd \
                    --arrivals order.tsv --arrival-seed 7";
     let packed = run_in(folder.path(), options);
@@ -373,8 +335,6 @@ fn packing_run_reports_allocation_at_each_load() {
     let allocated = packed["gpu_allocation_at"].as_object().expect("an object");
     let loads: BTreeSet<String> = (80..=130).map(|load: u32| load.to_string()).collect();
     assert_eq!(allocated.keys().cloned().collect::<BTreeSet<_>>(), loads);
-    assert_eq!(
-        (&allocated["80"], &allocated["130"]),
-        (&80.0.into(), &100.0.into())
-    );
+    assert_eq!(allocated["80"], 80.0);
+    assert_eq!(allocated["130"], 100.0);
 }

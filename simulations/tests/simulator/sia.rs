@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::goodput::GradientNoise;
-use berth_sim::input::InputSource;
 use berth_sim::load::ClusterLimits;
 use berth_sim::load::sia::{SiaOptions, read};
 use berth_sim::load::sia_profiles::{self, Applications, GPU_TYPES};
 use berth_world::workload_sim::adaptive::TrainingApplication;
+
+use crate::support::{assert_contains, assert_starts_with, corrupt, memory_source};
+
+const HEADER: &str = "name,time,application,num_replicas,batch_size\n";
 
 fn applications() -> Applications {
     let noise = GradientNoise {
@@ -25,15 +28,11 @@ fn applications() -> Applications {
     BTreeMap::from([("cifar10".to_owned(), Arc::new(application))])
 }
 
+/// Returns each job's key, and its minimum and maximum worker count.
 fn load(rows: &str, options: &SiaOptions) -> Result<Vec<(String, u32, u32)>, String> {
-    let text = format!("name,time,application,num_replicas,batch_size\n{rows}");
-    let source = InputSource::from_bytes("workload.csv", text).expect("memory can be read");
-    let loaded = read(
-        source,
-        &applications(),
-        &ClusterLimits::unlimited(),
-        options,
-    );
+    let source = memory_source("workload.csv", format!("{HEADER}{rows}"));
+    let limits = ClusterLimits::unlimited();
+    let loaded = read(source, &applications(), &limits, options);
     let trace = loaded.map_err(|error| error.to_string())?.trace;
     let sizes = trace.jobs.iter().map(|job| {
         let group = &job.spec.groups[0];
@@ -65,32 +64,29 @@ fn archive(change: impl Fn(&str, Vec<u8>) -> Vec<u8>) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_size(contents.len() as u64);
         let added = archive.append_data(&mut header, name, contents.as_slice());
-        added.expect("it is memory");
+        added.expect("memory is writable");
     }
-    archive.into_inner().expect("it is memory")
+    archive.into_inner().expect("memory is writable")
 }
 
 fn read_archive(bytes: &[u8]) -> Result<Applications, String> {
     let folder = tempfile::tempdir().expect("a scratch folder");
     let path = folder.path().join("profiles.tar");
-    std::fs::write(&path, bytes).expect("it can be written");
+    std::fs::write(&path, bytes).expect("the folder is writable");
     sia_profiles::read(&path, &GPU_TYPES).map_err(|error| error.to_string())
 }
 
 #[test]
 fn profile_archive_loads() {
-    let loaded = read_archive(&archive(|_, table| table)).expect("it is whole");
-    let models: Vec<&str> = loaded["ncf"]
-        .profiles
-        .iter()
-        .map(|p| &*p.gpu_model)
-        .collect();
-    assert_eq!(models, ["t4"]);
+    let loaded = read_archive(&archive(|_, table| table)).unwrap();
+    let profiles = &loaded["ncf"].profiles;
+    assert_eq!(profiles.len(), 1);
+    assert_eq!(&*profiles[0].gpu_model, "t4");
 }
 
 #[test]
 fn non_archive_is_rejected() {
-    let error = read_archive(b"a,b\n1,2\n").expect_err("it is a table");
+    let error = read_archive(b"a,b\n1,2\n").unwrap_err();
     assert!(error.contains("no tar archive"), "{error}");
 }
 
@@ -98,15 +94,12 @@ proptest::proptest! {
     #[test]
     fn profile_reader_never_panics(bytes: Vec<u8>, start in 0usize..120, target in 0usize..3) {
         let names = ["placements", "scalability", "validation"];
-        let mutated = archive(|name, mut table| {
-            if name.contains(names[target]) {
-                let start = start.min(table.len());
-                let end = (start + bytes.len() / 2).min(table.len());
-                table.splice(start..end, bytes.iter().copied());
-            }
-            table
+        let mutated = archive(|name, table| {
+            if name.contains(names[target]) { corrupt(&table, start, &bytes) } else { table }
         });
         let _ = read_archive(&mutated);
+
+        // Corrupt the archive itself. The factor spreads `start` over its greater length.
         let mut corrupted = archive(|_, table| table);
         let start = (start * 37).min(corrupted.len());
         let end = (start + bytes.len()).min(corrupted.len());
@@ -116,12 +109,9 @@ proptest::proptest! {
 
     #[test]
     fn workload_loader_never_panics(bytes: Vec<u8>, start in 0usize..100) {
-        let mut mutated = b"name,time,application,num_replicas,batch_size\na,1,cifar10,8,512\n".to_vec();
-        let start = start.min(mutated.len());
-        let end = (start + bytes.len() / 2).min(mutated.len());
-        mutated.splice(start..end, bytes.iter().copied());
-        for bytes in [mutated, bytes] {
-            let source = InputSource::from_bytes("workload.csv", bytes).expect("memory can be read");
+        let valid = format!("{HEADER}a,1,cifar10,8,512\n");
+        for input in [corrupt(valid.as_bytes(), start, &bytes), bytes] {
+            let source = memory_source("workload.csv", input);
             let _ = read(source, &applications(), &ClusterLimits::unlimited(), &SiaOptions::default());
         }
     }
@@ -166,20 +156,18 @@ fn errors_report_their_location() {
         ("a,1,cifar10\n", "workload.csv:2", "ends before column"),
     ] {
         let error = load(row, &SiaOptions::default()).expect_err(row);
-        assert!(
-            error.starts_with(location) && error.contains(hint),
-            "{error}"
-        );
+        assert_starts_with(&error, location);
+        assert_contains(&error, hint);
     }
 }
 
 #[test]
 fn corrupt_archive_error_names_the_file() {
-    let folder = tempfile::tempdir().expect("a scratch folder");
+    let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("profiles.tar.gz");
     for contents in [&b"\x1f\x8b\x08\x00cut"[..], b"no tar at all", b""] {
-        std::fs::write(&path, contents).expect("it can be written");
-        let error = sia_profiles::read(&path, &GPU_TYPES).expect_err("nothing in it");
-        assert!(error.to_string().contains("profiles.tar.gz"), "{error}");
+        std::fs::write(&path, contents).unwrap();
+        let error = sia_profiles::read(&path, &GPU_TYPES).unwrap_err();
+        assert_contains(&error, "profiles.tar.gz");
     }
 }

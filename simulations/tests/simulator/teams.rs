@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_sim::cli::{Command, SimArgs};
-use berth_sim::experiment::PreparedWorkload;
-use berth_world::workload_sim;
-use clap::Parser;
+use berth_world::workload_sim::GuaranteeMode;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
+use crate::support::{CSV_HEADER, open_workload, simulate, write};
+
+const CLUSTER_GPUS: f64 = 128.0;
 const MONTH_S: u64 = 30 * 86_400;
 const CLUSTER: &str = r#"
 site = "site.toml"
@@ -63,60 +63,35 @@ fn trace(mix: JobMix) -> String {
         }
     }
     rows.sort();
-    let rows = rows
-        .iter()
-        .zip(0..)
-        .map(|((at_s, row), id)| format!("{id},{at_s},{row},completed,0\n"));
-    "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n".to_owned() + &String::from_iter(rows)
+    let mut text = CSV_HEADER.to_owned();
+    for (id, (at_s, row)) in rows.iter().enumerate() {
+        text += &format!("{id},{at_s},{row},completed,0\n");
+    }
+    text
 }
 
 /// Returns the mean number of GPUs allocated to each team.
 fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
-    let folder = tempfile::tempdir().expect("a folder");
-    let [cluster, jobs, _] = [
-        ("c.toml", CLUSTER),
-        ("jobs.csv", &trace(mix)),
-        ("site.toml", site),
-    ]
-    .map(|(name, text)| {
-        let path = folder.path().join(name);
-        std::fs::write(&path, text).expect("it is written");
-        path.display().to_string()
-    });
-    let args = [
-        "berth-sim",
-        "run",
-        "--policy",
-        policy,
-        "--trace",
-        &jobs,
-        "--cluster",
-        &cluster,
-    ];
-    let Command::Run(options) = SimArgs::parse_from(args).command else {
-        panic!("it runs")
-    };
-    let mut setting = PreparedWorkload::open(&options.workload, policy)
-        .expect("it loads")
-        .config;
-    setting.guarantees = workload_sim::GuaranteeMode::Checked;
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    write(folder.path(), "c.toml", CLUSTER);
+    write(folder.path(), "jobs.csv", &trace(mix));
+    write(folder.path(), "site.toml", site);
+    let mut setting = open_workload(folder.path(), policy).config;
+    setting.guarantees = GuaranteeMode::Checked;
     setting.until_ms = Some(1_000 * MONTH_S);
-    for (job, model) in Arc::make_mut(&mut setting.trace)
-        .jobs
-        .iter_mut()
-        .zip(["a100", "h100"].iter().cycle())
-    {
-        Arc::make_mut(&mut job.spec).groups[0]
-            .resources
-            .gpu_types
-            .extend((mix == JobMix::WholeNodesByModel).then(|| model.to_string()));
+    if mix == JobMix::WholeNodesByModel {
+        let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
+        for (job, model) in jobs.iter_mut().zip(["a100", "h100"].into_iter().cycle()) {
+            let group = &mut Arc::make_mut(&mut job.spec).groups[0];
+            group.resources.gpu_types.push(model.to_owned());
+        }
     }
-    let mut policy = berth_baselines::by_name(policy).expect("a policy");
-    let outcome = workload_sim::run(&setting, &mut *policy, &mut workload_sim::ignore_progress)
-        .expect("every plan passes");
+
+    let outcome = simulate(&setting, policy);
     let mut means = BTreeMap::new();
     for (job, result) in setting.trace.jobs.iter().zip(&outcome.jobs) {
         let name = job.spec.name.clone() + &job.spec.groups[0].resources.gpu_types.concat();
+        // The ledger counts milli-GPUs times milliseconds.
         *means.entry(name).or_default() += result.ledger.total() as f64 / (1e6 * MONTH_S as f64);
     }
     means
@@ -138,17 +113,15 @@ fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f
 
 fn assert_tree_is_fair(policy: &str, mix: JobMix) {
     let means = mean_gpus(TREE, policy, mix);
-    assert_shares(
-        policy,
-        &means,
-        &[
-            ("vision", 0.4),
-            ("speech", 0.2),
-            ("search", 0.2),
-            ("ads", 0.2),
-        ],
-    );
-    assert!(means.values().sum::<f64>() > 0.95 * 128.0, "{means:?}");
+    let shares = [
+        ("vision", 0.4),
+        ("speech", 0.2),
+        ("search", 0.2),
+        ("ads", 0.2),
+    ];
+    assert_shares(policy, &means, &shares);
+    let allocated: f64 = means.values().sum();
+    assert!(allocated > 0.95 * CLUSTER_GPUS, "{means:?}");
 }
 
 fn assert_limit_and_budget(policy: &str) {
@@ -162,43 +135,26 @@ fn assert_limit_and_budget(policy: &str) {
             "[\"ads0\"], budget = { gpu_hours = 1000, period = 'week' }",
         );
     let means = mean_gpus(&site, policy, JobMix::WholeNodes);
-    assert_shares(
-        policy,
-        &means,
-        &[("vision", 2.0 / 3.0), ("speech", 1.0 / 3.0)],
-    );
+    let shares = [("vision", 2.0 / 3.0), ("speech", 1.0 / 3.0)];
+    assert_shares(policy, &means, &shares);
     // Five weeks begin in the month, and jobs that have started finish.
-    assert!(
-        (5_000.0..8_000.0).contains(&(720.0 * means["ads"])),
-        "{means:?}"
-    );
-    assert!(
-        means["vision"] + means["speech"] > 48.0 && means["search"] > 45.0,
-        "{means:?}"
-    );
+    let ads_gpu_hours = (MONTH_S / 3_600) as f64 * means["ads"];
+    assert!((5_000.0..8_000.0).contains(&ads_gpu_hours), "{means:?}");
+    assert!(means["vision"] + means["speech"] > 48.0, "{means:?}");
+    assert!(means["search"] > 45.0, "{means:?}");
 }
 
 fn assert_models_are_fair(policy: &str) {
     let site = TREE.replace("weight = 3", "weight = { gpus = 3, 'gpus:h100' = 1 }");
-    let mut means = mean_gpus(&site, policy, JobMix::WholeNodesByModel);
+    let means = mean_gpus(&site, policy, JobMix::WholeNodesByModel);
     for (model, share) in [("a100", 0.6), ("h100", 1.0 / 3.0)] {
-        for (parent, teams) in [
-            ("research", ["vision", "speech"]),
-            ("product", ["search", "ads"]),
-        ] {
-            means.insert(
-                parent.to_owned(),
-                teams
-                    .iter()
-                    .map(|team| means[&format!("{team}{model}")])
-                    .sum(),
-            );
-        }
-        assert_shares(
-            policy,
-            &means,
-            &[("research", share), ("product", 1.0 - share)],
-        );
+        let gpus = |team: &str| means[&format!("{team}{model}")];
+        let by_parent = BTreeMap::from([
+            ("research".to_owned(), gpus("vision") + gpus("speech")),
+            ("product".to_owned(), gpus("search") + gpus("ads")),
+        ]);
+        let shares = [("research", share), ("product", 1.0 - share)];
+        assert_shares(policy, &by_parent, &shares);
     }
 }
 

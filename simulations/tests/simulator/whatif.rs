@@ -1,5 +1,6 @@
 //! Tests what-if predictions on a state built by the masters' state machine.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_planner::PlanLimits;
@@ -16,10 +17,11 @@ use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, Command as StateCommand, LogEntry, ProposalTag};
 use berth_state::{State, codec};
 use berth_types::{
-    ArraySpec, DependencyKind, GroupSpec, IndexRanges, JobDependency, JobId, JobSpec, MILLI,
-    WorkerResources,
+    ArraySpec, DependencyKind, IndexRanges, JobDependency, JobId, JobSpec, ServiceSpec,
 };
 use clap::Parser;
+
+use crate::support::{assert_contains, gpu_workers, parse_cluster};
 
 /// Two racks of T4s, and a node of A100s.
 const CLUSTER: &str = r#"
@@ -44,25 +46,12 @@ gpus_per_node = 4
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// A gang of (minimum, maximum) single-GPU workers, with an expected duration of one hour.
-fn job(name: &str, workers: (u32, u32)) -> JobSpec {
-    let group = GroupSpec {
-        name: "worker".into(),
-        command: vec!["train".into()],
-        min_workers: workers.0,
-        max_workers: workers.1,
-        gang: true,
-        resources: WorkerResources {
-            milligpu: MILLI,
-            ..WorkerResources::default()
-        },
-        node_labels: Default::default(),
-        ..GroupSpec::default()
-    };
+/// A gang of single-GPU workers, with an expected duration of one hour.
+fn job(name: &str, workers: RangeInclusive<u32>) -> JobSpec {
     JobSpec {
         name: name.into(),
         user: "u".into(),
-        groups: vec![group],
+        groups: vec![gpu_workers(*workers.start(), *workers.end())],
         expected_ms: HOUR_MS,
         ..JobSpec::default()
     }
@@ -82,16 +71,12 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
             stamp_ms: 1_000,
             commands,
         };
-        let is_rejected = |result: &CommandResult| matches!(result, CommandResult::Rejected(_));
-        let applied = apply(state, index, &entry);
-        assert!(
-            !applied.results.iter().any(is_rejected),
-            "{:?}",
-            applied.results
-        );
+        for result in apply(state, index, &entry).results {
+            assert!(!matches!(result, CommandResult::Rejected(_)), "{result:?}");
+        }
     };
-    let nodes = cluster::read("c.toml", cluster).expect("it is sound");
-    let registrations = nodes.cluster.nodes.into_iter().map(|mut spec| {
+
+    let registrations = parse_cluster(cluster).nodes.into_iter().map(|mut spec| {
         spec.port_first = 20_000;
         spec.port_count = 1_000;
         spec.admission.abilities.services = true;
@@ -105,11 +90,12 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
         .zip(jobs)
         .map(|(number, spec)| StateCommand::SubmitJob {
             // A version 7 UUID with the submission time.
-            key: 1_000 << 80 | 7 << 76 | 0b10 << 62 | number,
+            key: (1_000 << 80) | (7 << 76) | (0b10 << 62) | number,
             hash: number,
             spec: Arc::new(spec.clone()),
         });
     commit(&mut state, submitted.collect());
+
     let view = ClusterSnapshot {
         round: 0,
         seed: 0,
@@ -119,19 +105,16 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
         pools: Default::default(),
         telemetry: Default::default(),
     };
-    let plan = berth_planner::decide(&mut Fifo::default(), &view, &PlanLimits::default());
-    commit(
-        &mut state,
-        vec![StateCommand::ApplyPlan {
-            plan: 1,
-            bundles: plan.bundles,
-        }],
-    );
+    let bundles =
+        berth_planner::decide(&mut Fifo::default(), &view, &PlanLimits::default()).bundles;
+    let apply_plan = StateCommand::ApplyPlan { plan: 1, bundles };
+    commit(&mut state, vec![apply_plan]);
+
     // Round-trip the state, as a backup does.
-    let state = codec::decode_state(&codec::encode_state(&state)).expect("it is whole");
-    let speed_source = cluster::open("sia-het64").expect("it is shipped").cluster;
+    let state = codec::decode_state(&codec::encode_state(&state)).expect("the state decodes");
+    let speed_source = cluster::open("sia-het64").expect("the cluster is built in");
     ClusterBackup {
-        speeds: RelativeGpuSpeeds::for_cluster(&state, &speed_source),
+        speeds: RelativeGpuSpeeds::for_cluster(&state, &speed_source.cluster),
         state,
         now_ms: 1_000 + HOUR_MS / 2,
         history: RuntimeHistory::default(),
@@ -140,142 +123,118 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
 
 fn what_if(snapshot: &ClusterBackup, change: &str) -> WhatIfReport {
     let line = format!("berth-sim what-if --snapshot none {change}");
-    let parsed = SimArgs::try_parse_from(line.split_whitespace()).expect("it is a command line");
+    let parsed = SimArgs::try_parse_from(line.split_whitespace()).expect("valid arguments");
     let Command::WhatIf(options) = parsed.command else {
-        panic!("it asks")
+        panic!("expected the `what-if` command")
     };
-    evaluate(&options, snapshot).expect("it can be simulated")
+    evaluate(&options, snapshot).expect("the simulation succeeds")
 }
 
 fn find_job<'a>(report: &'a WhatIfReport, name: &str) -> &'a JobComparison {
     let mut jobs = report.jobs.iter();
-    jobs.find(|job| job.name == name).expect("it is there")
+    jobs.find(|job| job.name == name).expect("the job exists")
 }
 
 /// Five gangs fill all nodes, and one waits.
-fn full_cluster() -> ClusterBackup {
-    let jobs = ["a", "b", "c", "d", "e", "waits"].map(|name| job(name, (4, 4)));
-    snapshot(CLUSTER, &jobs)
+fn filled(cluster: &str) -> ClusterBackup {
+    let jobs = ["a", "b", "c", "d", "e", "waits"].map(|name| job(name, 4..=4));
+    snapshot(cluster, &jobs)
 }
 
 #[test]
 fn drained_rack_finishes_running_jobs_and_takes_no_new_ones() {
-    let all_drained = what_if(&full_cluster(), "--drain rack0 --drain rack1 --drain fast");
-    assert_eq!(
-        (all_drained.now.gpus, all_drained.changed.gpus),
-        (20.0, 0.0)
-    );
+    let full = filled(CLUSTER);
+    let all_drained = what_if(&full, "--drain rack0 --drain rack1 --drain fast");
+    assert_eq!(all_drained.now.gpus, 20.0);
+    assert_eq!(all_drained.changed.gpus, 0.0);
     let pending = find_job(&all_drained, "waits");
     assert!(pending.wait_s.is_some(), "{pending:?}");
-    assert_eq!(pending.wait_changed_s, None, "nowhere to go");
+    assert_eq!(pending.wait_changed_s, None, "no node takes new jobs");
     assert!(all_drained.now.all_done_s.is_some(), "{all_drained:?}");
-    assert_eq!(all_drained.changed.all_done_s, None, "one is never done");
+    assert_eq!(all_drained.changed.all_done_s, None, "one job never starts");
     for name in ["a", "b", "c", "d", "e"] {
         let running = find_job(&all_drained, name);
         assert!(running.running && running.end_s.is_some(), "{running:?}");
-        assert_eq!(running.end_s, running.end_changed_s, "it finishes");
+        assert_eq!(running.end_s, running.end_changed_s, "{name}");
     }
-    let one_drained = what_if(&full_cluster(), "--drain rack0");
+
+    let one_drained = what_if(&full, "--drain rack0");
     assert_eq!(one_drained.changed.gpus, 12.0);
     assert!(find_job(&one_drained, "waits").wait_changed_s.is_some());
 }
 
 #[test]
 fn added_nodes_start_pending_job_and_faster_ones_end_it_sooner() {
-    let full = full_cluster();
+    let full = filled(CLUSTER);
     let more = what_if(&full, "--add-nodes plenty=2");
     assert_eq!(more.changed.gpus, 28.0);
     let pending = find_job(&more, "waits");
-    assert!(pending.wait_s > Some(0.0), "{pending:?}");
-    assert_eq!(
-        (pending.wait_changed_s, pending.end_changed_s),
-        (Some(0.0), Some(3_600.0))
-    );
+    assert!(pending.wait_s.unwrap() > 0.0, "{pending:?}");
+    assert_eq!(pending.wait_changed_s, Some(0.0));
+    assert_eq!(pending.end_changed_s, Some(3_600.0));
 
     let faster = what_if(&full, "--add-nodes fast=1");
-    let end_s = find_job(&faster, "waits").end_changed_s.expect("it ends");
+    let end_s = find_job(&faster, "waits").end_changed_s.unwrap();
     assert_eq!(end_s.round(), 3_600.0 / 2.4, "an A100 is 2.4 T4s");
     let assumptions = faster.assumptions.join("\n");
-    assert!(assumptions.contains("a100 2.40, t4 1.00"), "{assumptions}");
-    assert!(
-        assumptions.contains("needs 30s to restart"),
-        "{assumptions}"
-    );
-    assert!(
-        assumptions.contains("last checkpoint, saved every 30m"),
-        "{assumptions}"
-    );
+    assert_contains(&assumptions, "a100 2.40, t4 1.00");
+    assert_contains(&assumptions, "needs 30s to restart");
+    assert_contains(&assumptions, "last checkpoint, saved every 30m");
 }
 
 #[test]
 fn unknown_gpu_models_are_treated_as_equally_fast() {
     let unknown_model = CLUSTER.replace("a100", "z1");
-    let jobs = ["a", "b", "c", "d", "e", "waits"].map(|name| job(name, (4, 4)));
-    let report = what_if(&snapshot(&unknown_model, &jobs), "--add-nodes fast=1");
+    let report = what_if(&filled(&unknown_model), "--add-nodes fast=1");
     assert_eq!(find_job(&report, "waits").end_changed_s, Some(3_600.0));
-    let assumptions = report.assumptions.join("\n");
-    assert!(
-        assumptions.contains("the speed of z1 is unknown"),
-        "{assumptions}"
-    );
+    assert_contains(&report.assumptions.join("\n"), "the speed of z1 is unknown");
 }
 
 #[test]
 fn resizing_policy_shortens_wait_only_if_jobs_opt_in() {
-    let small = CLUSTER.split("[wiring]").next().expect("a part").to_owned()
+    let (gpu_models, _) = CLUSTER.split_once("[wiring]").unwrap();
+    let small = gpu_models.to_owned()
         + "[[pools]]\nname = \"p\"\ngpu = \"t4\"\nnodes = 1\ngpus_per_node = 8\n";
-    let mut now = snapshot(&small, &[job("first", (1, 8)), job("second", (1, 8))]);
+    let mut now = snapshot(&small, &[job("first", 1..=8), job("second", 1..=8)]);
     let not_opted_in = what_if(&now, "--policy sia");
-    assert_eq!(
-        find_job(&not_opted_in, "second").wait_changed_s,
-        find_job(&not_opted_in, "second").wait_s,
-        "no job has opted in"
-    );
-    for id in [1, 2].map(berth_types::JobId) {
+    let second = find_job(&not_opted_in, "second");
+    assert_eq!(second.wait_changed_s, second.wait_s, "no job has opted in");
+
+    for id in [JobId(1), JobId(2)] {
         Arc::make_mut(&mut Arc::make_mut(&mut now.state.jobs[&id]).spec).borrow = Some(true);
     }
     let result = what_if(&now, "--policy sia");
     let second = find_job(&result, "second");
-    assert!(
-        second.wait_s > Some(60.0),
-        "the first has all GPUs: {second:?}"
-    );
-    assert!(second.wait_changed_s < second.wait_s, "{second:?}");
-    let assumptions = result.assumptions.join("\n");
-    assert!(assumptions.contains("2 elastic jobs"), "{assumptions}");
+    let wait_s = second.wait_s.unwrap();
+    assert!(wait_s > 60.0, "the first job has all GPUs: {second:?}");
+    assert!(second.wait_changed_s.unwrap() < wait_s, "{second:?}");
+    assert_contains(&result.assumptions.join("\n"), "2 elastic jobs");
 }
 
 #[test]
 fn array_limits_dependencies_and_holds_are_respected() {
-    let mut sweep = job("sweep", (4, 4));
+    let mut sweep = job("sweep", 4..=4);
     sweep.array = Some(Box::new(ArraySpec {
         indices: IndexRanges::from_sorted(0..10),
         limit: 2,
         ..ArraySpec::default()
     }));
-    let mut report = job("report", (1, 1));
-    let when = DependencyKind::Ok;
-    let after = &mut report.starts.after;
-    after.push(JobDependency {
+    let mut report = job("report", 1..=1);
+    report.starts.after.push(JobDependency {
         job: JobId(1),
-        when,
+        when: DependencyKind::Ok,
     });
-    let mut held = job("held", (1, 1));
+    let mut held = job("held", 1..=1);
     held.starts.held = true;
-    let result = what_if(
-        &snapshot(CLUSTER, &[sweep, report, held]),
-        "--add-nodes plenty=4",
-    );
+    let now = snapshot(CLUSTER, &[sweep, report, held]);
+
+    let result = what_if(&now, "--add-nodes plenty=4");
     let elements: Vec<&JobComparison> = result
         .jobs
         .iter()
         .filter(|job| job.name == "sweep")
         .collect();
-    assert_eq!(
-        elements.len(),
-        10,
-        "each of them, also those that are no jobs yet"
-    );
+    assert_eq!(elements.len(), 10, "includes elements not yet created");
     assert_eq!(elements.iter().filter(|job| job.running).count(), 2);
     let last = elements
         .iter()
@@ -285,16 +244,17 @@ fn array_limits_dependencies_and_holds_are_respected() {
         last >= 4.0 * 3_600.0,
         "two at a time, however many nodes there are: {last}"
     );
+    let report_start_s = find_job(&result, "report").wait_changed_s.unwrap();
     assert!(
-        find_job(&result, "report").wait_changed_s >= Some(last),
-        "it comes after the last"
+        report_start_s >= last,
+        "the report waits for the whole array"
     );
-    assert_eq!(find_job(&result, "held").wait_s, None, "nobody releases it");
+    assert_eq!(find_job(&result, "held").wait_s, None);
 }
 
 #[test]
 fn jobs_requesting_ports_are_simulated() {
-    let mut spec = job("serves", (1, 1));
+    let mut spec = job("serves", 1..=1);
     spec.groups[0].resources.ports = 3;
     let snapshot = snapshot(CLUSTER, &vec![spec; 6]);
     assert!(snapshot.state.pending.is_empty());
@@ -303,35 +263,30 @@ fn jobs_requesting_ports_are_simulated() {
 
 #[test]
 fn service_keeps_gpus_leaves_drained_nodes_and_can_be_resized() {
-    let service = berth_types::ServiceSpec {
+    let service = ServiceSpec {
         min_replicas: 2,
         max_replicas: 2,
         ..Default::default()
     };
     let chat = JobSpec {
         service: Some(service.into()),
-        ..job("chat", (4, 4))
+        ..job("chat", 4..=4)
     };
-    let jobs = [chat, job("fits", (12, 12)), job("large", (16, 16))];
-    let (snapshot, without_large) = (snapshot(CLUSTER, &jobs), snapshot(CLUSTER, &jobs[..2]));
-    let replicas = |report: &WhatIfReport| {
-        let summary = report.services[0].changed;
-        (summary.wanted, summary.placed, summary.wait_s > 1.0)
-    };
-    let unchanged = what_if(&snapshot, "");
-    assert_eq!(
-        (unchanged.jobs.len(), replicas(&unchanged)),
-        (2, (2, 2, false))
-    );
+    let jobs = [chat, job("fits", 12..=12), job("large", 16..=16)];
+    let with_large = snapshot(CLUSTER, &jobs);
+    let unchanged = what_if(&with_large, "");
+    let replicas = unchanged.services[0].changed;
+    assert_eq!(unchanged.jobs.len(), 2);
+    assert_eq!((replicas.wanted, replicas.placed), (2, 2));
+    assert!(replicas.wait_s <= 1.0, "{replicas:?}");
     assert_eq!(find_job(&unchanged, "large").wait_s, None);
-    assert!(
-        find_job(&what_if(&snapshot, "--replicas chat=0"), "large")
-            .end_changed_s
-            .is_some()
-    );
-    assert_eq!(
-        replicas(&what_if(&without_large, "--replicas u/chat=9")),
-        (9, 5, true)
-    );
-    assert_eq!(replicas(&what_if(&without_large, "--drain plenty")).1, 1);
+    let stopped = what_if(&with_large, "--replicas chat=0");
+    assert!(find_job(&stopped, "large").end_changed_s.is_some());
+
+    let without_large = snapshot(CLUSTER, &jobs[..2]);
+    let replicas_after = |change: &str| what_if(&without_large, change).services[0].changed;
+    let grown = replicas_after("--replicas u/chat=9");
+    assert_eq!((grown.wanted, grown.placed), (9, 5));
+    assert!(grown.wait_s > 1.0, "{grown:?}");
+    assert_eq!(replicas_after("--drain plenty").placed, 1);
 }

@@ -4,18 +4,14 @@ use berth_sim::cluster;
 
 #[test]
 fn published_clusters_have_their_published_size() {
-    let cases = [
+    for (name, nodes, gpus) in [
         ("openb", 1_213, 6_212),
         ("venus", 133, 1_064),
         ("philly-vc", 352, 2_816),
         ("lingjun", 847, 6_776),
-    ];
-    for (name, nodes, gpus) in cases {
-        let cluster = cluster::open(name).expect("the traces are there").cluster;
-        assert_eq!(
-            (cluster.nodes.len(), cluster.milligpu()),
-            (nodes, gpus * 1_000),
-            "{name}"
-        );
+    ] {
+        let cluster = cluster::open(name).unwrap().cluster;
+        assert_eq!(cluster.nodes.len(), nodes, "{name}");
+        assert_eq!(cluster.milligpu(), gpus * 1_000, "{name}");
     }
 }

@@ -44,36 +44,35 @@ fn assert_published_order(rows: &[QueueingResult]) {
     }
 }
 
+/// Asserts that no policy loses to one that it clearly beat in the published results.
+fn assert_no_upset(rows: &[QueueingResult]) {
+    let beats = |jct_s: f64, other_s: f64| jct_s * (1.0 + TIE_MARGIN) < other_s;
+    for winner in rows {
+        for loser in rows {
+            if let Some(winner_s) = winner.published_jct_s
+                && let Some(loser_s) = loser.published_jct_s
+                && beats(winner_s, loser_s)
+            {
+                assert!(
+                    winner.avg_jct_s <= loser.avg_jct_s * (1.0 + TIE_MARGIN),
+                    "{winner:?} is worse than {loser:?}"
+                );
+            }
+        }
+    }
+}
+
 mod published {
     use super::*;
 
     #[test]
     fn philly_ranking_holds_in_each_virtual_cluster() {
-        let traces = traces();
-        let rows = queues::philly(&traces, 1).expect("the lists are sound");
+        let rows = queues::philly(&traces(), 1).unwrap();
         print_results(&rows);
-        let (overall, per_cluster) = rows
-            .split_last_chunk::<4>()
-            .map(|(rest, overall)| (overall, rest))
-            .expect("rows");
+        let (per_cluster, overall) = rows.split_at(rows.len() - POLICIES.len());
         assert_published_order(overall);
-        for rows in per_cluster.chunks(POLICIES.len()) {
-            for better in rows {
-                for worse in rows {
-                    let a = better.published_jct_s;
-                    let b = worse.published_jct_s;
-                    let is_published_better =
-                        a.zip(b).is_some_and(|(a, b)| a * (1.0 + TIE_MARGIN) < b);
-                    let holds = better.avg_jct_s <= worse.avg_jct_s * (1.0 + TIE_MARGIN);
-                    let cluster = &better.cluster;
-                    let better = better.policy;
-                    let worse = worse.policy;
-                    assert!(
-                        !is_published_better || holds,
-                        "{cluster}: {better} is worse than {worse}"
-                    );
-                }
-            }
+        for cluster_rows in per_cluster.chunks(POLICIES.len()) {
+            assert_no_upset(cluster_rows);
         }
     }
 }

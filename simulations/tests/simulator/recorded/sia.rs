@@ -1,6 +1,7 @@
 //! Compares Sia's published experiments with the results of its authors' simulator.
 
 use berth_sim::reproduce::sia::{SiaCase, cases, compare_jobs, measure, setting};
+use berth_sim::reproduce::table::RowVerdict;
 use berth_world::workload_sim;
 
 use super::traces;
@@ -8,19 +9,16 @@ use super::traces;
 /// Asserts that every metric is within its tolerance of the reference.
 fn assert_reproduces(workload: &str, policy: &str) {
     let traces = traces();
-    let mut cases = cases(&traces).expect("the reference is there").into_iter();
+    let mut cases = cases(&traces).expect("a valid reference").into_iter();
     let is_selected = |case: &SiaCase| {
-        (&*case.cluster, &*case.workload, &*case.policy) == ("het64", workload, policy)
+        case.cluster == "het64" && case.workload == workload && case.policy == policy
     };
     let (case, reference) = cases
         .find(|(case, _)| is_selected(case))
-        .expect("it was measured");
-    let comparison = measure(&case, reference, &traces).expect("it runs");
-    for (metric, actual, expected, deviation, passed) in comparison.rows() {
-        assert!(
-            passed,
-            "{case:?}: {metric} {actual} where {expected} was measured: {deviation}"
-        );
+        .expect("the reference lists the case");
+    let comparison = measure(&case, reference, &traces).expect("the simulation succeeds");
+    for row in comparison.rows() {
+        assert_ne!(row.verdict, RowVerdict::Fail, "{row:?}");
     }
     if policy == "gavel" {
         // Gavel is deterministic, so individual jobs must match too.
@@ -45,27 +43,22 @@ fn sia_matches_reference() {
 #[test]
 fn solo_run_time_is_lower_bound_for_reference_jobs() {
     let traces = traces();
-    for (case, reference) in cases(&traces).expect("the reference is there") {
-        let is_selected = ["sia", "pollux", "sia-oracle"].contains(&case.policy.as_str());
-        if (case.cluster.as_str(), case.workload.as_str()) != ("het64", "philly/workload-1")
-            || !is_selected
-        {
+    for (case, reference) in cases(&traces).unwrap() {
+        let is_selected = case.cluster == "het64"
+            && case.workload == "philly/workload-1"
+            && ["sia", "pollux", "sia-oracle"].contains(&case.policy.as_str());
+        if !is_selected {
             continue;
         }
-        let outcome = workload_sim::run_solo(&setting(&case, &traces).expect("it can be read"));
+        let outcome = workload_sim::run_solo(&setting(&case, &traces).unwrap());
         let metrics = outcome.metrics("alone", &case.workload);
         assert_eq!(metrics.completed, 160);
         assert!(
             metrics.avg_jct_s / 3600.0 < 0.5 * reference.avg_jct_h,
             "{case:?}"
         );
-        for (key, [actual, expected, ..]) in
-            compare_jobs(&case, &outcome, &traces).expect("it is there")
-        {
-            assert!(
-                actual <= expected,
-                "{case:?} {key}: {actual} s alone, {expected} s measured"
-            );
+        for job in compare_jobs(&case, &outcome, &traces).unwrap() {
+            assert!(job.jct_s <= job.reference_jct_s, "{case:?}: {job:?}");
         }
     }
 }
