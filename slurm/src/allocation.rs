@@ -1,6 +1,9 @@
 //! Submits the job of `sbatch`, `salloc` or `srun`, and waits for its nodes on behalf of the last two.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,8 +16,8 @@ use berth_slurm::{SlurmError, error_messages, warnings};
 use berth_types::custom_resources::SCRATCH;
 use berth_types::slurm_env::{self, AllocationComponent, has_unresolvable_names};
 use berth_types::{
-    AttemptPhase, Epoch, JobId, JobView, NamedDependency, StepExit, TaskPhase, WorkflowJob,
-    WorkflowSpec,
+    ApiError, AttemptPhase, Epoch, JobId, JobSpec, JobView, NamedDependency, StepExit, TaskPhase,
+    WorkflowJob, WorkflowSpec,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -48,53 +51,72 @@ pub(super) fn with_nodefile(mut options: SlurmOptions) -> SlurmResult<SlurmOptio
         };
         let text = berth_host::read_small_text(file)
             .or_else(|error| fail(format!("Unable to read the nodes in {file}: {error}")))?;
-        let words = text
-            .lines()
-            .filter_map(|line| line.split('#').next())
-            .flat_map(str::split_whitespace);
-        let nodes = words
-            .flat_map(|word| word.split(','))
-            .filter(|word| !word.is_empty())
-            .flat_map(|word| {
-                let repeated = word
-                    .split_once('*')
-                    .and_then(|(node, times)| Some((node, times.parse::<u16>().ok()?)));
-                let (node, times) = repeated.unwrap_or((word, 1));
-                std::iter::repeat_n(node, times.into())
-            });
-        options = options.with(names[0], &Vec::from_iter(nodes).join(","));
+        options = options.with(names[0], &parse_nodefile(&text).join(","));
     }
     Ok(options)
+}
+
+/// Lists the nodes in a file, in which `#` starts a comment and `node*3` repeats a node.
+fn parse_nodefile(text: &str) -> Vec<&str> {
+    let words = text
+        .lines()
+        .filter_map(|line| line.split('#').next())
+        .flat_map(str::split_whitespace)
+        .flat_map(|word| word.split(','));
+    let mut nodes = Vec::new();
+    for word in words {
+        if let Some((node, times)) = word.split_once('*')
+            && let Ok(times) = times.parse::<u16>()
+        {
+            nodes.extend(std::iter::repeat_n(node, times.into()));
+        } else if !word.is_empty() {
+            nodes.push(word);
+        }
+    }
+    nodes
+}
+
+/// Merges the options of all components. Those of earlier components take precedence.
+pub(super) fn job_wide_options(components: &[SlurmOptions]) -> SlurmOptions {
+    let last_to_first = components.iter().rev();
+    last_to_first.fold(SlurmOptions::default(), SlurmOptions::overridden_by)
+}
+
+pub(super) fn single_job_workflow(spec: JobSpec, after: Vec<NamedDependency>) -> WorkflowSpec {
+    WorkflowSpec {
+        name: String::new(),
+        jobs: vec![WorkflowJob {
+            key: String::new(),
+            spec: Arc::new(spec),
+            after,
+        }],
+    }
 }
 
 /// Returns the job's dependencies as names for the masters to resolve.
 pub(super) fn dependencies(draft: &JobDraft) -> Vec<NamedDependency> {
     let mut after = Vec::new();
     for (id, when) in &draft.dependencies {
-        let names = match &id.elements {
-            Some(indices) => indices
-                .iter()
-                .map(|index| format!("{}_{index}", id.job))
-                .collect::<Vec<_>>(),
-            None => vec![id.job.to_string()],
-        };
-        after.extend(
-            names
-                .into_iter()
-                .map(|name| NamedDependency { name, when: *when }),
-        );
+        let mut add = |name: String| after.push(NamedDependency { name, when: *when });
+        match &id.elements {
+            Some(indices) => {
+                for index in indices.iter() {
+                    add(format!("{}_{index}", id.job));
+                }
+            }
+            None => add(id.job.to_string()),
+        }
     }
     after
 }
 
 /// Resolves node addresses to names, and drops `--tmp` if no node declares scratch space.
 async fn fit_to_nodes(client: &Client, draft: &mut JobDraft) -> Result<(), Error> {
-    let ignores_tmp = draft.has_tmp
-        && client
-            .nodes()
-            .await?
-            .iter()
-            .all(|node| node.spec.counted.get(SCRATCH) == 0);
+    let mut ignores_tmp = false;
+    if draft.has_tmp {
+        let nodes = client.nodes().await?;
+        ignores_tmp = nodes.iter().all(|node| node.spec.counted.get(SCRATCH) == 0);
+    }
     if ignores_tmp {
         draft
             .caveats
@@ -111,6 +133,11 @@ async fn fit_to_nodes(client: &Client, draft: &mut JobDraft) -> Result<(), Error
     Ok(())
 }
 
+fn rejects_only_notifications(error: &ApiError) -> bool {
+    let fields = &error.fields;
+    !fields.is_empty() && fields.iter().all(|(field, ..)| field.contains("notify"))
+}
+
 /// Submits a job, and returns its id and [`JobDraft::caveats`]. `after` holds the dependencies from `#BERTH` lines.
 pub(super) async fn submit(
     host: &CommandHost,
@@ -121,24 +148,10 @@ pub(super) async fn submit(
     host.warn(&draft.warnings);
     fit_to_nodes(client, &mut draft).await?;
     after.extend(dependencies(&draft));
-    let job = WorkflowJob {
-        key: String::new(),
-        spec: Arc::new(draft.spec),
-        after,
-    };
-    let mut workflow = WorkflowSpec {
-        name: String::new(),
-        jobs: vec![job],
-    };
+    let mut workflow = single_job_workflow(draft.spec, after);
     let accepted = match client.submit_workflow(None, &workflow).await {
         // Slurm, too, runs a job whose mail it cannot send.
-        Err(Error::Api(error))
-            if !error.fields.is_empty()
-                && error
-                    .fields
-                    .iter()
-                    .all(|(field, ..)| field.contains("notify")) =>
-        {
+        Err(Error::Api(error)) if rejects_only_notifications(&error) => {
             // Warn only on a terminal: clients parse the job id from stdout and stderr merged.
             if std::io::stderr().is_terminal() {
                 host.warn(&[format!("no mail will be sent: {}", error.message)]);
@@ -187,36 +200,39 @@ pub(super) async fn wait_for_grant(
         .get("immediate")
         .and_then(|text| text.parse().ok())
         .map_or(Duration::MAX, Duration::from_secs);
-    let [mut interrupt, mut terminate, mut hangup] = [
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-        signal(SignalKind::hangup())?,
-    ];
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let signalled = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    };
     let reason = tokio::select! {
-        job = poll_until_started(host, client, id, (options.has("quiet"), timeout)) => match job? {
+        job = poll_until_started(host, client, id, options, timeout) => match job? {
             Some(job) => return SlurmAllocation::from_job(client, job).await,
             None => "Unable to allocate resources: Requested nodes are busy".to_owned(),
         },
-        _ = async { tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {}, _ = hangup.recv() => {} } } => {
-            format!("Job allocation {id} has been revoked")
-        }
+        () = signalled => format!("Job allocation {id} has been revoked"),
     };
     // Use a fresh client that does not wait out an outage, since the user wants to leave.
-    host.context
-        .client()?
-        .cancel(id, &host.context.user())
-        .await?;
+    let fresh_client = host.context.client()?;
+    fresh_client.cancel(id, &host.context.user()).await?;
     fail(reason)
 }
 
+/// `None` if the job cannot start as soon as `--immediate` requires.
 async fn poll_until_started(
     host: &CommandHost,
     client: &Client,
     id: JobId,
-    (is_quiet, timeout): (bool, Duration),
+    options: &SlurmOptions,
+    timeout: Duration,
 ) -> SlurmResult<Option<JobView>> {
     let start = Instant::now();
-    let mut has_waited = false;
+    let mut has_reported_queued = false;
     loop {
         let job = client.job(id).await?;
         // Masters reject only a job that waits for resources.
@@ -227,35 +243,34 @@ async fn poll_until_started(
         if is_late || (job.spec.start_now && is_blocked) {
             return Ok(None);
         }
+
         // Slurm queues every heterogeneous job, and callers take its id from these lines.
         let is_queued =
             job.spec.groups.len() > 1 || (job.attempt.is_none() && start.elapsed() > QUEUED_AFTER);
-        if is_queued && !is_quiet && !std::mem::replace(&mut has_waited, true) {
+        if is_queued && !options.has("quiet") && !has_reported_queued {
+            has_reported_queued = true;
             if host.command == "salloc" {
                 host.info(&format!("Pending job allocation {id}"));
             }
             host.info(&format!("job {id} queued and waiting for resources"));
         }
-        match &job.attempt {
-            _ if job.state.is_final() => {
-                return fail(format!(
-                    "Job allocation {id} has been revoked: {}",
-                    job.reason_text
-                ));
-            }
-            Some(attempt)
-                if attempt
-                    .tasks
-                    .iter()
-                    .all(|task| task.phase != TaskPhase::Assigned) =>
-            {
-                if has_waited {
-                    host.info(&format!("job {id} has been allocated resources"));
-                }
-                return Ok(Some(job));
-            }
-            _ => {}
+
+        if job.state.is_final() {
+            let reason = &job.reason_text;
+            return fail(format!("Job allocation {id} has been revoked: {reason}"));
         }
+        if let Some(attempt) = &job.attempt
+            && attempt
+                .tasks
+                .iter()
+                .all(|task| task.phase != TaskPhase::Assigned)
+        {
+            if has_reported_queued {
+                host.info(&format!("job {id} has been allocated resources"));
+            }
+            return Ok(Some(job));
+        }
+        // Back off in proportion to the time waited so far.
         tokio::time::sleep((start.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
@@ -281,18 +296,11 @@ impl SlurmAllocation {
         let mut names = Vec::new();
         for task in &attempt.tasks {
             sizes[usize::from(task.placement.group)] += 1;
-            names.push(
-                job.node_names
-                    .get(&task.placement.node)
-                    .cloned()
-                    .unwrap_or_default(),
-            );
+            let name = job.node_names.get(&task.placement.node);
+            names.push(name.cloned().unwrap_or_default());
         }
-        let components = AllocationComponent::for_job(
-            &job.spec,
-            &sizes,
-            host_names(client, &names).await?.into_iter(),
-        );
+        let hosts = host_names(client, &names).await?;
+        let components = AllocationComponent::for_job(&job.spec, &sizes, hosts.into_iter());
         Ok(Self {
             epoch: attempt.epoch,
             components,
@@ -303,8 +311,11 @@ impl SlurmAllocation {
 
     pub(super) fn variables(&self) -> EnvMap {
         let mut env = slurm_env::variables(self.job.id, &self.job.spec, &self.components);
+        if self.components.len() < 2 {
+            return env;
+        }
         // The older names, which Slurm gives the callers of `salloc` and `srun` for each component.
-        for component in self.components.iter().filter(|_| self.components.len() > 1) {
+        for component in &self.components {
             let index = component.index;
             env.insert(
                 format!("SLURM_NODELIST_HET_GROUP_{index}"),
@@ -347,6 +358,14 @@ impl SlurmAllocation {
     }
 }
 
+pub(super) fn step_exit(status: ExitStatus) -> StepExit {
+    StepExit {
+        code: status.code().map_or(0, i32::unsigned_abs),
+        signal: status.signal().map_or(0, i32::unsigned_abs),
+        ..StepExit::default()
+    }
+}
+
 /// The exit recorded for an allocation whose command could not be run.
 pub(super) fn failure_exit() -> StepExit {
     StepExit {
@@ -362,27 +381,22 @@ async fn host_names(client: &Client, names: &[String]) -> SlurmResult<Vec<String
         return Ok(names.to_vec());
     }
     let nodes = client.nodes().await?;
-    let addresses = EnvMap::from_iter(
-        nodes
-            .iter()
-            .map(|node| (node.spec.name.clone(), node.spec.address.clone())),
-    );
+    let address_by_name: BTreeMap<_, _> = nodes
+        .iter()
+        .map(|node| (&node.spec.name, &node.spec.address))
+        .collect();
     let addresses: Vec<_> = names
         .iter()
-        .map(|name| addresses.get(name).unwrap_or(name).clone())
+        .map(|name| address_by_name.get(name).copied().unwrap_or(name).clone())
         .collect();
     let pairs = names
         .iter()
         .zip(&addresses)
-        .map(|(name, address)| (&**name, &**address));
-    Ok(
-        if has_unresolvable_names(
-            pairs,
-            &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
-        ) {
-            addresses
-        } else {
-            names.to_vec()
-        },
-    )
+        .map(|(name, address)| (name.as_str(), address.as_str()));
+    let hosts_file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+    if has_unresolvable_names(pairs, &hosts_file) {
+        Ok(addresses)
+    } else {
+        Ok(names.to_vec())
+    }
 }

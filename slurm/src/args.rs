@@ -49,9 +49,10 @@ pub struct ImportArgs {
 }
 
 fn parse_gpu_type(text: &str) -> Result<(String, String), &'static str> {
-    let names = text
-        .split_once('=')
-        .filter(|(name, model)| !name.is_empty() && !model.is_empty());
-    let (name, model) = names.ok_or("expected TYPE=MODEL, such as rtx4080s=rtx4080super")?;
-    Ok((name.to_owned(), model.to_owned()))
+    match text.split_once('=') {
+        Some((name, model)) if !name.is_empty() && !model.is_empty() => {
+            Ok((name.to_owned(), model.to_owned()))
+        }
+        _ => Err("expected TYPE=MODEL, such as rtx4080s=rtx4080super"),
+    }
 }

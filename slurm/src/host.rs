@@ -1,5 +1,6 @@
 //! The local environment of a Slurm command: variables, cluster clients, time zone and diagnostic output.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
@@ -12,11 +13,11 @@ use berth_slurm::show::{DisplayContext, UnixIds};
 use berth_types::{JobId, JobView};
 use jiff::tz::TimeZone;
 use nix::unistd::{Group, User};
+use rustix::fs::{FileType, fstat};
 
 use super::SlurmResult;
 use crate::console::{note, printable};
-use crate::context::CommandContext;
-use crate::context::GlobalArgs;
+use crate::context::{CommandContext, GlobalArgs};
 use crate::show::time::now_ms;
 
 pub(super) struct CommandHost {
@@ -42,6 +43,42 @@ fn use_node_credentials(context: &mut CommandContext, env: &EnvMap) {
     {
         sources.tls_dir = env.get(NODE_TLS_DIR).map(Into::into);
     }
+}
+
+/// Parses `NAME=VALUE` pairs that are separated by NUL bytes.
+pub(super) fn parse_environ(bytes: &[u8]) -> EnvMap {
+    let text = String::from_utf8_lossy(bytes);
+    let pairs = text.split('\0').filter_map(|pair| pair.split_once('='));
+    EnvMap::from_iter(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())))
+}
+
+fn stdout_shares_pipe_with_stderr() -> bool {
+    let (Ok(stdout), Ok(stderr)) = (fstat(std::io::stdout()), fstat(std::io::stderr())) else {
+        return false;
+    };
+    stdout.st_ino == stderr.st_ino && FileType::from_raw_mode(stdout.st_mode).is_fifo()
+}
+
+/// Returns the source address of the route to `peer`. Connecting a UDP socket sends nothing.
+fn source_address(peer: SocketAddr) -> Option<IpAddr> {
+    let any = match peer {
+        SocketAddr::V4(_) => "0.0.0.0:0",
+        SocketAddr::V6(_) => "[::]:0",
+    };
+    let socket = UdpSocket::bind(any).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+fn unix_ids(user: &str) -> Option<UnixIds> {
+    let account = User::from_name(user).ok()??;
+    let group = Group::from_gid(account.gid).ok().flatten();
+    let gid = account.gid.as_raw();
+    Some(UnixIds {
+        uid: account.uid.as_raw(),
+        gid,
+        group: group.map_or_else(|| gid.to_string(), |group| group.name),
+    })
 }
 
 impl CommandHost {
@@ -83,9 +120,13 @@ impl CommandHost {
 
     /// Returns a client for calls that any job's certificate permits.
     pub(super) fn any_client(&self) -> SlurmResult<Client> {
-        Ok(self
-            .context
-            .client_for_job(&self.env_var("BERTH_JOB_ID").unwrap_or_default())?)
+        let job = self.env_var("BERTH_JOB_ID").unwrap_or_default();
+        Ok(self.context.client_for_job(&job)?)
+    }
+
+    /// Like [`Self::any_client`], but tolerates outages inside a task.
+    pub(super) fn query_client(&self) -> SlurmResult<Client> {
+        Ok(self.outage_tolerant(self.any_client()?))
     }
 
     pub(super) fn info(&self, text: &str) {
@@ -95,39 +136,32 @@ impl CommandHost {
     }
 
     pub(super) fn error(&self, text: &str) {
-        text.lines()
-            .for_each(|line| self.info(&format!("error: {line}")));
+        for line in text.lines() {
+            self.info(&format!("error: {line}"));
+        }
     }
 
     pub(super) fn warn(&self, warnings: &[String]) {
-        warnings
-            .iter()
-            .for_each(|text| self.info(&format!("warning: {text}")));
+        for text in warnings {
+            self.info(&format!("warning: {text}"));
+        }
     }
 
     /// Prints warnings that Slurm would not give, unless `--parsable` output shares a pipe with stderr.
     pub(super) fn warn_caveats(&self, options: &SlurmOptions, caveats: &[String]) {
-        let is_one_pipe = || {
-            let out = rustix::fs::fstat(std::io::stdout()).ok()?;
-            let errors = rustix::fs::fstat(std::io::stderr()).ok()?;
-            Some(
-                out.st_ino == errors.st_ino
-                    && rustix::fs::FileType::from_raw_mode(out.st_mode).is_fifo(),
-            )
-        };
-        if !(options.has("parsable") && is_one_pipe() == Some(true)) {
+        if !(options.has("parsable") && stdout_shares_pipe_with_stderr()) {
             self.warn(caveats);
         }
     }
 
     /// Prints the `--verbose` output that precedes a submission or a step.
     pub(super) fn log_options(&self, components: &[SlurmOptions]) {
-        let level = components
-            .iter()
-            .map(SlurmOptions::verbosity)
-            .max()
-            .unwrap_or(0);
-        for options in components.iter().filter(|_| level > 0) {
+        let levels = components.iter().map(SlurmOptions::verbosity);
+        let level = levels.max().unwrap_or(0);
+        if level == 0 {
+            return;
+        }
+        for options in components {
             self.info(&berth_slurm::verbose::defined_options(options));
         }
         if level > 1
@@ -146,30 +180,19 @@ impl CommandHost {
     pub(super) fn address_towards(&self, nodes: &[String]) -> Option<IpAddr> {
         let masters = self.context.address().ok()?.masters;
         let masters = masters.iter().map(|master| {
-            master
-                .rsplit("://")
-                .next()
-                .unwrap_or(master)
-                .to_socket_addrs()
+            let host_and_port = master.rsplit("://").next().unwrap_or(master);
+            host_and_port.to_socket_addrs()
         });
         let nodes = [nodes.last(), nodes.first()].into_iter().flatten();
-        let peers = masters.chain(nodes.map(|name| (name.as_str(), 1).to_socket_addrs()));
-        // Connecting a UDP socket sends nothing.
-        let source = |peer: SocketAddr| {
-            let any = if peer.is_ipv4() {
-                "0.0.0.0:0"
-            } else {
-                "[::]:0"
-            };
-            let socket = UdpSocket::bind(any).ok()?;
-            socket.connect(peer).and_then(|()| socket.local_addr()).ok()
-        };
+        let lookups = masters.chain(nodes.map(|name| (name.as_str(), 1).to_socket_addrs()));
+        let peers = lookups.filter_map(Result::ok).flatten();
+
         let mut loopback = None;
-        for local in peers.flatten().flatten().filter_map(source) {
-            if !local.ip().is_loopback() {
-                return Some(local.ip());
+        for address in peers.filter_map(source_address) {
+            if !address.is_loopback() {
+                return Some(address);
             }
-            loopback = loopback.or(Some(local.ip()));
+            loopback = loopback.or(Some(address));
         }
         loopback
     }
@@ -186,11 +209,13 @@ impl CommandHost {
             Some(name) => Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':')),
             None => "/etc/localtime".into(),
         };
-        let data = std::fs::read(file)
-            .ok()
-            .filter(|_| !self.env.contains_key("TZDIR"));
-        let zone = data.and_then(|data| TimeZone::tzif("local", &data).ok());
-        zone.unwrap_or_else(TimeZone::system)
+        if !self.env.contains_key("TZDIR")
+            && let Ok(data) = std::fs::read(file)
+            && let Ok(zone) = TimeZone::tzif("local", &data)
+        {
+            return zone;
+        }
+        TimeZone::system()
     }
 
     pub(super) fn caller_context(&self) -> SlurmResult<CallerContext> {
@@ -220,30 +245,17 @@ impl CommandHost {
         jobs: &[JobView],
     ) -> DisplayContext {
         let user = self.context.user();
-        let mut names = std::collections::BTreeSet::new();
-        let users = jobs
-            .iter()
-            .flat_map(|job| [&job.spec.user, &job.cancelled_by]);
-        names.extend(users.chain([&user]).filter(|name| !name.is_empty()));
-        let ids = |name: &String| {
-            let account = User::from_name(name).ok()??;
-            let group = Group::from_gid(account.gid).ok().flatten();
-            let uid = account.uid.as_raw();
-            let gid = account.gid.as_raw();
-            Some((
-                name.clone(),
-                UnixIds {
-                    uid,
-                    gid,
-                    group: group.map_or_else(|| gid.to_string(), |group| group.name),
-                },
-            ))
-        };
+        let mut names = BTreeSet::from([&user]);
+        for job in jobs {
+            names.extend([&job.spec.user, &job.cancelled_by]);
+        }
+        names.retain(|name| !name.is_empty());
+        let account = |name: &String| Some((name.clone(), unix_ids(name)?));
         DisplayContext {
             now_ms: now_ms(),
             zone: self.zone(),
             time_format: self.env_var("SLURM_TIME_FORMAT").unwrap_or_default(),
-            accounts: names.into_iter().filter_map(ids).collect(),
+            accounts: names.into_iter().filter_map(account).collect(),
             keeps_units: options.has("noconvert"),
             user,
         }

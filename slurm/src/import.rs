@@ -26,6 +26,7 @@ const HEADINGS: [&str; 5] = [
     "Loss accepted",
     "Kept closed",
 ];
+const KEYS_PER_LINE: usize = 6;
 
 pub(crate) async fn run(context: &CommandContext, args: ImportArgs) -> Result<u8, CliError> {
     let read = |name: &str| match berth_host::read_small(name) {
@@ -42,6 +43,7 @@ pub(crate) async fn run(context: &CommandContext, args: ImportArgs) -> Result<u8
     };
     let imported = import::import(&request, &read)
         .map_err(|error| CliError::usage(error.text, "nothing was changed"))?;
+
     if let Some(directory) = &args.nodes {
         write_nodes(&imported, directory)?;
     }
@@ -50,23 +52,23 @@ pub(crate) async fn run(context: &CommandContext, args: ImportArgs) -> Result<u8
     } else {
         None
     };
-    context
-        .printer
-        .print(&view(&imported, kept.as_deref(), args.site_file))?;
-    let closing = imported
-        .settings
-        .iter()
-        .filter(|setting| setting.outcome == ImportOutcome::KeptClosed);
-    let keys = Vec::from_iter(BTreeSet::from_iter(
-        closing.map(|setting| setting.key.as_str()),
-    ));
+
+    let output = view(&imported, kept.as_deref(), args.site_file);
+    context.printer.print(&output)?;
+    let closing = settings_with(&imported, ImportOutcome::KeptClosed);
+    let keys: BTreeSet<_> = closing.iter().map(|setting| setting.key.as_str()).collect();
     if !keys.is_empty() && context.printer.is_human_readable() {
         note(&format!(
             "warning: Berth cannot enforce {}, so parts of the site take no jobs; see `Kept closed`",
-            keys.join(", ")
+            Vec::from_iter(keys).join(", ")
         ));
     }
     Ok(0)
+}
+
+fn settings_with(imported: &ImportedSite, outcome: ImportOutcome) -> Vec<&SettingReport> {
+    let settings = imported.settings.iter();
+    Vec::from_iter(settings.filter(|setting| setting.outcome == outcome))
 }
 
 fn entity_names(config: &SiteConfig) -> BTreeSet<String> {
@@ -76,10 +78,8 @@ fn entity_names(config: &SiteConfig) -> BTreeSet<String> {
         .filter(|name| *name != DEFAULT_QUEUE)
         .map(|name| format!("queue {name}"));
     let teams = config.teams.keys().map(|name| format!("team {name}"));
-    queues
-        .chain(teams)
-        .chain(config.qos.keys().map(|name| format!("QOS {name}")))
-        .collect()
+    let qos = config.qos.keys().map(|name| format!("QOS {name}"));
+    queues.chain(teams).chain(qos).collect()
 }
 
 /// Applies the import, and returns the queues, teams and QOS that exist only on the cluster.
@@ -89,10 +89,11 @@ async fn apply(client: &Client, imported: &ImportedSite) -> Result<Vec<String>, 
         Ok::<_, CliError>(())
     };
     if let Some(config) = change_config(client, merge).await? {
-        return Ok(Vec::from_iter(
-            &entity_names(&config) - &entity_names(&imported.config),
-        ));
+        let kept = &entity_names(&config) - &entity_names(&imported.config);
+        return Ok(Vec::from_iter(kept));
     }
+
+    // These masters predate teams, and take only changes to single queues.
     if imported.needs_teams() {
         let message =
             "these masters cannot enforce the site's restrictions, so nothing was changed";
@@ -114,7 +115,9 @@ fn agent_settings(node: &ImportedNode) -> String {
         table.insert("rack".to_owned(), node.rack.clone().into());
     }
     for (key, values) in [("labels", &node.labels), ("hooks", &node.hooks)] {
-        table.extend((!values.is_empty()).then(|| (key.to_owned(), values.clone().into())));
+        if !values.is_empty() {
+            table.insert(key.to_owned(), values.clone().into());
+        }
     }
     table.to_string()
 }
@@ -129,12 +132,7 @@ fn write_nodes(imported: &ImportedSite, directory: &Path) -> Result<(), CliError
 }
 
 fn format_setting(setting: &SettingReport) -> String {
-    let closes = setting
-        .closes
-        .iter()
-        .map(String::as_str)
-        .collect::<Vec<_>>()
-        .join(", ");
+    let closes = Vec::from_iter(setting.closes.iter().map(String::as_str)).join(", ");
     let verb = if closes.is_empty() { "" } else { " closes " };
     format!(
         "{}: {}={}{verb}{closes}",
@@ -149,74 +147,53 @@ fn render_section(settings: &[&SettingReport]) -> String {
     for setting in settings {
         match (setting.outcome, setting.note.as_str()) {
             (ImportOutcome::NotNeeded, _) | (ImportOutcome::Imported, "") => {
-                _ = keys.insert(setting.key.as_str())
+                keys.insert(setting.key.as_str());
             }
             (_, note) => {
                 *by_note.entry(note).or_default() += &format!("  {}\n", format_setting(setting))
             }
         }
     }
-    let keys = Vec::from_iter(keys);
-    let keys = keys.chunks(6).map(|keys| format!("  {}\n", keys.join(" ")));
-    keys.chain(
-        by_note
-            .iter()
-            .map(|(note, lines)| format!("{lines}      {note}\n")),
-    )
-    .collect()
+    let mut text = String::new();
+    for line in Vec::from_iter(keys).chunks(KEYS_PER_LINE) {
+        text += &format!("  {}\n", line.join(" "));
+    }
+    for (note, lines) in by_note {
+        text += &format!("{lines}      {note}\n");
+    }
+    text
 }
 
 fn as_comment(text: &str) -> String {
-    String::from_iter(
-        text.lines()
-            .map(|line| format!("\n# {line}").trim_end().to_owned()),
-    ) + "\n"
+    let comment = |line: &str| format!("\n# {line}").trim_end().to_owned();
+    String::from_iter(text.lines().map(comment)) + "\n"
 }
 
-/// The settings of nodes: as comments, or as TOML in a here-document, which a shell skips.
-fn render_agents(imported: &ImportedSite, as_comments: bool) -> String {
+/// Renders a block for each group of nodes with equal settings. `format_block` gets a heading followed by TOML.
+fn render_agents(imported: &ImportedSite, format_block: fn(&str) -> String) -> String {
     let mut by_settings = BTreeMap::<_, Vec<&str>>::new();
-    for (name, node) in imported
-        .nodes
-        .iter()
-        .filter(|(_, node)| **node != ImportedNode::default())
-    {
-        by_settings.entry(node).or_default().push(name);
-    }
-    let blocks = String::from_iter(by_settings.into_iter().map(|(node, names)| {
-        let text = format!(
-            "For the agents of {}:\n{}",
-            hostlist::fold(names),
-            agent_settings(node)
-        );
-        if as_comments {
-            as_comment(&text)
-        } else {
-            format!("\n# {text}")
+    for (name, node) in &imported.nodes {
+        if *node != ImportedNode::default() {
+            by_settings.entry(node).or_default().push(name);
         }
-    }));
-    if as_comments {
-        blocks
-    } else {
-        format!("\n: <<'# End of the agents.'{blocks}\n# End of the agents.\n")
     }
+    let mut text = String::new();
+    for (node, names) in by_settings {
+        let hosts = hostlist::fold(names);
+        let settings = agent_settings(node);
+        text += &format_block(&format!("For the agents of {hosts}:\n{settings}"));
+    }
+    text
 }
 
 fn render_report(imported: &ImportedSite, kept: Option<&[String]>) -> String {
     let mut parts = Vec::new();
     for (heading, (_, outcome)) in HEADINGS.into_iter().zip(ImportOutcome::ALL) {
-        let settings: Vec<_> = imported
-            .settings
-            .iter()
-            .filter(|setting| setting.outcome == outcome)
-            .collect();
-        parts.extend((!settings.is_empty()).then(|| {
-            format!(
-                "{heading} ({}):\n{}",
-                settings.len(),
-                render_section(&settings)
-            )
-        }));
+        let settings = settings_with(imported, outcome);
+        if !settings.is_empty() {
+            let section = render_section(&settings);
+            parts.push(format!("{heading} ({}):\n{section}", settings.len()));
+        }
     }
     if imported.config.queues.contains_key(DEFAULT_QUEUE) {
         parts.push("No partition is the default, so the queue `default` is closed.".to_owned());
@@ -249,7 +226,13 @@ fn render_script(imported: &ImportedSite, commands: &[String], kept: Option<&[St
         node.rack.is_empty() && node.labels.keys().all(|label| label == GPU_TYPE_LABEL)
     };
     let mut text = format!("# {heading}:\n{}\n", commands.join("\n"));
-    text += &render_agents(imported, imported.nodes.values().all(is_plain));
+    if imported.nodes.values().all(is_plain) {
+        text += &render_agents(imported, as_comment);
+    } else {
+        // The TOML is in a here-document, which a shell skips.
+        let blocks = render_agents(imported, |block| format!("\n# {block}"));
+        text += &format!("\n: <<'# End of the agents.'{blocks}\n# End of the agents.\n");
+    }
     text += &render_report(imported, kept);
     if !imported.losses.is_empty() {
         text += &as_comment(&format!("No counterpart:\n{}", imported.losses.join("\n")));
@@ -260,16 +243,25 @@ fn render_script(imported: &ImportedSite, commands: &[String], kept: Option<&[St
 /// `kept` is `None` in a dry run.
 fn view(imported: &ImportedSite, kept: Option<&[String]>, as_site_file: bool) -> CommandOutput {
     let config = berth_job::site::write(&imported.config);
-    let nodes = imported.nodes.iter().map(|(name, node)| json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks }));
-    let settings = imported.settings.iter().map(|SettingReport { location: place, key, value, outcome, note, closes }| {
-        let (outcome, _) = ImportOutcome::ALL[*outcome as usize];
-        json!({ "place": place, "key": key, "value": value, "outcome": outcome, "note": note, "closes": closes })
+    let nodes = imported.nodes.iter().map(|(name, node)| {
+        json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks })
     });
-    let text = match imported.commands().filter(|_| !as_site_file) {
-        Some(commands) => render_script(imported, &commands, kept),
-        None => format!(
+    let settings = imported.settings.iter().map(|setting| {
+        let (outcome, _) = ImportOutcome::ALL[setting.outcome as usize];
+        json!({
+            "place": setting.location,
+            "key": setting.key,
+            "value": setting.value,
+            "outcome": outcome,
+            "note": setting.note,
+            "closes": setting.closes,
+        })
+    });
+    let text = match imported.commands() {
+        Some(commands) if !as_site_file => render_script(imported, &commands, kept),
+        _ => format!(
             "{config}{}{}",
-            render_agents(imported, true),
+            render_agents(imported, as_comment),
             render_report(imported, kept)
         ),
     };

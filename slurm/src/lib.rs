@@ -78,6 +78,11 @@ fn fail<T>(text: impl Into<String>) -> SlurmResult<T> {
     Err(SlurmError::new(text).into())
 }
 
+/// Fails with a message that is printed without the command's name.
+fn fail_bare<T>(text: impl Into<String>) -> SlurmResult<T> {
+    Err(SlurmError::bare(text).into())
+}
+
 /// Returns the Slurm command under whose name this process was invoked, if any.
 pub fn invoked_as() -> Option<&'static str> {
     let argv0 = std::env::args_os().next()?;
@@ -163,7 +168,10 @@ fn describe_failure(failure: &CliError) -> String {
     if lines.is_empty() {
         lines.push(failure.to_string());
     }
-    lines.extend(Some(failure.hint()).filter(|hint| !hint.is_empty() && !has_fields));
+    let hint = failure.hint();
+    if !hint.is_empty() && !has_fields {
+        lines.push(hint);
+    }
     lines.join("\n")
 }
 
@@ -193,12 +201,14 @@ fn parse_components(
     Ok((components, rest))
 }
 
+/// Prints a command's last output, and returns the exit code for success.
+fn print_result(text: &str) -> SlurmResult {
+    print(text)?;
+    Ok(0)
+}
+
 fn print(text: &str) -> SlurmResult<()> {
     let mut out = std::io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
-            Err(CliError::OutputClosed.into())
-        }
-        written => Ok(written?),
-    }
+    out.write_all(text.as_bytes())?;
+    Ok(out.flush()?)
 }

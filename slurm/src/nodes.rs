@@ -1,6 +1,8 @@
 //! Resolves the nodes that options name. On a single-machine cluster a job's node list has loopback addresses, so those
 //! are accepted as names.
 
+use std::collections::BTreeSet;
+
 use berth_client::node_names::is_loopback_address;
 pub(super) use berth_client::node_names::{replace_addresses, resolve};
 use berth_slurm::options::SlurmOptions;
@@ -47,16 +49,16 @@ pub(super) async fn validate_nodelist(
     let Some(mut names) = options.parse_with("nodelist", values::nodes)? else {
         return Ok(options);
     };
-    let nodes = host.outage_tolerant(host.any_client()?).nodes().await?;
+    let nodes = host.query_client()?.nodes().await?;
     replace_addresses(&nodes, &mut names);
-    let existing = std::collections::BTreeSet::from_iter(nodes.iter().map(|node| &node.spec.name));
-    for name in names.iter_mut().filter(|name| !existing.contains(&**name)) {
-        if name == "localhost" {
+    let existing = BTreeSet::from_iter(nodes.iter().map(|node| node.spec.name.as_str()));
+    for name in &mut names {
+        if name == "localhost" && !existing.contains("localhost") {
             *name = host
                 .env_var("BERTH_NODE_NAME")
                 .unwrap_or(host.caller_context()?.host);
         }
-        if !existing.contains(&*name) {
+        if !existing.contains(name.as_str()) {
             return fail(format!("Invalid node name {name}"));
         }
     }

@@ -1,6 +1,6 @@
 //! The read-only commands: `squeue`, `sinfo`, `sacct`, `sstat` and `sprio`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use berth_client::{Client, Error, JobListing};
@@ -11,11 +11,13 @@ use berth_slurm::show::select::{JobSelection, state_names};
 pub(super) use berth_slurm::show::squeue::DetailLevel;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{self, json, rows::job_rows};
-use berth_slurm::{SlurmError, error_messages, verbose};
+use berth_slurm::{error_messages, verbose};
+use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{ErrorKind, JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
+use futures_util::future::join_all;
 
 use super::host::CommandHost;
-use super::{EarlyExit, SlurmResult, fail, nodes, parse_args, print};
+use super::{EarlyExit, SlurmResult, fail, fail_bare, nodes, parse_args, print, print_result};
 use crate::show::time::now_ms;
 
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
@@ -60,9 +62,8 @@ async fn fetch_listing(
         };
         return Ok(list_distinct(&host.client()?, filter, since_ms, detail).await?);
     }
-    let ids = Vec::from_iter(std::collections::BTreeSet::from_iter(
-        selection.ids.iter().map(|id| id.job),
-    ));
+
+    let ids = Vec::from_iter(BTreeSet::from_iter(selection.ids.iter().map(|id| id.job)));
     let client = if let [id] = ids[..] {
         host.client_for_job(id)?
     } else {
@@ -70,13 +71,10 @@ async fn fetch_listing(
     };
     let mut by_id = BTreeMap::new();
     for batch in ids.chunks(MAX_CONCURRENT_LOOKUPS) {
-        for found in futures_util::future::join_all(
-            batch
-                .iter()
-                .map(|id| job_with_elements(&client, *id, &filter, detail)),
-        )
-        .await
-        {
+        let lookups = batch
+            .iter()
+            .map(|id| job_with_elements(&client, *id, &filter, detail));
+        for found in join_all(lookups).await {
             by_id.extend(found?.into_iter().map(|job| (job.id, job)));
         }
     }
@@ -99,17 +97,9 @@ async fn job_with_elements(
     };
     let mut jobs = Vec::new();
     if job.array.is_some() {
-        jobs = list_distinct(
-            client,
-            JobFilter {
-                array: Some(id),
-                ..filter.clone()
-            },
-            Some(0),
-            detail,
-        )
-        .await?
-        .jobs;
+        let mut filter = filter.clone();
+        filter.array = Some(id);
+        jobs = list_distinct(client, filter, Some(0), detail).await?.jobs;
     }
     jobs.push(job);
     Ok(jobs)
@@ -125,9 +115,8 @@ async fn list_distinct(
 ) -> Result<JobListing, Error> {
     filter.finished = since_ms.is_some();
     filter.ended_since_ms = since_ms.unwrap_or(0);
-    let mut listing = client
-        .list_all(&filter, detail <= DetailLevel::Outline)
-        .await?;
+    let outlines_suffice = detail <= DetailLevel::Outline;
+    let mut listing = client.list_all(&filter, outlines_suffice).await?;
     let JobListing { jobs, briefs } = &mut listing;
     jobs.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
     jobs.dedup_by_key(|job| job.id);
@@ -139,7 +128,7 @@ async fn list_distinct(
 }
 
 pub(super) async fn fetch_cluster(host: &CommandHost) -> SlurmResult<SlurmCluster> {
-    let client = host.outage_tolerant(host.any_client()?);
+    let client = host.query_client()?;
     let (nodes, queues, reservations) =
         tokio::try_join!(client.nodes(), client.queues(), client.reservations())?;
     Ok(SlurmCluster {
@@ -169,19 +158,14 @@ async fn print_repeatedly(
     let interval_s = options
         .number::<u64>("iterate")?
         .filter(|seconds| *seconds > 0);
+    let has_header = !options.has("noheader") && !options.has("json");
     loop {
         let text = render().await?;
-        if (options.has("long") || interval_s.is_some())
-            && !options.has("noheader")
-            && !options.has("json")
-        {
+        if has_header && (options.has("long") || interval_s.is_some()) {
             print(&host.display_context(options, &[]).date_line())?;
         }
-        if options.has("clusters") && !options.has("noheader") && !options.has("json") {
-            print(&format!(
-                "CLUSTER: {}\n",
-                berth_types::slurm_env::CLUSTER_NAME
-            ))?;
+        if has_header && options.has("clusters") {
+            print(&format!("CLUSTER: {CLUSTER_NAME}\n"))?;
         }
         print(&text)?;
         let Some(seconds) = interval_s else {
@@ -194,17 +178,19 @@ async fn print_repeatedly(
 
 /// Returns the ids of `--jobs` and `--steps`, which may also follow as positional arguments.
 fn requested_ids(options: &SlurmOptions, rest: &[String]) -> SlurmResult<String> {
-    let named = [options.list("jobs"), options.list("steps")].concat();
-    match rest {
-        [word, ..] if !options.has("jobs") && !options.has("steps") => {
-            fail(format!("Unrecognized option: {word}"))
-        }
-        _ => Ok(named
-            .into_iter()
-            .chain(rest.iter().map(String::as_str))
-            .collect::<Vec<_>>()
-            .join(",")),
+    let takes_ids = options.has("jobs") || options.has("steps");
+    if !takes_ids && let Some(word) = rest.first() {
+        return fail(format!("Unrecognized option: {word}"));
     }
+    let mut ids = [options.list("jobs"), options.list("steps")].concat();
+    ids.extend(rest.iter().map(String::as_str));
+    Ok(ids.join(","))
+}
+
+/// Fails as Slurm does when it is asked about a job that it does not know.
+pub(super) fn fail_unknown_job<T>() -> SlurmResult<T> {
+    let reason = error_messages::UNKNOWN_JOB;
+    fail_bare(format!("slurm_load_jobs error: {reason}"))
 }
 
 async fn squeue_options(host: &CommandHost, explicit: &SlurmOptions) -> SlurmResult<SlurmOptions> {
@@ -221,77 +207,63 @@ pub(super) async fn squeue(host: &CommandHost, words: &[String]) -> SlurmResult 
     let (explicit, rest) = parse_args(&SQUEUE, words)?;
     let options = &squeue_options(host, &explicit).await?;
     handle_field_help(options, show::squeue::FIELDS)?;
-    let selection = JobSelection::from_options(
-        options,
-        &requested_ids(options, &rest)?,
-        &host.display_context(options, &[]),
-    )?;
-    let detail = show::squeue::required_detail(options, &selection);
-    let render = async || {
-        let is_final = |state: &&str| !matches!(*state, "PENDING" | "RUNNING");
-        let has_ended = selection.states.iter().any(is_final) || options.has("json");
-        let JobListing { jobs, briefs } = fetch_listing(
-            host,
-            &selection,
-            has_ended.then(|| now_ms() - MIN_JOB_AGE_MS),
-            detail,
-        )
-        .await?;
-        let has_aged_out = |job: &JobView| {
-            job.ended_ms
-                .is_some_and(|ms| job.state.is_final() && ms + MIN_JOB_AGE_MS < now_ms())
-        };
-        if selection.ids.len() == 1
-            && jobs.iter().all(has_aged_out)
-            && !options.has("only-job-state")
-        {
-            return Err(SlurmError::bare(format!(
-                "slurm_load_jobs error: {}",
-                error_messages::UNKNOWN_JOB
-            ))
-            .into());
-        }
-        let display = host.display_context(options, &jobs);
-        let mut shown = selection.clone();
-        if shown.states.is_empty()
-            && (options.has("json") || (options.has("only-job-state") && !shown.ids.is_empty()))
-        {
-            shown.states = show::rows::STATES.map(|(long, _)| long).into();
-        }
-        let rows = job_rows(&jobs, options.has("array"));
-        let selected = |rows| show::squeue::select_rows(rows, &shown, options, &display);
-        let text = match () {
-            () if options.has("json") && options.has("steps") => {
-                json::running_steps(&selected(rows), &selection, &display)
-            }
-            () if options.has("json") => json::response(
-                "jobs",
-                selected(rows)
-                    .iter()
-                    .map(|row| json::job(row, &display))
-                    .collect(),
-                &display,
-            ),
-            () if options.has("steps") => {
-                show::squeue::render_steps(&selected(rows), &selection, options, &display)?
-            }
-            () => show::squeue::render_jobs(rows, &briefs, &shown, options, &display)?,
-        };
-        if !options.has("iterate") {
-            // The process is about to exit, which frees the memory much faster.
-            std::mem::forget((jobs, briefs));
-        }
-        Ok(text)
-    };
+    let ids = requested_ids(options, &rest)?;
+    let selection = JobSelection::from_options(options, &ids, &host.display_context(options, &[]))?;
+    let render = async || render_squeue(host, options, &selection).await;
     print_repeatedly(host, options, render).await
 }
 
+async fn render_squeue(
+    host: &CommandHost,
+    options: &SlurmOptions,
+    selection: &JobSelection,
+) -> SlurmResult<String> {
+    let is_json = options.has("json");
+    let is_state_query = options.has("only-job-state");
+    let is_final = |state: &&str| !matches!(*state, "PENDING" | "RUNNING");
+    let includes_ended = is_json || selection.states.iter().any(is_final);
+    let since_ms = includes_ended.then(|| now_ms() - MIN_JOB_AGE_MS);
+    let detail = show::squeue::required_detail(options, selection);
+    let JobListing { jobs, briefs } = fetch_listing(host, selection, since_ms, detail).await?;
+
+    let is_long_ago = |ms: u64| ms + MIN_JOB_AGE_MS < now_ms();
+    let has_aged_out =
+        |job: &JobView| job.state.is_final() && job.ended_ms.is_some_and(is_long_ago);
+    if selection.ids.len() == 1 && jobs.iter().all(has_aged_out) && !is_state_query {
+        return fail_unknown_job();
+    }
+
+    let display = host.display_context(options, &jobs);
+    let mut shown = selection.clone();
+    let defaults_to_all_states = is_json || (is_state_query && !shown.ids.is_empty());
+    if shown.states.is_empty() && defaults_to_all_states {
+        shown.states = show::rows::STATES.map(|(long, _)| long).into();
+    }
+    let rows = job_rows(&jobs, options.has("array"));
+    let selected = |rows| show::squeue::select_rows(rows, &shown, options, &display);
+    let text = if is_json && options.has("steps") {
+        json::running_steps(&selected(rows), selection, &display)
+    } else if is_json {
+        let records = Vec::from_iter(selected(rows).iter().map(|row| json::job(row, &display)));
+        json::response("jobs", records, &display)
+    } else if options.has("steps") {
+        show::squeue::render_steps(&selected(rows), selection, options, &display)?
+    } else {
+        show::squeue::render_jobs(rows, &briefs, &shown, options, &display)?
+    };
+    if !options.has("iterate") {
+        // The process is about to exit, which frees the memory much faster.
+        std::mem::forget((jobs, briefs));
+    }
+    Ok(text)
+}
+
 pub(super) async fn sinfo(host: &CommandHost, words: &[String]) -> SlurmResult {
+    let (explicit, _) = parse_args(&SINFO, words)?;
+    let variable = |name: &str| host.env_var(name);
     let options = SINFO
-        .parse_env("SINFO_", "format partition sort", &|name| {
-            host.env_var(name)
-        })
-        .overridden_by(&parse_args(&SINFO, words)?.0);
+        .parse_env("SINFO_", "format partition sort", &variable)
+        .overridden_by(&explicit);
     let options = &nodes::resolve_filter(host, options, "nodes").await?;
     print(&verbose::all_options(&SINFO, options))?;
     handle_field_help(options, show::sinfo::FIELDS)?;
@@ -299,11 +271,8 @@ pub(super) async fn sinfo(host: &CommandHost, words: &[String]) -> SlurmResult {
         let cluster = fetch_cluster(host).await?;
         let display = host.display_context(options, &[]);
         Ok(if options.has("json") {
-            json::response(
-                "sinfo",
-                json::sinfo_records(&cluster, options, &display)?,
-                &display,
-            )
+            let records = json::sinfo_records(&cluster, options, &display)?;
+            json::response("sinfo", records, &display)
         } else {
             show::sinfo::render(&cluster, options, &display)?
         })
@@ -315,45 +284,34 @@ pub(super) async fn sacct(host: &CommandHost, words: &[String]) -> SlurmResult {
     let (options, rest) = parse_args(&SACCT, words)?;
     let mut options = nodes::resolve_filter(host, options, "nodelist").await?;
     handle_field_help(&options, show::sacct::FIELDS)?;
-    if let Some(format) = host.env_var("SACCT_FORMAT").filter(|_| {
-        !["format", "brief", "long"]
-            .iter()
-            .any(|name| options.has(name))
-    }) {
+    let has_format = options.has("format") || options.has("brief") || options.has("long");
+    if !has_format && let Some(format) = host.env_var("SACCT_FORMAT") {
         options = options.with("format", &format);
     }
+
     let display = host.display_context(&options, &[]);
     let mut selection =
         JobSelection::from_options(&options, &requested_ids(&options, &rest)?, &display)?;
-    if selection.users.is_empty()
-        && selection.ids.is_empty()
-        && !options.has("allusers")
-        && display.user != "root"
-    {
+    let is_unscoped = selection.users.is_empty() && selection.ids.is_empty();
+    if is_unscoped && !options.has("allusers") && display.user != "root" {
         selection.users.push(display.user.clone());
     }
     let (since_ms, until_ms) = show::sacct::time_window(&selection, &options, &display)?;
     let jobs = fetch_jobs(host, &selection, Some(since_ms), DetailLevel::Steps).await?;
+
     let display = host.display_context(&options, &jobs);
-    let rows = show::sacct::select_rows(
-        job_rows(&jobs, options.has("array")),
-        &selection,
-        &options,
-        &display,
-    )?;
+    let rows = job_rows(&jobs, options.has("array"));
+    let rows = show::sacct::select_rows(rows, &selection, &options, &display)?;
     host.warn(show::sacct::window_warning(&rows, &selection, &options, until_ms).as_slice());
-    print(&if options.has("json") {
-        json::response(
-            "jobs",
-            rows.iter()
-                .map(|row| json::sacct_job(row, &options, &display))
-                .collect(),
-            &display,
-        )
+    let text = if options.has("json") {
+        let records = rows
+            .iter()
+            .map(|row| json::sacct_job(row, &options, &display));
+        json::response("jobs", records.collect(), &display)
     } else {
         show::sacct::render(&rows, &selection, &options, &display)?
-    })?;
-    Ok(0)
+    };
+    print_result(&text)
 }
 
 pub(super) async fn sstat(host: &CommandHost, words: &[String]) -> SlurmResult {
@@ -362,38 +320,27 @@ pub(super) async fn sstat(host: &CommandHost, words: &[String]) -> SlurmResult {
         host.warn(&["--pidformat is ignored: use `scontrol listpids` on the node".to_owned()]);
     }
     handle_field_help(&options, show::sacct::FIELDS)?;
-    let selection = JobSelection::from_options(
-        &options,
-        &requested_ids(&options.clone().with("jobs", ""), &rest)?,
-        &host.display_context(&options, &[]),
-    )?;
+    // `sstat` takes positional ids even without `--jobs`.
+    let ids = requested_ids(&options.clone().with("jobs", ""), &rest)?;
+    let selection =
+        JobSelection::from_options(&options, &ids, &host.display_context(&options, &[]))?;
     if selection.ids.is_empty() {
         return fail("You didn't give me any jobs to stat.");
     }
     host.warn(show::sacct::usage_warning(&options).as_slice());
     let jobs = fetch_jobs(host, &selection, None, DetailLevel::Steps).await?;
-    print(&show::sacct::render_sstat(
-        &job_rows(&jobs, false),
-        &selection,
-        &options,
-        &host.display_context(&options, &jobs),
-    )?)?;
-    Ok(0)
+    let display = host.display_context(&options, &jobs);
+    let text = show::sacct::render_sstat(&job_rows(&jobs, false), &selection, &options, &display)?;
+    print_result(&text)
 }
 
 pub(super) async fn sprio(host: &CommandHost, words: &[String]) -> SlurmResult {
     let (options, rest) = parse_args(&SPRIO, words)?;
-    let selection = JobSelection::from_options(
-        &options,
-        &requested_ids(&options, &rest)?,
-        &host.display_context(&options, &[]),
-    )?;
+    let ids = requested_ids(&options, &rest)?;
+    let selection =
+        JobSelection::from_options(&options, &ids, &host.display_context(&options, &[]))?;
     let jobs = fetch_jobs(host, &selection, None, DetailLevel::Settings).await?;
     let display = host.display_context(&options, &jobs);
-    print(&show::squeue::render_sprio(
-        &show::squeue::select_rows(job_rows(&jobs, false), &selection, &options, &display),
-        &options,
-        &display,
-    )?)?;
-    Ok(0)
+    let rows = show::squeue::select_rows(job_rows(&jobs, false), &selection, &options, &display);
+    print_result(&show::squeue::render_sprio(&rows, &options, &display)?)
 }

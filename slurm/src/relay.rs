@@ -14,7 +14,7 @@ use berth_slurm::{SlurmError, job, values};
 use berth_step::engine::{EngineConfig, OnFailure};
 use berth_types::output_pattern::OutputPlaceholders;
 use berth_types::slurm_job::TASKS_COMMAND;
-use berth_types::{MILLI, StepExit, StepRecord};
+use berth_types::{IndexRanges, JobSpec, MILLI, StepExit, StepRecord};
 
 use super::allocation::SlurmAllocation;
 use super::host::CommandHost;
@@ -24,6 +24,17 @@ use crate::step::driver::{self, PlacedStep, StepInvocation, StepLaunch, StepRunE
 use crate::step::streams::{OutputStreams, spawn_input_reader};
 use crate::step::terminal;
 use messages::SrunFrontEnd;
+
+/// Slurm's `NO_VAL`, which is the array index of a job outside an array.
+const NO_ARRAY_INDEX: u32 = u32::MAX - 1;
+/// Prefixes of the caller's variables that tasks do not inherit.
+const UNINHERITED_PREFIXES: [&str; 5] = [
+    "PMI_",
+    "PMIX_RANK",
+    "PMIX_NAMESPACE",
+    "PMIX_SERVER",
+    "SLURM_GPUS_ON_NODE",
+];
 
 pub(super) struct SrunStep<'a> {
     host: &'a CommandHost,
@@ -39,6 +50,34 @@ pub(super) struct SrunStep<'a> {
     image: Option<v1::StepImage>,
 }
 
+fn uses_pmix(options: &SlurmOptions) -> bool {
+    options.get("mpi").unwrap_or_default().starts_with("pmix")
+}
+
+/// Returns the step's image, if it differs from the job's.
+fn step_image(options: &SlurmOptions, spec: &JobSpec, directory: &str) -> Option<v1::StepImage> {
+    let image = job::container_image(options, directory);
+    let job_image = spec.setup.as_ref().and_then(|setup| setup.image.as_ref());
+    let container = options.get("container-name").unwrap_or_default();
+    let name = container.split(':').next().unwrap_or_default();
+    let differs = match (&image, job_image) {
+        (Some(step), Some(job)) => step.source != job.source || step.mounts != job.mounts,
+        (Some(_), None) => true,
+        (None, Some(_)) => false,
+        (None, None) => !name.is_empty(),
+    };
+    if !differs {
+        return None;
+    }
+    let mounts = job::container_mounts(options, directory);
+    Some(v1::StepImage {
+        source: image.map(|image| image.source).unwrap_or_default(),
+        mounts: mounts.into_iter().map(Into::into).collect(),
+        name: name.to_owned(),
+        loads_libraries: uses_pmix(options),
+    })
+}
+
 impl<'a> SrunStep<'a> {
     pub(super) fn new(
         host: &'a CommandHost,
@@ -49,52 +88,13 @@ impl<'a> SrunStep<'a> {
     ) -> SlurmResult<Self> {
         let options = parts[0].options.clone();
         let caller = host.caller_context()?;
-        if !["none", "pmi2"].contains(&options.get("mpi").unwrap_or("none"))
-            && !options
-                .get("mpi")
-                .is_some_and(|kind| kind.starts_with("pmix"))
-        {
+        if !matches!(options.get("mpi"), None | Some("none" | "pmi2")) && !uses_pmix(&options) {
             return fail("invalid MPI type: there are none, pmix and pmi2");
         }
-        let image = job::container_image(&options, &caller.directory);
-        let job_image = allocation
-            .job
-            .spec
-            .setup
-            .as_ref()
-            .and_then(|environment| environment.image.as_ref());
-        let is_job_image = image
-            .as_ref()
-            .zip(job_image)
-            .is_some_and(|(step, job)| (&step.source, &step.mounts) == (&job.source, &job.mounts));
-        let name = options
-            .get("container-name")
-            .unwrap_or_default()
-            .split(':')
-            .next()
-            .unwrap_or_default()
-            .to_owned();
-        let has_step_image =
-            !is_job_image && (image.is_some() || (!name.is_empty() && job_image.is_none()));
+        let directory = options.get("container-workdir").or(options.get("chdir"));
         Ok(Self {
-            image: has_step_image.then(|| v1::StepImage {
-                source: image.map(|image| image.source).unwrap_or_default(),
-                mounts: job::container_mounts(&options, &caller.directory)
-                    .into_iter()
-                    .map(Into::into)
-                    .collect(),
-                name,
-                loads_libraries: options
-                    .get("mpi")
-                    .is_some_and(|kind| kind.starts_with("pmix")),
-            }),
-            directory: job::absolute_path(
-                options
-                    .get("container-workdir")
-                    .or(options.get("chdir"))
-                    .unwrap_or("."),
-                &caller.directory,
-            ),
+            image: step_image(&options, &allocation.job.spec, &caller.directory),
+            directory: job::absolute_path(directory.unwrap_or("."), &caller.directory),
             umask: caller.umask,
             host,
             client,
@@ -130,16 +130,17 @@ impl<'a> SrunStep<'a> {
         let options = &self.options;
         let parts = self.parts.clone();
         // A dry run, so that invalid options are rejected before the step is recorded.
-        let workers =
-            step::choose_all_workers(&parts, &BTreeSet::new()).expect("the job has enough nodes");
+        let workers = step::choose_all_workers(&parts, &BTreeSet::new())
+            .expect("`check_nodes` has found a worker for every slot");
         let (tasks, _) = self.build_tasks(0, &workers)?;
+
         let millis = |name: &str| {
             options
                 .get(name)
                 .map(|seconds| u64::from(seconds.parse::<u32>().unwrap_or(0)) * 1_000)
         };
         let resources = self.slots().map(|slot| StepOf {
-            gpus: Some(slot.gpus).filter(|gpus| slot.exclusive_gpus || *gpus == 0),
+            gpus: (slot.exclusive_gpus || slot.gpus == 0).then_some(slot.gpus),
             millicpu: slot.exclusive_cpus.then_some(slot.cpus * MILLI),
             task_millicpu: slot.job_cpus * MILLI,
             mem_bytes: if slot.exclusive_cpus {
@@ -151,10 +152,8 @@ impl<'a> SrunStep<'a> {
             image: self.image.clone(),
             ..StepOf::default()
         });
-        let program = self.parts[0].command[0]
-            .rsplit('/')
-            .next()
-            .unwrap_or_default();
+        let path = &self.parts[0].command[0];
+        let program = path.rsplit('/').next().unwrap_or_default();
         let time_limit_ms = options.parse_with("time", values::time_limit)?.unwrap_or(0);
         Ok(StepInvocation {
             job: self.allocation.job.id,
@@ -207,6 +206,7 @@ impl<'a> SrunStep<'a> {
         let mut plan = self.common_plan(&tasks, variables)?;
         plan.key = placed.key;
         plan.step = placed.number;
+
         let mut planned = vec![Vec::new(); hosts.len()];
         let slots = Vec::from_iter(step::slots_on(&self.parts, &placed.workers));
         for (rank, task) in (0..).zip(&tasks) {
@@ -217,15 +217,14 @@ impl<'a> SrunStep<'a> {
             ..Begin::default()
         };
         let programs = (0..).zip(planned).map(|(node, tasks)| {
-            (
-                begin.clone(),
-                Some(TaskPlan {
-                    node,
-                    tasks,
-                    ..plan.clone()
-                }),
-            )
+            let node_plan = TaskPlan {
+                node,
+                tasks,
+                ..plan.clone()
+            };
+            (begin.clone(), Some(node_plan))
         });
+
         let readers = tasks
             .iter()
             .filter(|task| !matches!(task.streams[0], StreamTarget::TaskFile(_)));
@@ -254,8 +253,7 @@ impl<'a> SrunStep<'a> {
         for (node, (worker, slot)) in placed.workers.iter().zip(slots).enumerate() {
             let node_tasks = || (0u32..).zip(tasks).filter(|(_, task)| task.node == node);
             if self.options.verbosity() > 0 {
-                let ranks =
-                    berth_types::IndexRanges::from_sorted(node_tasks().map(|(rank, _)| rank));
+                let ranks = IndexRanges::from_sorted(node_tasks().map(|(rank, _)| rank));
                 let ranks = if slot.tasks > 1 {
                     format!("[{ranks}]")
                 } else {
@@ -285,12 +283,8 @@ impl<'a> SrunStep<'a> {
     }
 
     fn hosts(&self, workers: &[u32]) -> Vec<String> {
-        let hosts: Vec<_> = self
-            .allocation
-            .components
-            .iter()
-            .flat_map(|component| &component.hosts)
-            .collect();
+        let components = self.allocation.components.iter();
+        let hosts: Vec<_> = components.flat_map(|component| &component.hosts).collect();
         workers
             .iter()
             .map(|rank| hosts[*rank as usize].clone())
@@ -298,14 +292,8 @@ impl<'a> SrunStep<'a> {
     }
 
     fn is_in_image(&self) -> bool {
-        self.image.is_some()
-            || self
-                .allocation
-                .job
-                .spec
-                .setup
-                .as_ref()
-                .is_some_and(|environment| environment.image.is_some())
+        let setup = self.allocation.job.spec.setup.as_ref();
+        self.image.is_some() || setup.is_some_and(|setup| setup.image.is_some())
     }
 
     fn build_tasks(&self, number: u32, workers: &[u32]) -> SlurmResult<(Vec<StepTask>, EnvMap)> {
@@ -316,7 +304,7 @@ impl<'a> SrunStep<'a> {
                 name: &job.spec.name,
                 user: &job.spec.user,
                 array: job.element.map_or(job.id, |element| element.array).0,
-                index: job.element.map_or(u32::MAX - 1, |element| element.index),
+                index: job.element.map_or(NO_ARRAY_INDEX, |element| element.index),
                 restarts: job.restarts,
                 step: Some(number),
                 rank: 0,
@@ -341,8 +329,10 @@ impl<'a> SrunStep<'a> {
                 .or_else(|_| fail(format!("Unable to open configuration file {file}")))?;
             step::apply_multi_prog(&text, &mut tasks)?;
         }
+
         for (rank, task) in tasks.iter_mut().enumerate() {
-            for stream in &mut task.streams[1..] {
+            let [_, outputs @ ..] = &mut task.streams;
+            for stream in outputs {
                 // `srun` writes the file itself: it adds the labels, and an image may lack the directory.
                 if let StreamTarget::TaskFile(file) = stream
                     && (self.options.has("label") || self.is_in_image())
@@ -352,49 +342,34 @@ impl<'a> SrunStep<'a> {
                 }
             }
             if self.options.has("pty") && rank > 0 {
-                task.streams =
-                    std::array::from_fn(|_| StreamTarget::TaskFile("/dev/null".to_owned()));
+                task.streams
+                    .fill(StreamTarget::TaskFile("/dev/null".to_owned()));
             }
         }
         Ok((tasks, step::step_env(&self.parts, &placement)))
     }
 
     fn appends(&self) -> SlurmResult<bool> {
-        let job_appends = self
-            .allocation
-            .job
-            .spec
-            .setup
-            .as_ref()
-            .is_some_and(|environment| environment.append);
+        let setup = self.allocation.job.spec.setup.as_ref();
+        let job_appends = setup.is_some_and(|setup| setup.append);
         Ok(job::appends(&self.options)?.unwrap_or(job_appends))
     }
 
     /// Builds the part of the task plan that is the same on all nodes.
     fn common_plan(&self, tasks: &[StepTask], variables: EnvMap) -> SlurmResult<TaskPlan> {
-        let text = |name: &str| {
-            self.options
-                .get(name)
-                .filter(|text| *text != "none")
-                .unwrap_or_default()
-                .to_owned()
+        let text = |name: &str| match self.options.get(name) {
+            None | Some("none") => String::new(),
+            Some(text) => text.to_owned(),
         };
         let mut env = self.env.clone();
-        env.retain(|name, _| {
-            ![
-                "PMI_",
-                "PMIX_RANK",
-                "PMIX_NAMESPACE",
-                "PMIX_SERVER",
-                "SLURM_GPUS_ON_NODE",
-            ]
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
-        });
+        for prefix in UNINHERITED_PREFIXES {
+            env.retain(|name, _| !name.starts_with(prefix));
+        }
         env.extend(variables);
         // The epilog timeout applies regardless of `--export`.
-        let timeout = self.host.env_var(EPILOG_TIMEOUT);
-        env.extend(timeout.map(|text| (EPILOG_TIMEOUT.to_owned(), text)));
+        if let Some(timeout) = self.host.env_var(EPILOG_TIMEOUT) {
+            env.insert(EPILOG_TIMEOUT.to_owned(), timeout);
+        }
         Ok(TaskPlan {
             job: self.allocation.job.id.0,
             nodes_by_rank: tasks
@@ -404,10 +379,13 @@ impl<'a> SrunStep<'a> {
             env,
             work_dir: self.directory.clone(),
             umask: self.umask,
-            limits: super::rlimits::soft_limits()
-                .filter(|_| !self.options.has("propagate"))
-                .collect(),
-            mpi: text("mpi").chars().take(4).collect(),
+            limits: if self.options.has("propagate") {
+                Default::default()
+            } else {
+                super::rlimits::soft_limits().collect()
+            },
+            // Drops the version from a name such as `pmix_v4`.
+            mpi: text("mpi").chars().take("pmix".len()).collect(),
             in_image: self.is_in_image(),
             append: self.appends()?,
             prolog: text("task-prolog"),
@@ -422,12 +400,11 @@ impl<'a> SrunStep<'a> {
             StreamTarget::Srun | StreamTarget::SharedFile(_) => String::new(),
         });
         let mut env = task.env.clone();
-        env.extend(
-            self.options
-                .list("container-env")
-                .into_iter()
-                .filter_map(|name| Some((name.to_owned(), self.env.get(name)?.clone()))),
-        );
+        for name in self.options.list("container-env") {
+            if let Some(value) = self.env.get(name) {
+                env.insert(name.to_owned(), value.clone());
+            }
+        }
         PlannedTask {
             rank,
             command: task.command.clone(),

@@ -6,6 +6,8 @@ use berth_slurm::environment::EnvMap;
 use berth_slurm::options::SlurmOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+/// How a task plan encodes a limit that rustix gives as `None`.
+const UNLIMITED: u64 = u64::MAX;
 const RESOURCES: [(&str, Resource); 5] = [
     ("core", Resource::Core),
     ("memlock", Resource::Memlock),
@@ -16,7 +18,7 @@ const RESOURCES: [(&str, Resource); 5] = [
 
 /// This process's soft limits.
 pub(super) fn soft_limits() -> impl Iterator<Item = (String, u64)> {
-    let soft = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
+    let soft = |resource| getrlimit(resource).current.unwrap_or(UNLIMITED);
     let resources = RESOURCES.into_iter();
     resources.map(move |(name, resource)| (name.to_owned(), soft(resource)))
 }
@@ -25,12 +27,11 @@ pub(super) fn soft_limits() -> impl Iterator<Item = (String, u64)> {
 pub(super) fn raise(requested: impl Fn(&str) -> Option<u64>) {
     for (name, resource) in RESOURCES {
         let Rlimit { current, maximum } = getrlimit(resource);
-        let soft = requested(name)
-            .unwrap_or(0)
-            .min(maximum.unwrap_or(u64::MAX));
+        let hard = maximum.unwrap_or(UNLIMITED);
+        let soft = requested(name).unwrap_or(0).min(hard);
         if current.is_some_and(|current| current < soft) {
-            let current = (soft < u64::MAX).then_some(soft);
-            // The kernel has a bound of its own for open files.
+            let current = (soft != UNLIMITED).then_some(soft);
+            // A failure is ignored: the kernel has a bound of its own for open files.
             let _ = setrlimit(resource, Rlimit { current, maximum });
         }
     }
@@ -39,14 +40,13 @@ pub(super) fn raise(requested: impl Fn(&str) -> Option<u64>) {
 /// Sets the variables for the limits that `--propagate` names, and no others.
 pub(super) fn propagate(options: &SlurmOptions, env: &mut EnvMap) -> Result<(), SlurmError> {
     env.retain(|name, _| !name.starts_with(berth_host::limits::VARIABLE_PREFIX));
-    let list = options.get("propagate").unwrap_or("NONE").to_uppercase();
+    let list = match options.get("propagate") {
+        None => return Ok(()),
+        Some("") => "ALL".to_owned(),
+        Some(list) => list.to_uppercase(),
+    };
     for name in list.split(',').filter(|name| *name != "NONE") {
-        let name = if list.is_empty() {
-            "ALL"
-        } else {
-            name.trim_start_matches("RLIMIT_")
-        };
-        let variables = berth_host::limits::variables(name);
+        let variables = berth_host::limits::variables(name.trim_start_matches("RLIMIT_"));
         if variables.is_empty() {
             return Err(SlurmError::invalid_option("propagate"));
         }

@@ -1,11 +1,10 @@
 //! `salloc`: holds an allocation for as long as a local command runs.
 
-use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 
 use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_slurm::commands::{ALLOCATION_VARIABLES, SALLOC};
-use berth_slurm::environment::{self, EnvMap};
+use berth_slurm::environment;
 use berth_slurm::options::SlurmOptions;
 use berth_slurm::{job, values};
 use berth_types::{AllocationKind, StepExit};
@@ -23,24 +22,21 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         .iter()
         .map(|options| allocation::with_nodefile(inherited.clone().overridden_by(options)))
         .collect::<SlurmResult<Vec<_>>>()?;
-    let options = merged
-        .iter()
-        .rev()
-        .fold(SlurmOptions::default(), SlurmOptions::overridden_by);
-    let name = [if options.has("no-shell") {
+    let options = allocation::job_wide_options(&merged);
+    let name = if options.has("no-shell") {
         "no-shell"
     } else {
         "interactive"
-    }
-    .to_owned()];
+    };
     host.log_options(&merged);
     let draft = job::build_draft(
         job::default_spec(),
         AllocationKind::Caller,
         &merged,
-        &name,
+        &[name.to_owned()],
         &host.caller_context()?,
     )?;
+
     let client = host.context.client()?;
     let submitted = allocation::submit(host, &client, draft, Vec::new()).await;
     let (id, caveats) = submitted.map_err(|error| {
@@ -48,7 +44,11 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     })?;
     host.warn(&caveats);
     let allocation = allocation::wait_for_grant(host, &client, id, &options).await?;
-    let info = |text: String| _ = (!options.has("quiet")).then(|| host.info(&text));
+    let info = |text: String| {
+        if !options.has("quiet") {
+            host.info(&text);
+        }
+    };
     info(format!("Granted job allocation {id}"));
     for component in &allocation.components {
         info(format!("Nodes {} are ready for job", component.host_list()));
@@ -56,22 +56,20 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     if options.has("no-shell") {
         return Ok(0);
     }
+
     if command.is_empty() {
-        command.push(
-            host.env_var("SHELL")
-                .unwrap_or_else(|| "/bin/sh".to_owned()),
-        );
+        let shell = host.env_var("SHELL");
+        command.push(shell.unwrap_or_else(|| "/bin/sh".to_owned()));
     }
     let revoked = async {
-        if follow_to_end(&client, id, None::<&mut Vec<u8>>, OutputRanks::First)
-            .await
-            .is_err()
-        {
-            std::future::pending::<()>().await;
+        match follow_to_end(&client, id, None::<&mut Vec<u8>>, OutputRanks::First).await {
+            Ok(_) => host.info(&format!("Job allocation {id} has been revoked.")),
+            // Losing track of the job does not revoke it.
+            Err(_) => std::future::pending().await,
         }
-        host.info(&format!("Job allocation {id} has been revoked."));
     };
     let exit = run_in_allocation(host, &allocation, &options, &command, revoked).await;
+
     info(format!("Relinquishing job allocation {id}"));
     let recorded = *exit.as_ref().unwrap_or(&allocation::failure_exit());
     allocation.release(host, &client, recorded).await?;
@@ -87,34 +85,36 @@ async fn run_in_allocation(
     revoked: impl Future<Output = ()>,
 ) -> SlurmResult<StepExit> {
     let mut program = tokio::process::Command::new(&command[0]);
-    let mut outer = host.env.clone();
-    environment::remove_parent_job_variables(&mut outer);
-    for name in host.env.keys().filter(|name| !outer.contains_key(*name)) {
+    let mut kept = host.env.clone();
+    environment::remove_parent_job_variables(&mut kept);
+    for name in host.env.keys().filter(|name| !kept.contains_key(*name)) {
         program.env_remove(name);
     }
     program
         .args(&command[1..])
         .envs(allocation.variables())
         .envs(environment::step_variables(options))
-        .envs(path_override(host));
-    program.current_dir(&allocation.job.spec.work_dir);
+        .current_dir(&allocation.job.spec.work_dir);
+    if let Some(path) = path_override(host) {
+        program.env("PATH", path);
+    }
+
     // Keyboard signals are meant for the command, so `salloc` ignores them.
     let _quit = signal(SignalKind::quit())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
     let mut child = program.spawn().or_else(|error| {
-        fail(format!(
-            "Unable to exec command \"{}\": {error}",
-            command[0]
-        ))
+        let name = &command[0];
+        fail(format!("Unable to exec command \"{name}\": {error}"))
     })?;
+
     let pid = child
         .id()
         .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     let send = |signal: Option<Signal>| {
-        _ = pid
-            .zip(signal)
-            .map(|(pid, signal)| kill_process(pid, signal))
+        if let (Some(pid), Some(signal)) = (pid, signal) {
+            let _ = kill_process(pid, signal);
+        }
     };
     let kill_signal = options.get("kill-command").map(|name| {
         values::signal(name)
@@ -130,31 +130,15 @@ async fn run_in_allocation(
             _ = hangup.recv() => send(Some(Signal::HUP)),
         }
     };
-    let number = |value: Option<i32>| value.map_or(0, i32::unsigned_abs);
-    Ok(StepExit {
-        code: number(status.code()),
-        signal: number(status.signal()),
-        ..StepExit::default()
-    })
+    Ok(allocation::step_exit(status))
 }
 
 /// Returns `PATH` with this command's directory first, so that Berth's job ids never reach a Slurm that is still
 /// installed.
-fn path_override(host: &CommandHost) -> EnvMap {
+fn path_override(host: &CommandHost) -> Option<String> {
     let argv0 = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    let bin_dir = argv0
-        .parent()
-        .filter(|dir| !dir.as_os_str().is_empty())
-        .and_then(|dir| std::path::absolute(dir).ok());
-    let path = bin_dir.map(|dir| {
-        (
-            "PATH".to_owned(),
-            format!(
-                "{}:{}",
-                dir.display(),
-                host.env_var("PATH").unwrap_or_default()
-            ),
-        )
-    });
-    path.into_iter().collect()
+    let parent = argv0.parent().filter(|dir| !dir.as_os_str().is_empty())?;
+    let bin_dir = std::path::absolute(parent).ok()?;
+    let path = host.env_var("PATH").unwrap_or_default();
+    Some(format!("{}:{path}", bin_dir.display()))
 }

@@ -15,12 +15,12 @@ use berth_slurm::options::SlurmOptions;
 use berth_slurm::show::rows::SlurmRow;
 use berth_slurm::{SlurmError, script};
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::slurm_job::MAX_PAYLOAD_BYTES;
+use berth_types::slurm_job::{LOGIN_VARIABLE, MAX_PAYLOAD_BYTES};
 use berth_types::{
-    AllocationKind, JobFilter, JobId, JobSpec, NamedDependency, WorkflowJob, WorkflowSpec,
+    AllocationKind, JobFilter, JobId, JobSpec, JobView, MILLI, NamedDependency, WorkflowSpec,
 };
 
-use super::host::CommandHost;
+use super::host::{CommandHost, parse_environ};
 use super::{EarlyExit, SlurmResult, allocation, fail, parse_components, print};
 use crate::context::GlobalArgs;
 use crate::failure::CliError;
@@ -68,8 +68,9 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     if command.is_empty() {
         command.push(if wrap.is_some() { "wrap" } else { "sbatch" }.to_owned());
     }
-    let (mut draft, after, options) = draft_from_script(host, text, (&explicit, &[]), &command)?;
+    let (mut draft, after, options) = draft_from_script(host, text, &explicit, &[], &command)?;
     draft.spec.starts.held |= options.has("test-only");
+
     let client = host.client()?;
     upload::send(&client, [&mut draft.spec], true).await?;
     let submitted = allocation::submit(host, &client, draft, after).await;
@@ -80,16 +81,9 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         host.warn(&caveats);
         return report_test_only(host, &client, id).await;
     }
-    match () {
-        () if options.has("parsable") && options.has("clusters") => {
-            print(&format!("{id};{CLUSTER_NAME}\n"))?
-        }
-        () if options.has("parsable") => print(&format!("{id}\n"))?,
-        () if options.has("quiet") => {}
-        () if options.has("clusters") => print(&format!(
-            "Submitted batch job {id} on cluster {CLUSTER_NAME}\n"
-        ))?,
-        () => print(&format!("Submitted batch job {id}\n"))?,
+
+    if let Some(line) = confirmation(id, &options) {
+        print(&line)?;
     }
     // Clients that read both streams together expect the id first.
     host.warn_caveats(&options, &caveats);
@@ -98,6 +92,17 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     } else {
         Ok(0)
     }
+}
+
+/// Returns the line that reports the new job's id. `--parsable` overrides `--quiet`.
+fn confirmation(id: JobId, options: &SlurmOptions) -> Option<String> {
+    Some(match (options.has("parsable"), options.has("clusters")) {
+        (true, true) => format!("{id};{CLUSTER_NAME}\n"),
+        (true, false) => format!("{id}\n"),
+        (false, _) if options.has("quiet") => return None,
+        (false, true) => format!("Submitted batch job {id} on cluster {CLUSTER_NAME}\n"),
+        (false, false) => format!("Submitted batch job {id}\n"),
+    })
 }
 
 /// Reads at most one byte over the payload limit, so that oversized input is detected.
@@ -117,13 +122,8 @@ pub fn workflow(
 ) -> Result<WorkflowSpec, CliError> {
     let host = CommandHost::new("berth", GlobalArgs::defaults());
     let command = [file.display().to_string()];
-    let (draft, mut after, _) = draft_from_script(
-        &host,
-        text,
-        (&[SlurmOptions::default()], overrides),
-        &command,
-    )
-    .map_err(|exit| match exit {
+    let drafted = draft_from_script(&host, text, &[SlurmOptions::default()], overrides, &command);
+    let (draft, mut after, _) = drafted.map_err(|exit| match exit {
         EarlyExit::Slurm(error) => CliError::usage(
             format!("{}: {}", file.display(), error.text),
             "docs/jobs/slurm.md has what scripts may say",
@@ -134,22 +134,15 @@ pub fn workflow(
     host.warn(&draft.warnings);
     host.warn(&draft.caveats);
     after.extend(allocation::dependencies(&draft));
-    let job = WorkflowJob {
-        key: String::new(),
-        spec: Arc::new(draft.spec),
-        after,
-    };
-    Ok(WorkflowSpec {
-        name: String::new(),
-        jobs: vec![job],
-    })
+    Ok(allocation::single_job_workflow(draft.spec, after))
 }
 
 /// Returns the job, the names in its `after` key, and the job-wide options.
 fn draft_from_script(
     host: &CommandHost,
     text: Vec<u8>,
-    (explicit, overrides): (&[SlurmOptions], &[String]),
+    explicit: &[SlurmOptions],
+    overrides: &[String],
     command: &[String],
 ) -> SlurmResult<(JobDraft, Vec<NamedDependency>, SlurmOptions)> {
     let mut header = script::parse_header(&text)?;
@@ -160,36 +153,30 @@ fn draft_from_script(
         .chain(explicit)
         .chain([&inherited])
         .any(|options| options.has("ignore-pbs"));
-    let is_all_read = ignores_pbs || header.translate_pbs_lsf()?;
-    let empty = SlurmOptions::default();
-    let component = |index: usize| {
-        header
-            .components
-            .get(index)
-            .cloned()
-            .unwrap_or_default()
+    let mut has_unread_lines = false;
+    if !ignores_pbs {
+        has_unread_lines = !header.translate_pbs_lsf()?;
+    }
+
+    // The command line overrides the environment, which overrides the script.
+    let mut merged = Vec::new();
+    for index in 0..explicit.len().max(header.components.len()) {
+        let from_script = header.components.get(index).cloned().unwrap_or_default();
+        let from_args = explicit.get(index).cloned().unwrap_or_default();
+        let component = from_script
             .overridden_by(&inherited)
-            .overridden_by(explicit.get(index).unwrap_or(&empty))
-    };
-    let merged = (0..explicit.len().max(header.components.len()))
-        .map(component)
-        .map(allocation::with_nodefile)
-        .collect::<SlurmResult<Vec<_>>>()?;
-    let options = merged
-        .iter()
-        .rev()
-        .fold(SlurmOptions::default(), SlurmOptions::overridden_by);
+            .overridden_by(&from_args);
+        merged.push(allocation::with_nodefile(component)?);
+    }
+    let options = allocation::job_wide_options(&merged);
     host.log_options(&merged);
+
     let caller = host.caller_context()?;
-    let (base, after) = base_spec(
-        &header.berth_toml,
-        overrides,
-        &command[0],
-        &caller.directory,
-    )?;
+    let file = &command[0];
+    let (base, after) = base_spec(&header.berth_toml, overrides, file, &caller.directory)?;
     let base_group = base.groups.first().cloned().unwrap_or_default();
     let mut draft = job::build_draft(base, AllocationKind::Script, &merged, command, &caller)?;
-    if !is_all_read {
+    if has_unread_lines {
         draft.caveats.push(PBS_IGNORED_WARNING.to_owned());
     }
     for group in &mut draft.spec.groups {
@@ -208,18 +195,12 @@ fn draft_from_script(
     if let Some(batch) = &mut draft.spec.batch {
         Arc::make_mut(batch).payload = payload.pack();
     }
+
     let errors = berth_template::validate_job(&draft.spec);
-    if errors.is_empty() {
-        Ok((draft, after, options))
-    } else {
-        fail(
-            errors
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join("\n"),
-        )
+    if !errors.is_empty() {
+        return fail(Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n"));
     }
+    Ok((draft, after, options))
 }
 
 /// Applies `#BERTH` lines and overrides to the defaults of a Slurm job.
@@ -241,29 +222,24 @@ fn base_spec(
     for assignment in overrides {
         jobfile::apply_override(&mut document, assignment).map_err(|error| invalid(vec![error]))?;
     }
-    let has = |pointer: &str| document.has(pointer);
+
     let mut forbidden = SHORT_FORM
         .iter()
         .map(|key| key.name)
         .filter(|name| !GROUP_KEYS.contains(name))
         .chain(SBATCH_ONLY_KEYS);
-    if let Some(name) = forbidden.find(|name| has(&format!("/{name}"))) {
+    if let Some(name) = forbidden.find(|name| document.has(&format!("/{name}"))) {
         return fail(format!(
             "#BERTH takes no `{name}`: a script says that with #SBATCH"
         ));
     }
-    let has_restarts = has("/restart/max_restarts");
-    let has_grace = has("/grace");
+
+    let has_restarts = document.has("/restart/max_restarts");
+    let has_grace = document.has("/grace");
     let placeholders = ["command=true".to_owned(), "gpus=1".to_owned()];
-    let job = read_document(
-        document,
-        &placeholders,
-        file,
-        ("script".to_owned(), None),
-        directory.into(),
-    )?
-    .jobs
-    .remove(0);
+    let origin = ("script".to_owned(), None);
+    let mut workflow = read_document(document, &placeholders, file, origin, directory.into())?;
+    let job = workflow.jobs.remove(0);
     let mut spec = Arc::unwrap_or_clone(job.spec);
     if !has_restarts {
         spec.restart.max_restarts = defaults.restart.max_restarts;
@@ -279,17 +255,10 @@ fn base_spec(
 fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMap> {
     let mut caller_env = host.env.clone();
     environment::remove_parent_job_variables(&mut caller_env);
-    let mut env = environment::exported(
-        options
-            .get("export")
-            .unwrap_or(if options.has("export-file") {
-                "NIL"
-            } else {
-                ""
-            }),
-        &caller_env,
-    );
-    if let Some(name) = options.get("export-file") {
+    let export_file = options.get("export-file");
+    let default = if export_file.is_some() { "NIL" } else { "" };
+    let mut env = environment::exported(options.get("export").unwrap_or(default), &caller_env);
+    if let Some(name) = export_file {
         let file = if name.parse::<u32>().is_ok() {
             format!("/dev/fd/{name}")
         } else {
@@ -298,25 +267,15 @@ fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMa
         let bytes = std::fs::File::open(file)
             .and_then(read_limited)
             .map_err(|_| SlurmError::new(format!("Could not open user environment file {name}")))?;
-        let pairs = String::from_utf8_lossy(&bytes).into_owned();
-        env.extend(
-            pairs
-                .split('\0')
-                .filter_map(|pair| pair.split_once('='))
-                .map(|(name, value)| (name.to_owned(), value.to_owned())),
-        );
+        env.extend(parse_environ(&bytes));
     }
-    if let Some(list) = options
-        .get("export")
-        .filter(|list| !environment::exported_names(list).is_empty())
+    if let Some(list) = options.get("export")
+        && !environment::exported_names(list).is_empty()
     {
         env.insert("SLURM_EXPORT_ENV".to_owned(), list.to_owned());
     }
     if environment::loads_login_env(options) {
-        env.insert(
-            berth_types::slurm_job::LOGIN_VARIABLE.to_owned(),
-            "1".to_owned(),
-        );
+        env.insert(LOGIN_VARIABLE.to_owned(), "1".to_owned());
     }
     super::rlimits::propagate(options, &mut env)?;
     env.extend(environment::step_variables(options));
@@ -335,7 +294,7 @@ pub(super) async fn report_test_only(
     let cpus: u32 = spec
         .groups
         .iter()
-        .map(|group| group.min_workers * group.resources.millicpu.div_ceil(berth_types::MILLI))
+        .map(|group| group.min_workers * group.resources.millicpu.div_ceil(MILLI))
         .sum();
     host.info(&format!(
         "Job {id} to start at Unknown using {cpus} processors on nodes (null) in partition {}",
@@ -357,11 +316,18 @@ async fn wait_for_exit_code(client: &Client, id: JobId) -> SlurmResult {
             limit: u32::MAX,
             ..JobFilter::default()
         };
-        elements = lookup::list_up_to_limit(client, &filter).await?.0;
+        (elements, _) = lookup::list_up_to_limit(client, &filter).await?;
     }
-    let code = |job| match (SlurmRow::new(job).exit_status(), SlurmRow::new(job).state()) {
-        ((0, _), "COMPLETED") => 0,
-        ((code, _), _) => u8::try_from(code).unwrap_or(u8::MAX).max(1),
-    };
-    Ok(elements.iter().chain([&job]).map(code).max().unwrap_or(0))
+    Ok(elements
+        .iter()
+        .map(exit_code)
+        .fold(exit_code(&job), u8::max))
+}
+
+fn exit_code(job: &JobView) -> u8 {
+    let row = SlurmRow::new(job);
+    match row.exit_status() {
+        (0, _) if row.state() == "COMPLETED" => 0,
+        (code, _) => u8::try_from(code).unwrap_or(u8::MAX).max(1),
+    }
 }

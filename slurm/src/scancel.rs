@@ -4,16 +4,18 @@ use berth_client::{Client, Error};
 use berth_proto::v1::Signal;
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_slurm::commands::SCANCEL;
+use berth_slurm::error_messages;
 use berth_slurm::options::SlurmOptions;
+use berth_slurm::show::DisplayContext;
 use berth_slurm::show::rows::{SlurmRow, job_rows};
 use berth_slurm::show::select::JobSelection;
 use berth_slurm::values::{self, SlurmJobRef};
-use berth_slurm::{SlurmError, error_messages};
 use berth_types::slurm_job::SCRIPT_STEP;
-use berth_types::{ErrorKind, JobId, SignalTarget};
+use berth_types::{ApiError, ErrorKind, JobId, JobView, SignalTarget};
+use futures_util::future::join_all;
 
 use super::host::CommandHost;
-use super::{SlurmResult, fail, parse_args, query};
+use super::{SlurmResult, fail, fail_bare, parse_args, query};
 
 const KILL: u8 = 9;
 const MAX_CONCURRENT_CALLS: usize = 64;
@@ -27,61 +29,56 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         .overridden_by(&explicit);
     let options = &super::nodes::resolve_filter(host, options, "nodelist").await?;
     host.warn(&berth_slurm::warnings::for_options(options));
-    let signal = options
-        .get("signal")
-        .map(|name| {
-            values::signal(name)
-                .ok_or_else(|| SlurmError::bare(format!("Unknown job signal: {name}")))
-        })
-        .transpose()?;
+    let signal = options.get("signal").map(parse_signal).transpose()?;
+
     let (selection, is_by_id) = parse_selection(host, options, &ids)?;
     let (targets, mut code) = if is_by_id && !options.has("interactive") {
         (selection.ids.clone(), 0)
     } else {
-        filter_targets(
-            host,
-            &selection,
-            options,
-            signal.is_some_and(|number| number != KILL),
-        )
-        .await?
+        let only_running = signal.is_some_and(|number| number != KILL);
+        filter_targets(host, &selection, options, only_running).await?
     };
+    // A job's own certificate serves only if that job is the only target. No job has the id 0.
     let common_job = targets
         .iter()
         .map(|target| resolve_current_job(host, target))
         .reduce(|first, other| if first == other { first } else { JobId(0) });
     let client = host.client_for_job(common_job.unwrap_or_default())?;
+
+    let may_be_gone = signal.is_none() || !is_by_id || options.has("quiet");
     for batch in targets.chunks(MAX_CONCURRENT_CALLS) {
-        let results = futures_util::future::join_all(
-            batch
-                .iter()
-                .map(|target| cancel_or_signal(host, &client, target, signal, options)),
-        )
-        .await;
-        for (job_ref, result) in batch.iter().zip(results) {
+        let calls = batch
+            .iter()
+            .map(|target| cancel_or_signal(host, &client, target, signal, options));
+        for (job_ref, result) in batch.iter().zip(join_all(calls).await) {
             let error = match result {
+                Ok(()) => continue,
                 Err(Error::Api(error)) => error,
-                result => {
-                    result?;
-                    continue;
-                }
+                Err(error) => return Err(error.into()),
             };
             let is_gone = error.kind == ErrorKind::NotFound || error.reason == "JOB_FINISHED";
-            let is_expected = is_gone && (signal.is_none() || !is_by_id || options.has("quiet"));
+            let is_expected = is_gone && may_be_gone;
             if !is_expected || options.has("verbose") {
                 let reason = error_messages::for_job_update(&error).replace(
                     error_messages::JOB_FINISHED,
                     "Job/step already completing or completed",
                 );
-                host.error(&format!(
-                    "Kill job error on job id {}: {reason}",
-                    job_ref.job
-                ));
+                let id = job_ref.job;
+                host.error(&format!("Kill job error on job id {id}: {reason}"));
             }
-            code |= u8::from(!is_expected);
+            if !is_expected {
+                code = 1;
+            }
         }
     }
     Ok(code)
+}
+
+fn parse_signal(name: &str) -> SlurmResult<u8> {
+    match values::signal(name) {
+        Some(number) => Ok(number),
+        None => fail_bare(format!("Unknown job signal: {name}")),
+    }
 }
 
 /// Returns the selected jobs, and whether ids alone select them, without a filter.
@@ -95,11 +92,8 @@ fn parse_selection(
     if selection.is_empty() {
         return fail("No job identification provided");
     }
-    if selection
-        .ids
-        .iter()
-        .any(|target| target.step.is_none() && target.component > Some(0))
-    {
+    let is_later_component = |id: &SlurmJobRef| id.step.is_none() && id.component.unwrap_or(0) > 0;
+    if selection.ids.iter().any(is_later_component) {
         return fail("the components of a job end together: name the job without `+`");
     }
     let is_by_id = JobSelection::from_options(options, "", &display)?.is_empty();
@@ -122,30 +116,27 @@ async fn filter_targets(
         query::DetailLevel::Steps
     };
     let jobs = query::fetch_jobs(host, selection, None, detail).await?;
-    let mut rows = live_rows(
-        &jobs,
-        selection,
-        &host.display_context(options, &jobs),
-        only_running,
-    );
+    let mut rows = live_rows(&jobs, selection, &host.display_context(options, &jobs));
     rows.retain(|row| row.sacct_state() != "CANCELLED");
-    let mut targets = Vec::new();
+    if only_running {
+        rows.retain(|row| row.state() != "PENDING");
+    }
+
     let mut code = 0;
     if rows.is_empty() && options.has("verbose") {
         host.error("No active jobs match ALL job filters");
     }
-    for job_ref in selection.ids.iter().filter(|_| options.has("interactive")) {
-        if !rows
-            .iter()
-            .any(|row| row.job.id == job_ref.job || row.array_id() == Some(job_ref.job))
-        {
-            host.error(&format!(
-                "Kill job error on job id {job_ref}: {}",
-                error_messages::UNKNOWN_JOB
-            ));
+    for job_ref in &selection.ids {
+        let is_named =
+            |row: &SlurmRow<'_>| row.job.id == job_ref.job || row.array_id() == Some(job_ref.job);
+        if options.has("interactive") && !rows.iter().any(is_named) {
+            let reason = error_messages::UNKNOWN_JOB;
+            host.error(&format!("Kill job error on job id {job_ref}: {reason}"));
             code = 1;
         }
     }
+
+    let mut targets = Vec::new();
     for row in &rows {
         let steps = if selection.selects_whole_job(row) {
             vec![None]
@@ -192,16 +183,14 @@ fn confirm(row: &SlurmRow<'_>, step: Option<u32>) -> SlurmResult<bool> {
 /// Returns the current job's id if `job_ref` is the array element that this process runs in, and otherwise the id in
 /// `job_ref`.
 pub(super) fn resolve_current_job(host: &CommandHost, job_ref: &SlurmJobRef) -> JobId {
-    let is_current = |elements: &berth_types::IndexRanges| {
-        host.env_var("SLURM_ARRAY_JOB_ID") == Some(job_ref.job.to_string())
-            && host.env_var("SLURM_ARRAY_TASK_ID") == Some(elements.to_string())
-    };
-    let current = job_ref
-        .elements
-        .as_ref()
-        .filter(|elements| is_current(elements))
-        .and_then(|_| host.env_var("BERTH_JOB_ID")?.parse().ok());
-    current.map_or(job_ref.job, JobId)
+    if let Some(elements) = &job_ref.elements
+        && host.env_var("SLURM_ARRAY_JOB_ID") == Some(job_ref.job.to_string())
+        && host.env_var("SLURM_ARRAY_TASK_ID") == Some(elements.to_string())
+        && let Some(id) = host.env_var("BERTH_JOB_ID").and_then(|id| id.parse().ok())
+    {
+        return JobId(id);
+    }
+    job_ref.job
 }
 
 /// Returns the ids of the jobs that `job_ref` stands for, one per array element.
@@ -211,27 +200,22 @@ pub(super) async fn expand_job_ids(
     job_ref: &SlurmJobRef,
 ) -> Result<Vec<JobId>, Error> {
     let id = resolve_current_job(host, job_ref);
-    let Some(elements) = job_ref.elements.as_ref().filter(|_| id == job_ref.job) else {
-        return Ok(vec![id]);
+    let elements = match &job_ref.elements {
+        Some(elements) if id == job_ref.job => elements,
+        _ => return Ok(vec![id]),
     };
-    let array = client.job(job_ref.job).await?.spec.array.clone();
-    let ids = array.iter().flat_map(|array| {
-        elements
-            .iter()
-            .filter_map(|index| array.indices.position(index))
-    });
-    let ids = Vec::from_iter(ids.map(|position| JobId(job_ref.job.0 + 1 + u64::from(position))));
+    let job = client.job(id).await?;
+    // The ids of an array's elements follow its own.
+    let element_id = |index| {
+        let position = job.spec.array.as_ref()?.indices.position(index)?;
+        Some(JobId(id.0 + 1 + u64::from(position)))
+    };
+    let ids: Vec<_> = elements.iter().filter_map(element_id).collect();
     if ids.is_empty() {
-        Err(berth_types::ApiError::new(
-            ErrorKind::NotFound,
-            "JOB_NOT_FOUND",
-            error_messages::UNKNOWN_JOB,
-            "",
-        )
-        .into())
-    } else {
-        Ok(ids)
+        let message = error_messages::UNKNOWN_JOB;
+        return Err(ApiError::new(ErrorKind::NotFound, "JOB_NOT_FOUND", message, "").into());
     }
+    Ok(ids)
 }
 
 /// Returns the selected jobs that have not ended.
@@ -239,34 +223,22 @@ pub(super) async fn live_targets(
     host: &CommandHost,
     selection: &JobSelection,
     options: &SlurmOptions,
-    only_running: bool,
 ) -> SlurmResult<Vec<SlurmJobRef>> {
     let jobs = query::fetch_jobs(host, selection, None, query::DetailLevel::Settings).await?;
-    let rows = live_rows(
-        &jobs,
-        selection,
-        &host.display_context(options, &jobs),
-        only_running,
-    );
+    let rows = live_rows(&jobs, selection, &host.display_context(options, &jobs));
     Ok(rows.iter().map(row_target).collect())
 }
 
 /// Returns the selected live rows. Pending elements come first, or they would start in place of the cancelled running
 /// ones.
 fn live_rows<'a>(
-    jobs: &'a [berth_types::JobView],
+    jobs: &'a [JobView],
     selection: &JobSelection,
-    display: &berth_slurm::show::DisplayContext,
-    only_running: bool,
+    display: &DisplayContext,
 ) -> Vec<SlurmRow<'a>> {
-    let is_live = |row: &SlurmRow<'_>| {
-        !row.has_ended()
-            && row.component.unwrap_or(0) == 0
-            && !(only_running && row.state() == "PENDING")
-    };
     let mut rows: Vec<_> = job_rows(jobs, false)
         .into_iter()
-        .filter(is_live)
+        .filter(|row| !row.has_ended() && row.component.unwrap_or(0) == 0)
         .filter_map(|row| {
             let state = row.state();
             selection.apply(row, state, display)
@@ -341,36 +313,26 @@ async fn cancel_or_signal(
             if recipients == SignalTarget::Steps {
                 await_steps(host, client, job, options).await?;
             }
-            client
-                .change(job, Change::Signal(Signal::new(number, recipients)), &user)
-                .await?;
+            let change = Change::Signal(Signal::new(number, recipients));
+            client.change(job, change, &user).await?;
         }
         return Ok(());
     }
+
+    let id = resolve_current_job(host, job_ref);
     // Masters take a second cancellation without complaint.
-    if options.has("verbose")
-        && client
-            .job(resolve_current_job(host, job_ref))
-            .await?
-            .state
-            .is_final()
-    {
-        return Err(berth_types::ApiError::new(
-            ErrorKind::FailedPrecondition,
-            "JOB_FINISHED",
-            error_messages::JOB_FINISHED,
-            "",
-        )
-        .into());
+    if options.has("verbose") && client.job(id).await?.state.is_final() {
+        let message = error_messages::JOB_FINISHED;
+        return Err(
+            ApiError::new(ErrorKind::FailedPrecondition, "JOB_FINISHED", message, "").into(),
+        );
     }
-    match (&job_ref.elements, resolve_current_job(host, job_ref)) {
-        (Some(elements), array) if array == job_ref.job => {
+    match &job_ref.elements {
+        Some(elements) if id == job_ref.job => {
             let indices = elements.ranges().iter().map(Into::into).collect();
-            client
-                .change(array, Change::Cancel(Elements { indices }), &user)
-                .await
-                .map(drop)
+            let change = Change::Cancel(Elements { indices });
+            client.change(id, change, &user).await.map(drop)
         }
-        (_, job) => client.cancel(job, &user).await.map(drop),
+        _ => client.cancel(id, &user).await.map(drop),
     }
 }

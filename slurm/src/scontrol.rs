@@ -6,22 +6,49 @@ mod processes;
 
 use std::io::{IsTerminal, Write};
 use std::path::Path;
+use std::time::Duration;
 
+use berth_client::change::{hold, hold_for_owner, release};
 use berth_slurm::commands::SCONTROL;
 use berth_slurm::options::SlurmOptions;
 use berth_slurm::settings::abbreviates;
 use berth_slurm::show::rows::{SlurmRow, job_rows};
 use berth_slurm::show::select::JobSelection;
-use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
+use berth_slurm::show::squeue::{DetailLevel, MIN_JOB_AGE_MS, running_steps};
 use berth_slurm::show::{json, scontrol};
 use berth_slurm::{SlurmError, VERSION, error_messages, script, values};
 use berth_types::slurm_job::SCRIPT_FILE;
 use berth_types::{ErrorKind, JobState, hostlist};
 
 use super::host::CommandHost;
-use super::{EarlyExit, SlurmResult, fail, parse_args, print, query};
+use super::{EarlyExit, SlurmResult, fail, fail_bare, parse_args, print, print_result, query};
 use crate::failure::CliError;
 use crate::show::time::now_ms;
+
+const WAIT_JOB_INTERVAL: Duration = Duration::from_millis(500);
+/// Options that a session on standard input turns on by name.
+const SESSION_FLAGS: [&str; 6] = ["all", "details", "hide", "oneliner", "quiet", "verbose"];
+/// Each keyword, with the length of its shortest abbreviation. The first match wins.
+const KEYWORDS: [(&str, usize); 18] = [
+    ("show", 2),
+    ("version", 4),
+    ("ping", 3),
+    ("requeue", 3),
+    ("requeuehold", 8),
+    ("uhold", 2),
+    ("holdu", 5),
+    ("hold", 4),
+    ("release", 3),
+    ("update", 1),
+    ("create", 2),
+    ("delete", 3),
+    ("write", 5),
+    ("wait_job", 2),
+    ("completing", 2),
+    ("help", 2),
+    ("listpids", 5),
+    ("pidinfo", 3),
+];
 
 /// Keywords that are refused, and what to do instead.
 const UNSUPPORTED_KEYWORDS: [(&str, &str); 7] = [
@@ -51,23 +78,21 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     if options.has("uid") {
         return fail("Berth has no --uid: commands run with your own rights");
     }
-    if let Some((word, rest)) = words.split_first() {
-        return match dispatch(host, word, rest, &options).await {
-            Err(EarlyExit::Slurm(error)) if error.is_bare && options.has("quiet") => {
-                Ok(error.exit_code)
-            }
-            Err(EarlyExit::Berth(CliError::Api(error)))
-                if error.kind == ErrorKind::PermissionDenied =>
-            {
-                fail(format!(
-                    "{}\nAccess/permission denied",
-                    crate::describe_failure(&CliError::Api(error))
-                ))
-            }
-            result => result,
-        };
+    let Some((word, rest)) = words.split_first() else {
+        return read_commands(host, options).await;
+    };
+    match dispatch(host, word, rest, &options).await {
+        Err(EarlyExit::Slurm(error)) if error.is_bare && options.has("quiet") => {
+            Ok(error.exit_code)
+        }
+        Err(EarlyExit::Berth(CliError::Api(error)))
+            if error.kind == ErrorKind::PermissionDenied =>
+        {
+            let reason = crate::describe_failure(&CliError::Api(error));
+            fail(format!("{reason}\nAccess/permission denied"))
+        }
+        result => result,
     }
-    read_commands(host, options).await
 }
 
 /// Runs commands from standard input. At a terminal there is a prompt, and an error does not end the session.
@@ -88,10 +113,10 @@ async fn read_commands(host: &CommandHost, mut options: SlurmOptions) -> SlurmRe
         let Some((word, rest)) = words.split_first() else {
             continue;
         };
-        let mut flags = ["all", "details", "hide", "oneliner", "quiet", "verbose"].into_iter();
         if ["quit", "exit"].contains(&word.as_str()) {
             return Ok(code);
-        } else if let Some(flag) = flags.find(|flag| flag == word) {
+        }
+        if let Some(flag) = SESSION_FLAGS.into_iter().find(|flag| flag == word) {
             options = options.with(flag, "");
             continue;
         }
@@ -113,31 +138,20 @@ async fn wait_job(host: &CommandHost, words: &[String]) -> SlurmResult {
     loop {
         match client.job(id).await?.state {
             state if state.is_final() => return fail(format!("Job {id} no longer running")),
-            JobState::Pending | JobState::Starting => {
-                tokio::time::sleep(std::time::Duration::from_millis(500)).await
-            }
+            JobState::Pending | JobState::Starting => tokio::time::sleep(WAIT_JOB_INTERVAL).await,
             _ => return Ok(0),
         }
     }
 }
 
 async fn show_completing(host: &CommandHost) -> SlurmResult {
-    let jobs = query::fetch_jobs(
-        host,
-        &JobSelection::default(),
-        None,
-        query::DetailLevel::Outline,
-    )
-    .await?;
-    for row in job_rows(&jobs, false)
-        .iter()
-        .filter(|row| row.state() == "COMPLETING")
-    {
-        print(&format!(
-            "JobId={} Nodes(COMPLETING)={}\n",
-            row.job.id,
-            hostlist::fold(row.nodes())
-        ))?;
+    let all_jobs = JobSelection::default();
+    let jobs = query::fetch_jobs(host, &all_jobs, None, DetailLevel::Outline).await?;
+    for row in job_rows(&jobs, false) {
+        if row.state() == "COMPLETING" {
+            let nodes = hostlist::fold(row.nodes());
+            print(&format!("JobId={} Nodes(COMPLETING)={nodes}\n", row.job.id))?;
+        }
     }
     Ok(0)
 }
@@ -148,39 +162,37 @@ async fn dispatch(
     rest: &[String],
     options: &SlurmOptions,
 ) -> SlurmResult {
-    let is = |keyword: &str, min_len: usize| abbreviates(word, keyword, min_len);
-    match () {
-        () if is("show", 2) => print(&show(host, rest, options).await?).map(|()| 0),
-        () if is("version", 4) => print(&format!("slurm {VERSION}\n")).map(|()| 0),
-        () if is("ping", 3) => ping(host, options).await,
-        () if is("requeue", 3) => change::requeue(host, rest, false).await,
-        () if is("requeuehold", 8) => change::requeue(host, rest, true).await,
-        () if is("uhold", 2) || is("holdu", 5) => {
-            change::hold_or_release(host, rest, berth_client::change::hold_for_owner()).await
-        }
-        () if is("hold", 4) => {
-            change::hold_or_release(host, rest, berth_client::change::hold()).await
-        }
-        () if is("release", 3) => {
-            change::hold_or_release(host, rest, berth_client::change::release()).await
-        }
-        () if is("update", 1) => change::update(host, rest, false).await,
-        () if is("create", 2) => change::update(host, rest, true).await,
-        () if is("delete", 3) => change::delete(host, rest).await,
-        () if is("write", 5) => write_script(host, rest),
-        () if is("wait_job", 2) => wait_job(host, rest).await,
-        () if is("completing", 2) => show_completing(host).await,
-        () if is("help", 2) => print(&SCONTROL.help()).map(|()| 0),
-        () if is("listpids", 5) => processes::list_pids(rest),
-        () if is("pidinfo", 3) => processes::pid_info(host, rest).await,
-        () => match UNSUPPORTED_KEYWORDS
-            .iter()
-            .find(|(keywords, _)| keywords.split(' ').any(|keyword| is(keyword, 3)))
-        {
-            Some((_, hint)) => fail(format!("Berth has no `scontrol {word}`: {hint}")),
-            None => Err(SlurmError::bare(format!("invalid keyword: {word}")).into()),
-        },
+    let keyword = KEYWORDS
+        .into_iter()
+        .find(|(keyword, min_len)| abbreviates(word, keyword, *min_len))
+        .map_or("", |(keyword, _)| keyword);
+    match keyword {
+        "show" => print_result(&show(host, rest, options).await?),
+        "version" => print_result(&format!("slurm {VERSION}\n")),
+        "ping" => ping(host, options).await,
+        "requeue" | "requeuehold" => change::requeue(host, rest, keyword == "requeuehold").await,
+        "uhold" | "holdu" => change::hold_or_release(host, rest, hold_for_owner()).await,
+        "hold" => change::hold_or_release(host, rest, hold()).await,
+        "release" => change::hold_or_release(host, rest, release()).await,
+        "update" | "create" => change::update(host, rest, keyword == "create").await,
+        "delete" => change::delete(host, rest).await,
+        "write" => write_script(host, rest),
+        "wait_job" => wait_job(host, rest).await,
+        "completing" => show_completing(host).await,
+        "help" => print_result(&SCONTROL.help()),
+        "listpids" => processes::list_pids(rest),
+        "pidinfo" => processes::pid_info(host, rest).await,
+        _ => reject_keyword(word),
     }
+}
+
+fn reject_keyword(word: &str) -> SlurmResult {
+    for (keywords, hint) in UNSUPPORTED_KEYWORDS {
+        if keywords.split(' ').any(|name| abbreviates(word, name, 3)) {
+            return fail(format!("Berth has no `scontrol {word}`: {hint}"));
+        }
+    }
+    fail_bare(format!("invalid keyword: {word}"))
 }
 
 /// Runs `scontrol write batch_script`. Masters never disclose a script, so this works only inside the job itself.
@@ -193,26 +205,25 @@ fn write_script(host: &CommandHost, words: &[String]) -> SlurmResult {
         .zip(host.env_var("SLURM_ARRAY_TASK_ID"));
     let is_current = host.env_var("BERTH_JOB_ID").as_ref() == Some(id)
         || element.is_some_and(|(array, index)| *id == array || *id == format!("{array}_{index}"));
-    let dir = host
-        .env_var("BERTH_TASK_DIR")
-        .filter(|_| is_current && abbreviates(kind, "batch_script", 5));
-    let Some(Ok(text)) = dir.map(|dir| std::fs::read(Path::new(&dir).join(SCRIPT_FILE))) else {
+    let text = if is_current
+        && abbreviates(kind, "batch_script", 5)
+        && let Some(dir) = host.env_var("BERTH_TASK_DIR")
+        && let Ok(text) = std::fs::read(Path::new(&dir).join(SCRIPT_FILE))
+    {
+        text
+    } else {
         return fail(
             "masters do not disclose scripts: only the job itself can write its own, on its first node",
         );
     };
-    match file
-        .first()
-        .cloned()
-        .unwrap_or_else(|| format!("slurm-{id}.sh"))
-    {
-        file if file == "-" => std::io::stdout().write_all(&text)?,
-        file => {
-            std::fs::write(&file, text)?;
-            print(&format!("batch script for job {id} written to {file}\n"))?;
-        }
+    let default = format!("slurm-{id}.sh");
+    let file = file.first().unwrap_or(&default);
+    if file == "-" {
+        std::io::stdout().write_all(&text)?;
+        return Ok(0);
     }
-    Ok(0)
+    std::fs::write(file, text)?;
+    print_result(&format!("batch script for job {id} written to {file}\n"))
 }
 
 async fn ping(host: &CommandHost, options: &SlurmOptions) -> SlurmResult {
@@ -223,23 +234,24 @@ async fn ping(host: &CommandHost, options: &SlurmOptions) -> SlurmResult {
         .map_or("", |(name, _)| name);
     let is_up = host.any_client()?.queues().await.is_ok();
     let state = if is_up { "UP" } else { "DOWN" };
-    let record = serde_json::json!({"hostname": name, "pinged": state, "responding": is_up});
-    print(&if options.has("json") {
+    let text = if options.has("json") {
+        let record = serde_json::json!({"hostname": name, "pinged": state, "responding": is_up});
         json::response("pings", vec![record], &host.display_context(options, &[]))
     } else {
         format!("Slurmctld(primary) at {name} is {state}\n")
-    })?;
-    Ok(u8::from(!is_up))
+    };
+    print(&text)?;
+    Ok(if is_up { 0 } else { 1 })
 }
 
 async fn show(host: &CommandHost, words: &[String], options: &SlurmOptions) -> SlurmResult<String> {
     let Some((first, rest)) = words.split_first() else {
-        return Err(SlurmError::bare("too few arguments for keyword:show").into());
+        return fail_bare("too few arguments for keyword:show");
     };
-    let (entity, argument) = first.split_once('=').map_or_else(
-        || (&**first, rest.join(",")),
-        |(entity, argument)| (entity, argument.to_owned()),
-    );
+    let (entity, argument) = match first.split_once('=') {
+        Some((entity, argument)) => (entity, argument.to_owned()),
+        None => (first.as_str(), rest.join(",")),
+    };
     let is = |keyword: &str, min_len: usize| abbreviates(entity, keyword, min_len);
     let display = host.display_context(options, &[]);
     if is("hostnames", 5) || is("hostlistsorted", 5) {
@@ -253,41 +265,39 @@ async fn show(host: &CommandHost, words: &[String], options: &SlurmOptions) -> S
         return Ok(json::response("licenses", Vec::new(), &display));
     } else if let Some(text) = scontrol::unsupported_entity(entity) {
         return Ok(text?.to_owned());
-    } else if !(is("nodes", 1)
-        || is("nodename", 1)
-        || is("partitions", 1)
-        || is("partitionname", 1)
-        || is("reservations", 1)
-        || is("reservationname", 1))
-    {
-        return Err(SlurmError::bare(format!("invalid entity:{entity} for keyword:show ")).into());
     }
+
+    let kind = if is("nodes", 1) || is("nodename", 1) {
+        "nodes"
+    } else if is("partitions", 1) || is("partitionname", 1) {
+        "partitions"
+    } else if is("reservations", 1) || is("reservationname", 1) {
+        "reservations"
+    } else {
+        return fail_bare(format!("invalid entity:{entity} for keyword:show "));
+    };
     let cluster = query::fetch_cluster(host).await?;
     let mut names = values::nodes(&argument)
         .ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {argument}")))?;
-    if options.has("verbose") && !options.has("json") {
-        print(&format!(
-            "last_update_time={}\n",
-            display.format_time(cluster.now_ms)
-        ))?;
-    }
     super::nodes::replace_addresses(&cluster.nodes, &mut names);
-    Ok(
-        match (entity.to_lowercase().chars().next(), options.has("json")) {
-            (Some('n'), true) => json::response("nodes", json::nodes(&cluster, &names)?, &display),
-            (Some('n'), false) => scontrol::nodes(&cluster, &names, options, &display)?,
-            (Some('p'), true) => {
-                json::response("partitions", json::partitions(&cluster, &names)?, &display)
-            }
-            (Some('p'), false) => scontrol::partitions(&cluster, &names, options)?,
-            (_, true) => json::response(
-                "reservations",
-                json::reservations(&cluster, &names)?,
-                &display,
-            ),
-            (_, false) => scontrol::reservations(&cluster, &names, options, &display)?,
-        },
-    )
+
+    if options.has("json") {
+        let records = match kind {
+            "nodes" => json::nodes(&cluster, &names)?,
+            "partitions" => json::partitions(&cluster, &names)?,
+            _ => json::reservations(&cluster, &names)?,
+        };
+        return Ok(json::response(kind, records, &display));
+    }
+    if options.has("verbose") {
+        let time = display.format_time(cluster.now_ms);
+        print(&format!("last_update_time={time}\n"))?;
+    }
+    Ok(match kind {
+        "nodes" => scontrol::nodes(&cluster, &names, options, &display)?,
+        "partitions" => scontrol::partitions(&cluster, &names, options)?,
+        _ => scontrol::reservations(&cluster, &names, options, &display)?,
+    })
 }
 
 fn show_hosts(host: &CommandHost, entity: &str, argument: &str) -> SlurmResult<String> {
@@ -306,39 +316,28 @@ fn show_hosts(host: &CommandHost, entity: &str, argument: &str) -> SlurmResult<S
         host.error("host list is empty");
         return Ok(String::new());
     }
-    Ok(match entity.to_lowercase() {
+    let text = match entity.to_lowercase() {
         entity if entity.starts_with("hostn") => names.join("\n"),
         entity if entity.starts_with("hostlists") => hostlist::fold(names),
         _ => hostlist::fold_in_order(&names),
-    } + "\n")
+    };
+    Ok(text + "\n")
 }
 
 async fn show_jobs(
     host: &CommandHost,
     ids: &str,
-    steps: bool,
+    shows_steps: bool,
     options: &SlurmOptions,
 ) -> SlurmResult<String> {
-    let unknown = || {
-        SlurmError::bare(format!(
-            "slurm_load_jobs error: {}",
-            error_messages::UNKNOWN_JOB
-        ))
+    let parsed = JobSelection::from_options(options, ids, &host.display_context(options, &[]));
+    let Ok(selection) = parsed else {
+        return query::fail_unknown_job();
     };
-    let selection = JobSelection::from_options(options, ids, &host.display_context(options, &[]))
-        .map_err(|_| unknown())?;
-    let jobs = query::fetch_jobs(
-        host,
-        &selection,
-        Some(now_ms() - MIN_JOB_AGE_MS),
-        query::DetailLevel::Steps,
-    )
-    .await?;
+    let since_ms = now_ms() - MIN_JOB_AGE_MS;
+    let jobs = query::fetch_jobs(host, &selection, Some(since_ms), DetailLevel::Steps).await?;
     let display = host.display_context(options, &jobs);
-    let names_elements = selection
-        .ids
-        .iter()
-        .any(|job_ref| job_ref.elements.is_some());
+    let names_elements = selection.ids.iter().any(|id| id.elements.is_some());
     let rows: Vec<_> = job_rows(&jobs, false)
         .into_iter()
         // Slurm keeps no record of elements that were cancelled while others still wait.
@@ -350,21 +349,21 @@ async fn show_jobs(
             ..row
         })
         .collect();
-    Ok(match () {
-        () if rows.is_empty() && !ids.is_empty() => return Err(unknown().into()),
-        () if steps && options.has("json") => json::running_steps(&rows, &selection, &display),
-        () if steps
-            && selection.ids.iter().any(|job_ref| job_ref.step.is_some())
-            && berth_slurm::show::squeue::running_steps(&rows, &selection).is_empty() =>
-        {
-            return Err(SlurmError::bare(format!("Job step {ids} not found")).into());
+    if rows.is_empty() && !ids.is_empty() {
+        return query::fail_unknown_job();
+    }
+
+    let names_steps = selection.ids.iter().any(|id| id.step.is_some());
+    match (shows_steps, options.has("json")) {
+        (true, true) => Ok(json::running_steps(&rows, &selection, &display)),
+        (true, false) if names_steps && running_steps(&rows, &selection).is_empty() => {
+            fail_bare(format!("Job step {ids} not found"))
         }
-        () if steps => scontrol::steps(&rows, &selection, options, &display),
-        () if options.has("json") => json::response(
-            "jobs",
-            rows.iter().map(|row| json::job(row, &display)).collect(),
-            &display,
-        ),
-        () => scontrol::jobs(&rows, options, &display),
-    })
+        (true, false) => Ok(scontrol::steps(&rows, &selection, options, &display)),
+        (false, true) => {
+            let records = rows.iter().map(|row| json::job(row, &display)).collect();
+            Ok(json::response("jobs", records, &display))
+        }
+        (false, false) => Ok(scontrol::jobs(&rows, options, &display)),
+    }
 }

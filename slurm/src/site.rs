@@ -23,32 +23,26 @@ fn install(context: &CommandContext, directory: &Path, force: bool) -> CliResult
         file.read_link()
             .is_ok_and(|target| target.file_name() == program.file_name())
     };
-    if let Some(file) = files
-        .iter()
-        .find(|file| !force && file.symlink_metadata().is_ok() && !is_berth_link(file))
-    {
+    let is_taken = |file: &Path| file.symlink_metadata().is_ok() && !is_berth_link(file);
+    if !force && let Some(file) = files.iter().find(|file| is_taken(file)) {
+        let message = format!("{} is another program", file.display());
         let hint = "name another directory and put it first in PATH, or add --force";
-        return Err(CliError::usage(
-            format!("{} is another program", file.display()),
-            hint,
-        ));
+        return Err(CliError::usage(message, hint));
     }
+
     std::fs::create_dir_all(directory).map_err(|error| CliError::file(directory, error))?;
     for file in &files {
-        let temporary = file.with_extension(format!("{}", std::process::id()));
+        // Renaming replaces an existing file atomically.
+        let temporary = file.with_extension(std::process::id().to_string());
         let linked = std::os::unix::fs::symlink(&program, &temporary)
             .and_then(|()| std::fs::rename(&temporary, file));
         linked.map_err(|error| CliError::file(file, error))?;
     }
+
     let name = directory.display().to_string();
-    let text = format!(
-        "{name} has {}; put it first in PATH",
-        SLURM_COMMANDS.join(", ")
-    );
-    context.printer.print_message(
-        &text,
-        json!({ "directory": name, "commands": SLURM_COMMANDS }),
-        &name,
-    )?;
+    let commands = SLURM_COMMANDS.join(", ");
+    let text = format!("{name} has {commands}; put it first in PATH");
+    let json = json!({ "directory": name, "commands": SLURM_COMMANDS });
+    context.printer.print_message(&text, json, &name)?;
     Ok(0)
 }

@@ -16,32 +16,37 @@ use super::allocation::{self, SlurmAllocation};
 use super::host::CommandHost;
 use super::relay::SrunStep;
 use super::scancel::{expand_job_ids, resolve_current_job};
-use super::{SlurmResult, fail, parse_args, print};
+use super::{SlurmResult, fail, fail_bare, parse_args, print_result};
 
 /// Options that the programs after a `:` inherit.
 const INHERITED_OPTIONS: &str = "error exact input output overlap quiet whole";
 /// Options that apply to the whole step, whichever program has them.
 const SHARED_OPTIONS: &str = "disable-status immediate jobid kill-on-bad-exit label mpi quit-on-interrupt test-only time unbuffered wait";
 
-/// The options and the command of one `:`-separated part of the command line.
-type SrunProgram = (SlurmOptions, Vec<String>);
+/// One `:`-separated part of the command line.
+struct SrunProgram {
+    options: SlurmOptions,
+    command: Vec<String>,
+}
 
 pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     let programs = parse_programs(words)?;
-    let options = &programs[0].0;
+    let SrunProgram { options, command } = &programs[0];
     if options.get("mpi") == Some("list") {
-        return print("MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2\n").map(|()| 0);
+        return print_result("MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2\n");
     }
-    if programs[0].1.is_empty() {
-        return Err(SlurmError::bare("srun: fatal: No command given to execute.").into());
+    if command.is_empty() {
+        return fail_bare("srun: fatal: No command given to execute.");
     }
+    // Reject an invalid timeout before anything starts.
     super::tasks::epilog_timeout(&host.env)?;
+
     let inherited = host
         .env_var("SLURM_JOB_ID")
         .or_else(|| host.env_var("SLURM_JOBID"))
         .filter(|id| !id.is_empty());
     let exit = match options.get("jobid").map(str::to_owned).or(inherited) {
-        Some(id) => run_in_job(host, &id, &programs).await?,
+        Some(id) => run_in_job(host, &id, programs).await?,
         None => run_in_new_job(host, programs).await?,
     };
     Ok(u8::try_from(exit.shell_code()).unwrap_or(u8::MAX))
@@ -53,25 +58,26 @@ fn parse_programs(words: &[String]) -> SlurmResult<Vec<SrunProgram>> {
     let mut rest = words.to_vec();
     loop {
         let (options, mut command) = parse_args(&SRUN, &rest)?;
-        let end = command.iter().position(|word| word == ":");
-        rest = end
-            .map(|end| command.split_off(end).split_off(1))
-            .unwrap_or_default();
-        for (_, earlier) in programs
-            .iter_mut()
-            .filter(|(_, earlier)| earlier.is_empty())
-        {
-            earlier.clone_from(&command);
+        let separator = command.iter().position(|word| word == ":");
+        if let Some(index) = separator {
+            rest = command.split_off(index + 1);
+            command.truncate(index);
+        }
+        for earlier in &mut programs {
+            if earlier.command.is_empty() {
+                earlier.command.clone_from(&command);
+            }
         }
         let inherited = programs
             .last()
-            .map(|(previous, _)| previous.only(INHERITED_OPTIONS))
+            .map(|previous| previous.options.only(INHERITED_OPTIONS))
             .unwrap_or_default();
-        if let Some((first, _)) = programs.first_mut() {
-            *first = options.only(SHARED_OPTIONS).overridden_by(first);
+        if let Some(first) = programs.first_mut() {
+            first.options = options.only(SHARED_OPTIONS).overridden_by(&first.options);
         }
-        programs.push((inherited.overridden_by(&options), command));
-        if end.is_none() {
+        let options = inherited.overridden_by(&options);
+        programs.push(SrunProgram { options, command });
+        if separator.is_none() {
             return Ok(programs);
         }
     }
@@ -90,16 +96,16 @@ fn options_from_env(
     {
         options = options.with("distribution", &format!("plane={size}"));
     }
-    match (
-        variable("SLURM_HOSTFILE"),
-        variable("SLURM_ARBITRARY_NODELIST"),
-    ) {
-        _ if explicit.has("nodelist") || explicit.has("nodefile") => options,
-        (Some(file), _) => options
+    if explicit.has("nodelist") || explicit.has("nodefile") {
+        options
+    } else if let Some(file) = variable("SLURM_HOSTFILE") {
+        options
             .with("nodefile", &file)
-            .with("distribution", "arbitrary"),
-        (None, Some(list)) => options.with("nodelist", &list),
-        (None, None) => options,
+            .with("distribution", "arbitrary")
+    } else if let Some(list) = variable("SLURM_ARBITRARY_NODELIST") {
+        options.with("nodelist", &list)
+    } else {
+        options
     }
 }
 
@@ -129,7 +135,7 @@ async fn apply_constraint(
 async fn run_in_job(
     host: &CommandHost,
     id: &str,
-    programs: &[SrunProgram],
+    mut programs: Vec<SrunProgram>,
 ) -> SlurmResult<StepExit> {
     let job_ref = SlurmJobRef::parse(id).ok_or_else(|| SlurmError::invalid_option("jobid"))?;
     let client = host.client_for_job(resolve_current_job(host, &job_ref))?;
@@ -144,22 +150,22 @@ async fn run_in_job(
         }
         job => wait_until_started(&client, job?, None).await?,
     };
-    if programs[0].0.has("test-only") {
+    if programs[0].options.has("test-only") {
         return fail("--test-only is for a job of its own, and this would be a step");
     }
+
     let allocation = SlurmAllocation::from_job(&client, job).await?;
     let is_inside = host.env_var("SLURM_JOB_ID") == Some(allocation.job.id.to_string());
-    let mut env = host.env.clone();
+    let mut inherited = host.env.clone();
     if !is_inside {
-        environment::remove_parent_job_variables(&mut env);
+        environment::remove_parent_job_variables(&mut inherited);
     }
     // Options are inherited only from the caller's actual environment, but tasks still get any job variables that the
     // caller removed.
-    let inherited = env.clone();
     let mut task_env = allocation.variables();
-    task_env.append(&mut env);
-    let mut programs = programs.to_vec();
-    for (options, _) in &mut programs {
+    task_env.extend(inherited.clone());
+
+    for SrunProgram { options, .. } in &mut programs {
         host.log_options(std::slice::from_ref(options));
         // `mpirun` passes options of its own.
         if !options.has("external-launcher") {
@@ -167,14 +173,7 @@ async fn run_in_job(
         }
         *options = apply_constraint(&client, &allocation, options).await?;
     }
-    run_step(
-        host,
-        &client,
-        &allocation,
-        &programs,
-        (&inherited, task_env),
-    )
-    .await
+    run_step(host, &client, &allocation, &programs, &inherited, task_env).await
 }
 
 /// Looks up the job. As in Slurm, an array's id refers to its last element.
@@ -184,9 +183,8 @@ async fn resolve_job(
     job_ref: &SlurmJobRef,
 ) -> Result<JobView, Error> {
     let ids = expand_job_ids(host, client, job_ref).await?;
-    let job = client
-        .job(ids.last().copied().unwrap_or(job_ref.job))
-        .await?;
+    let id = ids.last().copied().unwrap_or(job_ref.job);
+    let job = client.job(id).await?;
     match &job.spec.array {
         Some(array) => client.job(JobId(job.id.0 + u64::from(array.len()))).await,
         None => Ok(job),
@@ -199,23 +197,21 @@ async fn run_in_new_job(
 ) -> SlurmResult<StepExit> {
     let variable = |name: &str| host.env_var(name);
     let inherited = SRUN.parse_env("SLURM_", STANDALONE_SRUN_VARIABLES, &variable);
-    let merged = programs
-        .iter()
-        .map(|(args, _)| {
-            allocation::with_nodefile(
-                options_from_env(args, &variable)
-                    .overridden_by(&inherited)
-                    .overridden_by(args),
-            )
-        })
-        .collect::<SlurmResult<Vec<_>>>()?;
+    let mut merged = Vec::new();
+    for program in &programs {
+        let options = options_from_env(&program.options, &variable)
+            .overridden_by(&inherited)
+            .overridden_by(&program.options);
+        merged.push(allocation::with_nodefile(options)?);
+    }
     host.log_options(&merged);
+
     // Other users can list the job, so only the step gets the command's arguments.
     let mut draft = job::build_draft(
         job::default_spec(),
         AllocationKind::Step,
         &merged,
-        &programs[0].1[..1],
+        &programs[0].command[..1],
         &host.caller_context()?,
     )?;
     draft.spec.starts.held |= merged[0].has("test-only");
@@ -226,15 +222,15 @@ async fn run_in_new_job(
     })?;
     host.warn(&caveats);
     if merged[0].has("test-only") {
-        return super::sbatch::report_test_only(host, &client, id)
-            .await
-            .map(|_| StepExit::default());
+        super::sbatch::report_test_only(host, &client, id).await?;
+        return Ok(StepExit::default());
     }
     let allocation = allocation::wait_for_grant(host, &client, id, &merged[0]).await?;
-    for (options, _) in programs
-        .iter_mut()
-        .filter(|(options, _)| options.has("exclusive"))
-    {
+
+    for SrunProgram { options, .. } in &mut programs {
+        if !options.has("exclusive") {
+            continue;
+        }
         *options = std::mem::take(options).with("whole", "");
         // With `--exclusive`, this option only selects nodes, and the step sees all their GPUs.
         if options.has("gpus-per-socket") {
@@ -242,10 +238,11 @@ async fn run_in_new_job(
         }
     }
     // The time limit is the job's.
-    programs[0].0 = std::mem::take(&mut programs[0].0).with("time", "0");
+    programs[0].options = std::mem::take(&mut programs[0].options).with("time", "0");
     let mut env = host.env.clone();
     env.append(&mut allocation.variables());
-    let exit = run_step(host, &client, &allocation, &programs, (&env.clone(), env)).await;
+    let exit = run_step(host, &client, &allocation, &programs, &env, env.clone()).await;
+
     if exit.is_err() {
         // Use a fresh client that does not wait out an outage: the user may want to leave, and the job ends even
         // without this call.
@@ -261,50 +258,51 @@ async fn run_in_new_job(
     exit
 }
 
+/// Runs one step. Options are read from the variables in `inherited`, and the tasks get `env`.
 async fn run_step(
     host: &CommandHost,
     client: &Client,
     allocation: &SlurmAllocation,
     programs: &[SrunProgram],
-    (inherited, mut env): (&EnvMap, EnvMap),
+    inherited: &EnvMap,
+    mut env: EnvMap,
 ) -> SlurmResult<StepExit> {
     let mut parts = Vec::new();
     let mut used = Vec::new();
-    let is_shared = programs.len() > 1 && allocation.components.len() == 1;
-    for (index, (options, command)) in programs.iter().enumerate() {
-        if is_shared {
+    let shares_component = programs.len() > 1 && allocation.components.len() == 1;
+    for (index, SrunProgram { options, command }) in programs.iter().enumerate() {
+        if shares_component {
             let options = step::on_fewest_nodes(options, &allocation.components[0])?;
             parts.push(lay_out_part(allocation, 0, &options, command, inherited)?);
             continue;
         }
-        let groups = options.parse_with("het-group", |text| text.parse::<IndexRanges>().ok())?;
-        for group in groups.map_or_else(
-            || vec![index],
-            |indices| indices.iter().map(|group| group as usize).collect(),
-        ) {
+        let named = options.parse_with("het-group", |text| text.parse::<IndexRanges>().ok())?;
+        let groups: Vec<usize> = match named {
+            Some(indices) => indices.iter().map(|group| group as usize).collect(),
+            None => vec![index],
+        };
+        for group in groups {
             if used.contains(&group) {
-                return Err(SlurmError::bare(
-                    "srun: fatal: Duplicate het groups in single srun not supported",
-                )
-                .into());
+                return fail_bare("srun: fatal: Duplicate het groups in single srun not supported");
             }
-            parts.push(lay_out_part(
-                allocation, group, options, command, inherited,
-            )?);
+            let part = lay_out_part(allocation, group, options, command, inherited)?;
+            parts.push(part);
             used.push(group);
         }
     }
+
     let step_wide = parts[0]
         .options
         .only(&format!("{SHARED_OPTIONS} {}", warnings::STEP_WIDE_OPTIONS));
     log_parts(host, allocation, &parts);
     // Ranks follow the components, in whatever order those are named.
-    if !is_shared {
+    if !shares_component {
         parts.sort_by_key(|part| part.candidates.iter().min().copied());
         used.sort_unstable();
         parts[0].options = parts[0].options.clone().overridden_by(&step_wide);
     }
     check_nodes(allocation, &parts)?;
+
     slurm_env::narrow_to_components(
         &mut env,
         allocation.job.id,
@@ -314,7 +312,7 @@ async fn run_step(
     let options = parts[0].options.clone();
     let mut env = environment::exported(options.get("export").unwrap_or_default(), &env);
     super::rlimits::propagate(&options, &mut env)?;
-    let hook = |name| run_hook(name, &options, &programs[0].1, &env);
+    let hook = |name| run_hook(name, &options, &programs[0].command, &env);
     hook("prolog")?;
     let exit = SrunStep::new(host, client, allocation, parts, env.clone())?
         .run()
@@ -328,12 +326,10 @@ fn run_hook(name: &str, options: &SlurmOptions, args: &[String], env: &EnvMap) -
     let Some(file) = options.get(name).filter(|file| *file != "none") else {
         return Ok(());
     };
-    let mut command = std::process::Command::new(file);
-    command
+    std::process::Command::new(file)
         .args(args)
         .envs(env)
-        .env("SLURM_SCRIPT_CONTEXT", format!("{name}_srun"));
-    command
+        .env("SLURM_SCRIPT_CONTEXT", format!("{name}_srun"))
         .status()
         .map(drop)
         .or_else(|error| fail(format!("cannot run the {name}: {error}")))
@@ -342,11 +338,13 @@ fn run_hook(name: &str, options: &SlurmOptions, args: &[String], env: &EnvMap) -
 /// Checks that no two programs of a step need the same node.
 fn check_nodes(allocation: &SlurmAllocation, parts: &[StepPart]) -> SlurmResult<()> {
     let mut taken = BTreeSet::new();
-    let mut pinned = parts
-        .iter()
-        .flat_map(|part| &part.candidates[..part.pinned]);
-    if let Some(worker) = pinned.find(|worker| !taken.insert(**worker)) {
-        return Err(step::excluded_node_error(&allocation.node_names[*worker as usize]).into());
+    for part in parts {
+        for &worker in &part.candidates[..part.pinned] {
+            if !taken.insert(worker) {
+                let name = &allocation.node_names[worker as usize];
+                return Err(step::excluded_node_error(name).into());
+            }
+        }
     }
     match step::choose_all_workers(parts, &BTreeSet::new()) {
         Some(_) => Ok(()),
@@ -365,11 +363,10 @@ fn log_parts(host: &CommandHost, allocation: &SlurmAllocation, parts: &[StepPart
             host.warn(&part.warnings);
         }
     }
-    for component in allocation
-        .components
-        .iter()
-        .filter(|_| first.verbosity() > 0)
-    {
+    if first.verbosity() == 0 {
+        return;
+    }
+    for component in &allocation.components {
         let nodes = component.node_count();
         let list = component.host_list();
         let cpus = component.share.cpus;
@@ -395,12 +392,12 @@ fn lay_out_part(
     };
     let job_env = allocation.variables();
     let variable = |name: &str| {
+        let suffixed = env.get(&format!("{name}_HET_GROUP_{group}"));
+        // A job variable without a suffix describes the first component.
         if group > 0 && job_env.contains_key(name) {
-            env.get(&format!("{name}_HET_GROUP_{group}")).cloned()
+            suffixed.cloned()
         } else {
-            env.get(name)
-                .or_else(|| env.get(&format!("{name}_HET_GROUP_{group}")))
-                .cloned()
+            env.get(name).or(suffixed).cloned()
         }
     };
     let inherited = allocation::with_nodefile(options_from_env(explicit, &variable))?;

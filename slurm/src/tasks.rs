@@ -31,6 +31,8 @@ use process::SpawnedTask;
 
 /// How long recording a step's end may delay a job that is being stopped.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The variable of `srun` that limits a `--task-epilog`.
+pub(super) const EPILOG_TIMEOUT: &str = "BERTH_TASK_EPILOG_TIMEOUT";
 
 enum LauncherEvent {
     Message(Box<to_tasks::Kind>),
@@ -42,13 +44,12 @@ enum LauncherEvent {
 
 /// Sends a message to `srun`. Errors are ignored, because the node ends the step once nobody reads.
 fn send_to_srun(rank: u32, kind: from_tasks::Kind) {
+    let frame = encode(&FromTasks {
+        rank,
+        kind: Some(kind),
+    });
     let mut out = std::io::stdout().lock();
-    let _ = out
-        .write_all(&encode(&FromTasks {
-            rank,
-            kind: Some(kind),
-        }))
-        .and_then(|()| out.flush());
+    let _ = out.write_all(&frame).and_then(|()| out.flush());
 }
 
 pub(super) async fn run(host: &CommandHost) -> SlurmResult {
@@ -63,15 +64,13 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
     let Some(to_tasks::Kind::Plan(plan)) = first else {
         return fail("`srun` starts this, and tells it what to run");
     };
+
     let mut mpi = MpiServer::start(host, &plan);
     let mut processes = process::start_all(host, &plan, &mut mpi, &events);
     let meter = usage::StepMeter::start(processes.values().map(|task| task.pid).collect());
-    let input = forward_input(
-        processes
-            .values_mut()
-            .filter_map(|task| task.input.take())
-            .collect(),
-    );
+    let readers = processes.values_mut().filter_map(|task| task.input.take());
+    let input = forward_input(readers.collect());
+
     let mut exits = Vec::new();
     let mut is_stopped = false;
     while exits.len() < plan.tasks.len()
@@ -80,17 +79,17 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
         match event {
             LauncherEvent::Exited(rank, mut exit) => {
                 processes.remove(&rank);
-                exit.usage = meter
-                    .total()
-                    .filter(|_| exits.len() + 1 == plan.tasks.len());
+                // The last exit carries the usage of all tasks on this node.
+                let is_last = exits.len() + 1 == plan.tasks.len();
+                exit.usage = if is_last { meter.total() } else { None };
                 send_to_srun(rank, from_tasks::Kind::Exit(exit.into()));
                 exits.push(exit);
             }
             LauncherEvent::Signal(signal) => {
                 is_stopped |= signal == Signal::TERM && !is_out_of_time(host);
-                processes
-                    .values()
-                    .for_each(|task| task.forward_to_session(signal));
+                for task in processes.values() {
+                    task.forward_to_session(signal);
+                }
             }
             LauncherEvent::Message(kind) => match *kind {
                 to_tasks::Kind::Input(data) => _ = input.send(data),
@@ -99,6 +98,7 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
             },
         }
     }
+
     if is_stopped {
         record_step_end(host, &plan, StepExit::combine(exits.into_iter())).await;
     }
@@ -122,8 +122,10 @@ fn watch_signals(events: &UnboundedSender<LauncherEvent>) -> std::io::Result<()>
         let mut signals = signal(SignalKind::from_raw(kind.as_raw()))?;
         let events = events.clone();
         tokio::spawn(async move {
-            while signals.recv().await.is_some() && events.send(LauncherEvent::Signal(kind)).is_ok()
-            {
+            while signals.recv().await.is_some() {
+                if events.send(LauncherEvent::Signal(kind)).is_err() {
+                    break;
+                }
             }
         });
     }
@@ -138,20 +140,18 @@ fn is_out_of_time(host: &CommandHost) -> bool {
     deadline_s.is_some_and(|deadline_s| crate::show::time::now_ms() / 1_000 + 1 >= deadline_s)
 }
 
+/// Forwards the messages of `srun`, and then the end of input. `None` if a message is unknown, or nobody listens.
 fn read_messages(events: &UnboundedSender<LauncherEvent>) -> Option<()> {
+    let forward = |kind: to_tasks::Kind| events.send(LauncherEvent::Message(kind.into())).ok();
     let mut incoming = FrameDecoder::default();
     let mut chunk = vec![0; CHUNK_BYTES];
     while let Ok(bytes @ 1..) = std::io::stdin().read(&mut chunk) {
         incoming.push(&chunk[..bytes]);
         while let Ok(Some(ToTasks { kind })) = incoming.next_message() {
-            events.send(LauncherEvent::Message(kind?.into())).ok()?;
+            forward(kind?)?;
         }
     }
-    events
-        .send(LauncherEvent::Message(
-            to_tasks::Kind::Input(Bytes::new()).into(),
-        ))
-        .ok()
+    forward(to_tasks::Kind::Input(Bytes::new()))
 }
 
 fn control_tasks(processes: &BTreeMap<u32, SpawnedTask>, kind: &to_tasks::Kind) {
@@ -186,22 +186,19 @@ async fn record_step_end(host: &CommandHost, plan: &TaskPlan, exit: StepExit) {
         ..StepRecord::default()
     };
     if let Ok(client) = host.client_for_job(job) {
-        let _ = tokio::time::timeout(
-            RECORD_TIMEOUT,
-            client.change(job, Change::EndStep((&record).into()), &user),
-        )
-        .await;
+        let call = client.change(job, Change::EndStep((&record).into()), &user);
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, call).await;
     }
 }
 
-/// The variable of `srun` that limits a `--task-epilog`.
-pub(super) const EPILOG_TIMEOUT: &str = "BERTH_TASK_EPILOG_TIMEOUT";
-
-/// `None` if the variable is unset, empty or zero.
+/// Parses [`EPILOG_TIMEOUT`]. `None` if it is unset, empty or zero.
 pub(super) fn epilog_timeout(env: &EnvMap) -> Result<Option<Duration>, SlurmError> {
-    let text = env.get(EPILOG_TIMEOUT).filter(|text| !text.is_empty());
-    text.map(|text| berth_cli_shared::values::parse_duration(text))
-        .transpose()
-        .map(|timeout| timeout.filter(|timeout| !timeout.is_zero()))
-        .map_err(|reason| SlurmError::new(format!("{EPILOG_TIMEOUT}: {reason}")))
+    let Some(text) = env.get(EPILOG_TIMEOUT).filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    match berth_cli_shared::values::parse_duration(text) {
+        Ok(timeout) if timeout.is_zero() => Ok(None),
+        Ok(timeout) => Ok(Some(timeout)),
+        Err(reason) => Err(SlurmError::new(format!("{EPILOG_TIMEOUT}: {reason}"))),
+    }
 }

@@ -10,21 +10,19 @@ pub fn note(text: &str) {
 
 /// Prints a message on its own line of stderr while the terminal is in raw mode.
 pub fn note_in_raw_mode(text: &str) {
-    let _ = write!(
-        std::io::stderr().lock(),
-        "\r\n{}\r\n",
-        printable_lines(text)
-    );
+    let text = printable_lines(text);
+    let _ = write!(std::io::stderr().lock(), "\r\n{text}\r\n");
 }
 
 /// Asks a yes/no question. Returns false if stdin is not a terminal.
 pub fn confirm(question: &str) -> std::io::Result<bool> {
     let stdin = std::io::stdin();
-    let mut answer = String::new();
-    if stdin.is_terminal() {
-        write!(std::io::stderr(), "{question} [y/N] ")?;
-        stdin.read_line(&mut answer)?;
+    if !stdin.is_terminal() {
+        return Ok(false);
     }
+    write!(std::io::stderr(), "{question} [y/N] ")?;
+    let mut answer = String::new();
+    stdin.read_line(&mut answer)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
@@ -34,6 +32,7 @@ pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
+            // Direction marks, overrides and isolates, the zero-width space, and line and paragraph separators.
             '\u{61c}'
             | '\u{200b}'
             | '\u{200e}'
@@ -42,7 +41,7 @@ pub fn printable(text: &str) -> String {
             | '\u{2066}'..='\u{2069}' => {
                 shown.extend(c.escape_unicode());
             }
-            c if c.is_control() => shown.push('\u{fffd}'),
+            c if c.is_control() => shown.push(char::REPLACEMENT_CHARACTER),
             c => shown.push(c),
         }
     }
@@ -56,8 +55,8 @@ pub fn printable_lines(text: &str) -> String {
 }
 
 /// True if colour escapes may be used: at a terminal, unless `NO_COLOR` is set.
-pub fn may_colour(terminal: bool) -> bool {
-    terminal && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
+pub fn may_colour(is_terminal: bool) -> bool {
+    is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Writes a program's output unchanged.

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use berth_agent_protocol::step::LEADER_FILE;
 use berth_client::Client;
@@ -36,7 +37,7 @@ pub struct GlobalArgs {
     pub no_heading: bool,
     /// Give up if no master has answered after this time
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration, default_value = "30s")]
-    pub timeout: std::time::Duration,
+    pub timeout: Duration,
 }
 
 impl GlobalArgs {
@@ -48,7 +49,7 @@ impl GlobalArgs {
             tls_dir: None,
             output: OutputFormat::default(),
             no_heading: false,
-            timeout: std::time::Duration::from_secs(30),
+            timeout: Duration::from_secs(30),
         }
     }
 }
@@ -84,12 +85,12 @@ impl CommandContext {
     /// Returns a client of the selected cluster.
     pub fn client(&self) -> Result<Client, CliError> {
         let client = self.address()?.client(self.global.timeout)?;
-        Ok(match client.dialler() {
-            dialler if dialler.leaf().is_some() => {
-                client.with_dialler(self.dialler.get_or_init(|| dialler).clone())
-            }
-            _ => client,
-        })
+        let dialler = client.dialler();
+        if dialler.leaf().is_none() {
+            return Ok(client);
+        }
+        // All clients with a certificate share the first one's dialler.
+        Ok(client.with_dialler(self.dialler.get_or_init(|| dialler).clone()))
     }
 
     /// Returns a client for calls about `job`. Inside that job it uses the job's certificate, since the user's may not
@@ -97,15 +98,20 @@ impl CommandContext {
     pub fn client_for_job(&self, job: &str) -> Result<Client, CliError> {
         let is_current = std::env::var("BERTH_JOB_ID").is_ok_and(|id| id == job);
         let is_explicit = self.global.addr.is_some() || self.global.dir.is_some();
-        let dir = std::env::var_os("BERTH_TASK_DIR").map(|dir| Path::new(&dir).join(JOB_TLS_DIR));
-        let client = match dir.filter(|dir| is_current && !is_explicit && dir.is_dir()) {
-            Some(dir) => Client::new(self.address()?.masters, self.global.timeout)
+        if !is_current || is_explicit {
+            return self.client();
+        }
+
+        let tls_dir =
+            std::env::var_os("BERTH_TASK_DIR").map(|dir| Path::new(&dir).join(JOB_TLS_DIR));
+        let client = match tls_dir {
+            Some(dir) if dir.is_dir() => Client::new(self.address()?.masters, self.global.timeout)
                 .with_dialler(Dialler::from_dir(&dir)?),
-            None => self.client()?,
+            _ => self.client()?,
         };
-        let socket = std::env::var_os("BERTH_SOCKET").filter(|_| is_current && !is_explicit);
-        Ok(client
-            .with_leader_file(socket.map(|socket| Path::new(&socket).with_file_name(LEADER_FILE))))
+        let socket = std::env::var_os("BERTH_SOCKET");
+        let leader_file = socket.map(|socket| Path::new(&socket).with_file_name(LEADER_FILE));
+        Ok(client.with_leader_file(leader_file))
     }
 
     /// Returns the acting user: the name in the certificate, or else the local user.
@@ -118,7 +124,7 @@ impl CommandContext {
 
 /// Returns the local user's name.
 pub(crate) fn user_name() -> String {
-    let env_var = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
+    let env_var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let uid = rustix::process::getuid().as_raw();
     env_var("USER")
         .or_else(|| env_var("LOGNAME"))
@@ -128,11 +134,15 @@ pub(crate) fn user_name() -> String {
 
 /// The name that a password file gives to a user id.
 fn name_in_passwd(uid: u32, passwd: &str) -> Option<String> {
-    let mut lines = passwd.lines().map(|l| l.split(':'));
-    lines.find_map(|mut fields| {
-        let name = fields.next()?;
-        (fields.nth(1)?.parse::<u32>() == Ok(uid)).then(|| name.to_owned())
-    })
+    for line in passwd.lines() {
+        let fields: Vec<_> = line.split(':').collect();
+        if let [name, _password, id, ..] = fields[..]
+            && id.parse::<u32>() == Ok(uid)
+        {
+            return Some(name.to_owned());
+        }
+    }
+    None
 }
 
 #[cfg(test)]

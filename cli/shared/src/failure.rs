@@ -55,6 +55,13 @@ N    the job's own exit code, or 128+n if it was killed by signal n
 143  the job was cancelled
 ";
 
+const NO_LEADER_HINT: &str = "the cluster has no leader: a majority of the masters (a quorum) must be running and \
+    reach each other; after a start, the election takes a few seconds; docs/operate/repairs.md covers a lost quorum";
+const NO_CLUSTER_HINT: &str = "start a cluster with `berth up --dir DIR` or `berth dev`, \
+    or name its masters with --addr or BERTH_ADDR";
+const JOB_FILE_HINT: &str =
+    "docs/reference/job-file.md explains every key; `berth schema` prints the schema";
+
 /// The result of a command. `Ok` holds the exit code.
 pub type CliResult = Result<u8, CliError>;
 
@@ -156,16 +163,12 @@ impl CliError {
     pub fn hint(&self) -> String {
         match self {
             CliError::Api(error) => error.hint.clone(),
-            CliError::Unreachable { any_reachable: true, .. } => {
-                "the cluster has no leader: a majority of the masters (a quorum) must be running and reach each other; \
-                 after a start, the election takes a few seconds; docs/operate/repairs.md covers a lost quorum"
-                    .into()
-            }
-            CliError::Unreachable { .. } => {
-                "start a cluster with `berth up --dir DIR` or `berth dev`, or name its masters with --addr or BERTH_ADDR".into()
-            }
-            CliError::JobFile { .. } => "docs/reference/job-file.md explains every key; `berth schema` prints the schema".into(),
-            CliError::NotFound { hint, .. } | CliError::Usage { hint, .. } | CliError::Local { hint, .. } => hint.clone(),
+            CliError::Unreachable { any_reachable, .. } if *any_reachable => NO_LEADER_HINT.into(),
+            CliError::Unreachable { .. } => NO_CLUSTER_HINT.into(),
+            CliError::JobFile { .. } => JOB_FILE_HINT.into(),
+            CliError::NotFound { hint, .. }
+            | CliError::Usage { hint, .. }
+            | CliError::Local { hint, .. } => hint.clone(),
             CliError::File { .. } | CliError::OutputClosed => String::new(),
         }
     }
@@ -193,16 +196,16 @@ impl CliError {
         } else {
             ("", "", "")
         };
-        // Write errors are ignored: there is nowhere left to report them.
         let details = self.details();
         let message = match self {
-            CliError::Api(e) if !details.is_empty() => {
-                format!("{} fields are invalid", e.fields.len())
+            CliError::Api(error) if !details.is_empty() => {
+                format!("{} fields are invalid", error.fields.len())
             }
             other => other.to_string(),
         };
         // The message may contain names chosen by other users, so it is sanitised.
         let message = printable_lines(&message);
+        // Write errors are ignored: there is nowhere left to report them.
         let _ = writeln!(err, "{red}error:{reset} {message}");
         for line in details {
             let _ = writeln!(err, "  {}", printable_lines(&line));

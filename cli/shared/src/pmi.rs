@@ -10,6 +10,9 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use berth_proto::v1::{TaskPlan, from_tasks};
 
+/// The width of the length that precedes a PMI-2 message.
+const LENGTH_BYTES: usize = 6;
+
 /// Serves the tasks of a step on one node, or all tasks of a gang.
 pub struct PmiServer {
     /// The name of the key-value space.
@@ -37,13 +40,14 @@ struct PmiState {
 fn process_mapping(nodes_by_rank: &[u32]) -> String {
     let mut blocks: Vec<(u32, u32, usize)> = Vec::new();
     for run in nodes_by_rank.chunk_by(u32::eq) {
-        match blocks.last_mut() {
-            Some((first, nodes, ranks_per_node))
-                if *first + *nodes == run[0] && *ranks_per_node == run.len() =>
-            {
-                *nodes += 1
-            }
-            _ => blocks.push((run[0], 1, run.len())),
+        let node = run[0];
+        if let Some((first, nodes, ranks_per_node)) = blocks.last_mut()
+            && *first + *nodes == node
+            && *ranks_per_node == run.len()
+        {
+            *nodes += 1;
+        } else {
+            blocks.push((node, 1, run.len()));
         }
     }
     let blocks = blocks
@@ -68,19 +72,18 @@ impl PmiServer {
     /// A server for one host of a step, which reaches the others through `upstream`.
     pub fn for_step(plan: &TaskPlan, upstream: fn(from_tasks::Kind)) -> Self {
         let size = plan.nodes_by_rank.len();
-        let job_values = [
-            ("PMI_process_mapping", process_mapping(&plan.nodes_by_rank)),
-            ("universeSize", size.to_string()),
-        ];
+        let mapping = process_mapping(&plan.nodes_by_rank);
+        let job_values = HashMap::from([
+            ("PMI_process_mapping".to_owned(), mapping),
+            ("universeSize".to_owned(), size.to_string()),
+        ]);
         Self {
             name: format!("{}.{}", plan.job, plan.step),
             size,
             local_size: plan.tasks.len(),
             upstream: Some(upstream),
             state: Mutex::new(PmiState {
-                job_values: job_values
-                    .map(|(key, value)| (key.to_owned(), value))
-                    .into(),
+                job_values,
                 ..PmiState::default()
             }),
             changed: Condvar::new(),
@@ -97,6 +100,7 @@ impl PmiServer {
         state.pending_puts.extend([key, "\0", value, "\0"]);
     }
 
+    /// Blocks until all ranks have entered the fence. The last local one passes it upstream, or else completes it.
     fn fence(&self) {
         let mut state = self.state();
         let before = state.completed_fences;
@@ -112,24 +116,18 @@ impl PmiServer {
                 }
             }
         }
-        drop(
-            self.changed
-                .wait_while(state, |state| state.completed_fences == before),
-        );
+        let is_pending = |state: &mut PmiState| state.completed_fences == before;
+        drop(self.changed.wait_while(state, is_pending));
     }
 
     /// Ends a barrier, with the data that all hosts have put.
     pub fn release(&self, data: &[u8]) {
         let text = String::from_utf8_lossy(data);
         let mut state = self.state();
-        let words = Vec::from_iter(text.split_terminator('\0').map(str::to_owned));
-        state.job_values.extend(
-            words
-                .as_chunks()
-                .0
-                .iter()
-                .map(|[key, value]| (key.clone(), value.clone())),
-        );
+        let mut words = text.split_terminator('\0');
+        while let (Some(key), Some(value)) = (words.next(), words.next()) {
+            state.job_values.insert(key.to_owned(), value.to_owned());
+        }
         state.completed_fences += 1;
         self.changed.notify_all();
     }
@@ -137,30 +135,32 @@ impl PmiServer {
     /// Serves one task until it closes the connection.
     pub fn serve(&self, rank: u32, mut stream: impl Read + Write + Copy) -> Option<()> {
         let mut reader = BufReader::new(stream);
+        // Every connection starts in PMI-1, and may switch to PMI-2 in its handshake.
         loop {
             let mut line = String::new();
-            reader
-                .read_line(&mut line)
-                .ok()
-                .filter(|bytes| *bytes > 0)?;
+            if reader.read_line(&mut line).ok()? == 0 {
+                return None;
+            }
             let response = self.handle_pmi1(&line)? + "\n";
             stream.write_all(response.as_bytes()).ok()?;
             if response.starts_with("cmd=response_to_init rc=0 pmi_version=2") {
                 break;
             }
         }
+
         loop {
-            let mut length = [0; 6];
-            reader.read_exact(&mut length).ok()?;
-            let mut text = vec![0; std::str::from_utf8(&length).ok()?.trim().parse().ok()?];
+            let mut header = [0; LENGTH_BYTES];
+            reader.read_exact(&mut header).ok()?;
+            let length: usize = std::str::from_utf8(&header).ok()?.trim().parse().ok()?;
+            let mut text = vec![0; length];
             reader.read_exact(&mut text).ok()?;
             let response = self.handle_pmi2(rank, &String::from_utf8_lossy(&text))?;
-            stream
-                .write_all(format!("{:<6}{response}", response.len()).as_bytes())
-                .ok()?;
+            let message = format!("{:<LENGTH_BYTES$}{response}", response.len());
+            stream.write_all(message.as_bytes()).ok()?;
         }
     }
 
+    /// Returns the response, or `None` to close the connection.
     fn handle_pmi1(&self, line: &str) -> Option<String> {
         let field = |name: &str| {
             line.split_whitespace()
@@ -209,7 +209,10 @@ impl PmiServer {
                 }
                 "cmd=finalize_ack rc=0".to_owned()
             }
-            "abort" => return self.abort(field("exitcode")),
+            "abort" => {
+                self.abort(field("exitcode"));
+                return None;
+            }
             other => format!("cmd={other}_result rc=-1 msg=not_supported"),
         })
     }
@@ -221,10 +224,9 @@ impl PmiServer {
             text.split(';')
                 .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
         };
-        let lookup_response = |value: Option<&String>| {
-            value.map_or("rc=0;found=FALSE;".to_owned(), |value| {
-                format!("rc=0;found=TRUE;value={value};")
-            })
+        let lookup_response = |value: Option<&String>| match value {
+            Some(value) => format!("rc=0;found=TRUE;value={value};"),
+            None => "rc=0;found=FALSE;".to_owned(),
         };
         let command = field("cmd")?;
         let mut response = "rc=0;".to_owned();
@@ -250,16 +252,16 @@ impl PmiServer {
             "info-getnodeattr" => {
                 let key = field("key")?;
                 let should_wait = field("wait") == Some("TRUE");
-                let state = self
-                    .changed
-                    .wait_while(self.state(), |state| {
-                        should_wait && !state.node_values.contains_key(key)
-                    })
-                    .ok()?;
+                let is_awaited =
+                    |state: &mut PmiState| should_wait && !state.node_values.contains_key(key);
+                let state = self.changed.wait_while(self.state(), is_awaited).ok()?;
                 response = lookup_response(state.node_values.get(key));
             }
             "finalize" => {}
-            "abort" => return self.abort(None),
+            "abort" => {
+                self.abort(None);
+                return None;
+            }
             _ => response = "rc=-1;errmsg=not supported;".to_owned(),
         }
         let thread = field("thrid")
@@ -269,17 +271,17 @@ impl PmiServer {
     }
 
     /// Forwards an abort upstream. Without an upstream, the task exits by itself, which ends its gang.
-    fn abort(&self, code: Option<&str>) -> Option<String> {
-        self.upstream?(from_tasks::Kind::Abort(
-            code.and_then(|code| code.parse().ok()).unwrap_or(1),
-        ));
-        None
+    fn abort(&self, code: Option<&str>) {
+        if let Some(send) = self.upstream {
+            let code = code.and_then(|code| code.parse().ok()).unwrap_or(1);
+            send(from_tasks::Kind::Abort(code));
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::PmiServer;
+    use super::{PmiServer, process_mapping};
 
     #[test]
     fn gang_ranks_exchange_values_and_finalize_together() {
@@ -307,12 +309,9 @@ mod tests {
     #[test]
     fn process_mapping_uses_mpich_notation() {
         assert_eq!(
-            super::process_mapping(&[0, 0, 1, 1, 2]),
+            process_mapping(&[0, 0, 1, 1, 2]),
             "(vector,(0,2,2),(2,1,1))"
         );
-        assert_eq!(
-            super::process_mapping(&[0, 1, 0, 1]),
-            "(vector,(0,2,1),(0,2,1))"
-        );
+        assert_eq!(process_mapping(&[0, 1, 0, 1]), "(vector,(0,2,1),(0,2,1))");
     }
 }

@@ -20,26 +20,19 @@ pub fn server_attributes(worker: usize, dir: &str) -> [(&'static str, PmixValue)
 
 /// Returns the attributes from which the library derives all others. `ranks` is indexed by host.
 pub fn job_attributes(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static str, PmixValue)> {
-    let to_strings = |ranks: &Vec<u32>| ranks.iter().map(u32::to_string).collect::<Vec<_>>();
+    let rank_list = |ranks: &Vec<u32>| Vec::from_iter(ranks.iter().map(u32::to_string)).join(",");
     let size = ranks.iter().flatten().max().map_or(0, |last| last + 1);
-    let hosts = (0..ranks.len())
-        .map(host_name)
-        .collect::<Vec<_>>()
-        .join(",");
-    let process_map = ranks
-        .iter()
-        .map(|ranks| to_strings(ranks).join(","))
-        .collect::<Vec<_>>()
-        .join(";");
-    let size_keys = ["pmix.univ.size", "pmix.job.size", "pmix.max.size"];
-    let mut attributes = Vec::from(size_keys.map(|key| (key, PmixValue::Number(size))));
-    attributes.extend([
+    let hosts = Vec::from_iter((0..ranks.len()).map(host_name)).join(",");
+    let process_map = Vec::from_iter(ranks.iter().map(rank_list)).join(";");
+    vec![
+        ("pmix.univ.size", PmixValue::Number(size)),
+        ("pmix.job.size", PmixValue::Number(size)),
+        ("pmix.max.size", PmixValue::Number(size)),
         ("pmix.jobid", PmixValue::text(job)),
         ("pmix.appnum", PmixValue::Number(0)),
         ("pmix.tmpdir", PmixValue::text(dir)),
         ("pmix.nsdir", PmixValue::text(dir)),
         ("pmix.nmap", PmixValue::text(format!("raw:{hosts}"))),
         ("pmix.pmap", PmixValue::text(format!("raw:{process_map}"))),
-    ]);
-    attributes
+    ]
 }

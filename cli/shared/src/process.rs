@@ -30,14 +30,11 @@ pub fn find_binary(name: &str) -> Result<PathBuf, CliError> {
     });
     let path = std::env::var_os("PATH").unwrap_or_default();
     let in_path = std::env::split_paths(&path).map(|dir| dir.join(name));
-    sibling
-        .into_iter()
-        .chain(in_path)
-        .find(|p| p.is_file())
-        .ok_or_else(|| {
-            CliError::local(
-                format!("`{name}` is neither beside `berth` nor in PATH"),
-                "install it from the same packages as `berth`, or build it with `cargo build --bins`",
-            )
-        })
+    let mut candidates = sibling.into_iter().chain(in_path);
+    candidates.find(|file| file.is_file()).ok_or_else(|| {
+        CliError::local(
+            format!("`{name}` is neither beside `berth` nor in PATH"),
+            "install it from the same packages as `berth`, or build it with `cargo build --bins`",
+        )
+    })
 }

@@ -16,30 +16,33 @@ pub async fn placed_jobs(client: &Client) -> Result<Vec<JobView>, Error> {
 
 /// Names the jobs that may still run on reserved nodes when the reservation begins.
 pub fn overlap_warnings(reservation: &NodeReservation, jobs: &[JobView]) -> Vec<String> {
-    let mut overlaps = jobs.iter().filter_map(|job| {
-        let until = match reservation.overlap_until_ms(job)? {
-            u64::MAX => "has no time limit".to_owned(),
-            end_ms => format!("may run until {}", rfc3339(end_ms)),
-        };
-        let nodes = current_nodes(job)
-            .into_iter()
-            .map(|node| node_name(job, node));
-        let nodes = Vec::from_iter(nodes.filter(|name| reservation.covers(name)));
-        let nodes = hostlist::fold(nodes.iter().map(String::as_str));
-        (!nodes.is_empty()).then(|| {
-            format!(
-                "job {} of {} overlaps the reservation on {nodes}: it {until}",
-                display_id(job),
-                job.spec.user
-            )
-        })
-    });
+    let mut overlaps = jobs.iter().filter_map(|job| overlap_text(reservation, job));
     let mut warnings = Vec::from_iter(overlaps.by_ref().take(MAX_LISTED_JOBS));
-    if let more @ 1.. = overlaps.count() {
-        warnings.push(format!(
-            "the reservation overlaps {}",
-            pluralise(more, "more job")
-        ));
+    let unlisted = overlaps.count();
+    if unlisted > 0 {
+        let more_jobs = pluralise(unlisted, "more job");
+        warnings.push(format!("the reservation overlaps {more_jobs}"));
     }
     warnings
+}
+
+fn overlap_text(reservation: &NodeReservation, job: &JobView) -> Option<String> {
+    let until = match reservation.overlap_until_ms(job)? {
+        u64::MAX => "has no time limit".to_owned(),
+        end_ms => format!("may run until {}", rfc3339(end_ms)),
+    };
+    let reserved: Vec<_> = current_nodes(job)
+        .into_iter()
+        .map(|node| node_name(job, node))
+        .filter(|name| reservation.covers(name))
+        .collect();
+    let nodes = hostlist::fold(reserved.iter().map(String::as_str));
+    if nodes.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "job {} of {} overlaps the reservation on {nodes}: it {until}",
+        display_id(job),
+        job.spec.user
+    ))
 }

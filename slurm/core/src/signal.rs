@@ -10,13 +10,11 @@ const TASK_START_GRACE_MS: u64 = 1_000;
 
 /// The steps of a batch job's current attempt. In other jobs the tasks themselves get the signal.
 fn current_steps(job: &JobView) -> Option<impl Iterator<Item = &StepRecord>> {
-    job.spec.batch.as_ref()?;
-    let epoch = job.attempt.as_ref()?.epoch;
-    Some(
-        job.steps
-            .iter()
-            .filter(move |step| step.epoch == epoch && step.number != SCRIPT_STEP),
-    )
+    let (Some(_), Some(attempt)) = (&job.spec.batch, &job.attempt) else {
+        return None;
+    };
+    let steps = job.steps.iter();
+    Some(steps.filter(move |step| step.epoch == attempt.epoch && step.number != SCRIPT_STEP))
 }
 
 /// How long to wait before the signal is sent. It is bounded whatever the masters' clock says.
@@ -30,10 +28,11 @@ pub fn delay_ms(job: &JobView, now_ms: u64) -> Option<u64> {
 
 /// A warning if the signal would reach nothing.
 pub fn warning(job: &JobView) -> Option<String> {
-    current_steps(job)?.all(|step| step.ended_ms.is_some()).then(|| {
-        format!(
-            "job {} runs no step that could get the signal: --batch or --full signals its script",
-            job.id
-        )
-    })
+    if current_steps(job)?.any(|step| step.ended_ms.is_none()) {
+        return None;
+    }
+    Some(format!(
+        "job {} runs no step that could get the signal: --batch or --full signals its script",
+        job.id
+    ))
 }

@@ -3,6 +3,7 @@
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat_n;
 
 use berth_types::layout::{MAX_LAYOUT_TASKS, spread};
 use berth_types::slurm_env::{AllocationComponent, run_length_encode};
@@ -11,6 +12,8 @@ use berth_types::{JobId, SlurmLayout};
 use crate::options::SlurmOptions;
 use crate::{SlurmError, job, values};
 pub use tasks::{StepPlacement, StepTask, StreamTarget, apply_multi_prog, build_tasks, step_env};
+
+const NODES_UNAVAILABLE: &str = "Requested node configuration is not available";
 
 /// One program of a step, before its nodes are chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +69,14 @@ pub struct StepRequest<'a> {
     pub inherited: &'a SlurmOptions,
 }
 
+/// The layouts that a step's options describe.
+struct StepLayouts {
+    /// From the command line and the environment.
+    merged: SlurmLayout,
+    /// From the command line alone.
+    explicit: SlurmLayout,
+}
+
 /// Chooses a worker for every slot of every part, never the same one twice. `None` if the free workers do not suffice.
 pub fn choose_all_workers(parts: &[StepPart], busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
     let mut chosen = Vec::new();
@@ -100,9 +111,7 @@ pub fn on_fewest_nodes(
     if layout.nodes > 0 || explicit.has("nodelist") {
         return Ok(explicit.clone());
     }
-    let task_cpus = [layout.cpus_per_task, component.layout.cpus_per_task, 1]
-        .into_iter()
-        .find(|cpus| *cpus > 0);
+    let task_cpus = first_positive(&[layout.cpus_per_task, component.layout.cpus_per_task]);
     let on_node = match layout.tasks_per_node {
         0 => component.share.cpus / task_cpus.unwrap_or(1),
         tasks => tasks,
@@ -152,33 +161,18 @@ impl StepRequest<'_> {
         validate(&options)?;
         let (merged, _) = job::parse_layout(&options)?;
         let (explicit, _) = job::parse_layout(self.explicit)?;
+        let layouts = StepLayouts { merged, explicit };
         let mut part = StepPart {
             command,
             ..StepPart::default()
         };
         let listed = self.select_candidates(&options, &mut part)?;
-        let available = saturating_u32(part.candidates.len());
-        if explicit.nodes > self.component.node_count() {
-            return Err(SlurmError::new(format!(
-                "Only allocated {} nodes asked for {}",
-                self.component.node_count(),
-                explicit.nodes
-            )));
-        }
-        let mut nodes = match (explicit.nodes, merged.nodes) {
-            (0, 0) if part.pinned > 0 => saturating_u32(part.pinned),
-            (0, 0) => available,
-            (0, inherited) => inherited.max(saturating_u32(part.pinned)).min(available),
-            (min, _) if min > available => {
-                return Err(self.step_error("Requested node configuration is not available"));
-            }
-            (min, _) => explicit.max_nodes.clamp(min, available),
-        };
+        let mut nodes = self.node_count(&layouts, &part)?;
+
         if is_arbitrary(&options) && !listed.is_empty() {
-            let tasks = if explicit.tasks > 0 {
-                explicit.tasks as usize
-            } else {
-                listed.len()
+            let tasks = match layouts.explicit.tasks {
+                0 => listed.len(),
+                tasks => tasks as usize,
             };
             part.task_slots = listed
                 .into_iter()
@@ -187,33 +181,57 @@ impl StepRequest<'_> {
                 .collect();
             nodes = saturating_u32(part.task_slots.iter().max().map_or(1, |last| last + 1));
         } else {
-            let tasks = self.task_count((&merged, &explicit), &mut nodes, &mut part.warnings);
+            let tasks = self.task_count(&layouts, &mut nodes, &mut part.warnings);
             if tasks > MAX_LAYOUT_TASKS {
                 return Err(self.step_error("Task count specification invalid"));
             }
-            let capacity = match merged.tasks_per_node {
-                0 => self.component.share.cpus / merged.cpus_per_task.max(1),
+            let capacity = match layouts.merged.tasks_per_node {
+                0 => self.component.share.cpus / layouts.merged.cpus_per_task.max(1),
                 max => max,
             };
-            part.task_slots = distribute_tasks(
-                (tasks, nodes, capacity),
-                options.get("distribution").unwrap_or_default(),
-            )?;
+            let distribution = options.get("distribution").unwrap_or_default();
+            part.task_slots = distribute_tasks(tasks, nodes, capacity, distribution)?;
         }
+        // If more nodes are listed than needed, the step may use any of them, but no others.
         if part.pinned > nodes as usize {
-            part.candidates.truncate(std::mem::take(&mut part.pinned));
+            part.candidates.truncate(part.pinned);
+            part.pinned = 0;
         }
-        let mut tasks = vec![0; nodes as usize];
-        part.task_slots.iter().for_each(|slot| tasks[*slot] += 1);
-        let slot = |(tasks, gpus)| self.node_slot(&options, (&merged, &explicit), (tasks, gpus));
-        part.slots = tasks
-            .into_iter()
-            .zip(self.gpus_by_node((&merged, &explicit), nodes))
-            .map(slot)
-            .collect::<Result<_, _>>()?;
+
+        let mut tasks_by_node = vec![0; nodes as usize];
+        for &slot in &part.task_slots {
+            tasks_by_node[slot] += 1;
+        }
+        for (gpus, tasks) in self.gpus_by_node(&layouts, nodes).zip(tasks_by_node) {
+            let slot = self.node_slot(&options, &layouts, tasks, gpus)?;
+            part.slots.push(slot);
+        }
         part.options = options;
-        part.warnings.extend(tasks::unbound_warning(&part));
+        if let Some(warning) = tasks::unbound_warning(&part) {
+            part.warnings.push(warning);
+        }
         self.check_uneven_gpus(part)
+    }
+
+    /// Returns how many of its candidates the part would use, given enough tasks.
+    fn node_count(&self, layouts: &StepLayouts, part: &StepPart) -> Result<u32, SlurmError> {
+        let StepLayouts { merged, explicit } = layouts;
+        let allocated = self.component.node_count();
+        if explicit.nodes > allocated {
+            return Err(SlurmError::new(format!(
+                "Only allocated {allocated} nodes asked for {}",
+                explicit.nodes
+            )));
+        }
+        let available = saturating_u32(part.candidates.len());
+        let pinned = saturating_u32(part.pinned);
+        match (explicit.nodes, merged.nodes) {
+            (0, 0) if pinned > 0 => Ok(pinned),
+            (0, 0) => Ok(available),
+            (0, inherited) => Ok(inherited.max(pinned).min(available)),
+            (min, _) if min > available => Err(self.step_error(NODES_UNAVAILABLE)),
+            (min, _) => Ok(explicit.max_nodes.clamp(min, available)),
+        }
     }
 
     /// Refuses a step that would wait for ever for GPUs that only fuller nodes have.
@@ -235,11 +253,8 @@ impl StepRequest<'_> {
 
     /// Spreads a `--gpus` total over the nodes: the step's total, or the job's if the step spans all its nodes. Yields
     /// zeros without a total.
-    fn gpus_by_node(
-        &self,
-        (merged, explicit): (&SlurmLayout, &SlurmLayout),
-        nodes: u32,
-    ) -> impl Iterator<Item = u32> {
+    fn gpus_by_node(&self, layouts: &StepLayouts, nodes: u32) -> impl Iterator<Item = u32> {
+        let StepLayouts { merged, explicit } = layouts;
         let job = &self.component.layout;
         let by_task = merged.gpus_per_task > 0 || merged.tasks_per_gpu > 0;
         let matches_job = nodes == self.component.node_count()
@@ -252,6 +267,7 @@ impl StepRequest<'_> {
             total if by_task => total.div_ceil(nodes).saturating_mul(nodes),
             total => total,
         };
+        // A total that is not 0 gives every node at least one GPU.
         spread(total, nodes).map(move |gpus| gpus.max(total.min(1)))
     }
 
@@ -263,12 +279,14 @@ impl StepRequest<'_> {
     ) -> Result<Vec<usize>, SlurmError> {
         let hosts = &self.component.hosts;
         let find = |name: &String| {
-            hosts
-                .iter()
-                .position(|host| host == name)
-                .or_else(|| self.names.iter().position(|host| host == name))
+            let index_in = |list: &[String]| list.iter().position(|host| host == name);
+            index_in(hosts).or_else(|| index_in(self.names))
         };
-        let unavailable = || self.step_error("Requested node configuration is not available");
+        let node_list = |option: &str| {
+            let names = options.parse_with(option, values::nodes);
+            names.map(Option::unwrap_or_default)
+        };
+        let unavailable = || self.step_error(NODES_UNAVAILABLE);
         let min_nodes = |options: &SlurmOptions| {
             let range = options.parse_with("nodes", values::range);
             range.map(|range| range.map_or(1, |(min, _)| min as usize))
@@ -276,24 +294,20 @@ impl StepRequest<'_> {
         if self.explicit.get("nodelist") == Some("") {
             return Err(SlurmError::new("Hostlist is empty!  Can't run job."));
         }
+
         let mut nodes = Vec::new();
         let mut listed = Vec::new();
-        for name in options
-            .parse_with("nodelist", values::nodes)?
-            .unwrap_or_default()
-        {
+        for name in node_list("nodelist")? {
             let node = find(&name).ok_or_else(unavailable)?;
             let index = nodes.iter().position(|other| *other == node);
             listed.push(index.unwrap_or(nodes.len()));
-            nodes.extend(Some(node).filter(|node| !nodes.contains(node)));
+            if index.is_none() {
+                nodes.push(node);
+            }
         }
         part.pinned = nodes.len();
-        let excluded: Vec<_> = options
-            .parse_with("exclude", values::nodes)?
-            .unwrap_or_default()
-            .iter()
-            .filter_map(find)
-            .collect();
+
+        let excluded: Vec<_> = node_list("exclude")?.iter().filter_map(find).collect();
         let first = options.number::<usize>("relative")?;
         if let Some(node) = nodes.iter().find(|node| excluded.contains(node)) {
             return Err(excluded_node_error(&hosts[*node]));
@@ -305,6 +319,7 @@ impl StepRequest<'_> {
                 hosts.len()
             )));
         }
+
         let others: Vec<_> = (first.unwrap_or(0)..hosts.len())
             .filter(|node| !nodes.contains(node) && !excluded.contains(node))
             .collect();
@@ -317,25 +332,26 @@ impl StepRequest<'_> {
             .map(|node| self.component.first_rank + saturating_u32(node))
             .collect();
         if part.candidates.is_empty() {
-            Err(unavailable())
-        } else {
-            Ok(listed)
+            return Err(unavailable());
         }
+        Ok(listed)
     }
 
+    /// Returns the number of tasks, and lowers `nodes` to as many as they need.
     fn task_count(
         &self,
-        (merged, explicit): (&SlurmLayout, &SlurmLayout),
+        layouts: &StepLayouts,
         nodes: &mut u32,
         warnings: &mut Vec<String>,
     ) -> u32 {
+        let StepLayouts { merged, explicit } = layouts;
         let share = self.component.share;
         let gpus = match &self.component.uneven_gpus {
             Some(gpus) => gpus.iter().take(*nodes as usize).sum(),
             None => share.gpus * *nodes,
         };
         let by_node = merged.tasks_per_node.saturating_mul(*nodes);
-        let tasks = [
+        let counts_by_precedence = [
             explicit.tasks,
             if explicit.nodes > 0 { by_node } else { 0 },
             merged.tasks,
@@ -343,7 +359,8 @@ impl StepRequest<'_> {
             merged.tasks_per_gpu.saturating_mul(gpus),
             share.cpus.checked_div(explicit.cpus_per_task).unwrap_or(0) * *nodes,
         ];
-        let tasks = tasks.into_iter().find(|tasks| *tasks > 0).unwrap_or(*nodes);
+        let tasks = first_positive(&counts_by_precedence).unwrap_or(*nodes);
+
         if explicit.tasks_per_node > 0 && explicit.nodes == 0 {
             *nodes = tasks.div_ceil(explicit.tasks_per_node).min(*nodes);
         }
@@ -365,69 +382,73 @@ impl StepRequest<'_> {
     fn node_slot(
         &self,
         options: &SlurmOptions,
-        (merged, explicit): (&SlurmLayout, &SlurmLayout),
-        (tasks, spread_gpus): (u32, u32),
+        layouts: &StepLayouts,
+        tasks: u32,
+        spread_gpus: u32,
     ) -> Result<NodeSlot, SlurmError> {
+        let StepLayouts { merged, explicit } = layouts;
         let share = self.component.share;
-        let job_layout = &self.component.layout;
         let is_launcher = options.has("external-launcher");
         let overlaps = is_launcher || options.has("overlap") || options.has("interactive");
-        let wants_no_gpus = self
-            .explicit
-            .get("gres")
-            .and_then(values::gres)
-            .is_some_and(|(_, count)| count == 0);
-        let by_tasks = tasks
-            .checked_div(merged.tasks_per_gpu)
-            .map(|_| tasks.div_ceil(merged.tasks_per_gpu));
-        let gpu_requests = [
+
+        let gres = self.explicit.get("gres").and_then(values::gres);
+        let wants_no_gpus = gres.is_some_and(|(_, count)| count == 0);
+        let shared_gpus = match merged.tasks_per_gpu {
+            0 => 0,
+            tasks_per_gpu => tasks.div_ceil(tasks_per_gpu),
+        };
+        let gpus_by_precedence = [
             explicit.gpus_per_node,
             spread_gpus,
             merged.gpus_per_task.saturating_mul(tasks),
-            by_tasks.unwrap_or(0),
+            shared_gpus,
         ];
-        let gpus = gpu_requests
-            .into_iter()
-            .find(|gpus| *gpus > 0 && !is_launcher)
-            .or(wants_no_gpus.then_some(0));
-        if gpus.is_some_and(|gpus| gpus > share.gpus) {
+        let requested_gpus = match first_positive(&gpus_by_precedence) {
+            Some(gpus) if !is_launcher => Some(gpus),
+            _ if wants_no_gpus => Some(0),
+            _ => None,
+        };
+        let gpus = requested_gpus.unwrap_or(share.gpus);
+        if gpus > share.gpus {
             return Err(self.step_error("Invalid generic resource (gres) specification"));
         }
+
         let task_cpus = tasks.saturating_mul(merged.cpus_per_task.max(1));
         if task_cpus > share.cpus && !(merged.overcommit || is_launcher) {
             return Err(self.step_error("More processors requested than permitted"));
         }
-        let by_gpus = merged
-            .cpus_per_gpu
-            .saturating_mul(gpus.unwrap_or(share.gpus));
+        let by_gpus = merged.cpus_per_gpu.saturating_mul(gpus);
         let is_exact = merged.cpus_per_task > 0
             || by_gpus > 0
             || options.has("exact")
             || options.has("exclusive");
-        let job_names_gpus = job_layout.node_share(1).gpus > 0;
         let cpus = if is_exact && !is_launcher && !options.has("whole") {
             task_cpus.max(by_gpus).min(share.cpus)
         } else {
             share.cpus
         };
-        let mem_bytes = explicit
-            .with_memory(cpus, gpus.unwrap_or(share.gpus))
-            .mem_bytes;
-        if (1..explicit.mem_per_node_bytes).contains(&share.mem_bytes) {
+
+        let mem_bytes = explicit.with_memory(cpus, gpus).mem_bytes;
+        if share.mem_bytes > 0 && explicit.mem_per_node_bytes > share.mem_bytes {
             return Err(self.step_error("Memory required by task is not available"));
         }
+        let job_requests_gpus = self.component.layout.node_share(1).gpus > 0;
         Ok(NodeSlot {
             tasks,
             cpus,
             mem_bytes: mem_bytes.min(share.mem_bytes),
             job_mem_bytes: share.mem_bytes,
             job_cpus: share.cpus,
-            gpus: gpus.unwrap_or(share.gpus),
-            min_gpus: gpus.unwrap_or(0),
+            gpus,
+            min_gpus: requested_gpus.unwrap_or(0),
             exclusive_cpus: !overlaps,
-            exclusive_gpus: !overlaps && (gpus.is_some() || job_names_gpus),
+            exclusive_gpus: !overlaps && (requested_gpus.is_some() || job_requests_gpus),
         })
     }
+}
+
+fn first_positive(counts: &[u32]) -> Option<u32> {
+    counts.iter().copied().find(|count| *count > 0)
 }
 
 fn saturating_u32(number: usize) -> u32 {
@@ -463,33 +484,23 @@ pub(crate) fn is_spread(options: &SlurmOptions) -> bool {
 pub(crate) fn validate(options: &SlurmOptions) -> Result<(), SlurmError> {
     for name in ["immediate", "wait"] {
         // The `--wait` of `sbatch` is a flag, which its variable sets with a word.
-        if options
-            .get(name)
-            .is_some_and(|text| !["", "yes", "true"].contains(&text.to_lowercase().as_str()))
-        {
+        let text = options.get(name).unwrap_or_default().to_lowercase();
+        if !["", "yes", "true"].contains(&text.as_str()) {
             options.number::<u32>(name)?;
         }
     }
-    options.parse_with("kill-command", |name| {
-        if name.is_empty() {
-            Some(0)
-        } else {
-            values::signal(name)
-        }
+    options.parse_with("kill-command", |name| match name {
+        "" => Some(0),
+        _ => values::signal(name),
     })?;
-    let is_rate = |item: &&str| {
+    for item in options.list("gpu-freq") {
         let rate = item.rsplit('=').next().unwrap_or_default();
-        ["low", "medium", "high", "highm1", "verbose"].contains(&rate)
-            || rate.parse::<u32>().is_ok()
-    };
-    if let Some(item) = options
-        .list("gpu-freq")
-        .into_iter()
-        .find(|item| !is_rate(item))
-    {
-        return Err(SlurmError::new(format!(
-            "Invalid --gpu-freq argument: gpu:{item}"
-        )));
+        let is_named = ["low", "medium", "high", "highm1", "verbose"].contains(&rate);
+        if !is_named && rate.parse::<u32>().is_err() {
+            return Err(SlurmError::new(format!(
+                "Invalid --gpu-freq argument: gpu:{item}"
+            )));
+        }
     }
     options.parse_with("distribution", values::distribution)?;
     tasks::gpu_binding(options, 0, 0).map(drop)
@@ -497,29 +508,28 @@ pub(crate) fn validate(options: &SlurmOptions) -> Result<(), SlurmError> {
 
 /// Returns the node index of each task. `capacity` is the number of tasks that fit on a node.
 fn distribute_tasks(
-    (tasks, nodes, capacity): (u32, u32, u32),
+    tasks: u32,
+    nodes: u32,
+    capacity: u32,
     distribution: &str,
 ) -> Result<Vec<usize>, SlurmError> {
     let mut remaining = Vec::from_iter(spread(tasks, nodes));
     if is_packed(distribution) {
         let mut rest = tasks;
         let capacity = capacity.max(tasks.div_ceil(nodes));
+        // Fill each node in turn, leaving one task for every later node.
         for (on_node, later_nodes) in remaining.iter_mut().zip((0..nodes).rev()) {
             *on_node = capacity.min(rest - later_nodes);
             rest -= *on_node;
         }
     }
+
     let plane = distribution
         .strip_prefix("plane=")
         .and_then(|size| size.parse().ok())
         .filter(|size| *size > 0);
-    let block_size = match distribution
-        .split([':', ','])
-        .next()
-        .unwrap_or_default()
-        .to_lowercase()
-        .as_str()
-    {
+    let node_level = distribution.split([':', ',']).next().unwrap_or_default();
+    let block_size = match node_level.to_lowercase().as_str() {
         "" | "*" | "block" | "pack" | "nopack" => u32::MAX,
         "cyclic" => 1,
         _ => plane.ok_or_else(|| SlurmError::invalid_option("distribution"))?,
@@ -527,10 +537,7 @@ fn distribute_tasks(
     let mut order = Vec::new();
     while order.len() < tasks as usize {
         for (node, remaining) in remaining.iter_mut().enumerate() {
-            order.extend(std::iter::repeat_n(
-                node,
-                block_size.min(*remaining) as usize,
-            ));
+            order.extend(repeat_n(node, block_size.min(*remaining) as usize));
             *remaining = remaining.saturating_sub(block_size);
         }
     }

@@ -1,14 +1,19 @@
 //! Parsers for the values of Slurm's options. Each returns `None` for invalid input.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_job::timestamp::{self, TimeOccurrence};
 use berth_job::{NoFiles, SubmitterFiles};
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{IndexRanges, JobId, hostlist};
+use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
 /// The maximum length of an expanded host list.
 const MAX_NODES: usize = 1 << 16;
+/// Linux's highest real-time signal.
+const MAX_SIGNAL: u8 = 64;
 /// Signal names in the order of their Linux numbers, starting at 1.
 const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
 
@@ -39,10 +44,7 @@ pub fn time_limit(text: &str) -> Option<u64> {
 /// Parses `500`, `2G` or `1GB` into bytes. A bare number is in MiB.
 pub fn memory(text: &str) -> Option<u64> {
     let text = text.trim().to_uppercase();
-    let (digits, unit) = text.split_at(
-        text.find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len()),
-    );
+    let (digits, unit) = split_before(&text, |c| !c.is_ascii_digit());
     let shift = match unit {
         "K" | "KB" | "KIB" => 10,
         "" | "M" | "MB" | "MIB" => 20,
@@ -50,11 +52,13 @@ pub fn memory(text: &str) -> Option<u64> {
         "T" | "TB" | "TIB" => 40,
         _ => return None,
     };
-    digits
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(1 << shift)?
-        .checked_next_multiple_of(1 << 20)
+    let bytes = digits.parse::<u64>().ok()?.checked_mul(1 << shift)?;
+    bytes.checked_next_multiple_of(1 << 20)
+}
+
+/// Splits before the first character that matches, or else at the end.
+fn split_before(text: &str, is_match: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(is_match).unwrap_or(text.len()))
 }
 
 /// Parses `2` or `a100:2` into a model, which may be empty, and a count.
@@ -71,14 +75,12 @@ pub fn gpus(text: &str) -> Option<(&str, u32)> {
 pub fn gres(text: &str) -> Option<(&str, u32)> {
     // Any node satisfies a request for zero of a resource.
     let mut items = text.trim().split(',').filter(|item| !item.ends_with(":0"));
-    let (text, None) = (items.next().unwrap_or_default(), items.next()) else {
+    let item = items.next().unwrap_or_default();
+    if items.next().is_some() {
         return None;
-    };
-    match text
-        .strip_prefix("gres/")
-        .or(text.strip_prefix("gres:"))
-        .unwrap_or(text)
-    {
+    }
+    let unprefixed = item.strip_prefix("gres/").or(item.strip_prefix("gres:"));
+    match unprefixed.unwrap_or(item) {
         "" | "none" | "NONE" => Some(("", 0)),
         "gpu" => Some(("", 1)),
         item => gpus(item.strip_prefix("gpu:")?),
@@ -92,8 +94,9 @@ pub fn range(text: &str) -> Option<(u32, u32)> {
         Some(thousands) => thousands.parse::<u32>().ok()?.checked_mul(1_024),
         None => text.trim().parse().ok(),
     };
-    Some((if min.is_empty() { 1 } else { count(min)? }, count(max)?))
-        .filter(|(min, max)| min <= max)
+    let min = if min.is_empty() { 1 } else { count(min)? };
+    let max = count(max)?;
+    (min <= max).then_some((min, max))
 }
 
 /// Parses `USR1`, `SIGUSR1` or `10` into a signal number.
@@ -103,10 +106,11 @@ pub fn signal(text: &str) -> Option<u8> {
         .split(' ')
         .zip(1..)
         .find(|(signal, _)| *signal == name.trim_start_matches("SIG"));
-    named
-        .map(|(_, number)| number)
-        .or_else(|| name.parse().ok())
-        .filter(|number| (1..=64).contains(number))
+    let number: u8 = match named {
+        Some((_, number)) => number,
+        None => name.parse().ok()?,
+    };
+    (1..=MAX_SIGNAL).contains(&number).then_some(number)
 }
 
 /// Describes a signal as `strsignal` does.
@@ -137,19 +141,16 @@ fn expand_hostlist(list: &str) -> Option<Vec<String>> {
     }
     let mut names = Vec::new();
     for pattern in split_outside_brackets(list) {
-        let Some((open, _)) = pattern
-            .rmatch_indices('[')
-            .nth(1)
-            .filter(|_| is_deep(pattern))
-        else {
+        if !is_deep(pattern) {
             names.extend(expand_hostlist(pattern)?);
             continue;
-        };
+        }
+        // The last range but one varies slowest, so it is expanded first, behind a dummy prefix.
+        let (open, _) = pattern.rmatch_indices('[').nth(1)?;
         let (range, rest) = pattern[open..].split_once(']')?;
         for number in expand_hostlist(&format!("n{range}]"))? {
-            names.extend(expand_hostlist(
-                &[&pattern[..open], &number[1..], rest].concat(),
-            )?);
+            let narrowed = [&pattern[..open], &number[1..], rest].concat();
+            names.extend(expand_hostlist(&narrowed)?);
         }
     }
     Some(names)
@@ -173,8 +174,9 @@ pub fn distribution(text: &str) -> Option<String> {
     {
         return Some(text);
     }
-    let (levels, packing) = text.split_at(text.find(',').unwrap_or(text.len()));
+    let (levels, packing) = split_before(&text, |c| c == ',');
     let mut kinds = Vec::new();
+    // The levels are nodes, sockets and cores.
     for (level, kind) in levels.split(':').enumerate() {
         kinds.push(match (level, kind) {
             (0, "*") => "block",
@@ -222,8 +224,7 @@ pub fn features(text: &str) -> Option<Vec<String>> {
             *rest = rest.strip_prefix([')', ']'])?;
             return Some(found);
         }
-        let (name, tail) =
-            rest.split_at(rest.find(|c| "&|,()[]*".contains(c)).unwrap_or(rest.len()));
+        let (name, tail) = split_before(rest, |c| "&|,()[]*".contains(c));
         *rest = tail;
         (!name.is_empty()).then(|| vec![name.to_owned()])
     }
@@ -232,36 +233,41 @@ pub fn features(text: &str) -> Option<Vec<String>> {
     if rest.is_empty() {
         return Some(Vec::new());
     }
-    parse_or(&mut rest, 0).filter(|_| rest.is_empty())
+    let alternatives = parse_or(&mut rest, 0)?;
+    rest.is_empty().then_some(alternatives)
+}
+
+/// Has no files, and resolves every zone name to the caller's zone.
+struct LocalZone<'a>(&'a TimeZone);
+
+impl SubmitterFiles for LocalZone<'_> {
+    fn read(&self, path: &Path) -> std::io::Result<String> {
+        NoFiles.read(path)
+    }
+    fn list(&self, _: &Path) -> Vec<PathBuf> {
+        Vec::new()
+    }
+    fn exists(&self, _: &Path) -> bool {
+        false
+    }
+    fn time_zone(&self, _: &str) -> Option<TimeZone> {
+        Some(self.0.clone())
+    }
 }
 
 /// Parses a local time such as `now+1hour`, `16:00` or `2026-12-24T20:00` into Unix milliseconds.
 pub fn timestamp(text: &str, now_ms: u64, zone: &TimeZone, nearest: TimeOccurrence) -> Option<u64> {
-    struct LocalZone<'a>(&'a TimeZone);
-    impl SubmitterFiles for LocalZone<'_> {
-        fn read(&self, path: &std::path::Path) -> std::io::Result<String> {
-            NoFiles.read(path)
-        }
-        fn list(&self, _: &std::path::Path) -> Vec<std::path::PathBuf> {
-            Vec::new()
-        }
-        fn exists(&self, _: &std::path::Path) -> bool {
-            false
-        }
-        fn time_zone(&self, _: &str) -> Option<TimeZone> {
-            Some(self.0.clone())
-        }
-    }
     let text = text.trim();
-    if let Some(rest) = text.to_lowercase().strip_prefix("now") {
+    let lowercase = text.to_lowercase();
+    if let Some(rest) = lowercase.strip_prefix("now") {
         return now_ms.checked_add_signed(if rest.is_empty() { 0 } else { offset_ms(rest)? });
     }
-    let normalized = relative_day(&text.to_lowercase(), now_ms, zone)
-        .or_else(|| time_of_day(&text.to_lowercase()))
+    let normalised = relative_day(&lowercase, now_ms, zone)
+        .or_else(|| time_of_day(&lowercase))
         .or_else(|| american_date(text, now_ms, zone))
         .unwrap_or_else(|| text.to_owned());
     let parsed = timestamp::parse(
-        &format!("{normalized} Here/Local"),
+        &format!("{normalised} Here/Local"),
         Duration::from_millis(now_ms),
         nearest,
         &LocalZone(zone),
@@ -281,10 +287,10 @@ fn time_of_day(text: &str) -> Option<String> {
     if let Some((_, hour)) = words.into_iter().find(|(word, _)| *word == text) {
         return Some(format!("{hour:02}:00"));
     }
-    let (clock, offset) = text
-        .strip_suffix("am")
-        .zip(Some(0))
-        .or(text.strip_suffix("pm").zip(Some(12)))?;
+    let (clock, offset) = match text.strip_suffix("am") {
+        Some(clock) => (clock, 0),
+        None => (text.strip_suffix("pm")?, 12),
+    };
     let (hour, rest) = clock.trim().split_once(':')?;
     let hour = hour.parse::<u8>().ok().filter(|hour| *hour <= 12)?;
     Some(format!("{:02}:{rest}", hour % 12 + offset))
@@ -296,29 +302,25 @@ fn relative_day(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
         .into_iter()
         .find(|word| text.contains(word))?;
     let rest = text.replace(word, "");
-    let time = Some(rest.trim_matches(['-', ' ']))
-        .filter(|time| !time.is_empty())
-        .unwrap_or("00:00");
-    let today = zone
-        .to_datetime(jiff::Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?)
-        .date();
-    let date = if word == "today" {
-        today
-    } else {
-        today.tomorrow().ok()?
+    let time = match rest.trim_matches(['-', ' ']) {
+        "" => "00:00".to_owned(),
+        time => time_of_day(time).unwrap_or_else(|| time.to_owned()),
     };
-    Some(format!(
-        "{date} {}",
-        time_of_day(time).as_deref().unwrap_or(time)
-    ))
+    let mut date = local_date(now_ms, zone)?;
+    if word == "tomorrow" {
+        date = date.tomorrow().ok()?;
+    }
+    Some(format!("{date} {time}"))
+}
+
+fn local_date(unix_ms: u64, zone: &TimeZone) -> Option<Date> {
+    let instant = jiff::Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
+    Some(zone.to_datetime(instant).date())
 }
 
 /// Parses an offset such as `+2hours` or `-90`.
 fn offset_ms(text: &str) -> Option<i64> {
-    let (number, unit) = text.split_at(
-        text.find(|c: char| c.is_ascii_alphabetic())
-            .unwrap_or(text.len()),
-    );
+    let (number, unit) = split_before(text, |c| c.is_ascii_alphabetic());
     let units = [
         ("seconds", 1),
         ("minutes", 60),
@@ -327,11 +329,8 @@ fn offset_ms(text: &str) -> Option<i64> {
         ("weeks", 604_800),
     ];
     let (_, seconds) = units.into_iter().find(|(name, _)| name.starts_with(unit))?;
-    number
-        .trim()
-        .parse::<i64>()
-        .ok()?
-        .checked_mul(seconds * 1_000)
+    let count: i64 = number.trim().parse().ok()?;
+    count.checked_mul(seconds * 1_000)
 }
 
 /// Converts `MMDD[YY]`, `MM/DD[/YY]` or `MM.DD[.YY]`, with an optional `-HH:MM`, to a year-first date.
@@ -345,10 +344,7 @@ fn american_date(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
         return None;
     }
     let year = match digits.len() {
-        4 => zone
-            .to_datetime(jiff::Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?)
-            .year()
-            .to_string(),
+        4 => local_date(now_ms, zone)?.year().to_string(),
         6 => format!("20{}", &digits[4..]),
         _ => return None,
     };
@@ -362,7 +358,7 @@ pub struct SlurmJobRef {
     pub job: JobId,
     /// The selected array indices; `None` for the whole job.
     pub elements: Option<IndexRanges>,
-    /// A number, or [`SCRIPT_STEP`](berth_types::slurm_job::SCRIPT_STEP).
+    /// A number, or [`SCRIPT_STEP`].
     pub step: Option<u32>,
     /// The heterogeneous component: the number after `+`.
     pub component: Option<usize>,
@@ -381,7 +377,7 @@ impl std::fmt::Display for SlurmJobRef {
 impl SlurmJobRef {
     pub fn parse(text: &str) -> Option<Self> {
         let (job, step) = match text.trim().split_once('.') {
-            Some((job, "batch")) => (job, Some(berth_types::slurm_job::SCRIPT_STEP)),
+            Some((job, "batch")) => (job, Some(SCRIPT_STEP)),
             Some((job, step)) => (job, Some(step.parse().ok()?)),
             None => (text.trim(), None),
         };
@@ -391,17 +387,11 @@ impl SlurmJobRef {
         };
         let (job, elements) = match job.split_once('_') {
             Some((job, "*")) => (job, None),
-            Some((job, indices)) => (
-                job,
-                Some(
-                    indices
-                        .trim_matches(['[', ']'])
-                        .split('%')
-                        .next()?
-                        .parse()
-                        .ok()?,
-                ),
-            ),
+            Some((job, indices)) => {
+                let (ranges, _throttle) =
+                    split_before(indices.trim_matches(['[', ']']), |c| c == '%');
+                (job, Some(ranges.parse().ok()?))
+            }
             None => (job, None),
         };
         Some(Self {

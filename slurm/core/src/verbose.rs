@@ -42,6 +42,7 @@ pub fn all_options(table: &OptionTable, options: &SlurmOptions) -> String {
         .supported
         .iter()
         .flat_map(|words| words.split_whitespace());
+    // Each word of the table starts with the option's name; aliases and the marker for a value follow.
     let names = words.filter_map(|word| word.split(['|', ',', '=']).next());
     let is_setting =
         |name: &&str| !name.starts_with("help") && !["usage", "version"].contains(name);

@@ -1,7 +1,7 @@
 //! Warnings about options that do not have Slurm's effect, where that can change a result.
 
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::{AllocationKind, JobSpec};
+use berth_types::{AllocationKind, GroupSpec, JobSpec};
 
 use crate::options::SlurmOptions;
 use crate::values;
@@ -53,18 +53,15 @@ fn hint_if_ignored(name: &str, value: &str) -> Option<&'static str> {
 
 /// Returns the warnings that apply to every command.
 pub fn for_options(options: &SlurmOptions) -> Vec<String> {
-    let warning = |(name, value)| {
-        Some(format!(
-            "--{name} is ignored: {}",
-            hint_if_ignored(name, value)?
-        ))
-    };
-    let mut warnings: Vec<_> = options.by_name().into_iter().filter_map(warning).collect();
-    let counts = [
-        options.get("gres").and_then(values::gres),
-        options.get("gpus-per-node").and_then(values::gpus),
-    ];
-    if let [Some((_, from_gres @ 1..)), Some((_, per_node))] = counts
+    let mut warnings = Vec::new();
+    for (name, value) in options.by_name() {
+        if let Some(hint) = hint_if_ignored(name, value) {
+            warnings.push(format!("--{name} is ignored: {hint}"));
+        }
+    }
+    if let Some((_, from_gres)) = options.get("gres").and_then(values::gres)
+        && let Some((_, per_node)) = options.get("gpus-per-node").and_then(values::gpus)
+        && from_gres > 0
         && from_gres != per_node
     {
         warnings.push("--gres is ignored: --gpus-per-node applies".to_owned());
@@ -87,22 +84,19 @@ pub fn for_options(options: &SlurmOptions) -> Vec<String> {
 /// Returns the warnings for an `srun` inside a job.
 pub fn for_step(options: &SlurmOptions) -> Vec<String> {
     let mut warnings = for_options(options);
-    let job_only = options.only(JOB_ONLY_OPTIONS);
-    warnings.extend(
-        job_only
-            .by_name()
-            .into_keys()
-            .map(|name| format!("--{name} is ignored: it applies to jobs, and this is a step")),
-    );
+    for name in options.only(JOB_ONLY_OPTIONS).by_name().into_keys() {
+        warnings.push(format!(
+            "--{name} is ignored: it applies to jobs, and this is a step"
+        ));
+    }
     warnings
 }
 
 /// Warns about step-wide options in which a later component of a step differs from the first.
 pub fn for_component(first: &SlurmOptions, later: &SlurmOptions) -> Vec<String> {
-    let differing = STEP_WIDE_OPTIONS
+    STEP_WIDE_OPTIONS
         .split_whitespace()
-        .filter(|name| later.has(name) && first.get(name) != later.get(name));
-    differing
+        .filter(|name| later.has(name) && first.get(name) != later.get(name))
         .map(|name| {
             format!("--{name} is ignored after `:`: that of the first program applies to all")
         })
@@ -111,8 +105,10 @@ pub fn for_component(first: &SlurmOptions, later: &SlurmOptions) -> Vec<String> 
 
 /// Warns about a job with several components, whose script or caller may expect an id for each.
 pub(crate) fn for_heterogeneous_job(spec: &JobSpec, options: &SlurmOptions) -> Option<String> {
+    if spec.groups.len() < 2 {
+        return None;
+    }
     let text = match spec.array {
-        _ if spec.groups.len() < 2 => return None,
         Some(_) => {
             "Slurm rejects an array of heterogeneous jobs; here each element has all components"
         }
@@ -133,34 +129,43 @@ pub fn may_round_gpus(spec: &JobSpec) -> bool {
 
 /// Warns if a job is allocated more GPUs, or more per-GPU resources, than its options request.
 pub fn for_rounded_gpus(spec: &JobSpec) -> Vec<String> {
-    let warning = |group: &berth_types::GroupSpec| {
-        let layout = group
-            .layout
-            .as_deref()
-            .filter(|layout| !layout.whole_nodes)?;
-        let nodes = group.min_workers;
-        let per_node = group.resources.devices();
-        let tasks = layout.tasks_on(nodes).unwrap_or(nodes);
-        let totals = [
-            layout.gpus,
-            layout.gpus_per_node.saturating_mul(nodes),
-            layout.gpus_per_task.saturating_mul(tasks),
-            tasks
-                .checked_div(layout.tasks_per_gpu)
-                .map_or(0, |_| tasks.div_ceil(layout.tasks_per_gpu)),
-        ];
-        let allocated = spec.total_gpus(group, nodes);
-        let uniform_total = per_node.saturating_mul(nodes);
-        let Some(requested) = totals
-            .into_iter()
-            .find(|total| (1..allocated).contains(total))
-        else {
-            let scales_with_gpus = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
-            return (allocated < uniform_total && scales_with_gpus).then(|| format!("the job holds {allocated} GPUs, but CPUs and memory for {uniform_total}: each node gives those of the fullest"));
-        };
-        Some(format!(
+    spec.groups
+        .iter()
+        .filter_map(|group| rounding_warning(spec, group))
+        .collect()
+}
+
+fn rounding_warning(spec: &JobSpec, group: &GroupSpec) -> Option<String> {
+    let layout = group.layout.as_deref()?;
+    if layout.whole_nodes {
+        return None;
+    }
+    let nodes = group.min_workers;
+    let tasks = layout.tasks_on(nodes).unwrap_or(nodes);
+    let allocated = spec.total_gpus(group, nodes);
+
+    // The total that each option implies, or 0 if it is not set.
+    let totals = [
+        layout.gpus,
+        layout.gpus_per_node.saturating_mul(nodes),
+        layout.gpus_per_task.saturating_mul(tasks),
+        match layout.tasks_per_gpu {
+            0 => 0,
+            tasks_per_gpu => tasks.div_ceil(tasks_per_gpu),
+        },
+    ];
+    if let Some(requested) = totals.iter().find(|&&total| total > 0 && total < allocated) {
+        return Some(format!(
             "the job holds {allocated} GPUs instead of {requested}: each node gives the most that any option or node needs"
-        ))
-    };
-    spec.groups.iter().filter_map(warning).collect()
+        ));
+    }
+
+    let uniform_total = group.resources.devices().saturating_mul(nodes);
+    let scales_with_gpus = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
+    if allocated < uniform_total && scales_with_gpus {
+        return Some(format!(
+            "the job holds {allocated} GPUs, but CPUs and memory for {uniform_total}: each node gives those of the fullest"
+        ));
+    }
+    None
 }

@@ -11,11 +11,27 @@ mod reports;
 
 use berth_slurm::commands::{ALL, SBATCH, SRUN};
 use berth_slurm::job::{self, CallerContext};
+use berth_slurm::show::DisplayContext;
 use berth_slurm::{SlurmError, script, values};
 use berth_types::{AllocationKind, JobSpec};
 
+/// 08:00 UTC.
+const NOW_MS: u64 = 1_800_000_000_000;
+const HOUR_MS: u64 = 3_600_000;
+
 fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
+}
+
+fn context() -> DisplayContext {
+    DisplayContext {
+        now_ms: NOW_MS,
+        zone: jiff::tz::TimeZone::UTC,
+        time_format: String::new(),
+        user: "ada".into(),
+        accounts: Default::default(),
+        keeps_units: false,
+    }
 }
 
 fn parse_spec(lines: &str) -> Result<JobSpec, SlurmError> {
@@ -29,16 +45,12 @@ fn parse_draft(lines: &str) -> Result<job::JobDraft, SlurmError> {
         directory: "/home/ada".into(),
         umask: 0o22,
         command_line: Vec::new(),
-        now_ms: 1_800_000_000_000,
+        now_ms: NOW_MS,
         zone: jiff::tz::TimeZone::UTC,
     };
-    let header = script::parse_header(
-        format!(
-            "#!/bin/bash\n#SBATCH {}\ntrue",
-            lines.replace('\n', "\n#SBATCH ")
-        )
-        .as_bytes(),
-    )?;
+    let directives = lines.replace('\n', "\n#SBATCH ");
+    let text = format!("#!/bin/bash\n#SBATCH {directives}\ntrue");
+    let header = script::parse_header(text.as_bytes())?;
     job::build_draft(
         job::default_spec(),
         AllocationKind::Script,
@@ -50,62 +62,38 @@ fn parse_draft(lines: &str) -> Result<job::JobDraft, SlurmError> {
 
 #[test]
 fn directives_determine_per_node_resources() {
-    for (lines, nodes, cpus, gpus, mem_mib) in [
+    for (lines, (nodes, cpus, gpus, mem_mib)) in [
         (
             "--nodes=4 # four\n--ntasks-per-node 8\n--cpus-per-task=12\n--gres=gpu:h100:8",
-            4,
-            96,
-            8,
-            0,
+            (4, 96, 8, 0),
         ),
         (
             "-N2 --tasks-per-node=4 --gpus-per-task=1 --mem-per-gpu=10G",
-            2,
-            4,
-            4,
-            40_960,
+            (2, 4, 4, 40_960),
         ),
         (
             "-n 1 -c 4 --mem=954M -J dask-worker -A vision -p gpu -t 00:30:00",
-            1,
-            4,
-            0,
-            954,
+            (1, 4, 0, 954),
         ),
         (
             "--gpus-per-node=a100:4 --ntasks-per-gpu=1 --cpus-per-gpu=3 --mem-per-cpu=100",
-            1,
-            12,
-            4,
-            1_200,
+            (1, 12, 4, 1_200),
         ),
         (
             "--array=0-5%2 --signal=USR2@90 --wckey=submitit --open-mode=append --mem=1GB",
-            1,
-            1,
-            0,
-            1_024,
+            (1, 1, 0, 1_024),
         ),
         (
             "--ntasks-per-node=8 --overcommit --hint=nomultithread --wait-all-nodes=1 --ntasks-per-core=1",
-            1,
-            1,
-            0,
-            0,
+            (1, 1, 0, 0),
         ),
         (
             "--job-name=\"two words\" --output=%x-%j.out --qos=high --dependency=singleton --requeue --mail-type=END,FAIL",
-            1,
-            1,
-            0,
-            0,
+            (1, 1, 0, 0),
         ),
         (
             "--no-requeue --partition=a,b --constraint=[a100|h100] --distribution=block:block --comment='a # b' --chdir=/tmp",
-            1,
-            1,
-            0,
-            0,
+            (1, 1, 0, 0),
         ),
     ] {
         let spec = parse_spec(lines).unwrap();
@@ -131,11 +119,8 @@ fn time_limits_round_up_to_minutes() {
         ("1-2:03", 1_563),
         ("UNLIMITED", 0),
     ] {
-        assert_eq!(
-            parse_spec(&format!("--time={text}")).unwrap().time_limit_ms,
-            minutes * 60_000,
-            "{text}"
-        );
+        let spec = parse_spec(&format!("--time={text}")).unwrap();
+        assert_eq!(spec.time_limit_ms, minutes * 60_000, "{text}");
     }
 }
 
@@ -179,23 +164,17 @@ fn commands_from_skypilot_dstack_and_scripts_parse() {
             .unwrap();
         assert!(table.parse(&words[1..]).is_ok(), "{call}");
     }
-    let (options, command) = SRUN
-        .parse(&words(
-            "--container-image nvcr.io#nvidia/pytorch:24.07-py3 python -u train.py -n 2",
-        ))
-        .unwrap();
+
+    let line = "--container-image nvcr.io#nvidia/pytorch:24.07-py3 python -u train.py -n 2";
+    let (options, command) = SRUN.parse(&words(line)).unwrap();
     assert_eq!(
         job::container_image(&options, "/").unwrap().source,
         "docker://nvcr.io/nvidia/pytorch:24.07-py3"
     );
     assert_eq!(command, words("python -u train.py -n 2"));
-    assert!(
-        SBATCH
-            .parse(&words("--parsable"))
-            .unwrap()
-            .0
-            .has("parsable")
-    );
+
+    let (options, _) = SBATCH.parse(&words("--parsable")).unwrap();
+    assert!(options.has("parsable"));
 }
 
 #[test]
@@ -207,11 +186,8 @@ fn timestamps_host_lists_and_distributions_parse_as_in_slurm() {
         ("tomorrow", 16),
         ("noon-tomorrow", 28),
     ] {
-        let begin_ms = parse_spec(&format!("--begin={text}"))
-            .unwrap()
-            .starts
-            .begin_ms;
-        assert_eq!(begin_ms, 1_800_000_000_000 + hours * 3_600_000, "{text}");
+        let spec = parse_spec(&format!("--begin={text}")).unwrap();
+        assert_eq!(spec.starts.begin_ms, NOW_MS + hours * HOUR_MS, "{text}");
     }
     assert_eq!(
         values::nodes("x,a[0-1]b[2-3]c[4]"),

@@ -8,15 +8,16 @@ use berth_step::engine::{EngineInput, StepNotice};
 use berth_types::{AttemptPhase, StopCause};
 use rustix::process::Signal;
 
-use super::super::{EarlyExit, SlurmResult};
 use super::SrunStep;
 use crate::console::write_output;
 use crate::step::driver::{PlacedStep, StepFrontEnd, StepLaunch};
 use crate::step::terminal;
+use crate::{EarlyExit, SlurmResult};
 
 /// A second interrupt within this time ends the step.
 const DOUBLE_INTERRUPT_MS: u64 = 1_000;
 const DOUBLE_INTERRUPT: Duration = Duration::from_millis(DOUBLE_INTERRUPT_MS);
+const JOB_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct SrunFrontEnd<'a> {
     step: &'a SrunStep<'a>,
@@ -41,12 +42,9 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
     fn launch(&mut self, placed: PlacedStep) -> Result<StepLaunch, String> {
         self.id = format!("{}.{}", self.step.allocation.job.id, placed.number);
         self.workers.clone_from(&placed.workers);
-        self.raw_mode = self
-            .step
-            .options
-            .has("pty")
-            .then(terminal::RawModeGuard::enable)
-            .flatten();
+        if self.step.options.has("pty") {
+            self.raw_mode = terminal::RawModeGuard::enable();
+        }
         self.step.launch(placed).map_err(|error| {
             self.launch_error = Some(error);
             "its tasks cannot be launched".to_owned()
@@ -67,19 +65,16 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
                         0 => format!("Exited with exit code {}", exit.code),
                         number => signal_text(number),
                     };
-                    self.unreported
-                        .entry((self.nodes_by_rank[rank as usize], status))
-                        .or_default()
-                        .push(rank);
+                    let node = self.nodes_by_rank[rank as usize];
+                    let ranks = self.unreported.entry((node, status)).or_default();
+                    ranks.push(rank);
                 }
                 self.report_failures().await;
             }
             StepNotice::Lost(node, reason) => {
-                self.is_job_stopping().await;
-                host.error(&format!(
-                    "{}: its tasks are lost: {reason}",
-                    self.node_name(node)
-                ));
+                self.report_if_job_stopping().await;
+                let name = self.node_name(node);
+                host.error(&format!("{name}: its tasks are lost: {reason}"));
             }
             StepNotice::TimedOut => self.report_stop(StopCause::TimeLimit),
             StepNotice::Terminating => host.info(&format!("Terminating StepId={}", self.id)),
@@ -87,10 +82,8 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
                 if let Some(time) = self.first_exit
                     && self.step.options.has("wait")
                 {
-                    host.info(&format!(
-                        "First task exited {:.0}s ago",
-                        time.elapsed().as_secs_f32()
-                    ));
+                    let seconds = time.elapsed().as_secs_f32();
+                    host.info(&format!("First task exited {seconds:.0}s ago"));
                     self.report_status();
                 }
                 host.info(&format!("Force Terminated StepId={}", self.id));
@@ -111,11 +104,11 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
             .last_interrupt
             .is_some_and(|time| time.elapsed() < DOUBLE_INTERRUPT);
         match signal {
-            Signal::USR1 | Signal::USR2 => return Some(EngineInput::Signal(number, None)),
+            Signal::USR1 | Signal::USR2 => Some(EngineInput::Signal(number, None)),
             Signal::INT if is_second || options.has("quit-on-interrupt") => {
                 host.info(&format!("sending Ctrl-C to StepId={}", self.id));
                 host.info("forcing job termination");
-                return Some(EngineInput::Signal(number, Some(DOUBLE_INTERRUPT_MS)));
+                Some(EngineInput::Signal(number, Some(DOUBLE_INTERRUPT_MS)))
             }
             Signal::INT => {
                 self.last_interrupt = Some(Instant::now());
@@ -125,12 +118,18 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
                 }
                 host.info("interrupt (one more within 1 sec to abort)");
                 self.report_status();
+                None
             }
-            // The tasks of a stopping job are signalled by their own nodes, with the job's grace period.
-            _ if self.is_job_stopping().await => {}
-            _ => return Some(EngineInput::Terminate),
+            _ => {
+                // The tasks of a stopping job are signalled by their own nodes, with the job's grace period.
+                let is_stopping = self.report_if_job_stopping().await;
+                if is_stopping {
+                    None
+                } else {
+                    Some(EngineInput::Terminate)
+                }
+            }
         }
-        None
     }
 
     /// Ends the step, as a program ends when nobody reads its output.
@@ -167,22 +166,19 @@ impl<'a> SrunFrontEnd<'a> {
     }
 
     /// True if the job is stopping or has stopped. Reports the cause once.
-    async fn is_job_stopping(&mut self) -> bool {
+    async fn report_if_job_stopping(&mut self) -> bool {
+        let host = self.step.host;
         let allocation = self.step.allocation;
-        let lookup =
-            tokio::time::timeout(DOUBLE_INTERRUPT, self.step.client.job(allocation.job.id));
-        let Ok(Ok(job)) = lookup.await else {
+        let lookup = self.step.client.job(allocation.job.id);
+        let Ok(Ok(job)) = tokio::time::timeout(JOB_LOOKUP_TIMEOUT, lookup).await else {
             return false;
         };
-        let end = match job
-            .attempt
-            .as_ref()
-            .filter(|attempt| attempt.epoch == allocation.epoch)
-            .map(|attempt| &attempt.phase)
-        {
-            Some(AttemptPhase::Stopping(end)) => Some(end),
-            Some(_) => return false,
-            None => job
+        let end = match &job.attempt {
+            Some(attempt) if attempt.epoch == allocation.epoch => match &attempt.phase {
+                AttemptPhase::Stopping(end) => Some(end),
+                _ => return false,
+            },
+            _ => job
                 .past
                 .iter()
                 .find(|attempt| attempt.epoch == allocation.epoch)
@@ -190,9 +186,7 @@ impl<'a> SrunFrontEnd<'a> {
         };
         if let Some(cause) = end.and_then(StopCause::from_end) {
             if !self.has_reported_stop {
-                self.step
-                    .host
-                    .info("Job step aborted: Waiting for job step to finish.");
+                host.info("Job step aborted: Waiting for job step to finish.");
             }
             self.report_stop(cause);
         }
@@ -206,24 +200,20 @@ impl<'a> SrunFrontEnd<'a> {
             let ranks =
                 Vec::from_iter(all_ranks.filter(|rank| self.exited.contains(rank) == has_exited));
             if !ranks.is_empty() {
-                self.step.host.info(&format!(
-                    "StepId={} {}: {state}",
-                    self.id,
-                    format_ranks(&ranks)
-                ));
+                let line = format!("StepId={} {}: {state}", self.id, format_ranks(&ranks));
+                self.step.host.info(&line);
             }
         }
     }
 
     fn report_stop(&mut self, cause: StopCause) {
-        if !std::mem::replace(&mut self.has_reported_stop, true) {
-            let line = cause.slurm_message(
-                &format!("STEP {}", self.id),
-                self.node_name(0),
-                self.step.host.now(),
-            );
-            write_output(line.as_bytes(), true);
+        if self.has_reported_stop {
+            return;
         }
+        self.has_reported_stop = true;
+        let subject = format!("STEP {}", self.id);
+        let line = cause.slurm_message(&subject, self.node_name(0), self.step.host.now());
+        write_output(line.as_bytes(), true);
     }
 
     fn node_name(&self, node: usize) -> &str {
@@ -235,15 +225,13 @@ impl<'a> SrunFrontEnd<'a> {
             return;
         }
         if !self.has_reported_stop {
-            self.is_job_stopping().await;
+            self.report_if_job_stopping().await;
         }
         for ((node, status), mut ranks) in std::mem::take(&mut self.unreported) {
             ranks.sort_unstable();
-            self.step.host.error(&format!(
-                "{}: {}: {status}",
-                self.node_name(node),
-                format_ranks(&ranks)
-            ));
+            let name = self.node_name(node);
+            let tasks = format_ranks(&ranks);
+            self.step.host.error(&format!("{name}: {tasks}: {status}"));
         }
     }
 }
@@ -254,9 +242,6 @@ fn format_ranks(ranks: &[u32]) -> String {
         [first, .., last] => format!("{first}-{last}"),
         _ => run[0].to_string(),
     });
-    format!(
-        "task{} {}",
-        if ranks.len() == 1 { "" } else { "s" },
-        Vec::from_iter(runs).join(",")
-    )
+    let noun = if ranks.len() == 1 { "task" } else { "tasks" };
+    format!("{noun} {}", Vec::from_iter(runs).join(","))
 }

@@ -14,10 +14,10 @@ use berth_types::{
     NodeState, NodeView,
 };
 
-use super::super::host::CommandHost;
-use super::super::scancel::{expand_job_ids, live_targets, resolve_current_job};
-use super::super::{SlurmResult, fail, print};
 use crate::console::{note, printable};
+use crate::host::CommandHost;
+use crate::scancel::{expand_job_ids, live_targets, resolve_current_job};
+use crate::{SlurmResult, fail, fail_bare, print_result};
 
 /// Applies `action` to each job in `ids`, and reports those that the masters reject.
 async fn apply_to_ids(
@@ -52,10 +52,8 @@ async fn apply_to_targets(
                 if error.reason == "QUEUE_REFUSES" {
                     host.error(&error.message);
                 }
-                note(&printable(&format!(
-                    "{} for job {target}",
-                    error_messages::for_job_update(&error)
-                )));
+                let reason = error_messages::for_job_update(&error);
+                note(&printable(&format!("{reason} for job {target}")));
                 code = 1;
             }
             result => result?,
@@ -64,7 +62,6 @@ async fn apply_to_targets(
     Ok(code)
 }
 
-/// Holds or releases jobs.
 pub(super) async fn hold_or_release(
     host: &CommandHost,
     words: &[String],
@@ -82,15 +79,14 @@ pub(super) async fn hold_or_release(
 /// Runs `requeue` and `requeuehold`. `Incomplete` skips the jobs and elements that have succeeded.
 pub(super) async fn requeue(host: &CommandHost, words: &[String], hold: bool) -> SlurmResult {
     const SCRIPT_DROPPED: &str = "a job's script is dropped when it ends: submit it again, with --array=INDICES for elements";
-    if words
-        .iter()
-        .any(|word| word.to_lowercase().starts_with("state="))
-    {
+    let sets_state = |word: &String| word.to_lowercase().starts_with("state=");
+    if words.iter().any(sets_state) {
         return fail("Berth has no State=SpecialExit: use `scontrol requeuehold` alone");
     }
-    let skips_completed = words
-        .first()
-        .is_some_and(|word| abbreviates(word, "incomplete", 3));
+    let (skips_completed, ids) = match words {
+        [first, rest @ ..] if abbreviates(first, "incomplete", 3) => (true, rest),
+        _ => (false, words),
+    };
     let user = host.context.user();
     let action = async |client: &Client, id| {
         // Look the job up first, because requeueing may stop this process.
@@ -109,12 +105,10 @@ pub(super) async fn requeue(host: &CommandHost, words: &[String], hold: bool) ->
                 "the ended elements of job {id} ({ended}) are not requeued; {SCRIPT_DROPPED}"
             )]);
         }
-        client
-            .change(id, berth_client::change::requeue(hold), &user)
-            .await
-            .map(drop)
+        let change = berth_client::change::requeue(hold);
+        client.change(id, change, &user).await.map(drop)
     };
-    apply_to_args(host, &words[usize::from(skips_completed)..], action).await
+    apply_to_args(host, ids, action).await
 }
 
 /// Applies `action` to the jobs that `words` give by id or as `JobName=NAME`.
@@ -132,16 +126,8 @@ async fn apply_to_args(
             apply_to_targets(host, jobs_named(host, name).await?, action).await
         }
         _ => {
-            apply_to_ids(
-                host,
-                &pairs
-                    .iter()
-                    .map(|(_, id)| *id)
-                    .collect::<Vec<_>>()
-                    .join(","),
-                action,
-            )
-            .await
+            let ids: Vec<_> = pairs.iter().map(|(_, id)| *id).collect();
+            apply_to_ids(host, &ids.join(","), action).await
         }
     }
 }
@@ -150,39 +136,18 @@ async fn apply_to_args(
 async fn jobs_named(host: &CommandHost, name: &str) -> SlurmResult<Vec<SlurmJobRef>> {
     let options = &SlurmOptions::default().with("name", name).with("me", "");
     let selection = JobSelection::from_options(options, "", &host.display_context(options, &[]))?;
-    let mut targets = live_targets(host, &selection, options, false).await?;
-    targets.iter_mut().for_each(|target| target.elements = None);
+    let mut targets = live_targets(host, &selection, options).await?;
+    for target in &mut targets {
+        target.elements = None;
+    }
     Ok(targets)
 }
 
+/// Runs `scontrol update`, or `scontrol create` if `is_new` is set.
 pub(super) async fn update(host: &CommandHost, words: &[String], is_new: bool) -> SlurmResult {
     let mut settings = crate::nodes::resolve_settings(host, KeyValueArgs::parse(words)?).await?;
     if let Some(ids) = settings.take("jobid", 3) {
-        let mut args =
-            settings.into_job_update(&host.display_context(&SlurmOptions::default(), &[]))?;
-        if ids.contains('+')
-            && args
-                .update
-                .revision
-                .as_ref()
-                .is_some_and(|revision| revision.queue.is_some())
-        {
-            return fail(
-                "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
-            );
-        }
-        if ids.contains('+') {
-            host.warn(&["the update applies to all components of the job".to_owned()]);
-        }
-        if let Some(after) = &args.dependencies {
-            args.update.revision.get_or_insert_default().after =
-                Some(resolve_dependencies(host, after).await?);
-        }
-        let user = host.context.user();
-        return apply_to_ids(host, &ids, async |client, job| {
-            update_job(client, job, &args, &user).await
-        })
-        .await;
+        return update_jobs(host, &ids, settings).await;
     }
     let client = host.client()?;
     if let Some(name) = settings
@@ -194,12 +159,33 @@ pub(super) async fn update(host: &CommandHost, words: &[String], is_new: bool) -
     if let Some(name) = settings.take("partitionname", 3) {
         return super::partitions::update(&client, &name, settings, is_new).await;
     }
-    match settings.take("nodename", 4).filter(|_| !is_new) {
-        Some(names) => update_nodes(&client, &names, settings).await,
-        None => fail(
+    match settings.take("nodename", 4) {
+        Some(names) if !is_new => update_nodes(&client, &names, settings).await,
+        _ => fail(
             "No valid entity in update command: name a JobId, NodeName, PartitionName or ReservationName",
         ),
     }
+}
+
+async fn update_jobs(host: &CommandHost, ids: &str, settings: KeyValueArgs) -> SlurmResult {
+    let display = host.display_context(&SlurmOptions::default(), &[]);
+    let mut args = settings.into_job_update(&display)?;
+    if ids.contains('+') {
+        let revision = args.update.revision.as_ref();
+        if revision.is_some_and(|revision| revision.queue.is_some()) {
+            return fail(
+                "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
+            );
+        }
+        host.warn(&["the update applies to all components of the job".to_owned()]);
+    }
+    if let Some(after) = &args.dependencies {
+        args.update.revision.get_or_insert_default().after =
+            Some(resolve_dependencies(host, after).await?);
+    }
+    let user = host.context.user();
+    let action = async |client: &Client, job| update_job(client, job, &args, &user).await;
+    apply_to_ids(host, ids, action).await
 }
 
 async fn resolve_dependencies(
@@ -209,11 +195,9 @@ async fn resolve_dependencies(
     let client = host.client()?;
     let mut jobs = Vec::new();
     for (target, when) in &after.jobs {
-        let ids = expand_job_ids(host, &client, target).await?;
-        jobs.extend(
-            ids.into_iter()
-                .map(|job| JobDependency { job, when: *when }),
-        );
+        for job in expand_job_ids(host, &client, target).await? {
+            jobs.push(JobDependency { job, when: *when });
+        }
     }
     Ok(DependencyUpdate {
         jobs,
@@ -232,9 +216,11 @@ async fn update_job(
     update.time_limit_ms = match settings.time_limit {
         None => None,
         Some(NewTimeLimit::Total(ms)) => Some(ms),
-        Some(limit) => limit
-            .resolve(client.job(job).await?.spec.time_limit_ms)
-            .or(Some(0)),
+        Some(relative) => {
+            let current_ms = client.job(job).await?.spec.time_limit_ms;
+            // A job without a limit stays unlimited.
+            Some(relative.resolve(current_ms).unwrap_or(0))
+        }
     };
     client.change(job, (&update).into(), user).await.map(drop)
 }
@@ -248,19 +234,16 @@ async fn update_nodes(client: &Client, names: &str, mut settings: KeyValueArgs) 
     let nodes = client.nodes().await?;
     crate::nodes::replace_addresses(&nodes, &mut names);
     for name in &names {
-        let is_quarantined = nodes.iter().any(|node| {
-            node.spec.name == *name
-                && node
-                    .health
-                    .iter()
-                    .any(|health| health.gpu.is_none() && health.stage == HealthStage::Quarantined)
-        });
+        let is_quarantined = nodes
+            .iter()
+            .filter(|node| node.spec.name == *name)
+            .flat_map(|node| node.health.iter())
+            .any(|health| health.gpu.is_none() && health.stage == HealthStage::Quarantined);
         match (state.as_str(), &reason) {
             ("drain" | "down" | "fail", None) => {
-                return Err(SlurmError::bare(
+                return fail_bare(
                     "You must specify a reason when DOWNING or DRAINING a node. Request denied",
-                )
-                .into());
+                );
             }
             ("drain" | "down" | "fail", Some(reason)) => {
                 client.drain(name, reason, state == "down").await?
@@ -296,58 +279,51 @@ async fn update_reservation(
             ..NodeReservation::default()
         },
         (Some(_), true) => {
-            return Err(SlurmError::bare(
-                "Error creating the reservation: Duplicate reservation name",
-            )
-            .into());
+            return fail_bare("Error creating the reservation: Duplicate reservation name");
         }
         (None, false) => {
-            return Err(SlurmError::bare(
-                "Error updating the reservation: Requested reservation is invalid",
-            )
-            .into());
+            return fail_bare("Error updating the reservation: Requested reservation is invalid");
         }
     };
+
     let jobs = placed_jobs(client).await?;
-    if let Some(count) = settings.apply_to_reservation(
-        &mut reservation,
-        &host.display_context(&SlurmOptions::default(), &[]),
-    )? {
+    let display = host.display_context(&SlurmOptions::default(), &[]);
+    if let Some(count) = settings.apply_to_reservation(&mut reservation, &display)? {
         let chosen = reservation.select_nodes(count, &client.nodes().await?, &jobs, &reservations);
         chosen.map_err(|error| SlurmError::new(error.to_string()))?;
     }
     if reservation.name.is_empty() {
-        let owner = reservation
-            .users
-            .iter()
-            .chain(&reservation.accounts)
-            .next()
-            .map_or("resv", String::as_str);
-        let mut names = (1..=reservations.len() + 1).map(|number| format!("{owner}_{number}"));
-        reservation.name = names
-            .find(|name| reservations.iter().all(|other| other.name != *name))
-            .unwrap_or_default();
+        reservation.name = unused_name(&reservation, &reservations);
     }
+
     client.set_reservation(&reservation).await?;
     host.warn(&overlap_warnings(&reservation, &jobs));
-    print(&if is_new {
-        format!("Reservation created: {}\n", reservation.name)
+    if is_new {
+        print_result(&format!("Reservation created: {}\n", reservation.name))
     } else {
-        "Reservation updated.\n".to_owned()
-    })?;
-    Ok(0)
+        print_result("Reservation updated.\n")
+    }
+}
+
+/// Names a reservation after its first user or account, with the lowest free number.
+fn unused_name(reservation: &NodeReservation, existing: &[NodeReservation]) -> String {
+    let mut owners = reservation.users.iter().chain(&reservation.accounts);
+    let owner = owners.next().map_or("resv", String::as_str);
+    (1..=existing.len() + 1)
+        .map(|number| format!("{owner}_{number}"))
+        .find(|name| existing.iter().all(|other| other.name != *name))
+        .unwrap_or_default()
 }
 
 pub(super) async fn delete(host: &CommandHost, words: &[String]) -> SlurmResult {
     let mut settings = KeyValueArgs::parse(words)?;
     let client = host.client()?;
-    match (
-        settings.take("reservationname", 3),
-        settings.take("partitionname", 3),
-    ) {
-        (Some(name), _) => client.delete_reservation(&name).await?,
-        (_, Some(name)) => return super::partitions::delete(&client, &name).await,
-        _ => return fail("only a ReservationName or a PartitionName can be deleted"),
-    };
-    Ok(0)
+    if let Some(name) = settings.take("reservationname", 3) {
+        client.delete_reservation(&name).await?;
+        Ok(0)
+    } else if let Some(name) = settings.take("partitionname", 3) {
+        super::partitions::delete(&client, &name).await
+    } else {
+        fail("only a ReservationName or a PartitionName can be deleted")
+    }
 }

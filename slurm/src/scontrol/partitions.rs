@@ -1,15 +1,14 @@
 //! `scontrol create`, `update` and `delete` of a partition.
 
 use berth_client::Client;
-use berth_slurm::SlurmError;
 use berth_slurm::settings::KeyValueArgs;
 use berth_types::{DEFAULT_QUEUE, QueueState, SiteConfig};
 
 use crate::accounting::change_config;
-use crate::{SlurmResult, fail};
+use crate::{SlurmResult, fail, fail_bare};
 
-fn invalid_name(prefix: &str) -> SlurmResult<()> {
-    Err(SlurmError::bare(format!("{prefix}: Invalid partition name specified")).into())
+fn invalid_name<T>(prefix: &str) -> SlurmResult<T> {
+    fail_bare(format!("{prefix}: Invalid partition name specified"))
 }
 
 fn check_name(exists: bool, is_new: bool) -> SlurmResult<()> {
@@ -22,12 +21,8 @@ fn check_name(exists: bool, is_new: bool) -> SlurmResult<()> {
 
 /// Closes the `default` queue, which would otherwise give all nodes to jobs that name no partition.
 fn close_default_queue(config: &mut SiteConfig) {
-    config
-        .queues
-        .entry(DEFAULT_QUEUE.to_owned())
-        .or_default()
-        .limits
-        .state = QueueState::Closed;
+    let queue = config.queues.entry(DEFAULT_QUEUE.to_owned()).or_default();
+    queue.limits.state = QueueState::Closed;
 }
 
 pub(super) async fn update(
@@ -37,19 +32,16 @@ pub(super) async fn update(
     is_new: bool,
 ) -> SlurmResult {
     let change = |config: &mut SiteConfig| -> SlurmResult<()> {
-        check_name(
-            name == DEFAULT_QUEUE || config.queues.contains_key(name),
-            is_new,
-        )?;
+        let exists = name == DEFAULT_QUEUE || config.queues.contains_key(name);
+        check_name(exists, is_new)?;
         let limits = &mut config.queues.entry(name.to_owned()).or_default().limits;
         let was_default = limits.is_default;
         limits.admins_raise |= is_new;
         settings.clone().apply_to_partition(limits)?;
         if limits.is_default {
-            config
-                .queues
-                .iter_mut()
-                .for_each(|(other, queue)| queue.limits.is_default = other == name);
+            for (other, queue) in &mut config.queues {
+                queue.limits.is_default = other == name;
+            }
         } else if was_default {
             close_default_queue(config);
         }
@@ -58,11 +50,10 @@ pub(super) async fn update(
     if change_config(client, change).await?.is_some() {
         return Ok(0);
     }
-    let existing = client
-        .queues()
-        .await?
-        .into_iter()
-        .find(|queue| queue.name == name);
+
+    // These masters predate teams, and take only the basic settings of a queue.
+    let queues = client.queues().await?;
+    let existing = queues.into_iter().find(|queue| queue.name == name);
     check_name(existing.is_some(), is_new)?;
     let before = existing.unwrap_or_default().limits;
     let mut after = before.clone();
@@ -78,7 +69,7 @@ pub(super) async fn update(
 pub(super) async fn delete(client: &Client, name: &str) -> SlurmResult {
     let queues = client.queues().await?;
     let Some(queue) = queues.iter().find(|queue| queue.name == name) else {
-        return invalid_name(&format!("delete_partition PartitionName={name}")).map(|()| 1);
+        return invalid_name(&format!("delete_partition PartitionName={name}"));
     };
     if queue.limits.is_default && name != DEFAULT_QUEUE {
         let change = |config: &mut SiteConfig| -> SlurmResult<()> {

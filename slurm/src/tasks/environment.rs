@@ -13,14 +13,17 @@ pub(super) fn for_task(node_env: &EnvMap, plan: &TaskPlan, task: &PlannedTask) -
     env.retain(|name, _| {
         !GPU_VARIABLES.contains(&name.as_str()) && !SCRIPT_VARIABLES.contains(&name.as_str())
     });
-    let sent_prelude = env
-        .get("BASH_ENV")
-        .filter(|file| !file.ends_with(".bash_env"))
-        .cloned();
-    for (name, value) in node_env
-        .iter()
-        .filter(|(name, _)| !SCRIPT_VARIABLES.contains(&name.as_str()))
-    {
+    merge_node_variables(&mut env, node_env, plan);
+    set_gpu_variables(&mut env, node_env, task);
+    env.extend(task.env.clone());
+    env
+}
+
+fn merge_node_variables(env: &mut EnvMap, node_env: &EnvMap, plan: &TaskPlan) {
+    for (name, value) in node_env {
+        if SCRIPT_VARIABLES.contains(&name.as_str()) {
+            continue;
+        }
         let node_wins = name.starts_with("BERTH_")
             || ["BASH_ENV", "CUDA_DEVICE_ORDER", "SLURM_JOB_GPUS"].contains(&name.as_str());
         if node_wins || (plan.in_image && !name.starts_with("SLURM_")) {
@@ -29,37 +32,37 @@ pub(super) fn for_task(node_env: &EnvMap, plan: &TaskPlan, task: &PlannedTask) -
             env.entry(name.clone()).or_insert_with(|| value.clone());
         }
     }
-    env.extend(
-        sent_prelude
-            .filter(|_| !plan.in_image)
-            .map(|file| ("BERTH_BASH_ENV".to_owned(), file)),
-    );
-    let commands_dir = node_env.get("PATH").and_then(|path| path.split(':').next());
-    if let Some((commands_dir, path)) = commands_dir.zip(env.get_mut("PATH")) {
-        let others = path.split(':').filter(|other| *other != commands_dir);
-        *path = [commands_dir]
-            .into_iter()
-            .chain(others)
-            .collect::<Vec<_>>()
-            .join(":");
+
+    // The node's `BASH_ENV` replaces the user's own, which is passed on under another name.
+    if !plan.in_image
+        && let Some(file) = plan.env.get("BASH_ENV")
+        && !file.ends_with(".bash_env")
+    {
+        env.insert("BERTH_BASH_ENV".to_owned(), file.clone());
     }
-    let visible: Vec<_> = node_env
-        .get(GPU_VARIABLES[0])
-        .into_iter()
-        .flat_map(|names| names.split(','))
-        .collect();
-    let task_gpus = task
-        .gpus
-        .iter()
-        .filter_map(|gpu| visible.get(*gpu as usize).copied())
-        .collect::<Vec<_>>()
-        .join(",");
-    if !task_gpus.is_empty() && !task_gpus.contains(char::is_alphabetic) {
-        env.insert(SCRIPT_VARIABLES[1].to_owned(), visible.join(","));
+    // The first directory of the node's `PATH` stays first.
+    if let Some(commands_dir) = node_env.get("PATH").and_then(|path| path.split(':').next())
+        && let Some(path) = env.get_mut("PATH")
+    {
+        let mut dirs = vec![commands_dir];
+        dirs.extend(path.split(':').filter(|dir| *dir != commands_dir));
+        *path = dirs.join(":");
+    }
+}
+
+/// Narrows the GPUs that the node gave the step to those of one task.
+fn set_gpu_variables(env: &mut EnvMap, node_env: &EnvMap, task: &PlannedTask) {
+    let step_gpus: Vec<&str> = match node_env.get("CUDA_VISIBLE_DEVICES") {
+        Some(names) => names.split(',').collect(),
+        None => Vec::new(),
+    };
+    let name_of = |index: &u32| step_gpus.get(*index as usize).copied();
+    let task_gpus = Vec::from_iter(task.gpus.iter().filter_map(name_of)).join(",");
+    let are_numbers = !task_gpus.is_empty() && !task_gpus.contains(char::is_alphabetic);
+    if are_numbers {
+        env.insert("SLURM_STEP_GPUS".to_owned(), step_gpus.join(","));
     }
     env.extend(GPU_VARIABLES.map(|name| (name.to_owned(), task_gpus.clone())));
-    env.extend(task.env.clone());
-    env
 }
 
 /// Applies the `export A=1` and `unset A` lines of a task prolog. Returns the text of its `print` lines.
@@ -67,11 +70,14 @@ pub(super) fn apply_prolog_output(output: &str, env: &mut EnvMap) -> String {
     let mut text = String::new();
     for line in output.lines() {
         match line.trim_start().split_once(' ') {
-            Some(("export", pair)) => env.extend(
-                pair.split_once('=')
-                    .map(|(name, value)| (name.trim().to_owned(), value.to_owned())),
-            ),
-            Some(("unset", name)) => _ = env.remove(name.trim()),
+            Some(("export", pair)) => {
+                if let Some((name, value)) = pair.split_once('=') {
+                    env.insert(name.trim().to_owned(), value.to_owned());
+                }
+            }
+            Some(("unset", name)) => {
+                env.remove(name.trim());
+            }
             Some(("print", line)) => text.extend([line, "\n"]),
             _ => {}
         }

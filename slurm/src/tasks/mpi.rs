@@ -10,12 +10,14 @@ use std::sync::mpsc::{Sender, channel};
 use berth_proto::v1::{TaskPlan, from_tasks};
 use berth_slurm::environment::EnvMap;
 
-use super::super::host::CommandHost;
 use super::send_to_srun;
+use crate::host::CommandHost;
 use crate::pmi;
 use crate::pmix::{self, library::PmixEvent, library::PmixServer};
 
 const PMIX_SONAME: &str = "libpmix.so.2";
+const NO_PMIX_WARNING: &str =
+    "PMIx is not served, so each rank of an MPI would run alone; PMIX_LIBRARY names the library";
 
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
 pub(super) enum MpiServer {
@@ -34,9 +36,12 @@ impl MpiServer {
     /// without MPI.
     pub(super) fn start(host: &CommandHost, plan: &TaskPlan) -> Self {
         match plan.mpi.as_str() {
-            "pmi2" => Self::Pmi(Arc::new(pmi::PmiServer::for_step(plan, |kind| send_to_srun(0, kind)))),
+            "pmi2" => {
+                let server = pmi::PmiServer::for_step(plan, |kind| send_to_srun(0, kind));
+                Self::Pmi(Arc::new(server))
+            }
             "pmix" => serve_pmix(plan, &find_pmix_library(host, plan)).unwrap_or_else(|reason| {
-                host.warn(&[format!("PMIx is not served, so each rank of an MPI would run alone; PMIX_LIBRARY names the library: {reason}")]);
+                host.warn(&[format!("{NO_PMIX_WARNING}: {reason}")]);
                 Self::None
             }),
             _ => Self::None,
@@ -51,13 +56,13 @@ impl MpiServer {
     ) -> io::Result<Option<OwnedFd>> {
         match self {
             Self::None => Ok(None),
-            Self::Pmix { server, .. } => server
-                .register_rank(rank)
-                .map(|variables| env.extend(variables))
-                .map(|()| None)
-                .map_err(io::Error::other),
+            Self::Pmix { server, .. } => {
+                env.extend(server.register_rank(rank).map_err(io::Error::other)?);
+                Ok(None)
+            }
             Self::Pmi(server) => {
                 let (server_end, task_end) = UnixStream::pair()?;
+                // Clears close-on-exec.
                 rustix::io::fcntl_setfd(&task_end, rustix::io::FdFlags::empty())?;
                 let variables = [
                     ("PMI_FD", task_end.as_raw_fd().to_string()),
@@ -85,22 +90,22 @@ impl MpiServer {
 
 /// Returns `PMIX_LIBRARY`, or else the library of the Open MPI in `PATH`, or else the system's.
 fn find_pmix_library(host: &CommandHost, plan: &TaskPlan) -> PathBuf {
+    if let Some(file) = plan.env.get("PMIX_LIBRARY") {
+        return PathBuf::from(file);
+    }
     let env = if plan.in_image { &host.env } else { &plan.env };
     let dirs = env
         .get("PATH")
         .into_iter()
         .flat_map(|path| path.split(':'))
         .map(Path::new);
-    let mut candidates = dirs
-        .filter_map(|dir| dir.join("ompi_info").canonicalize().ok())
+    // Open MPI's prefix is two levels above `bin/ompi_info`.
+    dirs.filter_map(|dir| dir.join("ompi_info").canonicalize().ok())
         .filter_map(|info| Some(info.ancestors().nth(2)?.to_owned()))
-        .flat_map(|root| {
-            ["lib", "lib64", "lib/openmpi"].map(|dir| root.join(dir).join(PMIX_SONAME))
-        });
-    plan.env
-        .get("PMIX_LIBRARY")
-        .map(PathBuf::from)
-        .or_else(|| candidates.find(|file| file.exists()))
+        .flat_map(|prefix| {
+            ["lib", "lib64", "lib/openmpi"].map(|dir| prefix.join(dir).join(PMIX_SONAME))
+        })
+        .find(|file| file.exists())
         .unwrap_or_else(|| PMIX_SONAME.into())
 }
 
@@ -112,26 +117,19 @@ fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<MpiServer, String> {
     let job = format!("berth.{}.{}", plan.job, plan.step);
     let path = dir.path().to_string_lossy();
     let (events, inbox) = channel();
-    let server = PmixServer::start(
-        library.as_os_str(),
-        &job,
-        &pmix::server_attributes(plan.node as usize, &path),
-        events,
-    )?;
-    let mut ranks = vec![
-        Vec::new();
-        plan.nodes_by_rank
-            .iter()
-            .max()
-            .map_or(0, |last| *last as usize + 1)
-    ];
-    (0..)
-        .zip(&plan.nodes_by_rank)
-        .for_each(|(rank, node)| ranks[*node as usize].push(rank));
+    let attributes = pmix::server_attributes(plan.node as usize, &path);
+    let server = PmixServer::start(library.as_os_str(), &job, &attributes, events)?;
+
+    let last_node = plan.nodes_by_rank.iter().max();
+    let mut ranks_by_node = vec![Vec::new(); last_node.map_or(0, |last| *last as usize + 1)];
+    for (rank, node) in (0..).zip(&plan.nodes_by_rank) {
+        ranks_by_node[*node as usize].push(rank);
+    }
     server.register_job(
         u16::try_from(plan.tasks.len()).unwrap_or(u16::MAX),
-        &pmix::job_attributes(&job, &path, &ranks),
+        &pmix::job_attributes(&job, &path, &ranks_by_node),
     )?;
+
     let (fenced, released) = channel();
     std::thread::spawn(move || {
         for event in inbox {

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,9 +21,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::super::host::CommandHost;
 use super::mpi::MpiServer;
 use super::{LauncherEvent, environment, send_to_srun};
+use crate::allocation::{failure_exit, step_exit};
+use crate::host::CommandHost;
 use crate::step::streams::create_output_file;
 
 pub(super) const TASK_PID: &str = "SLURM_TASK_PID";
@@ -33,6 +35,20 @@ const DRAIN_TIMEOUT: Timespec = Timespec {
     tv_nsec: 200_000_000,
 };
 const MAX_CHUNKS_AFTER_EXIT: u32 = 32;
+const EPILOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a task could not start.
+struct SpawnError {
+    context: String,
+    source: io::Error,
+}
+
+fn with_context(context: &str) -> impl FnOnce(io::Error) -> SpawnError {
+    move |source| SpawnError {
+        context: context.to_owned(),
+        source,
+    }
+}
 
 pub(super) struct SpawnedTask {
     pub(super) pid: Pid,
@@ -50,7 +66,7 @@ pub(super) fn start_all(
     events: &UnboundedSender<LauncherEvent>,
 ) -> BTreeMap<u32, SpawnedTask> {
     rustix::process::umask(rustix::fs::Mode::from_bits_truncate(plan.umask));
-    super::super::rlimits::raise(|name| plan.limits.get(name).copied());
+    crate::rlimits::raise(|name| plan.limits.get(name).copied());
     if let Err(error) = std::env::set_current_dir(&plan.work_dir)
         && !plan.in_image
     {
@@ -60,22 +76,22 @@ pub(super) fn start_all(
         ));
         let _ = std::env::set_current_dir("/tmp");
     }
+
     let mut processes = BTreeMap::new();
     let mut opened = BTreeSet::new();
     for task in &plan.tasks {
         let env = environment::for_task(&host.env, plan, task);
-        match spawn_task(plan, task, env, (mpi, &mut opened), events.clone()) {
-            Ok(process) => _ = processes.insert(task.rank, process),
-            Err((context, error)) => {
-                host.error(&format!("{context}: {error}"));
-                let code = error.raw_os_error().map_or(1, i32::unsigned_abs);
-                let _ = events.send(LauncherEvent::Exited(
-                    task.rank,
-                    StepExit {
-                        code,
-                        ..StepExit::default()
-                    },
-                ));
+        match spawn_task(plan, task, env, mpi, &mut opened, events.clone()) {
+            Ok(process) => {
+                processes.insert(task.rank, process);
+            }
+            Err(SpawnError { context, source }) => {
+                host.error(&format!("{context}: {source}"));
+                let exit = StepExit {
+                    code: source.raw_os_error().map_or(1, i32::unsigned_abs),
+                    ..StepExit::default()
+                };
+                let _ = events.send(LauncherEvent::Exited(task.rank, exit));
             }
         }
     }
@@ -86,25 +102,24 @@ fn spawn_task<'a>(
     plan: &TaskPlan,
     task: &'a PlannedTask,
     mut env: EnvMap,
-    (mpi, opened): (&mut MpiServer, &mut BTreeSet<&'a str>),
+    mpi: &mut MpiServer,
+    opened: &mut BTreeSet<&'a str>,
     events: UnboundedSender<LauncherEvent>,
-) -> Result<SpawnedTask, (String, io::Error)> {
-    let failed = |context: &str| {
-        let context = context.to_owned();
-        move |error| (context, error)
-    };
+) -> Result<SpawnedTask, SpawnError> {
     if !plan.prolog.is_empty() {
-        run_prolog(&plan.prolog, task.rank, &mut env).map_err(failed(&plan.prolog))?;
+        run_prolog(&plan.prolog, task.rank, &mut env).map_err(with_context(&plan.prolog))?;
     }
-    let (name, args) = task
-        .command
-        .split_first()
-        .ok_or(("no command".to_owned(), io::ErrorKind::NotFound.into()))?;
+    let Some((name, args)) = task.command.split_first() else {
+        return Err(SpawnError {
+            context: "no command".to_owned(),
+            source: io::ErrorKind::NotFound.into(),
+        });
+    };
     let mut command = Command::new(find_executable(name, &env));
     // The descriptor must stay open until the task has inherited it.
     let _mpi_fd = mpi
         .register_task(task.rank, &mut env)
-        .map_err(failed("MPI"))?;
+        .map_err(with_context("MPI"))?;
     for warning in berth_host::limits::apply(&mut command, |name| env.remove(name)) {
         crate::console::note(&format!("srun: warning: {warning}"));
     }
@@ -112,46 +127,52 @@ fn spawn_task<'a>(
     let terminal = connect_stdio(&mut command, task, plan.append, opened)?;
     let mut child = berth_host::exec_with_pid(&mut command, name, TASK_PID)
         .and_then(|()| command.spawn())
-        .map_err(failed(&format!("execve(): {name}")))?;
+        .map_err(with_context(&format!("execve(): {name}")))?;
+    // Closes this process's copies of the task's streams.
     drop(command);
-    let copy = || terminal.as_ref().and_then(|pty| pty.try_clone().ok());
-    let outputs = [
-        child.stdout.take().map(OwnedFd::from).or_else(copy),
-        child.stderr.take().map(OwnedFd::from),
-    ];
+
+    let clone_pty = || terminal.as_ref().and_then(|pty| pty.try_clone().ok());
+    let stdout = child.stdout.take().map(OwnedFd::from).or_else(clone_pty);
+    let stderr = child.stderr.take().map(OwnedFd::from);
+    let stdin = child.stdin.take().map(OwnedFd::from).or_else(clone_pty);
     let process = SpawnedTask {
         pid: Pid::from_child(&child),
         is_reaped: Arc::default(),
-        input: child
-            .stdin
-            .take()
-            .map(OwnedFd::from)
-            .or_else(copy)
-            .map(File::from),
+        input: stdin.map(File::from),
         terminal,
     };
-    let mut epilog = Command::new(&plan.epilog);
-    epilog
-        .env_clear()
-        .envs(env)
-        .env(SCRIPT_CONTEXT, "epilog_task")
-        .env(TASK_PID, child.id().to_string())
-        .stdin(Stdio::null())
-        .stdout(Stdio::null());
+
     let rank = task.rank;
     let is_reaped = Arc::clone(&process.is_reaped);
-    let epilog = Some(epilog).filter(|_| !plan.epilog.is_empty());
+    let epilog = epilog_command(plan, env, child.id());
     // `srun` has already validated the timeout.
     let timeout = super::epilog_timeout(&plan.env).unwrap_or_default();
     std::thread::spawn(move || {
-        let exit = wait_for_exit(child, rank, outputs, &is_reaped);
+        let exit = wait_for_exit(child, rank, [stdout, stderr], &is_reaped);
         // As in Slurm, a failing epilog does not change the task's exit code.
-        if let Some(Err(reason)) = epilog.map(|epilog| run_epilog(epilog, timeout)) {
+        if let Some(epilog) = epilog
+            && let Err(reason) = run_epilog(epilog, timeout)
+        {
             crate::console::note(&format!("srun: error: TaskEpilog failed {reason}"));
         }
         events.send(LauncherEvent::Exited(rank, exit))
     });
     Ok(process)
+}
+
+fn epilog_command(plan: &TaskPlan, env: EnvMap, task_pid: u32) -> Option<Command> {
+    if plan.epilog.is_empty() {
+        return None;
+    }
+    let mut command = Command::new(&plan.epilog);
+    command
+        .env_clear()
+        .envs(env)
+        .env(SCRIPT_CONTEXT, "epilog_task")
+        .env(TASK_PID, task_pid.to_string())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    Some(command)
 }
 
 /// Runs a task epilog. A timeout kills only the epilog itself; its children end with the step.
@@ -168,7 +189,7 @@ fn run_epilog(mut command: Command, timeout: Option<Duration>) -> Result<(), Str
             killed = format!(", killed after {} s", timeout.as_secs_f64());
             break;
         }
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(EPILOG_POLL_INTERVAL);
     }
     match child.wait().map_err(failed)?.into_raw() {
         0 => Ok(()),
@@ -186,30 +207,26 @@ fn run_prolog(file: &str, rank: u32, env: &mut EnvMap) -> io::Result<()> {
         .output()?;
     let text = environment::apply_prolog_output(&String::from_utf8_lossy(&output.stdout), env);
     send_to_srun(rank, from_tasks::Kind::Output(text.into()));
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(io::Error::other(format!(
-            "TaskProlog failed, {}",
-            output.status
-        )))
+    if !output.status.success() {
+        let message = format!("TaskProlog failed, {}", output.status);
+        return Err(io::Error::other(message));
     }
+    Ok(())
 }
 
 /// Slurm also looks in the working directory, after `PATH`.
-fn find_executable(name: &str, env: &EnvMap) -> std::path::PathBuf {
-    let dirs = env
-        .get("PATH")
-        .into_iter()
-        .flat_map(|path| path.split(':'))
-        .chain(["."]);
-    let mut files = dirs
-        .filter(|_| !name.contains('/'))
-        .map(|dir| std::path::Path::new(if dir.is_empty() { "." } else { dir }).join(name));
-    let is_executable = |file: &std::path::PathBuf| {
-        file.is_file() && rustix::fs::access(file, rustix::fs::Access::EXEC_OK).is_ok()
-    };
-    files.find(is_executable).unwrap_or_else(|| name.into())
+fn find_executable(name: &str, env: &EnvMap) -> PathBuf {
+    if name.contains('/') {
+        return name.into();
+    }
+    let path = env.get("PATH").map_or("", String::as_str);
+    for dir in path.split(':').chain(["."]) {
+        let file = Path::new(if dir.is_empty() { "." } else { dir }).join(name);
+        if file.is_file() && rustix::fs::access(&file, rustix::fs::Access::EXEC_OK).is_ok() {
+            return file;
+        }
+    }
+    name.into()
 }
 
 /// Sets up a command's standard streams. Returns the master side of its terminal, if it has one.
@@ -218,28 +235,34 @@ fn connect_stdio<'a>(
     task: &'a PlannedTask,
     append: bool,
     opened: &mut BTreeSet<&'a str>,
-) -> Result<Option<OwnedFd>, (String, io::Error)> {
+) -> Result<Option<OwnedFd>, SpawnError> {
     if let Some(size) = task.terminal {
         let master = terminal::open((size.rows, size.columns))
             .and_then(|(master, slave)| terminal::attach(command, slave).map(|()| master));
         terminal::start_new_session(command, true);
-        return master
-            .map(Some)
-            .map_err(|error| ("its terminal".to_owned(), error));
+        return master.map(Some).map_err(with_context("its terminal"));
     }
-    let mut stream = |file: &'a str, is_input: bool| {
-        match (file, is_input) {
-            ("", _) => Ok(Stdio::piped()),
-            (_, true) => File::open(file).map(Stdio::from),
-            (_, false) => create_output_file(file, !opened.insert(file) || append).map(Stdio::from),
-        }
-        .map_err(|error| (format!("Could not open {file}"), error))
+    // Only the first stream that opens a file may truncate it.
+    let mut create = |file: &'a str| {
+        let is_first = opened.insert(file);
+        create_output_file(file, append || !is_first)
     };
     command
-        .stdin(stream(&task.input, true)?)
-        .stdout(stream(&task.output, false)?)
-        .stderr(stream(&task.error, false)?);
+        .stdin(pipe_or_file(&task.input, File::open)?)
+        .stdout(pipe_or_file(&task.output, &mut create)?)
+        .stderr(pipe_or_file(&task.error, &mut create)?);
     Ok(None)
+}
+
+fn pipe_or_file<'a>(
+    file: &'a str,
+    open: impl FnOnce(&'a str) -> io::Result<File>,
+) -> Result<Stdio, SpawnError> {
+    if file.is_empty() {
+        return Ok(Stdio::piped());
+    }
+    let opened = open(file).map_err(with_context(&format!("Could not open {file}")))?;
+    Ok(opened.into())
 }
 
 fn wait_for_exit(
@@ -250,30 +273,16 @@ fn wait_for_exit(
 ) -> StepExit {
     let kinds = [from_tasks::Kind::Output, from_tasks::Kind::Error];
     let status = std::thread::scope(|scope| {
-        for (output, kind) in outputs
-            .into_iter()
-            .zip(kinds)
-            .filter_map(|(output, kind)| Some((output?, kind)))
-        {
-            scope.spawn(move || {
-                forward_output(output.into(), is_reaped, |data| {
-                    send_to_srun(rank, kind(data))
-                })
-            });
+        for (output, kind) in outputs.into_iter().zip(kinds) {
+            let Some(output) = output else { continue };
+            let send = move |data| send_to_srun(rank, kind(data));
+            scope.spawn(move || forward_output(output.into(), is_reaped, send));
         }
         let status = child.wait();
         is_reaped.store(true, Ordering::Release);
         status
     });
-    let number = |value: Option<i32>| value.map_or(0, i32::unsigned_abs);
-    let (code, signal) = status.map_or((1, 0), |status| {
-        (number(status.code()), number(status.signal()))
-    });
-    StepExit {
-        code,
-        signal,
-        ..StepExit::default()
-    }
+    status.map_or_else(|_| failure_exit(), step_exit)
 }
 
 fn forward_output(mut output: File, is_reaped: &AtomicBool, send: impl Fn(Bytes)) {
@@ -287,7 +296,8 @@ fn forward_output(mut output: File, is_reaped: &AtomicBool, send: impl Fn(Bytes)
         ) {
             Ok(0) if was_reaped => return,
             Ok(0) | Err(_) => continue,
-            Ok(_) => late_chunks += u32::from(was_reaped),
+            Ok(_) if was_reaped => late_chunks += 1,
+            Ok(_) => {}
         }
         match output.read(&mut chunk) {
             Ok(bytes @ 1..) => send(Bytes::copy_from_slice(&chunk[..bytes])),
@@ -316,14 +326,14 @@ impl SpawnedTask {
             && signal == Signal::TERM
             && !self.is_reaped.load(Ordering::Acquire)
         {
-            let _ = [Signal::HUP, signal].map(|signal| kill_process_group(self.pid, signal));
+            let _ = kill_process_group(self.pid, Signal::HUP);
+            let _ = kill_process_group(self.pid, Signal::TERM);
         }
     }
 
     pub(super) fn resize(&self, size: TerminalSize) {
-        let _ = self
-            .terminal
-            .as_ref()
-            .map(|pty| terminal::resize(pty, (size.rows, size.columns)));
+        if let Some(pty) = &self.terminal {
+            let _ = terminal::resize(pty, (size.rows, size.columns));
+        }
     }
 }

@@ -41,27 +41,28 @@ impl StepMeter {
     /// The CPU time of the finished tasks, and the peak memory of the largest, as in Slurm's `MaxRSS`.
     pub(super) fn total(&self) -> Option<HostUsage> {
         let used = getrusage(UsageWho::RUSAGE_CHILDREN).ok()?;
-        let sampled = self.peak_bytes.load(Ordering::Relaxed);
+        let cpu_time = used.user_time() + used.system_time();
+        let max_rss_kib = used.max_rss().unsigned_abs();
+        let sampled_bytes = self.peak_bytes.load(Ordering::Relaxed);
         Some(HostUsage {
-            cpu_ms: (used.user_time() + used.system_time())
-                .num_milliseconds()
-                .unsigned_abs(),
-            mem_peak_bytes: sampled.max(used.max_rss().unsigned_abs() << 10),
+            cpu_ms: cpu_time.num_milliseconds().unsigned_abs(),
+            mem_peak_bytes: sampled_bytes.max(max_rss_kib << 10),
         })
     }
 }
 
 fn largest_task_bytes(tasks: &[Pid]) -> u64 {
-    let candidates = children_of_ancestors(getpid()).into_iter();
-    let daemons: Vec<_> = candidates
+    // A daemon has left its task's process tree, so it is attributed by its environment.
+    let daemons: Vec<_> = children_of_ancestors(getpid())
+        .into_iter()
         .filter_map(|pid| Some((task_of(pid)?, pid)))
         .collect();
     let bytes = |task: &Pid| {
-        let daemons = daemons
+        let task_daemons = daemons
             .iter()
-            .filter(|(owner, _)| *owner == task.as_raw_nonzero().get());
-        ProcessTree::from_roots(daemons.map(|(_, pid)| *pid).chain([*task]).collect())
-            .memory_bytes()
+            .filter(|(owner, _)| *owner == task.as_raw_nonzero().get())
+            .map(|(_, pid)| *pid);
+        ProcessTree::from_roots(task_daemons.chain([*task]).collect()).memory_bytes()
     };
     tasks.iter().map(bytes).max().unwrap_or(0)
 }

@@ -1,5 +1,5 @@
-//! The server half of the PMIx library that the job's MPI was built with, loaded at run time. Layouts, keys and codes are those of
-//! the PMIx Standard's ABI, version 4.
+//! The server half of the PMIx library that the job's MPI was built with, loaded at run time. Layouts, keys and codes
+//! are those of the PMIx Standard's ABI, version 4.
 #![allow(unsafe_code)] // the only module of this crate that calls C
 
 use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_void};
@@ -14,6 +14,8 @@ const OPERATION_SUCCEEDED: c_int = -157;
 const RANK_WILDCARD: u32 = u32::MAX - 1;
 const STRING: u16 = 3;
 const UINT32: u16 = 14;
+const NAMESPACE_BYTES: usize = 256;
+const KEY_BYTES: usize = 512;
 
 type ReleaseCallback = unsafe extern "C" fn(*mut c_void);
 type FenceCallback =
@@ -24,14 +26,14 @@ type NoCallback = *const c_void;
 /// `pmix_proc_t`
 #[repr(C)]
 struct RawProc {
-    namespace: [u8; 256],
+    namespace: [u8; NAMESPACE_BYTES],
     rank: u32,
 }
 
 /// `pmix_info_t`
 #[repr(C)]
 struct RawInfo {
-    key: [u8; 512],
+    key: [u8; KEY_BYTES],
     flags: u32,
     value: RawValue,
 }
@@ -78,8 +80,12 @@ pub enum PmixEvent {
     Exited(u32, u8),
 }
 
-/// A fence in which the local ranks are blocked: the library's callback and its argument.
-pub struct PendingFence(FenceCallback, usize);
+/// A fence in which the local ranks are blocked.
+pub struct PendingFence {
+    callback: FenceCallback,
+    /// The callback's opaque pointer, as an integer so that the fence is `Send`.
+    argument: usize,
+}
 
 impl PendingFence {
     /// Releases the ranks, passing them the data collected from all workers.
@@ -91,17 +97,10 @@ impl PendingFence {
         let bytes = data.as_ptr();
         let length = data.len();
         let boxed_data = Box::into_raw(Box::new(data)).cast();
-        // SAFETY: the callback and its argument came together, and any thread may call it, once. The bytes live until `free`.
-        unsafe {
-            (self.0)(
-                SUCCESS,
-                bytes,
-                length,
-                self.1 as *mut c_void,
-                free,
-                boxed_data,
-            )
-        }
+        let argument = self.argument as *mut c_void;
+        // SAFETY: the callback and its argument came together, and any thread may call it, once. The bytes live until
+        // `free`.
+        unsafe { (self.callback)(SUCCESS, bytes, length, argument, free, boxed_data) }
     }
 }
 
@@ -156,15 +155,14 @@ unsafe extern "C" fn on_fence(
     if count != 1 || unsafe { (*processes).rank } != RANK_WILDCARD {
         return NOT_SUPPORTED;
     }
-    let data = match data.is_null() {
-        true => Vec::new(),
+    let data = if data.is_null() {
+        Vec::new()
+    } else {
         // SAFETY: `data` has `length` bytes during this call.
-        false => unsafe { std::slice::from_raw_parts(data, length) }.to_vec(),
+        unsafe { std::slice::from_raw_parts(data, length) }.to_vec()
     };
-    send_event(PmixEvent::FenceEntered(
-        data,
-        PendingFence(callback, argument),
-    ));
+    let fence = PendingFence { callback, argument };
+    send_event(PmixEvent::FenceEntered(data, fence));
     SUCCESS
 }
 
@@ -183,7 +181,7 @@ pub fn ignore_sigterm() {
 pub struct PmixServer {
     /// Never unloaded: its threads run until the process ends.
     library: &'static libloading::Library,
-    namespace: [u8; 256],
+    namespace: [u8; NAMESPACE_BYTES],
 }
 
 impl PmixServer {
@@ -201,6 +199,7 @@ impl PmixServer {
             library: Box::leak(Box::new(library)),
             namespace: to_c_array(namespace),
         };
+
         // `pmix_server_module_t`, with room for what later versions add.
         let callbacks = Box::leak(Box::new([null::<c_void>(); 64]));
         callbacks[..4].copy_from_slice(&[
@@ -230,18 +229,12 @@ impl PmixServer {
         ) -> c_int;
         let namespace = self.namespace.as_ptr();
         let info = to_raw_infos(job);
+        let ranks = c_int::from(local_ranks);
         // SAFETY: the standard's signature. The library has copied `info` when it returns.
         self.call(
             "PMIx_server_register_nspace",
             |register: RegisterFn| unsafe {
-                register(
-                    namespace,
-                    local_ranks.into(),
-                    info.as_ptr(),
-                    info.len(),
-                    null(),
-                    0,
-                )
+                register(namespace, ranks, info.as_ptr(), info.len(), null(), 0)
             },
         )
     }
@@ -262,6 +255,7 @@ impl PmixServer {
                 register(&process, uid.as_raw(), gid.as_raw(), 0, null(), 0)
             },
         )?;
+
         let mut next = null_mut();
         let mut variables = Vec::new();
         // SAFETY: the standard's signature.
@@ -271,8 +265,8 @@ impl PmixServer {
         // SAFETY: the library has made a list of C strings that ends with a null pointer.
         unsafe {
             while !next.is_null() && !(*next).is_null() {
-                if let Some((name, value)) = CStr::from_ptr(*next).to_string_lossy().split_once('=')
-                {
+                let entry = CStr::from_ptr(*next).to_string_lossy();
+                if let Some((name, value)) = entry.split_once('=') {
                     variables.push((name.to_owned(), value.to_owned()));
                 }
                 next = next.add(1);
@@ -281,6 +275,7 @@ impl PmixServer {
         Ok(variables)
     }
 
+    /// Looks up the function `name`, passes it to `call`, and checks the status that it returns.
     fn call<F: Copy>(&self, name: &str, call: impl FnOnce(F) -> c_int) -> Result<(), String> {
         // SAFETY: each caller gives `F` the signature of `name`.
         let function = unsafe { self.library.get::<F>(name.as_bytes()) };

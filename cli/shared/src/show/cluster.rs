@@ -4,27 +4,30 @@ use std::collections::BTreeMap;
 
 use berth_api::{MasterView, StatusView, WhyView};
 use berth_job::summary::state_name;
-use berth_types::{ClusterEvent, NodeId, PolicyMode, PolicyView};
-use serde_json::{Value, json};
+use berth_types::units::approx_duration;
+use berth_types::{ClusterEvent, ExpectedStart, JobView, NodeId, PolicyMode, PolicyView, hostlist};
+use serde_json::json;
 
 use super::policy::stage_text;
-use super::printer::{CommandOutput, OutputPrinter, field_list};
-use super::time::{duration_text, milli_text, rfc3339};
+use super::printer::{CommandOutput, OutputPrinter, field_list, or_empty};
+use super::time::{duration_text, milli_text, now_ms, rfc3339};
 use crate::console::printable;
+
+/// The largest clock skew between masters that is reported as ok.
+const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
 /// Renders `berth status`.
 pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView) -> CommandOutput {
-    let mut text = status_fields(status, policy);
-    text.push('\n');
     let masters = masters(printer, &status.masters);
-    text.push_str(&masters.text);
+    let (rounds, last_round_us) = status.rounds;
+    let (used_milligpu, total_milligpu) = status.milligpu;
     let counts: BTreeMap<&str, u64> = status
         .jobs
         .iter()
-        .map(|(k, n)| (state_name(*k), *n))
+        .map(|(state, count)| (state_name(*state), *count))
         .collect();
     CommandOutput {
-        text,
+        text: format!("{}\n{}", status_fields(status, policy), masters.text),
         json: json!({
             "cluster_id": status.cluster_id.to_string(),
             "cluster_version": status.cluster_version,
@@ -33,8 +36,8 @@ pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView)
             "applied": status.applied,
             "policy": status.policy,
             "learned": policy.stage.mode.name(),
-            "rounds": status.rounds.0,
-            "last_round_seconds": status.rounds.1 as f64 / 1e6,
+            "rounds": rounds,
+            "last_round_seconds": last_round_us as f64 / 1e6,
             "jobs": counts,
             "nodes": {
                 "ready": status.nodes.ready,
@@ -42,8 +45,8 @@ pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView)
                 "draining": status.nodes.draining,
                 "lost": status.nodes.lost,
             },
-            "gpus": status.milligpu.1 as f64 / 1000.0,
-            "gpus_used": status.milligpu.0 as f64 / 1000.0,
+            "gpus": total_milligpu as f64 / 1000.0,
+            "gpus_used": used_milligpu as f64 / 1000.0,
             "time": rfc3339(status.time_ms),
             "masters": masters.json["masters"],
         }),
@@ -52,64 +55,47 @@ pub fn status(printer: &OutputPrinter, status: &StatusView, policy: &PolicyView)
 }
 
 fn status_fields(status: &StatusView, policy: &PolicyView) -> String {
-    let jobs: Vec<String> = status
+    let counts: Vec<String> = status
         .jobs
         .iter()
-        .filter(|(_, n)| **n > 0)
-        .map(|(state, n)| format!("{n} {}", state_name(*state)))
+        .filter(|(_, count)| **count > 0)
+        .map(|(state, count)| format!("{count} {}", state_name(*state)))
         .collect();
+    let jobs = if counts.is_empty() {
+        "none".to_owned()
+    } else {
+        counts.join(", ")
+    };
+    let cluster = format!(
+        "{:016x} (format {})",
+        status.cluster_id, status.cluster_version
+    );
+    let term = format!("{}, applied {}", status.term, status.applied);
+    let nodes = format!(
+        "{} ready, {} quarantined, {} draining, {} lost",
+        status.nodes.ready, status.nodes.quarantined, status.nodes.draining, status.nodes.lost
+    );
+    let (used, total) = status.milligpu;
+    let gpus = format!("{} of {} in use", milli_text(used), milli_text(total));
     field_list(&[
-        (
-            "cluster",
-            format!(
-                "{:016x} (format {})",
-                status.cluster_id, status.cluster_version
-            ),
-        ),
+        ("cluster", cluster),
         ("alarm", status.alarm.clone()),
         ("disk", full_disk_text(&status.masters)),
-        (
-            "term",
-            format!("{}, applied {}", status.term, status.applied),
-        ),
+        ("term", term),
         ("policy", planning_text(status)),
         ("learned", learned_stage_text(policy)),
-        (
-            "jobs",
-            if jobs.is_empty() {
-                "none".into()
-            } else {
-                jobs.join(", ")
-            },
-        ),
-        (
-            "nodes",
-            format!(
-                "{} ready, {} quarantined, {} draining, {} lost",
-                status.nodes.ready,
-                status.nodes.quarantined,
-                status.nodes.draining,
-                status.nodes.lost
-            ),
-        ),
-        (
-            "gpus",
-            format!(
-                "{} of {} in use",
-                milli_text(status.milligpu.0),
-                milli_text(status.milligpu.1)
-            ),
-        ),
+        ("jobs", jobs),
+        ("nodes", nodes),
+        ("gpus", gpus),
         ("time", rfc3339(status.time_ms)),
     ])
 }
 
 fn full_disk_text(masters: &[MasterView]) -> String {
-    let full = masters.iter().find(|master| master.is_disk_full);
-    full.map_or_else(String::new, |master| {
-        let id = master.id;
-        format!("full on master {id}, which writes nothing until space is freed")
-    })
+    let Some(MasterView { id, .. }) = masters.iter().find(|master| master.is_disk_full) else {
+        return String::new();
+    };
+    format!("full on master {id}, which writes nothing until space is freed")
 }
 
 /// Describes the learned policy's rollout stage. Empty if the policy is off.
@@ -126,11 +112,9 @@ fn planning_text(status: &StatusView) -> String {
     } else {
         format!("{}, ", status.policy)
     };
-    let last_ms = status.rounds.1 as f64 / 1000.0;
-    format!(
-        "{policy}{} rounds, the last took {last_ms:.1} ms",
-        status.rounds.0
-    )
+    let (rounds, last_round_us) = status.rounds;
+    let last_ms = last_round_us as f64 / 1000.0;
+    format!("{policy}{rounds} rounds, the last took {last_ms:.1} ms")
 }
 
 pub fn masters(printer: &OutputPrinter, masters: &[MasterView]) -> CommandOutput {
@@ -144,44 +128,35 @@ pub fn masters(printer: &OutputPrinter, masters: &[MasterView]) -> CommandOutput
             clock_skew_text(master),
         ]
     });
-    let values: Vec<Value> = masters
-        .iter()
-        .map(|master| {
-            json!({
-                "id": master.id.to_string(),
-                "address": master.info.address,
-                "role": role(master),
-                "leader": master.leader,
-                "voter": master.voter,
-                "reachable": master.reachable,
-                "matched": master.matched,
-                "clock_ahead_ms": master.clock_ahead_ms,
-                "disk_full": master.is_disk_full,
-            })
+    let values = masters.iter().map(|master| {
+        json!({
+            "id": master.id.to_string(),
+            "address": master.info.address,
+            "role": role(master),
+            "leader": master.leader,
+            "voter": master.voter,
+            "reachable": master.reachable,
+            "matched": master.matched,
+            "clock_ahead_ms": master.clock_ahead_ms,
+            "disk_full": master.is_disk_full,
         })
-        .collect();
+    });
+    let headings = ["MASTER", "ADDRESS", "ROLE", "REACHABLE", "MATCHED", "CLOCK"];
     CommandOutput {
-        text: printer.table(
-            &["MASTER", "ADDRESS", "ROLE", "REACHABLE", "MATCHED", "CLOCK"],
-            rows,
-            &["MASTER", "MATCHED"],
-        ),
-        json: json!({ "masters": values }),
+        text: printer.table(&headings, rows, &["MASTER", "MATCHED"]),
+        json: json!({ "masters": Vec::from_iter(values) }),
         names: masters.iter().map(|master| master.id.to_string()).collect(),
     }
 }
-
-/// The largest clock skew between masters that is reported as ok.
-const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
 fn clock_skew_text(master: &MasterView) -> String {
     let Some(ahead_ms) = master.clock_ahead_ms else {
         return "?".to_owned();
     };
-    match (ahead_ms.unsigned_abs(), ahead_ms < 0) {
-        (0..=MAX_CLOCK_SKEW_MS, _) => "ok".to_owned(),
-        (skew_ms, true) => format!("{} behind", duration_text(skew_ms)),
-        (skew_ms, false) => format!("{} ahead", duration_text(skew_ms)),
+    match ahead_ms.unsigned_abs() {
+        0..=MAX_CLOCK_SKEW_MS => "ok".to_owned(),
+        skew_ms if ahead_ms < 0 => format!("{} behind", duration_text(skew_ms)),
+        skew_ms => format!("{} ahead", duration_text(skew_ms)),
     }
 }
 
@@ -195,11 +170,9 @@ fn role(master: &MasterView) -> &'static str {
 
 /// Renders one event. Nodes missing from `nodes` are shown by id.
 pub fn event(event: &ClusterEvent, nodes: &BTreeMap<NodeId, String>) -> CommandOutput {
-    let node = event.node.map(|n| {
-        nodes
-            .get(&n)
-            .cloned()
-            .unwrap_or_else(|| format!("node-{n}"))
+    let node = event.node.map(|id| match nodes.get(&id) {
+        Some(name) => name.clone(),
+        None => format!("node-{id}"),
     });
     let subject = match (event.job, &node) {
         (Some(job), Some(node)) => format!("job {job} on {node}"),
@@ -219,7 +192,7 @@ pub fn event(event: &ClusterEvent, nodes: &BTreeMap<NodeId, String>) -> CommandO
             "seq": event.seq.to_string(),
             "at": rfc3339(event.at_ms),
             "kind": event.kind,
-            "job": event.job.map(|j| j.to_string()),
+            "job": event.job.map(|id| id.to_string()),
             "node": node,
             "text": event.text,
         }),
@@ -229,29 +202,23 @@ pub fn event(event: &ClusterEvent, nodes: &BTreeMap<NodeId, String>) -> CommandO
 
 /// Explains why a job is pending.
 pub fn why_pending(explanation: &WhyView) -> CommandOutput {
-    let ahead = explanation.ahead.map(|n| match n {
-        0 => "none (first in the queue)".into(),
-        n => n.to_string(),
-    });
+    let job = format!("{} ({})", explanation.job, state_name(explanation.state));
+    let because = match explanation.reason.as_str() {
+        "" | "None" => explanation.text.clone(),
+        reason => format!("{reason}: {}", explanation.text),
+    };
+    let ahead = match explanation.ahead {
+        Some(0) => "none (first in the queue)".to_owned(),
+        count => or_empty(count),
+    };
+    let predicted = explanation.expected.map(expected_text);
     let mut text = field_list(&[
-        (
-            "job",
-            format!("{} ({})", explanation.job, state_name(explanation.state)),
-        ),
-        (
-            "because",
-            match explanation.reason.as_str() {
-                "" | "None" => explanation.text.clone(),
-                reason => format!("{reason}: {}", explanation.text),
-            },
-        ),
+        ("job", job),
+        ("because", because),
         ("would start", would_start_text(explanation)),
-        ("ahead", ahead.unwrap_or_default()),
+        ("ahead", ahead),
         ("queue order", explanation.ranking.clone()),
-        (
-            "predicted",
-            explanation.expected.map(expected_text).unwrap_or_default(),
-        ),
+        ("predicted", or_empty(predicted)),
     ]);
     for line in &explanation.evidence {
         text.push_str(&format!("  {}\n", printable(line)));
@@ -267,9 +234,9 @@ pub fn why_pending(explanation: &WhyView) -> CommandOutput {
             "ahead": explanation.ahead,
             "turn": explanation.ranking,
             "expected_start": explanation.expected.map(|expected| json!({
-                "at": super::time::rfc3339(expected.at_ms),
-                "earliest": expected.between_ms.map(|(ms, _)| super::time::rfc3339(ms)),
-                "latest": expected.between_ms.map(|(_, ms)| super::time::rfc3339(ms)),
+                "at": rfc3339(expected.at_ms),
+                "earliest": expected.between_ms.map(|(ms, _)| rfc3339(ms)),
+                "latest": expected.between_ms.map(|(_, ms)| rfc3339(ms)),
                 "measured": expected.measured,
             })),
             "evidence": explanation.evidence,
@@ -278,10 +245,9 @@ pub fn why_pending(explanation: &WhyView) -> CommandOutput {
     }
 }
 
-fn expected_text(expected: berth_types::ExpectedStart) -> String {
-    let now_ms = super::time::now_ms();
-    let wait =
-        |at_ms: u64| berth_types::units::approx_duration(at_ms.saturating_sub(now_ms).max(1_000));
+fn expected_text(expected: ExpectedStart) -> String {
+    let now_ms = now_ms();
+    let wait = |at_ms: u64| approx_duration(at_ms.saturating_sub(now_ms).max(1_000));
     let accuracy = match expected.between_ms {
         None => "by finished jobs, or else `expected` and time limits; no interval yet".to_owned(),
         Some((earliest_ms, latest_ms)) => format!(
@@ -309,14 +275,14 @@ fn would_start_text(explanation: &WhyView) -> String {
 }
 
 /// Explains the placement of the job's current attempt, if it has one.
-pub fn why_placed(job: &berth_types::JobView) -> Option<CommandOutput> {
+pub fn why_placed(job: &JobView) -> Option<CommandOutput> {
     let attempt = job.attempt.as_ref()?;
     let names: Vec<&str> = attempt
         .workers()
-        .filter_map(|t| job.node_names.get(&t.placement.node))
+        .filter_map(|task| job.node_names.get(&task.placement.node))
         .map(String::as_str)
         .collect();
-    let nodes = berth_types::hostlist::fold(names);
+    let nodes = hostlist::fold(names);
     let text = field_list(&[
         ("job", format!("{} ({})", job.id, state_name(job.state))),
         ("attempt", attempt.epoch.to_string()),

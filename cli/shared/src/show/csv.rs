@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value};
 
+use super::printer::join;
+
 /// The keys that hold the main list in responses with several fields.
 const LIST_KEYS: [&str; 2] = ["jobs", "rows"];
 
@@ -27,17 +29,14 @@ fn cell(value: &Value) -> String {
         Value::Null => quoted(""),
         Value::Number(number) => number.to_string(),
         Value::String(text) => text_cell(text),
-        Value::Array(items) if items.iter().all(Value::is_string) => text_cell(
-            &items
-                .iter()
-                .filter_map(Value::as_str)
-                .collect::<Vec<_>>()
-                .join(" "),
-        ),
+        Value::Array(items) if items.iter().all(Value::is_string) => {
+            text_cell(&join(items.iter().filter_map(Value::as_str), " "))
+        }
         other => quoted(&other.to_string()),
     }
 }
 
+/// Adds the leaves of `value` to `row`, under keys such as `nodes.ready`.
 fn flatten(prefix: &str, value: &Value, row: &mut Map<String, Value>) {
     let Some(fields) = value.as_object() else {
         row.insert(prefix.to_owned(), value.clone());
@@ -51,66 +50,71 @@ fn flatten(prefix: &str, value: &Value, row: &mut Map<String, Value>) {
 
 /// Returns the items that become rows. A response that is not a list becomes a single row.
 fn items(value: &Value) -> &[Value] {
-    let fields = value.as_object().into_iter().flatten();
-    let mut lists = fields.clone().filter(|(key, _)| *key != "next_page_token");
-    let only_field = lists.next().filter(|_| lists.next().is_none());
-    let known_list = LIST_KEYS
-        .iter()
-        .map(|key| &value[key])
-        .filter_map(Value::as_array);
-    let known_list =
-        { known_list }.find(|list| list.iter().all(Value::is_object) && value["name"].is_null());
-    let list = value
-        .as_array()
-        .or(only_field.and_then(|(_, list)| list.as_array()));
-    list.or(known_list)
-        .map_or(std::slice::from_ref(value), Vec::as_slice)
+    let fields = match value {
+        Value::Array(list) => return list,
+        Value::Object(fields) => fields,
+        _ => return std::slice::from_ref(value),
+    };
+    let content = Vec::from_iter(fields.iter().filter(|(key, _)| *key != "next_page_token"));
+    if let [(_, Value::Array(list))] = content[..] {
+        return list;
+    }
+    // A response with a name describes one object, such as a node, even if that has a list of jobs.
+    for key in LIST_KEYS {
+        if value["name"].is_null()
+            && let Value::Array(list) = &value[key]
+            && list.iter().all(Value::is_object)
+        {
+            return list;
+        }
+    }
+    std::slice::from_ref(value)
+}
+
+fn column_names(rows: &[Map<String, Value>]) -> Vec<String> {
+    let keys = rows.iter().flat_map(Map::keys);
+    let all_keys = Map::from_iter(keys.map(|key| (key.clone(), Value::Null)));
+    let mut columns = Vec::new();
+    for key in all_keys.keys() {
+        // A key that is null in one row may be an object in another.
+        let prefix = format!("{key}.");
+        let has_subkeys = all_keys.keys().any(|other| other.starts_with(&prefix));
+        let mut values = rows.iter().filter_map(|row| row.get(key));
+        if !has_subkeys || values.any(|value| !value.is_null()) {
+            columns.push(key.clone());
+        }
+    }
+    // Per-model columns go last: they vary with the cluster, and must not shift columns that scripts read by position.
+    columns.sort_by_key(|key| key.starts_with("gpu_hours_by_model."));
+    columns
+}
+
+fn line(cells: impl Iterator<Item = String>) -> String {
+    join(cells, ",") + "\n"
 }
 
 /// Renders `value` as CSV. `columns` is filled in if empty, and otherwise reused, so that all records of a stream line
 /// up.
 pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) -> String {
-    let rows: Vec<_> = items(value)
-        .iter()
-        .map(|item| {
-            let mut row = Map::new();
-            flatten("", item, &mut row);
-            row
-        })
-        .collect();
-    let all_keys = Map::from_iter(
-        rows.iter()
-            .flat_map(Map::keys)
-            .map(|key| (key.clone(), Value::Null)),
-    );
-    // A key that is null in one row may be an object in another.
-    let has_subkeys = |key: &&String| {
-        all_keys
-            .keys()
-            .any(|other| other.starts_with(&format!("{key}.")))
-    };
-    let is_empty = |key: &&String| {
-        rows.iter()
-            .all(|row| row.get(*key).is_none_or(Value::is_null))
-    };
-    let heading = heading && columns.is_empty();
-    if columns.is_empty() {
-        let keys = all_keys
-            .keys()
-            .filter(|key| !(has_subkeys(key) && is_empty(key)));
-        columns.extend(keys.cloned());
-        // Per-model columns go last: they vary with the cluster, and must not shift columns that scripts read by
-        // position.
-        columns.sort_by_key(|key| key.starts_with("gpu_hours_by_model."));
+    let mut rows = Vec::new();
+    for item in items(value) {
+        let mut row = Map::new();
+        flatten("", item, &mut row);
+        rows.push(row);
     }
-    let line = |cell: &dyn Fn(&String) -> String| {
-        columns.iter().map(cell).collect::<Vec<_>>().join(",") + "\n"
-    };
-    let heading = (heading && !columns.is_empty()).then(|| line(&|key| text_cell(key)));
-    let rows = rows
-        .iter()
-        .map(|row| line(&|key| cell(row.get(key).unwrap_or(&Value::Null))));
-    heading.into_iter().chain(rows).collect()
+
+    let mut text = String::new();
+    if columns.is_empty() {
+        *columns = column_names(&rows);
+        if heading && !columns.is_empty() {
+            text += &line(columns.iter().map(|key| text_cell(key)));
+        }
+    }
+    for row in &rows {
+        let values = columns.iter().map(|key| row.get(key));
+        text += &line(values.map(|value| cell(value.unwrap_or(&Value::Null))));
+    }
+    text
 }
 
 #[cfg(test)]
@@ -131,15 +135,10 @@ mod tests {
         ], "next_page_token": null });
         let expected = "\"a\",\"b\",\"c.=e\",\"d\"\n\"'=1+1\",-2.5,\"\",\"'@x y\"\n\"' +cmd;=A1\n\"\"\",-3,\"'-1+1\",\"\"\n";
         let mut columns = Vec::new();
-        assert_eq!(
-            super::render(&json!({ "nodes": [] }), true, &mut columns),
-            ""
-        );
-        assert_eq!(super::render(&jobs, true, &mut columns), expected);
-        let later = json!({ "b": 1, "z": 2 });
-        assert_eq!(
-            super::render(&later, true, &mut columns),
-            "\"\",1,\"\",\"\"\n"
-        );
+        let mut render = |value: serde_json::Value| super::render(&value, true, &mut columns);
+        assert_eq!(render(json!({ "nodes": [] })), "");
+        assert_eq!(render(jobs), expected);
+        // Later records of a stream keep the columns of the first.
+        assert_eq!(render(json!({ "b": 1, "z": 2 })), "\"\",1,\"\",\"\"\n");
     }
 }

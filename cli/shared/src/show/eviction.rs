@@ -9,8 +9,8 @@ const HOUR_MS: f64 = 3_600_000.0;
 
 /// True if the job's attempt is not already stopping. This includes a job that waits for another, lost node.
 pub fn has_work_to_lose(job: &JobView) -> bool {
-    let attempt = job.attempt.as_ref();
-    attempt.is_some_and(|a| matches!(a.phase, AttemptPhase::Starting | AttemptPhase::Running))
+    let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
+    matches!(phase, Some(AttemptPhase::Starting | AttemptPhase::Running))
 }
 
 /// Renders each job's unsaved work, followed by the totals.
@@ -28,31 +28,30 @@ pub fn summary(printer: &OutputPrinter, jobs: &[JobView]) -> String {
             job.id.to_string(),
             job.spec.name.clone(),
             job.spec.user.clone(),
-            format!("{}", gpus(job)),
+            gpus(job).to_string(),
             unsaved,
             consequence(job),
         ]
     });
-    let table = printer.table(
-        &[
-            "JOB",
-            "NAME",
-            "USER",
-            "GPUS",
-            "UNSAVED WORK",
-            "WHAT HAPPENS",
-        ],
-        rows,
-        &["JOB", "GPUS"],
-    );
-    let sum = |checkpoints_first: bool| -> f64 {
-        let matching = jobs
-            .iter()
-            .filter(|job| job.checkpoints_first == checkpoints_first);
-        matching.map(gpu_hours).fold(0.0, |sum, hours| sum + hours)
-    };
-    let lost = sum(false);
-    let at_risk = sum(true);
+    let headings = [
+        "JOB",
+        "NAME",
+        "USER",
+        "GPUS",
+        "UNSAVED WORK",
+        "WHAT HAPPENS",
+    ];
+    let table = printer.table(&headings, rows, &["JOB", "GPUS"]);
+
+    let mut lost = 0.0;
+    let mut at_risk = 0.0;
+    for job in jobs {
+        if job.checkpoints_first {
+            at_risk += gpu_hours(job);
+        } else {
+            lost += gpu_hours(job);
+        }
+    }
     let job_count = match jobs.len() {
         1 => "1 job".to_owned(),
         n => format!("{n} jobs"),
@@ -65,14 +64,10 @@ pub fn summary(printer: &OutputPrinter, jobs: &[JobView]) -> String {
         .filter(|job| job.restart_cost_ms.is_none())
         .count();
     if unknown > 0 {
-        text.push_str(&format!(
-            ", plus an unknown amount for {unknown} of the jobs"
-        ));
+        text += &format!(", plus an unknown amount for {unknown} of the jobs");
     }
     if jobs.iter().any(|job| job.checkpoints_first) {
-        text.push_str(&format!(
-            ", and up to {at_risk:.1} more if no checkpoint is saved in time"
-        ));
+        text += &format!(", and up to {at_risk:.1} more if no checkpoint is saved in time");
     }
     text + "\n"
 }
@@ -93,7 +88,8 @@ fn consequence(job: &JobView) -> String {
 }
 
 fn gpus(job: &JobView) -> f64 {
-    let milligpu = job.attempt.as_ref().map_or(0, |a| a.allocated_milligpu());
+    let attempt = job.attempt.as_ref();
+    let milligpu = attempt.map_or(0, |attempt| attempt.allocated_milligpu());
     milligpu as f64 / f64::from(MILLI)
 }
 
@@ -115,7 +111,7 @@ mod tests {
             ..running(7)
         };
         assert!(has_work_to_lose(&job));
-        let attempt = job.attempt.as_mut().expect("it runs");
+        let attempt = job.attempt.as_mut().expect("a running job has an attempt");
         attempt.phase = AttemptPhase::Stopping(AttemptEnd::Cancelled);
         assert!(!has_work_to_lose(&job));
     }
@@ -132,10 +128,8 @@ mod tests {
             checkpoints_first: true,
             ..running(8)
         };
-        let text = summary(
-            &OutputPrinter::new(OutputFormat::Table, true),
-            &[lost, checkpointing],
-        );
+        let printer = OutputPrinter::new(OutputFormat::Table, true);
+        let text = summary(&printer, &[lost, checkpointing]);
         let expected = "\
 2 jobs will be evicted, to restart once there is room elsewhere
 JOB  NAME    USER  GPUS  UNSAVED WORK              WHAT HAPPENS

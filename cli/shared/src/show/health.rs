@@ -1,6 +1,6 @@
 //! Renders the health of a node and its GPUs as text and JSON.
 
-use berth_types::{HealthStage, HealthView, NodeView};
+use berth_types::{GpuCondition, HealthLogEntry, HealthStage, HealthView, NodeView};
 use serde_json::{Value, json};
 
 use super::printer::OutputPrinter;
@@ -8,10 +8,8 @@ use super::time::{bytes_text, rfc3339};
 
 /// Returns a GPU's health record, or `None` if it has never been unhealthy.
 pub(super) fn for_gpu(node: &NodeView, gpu: usize) -> Option<&HealthView> {
-    let gpu = u16::try_from(gpu).ok();
-    node.health
-        .iter()
-        .find(|health| health.gpu.is_some() && health.gpu == gpu)
+    let gpu = u16::try_from(gpu).ok()?;
+    node.health.iter().find(|health| health.gpu == Some(gpu))
 }
 
 /// Returns the health record of the node itself.
@@ -19,15 +17,14 @@ pub(super) fn for_node(node: &NodeView) -> Option<&HealthView> {
     node.health.iter().find(|health| health.gpu.is_none())
 }
 
-pub(super) fn unusable_gpus(node: &NodeView) -> usize {
+pub(super) fn unusable_gpus(node: &NodeView) -> impl Iterator<Item = &HealthView> {
     let gpus = node.health.iter().filter(|health| health.gpu.is_some());
-    gpus.filter(|health| !health.stage.is_usable()).count()
+    gpus.filter(|health| !health.stage.is_usable())
 }
 
 /// Returns the text for the REASON column, such as `GPU 3 quarantined: XID 79 (fell off the bus)`.
 pub(super) fn reason(node: &NodeView) -> String {
-    let unusable = |health: &&HealthView| health.gpu.is_some() && !health.stage.is_usable();
-    let mut gpus = node.health.iter().filter(unusable);
+    let mut gpus = unusable_gpus(node);
     let Some(first) = gpus.next() else {
         return String::new();
     };
@@ -41,11 +38,10 @@ pub(super) fn reason(node: &NodeView) -> String {
 
 /// Returns the health stage, with its cause if the GPU is out of service: `quarantined: is partitioned by MIG`.
 pub(super) fn short_status(health: &HealthView) -> String {
-    let last_change = health.history.first().filter(|_| !health.stage.is_usable());
-    last_change.map_or_else(
-        || health.stage.as_str().to_owned(),
-        |note| note.text.clone(),
-    )
+    match health.history.first() {
+        Some(last_change) if !health.stage.is_usable() => last_change.text.clone(),
+        _ => health.stage.as_str().to_owned(),
+    }
 }
 
 /// Returns the stage, score, strikes and time of the next test.
@@ -81,11 +77,8 @@ pub(super) fn detail(node: &NodeView) -> String {
         text.push_str(&format!("\nhealth of {subject}: {}\n", status_line(health)));
         for (name, notes) in [("evidence", &health.evidence), ("history", &health.history)] {
             for note in notes {
-                text.push_str(&format!(
-                    "  {name:<9} {}  {}\n",
-                    rfc3339(note.at_ms),
-                    note.text
-                ));
+                let time = rfc3339(note.at_ms);
+                text.push_str(&format!("  {name:<9} {time}  {}\n", note.text));
             }
         }
     }
@@ -123,9 +116,8 @@ pub(super) fn telemetry(printer: &OutputPrinter, node: &NodeView) -> String {
     format!("\ntelemetry\n{table}")
 }
 
-fn condition_name(condition_name: berth_types::GpuCondition) -> &'static str {
-    use berth_types::GpuCondition;
-    match condition_name {
+fn condition_name(condition: GpuCondition) -> &'static str {
+    match condition {
         GpuCondition::Unknown => "unknown",
         GpuCondition::Answering => "answering",
         GpuCondition::Unresponsive => "unresponsive",
@@ -135,11 +127,8 @@ fn condition_name(condition_name: berth_types::GpuCondition) -> &'static str {
 }
 
 pub(super) fn to_json(health: Option<&HealthView>) -> Value {
-    let notes = |notes: &[berth_types::HealthLogEntry]| -> Vec<Value> {
-        let note =
-            |n: &berth_types::HealthLogEntry| json!({ "at": rfc3339(n.at_ms), "text": n.text });
-        notes.iter().map(note).collect()
-    };
+    let entry_json =
+        |entry: &HealthLogEntry| json!({ "at": rfc3339(entry.at_ms), "text": entry.text });
     let health = health.cloned().unwrap_or_default();
     let until = (health.until_ms > 0).then(|| rfc3339(health.until_ms));
     json!({
@@ -149,18 +138,15 @@ pub(super) fn to_json(health: Option<&HealthView>) -> Value {
         "strikes": health.strikes,
         "until": until,
         "by_hand": health.by_hand,
-        "evidence": notes(&health.evidence),
-        "history": notes(&health.history),
+        "evidence": Vec::from_iter(health.evidence.iter().map(entry_json)),
+        "history": Vec::from_iter(health.history.iter().map(entry_json)),
     })
 }
 
 /// Returns a GPU's latest readings. Missing readings are omitted.
 pub(super) fn readings_json(node: &NodeView, gpu: usize) -> Value {
-    let digest = node
-        .telemetry
-        .iter()
-        .find(|reading| usize::from(reading.gpu) == gpu);
-    let Some(reading) = digest else {
+    let mut readings = node.telemetry.iter();
+    let Some(reading) = readings.find(|reading| usize::from(reading.gpu) == gpu) else {
         return Value::Null;
     };
     let numbers = [

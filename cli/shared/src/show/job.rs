@@ -8,15 +8,16 @@ use berth_job::summary::{
     run_time_ms, state_code, state_name, workers,
 };
 use berth_template::shell_script;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
-    ArrayView, Attempt, AttemptPhase, CheckpointRecord, GroupSpec, JobProgress, JobView, NodeId,
-    PastAttempt, TaskPhase, hostlist,
+    ArrayView, Attempt, AttemptPhase, CheckpointRecord, Generation, GroupSpec, JobProgress,
+    JobState, JobView, NodeId, PastAttempt, TaskPhase, hostlist,
 };
 use serde_json::{Value, json};
 
-use super::printer::{CommandOutput, OutputPrinter, field_list};
+use super::printer::{CommandOutput, OutputPrinter, field_list, join, non_zero, or_dash, or_empty};
 use super::time::{bytes_text, duration_text, milli_text, rfc3339, seconds};
-use super::usage;
+use super::{environment, metrics, service, usage};
 
 /// Renders one page of jobs.
 pub fn list(
@@ -34,18 +35,21 @@ pub fn list(
     }
     headings.push("NODELIST(REASON)");
     let has_parameters = jobs.iter().any(|job| !job.parameters.is_empty());
-    headings.extend(has_parameters.then_some("PARAMETERS"));
-    let metrics = super::metrics::columns(printer, jobs);
-    headings.extend(&metrics);
+    if has_parameters {
+        headings.push("PARAMETERS");
+    }
+    let metric_names = metrics::columns(printer, jobs);
+    headings.extend(&metric_names);
+
     let rows = jobs.iter().map(|job| {
-        let mut row = row(job, printer.is_wide(), now_ms);
-        row.extend(has_parameters.then(|| parameters_text(job)));
-        let values = metrics.iter().map(|name| job.metrics.get(*name));
-        row.extend(values.map(|metric| {
-            metric.map_or("-".into(), |metric| {
-                super::metrics::format_number(metric.value())
-            })
-        }));
+        let mut row = row(printer, job, now_ms);
+        if has_parameters {
+            row.push(parameters_text(job));
+        }
+        for name in &metric_names {
+            let value = job.metrics.get(*name).map(|metric| metric.value());
+            row.push(or_dash(value.map(metrics::format_number)));
+        }
         row
     });
     let right_aligned = [
@@ -54,8 +58,8 @@ pub fn list(
     let items: Vec<Value> = jobs.iter().map(summary).collect();
     CommandOutput {
         text: printer.table(&headings, rows, &right_aligned),
-        json: json!({ "jobs": items, "next_page_token": next_page.map(|t| t.to_string()) }),
-        names: jobs.iter().map(|j| j.id.to_string()).collect(),
+        json: json!({ "jobs": items, "next_page_token": next_page.map(|token| token.to_string()) }),
+        names: jobs.iter().map(|job| job.id.to_string()).collect(),
     }
 }
 
@@ -70,14 +74,10 @@ fn elements_text(array: &ArrayView) -> String {
         (array.timed_out, "timed out"),
     ];
     let nonzero = counts.iter().filter(|(count, _)| *count > 0);
-    let parts: Vec<String> = nonzero
-        .map(|(count, name)| format!("{count} {name}"))
-        .collect();
-    parts.join(", ")
+    join(nonzero.map(|(count, name)| format!("{count} {name}")), ", ")
 }
 
-fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
-    let nodes = current_nodes(job);
+fn row(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> Vec<String> {
     let mut row = vec![
         display_id(job),
         job.spec.name.clone(),
@@ -85,15 +85,15 @@ fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
         queues_text(job),
         state_code(job.state).into(),
         duration_text(run_time_ms(job, now_ms)),
-        nodes.len().to_string(),
+        current_nodes(job).len().to_string(),
         milli_text(milligpu(job)),
     ];
-    if wide {
+    if printer.is_wide() {
         row.extend([
             job.spec.priority.to_string(),
             workers(job).to_string(),
             job.restarts.to_string(),
-            job.progress.map_or("-".into(), |p| p.step.to_string()),
+            or_dash(job.progress.map(|progress| progress.step)),
             rfc3339(job.submitted_ms),
         ]);
         row.extend(usage::cells(job, berth_job::usage::total(job)));
@@ -103,7 +103,7 @@ fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
 }
 
 fn node_list(job: &JobView, nodes: impl IntoIterator<Item = NodeId>) -> String {
-    let names: Vec<String> = nodes.into_iter().map(|n| node_name(job, n)).collect();
+    let names: Vec<String> = nodes.into_iter().map(|id| node_name(job, id)).collect();
     hostlist::fold(names.iter().map(String::as_str))
 }
 
@@ -112,17 +112,18 @@ fn nodes_or_reason(job: &JobView) -> String {
     let nodes = current_nodes(job);
     if job.reason == "IdleGpus" {
         return format!("{} ({})", node_list(job, nodes), job.reason);
-    } else if !nodes.is_empty() {
+    }
+    if !nodes.is_empty() {
         return node_list(job, nodes);
     }
-    match &job.outcome {
-        None if let Some(array) = job.array.as_ref().filter(|array| array.pending > 0) => {
+    match (&job.array, &job.outcome) {
+        (Some(array), None) if array.pending > 0 => {
             format!("({}: {})", job.reason, elements_text(array))
         }
-        _ if let Some(array) = &job.array => format!("({})", elements_text(array)),
-        Some(outcome) => format!("({})", outcome_text(outcome)),
-        None if job.reason.is_empty() => String::new(),
-        None => format!("({})", job.reason),
+        (Some(array), _) => format!("({})", elements_text(array)),
+        (None, Some(outcome)) => format!("({})", outcome_text(outcome)),
+        (None, None) if job.reason.is_empty() => String::new(),
+        (None, None) => format!("({})", job.reason),
     }
 }
 
@@ -142,16 +143,14 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
     }
     text.push_str(&field_list(&[("parameters", parameters_text(job))]));
     if let Some(pods) = &spec.pods {
-        let names: Vec<_> = pods.members.iter().map(|pod| &*pod.name).collect();
-        text.push_str(&field_list(&[(
-            "pods",
-            format!("{} in {}", names.join(", "), pods.namespace),
-        )]));
+        let names = join(pods.members.iter().map(|pod| &pod.name), ", ");
+        let members = format!("{names} in {}", pods.namespace);
+        text.push_str(&field_list(&[("pods", members)]));
     }
-    text.push_str(&super::environment::launch_text(spec));
-    text.push_str(&super::environment::text(spec));
+    text.push_str(&environment::launch_text(spec));
+    text.push_str(&environment::text(spec));
     text.push_str(&usage::text(job));
-    text.push_str(&super::service::text(printer, job));
+    text.push_str(&service::text(printer, job));
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(printer, job, attempt));
     }
@@ -176,46 +175,28 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
 fn overview_text(job: &JobView, now_ms: u64) -> String {
     let spec = &job.spec;
     let queue = format!("{} (priority {})", queues_text(job), spec.priority);
+    let team = spec.accounting_field(|accounting| &accounting.account);
+    let qos = spec.accounting_field(|accounting| &accounting.qos);
+    let limit = non_zero(spec.time_limit_ms).map(duration_text);
+    let progress = job.progress.as_ref().map(progress_text);
     field_list(&[
         ("job", display_id(job)),
-        (
-            "elements",
-            job.array.as_ref().map(elements_text).unwrap_or_default(),
-        ),
+        ("elements", or_empty(job.array.as_ref().map(elements_text))),
         ("name", spec.name.clone()),
         ("user", spec.user.clone()),
-        (
-            "team",
-            spec.accounting_field(|accounting| &accounting.account)
-                .into(),
-        ),
-        (
-            "QOS",
-            spec.accounting_field(|accounting| &accounting.qos).into(),
-        ),
+        ("team", team.into()),
+        ("QOS", qos.into()),
         ("queue", queue),
         ("state", state_name(job.state).into()),
         ("reason", reason_text(job)),
-        (
-            "outcome",
-            job.outcome.as_ref().map(outcome_text).unwrap_or_default(),
-        ),
+        ("outcome", or_empty(job.outcome.as_ref().map(outcome_text))),
         ("submitted", rfc3339(job.submitted_ms)),
-        ("started", job.started_ms.map(rfc3339).unwrap_or_default()),
-        ("ended", job.ended_ms.map(rfc3339).unwrap_or_default()),
+        ("started", or_empty(job.started_ms.map(rfc3339))),
+        ("ended", or_empty(job.ended_ms.map(rfc3339))),
         ("time", time_text(job, now_ms)),
-        (
-            "limit",
-            Some(spec.time_limit_ms)
-                .filter(|ms| *ms > 0)
-                .map(duration_text)
-                .unwrap_or_default(),
-        ),
+        ("limit", or_empty(limit)),
         ("restarts", restarts_text(job)),
-        (
-            "progress",
-            job.progress.as_ref().map(progress_text).unwrap_or_default(),
-        ),
+        ("progress", or_empty(progress)),
     ])
 }
 
@@ -264,99 +245,76 @@ fn quoted(word: &str) -> String {
 /// Formats an array element's parameters, such as `LR=0.1 NAME='a b'`.
 fn parameters_text(job: &JobView) -> String {
     let value = |(name, value): (&String, &String)| format!("{name}={}", quoted(value));
-    job.parameters
-        .iter()
-        .map(value)
-        .collect::<Vec<_>>()
-        .join(" ")
+    join(job.parameters.iter().map(value), " ")
 }
 
 fn group_text(group: &GroupSpec) -> String {
     let resources = &group.resources;
     let size = if group.min_workers == group.max_workers {
-        format!("{}", group.min_workers)
+        group.min_workers.to_string()
     } else {
         format!("{}..{}", group.min_workers, group.max_workers)
     };
-    let mut requests = vec![
-        quantity_text(resources.milligpu.into(), "GPU"),
-        match resources.cpus_by_gpus {
-            true => "proportional CPUs".to_owned(),
-            false => quantity_text(resources.millicpu.into(), "CPU"),
-        },
-    ];
+    let cpus = if resources.cpus_by_gpus {
+        "proportional CPUs".to_owned()
+    } else {
+        quantity_text(resources.millicpu.into(), "CPU")
+    };
+    let mut requests = vec![quantity_text(resources.milligpu.into(), "GPU"), cpus];
     if resources.mem_bytes > 0 {
         requests.push(bytes_text(resources.mem_bytes));
     }
     if !resources.gpu_types.is_empty() {
         requests.push(resources.gpu_types.join("|"));
     }
-    let attributes = [
-        group.gang.then(|| ", gang".to_owned()),
-        group.has_own_world().then(|| ", own world".to_owned()),
-        group
-            .launcher()
-            .map(|launcher| format!(", launcher {}", launcher.name)),
-        group.ready().map(|check| format!(", ready ({check})")),
-        (!group.after().is_empty()).then(|| format!(", after {}", group.after().join(" and "))),
-    ];
-    let attributes: String = attributes.into_iter().flatten().collect();
-    let command = match (shell_script(&group.command), group.command.as_slice()) {
-        (Some(text), _) => text.trim().to_owned(),
-        (None, words) => words
-            .iter()
-            .map(|word| quoted(word))
-            .collect::<Vec<_>>()
-            .join(" "),
+
+    let mut text = format!("{}: {size} x ({})", group.name, requests.join(", "));
+    if group.gang {
+        text += ", gang";
+    }
+    if group.has_own_world() {
+        text += ", own world";
+    }
+    if let Some(launcher) = group.launcher() {
+        text += &format!(", launcher {}", launcher.name);
+    }
+    if let Some(check) = group.ready() {
+        text += &format!(", ready ({check})");
+    }
+    if !group.after().is_empty() {
+        text += &format!(", after {}", group.after().join(" and "));
+    }
+
+    let command = match shell_script(&group.command) {
+        Some(script) => script.trim().to_owned(),
+        None => join(group.command.iter().map(|word| quoted(word)), " "),
     };
-    format!(
-        "{}: {size} x ({}){attributes}: {command}",
-        group.name,
-        requests.join(", ")
-    )
+    format!("{text}: {command}")
 }
 
 fn attempt_text(printer: &OutputPrinter, job: &JobView, attempt: &Attempt) -> String {
+    let shared = attempt
+        .shared_with
+        .map(|other| format!("its GPUs, last with job {other}"));
+    let gang = attempt.generation.as_deref().map(generation_text);
     let mut text = format!("\nattempt {}\n", attempt.epoch);
     text.push_str(&field_list(&[
         ("phase", phase_text(job, &attempt.phase)),
         ("started", rfc3339(attempt.started_ms)),
         ("nodes", node_list(job, current_nodes(job))),
-        (
-            "from step",
-            attempt
-                .resumed_step
-                .map(|s| s.to_string())
-                .unwrap_or_default(),
-        ),
+        ("from step", or_empty(attempt.resumed_step)),
         ("placed", attempt.placed_because.clone()),
-        (
-            "shared",
-            attempt
-                .shared_with
-                .map(|other| format!("its GPUs, last with job {other}"))
-                .unwrap_or_default(),
-        ),
+        ("shared", or_empty(shared)),
         ("borrowed", borrowed_text(job)),
-        (
-            "gang",
-            attempt
-                .generation
-                .as_deref()
-                .map(generation_text)
-                .unwrap_or_default(),
-        ),
+        ("gang", or_empty(gang)),
     ]));
+
     let rows = attempt.tasks.iter().map(|task| {
         let placement = &task.placement;
-        let gpus: Vec<String> = placement
-            .gpus
-            .iter()
-            .map(|g| match g.milligpu {
-                1000 => g.gpu.to_string(),
-                part => format!("{}*{}", milli_text(part.into()), g.gpu),
-            })
-            .collect();
+        let gpus = placement.gpus.iter().map(|share| match share.milligpu {
+            1000 => share.gpu.to_string(),
+            part => format!("{}*{}", milli_text(part.into()), share.gpu),
+        });
         let state = match task.phase {
             TaskPhase::Assigned => "assigned".into(),
             TaskPhase::Running { since_ms } => format!("running since {}", rfc3339(since_ms)),
@@ -368,7 +326,7 @@ fn attempt_text(printer: &OutputPrinter, job: &JobView, attempt: &Attempt) -> St
         vec![
             placement.rank.to_string(),
             node_name(job, placement.node),
-            gpus.join(","),
+            join(gpus, ","),
             state,
         ]
     });
@@ -387,14 +345,7 @@ pub(crate) fn borrowed_text(job: &JobView) -> String {
     }
 }
 
-fn generation_text(generation: &berth_types::Generation) -> String {
-    let list = |ranks: &[berth_types::Rank]| {
-        ranks
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
+fn generation_text(generation: &Generation) -> String {
     let activity = match (generation.is_forming, &generation.loss) {
         (true, _) => "regroup",
         (false, Some(_)) => "wait for a replacement",
@@ -403,11 +354,11 @@ fn generation_text(generation: &berth_types::Generation) -> String {
     let text = format!(
         "generation {}: tasks {} {activity}",
         generation.number,
-        list(&generation.members)
+        join(&generation.members, ", ")
     );
     match generation.joining.as_slice() {
         [] => text,
-        joining => format!("{text}, and {} will join", list(joining)),
+        joining => format!("{text}, and {} will join", join(joining, ", ")),
     }
 }
 
@@ -417,40 +368,33 @@ fn steps_text(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> String {
     let steps: Vec<_> = job
         .steps
         .iter()
-        .filter(|step| step.number != berth_types::slurm_job::SCRIPT_STEP)
+        .filter(|step| step.number != SCRIPT_STEP)
         .collect();
     let title = match steps.len() {
         0 => return String::new(),
         1..=MAX_SHOWN => "steps".to_owned(),
         _ => format!("last {MAX_SHOWN} steps"),
     };
-    let rows = steps[steps.len().saturating_sub(MAX_SHOWN)..]
-        .iter()
-        .map(|step| {
-            let state = match (step.exit, step.ended_ms) {
-                (Some(exit), _) => exit.describe(),
-                (None, Some(_)) => "ended with its attempt".to_owned(),
-                (None, None) => "running".to_owned(),
-            };
-            let time = duration_text(
-                step.ended_ms
-                    .unwrap_or(now_ms)
-                    .saturating_sub(step.started_ms),
-            );
-            vec![
-                step.number.to_string(),
-                step.epoch.to_string(),
-                step.tasks.to_string(),
-                time,
-                step.name.clone(),
-                state,
-            ]
-        });
+    let recent = &steps[steps.len().saturating_sub(MAX_SHOWN)..];
+    let rows = recent.iter().map(|step| {
+        let state = match (step.exit, step.ended_ms) {
+            (Some(exit), _) => exit.describe(),
+            (None, Some(_)) => "ended with its attempt".to_owned(),
+            (None, None) => "running".to_owned(),
+        };
+        let end_ms = step.ended_ms.unwrap_or(now_ms);
+        vec![
+            step.number.to_string(),
+            step.epoch.to_string(),
+            step.tasks.to_string(),
+            duration_text(end_ms.saturating_sub(step.started_ms)),
+            step.name.clone(),
+            state,
+        ]
+    });
     let headings = ["STEP", "ATTEMPT", "TASKS", "TIME", "NAME", "STATE"];
-    format!(
-        "\n{title}\n{}",
-        printer.table(&headings, rows, &headings[..4])
-    )
+    let table = printer.table(&headings, rows, &["STEP", "ATTEMPT", "TASKS", "TIME"]);
+    format!("\n{title}\n{table}")
 }
 
 fn past_attempts_text(printer: &OutputPrinter, job: &JobView) -> String {
@@ -458,11 +402,14 @@ fn past_attempts_text(printer: &OutputPrinter, job: &JobView) -> String {
         return String::new();
     }
     let mut headings = vec!["ATTEMPT", "STARTED", "TIME", "FROM STEP", "NODES", "END"];
-    headings.extend(usage::HEADINGS.into_iter().filter(|_| printer.is_wide()));
+    if printer.is_wide() {
+        headings.extend(usage::HEADINGS);
+    }
     let rows = job.past.iter().map(|past| {
         let mut row = past_attempt_row(job, past);
-        let used = usage::cells(job, past.usage.as_deref().copied());
-        row.extend(used.into_iter().filter(|_| printer.is_wide()));
+        if printer.is_wide() {
+            row.extend(usage::cells(job, past.usage.as_deref().copied()));
+        }
         row
     });
     let table = printer.table(&headings, rows, &["ATTEMPT", "TIME", "FROM STEP"]);
@@ -475,7 +422,7 @@ fn past_attempt_row(job: &JobView, past: &PastAttempt) -> Vec<String> {
         past.epoch.to_string(),
         rfc3339(past.started_ms),
         duration_text(past.ended_ms.saturating_sub(past.started_ms)),
-        past.resumed_step.map_or("-".into(), |s| s.to_string()),
+        or_dash(past.resumed_step),
         node_list(job, nodes),
         end_text(job, &past.end),
     ]
@@ -500,25 +447,23 @@ fn checkpoint_row(job: &JobView, checkpoint: &CheckpointRecord) -> Vec<String> {
 /// Formats the run time of the latest attempt, to which the time limit applies, and the total if there are several.
 fn time_text(job: &JobView, now_ms: u64) -> String {
     let latest_ms = run_time_ms(job, now_ms);
-    let past = job
-        .past
-        .iter()
-        .map(|past| past.ended_ms.saturating_sub(past.started_ms));
-    let total_ms = past.sum::<u64>() + job.attempt.as_ref().map_or(0, |_| latest_ms);
-    match job.past.len() + usize::from(job.attempt.is_some()) {
-        0 | 1 => duration_text(latest_ms),
-        attempts => format!(
-            "{}, and {} in the last {attempts} attempts",
-            duration_text(latest_ms),
-            duration_text(total_ms)
-        ),
+    let duration_ms = |past: &PastAttempt| past.ended_ms.saturating_sub(past.started_ms);
+    let mut durations_ms: Vec<u64> = job.past.iter().map(duration_ms).collect();
+    if job.attempt.is_some() {
+        durations_ms.push(latest_ms);
+    }
+    let latest = duration_text(latest_ms);
+    let total = duration_text(durations_ms.iter().sum());
+    match durations_ms.len() {
+        0 | 1 => latest,
+        attempts => format!("{latest}, and {total} in the last {attempts} attempts"),
     }
 }
 
 /// Lists all candidate queues of a pending job, or the queue of any other job.
 fn queues_text(job: &JobView) -> String {
     match job.state {
-        berth_types::JobState::Pending => Vec::from_iter(job.spec.queues()).join(","),
+        JobState::Pending => join(job.spec.queues(), ","),
         _ => job.spec.queue.clone(),
     }
 }

@@ -20,6 +20,7 @@ pub fn reconstruct_before(job: &JobView, oldest_ms: u64) -> Vec<ClusterEvent> {
             });
         }
     };
+
     let spec = &job.spec;
     let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
     add(job.submitted_ms, "job.submitted", text);
@@ -27,13 +28,14 @@ pub fn reconstruct_before(job: &JobView, oldest_ms: u64) -> Vec<ClusterEvent> {
         let text = started_text(job, past.epoch.0, &past.nodes, past.resumed_step);
         add(past.started_ms, "job.started", text);
         // The end of the final attempt is reported as the end of the job.
-        if index + 1 < job.past.len() || job.ended_ms.is_none() {
+        let is_final = index + 1 == job.past.len() && job.ended_ms.is_some();
+        if !is_final {
             let text = format!("ended attempt {}: {}", past.epoch, end_text(job, &past.end));
             add(past.ended_ms, "job.restarting", text);
         }
     }
     if let Some(attempt) = &job.attempt {
-        let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
+        let nodes = Vec::from_iter(attempt.tasks.iter().map(|task| task.placement.node));
         let text = started_text(job, attempt.epoch.0, &nodes, attempt.resumed_step);
         add(attempt.started_ms, "job.started", text);
     }
@@ -44,22 +46,19 @@ pub fn reconstruct_before(job: &JobView, oldest_ms: u64) -> Vec<ClusterEvent> {
     events
 }
 
+/// Describes the start of an attempt. `tasks` has the node of each task.
 fn started_text(job: &JobView, attempt: u32, tasks: &[NodeId], step: Option<u64>) -> String {
     let mut nodes = tasks.to_vec();
     nodes.sort_unstable();
     nodes.dedup();
     let count = tasks.len();
+    let name = |node: &NodeId| match job.node_names.get(node) {
+        Some(name) => name.clone(),
+        None => format!("#{node}"),
+    };
     let location = match nodes.as_slice() {
-        [node] => {
-            let name = job.node_names.get(node);
-            let name = name.map_or_else(|| format!("#{node}"), Clone::clone);
-            let task_count = if count == 1 {
-                String::new()
-            } else {
-                format!(" with {count} tasks")
-            };
-            format!("node {name}{task_count}")
-        }
+        [node] if count == 1 => format!("node {}", name(node)),
+        [node] => format!("node {} with {count} tasks", name(node)),
         nodes => format!("{} nodes with {count} tasks", nodes.len()),
     };
     let from = step.map_or(String::new(), |step| format!(" from step {step}"));
@@ -68,15 +67,15 @@ fn started_text(job: &JobView, attempt: u32, tasks: &[NodeId], step: Option<u64>
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::running;
     use super::*;
+    use crate::show::tests::running;
 
     #[test]
     fn events_are_reconstructed_from_the_job_record() {
         let job = running(7);
         let event_lines = |before_ms| -> Vec<String> {
             let events = reconstruct_before(&job, before_ms).into_iter();
-            events.map(|e| format!("{} {}", e.kind, e.text)).collect()
+            Vec::from_iter(events.map(|event| format!("{} {}", event.kind, event.text)))
         };
         let expected = [
             "job.submitted job 7 `digits` was submitted by ada to queue default",
@@ -86,7 +85,7 @@ mod tests {
         ];
         assert_eq!(event_lines(u64::MAX), expected);
         // Events that the masters still have are not duplicated.
-        assert_eq!(event_lines(job.submitted_ms), [""; 0]);
+        assert!(event_lines(job.submitted_ms).is_empty());
         assert_eq!(event_lines(job.submitted_ms + 1), expected[..2]);
     }
 }

@@ -6,13 +6,15 @@ use berth_job::json::usage_value;
 use berth_types::{GoodputLedger, GoodputReport, JobLedger, MeasuredUsage, TimeClass};
 use serde_json::{Map, Value, json};
 
-use super::printer::{CommandOutput, OutputPrinter};
+use super::printer::{CommandOutput, OutputPrinter, join, or_dash};
 use super::service::{key_table, key_usage_json};
 use super::time::{bytes_text, rfc3339};
 use super::usage;
 
 /// One GPU-second in the ledger's unit, milli-GPU-milliseconds.
 const GPU_SECOND: f64 = 1e6;
+const HOUR_MS: f64 = 3.6e6;
+const USAGE_HEADINGS: [&str; 5] = ["GPU UTIL", "GPU MEMORY", "ENERGY", "CPU-HOURS", "CPU UTIL"];
 /// The number of loss classes in a report row. Wide output shows all of them.
 const MAX_LOSSES_SHOWN: usize = 3;
 
@@ -34,12 +36,10 @@ fn description(class: TimeClass) -> &'static str {
 pub fn for_job(printer: &OutputPrinter, ledger: &JobLedger) -> CommandOutput {
     let allocated = ledger.classes.total();
     let rows = ledger.classes.classes().map(|(class, time)| {
-        let hours = hours(time);
-        let share = percent(time, allocated);
         vec![
             class.as_str().into(),
-            hours,
-            share,
+            hours(time),
+            percent(time, allocated),
             description(class).into(),
         ]
     });
@@ -82,55 +82,26 @@ pub fn for_job(printer: &OutputPrinter, ledger: &JobLedger) -> CommandOutput {
 /// Renders `berth report`.
 pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput {
     let mut total = report.others;
-    report.rows.iter().for_each(|row| total.add(&row.classes));
     let mut used = MeasuredUsage::default();
-    report.rows.iter().for_each(|row| used.add(&row.usage));
-    let mut headings = vec!["QUEUE", "USER", "GPU-HOURS", "GOODPUT"];
-    headings.extend(USAGE_HEADINGS);
-    let classes = TimeClass::ALL.map(|class| class.as_str().to_uppercase());
-    if printer.is_wide() {
-        headings.extend(classes.iter().map(String::as_str));
-    } else {
-        headings.push("LOST TO");
+    let mut rows = Vec::new();
+    for row in &report.rows {
+        total.add(&row.classes);
+        used.add(&row.usage);
+        let cells = report_row(printer, &row.queue, &row.user, &row.classes, &row.usage);
+        rows.push(cells);
     }
-    let user_rows = report
-        .rows
-        .iter()
-        .map(|row| (&*row.queue, &*row.user, &row.classes, row.usage));
-    let others = (report.others.total() > 0).then_some((
-        "(others)",
-        "",
-        &report.others,
-        MeasuredUsage::default(),
-    ));
-    let rows = user_rows.chain(others).chain([("(all)", "", &total, used)]);
-    let rows = rows.map(|(queue, user, time, used)| {
-        let mut row = vec![queue.to_owned(), user.to_owned()];
-        row.extend([
-            hours(time.total()),
-            percent(time[TimeClass::Productive], time.total()),
-        ]);
-        row.extend(usage_cells(&used));
-        if printer.is_wide() {
-            row.extend(time.classes().map(|(_, part)| percent(part, time.total())))
-        } else {
-            row.push(main_losses(time))
-        }
-        row
-    });
-    let right_aligned: Vec<&str> = headings[2..]
-        .iter()
-        .copied()
-        .filter(|h| *h != "LOST TO")
-        .collect();
-    let table = printer.table(&headings, rows, &right_aligned);
+    if report.others.total() > 0 {
+        let none = MeasuredUsage::default();
+        rows.push(report_row(printer, "(others)", "", &report.others, &none));
+    }
+    rows.push(report_row(printer, "(all)", "", &total, &used));
+
+    let table = report_table(printer, rows);
+    let keys = key_table(printer, &report.keys);
     let from = rfc3339(report.from_ms);
     let to = rfc3339(report.to_ms);
     CommandOutput {
-        text: format!(
-            "from {from} to {to}\n\n{table}{}",
-            key_table(printer, &report.keys)
-        ),
+        text: format!("from {from} to {to}\n\n{table}{keys}"),
         json: json!({
             "from": from,
             "to": to,
@@ -152,17 +123,47 @@ pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput 
     }
 }
 
-const USAGE_HEADINGS: [&str; 5] = ["GPU UTIL", "GPU MEMORY", "ENERGY", "CPU-HOURS", "CPU UTIL"];
+fn report_table(printer: &OutputPrinter, rows: Vec<Vec<String>>) -> String {
+    let classes = TimeClass::ALL.map(|class| class.as_str().to_uppercase());
+    let mut numeric = vec!["GPU-HOURS", "GOODPUT"];
+    numeric.extend(USAGE_HEADINGS);
+    if printer.is_wide() {
+        numeric.extend(classes.iter().map(String::as_str));
+    }
+    let mut headings = vec!["QUEUE", "USER"];
+    headings.extend(&numeric);
+    if !printer.is_wide() {
+        headings.push("LOST TO");
+    }
+    printer.table(&headings, rows, &numeric)
+}
 
-fn usage_cells(used: &MeasuredUsage) -> [String; 5] {
-    let cpu_hours = (used.task_ms > 0).then(|| format!("{:.3}", used.held_cpu_ms as f64 / 3.6e6));
-    [
+fn report_row(
+    printer: &OutputPrinter,
+    queue: &str,
+    user: &str,
+    ledger: &GoodputLedger,
+    used: &MeasuredUsage,
+) -> Vec<String> {
+    let allocated = ledger.total();
+    let cpu_hours = (used.task_ms > 0).then(|| format!("{:.3}", used.held_cpu_ms as f64 / HOUR_MS));
+    let mut row = vec![
+        queue.to_owned(),
+        user.to_owned(),
+        hours(allocated),
+        percent(ledger[TimeClass::Productive], allocated),
         usage::percent(used.utilisation()),
-        used.gpu_mem_mean_bytes().map_or("-".to_owned(), bytes_text),
+        or_dash(used.gpu_mem_mean_bytes().map(bytes_text)),
         usage::energy(used.energy_mj),
-        cpu_hours.unwrap_or("-".to_owned()),
+        or_dash(cpu_hours),
         usage::percent(used.cpu_utilisation()),
-    ]
+    ];
+    if printer.is_wide() {
+        row.extend(ledger.classes().map(|(_, time)| percent(time, allocated)));
+    } else {
+        row.push(main_losses(ledger));
+    }
+    row
 }
 
 /// Formats the largest losses, such as `rework 4.0%, startup 1.2%`.
@@ -175,7 +176,7 @@ fn main_losses(ledger: &GoodputLedger) -> String {
         let share = percent(*time, ledger.total());
         format!("{} {share}", class.as_str())
     });
-    parts.collect::<Vec<_>>().join(", ")
+    join(parts, ", ")
 }
 
 fn by_class(ledger: &GoodputLedger) -> Value {

@@ -6,7 +6,7 @@ use berth_proto::v1::{Curve, JobCurves};
 use berth_types::JobView;
 use serde_json::{Value, json};
 
-use super::{CommandOutput, OutputPrinter};
+use super::printer::{CommandOutput, OutputPrinter, or_empty};
 
 /// The maximum number of metric columns in a job list, unless the output is wide.
 const MAX_COLUMNS: usize = 6;
@@ -22,24 +22,25 @@ pub fn format_number(value: f64) -> String {
     }
 }
 
+/// Returns the names of the metrics that array elements have reported.
+fn metric_names(jobs: &[JobView]) -> BTreeSet<&str> {
+    let elements = jobs.iter().filter(|job| job.element.is_some());
+    let names = elements.flat_map(|job| job.metrics.keys());
+    names.map(String::as_str).collect()
+}
+
 /// Returns the names of the metrics that a job list shows.
 pub(super) fn columns<'j>(printer: &OutputPrinter, jobs: &'j [JobView]) -> Vec<&'j str> {
-    let elements = jobs.iter().filter(|job| job.element.is_some());
-    let names: BTreeSet<_> = elements.flat_map(|job| job.metrics.keys()).collect();
-    let limit = if printer.is_wide() {
-        usize::MAX
-    } else {
-        MAX_COLUMNS
-    };
-    names.into_iter().take(limit).map(String::as_str).collect()
+    let mut names = Vec::from_iter(metric_names(jobs));
+    if !printer.is_wide() {
+        names.truncate(MAX_COLUMNS);
+    }
+    names
 }
 
 /// True if the job list omits some metrics.
 pub fn has_hidden_metrics(printer: &OutputPrinter, jobs: &[JobView]) -> bool {
-    let shown = columns(printer, jobs);
-    let elements = jobs.iter().filter(|job| job.element.is_some());
-    let mut names = elements.flat_map(|job| job.metrics.keys());
-    names.any(|name| !shown.contains(&name.as_str()))
+    !printer.is_wide() && metric_names(jobs).len() > MAX_COLUMNS
 }
 
 /// Returns all time series of a job as JSON.
@@ -50,8 +51,13 @@ pub fn to_json(job: &JobCurves) -> Value {
         json!({ "rank": rank.rank, "step": rank.step, "step_seconds": seconds, "slow": rank.slow })
     });
     let minutes = job.minutes.iter().map(|minute| {
-        let at = berth_job::timestamp::rfc3339(minute.at_ms);
-        json!({ "at": at, "requests": minute.requests, "missed": minute.missed, "ready": minute.ready, "forecast": minute.forecast })
+        json!({
+            "at": berth_job::timestamp::rfc3339(minute.at_ms),
+            "requests": minute.requests,
+            "missed": minute.missed,
+            "ready": minute.ready,
+            "forecast": minute.forecast,
+        })
     });
     json!({
         "figures": Value::from_iter(job.figures.iter().map(|series| (series.name.clone(), series_json(series)))),
@@ -63,35 +69,31 @@ pub fn to_json(job: &JobCurves) -> Value {
 
 /// Renders a job's metrics, one row per step.
 pub fn table(printer: &OutputPrinter, job: &JobCurves) -> CommandOutput {
-    let mut steps = BTreeMap::<u64, Vec<Option<f64>>>::new();
+    let names = Vec::from_iter(job.figures.iter().map(|series| series.name.clone()));
+    let mut by_step = BTreeMap::<u64, Vec<Option<f64>>>::new();
+    let mut points = Vec::new();
     for (column, series) in job.figures.iter().enumerate() {
-        for (step, value) in series.steps.iter().zip(&series.values) {
-            let row = steps.entry(*step);
-            row.or_insert_with(|| vec![None; job.figures.len()])[column] = Some(*value);
+        for (&step, &value) in series.steps.iter().zip(&series.values) {
+            let values = by_step
+                .entry(step)
+                .or_insert_with(|| vec![None; names.len()]);
+            values[column] = Some(value);
+            points.push(json!({ "figure": series.name, "step": step, "value": value }));
         }
     }
-    let names: Vec<_> = job
-        .figures
-        .iter()
-        .map(|series| series.name.clone())
-        .collect();
-    let headings: Vec<_> = ["STEP"]
-        .into_iter()
-        .chain(names.iter().map(String::as_str))
-        .collect();
-    let rows = steps.iter().map(|(step, values)| {
-        let cells = values
-            .iter()
-            .map(|value| value.map(format_number).unwrap_or_default());
-        [step.to_string()].into_iter().chain(cells).collect()
-    });
-    let points = job.figures.iter().flat_map(|series| {
-        let points = series.steps.iter().zip(&series.values);
-        points.map(|(step, value)| json!({ "figure": series.name, "step": step, "value": value }))
+
+    let mut headings = vec!["STEP"];
+    headings.extend(names.iter().map(String::as_str));
+    let rows = by_step.into_iter().map(|(step, values)| {
+        let mut row = vec![step.to_string()];
+        for value in values {
+            row.push(or_empty(value.map(format_number)));
+        }
+        row
     });
     CommandOutput {
         text: printer.table(&headings, rows, &headings),
-        json: json!({ "points": Vec::from_iter(points) }),
+        json: json!({ "points": points }),
         names,
     }
 }

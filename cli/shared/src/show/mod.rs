@@ -1,7 +1,7 @@
 //! Command output: tables for people, and JSON or YAML for scripts.
 //!
-//! Every response is first rendered into a [`CommandOutput`]; the output format decides which part is written. JSON keys are a
-//! stable interface: they may be added, but never renamed.
+//! Every response is first rendered into a [`CommandOutput`]; the output format decides which part is written. JSON
+//! keys are a stable interface: they may be added, but never renamed.
 
 pub mod cluster;
 mod csv;

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::custom_resources::format_amount;
 use berth_types::{NodeState, NodeView};
 use serde_json::{Value, json};
 
 use super::health;
-use super::printer::{CommandOutput, OutputPrinter, field_list};
+use super::printer::{CommandOutput, OutputPrinter, field_list, join, non_zero, or_empty};
 use super::time::{bytes_text, milli_text, rfc3339};
 
 fn state_name(node: &NodeView) -> &'static str {
     match node.state {
-        NodeState::Ready => match health::for_node(node).map(|h| h.stage) {
+        NodeState::Ready => match health::for_node(node).map(|health| health.stage) {
             Some(stage) if !stage.is_usable() => stage.as_str(),
             _ => "ready",
         },
@@ -22,11 +23,14 @@ fn state_name(node: &NodeView) -> &'static str {
 
 /// Returns when the node entered the state that [`state_name`] reports.
 fn state_since_ms(node: &NodeView) -> u64 {
-    let health = health::for_node(node)
-        .filter(|health| node.state == NodeState::Ready && !health.stage.is_usable());
-    health
-        .and_then(|health| health.history.first())
-        .map_or(node.since_ms, |change| change.at_ms)
+    if node.state == NodeState::Ready
+        && let Some(health) = health::for_node(node)
+        && !health.stage.is_usable()
+        && let Some(last_change) = health.history.first()
+    {
+        return last_change.at_ms;
+    }
+    node.since_ms
 }
 
 /// Counts the node's GPUs by model, such as `4 a100`.
@@ -35,29 +39,42 @@ fn gpu_models(node: &NodeView) -> String {
     for gpu in &node.spec.gpus {
         *counts.entry(gpu.model.as_str()).or_default() += 1;
     }
-    let gpu_models: Vec<String> = counts.iter().map(|(m, n)| format!("{n} {m}")).collect();
-    let simulated = if node.spec.simulated_gpus && !node.spec.gpus.is_empty() {
+    let models = counts
+        .iter()
+        .map(|(model, count)| format!("{count} {model}"));
+    join(models, ", ") + simulated_suffix(node)
+}
+
+fn simulated_suffix(node: &NodeView) -> &'static str {
+    if node.spec.simulated_gpus && !node.spec.gpus.is_empty() {
         " (simulated)"
     } else {
         ""
-    };
-    format!("{}{simulated}", gpu_models.join(", "))
+    }
 }
 
 fn used_milligpu(node: &NodeView) -> u64 {
-    node.used_milligpu.iter().map(|&m| u64::from(m)).sum()
+    node.used_milligpu.iter().copied().map(u64::from).sum()
 }
 
 /// Formats allocated and total GPUs, such as `4/8`, or `4/7+1` if one is out of service.
 fn gpu_usage_text(node: &NodeView) -> String {
     let used = milli_text(used_milligpu(node));
-    match health::unusable_gpus(node) {
-        0 => format!("{used}/{}", node.spec.gpus.len()),
-        unusable => format!(
-            "{used}/{}+{unusable}",
-            node.spec.gpus.len().saturating_sub(unusable)
-        ),
+    let total = node.spec.gpus.len();
+    match health::unusable_gpus(node).count() {
+        0 => format!("{used}/{total}"),
+        unusable => format!("{used}/{}+{unusable}", total.saturating_sub(unusable)),
     }
+}
+
+/// Formats the allocated and the total CPUs.
+fn cpu_amounts(node: &NodeView) -> [String; 2] {
+    [node.used_millicpu, node.spec.millicpu].map(|millicpu| milli_text(millicpu.into()))
+}
+
+/// Formats the allocated and the total memory.
+fn memory_amounts(node: &NodeView) -> [String; 2] {
+    [node.used_mem_bytes, node.spec.mem_bytes].map(bytes_text)
 }
 
 /// Returns the reason why the node, or one of its GPUs, is out of service.
@@ -75,11 +92,16 @@ pub fn refuses_native_jobs(node: &NodeView) -> bool {
 
 /// Describes whose jobs the node accepts. Empty if it accepts everyone's.
 fn admission_text(node: &NodeView) -> String {
-    match node.spec.admission.users.as_slice() {
-        _ if refuses_native_jobs(node) => "only pods".to_owned(),
-        _ if node.spec.admission.only_pods => "only pods (it has a device plugin)".to_owned(),
-        [] => String::new(),
-        users => format!("only jobs of {} (its agent is not root)", users.join(", ")),
+    let admission = &node.spec.admission;
+    if refuses_native_jobs(node) {
+        "only pods".to_owned()
+    } else if admission.only_pods {
+        "only pods (it has a device plugin)".to_owned()
+    } else if admission.users.is_empty() {
+        String::new()
+    } else {
+        let users = admission.users.join(", ");
+        format!("only jobs of {users} (its agent is not root)")
     }
 }
 
@@ -111,16 +133,8 @@ pub fn list(printer: &OutputPrinter, nodes: &[NodeView]) -> CommandOutput {
             state_name(node).into(),
             gpu_usage_text(node),
             gpu_models(node),
-            format!(
-                "{}/{}",
-                milli_text(node.used_millicpu.into()),
-                milli_text(node.spec.millicpu.into())
-            ),
-            format!(
-                "{}/{}",
-                bytes_text(node.used_mem_bytes),
-                bytes_text(node.spec.mem_bytes)
-            ),
+            cpu_amounts(node).join("/"),
+            memory_amounts(node).join("/"),
             node.tasks.to_string(),
             node.isolation.kind_name().into(),
         ];
@@ -132,12 +146,8 @@ pub fn list(printer: &OutputPrinter, nodes: &[NodeView]) -> CommandOutput {
                 node.spec.agent_version.clone(),
             ]);
         }
-        row.push(
-            [reason(node), admission_text(node)]
-                .join("; ")
-                .trim_matches([';', ' '])
-                .to_owned(),
-        );
+        let notes = format!("{}; {}", reason(node), admission_text(node));
+        row.push(notes.trim_matches([';', ' ']).to_owned());
         row
     });
     CommandOutput {
@@ -149,54 +159,27 @@ pub fn list(printer: &OutputPrinter, nodes: &[NodeView]) -> CommandOutput {
 
 pub fn detail(printer: &OutputPrinter, node: &NodeView) -> CommandOutput {
     let spec = &node.spec;
-    let labels: Vec<String> = spec
+    let since = rfc3339(state_since_ms(node));
+    let health_status = health::for_node(node).map(health::status_line);
+    let connected = if node.connected { "yes" } else { "no" };
+    let labels = spec
         .labels
         .iter()
-        .map(|(k, v)| format!("{k}={v}"))
-        .collect();
-    let jobs: Vec<String> = node.jobs.iter().map(ToString::to_string).collect();
+        .map(|(key, value)| format!("{key}={value}"));
+    let in_use = |[used, total]: [String; 2]| format!("{used} of {total} in use");
     let last_port = u32::from(spec.port_first) + u32::from(spec.port_count.saturating_sub(1));
     let mut text = field_list(&[
         ("node", spec.name.clone()),
         ("id", node.id.to_string()),
-        (
-            "state",
-            format!(
-                "{} since {}",
-                state_name(node),
-                rfc3339(state_since_ms(node))
-            ),
-        ),
+        ("state", format!("{} since {since}", state_name(node))),
         ("reason", reason(node)),
-        (
-            "health",
-            health::for_node(node)
-                .map(health::status_line)
-                .unwrap_or_default(),
-        ),
-        (
-            "connected",
-            if node.connected { "yes" } else { "no" }.into(),
-        ),
+        ("health", or_empty(health_status)),
+        ("connected", connected.into()),
         ("address", spec.address.clone()),
         ("rack", spec.rack.clone()),
-        ("labels", labels.join(" ")),
-        (
-            "cpus",
-            format!(
-                "{} of {} in use",
-                milli_text(node.used_millicpu.into()),
-                milli_text(spec.millicpu.into())
-            ),
-        ),
-        (
-            "memory",
-            format!(
-                "{} of {} in use",
-                bytes_text(node.used_mem_bytes),
-                bytes_text(spec.mem_bytes)
-            ),
-        ),
+        ("labels", join(labels, " ")),
+        ("cpus", in_use(cpu_amounts(node))),
+        ("memory", in_use(memory_amounts(node))),
         ("resources", counted_resources_text(node)),
         ("ports", format!("{}-{last_port}", spec.port_first)),
         ("agent", spec.agent_version.clone()),
@@ -205,7 +188,7 @@ pub fn detail(printer: &OutputPrinter, node: &NodeView) -> CommandOutput {
         ("accepts", admission_text(node)),
         ("supports", capabilities(node).join(", ")),
         ("tasks", node.tasks.to_string()),
-        ("jobs", jobs.join(" ")),
+        ("jobs", join(&node.jobs, " ")),
     ]);
     text.push_str(&gpu_table(printer, node));
     text.push_str(&health::telemetry(printer, node));
@@ -242,49 +225,39 @@ fn gpu_table(printer: &OutputPrinter, node: &NodeView) -> String {
     let headings = [
         "GPU", "MODEL", "MEMORY", "USED", "HEALTH", "NVLINK", "NUMA", "UUID",
     ];
-    let simulated = if spec.simulated_gpus {
-        " (simulated)"
-    } else {
-        ""
-    };
     let table = printer.table(&headings, rows, &["GPU", "MEMORY", "USED"]);
-    format!("\ngpus{simulated}\n{table}")
+    format!("\ngpus{}\n{table}", simulated_suffix(node))
 }
 
 fn to_json(node: &NodeView) -> Value {
     let spec = &node.spec;
-    let gpus: Vec<Value> = spec
-        .gpus
-        .iter()
-        .enumerate()
-        .map(|(i, gpu)| {
-            let used = node.used_milligpu.get(i).copied().unwrap_or(0);
-            json!({
-                "index": i,
-                "uuid": gpu.uuid,
-                "model": gpu.model,
-                "memory_bytes": (gpu.mem_bytes > 0).then_some(gpu.mem_bytes),
-                "nvlink_group": gpu.nvlink_group,
-                "numa": gpu.numa,
-                "used": f64::from(used) / 1000.0,
-                "health": health::to_json(health::for_gpu(node, i)),
-                "readings": health::readings_json(node, i),
-            })
+    let gpus = spec.gpus.iter().enumerate().map(|(i, gpu)| {
+        let used = node.used_milligpu.get(i).copied().unwrap_or(0);
+        json!({
+            "index": i,
+            "uuid": gpu.uuid,
+            "model": gpu.model,
+            "memory_bytes": non_zero(gpu.mem_bytes),
+            "nvlink_group": gpu.nvlink_group,
+            "numa": gpu.numa,
+            "used": f64::from(used) / 1000.0,
+            "health": health::to_json(health::for_gpu(node, i)),
+            "readings": health::readings_json(node, i),
         })
-        .collect();
+    });
     json!({
         "id": node.id.to_string(),
         "name": spec.name,
         "state": state_name(node),
         "reason": node.reason,
         "health": health::to_json(health::for_node(node)),
-        "gpus_out_of_service": health::unusable_gpus(node),
+        "gpus_out_of_service": health::unusable_gpus(node).count(),
         "since": rfc3339(node.since_ms),
         "connected": node.connected,
         "address": spec.address,
         "rack": spec.rack,
         "labels": spec.labels,
-        "gpus": gpus,
+        "gpus": Vec::from_iter(gpus),
         "simulated_gpus": spec.simulated_gpus,
         "gpus_used": used_milligpu(node) as f64 / 1000.0,
         "cpus": f64::from(spec.millicpu) / 1000.0,
@@ -299,7 +272,7 @@ fn to_json(node: &NodeView) -> Value {
         "users": spec.admission.users,
         "only_pods": spec.admission.only_pods || refuses_native_jobs(node),
         "serves": capabilities(node),
-        "reboot": Some(&node.reboot).filter(|stage| !stage.is_empty()),
+        "reboot": (!node.reboot.is_empty()).then_some(&node.reboot),
         "isolation": {
             "kind": node.isolation.kind_name(),
             "enforced": node.isolation.enforced,
@@ -311,21 +284,13 @@ fn to_json(node: &NodeView) -> Value {
 /// Formats the node's countable resources, such as `2 fpga (1 free)`.
 fn counted_resources_text(node: &NodeView) -> String {
     let line = |(name, total): (&String, &u64)| {
-        let free = total.saturating_sub(node.used_counted.get(name));
-        let [total, free] =
-            [*total, free].map(|amount| berth_types::custom_resources::format_amount(name, amount));
-        format!(
-            "{total} ({} free)",
-            free.trim_end_matches(name.as_str())
-                .trim_end()
-                .trim_end_matches(" of")
-        )
+        let free = format_amount(name, total.saturating_sub(node.used_counted.get(name)));
+        // The total already names the resource.
+        let bare_free = free
+            .trim_end_matches(name.as_str())
+            .trim_end()
+            .trim_end_matches(" of");
+        format!("{} ({bare_free} free)", format_amount(name, *total))
     };
-    node.spec
-        .counted
-        .as_map()
-        .iter()
-        .map(line)
-        .collect::<Vec<_>>()
-        .join(", ")
+    join(node.spec.counted.as_map().iter().map(line), ", ")
 }

@@ -2,13 +2,14 @@
 
 use berth_types::units::pluralise;
 use berth_types::{
-    PlacementReport, PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyStats,
-    PolicyView, WeekReplay,
+    CanaryScope, PlacementReport, PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage,
+    PolicyStats, PolicyView, WeekReplay,
 };
 use serde_json::{Value, json};
 
-use super::printer::{CommandOutput, OutputPrinter, field_list};
+use super::printer::{CommandOutput, OutputPrinter, field_list, join, non_zero, or_empty};
 use super::time::rfc3339;
+use crate::console::printable;
 
 const SHORT_HASH_DIGITS: usize = 12;
 /// The number of days of prediction errors in the table. The JSON form has all of them.
@@ -17,30 +18,18 @@ const SHOWN_DAYS: usize = 7;
 /// Renders the rollout stage and the learned policy's statistics.
 pub fn rollout(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
     let stats = &policy.tally;
+    let candidate = policy.trial.as_ref().map(|trial| {
+        let stage = &trial.stage;
+        let since = rfc3339(trial.since_ms);
+        format!("{}, {} since {since}", stage.artifact, stage.mode)
+    });
     let mut text = field_list(&[
         ("policy", policy.configured.clone()),
         ("learned", policy.stage.mode.to_string()),
         ("artifact", policy.stage.artifact.clone()),
         ("since", last_change_text(policy)),
-        (
-            "before",
-            policy.before.as_ref().map(stage_text).unwrap_or_default(),
-        ),
-        (
-            "candidate",
-            policy
-                .trial
-                .as_ref()
-                .map(|trial| {
-                    format!(
-                        "{}, {} since {}",
-                        trial.stage.artifact,
-                        trial.stage.mode,
-                        rfc3339(trial.since_ms)
-                    )
-                })
-                .unwrap_or_default(),
-        ),
+        ("before", or_empty(policy.before.as_ref().map(stage_text))),
+        ("candidate", or_empty(candidate)),
         ("state", learned_state(policy)),
     ]);
     text.push_str(&decision_stats_text(printer, policy));
@@ -53,7 +42,7 @@ pub fn rollout(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
             "mode": policy.stage.mode.name(),
             "canary": canary_json(&policy.stage.mode),
             "artifact": policy.stage.artifact,
-            "since": (policy.since_ms > 0).then(|| rfc3339(policy.since_ms)),
+            "since": non_zero(policy.since_ms).map(rfc3339),
             "user": policy.user,
             "reason": policy.reason,
             "before": policy.before.as_ref().map(|before| json!({
@@ -86,7 +75,7 @@ fn learned_state(policy: &PolicyView) -> String {
         let entries = if *count == 1 { "entry" } else { "entries" };
         format!("{count} {entries} for {subject}")
     });
-    Vec::from_iter(subjects).join(", ")
+    join(subjects, ", ")
 }
 
 fn replay_json(replay: WeekReplay) -> Value {
@@ -107,32 +96,22 @@ fn replay_text(printer: &OutputPrinter, replay: Option<WeekReplay>) -> String {
         return "\n`berth policy train` compares the last week with a simulation under fifo\n"
             .to_owned();
     };
-    let source = format!(
-        "{} up to {}",
-        pluralise(replay.jobs, "job"),
-        date(replay.at_ms)
-    );
-    let error = format!(
-        "the simulation's error is {:+}%",
-        (100.0 * replay.error()).round() as i64
-    );
+    let jobs = pluralise(replay.jobs, "job");
+    let source = format!("{jobs} up to {}", date(replay.at_ms));
+    let error_percent = (100.0 * replay.error()).round() as i64;
+    let error = format!("the simulation's error is {error_percent:+}%");
+    let row = |label: &str, ms: u64, note: String| {
+        let time = format!("{:.1} s", ms as f64 / 1000.0);
+        vec![label.to_owned(), time, note]
+    };
     let rows = [
-        ("what happened", replay.recorded_ms, source),
-        ("simulated, this policy", replay.replayed_ms, error),
-        ("simulated, fifo", replay.fifo_ms, String::new()),
+        row("what happened", replay.recorded_ms, source),
+        row("simulated, this policy", replay.replayed_ms, error),
+        row("simulated, fifo", replay.fifo_ms, String::new()),
     ];
-    let rows = rows.map(|(label, ms, note)| {
-        vec![
-            label.to_owned(),
-            format!("{:.1} s", ms as f64 / 1000.0),
-            note,
-        ]
-    });
     let headings = ["LAST WEEK", "MEAN COMPLETION TIME", "NOTE"];
-    format!(
-        "\n{}",
-        printer.table(&headings, rows.into_iter(), &headings[1..2])
-    )
+    let table = printer.table(&headings, rows, &["MEAN COMPLETION TIME"]);
+    format!("\n{table}")
 }
 
 fn runtime_errors(report: &PlacementReport) -> Vec<Value> {
@@ -154,26 +133,23 @@ fn placement_text(printer: &OutputPrinter, report: &PlacementReport) -> String {
             text.push_str(&printer.table(headings, rows, right_aligned));
         }
     };
+
     let speeds = report.speeds.iter().map(|row| {
         let source = match row.runs {
             0 => "estimate".to_owned(),
             runs => pluralise(runs, "run"),
         };
-        let speed = format!("{:.2}", row.speed);
-        let error = format!("±{:.0}%", 100.0 * row.log_sd);
         vec![
             row.family.clone(),
             row.gpu_model.clone(),
-            speed,
-            error,
+            format!("{:.2}", row.speed),
+            format!("±{:.0}%", 100.0 * row.log_sd),
             source,
         ]
     });
-    add_table(
-        &["FAMILY", "GPU MODEL", "SPEED", "ERROR", "SOURCE"],
-        speeds.collect(),
-        &["SPEED", "ERROR"],
-    );
+    let headings = ["FAMILY", "GPU MODEL", "SPEED", "ERROR", "SOURCE"];
+    add_table(&headings, speeds.collect(), &["SPEED", "ERROR"]);
+
     let degraded = report.degraded.iter().map(|row| {
         let gpu = row
             .gpu
@@ -182,35 +158,29 @@ fn placement_text(printer: &OutputPrinter, report: &PlacementReport) -> String {
         let faults = format!("{:.2}", row.faults_per_month);
         vec![row.node.clone(), gpu, speed, faults, row.evidence.clone()]
     });
-    add_table(
-        &["AVOIDED NODE", "GPU", "SPEED", "FAULTS/MONTH", "EVIDENCE"],
-        degraded.collect(),
-        &["SPEED", "FAULTS/MONTH"],
-    );
-    let days = &report.runtime_errors[report.runtime_errors.len().saturating_sub(SHOWN_DAYS)..];
-    let days = days.iter().map(|day| {
-        vec![
-            date(day.day_ms),
-            day.jobs.to_string(),
-            format!("factor {:.1}", day.factor),
-        ]
+    let headings = ["AVOIDED NODE", "GPU", "SPEED", "FAULTS/MONTH", "EVIDENCE"];
+    add_table(&headings, degraded.collect(), &["SPEED", "FAULTS/MONTH"]);
+
+    let first_shown = report.runtime_errors.len().saturating_sub(SHOWN_DAYS);
+    let days = report.runtime_errors[first_shown..].iter().map(|day| {
+        let error = format!("factor {:.1}", day.factor);
+        vec![date(day.day_ms), day.jobs.to_string(), error]
     });
-    add_table(
-        &["DAY", "JOBS", "RUNTIME PREDICTION ERROR"],
-        days.collect(),
-        &["JOBS"],
-    );
+    let headings = ["DAY", "JOBS", "RUNTIME PREDICTION ERROR"];
+    add_table(&headings, days.collect(), &["JOBS"]);
     text
 }
 
 /// Describes when the rollout was last changed, by whom and why. Empty if it never was.
 fn last_change_text(policy: &PolicyView) -> String {
-    let details = [&*policy.user, &*policy.reason];
-    let details: Vec<&str> = details.into_iter().filter(|s| !s.is_empty()).collect();
-    match (policy.since_ms, details.is_empty()) {
-        (0, _) => String::new(),
-        (since_ms, true) => rfc3339(since_ms),
-        (since_ms, false) => format!("{} ({})", rfc3339(since_ms), details.join(": ")),
+    if policy.since_ms == 0 {
+        return String::new();
+    }
+    let time = rfc3339(policy.since_ms);
+    match (&*policy.user, &*policy.reason) {
+        ("", "") => time,
+        (detail, "") | ("", detail) => format!("{time} ({detail})"),
+        (user, reason) => format!("{time} ({user}: {reason})"),
     }
 }
 
@@ -254,7 +224,6 @@ pub fn stage_text(stage: &PolicyStage) -> String {
 }
 
 fn canary_json(mode: &PolicyMode) -> Value {
-    use berth_types::CanaryScope;
     match mode {
         PolicyMode::Canary(CanaryScope::Queue(queue)) => json!({ "queue": queue }),
         PolicyMode::Canary(CanaryScope::Percent(percent)) => json!({ "percent": percent }),
@@ -266,17 +235,13 @@ pub fn artifacts(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput 
     let headings = ["ARTIFACT", "SCHEMA", "SHA256", "ACTIVE", "RESULTS"];
     let is_active = |artifact: &PolicyArtifact| artifact.version == policy.stage.artifact;
     let rows = policy.artifacts.iter().map(|artifact| {
+        let headline = artifact.results.lines().next().unwrap_or_default();
         vec![
             artifact.version.clone(),
             artifact.schema.to_string(),
             artifact.sha256.chars().take(SHORT_HASH_DIGITS).collect(),
             if is_active(artifact) { "yes" } else { "" }.to_owned(),
-            artifact
-                .results
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .to_owned(),
+            headline.to_owned(),
         ]
     });
     let value = |artifact: &PolicyArtifact| {
@@ -303,8 +268,9 @@ pub fn artifact(artifact: &PolicyArtifact) -> CommandOutput {
         ("sha256", artifact.sha256.clone()),
         ("recipe", artifact.recipe.clone()),
     ]);
-    let results = artifact.results.lines().map(crate::console::printable);
-    results.for_each(|line| text.push_str(&format!("\n{line}")));
+    for line in artifact.results.lines() {
+        text.push_str(&format!("\n{}", printable(line)));
+    }
     text.push('\n');
     CommandOutput {
         text,
@@ -349,21 +315,12 @@ pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> 
         ("score", score),
     ]);
     if !explanation.features.is_empty() {
-        let headings = ["FEATURE", "VALUE", "CONTRIBUTION"];
-        let row = |name: &str, value: String, contribution: f64| {
-            vec![name.to_owned(), value, format!("{contribution:+.3}")]
-        };
-        let rows = explanation.features.iter();
-        let rows = rows.map(|f| row(&f.name, format!("{:.3}", f.value), f.moved));
-        // The base value is the score with every feature at its typical value. It makes the column sum to the score.
-        let base_value =
-            explanation.score - explanation.features.iter().map(|f| f.moved).sum::<f64>();
-        let rows = rows.chain([row("(base value)", String::new(), base_value)]);
         text.push('\n');
-        text.push_str(&printer.table(&headings, rows, &headings[1..]));
+        text.push_str(&feature_table(printer, explanation));
     }
-    let features = explanation.features.iter();
-    let features = features.map(|f| json!({ "name": f.name, "value": f.value, "moved": f.moved }));
+    let features = explanation.features.iter().map(
+        |feature| json!({ "name": feature.name, "value": feature.value, "moved": feature.moved }),
+    );
     CommandOutput {
         text,
         json: json!({
@@ -379,4 +336,21 @@ pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> 
         }),
         names: vec![explanation.job.to_string()],
     }
+}
+
+fn feature_table(printer: &OutputPrinter, explanation: &PolicyExplanation) -> String {
+    let features = &explanation.features;
+    let row = |name: &str, value: String, contribution: f64| {
+        vec![name.to_owned(), value, format!("{contribution:+.3}")]
+    };
+    let mut rows = Vec::new();
+    for feature in features {
+        let value = format!("{:.3}", feature.value);
+        rows.push(row(&feature.name, value, feature.moved));
+    }
+    // The base value is the score with every feature at its typical value. It makes the column sum to the score.
+    let base_value = explanation.score - features.iter().map(|feature| feature.moved).sum::<f64>();
+    rows.push(row("(base value)", String::new(), base_value));
+    let headings = ["FEATURE", "VALUE", "CONTRIBUTION"];
+    printer.table(&headings, rows, &["VALUE", "CONTRIBUTION"])
 }

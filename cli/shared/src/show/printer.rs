@@ -69,10 +69,7 @@ impl OutputPrinter {
     }
 
     pub fn print(&self, output: &CommandOutput) -> Result<(), CliError> {
-        let mut out = std::io::stdout().lock();
-        out.write_all(self.render(output).as_bytes())?;
-        out.flush()?;
-        Ok(())
+        write_stdout(&self.render(output))
     }
 
     /// Prints one item of a stream: a JSON line, a YAML document, a CSV row or a line of text.
@@ -88,10 +85,7 @@ impl OutputPrinter {
             }
             _ => self.render(output),
         };
-        let mut out = std::io::stdout().lock();
-        out.write_all(text.as_bytes())?;
-        out.flush()?;
-        Ok(())
+        write_stdout(&text)
     }
 
     /// Prints `output` as a stream item if `is_stream`, and otherwise as a complete document.
@@ -136,6 +130,7 @@ impl OutputPrinter {
         self.table_dyn(headings, &mut rows.into_iter(), right_aligned)
     }
 
+    /// The body of [`Self::table`], which is not generic and so is compiled only once.
     fn table_dyn(
         &self,
         headings: &[&str],
@@ -159,6 +154,7 @@ impl OutputPrinter {
                 }
             }
         }
+
         let mut text = String::new();
         for (index, line) in table.lines().enumerate() {
             let line = line.trim_end();
@@ -171,6 +167,31 @@ impl OutputPrinter {
         }
         text
     }
+}
+
+fn write_stdout(text: &str) -> Result<(), CliError> {
+    let mut out = std::io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    Ok(out.flush()?)
+}
+
+pub(super) fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
+}
+
+/// Formats an optional value for [`field_list`], which omits it if it is missing.
+pub(super) fn or_empty(value: Option<impl ToString>) -> String {
+    value.map_or_else(String::new, |value| value.to_string())
+}
+
+/// Formats an optional value for a table cell.
+pub(super) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Converts a number for which 0 means unset.
+pub(super) fn non_zero<T: Default + PartialEq>(number: T) -> Option<T> {
+    (number != T::default()).then_some(number)
 }
 
 /// Formats aligned `name: value` lines, omitting empty values.

@@ -8,6 +8,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 const SHOW_AFTER: Duration = Duration::from_secs(2);
 const SPINNER_INTERVAL: Duration = Duration::from_millis(100);
+const BYTES_TEMPLATE: &str = "{msg} {bar:40} {bytes}/{total_bytes}, {elapsed} so far, {eta} to go";
+const SPINNER_TEMPLATE: &str = "{spinner} {msg}, {elapsed} so far";
 
 /// A progress bar or spinner, cleared on drop.
 pub struct ProgressLine {
@@ -17,18 +19,14 @@ pub struct ProgressLine {
 
 impl ProgressLine {
     pub(crate) fn for_bytes(label: &'static str) -> Self {
-        Self::new(
-            label,
-            "{msg} {bar:40} {bytes}/{total_bytes}, {elapsed} so far, {eta} to go",
-        )
+        Self::new(label, BYTES_TEMPLATE)
     }
 
-    fn new(label: &'static str, style: &str) -> Self {
+    fn new(label: &'static str, template: &str) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
-        let bar = match ProgressStyle::with_template(style) {
-            Ok(style) => bar.with_style(style),
-            Err(_) => bar,
-        };
+        if let Ok(style) = ProgressStyle::with_template(template) {
+            bar.set_style(style);
+        }
         Self {
             started: Instant::now(),
             bar: bar.with_message(label),
@@ -56,7 +54,7 @@ impl Drop for ProgressLine {
 
 /// Waits for a child process that reports no progress itself.
 pub fn wait_with_spinner(child: &mut Child, label: &'static str) -> std::io::Result<ExitStatus> {
-    let progress = ProgressLine::new(label, "{spinner} {msg}, {elapsed} so far");
+    let progress = ProgressLine::new(label, SPINNER_TEMPLATE);
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);

@@ -7,10 +7,18 @@ use berth_types::units::exact_duration;
 use berth_types::{NO_LIMIT, NodeReservation, QueueConfig, QueueLimits, QueueView, hostlist};
 use serde_json::{Value, json};
 
-use super::printer::{CommandOutput, OutputPrinter};
+use super::printer::{CommandOutput, OutputPrinter, join, non_zero};
 use super::team::setting_cells;
 use super::time::{milli_text, seconds};
 
+/// Columns that are shown if some queue has any limit.
+const LIMIT_HEADINGS: [&str; 5] = [
+    "TIME LIMIT",
+    "PRIORITY",
+    "USERS",
+    "IDLE LIMIT",
+    "SHARES GPUS",
+];
 /// Columns that are shown only if some queue has that setting.
 const OPTIONAL_HEADINGS: [&str; 11] = [
     "STATE",
@@ -32,6 +40,13 @@ fn settings(queue: &QueueView) -> Value {
     Value::from_iter(QueueConfig { quota, limits }.settings())
 }
 
+/// True if any limit other than `fair_share` differs from its default.
+fn has_limits(queue: &QueueView) -> bool {
+    let mut limits = queue.limits.clone();
+    limits.fair_share = false;
+    limits != QueueLimits::default()
+}
+
 pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
     let mut headings = vec![
         "QUEUE",
@@ -44,23 +59,10 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
         "FAIR SHARE",
     ];
     let right_aligned = headings[1..].to_vec();
-    let has_limits = queues.iter().any(|queue| {
-        QueueLimits {
-            fair_share: false,
-            ..queue.limits.clone()
-        } != QueueLimits::default()
-    });
-    headings.extend(
-        [
-            "TIME LIMIT",
-            "PRIORITY",
-            "USERS",
-            "IDLE LIMIT",
-            "SHARES GPUS",
-        ]
-        .into_iter()
-        .filter(|_| has_limits),
-    );
+    let shows_limits = queues.iter().any(has_limits);
+    if shows_limits {
+        headings.extend(LIMIT_HEADINGS);
+    }
     let settings: Vec<_> = queues.iter().map(settings).collect();
     let is_set = |heading: &&str| {
         settings
@@ -69,6 +71,7 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
     };
     let optional: Vec<_> = OPTIONAL_HEADINGS.into_iter().filter(is_set).collect();
     headings.extend(&optional);
+
     let rows = queues.iter().zip(settings).map(|(queue, mut settings)| {
         settings["state"] = queue.limits.state.name().into();
         let mut row = vec![
@@ -84,11 +87,9 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
             queue.pending.to_string(),
             format!("{}%", queue.served_per_mille / 10),
         ];
-        row.extend(
-            limit_cells(&queue.limits)
-                .into_iter()
-                .filter(|_| has_limits),
-        );
+        if shows_limits {
+            row.extend(limit_cells(&queue.limits));
+        }
         row.extend(setting_cells(&settings, &optional));
         row
     });
@@ -100,17 +101,21 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
 }
 
 fn limit_cells(limits: &QueueLimits) -> [String; 5] {
-    let time = Some(limits.time_limit_ms).filter(|ms| *ms > 0);
-    let users = Some(&limits.users).filter(|users| !users.is_empty());
+    let duration = |ms: u64| non_zero(ms).map_or("none".to_owned(), exact_duration);
+    let priority = match limits.max_priority {
+        Some(max) => format!("up to {max}"),
+        None => "any".to_owned(),
+    };
+    let users = if limits.users.is_empty() {
+        "all".to_owned()
+    } else {
+        limits.users.join(",")
+    };
     [
-        time.map_or("none".to_owned(), exact_duration),
-        limits
-            .max_priority
-            .map_or("any".to_owned(), |max| format!("up to {max}")),
-        users.map_or("all".to_owned(), |users| users.join(",")),
-        Some(limits.idle_limit_ms)
-            .filter(|ms| *ms > 0)
-            .map_or("none".to_owned(), exact_duration),
+        duration(limits.time_limit_ms),
+        priority,
+        users,
+        duration(limits.idle_limit_ms),
         limits.share_gpus.name().to_owned(),
     ]
 }
@@ -126,27 +131,27 @@ fn to_json(queue: &QueueView) -> Value {
         "gpus_used": gpus(queue.used_milligpu),
         "gpus_borrowed": gpus(queue.borrowed_milligpu()),
         "pending": queue.pending,
-        "time_limit_seconds": (queue.limits.time_limit_ms > 0).then(|| seconds(queue.limits.time_limit_ms)),
+        "time_limit_seconds": non_zero(queue.limits.time_limit_ms).map(seconds),
         "max_priority": queue.limits.max_priority,
         "users": queue.limits.users,
-        "idle_limit_seconds": (queue.limits.idle_limit_ms > 0).then(|| seconds(queue.limits.idle_limit_ms)),
+        "idle_limit_seconds": non_zero(queue.limits.idle_limit_ms).map(seconds),
         "share_gpus": queue.limits.share_gpus.name(),
         "nodes": queue.limits.nodes,
         "node_labels": queue.limits.node_labels,
         "default": queue.limits.is_default,
-        "default_time_seconds": (queue.limits.default_time_ms > 0).then(|| seconds(queue.limits.default_time_ms)),
-        "memory_per_cpu_bytes": (queue.limits.mem_per_cpu_bytes > 0).then_some(queue.limits.mem_per_cpu_bytes),
+        "default_time_seconds": non_zero(queue.limits.default_time_ms).map(seconds),
+        "memory_per_cpu_bytes": non_zero(queue.limits.mem_per_cpu_bytes),
         "accounts": queue.limits.accounts,
         "qos": queue.limits.qos,
-        "user_limit_gpus": (queue.limits.user_limit_milligpu > 0).then(|| gpus(queue.limits.user_limit_milligpu)),
-        "user_limit_jobs": (queue.limits.user_limit_jobs > 0).then_some(queue.limits.user_limit_jobs),
+        "user_limit_gpus": non_zero(queue.limits.user_limit_milligpu).map(gpus),
+        "user_limit_jobs": non_zero(queue.limits.user_limit_jobs),
         "users_share_fairly": queue.limits.fair_share,
         "min_run_time_seconds": seconds(queue.limits.min_run_ms),
         "max_delay_seconds": seconds(queue.limits.max_delay_ms.unwrap_or(DEFAULT_MAX_DELAY_MS)),
         "fair_share": queue.served_per_mille as f64 / 1000.0,
         "state": queue.limits.state.name(),
-        "cpus_per_gpu": (queue.limits.cpus_per_gpu > 0).then_some(queue.limits.cpus_per_gpu),
-        "memory_per_gpu_bytes": (queue.limits.mem_per_gpu_bytes > 0).then_some(queue.limits.mem_per_gpu_bytes),
+        "cpus_per_gpu": non_zero(queue.limits.cpus_per_gpu),
+        "memory_per_gpu_bytes": non_zero(queue.limits.mem_per_gpu_bytes),
         "groups": queue.limits.groups,
         "denied_accounts": queue.limits.denied_accounts,
         "denied_qos": queue.limits.denied_qos,
@@ -167,27 +172,17 @@ pub fn reservations(printer: &OutputPrinter, reservations: &[NodeReservation]) -
         } else {
             hostlist::fold(reservation.nodes.iter().map(String::as_str))
         };
-        let allowed = [&reservation.users[..], &reservation.accounts]
-            .concat()
-            .join(",");
-        vec![
-            reservation.name.clone(),
-            rfc3339(reservation.from_ms),
-            match reservation.repeat_ms {
-                0 => rfc3339(reservation.until_ms),
-                ms => format!(
-                    "{}, every {}",
-                    rfc3339(reservation.until_ms),
-                    berth_types::units::exact_duration(ms)
-                ),
-            },
-            nodes,
-            if reservation.maintenance {
-                "maintenance".to_owned()
-            } else {
-                allowed
-            },
-        ]
+        let mut until = rfc3339(reservation.until_ms);
+        if reservation.repeat_ms > 0 {
+            until += &format!(", every {}", exact_duration(reservation.repeat_ms));
+        }
+        let purpose = if reservation.maintenance {
+            "maintenance".to_owned()
+        } else {
+            join(reservation.users.iter().chain(&reservation.accounts), ",")
+        };
+        let from = rfc3339(reservation.from_ms);
+        vec![reservation.name.clone(), from, until, nodes, purpose]
     };
     let to_json = |reservation: &NodeReservation| {
         json!({
@@ -201,12 +196,9 @@ pub fn reservations(printer: &OutputPrinter, reservations: &[NodeReservation]) -
             "repeat_ms": reservation.repeat_ms,
         })
     };
+    let headings = ["NAME", "FROM", "UNTIL", "NODES", "FOR"];
     CommandOutput {
-        text: printer.table(
-            &["NAME", "FROM", "UNTIL", "NODES", "FOR"],
-            reservations.iter().map(row),
-            &[],
-        ),
+        text: printer.table(&headings, reservations.iter().map(row), &[]),
         json: json!({ "reservations": Vec::from_iter(reservations.iter().map(to_json)) }),
         names: reservations
             .iter()

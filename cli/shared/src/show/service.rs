@@ -6,18 +6,27 @@ use berth_types::service::ServiceTraffic;
 use berth_types::{JobView, ServiceView};
 use serde_json::{Value, json};
 
-use super::printer::field_list;
+use super::printer::{CommandOutput, OutputPrinter, field_list, or_dash, or_empty};
 use super::time::duration_text;
-use super::{CommandOutput, OutputPrinter};
+
+fn requests_per_minute(traffic: ServiceTraffic) -> u64 {
+    (traffic.requests * 60_000).div_ceil(traffic.span_ms.max(1))
+}
 
 fn missed_percent(traffic: ServiceTraffic) -> String {
-    match traffic.requests {
-        0 => "-".to_owned(),
-        requests => format!(
-            "{:.1}%",
-            (100.0 * traffic.missed as f64 / requests as f64).min(100.0)
-        ),
+    if traffic.requests == 0 {
+        return "-".to_owned();
     }
+    let percent = 100.0 * traffic.missed as f64 / traffic.requests as f64;
+    format!("{:.1}%", percent.min(100.0))
+}
+
+fn traffic_text(traffic: ServiceTraffic) -> String {
+    let span = duration_text(traffic.span_ms);
+    format!(
+        "{} in the last {span}, {} failed or late, {} queued",
+        traffic.requests, traffic.missed, traffic.held
+    )
 }
 
 /// Renders `berth services`.
@@ -25,9 +34,6 @@ pub fn list(printer: &OutputPrinter, jobs: &[JobView]) -> CommandOutput {
     let rows = jobs.iter().filter_map(|job| {
         let spec = job.spec.service.as_ref()?;
         let service = job.service.as_ref()?;
-        let per_minute =
-            |t: ServiceTraffic| (t.requests * 60_000).div_ceil(t.span_ms.max(1)).to_string();
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         Some(vec![
             job.id.to_string(),
             job.spec.name.clone(),
@@ -35,9 +41,9 @@ pub fn list(printer: &OutputPrinter, jobs: &[JobView]) -> CommandOutput {
             state_name(job.state).to_owned(),
             format!("{}/{}", service.ready().count(), service.desired),
             spec.replicas_text(),
-            or_dash(service.traffic.map(per_minute)),
+            or_dash(service.traffic.map(requests_per_minute)),
             or_dash(service.traffic.map(missed_percent)),
-            or_dash(service.urls.first().cloned()),
+            or_dash(service.urls.first()),
         ])
     });
     let headings = [
@@ -52,36 +58,19 @@ pub fn list(printer: &OutputPrinter, jobs: &[JobView]) -> CommandOutput {
 
 /// Renders the service section of `berth job`.
 pub(super) fn text(printer: &OutputPrinter, job: &JobView) -> String {
-    let Some((spec, service)) = job.spec.service.as_ref().zip(job.service.as_ref()) else {
-        return field_list(&[(
-            "service",
-            job.replica_of.map(|id| id.to_string()).unwrap_or_default(),
-        )]);
-    };
-    let traffic = |t: ServiceTraffic| {
-        format!(
-            "{} in the last {}, {} failed or late, {} queued",
-            t.requests,
-            duration_text(t.span_ms),
-            t.missed,
-            t.held
-        )
+    let (Some(spec), Some(service)) = (&job.spec.service, &job.service) else {
+        return field_list(&[("service", or_empty(job.replica_of))]);
     };
     let text = field_list(&[
         ("replicas", spec.replicas_text()),
         ("restarts", job.restarts.to_string()),
         ("last restart", service.last_restart_cause.clone()),
         ("target", spec.target_text()),
-        (
-            "max concurrency",
-            spec.max_concurrency
-                .map(|max| max.to_string())
-                .unwrap_or_default(),
-        ),
+        ("max concurrency", or_empty(spec.max_concurrency)),
         ("ready", spec.ready.to_string()),
         ("url", service.urls.join(", ")),
         ("models", service.models.join(", ")),
-        ("requests", service.traffic.map(traffic).unwrap_or_default()),
+        ("requests", or_empty(service.traffic.map(traffic_text))),
     ]);
     if service.replicas.is_empty() {
         text
@@ -92,22 +81,17 @@ pub(super) fn text(printer: &OutputPrinter, job: &JobView) -> String {
 
 fn replica_table(printer: &OutputPrinter, service: &ServiceView) -> String {
     let rows = service.replicas.iter().map(|replica| {
-        let [node, address, text] =
-            [&replica.node, &replica.address, &replica.text].map(String::clone);
         vec![
             replica.job.to_string(),
             replica.state.name().to_owned(),
-            node,
-            address,
+            replica.node.clone(),
+            replica.address.clone(),
             replica.open.to_string(),
-            text,
+            replica.text.clone(),
         ]
     });
-    printer.table(
-        &["REPLICA", "STATE", "NODE", "ADDRESS", "OPEN", "REASON"],
-        rows,
-        &["REPLICA", "OPEN"],
-    )
+    let headings = ["REPLICA", "STATE", "NODE", "ADDRESS", "OPEN", "REASON"];
+    printer.table(&headings, rows, &["REPLICA", "OPEN"])
 }
 
 /// Renders requests and tokens by API key for `berth report`. Empty if there is no usage.
@@ -115,26 +99,21 @@ pub(super) fn key_table(printer: &OutputPrinter, usage: &[KeyUsage]) -> String {
     if usage.is_empty() {
         return String::new();
     }
-    let rows = usage.iter().map(
-        |KeyUsage {
-             service,
-             key,
-             tokens,
-         }| {
-            let if_reported = |count: u64| match tokens.counted {
-                0 => "-".to_owned(),
-                _ => count.to_string(),
-            };
-            vec![
-                service.to_string(),
-                if key.is_empty() { "(none)" } else { key }.to_owned(),
-                tokens.requests.to_string(),
-                tokens.counted.to_string(),
-                if_reported(tokens.input),
-                if_reported(tokens.output),
-            ]
-        },
-    );
+    let rows = usage.iter().map(|entry| {
+        let KeyUsage { key, tokens, .. } = entry;
+        let if_reported = |count: u64| match tokens.counted {
+            0 => "-".to_owned(),
+            _ => count.to_string(),
+        };
+        vec![
+            entry.service.to_string(),
+            if key.is_empty() { "(none)" } else { key }.to_owned(),
+            tokens.requests.to_string(),
+            tokens.counted.to_string(),
+            if_reported(tokens.input),
+            if_reported(tokens.output),
+        ]
+    });
     let headings = [
         "SERVICE",
         "KEY",
@@ -146,17 +125,12 @@ pub(super) fn key_table(printer: &OutputPrinter, usage: &[KeyUsage]) -> String {
     format!("\n{}", printer.table(&headings, rows, &headings[2..]))
 }
 
-pub(super) fn key_usage_json(
-    KeyUsage {
-        service,
-        key,
-        tokens,
-    }: &KeyUsage,
-) -> Value {
+pub(super) fn key_usage_json(usage: &KeyUsage) -> Value {
+    let KeyUsage { key, tokens, .. } = usage;
     let if_reported = |count: u64| (tokens.counted > 0).then_some(count);
     json!({
-        "user": service.user,
-        "service": service.name,
+        "user": usage.service.user,
+        "service": usage.service.name,
         "key": (!key.is_empty()).then_some(key),
         "requests": tokens.requests,
         "requests_with_usage": tokens.counted,

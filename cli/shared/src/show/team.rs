@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 use super::printer::{CommandOutput, OutputPrinter};
 use crate::console::printable;
 
+const HOUR_MS: f64 = 3.6e6;
+
 /// The additional columns of `berth teams -o wide`.
 const WIDE_HEADINGS: [&str; 7] = [
     "USER LIMIT",
@@ -22,7 +24,11 @@ const WIDE_HEADINGS: [&str; 7] = [
 ];
 
 fn hours(ms: u64) -> f64 {
-    ms as f64 / 3.6e6
+    ms as f64 / HOUR_MS
+}
+
+fn total_hours(durations_ms: impl Iterator<Item = u64>) -> f64 {
+    hours(durations_ms.fold(0, u64::saturating_add))
 }
 
 fn settings(entry: &impl SiteEntry) -> Value {
@@ -45,6 +51,7 @@ fn team_path<'c>(config: &'c SiteConfig, name: &'c str) -> Vec<&'c str> {
     path
 }
 
+/// Returns the team name under `key`, indented by the row's depth in the tree.
 fn indented(row: &Value, key: &str) -> String {
     let name = row[key].as_str().filter(|name| !name.is_empty());
     "  ".repeat(row["depth"].as_u64().unwrap_or(0) as usize) + name.unwrap_or("(none)")
@@ -85,10 +92,10 @@ pub fn list(
     membership: Option<&BTreeMap<String, &str>>,
 ) -> CommandOutput {
     let mut tree = BTreeMap::new();
-    for (team, view) in views
-        .iter()
-        .filter_map(|view| Some((config.teams.get(&view.name)?, view)))
-    {
+    for view in views {
+        let Some(team) = config.teams.get(&view.name) else {
+            continue;
+        };
         let path = team_path(config, &view.name);
         let mut value = team_json(team, view, path.len() - 1);
         if let Some(membership) = membership {
@@ -96,57 +103,54 @@ pub fn list(
         }
         tree.insert(path, value);
     }
-    let extra_headings = if printer.is_wide() {
-        &WIDE_HEADINGS[..]
-    } else {
-        &[]
-    };
-    let mut headings = vec![
-        "TEAM",
-        "IN USE",
-        "QUOTA",
-        "LIMIT",
-        "WEIGHT",
-        "PENDING",
-        "BUDGET (GPU-HOURS)",
-    ];
-    headings.extend(membership.map(|_| "MEMBER").iter().chain(extra_headings));
-    let rows = tree
-        .values()
-        .filter(|_| printer.is_human_readable())
-        .map(|team| {
-            let settings = &team["settings"];
-            let budget = &team["budget"];
-            let weight = settings.get("weight").unwrap_or(&team["weight"]);
-            let mut row = vec![
-                indented(team, "name"),
-                team["used"].get("gpus").map_or("0".to_owned(), flag_text),
-            ];
-            row.extend(
-                [
-                    &settings["quota"],
-                    &settings["limit"],
-                    weight,
-                    &team["pending"],
-                ]
-                .map(flag_text),
-            );
-            row.push(budget["period"].as_str().map_or("-".to_owned(), |period| {
-                format!(
-                    "{} of {}/{period}",
-                    rounded(&budget["spent_gpu_hours"]),
-                    settings["budget"]["gpu_hours"]
-                )
-            }));
-            row.extend(team.get("member").map(flag_text));
-            row.extend(setting_cells(settings, extra_headings));
-            row
-        });
+
+    let numeric = ["IN USE", "QUOTA", "LIMIT", "WEIGHT", "PENDING"];
+    let mut headings = vec!["TEAM"];
+    headings.extend(numeric);
+    headings.push("BUDGET (GPU-HOURS)");
+    if membership.is_some() {
+        headings.push("MEMBER");
+    }
+    if printer.is_wide() {
+        headings.extend(WIDE_HEADINGS);
+    }
+    let mut rows = Vec::new();
+    if printer.is_human_readable() {
+        rows.extend(tree.values().map(|team| team_row(printer, team)));
+    }
     CommandOutput {
-        text: printer.table(&headings, rows, &headings[1..6]),
+        text: printer.table(&headings, rows, &numeric),
         names: tree.values().map(|team| flag_text(&team["name"])).collect(),
         json: Value::from_iter([("teams", Value::from_iter(tree.into_values()))]),
     }
+}
+
+/// Returns the table cells for the result of [`team_json`].
+fn team_row(printer: &OutputPrinter, team: &Value) -> Vec<String> {
+    let settings = &team["settings"];
+    let budget = match team["budget"]["period"].as_str() {
+        Some(period) => {
+            let spent = rounded(&team["budget"]["spent_gpu_hours"]);
+            format!("{spent} of {}/{period}", settings["budget"]["gpu_hours"])
+        }
+        None => "-".to_owned(),
+    };
+    let mut row = vec![
+        indented(team, "name"),
+        team["used"].get("gpus").map_or("0".to_owned(), flag_text),
+        flag_text(&settings["quota"]),
+        flag_text(&settings["limit"]),
+        flag_text(settings.get("weight").unwrap_or(&team["weight"])),
+        flag_text(&team["pending"]),
+        budget,
+    ];
+    if let Some(member) = team.get("member") {
+        row.push(flag_text(member));
+    }
+    if printer.is_wide() {
+        row.extend(setting_cells(settings, &WIDE_HEADINGS));
+    }
+    row
 }
 
 /// Looks up one setting per heading: `TIME LIMIT` selects `time_limit`.
@@ -168,22 +172,16 @@ pub fn qos(printer: &OutputPrinter, config: &SiteConfig) -> CommandOutput {
         "PREEMPTED BY",
         "USERS",
     ];
-    let entries: Vec<_> = config
-        .qos
-        .iter()
-        .map(|(name, qos)| {
-            let mut value = settings(qos);
-            value["name"] = json!(name);
-            value["priority"] = json!(qos.priority);
-            value
-        })
-        .collect();
+    let mut entries = Vec::new();
+    for (name, qos) in &config.qos {
+        let mut value = settings(qos);
+        value["name"] = json!(name);
+        value["priority"] = json!(qos.priority);
+        entries.push(value);
+    }
+    let rows = entries.iter().map(|qos| setting_cells(qos, &headings));
     CommandOutput {
-        text: printer.table(
-            &headings,
-            entries.iter().map(|qos| setting_cells(qos, &headings)),
-            &["PRIORITY"],
-        ),
+        text: printer.table(&headings, rows, &["PRIORITY"]),
         json: json!({ "qos": entries }),
         names: config.qos.keys().cloned().collect(),
     }
@@ -191,6 +189,7 @@ pub fn qos(printer: &OutputPrinter, config: &SiteConfig) -> CommandOutput {
 
 /// Returns a row for each team, including its descendants, followed by a row for each of its users.
 fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -> Vec<Value> {
+    // Keyed by a team's path and a user. `None` is the team's total, and sorts before its users.
     let mut groups = BTreeMap::<(Vec<&str>, Option<&str>), Vec<&TeamUsageRow>>::new();
     for row in &usage.rows {
         let path = team_path(config, &row.team);
@@ -199,18 +198,36 @@ fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -
             groups.entry(key).or_default().push(row);
         }
     }
-    groups.iter().map(|((path, user), rows)| {
-        let sum = |ms: &dyn Fn(&TeamUsageRow) -> u64| hours(rows.iter().copied().map(ms).fold(0, u64::saturating_add));
-        let model_hours = |model: &str| sum(&|row| row.gpu_ms_by_model.get(model).copied().unwrap_or(0));
-        json!({
+
+    let mut values = Vec::new();
+    for ((path, user), rows) in groups {
+        let by_model = models.iter().map(|&model| {
+            let durations_ms = rows.iter().filter_map(|row| row.gpu_ms_by_model.get(model));
+            (model, total_hours(durations_ms.copied()))
+        });
+        values.push(json!({
             "team": path.last(),
             "depth": path.len() - 1,
             "user": user,
-            "gpu_hours": sum(&|row| row.gpu_ms),
-            "cpu_hours": sum(&|row| row.cpu_ms),
-            "gpu_hours_by_model": Value::from_iter(models.iter().map(|model| (*model, model_hours(model)))),
-        })
-    }).collect()
+            "gpu_hours": total_hours(rows.iter().map(|row| row.gpu_ms)),
+            "cpu_hours": total_hours(rows.iter().map(|row| row.cpu_ms)),
+            "gpu_hours_by_model": Value::from_iter(by_model),
+        }));
+    }
+    values
+}
+
+fn usage_cells(row: &Value, models: &BTreeSet<&str>) -> Vec<String> {
+    let mut cells = vec![
+        indented(row, "team"),
+        row["user"].as_str().unwrap_or("(all)").to_owned(),
+        rounded(&row["gpu_hours"]),
+        rounded(&row["cpu_hours"]),
+    ];
+    for model in models {
+        cells.push(rounded(&row["gpu_hours_by_model"][model]));
+    }
+    cells
 }
 
 /// Allocated time by team and user. The wide table has a column for each GPU model.
@@ -218,32 +235,15 @@ pub fn usage(printer: &OutputPrinter, config: &SiteConfig, usage: &TeamUsage) ->
     let models = usage.rows.iter().flat_map(|row| row.gpu_ms_by_model.keys());
     let mut models = BTreeSet::from_iter(models.map(String::as_str));
     let rows = usage_rows(config, usage, &models);
-    models.retain(|_| printer.is_wide());
-    let total = hours(
-        usage
-            .rows
-            .iter()
-            .map(|row| row.gpu_ms)
-            .fold(0, u64::saturating_add),
-    );
-    let cells = rows
-        .iter()
-        .filter(|_| printer.is_human_readable())
-        .map(|row| {
-            let user = row["user"].as_str().unwrap_or("(all)").to_owned();
-            let mut cells = vec![
-                indented(row, "team"),
-                user,
-                rounded(&row["gpu_hours"]),
-                rounded(&row["cpu_hours"]),
-            ];
-            cells.extend(
-                models
-                    .iter()
-                    .map(|model| rounded(&row["gpu_hours_by_model"][model])),
-            );
-            cells
-        });
+    let total = total_hours(usage.rows.iter().map(|row| row.gpu_ms));
+
+    if !printer.is_wide() {
+        models.clear();
+    }
+    let mut cells = Vec::new();
+    if printer.is_human_readable() {
+        cells.extend(rows.iter().map(|row| usage_cells(row, &models)));
+    }
     let model_headings: Vec<_> = models.iter().map(|model| printable(model)).collect();
     let mut headings = vec!["TEAM", "USER", "GPU-HOURS", "CPU-HOURS"];
     headings.extend(model_headings.iter().map(String::as_str));

@@ -41,7 +41,6 @@ fn spec(name: &str, workers: u32) -> Arc<JobSpec> {
                 mem_bytes: 1 << 30,
                 ..WorkerResources::default()
             },
-            node_labels: BTreeMap::new(),
             ..GroupSpec::default()
         }],
         ..JobSpec::default()
@@ -218,15 +217,9 @@ ATTEMPT  STEP   SIZE  SAVED IN  PATH           ON NODE  COPIED TO
 #[test]
 fn job_json_has_stable_keys_and_types() {
     let view = job::list(&printer(OutputFormat::Json), &[running(7)], Some(9), T0);
-    let jobs = &view.json;
-    assert_eq!(jobs["next_page_token"], "9");
-    let job = &jobs["jobs"][0];
-    let keys: Vec<&str> = job
-        .as_object()
-        .unwrap()
-        .keys()
-        .map(String::as_str)
-        .collect();
+    assert_eq!(view.json["next_page_token"], "9");
+    let job = &view.json["jobs"][0];
+    let keys = Vec::from_iter(job.as_object().unwrap().keys().map(String::as_str));
     let stable_keys = [
         "attempt",
         "ended_at",
@@ -343,13 +336,10 @@ NODE  STATE     GPUS   MODEL              CPUS   MEMORY       TASKS  ISOLATION  
 n1    draining  1.5/2  2 sim (simulated)  0.1/2  1 GiB/8 GiB      2  cgroup     new fan
 ";
     assert_eq!(view.text, expected);
-    let detail = node::detail(&printer(OutputFormat::Table), &node());
-    assert!(
-        detail.text.contains("gpus (simulated)\n"),
-        "{}",
-        detail.text
-    );
-    assert_eq!(detail.json["gpus"][0]["used"], 0.5);
+
+    let CommandOutput { text, json, .. } = node::detail(&printer(OutputFormat::Table), &node());
+    assert!(text.contains("gpus (simulated)\n"), "{text}");
+    assert_eq!(json["gpus"][0]["used"], 0.5);
 }
 
 #[test]
@@ -365,7 +355,7 @@ fn unreported_gpu_memory_is_shown_as_unknown() {
 
 #[test]
 fn queues_are_listed() {
-    let view = |name: &str, quota, limit, used| QueueView {
+    let queue = |name: &str, quota, limit, used| QueueView {
         name: name.into(),
         quota: QueueQuota {
             quota_milligpu: quota,
@@ -379,8 +369,8 @@ fn queues_are_listed() {
         averages: Default::default(),
     };
     let queues = [
-        view("default", 0, NO_LIMIT, 500),
-        view("vision", 16_000, 24_000, 20_000),
+        queue("default", 0, NO_LIMIT, 500),
+        queue("vision", 16_000, 24_000, 20_000),
     ];
     let view = queue::list(&printer(OutputFormat::Table), &queues);
     let expected = "\
@@ -393,35 +383,35 @@ vision      16       2     24      20         4        3        125%
     assert_eq!(view.json["queues"][1]["gpus_borrowed"], 4.0);
 }
 
-#[test]
-fn why_warns_that_jobs_ahead_may_take_freed_resources() {
-    let behind = cluster::why_pending(&WhyView {
+fn waiting_for_resources(text: &str, unblock: &str) -> WhyView {
+    WhyView {
         job: JobId(42),
         state: JobState::Pending,
         reason: "Resources".into(),
-        text: "needs 1 GPU".into(),
-        unblock: "the end of job 37".into(),
-        ahead: Some(45),
+        text: text.into(),
+        unblock: unblock.into(),
+        ahead: Some(0),
         evidence: Vec::new(),
         ranking: String::new(),
         expected: None,
+    }
+}
+
+#[test]
+fn why_warns_that_jobs_ahead_may_take_freed_resources() {
+    let behind = cluster::why_pending(&WhyView {
+        ahead: Some(45),
+        ..waiting_for_resources("needs 1 GPU", "the end of job 37")
     });
     let expected = "would start: the end of job 37, unless one of the 45 jobs ahead of it takes those resources first\n";
     assert!(behind.text.contains(expected), "{}", behind.text);
 }
 
 #[test]
-fn why_and_masters_and_events_are_shown() {
+fn why_shows_the_reason_and_its_evidence() {
     let why = cluster::why_pending(&WhyView {
-        job: JobId(42),
-        state: JobState::Pending,
-        reason: "Resources".into(),
-        text: "needs 4 GPUs on one node".into(),
-        unblock: "when job 7 ends".into(),
-        ahead: Some(0),
         evidence: vec!["3 nodes sim x2: 1 GPU free of 6".into()],
-        ranking: String::new(),
-        expected: None,
+        ..waiting_for_resources("needs 4 GPUs on one node", "when job 7 ends")
     });
     let expected = "\
 job:         42 (pending)
@@ -431,6 +421,10 @@ ahead:       none (first in the queue)
   3 nodes sim x2: 1 GPU free of 6
 ";
     assert_eq!(why.text, expected);
+}
+
+#[test]
+fn masters_are_listed_with_their_clock_skew() {
     let master = MasterView {
         id: MasterId(1),
         info: MasterInfo {
@@ -454,15 +448,17 @@ ahead:       none (first in the queue)
         ..lagging.clone()
     };
     let view = cluster::masters(&printer(OutputFormat::Table), &[master, lagging, old]);
-    assert_eq!(
-        view.text,
-        "\
+    let expected = "\
 MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
      1  127.0.0.1:7600  leader    yes             12  ok
      2  127.0.0.1:7600  follower  yes             12  1-00:00:00 behind
      2  127.0.0.1:7600  follower  yes             12  ?
-"
-    );
+";
+    assert_eq!(view.text, expected);
+}
+
+#[test]
+fn event_names_its_job_and_node() {
     let event = ClusterEvent {
         seq: 3,
         at_ms: T0,

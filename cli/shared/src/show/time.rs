@@ -8,7 +8,7 @@ pub use berth_job::timestamp::rfc3339;
 /// Now, in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-    since_epoch.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
+    u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats a duration as Slurm does: `0:05`, `12:34`, `1:02:03`, `2-01:02:03`.
@@ -26,19 +26,16 @@ pub fn duration_text(ms: u64) -> String {
 }
 
 /// Formats a size with a binary unit, such as `1.5 GiB`.
-pub fn bytes_text(n: u64) -> String {
+pub fn bytes_text(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = n as f64;
+    let mut value = bytes as f64;
     let mut unit = 0;
     while value >= 1024.0 && unit + 1 < UNITS.len() {
         value /= 1024.0;
         unit += 1;
     }
-    if unit == 0 || value.fract() == 0.0 {
-        format!("{value:.0} {}", UNITS[unit])
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
+    let decimals = if value.fract() == 0.0 { 0 } else { 1 };
+    format!("{value:.decimals$} {}", UNITS[unit])
 }
 
 /// Formats thousandths without trailing zeros: 1000 is `1`, 500 is `0.5`.
@@ -73,14 +70,14 @@ mod tests {
 
     #[test]
     fn quantities_have_no_trailing_zeros() {
-        for (n, expected) in [
+        for (thousandths, expected) in [
             (0, "0"),
             (1000, "1"),
             (500, "0.5"),
             (1_125, "1.125"),
             (80_000, "80"),
         ] {
-            assert_eq!(milli_text(n), expected);
+            assert_eq!(milli_text(thousandths), expected);
         }
         assert_eq!(bytes_text(512), "512 B");
         assert_eq!(bytes_text(256 << 20), "256 MiB");

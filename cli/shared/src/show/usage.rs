@@ -3,19 +3,22 @@
 use berth_job::usage::{advice, total};
 use berth_types::{JobView, MeasuredUsage};
 
-use super::printer::field_list;
+use super::printer::{field_list, join, non_zero, or_dash, or_empty};
 use super::time::{bytes_text, duration_text};
 
 /// The column headings for [`cells`].
 pub(super) const HEADINGS: [&str; 4] = ["GPU UTIL", "GPU MEMORY", "CPU UTIL", "MEMORY"];
+const MILLIJOULES_PER_WH: f64 = 3.6e6;
 
 pub(super) fn percent(share: Option<f64>) -> String {
-    share.map_or("-".to_owned(), |share| format!("{:.0}%", 100.0 * share))
+    or_dash(share.map(|share| format!("{:.0}%", 100.0 * share)))
 }
 
-pub(super) fn energy(mj: u64) -> String {
-    match mj as f64 / 3.6e6 {
-        _ if mj == 0 => "-".to_owned(),
+pub(super) fn energy(millijoules: u64) -> String {
+    if millijoules == 0 {
+        return "-".to_owned();
+    }
+    match millijoules as f64 / MILLIJOULES_PER_WH {
         wh if wh < 1_000.0 => format!("{wh:.2} Wh"),
         wh => format!("{:.1} kWh", wh / 1_000.0),
     }
@@ -31,41 +34,32 @@ fn peak_text(peak_bytes: u64, limit_bytes: u64) -> String {
 
 /// Returns the largest per-worker memory limit, or 0 if any group is unlimited.
 fn mem_limit_bytes(job: &JobView) -> u64 {
-    let group_limits = || {
-        job.spec
-            .groups
-            .iter()
-            .map(|group| group.resources.mem_bytes)
-    };
-    group_limits()
-        .max()
-        .filter(|_| group_limits().all(|bytes| bytes > 0))
-        .unwrap_or(0)
+    let mut largest = 0;
+    for group in &job.spec.groups {
+        match group.resources.mem_bytes {
+            0 => return 0,
+            bytes => largest = bytes.max(largest),
+        }
+    }
+    largest
+}
+
+fn memory_peak(job: &JobView, used: &MeasuredUsage) -> Option<String> {
+    non_zero(used.mem_peak_bytes).map(|peak| peak_text(peak, mem_limit_bytes(job)))
+}
+
+fn gpu_memory_peak(used: &MeasuredUsage) -> String {
+    peak_text(used.gpu_mem_peak_bytes, used.gpu_mem_total_bytes)
 }
 
 /// Returns the usage cells for a row in a list of jobs or attempts.
 pub(super) fn cells(job: &JobView, used: Option<MeasuredUsage>) -> [String; 4] {
     let used = used.unwrap_or_default();
-    let peak = |is_known: bool, peak_bytes, limit_bytes| {
-        if is_known {
-            peak_text(peak_bytes, limit_bytes)
-        } else {
-            "-".to_owned()
-        }
-    };
     [
         percent(used.utilisation()),
-        peak(
-            used.gpu_mem_read_ms > 0,
-            used.gpu_mem_peak_bytes,
-            used.gpu_mem_total_bytes,
-        ),
+        or_dash((used.gpu_mem_read_ms > 0).then(|| gpu_memory_peak(&used))),
         percent(used.cpu_utilisation()),
-        peak(
-            used.mem_peak_bytes > 0,
-            used.mem_peak_bytes,
-            mem_limit_bytes(job),
-        ),
+        or_dash(memory_peak(job, &used)),
     ]
 }
 
@@ -75,59 +69,33 @@ pub(super) fn text(job: &JobView) -> String {
         return String::new();
     };
     let exclusive = used.utilisation().map(|busy| {
-        format!(
-            "{} utilisation, peak {}%",
-            percent(Some(busy)),
-            used.peak_pct
-        )
+        let mean = percent(Some(busy));
+        format!("{mean} utilisation, peak {}%", used.peak_pct)
     });
     let shared = used.shared_utilisation().map(|busy| {
-        format!(
-            "{} utilisation while shared with another job",
-            percent(Some(busy))
-        )
+        let mean = percent(Some(busy));
+        format!("{mean} utilisation while shared with another job")
     });
     let gpu_memory = used.gpu_mem_mean_bytes().map(|mean| {
-        format!(
-            "{} on average, peak {}",
-            bytes_text(mean),
-            peak_text(used.gpu_mem_peak_bytes, used.gpu_mem_total_bytes)
-        )
+        let peak = gpu_memory_peak(&used);
+        format!("{} on average, peak {peak}", bytes_text(mean))
     });
     let cpu = used.cpus().map(|cpus| {
-        format!(
-            "{}: {cpus:.1} CPUs per worker, {} of the allocation",
-            duration_text(used.cpu_ms),
-            percent(used.cpu_utilisation())
-        )
+        let time = duration_text(used.cpu_ms);
+        let share = percent(used.cpu_utilisation());
+        format!("{time}: {cpus:.1} CPUs per worker, {share} of the allocation")
     });
-    let memory = (used.mem_peak_bytes > 0).then(|| {
-        format!(
-            "peak {} per worker",
-            peak_text(used.mem_peak_bytes, mem_limit_bytes(job))
-        )
-    });
+    let memory = memory_peak(job, &used).map(|peak| format!("peak {peak} per worker"));
+
     let mut text = "\nresource usage\n".to_owned();
     text.push_str(&field_list(&[
-        (
-            "GPUs",
-            exclusive
-                .into_iter()
-                .chain(shared)
-                .collect::<Vec<_>>()
-                .join("; "),
-        ),
-        ("GPU memory", gpu_memory.unwrap_or_default()),
-        (
-            "GPU energy",
-            Some(used.energy_mj)
-                .filter(|mj| *mj > 0)
-                .map(energy)
-                .unwrap_or_default(),
-        ),
-        ("CPU time", cpu.unwrap_or_default()),
-        ("memory", memory.unwrap_or_default()),
+        ("GPUs", join(exclusive.iter().chain(&shared), "; ")),
+        ("GPU memory", or_empty(gpu_memory)),
+        ("GPU energy", or_empty(non_zero(used.energy_mj).map(energy))),
+        ("CPU time", or_empty(cpu)),
+        ("memory", or_empty(memory)),
     ]));
+
     let advice = advice(job);
     if !advice.is_empty() {
         text.push_str("\nsuggested request\n");
@@ -145,7 +113,7 @@ pub(super) fn text(job: &JobView) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::FinalOutcome;
+    use berth_types::{FinalOutcome, HostUsage, StepExit, StepRecord};
 
     use super::*;
     use crate::show::tests::running;
@@ -173,7 +141,6 @@ mod tests {
 
     #[test]
     fn memory_advice_covers_steps_or_is_withheld() {
-        use berth_types::{HostUsage, StepExit, StepRecord};
         let usage = Some(HostUsage {
             cpu_ms: 0,
             mem_peak_bytes: 4 * GIB,
@@ -195,12 +162,9 @@ mod tests {
                 }),
                 ..StepRecord::default()
             }];
-            assert_eq!(
-                advice(&job)
-                    .first()
-                    .map(|advice| advice.value.trim_matches('"')),
-                expected
-            );
+            let suggestions = advice(&job);
+            let memory = suggestions.first().map(|item| item.value.trim_matches('"'));
+            assert_eq!(memory, expected, "{sampled_gib} GiB, {tasks} tasks");
         }
     }
 
@@ -218,10 +182,8 @@ mod tests {
         };
         let advice_text = |outcome, usage| {
             let suggestions = advice(&finished(outcome, usage)).into_iter();
-            Vec::from_iter(
-                suggestions.map(|suggestion| format!("{} = {}", suggestion.key, suggestion.value)),
-            )
-            .join(", ")
+            let lines = suggestions.map(|item| format!("{} = {}", item.key, item.value));
+            join(lines, ", ")
         };
         assert_eq!(
             advice_text(FinalOutcome::Completed, used),

@@ -142,11 +142,13 @@ pub async fn run(
 ) -> Result<StepExit, StepRunError> {
     outage::wait_through_outages(client);
     let (events, event_rx) = mpsc::unbounded_channel();
+    let (_, stdin) = mpsc::channel(1);
+    let (_, signals) = mpsc::unbounded_channel();
     let spec = EngineConfig {
         seed: std::process::id().into(),
         ..invocation.spec
     };
-    let step = StepEngine::new(0, spec.clone(), invocation.placer);
+    let engine = StepEngine::new(0, spec.clone(), invocation.placer);
     let driver = StepDriver {
         context,
         client,
@@ -168,32 +170,33 @@ pub async fn run(
         incoming: BTreeMap::new(),
         pending: FuturesUnordered::new(),
         inputs: [EngineInput::Tick].into(),
-        stdin: mpsc::channel(1).1,
-        signals: mpsc::unbounded_channel().1,
+        stdin,
+        signals,
         streams: None,
         unread_bytes: BTreeMap::new(),
         errors: BTreeMap::new(),
     };
-    driver.run(step, event_rx).await
+    driver.run(engine, event_rx).await
 }
 
 impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     async fn run(
         mut self,
-        mut step: StepEngine,
+        mut engine: StepEngine,
         mut events: mpsc::UnboundedReceiver<DriverEvent>,
     ) -> Result<StepExit, StepRunError> {
         let start = Instant::now();
         loop {
             while let Some(input) = self.inputs.pop_front() {
                 let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or_default();
-                for effect in step.step(now_ms, input) {
+                for effect in engine.step(now_ms, input) {
                     if let Some(outcome) = self.apply_effect(effect).await {
                         return outcome;
                     }
                 }
             }
-            let due = step
+
+            let due = engine
                 .due_ms()
                 .and_then(|ms| start.checked_add(Duration::from_millis(ms)));
             let timer = tokio::time::sleep_until(due.unwrap_or(start).into());
@@ -212,16 +215,14 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         }
     }
 
+    /// Returns the step's outcome if this effect finishes it.
     async fn apply_effect(
         &mut self,
         effect: EngineEffect,
     ) -> Option<Result<StepExit, StepRunError>> {
         match effect {
             EngineEffect::Open(workers) => self.open(workers),
-            EngineEffect::Cancel => self
-                .handles
-                .iter()
-                .for_each(|handle| handle.send(StepControl::Cancel)),
+            EngineEffect::Cancel => self.send_to_all(|| StepControl::Cancel),
             EngineEffect::RecordBegin => self.record_begin(),
             EngineEffect::Begin(number) => {
                 if let Err(reason) = self.begin(number) {
@@ -231,10 +232,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             EngineEffect::Signal(number) if self.spec.is_relayed => {
                 self.relay_to_all(&to_tasks::Kind::Signal(number))
             }
-            EngineEffect::Signal(number) => self
-                .handles
-                .iter()
-                .for_each(|handle| handle.send(StepControl::Signal(number))),
+            EngineEffect::Signal(number) => self.send_to_all(|| StepControl::Signal(number)),
             EngineEffect::ReleaseFence(data) => {
                 self.relay_to_all(&to_tasks::Kind::Fenced(data.into()))
             }
@@ -252,38 +250,39 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             }
             EngineEffect::Finish(outcome) => {
                 self.guard.disarm();
-                return Some(outcome.map_err(|reason| {
-                    match reason {
-                        StepStartError::Busy => StepRunError::Busy,
-                        StepStartError::Failed(reason) => StepRunError::NotStarted(
-                            self.errors
-                                .remove(&reason)
-                                .map_or_else(|| CliError::local(reason, ""), CliError::from),
-                        ),
-                    }
-                }));
+                return Some(outcome.map_err(|error| self.run_error(error)));
             }
         }
         None
     }
 
+    fn run_error(&mut self, error: StepStartError) -> StepRunError {
+        match error {
+            StepStartError::Busy => StepRunError::Busy,
+            StepStartError::Failed(reason) => match self.errors.remove(&reason) {
+                Some(original) => StepRunError::NotStarted(original.into()),
+                None => StepRunError::NotStarted(CliError::local(reason, "")),
+            },
+        }
+    }
+
     fn spawn(&self, work: impl Future<Output = Option<DriverEvent>> + 'a) {
         let events = self.events.clone();
-        self.pending.push(
-            work.map(move |event| _ = event.map(|event| events.send(event).is_ok()))
-                .boxed_local(),
-        );
+        self.pending.push(Box::pin(async move {
+            if let Some(event) = work.await {
+                let _ = events.send(event);
+            }
+        }));
     }
 
     fn open(&mut self, workers: Vec<u32>) {
-        if let Some(gpus) = self
-            .gpus_per_host
-            .as_ref()
-            .map(|gpus_per_host| gpus_per_host(&workers))
-        {
+        if let Some(gpus_per_host) = &self.gpus_per_host {
+            let gpus = gpus_per_host(&workers);
             self.record.gpus = gpus.iter().sum();
             for (request, gpus) in self.requests.iter_mut().zip(gpus) {
-                request.gpus = request.gpus.and(Some(gpus));
+                if request.gpus.is_some() {
+                    request.gpus = Some(gpus);
+                }
             }
         }
         self.guarded.hosts = workers
@@ -293,9 +292,9 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         self.guard.watch(&self.guarded);
         self.handles.clear();
         self.errors.clear();
-        for (host, ((worker, id), request)) in
-            self.guarded.hosts.iter().zip(&self.requests).enumerate()
-        {
+
+        let hosts = self.guarded.hosts.iter().zip(&self.requests);
+        for (host, ((worker, id), request)) in hosts.enumerate() {
             let request = StepOf {
                 id: id.clone(),
                 start: true,
@@ -319,11 +318,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     }
 
     fn workers(&self) -> Vec<u32> {
-        self.guarded
-            .hosts
-            .iter()
-            .map(|(worker, _)| *worker)
-            .collect()
+        Vec::from_iter(self.guarded.hosts.iter().map(|(worker, _)| *worker))
     }
 
     fn record_begin(&self) {
@@ -337,25 +332,11 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         let job = JobId(self.guarded.job);
         let user = self.context.user();
         let fallback_number = self.fallback_number;
-        let number = async move {
-            client
-                .change(job, Change::BeginStep((&record).into()), &user)
-                .await
-                .map_err(|error| error.to_string())?;
-            let steps = client
-                .job(job)
-                .await
-                .map_err(|error| error.to_string())?
-                .steps;
-            let step = steps.iter().find(|step| step.key == record.key);
-            step.map(|step| step.number)
-                .ok_or_else(|| "the job has too many concurrent steps".to_owned())
-        };
-        self.spawn(number.map(move |number| {
-            Some(DriverEvent::Engine(EngineInput::BeginRecorded(
-                number.or_else(|reason| fallback_number.ok_or(reason)),
-            )))
-        }));
+        self.spawn(async move {
+            let recorded = record_step(client, job, &record, &user).await;
+            let number = recorded.or_else(|reason| fallback_number.ok_or(reason));
+            Some(DriverEvent::Engine(EngineInput::BeginRecorded(number)))
+        });
     }
 
     fn begin(&mut self, number: u32) -> Result<(), String> {
@@ -378,16 +359,13 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
                 enclosing.to_env_var(),
             ],
         })?;
+
         self.signals = terminal::signals();
         self.stdin = launch.input;
         self.streams = Some(launch.streams);
-        self.unread_bytes = launch
-            .stdin_hosts
-            .into_iter()
-            .map(|host| (host, 0))
-            .collect();
-        for (host, (handle, (begin, plan))) in self.handles.iter().zip(launch.programs).enumerate()
-        {
+        self.unread_bytes = launch.stdin_hosts.iter().map(|&host| (host, 0)).collect();
+        let programs = self.handles.iter().zip(launch.programs);
+        for (host, (handle, (begin, plan))) in programs.enumerate() {
             handle.send(StepControl::Begin(Box::new(begin), self.spec.time_limit_ms));
             match plan {
                 Some(plan) => relay(handle, to_tasks::Kind::Plan(plan)),
@@ -398,24 +376,27 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         Ok(())
     }
 
+    fn send_to_all(&self, control: impl Fn() -> StepControl) {
+        for handle in &self.handles {
+            handle.send(control());
+        }
+    }
+
     fn relay_to_all(&self, kind: &to_tasks::Kind) {
-        self.handles
-            .iter()
-            .for_each(|handle| relay(handle, kind.clone()));
+        for handle in &self.handles {
+            relay(handle, kind.clone());
+        }
     }
 
     async fn on_signal(&mut self, signal: Signal) {
-        if signal != Signal::WINCH {
-            let Some(input) = self.front_end.on_signal(signal).await else {
-                return;
-            };
+        if signal == Signal::WINCH {
+            if self.spec.is_relayed {
+                relay(&self.handles[0], to_tasks::Kind::Size(terminal::size()));
+            }
+        } else if let Some(input) = self.front_end.on_signal(signal).await {
             self.inputs.push_back(input);
-            self.spawn(
-                outage::undelivered_signal_error(signal, self.handles.clone())
-                    .map(|failure| failure.map(DriverEvent::GaveUp)),
-            );
-        } else if self.spec.is_relayed {
-            relay(&self.handles[0], to_tasks::Kind::Size(terminal::size()));
+            let undelivered = outage::undelivered_signal_error(signal, self.handles.clone());
+            self.spawn(undelivered.map(|failure| failure.map(DriverEvent::GaveUp)));
         }
     }
 
@@ -426,12 +407,13 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         }
         for (host, unread_bytes) in &mut self.unread_bytes {
             *unread_bytes += data.len() as u64;
-            match &self.handles[*host] {
-                handle if self.spec.is_relayed => {
-                    relay(handle, to_tasks::Kind::Input(data.clone()))
-                }
-                handle if data.is_empty() => handle.send(StepControl::EndInput),
-                handle => handle.send(StepControl::Input(data.to_vec())),
+            let handle = &self.handles[*host];
+            if self.spec.is_relayed {
+                relay(handle, to_tasks::Kind::Input(data.clone()));
+            } else if data.is_empty() {
+                handle.send(StepControl::EndInput);
+            } else {
+                handle.send(StepControl::Input(data.to_vec()));
             }
         }
     }
@@ -439,11 +421,16 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     fn on_event(&mut self, event: DriverEvent) -> Result<(), StepRunError> {
         match event {
             DriverEvent::Engine(input) => self.inputs.push_back(input),
-            DriverEvent::Output(host, data, is_stderr) if !self.spec.is_relayed => {
-                self.print(host, is_stderr, &data)
+            DriverEvent::Output(host, data, is_stderr) => {
+                if !self.spec.is_relayed {
+                    self.print(host, is_stderr, &data);
+                } else if is_stderr {
+                    // These are the diagnostics of `berth-tasks` itself. Its standard output carries the messages.
+                    write_output(&data, is_stderr);
+                } else {
+                    self.on_relayed(host, &data)?;
+                }
             }
-            DriverEvent::Output(_, data, true) => write_output(&data, true),
-            DriverEvent::Output(host, data, false) => self.on_relayed(host, &data)?,
             DriverEvent::InputConsumed(host, bytes) => self.on_input_consumed(host, bytes),
             DriverEvent::Closed(host, end) => self.on_closed(host, end),
             DriverEvent::GaveUp(failure) => return Err(StepRunError::Interrupted(failure)),
@@ -476,48 +463,47 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             ))
         };
         self.incoming.entry(host).or_default().push(data);
-        while let Some(FromTasks { rank, kind }) = self
-            .incoming
-            .entry(host)
-            .or_default()
-            .next_message()
-            .map_err(decode_error)?
-        {
-            let task = rank as usize;
-            match kind.filter(|_| task < self.spec.hosts_by_rank.len()) {
-                Some(from_tasks::Kind::Output(data)) => self.print(task, false, &data),
-                Some(from_tasks::Kind::Error(data)) => self.print(task, true, &data),
-                Some(from_tasks::Kind::Taken(bytes)) => self.on_input_consumed(host, bytes),
-                Some(from_tasks::Kind::Exit(exit)) => {
-                    self.streams
-                        .iter_mut()
-                        .for_each(|streams| streams.finish(task));
-                    self.front_end.on_exited(rank);
-                    self.inputs
-                        .push_back(EngineInput::Exited(rank, exit.into()));
-                }
-                Some(from_tasks::Kind::Abort(code)) => {
-                    self.inputs.push_back(EngineInput::Abort(code))
-                }
-                Some(from_tasks::Kind::Fence(data)) => {
-                    self.inputs.push_back(EngineInput::Fence(host, data.into()))
-                }
-                None => {}
+        loop {
+            let decoder = self.incoming.entry(host).or_default();
+            let Some(FromTasks { rank, kind }) = decoder.next_message().map_err(decode_error)?
+            else {
+                return Ok(());
+            };
+            let is_known_rank = (rank as usize) < self.spec.hosts_by_rank.len();
+            if is_known_rank && let Some(kind) = kind {
+                self.on_task_message(host, rank, kind);
             }
         }
-        Ok(())
+    }
+
+    fn on_task_message(&mut self, host: usize, rank: u32, kind: from_tasks::Kind) {
+        use from_tasks::Kind;
+        let task = rank as usize;
+        match kind {
+            Kind::Output(data) => self.print(task, false, &data),
+            Kind::Error(data) => self.print(task, true, &data),
+            Kind::Taken(bytes) => self.on_input_consumed(host, bytes),
+            Kind::Exit(exit) => {
+                if let Some(streams) = &mut self.streams {
+                    streams.finish(task);
+                }
+                self.front_end.on_exited(rank);
+                self.inputs
+                    .push_back(EngineInput::Exited(rank, exit.into()));
+            }
+            Kind::Abort(code) => self.inputs.push_back(EngineInput::Abort(code)),
+            Kind::Fence(data) => self.inputs.push_back(EngineInput::Fence(host, data.into())),
+        }
     }
 
     fn on_closed(&mut self, host: usize, end: Result<ProgramExit, Error>) {
         self.unread_bytes.remove(&host);
         if let Some(streams) = &mut self.streams {
-            let tasks = self
-                .spec
-                .hosts_by_rank
-                .iter()
-                .enumerate()
-                .filter(|(_, other)| **other == host);
-            tasks.for_each(|(rank, _)| streams.finish(rank));
+            for (rank, task_host) in self.spec.hosts_by_rank.iter().enumerate() {
+                if *task_host == host {
+                    streams.finish(rank);
+                }
+            }
         }
         let reason = match end {
             Ok(ended) => CloseReason::Ended(ended),
@@ -539,6 +525,23 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     }
 }
 
+/// Records a step's start with the masters, and returns the number that they gave it.
+async fn record_step(
+    client: &Client,
+    job: JobId,
+    record: &StepRecord,
+    user: &str,
+) -> Result<u32, String> {
+    let describe = |error: Error| error.to_string();
+    let change = Change::BeginStep(record.into());
+    client.change(job, change, user).await.map_err(describe)?;
+    let steps = client.job(job).await.map_err(describe)?.steps;
+    match steps.iter().find(|step| step.key == record.key) {
+        Some(step) => Ok(step.number),
+        None => Err("the job has too many concurrent steps".to_owned()),
+    }
+}
+
 /// Reports when a host is ready and how much input its task has read, until the connection closes.
 async fn watch_host(
     host: usize,
@@ -547,18 +550,14 @@ async fn watch_host(
     events: &mpsc::UnboundedSender<DriverEvent>,
 ) {
     if let Ok(Some(ready)) = handle.ready.wait_for(Option::is_some).await.as_deref() {
-        let _ = events.send(DriverEvent::Engine(EngineInput::Ready(
-            host,
-            ready.signals.is_some(),
-        )));
+        let input = EngineInput::Ready(host, ready.signals.is_some());
+        let _ = events.send(DriverEvent::Engine(input));
     }
     let mut consumed = 0;
     while !is_relayed && handle.consumed.changed().await.is_ok() {
         let bytes = *handle.consumed.borrow();
-        let _ = events.send(DriverEvent::InputConsumed(
-            host,
-            bytes.saturating_sub(consumed),
-        ));
+        let additional = bytes.saturating_sub(consumed);
+        let _ = events.send(DriverEvent::InputConsumed(host, additional));
         consumed = bytes;
     }
 }

@@ -9,7 +9,7 @@ use crate::options::SlurmOptions;
 use crate::values::{self, SlurmJobRef};
 
 /// Each filter option, under any of its names, with the field that it filters on.
-const FILTER_OPTIONS: [(&str, &str); 8] = [
+const FILTER_OPTIONS: [(&str, &str); 11] = [
     ("account", "Account"),
     ("accounts", "Account"),
     ("partition", "Partition"),
@@ -18,6 +18,9 @@ const FILTER_OPTIONS: [(&str, &str); 8] = [
     ("name", "Name"),
     ("jobname", "Name"),
     ("wckeys", "WCKey"),
+    ("wckey", "WCKey"),
+    ("constraints", "Feature"),
+    ("licenses", "Licenses"),
 ];
 
 /// The filters of a command. An empty list matches everything.
@@ -30,6 +33,7 @@ pub struct JobSelection {
     /// Slurm's long state names.
     pub states: Vec<&'static str>,
     nodes: Vec<String>,
+    /// Each filtered field, with its allowed values.
     fields: Vec<(&'static str, Vec<String>)>,
 }
 
@@ -40,34 +44,8 @@ impl JobSelection {
         ids: &str,
         context: &DisplayContext,
     ) -> Result<Self, SlurmError> {
-        let owned = |name: &str| {
-            options
-                .list(name)
-                .into_iter()
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
-        };
-        let mut states = Vec::new();
-        for text in [options.list("states"), options.list("state")].concat() {
-            let is_match = |(long, short): &&(&str, &str)| {
-                ["all", long, short]
-                    .iter()
-                    .any(|name| name.eq_ignore_ascii_case(text))
-            };
-            let before = states.len();
-            states.extend(STATES.iter().filter(is_match).map(|(long, _)| *long));
-            if states.len() == before {
-                return Err(SlurmError::new(format!(
-                    "Invalid job state specified: {text}\nValid job states include: {}",
-                    state_names()
-                )));
-            }
-        }
-        let fields = FILTER_OPTIONS.into_iter().chain([
-            ("wckey", "WCKey"),
-            ("constraints", "Feature"),
-            ("licenses", "Licenses"),
-        ]);
+        let owned = |name: &str| Vec::from_iter(options.list(name).into_iter().map(str::to_owned));
+        let states = parse_states(options)?;
         Ok(Self {
             ids: SlurmJobRef::parse_list(ids)
                 .map_err(|id| SlurmError::new(format!("Invalid job id {id}")))?,
@@ -80,7 +58,8 @@ impl JobSelection {
             nodes: options
                 .parse_with("nodelist", values::nodes)?
                 .unwrap_or_default(),
-            fields: fields
+            fields: FILTER_OPTIONS
+                .into_iter()
                 .map(|(option, field)| (field, owned(option)))
                 .filter(|(_, values)| !values.is_empty())
                 .collect(),
@@ -103,17 +82,17 @@ impl JobSelection {
 
     /// Returns the value if the filter allows exactly one for `field`, so that the masters can do the filtering.
     pub fn single_value(&self, field: &str) -> Option<String> {
-        let values = if field == "UserName" {
-            &self.users
-        } else {
-            &self.fields.iter().find(|(name, _)| *name == field)?.1
-        };
-        values
-            .first()
-            .filter(|first| {
-                values.len() == 1 && (field != "UserName" || first.parse::<u32>().is_err())
-            })
-            .cloned()
+        if field == "UserName" {
+            return match &self.users[..] {
+                [user] if !is_uid(user) => Some(user.clone()),
+                _ => None,
+            };
+        }
+        let (_, values) = self.fields.iter().find(|(name, _)| *name == field)?;
+        match &values[..] {
+            [value] => Some(value.clone()),
+            _ => None,
+        }
     }
 
     /// Returns the row if it matches, narrowed to the selected array elements. `state` is the state that the command
@@ -124,45 +103,44 @@ impl JobSelection {
         state: &str,
         context: &DisplayContext,
     ) -> Option<SlurmRow<'a>> {
-        let is_user = |user: &String| {
-            *user == row.job.spec.user
-                || context
-                    .accounts
-                    .get(&row.job.spec.user)
-                    .is_some_and(|ids| ids.uid.to_string() == *user)
-        };
-        let has_value = |(field, values): &(&str, Vec<String>)| {
-            let value = row.raw_field(context, field);
-            values.contains(&value)
-                || *field == "Partition"
-                    && value
-                        .split(',')
-                        .any(|queue| values.iter().any(|name| name == queue))
-        };
-        let passes = (self.states.is_empty() || self.states.contains(&state))
-            && (self.users.is_empty() || self.users.iter().any(is_user))
-            && self.fields.iter().all(has_value)
-            && (self.nodes.is_empty()
-                || row
-                    .nodes()
-                    .iter()
-                    .any(|node| self.nodes.iter().any(|name| name == node)));
-        if !passes || self.ids.is_empty() {
-            return passes.then_some(row);
+        if !self.matches_options(&row, state, context) {
+            return None;
         }
-        let Some(rest) = &row.unstarted else {
-            return self
-                .ids
-                .iter()
-                .any(|id| id_matches(id, &row, row.index()))
-                .then_some(row);
+        if self.ids.is_empty() {
+            return Some(row);
+        }
+
+        let is_requested = |index| self.ids.iter().any(|id| id_matches(id, &row, index));
+        let Some(unstarted) = &row.unstarted else {
+            return is_requested(row.index()).then_some(row);
         };
-        let selected = IndexRanges::from_sorted(
-            rest.iter()
-                .filter(|index| self.ids.iter().any(|id| id_matches(id, &row, Some(*index)))),
-        );
-        row.unstarted = Some(Some(selected).filter(|selected| !selected.is_empty())?);
+        let selected =
+            IndexRanges::from_sorted(unstarted.iter().filter(|index| is_requested(Some(*index))));
+        if selected.is_empty() {
+            return None;
+        }
+        row.unstarted = Some(selected);
         Some(row)
+    }
+
+    /// True if the row passes every filter other than the ids.
+    fn matches_options(&self, row: &SlurmRow<'_>, state: &str, context: &DisplayContext) -> bool {
+        let owner = &row.job.spec.user;
+        let has_uid = |uid: &str| {
+            let account = context.accounts.get(owner);
+            account.is_some_and(|account| account.uid.to_string() == uid)
+        };
+        let has_value = |(field, allowed): &(&str, Vec<String>)| {
+            let is_allowed = |value: &str| allowed.iter().any(|other| other == value);
+            let value = row.raw_field(context, field);
+            is_allowed(&value) || (*field == "Partition" && value.split(',').any(is_allowed))
+        };
+        let is_owner = |user: &String| user == owner || has_uid(user);
+        let is_listed = |node: &str| self.nodes.iter().any(|name| name == node);
+        (self.states.is_empty() || self.states.contains(&state))
+            && (self.users.is_empty() || self.users.iter().any(is_owner))
+            && self.fields.iter().all(has_value)
+            && (self.nodes.is_empty() || row.nodes().into_iter().any(is_listed))
     }
 
     /// False if only steps of a matching row were requested.
@@ -182,20 +160,37 @@ impl JobSelection {
     }
 }
 
-fn id_matches(id: &SlurmJobRef, row: &SlurmRow<'_>, index: Option<u32>) -> bool {
-    match &id.elements {
-        None if id
-            .component
-            .is_some_and(|offset| offset != row.component.unwrap_or(0)) =>
-        {
-            false
+fn parse_states(options: &SlurmOptions) -> Result<Vec<&'static str>, SlurmError> {
+    let mut states = Vec::new();
+    for text in [options.list("states"), options.list("state")].concat() {
+        let is_named = |name: &str| name.eq_ignore_ascii_case(text);
+        let count_before = states.len();
+        for (long, short) in STATES {
+            if is_named("all") || is_named(long) || is_named(short) {
+                states.push(long);
+            }
         }
-        None => id.job == row.job.id || Some(id.job) == row.array_id(),
-        Some(elements) => {
-            Some(id.job) == row.array_id()
-                && index.is_some_and(|index| elements.position(index).is_some())
+        if states.len() == count_before {
+            return Err(SlurmError::new(format!(
+                "Invalid job state specified: {text}\nValid job states include: {}",
+                state_names()
+            )));
         }
     }
+    Ok(states)
+}
+
+pub(super) fn is_uid(user: &str) -> bool {
+    user.parse::<u32>().is_ok()
+}
+
+fn id_matches(id: &SlurmJobRef, row: &SlurmRow<'_>, index: Option<u32>) -> bool {
+    let names_array = Some(id.job) == row.array_id();
+    if let Some(elements) = &id.elements {
+        return names_array && index.is_some_and(|index| elements.position(index).is_some());
+    }
+    let component = row.component.unwrap_or(0);
+    (id.job == row.job.id || names_array) && id.component.is_none_or(|offset| offset == component)
 }
 
 /// Lists all states, for messages.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::custom_resources::SCRATCH;
 use berth_types::{NodeState, hostlist};
 
 use super::job_fields::NULL;
@@ -23,6 +24,8 @@ const MINIMUM_FIELDS: [&str; 6] = [
     "SocketCoreThread",
     "AllocMem",
 ];
+/// The minimum width of a column of node or reservation names.
+const MIN_NAME_WIDTH: usize = 9;
 
 /// A group of similar nodes, and the first partition in which they were found.
 pub(super) struct SinfoLine<'a> {
@@ -34,23 +37,22 @@ fn is_selected(node: &SlurmNode<'_>, names: Option<&[String]>, options: &SlurmOp
     let states = options.list("states");
     let has_state = |state: &str| {
         let state = state.to_lowercase().replace("no_respond", "not_respond");
-        let node_states = node
+        let mut node_states = node
             .states()
             .into_iter()
             .map(str::to_lowercase)
             .chain(node.sinfo_state());
+        // A filter for allocated nodes includes mixed ones. The length tells its abbreviations from `all`.
         let is_mixed =
             state.len() > 3 && "allocated".starts_with(&state) && node.states()[0] == "MIXED";
-        state == "all" || is_mixed || node_states.into_iter().any(|name| name.starts_with(&state))
+        state == "all" || is_mixed || node_states.any(|name| name.starts_with(&state))
     };
-    names.is_none_or(|names| names.iter().any(|name| name == node.name()))
+    let is_excluded = (options.has("list-reasons") && node.view.state == NodeState::Ready)
+        || (options.has("dead") && node.view.connected)
+        || (options.has("responding") && !node.view.connected);
+    !is_excluded
+        && names.is_none_or(|names| names.iter().any(|name| name == node.name()))
         && (states.is_empty() || states.iter().any(|terms| terms.split('&').all(has_state)))
-        && !(options.has("list-reasons") && node.view.state == NodeState::Ready)
-        && !options.has(if node.view.connected {
-            "dead"
-        } else {
-            "responding"
-        })
 }
 
 /// Groups the selected nodes by the `shown` fields.
@@ -62,25 +64,29 @@ pub(super) fn group_nodes<'a>(
 ) -> Result<Vec<SinfoLine<'a>>, SlurmError> {
     let names = options.parse_with("nodes", values::nodes)?;
     let partitions = options.list("partition");
-    let is_selected = |node: &SlurmNode<'_>| is_selected(node, names.as_deref(), options);
-    let is_exact = options.has("exact") || options.has("Node");
+    let is_per_node = options.has("Node");
+    let is_exact = options.has("exact") || is_per_node;
+    let shows_partition = shown.iter().any(|name| name.starts_with("Partition"));
     let key_fields: Vec<_> = shown
         .iter()
         .filter(|name| {
             !SUMMED_FIELDS.contains(name) && (is_exact || !MINIMUM_FIELDS.contains(name))
         })
         .collect();
+
     let mut lines = Vec::<SinfoLine<'a>>::new();
     let mut index_by_key = BTreeMap::new();
-    for partition in cluster.partitions().iter().filter(|partition| {
-        partitions.is_empty() || partitions.contains(&partition.queue.name.as_str())
-    }) {
-        let mut nodes: Vec<_> = partition
-            .nodes
-            .iter()
-            .copied()
-            .filter(is_selected)
-            .collect();
+    for partition in &cluster.partitions() {
+        if !partitions.is_empty() && !partitions.contains(&partition.queue.name.as_str()) {
+            continue;
+        }
+        let empty_line = || SinfoLine {
+            partition: partition.clone(),
+            nodes: Vec::new(),
+        };
+        let mut nodes = partition.nodes.to_vec();
+        nodes.retain(|node| is_selected(node, names.as_deref(), options));
+        // Unavailable nodes come first, then mixed, allocated and idle ones.
         nodes.sort_by_key(|node| {
             (
                 node.view.state == NodeState::Ready,
@@ -88,35 +94,25 @@ pub(super) fn group_nodes<'a>(
                 node.states()[0] == "ALLOCATED",
             )
         });
-        if nodes.is_empty()
-            && shown.iter().any(|name| name.starts_with("Partition"))
-            && !options.has("Node")
-        {
-            lines.push(SinfoLine {
-                partition: partition.clone(),
-                nodes: Vec::new(),
-            });
+        if nodes.is_empty() && shows_partition && !is_per_node {
+            lines.push(empty_line());
         }
         for node in nodes {
             let mut key: Vec<_> = key_fields
                 .iter()
                 .map(|name| field_value(partition, &[node], context, name))
                 .collect();
-            key.extend(
-                options
-                    .has("Node")
-                    .then(|| format!("{} {}", node.name(), partition.queue.name)),
-            );
+            if is_per_node {
+                key.push(format!("{} {}", node.name(), partition.queue.name));
+            }
             let index = *index_by_key.entry(key).or_insert(lines.len());
             if index == lines.len() {
-                lines.push(SinfoLine {
-                    partition: partition.clone(),
-                    nodes: Vec::new(),
-                });
+                lines.push(empty_line());
             }
             lines[index].nodes.push(node);
         }
     }
+
     for line in &mut lines {
         line.nodes
             .sort_by(|a, b| format::natural_cmp(a.name(), b.name()));
@@ -134,12 +130,8 @@ pub fn render(
     if options.has("reservation") {
         return Ok(reservations(cluster, options, context));
     }
-    let default = match (
-        options
-            .last_of(&["summarize", "Node", "list-reasons"])
-            .map(|(name, _)| name),
-        options.has("long"),
-    ) {
+    let mode = options.last_of(&["summarize", "Node", "list-reasons"]);
+    let default = match (mode.map(|(name, _)| name), options.has("long")) {
         (Some("summarize"), _) => "%#P %.5a %.10l %.16F %N",
         (Some("Node"), false) => "%#N %.6D %.#P %6t",
         (Some("Node"), true) => "%#N %.6D %.#P %.11T %4c %.8z %.6m %.8d %.6w %.8f %20E",
@@ -155,37 +147,26 @@ pub fn render(
         .filter(|field| field.fixed.is_none())
         .map(|field| field.name)
         .collect();
+
     let mut lines = group_nodes(cluster, &shown, options, context)?;
     let cell =
         |line: &SinfoLine<'_>, name: &str| field_value(&line.partition, &line.nodes, context, name);
-    format::sort(
-        &mut lines,
-        FIELDS,
-        options
-            .get("sort")
-            .unwrap_or(if options.has("Node") { "N" } else { "" }),
-        cell,
-    );
+    let default_order = if options.has("Node") { "N" } else { "" };
+    let order = options.get("sort").unwrap_or(default_order);
+    format::sort(&mut lines, FIELDS, order, cell);
+
     if options.last_of(&["format", "Format"]).is_none() {
         // Slurm pads node names with one extra space.
-        for column in columns.iter_mut().filter(|column| {
-            column.auto_width && column.field.is_some_and(|field| field.name == "NodeList")
-        }) {
-            column.width = lines
-                .iter()
-                .map(|line| cell(line, "NodeList").len())
-                .max()
-                .unwrap_or(0)
-                .max(9);
-            column.auto_width = false;
+        for column in &mut columns {
+            if column.auto_width && column.field.is_some_and(|field| field.name == "NodeList") {
+                let widths = lines.iter().map(|line| cell(line, "NodeList").len());
+                column.width = widths.fold(MIN_NAME_WIDTH, usize::max);
+                column.auto_width = false;
+            }
         }
     }
-    Ok(format::render_table(
-        columns,
-        &lines,
-        !options.has("noheader"),
-        cell,
-    ))
+    let has_header = !options.has("noheader");
+    Ok(format::render_table(columns, &lines, has_header, cell))
 }
 
 pub(super) fn field_value(
@@ -195,8 +176,8 @@ pub(super) fn field_value(
     name: &str,
 ) -> String {
     let sum = |counts: fn(&SlurmNode<'_>) -> [u32; 3]| {
-        nodes.iter().map(counts).fold([0; 3], |sum, node| {
-            [0, 1, 2].map(|index| sum[index] + node[index])
+        nodes.iter().map(counts).fold([0u32; 3], |sum, node| {
+            std::array::from_fn(|index| sum[index] + node[index])
         })
     };
     let parts =
@@ -209,23 +190,16 @@ pub(super) fn field_value(
     match (name, nodes.first()) {
         ("NodeList", _) => hostlist::fold(nodes.iter().map(SlurmNode::name)),
         ("Nodes", _) => nodes.len().to_string(),
-        ("NodeAI", _) => format!(
-            "{}/{}",
-            sum(|node| node.state_counts())[0],
-            sum(|node| node.state_counts())[1]
-        ),
+        ("NodeAI", _) => {
+            let [used, idle, _] = sum(|node| node.state_counts());
+            format!("{used}/{idle}")
+        }
         ("NodeAIOT", _) => parts(sum(|node| node.state_counts())),
         ("CPUsState", _) => parts(sum(|node| node.cpu_counts())),
         ("CPUs" | "Sockets", _) => minimum(|node| node.cpus().into()),
         ("SocketCoreThread", _) => minimum(|node| node.cpus().into()) + ":1:1",
         ("Memory", _) => minimum(|node| node.view.spec.mem_bytes >> 20),
-        ("Disk", _) => minimum(|node| {
-            node.view
-                .spec
-                .counted
-                .get(berth_types::custom_resources::SCRATCH)
-                >> 20
-        }),
+        ("Disk", _) => minimum(|node| node.view.spec.counted.get(SCRATCH) >> 20),
         ("AllocMem", _) => minimum(|node| node.view.used_mem_bytes >> 20),
         ("Version", _) => crate::VERSION.to_owned(),
         ("NodeHost", Some(node)) => node.name().to_owned(),
@@ -237,10 +211,8 @@ pub(super) fn field_value(
         ("StateLong", Some(node)) => node.sinfo_state()[1].clone(),
         ("StateComplete", Some(node)) => node.states().join("+").to_lowercase(),
         ("Reason", Some(node)) => non_empty_or(node.view.reason.as_str(), "none"),
-        ("TimeStamp", Some(node)) => context.time_or(
-            Some(node.view.since_ms).filter(|_| node.view.state != NodeState::Ready),
-            "Unknown",
-        ),
+        ("TimeStamp", Some(node)) if node.view.state == NodeState::Ready => "Unknown".to_owned(),
+        ("TimeStamp", Some(node)) => context.format_time(node.view.since_ms),
         ("Reservation", node) => node
             .and_then(|node| node.reservation)
             .map(|reservation| reservation.name.clone())
@@ -281,9 +253,7 @@ fn reservations(
         .reservations
         .iter()
         .map(|reservation| reservation.name.len())
-        .max()
-        .unwrap_or(0)
-        .max(9);
+        .fold(MIN_NAME_WIDTH, usize::max);
     let line = |[name, state, start, end, duration, nodes]: [&str; 6]| {
         format!("{name:width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}\n")
     };

@@ -7,7 +7,7 @@ use berth_types::{JobBrief, JobView, StepRecord, hostlist};
 
 use super::job_fields::NULL;
 use super::rows::{SlurmRow, step_state};
-use super::select::JobSelection;
+use super::select::{JobSelection, is_uid};
 use super::units::short_duration;
 use super::{DisplayContext, format};
 use crate::SlurmError;
@@ -15,6 +15,7 @@ use crate::options::SlurmOptions;
 
 pub const FIELDS: &str = include_str!("fields/job.txt");
 const STEP_FIELDS: &str = include_str!("fields/step.txt");
+/// One field on each line: its name, format letter, title and fixed value, if any.
 const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserName u USER\nAccount o ACCOUNT\nPriorityLong Y PRIORITY\nPriority y PRIORITY
     Site S SITE\nAge A AGE 0\nage a AGE 0\nAssoc B ASSOC 0\nassoc b ASSOC 0\nFairshare F FAIRSHARE N/A\nfairshare f FAIRSHARE N/A\nJobSize J JOBSIZE 0
     jobsize j JOBSIZE 0\nOfPartition P PARTITION 0\nofpartition p PARTITION 0\nQOS n QOSNAME\nOfQos Q QOS\nofqos q QOS N/A\nNice N NICE\nCluster c CLUSTER
@@ -68,33 +69,37 @@ pub fn required_detail(options: &SlurmOptions, selection: &JobSelection) -> Deta
     let names = shown
         .chain(keys.iter().map(|(name, _)| *name))
         .chain(selection.fields());
-    let needs = names.map(|name| match name {
-        _ if FULL_SPEC_FIELDS.contains(&name) => DetailLevel::Settings,
-        _ if BRIEF_FIELDS.split_whitespace().any(|field| field == name) => DetailLevel::Brief,
-        _ => DetailLevel::Outline,
-    });
-    let minimum = match () {
-        () if options.has("steps") => DetailLevel::Steps,
-        () if options.has("json") => DetailLevel::Settings,
-        // Filtering by UID needs Unix accounts, which are not looked up for briefs.
-        () if selection
-            .users
-            .iter()
-            .any(|user| user.parse::<u32>().is_ok()) =>
-        {
+    let needs = names.map(|name| {
+        if FULL_SPEC_FIELDS.contains(&name) {
+            DetailLevel::Settings
+        } else if BRIEF_FIELDS.split_whitespace().any(|field| field == name) {
+            DetailLevel::Brief
+        } else {
             DetailLevel::Outline
         }
-        () => DetailLevel::Brief,
+    });
+    let minimum = if options.has("steps") {
+        DetailLevel::Steps
+    } else if options.has("json") {
+        DetailLevel::Settings
+    } else if selection.users.iter().any(|user| is_uid(user)) {
+        // Filtering by UID needs Unix accounts, which are not looked up for briefs.
+        DetailLevel::Outline
+    } else {
+        DetailLevel::Brief
     };
     needs.fold(minimum, DetailLevel::max)
 }
 
 fn columns(options: &SlurmOptions) -> Result<Vec<format::FormatColumn>, SlurmError> {
-    let default = match () {
-        () if options.has("only-job-state") => "%.18i %.2t",
-        () if options.has("start") => "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R",
-        () if options.has("long") => "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R",
-        () => "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R",
+    let default = if options.has("only-job-state") {
+        "%.18i %.2t"
+    } else if options.has("start") {
+        "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R"
+    } else if options.has("long") {
+        "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
+    } else {
+        "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
     };
     format::parse_columns(FIELDS, options, default, "job")
 }
@@ -112,16 +117,17 @@ fn filter_row<'a>(
     context: &DisplayContext,
 ) -> Option<SlurmRow<'a>> {
     let state = row.state();
+    let filters_by_state = !selection.states.is_empty();
+    let is_recent = |ended_ms: u64| ended_ms + MIN_JOB_AGE_MS > context.now_ms;
     let is_shown = if row.has_ended() {
-        !selection.states.is_empty()
-            && row
-                .job
-                .ended_ms
-                .is_none_or(|ms| ms + MIN_JOB_AGE_MS > context.now_ms)
+        filters_by_state && row.job.ended_ms.is_none_or(is_recent)
     } else {
-        state == "PENDING" || !(options.has("start") && selection.states.is_empty())
+        filters_by_state || state == "PENDING" || !options.has("start")
     };
-    selection.apply(is_shown.then_some(row)?, state, context)
+    if !is_shown {
+        return None;
+    }
+    selection.apply(row, state, context)
 }
 
 /// Slurm's priorities include age and fair share. Here the planner's order breaks the ties instead.
@@ -136,10 +142,13 @@ fn tie_breaker(row: &SlurmRow<'_>) -> Option<(u32, u64)> {
 fn sort_value(row: &SlurmRow<'_>, context: &DisplayContext, name: &str) -> String {
     match name {
         "Priority" => {
-            (i64::from(row.job.spec.priority) + (i64::from(!row.is_held()) << 32) + (1 << 31))
-                .to_string()
+            // Values are compared as text, so they are made non-negative. Held jobs rank below all others.
+            let priority = i64::from(row.job.spec.priority) - i64::from(i32::MIN);
+            let offset: i64 = if row.is_held() { 0 } else { 1 << 32 };
+            (priority + offset).to_string()
         }
         "TimeUsed" => row.elapsed_s(context).to_string(),
+        // 0 means unlimited, and wraps round to sort last.
         "TimeLimit" => row.job.spec.time_limit_ms.wrapping_sub(1).to_string(),
         _ => row.field(context, name),
     }
@@ -201,12 +210,11 @@ pub fn render_jobs(
         .collect();
     let briefs = briefs.iter().map(LineSource::Brief).filter_map(|line| {
         line.with_row(&view, |row| {
-            Some((
-                tie_breaker(&filter_row(row.clone(), selection, options, context)?),
-                line,
-            ))
+            let row = filter_row(row.clone(), selection, options, context)?;
+            Some((tie_breaker(&row), line))
         })
     });
+
     let mut lines: Vec<_> = rows
         .iter()
         .map(|row| (tie_breaker(row), LineSource::Row(row)))
@@ -217,6 +225,7 @@ pub fn render_jobs(
     format::sort(&mut lines, FIELDS, sort_order(options), |line, name| {
         line.with_row(&view, |row| sort_value(row, context, name))
     });
+
     let expands = options.has("expand-patterns");
     let value = |line: &LineSource<'_>, name: &str| {
         line.with_row(&view, |row| {
@@ -227,12 +236,9 @@ pub fn render_jobs(
             }
         })
     };
-    Ok(format::render_table(
-        columns(options)?,
-        &lines,
-        !options.has("noheader"),
-        value,
-    ))
+    let columns = columns(options)?;
+    let has_header = !options.has("noheader");
+    Ok(format::render_table(columns, &lines, has_header, value))
 }
 
 /// Returns the running steps, with each job's batch script last.
@@ -258,28 +264,16 @@ pub fn render_steps(
     options: &SlurmOptions,
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
-    let columns = format::parse_columns(
-        STEP_FIELDS,
-        options,
-        "%.15i %.8j %.9P %.8u %.9M %N",
-        "job step",
-    )?;
+    let default = "%.15i %.8j %.9P %.8u %.9M %N";
+    let columns = format::parse_columns(STEP_FIELDS, options, default, "job step")?;
     let value = |(row, step): &(&SlurmRow<'_>, &StepRecord), name: &str| {
         step_field(row, step, context, name)
     };
     let mut steps = running_steps(rows, selection);
-    format::sort(
-        &mut steps,
-        STEP_FIELDS,
-        options.get("sort").unwrap_or_default(),
-        value,
-    );
-    Ok(format::render_table(
-        columns,
-        &steps,
-        !options.has("noheader"),
-        value,
-    ))
+    let order = options.get("sort").unwrap_or_default();
+    format::sort(&mut steps, STEP_FIELDS, order, value);
+    let has_header = !options.has("noheader");
+    Ok(format::render_table(columns, &steps, has_header, value))
 }
 
 pub(super) fn step_field(
@@ -288,22 +282,16 @@ pub(super) fn step_field(
     context: &DisplayContext,
     name: &str,
 ) -> String {
+    let nodes = || row.node_names_of(step.workers.iter().copied());
     match name {
         "StepId" => SlurmRow::step_id(&row.id(), step),
         "StepName" => step.name.clone(),
         "StepState" => step_state(step).to_owned(),
         "ArrayJobId" => row.array_id().unwrap_or_default().to_string(),
-        "Nodes" => hostlist::fold_in_order(&row.node_names_of(step.workers.iter().copied())),
-        "NumNodes" => row
-            .node_names_of(step.workers.iter().copied())
-            .len()
-            .to_string(),
-        "NumCPUs" => if step.number == SCRIPT_STEP {
-            0
-        } else {
-            step.cpus
-        }
-        .to_string(),
+        "Nodes" => hostlist::fold_in_order(&nodes()),
+        "NumNodes" => nodes().len().to_string(),
+        "NumCPUs" if step.number == SCRIPT_STEP => "0".to_owned(),
+        "NumCPUs" => step.cpus.to_string(),
         "TimeLimit" if step.time_limit_ms == 0 => "UNLIMITED".to_owned(),
         "TimeLimit" => short_duration(step.time_limit_ms / 1_000),
         "NumTasks" => step.tasks.to_string(),
@@ -339,33 +327,22 @@ pub fn render_sprio(
         (false, false) => "%.15i %9r %.10Y %.10S",
     };
     let columns = format::parse_columns(PRIORITY_FIELDS, options, default, "job")?;
+    let has_header = !options.has("noheader");
     if options.has("weights") {
         let weight = |_: &(), name: &str| match name {
             "JobArrayId" => "Weights".to_owned(),
             "Site" | "OfQos" => "1".to_owned(),
             _ => String::new(),
         };
-        return Ok(format::render_table(
-            columns,
-            &[()],
-            !options.has("noheader"),
-            weight,
-        ));
+        return Ok(format::render_table(columns, &[()], has_header, weight));
     }
+
     let is_eligible = |row: &&SlurmRow<'_>| {
         row.state() == "PENDING" && row.eligible_ms().is_some_and(|ms| ms <= context.now_ms)
     };
     let mut rows: Vec<_> = rows.iter().filter(is_eligible).collect();
-    format::sort(
-        &mut rows,
-        PRIORITY_FIELDS,
-        options.get("sort").unwrap_or("i"),
-        |row, name| priority_field(row, context, name),
-    );
-    Ok(format::render_table(
-        columns,
-        &rows,
-        !options.has("noheader"),
-        |row, name| priority_field(row, context, name),
-    ))
+    let value = |row: &&SlurmRow<'_>, name: &str| priority_field(row, context, name);
+    let order = options.get("sort").unwrap_or("i");
+    format::sort(&mut rows, PRIORITY_FIELDS, order, value);
+    Ok(format::render_table(columns, &rows, has_header, value))
 }

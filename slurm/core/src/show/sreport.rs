@@ -18,6 +18,9 @@ const FIELDS: &str = "Cluster|Clusters 9 Cluster\nAccount|Accounts 15 Account\nL
 const SUPPORTED_REPORTS: &str = "Berth reports `cluster AccountUtilizationByUser`, `cluster UserUtilizationByAccount` and `user TopUsage`; for more, see `berth report`";
 const TRES: [&str; 2] = ["cpu", "gres/gpu"];
 const HOUR_MS: u64 = 3_600_000;
+const TIME_UNITS: [(&str, u64); 3] = [("Seconds", 1_000), ("Minutes", 60_000), ("Hours", HOUR_MS)];
+const DEFAULT_TOP_COUNT: usize = 10;
+const MIN_USED_WIDTH: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SreportKind {
@@ -82,15 +85,17 @@ fn take_period(
     let midnight = |ms: u64| parse_time(&context.strftime("%Y-%m-%dT00:00", ms)?);
     let today_ms = midnight(context.now_ms).unwrap_or(context.now_ms);
     let mut read = |key: &str, default_ms: u64| {
-        args.take(key, 1).map_or(Ok(default_ms), |text| {
-            let ms = parse_time(&text).ok_or_else(|| {
-                SlurmError::new(format!("Invalid time specification: {key}={text}"))
-            })?;
-            Ok((ms + HOUR_MS / 2) / HOUR_MS * HOUR_MS)
-        })
+        let Some(text) = args.take(key, 1) else {
+            return Ok(default_ms);
+        };
+        parse_time(&text)
+            .map(|ms| (ms + HOUR_MS / 2) / HOUR_MS * HOUR_MS)
+            .ok_or_else(|| SlurmError::new(format!("Invalid time specification: {key}={text}")))
     };
-    let from_ms = read("start", midnight(today_ms.saturating_sub(1)).unwrap_or(0))?;
-    Ok((from_ms, read("end", today_ms)?.max(from_ms + HOUR_MS)))
+    let yesterday_ms = midnight(today_ms.saturating_sub(1)).unwrap_or(0);
+    let from_ms = read("start", yesterday_ms)?;
+    let to_ms = read("end", today_ms)?;
+    Ok((from_ms, to_ms.max(from_ms + HOUR_MS)))
 }
 
 impl SreportQuery {
@@ -119,18 +124,17 @@ impl SreportQuery {
         } else if is_report("cluster", "userutilizationbyaccount") {
             SreportKind::ByUser
         } else if is_report("user", "topusage") || is_report("user", "topusers") {
-            SreportKind::TopUsers(
-                args.take_parsed("topcount", 2, |text| text.parse().ok())?
-                    .unwrap_or(10),
-            )
+            let count = args.take_parsed("topcount", 2, |text| text.parse().ok())?;
+            SreportKind::TopUsers(count.unwrap_or(DEFAULT_TOP_COUNT))
         } else {
             return Err(SlurmError::new(SUPPORTED_REPORTS));
         };
-        let mut units = [("Seconds", 1_000), ("Minutes", 60_000), ("Hours", HOUR_MS)].into_iter();
-        let unit = units.find(|(unit, _)| {
+
+        let unit = TIME_UNITS.into_iter().find(|(unit, _)| {
             abbreviates(options.get("time").unwrap_or("m"), &unit.to_lowercase(), 1)
         });
         let (from_ms, to_ms) = take_period(&mut args, context)?;
+        // Accepted and ignored: there is only one cluster.
         args.take("clusters", 1);
         let report = Self {
             from_ms,
@@ -163,33 +167,28 @@ impl SreportQuery {
 
     fn sums<'a>(&self, config: &'a SiteConfig, usage: &'a TeamUsage) -> Vec<UsageSum<'a>> {
         let users = Vec::from_iter(self.users.split_terminator(','));
+        let has_totals = self.kind == SreportKind::ByAccount && users.is_empty();
         let mut sums = BTreeMap::<_, [u64; 2]>::new();
-        for row in usage
-            .rows
-            .iter()
-            .filter(|row| matches_filter(&users, &row.user) && self.covers(config, &row.team))
-        {
-            // A team may have been deleted.
-            let teams = config
-                .lineage(&row.team)
-                .skip(1)
-                .map(|(name, _)| name)
-                .chain([&row.team]);
-            let totals = teams.filter(|name| {
-                self.kind == SreportKind::ByAccount && users.is_empty() && self.covers(config, name)
-            });
-            let account = if self.is_grouped { "" } else { &row.team };
-            for key in totals
-                .map(|name| (name.as_str(), ""))
-                .chain([(account, row.user.as_str())])
-            {
-                let sum = sums.entry(key).or_default();
-                *sum = [
-                    sum[0].saturating_add(row.cpu_ms),
-                    sum[1].saturating_add(row.gpu_ms),
-                ];
+        for row in &usage.rows {
+            if !matches_filter(&users, &row.user) || !self.covers(config, &row.team) {
+                continue;
             }
+            let mut add_to = |account: &'a str, user: &'a str| {
+                let [cpu_ms, gpu_ms] = sums.entry((account, user)).or_default();
+                *cpu_ms = cpu_ms.saturating_add(row.cpu_ms);
+                *gpu_ms = gpu_ms.saturating_add(row.gpu_ms);
+            };
+            // The row's own team is added by name, since it may have been deleted.
+            let ancestors = config.lineage(&row.team).skip(1).map(|(name, _)| name);
+            for team in ancestors.chain([&row.team]) {
+                if has_totals && self.covers(config, team) {
+                    add_to(team, "");
+                }
+            }
+            let account = if self.is_grouped { "" } else { &row.team };
+            add_to(account, &row.user);
         }
+
         let mut sums = Vec::from_iter(sums);
         if self.kind == SreportKind::ByAccount {
             let order: BTreeMap<_, _> = teams_in_preorder(config)
@@ -229,54 +228,56 @@ impl SreportQuery {
         let seconds = (to_ms - from_ms) / 1_000;
         let rule = "-".repeat(80);
         let resource = if options.has("tres") { "TRES" } else { "CPU" };
+        let (unit, _) = self.unit;
         format!(
-            "{rule}\n{title} {start} - {end} ({seconds} secs)\nUsage reported in {resource} {}\n{rule}\n",
-            self.unit.0
+            "{rule}\n{title} {start} - {end} ({seconds} secs)\nUsage reported in {resource} {unit}\n{rule}\n"
         )
     }
 
-    /// Renders the report. `full_name` looks up a user's real name. Fails on an unknown field.
-    pub fn render(
-        &self,
-        (config, usage): (&SiteConfig, &TeamUsage),
-        options: &SlurmOptions,
-        context: &DisplayContext,
-        full_name: &dyn Fn(&str) -> String,
-    ) -> Result<String, SlurmError> {
-        let sums = self.sums(config, usage);
-        let rows: Vec<_> = sums
-            .iter()
-            .flat_map(|(key, ms)| {
-                self.tres
-                    .iter()
-                    .map(|index| (*key, TRES[*index], ms[*index]))
-            })
-            .collect();
-        let width = rows
-            .iter()
-            .map(|(.., ms)| (ms / 1_000).to_string().len())
-            .fold(8, usize::max);
-        let names = if self.kind == SreportKind::ByAccount {
-            "Account,Login,Proper"
-        } else {
-            "Login,Proper,Account"
+    /// Returns the comma-separated fields to show, with the widths that differ from the default.
+    fn column_list(&self, options: &SlurmOptions, used_width: usize) -> String {
+        let names = match self.kind {
+            SreportKind::ByAccount => "Account,Login,Proper",
+            _ => "Login,Proper,Account",
         };
         let amounts = if options.has("tres") {
             "TresName,Used"
         } else {
             "Used,Energy"
         };
-        let with_width = |name: &str| match () {
-            () if abbreviates(name, "used", 1) => format!("Used%{width}"),
-            () if abbreviates(name, "accounts", 1) && self.is_tree => "Account%-20".to_owned(),
-            () => name.to_owned(),
+        let with_width = |name: &str| {
+            if abbreviates(name, "used", 1) {
+                format!("Used%{used_width}")
+            } else if abbreviates(name, "accounts", 1) && self.is_tree {
+                "Account%-20".to_owned()
+            } else {
+                name.to_owned()
+            }
         };
-        let list: Vec<_> =
-            non_empty_or(self.format.as_str(), &format!("Cluster,{names},{amounts}"))
-                .split(',')
-                .map(with_width)
-                .collect();
-        let columns = format::accounting_columns(FIELDS, &list.join(","))?;
+        let list = non_empty_or(self.format.as_str(), &format!("Cluster,{names},{amounts}"));
+        Vec::from_iter(list.split(',').map(with_width)).join(",")
+    }
+
+    /// Renders the report. `full_name` looks up a user's real name. Fails on an unknown field.
+    pub fn render(
+        &self,
+        config: &SiteConfig,
+        usage: &TeamUsage,
+        options: &SlurmOptions,
+        context: &DisplayContext,
+        full_name: &dyn Fn(&str) -> String,
+    ) -> Result<String, SlurmError> {
+        let mut rows = Vec::new();
+        for (key, ms) in self.sums(config, usage) {
+            rows.extend(self.tres.iter().map(|&index| (key, TRES[index], ms[index])));
+        }
+        let used_width = rows
+            .iter()
+            .map(|(.., ms)| (ms / 1_000).to_string().len())
+            .fold(MIN_USED_WIDTH, usize::max);
+        let columns = format::accounting_columns(FIELDS, &self.column_list(options, used_width))?;
+
+        let (_, unit_ms) = self.unit;
         let table = format::render_accounting_table(
             &columns,
             &rows,
@@ -299,7 +300,7 @@ impl SreportQuery {
                 "Login" => user.to_owned(),
                 "Proper" if !user.is_empty() => full_name(user),
                 "TresName" => tres.to_owned(),
-                "Used" => format!("{:.0}", ms as f64 / self.unit.1 as f64),
+                "Used" => format!("{:.0}", ms as f64 / unit_ms as f64),
                 _ => String::new(),
             },
         );

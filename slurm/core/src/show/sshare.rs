@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{QueueView, SiteConfig, Team, TeamView};
 
+use super::format::AccountingColumn;
 use super::teams::{AssociationRow, associations, matches_filter};
 use super::units::non_empty_or;
 use super::{DisplayContext, format};
@@ -36,7 +37,9 @@ fn sibling_totals<'c>(
         level.usage += usage(name);
     }
     for (name, level) in &mut levels {
-        level.weights += u64::from(config.teams.get(*name).is_some_and(has_members));
+        if config.teams.get(*name).is_some_and(has_members) {
+            level.weights += 1;
+        }
         level.direct_usage = usage(name).saturating_sub(level.usage);
         level.usage += level.direct_usage;
     }
@@ -44,7 +47,11 @@ fn sibling_totals<'c>(
 }
 
 fn has_members(team: &Team) -> bool {
-    team.members.len() + team.groups.len() > 0
+    !team.members.is_empty() || !team.groups.is_empty()
+}
+
+fn fraction(part: u64, whole: u64) -> f64 {
+    part as f64 / whole.max(1) as f64
 }
 
 /// Ranks the teams that have members by usage per weight, from the top of the tree down. The first gets 1 and the last
@@ -54,6 +61,7 @@ fn fair_share_ranks<'c>(
     levels: &BTreeMap<&str, SiblingTotals>,
     usage: &dyn Fn(&str) -> u64,
 ) -> BTreeMap<&'c str, f64> {
+    // Fixed point, so that the ratios can be sorted.
     let per_weight =
         |usage: u64, weight: u32| (u128::from(usage) << 32) / u128::from(weight.max(1));
     let teams = config.teams.iter().filter(|(_, team)| has_members(team));
@@ -81,22 +89,20 @@ fn fair_share_ranks<'c>(
         .collect()
 }
 
-fn columns(options: &SlurmOptions) -> Result<Vec<format::AccountingColumn>, SlurmError> {
+fn columns(options: &SlurmOptions) -> Result<Vec<AccountingColumn>, SlurmError> {
     let partition = if options.has("partition") {
         "Partition"
     } else {
         ""
     };
-    let default = if options.has("long") {
+    let factors = if options.has("long") {
         "NormUsage,EffectvUsage,FairShare,LevelFS,GrpTRESMins,TRESRunMins"
     } else {
         "EffectvUsage,FairShare"
     };
-    let default = format!("Account,User,{partition},RawShares,NormShares,RawUsage,{default}");
-    format::accounting_columns(
-        FIELDS,
-        &non_empty_or(options.list("format").join(","), &default),
-    )
+    let default = format!("Account,User,{partition},RawShares,NormShares,RawUsage,{factors}");
+    let list = non_empty_or(options.list("format").join(","), &default);
+    format::accounting_columns(FIELDS, &list)
 }
 
 /// Renders the table for a cluster with teams. Fails on an unknown field.
@@ -109,7 +115,9 @@ pub fn render_teams(
     let columns = columns(options)?;
     let accounts = options.list("accounts");
     let mut users = options.list("users");
-    users.extend(users.is_empty().then_some(context.user.as_str()));
+    if users.is_empty() {
+        users.push(&context.user);
+    }
     let is_shown = |team: &str| !options.has("Users") && matches_filter(&accounts, team);
     let mut rows = associations(config, &users);
     rows.retain(|row| match row.user {
@@ -118,20 +126,21 @@ pub fn render_teams(
             matches_filter(&accounts, row.account) && (options.has("all") || users.contains(&user))
         }
     });
+
     let views: BTreeMap<_, _> = views
         .iter()
         .map(|view| (view.name.as_str(), view))
         .collect();
-    let usage = |team: &str| views.get(team).map_or(0, |view| view.average_milligpu);
-    let levels = sibling_totals(config, &usage);
-    let ranks = fair_share_ranks(config, &levels, &usage);
-    let part = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
+    let usage_of = |team: &str| views.get(team).map_or(0, |view| view.average_milligpu);
+    let levels = sibling_totals(config, &usage_of);
+    let ranks = fair_share_ranks(config, &levels, &usage_of);
+
     let value = |row: &AssociationRow<'_>, field: &str| {
         let team = &config.teams[row.account];
-        let usage = usage(row.account);
+        let usage = usage_of(row.account);
         let siblings = levels[team.parent.as_str()];
-        let share = part(team.weight.into(), siblings.weights);
-        let used = part(usage, siblings.usage);
+        let share = fraction(team.weight.into(), siblings.weights);
+        let used = fraction(usage, siblings.usage);
         match (field, row.user, team.budget.zip(views.get(row.account))) {
             ("Account", ..) => row.indented_account(config, is_shown),
             ("User", ..) => row.user.to_owned(),
@@ -142,7 +151,7 @@ pub fn render_teams(
             ("RawShares", ..) => "1".to_owned(),
             ("NormShares", "", _) => format!("{share:.6}"),
             ("RawUsage", "", _) => usage.to_string(),
-            ("NormUsage", "", _) => format!("{:.6}", part(usage, levels[""].usage)),
+            ("NormUsage", "", _) => format!("{:.6}", fraction(usage, levels[""].usage)),
             ("EffectvUsage", "", _) => format!("{used:.6}"),
             ("FairShare", user, _) if !user.is_empty() => format!("{:.6}", ranks[row.account]),
             ("LevelFS", "", _) => format!("{:.6}", share / used),
@@ -158,6 +167,36 @@ pub fn render_teams(
     Ok(format::render_accounting_table(
         &columns, &rows, options, value,
     ))
+}
+
+/// A queue, or one of its users.
+struct QueueRow<'a> {
+    queue: &'a QueueView,
+    /// Empty for the queue itself.
+    user: &'a str,
+    share: f64,
+    usage: u64,
+    usage_fraction: f64,
+}
+
+fn queue_field(row: &QueueRow<'_>, field: &str) -> String {
+    let queue = row.queue;
+    match (field, row.user) {
+        ("Account", "") | ("Partition", _) => queue.name.clone(),
+        ("Account", _) => format!(" {}", queue.name),
+        ("User", user) => user.to_owned(),
+        ("Cluster", _) => CLUSTER_NAME.to_owned(),
+        ("RawShares", "") => queue.quota.weight.to_string(),
+        ("RawShares", _) => "1".to_owned(),
+        ("NormShares", _) => format!("{:.6}", row.share),
+        ("RawUsage", _) if queue.limits.fair_share => row.usage.to_string(),
+        ("NormUsage" | "EffectvUsage", _) => format!("{:.6}", row.usage_fraction),
+        // Slurm's classic formula.
+        ("FairShare", user) if !user.is_empty() => {
+            format!("{:.6}", (-row.usage_fraction / row.share).exp2())
+        }
+        _ => String::new(),
+    }
 }
 
 /// Renders the table for a cluster without teams, where queues share the cluster and users share a queue. Fails on an
@@ -181,28 +220,27 @@ pub fn render_queues(
             users.contains(&user)
         }
     };
-    let weights: f64 = queues
-        .iter()
-        .map(|queue| f64::from(queue.quota.weight))
-        .sum();
+    let weight = |queue: &QueueView| f64::from(queue.quota.weight);
+    let served = |queue: &QueueView| weight(queue) * queue.served_per_mille as f64;
+    let total_weight: f64 = queues.iter().map(weight).sum();
+    let total_served = queues.iter().map(served).sum::<f64>().max(1.0);
     let has_usage = queues.iter().any(reports_usage);
-    let queue_usage =
-        |queue: &QueueView| f64::from(queue.quota.weight) * queue.served_per_mille as f64;
-    let total_usage = queues.iter().map(queue_usage).sum::<f64>().max(1.0);
+
     let mut rows = Vec::new();
-    for queue in queues
-        .iter()
-        .filter(|queue| matches_filter(&accounts, &queue.name))
-    {
-        let total: u64 = queue.averages.values().sum();
+    for queue in queues {
+        if !matches_filter(&accounts, &queue.name) {
+            continue;
+        }
+        let queue_usage: u64 = queue.averages.values().sum();
         if !options.has("Users") {
-            let share = f64::from(queue.quota.weight) / weights;
-            let used = if has_usage {
-                queue_usage(queue) / total_usage
-            } else {
-                0.0
-            };
-            rows.push((queue, "", share, total, used));
+            let queue_served = if has_usage { served(queue) } else { 0.0 };
+            rows.push(QueueRow {
+                queue,
+                user: "",
+                share: weight(queue) / total_weight,
+                usage: queue_usage,
+                usage_fraction: queue_served / total_served,
+            });
         }
         if asks_for_members || !queue.limits.fair_share {
             continue;
@@ -210,29 +248,17 @@ pub fn render_queues(
         let names: BTreeSet<_> = queue.averages.keys().chain([&context.user]).collect();
         for &user in names.iter().filter(|user| is_shown(user)) {
             let usage = queue.averages.get(user).copied().unwrap_or(0);
-            let used = usage as f64 / total.max(1) as f64;
-            rows.push((queue, user.as_str(), 1.0 / names.len() as f64, usage, used));
+            rows.push(QueueRow {
+                queue,
+                user,
+                share: 1.0 / names.len() as f64,
+                usage,
+                usage_fraction: fraction(usage, queue_usage),
+            });
         }
     }
-    Ok(format::render_accounting_table(
-        &columns,
-        &rows,
-        options,
-        |&(queue, user, share, usage, used), field| match (field, user) {
-            ("Account", "") | ("Partition", _) => queue.name.clone(),
-            ("Account", _) => format!(" {}", queue.name),
-            ("User", _) => user.to_owned(),
-            ("Cluster", _) => CLUSTER_NAME.to_owned(),
-            ("RawShares", "") => queue.quota.weight.to_string(),
-            ("RawShares", _) => "1".to_owned(),
-            ("NormShares", _) => format!("{share:.6}"),
-            ("RawUsage", _) if queue.limits.fair_share => usage.to_string(),
-            ("NormUsage" | "EffectvUsage", _) => format!("{used:.6}"),
-            // Slurm's classic formula.
-            ("FairShare", _) if !user.is_empty() => format!("{:.6}", (-used / share).exp2()),
-            _ => String::new(),
-        },
-    ))
+    let table = format::render_accounting_table(&columns, &rows, options, queue_field);
+    Ok(table)
 }
 
 /// Masters report 1000 for every queue while all usage rounds to 0.

@@ -33,29 +33,24 @@ pub(super) fn associations<'a>(
 ) -> Vec<AssociationRow<'a>> {
     let mut rows = Vec::new();
     for (account, team) in teams_in_preorder(config) {
-        let mut users: BTreeSet<_> = team
-            .members
-            .iter()
-            .map(String::as_str)
-            .chain([""])
-            .collect();
+        // The empty name is the team's own row, and sorts first.
+        let mut users = BTreeSet::from([""]);
+        users.extend(team.members.iter().map(String::as_str));
         if users.remove(EVERYBODY) {
             users.extend(wildcard_users);
         }
         for user in users {
-            let queues = team
-                .overrides
-                .get(user)
-                .map_or(&[][..], |member| &member.queues);
-            let partitions = queues
-                .iter()
-                .map(String::as_str)
-                .chain(queues.is_empty().then_some(""));
-            rows.extend(partitions.map(|partition| AssociationRow {
+            let row = |partition: &'a str| AssociationRow {
                 account,
                 user,
                 partition,
-            }));
+            };
+            match team.overrides.get(user) {
+                Some(member) if !member.queues.is_empty() => {
+                    rows.extend(member.queues.iter().map(String::as_str).map(row));
+                }
+                _ => rows.push(row("")),
+            }
         }
     }
     rows
@@ -72,12 +67,9 @@ pub(super) fn default_teams(config: &SiteConfig) -> BTreeMap<&str, &str> {
             }
         }
     }
-    defaults.extend(
-        config
-            .default_teams
-            .iter()
-            .map(|(user, team)| (user.as_str(), team.as_str())),
-    );
+    for (user, team) in &config.default_teams {
+        defaults.insert(user.as_str(), team.as_str());
+    }
     defaults
 }
 
@@ -88,10 +80,13 @@ impl AssociationRow<'_> {
         config: &SiteConfig,
         is_shown: impl Fn(&str) -> bool,
     ) -> String {
-        let ancestors = config
-            .lineage(self.account)
-            .skip(usize::from(self.user.is_empty()));
-        " ".repeat(ancestors.take_while(|(name, _)| is_shown(name)).count()) + self.account
+        // A lineage starts with the team itself, which is an ancestor only of its members' rows.
+        let mut ancestors = config.lineage(self.account);
+        if self.user.is_empty() {
+            ancestors.next();
+        }
+        let depth = ancestors.take_while(|(name, _)| is_shown(name)).count();
+        " ".repeat(depth) + self.account
     }
 }
 

@@ -40,27 +40,29 @@ pub(super) fn cpu_time(ms: u64) -> String {
 
 /// Formats a size in the largest unit that gives a whole or half number, or in MiB if `keeps_mib` is set.
 pub(crate) fn format_size(bytes: u64, keeps_mib: bool) -> String {
-    let mut mib = bytes >> 20;
-    let mut units = "MGTP";
-    while !keeps_mib && mib >= 1_024 && mib % 512 == 0 && units.len() > 1 {
-        units = &units[1..];
-        if mib % 1_024 != 0 {
-            return format!("{}.50{}", mib / 1_024, &units[..1]);
+    let mut amount = bytes >> 20;
+    if amount == 0 {
+        return "0".to_owned();
+    }
+    let mut unit = 'M';
+    for larger_unit in ['G', 'T', 'P'] {
+        if keeps_mib || amount < 1_024 {
+            break;
         }
-        mib /= 1_024;
+        match amount % 1_024 {
+            0 => amount /= 1_024,
+            512 => return format!("{}.50{larger_unit}", amount / 1_024),
+            _ => break,
+        }
+        unit = larger_unit;
     }
-    match mib {
-        0 => "0".to_owned(),
-        _ => format!("{mib}{}", &units[..1]),
-    }
+    format!("{amount}{unit}")
 }
 
 /// Formats a size in the unit that `--units` names.
 pub(super) fn format_size_in(bytes: u64, unit: char) -> String {
-    let shift = "KMGTP"
-        .find(unit.to_ascii_uppercase())
-        .map_or(10, |index| 10 * (index + 1));
     let unit = unit.to_ascii_uppercase();
+    let shift = "KMGTP".find(unit).map_or(10, |index| 10 * (index + 1));
     match bytes % (1 << shift) {
         0 => format!("{}{unit}", bytes >> shift),
         _ => format!("{:.2}{unit}", bytes as f64 / (1u64 << shift) as f64),
@@ -68,7 +70,10 @@ pub(super) fn format_size_in(bytes: u64, unit: char) -> String {
 }
 
 pub(super) fn non_empty_or(text: impl Into<String>, placeholder: &str) -> String {
-    Some(text.into())
-        .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| placeholder.to_owned())
+    let text: String = text.into();
+    if text.is_empty() {
+        placeholder.to_owned()
+    } else {
+        text
+    }
 }

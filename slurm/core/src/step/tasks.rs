@@ -4,10 +4,10 @@ use berth_types::output_pattern::OutputPlaceholders;
 use berth_types::slurm_env::run_length_encode;
 use berth_types::{IndexRanges, hostlist};
 
-use super::{StepPart, saturating_u32};
+use super::{StepPart, is_arbitrary, saturating_u32, slots_on};
 use crate::environment::EnvMap;
 use crate::options::SlurmOptions;
-use crate::{SlurmError, job};
+use crate::{SlurmError, job, values};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StepTask {
@@ -56,51 +56,36 @@ pub fn step_env(parts: &[StepPart], placement: &StepPlacement<'_>) -> EnvMap {
     let tasks = slots().map(|slot| slot.tasks).sum::<u32>().to_string();
     let nodes = placement.hosts.len().to_string();
     let by_node = run_length_encode(slots().map(|slot| slot.tasks));
+    let step = placement.placeholders.step.unwrap_or(0).to_string();
+    let hosts: Vec<_> = placement.hosts.iter().map(String::as_str).collect();
+
     let mut env = EnvMap::new();
     let mut set = |names: &str, value: &str| {
-        env.extend(
-            names
-                .split(' ')
-                .map(|name| (name.to_owned(), value.to_owned())),
-        )
+        for name in names.split(' ') {
+            env.insert(name.to_owned(), value.to_owned());
+        }
     };
-    set(
-        "SLURM_STEP_ID SLURM_STEPID",
-        &placement.placeholders.step.unwrap_or(0).to_string(),
-    );
-    set(
-        "SLURM_STEP_NODELIST",
-        &hostlist::fold_in_order(
-            &placement
-                .hosts
-                .iter()
-                .map(String::as_str)
-                .collect::<Vec<_>>(),
-        ),
-    );
+    set("SLURM_STEP_ID SLURM_STEPID", &step);
+    set("SLURM_STEP_NODELIST", &hostlist::fold_in_order(&hosts));
+    let options = parts.first().map(|part| &part.options);
     // A step within this one would lack the list of an arbitrary distribution.
-    let options = parts
-        .first()
-        .map(|part| &part.options)
-        .filter(|options| !super::is_arbitrary(options));
-    if let Some(text) =
-        options.and_then(|options| crate::values::distribution(options.get("distribution")?))
+    if let Some(options) = options
+        && !is_arbitrary(options)
+        && let Some(distribution) = options.get("distribution").and_then(values::distribution)
     {
-        let (kind, size) = text
-            .split_once('=')
-            .map_or((&*text, None), |(kind, size)| (kind, Some(size)));
-        set("SLURM_DISTRIBUTION", kind);
-        size.inspect(|size| set("SLURM_DIST_PLANESIZE", size));
+        if let Some((kind, size)) = distribution.split_once('=') {
+            set("SLURM_DISTRIBUTION", kind);
+            set("SLURM_DIST_PLANESIZE", size);
+        } else {
+            set("SLURM_DISTRIBUTION", &distribution);
+        }
     }
     set("SLURM_PRIO_PROCESS", "0");
     set("SLURM_TOPOLOGY_ADDR_PATTERN", "node");
     set("SLURM_STEP_NUM_NODES", &nodes);
     set("SLURM_STEP_NUM_TASKS", &tasks);
     set("SLURM_STEP_TASKS_PER_NODE", &by_node);
-    if parts
-        .first()
-        .is_some_and(|part| !part.options.has("preserve-env") && !part.options.has("interactive"))
-    {
+    if options.is_some_and(|options| !options.has("preserve-env") && !options.has("interactive")) {
         set("SLURM_NTASKS SLURM_NPROCS", &tasks);
         set("SLURM_NNODES", &nodes);
         set("SLURM_TASKS_PER_NODE", &by_node);
@@ -115,20 +100,21 @@ pub fn build_tasks(
 ) -> Result<Vec<StepTask>, SlurmError> {
     let mut tasks = Vec::new();
     let mut first_node = 0;
-    let slots = Vec::from_iter(super::slots_on(parts, placement.workers));
+    let slots = Vec::from_iter(slots_on(parts, placement.workers));
     for part in parts {
         let mut ranks = vec![Vec::new(); part.slots.len()];
         for (rank, slot) in (tasks.len()..).zip(&part.task_slots) {
             ranks[*slot].push(rank.to_string());
         }
         let ranks: Vec<_> = ranks.iter().map(|on_node| on_node.join(",")).collect();
-        let mut next = vec![0; part.slots.len()];
+        let mut next_local_id = vec![0; part.slots.len()];
         for &index in &part.task_slots {
             let rank = saturating_u32(tasks.len());
             let node = first_node + index;
-            let slot = slots[first_node + index];
-            let local_id = next[index];
-            next[index] += 1;
+            let slot = slots[node];
+            let local_id = next_local_id[index];
+            next_local_id[index] += 1;
+
             let name = &placement.names[node];
             let mut env = vec![
                 ("SLURM_PROCID", rank.to_string()),
@@ -140,15 +126,18 @@ pub fn build_tasks(
                 ("SLURMD_NODENAME", placement.hosts[node].clone()),
                 ("SLURM_TOPOLOGY_ADDR", name.clone()),
             ];
-            env.extend((slot.gpus > 0).then(|| ("SLURM_GPUS_ON_NODE", slot.gpus.to_string())));
+            if slot.gpus > 0 {
+                env.push(("SLURM_GPUS_ON_NODE", slot.gpus.to_string()));
+            }
             env.extend(option_env(&part.options));
-            let values = OutputPlaceholders {
+
+            let placeholders = OutputPlaceholders {
                 rank,
                 node_rank: saturating_u32(node),
                 node: name,
                 ..placement.placeholders
             };
-            let stream = |pattern| stream_target(pattern, values, placement.directory);
+            let stream = |pattern| stream_target(pattern, placeholders, placement.directory);
             let output = part.options.get("output");
             let error = part.options.get("error");
             tasks.push(StepTask {
@@ -185,21 +174,19 @@ fn option_env(options: &SlurmOptions) -> impl Iterator<Item = (&'static str, Str
 
 /// A warning if a map or a mask leaves a task none of the step's GPUs.
 pub(super) fn unbound_warning(part: &StepPart) -> Option<String> {
-    let (name, text) = part
-        .options
-        .last_of(&["gpu-bind", "tres-bind"])
-        .filter(|(_, text)| text.contains("_gpu:"))?;
-    let mut slots = part.slots.iter().filter(|slot| slot.gpus > 0);
-    slots
-        .any(|slot| {
-            (0..slot.tasks)
-                .any(|local_id| gpu_binding(&part.options, local_id, slot.gpus) == Ok(Vec::new()))
-        })
-        .then(|| {
-            format!(
+    let (name, text) = part.options.last_of(&["gpu-bind", "tres-bind"])?;
+    if !text.contains("_gpu:") {
+        return None;
+    }
+    for slot in part.slots.iter().filter(|slot| slot.gpus > 0) {
+        let is_unbound = |task| gpu_binding(&part.options, task, slot.gpus) == Ok(Vec::new());
+        if (0..slot.tasks).any(is_unbound) {
+            return Some(format!(
                 "--{name}={text} names a GPU that the step lacks, so a task sees all of the step's"
-            )
-        })
+            ));
+        }
+    }
+    None
 }
 
 fn stream_target(
@@ -225,14 +212,15 @@ fn stream_target(
             "the name `{pattern}` has {unknown}, which stands for nothing"
         ))
     })?;
-    let other = OutputPlaceholders {
+    // The file is shared if another task, on another node, would get the same name.
+    let other_task = OutputPlaceholders {
         rank: u32::MAX,
         node_rank: u32::MAX,
         node: "",
         ..values
     };
     let file = job::absolute_path(&name, directory);
-    Ok(if other.fill(pattern) == Ok(name) {
+    Ok(if other_task.fill(pattern) == Ok(name) {
         StreamTarget::SharedFile(file)
     } else {
         StreamTarget::TaskFile(file)
@@ -246,67 +234,70 @@ pub(super) fn gpu_binding(
     gpus: u32,
 ) -> Result<Vec<u32>, SlurmError> {
     let (layout, _) = job::parse_layout(options)?;
-    let binding = options
+    let (_, text) = options
         .last_of(&["gpu-bind", "tres-bind"])
-        .map(|(_, text)| text.trim_start_matches("gres/gpu:"));
-    let binding = binding.map(|text| text.trim_start_matches("verbose").trim_start_matches(','));
-    let invalid = || {
-        SlurmError::new(format!(
-            "Invalid --gpu-bind argument: {}",
-            binding.unwrap_or_default()
-        ))
-    };
-    let number = |text: &str| {
-        text.parse::<u32>()
-            .ok()
-            .filter(|number| *number > 0)
-            .ok_or_else(invalid)
-    };
-    let pick = |list: &str, radix: u32| {
-        let mut values = Vec::new();
-        for item in list.split(',') {
-            let (value, times) = item.split_once('*').unwrap_or((item, "1"));
-            let value = value.strip_prefix("0x").map_or_else(
-                || u64::from_str_radix(value, radix),
-                |hex| u64::from_str_radix(hex, 16),
-            );
-            values.extend(std::iter::repeat_n(
-                value.map_err(|_| invalid())?,
-                number(times)?.min(local_id + 1) as usize,
-            ));
-        }
-        Ok::<_, SlurmError>(values[local_id as usize % values.len()])
-    };
+        .unwrap_or_default();
+    let binding = text
+        .trim_start_matches("gres/gpu:")
+        .trim_start_matches("verbose")
+        .trim_start_matches(',');
+    let invalid = || SlurmError::new(format!("Invalid --gpu-bind argument: {binding}"));
     let per_task = |count: u32| {
         (0..count.min(gpus))
             .map(|gpu| (local_id.wrapping_mul(count) + gpu) % gpus)
             .collect::<Vec<_>>()
     };
-    let shared = |tasks: u32| Vec::from_iter((local_id / tasks).checked_rem(gpus));
-    Ok(
-        match binding
-            .filter(|text| !text.is_empty())
-            .map(|text| text.split_once(':').unwrap_or((text, "")))
-        {
-            None if layout.gpus_per_task > 0 => per_task(layout.gpus_per_task),
-            None if layout.tasks_per_gpu > 0 => shared(layout.tasks_per_gpu),
-            None | Some(("none" | "closest", _)) => Vec::new(),
-            Some(("per_task", count)) => per_task(number(count)?),
-            Some(("single", tasks)) => shared(number(tasks)?),
-            Some(("map_gpu", list)) => Vec::from_iter(
-                u32::try_from(pick(list, 10)?)
-                    .ok()
-                    .filter(|gpu| *gpu < gpus),
-            ),
-            Some(("mask_gpu", list)) => {
-                let mask = pick(list, 16)?;
-                (0..gpus.min(64))
-                    .filter(|gpu| mask >> gpu & 1 == 1)
-                    .collect()
+    let shared = |tasks: u32| match gpus {
+        0 => Vec::new(),
+        _ => vec![local_id / tasks % gpus],
+    };
+
+    if binding.is_empty() {
+        return Ok(match (layout.gpus_per_task, layout.tasks_per_gpu) {
+            (0, 0) => Vec::new(),
+            (0, tasks) => shared(tasks),
+            (count, _) => per_task(count),
+        });
+    }
+    Ok(match binding.split_once(':').unwrap_or((binding, "")) {
+        ("none" | "closest", _) => Vec::new(),
+        ("per_task", count) => per_task(parse_count(count).ok_or_else(invalid)?),
+        ("single", tasks) => shared(parse_count(tasks).ok_or_else(invalid)?),
+        ("map_gpu", list) => {
+            let entry = list_entry(list, 10, local_id).ok_or_else(invalid)?;
+            match u32::try_from(entry) {
+                Ok(gpu) if gpu < gpus => vec![gpu],
+                _ => Vec::new(),
             }
-            Some(_) => return Err(invalid()),
-        },
-    )
+        }
+        ("mask_gpu", list) => {
+            let mask = list_entry(list, 16, local_id).ok_or_else(invalid)?;
+            (0..gpus.min(u64::BITS))
+                .filter(|gpu| (mask >> gpu) & 1 == 1)
+                .collect()
+        }
+        _ => return Err(invalid()),
+    })
+}
+
+fn parse_count(text: &str) -> Option<u32> {
+    text.parse::<u32>().ok().filter(|count| *count > 0)
+}
+
+/// Returns a task's entry in a cyclic list such as `0*2,0x3`, where `*2` repeats a value. `None` if it is invalid.
+fn list_entry(list: &str, radix: u32, local_id: u32) -> Option<u64> {
+    let mut entries = Vec::new();
+    for item in list.split(',') {
+        let (digits, times) = item.split_once('*').unwrap_or((item, "1"));
+        let entry = match digits.strip_prefix("0x") {
+            Some(hex) => u64::from_str_radix(hex, 16).ok()?,
+            None => u64::from_str_radix(digits, radix).ok()?,
+        };
+        // Repeats beyond the task's own position cannot change the result.
+        let times = parse_count(times)?.min(local_id + 1);
+        entries.extend(std::iter::repeat_n(entry, times as usize));
+    }
+    Some(entries[local_id as usize % entries.len()])
 }
 
 /// Replaces each task's program with its entry in a `--multi-prog` file, keeping its arguments.
@@ -315,11 +306,10 @@ pub(super) fn gpu_binding(
 /// Fails if a line is invalid, or a task has no entry.
 pub fn apply_multi_prog(text: &str, tasks: &mut [StepTask]) -> Result<(), SlurmError> {
     let mut lines = Vec::new();
-    for line in text
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
+    for line in text.lines().map(str::trim) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
         let invalid = || {
             SlurmError::new(format!(
                 "Line `{line}` of the configuration file is invalid"
@@ -335,21 +325,17 @@ pub fn apply_multi_prog(text: &str, tasks: &mut [StepTask]) -> Result<(), SlurmE
         };
         lines.push((ranks, words));
     }
+
     for (rank, task) in (0u32..).zip(tasks) {
-        let found = lines.iter().find(|(ranks, ..)| {
-            ranks
-                .as_ref()
-                .is_none_or(|ranks| ranks.position(rank).is_some())
+        let found = lines.iter().find_map(|(ranks, words)| match ranks {
+            Some(ranks) => Some((ranks.position(rank)?, words)),
+            None => Some((rank, words)),
         });
-        let (ranks, words) = found.ok_or_else(|| {
+        let (offset, words) = found.ok_or_else(|| {
             SlurmError::new(format!(
                 "Configuration file invalid, no record for task id {rank}"
             ))
         })?;
-        let offset = ranks
-            .as_ref()
-            .and_then(|ranks| ranks.position(rank))
-            .unwrap_or(rank);
         let expanded = words[1..].iter().map(|word| {
             word.replace("%t", &rank.to_string())
                 .replace("%o", &offset.to_string())

@@ -40,37 +40,35 @@ fn import_files(files: &[(&str, &[u8])], losses: &str) -> Result<ImportedSite, S
 fn import_site(conf: &str, dump: &str, losses: &str) -> Result<ImportedSite, String> {
     let conf = format!("{NODES}{conf}");
     let full_dump = format!("{DUMP}{dump}");
-    let files = [
-        ("slurm.conf", conf.as_bytes()),
-        ("dump", full_dump.as_bytes()),
-    ];
-    import_files(&files[..if dump.is_empty() { 1 } else { 2 }], losses)
+    let mut files = vec![("slurm.conf", conf.as_bytes())];
+    if !dump.is_empty() {
+        files.push(("dump", full_dump.as_bytes()));
+    }
+    import_files(&files, losses)
 }
 
+fn import_config(conf: &str, dump: &str) -> SiteConfig {
+    import_site(conf, dump, "").unwrap().config
+}
+
+/// Names the queues, teams, QOS and members that admit no jobs.
 fn closed_entities(config: &SiteConfig) -> String {
     let is_zero = |amounts: &ResourceAmounts| amounts.get("submitted") == Some(&0);
-    let members = config.teams.values().flat_map(|team| &team.overrides);
-    let entities = config
-        .queues
-        .iter()
-        .map(|(name, queue)| (name, queue.limits.state == QueueState::Closed))
-        .chain(
-            config
-                .teams
-                .iter()
-                .map(|(name, team)| (name, is_zero(&team.limits.total))),
-        )
-        .chain(
-            config
-                .qos
-                .iter()
-                .map(|(name, qos)| (name, is_zero(&qos.limits.total))),
-        )
-        .chain(members.map(|(name, member)| (name, is_zero(&member.limits.per_user))));
-    entities
-        .filter_map(|(name, is_closed)| is_closed.then_some(name.as_str()))
-        .collect::<Vec<_>>()
-        .join(" ")
+    let mut is_closed = Vec::new();
+    for (name, queue) in &config.queues {
+        is_closed.push((name, queue.limits.state == QueueState::Closed));
+    }
+    for (name, team) in &config.teams {
+        is_closed.push((name, is_zero(&team.limits.total)));
+    }
+    for (name, qos) in &config.qos {
+        is_closed.push((name, is_zero(&qos.limits.total)));
+    }
+    for (name, member) in config.teams.values().flat_map(|team| &team.overrides) {
+        is_closed.push((name, is_zero(&member.limits.per_user)));
+    }
+    let closed = is_closed.iter().filter(|(_, is_closed)| *is_closed);
+    Vec::from_iter(closed.map(|(name, _)| name.as_str())).join(" ")
 }
 
 #[test]
@@ -92,36 +90,30 @@ fn files_are_found_and_parsed_as_in_slurm() {
             settings,
             ..
         } = import_files(&files, "").unwrap();
-        let [gpu, all] = ["gpu", "all"].map(|name| &config.queues[name].limits);
-        assert_eq!(
-            [&gpu.nodes, &all.nodes].map(|nodes| nodes.join(" ")),
-            ["g01 g02", "g01 g02 g03"]
-        );
-        assert_eq!(
-            (
-                gpu.is_default,
-                gpu.default_time_ms,
-                gpu.cpus_per_gpu,
-                gpu.tier
-            ),
-            (false, 86_400_000, 8, 2)
-        );
-        assert_eq!(
-            (all.is_default, all.admins_raise, all.state),
-            (true, true, QueueState::Draining)
-        );
+
+        let gpu = &config.queues["gpu"].limits;
+        assert_eq!(gpu.nodes.join(" "), "g01 g02");
+        assert!(!gpu.is_default);
+        assert_eq!(gpu.default_time_ms, 24 * super::HOUR_MS);
+        assert_eq!((gpu.cpus_per_gpu, gpu.tier), (8, 2));
+
+        let all = &config.queues["all"].limits;
+        assert_eq!(all.nodes.join(" "), "g01 g02 g03");
+        assert!(all.is_default && all.admins_raise);
+        assert_eq!(all.state, QueueState::Draining);
+
         let node = &nodes["g02"];
         assert_eq!([&node.rack, &node.hooks["epilog"]], ["leaf", "/etc/e#1"]);
         assert_eq!(
             Vec::from_iter(node.labels.values()),
             ["nvme,ib", "rtx4080s", "top"]
         );
-        let lost = settings
+
+        let lost: Vec<_> = settings
             .iter()
-            .filter(|setting| setting.outcome == ImportOutcome::NoEquivalent);
-        let lost = Vec::from_iter(
-            lost.map(|setting| format!("{} {}", &setting.location[5..], setting.key)),
-        );
+            .filter(|setting| setting.outcome == ImportOutcome::NoEquivalent)
+            .map(|setting| format!("{} {}", &setting.location["/etc/".len()..], setting.key))
+            .collect();
         assert_eq!(
             lost,
             [
@@ -203,47 +195,27 @@ fn lost_restriction_closes_its_entity_until_the_loss_is_accepted() {
         let imported = import_site(conf, dump, "").unwrap();
         assert_eq!(closed_entities(&imported.config), entities, "{conf} {dump}");
         let hint = format!("--accept-loss {loss}");
-        assert!(
-            imported
-                .settings
-                .iter()
-                .any(|setting| setting.note.ends_with(&hint)),
-            "{hint}"
-        );
-        assert_eq!(
-            closed_entities(&import_site(conf, dump, loss).unwrap().config),
-            "",
-            "{loss}"
-        );
+        let mut notes = imported.settings.iter().map(|setting| &setting.note);
+        assert!(notes.any(|note| note.ends_with(&hint)), "{hint}");
+
+        let accepted = import_site(conf, dump, loss).unwrap();
+        assert_eq!(closed_entities(&accepted.config), "", "{loss}");
     }
-    assert_eq!(
-        closed_entities(&import_site("Nodes=\"\"", "", "").unwrap().config),
-        "b"
-    );
+    assert_eq!(closed_entities(&import_config("Nodes=\"\"", "")), "b");
 }
 
 #[test]
 fn associations_become_teams_and_overrides() {
     let dump = "Account - 'x':Description='it's: ours':GrpTRESMins=gres/gpu=60:GrpTRES=gres/gpu:rtx4080s=4,mem=1.50G:Fairshare=7:QOS='+low'\n\
         Parent - 'x'\nUser - 'ada':Partition='a':DefaultAccount='x':GrpJobs=5:GrpTRES=cpu=8\nUser - 'ada':Partition='b':GrpTRES=cpu=4:QOS='-normal'";
-    let config = import_site(
-        &format!("{ENFORCED} PriorityUsageResetPeriod=MONTHLY"),
-        dump,
-        "",
-    )
-    .unwrap()
-    .config;
+    let conf = format!("{ENFORCED} PriorityUsageResetPeriod=MONTHLY");
+    let config = import_config(&conf, dump);
     let team = &config.teams["x"];
-    let ada = &config.teams["x"].overrides["ada"];
-    assert_eq!(
-        (
-            &*team.parent,
-            team.weight,
-            &*team.qos.join(" "),
-            &*config.default_teams["ada"]
-        ),
-        ("lab", 7, "low normal", "x")
-    );
+    let ada = &team.overrides["ada"];
+    assert_eq!(team.parent, "lab");
+    assert_eq!(team.weight, 7);
+    assert_eq!(team.qos.join(" "), "low normal");
+    assert_eq!(config.default_teams["ada"], "x");
     assert_eq!(
         team.limits.total,
         [
@@ -252,22 +224,20 @@ fn associations_become_teams_and_overrides() {
         ]
         .into()
     );
-    assert_eq!(
-        team.budget
-            .map(|budget| (budget.gpu_ms, budget.period, budget.is_strict)),
-        Some((3_600_000, CalendarPeriod::Month, true))
-    );
+    let budget = team.budget.unwrap();
+    assert_eq!(budget.gpu_ms, super::HOUR_MS);
+    assert_eq!(budget.period, CalendarPeriod::Month);
+    assert!(budget.is_strict);
     // GrpJobs=5 must not replace the inherited MaxJobs=2.
     assert_eq!(ada.limits.per_user, [("cpus".into(), 4_000)].into());
     assert_eq!([ada.qos.join(" "), ada.queues.join(" ")], ["low", "a b"]);
 
-    let teams = import_site("", dump, "").unwrap().config.teams;
+    // Limits that Slurm does not enforce are not imported.
+    let teams = import_config("", dump).teams;
     assert_eq!(teams["root"].members, ["*"]);
-    assert!(
-        teams["x"].budget.is_none()
-            && teams["x"].limits.total.is_empty()
-            && teams["x"].qos.is_empty()
-    );
+    assert!(teams["x"].budget.is_none());
+    assert!(teams["x"].limits.total.is_empty());
+    assert!(teams["x"].qos.is_empty());
 }
 
 #[test]
@@ -278,14 +248,14 @@ fn preemption_follows_the_preempt_type() {
             "PreemptMode=OFF\nPreemptType=preempt/{kind} PreemptMode=CANCEL PriorityWeightQOS=1"
         )
     };
-    let [by_qos, by_tier] =
-        ["qos", "partition_prio"].map(|kind| import_site(&conf(kind), dump, "").unwrap().config);
     let qos = |config: &SiteConfig| {
         ["normal", "low", "high", "top"]
             .map(|name| (config.qos[name].priority, config.qos[name].preemptible))
     };
     let queues =
         |config: &SiteConfig| ["a", "b"].map(|name| config.queues[name].limits.preemptible);
+
+    let by_qos = import_config(&conf("qos"), dump);
     assert_eq!(
         qos(&by_qos),
         [
@@ -295,20 +265,15 @@ fn preemption_follows_the_preempt_type() {
             (10, Some(false))
         ]
     );
-    assert_eq!(
-        (queues(&by_qos), &*by_qos.qos["low"].preempted_by.concat()),
-        ([None; 2], "high")
-    );
-    assert_eq!(
-        (qos(&by_tier), queues(&by_tier)),
-        ([(0, None); 4], [Some(true), Some(false)])
-    );
-    let cycle = import_site(
-        &conf("qos"),
-        "QOS - 'p':Preempt='q'\nQOS - 'q':Preempt='p'",
-        "",
-    );
-    assert_eq!(closed_entities(&cycle.unwrap().config), "q");
+    assert_eq!(queues(&by_qos), [None; 2]);
+    assert_eq!(by_qos.qos["low"].preempted_by.concat(), "high");
+
+    let by_tier = import_config(&conf("partition_prio"), dump);
+    assert_eq!(qos(&by_tier), [(0, None); 4]);
+    assert_eq!(queues(&by_tier), [Some(true), Some(false)]);
+
+    let cycle = import_config(&conf("qos"), "QOS - 'p':Preempt='q'\nQOS - 'q':Preempt='p'");
+    assert_eq!(closed_entities(&cycle), "q");
 }
 
 #[test]
@@ -361,14 +326,11 @@ fn errors_name_the_line_and_the_fix() {
         let text = import_site(conf, dump, loss).unwrap_err();
         assert!(text.contains(error), "{text}");
     }
-    let text = import_files(
-        &[
-            ("slurm.conf", NODES.as_bytes()),
-            ("qos", b"Name|Priority\nhigh|5"),
-        ],
-        "",
-    )
-    .unwrap_err();
+    let files = [
+        ("slurm.conf", NODES.as_bytes()),
+        ("qos", b"Name|Priority\nhigh|5"),
+    ];
+    let text = import_files(&files, "").unwrap_err();
     assert!(text.contains("it has no column"), "{text}");
 }
 
@@ -391,21 +353,15 @@ fn each_command_has_the_restrictions_of_its_queue() {
         let commands = import_site(conf, "", "").unwrap().commands().unwrap();
         assert!(commands[1].contains(flags), "{commands:?}");
     }
-    assert_eq!(
-        import_site(ENFORCED, "User - 'ada'", "")
-            .unwrap()
-            .commands(),
-        None
-    );
+    let with_accounts = import_site(ENFORCED, "User - 'ada'", "").unwrap();
+    assert_eq!(with_accounts.commands(), None);
 }
 
 #[test]
 fn daemon_settings_are_reported_only_if_they_restrict() {
-    let losses = import_site(&format!("{ENFORCED}\nClusterName=c"), "", "")
-        .unwrap()
-        .losses;
+    let imported = import_site(&format!("{ENFORCED}\nClusterName=c"), "", "").unwrap();
     assert_eq!(
-        losses,
+        imported.losses,
         ["/etc/slurm.conf:4: accountingstorageenforce=safe,qos"]
     );
 }
@@ -418,13 +374,7 @@ fn qos_lists_are_edited_as_in_coldfront_dumps() {
         ("QOS-=normal:qos+=low", "low"),
         ("QOS+=low:QOS=high", "high low"),
     ] {
-        let config = import_site(
-            ENFORCED,
-            &format!("QOS - 'high'\nAccount - 'x':{specs}"),
-            "",
-        )
-        .unwrap()
-        .config;
+        let config = import_config(ENFORCED, &format!("QOS - 'high'\nAccount - 'x':{specs}"));
         assert_eq!(config.teams["x"].qos.join(" "), expected, "{specs}");
     }
 }

@@ -6,7 +6,7 @@ use berth_slurm::commands::{SACCT, SRUN};
 use berth_slurm::options::SlurmOptions;
 use berth_slurm::show::rows::job_rows;
 use berth_slurm::show::select::JobSelection;
-use berth_slurm::show::{DisplayContext, sacct, scontrol};
+use berth_slurm::show::{sacct, scontrol};
 use berth_slurm::{signal, step, warnings};
 use berth_types::slurm_env::AllocationComponent;
 use berth_types::{
@@ -14,22 +14,7 @@ use berth_types::{
     MILLI, StepRecord,
 };
 
-use super::{parse_draft, parse_spec, words};
-
-/// 08:00 UTC.
-const NOW_MS: u64 = 1_800_000_000_000;
-const HOUR_MS: u64 = 3_600_000;
-
-fn context() -> DisplayContext {
-    DisplayContext {
-        now_ms: NOW_MS,
-        zone: jiff::tz::TimeZone::UTC,
-        time_format: String::new(),
-        user: "ada".into(),
-        accounts: Default::default(),
-        keeps_units: false,
-    }
-}
+use super::{HOUR_MS, NOW_MS, context, parse_draft, parse_spec, words};
 
 fn on_two_nodes(line: &str) -> JobSpec {
     let mut spec = parse_spec(&format!("-N2 {line}")).unwrap();
@@ -68,6 +53,10 @@ fn running(started_ms: u64) -> JobView {
     }
 }
 
+fn show_jobs(jobs: &[JobView]) -> String {
+    scontrol::jobs(&job_rows(jobs, false), &SlurmOptions::default(), &context())
+}
+
 #[test]
 fn job_gets_the_requested_gpus_or_a_warning() {
     for (line, gpus, warnings) in [
@@ -91,7 +80,7 @@ fn step_takes_no_more_gpus_than_its_node_has() {
     let names = words("n1 n2");
     let components =
         AllocationComponent::for_job(&on_two_nodes("-G5 -n6"), &[2], names.iter().cloned());
-    for (line, busy, expected) in [
+    for (line, busy_worker, expected) in [
         ("", None, "[3, 2]"),
         ("-G5 -n5 --gpus-per-task=1", None, "[3, 2]"),
         ("--ntasks-per-gpu=1", None, "[3, 2]"),
@@ -100,15 +89,16 @@ fn step_takes_no_more_gpus_than_its_node_has() {
         ("-w n2 -G3", None, "refused"),
         ("--gpus-per-node=3", None, "refused"),
     ] {
+        let (options, _) = SRUN.parse(&words(line)).unwrap();
         let request = step::StepRequest {
             job: JobId(7),
             component: &components[0],
             names: &names,
-            explicit: &SRUN.parse(&words(line)).unwrap().0,
+            explicit: &options,
             inherited: &SlurmOptions::default(),
         };
         let gpus = |part: step::StepPart| {
-            let workers = part.choose_workers(&BTreeSet::from_iter(busy))?;
+            let workers = part.choose_workers(&BTreeSet::from_iter(busy_worker))?;
             Some(Vec::from_iter(
                 step::slots_on(&[part], &workers).map(|slot| slot.gpus),
             ))
@@ -142,8 +132,8 @@ fn sacct_warns_where_slurm_selects_other_jobs() {
         let (options, _) = SACCT.parse(&words(line)).unwrap();
         let ids = options.get("jobs").unwrap_or_default();
         let selection = JobSelection::from_options(&options, ids, &context()).unwrap();
-        let found = sacct::select_rows(job_rows(&jobs, false), &selection, &options, &context());
-        let found = found.unwrap();
+        let rows = job_rows(&jobs, false);
+        let found = sacct::select_rows(rows, &selection, &options, &context()).unwrap();
         let (_, until_ms) = sacct::time_window(&selection, &options, &context()).unwrap();
         let warning = sacct::window_warning(&found, &selection, &options, until_ms);
         assert_eq!((found.len(), warning.is_some()), (count, warns), "{line}");
@@ -153,7 +143,8 @@ fn sacct_warns_where_slurm_selects_other_jobs() {
 #[test]
 fn sstat_warns_only_about_usage() {
     let warning = |fields| sacct::usage_warning(&SlurmOptions::default().with("format", fields));
-    assert!(warning("JobID,MaxRSS").is_some() && warning("JobID,NTasks").is_none());
+    assert!(warning("JobID,MaxRSS").is_some());
+    assert!(warning("JobID,NTasks").is_none());
 }
 
 #[test]
@@ -182,11 +173,7 @@ fn last_element_has_the_id_of_its_array() {
         array: array.id,
         index: 3,
     });
-    let text = scontrol::jobs(
-        &job_rows(&[array, last], false),
-        &SlurmOptions::default(),
-        &context(),
-    );
+    let text = show_jobs(&[array, last]);
     assert!(
         text.starts_with("JobId=7 ArrayJobId=7 ArrayTaskId=3 "),
         "{text}"
@@ -198,11 +185,7 @@ fn heterogeneous_job_warns_about_its_shared_id() {
     let lines = "-n1\nhetjob\n-n2";
     assert!(parse_draft(lines).unwrap().caveats[0].contains("share one job id"));
     assert!(parse_draft(&format!("-a 0-1 {lines}")).unwrap().caveats[0].contains("array"));
-    let text = scontrol::jobs(
-        &job_rows(&[pending(lines)], false),
-        &SlurmOptions::default(),
-        &context(),
-    );
+    let text = show_jobs(&[pending(lines)]);
     assert_eq!(text.matches("HetJobIdSet=7\n").count(), 2);
 }
 

@@ -2,22 +2,13 @@
 
 use berth_slurm::commands::{SPRIO, SREPORT, SSHARE};
 use berth_slurm::show::sreport::SreportQuery;
-use berth_slurm::show::{DisplayContext, rows, scontrol, squeue, sshare};
+use berth_slurm::show::{rows, scontrol, squeue, sshare};
 use berth_types::{
     IsolationKind, JobId, JobView, QueueView, SiteConfig, TaskIsolation, TeamUsage, TeamUsageRow,
     TeamView,
 };
 
-fn context() -> DisplayContext {
-    DisplayContext {
-        now_ms: 1_800_000_000_000,
-        zone: jiff::tz::TimeZone::UTC,
-        time_format: String::new(),
-        user: "ada".into(),
-        accounts: Default::default(),
-        keeps_units: false,
-    }
-}
+use super::{HOUR_MS, context, parse_spec, words};
 
 fn sreport(line: &str) -> Result<String, berth_slurm::SlurmError> {
     let context = context();
@@ -34,18 +25,19 @@ fn sreport(line: &str) -> Result<String, berth_slurm::SlurmError> {
     let rows = rows.map(|(team, user, hours)| TeamUsageRow {
         team: team.into(),
         user: user.into(),
-        gpu_ms: hours * 3_600_000,
-        cpu_ms: hours * 36_000_000,
+        gpu_ms: hours * HOUR_MS,
+        cpu_ms: 10 * hours * HOUR_MS,
         ..TeamUsageRow::default()
     });
-    let (options, words) = SREPORT.parse(&super::words(line))?;
-    let report = SreportQuery::parse(&words, &options, &context)?;
+
+    let (options, args) = SREPORT.parse(&words(line))?;
+    let report = SreportQuery::parse(&args, &options, &context)?;
     let usage = TeamUsage {
         from_ms: report.from_ms,
         to_ms: report.to_ms,
         rows: rows.into(),
     };
-    report.render((&config, &usage), &options, &context, &str::to_uppercase)
+    report.render(&config, &usage, &options, &context, &str::to_uppercase)
 }
 
 #[test]
@@ -66,10 +58,8 @@ fn usage_adds_up_along_the_tree() {
         ("user top topcount=1", "vision|bob|4;"),
         ("user top topcount=1 group", "audio, vision|ada|5;"),
     ] {
-        let text = sreport(&format!(
-            "-nP -t hour -T gres/gpu {report} format=account,login,used"
-        ));
-        assert_eq!(text.unwrap().replace('\n', ";"), rows);
+        let line = format!("-nP -t hour -T gres/gpu {report} format=account,login,used");
+        assert_eq!(sreport(&line).unwrap().replace('\n', ";"), rows, "{report}");
     }
 }
 
@@ -85,6 +75,10 @@ fn sreport_defaults_to_yesterday_in_cpu_minutes() {
         lines[6],
         "    berth       bob             BOB          vision     2400          "
     );
+}
+
+#[test]
+fn sreport_rejects_unsupported_reports_and_conditions() {
     for invalid in [
         "",
         "job sizes",
@@ -119,7 +113,7 @@ fn fair_share_is_the_rank_in_the_tree() {
         });
     }
     let shares = |line: &str, views: &[TeamView]| {
-        let (options, _) = SSHARE.parse(&super::words(line)).unwrap();
+        let (options, _) = SSHARE.parse(&words(line)).unwrap();
         sshare::render_teams(&config, views, &options, &context())
             .unwrap()
             .replace('\n', ";")
@@ -138,17 +132,17 @@ fn fair_share_is_the_rank_in_the_tree() {
 #[test]
 fn priority_factors_add_up() {
     let jobs = [(1, "--nice=-7"), (2, "--nice=3")]
-        .map(|(id, line)| JobView::new(JobId(id), super::parse_spec(line).unwrap().into()));
+        .map(|(id, line)| JobView::new(JobId(id), parse_spec(line).unwrap().into()));
     for (line, expected) in [
         ("-h -o %i|%Y|%S|%Q|%N|%F", "1|7|7|0|0|N/A 2|1|0|0|3|N/A"),
         ("-h -S S -o %i", "2 1"),
         ("-w", "JOBID PARTITION PRIORITY SITE QOS Weights 1 1"),
         ("-hn", "1 default 0.00000000 2 default 0.00000000"),
     ] {
-        let (options, _) = SPRIO.parse(&super::words(line)).unwrap();
+        let (options, _) = SPRIO.parse(&words(line)).unwrap();
         let text =
             squeue::render_sprio(&rows::job_rows(&jobs, false), &options, &context()).unwrap();
-        assert_eq!(super::words(&text).join(" "), expected);
+        assert_eq!(words(&text).join(" "), expected, "{line}");
     }
 }
 
@@ -157,12 +151,12 @@ fn show_config_omits_unknown_settings() {
     let value = |config: Option<&SiteConfig>, key: &str| {
         let text = scontrol::config(&context(), config, &[]);
         let line = text.lines().find(|line| line.starts_with(key))?;
-        Some(line.split_once(" = ")?.1.to_owned())
+        line.split_once(" = ").map(|(_, value)| value.to_owned())
     };
     for key in ["AccountingStorageEnforce", "ProctrackType"] {
         assert_eq!(value(None, key), None);
     }
-    let grace_ms = super::parse_spec("-n1").unwrap().grace_ms;
+    let grace_ms = parse_spec("-n1").unwrap().grace_ms;
     assert_eq!(
         value(None, "KillWait"),
         Some(format!("{} sec", grace_ms / 1_000))
@@ -213,6 +207,11 @@ fn show_config_lists_plugins_common_to_all_nodes() {
 
 #[test]
 fn sshare_without_teams_shows_queues_and_no_memberships() {
+    let shares = |line: &str, queues: &[QueueView]| {
+        let (options, _) = SSHARE.parse(&words(line)).unwrap();
+        let text = sshare::render_queues(queues, &options, &context()).unwrap();
+        text.replace('\n', ";")
+    };
     let mut queues = ["fair", "plain"].map(|name| QueueView {
         name: name.into(),
         ..QueueView::default()
@@ -228,13 +227,11 @@ fn sshare_without_teams_shows_queues_and_no_memberships() {
         ("-nPUa -o user,rawusage", "ada|100;bob|300;"),
         ("-nU -o Account%256", ""),
     ] {
-        let (options, _) = SSHARE.parse(&super::words(line)).unwrap();
-        let text = sshare::render_queues(&queues, &options, &context()).unwrap();
-        assert_eq!(text.replace('\n', ";"), expected);
+        assert_eq!(shares(line, &queues), expected, "{line}");
     }
+
+    // Without usage, masters report 1000 for every queue.
     queues[0].averages = [("ada".into(), 0)].into();
     queues[1].served_per_mille = 1_000;
-    let (options, _) = SSHARE.parse(&super::words("-nP -o effectv")).unwrap();
-    let text = sshare::render_queues(&queues, &options, &context()).unwrap();
-    assert_eq!(text, "0.000000\n".repeat(3));
+    assert_eq!(shares("-nP -o effectv", &queues), "0.000000;".repeat(3));
 }
