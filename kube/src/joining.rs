@@ -1,7 +1,8 @@
 //! Issues certificates to the Helm chart's agents, without a secret in their pod spec.
 //!
-//! An agent's pod creates a CertificateSigningRequest. The API server records in it the requester's service account and the Node of
-//! the requester's pod, neither of which the requester can choose. The registrar has the masters sign the key for that Node's name.
+//! An agent's pod creates a CertificateSigningRequest. The API server records in it the requester's service account and
+//! the Node of the requester's pod, neither of which the requester can choose. The registrar has the masters sign the
+//! key for that Node's name.
 
 use std::path::Path;
 
@@ -20,13 +21,14 @@ use pem::Pem;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::{CALL_TIMEOUT, RETRY_DELAY};
+use crate::{CALL_TIMEOUT, HTTP_CONFLICT, RETRY_DELAY};
 
 /// Where the API server records the Node of the pod that a token is bound to.
 const NODE_NAME_KEY: &str = "authentication.kubernetes.io/node-name";
 /// The label that distinguishes the chart's agents from agents installed on hosts.
 const AGENT_LABEL: &str = "agent";
 const AGENT_IN_POD: &str = "pod";
+const POLL_BACKOFF_FACTOR: f32 = 1.1;
 
 /// Creates a Secret with a new certificate authority, unless the Secret exists.
 pub(crate) async fn create_authority(kube: kube::Client, name: String) -> Result<()> {
@@ -42,7 +44,9 @@ pub(crate) async fn create_authority(kube: kube::Client, name: String) -> Result
     let api = Api::<Secret>::default_namespaced(kube);
     match timeout(CALL_TIMEOUT, api.create(&PostParams::default(), &secret)).await? {
         Ok(_) => tracing::info!("created the certificate authority"),
-        Err(kube::Error::Api(status)) if status.code == 409 => tracing::info!("the Secret exists"),
+        Err(kube::Error::Api(status)) if status.code == HTTP_CONFLICT => {
+            tracing::info!("the Secret exists")
+        }
         Err(error) => return Err(error.into()),
     }
     Ok(())
@@ -75,18 +79,19 @@ pub(crate) async fn join(kube: kube::Client, signer: String, dir: &Path) -> Resu
     request.spec.usages = Some(usages.map(String::from).into());
     let api = Api::<Request>::all(kube);
     request = timeout(CALL_TIMEOUT, api.create(&PostParams::default(), &request)).await??;
+
     let name = request.name_any();
     let mut pause = RETRY_DELAY;
     tracing::info!(request = name, "waits for the registrar");
     let blocks = loop {
-        if let Some(chain) = issued_chain(&request) {
-            break pem::parse_many(&chain.0)?;
+        if let Some(ByteString(chain)) = issued_chain(&request) {
+            break pem::parse_many(chain)?;
         }
         if let Some(failure) = failure_condition(&request) {
             bail!("{}", failure.message.as_ref().unwrap_or(&failure.type_));
         }
         sleep(pause).await;
-        pause = CALL_TIMEOUT.min(pause.mul_f32(1.1));
+        pause = CALL_TIMEOUT.min(pause.mul_f32(POLL_BACKOFF_FACTOR));
         request = timeout(CALL_TIMEOUT, api.get(&name)).await??;
     };
     let mut blocks = blocks.into_iter().map(Pem::into_contents);
@@ -151,19 +156,18 @@ impl AgentRegistrar {
             .as_ref()
             .and_then(|extra| extra.get(NODE_NAME_KEY)?.first())
             .ok_or("the requester's token is not bound to a pod on a Node")?;
-        let node = nodes.iter().find(|node| node.spec.name == *name);
-        let label = node.map(|node| node.spec.labels.get(AGENT_LABEL).map(String::as_str));
-        if label.is_some_and(|label| label != Some(AGENT_IN_POD)) {
+        if let Some(node) = nodes.iter().find(|node| node.spec.name == *name)
+            && node.spec.labels.get(AGENT_LABEL).map(String::as_str) != Some(AGENT_IN_POD)
+        {
             return Err(format!(
                 "node {name} has an agent on its host; hint: keep it with `kubectl label node {name} berth/agent=host`, or uninstall it and run `berth node remove {name}`"
             ));
         }
-        let mut revoked = certificates
-            .iter()
-            .filter(|certificate| certificate.revoked);
-        if revoked.any(|certificate| {
-            certificate.identity.role == AccessRole::Node && certificate.identity.name == *name
-        }) {
+        let is_revoked = certificates.iter().any(|certificate| {
+            let identity = &certificate.identity;
+            certificate.revoked && identity.role == AccessRole::Node && identity.name == *name
+        });
+        if is_revoked {
             return Err(format!(
                 "the certificate of node {name} is revoked; hint: to readmit it, run `berth join` once, anywhere, with a new token for that name"
             ));

@@ -11,14 +11,25 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, PostParams};
 use tokio::time::{sleep, timeout};
 
+use crate::writes::error_message;
+use crate::{CALL_TIMEOUT, HTTP_CONFLICT, RETRY_DELAY};
+
+const POLLS_PER_LEASE_DURATION: u32 = 7;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseHolder {
+    ThisBridge,
+    AnotherBridge,
+}
+
 pub(crate) struct BridgeLease {
     api: Api<api::Lease>,
     name: String,
     holder: String,
     duration: Duration,
-    /// The Lease's resource version, and the local time at which it was first seen. Other hosts' clocks are not
-    /// trusted.
-    last_observed: (Option<String>, Instant),
+    observed_version: Option<String>,
+    /// The local time at which `observed_version` was first seen. Other hosts' clocks are not trusted.
+    observed_at: Instant,
     /// The time until which this bridge is certain to hold the Lease.
     pub(crate) valid_until: Rc<Cell<Instant>>,
 }
@@ -31,47 +42,43 @@ impl BridgeLease {
             name,
             holder: format!("{host}_{}", uuid::Uuid::now_v7()),
             duration,
-            last_observed: (None, Instant::now()),
+            observed_version: None,
+            observed_at: Instant::now(),
             valid_until: Rc::new(Instant::now().into()),
         }
     }
 
-    /// Keeps acquiring or renewing the Lease. Returns once this bridge holds it (`is_held`), or once another does
-    /// (`!is_held`).
-    pub(crate) async fn poll_until(&mut self, is_held: bool) {
+    /// Keeps acquiring or renewing the Lease, until `awaited` holds it.
+    pub(crate) async fn poll_until(&mut self, awaited: LeaseHolder) {
         loop {
-            match timeout(crate::CALL_TIMEOUT, self.try_acquire()).await {
-                Ok(Ok(acquired)) if acquired == is_held => return,
-                Ok(Err(kube::Error::Api(status))) if status.code == 409 => {}
+            match timeout(CALL_TIMEOUT, self.try_acquire()).await {
+                Ok(Ok(holder)) if holder == awaited => return,
+                Ok(Err(kube::Error::Api(status))) if status.code == HTTP_CONFLICT => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(
-                        "cannot take the lease: {}",
-                        crate::writes::error_message(&error)
-                    )
+                    tracing::warn!("cannot take the lease: {}", error_message(&error))
                 }
                 Ok(Ok(_)) | Err(_) => {}
             }
-            sleep(self.duration / 7).await;
+            sleep(self.duration / POLLS_PER_LEASE_DURATION).await;
         }
     }
 
-    async fn try_acquire(&mut self) -> kube::Result<bool> {
+    async fn try_acquire(&mut self) -> kube::Result<LeaseHolder> {
         let started = Instant::now();
         let mut lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
-        if self.last_observed.0 != lease.metadata.resource_version {
-            self.last_observed = (lease.metadata.resource_version.clone(), Instant::now());
+        if self.observed_version != lease.metadata.resource_version {
+            self.observed_version = lease.metadata.resource_version.clone();
+            self.observed_at = Instant::now();
         }
+
         let spec = lease.spec.get_or_insert_default();
         let now = Some(MicroTime(Timestamp::now()));
-        let holder = spec
-            .holder_identity
-            .replace(self.holder.clone())
-            .unwrap_or_default();
+        let holder = spec.holder_identity.take().unwrap_or_default();
         if holder != self.holder {
             let duration_secs = spec.lease_duration_seconds.unwrap_or(0).unsigned_abs();
-            if !holder.is_empty() && self.last_observed.1.elapsed().as_secs() < duration_secs.into()
-            {
-                return Ok(false);
+            let has_expired = self.observed_at.elapsed().as_secs() >= u64::from(duration_secs);
+            if !holder.is_empty() && !has_expired {
+                return Ok(LeaseHolder::AnotherBridge);
             }
             spec.acquire_time.clone_from(&now);
             spec.lease_transitions = Some(
@@ -79,35 +86,36 @@ impl BridgeLease {
                     .map_or(0, |count| count.saturating_add(1)),
             );
         }
+        spec.holder_identity = Some(self.holder.clone());
         spec.renew_time = now;
         spec.lease_duration_seconds = Some(self.duration.as_secs() as i32);
-        match lease.metadata.name.replace(self.name.clone()) {
-            Some(_) => {
-                self.api
-                    .replace(&self.name, &PostParams::default(), &lease)
-                    .await?
-            }
-            None => self.api.create(&PostParams::default(), &lease).await?,
-        };
+
+        let exists = lease.metadata.name.is_some();
+        lease.metadata.name = Some(self.name.clone());
+        let params = PostParams::default();
+        if exists {
+            self.api.replace(&self.name, &params, &lease).await?;
+        } else {
+            self.api.create(&params, &lease).await?;
+        }
         self.valid_until.set(started + self.duration);
-        Ok(true)
+        Ok(LeaseHolder::ThisBridge)
     }
 
     /// Releases the Lease on a best-effort basis, so that the next bridge need not wait for it to expire.
     pub(crate) async fn release(&self) {
-        let release = async {
-            let mut lease = self.api.get(&self.name).await.ok()?;
-            lease
-                .spec
-                .as_mut()?
-                .holder_identity
-                .take()
-                .filter(|holder| *holder == self.holder)?;
-            self.api
-                .replace(&self.name, &PostParams::default(), &lease)
-                .await
-                .ok()
-        };
-        let _ = timeout(2 * crate::RETRY_DELAY, release).await;
+        let _ = timeout(2 * RETRY_DELAY, self.try_release()).await;
+    }
+
+    async fn try_release(&self) -> kube::Result<()> {
+        let mut lease = self.api.get(&self.name).await?;
+        if let Some(spec) = &mut lease.spec
+            && spec.holder_identity.as_ref() == Some(&self.holder)
+        {
+            spec.holder_identity = None;
+            let params = PostParams::default();
+            self.api.replace(&self.name, &params, &lease).await?;
+        }
+        Ok(())
     }
 }

@@ -12,6 +12,7 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -24,11 +25,18 @@ use k8s_openapi::api::core::v1::Namespace;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use crate::lease::{BridgeLease, LeaseHolder};
 use crate::metrics::BridgeMetrics;
 
 /// The timeout for one call to Kubernetes or to the masters.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often `--forget` repeats its removals, since a job may have been placed in the meantime.
+const FORGET_PASSES: u32 = 3;
+
+const HTTP_FORBIDDEN: u16 = 403;
+const HTTP_NOT_FOUND: u16 = 404;
+const HTTP_CONFLICT: u16 = 409;
 
 /// Schedules Kubernetes' pods on a cluster of Berth. It finds Kubernetes as kubectl does, or from inside a pod.
 #[derive(Parser)]
@@ -116,14 +124,12 @@ enum Command {
 
 fn parse_topology_label(text: &str) -> Result<(TopologyLayer, String), String> {
     let (name, label) = text.split_once('=').unwrap_or_default();
-    match TopologyLayer::ALL
-        .into_iter()
-        .find(|layer| layer.name() == name)
-    {
+    let layers = TopologyLayer::ALL;
+    match layers.into_iter().find(|layer| layer.name() == name) {
         Some(layer) if !label.is_empty() => Ok((layer, label.to_owned())),
         _ => Err(format!(
             "LAYER is one of {}, and LABEL a label's key",
-            TopologyLayer::ALL.map(|layer| layer.name()).join(", ")
+            layers.map(|layer| layer.name()).join(", ")
         )),
     }
 }
@@ -139,6 +145,7 @@ impl Args {
     }
 
     fn into_settings(self, cluster: String) -> BridgeSettings {
+        let built_in_labels = BridgeSettings::default().topology_labels;
         BridgeSettings {
             cluster,
             scheduler_names: self.scheduler_name,
@@ -146,11 +153,7 @@ impl Args {
             device_class: self.device_class,
             driver: self.driver,
             start_timeout_ms: self.start_timeout.as_millis().try_into().unwrap_or(0),
-            topology_labels: [
-                self.topology_label,
-                BridgeSettings::default().topology_labels,
-            ]
-            .concat(),
+            topology_labels: [self.topology_label, built_in_labels].concat(),
             queue_labels: self.queue_label,
             charge_gpu_slices: self.charge_gpu_slices,
             reserve_min_resources: self.reserve_min_resources,
@@ -204,23 +207,25 @@ async fn serve(mut args: Args) -> Result<()> {
     if args.forget {
         return forget(&berth).await.map_err(with_hint);
     }
+
     let kube = kube_client().await?;
     let metrics = BridgeMetrics::default();
-    if let Some(address) = args.metrics {
-        metrics.serve(address).await?;
+    if let Some(listen_address) = args.metrics {
+        metrics.serve(listen_address).await?;
     }
-    let mut lease = lease::BridgeLease::new(&kube, args.lease.clone(), args.lease_duration);
-    let lease_deadline = std::rc::Rc::clone(&lease.valid_until);
+    let mut lease = BridgeLease::new(&kube, args.lease.clone(), args.lease_duration);
+    let lease_deadline = Rc::clone(&lease.valid_until);
     spawn_certificate_renewal(&berth, address);
+
     let work = async {
         let settings = args.into_settings(cluster_id(&kube).await?);
         loop {
             tracing::info!("waits for the lease");
-            lease.poll_until(true).await;
+            lease.poll_until(LeaseHolder::ThisBridge).await;
             tracing::info!("holds the lease");
             metrics.leader.set(1);
             tokio::select! {
-                () = lease.poll_until(false) => tracing::warn!("another bridge has taken the lease"),
+                () = lease.poll_until(LeaseHolder::AnotherBridge) => tracing::warn!("another bridge has taken the lease"),
                 error = run::run(&kube, &berth, settings.clone(), &lease_deadline, &metrics) => return Err(error),
             }
             metrics.leader.set(0);
@@ -299,8 +304,7 @@ async fn cluster_id(kube: &kube::Client) -> Result<String> {
 }
 
 async fn forget(berth: &berth_client::Client) -> Result<(), berth_client::Error> {
-    // Repeat, since a job may have been placed in the meantime.
-    for _ in 0..3 {
+    for _ in 0..FORGET_PASSES {
         for report in berth_pods::removal_reports(&berth.list_pods(PodQuery::default()).await?) {
             berth.report_pods(&report).await?;
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use berth_pods::{BridgeStats, CallOutcome, ObjectKind};
+use berth_pods::{ApiVerb, BridgeStats, CallOutcome, ObjectKind};
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -17,25 +17,34 @@ use tokio::net::TcpListener;
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type CounterFamily<const LABELS: usize> = Family<[(&'static str, String); LABELS], Counter>;
-type BridgeGauge = (&'static str, &'static str, fn(&BridgeStats) -> usize);
+
+struct BridgeGauge {
+    name: &'static str,
+    help: &'static str,
+    read: fn(&BridgeStats) -> usize,
+}
 
 const GAUGES: [BridgeGauge; 4] = [
-    (
-        "pending_pods",
-        "Berth's pods that wait for a node",
-        |counts| counts.pending_pods,
-    ),
-    ("jobs", "Unfinished jobs of pods", |counts| counts.jobs),
-    (
-        "kept_placements",
-        "Placements that wait for their pod to be created",
-        |counts| counts.kept_placements,
-    ),
-    (
-        "rejecting_nodes",
-        "Nodes that get no pods because their kubelet has rejected one",
-        |counts| counts.rejecting_nodes,
-    ),
+    BridgeGauge {
+        name: "pending_pods",
+        help: "Berth's pods that wait for a node",
+        read: |counts| counts.pending_pods,
+    },
+    BridgeGauge {
+        name: "jobs",
+        help: "Unfinished jobs of pods",
+        read: |counts| counts.jobs,
+    },
+    BridgeGauge {
+        name: "kept_placements",
+        help: "Placements that wait for their pod to be created",
+        read: |counts| counts.kept_placements,
+    },
+    BridgeGauge {
+        name: "rejecting_nodes",
+        help: "Nodes that get no pods because their kubelet has rejected one",
+        read: |counts| counts.rejecting_nodes,
+    },
 ];
 
 /// The bridge's Prometheus metrics. Clones share their values.
@@ -52,12 +61,12 @@ pub(crate) struct BridgeMetrics {
 impl BridgeMetrics {
     /// Updates the gauges. A standby bridge passes `None`, which zeroes them.
     pub(crate) fn set_counts(&self, counts: Option<&BridgeStats>) {
-        for (gauge, (_, _, read)) in self.counts.iter().zip(GAUGES) {
+        for (gauge, BridgeGauge { read, .. }) in self.counts.iter().zip(GAUGES) {
             gauge.set(counts.map_or(0, read) as i64);
         }
     }
 
-    pub(crate) fn record_call(&self, verb: berth_pods::ApiVerb, outcome: &CallOutcome) {
+    pub(crate) fn record_call(&self, verb: ApiVerb, outcome: &CallOutcome) {
         let outcome = match outcome {
             CallOutcome::Done | CallOutcome::Found(_) => "done",
             CallOutcome::Conflict => "conflict",
@@ -123,7 +132,7 @@ impl BridgeMetrics {
             "Failed or forbidden lists and watches",
             self.watch_errors,
         );
-        for (gauge, (name, help, _)) in self.counts.into_iter().zip(GAUGES) {
+        for (gauge, BridgeGauge { name, help, .. }) in self.counts.into_iter().zip(GAUGES) {
             registry.register(name, help, gauge);
         }
         registry

@@ -16,12 +16,14 @@ use tokio::time::{Instant, sleep_until};
 use crate::metrics::BridgeMetrics;
 use crate::watches::{WatchEvent, watch};
 use crate::writes::ApiCaller;
+use crate::{RETRY_DELAY, with_hint};
 
 /// The interval between polls of the leader while there is work.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Concurrent submissions can share one flush of the Raft log.
 const MAX_CONCURRENT_SUBMISSIONS: usize = 64;
+const WATCH_QUEUE_CAPACITY: usize = 1_024;
 
 /// Runs the bridge. Returns only if one of its background tasks has died.
 pub(crate) async fn run(
@@ -31,18 +33,16 @@ pub(crate) async fn run(
     lease_deadline: &Cell<std::time::Instant>,
     metrics: &BridgeMetrics,
 ) -> anyhow::Error {
-    let (sender, mut events) = mpsc::channel(1_024);
-    let mut watches = JoinSet::from_iter(ObjectKind::ALL.map(|kind| {
-        watch(
-            kube.clone(),
-            kind,
-            sender.clone(),
-            metrics.watch_errors(kind),
-        )
-    }));
+    let (sender, mut events) = mpsc::channel(WATCH_QUEUE_CAPACITY);
+    let mut watches = JoinSet::new();
+    for kind in ObjectKind::ALL {
+        let errors = metrics.watch_errors(kind);
+        watches.spawn(watch(kube.clone(), kind, sender.clone(), errors));
+    }
     let mut runner = BridgeRunner::new(kube, settings);
     let mut unlisted = BTreeSet::from(ObjectKind::ALL);
     let mut next_round = Instant::now();
+    // Starting with an empty error gets the first round logged, whatever its result.
     let mut last_error = Some(String::new());
     loop {
         tokio::select! {
@@ -72,6 +72,7 @@ pub(crate) async fn run(
             next_round = Instant::now() + IDLE_POLL_INTERVAL;
             continue;
         }
+
         let (pause, round_error) = match runner.run_round(berth).await {
             Ok(pause) => {
                 metrics.rounds.inc();
@@ -81,14 +82,14 @@ pub(crate) async fn run(
             Err(error) => {
                 metrics.master_errors.inc();
                 runner.bridge.resync();
-                let reason = crate::with_hint(error).to_string();
-                (crate::RETRY_DELAY, Some(reason))
+                (RETRY_DELAY, Some(with_hint(error).to_string()))
             }
         };
-        match &round_error {
-            _ if round_error == last_error => {}
-            Some(reason) => tracing::warn!("pods wait for the masters: {reason}"),
-            None => tracing::info!("schedules pods"),
+        if round_error != last_error {
+            match &round_error {
+                Some(reason) => tracing::warn!("pods wait for the masters: {reason}"),
+                None => tracing::info!("schedules pods"),
+            }
         }
         next_round = Instant::now() + pause;
         last_error = round_error;
@@ -116,7 +117,8 @@ impl BridgeRunner {
         match event {
             WatchEvent::ListStarted => self.bridge.begin_list(kind),
             WatchEvent::ListFinished => self.bridge.end_list(kind),
-            WatchEvent::Object(object, exists) => self.bridge.on_object(kind, &object, exists),
+            WatchEvent::Applied(object) => self.bridge.on_object(kind, &object, true),
+            WatchEvent::Deleted(object) => self.bridge.on_object(kind, &object, false),
         }
     }
 
@@ -131,18 +133,19 @@ impl BridgeRunner {
         self.now_ms = (since_epoch.as_millis() as u64)
             .max(self.now_ms + BUSY_POLL_INTERVAL.as_millis() as u64);
         let decision = self.bridge.decide(self.now_ms, work);
+
         for report in &decision.reports {
             if let Err(error) = berth.report_pods(report).await {
-                decision
-                    .writes
-                    .into_iter()
-                    .for_each(|write| self.bridge.on_outcome(write, CallOutcome::Lost));
+                for write in decision.writes {
+                    self.bridge.on_outcome(write, CallOutcome::Lost);
+                }
                 return Err(error);
             }
         }
         for write in decision.writes {
             self.writes.spawn(Arc::clone(&self.writer).write(write));
         }
+
         let calls = stream::iter(&decision.submissions)
             .map(|spec| async move { (spec, berth.submit_pods(spec).await) });
         let mut responses = calls.buffered(MAX_CONCURRENT_SUBMISSIONS);

@@ -13,6 +13,7 @@ use tokio::sync::mpsc::error::SendError;
 use tokio::time::{sleep, timeout};
 
 use crate::writes::error_message;
+use crate::{CALL_TIMEOUT, HTTP_FORBIDDEN, HTTP_NOT_FOUND, RETRY_DELAY};
 
 /// The interval between checks for a kind that is not installed.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,11 +21,14 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest delay between attempts to list an optional kind that is forbidden.
 const MAX_FORBIDDEN_BACKOFF: Duration = Duration::from_secs(60);
 
+/// The timeout that detects a connection that has died silently.
+const WATCH_TIMEOUT_SECS: u32 = 60;
+
 pub(crate) enum WatchEvent {
     ListStarted,
     ListFinished,
-    /// An object, and whether it still exists.
-    Object(Value, bool),
+    Applied(Value),
+    Deleted(Value),
 }
 
 type WatchMessage = (ObjectKind, WatchEvent);
@@ -43,11 +47,10 @@ async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<
         return Ok(Some(resource("v1", "v1")));
     }
     let groups = kube.list_api_groups().await?.groups;
-    let versions = groups
-        .into_iter()
-        .find(|api_group| api_group.name == group)
-        .map(|api_group| api_group.versions);
-    for version in versions.unwrap_or_default() {
+    let Some(api_group) = groups.into_iter().find(|api_group| api_group.name == group) else {
+        return Ok(None);
+    };
+    for version in api_group.versions {
         if required.is_some_and(|required| required != version.version) {
             continue;
         }
@@ -61,10 +64,10 @@ async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<
     Ok(None)
 }
 
-fn object_event(mut object: DynamicObject, exists: bool) -> WatchEvent {
+fn into_json(mut object: DynamicObject) -> Value {
     object.metadata.managed_fields = None;
     object.data["metadata"] = serde_json::to_value(object.metadata).unwrap_or_default();
-    WatchEvent::Object(object.data, exists)
+    object.data
 }
 
 /// Sends the events for `kind` until the receiver is dropped.
@@ -74,22 +77,17 @@ pub(crate) async fn watch(
     sender: Sender<WatchMessage>,
     errors: Counter,
 ) -> Result<(), SendError<WatchMessage>> {
-    let mut is_empty = false;
+    let mut is_reported_empty = false;
     loop {
-        match timeout(crate::CALL_TIMEOUT, discover(&kube, kind)).await {
+        match timeout(CALL_TIMEOUT, discover(&kube, kind)).await {
             Ok(Ok(Some(resource))) => {
-                is_empty = false;
-                forward_events(
-                    Api::all_with(kube.clone(), &resource),
-                    kind,
-                    &sender,
-                    &errors,
-                )
-                .await?;
+                is_reported_empty = false;
+                let api = Api::all_with(kube.clone(), &resource);
+                forward_events(api, kind, &sender, &errors).await?;
             }
-            _ if is_empty => {}
+            _ if is_reported_empty => {}
             Ok(Ok(None)) => {
-                is_empty = true;
+                is_reported_empty = true;
                 sender.send((kind, WatchEvent::ListStarted)).await?;
                 sender.send((kind, WatchEvent::ListFinished)).await?;
             }
@@ -110,17 +108,18 @@ async fn forward_events(
     errors: &Counter,
 ) -> Result<(), SendError<WatchMessage>> {
     use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
-    // The timeout detects a connection that has died silently.
-    let mut events = watcher(api, watcher::Config::default().timeout(60)).boxed();
+    let mut events = watcher(api, watcher::Config::default().timeout(WATCH_TIMEOUT_SECS)).boxed();
     let mut failures = 0;
     while let Some(event) = events.next().await {
         let event = match event {
             Ok(Event::Init) => WatchEvent::ListStarted,
             Ok(Event::InitDone) => WatchEvent::ListFinished,
-            Ok(Event::Apply(object) | Event::InitApply(object)) => object_event(object, true),
-            Ok(Event::Delete(object)) => object_event(object, false),
+            Ok(Event::Apply(object) | Event::InitApply(object)) => {
+                WatchEvent::Applied(into_json(object))
+            }
+            Ok(Event::Delete(object)) => WatchEvent::Deleted(into_json(object)),
             Err(InitialListFailed(kube::Error::Api(status)))
-                if status.code == 403 && kind.is_optional() =>
+                if status.code == HTTP_FORBIDDEN && kind.is_optional() =>
             {
                 tracing::warn!(
                     ?kind,
@@ -131,18 +130,16 @@ async fn forward_events(
                 sender.send((kind, WatchEvent::ListFinished)).await?;
                 // An API server that has just started does not know the role yet.
                 failures += 1;
-                sleep(MAX_FORBIDDEN_BACKOFF.min(failures * crate::RETRY_DELAY)).await;
+                sleep(MAX_FORBIDDEN_BACKOFF.min(failures * RETRY_DELAY)).await;
                 continue;
             }
+            Err(
+                InitialListFailed(kube::Error::Api(status))
+                | WatchStartFailed(kube::Error::Api(status))
+                | WatchFailed(kube::Error::Api(status)),
+            ) if status.code == HTTP_NOT_FOUND => break,
             Err(error) => {
                 let reason = match error {
-                    InitialListFailed(kube::Error::Api(status))
-                    | WatchStartFailed(kube::Error::Api(status))
-                    | WatchFailed(kube::Error::Api(status))
-                        if status.code == 404 =>
-                    {
-                        break;
-                    }
                     InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error) => {
                         error_message(&error)
                     }
@@ -154,7 +151,7 @@ async fn forward_events(
                 );
                 errors.inc();
                 failures += 1;
-                sleep(DISCOVERY_INTERVAL.min(failures * crate::RETRY_DELAY / 2)).await;
+                sleep(DISCOVERY_INTERVAL.min(failures * RETRY_DELAY / 2)).await;
                 continue;
             }
         };

@@ -9,25 +9,62 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// The concurrency limits for normal calls and for informational calls.
-const MAX_IN_FLIGHT: [usize; 2] = [16, 2];
+use crate::{CALL_TIMEOUT, HTTP_CONFLICT, HTTP_FORBIDDEN, HTTP_NOT_FOUND};
+
+const HTTP_BAD_REQUEST: u16 = 400;
+const HTTP_UNPROCESSABLE: u16 = 422;
+const HTTP_TOO_MANY_REQUESTS: u16 = 429;
+
+const MAX_IN_FLIGHT: usize = 16;
+const MAX_INFORMATIONAL_IN_FLIGHT: usize = 2;
 /// Events beyond this limit are dropped, as Kubernetes' own components do.
 const MAX_QUEUED_EVENTS: usize = 2_000;
 
 pub(crate) struct ApiCaller {
     kube: kube::Client,
-    call_permits: [Semaphore; 2],
+    call_permits: Semaphore,
+    informational_permits: Semaphore,
     event_permits: Semaphore,
 }
 
 /// The API server's message, or else the error's root cause.
 pub(crate) fn error_message(error: &kube::Error) -> String {
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |cause| {
-        cause.source()
-    });
-    match error {
-        kube::Error::Api(status) => status.message.clone(),
-        _ => causes.last().map(ToString::to_string).unwrap_or_default(),
+    if let kube::Error::Api(status) = error {
+        return status.message.clone();
+    }
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
+
+fn call_outcome(call: &ApiCall, response: kube::Result<String>) -> CallOutcome {
+    let has_other_uid = |pod: &str| {
+        serde_json::from_str::<Value>(pod)
+            .is_ok_and(|object| object["metadata"]["uid"] != call.pod_uid)
+    };
+    match response {
+        Ok(text) if call.kind.is_fetched() => {
+            serde_json::from_str(&text).map_or(CallOutcome::Lost, CallOutcome::Found)
+        }
+        Ok(pod) if call.verb == ApiVerb::Get && has_other_uid(&pod) => CallOutcome::Missing,
+        Ok(_) => CallOutcome::Done,
+        Err(kube::Error::Api(status)) => match status.code {
+            // A 404 from a proxy does not prove that the pod is missing.
+            HTTP_NOT_FOUND if status.reason == "NotFound" => CallOutcome::Missing,
+            HTTP_CONFLICT => CallOutcome::Conflict,
+            // An API server that has just started does not know the bridge's role yet.
+            HTTP_FORBIDDEN if status.message.contains("is forbidden: User") => {
+                CallOutcome::Failed(status.message)
+            }
+            HTTP_BAD_REQUEST | HTTP_FORBIDDEN | HTTP_UNPROCESSABLE => {
+                CallOutcome::Refused(status.message)
+            }
+            HTTP_TOO_MANY_REQUESTS => CallOutcome::Lost,
+            _ => CallOutcome::Failed(status.message),
+        },
+        Err(_) => CallOutcome::Lost,
     }
 }
 
@@ -35,43 +72,24 @@ impl ApiCaller {
     pub(crate) fn new(kube: kube::Client) -> Arc<Self> {
         Arc::new(Self {
             kube,
-            call_permits: MAX_IN_FLIGHT.map(Semaphore::new),
+            call_permits: Semaphore::new(MAX_IN_FLIGHT),
+            informational_permits: Semaphore::new(MAX_INFORMATIONAL_IN_FLIGHT),
             event_permits: Semaphore::new(MAX_QUEUED_EVENTS),
         })
     }
 
     pub(crate) async fn write(self: Arc<Self>, mut write: ApiCall) -> (ApiCall, CallOutcome) {
-        let _permit = self.call_permits[usize::from(write.is_informational)]
-            .acquire()
-            .await;
-        let has_other_uid = |pod: &str| {
-            serde_json::from_str::<Value>(pod)
-                .is_ok_and(|object| object["metadata"]["uid"] != write.pod_uid)
+        let _permit = if write.is_informational {
+            self.informational_permits.acquire().await
+        } else {
+            self.call_permits.acquire().await
         };
-        let outcome = match timeout(crate::CALL_TIMEOUT, self.send_request(&write)).await {
-            Ok(Ok(text)) if write.kind.is_fetched() => {
-                serde_json::from_str(&text).map_or(CallOutcome::Lost, CallOutcome::Found)
-            }
-            Ok(Ok(pod)) if write.verb == ApiVerb::Get && has_other_uid(&pod) => {
-                CallOutcome::Missing
-            }
-            Ok(Ok(_)) => CallOutcome::Done,
-            Ok(Err(kube::Error::Api(status))) => match status.code {
-                // A 404 from a proxy does not prove that the pod is missing.
-                404 if status.reason == "NotFound" => CallOutcome::Missing,
-                409 => CallOutcome::Conflict,
-                // An API server that has just started does not know the bridge's role yet.
-                403 if status.message.contains("is forbidden: User") => {
-                    CallOutcome::Failed(status.message)
-                }
-                400 | 403 | 422 => CallOutcome::Refused(status.message),
-                429 => CallOutcome::Lost,
-                _ => CallOutcome::Failed(status.message),
-            },
-            Ok(Err(_)) | Err(_) => CallOutcome::Lost,
+        let outcome = match timeout(CALL_TIMEOUT, self.send_request(&write)).await {
+            Ok(response) => call_outcome(&write, response),
+            Err(_) => CallOutcome::Lost,
         };
-        let verb = write.verb;
-        let kind = write.kind;
+
+        let ApiCall { verb, kind, .. } = write;
         let (namespace, name) = &write.name;
         match &outcome {
             CallOutcome::Refused(reason) | CallOutcome::Failed(reason) => {
@@ -81,12 +99,12 @@ impl ApiCaller {
             CallOutcome::Found(_) => {}
             outcome => tracing::debug!(?verb, ?kind, namespace, name, ?outcome),
         }
-        for event in write
-            .events
-            .drain(..)
-            .filter(|_| outcome == CallOutcome::Done)
-        {
-            tokio::spawn(Arc::clone(&self).create_event(namespace.clone(), event));
+
+        let events = std::mem::take(&mut write.events);
+        if outcome == CallOutcome::Done {
+            for event in events {
+                tokio::spawn(Arc::clone(&self).create_event(namespace.clone(), event));
+            }
         }
         (write, outcome)
     }
@@ -123,27 +141,22 @@ impl ApiCaller {
                 .delete(name, &DeleteParams::default())
                 .map(|request| request.map(|_| body())),
         };
-        self.kube
-            .request_text(request.map_err(kube::Error::BuildRequest)?)
-            .await
+        let request = request.map_err(kube::Error::BuildRequest)?;
+        self.kube.request_text(request).await
     }
 
-    async fn create_event(self: Arc<Self>, namespace: String, event: Value) -> Option<()> {
-        let _queued = self.event_permits.try_acquire().ok()?;
-        let _permit = self.call_permits[1].acquire().await;
+    async fn create_event(self: Arc<Self>, namespace: String, event: Value) {
+        let Ok(_queued) = self.event_permits.try_acquire() else {
+            return;
+        };
+        let _permit = self.informational_permits.acquire().await;
         let url = Request::new(format!("/api/v1/namespaces/{namespace}/events"));
-        let request = url
-            .create(&PostParams::default(), event.to_string().into_bytes())
-            .ok()?;
-        let error = timeout(crate::CALL_TIMEOUT, self.kube.request_text(request))
-            .await
-            .ok()?
-            .err()?;
-        tracing::warn!(
-            namespace,
-            "an event was not written: {}",
-            error_message(&error)
-        );
-        None
+        let Ok(request) = url.create(&PostParams::default(), event.to_string().into_bytes()) else {
+            return;
+        };
+        if let Ok(Err(error)) = timeout(CALL_TIMEOUT, self.kube.request_text(request)).await {
+            let reason = error_message(&error);
+            tracing::warn!(namespace, "an event was not written: {reason}");
+        }
     }
 }

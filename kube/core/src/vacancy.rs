@@ -41,6 +41,16 @@ impl GangPeers {
     pub(crate) fn placed_count(&self) -> u64 {
         self.placed.values().map(|pods| pods.len() as u64).sum()
     }
+
+    fn first_placed(&self, role: &str) -> Option<&Arc<Pod>> {
+        self.placed.get(role)?.first()
+    }
+
+    /// The gang's size, as its pods declare it.
+    fn declared_size(&self) -> Option<u64> {
+        let pod = self.placed.values().flatten().next()?;
+        pod.member.as_ref()?.size
+    }
 }
 
 impl Bridge {
@@ -50,39 +60,25 @@ impl Bridge {
             return peers;
         };
         let owner = self.owner(key.kind, &job.namespace, key.name);
-        for pod in self
-            .cache
-            .members(&job.namespace, &key)
-            .filter(|pod| pod.is_alive())
-        {
-            if owner
-                .and_then(|owner| owner.roles.get(pod.role()))
-                .is_some_and(|role| role.stage != key.stage)
-            {
+        let members = self.cache.members(&job.namespace, &key);
+        for pod in members.filter(|pod| pod.is_alive()) {
+            let role = owner.and_then(|owner| owner.roles.get(pod.role()));
+            if role.is_some_and(|role| role.stage != key.stage) {
                 peers.is_other_stage_stuck |= pod.is_pending()
                     && self.placement_of(&pod.uid).is_none()
                     && pod.request.created_ms + STUCK_PENDING_MS <= self.now_ms;
-                continue;
-            }
-            if pod.node.is_empty() && self.placement_of(&pod.uid).is_none() {
-                peers
-                    .waiting
-                    .entry(pod.role().into())
-                    .or_default()
-                    .push(self.task_of(&pod.uid).is_some())
+            } else if pod.node.is_empty() && self.placement_of(&pod.uid).is_none() {
+                let waiting = peers.waiting.entry(pod.role().into()).or_default();
+                waiting.push(self.task_of(&pod.uid).is_some());
             } else {
-                peers
-                    .placed
-                    .entry(pod.role().into())
-                    .or_default()
-                    .push(Arc::clone(pod))
+                let placed = peers.placed.entry(pod.role().into()).or_default();
+                placed.push(Arc::clone(pod));
             }
         }
+
         let has_pod = |task: &PodTask| {
-            self.cache
-                .pods
-                .get(&task.pod.uid)
-                .is_some_and(|pod| pod.is_alive())
+            let pod = self.cache.pods.get(&task.pod.uid);
+            pod.is_some_and(|pod| pod.is_alive())
         };
         let empty = job
             .tasks
@@ -99,77 +95,60 @@ impl Bridge {
         let owner = self.owner(key.kind, &job.namespace, key.name);
         if let Some(role) = owner.and_then(|owner| owner.roles.get(&task.pod.role)) {
             let placed = peers.placed.get(&task.pod.role).map_or(0, Vec::len) as u64;
-            return Some(
-                role.count
-                    .saturating_sub(role.succeeded)
-                    .saturating_sub(placed),
-            );
+            let unfinished = role.count.saturating_sub(role.succeeded);
+            return Some(unfinished.saturating_sub(placed));
         }
-        let declared_size = || {
-            peers
-                .placed
-                .values()
-                .flatten()
-                .next()?
-                .member
-                .as_ref()?
-                .size
-        };
-        Some(
-            owner
-                .and_then(|owner| owner.size)
-                .or_else(declared_size)?
-                .saturating_sub(peers.placed_count()),
-        )
+        let size = owner
+            .and_then(|owner| owner.size)
+            .or_else(|| peers.declared_size())?;
+        Some(size.saturating_sub(peers.placed_count()))
     }
 
     /// How long a task without a pod waits for one; `None` if no pod is expected.
     fn vacancy_timeout_ms(&self, job: &PodJob, task: &PodTask, peers: &GangPeers) -> Option<u64> {
         let key = GangKey::parse(&job.workload)?;
-        let alive = peers.placed_count();
-        let owner = self.owner(key.kind, &job.namespace, key.name);
-        let role = owner.and_then(|owner| owner.roles.get(&task.pod.role));
-        match key.kind {
-            _ if is_placeholder(task) => {
-                let timeout_ms = if task.pod.is_vacant {
-                    READINESS_WAIT_MS
-                } else {
-                    REPLACEMENT_WAIT_MS
-                };
-                return peers
-                    .placeholders
-                    .contains(&task.pod.uid)
-                    .then_some(timeout_ms);
-            }
-            _ if self.unplaced_count(job, task, peers) == Some(0) => return None,
-            // A PodGroup does not indicate whether more pods will be created.
-            kind if kind.rules().is_group => return (alive > 0).then_some(REPLACEMENT_WAIT_MS),
-            kind if kind.rules().is_owned_by_pod => {
-                self.cache
-                    .pods
-                    .get(key.part)
-                    .filter(|driver| driver.is_alive())?;
-                return Some(if task.pod.is_vacant {
-                    READINESS_WAIT_MS
-                } else {
-                    REPLACEMENT_WAIT_MS
-                });
-            }
-            _ => {}
+        let rules = key.kind.rules();
+        let has_placed_pods = peers.placed_count() > 0;
+        let late_pod_timeout_ms = if task.pod.is_vacant {
+            READINESS_WAIT_MS
+        } else {
+            REPLACEMENT_WAIT_MS
+        };
+        if is_placeholder(task) {
+            let is_needed = peers.placeholders.contains(&task.pod.uid);
+            return is_needed.then_some(late_pod_timeout_ms);
         }
-        let owner = owner.filter(|owner| !owner.is_inactive && owner.identity == key.identity)?;
-        let is_surplus = owner
-            .group_count
-            .zip(key.part.parse::<u64>().ok())
-            .is_some_and(|(groups, index)| index >= groups);
-        match key.kind {
+        if self.unplaced_count(job, task, peers) == Some(0) {
+            return None;
+        }
+        if rules.is_group {
+            // A PodGroup does not indicate whether more pods will be created.
+            return has_placed_pods.then_some(REPLACEMENT_WAIT_MS);
+        }
+        if rules.is_owned_by_pod {
+            let driver = self.cache.pods.get(key.part)?;
+            return driver.is_alive().then_some(late_pod_timeout_ms);
+        }
+
+        let owner = self.owner(key.kind, &job.namespace, key.name)?;
+        if owner.is_inactive || owner.identity != key.identity {
+            return None;
+        }
+        if !has_placed_pods {
             // A rolling update may run more groups than the set has.
-            _ if alive == 0 => {
-                (!is_surplus && !peers.is_other_stage_stuck).then_some(REPLACEMENT_WAIT_MS)
-            }
-            _ if role.is_some_and(|role| role.late_template.is_some()) => Some(READINESS_WAIT_MS),
-            kind if kind.rules().backs_off => Some(JOB_BACKOFF_WAIT_MS),
-            _ => Some(REPLACEMENT_WAIT_MS),
+            let is_surplus = match (owner.group_count, key.part.parse::<u64>()) {
+                (Some(groups), Ok(index)) => index >= groups,
+                _ => false,
+            };
+            return (!is_surplus && !peers.is_other_stage_stuck).then_some(REPLACEMENT_WAIT_MS);
+        }
+        let role = owner.roles.get(&task.pod.role);
+        if role.is_some_and(|role| role.late_template.is_some()) {
+            Some(READINESS_WAIT_MS)
+        } else if rules.backs_off {
+            Some(JOB_BACKOFF_WAIT_MS)
+        } else {
+            Some(REPLACEMENT_WAIT_MS)
         }
     }
 
@@ -195,17 +174,17 @@ impl Bridge {
         }
         let task = &job.tasks[rank];
         let peers = peers.get_or_init(|| self.peers(job));
-        let Some((timeout_ms, kept_ms)) = self
-            .vacancy_timeout_ms(job, task, peers)
-            .and_then(|ms| Some((ms, self.kept_for_ms(task)?)))
-        else {
+        let Some(timeout_ms) = self.vacancy_timeout_ms(job, task, peers) else {
+            return false;
+        };
+        let Some(kept_ms) = self.kept_for_ms(task) else {
             return false;
         };
         if !self.is_reusable(task) {
             // End the task only once its placeholder is queued. Otherwise another job would take the quota that it
             // frees.
-            return self.submit_placeholder(job, task, peers).is_some()
-                && kept_ms < SUBMISSION_WAIT_MS;
+            let is_submitting = self.submit_placeholder(job, task, peers).is_some();
+            return is_submitting && kept_ms < SUBMISSION_WAIT_MS;
         }
         if task.runs {
             // Report to the masters that nothing runs in this placement.
@@ -215,7 +194,7 @@ impl Bridge {
     }
 
     /// Requests another placement before the controller has created the replacement pod. A pod of the same role stands
-    /// in for it.
+    /// in for it. Returns `None` if nothing was submitted.
     fn submit_placeholder(
         &mut self,
         job: &PodJob,
@@ -224,25 +203,24 @@ impl Bridge {
     ) -> Option<()> {
         let uid = format!("{}/next", task.pod.uid);
         let role = &task.pod.role;
-        let sibling = peers.placed.get(role)?.first()?;
+        let sibling = peers.first_placed(role)?;
         let id = sibling
             .gang()
             .filter(|id| !id.kind.rules().is_group && !id.kind.rules().is_elastic)?;
-        let exists = peers.waiting.get(role).map_or(0, Vec::len) as u64
-            >= self.unplaced_count(job, task, peers)?;
-        if task.pod.is_vacant || exists || self.task_of(&uid).is_some() {
+        let waiting = peers.waiting.get(role).map_or(0, Vec::len) as u64;
+        let has_replacement = waiting >= self.unplaced_count(job, task, peers)?;
+        if task.pod.is_vacant || has_replacement || self.task_of(&uid).is_some() {
             return None;
         }
+
         let request = self.register_request(sibling).ok()?;
+        let members = [(Arc::clone(sibling), request)];
         let index = self.submissions.len();
-        self.submit(
-            id,
-            &[(Arc::clone(sibling), request)],
-            JobPurpose::CompleteGang,
-            &job.workload,
-        )
-        .ok()?;
-        let pods = Arc::make_mut(self.submissions.get_mut(index)?.1.pods.as_mut()?);
+        self.submit(id, &members, JobPurpose::CompleteGang, &job.workload)
+            .ok()?;
+
+        let (_, spec) = self.submissions.get_mut(index)?;
+        let pods = Arc::make_mut(spec.pods.as_mut()?);
         // The replacement may never come.
         pods.never_preempts = true;
         let pod = pods.members.first_mut()?;
@@ -260,25 +238,20 @@ impl Bridge {
     ) -> Result<(), String> {
         let peers = self.peers(job);
         let waiting = peers.waiting.get(&task.pod.role).into_iter().flatten();
-        if Some(waiting.filter(|is_queued| **is_queued).count() as u64)
-            >= self.unplaced_count(job, task, &peers)
-        {
+        let queued = waiting.filter(|is_queued| **is_queued).count() as u64;
+        if queued >= self.unplaced_count(job, task, &peers).unwrap_or(0) {
             return Err("the replacement has a job of its own, or is not needed".into());
         }
         // Computing the request registers the selector in a restarted bridge.
-        if let Some(sibling) = peers
-            .placed
-            .get(&task.pod.role)
-            .and_then(|pods| pods.first())
-        {
+        if let Some(sibling) = peers.first_placed(&task.pod.role) {
             self.register_request(sibling)
                 .map_err(|reason| reason.text)?;
         }
-        match self
-            .vacancy_timeout_ms(job, task, &peers)
-            .zip(self.kept_for_ms(task))
-        {
-            Some((timeout_ms, kept_ms)) if kept_ms < timeout_ms && peers.placed_count() > 0 => {
+        let timeout_ms = self.vacancy_timeout_ms(job, task, &peers);
+        match (timeout_ms, self.kept_for_ms(task)) {
+            (Some(timeout_ms), Some(kept_ms))
+                if kept_ms < timeout_ms && peers.placed_count() > 0 =>
+            {
                 Ok(())
             }
             _ => Err("its gang expects no replacement any more".into()),

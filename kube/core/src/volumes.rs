@@ -55,10 +55,8 @@ impl VolumeCache {
         dirty: &mut DirtySet,
     ) {
         let previous = self.by_name.remove(&name);
-        let versions = [(&previous, false), (&volume, true)].into_iter();
-        for (volume, is_present) in
-            versions.filter_map(|(volume, is_present)| Some((volume.as_ref()?, is_present)))
-        {
+        for (version, is_present) in [(&previous, false), (&volume, true)] {
+            let Some(volume) = version else { continue };
             if let Some((claim, _)) = &volume.claim_ref {
                 self.by_claim.set(claim, &name, is_present);
             }
@@ -70,10 +68,10 @@ impl VolumeCache {
             }
         }
         if volume.as_ref().is_some_and(|volume| volume.is_free) {
-            self.free.insert(name.clone())
+            self.free.insert(name.clone());
         } else {
-            self.free.remove(&name)
-        };
+            self.free.remove(&name);
+        }
         insert_or_remove(&mut self.by_name, name, volume);
         dirty.volumes = true;
     }
@@ -84,19 +82,18 @@ impl VolumeCache {
         mut claim: Option<VolumeClaim>,
         dirty: &mut DirtySet,
     ) {
-        let versions = self.claims.get(&name).zip(claim.as_mut());
-        if let Some((previous, current)) =
-            versions.filter(|(previous, current)| previous.uid == current.uid)
+        if let Some(previous) = self.claims.get(&name)
+            && let Some(current) = &mut claim
+            && previous.uid == current.uid
         {
             if previous.selected_node == current.selected_node {
                 current.awaited_since_ms = previous.awaited_since_ms;
             } else if current.selected_node.is_empty() && current.volume.is_empty() {
-                let failures = self
-                    .failures
-                    .entry(previous.selected_node.clone())
-                    .or_default();
+                // A provisioner reports its failure by clearing the selected node.
+                let node = &previous.selected_node;
+                let failures = self.failures.entry(node.clone()).or_default();
                 failures.push((current.request.clone(), None));
-                dirty.nodes.insert(previous.selected_node.clone());
+                dirty.nodes.insert(node.clone());
             }
         }
         insert_or_remove(&mut self.claims, name, claim);
@@ -105,10 +102,13 @@ impl VolumeCache {
 
     pub(crate) fn expire_failures(&mut self, now_ms: u64, dirty: &mut DirtySet) {
         self.failures.retain(|node, requests| {
-            let expired = requests.extract_if(.., |failure| {
-                *failure.1.get_or_insert(now_ms) + PROVISION_BACKOFF_MS <= now_ms
+            let count_before = requests.len();
+            requests.retain_mut(|(_, since_ms)| {
+                now_ms < *since_ms.get_or_insert(now_ms) + PROVISION_BACKOFF_MS
             });
-            dirty.nodes.extend(expired.map(|_| node.clone()));
+            if requests.len() < count_before {
+                dirty.nodes.insert(node.clone());
+            }
             !requests.is_empty()
         });
     }
@@ -120,7 +120,7 @@ impl VolumeCache {
         let claims = pod.request.volume_claims.iter();
         claims
             .map(|(name, is_ephemeral)| {
-                let owner = Some(&pod.uid).filter(|_| *is_ephemeral);
+                let owner = is_ephemeral.then_some(&pod.uid);
                 self.claim_state((pod.namespace.clone(), name.clone()), owner)
             })
             .collect()
@@ -131,10 +131,11 @@ impl VolumeCache {
         name: NamespacedName,
         owner: Option<&String>,
     ) -> Result<VolumeClaimState<'_>, PendingReason> {
-        let describe = |problem: &str| format!("the PersistentVolumeClaim {} {problem}", name.1);
+        let (_, claim_name) = &name;
+        let describe = |problem: &str| format!("the PersistentVolumeClaim {claim_name} {problem}");
         let waiting = |problem: &str| Err(PendingReason::waiting(describe(problem)));
         let pending = |problem: String| {
-            let hint = format!("{problem}: `kubectl describe pvc {}` has more", name.1);
+            let hint = format!("{problem}: `kubectl describe pvc {claim_name}` has more");
             Ok(VolumeClaimState::Pending(name.clone(), describe(&hint)))
         };
         let Some(claim) = self.claims.get(&name) else {
@@ -142,14 +143,7 @@ impl VolumeCache {
         };
         let storage = &claim.request.storage;
         let class = self.classes.get(&storage.class);
-        let reserved = self.by_claim.lookup(&name).find(|volume| {
-            let claim_ref = self
-                .by_name
-                .get(*volume)
-                .and_then(|volume| volume.claim_ref.as_ref());
-            claim_ref.is_some_and(|(_, uid)| uid.is_empty() || *uid == claim.uid)
-        });
-        let named = Some(&claim.volume).filter(|volume| !volume.is_empty());
+
         if storage.access.iter().any(|mode| mode == "ReadWriteOncePod") {
             let problem = "is ReadWriteOncePod, which is not supported: use ReadWriteOnce";
             Err(PendingReason::unsupported(describe(problem)))
@@ -161,7 +155,7 @@ impl VolumeCache {
             && claim.is_bound
         {
             Ok(VolumeClaimState::Bound(&volume.node_affinity))
-        } else if let Some(volume) = named.or(reserved) {
+        } else if let Some(volume) = self.intended_volume(&name, claim) {
             pending(format!("is not bound to the volume {volume} yet"))
         } else if !claim.selected_node.is_empty() {
             pending(format!(
@@ -179,20 +173,32 @@ impl VolumeCache {
             ))
         } else {
             waiting(&format!(
-                "is not bound: `kubectl describe pvc {}` has more",
-                name.1
+                "is not bound: `kubectl describe pvc {claim_name}` has more"
             ))
         }
     }
 
+    /// The volume that a claim names, or else one that is reserved for it.
+    fn intended_volume<'v>(
+        &'v self,
+        name: &NamespacedName,
+        claim: &'v VolumeClaim,
+    ) -> Option<&'v String> {
+        if !claim.volume.is_empty() {
+            return Some(&claim.volume);
+        }
+        self.by_claim.lookup(name).find(|volume_name| {
+            let volume = self.by_name.get(*volume_name);
+            let claim_ref = volume.and_then(|volume| volume.claim_ref.as_ref());
+            claim_ref.is_some_and(|(_, uid)| uid.is_empty() || *uid == claim.uid)
+        })
+    }
+
     /// Describes the limit that Berth does not check, if the pod has CSI volumes.
     pub(crate) fn caveats(&self, pod: &Pod) -> Option<&'static str> {
-        let claims = pod
-            .request
-            .volume_claims
-            .keys()
-            .filter_map(|name| self.claims.get(&(pod.namespace.clone(), name.clone())));
-        claims
+        let names = pod.request.volume_claims.keys();
+        names
+            .filter_map(|name| self.claims.get(&(pod.namespace.clone(), name.clone())))
             .filter_map(|claim| self.by_name.get(&claim.volume))
             .any(|volume| volume.is_csi)
             .then_some(UNCHECKED_LIMIT)
@@ -200,10 +206,8 @@ impl VolumeCache {
 
     /// The nodes for which the volume can be provisioned; `None` without a provisioner.
     pub(crate) fn provisioning_topology(&self, request: &VolumeRequest) -> Option<&SelectorTerms> {
-        self.classes
-            .get(&request.storage.class)?
-            .provisioning_topology
-            .as_ref()
+        let class = self.classes.get(&request.storage.class)?;
+        class.provisioning_topology.as_ref()
     }
 
     /// Picks the smallest suitable free volume, and adds it to `taken`. Returns `Ok(None)` if a volume can be
@@ -220,11 +224,13 @@ impl VolumeCache {
             .filter(|name| !taken.contains(name))
             .filter_map(|name| self.by_name.get_key_value(name))
             .filter(|(_, volume)| volume.node_affinity.matches_node(node));
-        let fitting = free.filter_map(|entry| Some((entry.1.surplus_bytes(request)?, entry)));
-        if let Some((_, best)) = fitting.min_by_key(|entry| entry.0) {
-            taken.insert(best.0);
-            return Ok(Some(best));
+        let fitting =
+            free.filter_map(|(name, volume)| Some((volume.surplus_bytes(request)?, name, volume)));
+        if let Some((_, name, volume)) = fitting.min_by_key(|(surplus, ..)| *surplus) {
+            taken.insert(name);
+            return Ok(Some((name, volume)));
         }
+
         let name = &request.storage.class;
         let mut failures = self.failures.get(&node.name).into_iter().flatten();
         match self.provisioning_topology(request) {
@@ -232,7 +238,7 @@ impl VolumeCache {
             Some(nodes) if !nodes.matches_node(node) => Err(format!(
                 "outside the allowedTopologies of the StorageClass {name}"
             )),
-            Some(_) if failures.any(|failure| failure.0 == *request) => Err(format!(
+            Some(_) if failures.any(|(failed, _)| failed == request) => Err(format!(
                 "the StorageClass {name} has failed to make such a volume there lately"
             )),
             Some(_) => Ok(None),
@@ -260,30 +266,36 @@ impl VolumeCache {
 
     /// The requests of `pod`'s claims that await a node and are not shared with `other`.
     pub(crate) fn unshared_requests(&self, pod: &Pod, other: &Pod) -> Vec<&VolumeRequest> {
-        let states = self.claim_states(pod).into_iter().flatten();
-        let unshared = states.filter_map(|state| match state {
-            VolumeClaimState::AwaitingNode(name, claim)
-                if !other.request.volume_claims.contains_key(&name.1) =>
+        let mut unshared = Vec::new();
+        for state in self.claim_states(pod).unwrap_or_default() {
+            if let VolumeClaimState::AwaitingNode((_, name), claim) = state
+                && !other.request.volume_claims.contains_key(&name)
             {
-                Some(&claim.request)
+                unshared.push(&claim.request);
             }
-            _ => None,
-        });
-        unshared.collect()
+        }
+        unshared
     }
 }
 
 /// Sets a volume's `claimRef`, as kube-scheduler does. Kubernetes frees the volume again if the claim gets another.
 fn prebind_volume(
     (name, volume): (&String, &PersistentVolume),
-    to: (&NamespacedName, &VolumeClaim),
+    (namespace, claim_name): &NamespacedName,
+    claim: &VolumeClaim,
     pod: &Pod,
 ) -> ApiCall {
-    let (namespace, claim) = to.0;
-    let uid = &to.1.uid;
+    let claim_ref = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "namespace": namespace,
+        "name": claim_name,
+        "uid": claim.uid,
+    });
+    let annotations = json!({ "pv.kubernetes.io/bound-by-controller": "yes" });
     let body = json!({
-        "metadata": { "resourceVersion": volume.resource_version, "annotations": { "pv.kubernetes.io/bound-by-controller": "yes" } },
-        "spec": { "claimRef": { "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace, "name": claim, "uid": uid } },
+        "metadata": { "resourceVersion": volume.resource_version, "annotations": annotations },
+        "spec": { "claimRef": claim_ref },
     });
     let object = (ObjectKind::Volume, (String::new(), name.clone()));
     ApiCall::new(
@@ -294,11 +306,7 @@ fn prebind_volume(
     )
 }
 
-fn select_node(
-    node: &KubeNode,
-    (name, claim): (&NamespacedName, &VolumeClaim),
-    pod: &Pod,
-) -> ApiCall {
+fn select_node(node: &KubeNode, name: &NamespacedName, claim: &VolumeClaim, pod: &Pod) -> ApiCall {
     let annotations = json!({ SELECTED_NODE: node.name });
     let body = json!({ "metadata": { "resourceVersion": claim.resource_version, "annotations": annotations } });
     let object = (ObjectKind::VolumeClaim, name.clone());
@@ -330,15 +338,16 @@ impl Bridge {
                     (VolumeClaimState::Pending(name, reason), _) => {
                         pending.push((name, reason, *pod))
                     }
-                    // If pods share a claim, the first one determines the node.
-                    (VolumeClaimState::AwaitingNode(name, claim), Some(node))
-                        if seen.insert(&claim.uid) =>
-                    {
+                    (VolumeClaimState::AwaitingNode(name, claim), Some(node)) => {
+                        // If pods share a claim, the first one determines the node.
+                        if !seen.insert(&claim.uid) {
+                            continue;
+                        }
                         match volumes.pick(&claim.request, node, &mut taken) {
                             Ok(Some(volume)) => {
-                                writes.push(prebind_volume(volume, (&name, claim), pod))
+                                writes.push(prebind_volume(volume, &name, claim, pod))
                             }
-                            Ok(None) => writes.push(select_node(node, (&name, claim), pod)),
+                            Ok(None) => writes.push(select_node(node, &name, claim, pod)),
                             Err(reason) => shortages.push((*task, reason)),
                         }
                     }
@@ -346,31 +355,38 @@ impl Bridge {
                 }
             }
         }
-        shortages
-            .iter()
-            .for_each(|(task, _)| self.avoid_node(task, FilledBy::OwnGang));
+
+        for (task, _) in &shortages {
+            self.avoid_node(task, FilledBy::OwnGang);
+        }
         if let Some((task, reason)) = shortages.first() {
             return Err(format!("node {}: {reason}", task.node));
         }
+
         for (name, reason, pod) in &pending {
-            let claim = self.cache.volumes.claims.get_mut(name);
-            let since_ms = claim.map(|claim| *claim.awaited_since_ms.get_or_insert(self.now_ms));
-            if since_ms.is_some_and(|ms| ms + MAX_VOLUME_WAIT_MS <= self.now_ms) {
+            let Some(claim) = self.cache.volumes.claims.get_mut(name) else {
+                continue;
+            };
+            let since_ms = *claim.awaited_since_ms.get_or_insert(self.now_ms);
+            if since_ms + MAX_VOLUME_WAIT_MS <= self.now_ms {
                 return Err(format!("pod {}: {reason}", pod.name));
             }
         }
         if let Some((_, reason, _)) = pending.first() {
             let reason =
                 PendingReason::waiting(format!("job {} has a placement, and {reason}", job.id));
-            placed
-                .iter()
-                .for_each(|(_, pod)| self.explain(pod, &reason));
+            for (_, pod) in placed {
+                self.explain(pod, &reason);
+            }
         }
-        let has_all = writes.is_empty() && pending.is_empty();
-        if !has_all {
+
+        let are_all_bound = writes.is_empty() && pending.is_empty();
+        if !are_all_bound {
             self.awaiting_volumes.insert(job.id);
         }
-        writes.into_iter().for_each(|write| self.send(write));
-        Ok(has_all)
+        for write in writes {
+            self.send(write);
+        }
+        Ok(are_all_bound)
     }
 }

@@ -44,6 +44,7 @@ pub struct ApiCall {
     pub(crate) resource_version: String,
 }
 
+/// The result of an [`ApiCall`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
     Done,
@@ -95,8 +96,9 @@ impl ApiCall {
         )
     }
 
-    pub(crate) fn patch_status(pod: &Pod, patch_status: Value) -> Self {
-        let body = json!({ "metadata": { "resourceVersion": pod.resource_version }, "status": patch_status });
+    pub(crate) fn patch_status(pod: &Pod, status: Value) -> Self {
+        let body =
+            json!({ "metadata": { "resourceVersion": pod.resource_version }, "status": status });
         Self::for_pod(ApiVerb::PatchStatus, pod, body)
     }
 
@@ -104,7 +106,8 @@ impl ApiCall {
         let mut condition = json!({ "type": "PodScheduled", "status": "False" });
         condition["reason"] = reason.into();
         condition["message"] = message.into();
-        if pod.scheduled_condition.0.is_empty() {
+        let (previous_reason, _) = &pod.scheduled_condition;
+        if previous_reason.is_empty() {
             condition["lastTransitionTime"] = timestamp(now_ms).into();
         }
         Self::patch_status(pod, json!({ "conditions": [condition] }))
@@ -126,27 +129,17 @@ impl ApiCall {
     /// Deletes a pod with its own grace period. This avoids the Eviction API, where a disruption budget could refuse
     /// half of a gang.
     pub(crate) fn delete(pod: &Pod) -> Self {
-        Self::for_pod(
-            ApiVerb::Delete,
-            pod,
-            json!({ "preconditions": { "uid": pod.uid } }),
-        )
+        let options = json!({ "preconditions": { "uid": pod.uid } });
+        Self::for_pod(ApiVerb::Delete, pod, options)
     }
 
     pub(crate) fn bind(pod: &Pod, job: &PodJob, task: &PodTask, has_claims: bool) -> Self {
         let mut annotations = json!({ JOB_ANNOTATION: job.id.to_string(), ATTEMPT_ANNOTATION: job.epoch.to_string() });
         // A device plugin picks the GPUs of a pod whose claims are for other devices.
-        if has_claims
-            && !task.gpus.is_empty()
-            && (pod.has_extended_claim || pod.request.gpu_containers.is_empty())
-        {
-            annotations[GPUS_ANNOTATION] = task
-                .gpus
-                .iter()
-                .map(u16::to_string)
-                .collect::<Vec<_>>()
-                .join(",")
-                .into();
+        let uses_device_plugin = !pod.has_extended_claim && !pod.request.gpu_containers.is_empty();
+        if has_claims && !task.gpus.is_empty() && !uses_device_plugin {
+            let indices: Vec<_> = task.gpus.iter().map(u16::to_string).collect();
+            annotations[GPUS_ANNOTATION] = indices.join(",").into();
         }
         let body = json!({
             "apiVersion": "v1",

@@ -1,21 +1,24 @@
-//! Lists every option of Slurm's commands as supported, ignored or rejected. docs/jobs/slurm.md lists the ignored ones.
+//! Lists every option of Slurm's commands as supported, ignored or rejected, in the syntax that [`OptionTable`]
+//! describes. docs/jobs/slurm.md lists the ignored ones.
 
 use crate::options::OptionTable;
 
 const HELP_OPTIONS: &str = "help usage version,V";
 
 /// The supported options common to `sbatch`, `srun` and `salloc`.
-const ALLOCATION_OPTIONS: &str = "help,h usage version,V account,A= begin,b= chdir,D= comment= constraint,C= cpus-per-gpu= cpus-per-task,c= dependency,d=
-    distribution,m= exclude,x= exclusive=? gpu-bind= gpus,G= gpus-per-node= gpus-per-socket= gpus-per-task= gres= hold,H job-name,J= mail-type= mail-user=
-    mem= mem-per-cpu= mem-per-gpu= mincpus= nice=? nodefile,F= nodelist,w= nodes,N= ntasks,n= ntasks-per-gpu|ntasks-per-tres=
-    ntasks-per-node|tasks-per-node= overcommit,O partition,p= priority= qos,q= quiet,Q reservation= signal= time,t= tres-bind=
-    tres-per-task= wckey= deadline= time-min= tmp= use-min-nodes verbose,v container-image= container-mounts= container-workdir=";
-const ALLOCATION_IGNORED: &str = "acctg-freq= cluster-constraint= clusters|cluster,M= contiguous context= core-spec,S= cores-per-socket= cpu-freq=
-    delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint= mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core= ntasks-per-socket=
-    oom-kill-step=? oversubscribe,s prefer= profile= resv-ports=? segment= sockets-per-node= spread-job stepmgr switches=
-    thread-spec= threads-per-core= wait-all-nodes= container-name= container-env=
-    container-mount-home no-container-mount-home container-remap-root no-container-remap-root container-writable container-readonly
-    no-container-entrypoint";
+const ALLOCATION_OPTIONS: &str = "help,h usage version,V account,A= begin,b= chdir,D= comment= constraint,C=
+    cpus-per-gpu= cpus-per-task,c= dependency,d= distribution,m= exclude,x= exclusive=? gpu-bind= gpus,G=
+    gpus-per-node= gpus-per-socket= gpus-per-task= gres= hold,H job-name,J= mail-type= mail-user= mem= mem-per-cpu=
+    mem-per-gpu= mincpus= nice=? nodefile,F= nodelist,w= nodes,N= ntasks,n= ntasks-per-gpu|ntasks-per-tres=
+    ntasks-per-node|tasks-per-node= overcommit,O partition,p= priority= qos,q= quiet,Q reservation= signal= time,t=
+    tres-bind= tres-per-task= wckey= deadline= time-min= tmp= use-min-nodes verbose,v container-image=
+    container-mounts= container-workdir=";
+const ALLOCATION_IGNORED: &str = "acctg-freq= cluster-constraint= clusters|cluster,M= contiguous context=
+    core-spec,S= cores-per-socket= cpu-freq= delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint=
+    mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core= ntasks-per-socket= oom-kill-step=? oversubscribe,s
+    prefer= profile= resv-ports=? segment= sockets-per-node= spread-job stepmgr switches= thread-spec=
+    threads-per-core= wait-all-nodes= container-name= container-env= container-mount-home no-container-mount-home
+    container-remap-root no-container-remap-root container-writable container-readonly no-container-entrypoint";
 const ALLOCATION_REJECTED: &[(&str, &str)] = &[
     (
         "bb= bbf=",
@@ -37,20 +40,22 @@ const ALLOCATION_REJECTED: &[(&str, &str)] = &[
     ("autocomplete=", "see `berth completion`"),
 ];
 /// The environment variables that set options of `sbatch` and `salloc`, without their `SBATCH_` or `SALLOC_` prefix.
-pub const ALLOCATION_VARIABLES: &str = "account ARRAY_INX:array constraint cpus-per-gpu distribution error exclusive export gpu-bind gpus
-    gpus-per-node gpus-per-task gres input job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem no-requeue open-mode output overcommit
-    partition qos requeue reservation signal TIMELIMIT:time tres-per-task wait wckey DEBUG:verbose get-user-env
-    gpus-per-socket ignore-pbs immediate KILL_CMD:kill-command tres-bind use-min-nodes clusters core-spec gpu-freq no-kill spread-job
-    thread-spec";
+pub const ALLOCATION_VARIABLES: &str = "account ARRAY_INX:array constraint cpus-per-gpu distribution error exclusive
+    export gpu-bind gpus gpus-per-node gpus-per-task gres input job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem
+    no-requeue open-mode output overcommit partition qos requeue reservation signal TIMELIMIT:time tres-per-task
+    wait wckey DEBUG:verbose get-user-env gpus-per-socket ignore-pbs immediate KILL_CMD:kill-command tres-bind
+    use-min-nodes clusters core-spec gpu-freq no-kill spread-job thread-spec";
 /// The environment variables that set options of `srun`, without their `SLURM_` prefix.
-pub const STEP_VARIABLES: &str = "NPROCS:ntasks ntasks NNODES:nodes JOB_NUM_NODES:nodes ntasks-per-node ntasks-per-gpu cpus-per-task
-    cpus-per-gpu gpus-per-task gpu-bind tres-bind distribution exact EXPORT_ENV:export KILL_BAD_EXIT:kill-on-bad-exit LABELIO:label
-    MPI_TYPE:mpi overcommit overlap task-prolog task-epilog wait account partition qos gres TIMELIMIT:time DEBUG:verbose
-    NTASKS_PER_TRES:ntasks-per-gpu disable-status epilog prolog open-mode REMOTE_CWD:chdir WORKING_DIR:chdir STDERRMODE:error
-    STDINMODE:input STDOUTMODE:output UNBUFFEREDIO:unbuffered";
+pub const STEP_VARIABLES: &str = "NPROCS:ntasks ntasks NNODES:nodes JOB_NUM_NODES:nodes ntasks-per-node
+    ntasks-per-gpu cpus-per-task cpus-per-gpu gpus-per-task gpu-bind tres-bind distribution exact EXPORT_ENV:export
+    KILL_BAD_EXIT:kill-on-bad-exit LABELIO:label MPI_TYPE:mpi overcommit overlap task-prolog task-epilog wait
+    account partition qos gres TIMELIMIT:time DEBUG:verbose NTASKS_PER_TRES:ntasks-per-gpu disable-status epilog
+    prolog open-mode REMOTE_CWD:chdir WORKING_DIR:chdir STDERRMODE:error STDINMODE:input STDOUTMODE:output
+    UNBUFFEREDIO:unbuffered";
 /// Additional `SLURM_` variables for an `srun` that creates its own job.
-pub const STANDALONE_SRUN_VARIABLES: &str = "constraint dependency exclusive gpus gpus-per-node job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem
-    reservation signal tres-per-task use-min-nodes wckey";
+pub const STANDALONE_SRUN_VARIABLES: &str =
+    "constraint dependency exclusive gpus gpus-per-node job-name mem-per-cpu
+    mem-per-gpu MEM_PER_NODE:mem reservation signal tres-per-task use-min-nodes wckey";
 /// The environment variables that set options of `srun`, without their `SRUN_` prefix.
 pub const SRUN_VARIABLES: &str = "error EXPORT_ENV:export input output";
 
@@ -58,8 +63,8 @@ pub const SBATCH: OptionTable = OptionTable {
     name: "sbatch",
     supported: &[
         ALLOCATION_OPTIONS,
-        "array,a= error,e= export= export-file= ignore-pbs kill-on-invalid-dep= no-requeue requeue open-mode= output,o= input,i= parsable test-only wait,W wrap=
-        get-user-env=? propagate=?",
+        "array,a= error,e= export= export-file= ignore-pbs kill-on-invalid-dep= no-requeue requeue open-mode=
+         output,o= input,i= parsable test-only wait,W wrap= get-user-env=? propagate=?",
     ],
     ignored: &[ALLOCATION_IGNORED, "batch="],
     rejected: &[ALLOCATION_REJECTED],
@@ -68,10 +73,12 @@ pub const SBATCH: OptionTable = OptionTable {
 
 pub const SRUN: OptionTable = OptionTable {
     name: "srun",
-    supported: &[ALLOCATION_OPTIONS, "epilog= error,e= exact export= external-launcher=? het-group|pack-group= immediate,I=? input,i= interactive jobid=
-        kill-on-bad-exit,K=? label,l mpi= multi-prog open-mode= output,o= overlap=? preserve-env,E prolog= pty=? quit-on-interrupt relative,r=
-        task-epilog= task-prolog= test-only wait,W= whole disable-status,X propagate=? unbuffered,u"],
-    ignored: &[ALLOCATION_IGNORED, "accel-bind= compress=? cpu-bind|cpu_bind= msg-timeout= send-libs=? slurmd-debug= threads,T= treewidth="],
+    supported: &[ALLOCATION_OPTIONS, "epilog= error,e= exact export= external-launcher=? het-group|pack-group=
+        immediate,I=? input,i= interactive jobid= kill-on-bad-exit,K=? label,l mpi= multi-prog open-mode= output,o=
+        overlap=? preserve-env,E prolog= pty=? quit-on-interrupt relative,r= task-epilog= task-prolog= test-only
+        wait,W= whole disable-status,X propagate=? unbuffered,u"],
+    ignored: &[ALLOCATION_IGNORED, "accel-bind= compress=? cpu-bind|cpu_bind= msg-timeout= send-libs=? slurmd-debug=
+        threads,T= treewidth="],
     rejected: &[ALLOCATION_REJECTED, &[
         ("bcast=? bcast-exclude=", "use a shared file system, or `upload` in a #BERTH line"),
         ("no-allocate,Z debugger-test", "steps run in jobs"),
@@ -109,15 +116,18 @@ const fn query_command(
 
 pub const SQUEUE: OptionTable = query_command(
     "squeue",
-    &[HELP_OPTIONS, "account,A= array,r format,o= Format,O= helpformat helpFormat helpstate iterate,i= jobs|job,j=? json=? licenses,L= long,l me name,n= noconvert
-        nodelist|node|nodes,w= noheader,h only-job-state partition|partitions,p= qos,q= reservation,R= sort,S= start states,t= steps,s=? user|users,u= expand-patterns"],
+    &[HELP_OPTIONS, "account,A= array,r format,o= Format,O= helpformat helpFormat helpstate iterate,i= jobs|job,j=?
+        json=? licenses,L= long,l me name,n= noconvert nodelist|node|nodes,w= noheader,h only-job-state
+        partition|partitions,p= qos,q= reservation,R= sort,S= start states,t= steps,s=? user|users,u=
+        expand-patterns"],
     &[QUERY_IGNORED, "all,a hide priority,P array-unique"],
 );
 
 pub const SINFO: OptionTable = query_command(
     "sinfo",
-    &[HELP_OPTIONS, "dead,d exact,e format,o= Format,O= helpformat helpFormat helpstate iterate,i= json=? list-reasons,R long,l Node,N nodes,n= noheader,h partition,p=
-        reservation,T responding,r sort,S= states,t= summarize,s"],
+    &[HELP_OPTIONS, "dead,d exact,e format,o= Format,O= helpformat helpFormat helpstate iterate,i= json=?
+        list-reasons,R long,l Node,N nodes,n= noheader,h partition,p= reservation,T responding,r sort,S= states,t=
+        summarize,s"],
     &[QUERY_IGNORED, "all,a future,F hide noconvert"],
 );
 
@@ -130,8 +140,9 @@ pub const SACCT: OptionTable = OptionTable {
     ]],
     ..query_command(
         "sacct",
-        &["help,h usage version,V accounts,A= allocations,X allusers,a array brief,b constraints,C= delimiter= duplicates,D endtime,E= expand-patterns format|fields,o=
-            helpformat,e helpstate jobs,j= json=? long,l name= ncpus,I= nnodes,i= noconvert nodelist,N= noheader,n parsable,p parsable2,P partition,r= qos,q=
+        &["help,h usage version,V accounts,A= allocations,X allusers,a array brief,b constraints,C= delimiter=
+            duplicates,D endtime,E= expand-patterns format|fields,o= helpformat,e helpstate jobs,j= json=? long,l
+            name= ncpus,I= nnodes,i= noconvert nodelist,N= noheader,n parsable,p parsable2,P partition,r= qos,q=
             starttime,S= state,s= timelimit-min,k= timelimit-max,K= truncate,T units= user|uid,u= wckeys,W="],
         &[QUERY_IGNORED, "allclusters,L completion,c use-local-uid whole-hetjob=?"],
     )
@@ -143,7 +154,8 @@ pub const SCANCEL: OptionTable = OptionTable {
         "scancel",
         &[
             HELP_OPTIONS,
-            "account,A= batch,b full,f interactive,i jobname|name,n= me nodelist,w= partition,p= qos,q= quiet,Q reservation,R= signal,s= state,t= user,u= verbose,v wckey=",
+            "account,A= batch,b full,f interactive,i jobname|name,n= me nodelist,w= partition,p= qos,q= quiet,Q
+             reservation,R= signal,s= state,t= user,u= verbose,v wckey=",
         ],
         &["clusters|cluster,M= cron,c ctld hurry,H"],
     )
@@ -175,7 +187,8 @@ pub const SPRIO: OptionTable = query_command(
 pub const SSHARE: OptionTable = query_command(
     "sshare",
     &[
-        "help,h usage version,V accounts,A= all,a format,o= helpformat,e long,l noheader,n parsable,p parsable2,P partition,m users,u= Users,U",
+        "help,h usage version,V accounts,A= all,a format,o= helpformat,e long,l noheader,n parsable,p parsable2,P
+         partition,m users,u= Users,U",
     ],
     &[QUERY_IGNORED],
 );

@@ -1,9 +1,11 @@
 //! Parses Slurm's `--dependency` option.
 
+use std::collections::BTreeSet;
+
 use berth_types::DependencyKind;
 
-use crate::SlurmError;
 use crate::values::SlurmJobRef;
+use crate::{MINUTE_MS, SlurmError};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DependencySpec {
@@ -42,7 +44,7 @@ pub fn type_name(when: DependencyKind) -> &'static str {
 pub fn parse(text: &str, error_message: &str) -> Result<DependencySpec, SlurmError> {
     let invalid = || SlurmError::new(error_message);
     let mut spec = DependencySpec::default();
-    let mut delays = std::collections::BTreeSet::new();
+    let mut delays = BTreeSet::new();
     let items = text.split([',', '?']).map(str::trim);
     for item in items.filter(|item| !item.is_empty() && *item != "0") {
         if item.eq_ignore_ascii_case("singleton") {
@@ -50,28 +52,29 @@ pub fn parse(text: &str, error_message: &str) -> Result<DependencySpec, SlurmErr
             continue;
         }
         let (name, jobs) = item.split_once(':').unwrap_or(("afterany", item));
-        let entry = DEPENDENCY_TYPES
+        let &(_, when) = DEPENDENCY_TYPES
             .iter()
-            .find(|(candidate, _)| candidate.eq_ignore_ascii_case(name));
-        let when = entry.ok_or_else(invalid)?.1;
-        for job in jobs.split(':') {
+            .find(|(candidate, _)| candidate.eq_ignore_ascii_case(name))
+            .ok_or_else(invalid)?;
+        for entry in jobs.split(':') {
             // Accept the suffix that `squeue` prints.
-            let job = job.trim_end_matches("(unfulfilled)");
-            let (job, minutes) = job.split_once('+').unwrap_or((job, "0"));
+            let entry = entry.trim_end_matches("(unfulfilled)");
+            let (id, minutes) = entry.split_once('+').unwrap_or((entry, "0"));
             let minutes: u32 = minutes.parse().map_err(|_| invalid())?;
-            delays.extend((when == DependencyKind::Started).then_some(minutes));
-            spec.jobs
-                .push((SlurmJobRef::parse(job).ok_or_else(invalid)?, when));
+            if when == DependencyKind::Started {
+                delays.insert(u64::from(minutes) * MINUTE_MS);
+            }
+            let job = SlurmJobRef::parse(id).ok_or_else(invalid)?;
+            spec.jobs.push((job, when));
         }
     }
+
     if delays.len() > 1 {
         return Err(SlurmError::new(
             "Berth has one delay for a job: give each `after:` the same `+MINUTES`",
         ));
     }
-    spec.delay_ms = delays
-        .first()
-        .map_or(0, |minutes| u64::from(*minutes) * 60_000);
+    spec.delay_ms = delays.pop_first().unwrap_or(0);
     spec.one_of = text.contains('?');
     Ok(spec)
 }

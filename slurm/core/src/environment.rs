@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::options::SlurmOptions;
+use crate::step;
+
 pub type EnvMap = BTreeMap<String, String>;
 
 /// The Berth variables that locate the cluster. A task gets Berth's other variables from its node.
@@ -9,11 +12,12 @@ const CLUSTER_VARIABLES: [&str; 4] = ["BERTH_ADDR", "BERTH_DIR", "BERTH_TLS_DIR"
 
 /// The prefixes, after `SLURM_`, of the variables that describe a job or step. Others, such as `SLURM_MPI_TYPE` or
 /// `SLURM_LOG_DIR`, are the user's.
-const JOB_VARIABLE_PREFIXES: &str = "ARBITRARY_NODELIST DIST_PLANESIZE
-    ARRAY_JOB_ID ARRAY_TASK_ CLUSTER_NAME CPUS_ DISTRIBUTION EXPORT_ENV GET_USER_ENV GPU_BIND GPUS GTIDS HET_SIZE HOSTFILE JOBID JOB_ACCOUNT
-    JOB_CPUS_ JOB_END_TIME JOB_GID JOB_GPUS JOB_GROUP JOB_ID JOB_NAME JOB_NODELIST JOB_NUM_ JOB_PARTITION JOB_QOS JOB_RESERVATION JOB_START_TIME
-    JOB_UID JOB_USER LAUNCH_NODE_ LOCALID MEM_PER_ NNODES NODEID NODELIST NPROCS NTASKS OVERCOMMIT PRIO_PROCESS PROCID RESTART_COUNT SRUN_COMM_
-    STEP SUBMIT_ TASK_PID TASKS_PER_NODE TOPOLOGY_ TRES_";
+const JOB_VARIABLE_PREFIXES: &str = "ARBITRARY_NODELIST DIST_PLANESIZE ARRAY_JOB_ID ARRAY_TASK_ CLUSTER_NAME CPUS_
+    DISTRIBUTION EXPORT_ENV GET_USER_ENV GPU_BIND GPUS GTIDS HET_SIZE HOSTFILE JOBID JOB_ACCOUNT JOB_CPUS_
+    JOB_END_TIME JOB_GID JOB_GPUS JOB_GROUP JOB_ID JOB_NAME JOB_NODELIST JOB_NUM_ JOB_PARTITION JOB_QOS
+    JOB_RESERVATION JOB_START_TIME JOB_UID JOB_USER LAUNCH_NODE_ LOCALID MEM_PER_ NNODES NODEID NODELIST NPROCS
+    NTASKS OVERCOMMIT PRIO_PROCESS PROCID RESTART_COUNT SRUN_COMM_ STEP SUBMIT_ TASK_PID TASKS_PER_NODE TOPOLOGY_
+    TRES_";
 
 /// The variables that `export` propagates or sets. `SLURM_` and cluster variables are always included.
 pub fn exported(export: &str, caller_env: &EnvMap) -> EnvMap {
@@ -25,18 +29,11 @@ pub fn exported(export: &str, caller_env: &EnvMap) -> EnvMap {
             || CLUSTER_VARIABLES.contains(&name.as_str())
             || items.contains(name)
     };
-    let mut env = EnvMap::from_iter(
-        caller_env
-            .iter()
-            .filter(|(name, _)| is_exported(name))
-            .map(|(name, value)| (name.clone(), value.clone())),
-    );
-    env.extend(
-        items
-            .iter()
-            .filter_map(|item| item.split_once('='))
-            .map(|(name, value)| (name.to_owned(), value.to_owned())),
-    );
+    let mut env = caller_env.clone();
+    env.retain(|name, _| is_exported(name));
+    for (name, value) in items.iter().filter_map(|item| item.split_once('=')) {
+        env.insert(name.to_owned(), value.to_owned());
+    }
     env
 }
 
@@ -77,46 +74,41 @@ pub fn exported_names(export: &str) -> String {
 }
 
 /// True if a script gets the user's login environment, which exported variables then override.
-pub fn loads_login_env(options: &crate::options::SlurmOptions) -> bool {
+pub fn loads_login_env(options: &SlurmOptions) -> bool {
     let export = options.get("export").unwrap_or_default();
-    options.has("get-user-env")
-        || !["", "all", "nil"]
-            .iter()
-            .any(|word| export.eq_ignore_ascii_case(word))
+    let is_selective = !matches!(export.to_ascii_lowercase().as_str(), "" | "all" | "nil");
+    is_selective || options.has("get-user-env")
+}
+
+fn is_job_variable(name: &str) -> bool {
+    if let Some(rest) = name.strip_prefix("SLURM_") {
+        let mut prefixes = JOB_VARIABLE_PREFIXES.split_whitespace();
+        rest.contains("_HET_GROUP_") || prefixes.any(|prefix| rest.starts_with(prefix))
+    } else {
+        let prefixes = ["BERTH_", "SLURMD_", "PMI_", "PMIX_"];
+        prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
 }
 
 /// Removes the enclosing job's variables, so that a job submitted from within another does not inherit its identity.
 pub fn remove_parent_job_variables(env: &mut EnvMap) {
     if env.contains_key("BERTH_JOB_ID") || env.contains_key("SLURM_JOB_ID") {
-        let is_job_variable = |name: &str| match name.strip_prefix("SLURM_") {
-            Some(rest) => {
-                rest.contains("_HET_GROUP_")
-                    || JOB_VARIABLE_PREFIXES
-                        .split_whitespace()
-                        .any(|prefix| rest.starts_with(prefix))
-            }
-            None => ["BERTH_", "SLURMD_", "PMI_", "PMIX_"]
-                .iter()
-                .any(|prefix| name.starts_with(prefix)),
-        };
         env.retain(|name, _| !is_job_variable(name) || CLUSTER_VARIABLES.contains(&name.as_str()));
     }
 }
 
 /// The variables through which steps inherit their job's options.
-pub fn step_variables(options: &crate::options::SlurmOptions) -> EnvMap {
-    let names = [
+pub fn step_variables(options: &SlurmOptions) -> EnvMap {
+    let mut names = vec![
         ("distribution", "SLURM_DISTRIBUTION"),
         ("gpu-bind", "SLURM_GPU_BIND"),
         ("tres-bind", "SLURM_TRES_BIND"),
     ];
-    let variable =
-        |(option, name): (&str, &str)| Some((name.to_owned(), options.get(option)?.to_owned()));
-    let nodelist =
-        crate::step::is_arbitrary(options).then_some(("nodelist", "SLURM_ARBITRARY_NODELIST"));
+    if step::is_arbitrary(options) {
+        names.push(("nodelist", "SLURM_ARBITRARY_NODELIST"));
+    }
     names
         .into_iter()
-        .chain(nodelist)
-        .filter_map(variable)
+        .filter_map(|(option, name)| Some((name.to_owned(), options.get(option)?.to_owned())))
         .collect()
 }

@@ -9,6 +9,9 @@ pub const UNKNOWN_JOB: &str = "Invalid job id specified";
 const OVER_LIMIT: &str =
     "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)";
 const NOT_AVAILABLE: &str = "Required partition not available (inactive or drain)";
+const ACCESS_DENIED: &str = "Access/permission denied";
+const DEPENDENCY_PROBLEM: &str = "Job dependency problem";
+const DISABLED: &str = "Requested operation is presently disabled";
 
 /// Fields for which Slurm has several messages: the field, a substring of Berth's error, and Slurm's message.
 const BY_FIELD_AND_TEXT: [(&str, &str, &str); 9] = [
@@ -47,24 +50,22 @@ const BY_FIELD: [(&str, &str); 12] = [
         "time_limit",
         "Requested time limit is invalid (missing or exceeds some limit)",
     ),
-    ("after", "Job dependency problem"),
+    ("after", DEPENDENCY_PROBLEM),
     ("array", "Invalid job array specification"),
     ("queue", "Invalid partition name specified"),
-    ("user", "Access/permission denied"),
-    ("priority", "Access/permission denied"),
+    ("user", ACCESS_DENIED),
+    ("priority", ACCESS_DENIED),
     ("features", "Invalid feature specification"),
     ("groups", "Requested node configuration is not available"),
     ("nodes", "Requested node configuration is not available"),
 ];
 
 fn by_field_and_text(error: &ApiError) -> Option<&'static str> {
-    let (field, problem, _) = error.fields.first()?;
-    let is_match = |(name, needle, _): &(&str, &str, &str)| {
-        field.rsplit('.').next() == Some(name) && problem.contains(needle)
-    };
+    let (path, problem, _) = error.fields.first()?;
+    let field = path.rsplit('.').next()?;
     BY_FIELD_AND_TEXT
         .into_iter()
-        .find(is_match)
+        .find(|&(name, needle, _)| name == field && problem.contains(needle))
         .map(|(.., message)| message)
 }
 
@@ -73,51 +74,47 @@ pub fn for_submission(error: &ApiError) -> &'static str {
     if let Some(message) = by_field_and_text(error) {
         return message;
     }
-    let is_invalid =
-        |(part, _): &(&str, &str)| error.fields.iter().any(|(field, ..)| field.contains(part));
-    match (BY_FIELD.into_iter().find(is_invalid), error.kind) {
-        _ if error.reason == "DEPENDENCY_NOT_FOUND" => "Job dependency problem",
-        _ if error.message.contains("no node is called") => "Invalid node name specified",
-        (Some((_, message)), _) => message,
-        (None, ErrorKind::PermissionDenied | ErrorKind::Unauthenticated) => {
-            "Access/permission denied"
+    if error.reason == "DEPENDENCY_NOT_FOUND" {
+        return DEPENDENCY_PROBLEM;
+    }
+    if error.message.contains("no node is called") {
+        return "Invalid node name specified";
+    }
+    for (part, message) in BY_FIELD {
+        if error.fields.iter().any(|(path, ..)| path.contains(part)) {
+            return message;
         }
-        (None, ErrorKind::Unavailable) => UNREACHABLE,
-        (None, ErrorKind::ResourceExhausted) => "Resource temporarily unavailable",
-        (None, _) => "Requested operation is presently disabled",
+    }
+    match error.kind {
+        ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => ACCESS_DENIED,
+        ErrorKind::Unavailable => UNREACHABLE,
+        ErrorKind::ResourceExhausted => "Resource temporarily unavailable",
+        _ => DISABLED,
     }
 }
 
 /// Returns Slurm's line about a partition that does not exist, if that is the error.
 pub fn for_unknown_partition(error: &ApiError) -> Option<String> {
-    let mut queues = error
-        .fields
-        .iter()
-        .filter_map(|(_, problem, _)| problem.strip_prefix("there is no queue `"));
-    Some(format!(
-        "invalid partition specified: {}\n",
-        queues.next()?.split('`').next()?
-    ))
+    let mut problems = error.fields.iter().map(|(_, problem, _)| problem);
+    let rest = problems.find_map(|problem| problem.strip_prefix("there is no queue `"))?;
+    let name = rest.split('`').next()?;
+    Some(format!("invalid partition specified: {name}\n"))
 }
 
 /// Returns the message for a rejected job update, or Berth's own if Slurm has none.
 pub fn for_job_update(error: &ApiError) -> &str {
+    let needs_admin =
+        error.message.contains("only admins") || error.message.contains("admin for more time");
     match (error.kind, error.reason.as_str()) {
-        (_, "DEPENDENCY_NOT_FOUND") => "Job dependency problem",
+        (_, "DEPENDENCY_NOT_FOUND") => DEPENDENCY_PROBLEM,
         (ErrorKind::NotFound, _) => UNKNOWN_JOB,
-        (ErrorKind::PermissionDenied, _) => "Access/permission denied",
-        (_, "HELD_BY_ADMIN") => "Access/permission denied",
-        _ if ["only admins", "admin for more time"]
-            .iter()
-            .any(|needle| error.message.contains(needle)) =>
-        {
-            "Access/permission denied"
-        }
+        (ErrorKind::PermissionDenied, _) | (_, "HELD_BY_ADMIN") => ACCESS_DENIED,
+        _ if needs_admin => ACCESS_DENIED,
         (_, "QUEUE_REFUSES") => for_submission(error),
         (_, "JOB_FINISHED") => JOB_FINISHED,
         (_, "JOB_RUNS") => "Job is no longer pending execution",
         (_, "JOB_NOT_RUNNING") => "Job is pending execution",
-        (_, "JOB_RUNS_ONCE") => "Requested operation is presently disabled",
+        (_, "JOB_RUNS_ONCE") => DISABLED,
         _ => &error.message,
     }
 }

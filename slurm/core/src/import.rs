@@ -18,13 +18,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{DEFAULT_QUEUE, QueueChange, QueueLimits, QueueState, SiteConfig, Team};
 
-use crate::SlurmError;
+use crate::{SlurmError, partition};
 use cluster::ClusterRules;
 use ledger::ImportLedger;
 pub use ledger::{ImportOutcome, SettingReport};
 
 /// The node label with the site's name for its GPUs.
 pub const GPU_TYPE_LABEL: &str = "gpu-type";
+const MAX_REPORTED_ERRORS: usize = 10;
 
 #[derive(Clone, Debug, Default)]
 pub struct ImportRequest {
@@ -104,10 +105,15 @@ pub fn import(request: &ImportRequest, read: FileReader<'_>) -> Result<ImportedS
     importer.add_all_qos(&mut files)?;
     importer.add_accounts(&mut files)?;
     importer.add_partitions(files)?;
+
     let errors = importer.config.validate();
     if !errors.is_empty() {
-        let errors: Vec<_> = errors.iter().take(10).map(ToString::to_string).collect();
-        return Err(SlurmError::new(errors.join("\n")));
+        let messages: Vec<_> = errors
+            .iter()
+            .take(MAX_REPORTED_ERRORS)
+            .map(ToString::to_string)
+            .collect();
+        return Err(SlurmError::new(messages.join("\n")));
     }
     Ok(ImportedSite {
         config: importer.config,
@@ -125,10 +131,9 @@ impl ImportedSite {
     pub fn merge_into(&self, config: &mut SiteConfig) {
         for (name, imported) in &self.config.queues {
             if imported.limits.is_default {
-                config
-                    .queues
-                    .values_mut()
-                    .for_each(|queue| queue.limits.is_default = false);
+                for queue in config.queues.values_mut() {
+                    queue.limits.is_default = false;
+                }
             }
             let limits = &mut config.queues.entry(name.clone()).or_default().limits;
             if name == DEFAULT_QUEUE {
@@ -147,30 +152,29 @@ impl ImportedSite {
                 strict_backfill: limits.strict_backfill,
                 strict_fair_share: limits.strict_fair_share,
                 fair_share: self.fair_share.unwrap_or(limits.fair_share),
-                min_run_ms: Some(imported.limits.min_run_ms)
-                    .filter(|ms| *ms > 0)
-                    .unwrap_or(limits.min_run_ms),
+                min_run_ms: match imported.limits.min_run_ms {
+                    0 => limits.min_run_ms,
+                    ms => ms,
+                },
                 ..imported.limits.clone()
             };
         }
+
         for (name, imported) in &self.config.teams {
-            let Team {
-                quota,
-                model_weights,
-                groups,
-                ..
-            } = config.teams.remove(name).unwrap_or_default();
+            let existing = config.teams.remove(name).unwrap_or_default();
             let team = Team {
-                quota,
-                model_weights,
-                groups,
+                quota: existing.quota,
+                model_weights: existing.model_weights,
+                groups: existing.groups,
                 ..imported.clone()
             };
             config.teams.insert(name.clone(), team);
         }
         for (name, imported) in &self.config.qos {
             let qos = config.qos.entry(name.clone()).or_default();
-            qos.users = std::mem::replace(qos, imported.clone()).users;
+            let users = std::mem::take(&mut qos.users);
+            qos.clone_from(imported);
+            qos.users = users;
         }
         berth_job::site::drop_stale_defaults(&mut config.default_teams, &config.teams);
         config
@@ -180,18 +184,15 @@ impl ImportedSite {
 
     /// Returns, for each partition, the settings that masters without team support understand.
     pub fn queue_changes(&self) -> BTreeMap<&str, QueueChange> {
-        let change = |limits: &QueueLimits| QueueChange {
-            fair_share: self.fair_share,
-            ..crate::partition::basic_change(limits)
-        };
-        let partitions = self
-            .config
-            .queues
-            .iter()
-            .filter(|(name, _)| *name != DEFAULT_QUEUE);
-        partitions
-            .map(|(name, queue)| (name.as_str(), change(&queue.limits)))
-            .collect()
+        let mut changes = BTreeMap::new();
+        for (name, queue) in &self.config.queues {
+            if name != DEFAULT_QUEUE {
+                let mut change = partition::basic_change(&queue.limits);
+                change.fair_share = self.fair_share;
+                changes.insert(name.as_str(), change);
+            }
+        }
+        changes
     }
 
     /// True if [`Self::queue_changes`] leaves out a restriction.
@@ -199,11 +200,14 @@ impl ImportedSite {
         let restricts = |limits: &QueueLimits| {
             limits.state != QueueState::Open
                 || limits.preemptible == Some(true)
-                || limits.groups.len() + limits.job_limit.len() > 0
+                || !limits.groups.is_empty()
+                || !limits.job_limit.is_empty()
         };
-        let SiteConfig {
-            queues, teams, qos, ..
-        } = &self.config;
-        teams.len() + qos.len() > 0 || queues.values().any(|queue| restricts(&queue.limits))
+        let mut queues = self.config.queues.values();
+        self.has_teams_or_qos() || queues.any(|queue| restricts(&queue.limits))
+    }
+
+    fn has_teams_or_qos(&self) -> bool {
+        !self.config.teams.is_empty() || !self.config.qos.is_empty()
     }
 }

@@ -1,8 +1,11 @@
 //! Builds a job spec from the options of `sbatch`, `salloc` and `srun`.
 
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_job::timestamp::TimeOccurrence;
+use berth_types::custom_resources::SCRATCH;
 use berth_types::notifications::{NotifySettings, NotifyTrigger, is_valid_address};
 use berth_types::slurm_job::{MAX_COMMENT_BYTES, MAX_RECORDED_OPTIONS, RecordedOption};
 use berth_types::{
@@ -14,10 +17,12 @@ use jiff::tz::TimeZone;
 
 use crate::options::SlurmOptions;
 use crate::values::{self, SlurmJobRef};
-use crate::{SlurmError, dependency, environment};
+use crate::{MINUTE_MS, SlurmError, dependency, environment, step};
 
 /// Slurm's `KillWait`.
 const GRACE_MS: u64 = 30_000;
+/// The value of a bare `--nice`.
+const DEFAULT_NICE: i32 = 100;
 
 /// Options that no job field holds. They are recorded so that commands can display them.
 const RECORDED_OPTIONS: &str =
@@ -90,13 +95,8 @@ pub fn build_draft(
     let mut caveats = crate::warnings::for_options(options);
     spec.time_limit_ms = time_limit(components, &mut caveats)?.unwrap_or(spec.time_limit_ms);
     spec.priority = priority(options)?.unwrap_or(spec.priority);
-    spec.work_dir = absolute_path(
-        options
-            .get("chdir")
-            .or(options.get("container-workdir"))
-            .unwrap_or("."),
-        &caller.directory,
-    );
+    let work_dir = options.get("chdir").or(options.get("container-workdir"));
+    spec.work_dir = absolute_path(work_dir.unwrap_or("."), &caller.directory);
     spec.origin = Some(Arc::new(SubmitContext {
         directory: caller.directory.clone(),
         umask: Some(caller.umask),
@@ -107,26 +107,27 @@ pub fn build_draft(
     if let Some((name, _)) = options.last_of(&["requeue", "no-requeue"]) {
         spec.restart.requeue = Some(name == "requeue");
     }
+
     apply_accounting(&mut spec, options);
     apply_mail_options(&mut spec, options)?;
     apply_environment(&mut spec, held_for, options, caller)?;
     let dependencies = apply_start_conditions(&mut spec, options, caller)?;
     let signals_script = apply_limit_signal(&mut spec, options)?;
+
+    let export = match options.get("export") {
+        Some(list) if held_for == AllocationKind::Script => environment::exported_names(list),
+        _ => String::new(),
+    };
     spec.batch = Some(Arc::new(BatchSpec {
         held_for,
         signals_script,
-        export: environment::exported_names(
-            options
-                .get("export")
-                .filter(|_| held_for == AllocationKind::Script)
-                .unwrap_or_default(),
-        ),
+        export,
         submit_host: caller.host.clone(),
         submit_line: redacted_command_line(&caller.command_line),
         components: component_names(components),
         input: stdin_file(options, held_for),
         options: recorded_options(components),
-        exact_gpus: components.iter().all(crate::step::is_spread),
+        exact_gpus: components.iter().all(step::is_spread),
         ..deadline_settings(&spec, options, caller)?
     }));
     caveats.extend(crate::warnings::for_heterogeneous_job(&spec, options));
@@ -145,11 +146,10 @@ fn has_scratch(group: &GroupSpec) -> bool {
 
 fn job_name<'a>(options: &'a SlurmOptions, command: &'a [String]) -> &'a str {
     let program = command.first().and_then(|path| path.rsplit('/').next());
-    options
-        .get("job-name")
-        .filter(|name| !name.is_empty())
-        .or(program)
-        .unwrap_or_default()
+    match options.get("job-name") {
+        None | Some("") => program.unwrap_or_default(),
+        Some(name) => name,
+    }
 }
 
 /// Returns the longest time limit of any component.
@@ -157,41 +157,47 @@ fn time_limit(
     components: &[SlurmOptions],
     caveats: &mut Vec<String>,
 ) -> Result<Option<u64>, SlurmError> {
-    let mut limits = std::collections::BTreeSet::new();
+    let mut limits = BTreeSet::new();
     for options in components {
-        limits.extend(options.parse_with("time", values::time_limit)?);
+        if let Some(ms) = options.parse_with("time", values::time_limit)? {
+            limits.insert(ms);
+        }
     }
     if limits.len() > 1 {
         caveats.push("all components get the longest --time".to_owned());
     }
-    // 0 means unlimited, so it wraps to the maximum.
-    Ok(limits.into_iter().max_by_key(|ms| ms.wrapping_sub(1)))
+    // 0 means unlimited.
+    if limits.contains(&0) {
+        return Ok(Some(0));
+    }
+    Ok(limits.pop_last())
 }
 
 fn stdin_file(options: &SlurmOptions, held_for: AllocationKind) -> String {
-    let is_file =
-        |file: &&str| held_for == AllocationKind::Script && !["/dev/null", "none"].contains(file);
-    options
-        .get("input")
-        .filter(is_file)
-        .unwrap_or_default()
-        .to_owned()
+    match options.get("input") {
+        Some("/dev/null" | "none") => String::new(),
+        Some(file) if held_for == AllocationKind::Script => file.to_owned(),
+        _ => String::new(),
+    }
 }
 
 fn recorded_options(components: &[SlurmOptions]) -> Vec<RecordedOption> {
-    let recorded = (0..).zip(components).flat_map(|(component, options)| {
-        RECORDED_OPTIONS.split(' ').filter_map(move |name| {
-            let value = options
-                .get(name)
-                .filter(|value| value.len() <= MAX_COMMENT_BYTES)?;
-            Some(RecordedOption {
-                component,
-                name: name.to_owned(),
-                value: value.to_owned(),
-            })
-        })
-    });
-    recorded.take(MAX_RECORDED_OPTIONS).collect()
+    let mut recorded = Vec::new();
+    for (component, options) in (0..).zip(components) {
+        for name in RECORDED_OPTIONS.split(' ') {
+            if let Some(value) = options.get(name)
+                && value.len() <= MAX_COMMENT_BYTES
+            {
+                recorded.push(RecordedOption {
+                    component,
+                    name: name.to_owned(),
+                    value: value.to_owned(),
+                });
+            }
+        }
+    }
+    recorded.truncate(MAX_RECORDED_OPTIONS);
+    recorded
 }
 
 /// The settings of `--deadline` and `--time-min`.
@@ -212,9 +218,9 @@ fn deadline_settings(
     };
     batch.deadline_ms = values::timestamp(text, caller.now_ms, &caller.zone, TimeOccurrence::Next)
         .ok_or_else(|| SlurmError::invalid_option("deadline"))?;
-    let remaining_ms = batch
-        .deadline_ms
-        .saturating_sub(spec.starts.begin_ms.max(caller.now_ms));
+
+    let earliest_start_ms = spec.starts.begin_ms.max(caller.now_ms);
+    let remaining_ms = batch.deadline_ms.saturating_sub(earliest_start_ms);
     let reject = |message: &str| {
         Err(SlurmError::new(format!(
             "the job cannot end by its --deadline\n{message}"
@@ -230,7 +236,7 @@ fn deadline_settings(
         return reject("Invalid time-min specification (exceeds job's time or other limits)");
     }
     if batch.min_time_ms == 0 && spec.time_limit_ms == 0 {
-        batch.min_time_ms = 60_000;
+        batch.min_time_ms = MINUTE_MS;
     }
     Ok(batch)
 }
@@ -257,19 +263,15 @@ fn build_groups(
 /// previous name.
 fn component_names(components: &[SlurmOptions]) -> Vec<ComponentNames> {
     let mut name = "";
-    let names: Vec<_> = components
-        .iter()
-        .map(|options| {
-            name = options.get("job-name").unwrap_or(name);
-            let queue = options
-                .get("partition")
-                .and_then(|list| list.split(',').next());
-            ComponentNames {
-                name: name.to_owned(),
-                queue: queue.unwrap_or_default().to_owned(),
-            }
-        })
-        .collect();
+    let mut names = Vec::new();
+    for options in components {
+        name = options.get("job-name").unwrap_or(name);
+        let queues = options.get("partition").unwrap_or_default();
+        names.push(ComponentNames {
+            name: name.to_owned(),
+            queue: queues.split(',').next().unwrap_or_default().to_owned(),
+        });
+    }
     if names.windows(2).all(|pair| pair[0] == pair[1]) {
         Vec::new()
     } else {
@@ -279,7 +281,7 @@ fn component_names(components: &[SlurmOptions]) -> Vec<ComponentNames> {
 
 fn priority(options: &SlurmOptions) -> Result<Option<i32>, SlurmError> {
     let nice = options.parse_with("nice", |text| match text {
-        "" => Some(100),
+        "" => Some(DEFAULT_NICE),
         _ => text.parse::<i32>().ok(),
     })?;
     Ok(options
@@ -290,27 +292,29 @@ fn priority(options: &SlurmOptions) -> Result<Option<i32>, SlurmError> {
 /// Joins a command line, hiding the values given to `--export`, which are private.
 fn redacted_command_line(words: &[String]) -> String {
     let mut previous = "";
-    let redacted = words.iter().map(|word| {
-        match (
-            std::mem::replace(&mut previous, word),
-            word.strip_prefix("--export="),
-        ) {
-            (_, Some(list)) if list.contains('=') => "--export=...",
-            ("--export", _) if word.contains('=') => "...",
-            _ => word,
-        }
-    });
-    let mut line = Vec::from_iter(redacted).join(" ");
+    let mut redacted = Vec::new();
+    for word in words {
+        redacted.push(match word.strip_prefix("--export=") {
+            Some(list) if list.contains('=') => "--export=...",
+            _ if previous == "--export" && word.contains('=') => "...",
+            _ => word.as_str(),
+        });
+        previous = word;
+    }
+    let mut line = redacted.join(" ");
     line.truncate(line.floor_char_boundary(MAX_COMMENT_BYTES));
     line
 }
 
 /// Resolves `path` relative to `directory`.
 pub fn absolute_path(path: &str, directory: &str) -> String {
-    let joined = std::path::Path::new(directory).join(path);
-    std::path::PathBuf::from_iter(joined.components())
-        .display()
-        .to_string()
+    let path: PathBuf = Path::new(directory).join(path).components().collect();
+    path.display().to_string()
+}
+
+/// True for the modes of `--exclusive` that only exclude other parties' jobs, and do not allocate whole nodes.
+fn is_partly_exclusive(options: &SlurmOptions) -> bool {
+    matches!(options.get("exclusive"), Some("user" | "mcs" | "topo"))
 }
 
 /// Returns the requested layout and the GPU models that the options name.
@@ -320,9 +324,10 @@ pub(crate) fn parse_layout(
     let mut models = Vec::new();
     let mut record_model = |found: Option<(&str, u32)>| {
         let (model, count) = found?;
-        models.extend(
-            Some(model.to_lowercase()).filter(|model| !model.is_empty() && !models.contains(model)),
-        );
+        let model = model.to_lowercase();
+        if !model.is_empty() && !models.contains(&model) {
+            models.push(model);
+        }
         Some(count)
     };
     let invalid_gres = || {
@@ -339,6 +344,7 @@ pub(crate) fn parse_layout(
     let (nodes, max_nodes) = options
         .parse_with("nodes", values::range)?
         .unwrap_or_default();
+
     let mut layout = SlurmLayout {
         nodes,
         max_nodes: if max_nodes > nodes { max_nodes } else { 0 },
@@ -351,15 +357,12 @@ pub(crate) fn parse_layout(
         gpus: gpus("gpus")?.unwrap_or(0),
         gpus_per_node: gpus("gpus-per-node")?.or(gres).unwrap_or(0),
         gpus_per_task: gpus("gpus-per-task")?.unwrap_or(0),
-        // These modes only exclude other parties' jobs; they do not allocate whole nodes.
-        whole_nodes: options.has("exclusive")
-            && !matches!(options.get("exclusive"), Some("user" | "mcs" | "topo")),
+        whole_nodes: options.has("exclusive") && !is_partly_exclusive(options),
         overcommit: options.has("overcommit"),
         ..SlurmLayout::default()
     };
-    if let Some(per_socket) =
-        options.parse_with("gpus-per-socket", |text| record_model(values::gpus(text)))?
-    {
+
+    if let Some(per_socket) = gpus("gpus-per-socket")? {
         let sockets = options.number::<u32>("sockets-per-node")?;
         let sockets = sockets.ok_or_else(|| {
             SlurmError::new("--gpus-per-socket option requires --sockets-per-node specification")
@@ -368,15 +371,12 @@ pub(crate) fn parse_layout(
     }
     for item in options.list("tres-per-task") {
         let item = item.replace('=', ":");
-        match item.strip_prefix("cpu:") {
-            Some(count) => {
-                layout.cpus_per_task = count
-                    .parse()
-                    .map_err(|_| SlurmError::invalid_option("tres-per-task"))?
-            }
-            None => {
-                layout.gpus_per_task = record_model(values::gres(&item)).ok_or_else(invalid_gres)?
-            }
+        if let Some(count) = item.strip_prefix("cpu:") {
+            layout.cpus_per_task = count
+                .parse()
+                .map_err(|_| SlurmError::invalid_option("tres-per-task"))?;
+        } else {
+            layout.gpus_per_task = record_model(values::gres(&item)).ok_or_else(invalid_gres)?;
         }
     }
     set_memory(&mut layout, options)?;
@@ -385,14 +385,12 @@ pub(crate) fn parse_layout(
 
 fn set_memory(layout: &mut SlurmLayout, options: &SlurmOptions) -> Result<(), SlurmError> {
     if let Some((name, text)) = options.last_of(&["mem", "mem-per-cpu", "mem-per-gpu"]) {
-        match (
-            name,
-            values::memory(text).ok_or_else(|| SlurmError::invalid_option(name))?,
-        ) {
-            (_, 0) => layout.all_memory = true,
-            ("mem", bytes) => layout.mem_per_node_bytes = bytes,
-            ("mem-per-cpu", bytes) => layout.mem_per_cpu_bytes = bytes,
-            (_, bytes) => layout.mem_per_gpu_bytes = bytes,
+        let bytes = values::memory(text).ok_or_else(|| SlurmError::invalid_option(name))?;
+        match name {
+            _ if bytes == 0 => layout.all_memory = true,
+            "mem" => layout.mem_per_node_bytes = bytes,
+            "mem-per-cpu" => layout.mem_per_cpu_bytes = bytes,
+            _ => layout.mem_per_gpu_bytes = bytes,
         }
     }
     Ok(())
@@ -403,7 +401,7 @@ fn build_group(
     warnings: &mut Vec<String>,
 ) -> Result<GroupSpec, SlurmError> {
     let (mut layout, models) = parse_layout(options)?;
-    if matches!(options.get("exclusive"), Some("user" | "mcs" | "topo")) {
+    if is_partly_exclusive(options) {
         return Err(SlurmError::new(
             "Berth has no --exclusive=user, mcs or topo: use --exclusive alone",
         ));
@@ -415,12 +413,13 @@ fn build_group(
     };
     layout.features = values::features(options.get("constraint").unwrap_or_default())
         .ok_or_else(invalid_features)?;
+
     let mut nodes = options
         .parse_with("nodelist", values::nodes)?
         .unwrap_or_default();
     nodes.sort();
-    crate::step::validate(options)?;
-    if crate::step::is_arbitrary(options) {
+    step::validate(options)?;
+    if step::is_arbitrary(options) {
         fit_listed_tasks(&mut layout, &nodes);
     }
     // Other layouts get the fewest nodes in any case.
@@ -429,6 +428,7 @@ fn build_group(
     }
     nodes.dedup();
     fit_node_count(&mut layout, &nodes, warnings)?;
+
     let mut group = GroupSpec {
         nodes,
         exclude_nodes: options
@@ -438,19 +438,13 @@ fn build_group(
         ..GroupSpec::default()
     };
     group.resources.gpu_types = models;
-    let scratch = options
-        .parse_with("tmp", |text| {
-            if text.is_empty() {
-                Some(0)
-            } else {
-                values::memory(text)
-            }
-        })?
-        .filter(|bytes| *bytes > 0);
-    group.resources.counted = scratch
-        .map(|bytes| (berth_types::custom_resources::SCRATCH.to_owned(), bytes))
-        .into_iter()
-        .collect();
+    let scratch_bytes = options.parse_with("tmp", |text| match text {
+        "" => Some(0),
+        _ => values::memory(text),
+    })?;
+    if let Some(bytes) = scratch_bytes {
+        group.resources.counted = [(SCRATCH.to_owned(), bytes)].into_iter().collect();
+    }
     Ok(group)
 }
 
@@ -474,7 +468,7 @@ fn fit_node_count(
             listed
         };
     }
-    if (1..layout.nodes).contains(&layout.tasks) {
+    if layout.tasks > 0 && layout.tasks < layout.nodes {
         warnings.push(format!(
             "can't run {} processes on {} nodes, setting nnodes to {0}",
             layout.tasks, layout.nodes
@@ -491,15 +485,12 @@ fn fit_listed_tasks(layout: &mut SlurmLayout, nodes: &[String]) {
     if layout.tasks == 0 {
         layout.tasks = count(nodes);
     }
-    let max_per_node = nodes
-        .chunk_by(|a, b| a == b)
-        .map(count)
-        .max()
-        .filter(|_| !layout.overcommit);
-    let cpus = max_per_node
-        .unwrap_or(0)
-        .saturating_mul(layout.cpus_per_task.max(1));
-    layout.cpus_per_node = layout.cpus_per_node.max(cpus);
+    if !layout.overcommit
+        && let Some(max_per_node) = nodes.chunk_by(|a, b| a == b).map(count).max()
+    {
+        let cpus = max_per_node.saturating_mul(layout.cpus_per_task.max(1));
+        layout.cpus_per_node = layout.cpus_per_node.max(cpus);
+    }
 }
 
 fn parse_array(text: &str) -> Option<ArraySpec> {
@@ -520,7 +511,9 @@ fn apply_accounting(spec: &mut JobSpec, options: &SlurmOptions) {
         ("wckey", &mut accounting.wckey),
         ("reservation", &mut accounting.reservation),
     ] {
-        options.get(name).inspect(|text| (*text).clone_into(field));
+        if let Some(text) = options.get(name) {
+            text.clone_into(field);
+        }
     }
     let mut queues = options
         .get("partition")
@@ -536,7 +529,7 @@ fn apply_accounting(spec: &mut JobSpec, options: &SlurmOptions) {
 }
 
 fn apply_mail_options(spec: &mut JobSpec, options: &SlurmOptions) -> Result<(), SlurmError> {
-    let mut events = std::collections::BTreeSet::new();
+    let mut events = BTreeSet::new();
     for kind in options.list("mail-type") {
         match kind.to_uppercase().as_str() {
             "END" | "ALL" => _ = events.insert(NotifyTrigger::End),
@@ -563,11 +556,10 @@ fn apply_mail_options(spec: &mut JobSpec, options: &SlurmOptions) -> Result<(), 
 
 /// True for `--open-mode=append`, false for `truncate`, and `None` without the option.
 pub fn appends(options: &SlurmOptions) -> Result<Option<bool>, SlurmError> {
-    options.parse_with("open-mode", |text| {
-        text.chars()
-            .next()
-            .filter(|first| "aAtT".contains(*first))
-            .map(|first| first.eq_ignore_ascii_case(&'a'))
+    options.parse_with("open-mode", |text| match text.chars().next()? {
+        'a' | 'A' => Some(true),
+        't' | 'T' => Some(false),
+        _ => None,
     })
 }
 
@@ -603,15 +595,14 @@ fn apply_environment(
 /// Returns the image that the Pyxis `--container-*` options specify.
 pub fn container_image(options: &SlurmOptions, directory: &str) -> Option<ContainerImage> {
     let image = options.get("container-image")?;
-    let source =
-        if image.starts_with(['/', '.']) || image.ends_with(".sqsh") || image.ends_with(".sif") {
-            absolute_path(image, directory)
-        } else {
-            format!(
-                "docker://{}",
-                image.trim_start_matches("docker://").replacen('#', "/", 1)
-            )
-        };
+    let is_file =
+        image.starts_with(['/', '.']) || image.ends_with(".sqsh") || image.ends_with(".sif");
+    let source = if is_file {
+        absolute_path(image, directory)
+    } else {
+        let reference = image.trim_start_matches("docker://").replacen('#', "/", 1);
+        format!("docker://{reference}")
+    };
     Some(ContainerImage {
         source,
         pinned: String::new(),
@@ -619,16 +610,16 @@ pub fn container_image(options: &SlurmOptions, directory: &str) -> Option<Contai
     })
 }
 
-/// Parses `--container-mounts`.
+/// Parses `--container-mounts`, a list of `SOURCE[:TARGET][:FLAGS]`.
 pub fn container_mounts(options: &SlurmOptions, directory: &str) -> Vec<BindMount> {
     let mount = |text: &str| {
         let parts: Vec<_> = text.split(':').collect();
         let source = absolute_path(parts[0], directory);
         BindMount {
-            target: parts
-                .get(1)
-                .filter(|target| target.starts_with('/'))
-                .map_or_else(|| source.clone(), |target| (*target).to_owned()),
+            target: match parts.get(1) {
+                Some(&target) if target.starts_with('/') => target.to_owned(),
+                _ => source.clone(),
+            },
             read_only: parts[1..]
                 .iter()
                 .any(|flags| flags.split('+').any(|flag| flag == "ro")),
@@ -652,59 +643,44 @@ fn apply_start_conditions(
     let begin = options.parse_with("begin", |text| {
         values::timestamp(text, caller.now_ms, &caller.zone, TimeOccurrence::Next)
     })?;
-    starts.begin_ms = begin
-        .filter(|ms| *ms > caller.now_ms)
-        .unwrap_or(starts.begin_ms);
-    let kills = options.parse_with("kill-on-invalid-dep", |text| {
-        ["no", "yes"]
-            .iter()
-            .position(|word| text.eq_ignore_ascii_case(word))
-    })?;
-    starts.unmet = if kills == Some(1) {
-        UnmetDependencyAction::End
-    } else {
-        UnmetDependencyAction::Hold
+    if let Some(begin_ms) = begin
+        && begin_ms > caller.now_ms
+    {
+        starts.begin_ms = begin_ms;
+    }
+    let kills = options.get("kill-on-invalid-dep").unwrap_or("no");
+    starts.unmet = match kills.to_ascii_lowercase().as_str() {
+        "yes" => UnmetDependencyAction::End,
+        "no" => UnmetDependencyAction::Hold,
+        _ => return Err(SlurmError::invalid_option("kill-on-invalid-dep")),
     };
+
     let text = options.get("dependency").unwrap_or_default();
-    let dependencies =
+    let mut dependencies =
         dependency::parse(text, "Batch job submission failed: Job dependency problem")?;
     starts.one_at_a_time |= dependencies.is_singleton;
     starts.one_of |= dependencies.one_of;
     starts.delay_ms = starts.delay_ms.max(dependencies.delay_ms);
     // Only an array has corresponding elements, so for other jobs `aftercorr` acts as `afterok`.
-    let per_element = if spec.array.is_some() {
-        DependencyKind::Each
-    } else {
-        DependencyKind::Ok
-    };
-    let kind = |(job, when)| {
-        (
-            job,
-            if when == DependencyKind::Each {
-                per_element
-            } else {
-                when
-            },
-        )
-    };
-    Ok(dependencies.jobs.into_iter().map(kind).collect())
+    for (_, when) in &mut dependencies.jobs {
+        if *when == DependencyKind::Each && spec.array.is_none() {
+            *when = DependencyKind::Ok;
+        }
+    }
+    Ok(dependencies.jobs)
 }
 
 /// Applies `--signal`. Returns true if the signal goes to the batch script (`B:`).
 fn apply_limit_signal(spec: &mut JobSpec, options: &SlurmOptions) -> Result<bool, SlurmError> {
-    let parse = |text: &str| {
-        let (target, text) = text.split_once(':').unwrap_or(("", text));
-        let (signal, seconds) = text.split_once('@').unwrap_or((text, "60"));
-        Some((
-            target.contains(['B', 'b']),
-            values::signal(signal)?,
-            seconds.parse::<u16>().ok()?,
-        ))
-    };
-    let Some((is_for_script, signal, seconds)) = options.parse_with("signal", parse)? else {
+    let Some(text) = options.get("signal") else {
         return Ok(false);
     };
+    let invalid = || SlurmError::invalid_option("signal");
+    let (target, rest) = text.split_once(':').unwrap_or(("", text));
+    let (name, seconds) = rest.split_once('@').unwrap_or((rest, "60"));
+    let signal = values::signal(name).ok_or_else(invalid)?;
+    let seconds: u16 = seconds.parse().map_err(|_| invalid())?;
     let before_ms = u64::from(seconds.max(1)) * 1_000;
     spec.tasks.signal = Some(TimeLimitSignal { signal, before_ms });
-    Ok(is_for_script)
+    Ok(target.contains(['B', 'b']))
 }

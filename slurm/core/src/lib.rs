@@ -29,6 +29,10 @@ pub mod warnings;
 /// The Slurm release that Berth emulates.
 pub const VERSION: &str = "24.11.5";
 
+const MINUTE_MS: u64 = 60_000;
+const MIB: u64 = 1 << 20;
+const USAGE_EXIT_CODE: u8 = 255;
+
 /// The failure of a Slurm command, as it is reported to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlurmError {
@@ -57,7 +61,7 @@ impl SlurmError {
     /// A usage error, with exit code 255.
     pub fn usage(text: impl Into<String>) -> Self {
         Self {
-            exit_code: 255,
+            exit_code: USAGE_EXIT_CODE,
             ..Self::new(text)
         }
     }

@@ -3,9 +3,11 @@
 //! Slurm's commands have their own option tables because the same options also appear in scripts and environment
 //! variables. Later values win.
 
+use std::collections::BTreeMap;
+use std::slice::Iter;
 use std::str::FromStr;
 
-use crate::SlurmError;
+use crate::{SlurmError, USAGE_EXIT_CODE};
 
 /// The options of one command. Each is written `name[|alias][,letter]`, followed by `=` if it requires a value, or `=?`
 /// if the value is optional.
@@ -60,65 +62,58 @@ impl OptionSpec {
     fn name(self) -> &'static str {
         self.names.split('|').next().unwrap_or_default()
     }
+
+    fn help_line(self) -> String {
+        let letter = match self.letter {
+            Some(letter) => format!("-{letter},"),
+            None => String::new(),
+        };
+        let value = match self.arity {
+            OptionArity::Flag => "",
+            OptionArity::Required => "=VALUE",
+            OptionArity::Optional => "[=VALUE]",
+        };
+        format!("  {letter:4}--{}{value}\n", self.name())
+    }
 }
 
 impl OptionTable {
     fn specs(&self) -> Vec<OptionSpec> {
-        let accepted = self
-            .supported
-            .iter()
-            .chain(self.ignored)
-            .map(|words| (*words, None));
-        let rejected = self
-            .rejected
-            .iter()
-            .copied()
-            .flatten()
-            .map(|(words, hint)| (*words, Some(*hint)));
-        let parse_group = |(words, hint): (&'static str, _)| {
-            words
-                .split_whitespace()
-                .map(move |word| OptionSpec::parse(word, hint))
-        };
-        accepted.chain(rejected).flat_map(parse_group).collect()
+        let mut specs = Vec::new();
+        for &group in self.supported.iter().chain(self.ignored) {
+            for word in group.split_whitespace() {
+                specs.push(OptionSpec::parse(word, None));
+            }
+        }
+        for &(group, hint) in self.rejected.iter().copied().flatten() {
+            for word in group.split_whitespace() {
+                specs.push(OptionSpec::parse(word, Some(hint)));
+            }
+        }
+        specs
     }
 
     /// Returns every long name, followed by `=` if it requires a value.
     pub fn long_names(&self) -> Vec<String> {
-        let names = |spec: OptionSpec| {
-            spec.names.split('|').map(move |name| {
-                format!(
-                    "{name}{}",
-                    if spec.arity == OptionArity::Required {
-                        "="
-                    } else {
-                        ""
-                    }
-                )
-            })
-        };
-        self.specs().into_iter().flat_map(names).collect()
+        let mut names = Vec::new();
+        for spec in self.specs() {
+            let suffix = match spec.arity {
+                OptionArity::Required => "=",
+                OptionArity::Flag | OptionArity::Optional => "",
+            };
+            names.extend(spec.names.split('|').map(|name| format!("{name}{suffix}")));
+        }
+        names
     }
 
     /// Returns the text of `--help`.
     pub fn help(&self) -> String {
         let format_list = |groups: &[&'static str]| {
-            let specs = groups
+            groups
                 .iter()
                 .flat_map(|words| words.split_whitespace())
-                .map(|word| OptionSpec::parse(word, None));
-            let line = |spec: OptionSpec| {
-                let letter = spec
-                    .letter
-                    .map_or("    ".to_owned(), |letter| format!("-{letter}, "));
-                let value = match spec.arity {
-                    OptionArity::Flag => "",
-                    OptionArity::Required => "=VALUE",
-                    OptionArity::Optional => "[=VALUE]",
-                };
-                format!("  {letter}--{}{value}\n", spec.name())
-            };
-            specs.map(line).collect::<String>()
+                .map(|word| OptionSpec::parse(word, None).help_line())
+                .collect::<String>()
         };
         format!(
             "Usage: {} [OPTIONS]\nBerth answers as Slurm {} does: see docs/jobs/slurm.md.\n\n{}\nAccepted, without effect:\n{}",
@@ -153,20 +148,21 @@ impl OptionTable {
                     )));
                 }
                 self.push_option(spec, value, &mut words, &mut options)?;
-            } else if let Some(letters) =
-                word.strip_prefix('-').filter(|letters| !letters.is_empty())
+            } else if let Some(letters) = word.strip_prefix('-')
+                && !letters.is_empty()
             {
                 for (offset, letter) in letters.char_indices() {
-                    let spec = specs.iter().find(|spec| spec.letter == Some(letter));
-                    let spec = *spec.ok_or_else(|| {
-                        self.usage_error(&format!("invalid option -- '{letter}'"))
-                    })?;
-                    let value = Some(&letters[offset + letter.len_utf8()..])
-                        .filter(|text| !text.is_empty() && spec.arity != OptionArity::Flag);
-                    self.push_option(spec, value, &mut words, &mut options)?;
+                    let Some(&spec) = specs.iter().find(|spec| spec.letter == Some(letter)) else {
+                        return Err(self.usage_error(&format!("invalid option -- '{letter}'")));
+                    };
                     if spec.arity != OptionArity::Flag {
+                        // The rest of the word, if any, is the value: `-N2`.
+                        let attached = &letters[offset + letter.len_utf8()..];
+                        let value = (!attached.is_empty()).then_some(attached);
+                        self.push_option(spec, value, &mut words, &mut options)?;
                         break;
                     }
+                    self.push_option(spec, None, &mut words, &mut options)?;
                 }
             } else {
                 rest.push(word.clone());
@@ -180,18 +176,18 @@ impl OptionTable {
     }
 
     fn find_long(&self, specs: &[OptionSpec], name: &str) -> Result<OptionSpec, SlurmError> {
-        let matching = |is_match: &dyn Fn(&str) -> bool| {
-            specs
-                .iter()
-                .filter(|spec| spec.names.split('|').any(is_match))
-                .collect::<Vec<_>>()
-        };
-        match (
-            &matching(&|alias| alias == name)[..],
-            &matching(&|alias| alias.starts_with(name))[..],
-        ) {
-            ([spec, ..], _) | ([], [spec]) => Ok(**spec),
-            ([], []) => Err(self.usage_error(&format!("unrecognized option '--{name}'"))),
+        let mut abbreviated = Vec::new();
+        for &spec in specs {
+            if spec.names.split('|').any(|alias| alias == name) {
+                return Ok(spec);
+            }
+            if spec.names.split('|').any(|alias| alias.starts_with(name)) {
+                abbreviated.push(spec);
+            }
+        }
+        match abbreviated[..] {
+            [spec] => Ok(spec),
+            [] => Err(self.usage_error(&format!("unrecognized option '--{name}'"))),
             _ => Err(self.usage_error(&format!("option '--{name}' is ambiguous"))),
         }
     }
@@ -200,7 +196,7 @@ impl OptionTable {
         &self,
         spec: OptionSpec,
         value: Option<&str>,
-        words: &mut std::slice::Iter<'_, String>,
+        words: &mut Iter<'_, String>,
         options: &mut SlurmOptions,
     ) -> Result<(), SlurmError> {
         // An empty value is tolerated, because script templates often leave values empty.
@@ -225,7 +221,7 @@ impl OptionTable {
     fn usage_error(&self, message: &str) -> SlurmError {
         let name = self.name;
         SlurmError {
-            exit_code: if self.has_command { 255 } else { 1 },
+            exit_code: if self.has_command { USAGE_EXIT_CODE } else { 1 },
             ..SlurmError::bare(format!(
                 "{name}: {message}\nTry \"{name} --help\" for more information"
             ))
@@ -243,10 +239,8 @@ impl OptionTable {
         let specs = self.specs();
         let option = |pair: &'static str| {
             let (suffix, name) = pair.split_once(':').unwrap_or((pair, pair));
-            let value = env_var(&format!(
-                "{prefix}{}",
-                suffix.to_uppercase().replace('-', "_")
-            ))?;
+            let suffix = suffix.to_uppercase().replace('-', "_");
+            let value = env_var(&format!("{prefix}{suffix}"))?;
             let spec = specs
                 .iter()
                 .find(|spec| spec.name() == name && spec.rejection_hint.is_none())?;
@@ -305,7 +299,7 @@ impl SlurmOptions {
     }
 
     /// Returns the last value of each option.
-    pub fn by_name(&self) -> std::collections::BTreeMap<&'static str, &str> {
+    pub fn by_name(&self) -> BTreeMap<&'static str, &str> {
         self.0
             .iter()
             .map(|(name, value)| (*name, value.as_str()))
@@ -324,13 +318,8 @@ impl SlurmOptions {
     #[must_use]
     pub fn only(&self, names: &str) -> Self {
         let is_named = |name: &str| names.split_whitespace().any(|listed| listed == name);
-        Self(
-            self.0
-                .iter()
-                .filter(|(name, _)| is_named(name))
-                .cloned()
-                .collect(),
-        )
+        let named = self.0.iter().filter(|(name, _)| is_named(name));
+        Self(named.cloned().collect())
     }
 
     #[must_use]

@@ -2,64 +2,89 @@
 
 use berth_types::{QueueChange, QueueLimits, QueueState};
 
-use crate::values;
+use crate::{MIB, values};
 
 /// Slurm's names, in the order of [`QueueState::ALL`].
 const STATES: [&str; 4] = ["UP", "DOWN", "DRAIN", "INACTIVE"];
-const EXPECTED_TIME: &str = "a time, such as 90 or 1-12:00:00";
+pub(crate) const EXPECTED_TIME: &str = "a time, such as 90 or 1-12:00:00";
 const EXPECTED_MEMORY: &str = "MiB, such as 4000";
 
-/// A key's name, its shortest abbreviation in `scontrol`, a description of valid values, and its setter.
-pub(crate) type PartitionKey = (
-    &'static str,
-    usize,
-    &'static str,
-    fn(&mut QueueLimits, &str) -> Option<()>,
-);
+/// Parses a value into a queue's limits. Returns `None` if the value is invalid.
+type KeySetter = fn(&mut QueueLimits, &str) -> Option<()>;
+
+pub(crate) struct PartitionKey {
+    pub(crate) name: &'static str,
+    /// The length of the shortest abbreviation in `scontrol`.
+    pub(crate) min_len: usize,
+    /// A description of valid values, for error messages.
+    pub(crate) expected: &'static str,
+    pub(crate) set: KeySetter,
+}
+
+const fn key(
+    name: &'static str,
+    min_len: usize,
+    expected: &'static str,
+    set: KeySetter,
+) -> PartitionKey {
+    PartitionKey {
+        name,
+        min_len,
+        expected,
+        set,
+    }
+}
 
 /// The keys whose meaning does not depend on other settings.
 pub(crate) const KEYS: [PartitionKey; 10] = [
-    ("MaxTime", 4, EXPECTED_TIME, |limits, text| {
-        parse_time_ms(text).map(|ms| limits.time_limit_ms = ms)
+    key("MaxTime", 4, EXPECTED_TIME, |limits, text| {
+        limits.time_limit_ms = parse_time_ms(text)?;
+        Some(())
     }),
-    ("DefaultTime", 8, EXPECTED_TIME, |limits, text| {
-        parse_time_ms(text).map(|ms| limits.default_time_ms = ms)
+    key("DefaultTime", 8, EXPECTED_TIME, |limits, text| {
+        limits.default_time_ms = parse_time_ms(text)?;
+        Some(())
     }),
-    ("Default", 7, "YES or NO", |limits, text| {
-        let index = position_ignoring_case(
-            &["yes", "up", "true", "1", "no", "down", "false", "0"],
-            text,
-        );
-        index.map(|index| limits.is_default = index < 4)
-    }),
-    ("DefMemPerCPU", 10, EXPECTED_MEMORY, |limits, text| {
-        parse_memory_bytes(text).map(|bytes| limits.mem_per_cpu_bytes = bytes)
-    }),
-    ("DefMemPerGPU", 10, EXPECTED_MEMORY, |limits, text| {
-        parse_memory_bytes(text).map(|bytes| limits.mem_per_gpu_bytes = bytes)
-    }),
-    ("DefCpuPerGPU", 6, "a number", |limits, text| {
-        parse_number(text).map(|cpus| limits.cpus_per_gpu = cpus)
-    }),
-    ("State", 2, "UP, DOWN, DRAIN or INACTIVE", |limits, text| {
-        position_ignoring_case(&STATES, text).map(|index| limits.state = QueueState::ALL[index].1)
-    }),
-    ("PriorityTier", 8, "a number up to 65535", |limits, text| {
-        u16::try_from(parse_number(text)?)
-            .ok()
-            .map(|tier| limits.tier = i32::from(tier) - 1)
-    }),
-    ("MaxNodes", 4, "a number or UNLIMITED", |limits, text| {
-        if is_unlimited(text) {
-            limits.job_limit.remove("nodes")
-        } else {
-            limits
-                .job_limit
-                .insert("nodes".to_owned(), parse_number(text)?.into())
+    key("Default", 7, "YES or NO", |limits, text| {
+        limits.is_default = match text.to_ascii_lowercase().as_str() {
+            "yes" | "up" | "true" | "1" => true,
+            "no" | "down" | "false" | "0" => false,
+            _ => return None,
         };
         Some(())
     }),
-    ("AllowGroups", 6, "names", |limits, text| {
+    key("DefMemPerCPU", 10, EXPECTED_MEMORY, |limits, text| {
+        limits.mem_per_cpu_bytes = parse_memory_bytes(text)?;
+        Some(())
+    }),
+    key("DefMemPerGPU", 10, EXPECTED_MEMORY, |limits, text| {
+        limits.mem_per_gpu_bytes = parse_memory_bytes(text)?;
+        Some(())
+    }),
+    key("DefCpuPerGPU", 6, "a number", |limits, text| {
+        limits.cpus_per_gpu = parse_number(text)?;
+        Some(())
+    }),
+    key("State", 2, "UP, DOWN, DRAIN or INACTIVE", |limits, text| {
+        let (_, state) = QueueState::ALL[position_ignoring_case(&STATES, text)?];
+        limits.state = state;
+        Some(())
+    }),
+    key("PriorityTier", 8, "a number up to 65535", |limits, text| {
+        let tier = u16::try_from(parse_number(text)?).ok()?;
+        limits.tier = i32::from(tier) - 1;
+        Some(())
+    }),
+    key("MaxNodes", 4, "a number or UNLIMITED", |limits, text| {
+        if is_unlimited(text) {
+            limits.job_limit.remove("nodes");
+        } else {
+            let nodes = parse_number(text)?;
+            limits.job_limit.insert("nodes".to_owned(), nodes.into());
+        }
+        Some(())
+    }),
+    key("AllowGroups", 6, "names", |limits, text| {
         limits.groups = parse_names(text);
         Some(())
     }),
@@ -97,7 +122,8 @@ pub(crate) fn parse_number(text: &str) -> Option<u32> {
         .map_or((text, 1), |digits| (digits, 1_024));
     let (digits, radix) = match digits.strip_prefix("0x") {
         Some(digits) => (digits, 16),
-        None => (digits, if digits.starts_with('0') { 8 } else { 10 }),
+        None if digits.starts_with('0') => (digits, 8),
+        None => (digits, 10),
     };
     u32::from_str_radix(digits, radix).ok()?.checked_mul(factor)
 }
@@ -142,7 +168,7 @@ pub(crate) fn preempt_mode(limits: &QueueLimits) -> &'static str {
 pub(crate) fn job_defaults(limits: &QueueLimits) -> String {
     let defaults = [
         ("DefCpuPerGPU", limits.cpus_per_gpu.into()),
-        ("DefMemPerGPU", limits.mem_per_gpu_bytes >> 20),
+        ("DefMemPerGPU", limits.mem_per_gpu_bytes / MIB),
     ];
     let set = defaults.iter().filter(|(_, amount)| *amount > 0);
     Vec::from_iter(set.map(|(key, amount)| format!("{key}={amount}"))).join(",")

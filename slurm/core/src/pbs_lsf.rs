@@ -6,8 +6,9 @@ use crate::{SlurmError, script};
 /// The `#PBS` flags. Each is listed under the name of its `sbatch` counterpart, if it has a direct one.
 const PBS_OPTIONS: OptionTable = OptionTable {
     name: "sbatch",
-    supported: &["begin,a= account,A= chdir,d= chdir,w= error,e= hold,h array,J= array,t= resources,l= mail,m= mail-user,M= job-name,N=
-        output,o= partition,q= rerun,r= variables,v= attributes,W= join,j= everything,V quiet,z"],
+    supported: &["begin,a= account,A= chdir,d= chdir,w= error,e= hold,h array,J= array,t= resources,l= mail,m=
+        mail-user,M= job-name,N= output,o= partition,q= rerun,r= variables,v= attributes,W= join,j= everything,V
+        quiet,z"],
     ignored: &[],
     rejected: &[],
     has_command: false,
@@ -28,34 +29,31 @@ fn untranslatable(directive: &str) -> SlurmError {
 pub(crate) fn translate_directives(lines: &[String]) -> Result<SlurmOptions, SlurmError> {
     let mut options = SlurmOptions::default();
     for line in lines {
-        let (table, text) = match line.strip_prefix("#PBS") {
-            Some(text) => (PBS_OPTIONS, text.to_owned()),
-            None => (
-                BSUB_OPTIONS,
-                line.trim_start_matches("#BSUB")
-                    .replace(" -cwd ", " --chdir "),
-            ),
+        let parsed = if let Some(text) = line.strip_prefix("#PBS") {
+            PBS_OPTIONS.parse(&script::split_words(text)?)
+        } else {
+            let text = line.trim_start_matches("#BSUB");
+            BSUB_OPTIONS.parse(&script::split_words(&text.replace(" -cwd ", " --chdir "))?)
         };
-        let parsed = table.parse(&script::split_words(&text)?).ok();
-        let (directive, _) = parsed
-            .filter(|(_, rest)| rest.is_empty())
-            .ok_or_else(|| untranslatable(line))?;
+        let directive = match parsed {
+            Ok((directive, rest)) if rest.is_empty() => directive,
+            _ => return Err(untranslatable(line)),
+        };
         for (name, value) in directive.by_name() {
-            options = match name {
-                "resources" => directive
-                    .list(name)
-                    .into_iter()
-                    .try_fold(options, translate_pbs_resource),
-                _ => translate_option(options, name, value),
-            }
-            .ok_or_else(|| untranslatable(line))?;
+            let translated = if name == "resources" {
+                let mut items = directive.list(name).into_iter();
+                items.try_fold(options, translate_pbs_resource)
+            } else {
+                translate_option(options, name, value)
+            };
+            options = translated.ok_or_else(|| untranslatable(line))?;
         }
     }
     Ok(options)
 }
 
 fn translate_option(
-    options: SlurmOptions,
+    mut options: SlurmOptions,
     name: &'static str,
     value: &str,
 ) -> Option<SlurmOptions> {
@@ -71,36 +69,31 @@ fn translate_option(
         ("runtime", _) if value.contains(':') => options.with("time", &format!("{value}:00")),
         ("runtime", _) => options.with("time", value),
         ("mail", _) => {
-            let kinds = [('a', "FAIL"), ('b', "BEGIN"), ('e', "END")].into_iter();
-            kinds
-                .filter(|(letter, _)| value.contains(*letter))
-                .fold(options, |options, (_, kind)| {
-                    options.with("mail-type", kind)
-                })
+            for (letter, kind) in [('a', "FAIL"), ('b', "BEGIN"), ('e', "END")] {
+                if value.contains(letter) {
+                    options = options.with("mail-type", kind);
+                }
+            }
+            options
         }
         _ => options.with(name, value),
     })
 }
 
 /// Translates one item of `#PBS -l`.
-fn translate_pbs_resource(options: SlurmOptions, item: &str) -> Option<SlurmOptions> {
-    match item.split_once('=')? {
+fn translate_pbs_resource(mut options: SlurmOptions, item: &str) -> Option<SlurmOptions> {
+    if let Some(time) = item.strip_prefix("walltime=") {
         // PBS counts a bare number in seconds.
-        ("walltime", time) if !time.contains(':') => {
-            return Some(options.with("time", &format!("0:{time}")));
-        }
-        ("walltime", time) => return Some(options.with("time", time)),
-        _ => {}
+        let minutes = if time.contains(':') { "" } else { "0:" };
+        return Some(options.with("time", &format!("{minutes}{time}")));
     }
-    item.split([':', '+']).try_fold(options, |options, part| {
+    for part in item.split([':', '+']) {
         let (key, value) = part.split_once('=')?;
-        Some(match key {
+        options = match key {
             "nodes" | "select" => options.with("nodes", value),
             "ppn" => {
-                let tasks = options
-                    .number::<u32>("nodes")
-                    .ok()??
-                    .checked_mul(value.parse().ok()?)?;
+                let nodes: u32 = options.get("nodes")?.trim().parse().ok()?;
+                let tasks = nodes.checked_mul(value.parse().ok()?)?;
                 options.with("ntasks", &tasks.to_string())
             }
             "mpiprocs" => options.with("ntasks-per-node", value),
@@ -111,6 +104,7 @@ fn translate_pbs_resource(options: SlurmOptions, item: &str) -> Option<SlurmOpti
             "file" => options.with("tmp", value),
             "nice" => options.with("nice", value),
             _ => return None,
-        })
-    })
+        };
+    }
+    Some(options)
 }

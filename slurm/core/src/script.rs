@@ -29,11 +29,7 @@ impl ScriptHeader {
     }
 }
 
-/// Parses directives up to the first line that is neither blank nor a comment.
-///
-/// # Errors
-/// Fails if the input is not a script, or a directive contains anything but options.
-pub fn parse_header(script: &[u8]) -> Result<ScriptHeader, SlurmError> {
+fn check_is_script(script: &[u8]) -> Result<(), SlurmError> {
     if script.trim_ascii().is_empty() {
         return Err(SlurmError::new("Batch script is empty!"));
     }
@@ -52,38 +48,42 @@ pub fn parse_header(script: &[u8]) -> Result<ScriptHeader, SlurmError> {
             "Batch script contains DOS line breaks (\\r\\n)\ninstead of expected UNIX line breaks (\\n).",
         ));
     }
-    let mut components = vec![Vec::new()];
-    let mut berth_toml = String::new();
-    let mut pbs_lsf_lines = Vec::new();
-    let text = String::from_utf8_lossy(script);
-    for line in text
-        .lines()
-        .take_while(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
-    {
-        berth_toml += line.strip_prefix("#BERTH ").unwrap_or_default();
-        berth_toml.push('\n');
-        if line.starts_with("#PBS ") || line.starts_with("#BSUB ") {
-            pbs_lsf_lines.push(line.to_owned());
+    Ok(())
+}
+
+/// Parses directives up to the first line that is neither blank nor a comment.
+///
+/// # Errors
+/// Fails if the input is not a script, or a directive contains anything but options.
+pub fn parse_header(script: &[u8]) -> Result<ScriptHeader, SlurmError> {
+    check_is_script(script)?;
+    let mut header = ScriptHeader::default();
+    let mut words = Vec::new();
+    for line in String::from_utf8_lossy(script).lines() {
+        if !line.trim().is_empty() && !line.trim_start().starts_with('#') {
+            break;
         }
-        for word in split_words(line.strip_prefix("#SBATCH").unwrap_or_default())? {
-            match (word.to_lowercase().as_str(), components.last_mut()) {
-                ("hetjob" | "packjob", _) | (_, None) => components.push(Vec::new()),
-                (_, Some(last)) => last.push(word),
-            }
+        if let Some(text) = line.strip_prefix("#SBATCH") {
+            words.extend(split_words(text)?);
+        } else if let Some(text) = line.strip_prefix("#BERTH ") {
+            header.berth_toml += text;
+        } else if line.starts_with("#PBS ") || line.starts_with("#BSUB ") {
+            header.pbs_lsf_lines.push(line.to_owned());
         }
+        header.berth_toml.push('\n');
     }
-    let parse = |words: &Vec<String>| match SBATCH.parse(words)? {
-        (_, rest) if !rest.is_empty() => Err(SlurmError::usage(format!(
-            "Invalid directive found in batch script: {}",
-            rest[0]
-        ))),
-        (options, _) => Ok(options),
-    };
-    Ok(ScriptHeader {
-        components: components.iter().map(parse).collect::<Result<_, _>>()?,
-        berth_toml,
-        pbs_lsf_lines,
-    })
+
+    let is_separator = |word: &String| matches!(word.to_lowercase().as_str(), "hetjob" | "packjob");
+    for component in words.split(is_separator) {
+        let (options, rest) = SBATCH.parse(component)?;
+        if let Some(word) = rest.first() {
+            return Err(SlurmError::usage(format!(
+                "Invalid directive found in batch script: {word}"
+            )));
+        }
+        header.components.push(options);
+    }
+    Ok(header)
 }
 
 /// Splits a line as Slurm does: quotes and backslashes hold a word together, and an unquoted `#` starts a comment.
@@ -99,7 +99,11 @@ pub fn split_words(line: &str) -> Result<Vec<String>, SlurmError> {
         match (c, quote) {
             ('\\', _) => word.get_or_insert_default().extend(chars.next()),
             (_, Some(open)) if c == open => quote = None,
-            ('"' | '\'', None) => (quote, word) = (Some(c), word.or(Some(String::new()))),
+            ('"' | '\'', None) => {
+                quote = Some(c);
+                // Even empty quotes make a word.
+                word.get_or_insert_default();
+            }
             ('#', None) => break,
             (_, None) if c.is_whitespace() => words.extend(word.take()),
             _ => word.get_or_insert_default().push(c),

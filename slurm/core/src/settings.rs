@@ -10,13 +10,15 @@ use crate::partition::{self, parse_names};
 use crate::show::DisplayContext;
 use crate::{SlurmError, values};
 
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 /// A reservation without an end lasts a year, as under Slurm.
-const YEAR_MS: u64 = 365 * 86_400_000;
+const YEAR_MS: u64 = 365 * DAY_MS;
 /// The flags of repeating reservations, and their intervals.
 pub(crate) const REPEAT_FLAGS: [(&str, u64); 3] = [
-    ("HOURLY", 3_600_000),
-    ("DAILY", 86_400_000),
-    ("WEEKLY", 604_800_000),
+    ("HOURLY", HOUR_MS),
+    ("DAILY", DAY_MS),
+    ("WEEKLY", 7 * DAY_MS),
 ];
 
 /// Keys in lower case, with their values.
@@ -63,12 +65,15 @@ impl KeyValueArgs {
         };
         let mut rest = rest.iter();
         while let Some(word) = rest.next() {
-            let (key, value) = word
-                .split_once('=')
-                .or_else(|| Some((word, rest.next().filter(|value| !value.contains('='))?)))
-                .ok_or_else(|| {
-                    SlurmError::bare(format!("Invalid input: {word}\nRequest aborted"))
-                })?;
+            let invalid = || SlurmError::bare(format!("Invalid input: {word}\nRequest aborted"));
+            let (key, value) = match word.split_once('=') {
+                Some(parts) => parts,
+                None => {
+                    let value = rest.next().filter(|value| !value.contains('='));
+                    (word.as_str(), value.ok_or_else(invalid)?.as_str())
+                }
+            };
+            // `Key+=Value` means the same as `Key=+Value`.
             pairs.push(match key.strip_suffix(['+', '-']) {
                 Some(bare) => pair(bare, &format!("{}{value}", &key[bare.len()..])),
                 None => pair(key, value),
@@ -107,11 +112,12 @@ impl KeyValueArgs {
 
     /// Fails if any key has not been consumed. `supported` lists the valid keys for the message.
     pub fn finish(self, supported: &str) -> Result<(), SlurmError> {
-        self.0.first().map_or(Ok(()), |(key, _)| {
-            Err(SlurmError::new(format!(
+        match self.0.first() {
+            Some((key, _)) => Err(SlurmError::new(format!(
                 "Berth cannot set {key}: it sets {supported}"
-            )))
-        })
+            ))),
+            None => Ok(()),
+        }
     }
 
     pub fn into_job_update(
@@ -120,6 +126,7 @@ impl KeyValueArgs {
     ) -> Result<JobUpdateArgs, SlurmError> {
         let parse_limit = |text: &str| match text.split_at_checked(1)? {
             ("+", more) => values::time_limit(more).map(NewTimeLimit::Increase),
+            // `-1` means unlimited.
             ("-", less) if less != "1" => values::time_limit(less).map(NewTimeLimit::Decrease),
             _ => values::time_limit(text).map(NewTimeLimit::Total),
         };
@@ -132,17 +139,15 @@ impl KeyValueArgs {
         let dependencies = dependencies
             .map(|text| dependency::parse(&text, "Job dependency problem"))
             .transpose()?;
-        let queues = self.take("partition", 2);
-        let mut queues = queues
+        if dependencies.as_ref().is_some_and(|spec| spec.is_singleton) {
+            return Err(SlurmError::new("`singleton` can only be set at submission"));
+        }
+
+        let partitions = self.take("partition", 2);
+        let mut queues = partitions
             .iter()
             .flat_map(|names| names.split(','))
             .map(str::to_owned);
-        if dependencies
-            .as_ref()
-            .is_some_and(|parsed| parsed.is_singleton)
-        {
-            return Err(SlurmError::new("`singleton` can only be set at submission"));
-        }
         let revision = PendingJobUpdate {
             begin_ms: self
                 .take_parsed("starttime", 2, parse_time)?
@@ -163,7 +168,11 @@ impl KeyValueArgs {
                 .take_parsed("priority", 3, |text| text.parse().ok())?
                 .or(nice.map(i32::saturating_neg)),
         };
-        self.finish("a job's TimeLimit, JobName, Comment, Priority, Nice, ArrayTaskThrottle, Dependency, StartTime, Partition, Account, QOS and ExcNodeList; for more, submit it again")?;
+        self.finish(
+            "a job's TimeLimit, JobName, Comment, Priority, Nice, ArrayTaskThrottle, Dependency, StartTime, \
+             Partition, Account, QOS and ExcNodeList; for more, submit it again",
+        )?;
+
         let update = JobUpdate {
             array_limit,
             ..JobUpdate::new(amendment, revision)
@@ -179,20 +188,23 @@ impl KeyValueArgs {
         if let Some(text) = self.take("jobdefaults", 4) {
             limits.cpus_per_gpu = 0;
             limits.mem_per_gpu_bytes = 0;
-            self.0.extend(Self::parse(&parse_names(&text))?.0);
+            let Self(defaults) = Self::parse(&parse_names(&text))?;
+            self.0.extend(defaults);
         }
         // An empty list would mean all nodes, and `+` or `-` would become part of a name.
-        let is_partial = |(key, text): &&(String, String)| {
-            text.starts_with(['+', '-']) && text != "-1"
-                || text.trim_matches([' ', ',']).is_empty() && abbreviates(key, "nodes", 4)
-        };
-        if let Some((key, _)) = self.0.iter().find(is_partial) {
-            return Err(SlurmError::new(format!(
-                "give the whole new value of {key}; State=INACTIVE closes a partition"
-            )));
+        for (key, text) in &self.0 {
+            let is_edit = text.starts_with(['+', '-']) && text != "-1";
+            let is_empty = text.trim_matches([' ', ',']).is_empty();
+            if is_edit || (is_empty && abbreviates(key, "nodes", 4)) {
+                return Err(SlurmError::new(format!(
+                    "give the whole new value of {key}; State=INACTIVE closes a partition"
+                )));
+            }
         }
-        for (key, min_len, _, set) in partition::KEYS {
-            self.take_parsed(&key.to_lowercase(), min_len, |text| set(limits, text))?;
+
+        for key in partition::KEYS {
+            let keyword = key.name.to_lowercase();
+            self.take_parsed(&keyword, key.min_len, |text| (key.set)(limits, text))?;
         }
         if let Some(nodes) = self.take_parsed("nodes", 4, parse_nodes)? {
             limits.nodes = nodes;
@@ -210,17 +222,19 @@ impl KeyValueArgs {
         if let Some(name) = self.take("qos", 3) {
             limits.limits_qos = name;
         }
-        let mode = |text: &str| {
-            ["off", "requeue"]
-                .iter()
-                .position(|mode| mode.eq_ignore_ascii_case(text))
+        let parse_mode = |text: &str| match text.to_ascii_lowercase().as_str() {
+            "off" => Some(false),
+            "requeue" => Some(true),
+            _ => None,
         };
-        limits.preemptible = self
-            .take_parsed("preemptmode", 3, mode)?
-            .map(|index| index == 1)
-            .or(limits.preemptible);
-        let keys = partition::KEYS.map(|(key, ..)| key).join(", ");
-        self.finish(&format!("a partition's Nodes, {keys}, AllowAccounts, DenyAccounts, AllowQos, DenyQos, QoS and PreemptMode; see `berth queue set`"))
+        if let Some(is_preemptible) = self.take_parsed("preemptmode", 3, parse_mode)? {
+            limits.preemptible = Some(is_preemptible);
+        }
+        let keys = partition::KEYS.map(|key| key.name).join(", ");
+        self.finish(&format!(
+            "a partition's Nodes, {keys}, AllowAccounts, DenyAccounts, AllowQos, DenyQos, QoS and PreemptMode; \
+             see `berth queue set`"
+        ))
     }
 
     /// Updates a reservation, which is new if it has no end time. Returns `NodeCnt`, the number of nodes to choose.
@@ -243,37 +257,26 @@ impl KeyValueArgs {
             .take_parsed("duration", 1, values::time_limit)?
             .map(|ms| if ms == 0 { YEAR_MS } else { ms });
         let count = self.take_parsed("nodecnt", 5, |text| text.parse().ok())?;
-        let nodes = self
-            .take_parsed("nodes", 4, parse_nodes)?
-            .or(count.map(|_| Vec::new()));
-        if is_new && (from.is_none() || until.or(duration_ms).is_none() || nodes.is_none()) {
+        let nodes = self.take_parsed("nodes", 4, parse_nodes)?;
+        let has_nodes = nodes.is_some() || count.is_some();
+        let has_end = until.is_some() || duration_ms.is_some();
+        if is_new && (from.is_none() || !has_end || !has_nodes) {
             return Err(SlurmError::new(
                 "a reservation needs StartTime, Duration or EndTime, and NodeCnt or Nodes, which may be ALL",
             ));
         }
+
         reservation.from_ms = from.unwrap_or(reservation.from_ms);
-        reservation.until_ms = until.unwrap_or(
-            reservation
-                .from_ms
-                .saturating_add(duration_ms.unwrap_or(old_duration_ms)),
-        );
-        reservation.nodes = nodes.unwrap_or(std::mem::take(&mut reservation.nodes));
-        for (key, list) in [
-            ("users", &mut reservation.users),
-            ("accounts", &mut reservation.accounts),
-        ] {
-            match self
-                .take(key, 1)
-                .as_deref()
-                .map(|text| (text.get(..1), text))
-            {
-                Some((Some("+"), text)) => list.extend(parse_names(&text[1..])),
-                Some((Some("-"), text)) => {
-                    list.retain(|name| !parse_names(&text[1..]).contains(name))
-                }
-                Some((_, text)) => *list = parse_names(text),
-                None => {}
-            }
+        let duration_ms = duration_ms.unwrap_or(old_duration_ms);
+        reservation.until_ms = until.unwrap_or(reservation.from_ms.saturating_add(duration_ms));
+        if has_nodes {
+            reservation.nodes = nodes.unwrap_or_default();
+        }
+        if let Some(text) = self.take("users", 1) {
+            edit_names(&mut reservation.users, &text);
+        }
+        if let Some(text) = self.take("accounts", 1) {
+            edit_names(&mut reservation.accounts, &text);
         }
         for flag in parse_names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
             apply_reservation_flag(reservation, &flag)?;
@@ -285,14 +288,23 @@ impl KeyValueArgs {
     }
 }
 
+/// Adds the names after a `+`, removes those after a `-`, or else replaces the list.
+fn edit_names(list: &mut Vec<String>, text: &str) {
+    match text.split_at_checked(1) {
+        Some(("+", added)) => list.extend(parse_names(added)),
+        Some(("-", removed)) => list.retain(|name| !parse_names(removed).contains(name)),
+        _ => *list = parse_names(text),
+    }
+}
+
 fn apply_reservation_flag(reservation: &mut NodeReservation, flag: &str) -> Result<(), SlurmError> {
-    match flag {
-        _ if let Some((_, ms)) = REPEAT_FLAGS
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(flag)) =>
-        {
-            reservation.repeat_ms = *ms
+    for (name, interval_ms) in REPEAT_FLAGS {
+        if name.eq_ignore_ascii_case(flag) {
+            reservation.repeat_ms = interval_ms;
+            return Ok(());
         }
+    }
+    match flag {
         "maint" => reservation.maintenance = true,
         // Jobs already running on the nodes continue in any case.
         "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}

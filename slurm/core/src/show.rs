@@ -24,6 +24,8 @@ use jiff::tz::TimeZone;
 
 pub use format::field_names;
 
+const ISO_8601: &str = "%Y-%m-%dT%H:%M:%S";
+
 /// The clock, time zone and users of the local host, as needed for formatting.
 #[derive(Clone, Debug)]
 pub struct DisplayContext {
@@ -50,12 +52,12 @@ pub struct UnixIds {
 impl DisplayContext {
     /// Formats a timestamp in the caller's zone and format.
     pub fn format_time(&self, ms: u64) -> String {
-        let iso_format = "%Y-%m-%dT%H:%M:%S";
-        let custom = Some(self.time_format.as_str()).filter(|custom| custom.contains('%'));
-        custom
-            .and_then(|custom| self.strftime(custom, ms))
-            .or_else(|| self.strftime(iso_format, ms))
-            .unwrap_or_default()
+        if self.time_format.contains('%')
+            && let Some(text) = self.strftime(&self.time_format, ms)
+        {
+            return text;
+        }
+        self.strftime(ISO_8601, ms).unwrap_or_default()
     }
 
     fn strftime(&self, format: &str, ms: u64) -> Option<String> {
@@ -84,9 +86,10 @@ impl DisplayContext {
 /// Replaces control characters, so that user-supplied text cannot move the cursor or start a line.
 fn sanitize(text: impl Into<String>) -> String {
     let text = text.into();
-    if text.bytes().any(|byte| !matches!(byte, b' '..=b'~')) {
-        text.replace(char::is_control, " ")
-    } else {
+    let is_printable_ascii = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if is_printable_ascii {
         text
+    } else {
+        text.replace(char::is_control, " ")
     }
 }

@@ -2,10 +2,11 @@
 
 use berth_pods::{ApiVerb, BridgeActions, CallOutcome, ObjectKind};
 use berth_types::pods::{PodJob, PodStopKind, PodTransition};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use crate::devices::pod_with_claim;
 use crate::fixture::{
-    BridgeFixture, condition_text, container_with, merged, reported_kubelet, verbs,
+    BridgeFixture, condition_text, in_phase, merged, pod_requesting, reported_kubelet, verbs,
 };
 
 fn reported_steps(decision: &BridgeActions) -> Vec<PodTransition> {
@@ -26,34 +27,34 @@ fn reported_stops(decision: &BridgeActions) -> Vec<PodStopKind> {
         .collect()
 }
 
+/// Places the pod `a`. Also returns its job as the masters would report it during a preemption.
 fn fixture_with_placed_pod() -> (BridgeFixture, PodJob) {
     let mut fixture = BridgeFixture::new();
     fixture.put_pod("a", json!({}));
-    let job = fixture.accept_job(1, true);
-    (
-        fixture,
-        PodJob {
-            stop: Some("quota".into()),
-            is_disrupted: true,
-            ..job
-        },
-    )
+    let mut stopping = fixture.place_job(1);
+    stopping.stop = Some("quota".into());
+    stopping.is_disrupted = true;
+    (fixture, stopping)
+}
+
+fn gpu_claim() -> Value {
+    let request = json!({ "name": "r", "exactly": { "deviceClassName": "gpu.nvidia.com" } });
+    json!({ "spec": { "devices": { "requests": [request] } } })
 }
 
 #[test]
 fn claim_gets_chosen_gpu_and_is_freed_before_task_ends() {
     let mut fixture = BridgeFixture::new();
-    let mut claim = json!({ "spec": { "devices": { "requests": [{ "name": "r", "exactly": { "deviceClassName": "gpu.nvidia.com" } }] } } });
-    let pod = json!({ "spec": { "resourceClaims": [{ "resourceClaimName": "c" }] } });
+    let mut claim = gpu_claim();
+    let pod = pod_with_claim("c");
     fixture.put(ObjectKind::Claim, "c", claim.clone());
     fixture.put_pod("a", pod.clone());
-    fixture.accept_job(1, true);
+    fixture.place_job(1);
+    // Checks and applies the next write to the claim, and returns the allocated device.
     let mut apply_write = |fixture: &mut BridgeFixture, verb| {
         let decision = fixture.decide();
-        assert_eq!(
-            (verbs(&decision), reported_steps(&decision)),
-            (vec![(verb, "c")], vec![])
-        );
+        assert_eq!(verbs(&decision), [(verb, "c")]);
+        assert_eq!(reported_steps(&decision), []);
         claim = merged(claim.take(), &decision.writes[0].body);
         fixture.put(ObjectKind::Claim, "c", claim.clone());
         claim["status"]["allocation"]["devices"]["results"][0]["device"].clone()
@@ -62,13 +63,8 @@ fn claim_gets_chosen_gpu_and_is_freed_before_task_ends() {
     assert_eq!(apply_write(&mut fixture, ApiVerb::PatchStatus), "gpu-0");
     assert_eq!(verbs(&fixture.decide()), [(ApiVerb::Bind, "a")]);
     assert_eq!(verbs(&fixture.decide()), []);
-    fixture.put_pod(
-        "a",
-        merged(
-            pod,
-            &json!({ "spec": { "nodeName": "n1" }, "status": { "phase": "Succeeded" } }),
-        ),
-    );
+
+    fixture.put_pod("a", merged(pod, &in_phase("Succeeded")));
     assert!(apply_write(&mut fixture, ApiVerb::PatchStatus).is_null());
     assert_eq!(
         reported_steps(&fixture.decide()),
@@ -80,11 +76,11 @@ fn claim_gets_chosen_gpu_and_is_freed_before_task_ends() {
 fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
     for binding_lands in [true, false] {
         let mut fixture = BridgeFixture::new();
-        let mut claim = json!({ "spec": { "devices": { "requests": [{ "name": "r", "exactly": { "deviceClassName": "gpu.nvidia.com" } }] } } });
-        let pod = json!({ "spec": { "resourceClaims": [{ "resourceClaimName": "c" }] } });
+        let mut claim = gpu_claim();
+        let pod = pod_with_claim("c");
         fixture.put(ObjectKind::Claim, "c", claim.clone());
         fixture.put_pod("a", pod.clone());
-        let job = fixture.accept_job(1, true);
+        let job = fixture.place_job(1);
         // Apply two writes: the finalizer, then the allocation.
         for _ in 0..2 {
             claim = merged(claim, &fixture.decide().writes[0].body);
@@ -92,37 +88,40 @@ fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
         }
         let binding = fixture.decide().writes.remove(0);
         assert_eq!(binding.verb, ApiVerb::Bind);
+
         fixture.work.ended.push(job.id);
         let decision = fixture.decide();
-        assert_eq!((verbs(&decision), decision.submissions.len()), (vec![], 0));
+        assert_eq!(verbs(&decision), []);
+        assert_eq!(decision.submissions.len(), 0);
         fixture.bridge.on_outcome(binding, CallOutcome::Lost);
         let marking = fixture.decide();
         assert_eq!(verbs(&marking), [(ApiVerb::PatchStatus, "a")]);
-        let (change, expected) = if binding_lands {
-            (json!({ "spec": { "nodeName": "n1" } }), vec![])
+
+        if binding_lands {
+            fixture.put_pod("a", merged(pod, &json!({ "spec": { "nodeName": "n1" } })));
+            assert_eq!(verbs(&fixture.decide()), []);
         } else {
-            (
-                marking.writes[0].body.clone(),
-                vec![(ApiVerb::PatchStatus, "c")],
-            )
-        };
-        fixture.put_pod("a", merged(pod, &change));
-        assert_eq!(verbs(&fixture.decide()), expected);
+            fixture.put_pod("a", merged(pod, &marking.writes[0].body));
+            assert_eq!(verbs(&fixture.decide()), [(ApiVerb::PatchStatus, "c")]);
+        }
     }
 }
 
 #[test]
 fn gang_is_bound_only_if_all_pods_fit_now() {
     let deleting = json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" });
-    for (cpu, meta, verb) in [
+    for (other_cpus, other_metadata, verb) in [
         ("6", json!({}), Some(ApiVerb::TryBind)),
         ("7", deleting, None),
         ("7", json!({}), Some(ApiVerb::PatchStatus)),
     ] {
         let mut fixture = BridgeFixture::new();
         fixture.put_gang(2, &["a", "b"], json!({}));
-        fixture.accept_job(1, true);
-        fixture.put_pod("other", json!({ "metadata": meta, "spec": { "nodeName": "n1", "containers": [container_with(json!({ "cpu": cpu }))] } }));
+        fixture.place_job(1);
+        let mut other = pod_requesting(json!({ "cpu": other_cpus }));
+        other["metadata"] = other_metadata;
+        other["spec"]["nodeName"] = json!("n1");
+        fixture.put_pod("other", other);
         let decision = fixture.decide();
         assert_eq!(
             verbs(&decision),
@@ -134,10 +133,10 @@ fn gang_is_bound_only_if_all_pods_fit_now() {
 #[test]
 fn pods_being_bound_count_against_extended_resources() {
     let mut fixture = BridgeFixture::new();
-    let pod = json!({ "spec": { "containers": [container_with(json!({ "rdma/hca": "1" }))] } });
+    let pod = pod_requesting(json!({ "rdma/hca": "1" }));
     for (id, name) in [(1, "a"), (2, "b")] {
         fixture.put_pod(name, pod.clone());
-        fixture.accept_job(id, true);
+        fixture.place_job(id);
     }
     let decision = fixture.decide();
     assert!(condition_text(&decision).contains("job 2 gives up"));
@@ -149,10 +148,8 @@ fn unbound_pod_is_patched_before_its_placement_is_released() {
     let (mut fixture, stopping) = fixture_with_placed_pod();
     fixture.work.jobs = vec![stopping];
     let decision = fixture.decide();
-    assert_eq!(
-        (verbs(&decision), reported_steps(&decision)),
-        (vec![(ApiVerb::PatchStatus, "a")], vec![])
-    );
+    assert_eq!(verbs(&decision), [(ApiVerb::PatchStatus, "a")]);
+    assert_eq!(reported_steps(&decision), []);
     fixture.put_pod("a", decision.writes[0].body.clone());
     assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
 }
@@ -167,13 +164,8 @@ fn evicted_pod_is_marked_then_deleted_then_awaited() {
     assert!(condition_text(&decision).contains("PreemptionByScheduler"));
     fixture.put_pod("a", merged(bound.clone(), &decision.writes[0].body));
     assert_eq!(verbs(&fixture.decide()), [(ApiVerb::Delete, "a")]);
-    fixture.put_pod(
-        "a",
-        merged(
-            bound,
-            &json!({ "metadata": { "deletionTimestamp": "2026-01-01T00:00:00Z" } }),
-        ),
-    );
+    let deleting = json!({ "metadata": { "deletionTimestamp": "2026-01-01T00:00:00Z" } });
+    fixture.put_pod("a", merged(bound, &deleting));
     assert_eq!(reported_steps(&fixture.decide()), []);
     fixture.bridge.begin_list(ObjectKind::Pod);
     fixture.bridge.end_list(ObjectKind::Pod);
@@ -183,13 +175,11 @@ fn evicted_pod_is_marked_then_deleted_then_awaited() {
 #[test]
 fn pod_missing_from_watch_is_looked_up() {
     let mut fixture = BridgeFixture::new();
-    let job = fixture_with_placed_pod().1;
+    let (_, job) = fixture_with_placed_pod();
     fixture.work.jobs = vec![job];
     let mut decision = fixture.decide();
-    assert_eq!(
-        (verbs(&decision), reported_steps(&decision)),
-        (vec![(ApiVerb::Get, "a")], vec![])
-    );
+    assert_eq!(verbs(&decision), [(ApiVerb::Get, "a")]);
+    assert_eq!(reported_steps(&decision), []);
     fixture
         .bridge
         .on_outcome(decision.writes.remove(0), CallOutcome::Missing);
@@ -199,10 +189,9 @@ fn pod_missing_from_watch_is_looked_up() {
 #[test]
 fn jobs_of_another_kubernetes_cluster_are_ignored() {
     let mut fixture = BridgeFixture::new();
-    fixture.work.jobs = vec![PodJob {
-        cluster: "other".into(),
-        ..fixture_with_placed_pod().1
-    }];
+    let (_, mut job) = fixture_with_placed_pod();
+    job.cluster = "other".into();
+    fixture.work.jobs = vec![job];
     assert_eq!(verbs(&fixture.decide()), []);
 }
 
@@ -219,9 +208,8 @@ fn refused_binding_releases_placement_and_backs_off() {
     assert_eq!(reported_stops(&fixture.decide()), [PodStopKind::Retry]);
     fixture.work.ended.push(job.id);
     let decision = fixture.decide();
-    assert!(
-        decision.submissions.is_empty() && condition_text(&decision).contains("refuses: a policy")
-    );
+    assert!(decision.submissions.is_empty());
+    assert!(condition_text(&decision).contains("refuses: a policy"));
     fixture.now_ms += 10_000;
     assert_eq!(fixture.decide().submissions.len(), 1);
 }
@@ -234,13 +222,9 @@ fn no_pod_of_a_gang_is_bound_while_one_would_be_refused() {
     ] {
         let mut fixture = BridgeFixture::new();
         fixture.put_gang(2, &["a", "b"], json!({}));
-        fixture.accept_job(1, true);
-        for (write, outcome) in fixture
-            .decide()
-            .writes
-            .into_iter()
-            .zip([CallOutcome::Done, second])
-        {
+        fixture.place_job(1);
+        let dry_runs = fixture.decide().writes;
+        for (write, outcome) in dry_runs.into_iter().zip([CallOutcome::Done, second]) {
             fixture.bridge.on_outcome(write, outcome);
         }
         assert_eq!(verbs(&fixture.decide()), [(verb, "a"), (verb, "b")]);

@@ -1,21 +1,20 @@
-//! A bridge with the masters' state and planner, and kubelets that start every bound pod. Nodes have four GPUs and eight CPUs.
+//! A bridge with the masters' state and planner, and kubelets that start every bound pod. Nodes have four GPUs and
+//! eight CPUs.
 
 use std::collections::BTreeMap;
 
 use berth_planner::policy::{Proposal, RemainingJobs};
-use berth_pods::{ApiVerb, Bridge, BridgeSettings, CallOutcome, ObjectKind};
+use berth_pods::{ApiCall, ApiVerb, Bridge, BridgeSettings, CallOutcome, ObjectKind};
 use berth_state::command::{LogEntry, ProposalTag};
 use berth_state::{Command, Job, State, query};
 use berth_types::{ApiError, FinalOutcome, JobId, QueueChange};
 use serde_json::{Value, json};
 
-use crate::fixture::{container_with, merged};
+use crate::fixture::{GPU, container_with, merged};
 
 #[allow(dead_code, reason = "shared with the planner's tests")]
 #[path = "../../../../scheduler/planner/tests/planner/lab.rs"]
 pub(crate) mod masters;
-
-pub(crate) const GPU: &str = "nvidia.com/gpu";
 
 pub(crate) struct BridgeCluster {
     pub(crate) masters: masters::TestCluster,
@@ -28,10 +27,6 @@ pub(crate) struct BridgeCluster {
     version: u64,
     /// The state most recently sent to the bridge.
     last_sent: Option<State>,
-}
-
-pub(crate) fn pod_requesting(requests: Value) -> Value {
-    json!({ "spec": { "containers": [container_with(requests)] } })
 }
 
 impl BridgeCluster {
@@ -80,16 +75,21 @@ impl BridgeCluster {
         self.bridge.on_object(kind, object, true);
     }
 
+    pub(crate) fn patch_spec(&mut self, kind: ObjectKind, name: &str, spec: Value) {
+        self.patch(kind, name, json!({ "spec": spec }));
+    }
+
     pub(crate) fn delete(&mut self, kind: ObjectKind, name: &str) {
         let object = self
             .objects
             .remove(&(kind, name.into()))
-            .expect("it exists");
+            .expect("the object to delete should exist");
         self.bridge.on_object(kind, &object, false);
     }
 
     pub(crate) fn create_pod(&mut self, name: &str, patch: Value) {
-        let now = jiff::Timestamp::from_millisecond(self.masters.now_ms as i64).expect("a date");
+        let now = jiff::Timestamp::from_millisecond(self.masters.now_ms as i64)
+            .expect("the simulated time should be in range");
         let spec = json!({ "schedulerName": "berth", "containers": [container_with(json!({ GPU: "1" }))] });
         let pod = json!({ "metadata": { "creationTimestamp": now.to_string() }, "spec": spec });
         self.patch(ObjectKind::Pod, name, merged(pod, &patch));
@@ -98,11 +98,8 @@ impl BridgeCluster {
     pub(crate) fn exit_pod(&mut self, name: &str, code: i32) {
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
         let containers = json!([{ "state": { "terminated": { "exitCode": code } } }]);
-        self.patch(
-            ObjectKind::Pod,
-            name,
-            json!({ "status": { "phase": phase, "containerStatuses": containers } }),
-        );
+        let status = json!({ "phase": phase, "containerStatuses": containers });
+        self.patch(ObjectKind::Pod, name, json!({ "status": status }));
     }
 
     pub(crate) fn restart_bridge(&mut self) {
@@ -160,31 +157,41 @@ impl BridgeCluster {
         self.outcomes
             .extend(finished.iter().map(|end| (end.job.id, end.outcome)));
         assert_eq!(state.check(), Ok(()));
+
         for write in decision.writes {
-            let kind = write.kind;
-            let name = &write.name.1;
-            let body = &write.body;
-            let mut outcome = CallOutcome::Done;
-            match (write.verb, self.objects.get(&(kind, name.clone()))) {
-                (_, None) => outcome = CallOutcome::Missing,
-                (ApiVerb::Get, Some(object)) => outcome = CallOutcome::Found(object.clone()),
-                (ApiVerb::Bind, _) => {
-                    let spec = json!({ "nodeName": body["target"]["name"] });
-                    self.patch(kind, name, json!({ "metadata": body["metadata"], "spec": spec, "status": { "phase": "Running" } }));
-                }
-                (ApiVerb::Patch | ApiVerb::PatchStatus, _) => self.patch(kind, name, body.clone()),
-                (ApiVerb::Delete, _) => self.delete(kind, name),
-                _ => {}
-            }
+            let outcome = self.serve_call(&write);
             self.bridge.on_outcome(write, outcome);
         }
         for spec in decision.submissions {
             match query::can_ever_fit(&self.masters.state, &spec) {
-                Ok(()) => _ = self.masters.submit(spec).expect("it is valid"),
+                Ok(()) => _ = self.masters.submit(spec).expect("the job should be valid"),
                 Err(errors) => self
                     .bridge
                     .on_rejected(&spec, &ApiError::validation("JOB_NEVER_FITS", errors)),
             }
         }
+    }
+
+    /// Answers a call as the API server would.
+    fn serve_call(&mut self, call: &ApiCall) -> CallOutcome {
+        let (_, name) = &call.name;
+        let Some(object) = self.objects.get(&(call.kind, name.clone())) else {
+            return CallOutcome::Missing;
+        };
+        match call.verb {
+            ApiVerb::Get => return CallOutcome::Found(object.clone()),
+            ApiVerb::Bind => {
+                let running = json!({
+                    "metadata": call.body["metadata"],
+                    "spec": { "nodeName": call.body["target"]["name"] },
+                    "status": { "phase": "Running" },
+                });
+                self.patch(call.kind, name, running);
+            }
+            ApiVerb::Patch | ApiVerb::PatchStatus => self.patch(call.kind, name, call.body.clone()),
+            ApiVerb::Delete => self.delete(call.kind, name),
+            ApiVerb::Create | ApiVerb::TryBind => {}
+        }
+        CallOutcome::Done
     }
 }

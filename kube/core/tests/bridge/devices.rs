@@ -4,7 +4,8 @@ use berth_pods::{ApiVerb, BridgeActions, ObjectKind};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    BridgeFixture, condition_text, container_with, merged, pod_job, reported_kubelet, verbs,
+    BridgeFixture, GPU, allocated_claim, condition_text, container_with, in_phase, labelled,
+    merged, pending_job, placed_job, pod_requesting, reported_kubelet, slice_spec, verbs,
 };
 
 fn cel_selector(expression: &str) -> Value {
@@ -18,13 +19,9 @@ pub(crate) fn fixture_with_nics() -> BridgeFixture {
         let attributes = json!({ "model": { "string": "CX7" }, "rdma": { "bool": true }, "k8s.io/numa": { "int": index.min(1) } });
         json!({ "name": format!("nic-{index}"), "attributes": attributes, "capacity": { "rate": { "value": "400G" } } })
     });
-    let spec = json!({ "driver": "net", "nodeName": "n1", "pool": { "name": "n1" }, "devices": Vec::from_iter(nics) });
-    fixture.put(ObjectKind::Slice, "nics", json!({ "spec": spec }));
-    fixture.put(
-        ObjectKind::DeviceClass,
-        "nic",
-        json!({ "spec": cel_selector("device.driver == 'net'") }),
-    );
+    fixture.put_spec(ObjectKind::Slice, "nics", slice_spec("net", nics));
+    let class = cel_selector("device.driver == 'net'");
+    fixture.put_spec(ObjectKind::DeviceClass, "nic", class);
     fixture
 }
 
@@ -64,6 +61,14 @@ fn allocated_devices(decision: &BridgeActions) -> String {
         .join(" ")
 }
 
+/// Checks that `expected` is either the list of allocated devices, or part of the reason why the pod waits.
+fn assert_devices_or_reason(decision: &BridgeActions, expected: &str) {
+    assert!(
+        allocated_devices(decision) == expected || condition_text(decision).contains(expected),
+        "{expected}: {decision:?}"
+    );
+}
+
 #[test]
 #[rustfmt::skip]
 fn claim_gets_selected_devices_or_pod_reports_reason() {
@@ -96,14 +101,14 @@ fn claim_gets_selected_devices_or_pod_reports_reason() {
     ] {
         let mut fixture = fixture_with_nics();
         fixture.put(ObjectKind::DeviceClass, "any", json!({}));
-        fixture.put(ObjectKind::Claim, "c", claim.clone());
+        fixture.put(ObjectKind::Claim, "c", claim);
         fixture.put_pod("a", pod_with_claim("c"));
         let mut decision = fixture.decide();
         if let Some(spec) = decision.submissions.first() {
-            fixture.work.jobs.push(pod_job(1, spec, true));
+            fixture.work.jobs.push(placed_job(1, spec));
             decision = fixture.decide();
         }
-        assert!(allocated_devices(&decision) == expected || condition_text(&decision).contains(expected), "{claim}: {decision:?}");
+        assert_devices_or_reason(&decision, expected);
     }
 }
 
@@ -114,11 +119,9 @@ fn pods_placed_at_once_get_different_devices() {
         fixture.put(ObjectKind::Claim, name, claim(json!({})));
         fixture.put_pod(name, pod_with_claim(name));
     }
-    let specs = fixture.decide().submissions;
-    fixture
-        .work
-        .jobs
-        .extend((1..).zip(&specs).map(|(id, spec)| pod_job(id, spec, true)));
+    for (id, spec) in (1..).zip(fixture.decide().submissions) {
+        fixture.work.jobs.push(placed_job(id, &spec));
+    }
     let decision = fixture.decide();
     assert_eq!(allocated_devices(&decision), "nic-0 nic-1 nic-2");
     assert!(condition_text(&decision).contains("job 4 gives up"));
@@ -132,21 +135,15 @@ fn device_plugin_pod_is_bound_unless_its_device_is_double_allocated() {
         (&["c", "other"], ApiVerb::PatchStatus),
     ] {
         let mut fixture = fixture_with_nics();
-        let gpus = json!({ "nvidia.com/gpu": "4" });
+        let gpus = json!({ GPU: "4" });
         fixture.put_node(json!({ "status": { "capacity": gpus, "allocatable": gpus } }));
         fixture.put(ObjectKind::Claim, "c", claim(json!({})));
-        fixture.put_pod(
-            "a",
-            merged(
-                pod_with_claim("c"),
-                &json!({ "spec": { "containers": [container_with(gpus)] } }),
-            ),
-        );
-        fixture.accept_job(1, true);
+        fixture.put_pod("a", merged(pod_with_claim("c"), &pod_requesting(gpus)));
+        fixture.place_job(1);
         let allocated = merged(claim(json!({})), &fixture.decide().writes[0].body);
-        names
-            .iter()
-            .for_each(|name| fixture.put(ObjectKind::Claim, name, allocated.clone()));
+        for name in names {
+            fixture.put(ObjectKind::Claim, name, allocated.clone());
+        }
         let decision = fixture.decide();
         assert_eq!(verbs(&decision), [(verb, "a")]);
         assert!(decision.writes[0].body["metadata"]["annotations"]["berth/gpus"].is_null());
@@ -155,45 +152,38 @@ fn device_plugin_pod_is_bound_unless_its_device_is_double_allocated() {
 
 #[test]
 fn uncreated_pods_are_sized_by_claim_templates() {
-    let key = |name: &str| format!("leaderworkerset.sigs.k8s.io/{name}");
     let mut fixture = fixture_with_nics();
     fixture.work.knows_workloads = true;
     for class in ["nic", "gpu.nvidia.com"] {
         let spec = claim(json!({ "deviceClassName": class, "count": 2 }));
-        fixture.put(ObjectKind::ClaimTemplate, class, json!({ "spec": spec }));
+        fixture.put_spec(ObjectKind::ClaimTemplate, class, spec);
     }
     let claims = ["nic", "gpu.nvidia.com"].map(|name| json!({ "resourceClaimTemplateName": name }));
     let worker =
         json!({ "spec": { "containers": [container_with(json!({}))], "resourceClaims": claims } });
     let spec = json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 3, "workerTemplate": worker } });
-    fixture.put(ObjectKind::LeaderWorkerSet, "w", json!({ "spec": spec }));
-    let labels = json!({ key("name"): "w", key("size"): "3", key("worker-index"): "0" });
-    fixture.put_pod("a", json!({ "metadata": { "labels": labels } }));
+    fixture.put_spec(ObjectKind::LeaderWorkerSet, "w", spec);
+    fixture.put_pod("a", lws_member(0, 3));
     let resources = &fixture.decide().submissions[0].groups[1].resources;
-    assert_eq!((resources.devices(), resources.per_node), (2, 1));
+    assert_eq!(resources.devices(), 2);
+    assert_eq!(resources.per_node, 1);
 }
 
 #[test]
 fn allocation_has_name_and_config_of_chosen_alternative() {
     for class in ["nic", "gpu.nvidia.com"] {
         let mut fixture = fixture_with_nics();
-        fixture.put(
-            ObjectKind::DeviceClass,
-            class,
-            json!({ "spec": { "config": [{}] } }),
-        );
-        let mut claim = first_available_claim(&["false", "true", "true"].map(|expression| {
-            merged(
-                cel_selector(expression),
-                &json!({ "deviceClassName": class }),
-            )
-        }));
+        fixture.put_spec(ObjectKind::DeviceClass, class, json!({ "config": [{}] }));
+        let of_class = json!({ "deviceClassName": class });
+        let alternatives =
+            ["false", "true", "true"].map(|expression| merged(cel_selector(expression), &of_class));
+        let mut claim = first_available_claim(&alternatives);
         claim["spec"]["devices"]["config"] =
             json!(["r", "r/0", "r/1"].map(|name| json!({ "requests": [name] })));
         fixture.put(ObjectKind::Claim, "c", claim);
         fixture.put_pod("a", pod_with_claim("c"));
         assert_eq!(
-            fixture.accept_job(1, true).tasks[0].gpus.is_empty(),
+            fixture.place_job(1).tasks[0].gpus.is_empty(),
             class == "nic"
         );
         let devices = &fixture.decide().writes[0].body["status"]["allocation"]["devices"];
@@ -217,20 +207,13 @@ fn fixture_with_vfio(gpus: u32, foreign_device: &str) -> BridgeFixture {
         let attributes = json!({ "type": { "string": kind }, "uuid": { "string": name }, "resource.kubernetes.io/pciBusID": { "string": address } });
         json!({ "name": name, "attributes": attributes })
     };
-    let devices: Vec<_> = (0..gpus)
-        .map(|index| device("gpu", index))
-        .chain([device("vfio", 3)])
-        .collect();
-    let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": devices });
-    fixture.put(ObjectKind::Slice, "slice", json!({ "spec": spec }));
+    let whole_gpus = (0..gpus).map(|index| device("gpu", index));
+    let spec = slice_spec("gpu.nvidia.com", whole_gpus.chain([device("vfio", 3)]));
+    fixture.put_spec(ObjectKind::Slice, "slice", spec);
     let spec = cel_selector("device.attributes['gpu.nvidia.com'].type == 'vfio'");
-    fixture.put(ObjectKind::DeviceClass, "vfio", json!({ "spec": spec }));
-    let results = json!([{ "driver": "gpu.nvidia.com", "pool": "n1", "device": foreign_device }]);
-    fixture.put(
-        ObjectKind::Claim,
-        "other",
-        json!({ "status": { "allocation": { "devices": { "results": results } } } }),
-    );
+    fixture.put_spec(ObjectKind::DeviceClass, "vfio", spec);
+    let foreign_claim = allocated_claim(&[foreign_device]);
+    fixture.put(ObjectKind::Claim, "other", foreign_claim);
     fixture
 }
 
@@ -244,29 +227,19 @@ fn vfio_device_is_allocated_only_if_its_gpu_is_exclusive() {
     ] {
         let mut fixture = fixture_with_vfio(published, foreign_device);
         fixture.work.nodes[0].gpus.truncate(agent_gpus);
-        fixture.put(
-            ObjectKind::Claim,
-            "c",
-            claim(json!({ "deviceClassName": "vfio" })),
-        );
+        let vfio_claim = claim(json!({ "deviceClassName": "vfio" }));
+        fixture.put(ObjectKind::Claim, "c", vfio_claim);
         fixture.put_pod("a", pod_with_claim("c"));
-        fixture.accept_job(1, true);
-        let decision = fixture.decide();
-        assert!(
-            allocated_devices(&decision) == expected
-                || condition_text(&decision).contains(expected),
-            "{expected}: {decision:?}"
-        );
+        fixture.place_job(1);
+        assert_devices_or_reason(&fixture.decide(), expected);
     }
 }
 
 #[test]
 fn gpu_with_allocated_vfio_device_is_withheld() {
     for (published, taken) in [(4, &[3][..]), (3, &[3]), (0, &[0, 1, 2, 3])] {
-        assert_eq!(
-            reported_kubelet(&fixture_with_vfio(published, "vfio-3").decide()).taken_gpus,
-            taken
-        );
+        let decision = fixture_with_vfio(published, "vfio-3").decide();
+        assert_eq!(reported_kubelet(&decision).taken_gpus, taken);
     }
 }
 
@@ -281,46 +254,41 @@ fn fixture_with_leader(worker: &Value, node: &str) -> BridgeFixture {
         .to_string()
         .replace("ClaimName", "ClaimTemplateName")
         .parse()
-        .expect("JSON");
+        .expect("renaming a key should keep the JSON valid");
     let spec = json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 2, "workerTemplate": template } });
-    fixture.put(ObjectKind::LeaderWorkerSet, "w", json!({ "spec": spec }));
-    fixture.put_pod(
-        "a",
-        lws_member("0", &json!({ "spec": { "nodeName": node } })),
-    );
+    fixture.put_spec(ObjectKind::LeaderWorkerSet, "w", spec);
+    let binding = json!({ "spec": { "nodeName": node } });
+    fixture.put_pod("a", merged(lws_member(0, 2), &binding));
     fixture
 }
 
-fn lws_member(index: &str, pod: &Value) -> Value {
+/// A pod of the LeaderWorkerSet `w`, whose leader has the index 0.
+pub(crate) fn lws_member(index: u32, size: u32) -> Value {
     let key = |name: &str| format!("leaderworkerset.sigs.k8s.io/{name}");
-    let labels = json!({ key("name"): "w", key("size"): "2", key("worker-index"): index });
-    merged(json!({ "metadata": { "labels": labels } }), pod)
+    let labels = json!({ key("name"): "w", key("size"): size.to_string(), key("worker-index"): index.to_string() });
+    labelled(labels)
 }
 
 #[test]
 fn restarted_bridge_reserves_ports_and_devices_of_late_pod() {
-    let pod = |container| json!({ "spec": { "containers": [container] } });
-    let port = json!({ "ports": [{ "hostPort": 80 }] });
+    let mut with_port = pod_requesting(json!({}));
+    with_port["spec"]["containers"][0]["ports"] = json!([{ "hostPort": 80 }]);
+    let with_claim = merged(pod_requesting(json!({})), &pod_with_claim("c"));
     for (worker, reason) in [
-        (pod(container_with(json!({ "rdma/hca": "1" }))), "rdma/hca"),
-        (
-            pod(merged(container_with(json!({})), &port)),
-            "host port 80",
-        ),
-        (
-            merged(pod(container_with(json!({}))), &pod_with_claim("c")),
-            "the class nic",
-        ),
+        (pod_requesting(json!({ "rdma/hca": "1" })), "rdma/hca"),
+        (with_port, "host port 80"),
+        (with_claim, "the class nic"),
     ] {
-        let mut gang = fixture_with_leader(&worker, "").accept_job(1, true);
+        let mut gang = fixture_with_leader(&worker, "").place_job(1);
         let mut fixture = fixture_with_leader(&worker, "n1");
         fixture.work.jobs.push(gang.clone());
         fixture.put_pod("other", worker.clone());
-        let selector = fixture.accept_job(2, true).tasks[0].pod.selector;
+        let selector = fixture.place_job(2).tasks[0].pod.selector;
         let decision = fixture.decide();
         assert!(condition_text(&decision).contains(reason), "{decision:?}");
         assert!(!reported_kubelet(&decision).selectors.contains(&selector));
-        fixture.put_pod("b", lws_member("1", &worker));
+
+        fixture.put_pod("b", merged(lws_member(1, 2), &worker));
         gang.tasks[1].pod = fixture.decide().reports[0].takeovers[0].pod.clone();
         fixture.work.jobs.push(gang);
         let decision = fixture.decide();
@@ -338,30 +306,24 @@ fn failed_pods_adapter_is_reserved_while_placement_is_kept() {
         ("Succeeded", ApiVerb::Bind),
     ] {
         let mut fixture = fixture_with_nics();
-        let bound = json!({ "spec": { "nodeName": "n1" } });
-        let worker =
-            json!({ "spec": { "containers": [container_with(json!({ "rdma/hca": "1" }))] } });
+        let worker = pod_requesting(json!({ "rdma/hca": "1" }));
         fixture.work.knows_workloads = true;
         fixture.put_gang(2, &["a"], json!({}));
         fixture.put_gang(2, &["b"], worker.clone());
-        let mut gang = fixture.accept_job(1, true);
-        fixture.put_gang(2, &["a"], bound.clone());
-        fixture.put_gang(
-            2,
-            &["b"],
-            merged(bound, &json!({ "status": { "phase": phase } })),
-        );
+        let mut gang = fixture.place_job(1);
+        fixture.put_gang(2, &["a"], json!({ "spec": { "nodeName": "n1" } }));
+        fixture.put_gang(2, &["b"], in_phase(phase));
+
         fixture.put_pod("other", worker);
         let spec = fixture.decide().submissions.remove(0);
-        let waiting = pod_job(2, &spec, false);
-        fixture.work.jobs.push(pod_job(2, &spec, true));
+        let waiting = pending_job(2, &spec);
+        fixture.work.jobs.push(placed_job(2, &spec));
         assert_eq!(verbs(&fixture.decide()), [(verb, "other")]);
+
         gang.tasks[1].has_ended = true;
         fixture.work.jobs.extend([gang, waiting.clone()]);
-        assert!(
-            reported_kubelet(&fixture.decide())
-                .selectors
-                .contains(&waiting.tasks[0].pod.selector)
-        );
+        let decision = fixture.decide();
+        let selector = waiting.tasks[0].pod.selector;
+        assert!(reported_kubelet(&decision).selectors.contains(&selector));
     }
 }

@@ -1,9 +1,11 @@
-//! A bridge fixture with scripted masters and one node that has four GPUs under DRA.
+//! A bridge fixture with scripted masters and one node that has four GPUs under DRA, and builders for its objects.
 
 use berth_pods::{ApiVerb, Bridge, BridgeActions, ObjectKind};
 use berth_types::pods::{KubeletStatus, PodGpu, PodJob, PodNode, PodSync, PodTask};
 use berth_types::{Epoch, JobId, JobSpec};
 use serde_json::{Value, json};
+
+pub(crate) const GPU: &str = "nvidia.com/gpu";
 
 pub(crate) struct BridgeFixture {
     pub(crate) bridge: Bridge,
@@ -13,6 +15,7 @@ pub(crate) struct BridgeFixture {
     version: u64,
 }
 
+/// Merges the objects of `patch` into `object` recursively. Any other value, even an array, replaces the old one.
 pub(crate) fn merged(mut object: Value, patch: &Value) -> Value {
     let Some(fields) = patch.as_object() else {
         return patch.clone();
@@ -27,6 +30,46 @@ pub(crate) fn container_with(requests: Value) -> Value {
     json!({ "name": "main", "image": "train:1", "resources": { "requests": requests } })
 }
 
+pub(crate) fn pod_requesting(requests: Value) -> Value {
+    json!({ "spec": { "containers": [container_with(requests)] } })
+}
+
+pub(crate) fn labelled(labels: Value) -> Value {
+    json!({ "metadata": { "labels": labels } })
+}
+
+/// A member of the PodGroup `g`.
+pub(crate) fn gang_member() -> Value {
+    labelled(json!({ "scheduling.x-k8s.io/pod-group": "g" }))
+}
+
+/// A pod whose controller and subdomain are named `w`.
+pub(crate) fn owned_pod(api: &str, kind: &str, labels: Value) -> Value {
+    let owner =
+        json!({ "apiVersion": api, "kind": kind, "name": "w", "uid": "w", "controller": true });
+    json!({ "metadata": { "ownerReferences": [owner], "labels": labels }, "spec": { "subdomain": "w" } })
+}
+
+/// A pod that is bound to `n1`.
+pub(crate) fn in_phase(phase: &str) -> Value {
+    json!({ "spec": { "nodeName": "n1" }, "status": { "phase": phase } })
+}
+
+/// The spec of a ResourceSlice on `n1`.
+pub(crate) fn slice_spec(driver: &str, devices: impl IntoIterator<Item = Value>) -> Value {
+    json!({ "driver": driver, "nodeName": "n1", "pool": { "name": "n1" }, "devices": Vec::from_iter(devices) })
+}
+
+/// A ResourceClaim that holds the named devices of the GPU driver on `n1`.
+pub(crate) fn allocated_claim(devices: &[&str]) -> Value {
+    let results: Vec<_> = devices
+        .iter()
+        .map(|device| json!({ "driver": "gpu.nvidia.com", "pool": "n1", "device": device }))
+        .collect();
+    json!({ "status": { "allocation": { "devices": { "results": results } } } })
+}
+
+/// The verb and object name of each call that does more than inform users.
 pub(crate) fn verbs(decision: &BridgeActions) -> Vec<(ApiVerb, &str)> {
     let writes = decision.writes.iter().filter(|call| !call.is_informational);
     writes.map(|call| (call.verb, &*call.name.1)).collect()
@@ -34,10 +77,8 @@ pub(crate) fn verbs(decision: &BridgeActions) -> Vec<(ApiVerb, &str)> {
 
 /// The first node's report to the masters.
 pub(crate) fn reported_kubelet(decision: &BridgeActions) -> &KubeletStatus {
-    decision.reports[0].kubelets[0]
-        .1
-        .as_ref()
-        .expect("both have the node")
+    let (_, kubelet) = &decision.reports[0].kubelets[0];
+    kubelet.as_ref().expect("the node should have a kubelet")
 }
 
 pub(crate) fn event_messages(decision: &BridgeActions) -> String {
@@ -60,10 +101,17 @@ pub(crate) fn condition_text(decision: &BridgeActions) -> String {
         .collect()
 }
 
-/// Builds the job for a submission. If `is_placed`, its tasks are on `n1`. GPUs are assigned from the highest index
-/// down.
-pub(crate) fn pod_job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
-    let pods = spec.pods.as_ref().expect("pods");
+pub(crate) fn placed_job(id: u64, spec: &JobSpec) -> PodJob {
+    job_on("n1", id, spec)
+}
+
+pub(crate) fn pending_job(id: u64, spec: &JobSpec) -> PodJob {
+    job_on("", id, spec)
+}
+
+/// Builds the job for a submission. GPUs are assigned from the highest index down.
+fn job_on(node: &str, id: u64, spec: &JobSpec) -> PodJob {
+    let pods = spec.pods.as_ref().expect("a submission should have pods");
     let mut gpus = (0..4).rev().cycle();
     let resources = spec
         .groups
@@ -77,7 +125,7 @@ pub(crate) fn pod_job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
             pod: pod.clone(),
             millicpu: resources.millicpu,
             mem_bytes: resources.mem_bytes,
-            node: if is_placed { "n1" } else { "" }.into(),
+            node: node.into(),
             gpus: gpus.by_ref().take(resources.devices() as usize).collect(),
             ..PodTask::default()
         });
@@ -111,13 +159,16 @@ impl BridgeFixture {
         });
         fixture.put_node(json!({}));
         // The driver numbers the GPUs in reverse order.
-        let device = |gpu| json!({ "name": format!("gpu-{}", 3 - gpu), "attributes": { "uuid": { "string": format!("GPU-{gpu}") } } });
-        let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": Vec::from_iter((0..4).map(device)) });
-        fixture.put(ObjectKind::Slice, "slice", json!({ "spec": spec }));
-        fixture.put(
+        let devices = (0..4).map(|gpu| {
+            let attributes = json!({ "uuid": { "string": format!("GPU-{gpu}") } });
+            json!({ "name": format!("gpu-{}", 3 - gpu), "attributes": attributes })
+        });
+        let spec = slice_spec("gpu.nvidia.com", devices);
+        fixture.put_spec(ObjectKind::Slice, "slice", spec);
+        fixture.put_spec(
             ObjectKind::DeviceClass,
             "gpu.nvidia.com",
-            json!({ "spec": { "extendedResourceName": "nvidia.com/gpu" } }),
+            json!({ "extendedResourceName": "nvidia.com/gpu" }),
         );
         fixture
     }
@@ -127,6 +178,10 @@ impl BridgeFixture {
         let meta = json!({ "name": name, "uid": name, "namespace": "vision", "resourceVersion": self.version.to_string() });
         self.bridge
             .on_object(kind, &merged(object, &json!({ "metadata": meta })), true);
+    }
+
+    pub(crate) fn put_spec(&mut self, kind: ObjectKind, name: &str, spec: Value) {
+        self.put(kind, name, json!({ "spec": spec }));
     }
 
     pub(crate) fn put_node(&mut self, patch: Value) {
@@ -145,6 +200,12 @@ impl BridgeFixture {
         self.put(ObjectKind::Pod, name, merged(pod, &patch));
     }
 
+    pub(crate) fn put_pods(&mut self, names: &[&str], patch: Value) {
+        for name in names {
+            self.put_pod(name, patch.clone());
+        }
+    }
+
     /// Runs one decision, after advancing time far enough to trigger a sweep.
     pub(crate) fn decide(&mut self) -> BridgeActions {
         self.now_ms += 3_000;
@@ -157,23 +218,24 @@ impl BridgeFixture {
         decision
     }
 
-    /// Runs one decision, and turns its first submission into a job.
-    pub(crate) fn accept_job(&mut self, id: u64, is_placed: bool) -> PodJob {
-        let job = pod_job(id, &self.decide().submissions[0], is_placed);
+    /// Runs one decision, and turns its first submission into a job on `n1`.
+    pub(crate) fn place_job(&mut self, id: u64) -> PodJob {
+        let job = placed_job(id, &self.decide().submissions[0]);
+        self.work.jobs.push(job.clone());
+        job
+    }
+
+    /// Runs one decision, and turns its first submission into a pending job.
+    pub(crate) fn queue_job(&mut self, id: u64) -> PodJob {
+        let job = pending_job(id, &self.decide().submissions[0]);
         self.work.jobs.push(job.clone());
         job
     }
 
     /// Creates or updates the PodGroup `g` and the named member pods.
     pub(crate) fn put_gang(&mut self, min_members: u32, names: &[&str], patch: Value) {
-        self.put(
-            ObjectKind::Coscheduling,
-            "g",
-            json!({ "spec": { "minMember": min_members } }),
-        );
-        let member = json!({ "metadata": { "labels": { "scheduling.x-k8s.io/pod-group": "g" } } });
-        for name in names {
-            self.put_pod(name, merged(member.clone(), &patch));
-        }
+        let spec = json!({ "minMember": min_members });
+        self.put_spec(ObjectKind::Coscheduling, "g", spec);
+        self.put_pods(names, merged(gang_member(), &patch));
     }
 }

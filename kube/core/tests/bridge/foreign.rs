@@ -7,8 +7,10 @@ use berth_state::query;
 use berth_types::job_rules::RELEASE_0_5;
 use serde_json::{Value, json};
 
-use crate::cluster::{BridgeCluster, GPU, pod_requesting};
-use crate::fixture::{BridgeFixture, merged, reported_kubelet};
+use crate::cluster::BridgeCluster;
+use crate::fixture::{
+    BridgeFixture, GPU, allocated_claim, merged, pod_requesting, reported_kubelet,
+};
 
 fn foreign_pod(requests: Value) -> Value {
     merged(
@@ -28,7 +30,7 @@ fn explain_pending(cluster: &BridgeCluster) -> JobExplanation {
 
 #[test]
 fn pod_waits_for_resources_used_by_another_scheduler() {
-    for (requests, used) in [
+    for (requests, used_milligpu) in [
         (json!({ GPU: "3" }), 3_000),
         (json!({ GPU: "4", "cpu": "6" }), 4_000),
         (json!({ "memory": "40Gi" }), 0),
@@ -37,15 +39,14 @@ fn pod_waits_for_resources_used_by_another_scheduler() {
         cluster.create_pod("other", foreign_pod(requests.clone()));
         cluster.create_pod("mine", pod_requesting(requests));
         assert!(cluster.settle().is_empty());
+
         let explanation = explain_pending(&cluster);
         let state = &cluster.masters.state;
-        assert_eq!(
-            (&*explanation.reason, &*explanation.remedy),
-            ("Resources", "the end of another scheduler's pods")
-        );
+        assert_eq!(explanation.reason, "Resources");
+        assert_eq!(explanation.remedy, "the end of another scheduler's pods");
         assert_eq!(
             explanation.evidence[0].contains("in use by another scheduler"),
-            used > 0
+            used_milligpu > 0
         );
         let plan = cluster.masters.plan(&Proposal {
             remaining: RemainingJobs::InQueueOrder,
@@ -55,13 +56,10 @@ fn pod_waits_for_resources_used_by_another_scheduler() {
             plan.wait_reasons[&cluster.job_of("mine").id].code.as_str(),
             "Resources"
         );
-        let node = query::node_view(
-            state,
-            state.node_named("n1").unwrap(),
-            true,
-            &Default::default(),
-        );
-        assert_eq!(node.used_milligpu.iter().sum::<u32>(), used);
+        let node = state.node_named("n1").unwrap();
+        let view = query::node_view(state, node, true, &Default::default());
+        assert_eq!(view.used_milligpu.iter().sum::<u32>(), used_milligpu);
+
         // No resources are kept idle while waiting for a pod whose end time is unknown.
         cluster.create_pod("small", pod_requesting(json!({ "cpu": "1" })));
         assert_eq!(cluster.settle(), ["small"]);
@@ -90,16 +88,12 @@ fn foreign_use_includes_claims_but_not_daemon_sets_and_needs_new_masters() {
     for (version, gpus, millicpu) in [(RELEASE_0_5, vec![3], 2_000), (0, vec![], 0)] {
         let mut fixture = BridgeFixture::new();
         fixture.work.cluster_version = version;
-        let results = json!([{ "driver": "gpu.nvidia.com", "pool": "n1", "device": "gpu-0" }]);
-        fixture.put(
-            ObjectKind::Claim,
-            "c",
-            json!({ "status": { "allocation": { "devices": { "results": results } } } }),
-        );
+        fixture.put(ObjectKind::Claim, "c", allocated_claim(&["gpu-0"]));
         fixture.put_pod("other", foreign_pod(json!({ "cpu": "2" })));
         let owner = json!({ "metadata": { "ownerReferences": [{ "kind": "DaemonSet", "controller": true }] } });
         fixture.put_pod("daemon", merged(foreign_pod(json!({ "cpu": "1" })), &owner));
         let foreign = reported_kubelet(&fixture.decide()).foreign.clone();
-        assert_eq!((foreign.gpus, foreign.millicpu), (gpus, millicpu));
+        assert_eq!(foreign.gpus, gpus);
+        assert_eq!(foreign.millicpu, millicpu);
     }
 }

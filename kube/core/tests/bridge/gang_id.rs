@@ -1,4 +1,5 @@
-//! The `Debug` text of a gang's ID is hashed into stored selectors. If it changed, an upgrade would requeue pending jobs.
+//! The `Debug` text of a gang's ID is hashed into stored selectors. If it changed, an upgrade would requeue pending
+//! jobs.
 
 use berth_pods::ObjectKind;
 

@@ -4,23 +4,26 @@ use berth_pods::ObjectKind;
 use berth_types::pods::{PodJob, PodStopKind};
 use serde_json::{Value, json};
 
-use crate::fixture::{BridgeFixture, condition_text, container_with, merged, pod_job};
+use crate::devices::pod_with_claim;
+use crate::fixture::{
+    BridgeFixture, condition_text, container_with, in_phase, labelled, merged, pending_job,
+    reported_kubelet,
+};
 
 fn submitted_sizes(fixture: &mut BridgeFixture) -> Vec<u32> {
-    fixture
-        .decide()
-        .submissions
-        .iter()
-        .map(|spec| spec.min_workers())
-        .collect()
+    let specs = fixture.decide().submissions;
+    specs.iter().map(|spec| spec.min_workers()).collect()
 }
 
-fn labels(labels: Value) -> Value {
-    json!({ "metadata": { "labels": labels } })
-}
-
-fn running() -> Value {
-    json!({ "spec": { "nodeName": "n1" }, "status": { "phase": "Running" } })
+/// Places the gang of `a` and `b` as job 1. Then `b` fails, and `c` is created to replace it.
+fn gang_with_replacement() -> (BridgeFixture, PodJob) {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_gang(2, &["a", "b"], json!({}));
+    let job = fixture.place_job(1);
+    fixture.put_gang(2, &["a"], in_phase("Running"));
+    fixture.put_gang(2, &["b"], in_phase("Failed"));
+    fixture.put_gang(2, &["c"], json!({}));
+    (fixture, job)
 }
 
 #[test]
@@ -30,11 +33,12 @@ fn controller_determines_gang_size() {
     let job_pod = merged(plain.clone(), &json!({ "spec": { "subdomain": "w" } }));
     let torchrun = merged(plain.clone(), &json!({ "spec": { "containers": [{ "image": "i", "args": ["--rdzv-endpoint=w"] }] } }));
     let with_gang_annotation = |value| merged(job_pod.clone(), &json!({ "metadata": { "annotations": { "berth/gang": value } } }));
-    let jobset_pod = labels(json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" }));
+    let jobset_pod = labelled(json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" }));
     let set = |after| json!({ "replicatedJobs": [{ "name": "node", "replicas": 3 }, { "name": "launcher", "dependsOn": after }] });
-    let lws_pod = labels(json!({ "leaderworkerset.sigs.k8s.io/name": "w", "leaderworkerset.sigs.k8s.io/size": "4" }));
+    let lws_pod = labelled(json!({ "leaderworkerset.sigs.k8s.io/name": "w", "leaderworkerset.sigs.k8s.io/size": "4" }));
     let group_pod = json!({ "spec": { "schedulingGroup": { "podGroupName": "w" } } });
-    let kueue_pod = labels(json!({ "kueue.x-k8s.io/pod-group-name": "w", "kueue.x-k8s.io/pod-group-total-count": "3" }));
+    let kueue_pod = labelled(json!({ "kueue.x-k8s.io/pod-group-name": "w", "kueue.x-k8s.io/pod-group-total-count": "3" }));
+    // The owner's kind and spec, each of its three pods, and the sizes of the jobs that are submitted for them.
     for (kind, spec, pod, expected) in [
         (ObjectKind::Job, json!({ "parallelism": 3 }), plain, vec![1; 3]),
         (ObjectKind::Job, json!({ "parallelism": 3 }), torchrun, vec![3]),
@@ -51,16 +55,16 @@ fn controller_determines_gang_size() {
         (ObjectKind::PodGroup, json!({ "schedulingPolicy": { "gang": { "minCount": 3 } } }), group_pod.clone(), vec![3]),
         (ObjectKind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), group_pod.clone(), vec![1; 3]),
         (ObjectKind::PodGroup, json!({ "resourceClaims": { "topology": [] } }), group_pod, vec![]),
-        (ObjectKind::Volcano, json!({ "minMember": 2 }), labels(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
-        (ObjectKind::Job, json!({}), labels(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
+        (ObjectKind::Volcano, json!({ "minMember": 2 }), labelled(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
+        (ObjectKind::Job, json!({}), labelled(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
         (ObjectKind::Job, json!({}), kueue_pod.clone(), vec![3]),
-        (ObjectKind::Job, json!({}), merged(kueue_pod, &labels(json!({ "kueue.x-k8s.io/pod-group-fast-admission": "true" }))), vec![1; 3]),
+        (ObjectKind::Job, json!({}), merged(kueue_pod, &labelled(json!({ "kueue.x-k8s.io/pod-group-fast-admission": "true" }))), vec![1; 3]),
         (ObjectKind::Job, json!({}), json!({ "spec": { "schedulingGates": [{ "name": "x" }] } }), vec![]),
         (ObjectKind::Job, json!({}), json!({ "spec": { "schedulerName": "default-scheduler" } }), vec![]),
     ] {
         let mut fixture = BridgeFixture::new();
         fixture.put(kind, "w", json!({ "spec": spec }));
-        ["a", "b", "c"].iter().for_each(|name| fixture.put_pod(name, pod.clone()));
+        fixture.put_pods(&["a", "b", "c"], pod.clone());
         assert_eq!(submitted_sizes(&mut fixture), expected, "{spec} {pod}");
     }
 }
@@ -68,11 +72,7 @@ fn controller_determines_gang_size() {
 #[test]
 fn earlier_run_with_same_name_does_not_count_towards_gang() {
     let mut fixture = BridgeFixture::new();
-    fixture.put_gang(
-        2,
-        &["a", "b"],
-        merged(running(), &json!({ "status": { "phase": "Succeeded" } })),
-    );
+    fixture.put_gang(2, &["a", "b"], in_phase("Succeeded"));
     fixture.put_gang(2, &["c"], json!({}));
     assert!(condition_text(&fixture.decide()).contains("starts with 2 pods at once, and has 1"));
 }
@@ -80,7 +80,7 @@ fn earlier_run_with_same_name_does_not_count_towards_gang() {
 #[test]
 fn scaled_down_gang_is_submitted_after_timeout() {
     let mut fixture = BridgeFixture::new();
-    fixture.put_gang(4, &["a"], running());
+    fixture.put_gang(4, &["a"], in_phase("Running"));
     fixture.put_gang(4, &["b", "c"], json!({}));
     assert!(submitted_sizes(&mut fixture).is_empty());
     fixture.now_ms += 60_000;
@@ -93,47 +93,28 @@ fn scaled_up_work_queue_submits_pods_separately() {
     for (subdomain, expected) in [(json!(null), vec![1, 1]), (json!("w"), vec![2])] {
         let mut fixture = BridgeFixture::new();
         let pod = json!({ "metadata": { "ownerReferences": [owner] }, "spec": { "subdomain": subdomain } });
-        fixture.put(
-            ObjectKind::Job,
-            "w",
-            json!({ "spec": { "parallelism": 3 } }),
-        );
-        fixture.put_pod("a", merged(pod.clone(), &running()));
-        ["b", "c"]
-            .iter()
-            .for_each(|name| fixture.put_pod(name, pod.clone()));
+        fixture.put_spec(ObjectKind::Job, "w", json!({ "parallelism": 3 }));
+        fixture.put_pod("a", merged(pod.clone(), &in_phase("Running")));
+        fixture.put_pods(&["b", "c"], pod);
         assert_eq!(submitted_sizes(&mut fixture), expected);
     }
 }
 
 #[test]
 fn replacement_has_precedence_and_is_evicted_with_its_gang() {
-    let mut fixture = BridgeFixture::new();
-    fixture.put_gang(2, &["a", "b"], json!({}));
-    let first = fixture.accept_job(1, true);
-    fixture.put_gang(2, &["a"], running());
-    fixture.put_gang(
-        2,
-        &["b"],
-        merged(running(), &json!({ "status": { "phase": "Failed" } })),
-    );
-    fixture.put_gang(2, &["c"], json!({}));
-    assert!(
-        fixture.decide().submissions[0]
-            .pods
-            .as_ref()
-            .unwrap()
-            .completes_gang
-    );
-    let second = fixture.accept_job(2, true);
-    fixture.put_gang(2, &["c"], running());
+    let (mut fixture, first) = gang_with_replacement();
+    let spec = fixture.decide().submissions.remove(0);
+    assert!(spec.pods.unwrap().completes_gang);
+    let second = fixture.place_job(2);
+    fixture.put_gang(2, &["c"], in_phase("Running"));
     fixture.work.jobs.push(PodJob {
         stop: Some("quota".into()),
         is_evicted: true,
         ..first
     });
     let stop = fixture.decide().reports[0].stops[0].clone();
-    assert_eq!((stop.job, stop.kind), (second.id, PodStopKind::Evict));
+    assert_eq!(stop.job, second.id);
+    assert_eq!(stop.kind, PodStopKind::Evict);
 }
 
 #[test]
@@ -147,14 +128,9 @@ fn pods_with_one_host_port_get_a_node_each() {
         fixture.put_gang(2, &[name], json!({ "spec": { "containers": [container] } }));
     }
     let group = fixture.decide().submissions[0].groups[0].clone();
-    assert_eq!(
-        (
-            group.min_workers,
-            group.resources.per_node,
-            group.resources.millicpu
-        ),
-        (2, 1, 3_000)
-    );
+    assert_eq!(group.min_workers, 2);
+    assert_eq!(group.resources.per_node, 1);
+    assert_eq!(group.resources.millicpu, 3_000);
 }
 
 fn anti_affinity(term: Value) -> Value {
@@ -168,33 +144,30 @@ fn pods_with_mutual_anti_affinity_get_a_node_each() {
     for (app, per_node) in [("llm", 1), ("web", 0)] {
         let mut fixture = BridgeFixture::new();
         for name in ["a", "b"] {
-            let pod_labels = labels(json!({ "app": app, "index": name }));
+            let pod_labels = labelled(json!({ "app": app, "index": name }));
             fixture.put_gang(2, &[name], merged(anti_affinity(json!({})), &pod_labels));
         }
         let groups = fixture.decide().submissions.remove(0).groups;
-        assert_eq!((groups.len(), groups[0].resources.per_node), (1, per_node));
+        assert_eq!(groups.len(), 1);
+        assert_eq!(groups[0].resources.per_node, per_node);
     }
 }
 
 #[test]
 fn anti_affine_replicas_are_submitted_serially_while_they_fit() {
     let mut fixture = BridgeFixture::new();
-    let replica = merged(anti_affinity(json!({})), &labels(json!({ "app": "llm" })));
-    ["a", "b", "c", "d"]
-        .iter()
-        .for_each(|name| fixture.put_pod(name, replica.clone()));
+    let replica = merged(anti_affinity(json!({})), &labelled(json!({ "app": "llm" })));
+    fixture.put_pods(&["a", "b", "c", "d"], replica.clone());
     assert_eq!(submitted_sizes(&mut fixture), [1]);
-    fixture.put_pod("a", merged(replica, &running()));
+    fixture.put_pod("a", merged(replica, &in_phase("Running")));
     let decision = fixture.decide();
-    let kubelet = decision.reports[0].kubelets[0].1.as_ref().unwrap();
-    assert_eq!(
-        (decision.submissions.len(), kubelet.selectors.len()),
-        (1, 0)
-    );
+    let kubelet = reported_kubelet(&decision);
+    assert_eq!(decision.submissions.len(), 1);
+    assert_eq!(kubelet.selectors.len(), 0);
     fixture
         .work
         .jobs
-        .push(pod_job(2, &decision.submissions[0], false));
+        .push(pending_job(2, &decision.submissions[0]));
     assert_eq!(submitted_sizes(&mut fixture), [1, 1]);
 }
 
@@ -212,10 +185,10 @@ fn anti_affinity_excludes_nodes_of_selected_pods() {
         (json!({ "namespaces": ["speech"], "namespaceSelector": { "matchLabels": {} } }), true),
     ] {
         let mut fixture = BridgeFixture::new();
-        fixture.put_pod("first", labels(json!({ "app": "llm" })));
-        fixture.accept_job(1, true);
+        fixture.put_pod("first", labelled(json!({ "app": "llm" })));
+        fixture.place_job(1);
         fixture.put_pod("second", anti_affinity(term.clone()));
-        fixture.accept_job(2, true);
+        fixture.place_job(2);
         assert_eq!(condition_text(&fixture.decide()).contains("podAntiAffinity rules out"), is_excluded, "{term}");
     }
 }
@@ -223,41 +196,34 @@ fn anti_affinity_excludes_nodes_of_selected_pods() {
 #[test]
 #[rustfmt::skip]
 fn unschedulable_pod_blocks_its_gang_with_a_reason() {
-    let claim = |name| json!({ "spec": { "resourceClaims": [{ "resourceClaimName": name }] } });
     for (pod, expected) in [
         (anti_affinity(json!({ "namespaceSelector": { "matchLabels": { "team": "a" } } })), "list the namespaces"),
         (json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), "data is not bound"),
         (json!({ "metadata": { "annotations": { "berth/expected": "2" } } }), "with its unit"),
         (json!({ "metadata": { "annotations": { "berth/qeue": "x" } } }), "Berth knows"),
         (json!({ "metadata": { "annotations": { "gpu-fraction": "0.5" } } }), "a whole GPU"),
-        (claim("nic"), "DeviceClass nic does not exist"),
-        (claim("none"), "none does not exist"),
+        (pod_with_claim("nic"), "DeviceClass nic does not exist"),
+        (pod_with_claim("none"), "none does not exist"),
     ] {
         let mut fixture = BridgeFixture::new();
         fixture.put(ObjectKind::VolumeClaim, "data", json!({}));
-        fixture.put(ObjectKind::Claim, "nic", json!({ "spec": { "devices": { "requests": [{ "exactly": { "deviceClassName": "nic" } }] } } }));
+        fixture.put_spec(ObjectKind::Claim, "nic", json!({ "devices": { "requests": [{ "exactly": { "deviceClassName": "nic" } }] } }));
         fixture.put_gang(2, &["a"], pod);
         fixture.put_gang(2, &["b"], json!({}));
         let decision = fixture.decide();
-        assert_eq!((condition_text(&decision).matches(expected).count(), decision.submissions.len()), (2, 0), "{}", condition_text(&decision));
+        let conditions = condition_text(&decision);
+        assert_eq!(conditions.matches(expected).count(), 2, "both pods should give the reason: {conditions}");
+        assert_eq!(decision.submissions, []);
     }
 }
 
 #[test]
 fn partial_gang_is_evicted_after_timeout() {
-    let mut fixture = BridgeFixture::new();
-    fixture.put_gang(2, &["a", "b"], json!({}));
-    let first = fixture.accept_job(1, true);
-    fixture.put_gang(2, &["a"], running());
-    fixture.put_gang(
-        2,
-        &["b"],
-        merged(running(), &json!({ "status": { "phase": "Failed" } })),
-    );
-    fixture.put_gang(2, &["c"], json!({}));
-    fixture.accept_job(2, false);
+    let (mut fixture, first) = gang_with_replacement();
+    fixture.queue_job(2);
     assert_eq!(fixture.decide().reports[0].stops, []);
     fixture.now_ms += 300_000;
     let stop = fixture.decide().reports[0].stops[0].clone();
-    assert_eq!((stop.job, stop.kind), (first.id, PodStopKind::Evict));
+    assert_eq!(stop.job, first.id);
+    assert_eq!(stop.kind, PodStopKind::Evict);
 }

@@ -2,17 +2,14 @@
 
 use berth_pods::{Bridge, BridgeSettings, ObjectKind};
 use berth_types::pods::PodStopKind;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::fixture::{BridgeFixture, condition_text, event_messages};
-
-fn labelled(labels: Value) -> Value {
-    json!({ "metadata": { "labels": labels } })
-}
+use crate::fixture::{BridgeFixture, condition_text, event_messages, labelled};
 
 #[test]
 #[rustfmt::skip]
 fn pod_or_owner_sets_queue_team_and_qos() {
+    // The pod's labels, its owner's labels, and the job's queue, team and QOS.
     for (pod, owner, expected) in [
         (json!({ "berth/queue": "q", "berth/qos": "low" }), json!({ "berth/queue": "r", "berth/team": "t" }), ["q", "t", "low"]),
         (json!({ "kueue.x-k8s.io/queue-name": "q" }), json!({}), ["vision", "", ""]),
@@ -32,7 +29,7 @@ fn pod_or_owner_sets_queue_team_and_qos() {
 fn pending_gang_follows_label_changes_and_rejects_conflicts() {
     let mut fixture = BridgeFixture::new();
     fixture.put_gang(2, &["a", "b"], labelled(json!({ "berth/queue": "q" })));
-    let id = fixture.accept_job(1, false).id;
+    let id = fixture.queue_job(1).id;
     fixture.put_gang(2, &["b"], labelled(json!({ "berth/queue": "r" })));
     assert_eq!(
         fixture.decide().reports[0].stops[0].kind,
@@ -55,10 +52,15 @@ fn event_reports_ignored_hints() {
     ] {
         let mut fixture = BridgeFixture::new();
         fixture.put_pod("a", pod);
-        fixture.accept_job(1, true);
+        fixture.place_job(1);
         let events = fixture.decide().writes.remove(0).events;
-        assert_eq!(events.len(), 1 + expected.iter().len());
-        assert!(expected.is_none_or(|message| events[1].to_string().contains(message)), "{events:?}");
+        // The first event always announces the binding.
+        if let Some(message) = expected {
+            assert_eq!(events.len(), 2, "{events:?}");
+            assert!(events[1].to_string().contains(message), "{events:?}");
+        } else {
+            assert_eq!(events.len(), 1, "{events:?}");
+        }
     }
 }
 
@@ -66,7 +68,12 @@ fn event_reports_ignored_hints() {
 #[rustfmt::skip]
 fn event_reports_unchecked_constraints() {
     let tainted = json!({ "spec": { "taints": [{ "key": "t", "effect": "PreferNoSchedule" }] } });
-    let term = json!({ "topologyKey": "zone", "labelSelector": { "matchLabels": { "app": "a" } }, "namespaces": ["speech"], "namespaceSelector": { "matchLabels": { "team": "a" } } });
+    let term = json!({
+        "topologyKey": "zone",
+        "labelSelector": { "matchLabels": { "app": "a" } },
+        "namespaces": ["speech"],
+        "namespaceSelector": { "matchLabels": { "team": "a" } },
+    });
     let anti_affinity = json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
     for (node, pod, expected) in [
         (tainted.clone(), json!({}), Some("t:PreferNoSchedule")),
@@ -76,30 +83,30 @@ fn event_reports_unchecked_constraints() {
     ] {
         let mut fixture = BridgeFixture::new();
         fixture.put_node(node);
-        fixture.put(ObjectKind::Pod, "theirs", json!({ "spec": { "nodeName": "n1", "affinity": anti_affinity } }));
+        fixture.put_spec(ObjectKind::Pod, "theirs", json!({ "nodeName": "n1", "affinity": anti_affinity }));
         fixture.put(ObjectKind::VolumeClaim, "data", json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } }));
-        fixture.put(ObjectKind::Volume, "v", json!({ "spec": { "csi": {} } }));
+        fixture.put_spec(ObjectKind::Volume, "v", json!({ "csi": {} }));
         fixture.put_pod("a", pod);
-        fixture.accept_job(1, true);
+        fixture.place_job(1);
         let events = event_messages(&fixture.decide());
-        assert_eq!(events.contains(expected.unwrap_or("not checked")), expected.is_some(), "{events}");
+        match expected {
+            Some(message) => assert!(events.contains(message), "{events}"),
+            None => assert!(!events.contains("not checked"), "{events}"),
+        }
     }
 }
 
 #[test]
 fn train_job_labels_apply_to_its_job_set_pods() {
     let mut fixture = BridgeFixture::new();
-    fixture.put(
-        ObjectKind::TrainJob,
-        "w",
-        labelled(json!({ "berth/queue": "q", "kueue.x-k8s.io/priority-class": "high" })),
-    );
+    let labels = json!({ "berth/queue": "q", "kueue.x-k8s.io/priority-class": "high" });
+    fixture.put(ObjectKind::TrainJob, "w", labelled(labels));
     fixture.put(ObjectKind::JobSet, "w", json!({}));
     fixture.put_pod(
         "a",
         labelled(json!({ "jobset.sigs.k8s.io/jobset-name": "w" })),
     );
     assert_eq!(fixture.decide().submissions[0].queue, "q");
-    fixture.accept_job(1, true);
+    fixture.place_job(1);
     assert!(event_messages(&fixture.decide()).contains("kueue.x-k8s.io/priority-class"));
 }

@@ -4,8 +4,8 @@ use berth_pods::ObjectKind;
 use berth_types::{FinalOutcome, JobId};
 use serde_json::{Value, json};
 
-use crate::cluster::{BridgeCluster, GPU, pod_requesting};
-use crate::fixture::merged;
+use crate::cluster::BridgeCluster;
+use crate::fixture::{GPU, merged, pod_requesting};
 
 fn group_member(group: &str, requests: Value) -> Value {
     merged(
@@ -18,11 +18,8 @@ fn group_member(group: &str, requests: Value) -> Value {
 fn cluster_with_drivers(min_resources: &Value) -> BridgeCluster {
     let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
     for name in ["a", "b"] {
-        cluster.patch(
-            ObjectKind::Volcano,
-            name,
-            json!({ "spec": { "minMember": 1, "minResources": min_resources } }),
-        );
+        let spec = json!({ "minMember": 1, "minResources": min_resources });
+        cluster.patch_spec(ObjectKind::Volcano, name, spec);
         cluster.create_pod(name, group_member(name, json!({ "cpu": "2" })));
     }
     cluster
@@ -31,6 +28,7 @@ fn cluster_with_drivers(min_resources: &Value) -> BridgeCluster {
 #[test]
 #[rustfmt::skip]
 fn executors_of_any_size_use_their_groups_reservation() {
+    // The group's `minResources`, the number of executors, and the requests of each.
     for (total, executors, requests) in [
         (json!({ "cpu": 8, GPU: 3 }), 3, json!({ "cpu": "2", GPU: "1" })),
         (json!({ "cpu": "8", GPU: "4" }), 2, json!({ "cpu": "3", GPU: "2" })),
@@ -46,10 +44,14 @@ fn executors_of_any_size_use_their_groups_reservation() {
             cluster.restart_bridge();
             cluster.create_pod(&format!("a{count}"), merged(group_member("a", requests.clone()), &owner));
             let running = cluster.settle();
-            assert!(running.len() == count + 1 && !running.contains(&"b"), "{total}: {running:?}");
+            assert_eq!(running.len(), count + 1, "{total}: {running:?}");
+            assert!(!running.contains(&"b"), "{total}: {running:?}");
         }
         assert!(cluster.outcomes.is_empty(), "{total}");
-        (1..=executors).for_each(|count| cluster.delete(ObjectKind::Pod, &format!("a{count}")));
+
+        for count in 1..=executors {
+            cluster.delete(ObjectKind::Pod, &format!("a{count}"));
+        }
         cluster.exit_pod("a", 0);
         assert_eq!(cluster.settle(), ["b"], "{total}");
         assert_eq!(cluster.outcomes[&JobId(1)], FinalOutcome::Completed);
@@ -69,11 +71,8 @@ fn reserved_gpus_count_against_the_limit_for_half_an_hour() {
 fn pending_group_follows_min_resources_change() {
     let mut cluster = cluster_with_drivers(&json!({ "cpu": "5" }));
     assert_eq!(cluster.settle(), ["a"]);
-    cluster.patch(
-        ObjectKind::Volcano,
-        "b",
-        json!({ "spec": { "minResources": { "cpu": "3" } } }),
-    );
+    let spec = json!({ "minResources": { "cpu": "3" } });
+    cluster.patch_spec(ObjectKind::Volcano, "b", spec);
     assert_eq!(cluster.settle(), ["a", "b"]);
 }
 

@@ -2,10 +2,12 @@
 
 use berth_pods::ObjectKind;
 use berth_types::pods::KubeletStatus;
-use berth_types::{JobId, WorkerResources};
 use serde_json::{Value, json};
 
-use crate::fixture::{BridgeFixture, condition_text, container_with, merged, reported_kubelet};
+use crate::fixture::{
+    BridgeFixture, GPU, allocated_claim, condition_text, container_with, in_phase, merged,
+    pod_requesting, reported_kubelet, slice_spec,
+};
 
 fn next_kubelet_report(fixture: &mut BridgeFixture) -> KubeletStatus {
     reported_kubelet(&fixture.decide()).clone()
@@ -15,34 +17,37 @@ fn foreign_pod(requests: Value) -> Value {
     json!({ "spec": { "schedulerName": "default-scheduler", "nodeName": "n1", "containers": [container_with(requests)] } })
 }
 
-fn requested_resources(pod_spec: Value) -> WorkerResources {
+struct RequestCase {
+    name: &'static str,
+    spec: Value,
+    want_millicpu: u32,
+    want_mem_bytes: u64,
+}
+
+fn assert_requested_resources(case: RequestCase) {
     let mut fixture = BridgeFixture::new();
-    fixture.put_pod("a", json!({ "spec": pod_spec }));
-    fixture.decide().submissions[0].groups[0].resources.clone()
+    fixture.put_pod("a", json!({ "spec": case.spec }));
+    let resources = &fixture.decide().submissions[0].groups[0].resources;
+    assert_eq!(resources.millicpu, case.want_millicpu, "{}", case.name);
+    assert_eq!(resources.mem_bytes, case.want_mem_bytes, "{}", case.name);
 }
 
 #[test]
 fn quantities_are_parsed_as_the_kubelet_does() {
-    struct Case {
-        name: &'static str,
-        spec: Value,
-        want_millicpu: u32,
-        want_mem_bytes: u64,
-    }
     let cases = [
-        Case {
+        RequestCase {
             name: "fractions and binary suffixes",
             spec: json!({ "containers": [container_with(json!({ "cpu": "0.1", "memory": "1.5Gi" }))] }),
             want_millicpu: 100,
             want_mem_bytes: 1_536 * 1_024 * 1_024,
         },
-        Case {
+        RequestCase {
             name: "CPU rounds up to a millicore; memory has an exponent",
             spec: json!({ "containers": [container_with(json!({ "cpu": "100u", "memory": "129e6" }))] }),
             want_millicpu: 1,
             want_mem_bytes: 129_000_000,
         },
-        Case {
+        RequestCase {
             name: "1.5 bytes round up to 2, and add to 2,000",
             spec: json!({ "containers": [
                 container_with(json!({ "memory": "1500m" })),
@@ -51,7 +56,7 @@ fn quantities_are_parsed_as_the_kubelet_does() {
             want_millicpu: 0,
             want_mem_bytes: 2_002,
         },
-        Case {
+        RequestCase {
             name: "overflow saturates",
             spec: json!({ "containers": [container_with(json!({ "memory": "99E" }))] }),
             want_millicpu: 0,
@@ -59,9 +64,7 @@ fn quantities_are_parsed_as_the_kubelet_does() {
         },
     ];
     for case in cases {
-        let resources = requested_resources(case.spec);
-        assert_eq!(resources.millicpu, case.want_millicpu, "{}", case.name);
-        assert_eq!(resources.mem_bytes, case.want_mem_bytes, "{}", case.name);
+        assert_requested_resources(case);
     }
 }
 
@@ -72,32 +75,26 @@ fn requests_are_summed_as_the_kubelet_does() {
         container_with(json!({ "cpu": "500m" })),
         &json!({ "restartPolicy": "Always" }),
     );
-    struct Case {
-        name: &'static str,
-        spec: Value,
-        want_millicpu: u32,
-        want_mem_bytes: u64,
-    }
     let cases = [
-        Case {
+        RequestCase {
             name: "a sidecar adds to the main container",
             spec: json!({ "initContainers": [sidecar] }),
             want_millicpu: 1_500,
             want_mem_bytes: 0,
         },
-        Case {
+        RequestCase {
             name: "an init container before a sidecar runs alone",
             spec: json!({ "initContainers": [container_with(json!({ "cpu": "2" })), sidecar] }),
             want_millicpu: 2_000,
             want_mem_bytes: 0,
         },
-        Case {
+        RequestCase {
             name: "an init container after a sidecar runs beside it",
             spec: json!({ "initContainers": [sidecar, container_with(json!({ "cpu": "2" }))] }),
             want_millicpu: 2_500,
             want_mem_bytes: 0,
         },
-        Case {
+        RequestCase {
             name: "pod-level requests replace the sum, and overhead is added",
             spec: json!({ "resources": { "requests": { "cpu": "4" } }, "overhead": { "cpu": "250m" } }),
             want_millicpu: 4_250,
@@ -105,9 +102,7 @@ fn requests_are_summed_as_the_kubelet_does() {
         },
     ];
     for case in cases {
-        let resources = requested_resources(case.spec);
-        assert_eq!(resources.millicpu, case.want_millicpu, "{}", case.name);
-        assert_eq!(resources.mem_bytes, case.want_mem_bytes, "{}", case.name);
+        assert_requested_resources(case);
     }
 }
 
@@ -136,12 +131,6 @@ fn fixture_with(node_patch: Value, pod_spec: Value) -> BridgeFixture {
     fixture.put_node(node_patch);
     fixture.put_pod("a", json!({ "spec": pod_spec }));
     fixture
-}
-
-/// Accepts the next submission as job 1, without placing it.
-fn queue_job(fixture: &mut BridgeFixture) -> JobId {
-    let is_placed = false;
-    fixture.accept_job(1, is_placed).id
 }
 
 #[test]
@@ -182,7 +171,7 @@ fn suitable_node_matches_the_pod() {
         let mut fixture = fixture_with(case.node, case.pod_spec);
         let kubelet = next_kubelet_report(&mut fixture);
         assert_eq!(kubelet.selectors.len(), 1, "{}", case.name);
-        queue_job(&mut fixture);
+        fixture.queue_job(1);
         let conditions = condition_text(&fixture.decide());
         assert!(
             !conditions.contains("Unschedulable"),
@@ -203,7 +192,7 @@ fn assert_mismatch_is_reported(case: Mismatch) {
     let mut fixture = fixture_with(case.node, case.pod_spec);
     let kubelet = next_kubelet_report(&mut fixture);
     assert_eq!(kubelet.selectors.len(), 0, "{}", case.name);
-    queue_job(&mut fixture);
+    fixture.queue_job(1);
     let conditions = condition_text(&fixture.decide());
     assert!(
         conditions.contains(case.want_reason),
@@ -247,7 +236,7 @@ fn pod_reports_why_a_node_is_closed_to_it() {
 
 #[test]
 fn pod_reports_which_requirement_a_node_misses() {
-    let five_gpus = json!({ "nvidia.com/gpu": "5" });
+    let five_gpus = json!({ GPU: "5" });
     let cases = [
         Mismatch {
             name: "selector for another zone",
@@ -276,7 +265,7 @@ fn pod_reports_which_requirement_a_node_misses() {
         Mismatch {
             name: "five GPUs advertised, four known to the agent",
             node: json!({ "status": { "capacity": five_gpus, "allocatable": five_gpus } }),
-            pod_spec: json!({ "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] }),
+            pod_spec: json!({ "containers": [container_with(json!({ GPU: "1" }))] }),
             want_reason: "more GPUs than its agent",
         },
     ];
@@ -293,27 +282,16 @@ fn resources_of_foreign_pods_are_not_offered() {
         "containerStatuses": [{ "name": "main", "allocatedResources": { "cpu": "1" } }],
     } });
     fixture.put_pod("daemon", foreign_pod(json!({ "cpu": "2" })));
-    fixture.put_pod(
-        "greedy",
-        merged(foreign_pod(json!({ "cpu": "1k" })), &resized),
-    );
-    fixture.put_pod(
-        "done",
-        merged(
-            foreign_pod(json!({ "cpu": "4" })),
-            &json!({ "status": { "phase": "Succeeded" } }),
-        ),
-    );
+    let greedy = merged(foreign_pod(json!({ "cpu": "1k" })), &resized);
+    fixture.put_pod("greedy", greedy);
+    let done = merged(foreign_pod(json!({ "cpu": "4" })), &in_phase("Succeeded"));
+    fixture.put_pod("done", done);
     let mig_device = json!({ "name": "part", "attributes": { "type": { "string": "mig" }, "parentUUID": { "string": "GPU-0" } } });
-    let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": [mig_device] });
-    fixture.put(ObjectKind::Slice, "parts", json!({ "spec": spec }));
-    let results = ["gpu-1", "part"]
-        .map(|device| json!({ "driver": "gpu.nvidia.com", "pool": "n1", "device": device }));
-    fixture.put(
-        ObjectKind::Claim,
-        "theirs",
-        json!({ "status": { "allocation": { "devices": { "results": results } } } }),
-    );
+    let spec = slice_spec("gpu.nvidia.com", [mig_device]);
+    fixture.put_spec(ObjectKind::Slice, "parts", spec);
+    let foreign_claim = allocated_claim(&["gpu-1", "part"]);
+    fixture.put(ObjectKind::Claim, "theirs", foreign_claim);
+
     let kubelet = next_kubelet_report(&mut fixture);
     // Of 8 CPUs, `daemon` holds 2, `greedy` keeps 1 since its resize is infeasible, and `done` holds none.
     assert_eq!(kubelet.millicpu, 5_000);
@@ -355,12 +333,11 @@ fn device_plugin_gets_no_pod_while_it_might_pick_the_wrong_gpu() {
         let agent = &mut fixture.work.nodes[0];
         agent.gpus[0].is_out = case.is_gpu_out;
         agent.has_plain_jobs = case.has_plain_jobs;
-        fixture.put_node(json!({ "status": { "capacity": { "nvidia.com/gpu": "4" }, "allocatable": { "nvidia.com/gpu": "3" } } }));
-        fixture.put_pod("theirs", foreign_pod(json!({ "nvidia.com/gpu": "1" })));
-        fixture.put_pod(
-            "a",
-            json!({ "spec": { "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] } }),
+        fixture.put_node(
+            json!({ "status": { "capacity": { GPU: "4" }, "allocatable": { GPU: "3" } } }),
         );
+        fixture.put_pod("theirs", foreign_pod(json!({ GPU: "1" })));
+        fixture.put_pod("a", pod_requesting(json!({ GPU: "1" })));
         let kubelet = next_kubelet_report(&mut fixture);
         assert!(kubelet.picks_gpus, "{}", case.name);
         // One GPU is not allocatable, and the foreign pod holds another.
@@ -376,32 +353,13 @@ fn device_plugin_gets_no_pod_while_it_might_pick_the_wrong_gpu() {
 
 #[test]
 fn quota_wait_does_not_trigger_autoscalers() {
-    struct Case {
-        name: &'static str,
-        code: &'static str,
-        want_reason: &'static str,
-    }
-    let cases = [
-        Case {
-            name: "more nodes would help",
-            code: "Resources",
-            want_reason: "Unschedulable",
-        },
-        Case {
-            name: "more nodes would not lift a quota",
-            code: "QOSGrpGRES",
-            want_reason: "Waiting",
-        },
-    ];
-    for case in cases {
-        let Case {
-            name,
-            code,
-            want_reason,
-        } = case;
+    for (name, code, want_reason) in [
+        ("more nodes would help", "Resources", "Unschedulable"),
+        ("more nodes would not lift a quota", "QOSGrpGRES", "Waiting"),
+    ] {
         let mut fixture = BridgeFixture::new();
         fixture.put_pod("a", json!({}));
-        let id = queue_job(&mut fixture);
+        let id = fixture.queue_job(1).id;
         fixture.work.reasons.push((id, code.into(), "words".into()));
         let conditions = condition_text(&fixture.decide());
         let want = format!(r#""{want_reason}" "job 1 waits: {code}: words"#);

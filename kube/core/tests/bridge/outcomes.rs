@@ -7,16 +7,12 @@ use berth_types::FinalOutcome::{self, Cancelled, Completed, Failed};
 use berth_types::{JobId, JobState};
 use serde_json::{Value, json};
 
-use crate::cluster::{BridgeCluster, GPU, pod_requesting};
-use crate::fixture::merged;
+use crate::cluster::BridgeCluster;
+use crate::fixture::{GPU, gang_member, merged, owned_pod, pod_requesting};
 
 const FIRST_JOB: JobId = JobId(1);
-
-fn owned_pod(api: &str, kind: &str, labels: Value) -> Value {
-    let owner =
-        json!({ "apiVersion": api, "kind": kind, "name": "w", "uid": "w", "controller": true });
-    json!({ "metadata": { "ownerReferences": [owner], "labels": labels }, "spec": { "subdomain": "w" } })
-}
+/// How long the bridge waits for an owner's result.
+const OWNER_WAIT_MS: u64 = 660_000;
 
 fn condition(name: &str) -> Value {
     json!({ "status": { "conditions": [{ "type": name, "status": "True" }] } })
@@ -30,24 +26,11 @@ fn settled_outcome(cluster: &mut BridgeCluster) -> Option<FinalOutcome> {
 /// The Job `w` with the running pods `a` and `b`, which fill `n1`.
 fn cluster_with_gang(labels: &Value) -> BridgeCluster {
     let mut cluster = BridgeCluster::new(2, json!({ GPU: "4" }));
-    cluster.patch(
-        ObjectKind::Job,
-        "w",
-        json!({ "spec": { "parallelism": 2 } }),
-    );
-    cluster.patch(
-        ObjectKind::Coscheduling,
-        "g",
-        json!({ "spec": { "minMember": 2 } }),
-    );
+    cluster.patch_spec(ObjectKind::Job, "w", json!({ "parallelism": 2 }));
+    cluster.patch_spec(ObjectKind::Coscheduling, "g", json!({ "minMember": 2 }));
     for name in ["a", "b"] {
-        cluster.create_pod(
-            name,
-            merged(
-                owned_pod("batch/v1", "Job", labels.clone()),
-                &pod_requesting(json!({ GPU: "2" })),
-            ),
-        );
+        let pod = owned_pod("batch/v1", "Job", labels.clone());
+        cluster.create_pod(name, merged(pod, &pod_requesting(json!({ GPU: "2" }))));
     }
     assert_eq!(cluster.settle(), ["a", "b"]);
     cluster
@@ -56,11 +39,7 @@ fn cluster_with_gang(labels: &Value) -> BridgeCluster {
 /// `a` has exited 0, and `c` runs in another job as the replacement of `b`.
 fn cluster_with_replacement(labels: &Value) -> BridgeCluster {
     let mut cluster = cluster_with_gang(labels);
-    cluster.patch(
-        ObjectKind::Node,
-        "n1",
-        json!({ "spec": { "unschedulable": true } }),
-    );
+    cluster.patch_spec(ObjectKind::Node, "n1", json!({ "unschedulable": true }));
     cluster.delete(ObjectKind::Pod, "b");
     cluster.create_pod("c", owned_pod("batch/v1", "Job", labels.clone()));
     assert_eq!(cluster.settle(), ["a", "c"]);
@@ -92,7 +71,7 @@ fn survivors_wait_for_the_result_of_a_replacement_in_another_job() {
 #[test]
 fn wait_for_owner_ends_on_timeout_deletion_or_cancel() {
     let triggers: [fn(&mut BridgeCluster); 3] = [
-        |cluster| cluster.masters.now_ms += 660_000,
+        |cluster| cluster.masters.now_ms += OWNER_WAIT_MS,
         |cluster| cluster.delete(ObjectKind::Job, "w"),
         |cluster| {
             _ = cluster.masters.commit(Command::CancelJob {
@@ -142,10 +121,10 @@ fn ray_cluster_takes_result_of_its_ray_job() {
         ("SUCCEEDED", json!({ "ray.io/cluster": "w" }), Cancelled),
     ] {
         let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
-        cluster.patch(
+        cluster.patch_spec(
             ObjectKind::RayCluster,
             "w",
-            json!({ "spec": { "workerGroupSpecs": [{ "groupName": "g", "replicas": 1 }] } }),
+            json!({ "workerGroupSpecs": [{ "groupName": "g", "replicas": 1 }] }),
         );
         for group in ["headgroup", "g"] {
             cluster.create_pod(
@@ -169,6 +148,7 @@ fn ray_cluster_takes_result_of_its_ray_job() {
 
 #[test]
 fn spark_application_takes_result_of_its_driver() {
+    // The exit codes of the executor and the driver; `None` if the pod is deleted instead.
     for (executor, driver, expected) in [
         (Some(0), None, Cancelled),
         (None, Some(0), Completed),
@@ -182,16 +162,14 @@ fn spark_application_takes_result_of_its_driver() {
             .insert((ObjectKind::Spark, "spark-drv".into()), properties);
         let volume =
             json!({ "name": "spark-conf-volume-driver", "configMap": { "name": "spark-drv" } });
-        cluster.create_pod("w", json!({ "metadata": { "labels": { "spark-role": "driver" } }, "spec": { "volumes": [volume] } }));
+        let driver_pod = json!({ "metadata": { "labels": { "spark-role": "driver" } }, "spec": { "volumes": [volume] } });
+        cluster.create_pod("w", driver_pod);
         cluster.settle();
-        cluster.create_pod(
-            "e",
-            merged(
-                owned_pod("v1", "Pod", json!({ "spark-role": "executor" })),
-                &pod_requesting(json!({ "cpu": "1" })),
-            ),
-        );
+        let executor_pod = owned_pod("v1", "Pod", json!({ "spark-role": "executor" }));
+        let one_cpu = pod_requesting(json!({ "cpu": "1" }));
+        cluster.create_pod("e", merged(executor_pod, &one_cpu));
         assert_eq!(cluster.settle(), ["e", "w"]);
+
         for (name, code) in [("e", executor), ("w", driver)] {
             assert_eq!(settled_outcome(&mut cluster), None);
             match code {
@@ -206,14 +184,9 @@ fn spark_application_takes_result_of_its_driver() {
 #[test]
 fn one_role_does_not_complete_a_group_of_bare_pods() {
     let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
-    cluster.patch(
-        ObjectKind::Coscheduling,
-        "g",
-        json!({ "spec": { "minMember": 2 } }),
-    );
-    let member = json!({ "metadata": { "labels": { "scheduling.x-k8s.io/pod-group": "g" } } });
-    cluster.create_pod("loader", merged(pod_requesting(json!({})), &member));
-    cluster.create_pod("trainer", member);
+    cluster.patch_spec(ObjectKind::Coscheduling, "g", json!({ "minMember": 2 }));
+    cluster.create_pod("loader", merged(pod_requesting(json!({})), &gang_member()));
+    cluster.create_pod("trainer", gang_member());
     assert_eq!(cluster.settle().len(), 2);
     cluster.exit_pod("loader", 0);
     cluster.delete(ObjectKind::Pod, "trainer");
@@ -224,16 +197,14 @@ fn one_role_does_not_complete_a_group_of_bare_pods() {
 fn eviction_is_cancelled_only_if_it_has_not_begun() {
     for has_begun in [false, true] {
         let mut cluster = cluster_with_gang(&json!({}));
-        cluster.create_pod(
-            "top",
-            merged(
-                pod_requesting(json!({ GPU: "4" })),
-                &json!({ "spec": { "priority": 9 } }),
-            ),
-        );
+        let mut top = pod_requesting(json!({ GPU: "4" }));
+        top["spec"]["priority"] = json!(9);
+        cluster.create_pod("top", top);
         cluster.settle();
         cluster.create_pod("urgent", json!({ "spec": { "priority": 5 } }));
         cluster.settle();
+
+        // The masters preempt the gang for `urgent`.
         let job = cluster.job_of("urgent").id;
         let actions = vec![
             PolicyAction::Stop(FIRST_JOB),
@@ -254,6 +225,7 @@ fn eviction_is_cancelled_only_if_it_has_not_begun() {
         });
         cluster.masters.apply_plan(&plan);
         assert_eq!(cluster.job_of("a").state(), JobState::Stopping);
+
         // The bridge is down while the other node becomes free.
         cluster.exit_pod("top", 0);
         cluster.masters.report_exit(JobId(2), 0);
@@ -261,16 +233,11 @@ fn eviction_is_cancelled_only_if_it_has_not_begun() {
         cluster.plan();
         if has_begun {
             cluster.delete(ObjectKind::Pod, "a");
-        }
-        let expected = if has_begun {
-            vec!["urgent"]
+            assert_eq!(cluster.settle(), ["urgent"]);
+            assert_eq!(settled_outcome(&mut cluster), Some(Cancelled));
         } else {
-            vec!["a", "b", "urgent"]
-        };
-        assert_eq!(cluster.settle(), expected);
-        assert_eq!(
-            settled_outcome(&mut cluster),
-            has_begun.then_some(Cancelled)
-        );
+            assert_eq!(cluster.settle(), ["a", "b", "urgent"]);
+            assert_eq!(settled_outcome(&mut cluster), None);
+        }
     }
 }

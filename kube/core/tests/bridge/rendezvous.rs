@@ -7,25 +7,18 @@ use crate::fixture::{BridgeFixture, container_with, merged};
 
 fn is_gang(container: &Value) -> bool {
     let mut fixture = BridgeFixture::new();
-    fixture.put(
-        ObjectKind::Job,
-        "w",
-        json!({ "spec": { "parallelism": 2 } }),
-    );
+    fixture.put_spec(ObjectKind::Job, "w", json!({ "parallelism": 2 }));
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "uid": "w", "controller": true });
     let spec = json!({ "containers": [merged(container_with(json!({})), container)] });
-    for name in ["a", "b"] {
-        fixture.put_pod(
-            name,
-            json!({ "metadata": { "ownerReferences": [owner] }, "spec": spec }),
-        );
-    }
+    let pod = json!({ "metadata": { "ownerReferences": [owner] }, "spec": spec });
+    fixture.put_pods(&["a", "b"], pod);
     fixture.decide().submissions[0].min_workers() == 2
 }
 
 #[test]
 #[rustfmt::skip]
 fn flag_and_variable_values_decide_whether_job_is_gang() {
+    // The container's environment, its script, and whether they make the Job a gang.
     for (variables, script, expected) in [
         ("", "torchrun --standalone --nnodes=1 t.py", false),
         ("", "torchrun --nnodes 1:1 --node-rank 0 t.py", false),
@@ -61,9 +54,11 @@ fn flag_and_variable_values_decide_whether_job_is_gang() {
     ] {
         let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
         let env = Vec::from_iter(pairs.map(|(name, value)| json!({ "name": name, "value": value })));
-        assert_eq!(is_gang(&json!({ "env": env, "command": ["sh", "-c", script] })), expected, "{variables} {script}");
+        let in_shell = json!({ "env": env, "command": ["sh", "-c", script] });
+        assert_eq!(is_gang(&in_shell), expected, "{variables} {script}");
         if !script.contains('\n') {
-            assert_eq!(is_gang(&json!({ "env": env, "args": Vec::from_iter(script.split(' ')) })), expected, "{script}");
+            let as_arguments = json!({ "env": env, "args": Vec::from_iter(script.split(' ')) });
+            assert_eq!(is_gang(&as_arguments), expected, "{script}");
         }
     }
 }
@@ -71,11 +66,9 @@ fn flag_and_variable_values_decide_whether_job_is_gang() {
 #[test]
 fn external_value_is_assumed_to_name_another_pod() {
     let address = |source| json!({ "env": [{ "name": "MASTER_ADDR", "valueFrom": source }] });
-    assert!(!is_gang(&address(
-        json!({ "fieldRef": { "fieldPath": "status.podIP" } })
-    )));
+    let own_ip = json!({ "fieldRef": { "fieldPath": "status.podIP" } });
+    assert!(!is_gang(&address(own_ip)));
     assert!(is_gang(&address(json!({ "configMapKeyRef": {} }))));
-    assert!(is_gang(
-        &json!({ "envFrom": [{}], "args": ["--nnodes=${N:-1}"] })
-    ));
+    let with_unknown_env = json!({ "envFrom": [{}], "args": ["--nnodes=${N:-1}"] });
+    assert!(is_gang(&with_unknown_env));
 }

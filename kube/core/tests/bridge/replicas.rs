@@ -5,11 +5,10 @@ use berth_types::pods::PodNode;
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    BridgeFixture, condition_text, container_with, event_messages, merged, pod_job,
+    BridgeFixture, GPU, condition_text, event_messages, merged, placed_job, pod_requesting,
     reported_kubelet, verbs,
 };
 
-const GPU: &str = "nvidia.com/gpu";
 const RESOURCE_NAMES: [&str; 2] = [GPU, "nvidia.com/gpu.shared"];
 
 fn node_offering(name: &str, count: u32) -> Value {
@@ -17,7 +16,7 @@ fn node_offering(name: &str, count: u32) -> Value {
 }
 
 fn pod_requesting_one(name: &str) -> Value {
-    json!({ "spec": { "containers": [container_with(json!({ name: "1" }))] } })
+    pod_requesting(json!({ name: "1" }))
 }
 
 /// The node has two replicas of each GPU, and a pod requests one.
@@ -34,33 +33,27 @@ fn add_second_node(fixture: &mut BridgeFixture, node: Value) {
         ..fixture.work.nodes[0].clone()
     });
     let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": { "pods": "110" } });
-    fixture.put(
-        ObjectKind::Node,
-        "n2",
-        merged(node, &json!({ "status": status })),
-    );
+    let ready_node = merged(node, &json!({ "status": status }));
+    fixture.put(ObjectKind::Node, "n2", ready_node);
 }
 
 #[test]
 fn each_replica_runs_one_pod_with_a_quota_warning() {
     for name in RESOURCE_NAMES {
         let mut fixture = fixture_with_replicas(name);
-        (0..8).for_each(|pod| fixture.put_pod(&pod.to_string(), pod_requesting_one(name)));
+        // Together with `a`, nine pods compete for the eight replicas.
+        for pod in 0..8 {
+            fixture.put_pod(&pod.to_string(), pod_requesting_one(name));
+        }
         let decision = fixture.decide();
         let kubelet = reported_kubelet(&decision);
-        assert_eq!(
-            (
-                kubelet.picks_gpus,
-                kubelet.taken_gpus.len(),
-                kubelet.selectors.len()
-            ),
-            (true, 4, 1)
-        );
-        fixture.work.jobs.extend(
-            (1..)
-                .zip(&decision.submissions)
-                .map(|(id, spec)| pod_job(id, spec, true)),
-        );
+        assert!(kubelet.picks_gpus);
+        assert_eq!(kubelet.taken_gpus.len(), 4);
+        assert_eq!(kubelet.selectors.len(), 1);
+
+        for (id, spec) in (1..).zip(&decision.submissions) {
+            fixture.work.jobs.push(placed_job(id, spec));
+        }
         let decision = fixture.decide();
         assert_eq!(event_messages(&decision).matches("GPU quotas").count(), 8);
         assert!(condition_text(&decision).contains("job 9 gives up"));
@@ -83,21 +76,18 @@ fn replicas_are_withheld_beside_native_job_or_failed_gpu() {
 #[test]
 fn pod_that_allows_whole_gpus_waits_for_them() {
     let taints = json!({ "taints": [{ "key": "t", "effect": "NoSchedule" }] });
-    for (node, pod, gpus) in [
+    // The spec of a second node with whole GPUs, the pod's spec, and the whole GPUs that its job requests.
+    for (node_spec, pod_spec, gpus) in [
         (json!({}), json!({}), 1),
         (json!({ "unschedulable": true }), json!({}), 1),
         (taints, json!({}), 0),
         (json!({}), json!({ "nodeSelector": { "zone": "a" } }), 0),
     ] {
         let mut fixture = fixture_with_replicas(GPU);
-        add_second_node(
-            &mut fixture,
-            merged(node_offering(GPU, 4), &json!({ "spec": node })),
-        );
-        fixture.put_pod(
-            "a",
-            merged(pod_requesting_one(GPU), &json!({ "spec": pod })),
-        );
+        let node = merged(node_offering(GPU, 4), &json!({ "spec": node_spec }));
+        add_second_node(&mut fixture, node);
+        let pod = merged(pod_requesting_one(GPU), &json!({ "spec": pod_spec }));
+        fixture.put_pod("a", pod);
         let decision = fixture.decide();
         assert_eq!(decision.submissions[0].groups[0].resources.devices(), gpus);
         assert_eq!(reported_kubelet(&decision).selectors.is_empty(), gpus == 1);
@@ -107,19 +97,19 @@ fn pod_that_allows_whole_gpus_waits_for_them() {
 #[test]
 fn replica_placement_gets_no_whole_gpu() {
     let mut fixture = fixture_with_replicas(GPU);
-    fixture.accept_job(1, true);
+    fixture.place_job(1);
     fixture.put_node(node_offering(GPU, 4));
     assert_eq!(verbs(&fixture.decide()), [(ApiVerb::PatchStatus, "a")]);
 }
 
 #[test]
 fn rejection_for_too_many_replicas_does_not_close_node() {
-    for (message, nodes) in [
+    for (message, closed_nodes) in [
         ("maximum request size for shared resources is 1", 0),
         ("unknown device", 1),
     ] {
         let mut fixture = fixture_with_replicas(GPU);
-        fixture.accept_job(1, true);
+        fixture.place_job(1);
         let status =
             json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError", "message": message });
         fixture.put_pod(
@@ -127,7 +117,7 @@ fn rejection_for_too_many_replicas_does_not_close_node() {
             json!({ "spec": { "nodeName": "n1" }, "status": status }),
         );
         fixture.decide();
-        assert_eq!(fixture.bridge.stats().rejecting_nodes, nodes);
+        assert_eq!(fixture.bridge.stats().rejecting_nodes, closed_nodes);
     }
 }
 
@@ -135,12 +125,8 @@ fn rejection_for_too_many_replicas_does_not_close_node() {
 fn pod_waits_for_whole_gpus_while_their_plugin_is_down() {
     let mut fixture = fixture_with_replicas(GPU);
     add_second_node(&mut fixture, node_offering(GPU, 0));
-    assert_eq!(
-        fixture.decide().submissions[0].groups[0]
-            .resources
-            .devices(),
-        1
-    );
+    let spec = fixture.decide().submissions.remove(0);
+    assert_eq!(spec.groups[0].resources.devices(), 1);
 }
 
 #[test]
@@ -149,15 +135,13 @@ fn gang_is_split_by_free_replicas() {
     fixture.put_node(node_offering(GPU, 8));
     add_second_node(&mut fixture, node_offering(GPU, 8));
     for (id, node) in [(1, "n1"), (2, "n2")] {
-        let pod = json!({ "spec": { "containers": [container_with(json!({ GPU: "6" }))] } });
+        let pod = pod_requesting(json!({ GPU: "6" }));
         fixture.put_pod(node, pod.clone());
-        fixture.accept_job(id, true);
+        fixture.place_job(id);
         fixture.work.jobs[0].tasks[0].node = node.into();
         fixture.put_pod(node, merged(pod, &json!({ "spec": { "nodeName": node } })));
     }
     fixture.put_gang(4, &["a", "b", "c", "d"], pod_requesting_one(GPU));
-    assert_eq!(
-        fixture.decide().submissions[0].groups[0].resources.per_node,
-        2
-    );
+    let spec = fixture.decide().submissions.remove(0);
+    assert_eq!(spec.groups[0].resources.per_node, 2);
 }

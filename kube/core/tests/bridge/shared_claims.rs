@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::devices::{claim, fixture_with_nics, pod_with_claim};
 use crate::fixture::{
-    BridgeFixture, condition_text, container_with, merged, pod_job, reported_kubelet, verbs,
+    BridgeFixture, GPU, condition_text, in_phase, merged, pending_job, placed_job, pod_requesting,
+    reported_kubelet, verbs,
 };
 
 const GPU_CLASS: &str = "gpu.nvidia.com";
@@ -34,21 +35,17 @@ impl SharedClaim {
     /// Applies dry runs and claim writes, and returns the first decision that has none.
     fn settle(&mut self) -> BridgeActions {
         let decision = self.fixture.decide();
-        if decision
-            .writes
+        let writes = &decision.writes;
+        let is_settled = writes
             .iter()
-            .all(|write| write.kind != ObjectKind::Claim && write.verb != ApiVerb::TryBind)
-        {
+            .all(|write| write.kind != ObjectKind::Claim && write.verb != ApiVerb::TryBind);
+        if is_settled {
             return decision;
         }
-        assert!(
-            decision
-                .writes
-                .iter()
-                .all(|write| write.verb != ApiVerb::Bind)
-        );
+        assert!(writes.iter().all(|write| write.verb != ApiVerb::Bind));
         for mut write in decision.writes {
             if write.kind == ObjectKind::Claim {
+                // Emulate the strategic merge of `reservedFor`, which `merged` would replace.
                 let listed = &mut write.body["status"]["reservedFor"];
                 match &listed[0] {
                     Value::Null => self.users.clear(),
@@ -66,10 +63,14 @@ impl SharedClaim {
         self.settle()
     }
 
+    fn restart_bridge(&mut self) {
+        self.fixture = fixture_with_nics();
+        self.fixture.put(ObjectKind::Claim, "c", self.claim.clone());
+    }
+
     fn put_bound_pod(&mut self, name: &str, phase: &str) {
-        let patch = json!({ "spec": { "nodeName": "n1" }, "status": { "phase": phase } });
-        self.fixture
-            .put_pod(name, merged(pod_with_claim("c"), &patch));
+        let pod = merged(pod_with_claim("c"), &in_phase(phase));
+        self.fixture.put_pod(name, pod);
     }
 
     /// Binds the pods `a` and `b`, one after the other.
@@ -77,7 +78,7 @@ impl SharedClaim {
         let mut shared = Self::new(class);
         let jobs = [(1, "a"), (2, "b")].map(|(id, name)| {
             shared.fixture.put_pod(name, pod_with_claim("c"));
-            let job = shared.fixture.accept_job(id, true);
+            let job = shared.fixture.place_job(id);
             assert_eq!(verbs(&shared.settle()), [(ApiVerb::Bind, name)]);
             shared.put_bound_pod(name, "Pending");
             job
@@ -101,10 +102,8 @@ fn claim_and_lender_task_last_until_last_user_ends() {
         let (mut shared, jobs) = SharedClaim::with_two_users(class);
         assert_eq!(jobs.map(|job| job.tasks[0].gpus.len()), [gpus, 0]);
         shared.put_bound_pod("a", "Succeeded");
-        assert_eq!(
-            (ended_jobs(&shared.settle()), shared.users.len()),
-            (ended_first, 1)
-        );
+        assert_eq!(ended_jobs(&shared.settle()), ended_first);
+        assert_eq!(shared.users.len(), 1);
         assert!(shared.claim["status"]["allocation"].is_object());
         shared.put_bound_pod("b", "Succeeded");
         assert_eq!(ended_jobs(&shared.settle()), [1, 2]);
@@ -117,10 +116,8 @@ fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
     let (mut shared, mut jobs) = SharedClaim::with_two_users(GPU_CLASS);
     shared.put_bound_pod("a", "Succeeded");
     shared.settle();
-    shared.fixture = fixture_with_nics();
-    shared
-        .fixture
-        .put(ObjectKind::Claim, "c", shared.claim.clone());
+
+    shared.restart_bridge();
     shared.put_bound_pod("b", "Pending");
     shared.fixture.work.jobs = jobs.to_vec();
     let lookup = shared.settle().writes.remove(0);
@@ -128,15 +125,15 @@ fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
         .fixture
         .bridge
         .on_outcome(lookup, CallOutcome::Missing);
+
     jobs[0].stop = Some("quota".into());
     shared.fixture.work.jobs = jobs.to_vec();
     shared.fixture.put_pod("late", pod_with_claim("c"));
     let decision = shared.settle();
     let stop = &decision.reports[0].stops[0];
-    assert_eq!(
-        (stop.job, stop.kind, ended_jobs(&decision)),
-        (JobId(2), PodStopKind::Evict, vec![])
-    );
+    assert_eq!(stop.job, JobId(2));
+    assert_eq!(stop.kind, PodStopKind::Evict);
+    assert!(ended_jobs(&decision).is_empty());
     assert!(condition_text(&decision).contains("a job that is stopping"));
 }
 
@@ -156,43 +153,32 @@ fn gpus_in_use_are_withheld_once_no_task_holds_them() {
 
 #[test]
 fn gang_requests_shared_claim_once_and_on_one_node() {
-    for (class, gpus, launchers) in [
-        (GPU_CLASS, 3, 0),
-        ("nic", 0, 0),
-        (GPU_CLASS, 3, 1),
-        ("nic", 0, 1),
+    for (class, gpus, has_launcher, within) in [
+        (GPU_CLASS, 3, false, Some(TopologyScope::Node)),
+        ("nic", 0, false, Some(TopologyScope::Node)),
+        (GPU_CLASS, 3, true, None),
+        ("nic", 0, true, None),
     ] {
         let mut shared = SharedClaim::new(class);
-        let size = 3 + launchers;
-        shared
-            .fixture
-            .put_gang(size as u32, &["a", "b", "d"], pod_with_claim("c"));
-        shared
-            .fixture
-            .put_gang(size as u32, &["launcher"][..launchers], json!({}));
-        let spec = shared.fixture.decide().submissions.remove(0);
-        assert_eq!(
-            spec.within(),
-            (launchers == 0).then_some(TopologyScope::Node)
-        );
-        assert!(
-            spec.groups
-                .iter()
-                .all(|group| group.resources.per_node == 0)
-        );
-        let job = pod_job(1, &spec, true);
+        let fixture = &mut shared.fixture;
+        let size = if has_launcher { 4 } else { 3 };
+        fixture.put_gang(size, &["a", "b", "d"], pod_with_claim("c"));
+        if has_launcher {
+            fixture.put_gang(size, &["launcher"], json!({}));
+        }
+        let spec = fixture.decide().submissions.remove(0);
+        assert_eq!(spec.within(), within);
+        for group in &spec.groups {
+            assert_eq!(group.resources.per_node, 0);
+        }
+
+        let job = placed_job(1, &spec);
         assert_eq!(job.tasks.iter().flat_map(|task| &task.gpus).count(), gpus);
-        shared.fixture.work.jobs.push(job);
-        let sent_verbs: Vec<_> = shared
-            .settle()
-            .writes
-            .iter()
-            .map(|write| write.verb)
-            .collect();
-        assert_eq!(
-            (sent_verbs, shared.users.len()),
-            (vec![ApiVerb::Bind; size], 3)
-        );
+        fixture.work.jobs.push(job);
+        let writes = shared.settle().writes;
+        let sent_verbs: Vec<_> = writes.iter().map(|write| write.verb).collect();
+        assert_eq!(sent_verbs, vec![ApiVerb::Bind; size as usize]);
+        assert_eq!(shared.users.len(), 3);
     }
 }
 
@@ -205,7 +191,7 @@ fn placement_is_released_if_its_claim_was_freed() {
         shared.put_bound_pod(name, "Succeeded");
     }
     shared.settle();
-    shared.fixture.work.jobs.push(pod_job(3, &spec, true));
+    shared.fixture.work.jobs.push(placed_job(3, &spec));
     assert!(condition_text(&shared.settle()).contains("job 3 gives up"));
 }
 
@@ -217,22 +203,20 @@ fn later_pod_is_restricted_to_the_claims_node() {
         .fixture
         .put(ObjectKind::Claim, "c", moved.parse().unwrap());
     shared.fixture.put_pod("late", pod_with_claim("c"));
-    shared.fixture.accept_job(3, false);
+    shared.fixture.queue_job(3);
     assert!(condition_text(&shared.settle()).contains("c is in use on another node"));
 }
 
 #[test]
 fn only_one_sharer_requests_the_claims_gpus() {
     let mut fixture = SharedClaim::new(GPU_CLASS).fixture;
-    for name in ["b", "c", "d"] {
-        fixture.put_pod(name, pod_with_claim("c"));
-    }
+    fixture.put_pods(&["b", "c", "d"], pod_with_claim("c"));
     // The first submission is lost, and the next comes after the pause between such pods.
     assert_eq!(fixture.decide().submissions.len(), 1);
     fixture.put_pod("a", pod_with_claim("c"));
     let specs = fixture.decide().submissions;
     assert_eq!(specs.len(), 1);
-    fixture.work.jobs.push(pod_job(1, &specs[0], false));
+    fixture.work.jobs.push(pending_job(1, &specs[0]));
     for _ in 0..2 {
         assert_eq!(fixture.decide().submissions, []);
     }
@@ -243,19 +227,15 @@ fn with_failed_lender() -> (SharedClaim, PodJob) {
     let mut shared = SharedClaim::new(GPU_CLASS);
     shared.fixture.work.knows_workloads = true;
     shared.fixture.put_gang(2, &["a", "b"], pod_with_claim("c"));
-    let job = shared.fixture.accept_job(1, true);
+    let job = shared.fixture.place_job(1);
     shared.settle();
-    shared.fixture = fixture_with_nics();
+
+    shared.restart_bridge();
     shared.fixture.work.knows_workloads = true;
     shared.fixture.work.jobs.push(job.clone());
-    shared
-        .fixture
-        .put(ObjectKind::Claim, "c", shared.claim.clone());
     for (name, phase) in [("a", "Failed"), ("b", "Pending")] {
-        let patch = json!({ "spec": { "nodeName": "n1" }, "status": { "phase": phase } });
-        shared
-            .fixture
-            .put_gang(2, &[name], merged(pod_with_claim("c"), &patch));
+        let pod = merged(pod_with_claim("c"), &in_phase(phase));
+        shared.fixture.put_gang(2, &[name], pod);
     }
     assert!(ended_jobs(&shared.settle()).is_empty());
     (shared, job)
@@ -282,12 +262,8 @@ fn replacement_takes_over_lender_task() {
 fn replacement_without_the_claim_does_not_get_its_gpus() {
     for gpus in ["0", "3"] {
         let (mut shared, _) = with_failed_lender();
-        let containers = [container_with(json!({ "nvidia.com/gpu": gpus }))];
-        shared.fixture.put_gang(
-            2,
-            &["next"],
-            json!({ "spec": { "containers": containers } }),
-        );
+        let replacement = pod_requesting(json!({ GPU: gpus }));
+        shared.fixture.put_gang(2, &["next"], replacement);
         assert_eq!(shared.settle().submissions.len(), 1);
         assert!(ended_jobs(&shared.settle()).is_empty());
     }
@@ -296,15 +272,13 @@ fn replacement_without_the_claim_does_not_get_its_gpus() {
 #[test]
 fn shared_gpus_stay_allocated_if_replacement_is_released() {
     let (mut shared, mut job) = with_failed_lender();
-    let large = merged(
-        pod_with_claim("c"),
-        &json!({ "spec": { "containers": [container_with(json!({ "cpu": "8" }))] } }),
-    );
+    let large = merged(pod_with_claim("c"), &pod_requesting(json!({ "cpu": "8" })));
     hand_over(&mut shared, &mut job, large.clone());
     let marked = merged(large, &shared.settle().writes[0].body);
     hand_over(&mut shared, &mut job, marked);
     let decision = shared.settle();
-    assert!(job.tasks[0].pod.is_vacant && ended_jobs(&decision).is_empty());
+    assert!(job.tasks[0].pod.is_vacant);
+    assert!(ended_jobs(&decision).is_empty());
     assert_eq!(decision.submissions[0].groups[0].resources.devices(), 0);
     shared.put_bound_pod("b", "Succeeded");
     assert_eq!(ended_jobs(&shared.settle()), [1, 1]);
@@ -328,19 +302,18 @@ fn first_claim_user_prefers_node_that_fits_the_others() {
         let nics = ["x", "y", "z"].map(|name| json!({ "name": name }));
         let spec =
             json!({ "driver": "net", "nodeName": "n2", "pool": { "name": "n2" }, "devices": nics });
-        fixture.put(ObjectKind::Slice, "n2", json!({ "spec": spec }));
-        let size =
-            json!({ "spec": { "containers": [container_with(json!({ "cpu": pod_cpus }))] } });
-        for name in ["a", "b"] {
-            fixture.put_pod(name, merged(pod_with_claim("c"), &size));
-        }
-        fixture.accept_job(1, true);
+        fixture.put_spec(ObjectKind::Slice, "n2", spec);
+        let size = pod_requesting(json!({ "cpu": pod_cpus }));
+        fixture.put_pods(&["a", "b"], merged(pod_with_claim("c"), &size));
+
+        fixture.place_job(1);
         fixture.work.jobs[0].epoch.0 = attempt;
         let decision = fixture.decide();
-        assert_eq!(
-            verbs(&decision),
-            [(ApiVerb::PatchStatus, if moves { "a" } else { "c" })]
-        );
-        assert!(!moves || reported_kubelet(&decision).selectors.is_empty());
+        if moves {
+            assert_eq!(verbs(&decision), [(ApiVerb::PatchStatus, "a")]);
+            assert!(reported_kubelet(&decision).selectors.is_empty());
+        } else {
+            assert_eq!(verbs(&decision), [(ApiVerb::PatchStatus, "c")]);
+        }
     }
 }

@@ -1,12 +1,15 @@
 //! MIG instances and replicas count against GPU limits.
 
 use berth_pods::ObjectKind;
+use berth_types::job_rules::RELEASE_0_5;
 use serde_json::json;
 
-use crate::cluster::{BridgeCluster, GPU, pod_requesting};
+use crate::cluster::BridgeCluster;
+use crate::fixture::{GPU, pod_requesting, slice_spec};
 
 #[test]
 fn gpu_limit_admits_slices_by_their_charge() {
+    // A partition counts as a whole GPU. Twelve replicas of four GPUs count as 333 milli-GPUs each.
     for (resource, admitted, milligpu) in [
         ("nvidia.com/mig-2g.20gb", 2, 2_000),
         ("amd.com/cpx_nps4", 2, 2_000),
@@ -16,14 +19,16 @@ fn gpu_limit_admits_slices_by_their_charge() {
     ] {
         let mut cluster = BridgeCluster::new(1, json!({ resource: "12" }));
         cluster.set_gpu_limit(2);
-        (0..8).for_each(|pod| {
-            cluster.create_pod(&format!("p{pod}"), pod_requesting(json!({ resource: "1" })))
-        });
+        for pod in 0..8 {
+            cluster.create_pod(&format!("p{pod}"), pod_requesting(json!({ resource: "1" })));
+        }
         assert_eq!(cluster.settle().len(), admitted, "{resource}");
         assert_eq!(
             cluster.masters.state.queues["vision"].used_milligpu,
             milligpu
         );
+
+        // One of the seven remaining pods takes the freed quota, if any is waiting.
         cluster.restart_bridge();
         cluster.exit_pod("p0", 0);
         assert_eq!(cluster.settle().len(), admitted.min(7), "{resource}");
@@ -38,16 +43,12 @@ fn claimed_mig_device_is_charged_but_nic_is_not() {
         cluster.set_gpu_limit(1);
         let devices = ["a", "b"]
             .map(|name| json!({ "name": name, "attributes": { "type": { "string": "mig" } } }));
-        let spec = json!({ "driver": driver, "nodeName": "n1", "pool": { "name": "n1" }, "devices": devices });
-        cluster.patch(ObjectKind::Slice, "s", json!({ "spec": spec }));
+        cluster.patch_spec(ObjectKind::Slice, "s", slice_spec(driver, devices));
         cluster.patch(ObjectKind::DeviceClass, "small", json!({}));
         for name in ["a", "b"] {
             let requests = json!([{ "name": "r", "exactly": { "deviceClassName": "small" } }]);
-            cluster.patch(
-                ObjectKind::Claim,
-                name,
-                json!({ "spec": { "devices": { "requests": requests } } }),
-            );
+            let spec = json!({ "devices": { "requests": requests } });
+            cluster.patch_spec(ObjectKind::Claim, name, spec);
             let mut pod = pod_requesting(json!({}));
             pod["spec"]["resourceClaims"] = json!([{ "name": "c", "resourceClaimName": name }]);
             cluster.create_pod(name, pod);
@@ -59,9 +60,11 @@ fn claimed_mig_device_is_charged_but_nic_is_not() {
 #[test]
 fn upgraded_cluster_charges_slices_only_if_enabled() {
     let mig = "nvidia.com/mig-2g.20gb";
-    for (initial_version, setting, admitted) in
-        [(0, None, 2), (0, Some(true), 1), (18, Some(false), 2)]
-    {
+    for (initial_version, setting, admitted) in [
+        (0, None, 2),
+        (0, Some(true), 1),
+        (RELEASE_0_5, Some(false), 2),
+    ] {
         let mut cluster = BridgeCluster::new(1, json!({ mig: "4" }));
         cluster.masters.state.initial_version = initial_version;
         cluster.settings.charge_gpu_slices = setting;

@@ -5,8 +5,9 @@ use berth_types::pods::PodTransition;
 use berth_types::{ApiError, ValidationError};
 use serde_json::{Value, json};
 
-use crate::fixture::{BridgeFixture, container_with, merged, verbs};
+use crate::fixture::{BridgeFixture, container_with, in_phase, labelled, merged, verbs};
 
+const CONFIG_MAP: &str = "spark-drv-1-conf-map";
 const GPU_PROPERTIES: &str =
     "executor.resource.gpu.amount=2 executor.resource.gpu.vendor=nvidia.com";
 
@@ -22,20 +23,17 @@ fn executor() -> Value {
 }
 
 fn running(pod: Value) -> Value {
-    merged(
-        pod,
-        &json!({ "spec": { "nodeName": "n1" }, "status": { "phase": "Running" } }),
-    )
+    merged(pod, &in_phase("Running"))
 }
 
 /// Creates a driver, and answers the bridge's ConfigMap lookups with `outcomes`.
 fn fixture_after_lookups(outcomes: Vec<CallOutcome>) -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
     fixture.work.knows_workloads = true;
-    fixture.put_pod("d", driver("spark-drv-1-conf-map"));
+    fixture.put_pod("d", driver(CONFIG_MAP));
     for outcome in outcomes {
         let mut decision = fixture.decide();
-        assert_eq!(verbs(&decision), [(ApiVerb::Get, "spark-drv-1-conf-map")]);
+        assert_eq!(verbs(&decision), [(ApiVerb::Get, CONFIG_MAP)]);
         assert_eq!(decision.submissions, []);
         fixture
             .bridge
@@ -59,6 +57,7 @@ fn fixture_with_properties(properties: &str) -> BridgeFixture {
 #[test]
 #[rustfmt::skip]
 fn executors_are_counted_and_sized_as_spark_does() {
+    // Expected: the number of executors, and the milli-GPUs, millicores and MiB of each. `None` if the driver is alone.
     for (properties, expected) in [
         (GPU_PROPERTIES, Some((2, 2_000, 1_000, 1_408))),
         ("executor.instances=5 executor.cores=4 executor.memory=10G", Some((5, 0, 4_000, 11_264))),
@@ -74,7 +73,10 @@ fn executors_are_counted_and_sized_as_spark_does() {
         ("executor.instances=18446744073709551615", None),
     ] {
         let job = fixture_with_properties(properties).decide().submissions.remove(0);
-        let actual = job.groups.get(1).map(|group| (group.min_workers, group.resources.milligpu, group.resources.millicpu, group.resources.mem_bytes >> 20));
+        let actual = job.groups.get(1).map(|executors| {
+            let resources = &executors.resources;
+            (executors.min_workers, resources.milligpu, resources.millicpu, resources.mem_bytes >> 20)
+        });
         assert_eq!(actual, expected, "{properties}");
     }
 }
@@ -83,26 +85,18 @@ fn executors_are_counted_and_sized_as_spark_does() {
 fn driver_starts_alone_if_executors_are_unknown_or_too_many() {
     let mut too_many = fixture_with_properties(GPU_PROPERTIES);
     let job = too_many.decide().submissions.remove(0);
-    too_many.bridge.on_rejected(
-        &job,
-        &ApiError::validation(
-            "JOB_NEVER_FITS",
-            vec![ValidationError::new("gpus", "too many", "fewer")],
-        ),
-    );
+    let errors = vec![ValidationError::new("gpus", "too many", "fewer")];
+    let rejection = ApiError::validation("JOB_NEVER_FITS", errors);
+    too_many.bridge.on_rejected(&job, &rejection);
     too_many.now_ms += 10_000;
     let mut unsafe_name = BridgeFixture::new();
     unsafe_name.put_pod("d", driver("spark-drv/../../secrets/key"));
-    for mut fixture in [
-        too_many,
-        unsafe_name,
-        fixture_after_lookups(vec![CallOutcome::Failed("forbidden".into()); 3]),
-    ] {
+    let forbidden = fixture_after_lookups(vec![CallOutcome::Failed("forbidden".into()); 3]);
+
+    for mut fixture in [too_many, unsafe_name, forbidden] {
         let decision = fixture.decide();
-        assert_eq!(
-            (decision.submissions[0].min_workers(), verbs(&decision)),
-            (1, vec![])
-        );
+        assert_eq!(decision.submissions[0].min_workers(), 1);
+        assert_eq!(verbs(&decision), []);
     }
 }
 
@@ -110,11 +104,12 @@ fn driver_starts_alone_if_executors_are_unknown_or_too_many() {
 fn executors_take_over_and_the_driver_outlives_their_eviction() {
     for (is_evicted, deleted) in [(true, vec!["e"]), (false, vec!["d", "e"])] {
         let mut fixture = fixture_with_properties("executor.instances=1");
-        let mut job = fixture.accept_job(1, true);
-        fixture.put_pod("d", running(driver("spark-drv-1-conf-map")));
+        let mut job = fixture.place_job(1);
+        fixture.put_pod("d", running(driver(CONFIG_MAP)));
         fixture.put_pod("e", executor());
         job.tasks[1].pod = fixture.decide().reports.remove(0).takeovers.remove(0).pod;
         fixture.put_pod("e", running(executor()));
+
         job.stop = Some("why".into());
         job.is_evicted = is_evicted;
         fixture.work.jobs.push(job);
@@ -134,7 +129,7 @@ fn executors_take_over_and_the_driver_outlives_their_eviction() {
 #[test]
 fn driver_starts_alone_if_node_pool_is_too_small() {
     let mut fixture = fixture_with_properties(GPU_PROPERTIES);
-    let id = fixture.accept_job(1, false).id;
+    let id = fixture.queue_job(1).id;
     fixture
         .work
         .reasons
@@ -147,11 +142,8 @@ fn driver_starts_alone_if_node_pool_is_too_small() {
 #[test]
 fn additional_executors_use_their_drivers_queue() {
     let mut fixture = fixture_with_properties("dynamicAllocation.enabled=true");
-    let labels = json!({ "metadata": { "labels": { "berth/queue": "etl" } } });
-    fixture.put_pod(
-        "d",
-        running(merged(driver("spark-drv-1-conf-map"), &labels)),
-    );
+    let labels = labelled(json!({ "berth/queue": "etl" }));
+    fixture.put_pod("d", running(merged(driver(CONFIG_MAP), &labels)));
     fixture.put_pod("e", executor());
     assert_eq!(fixture.decide().submissions[0].queue, "etl");
 }
@@ -160,13 +152,13 @@ fn additional_executors_use_their_drivers_queue() {
 fn driver_is_evicted_only_if_higher_priority_needs_its_cpus() {
     for (cpus, deleted) in [("7", 0), ("8", 1)] {
         let mut fixture = fixture_with_properties(GPU_PROPERTIES);
-        let mut job = fixture.accept_job(1, true);
-        fixture.put_pod("d", running(driver("spark-drv-1-conf-map")));
+        let mut job = fixture.place_job(1);
+        fixture.put_pod("d", running(driver(CONFIG_MAP)));
         fixture.put_pod(
             "high",
             json!({ "spec": { "priority": 9, "containers": [container_with(json!({ "cpu": cpus }))] } }),
         );
-        fixture.accept_job(2, false);
+        fixture.queue_job(2);
         job.stop = Some("why".into());
         job.is_evicted = true;
         fixture.work.jobs.push(job);

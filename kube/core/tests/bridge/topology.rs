@@ -7,7 +7,11 @@ use berth_types::pods::{KubeletStatus, PodNode, PodStopKind};
 use berth_types::{JobSpec, TopologyScope};
 use serde_json::{Value, json};
 
-use crate::fixture::{BridgeFixture, condition_text, container_with, merged, pod_job, verbs};
+use crate::devices::lws_member;
+use crate::fixture::{
+    BridgeFixture, GPU, condition_text, container_with, labelled, merged, pending_job, placed_job,
+    pod_requesting, verbs,
+};
 
 const CLIQUE: &str = "nvidia.com/gpu.clique";
 const REQUIRED_TOPOLOGY: &str = "kueue.x-k8s.io/podset-required-topology";
@@ -27,7 +31,7 @@ impl ZonedCluster {
         let agent_template = fixture.work.nodes[0].clone();
         fixture.work.knows_workloads = true;
         fixture.put(ObjectKind::Node, "n1", json!({}));
-        let capacity = json!({ "cpu": "8", "pods": "110", "nvidia.com/gpu": "4" });
+        let capacity = json!({ "cpu": "8", "pods": "110", GPU: "4" });
         let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": capacity, "capacity": capacity });
         for name in names.split(' ') {
             let labels = json!({ "zone": name[..1], CLIQUE: name[..1] });
@@ -48,31 +52,32 @@ impl ZonedCluster {
         }
     }
 
+    /// Creates the gang of `a` and `b`.
+    fn put_pair(&mut self, pod: Value) {
+        self.fixture.put_gang(2, &["a", "b"], pod);
+    }
+
     fn decide(&mut self) -> BridgeActions {
         let decision = self.fixture.decide();
-        let reported = decision
-            .reports
-            .iter()
-            .flat_map(|report| report.kubelets.clone());
-        self.kubelets
-            .extend(reported.filter_map(|(name, kubelet)| Some((name, kubelet?))));
+        for (name, kubelet) in decision.reports.iter().flat_map(|report| &report.kubelets) {
+            if let Some(kubelet) = kubelet {
+                self.kubelets.insert(name.clone(), kubelet.clone());
+            }
+        }
         decision
     }
 
     fn next_submission(&mut self) -> JobSpec {
         let mut decision = self.decide();
-        assert_eq!(
-            decision.submissions.len(),
-            1,
-            "{}",
-            condition_text(&decision)
-        );
+        let conditions = condition_text(&decision);
+        assert_eq!(decision.submissions.len(), 1, "{conditions}");
         decision.submissions.remove(0)
     }
 
     /// The nodes that the masters may choose for a pod, separated by spaces.
     fn allowed_nodes(&self, spec: &JobSpec, rank: usize) -> String {
-        let selector = spec.pods.as_ref().expect("pods").members[rank].selector;
+        let pods = spec.pods.as_ref().expect("a submission should have pods");
+        let selector = pods.members[rank].selector;
         let matching = self
             .kubelets
             .iter()
@@ -80,16 +85,20 @@ impl ZonedCluster {
         Vec::from_iter(matching.map(|(name, _)| name.as_str())).join(" ")
     }
 
+    /// Checks the nodes that the masters may choose for a job's first pod.
+    #[track_caller]
+    fn assert_offered(&self, spec: &JobSpec, want_nodes: &str, case: &str) {
+        assert_eq!(self.allowed_nodes(spec, 0), want_nodes, "{case}");
+    }
+
     /// Has the masters report a job as pending.
     fn queue(&mut self, id: u64, spec: &JobSpec) {
-        let is_placed = false;
-        self.fixture.work.jobs.push(pod_job(id, spec, is_placed));
+        self.fixture.work.jobs.push(pending_job(id, spec));
     }
 
     /// Has the masters place a job on `nodes`, in rank order.
     fn place(&mut self, id: u64, spec: &JobSpec, nodes: &str) {
-        let is_placed = true;
-        let mut job = pod_job(id, spec, is_placed);
+        let mut job = placed_job(id, spec);
         for (task, node) in job.tasks.iter_mut().zip(nodes.split(' ')) {
             task.node = node.into();
         }
@@ -99,7 +108,7 @@ impl ZonedCluster {
 
 /// A pod labelled `app=a` that needs all four GPUs of a node.
 fn worker(patch: Value) -> Value {
-    let containers = [container_with(json!({ "nvidia.com/gpu": "4" }))];
+    let containers = [container_with(json!({ GPU: "4" }))];
     merged(
         json!({ "metadata": { "labels": { "app": "a" } }, "spec": { "containers": containers } }),
         &patch,
@@ -128,8 +137,8 @@ fn annotated_worker(key: &str, value: &str) -> Value {
     worker(json!({ "metadata": { "annotations": { key: value } } }))
 }
 
-fn labelled(pod: Value, labels: Value) -> Value {
-    merged(pod, &json!({ "metadata": { "labels": labels } }))
+fn with_labels(pod: Value, labels: Value) -> Value {
+    merged(pod, &labelled(labels))
 }
 
 /// Binds a pod and drops its containers, so that it takes no capacity.
@@ -165,9 +174,7 @@ fn topology_is_delegated_only_to_masters_that_support_it() {
     for case in cases {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
         cluster.fixture.work.knows_workloads = case.is_supported;
-        cluster
-            .fixture
-            .put_gang(2, &["a", "b"], annotated_worker(REQUIRED_TOPOLOGY, CLIQUE));
+        cluster.put_pair(annotated_worker(REQUIRED_TOPOLOGY, CLIQUE));
         let spec = cluster.next_submission();
         let domain = cluster.kubelets["x1"].topology.get("nvlink");
         assert_eq!(
@@ -177,12 +184,7 @@ fn topology_is_delegated_only_to_masters_that_support_it() {
             case.name
         );
         assert_eq!(spec.within().is_some(), case.is_supported, "{}", case.name);
-        assert_eq!(
-            cluster.allowed_nodes(&spec, 0),
-            case.want_nodes,
-            "{}",
-            case.name
-        );
+        cluster.assert_offered(&spec, case.want_nodes, case.name);
     }
 }
 
@@ -197,15 +199,10 @@ struct GangCase {
 
 fn submit_and_check_offer(case: &GangCase) -> (ZonedCluster, JobSpec) {
     let mut cluster = ZonedCluster::new("x1 y1 y2");
-    cluster.fixture.put_gang(2, &["a", "b"], case.pod.clone());
+    cluster.put_pair(case.pod.clone());
     let spec = cluster.next_submission();
     assert_eq!(spec.within(), case.want_within, "{}", case.name);
-    assert_eq!(
-        cluster.allowed_nodes(&spec, 0),
-        case.want_offered,
-        "{}",
-        case.name
-    );
+    cluster.assert_offered(&spec, case.want_offered, case.name);
     (cluster, spec)
 }
 
@@ -216,12 +213,7 @@ fn assert_valid_placement_is_bound(case: &GangCase) {
     assert_eq!(verbs(&cluster.decide()), want_writes, "{}", case.name);
     cluster.queue(1, &spec);
     cluster.decide();
-    assert_eq!(
-        cluster.allowed_nodes(&spec, 0),
-        case.want_offered,
-        "{}",
-        case.name
-    );
+    cluster.assert_offered(&spec, case.want_offered, case.name);
 }
 
 fn assert_invalid_placement_is_refused(case: &GangCase) {
@@ -232,12 +224,7 @@ fn assert_invalid_placement_is_refused(case: &GangCase) {
     // The next attempt is steered, since agents may name other domains than the labels.
     cluster.queue(1, &spec);
     cluster.decide();
-    assert_eq!(
-        cluster.allowed_nodes(&spec, 0),
-        case.valid_placement,
-        "{}",
-        case.name
-    );
+    cluster.assert_offered(&spec, case.valid_placement, case.name);
 }
 
 #[test]
@@ -298,11 +285,9 @@ fn unconstrained_launcher_may_use_any_node() {
     ] {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
         cluster.fixture.put_gang(3, &["a", "b"], pod);
-        cluster.fixture.put_gang(
-            3,
-            &["launcher"],
-            json!({ "metadata": { "labels": { "app": "a" } } }),
-        );
+        cluster
+            .fixture
+            .put_gang(3, &["launcher"], labelled(json!({ "app": "a" })));
         let spec = cluster.next_submission();
         assert_eq!(spec.within(), None);
         assert_eq!(cluster.allowed_nodes(&spec, 0), "y1 y2", "worker");
@@ -313,9 +298,7 @@ fn unconstrained_launcher_may_use_any_node() {
 #[test]
 fn pending_gang_is_steered_to_free_domain() {
     let mut cluster = ZonedCluster::new("x1 x2 y1 y2");
-    cluster
-        .fixture
-        .put_gang(2, &["a", "b"], annotated_worker(REQUIRED_TOPOLOGY, "zone"));
+    cluster.put_pair(annotated_worker(REQUIRED_TOPOLOGY, "zone"));
     let spec = cluster.next_submission();
     assert_eq!(cluster.allowed_nodes(&spec, 0), "x1 x2");
     let mut busy_agent = cluster.agent_template.clone();
@@ -330,9 +313,7 @@ fn pending_gang_is_steered_to_free_domain() {
 #[test]
 fn gang_that_fits_no_domain_is_unschedulable() {
     let mut cluster = ZonedCluster::new("x1 y1");
-    cluster
-        .fixture
-        .put_gang(2, &["a", "b"], annotated_worker(REQUIRED_TOPOLOGY, "zone"));
+    cluster.put_pair(annotated_worker(REQUIRED_TOPOLOGY, "zone"));
     assert!(
         condition_text(&cluster.decide())
             .contains("\"Unschedulable\" \"the nodes cannot hold its gang")
@@ -374,12 +355,7 @@ fn pod_joining_running_gang_stays_in_its_domain() {
             .put_gang(2, &["b"], bound_to("y2", pod.clone()));
         cluster.fixture.put_gang(2, &["c"], pod);
         let spec = cluster.next_submission();
-        assert_eq!(
-            cluster.allowed_nodes(&spec, 0),
-            case.want_nodes,
-            "{}",
-            case.name
-        );
+        cluster.assert_offered(&spec, case.want_nodes, case.name);
     }
 }
 
@@ -398,22 +374,12 @@ fn assert_constrained_until_bound_pod_ends(case: BoundPodCase) {
         .put_pod("first", bound_to("y1", case.bound_to_y1));
     cluster.fixture.put_pod("second", case.pending);
     let spec = cluster.next_submission();
-    assert_eq!(
-        cluster.allowed_nodes(&spec, 0),
-        case.want_while_running,
-        "{}",
-        case.name
-    );
+    cluster.assert_offered(&spec, case.want_while_running, case.name);
 
     let ended = json!({ "status": { "phase": "Succeeded" } });
     cluster.fixture.put_pod("first", bound_to("y1", ended));
     cluster.decide();
-    assert_eq!(
-        cluster.allowed_nodes(&spec, 0),
-        case.want_after_end,
-        "{}",
-        case.name
-    );
+    cluster.assert_offered(&spec, case.want_after_end, case.name);
 }
 
 #[test]
@@ -422,7 +388,7 @@ fn bound_pods_constrain_others_until_they_end() {
         BoundPodCase {
             name: "affinity needs a running pod",
             bound_to_y1: worker(json!({})),
-            pending: labelled(
+            pending: with_labels(
                 worker_with_affinity("podAffinity", "zone"),
                 json!({ "app": "b" }),
             ),
@@ -470,7 +436,7 @@ fn bound_pods_count_towards_spread_until_they_end() {
         BoundPodCase {
             name: "pods of other revisions do not count",
             bound_to_y1: worker(json!({})),
-            pending: labelled(
+            pending: with_labels(
                 zone_spread_worker(json!({ "matchLabelKeys": ["rev"] })),
                 json!({ "rev": "2" }),
             ),
@@ -515,22 +481,13 @@ fn only_one_of_two_conflicting_jobs_is_bound() {
 
 #[test]
 fn owner_topology_applies_to_uncreated_pods() {
-    let key = |name: &str| format!("leaderworkerset.sigs.k8s.io/{name}");
     let mut cluster = ZonedCluster::new("x1 y1 y2");
     let set = json!({ "spec": { "leaderWorkerTemplate": { "size": 2, "workerTemplate": worker(json!({})) } } });
-    cluster.fixture.put(
-        ObjectKind::LeaderWorkerSet,
-        "w",
-        merged(annotated_worker(&key("exclusive-topology"), "zone"), &set),
-    );
-    let labels = json!({ key("name"): "w", key("size"): "2", key("worker-index"): "0" });
-    cluster.fixture.put_pod(
-        "a",
-        merged(
-            worker_with_affinity("podAffinity", "zone"),
-            &json!({ "metadata": { "labels": labels } }),
-        ),
-    );
+    let exclusive = annotated_worker("leaderworkerset.sigs.k8s.io/exclusive-topology", "zone");
+    let owner = merged(exclusive, &set);
+    cluster.fixture.put(ObjectKind::LeaderWorkerSet, "w", owner);
+    let pod = worker_with_affinity("podAffinity", "zone");
+    cluster.fixture.put_pod("a", merged(pod, &lws_member(0, 2)));
     let spec = cluster.next_submission();
     assert_eq!(cluster.allowed_nodes(&spec, 0), "y1 y2", "leader");
     assert_eq!(cluster.allowed_nodes(&spec, 1), "y1 y2", "uncreated worker");
@@ -541,10 +498,8 @@ fn first_pod_with_affinity_must_select_itself() {
     let mut cluster = ZonedCluster::new("x1");
     let pod = worker_with_affinity("podAffinity", "zone");
     cluster.fixture.put_pod("a", pod.clone());
-    cluster.fixture.put_pod(
-        "b",
-        merged(pod, &json!({ "metadata": { "labels": { "app": "b" } } })),
-    );
+    let relabelled = with_labels(pod, json!({ "app": "b" }));
+    cluster.fixture.put_pod("b", relabelled);
     let specs = cluster.decide().submissions;
     // Both pods select `app=a`, a label that only the first has.
     assert_eq!(cluster.allowed_nodes(&specs[0], 0), "x1");
@@ -575,24 +530,16 @@ fn pod_group_topology_is_enforced() {
     ];
     for case in cases {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
-        for name in ["a", "b"] {
-            cluster.fixture.put_pod(
-                name,
-                worker(json!({ "spec": { "schedulingGroup": { "podGroupName": "g" } } })),
-            );
-        }
-        let spec = json!({ "schedulingPolicy": { "gang": { "minCount": 2 } }, "schedulingConstraints": { "topology": [{ "key": case.key }] } });
-        cluster
-            .fixture
-            .put(ObjectKind::PodGroup, "g", json!({ "spec": spec }));
+        let pod = worker(json!({ "spec": { "schedulingGroup": { "podGroupName": "g" } } }));
+        cluster.fixture.put_pods(&["a", "b"], pod);
+        let group = json!({
+            "schedulingPolicy": { "gang": { "minCount": 2 } },
+            "schedulingConstraints": { "topology": [{ "key": case.key }] },
+        });
+        cluster.fixture.put_spec(ObjectKind::PodGroup, "g", group);
         let spec = cluster.next_submission();
         assert_eq!(spec.within(), case.want_within, "{}", case.name);
-        assert_eq!(
-            cluster.allowed_nodes(&spec, 0),
-            case.want_nodes,
-            "{}",
-            case.name
-        );
+        cluster.assert_offered(&spec, case.want_nodes, case.name);
         cluster.place(1, &spec, "x1 y1");
         assert!(condition_text(&cluster.decide()).contains("the gang's domain"));
     }
@@ -600,7 +547,7 @@ fn pod_group_topology_is_enforced() {
 
 fn cluster_with_queued_spread_gang(nodes: &str, size: usize) -> (ZonedCluster, JobSpec) {
     let mut cluster = ZonedCluster::new(nodes);
-    let small = json!({ "spec": { "containers": [container_with(json!({}))] } });
+    let small = pod_requesting(json!({}));
     for name in 0..size {
         cluster.fixture.put_gang(
             size as u32,
@@ -618,13 +565,10 @@ fn spread_gang_of_any_size_allows_only_valid_placements() {
     for nodes in ["x1 y1 z1", "x1 y1 y2", "w1 x1 x2 y1 y2 y3 z1"] {
         for size in 2..14 {
             let (mut cluster, spec) = cluster_with_queued_spread_gang(nodes, size);
-            assert!(
-                cluster
-                    .decide()
-                    .reports
-                    .iter()
-                    .all(|report| report.stops.is_empty())
-            );
+            let reports = cluster.decide().reports;
+            assert!(reports.iter().all(|report| report.stops.is_empty()));
+
+            // Filling every allowed node to its limit must give exactly one slot per pod.
             let mut slots = Vec::new();
             for group in &spec.groups {
                 let per_node = group.resources.max_per_node().min(group.min_workers);
@@ -634,7 +578,8 @@ fn spread_gang_of_any_size_allows_only_valid_placements() {
             }
             assert_eq!(slots.len(), size, "{nodes}");
             cluster.place(1, &spec, &slots.join(" "));
-            assert_eq!(verbs(&cluster.decide())[0].0, ApiVerb::TryBind, "{slots:?}");
+            let (first_verb, _) = verbs(&cluster.decide())[0];
+            assert_eq!(first_verb, ApiVerb::TryBind, "{slots:?}");
         }
     }
 }
@@ -667,16 +612,12 @@ fn pod_with_another_owner_also_waits_for_its_pod_group() {
 #[test]
 fn spread_gang_shares_idle_nodes_instead_of_waiting_for_busy_ones() {
     let mut cluster = ZonedCluster::new("x1 x2 y1 y2");
-    let busy = cluster
-        .fixture
-        .work
-        .nodes
-        .iter_mut()
-        .filter(|node| node.name.ends_with('2'));
-    busy.flat_map(|node| &mut node.gpus)
-        .for_each(|gpu| gpu.is_used = true);
-    let small =
-        json!({ "spec": { "containers": [container_with(json!({ "nvidia.com/gpu": "1" }))] } });
+    for node in &mut cluster.fixture.work.nodes {
+        for gpu in &mut node.gpus {
+            gpu.is_used = node.name.ends_with('2');
+        }
+    }
+    let small = pod_requesting(json!({ GPU: "1" }));
     cluster.fixture.put_gang(
         4,
         &["a", "b", "c", "d"],
@@ -703,6 +644,7 @@ fn exclusive_jobs_of_job_set_start_together_in_separate_domains() {
         "s-w-2",
         json!({ "status": { "conditions": [{ "type": "Complete", "status": "True" }] } }),
     );
+
     for index in ["0", "1"] {
         assert_eq!(cluster.decide().submissions, []);
         let key = "jobset.sigs.k8s.io/job-index";
@@ -722,6 +664,7 @@ fn exclusive_jobs_of_job_set_start_together_in_separate_domains() {
             .fixture
             .put_pod(index, merged(exclusive.clone(), &leader));
     }
+
     let spec = cluster.next_submission();
     // Job 2 is complete. The others need two nodes each, which rules out clique b.
     assert_eq!(cluster.allowed_nodes(&spec, 0), "c1", "first leader");
@@ -749,48 +692,20 @@ fn pending_pod_keeps_queue_position_while_exclusive_pods_change() {
     cluster.fixture.put_pod("p", worker(json!({})));
     let spec = cluster.next_submission();
     cluster.queue(1, &spec);
-    cluster.fixture.put_pod(
-        "exempt",
-        worker(json!({ "metadata": { "labels": { "app": "a1" } } })),
-    );
+    cluster
+        .fixture
+        .put_pod("exempt", worker(labelled(json!({ "app": "a1" }))));
     let exempt = cluster.next_submission();
     assert_eq!(cluster.allowed_nodes(&exempt, 0), "a1 b1 c1");
-    struct Step {
-        name: &'static str,
-        node: &'static str,
-        phase: &'static str,
-        want_nodes: &'static str,
-    }
-    let steps = [
-        Step {
-            name: "a second exclusive pod closes zone b",
-            node: "b1",
-            phase: "Running",
-            want_nodes: "c1",
-        },
-        Step {
-            name: "zone a reopens",
-            node: "a1",
-            phase: "Failed",
-            want_nodes: "a1 c1",
-        },
-        Step {
-            name: "zone b reopens",
-            node: "b1",
-            phase: "Failed",
-            want_nodes: "a1 b1 c1",
-        },
-    ];
-    for step in steps {
-        cluster
-            .fixture
-            .put(ObjectKind::Pod, step.node, exclusive(step.node, step.phase));
-        assert_eq!(cluster.decide().reports[0].stops, [], "{}", step.name);
-        assert_eq!(
-            cluster.allowed_nodes(&spec, 0),
-            step.want_nodes,
-            "{}",
-            step.name
-        );
+
+    for (step, node, phase, want_nodes) in [
+        ("a second pod closes zone b", "b1", "Running", "c1"),
+        ("zone a reopens", "a1", "Failed", "a1 c1"),
+        ("zone b reopens", "b1", "Failed", "a1 b1 c1"),
+    ] {
+        let pod = exclusive(node, phase);
+        cluster.fixture.put(ObjectKind::Pod, node, pod);
+        assert_eq!(cluster.decide().reports[0].stops, [], "{step}");
+        cluster.assert_offered(&spec, want_nodes, step);
     }
 }

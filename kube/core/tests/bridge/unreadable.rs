@@ -3,20 +3,14 @@
 use berth_pods::ObjectKind;
 use serde_json::json;
 
-use crate::cluster::{BridgeCluster, GPU};
+use crate::cluster::BridgeCluster;
+use crate::fixture::{GPU, gang_member};
 
 fn running_gang() -> BridgeCluster {
     let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
-    cluster.patch(
-        ObjectKind::Coscheduling,
-        "g",
-        json!({ "spec": { "minMember": 2 } }),
-    );
+    cluster.patch_spec(ObjectKind::Coscheduling, "g", json!({ "minMember": 2 }));
     for name in ["a", "b"] {
-        cluster.create_pod(
-            name,
-            json!({ "metadata": { "labels": { "scheduling.x-k8s.io/pod-group": "g" } } }),
-        );
+        cluster.create_pod(name, gang_member());
     }
     assert_eq!(cluster.settle(), ["a", "b"]);
     cluster
@@ -52,11 +46,7 @@ fn an_unreadable_object_is_reported_once_and_stops_nothing() {
 #[test]
 fn an_unreadable_node_keeps_its_capacity() {
     let mut cluster = running_gang();
-    cluster.patch(
-        ObjectKind::Node,
-        "n1",
-        json!({ "spec": { "taints": "many" } }),
-    );
+    cluster.patch_spec(ObjectKind::Node, "n1", json!({ "taints": "many" }));
     cluster.create_pod("c", json!({}));
     assert_eq!(cluster.settle(), ["a", "b", "c"]);
 }

@@ -1,31 +1,30 @@
 //! Tests PersistentVolumeClaims with `WaitForFirstConsumer` binding.
 
 use berth_pods::{ApiVerb, CallOutcome, ObjectKind};
+use berth_types::JobId;
 use serde_json::{Value, json};
 
-use crate::fixture::{BridgeFixture, condition_text, merged, verbs};
+use crate::fixture::{BridgeFixture, condition_text, labelled, merged, reported_kubelet, verbs};
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+const MAX_VOLUME_WAIT_MS: u64 = 120_000;
+const PROVISION_BACKOFF_MS: u64 = 300_000;
 
-fn fixture_with_class(class: Value) -> BridgeFixture {
+fn fixture_with_class(patch: Value) -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
-    let binding_mode = json!({ "volumeBindingMode": "WaitForFirstConsumer" });
-    fixture.put(
-        ObjectKind::StorageClass,
-        "disk",
-        merged(binding_mode, &class),
-    );
+    let class = json!({ "volumeBindingMode": "WaitForFirstConsumer" });
+    fixture.put(ObjectKind::StorageClass, "disk", merged(class, &patch));
     fixture
 }
 
 fn put_claim(fixture: &mut BridgeFixture, name: &str, patch: Value) {
-    let spec = json!({ "storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "2Gi" } } });
-    fixture.put(
-        ObjectKind::VolumeClaim,
-        name,
-        merged(json!({ "spec": spec }), &patch),
-    );
+    let claim = json!({ "spec": {
+        "storageClassName": "disk",
+        "accessModes": ["ReadWriteOnce"],
+        "resources": { "requests": { "storage": "2Gi" } },
+    } });
+    fixture.put(ObjectKind::VolumeClaim, name, merged(claim, &patch));
 }
 
 fn put_volume(fixture: &mut BridgeFixture, name: &str, patch: Value) {
@@ -43,11 +42,8 @@ fn in_zone(zone: &str) -> Value {
 fn provision(fixture: &mut BridgeFixture, name: &str, zone: &str) {
     let bound = json!({ "status": { "phase": "Bound" } });
     put_volume(fixture, name, merged(in_zone(zone), &bound));
-    put_claim(
-        fixture,
-        name,
-        merged(bound, &json!({ "spec": { "volumeName": name } })),
-    );
+    let claim = json!({ "spec": { "volumeName": name } });
+    put_claim(fixture, name, merged(bound, &claim));
 }
 
 fn pod_with_volume(name: &str) -> Value {
@@ -59,7 +55,7 @@ fn fixture_with_selected_node() -> BridgeFixture {
     let mut fixture = fixture_with_class(json!({}));
     put_claim(&mut fixture, "data", json!({}));
     fixture.put_pod("a", pod_with_volume("data"));
-    fixture.accept_job(1, true);
+    fixture.place_job(1);
     let write = fixture.decide().writes.remove(0);
     assert_eq!(write.body["metadata"]["annotations"][SELECTED_NODE], "n1");
     put_claim(&mut fixture, "data", write.body);
@@ -73,7 +69,7 @@ fn gang_keeps_placement_until_all_volumes_are_bound() {
         put_claim(&mut fixture, name, json!({}));
         fixture.put_gang(3, &[pod], pod_with_volume(name));
     }
-    fixture.accept_job(1, true);
+    fixture.place_job(1);
     let decision = fixture.decide();
     assert_eq!(
         verbs(&decision)[..2],
@@ -81,19 +77,18 @@ fn gang_keeps_placement_until_all_volumes_are_bound() {
     );
     for write in decision.writes {
         if write.kind == ObjectKind::VolumeClaim {
-            put_claim(&mut fixture, &write.name.1, write.body.clone());
+            let (_, name) = &write.name;
+            put_claim(&mut fixture, name, write.body.clone());
         }
         fixture.bridge.on_outcome(write, CallOutcome::Done);
     }
+
     provision(&mut fixture, "x", "a");
     let decision = fixture.decide();
     assert_eq!(verbs(&decision), []);
-    assert_eq!(
-        condition_text(&decision)
-            .matches("y waits for its provisioner")
-            .count(),
-        3
-    );
+    let conditions = condition_text(&decision);
+    assert_eq!(conditions.matches("y waits for its provisioner").count(), 3);
+
     provision(&mut fixture, "y", "a");
     assert_eq!(
         verbs(&fixture.decide()),
@@ -114,15 +109,13 @@ fn volume_provisioned_in_another_zone_ends_the_attempt() {
 fn placement_is_released_if_provisioning_times_out() {
     let mut fixture = fixture_with_selected_node();
     assert!(condition_text(&fixture.decide()).contains("has a placement"));
-    fixture.now_ms += 120_000;
+    fixture.now_ms += MAX_VOLUME_WAIT_MS;
     assert!(condition_text(&fixture.decide()).contains("gives up the places"));
-    fixture.work.ended.push(berth_types::JobId(1));
+    fixture.work.ended.push(JobId(1));
     fixture.put_pod("a", pod_with_volume("data"));
     let decision = fixture.decide();
-    assert!(
-        decision.submissions.is_empty()
-            && condition_text(&decision).contains("for node n1, whose storage capacity")
-    );
+    assert!(decision.submissions.is_empty());
+    assert!(condition_text(&decision).contains("for node n1, whose storage capacity"));
     provision(&mut fixture, "data", "a");
     assert_eq!(fixture.decide().submissions.len(), 1);
 }
@@ -130,22 +123,20 @@ fn placement_is_released_if_provisioning_times_out() {
 #[test]
 fn node_is_avoided_temporarily_after_provisioning_fails() {
     let mut fixture = fixture_with_selected_node();
-    let matched = |decision: berth_pods::BridgeActions| {
-        let kubelet = decision.reports[0].kubelets[0].1.clone();
-        kubelet.unwrap().selectors.len()
-    };
+    // The provisioner reports its failure by clearing the selected node.
     put_claim(&mut fixture, "data", json!({}));
     let decision = fixture.decide();
     assert!(condition_text(&decision).contains("has failed to make such a volume"));
-    assert_eq!(matched(decision), 0);
-    fixture.now_ms += 300_000;
-    assert_eq!(matched(fixture.decide()), 1);
+    assert_eq!(reported_kubelet(&decision).selectors.len(), 0);
+    fixture.now_ms += PROVISION_BACKOFF_MS;
+    assert_eq!(reported_kubelet(&fixture.decide()).selectors.len(), 1);
 }
 
 #[test]
 #[rustfmt::skip]
 fn smallest_suitable_free_volume_is_preferred_to_provisioning() {
     let spec = |spec| json!({ "spec": spec });
+    // A change to the 3 GiB volume `small`, and the volume that a 2 GiB claim then gets.
     for (patch, picked) in [
         (json!({}), "small"),
         (in_zone("a"), "small"),
@@ -156,16 +147,16 @@ fn smallest_suitable_free_volume_is_preferred_to_provisioning() {
         (spec(json!({ "volumeMode": "Block" })), "tall"),
         (spec(json!({ "accessModes": ["ReadOnlyMany"] })), "tall"),
         (spec(json!({ "claimRef": { "namespace": "vision", "name": "data", "uid": "earlier" } })), "tall"),
-        (json!({ "metadata": { "labels": { "set": "other" } } }), "tall"),
+        (labelled(json!({ "set": "other" })), "tall"),
         (json!({ "status": { "phase": "Released" } }), "tall"),
     ] {
         let mut fixture = fixture_with_class(json!({}));
-let labels = json!({ "metadata": { "labels": { "set": "images" } } });
+        let labels = labelled(json!({ "set": "images" }));
         put_volume(&mut fixture, "small", merged(labels.clone(), &patch));
         put_volume(&mut fixture, "tall", merged(labels, &spec(json!({ "capacity": { "storage": "9Gi" } }))));
         put_claim(&mut fixture, "data", spec(json!({ "selector": { "matchLabels": { "set": "images" } } })));
         fixture.put_pod("a", pod_with_volume("data"));
-        fixture.accept_job(1, true);
+        fixture.place_job(1);
         let decision = fixture.decide();
         assert_eq!(verbs(&decision), [(ApiVerb::Patch, picked)], "{patch}");
         put_volume(&mut fixture, picked, decision.writes[0].body.clone());
@@ -186,7 +177,7 @@ fn no_volume_is_taken_unless_the_whole_gang_gets_them() {
             fixture.decide().submissions[0].groups[0].resources.per_node,
             per_node
         );
-        fixture.accept_job(1, true);
+        fixture.place_job(1);
         let is_taken = verbs(&fixture.decide()).contains(&(ApiVerb::Patch, "only"));
         assert_eq!(is_taken, second == "x");
     }
@@ -209,6 +200,7 @@ fn pods_competing_for_free_volumes_are_submitted_serially() {
 fn pod_reports_why_its_volume_is_unavailable() {
     let other_zone = json!({ "allowedTopologies": [{ "matchLabelExpressions": [{ "key": "zone", "values": ["b"] }] }] });
     let ephemeral = json!({ "spec": { "volumes": [{ "name": "data", "ephemeral": {} }] } });
+    // Changes to the StorageClass and to the claim, the pod, and part of the reason that it reports.
     for (class, patch, pod, expected) in [
         (other_zone, json!({}), pod_with_volume("a-data"), "outside the allowedTopologies"),
         (json!({ "provisioner": NO_PROVISIONER }), json!({}), pod_with_volume("a-data"), "no free volume"),
@@ -223,7 +215,7 @@ fn pod_reports_why_its_volume_is_unavailable() {
         fixture.put_pod("a", pod);
         let mut decision = fixture.decide();
         if !decision.submissions.is_empty() {
-            fixture.accept_job(1, false);
+            fixture.queue_job(1);
             decision = fixture.decide();
         }
         assert!(condition_text(&decision).contains(expected), "{}", condition_text(&decision));

@@ -1,10 +1,17 @@
 //! Tests that a workload keeps its placements for later pods, and that every wait for a kubelet times out.
 
 use berth_pods::{ApiVerb, BridgeActions, ObjectKind};
+use berth_types::JobId;
 use berth_types::pods::{PodJob, PodReport, PodStopKind, PodTransition};
 use serde_json::{Value, json};
 
-use crate::fixture::{BridgeFixture, merged, verbs};
+use crate::fixture::{
+    BridgeFixture, GPU, allocated_claim, merged, owned_pod, pending_job, reported_kubelet, verbs,
+};
+
+// The bridge's timeouts.
+const START_TIMEOUT_MS: u64 = 1_800_000;
+const JOB_BACKOFF_WAIT_MS: u64 = 660_000;
 
 fn workload_fixture() -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
@@ -16,10 +23,18 @@ fn first_report(decision: BridgeActions) -> PodReport {
     decision.reports.into_iter().next().unwrap_or_default()
 }
 
-fn owned_pod(api: &str, kind: &str, labels: Value) -> Value {
-    let owner =
-        json!({ "apiVersion": api, "kind": kind, "name": "w", "uid": "w", "controller": true });
-    json!({ "metadata": { "ownerReferences": [owner], "labels": labels }, "spec": { "subdomain": "w" } })
+fn set_parallelism(fixture: &mut BridgeFixture, pods: u32) {
+    fixture.put_spec(ObjectKind::Job, "w", json!({ "parallelism": pods }));
+}
+
+fn delete_pod(fixture: &mut BridgeFixture, uid: &str) {
+    let pod = json!({ "metadata": { "uid": uid } });
+    fixture.bridge.on_object(ObjectKind::Pod, &pod, false);
+}
+
+fn jobset_pod(role: &str) -> Value {
+    let labels = json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": role });
+    owned_pod("batch/v1", "Job", labels)
 }
 
 fn job_pod() -> Value {
@@ -36,15 +51,9 @@ fn bound_pod(status: Value) -> Value {
 /// Creates a Job with the running pod `a` and the given pod `b`.
 fn gang_with(pod_b: Value) -> (BridgeFixture, PodJob) {
     let mut fixture = workload_fixture();
-    fixture.put(
-        ObjectKind::Job,
-        "w",
-        json!({ "spec": { "parallelism": 2 } }),
-    );
-    ["a", "b"]
-        .iter()
-        .for_each(|name| fixture.put_pod(name, job_pod()));
-    fixture.accept_job(1, true);
+    set_parallelism(&mut fixture, 2);
+    fixture.put_pods(&["a", "b"], job_pod());
+    fixture.place_job(1);
     fixture.work.jobs[0].tasks[0].runs = true;
     fixture.put_pod("a", bound_pod(json!({ "phase": "Running" })));
     fixture.put_pod("b", pod_b);
@@ -63,42 +72,58 @@ fn apply_takeover(fixture: &mut BridgeFixture, job: &mut PodJob) {
 #[test]
 #[rustfmt::skip]
 fn all_declared_roles_are_admitted_together() {
-    let template = json!({ "spec": { "containers": [{ "name": "c", "image": "i", "resources": { "limits": { "nvidia.com/gpu": 2 } } }] } });
+    let template = json!({ "spec": { "containers": [{ "name": "c", "image": "i", "resources": { "limits": { GPU: 2 } } }] } });
     let set = |status| json!({ "replicatedJobs": [
         { "name": "node", "replicas": 2 },
         { "name": "launcher", "dependsOn": [{ "name": "node", "status": status }], "template": { "spec": { "template": template } } },
     ] });
-    let jobset_pod = |role| owned_pod("batch/v1", "Job", json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": role }));
-    let leader = json!({ "leaderworkerset.sigs.k8s.io/name": "w", "leaderworkerset.sigs.k8s.io/size": "3", "leaderworkerset.sigs.k8s.io/worker-index": "0" });
+    let leader = json!({
+        "leaderworkerset.sigs.k8s.io/name": "w",
+        "leaderworkerset.sigs.k8s.io/size": "3",
+        "leaderworkerset.sigs.k8s.io/worker-index": "0",
+    });
+    let lws_spec = json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 3, "workerTemplate": template } });
     let torch = |role| owned_pod("kubeflow.org/v1", "PyTorchJob", json!({ "training.kubeflow.org/replica-type": role }));
-    let replicas = json!({ "pytorchReplicaSpecs": { "Master": {}, "Worker": { "replicas": 2 } } });
-    let mpi = json!({ "training.kubeflow.org/operator-name": "mpi-operator", "training.kubeflow.org/job-name": "w", "training.kubeflow.org/job-role": "worker" });
+    let all_torch_pods = || vec![torch("worker"), torch("worker"), torch("master")];
+    let torch_spec = |patch: Value| merged(json!({ "pytorchReplicaSpecs": { "Master": {}, "Worker": { "replicas": 2 } } }), &patch);
+    let min_two = json!({ "runPolicy": { "schedulingPolicy": { "minAvailable": 2 } } });
+    let mpi_worker = owned_pod("kubeflow.org/v2beta1", "MPIJob", json!({
+        "training.kubeflow.org/operator-name": "mpi-operator",
+        "training.kubeflow.org/job-name": "w",
+        "training.kubeflow.org/job-role": "worker",
+    }));
+    let mpi_spec = |worker: Value| json!({ "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": worker } });
     let ray = |group| owned_pod("ray.io/v1", "RayCluster", json!({ "ray.io/group": group }));
     let ray_spec = |scales| json!({ "enableInTreeAutoscaling": scales, "workerGroupSpecs": [{ "groupName": "g", "replicas": 2, "minReplicas": 1 }] });
+
+    // The owner's kind and spec, its existing pods, and the submitted job's roles and GPUs. No roles means no job.
     for (kind, spec, pods, roles, gpus) in [
         (ObjectKind::JobSet, set("Ready"), vec![jobset_pod("node"); 2], "node node launcher", 2),
         (ObjectKind::JobSet, set("Complete"), vec![jobset_pod("node"); 2], "node node", 0),
-        (ObjectKind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 3, "workerTemplate": template } }), vec![owned_pod("apps/v1", "StatefulSet", leader)], "leader worker worker", 4),
-        (ObjectKind::PyTorchJob, replicas.clone(), vec![torch("worker"); 2], "", 0),
-        (ObjectKind::PyTorchJob, replicas.clone(), ["worker", "worker", "master"].map(torch).into(), "worker worker master", 0),
-        (ObjectKind::PyTorchJob, merged(replicas.clone(), &json!({ "runPolicy": { "schedulingPolicy": { "minAvailable": 2 } } })), vec![torch("worker"); 2], "", 0),
-        (ObjectKind::PyTorchJob, merged(replicas.clone(), &json!({ "runPolicy": { "suspend": true } })), ["worker", "worker", "master"].map(torch).into(), "", 0),
-        (ObjectKind::PyTorchJob, merged(replicas, &json!({ "elasticPolicy": { "minReplicas": 2 } })), ["worker", "worker", "master"].map(torch).into(), "worker master", 0),
-        (ObjectKind::MpiJob, json!({ "runPolicy": { "schedulingPolicy": { "minAvailable": 2 } }, "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": { "replicas": 2 } } }), vec![owned_pod("kubeflow.org/v2beta1", "MPIJob", mpi.clone())], "", 0),
-        (ObjectKind::MpiJob, json!({ "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": {} } }), vec![owned_pod("kubeflow.org/v2beta1", "MPIJob", mpi)], "worker launcher", 2),
+        (ObjectKind::LeaderWorkerSet, lws_spec, vec![owned_pod("apps/v1", "StatefulSet", leader)], "leader worker worker", 4),
+        (ObjectKind::PyTorchJob, torch_spec(json!({})), vec![torch("worker"); 2], "", 0),
+        (ObjectKind::PyTorchJob, torch_spec(json!({})), all_torch_pods(), "worker worker master", 0),
+        (ObjectKind::PyTorchJob, torch_spec(min_two.clone()), vec![torch("worker"); 2], "", 0),
+        (ObjectKind::PyTorchJob, torch_spec(json!({ "runPolicy": { "suspend": true } })), all_torch_pods(), "", 0),
+        (ObjectKind::PyTorchJob, torch_spec(json!({ "elasticPolicy": { "minReplicas": 2 } })), all_torch_pods(), "worker master", 0),
+        (ObjectKind::MpiJob, merged(mpi_spec(json!({ "replicas": 2 })), &min_two), vec![mpi_worker.clone()], "", 0),
+        (ObjectKind::MpiJob, mpi_spec(json!({})), vec![mpi_worker], "worker launcher", 2),
         (ObjectKind::RayCluster, ray_spec(false), ["g", "g", "headgroup"].map(ray).into(), "g g headgroup", 0),
         (ObjectKind::RayCluster, ray_spec(true), ["g", "g", "headgroup"].map(ray).into(), "g headgroup", 0),
     ] {
         let mut fixture = workload_fixture();
         fixture.put(kind, "w", json!({ "spec": spec }));
-        pods.into_iter().enumerate().for_each(|(number, pod)| fixture.put_pod(&format!("p{number}"), pod));
+        for (number, pod) in pods.into_iter().enumerate() {
+            fixture.put_pod(&format!("p{number}"), pod);
+        }
         let mut jobs = fixture.decide().submissions;
         assert!(jobs.len() <= 1, "{spec}");
         let job = jobs.pop().unwrap_or_default();
         let members = job.pods.iter().flat_map(|pods| &pods.members).map(|pod| pod.role.as_str());
-        assert_eq!((&*Vec::from_iter(members).join(" "), job.min_milligpu()), (roles, 1_000 * gpus), "{spec}");
+        assert_eq!(Vec::from_iter(members).join(" "), roles, "{spec}");
+        assert_eq!(job.min_milligpu(), 1_000 * gpus, "{spec}");
         if job.pods.is_some() {
-            fixture.accept_job(1, false);
+            fixture.queue_job(1);
             assert_eq!(first_report(fixture.decide()).stops, [], "{spec}");
         }
     }
@@ -124,44 +149,29 @@ fn replacement_waits_for_terminating_pod() {
     let before = first_report(decision);
     assert!(before.takeovers.is_empty() && before.tasks.is_empty());
     fixture.now_ms += 330_000;
-    let after = first_report(fixture.decide());
-    let kubelet = after.kubelets[0].1.as_ref().unwrap();
-    assert_eq!(
-        (after.tasks[0].step, kubelet.millicpu),
-        (PodTransition::Dismissed, 7_000)
-    );
+    let after = fixture.decide();
+    assert_eq!(reported_kubelet(&after).millicpu, 7_000);
+    assert_eq!(first_report(after).tasks[0].step, PodTransition::Dismissed);
 }
 
 #[test]
 fn placement_is_freed_once_no_pod_can_take_it() {
     let changes: [fn(&mut BridgeFixture); 6] = [
-        |fixture| fixture.now_ms += 660_000,
+        |fixture| fixture.now_ms += JOB_BACKOFF_WAIT_MS,
         |fixture| fixture.put_node(json!({ "spec": { "unschedulable": true } })),
+        |fixture| set_parallelism(fixture, 1),
         |fixture| {
-            fixture.put(
-                ObjectKind::Job,
-                "w",
-                json!({ "spec": { "parallelism": 1 } }),
-            )
+            let suspended = json!({ "parallelism": 2, "suspend": true });
+            fixture.put_spec(ObjectKind::Job, "w", suspended);
         },
         |fixture| {
-            fixture.put(
-                ObjectKind::Job,
-                "w",
-                json!({ "spec": { "parallelism": 2, "suspend": true } }),
-            )
+            let status = json!({ "conditions": [{ "type": "Failed", "status": "True" }] });
+            let failed = json!({ "spec": { "parallelism": 2 }, "status": status });
+            fixture.put(ObjectKind::Job, "w", failed);
         },
         |fixture| {
-            fixture.put(ObjectKind::Job, "w", json!({ "spec": { "parallelism": 2 }, "status": { "conditions": [{ "type": "Failed", "status": "True" }] } }))
-        },
-        |fixture| {
-            fixture.put_pod(
-                "c",
-                merged(
-                    job_pod(),
-                    &json!({ "spec": { "nodeSelector": { "zone": "b" } } }),
-                ),
-            );
+            let in_other_zone = json!({ "spec": { "nodeSelector": { "zone": "b" } } });
+            fixture.put_pod("c", merged(job_pod(), &in_other_zone));
             assert_eq!(fixture.decide().submissions.len(), 1);
         },
     ];
@@ -183,28 +193,17 @@ fn unbindable_replacement_is_released_and_gang_keeps_running() {
     fixture.put_pod("c", merged(job_pod(), &mark));
     apply_takeover(&mut fixture, &mut job);
     let decision = fixture.decide();
-    assert!(
-        decision.submissions[0]
-            .pods
-            .as_ref()
-            .unwrap()
-            .completes_gang
-    );
+    let pods = decision.submissions[0].pods.as_ref().unwrap();
+    assert!(pods.completes_gang);
     let report = first_report(decision);
-    assert_eq!((report.tasks.len(), report.stops.len()), (1, 0));
+    assert_eq!(report.tasks.len(), 1);
+    assert_eq!(report.stops.len(), 0);
 }
 
 #[test]
 fn node_that_rejects_a_pod_is_closed_temporarily() {
-    let takes_pods = |fixture: &mut BridgeFixture| {
-        !first_report(fixture.decide())
-            .kubelets
-            .remove(0)
-            .1
-            .unwrap()
-            .selectors
-            .is_empty()
-    };
+    let takes_pods =
+        |fixture: &mut BridgeFixture| !reported_kubelet(&fixture.decide()).selectors.is_empty();
     let (mut fixture, _) = gang_with(bound_pod(
         json!({ "phase": "Failed", "reason": "SysctlForbidden" }),
     ));
@@ -219,31 +218,19 @@ fn node_that_rejects_a_pod_is_closed_temporarily() {
 
 #[test]
 fn gang_is_evicted_on_start_timeout_unless_init_container_runs() {
-    for (state, stops) in [
-        (
-            json!({ "waiting": { "reason": "ImagePullBackOff" } }),
-            vec![PodStopKind::Evict],
-        ),
+    let waiting = |reason: &str| json!({ "waiting": { "reason": reason } });
+    for (state, expected) in [
+        (waiting("ImagePullBackOff"), vec![PodStopKind::Evict]),
         (json!({ "running": {} }), vec![]),
-        (
-            json!({ "waiting": { "reason": "PodInitializing" } }),
-            vec![],
-        ),
+        (waiting("PodInitializing"), vec![]),
     ] {
         let (mut fixture, _) = gang_with(bound_pod(
             json!({ "phase": "Pending", "initContainerStatuses": [{ "state": state }] }),
         ));
         assert_eq!(first_report(fixture.decide()).stops, []);
-        fixture.now_ms += 1_800_000;
-        assert_eq!(
-            Vec::from_iter(
-                first_report(fixture.decide())
-                    .stops
-                    .iter()
-                    .map(|stop| stop.kind)
-            ),
-            stops
-        );
+        fixture.now_ms += START_TIMEOUT_MS;
+        let stops = first_report(fixture.decide()).stops;
+        assert_eq!(Vec::from_iter(stops.iter().map(|stop| stop.kind)), expected);
     }
 }
 
@@ -252,10 +239,10 @@ fn disruption_budgets_are_reported_to_masters_that_support_them() {
     for (app, is_supported, count) in [("w", true, 1), ("other", true, 0), ("w", false, 0)] {
         let (mut fixture, _) = gang_with(bound_pod(json!({})));
         fixture.work.knows_workloads = is_supported;
-        fixture.put(
+        fixture.put_spec(
             ObjectKind::DisruptionBudget,
             "b",
-            json!({ "spec": { "selector": { "matchLabels": { "app": app } } } }),
+            json!({ "selector": { "matchLabels": { "app": app } } }),
         );
         assert_eq!(first_report(fixture.decide()).protected.len(), count);
     }
@@ -264,18 +251,14 @@ fn disruption_budgets_are_reported_to_masters_that_support_them() {
 #[test]
 fn first_pod_of_exclusive_job_is_submitted_for_all() {
     let mut fixture = workload_fixture();
-    let annotations = json!({ "alpha.jobset.sigs.k8s.io/exclusive-topology": "zone", "batch.kubernetes.io/job-completion-index": "0" });
-    let annotations = json!({ "metadata": { "annotations": annotations } });
+    let exclusive = json!({ "metadata": { "annotations": {
+        "alpha.jobset.sigs.k8s.io/exclusive-topology": "zone",
+        "batch.kubernetes.io/job-completion-index": "0",
+    } } });
     let template = json!({ "spec": { "containers": [{ "image": "i" }] } });
-    fixture.put(
-        ObjectKind::Job,
-        "w",
-        merged(
-            json!({ "spec": { "parallelism": 3, "template": template } }),
-            &annotations,
-        ),
-    );
-    fixture.put_pod("a", merged(job_pod(), &annotations));
+    let owner = json!({ "spec": { "parallelism": 3, "template": template } });
+    fixture.put(ObjectKind::Job, "w", merged(owner, &exclusive));
+    fixture.put_pod("a", merged(job_pod(), &exclusive));
     assert_eq!(fixture.decide().submissions[0].min_workers(), 3);
 }
 
@@ -286,9 +269,7 @@ fn gang_restarts_on_all_of_its_placements_or_none() {
         fixture.work.jobs[0].tasks[1].has_ended = has_lost_one;
         fixture.work.jobs[0].tasks[0].runs = false;
         fixture.put_pod("a", bound_pod(json!({ "phase": "Failed" })));
-        ["c", "d"]
-            .iter()
-            .for_each(|name| fixture.put_pod(name, job_pod()));
+        fixture.put_pods(&["c", "d"], job_pod());
         let decision = fixture.decide();
         assert_eq!(
             Vec::from_iter(decision.submissions.iter().map(|spec| spec.min_workers())),
@@ -307,27 +288,22 @@ fn gang_requests_another_node_before_replacement_exists() {
     let pods = spec.pods.as_ref().unwrap();
     assert!(pods.completes_gang && pods.never_preempts && pods.members[0].is_vacant);
     assert_eq!(first_report(decision).tasks, []);
-    fixture
-        .work
-        .jobs
-        .push(crate::fixture::pod_job(2, &spec, false));
+
+    fixture.work.jobs.push(pending_job(2, &spec));
     let waiting = first_report(fixture.decide());
-    assert_eq!((&*waiting.tasks[0].uid, waiting.stops.len()), ("b", 0));
+    assert_eq!(waiting.tasks[0].uid, "b");
+    assert_eq!(waiting.stops.len(), 0);
     fixture.put_pod("c", job_pod());
-    fixture.accept_job(3, false);
-    assert_eq!(first_report(fixture.decide()).stops[0].job.0, 2);
+    fixture.queue_job(3);
+    assert_eq!(first_report(fixture.decide()).stops[0].job, JobId(2));
 }
 
 #[test]
 fn gang_scaled_beyond_the_cluster_keeps_running() {
     let (mut fixture, _) = gang_with(bound_pod(json!({ "phase": "Running" })));
-    fixture.put(
-        ObjectKind::Job,
-        "w",
-        json!({ "spec": { "parallelism": 3 } }),
-    );
+    set_parallelism(&mut fixture, 3);
     fixture.put_pod("c", job_pod());
-    fixture.accept_job(2, false);
+    fixture.queue_job(2);
     fixture.decide();
     fixture.now_ms += 600_000;
     assert_eq!(first_report(fixture.decide()).stops, []);
@@ -345,7 +321,8 @@ fn recreated_owner_inherits_no_placement() {
     fixture.bridge.on_object(ObjectKind::Job, &owner, true);
     fixture.put_pod("c", job_pod());
     let report = first_report(fixture.decide());
-    assert_eq!((report.takeovers.len(), report.tasks.len()), (0, 1));
+    assert_eq!(report.takeovers.len(), 0);
+    assert_eq!(report.tasks.len(), 1);
 }
 
 #[test]
@@ -359,10 +336,7 @@ fn job_set_does_not_wait_for_succeeded_or_separate_roles() {
         "w",
         json!({ "spec": { "replicatedJobs": roles }, "status": status }),
     );
-    let labels = json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" });
-    ["a", "b"]
-        .iter()
-        .for_each(|name| fixture.put_pod(name, owned_pod("batch/v1", "Job", labels.clone())));
+    fixture.put_pods(&["a", "b"], jobset_pod("node"));
     assert_eq!(fixture.decide().submissions[0].min_workers(), 2);
 }
 
@@ -375,7 +349,7 @@ fn replacement_with_another_team_becomes_that_teams_job() {
     );
     let decision = fixture.decide();
     assert_eq!(
-        decision.submissions[0].accounting_field(|booking| &booking.account),
+        decision.submissions[0].accounting_field(|accounting| &accounting.account),
         "ads"
     );
     assert_eq!(first_report(decision).takeovers, []);
@@ -389,11 +363,7 @@ fn pod_specific_rejection_closes_node_to_its_owner_only() {
     fixture.put_pod("c", job_pod());
     fixture.put_pod("other", json!({}));
     let decision = fixture.decide();
-    let matched = &decision.reports[0].kubelets[0]
-        .1
-        .as_ref()
-        .unwrap()
-        .selectors;
+    let matched = &reported_kubelet(&decision).selectors;
     let pods = decision
         .submissions
         .iter()
@@ -407,16 +377,12 @@ fn pod_specific_rejection_closes_node_to_its_owner_only() {
 #[test]
 fn grown_gang_needs_all_of_its_pods() {
     let (mut fixture, _) = gang_with(bound_pod(json!({ "phase": "Running" })));
-    fixture.put(
-        ObjectKind::Job,
-        "w",
-        json!({ "spec": { "parallelism": 3 } }),
-    );
+    set_parallelism(&mut fixture, 3);
     fixture.put_pod("c", bound_pod(json!({})));
     fixture.decide();
     fixture.put_pod("c", bound_pod(json!({ "phase": "Failed" })));
     fixture.put_pod("d", job_pod());
-    fixture.accept_job(2, false);
+    fixture.queue_job(2);
     fixture.decide();
     fixture.now_ms += 300_000;
     assert_eq!(
@@ -432,32 +398,20 @@ fn overdue_pods_gpu_is_withheld_before_its_task_ends() {
     let task = &mut fixture.work.jobs[0].tasks[1];
     task.gpus = vec![3];
     task.runs = true;
-    let device = json!({ "driver": "gpu.nvidia.com", "pool": "n1", "device": "gpu-0" });
-    let status = json!({ "allocation": { "devices": { "results": [device] } }, "reservedFor": [{ "uid": "b" }] });
-    fixture.put(ObjectKind::Claim, "gpu", json!({ "status": status }));
-    for expected in [(vec![], 0), (vec![3], 0), (vec![3], 1)] {
-        let mut report = first_report(fixture.decide());
-        assert_eq!(
-            (
-                report.kubelets.remove(0).1.unwrap().taken_gpus,
-                report.tasks.len()
-            ),
-            expected
-        );
+    let mut claim = allocated_claim(&["gpu-0"]);
+    claim["status"]["reservedFor"] = json!([{ "uid": "b" }]);
+    fixture.put(ObjectKind::Claim, "gpu", claim);
+    for (taken_gpus, ended_tasks) in [(vec![], 0), (vec![3], 0), (vec![3], 1)] {
+        let decision = fixture.decide();
+        assert_eq!(reported_kubelet(&decision).taken_gpus, taken_gpus);
+        assert_eq!(first_report(decision).tasks.len(), ended_tasks);
         fixture.now_ms += 170_000;
     }
+
     // The agent loses that GPU, and may find it again.
     fixture.work.nodes = BridgeFixture::new().work.nodes;
     fixture.work.nodes[0].gpus.pop();
-    assert_eq!(
-        first_report(fixture.decide())
-            .kubelets
-            .remove(0)
-            .1
-            .unwrap()
-            .taken_gpus,
-        [0, 1, 2, 3]
-    );
+    assert_eq!(reported_kubelet(&fixture.decide()).taken_gpus, [0, 1, 2, 3]);
 }
 
 #[test]
@@ -473,18 +427,10 @@ fn pod_deletion_follows_owner_result_even_if_owner_is_deleted() {
         let owner = json!({ "metadata": { "name": "w", "namespace": "vision", "uid": "w" }, "status": status });
         fixture.bridge.on_object(ObjectKind::Job, &owner, exists);
         fixture.decide();
-        for uid in ["a", "b"] {
-            fixture.bridge.on_object(
-                ObjectKind::Pod,
-                &json!({ "metadata": { "uid": uid } }),
-                false,
-            );
-        }
-        assert_eq!(
-            first_report(fixture.decide()).tasks[1].step,
-            step,
-            "{condition}"
-        );
+        delete_pod(&mut fixture, "a");
+        delete_pod(&mut fixture, "b");
+        let report = first_report(fixture.decide());
+        assert_eq!(report.tasks[1].step, step, "{condition}");
     }
 }
 
@@ -493,26 +439,18 @@ fn ray_scales_up_by_whole_replicas() {
     for (is_labelled, expected) in [(true, ["a c", "b d"]), (false, ["a b", "c d"])] {
         let mut fixture = workload_fixture();
         let groups = json!([{ "groupName": "g", "numOfHosts": 2 }]);
-        fixture.put(
+        fixture.put_spec(
             ObjectKind::RayCluster,
             "w",
-            json!({ "spec": { "workerGroupSpecs": groups } }),
+            json!({ "workerGroupSpecs": groups }),
         );
         for (name, replica) in [("a", "x"), ("b", "y"), ("c", "x"), ("d", "y"), ("e", "z")] {
             let labels = json!({ "ray.io/group": "g", "ray.io/worker-group-replica-name": if is_labelled { replica } else { "" } });
             fixture.put_pod(name, owned_pod("ray.io/v1", "RayCluster", labels));
         }
-        let jobs = fixture
-            .decide()
-            .submissions
-            .into_iter()
-            .flat_map(|spec| spec.pods);
-        let names = jobs.map(|pods| {
-            pods.members
-                .iter()
-                .map(|pod| &*pod.name)
-                .collect::<Vec<_>>()
-                .join(" ")
+        let names = fixture.decide().submissions.into_iter().map(|spec| {
+            let pods = spec.pods.unwrap();
+            Vec::from_iter(pods.members.iter().map(|pod| &*pod.name)).join(" ")
         });
         assert_eq!(Vec::from_iter(names), expected);
     }
@@ -535,18 +473,14 @@ fn new_leader_takes_over_before_old_workers_are_deleted() {
         };
         let mut fixture = workload_fixture();
         fixture.put(ObjectKind::LeaderWorkerSet, "w", json!({}));
-        names
-            .iter()
-            .for_each(|name| fixture.put_pod(name, member(name, "old")));
-        fixture.accept_job(1, true);
-        names.iter().for_each(|name| {
-            fixture.put_pod(name, merged(bound_pod(json!({})), &member(name, "old")))
-        });
-        fixture.bridge.on_object(
-            ObjectKind::Pod,
-            &json!({ "metadata": { "uid": "0" } }),
-            false,
-        );
+        for name in names {
+            fixture.put_pod(name, member(name, "old"));
+        }
+        fixture.place_job(1);
+        for name in names {
+            fixture.put_pod(name, merged(bound_pod(json!({})), &member(name, "old")));
+        }
+        delete_pod(&mut fixture, "0");
         fixture.put_pod("next", member("0", "new"));
         assert_eq!(first_report(fixture.decide()).takeovers[0].pod.uid, "next");
     }
@@ -556,28 +490,11 @@ fn new_leader_takes_over_before_old_workers_are_deleted() {
 fn later_stage_frees_placements_for_stuck_restarted_stage() {
     let mut fixture = workload_fixture();
     let jobs = json!([{ "name": "fetch" }, { "name": "node", "replicas": 2, "dependsOn": [{ "name": "fetch", "status": "Complete" }] }]);
-    fixture.put(
-        ObjectKind::JobSet,
-        "w",
-        json!({ "spec": { "replicatedJobs": jobs } }),
-    );
-    let jobset_pod = |role| {
-        owned_pod(
-            "batch/v1",
-            "Job",
-            json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": role }),
-        )
-    };
-    ["a", "b"]
-        .iter()
-        .for_each(|name| fixture.put_pod(name, jobset_pod("node")));
-    fixture.accept_job(1, true);
-    ["a", "b"].iter().for_each(|name| {
-        fixture.put_pod(
-            name,
-            merged(bound_pod(json!({ "phase": "Failed" })), &jobset_pod("node")),
-        )
-    });
+    fixture.put_spec(ObjectKind::JobSet, "w", json!({ "replicatedJobs": jobs }));
+    fixture.put_pods(&["a", "b"], jobset_pod("node"));
+    fixture.place_job(1);
+    let failed = merged(bound_pod(json!({ "phase": "Failed" })), &jobset_pod("node"));
+    fixture.put_pods(&["a", "b"], failed);
     fixture.put_pod("c", jobset_pod("fetch"));
     assert_eq!(first_report(fixture.decide()).tasks, []);
     assert_eq!(first_report(fixture.decide()).tasks.len(), 2);
@@ -593,7 +510,7 @@ fn silent_kubelet_closes_node_but_image_error_does_not() {
             json!({ "containerStatuses": [{ "state": state }] }),
         ));
         fixture.decide();
-        fixture.now_ms += 1_800_000;
+        fixture.now_ms += START_TIMEOUT_MS;
         assert_eq!(first_report(fixture.decide()).stops.len(), 1);
         assert_eq!(fixture.bridge.stats().rejecting_nodes, closed);
     }
@@ -611,7 +528,7 @@ fn start_timeout_applies_to_bound_pod_without_job() {
     );
     fixture.put_pod("pinned", bound_pod(json!({})));
     assert_eq!(verbs(&fixture.decide()), []);
-    fixture.now_ms += 1_800_000;
+    fixture.now_ms += START_TIMEOUT_MS;
     assert_eq!(
         verbs(&fixture.decide()),
         [(ApiVerb::PatchStatus, "stalled")]

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::queue::MAX_WEIGHT;
 use berth_types::team::EVERYBODY;
-use berth_types::{MemberOverride, Team, UsageLimits};
+use berth_types::{MemberOverride, ResourceAmounts, Team, UsageLimits};
 
 use super::SiteImporter;
-use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
-use super::limits::{AccountingEntity, deny_all_jobs, tighten};
-use super::parser::{NUMBER, ParsedFiles};
+use super::ledger::{ConfigPair, PairList, matches_any};
+use super::limits::{AccountingEntity, tighten};
+use super::parser::{NUMBER, ParsedFiles, QOS_EDITS};
 use crate::SlurmError;
 
 /// The top of Slurm's tree, which has the limits of the Cluster line.
@@ -55,9 +55,8 @@ impl Association {
         if limits.time_limit_ms == inherited.time_limit_ms {
             limits.time_limit_ms = 0;
         }
-        if self.effective_default_qos() == parent.effective_default_qos()
-            || self.effective_default_qos().is_empty()
-        {
+        let default_qos = self.effective_default_qos();
+        if default_qos.is_empty() || default_qos == parent.effective_default_qos() {
             self.default_qos.clear();
         }
         if self.qos == parent.qos {
@@ -82,18 +81,12 @@ impl Association {
 
 fn parse_weight(pair: &ConfigPair) -> Result<u32, SlurmError> {
     if matches_any(pair.import_value(), "parent|2147483647") {
-        pair.mark(
-            ImportOutcome::NoEquivalent,
-            "a team cannot use its parent's share, so its weight is 1",
-        );
+        pair.mark_no_equivalent("a team cannot use its parent's share, so its weight is 1");
         return Ok(1);
     }
     let shares = pair.parse(NUMBER)?;
     if !(1..=MAX_WEIGHT).contains(&shares) {
-        pair.mark(
-            ImportOutcome::Imported,
-            &format!("as the nearest weight from 1 to {MAX_WEIGHT}"),
-        );
+        pair.mark_imported_with(&format!("as the nearest weight from 1 to {MAX_WEIGHT}"));
     }
     Ok(shares.clamp(1, MAX_WEIGHT))
 }
@@ -103,6 +96,7 @@ impl SiteImporter<'_> {
         let mut accounts = BTreeMap::<String, Association>::new();
         let mut members = BTreeMap::<(String, String), Association>::new();
         let mut parent = String::new();
+        // A default account can be checked only once all members are known.
         let mut defaults = Vec::new();
         for (head, mut pairs) in files.take("Cluster|Parent|Account|User") {
             let name = head.import_value().to_lowercase();
@@ -119,17 +113,12 @@ impl SiteImporter<'_> {
                 Some(account) => account.clone(),
             };
             if head.has_key("User") {
-                defaults.extend(
-                    pairs
-                        .take("DefaultAccount")
-                        .map(|pair| (head.value.clone(), pair)),
-                );
+                if let Some(pair) = pairs.take("DefaultAccount") {
+                    defaults.push((head.value.clone(), pair));
+                }
                 let key = (parent.clone(), head.value.clone());
-                let member = self.import_member(
-                    (&head, pairs),
-                    (&parent, &inherited),
-                    members.remove(&key),
-                )?;
+                let earlier = members.remove(&key);
+                let member = self.import_member(&head, pairs, &parent, &inherited, earlier)?;
                 members.insert(key, member);
             } else if !head.has_key("Parent") {
                 let name = if head.has_key("Cluster") {
@@ -137,7 +126,7 @@ impl SiteImporter<'_> {
                 } else {
                     name
                 };
-                let account = self.add_team((&name, pairs), (&parent, &inherited))?;
+                let account = self.add_team(&name, pairs, &parent, &inherited)?;
                 if accounts.insert(name, account).is_some() {
                     return Err(head.error("an earlier line has it, too"));
                 }
@@ -146,22 +135,21 @@ impl SiteImporter<'_> {
                 }
             }
         }
+
         for (user, pair) in defaults {
             let name = pair.import_value().to_lowercase();
             if members.contains_key(&(name.clone(), user.clone())) {
-                _ = self.config.default_teams.insert(user, name)
+                self.config.default_teams.insert(user, name);
             } else {
-                pair.mark(
-                    ImportOutcome::NoEquivalent,
-                    "the user is no member of this account",
-                )
+                pair.mark_no_equivalent("the user is no member of this account");
             }
         }
         for ((name, user), member) in members {
             let member = member.overrides_against(&accounts[&name]);
             let team = self.config.teams.entry(name).or_default();
-            team.overrides
-                .extend((member != MemberOverride::default()).then(|| (user.clone(), member)));
+            if member != MemberOverride::default() {
+                team.overrides.insert(user.clone(), member);
+            }
             team.members.push(user);
         }
         self.lift_unenforced();
@@ -170,17 +158,14 @@ impl SiteImporter<'_> {
 
     /// Lifts the QOS lists and the need for membership, unless Slurm enforces them.
     fn lift_unenforced(&mut self) {
-        for team in self
-            .config
-            .teams
-            .values_mut()
-            .filter(|_| !self.rules.enforces_qos)
-        {
-            team.qos.clear();
-            team.overrides.retain(|_, member| {
-                member.qos.clear();
-                *member != MemberOverride::default()
-            });
+        if !self.rules.enforces_qos {
+            for team in self.config.teams.values_mut() {
+                team.qos.clear();
+                team.overrides.retain(|_, member| {
+                    member.qos.clear();
+                    *member != MemberOverride::default()
+                });
+            }
         }
         if let Some(root) = self.config.teams.get_mut(ROOT_ACCOUNT)
             && !self.rules.enforces_members
@@ -194,7 +179,7 @@ impl SiteImporter<'_> {
         &mut self,
         entity: &mut AccountingEntity,
         parent: &Association,
-    ) -> Result<(Association, berth_types::ResourceAmounts), SlurmError> {
+    ) -> Result<(Association, ResourceAmounts), SlurmError> {
         let mut association = parent.clone();
         let limits = self.take_limits(entity)?;
         association.limits.per_user.extend(limits.per_user);
@@ -202,11 +187,10 @@ impl SiteImporter<'_> {
         if limits.time_limit_ms > 0 {
             association.limits.time_limit_ms = limits.time_limit_ms;
         }
+
+        // A sign on the key (`QOS-=a`) or on every item (`QOS=+a,-b`) edits the inherited list.
         let list = entity.pairs.take("QOS|QosLevel");
-        let edits = entity
-            .pairs
-            .0
-            .extract_if(.., |pair| pair.has_key(super::parser::QOS_EDITS));
+        let edits = entity.pairs.take_all(QOS_EDITS);
         for pair in list.into_iter().chain(edits) {
             let words = pair.list_items();
             let replaces_list =
@@ -223,18 +207,14 @@ impl SiteImporter<'_> {
                 }
             }
             if self.rules.enforces_qos {
-                pair.mark(ImportOutcome::Imported, "")
+                pair.mark_imported();
             } else {
-                pair.mark(
-                    ImportOutcome::NotNeeded,
-                    "AccountingStorageEnforce does not enforce QOS",
-                )
+                pair.mark_not_needed("AccountingStorageEnforce does not enforce QOS");
             }
         }
-        if let Some(pair) = entity
-            .pairs
-            .take("DefaultQOS")
-            .filter(|pair| !pair.import_value().is_empty())
+
+        if let Some(pair) = entity.pairs.take("DefaultQOS")
+            && !pair.import_value().is_empty()
         {
             association.default_qos = pair.value.to_lowercase();
             self.require_qos(&association.default_qos, &pair);
@@ -244,23 +224,19 @@ impl SiteImporter<'_> {
 
     fn add_team(
         &mut self,
-        (name, pairs): (&str, PairList),
-        (parent, inherited): (&str, &Association),
+        name: &str,
+        pairs: PairList,
+        parent: &str,
+        inherited: &Association,
     ) -> Result<Association, SlurmError> {
         let mut entity = AccountingEntity::new(format!("team {name}"), pairs);
-        let weight = entity
-            .pairs
-            .take("Fairshare|Share")
-            .map_or(Ok(1), |pair| parse_weight(&pair))?;
+        let weight = match entity.pairs.take("Fairshare|Share") {
+            Some(pair) => parse_weight(&pair)?,
+            None => 1,
+        };
         let budget = self.take_budget(&mut entity)?;
         let (account, mut total) = self.take_association(&mut entity, inherited)?;
-        if self
-            .ledger
-            .must_close_for_rest(entity.pairs, "account", &entity.name)
-            || entity.is_closed
-        {
-            deny_all_jobs(&mut total);
-        }
+        self.finish_entity(entity, "account", &mut total);
         let MemberOverride {
             limits,
             qos,
@@ -282,8 +258,10 @@ impl SiteImporter<'_> {
 
     fn import_member(
         &mut self,
-        (head, pairs): (&ConfigPair, PairList),
-        (team, inherited): (&str, &Association),
+        head: &ConfigPair,
+        pairs: PairList,
+        team: &str,
+        inherited: &Association,
         earlier: Option<Association>,
     ) -> Result<Association, SlurmError> {
         if head.value == EVERYBODY {
@@ -292,17 +270,14 @@ impl SiteImporter<'_> {
         let mut entity = AccountingEntity::new(format!("member {} of {team}", head.value), pairs);
         let (mut member, total) = self.take_association(&mut entity, inherited)?;
         tighten(&mut member.limits.per_user, total);
-        let partition = entity
-            .pairs
-            .take("Partition")
-            .map(|pair| pair.import_value().to_owned());
-        member
-            .partitions
-            .extend(partition.filter(|name| !name.is_empty()));
+        if let Some(partition) = entity.pairs.import_text("Partition")
+            && !partition.is_empty()
+        {
+            member.partitions.push(partition);
+        }
         if let Some(earlier) = earlier {
             member.merge(earlier);
-            head.mark(
-                ImportOutcome::Imported,
+            head.mark_imported_with(
                 "the limits of all of a user's associations with one account hold together",
             );
         }
@@ -313,13 +288,7 @@ impl SiteImporter<'_> {
                 "there is no QOS that all of the user's associations with this account allow",
             );
         }
-        if self
-            .ledger
-            .must_close_for_rest(entity.pairs, "user", &entity.name)
-            || entity.is_closed
-        {
-            deny_all_jobs(&mut member.limits.per_user);
-        }
+        self.finish_entity(entity, "user", &mut member.limits.per_user);
         Ok(member)
     }
 }

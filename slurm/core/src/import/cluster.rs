@@ -3,7 +3,7 @@
 use berth_types::CalendarPeriod;
 
 use super::SiteImporter;
-use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
+use super::ledger::{ConfigPair, PairList, matches_any};
 use super::parser::{NUMBER, ParsedFiles, TIME};
 use crate::SlurmError;
 
@@ -12,6 +12,7 @@ pub(super) const NEEDS_ACCOUNTS: &str =
     "the members of accounts are unknown: add --accounts with the file of `sacctmgr dump`";
 pub(super) const NEEDS_QOS: &str =
     "the limits of a QOS are unknown: add --qos with the whole output of `sacctmgr -P show qos`";
+const PREEMPT_MODES: &str = "off|cluster|cancel|requeue|suspend|on|checkpoint|gang|within|priority";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum PreemptType {
@@ -37,6 +38,18 @@ pub(super) struct ClusterRules {
     pub(super) min_run_ms: u64,
 }
 
+fn parse_period(text: &str) -> Option<CalendarPeriod> {
+    match text.to_ascii_lowercase().as_str() {
+        "none" | "now" => Some(CalendarPeriod::Total),
+        "daily" => Some(CalendarPeriod::Day),
+        "weekly" => Some(CalendarPeriod::Week),
+        "monthly" => Some(CalendarPeriod::Month),
+        "quarterly" => Some(CalendarPeriod::Quarter),
+        "yearly" => Some(CalendarPeriod::Year),
+        _ => None,
+    }
+}
+
 impl ClusterRules {
     /// Consumes the `PreemptMode` of a partition or QOS, and returns whether its jobs are preemptible. `None` if
     /// preemption is off or not of `required_type`.
@@ -46,81 +59,60 @@ impl ClusterRules {
         required_type: PreemptType,
     ) -> Result<Option<bool>, SlurmError> {
         let applies = self.preemption == required_type && required_type != PreemptType::Off;
-        let inherited = applies.then_some(self.is_preemptible);
         let Some(pair) = pairs.take("PreemptMode") else {
-            return Ok(inherited);
+            return Ok(applies.then_some(self.is_preemptible));
         };
         let words = pair.list_items();
-        if !words.iter().all(|word| {
-            matches_any(
-                word,
-                "off|cluster|cancel|requeue|suspend|on|checkpoint|gang|within|priority",
-            )
-        }) {
+        if !words.iter().all(|word| matches_any(word, PREEMPT_MODES)) {
             return Err(pair.error("expected OFF, CANCEL, REQUEUE or SUSPEND"));
         }
-        let has_mode = |modes: &str| words.iter().any(|word| matches_any(word, modes));
-        match (applies, matches_any(&pair.value, "off|cluster|requeue")) {
-            (false, _) => pair.mark(
-                ImportOutcome::NotNeeded,
-                "it has no effect with this PreemptType",
-            ),
-            (true, true) => pair.mark(ImportOutcome::Imported, ""),
-            (true, false) => pair.mark(ImportOutcome::Imported, "preempted jobs are requeued"),
+        if !applies {
+            pair.mark_not_needed("it has no effect with this PreemptType");
+            return Ok(None);
         }
-        Ok(inherited.map(|inherited| {
-            has_mode("cancel|requeue|suspend|on|checkpoint")
-                || inherited && has_mode("cluster|within")
-        }))
+
+        if matches_any(&pair.value, "off|cluster|requeue") {
+            pair.mark_imported();
+        } else {
+            pair.mark_imported_with("preempted jobs are requeued");
+        }
+        let has_mode = |modes: &str| words.iter().any(|word| matches_any(word, modes));
+        let is_explicit = has_mode("cancel|requeue|suspend|on|checkpoint");
+        let is_inherited = self.is_preemptible && has_mode("cluster|within");
+        Ok(Some(is_explicit || is_inherited))
     }
 
     fn read_priorities(&mut self, pairs: &mut PairList) -> Result<(), SlurmError> {
-        let is_basic = pairs
-            .take("PriorityType")
-            .is_some_and(|pair| pair.import_value().ends_with("basic"));
+        let priority_type = pairs.import_text("PriorityType").unwrap_or_default();
+        let is_basic = priority_type.ends_with("basic");
         let fair_share = pairs.import("PriorityWeightFairshare", NUMBER)?;
         self.fair_share = if is_basic {
             Some(false)
         } else {
             fair_share.map(|weight| weight > 0)
         };
+
         if let Some(pair) = pairs.take("PriorityWeightQOS") {
             let weight = pair.parse(NUMBER)?;
-            let (outcome, note) = if is_basic || weight == 0 {
-                (ImportOutcome::NotNeeded, "this value has no effect")
+            if is_basic || weight == 0 {
+                pair.mark_not_needed("this value has no effect");
             } else if weight < fair_share.unwrap_or(0) {
-                (
-                    ImportOutcome::NoEquivalent,
+                pair.mark_no_equivalent(
                     "QOS priorities are left out, since they would outweigh fair share",
-                )
+                );
             } else if self.preemption == PreemptType::ByPartition {
-                (
-                    ImportOutcome::NoEquivalent,
+                pair.mark_no_equivalent(
                     "QOS priorities are left out, since they would preempt jobs of the same tier",
-                )
+                );
             } else {
-                (
-                    ImportOutcome::Imported,
-                    "a higher QOS priority always goes before fair share",
-                )
-            };
-            pair.mark(outcome, note);
-            self.uses_qos_priority = outcome == ImportOutcome::Imported;
+                pair.mark_imported_with("a higher QOS priority always goes before fair share");
+                self.uses_qos_priority = true;
+            }
         }
-        let period = |text: &str| {
-            let names = [
-                "none|now",
-                "daily",
-                "weekly",
-                "monthly",
-                "quarterly",
-                "yearly",
-            ];
-            Some(CalendarPeriod::ALL[names.iter().position(|names| matches_any(text, names))?].1)
-        };
+
         let expected = "NONE, DAILY, WEEKLY, MONTHLY, QUARTERLY or YEARLY";
         self.budget_period = pairs
-            .import("PriorityUsageResetPeriod", (period, expected))?
+            .import("PriorityUsageResetPeriod", (parse_period, expected))?
             .unwrap_or_default();
         Ok(())
     }
@@ -135,11 +127,8 @@ impl SiteImporter<'_> {
         let rules = &mut self.rules;
         let pairs = &mut files.cluster;
         if let Some(pair) = pairs.take("PreemptType") {
-            match pair
-                .import_value()
-                .to_lowercase()
-                .trim_start_matches("preempt/")
-            {
+            let plugin = pair.import_value().to_lowercase();
+            match plugin.trim_start_matches("preempt/") {
                 "none" => {}
                 "partition_prio" => rules.preemption = PreemptType::ByPartition,
                 "qos" if has_qos => rules.preemption = PreemptType::ByQos,
@@ -157,34 +146,35 @@ impl SiteImporter<'_> {
     fn read_enforcement(&mut self, pair: &ConfigPair, files: &ParsedFiles) {
         let rules = &mut self.rules;
         let ledger = &self.ledger;
-        pair.import_value();
-        for word in pair
-            .list_items()
-            .iter()
-            .filter(|word| !matches_any(word, "0|none|nojobs|nosteps"))
-        {
+        pair.mark_imported();
+        for word in &pair.list_items() {
+            if matches_any(word, "0|none|nojobs|nosteps") {
+                continue;
+            }
             rules.enforces_members = true;
             rules.enforces_limits |= matches_any(word, "2|limits|safe|all");
             rules.enforces_qos |= matches_any(word, "qos|all");
             rules.has_strict_budgets |= matches_any(word, "safe|all");
             if matches_any(word, "wckeys|all") {
-                rules.closes_all |= ledger.must_close_for_word(
-                    pair,
-                    "wckeys",
-                    ALL_PARTITIONS,
-                    "jobs can name any WCKey",
-                );
+                let reason = "jobs can name any WCKey";
+                rules.closes_all |=
+                    ledger.must_close_for_word(pair, "wckeys", ALL_PARTITIONS, reason);
             } else if !matches_any(word, "1|associations|2|limits|safe|qos") {
                 let reason =
                     format!("`{word}` is none of associations, limits, qos, safe, wckeys and all");
                 rules.closes_all |= ledger.must_close_for_word(pair, word, ALL_PARTITIONS, &reason);
             }
         }
-        let missing = [
-            (rules.enforces_members && !files.has("Cluster")).then_some(NEEDS_ACCOUNTS),
-            (rules.enforces_limits && !files.has("QOS")).then_some(NEEDS_QOS),
-        ];
-        let reason = missing.into_iter().flatten().collect::<Vec<_>>().join("; ");
-        rules.closes_all |= !reason.is_empty() && ledger.must_close(pair, ALL_PARTITIONS, &reason);
+
+        let mut missing = Vec::new();
+        if rules.enforces_members && !files.has("Cluster") {
+            missing.push(NEEDS_ACCOUNTS);
+        }
+        if rules.enforces_limits && !files.has("QOS") {
+            missing.push(NEEDS_QOS);
+        }
+        if !missing.is_empty() {
+            rules.closes_all |= ledger.must_close(pair, ALL_PARTITIONS, &missing.join("; "));
+        }
     }
 }

@@ -6,11 +6,15 @@ use berth_types::units::exact_duration;
 use berth_types::{DEFAULT_QUEUE, QueueConfig, QueueState, hostlist};
 
 use super::ImportedSite;
+use crate::MIB;
 
 impl ImportedSite {
     /// Returns one command per queue, with all of its restrictions, so that any subset is safe to run. `None` if there
     /// are teams or QOS, without which the queues would be too permissive.
     pub fn commands(&self) -> Option<Vec<String>> {
+        if self.has_teams_or_qos() {
+            return None;
+        }
         let mut queues = Vec::from_iter(&self.config.queues);
         queues.sort_by_key(|(name, _)| *name != DEFAULT_QUEUE);
         let lines = queues.into_iter().map(|(name, queue)| {
@@ -20,7 +24,7 @@ impl ImportedSite {
             }
             shlex::try_join(words.iter().map(String::as_str)).ok()
         });
-        (self.config.teams.is_empty() && self.config.qos.is_empty()).then(|| lines.collect())?
+        lines.collect()
     }
 
     fn queue_flags(&self, name: &str, queue: &QueueConfig) -> Vec<(&'static str, String)> {
@@ -34,18 +38,13 @@ impl ImportedSite {
         } else {
             limits.state
         };
-        let default = ("default", limits.is_default.to_string());
-        let state = ("state", state.name().to_owned());
+        let default_flag = ("default", limits.is_default.to_string());
+        let state_flag = ("state", state.name().to_owned());
         if name == DEFAULT_QUEUE {
-            return vec![default, state];
+            return vec![default_flag, state_flag];
         }
-        let or_all = |list: String| {
-            if list.is_empty() {
-                "*".to_owned()
-            } else {
-                list
-            }
-        };
+
+        let or_all = |list: String| if list.is_empty() { "*".into() } else { list };
         let format_time = |ms| match ms {
             0 => "none".to_owned(),
             _ => exact_duration(ms).replace(' ', ""),
@@ -54,27 +53,22 @@ impl ImportedSite {
             .node_labels
             .iter()
             .map(|(name, value)| format!("{name}={value}"));
+        let nodes = hostlist::fold(limits.nodes.iter().map(String::as_str));
+        let mib_per_cpu = limits.mem_per_cpu_bytes / MIB;
         let mut flags = vec![
-            (
-                "nodes",
-                or_all(hostlist::fold(limits.nodes.iter().map(String::as_str))),
-            ),
+            ("nodes", or_all(nodes)),
             ("node_labels", or_all(Vec::from_iter(labels).join(","))),
-            default,
+            default_flag,
             ("time_limit", format_time(limits.time_limit_ms)),
             ("default_time", format_time(limits.default_time_ms)),
-            (
-                "mem_per_cpu",
-                format!("{}M", limits.mem_per_cpu_bytes >> 20),
-            ),
+            ("mem_per_cpu", format!("{mib_per_cpu}M")),
             ("accounts", or_all(limits.accounts.join(","))),
             ("qos", or_all(limits.qos.join(","))),
-            state,
+            state_flag,
         ];
-        flags.extend(
-            self.fair_share
-                .map(|is_on| ("fair_share", is_on.to_string())),
-        );
+        if let Some(is_on) = self.fair_share {
+            flags.push(("fair_share", is_on.to_string()));
+        }
         for (key, value) in queue.settings() {
             if flags.iter().all(|(existing, _)| *existing != key) {
                 flags.push((key, flag_text(&value)));

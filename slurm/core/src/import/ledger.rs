@@ -73,15 +73,32 @@ impl ConfigPair {
         matches_any(&self.key, keys)
     }
 
-    pub(super) fn mark(&self, outcome: ImportOutcome, note: &str) {
+    fn mark(&self, outcome: ImportOutcome, note: &str) {
         self.notes.borrow_mut().insert((outcome, note.to_owned()));
     }
 
+    pub(super) fn mark_imported(&self) {
+        self.mark_imported_with("");
+    }
+
+    pub(super) fn mark_imported_with(&self, note: &str) {
+        self.mark(ImportOutcome::Imported, note);
+    }
+
+    pub(super) fn mark_not_needed(&self, note: &str) {
+        self.mark(ImportOutcome::NotNeeded, note);
+    }
+
+    pub(super) fn mark_no_equivalent(&self, note: &str) {
+        self.mark(ImportOutcome::NoEquivalent, note);
+    }
+
+    /// The greatest outcome that the pair was marked with.
     pub(super) fn outcome(&self) -> ImportOutcome {
-        self.notes
-            .borrow()
-            .last()
-            .map_or(ImportOutcome::NoEquivalent, |(outcome, _)| *outcome)
+        match self.notes.borrow().last() {
+            Some((outcome, _)) => *outcome,
+            None => ImportOutcome::NoEquivalent,
+        }
     }
 
     pub(super) fn end_of_line(&self) -> &str {
@@ -99,7 +116,7 @@ impl ConfigPair {
 
     /// Marks the pair as imported, and returns its value.
     pub(super) fn import_value(&self) -> &str {
-        self.mark(ImportOutcome::Imported, "");
+        self.mark_imported();
         &self.value
     }
 
@@ -132,14 +149,33 @@ pub(super) struct PairList(pub(super) Vec<Rc<ConfigPair>>);
 pub(super) type ConfigRecord = (Rc<ConfigPair>, PairList);
 
 impl PairList {
+    pub(super) fn iter(&self) -> std::slice::Iter<'_, Rc<ConfigPair>> {
+        self.0.iter()
+    }
+
+    pub(super) fn take_all(&mut self, keys: &str) -> Vec<Rc<ConfigPair>> {
+        self.0.extract_if(.., |pair| pair.has_key(keys)).collect()
+    }
+
     /// Removes the pairs with one of these keys, and returns the last.
     pub(super) fn take(&mut self, keys: &str) -> Option<Rc<ConfigPair>> {
-        self.0
-            .extract_if(.., |pair| pair.has_key(keys))
-            .reduce(|earlier, later| {
-                earlier.mark(ImportOutcome::NotNeeded, "a later value replaces it");
-                later
-            })
+        let mut pairs = self.take_all(keys);
+        let last = pairs.pop();
+        for earlier in pairs {
+            earlier.mark_not_needed("a later value replaces it");
+        }
+        last
+    }
+
+    /// Like [`Self::take`], for the key of the first pair.
+    fn take_next(&mut self) -> Option<Rc<ConfigPair>> {
+        let first = Rc::clone(self.0.first()?);
+        self.take(&first.key)
+    }
+
+    /// Removes a pair, marks it as imported, and returns its value.
+    pub(super) fn import_text(&mut self, keys: &str) -> Option<String> {
+        Some(self.take(keys)?.import_value().to_owned())
     }
 
     /// Removes a pair, marks it as imported, and parses its value.
@@ -148,8 +184,11 @@ impl PairList {
         keys: &str,
         syntax: ValueSyntax<T>,
     ) -> Result<Option<T>, SlurmError> {
-        let pair = self.take(keys).inspect(|pair| _ = pair.import_value());
-        pair.map(|pair| pair.parse(syntax)).transpose()
+        let Some(pair) = self.take(keys) else {
+            return Ok(None);
+        };
+        pair.mark_imported();
+        pair.parse(syntax).map(Some)
     }
 }
 
@@ -162,6 +201,35 @@ struct KeyRule {
     note: &'static str,
 }
 
+impl KeyRule {
+    /// Parses a paragraph: the line `SCOPES OUTCOME: NOTE`, followed by words of the form `KEY[=VALUES]`.
+    fn parse_group(text: &'static str) -> Option<impl Iterator<Item = Self>> {
+        let (first_line, keys) = text.split_once('\n')?;
+        let (head, note) = first_line.split_once(": ")?;
+        let (scopes, outcome_name) = head.split_once(' ')?;
+        let (_, outcome) = ImportOutcome::ALL
+            .into_iter()
+            .find(|(name, _)| *name == outcome_name)?;
+        Some(keys.split_whitespace().map(move |word| {
+            let (key, values) = word.split_once('=').unzip();
+            Self {
+                scopes,
+                key: key.unwrap_or(word),
+                values,
+                outcome,
+                note,
+            }
+        }))
+    }
+
+    fn covers(&self, pair: &ConfigPair, scope: &str) -> bool {
+        let has_value = |values: &str| matches_any(&pair.value, values);
+        pair.key.eq_ignore_ascii_case(self.key)
+            && matches_any(scope, self.scopes)
+            && self.values.is_none_or(has_value)
+    }
+}
+
 pub(super) struct ImportLedger<'a> {
     pairs: Vec<Rc<ConfigPair>>,
     key_rules: Vec<KeyRule>,
@@ -170,40 +238,19 @@ pub(super) struct ImportLedger<'a> {
 
 impl<'a> ImportLedger<'a> {
     pub(super) fn new(accepted_losses: &'a [String]) -> Self {
-        let parse_group = |text: &'static str| {
-            let (head, keys) = text.split_once('\n')?;
-            let (head, note) = head.split_once(": ")?;
-            let (scopes, outcome) = head.split_once(' ')?;
-            let (_, outcome) = ImportOutcome::ALL
-                .into_iter()
-                .find(|(name, _)| *name == outcome)?;
-            Some(keys.split_whitespace().map(move |word| {
-                let (key, values) = word.split_once('=').unzip();
-                KeyRule {
-                    scopes,
-                    key: key.unwrap_or(word),
-                    values,
-                    outcome,
-                    note,
-                }
-            }))
-        };
-        let groups = include_str!("keys.txt")
-            .split("\n\n")
-            .filter_map(parse_group);
+        let groups = include_str!("keys.txt").split("\n\n");
         Self {
             pairs: Vec::new(),
-            key_rules: groups.flatten().collect(),
+            key_rules: groups.filter_map(KeyRule::parse_group).flatten().collect(),
             accepted_losses,
         }
     }
 
     pub(super) fn add(&mut self, location: &str, key: &str, value: &str) -> Rc<ConfigPair> {
-        let [location, key, value] = [location, key, value].map(str::to_owned);
         let pair = Rc::new(ConfigPair {
-            location,
-            key,
-            value,
+            location: location.to_owned(),
+            key: key.to_owned(),
+            value: value.to_owned(),
             ..ConfigPair::default()
         });
         self.pairs.push(Rc::clone(&pair));
@@ -232,10 +279,8 @@ impl<'a> ImportLedger<'a> {
         if is_accepted {
             pair.mark(ImportOutcome::LossAccepted, reason);
         } else {
-            pair.mark(
-                ImportOutcome::KeptClosed,
-                &format!("{reason}. To open without it: --accept-loss {word}"),
-            );
+            let note = format!("{reason}. To open without it: --accept-loss {word}");
+            pair.mark(ImportOutcome::KeptClosed, &note);
             pair.closes.borrow_mut().insert(entity.to_owned());
         }
         !is_accepted
@@ -250,28 +295,16 @@ impl<'a> ImportLedger<'a> {
         entity: &str,
     ) -> bool {
         let mut is_closed = false;
-        while let Some(pair) = pairs
-            .0
-            .first()
-            .cloned()
-            .and_then(|first| pairs.take(&first.key))
-        {
-            let rule = self.key_rules.iter().find(|rule| {
-                pair.key.eq_ignore_ascii_case(rule.key)
-                    && matches_any(scope, rule.scopes)
-                    && rule
-                        .values
-                        .is_none_or(|values| matches_any(&pair.value, values))
-            });
-            let unknown = (
-                ImportOutcome::KeptClosed,
-                "Berth does not know this key, which may restrict access",
-            );
-            match rule.map_or(unknown, |rule| (rule.outcome, rule.note)) {
-                (ImportOutcome::KeptClosed, reason) => {
-                    is_closed |= self.must_close(&pair, entity, reason)
+        while let Some(pair) = pairs.take_next() {
+            match self.key_rules.iter().find(|rule| rule.covers(&pair, scope)) {
+                Some(rule) if rule.outcome == ImportOutcome::KeptClosed => {
+                    is_closed |= self.must_close(&pair, entity, rule.note);
                 }
-                (outcome, note) => pair.mark(outcome, note),
+                Some(rule) => pair.mark(rule.outcome, rule.note),
+                None => {
+                    let reason = "Berth does not know this key, which may restrict access";
+                    is_closed |= self.must_close(&pair, entity, reason);
+                }
             }
         }
         is_closed
@@ -289,12 +322,13 @@ impl<'a> ImportLedger<'a> {
                 "--accept-loss {loss}: the files have no such key; a run without it names the keys"
             )));
         }
+
         let setting = |pair: &Rc<ConfigPair>| {
             let outcome = pair.outcome();
             let notes = pair.notes.take();
             let notes = notes
                 .into_iter()
-                .filter(|note| note.0 == outcome && !note.1.is_empty());
+                .filter(|(marked, note)| *marked == outcome && !note.is_empty());
             SettingReport {
                 location: pair.location.clone(),
                 key: pair.key.clone(),

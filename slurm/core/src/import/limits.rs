@@ -1,17 +1,21 @@
 //! Imports the limits of associations and QOS.
 
+use std::rc::Rc;
+
 use berth_types::{GpuBudget, MILLI, ResourceAmounts, UsageLimits};
 
 use super::SiteImporter;
-use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
+use super::ledger::{ConfigPair, PairList, matches_any};
 use super::parser::TIME;
-use crate::SlurmError;
 use crate::partition::is_unlimited;
+use crate::{MIB, MINUTE_MS, SlurmError};
 
 /// GPU types that can mean only the model of the same name.
 const UNAMBIGUOUS_MODELS: &str = "k80|p100|v100|t4|a30|a40|a100|l4|l40s|h100|h200|gh200|b200";
-const UNSUPPORTED_LIMITS: &str = "GrpTRESMins GrpTRESRunMins GrpWall MaxTRESMins|MaxTRESMinsPerJob MaxTRESRunMins MaxTRESPerNode MinTRES|MinTRESPerJob LimitFactor
-    MaxTRESRunMinsPA|MaxTRESRunMinsPerAccount MaxTRESRunMinsPU|MaxTRESRunMinsPerUser UsageThres|UsageThreshold";
+const UNSUPPORTED_LIMITS: &str =
+    "GrpTRESMins GrpTRESRunMins GrpWall MaxTRESMins|MaxTRESMinsPerJob MaxTRESRunMins
+    MaxTRESPerNode MinTRES|MinTRESPerJob LimitFactor MaxTRESRunMinsPA|MaxTRESRunMinsPerAccount
+    MaxTRESRunMinsPU|MaxTRESRunMinsPerUser UsageThres|UsageThreshold";
 
 /// The keys that limit TRES, running jobs and submitted jobs.
 type LimitKeys = [&'static str; 3];
@@ -42,35 +46,32 @@ pub(super) fn tighten(
     }
 }
 
+/// Parses one lower-case item of a TRES list. Suffixes are powers of 1024, and memory without one is in MiB.
+fn parse_tres_item(item: &str) -> Option<(String, u64)> {
+    let (name, text) = item.split_once('=')?;
+    let (digits, unit) = match "kmgtp".find(text.chars().last()?) {
+        Some(index) => (&text[..text.len() - 1], 1_024_u64.pow(index as u32 + 1)),
+        None if name == "mem" => (text, MIB),
+        None => (text, 1),
+    };
+    let amount: f64 = digits.parse().ok()?;
+    if !(0.0..1e19).contains(&amount) {
+        return None;
+    }
+    Some((name.to_owned(), (amount * unit as f64) as u64))
+}
+
 /// Parses a list such as `cpu=8,mem=62.50G`. Memory is returned in bytes, and unlimited amounts are skipped.
 fn parse_tres(pair: &ConfigPair) -> Result<Vec<(String, u64)>, SlurmError> {
-    let parse_item = |word: &String| {
-        let (name, text) = word.split_once('=')?;
-        let (digits, power) = match "kmgtp".find(text.chars().last()?) {
-            Some(index) => (&text[..text.len() - 1], index + 1),
-            None => (text, if name == "mem" { 2 } else { 0 }),
-        };
-        let amount = digits
-            .parse::<f64>()
-            .ok()
-            .filter(|amount| (0.0..1e19).contains(amount))?;
-        Some((
-            name.to_owned(),
-            (amount * (1u64 << (10 * power)) as f64) as u64,
-        ))
-    };
-    let is_finite = |word: &&String| {
-        !word
-            .split_once('=')
-            .is_some_and(|(_, text)| is_unlimited(text))
-    };
-    let items: Option<_> = pair
-        .list_items()
-        .iter()
-        .filter(is_finite)
-        .map(parse_item)
-        .collect();
-    items.ok_or_else(|| pair.error("expected TRES, such as cpu=8,gres/gpu=2"))
+    let invalid = || pair.error("expected TRES, such as cpu=8,gres/gpu=2");
+    let mut amounts = Vec::new();
+    for item in pair.list_items() {
+        let (_, amount) = item.split_once('=').ok_or_else(invalid)?;
+        if !is_unlimited(amount) {
+            amounts.push(parse_tres_item(&item).ok_or_else(invalid)?);
+        }
+    }
+    Ok(amounts)
 }
 
 /// An account, user or QOS whose line is being imported.
@@ -101,61 +102,67 @@ impl SiteImporter<'_> {
         entity.is_closed |= self.ledger.must_close(pair, &entity.name, reason);
     }
 
-    /// Takes a limit, and returns it if Slurm enforces it.
-    fn take_limit(
+    /// Consumes the entity's remaining pairs. If it has to stay closed, `limits` then admit no job.
+    pub(super) fn finish_entity(
         &self,
-        entity: &mut AccountingEntity,
-        keys: &str,
-    ) -> Option<std::rc::Rc<ConfigPair>> {
-        let pair = entity.pairs.take(keys)?;
-        let is_neutral = pair.value.is_empty()
-            || is_unlimited(&pair.value)
-            || pair.has_key("MinTRES|MinTRESPerJob")
-                && pair
-                    .list_items()
-                    .iter()
-                    .all(|word| matches_any(word, "cpu=1|node=1"));
-        if is_neutral {
-            pair.mark(ImportOutcome::NotNeeded, "this value has no effect");
-        } else if self.rules.enforces_limits {
-            pair.import_value();
-            return Some(pair);
-        } else {
-            pair.mark(
-                ImportOutcome::NotNeeded,
-                "AccountingStorageEnforce does not enforce limits",
-            );
+        mut entity: AccountingEntity,
+        scope: &str,
+        limits: &mut ResourceAmounts,
+    ) {
+        entity.is_closed |= self
+            .ledger
+            .must_close_for_rest(entity.pairs, scope, &entity.name);
+        if entity.is_closed {
+            deny_all_jobs(limits);
         }
-        None
+    }
+
+    /// Takes a limit, and returns it if Slurm enforces it.
+    fn take_limit(&self, entity: &mut AccountingEntity, keys: &str) -> Option<Rc<ConfigPair>> {
+        let pair = entity.pairs.take(keys)?;
+        let is_always_met = |item: &String| matches_any(item, "cpu=1|node=1");
+        let is_trivial_minimum =
+            pair.has_key("MinTRES|MinTRESPerJob") && pair.list_items().iter().all(is_always_met);
+        if pair.value.is_empty() || is_unlimited(&pair.value) || is_trivial_minimum {
+            pair.mark_not_needed("this value has no effect");
+            return None;
+        }
+        if !self.rules.enforces_limits {
+            pair.mark_not_needed("AccountingStorageEnforce does not enforce limits");
+            return None;
+        }
+        pair.mark_imported();
+        Some(pair)
     }
 
     /// Berth's name and unit for a TRES, or why it has none.
     fn map_tres(&self, tres: &str) -> Result<(String, u32), String> {
-        let (name, unit) = match (tres, tres.strip_prefix("gres/gpu:")) {
-            ("cpu", _) => ("cpus", MILLI),
-            ("gres/gpu", _) => ("gpus", MILLI),
-            ("mem", _) => ("memory", 1),
-            ("node", _) => ("nodes", 1),
-            (_, None) => return Err(format!("Berth does not count {tres}")),
-            (_, Some(name)) => {
-                let mapping = self
-                    .request
-                    .gpu_types
-                    .iter()
-                    .rfind(|(gpu_type, _)| gpu_type.eq_ignore_ascii_case(name));
-                let is_model = matches_any(name, UNAMBIGUOUS_MODELS) || name.starts_with("nvidia_");
-                return match mapping
-                    .map(|(_, model)| model.as_str())
-                    .or(is_model.then_some(name))
-                {
-                    Some(model) => Ok((format!("gpus:{model}"), MILLI)),
-                    None => Err(format!(
-                        "the model of the GPU type {name} is unknown: add --gpu-type {name}=MODEL, with a model of `berth nodes`"
-                    )),
-                };
-            }
-        };
-        Ok((name.to_owned(), unit))
+        if let Some(gpu_type) = tres.strip_prefix("gres/gpu:") {
+            return Ok((format!("gpus:{}", self.gpu_model(gpu_type)?), MILLI));
+        }
+        match tres {
+            "cpu" => Ok(("cpus".into(), MILLI)),
+            "gres/gpu" => Ok(("gpus".into(), MILLI)),
+            "mem" => Ok(("memory".into(), 1)),
+            "node" => Ok(("nodes".into(), 1)),
+            _ => Err(format!("Berth does not count {tres}")),
+        }
+    }
+
+    /// The model that agents report for the site's GPU type `name`.
+    fn gpu_model<'s>(&'s self, name: &'s str) -> Result<&'s str, String> {
+        let mut mappings = self.request.gpu_types.iter();
+        if let Some((_, model)) =
+            mappings.rfind(|(gpu_type, _)| gpu_type.eq_ignore_ascii_case(name))
+        {
+            return Ok(model);
+        }
+        if matches_any(name, UNAMBIGUOUS_MODELS) || name.starts_with("nvidia_") {
+            return Ok(name);
+        }
+        Err(format!(
+            "the model of the GPU type {name} is unknown: add --gpu-type {name}=MODEL, with a model of `berth nodes`"
+        ))
     }
 
     fn take_tres_limit(
@@ -165,8 +172,8 @@ impl SiteImporter<'_> {
     ) -> Result<ResourceAmounts, SlurmError> {
         let mut amounts = ResourceAmounts::new();
         if let Some(pair) = self.take_limit(entity, keys) {
-            for (name, amount) in parse_tres(&pair)? {
-                match self.map_tres(&name) {
+            for (tres, amount) in parse_tres(&pair)? {
+                match self.map_tres(&tres) {
                     Ok((name, unit)) => {
                         tighten(&mut amounts, [(name, amount.saturating_mul(unit.into()))])
                     }
@@ -185,10 +192,8 @@ impl SiteImporter<'_> {
         let mut amounts = self.take_tres_limit(entity, tres)?;
         for (name, keys) in [("jobs", jobs), ("submitted", submitted)] {
             if let Some(pair) = self.take_limit(entity, keys) {
-                amounts.insert(
-                    name.to_owned(),
-                    pair.parse((|text| text.parse().ok(), "a number"))?,
-                );
+                let count = pair.parse((|text| text.parse::<u64>().ok(), "a number"))?;
+                amounts.insert(name.to_owned(), count);
             }
         }
         Ok(amounts)
@@ -230,14 +235,13 @@ impl SiteImporter<'_> {
     ) -> Result<Option<GpuBudget>, SlurmError> {
         let mut budget = None;
         if let Some(pair) = self.take_limit(entity, "GrpTRESMins") {
-            pair.mark(
-                ImportOutcome::Imported,
+            pair.mark_imported_with(
                 "the budget starts unspent: lower it by what Slurm has counted",
             );
             for (name, minutes) in parse_tres(&pair)? {
                 if name == "gres/gpu" {
                     budget = Some(GpuBudget {
-                        gpu_ms: minutes.saturating_mul(60_000),
+                        gpu_ms: minutes.saturating_mul(MINUTE_MS),
                         period: self.rules.budget_period,
                         is_strict: self.rules.has_strict_budgets,
                     });

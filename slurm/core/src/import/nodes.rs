@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::layout::FEATURES_LABEL;
 
 use super::cluster::ALL_PARTITIONS;
-use super::ledger::{ConfigPair, ImportOutcome, PairList, matches_any};
+use super::ledger::{ConfigPair, PairList, matches_any};
 use super::parser::{NODES, ParsedFiles};
 use super::{GPU_TYPE_LABEL, ImportedNode, SiteImporter};
 use crate::SlurmError;
+
+/// The members of each `NodeSet`, by its name.
+pub(super) type NodeSets = BTreeMap<String, BTreeSet<String>>;
 
 fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
     let mut hooks = BTreeMap::new();
@@ -17,19 +20,21 @@ fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
         ("Epilog", "epilog"),
         ("RebootProgram", "reboot"),
     ] {
-        let pairs = Vec::from_iter(cluster.0.extract_if(.., |pair| pair.has_key(key)));
+        let pairs = cluster.take_all(key);
         match &pairs[..] {
             [pair] if pair.value.starts_with('/') && !pair.value.contains([' ', '*', '?', '[']) => {
                 hooks.insert(hook.to_owned(), pair.import_value().to_owned());
-                hooks.extend((hook != "reboot").then(|| ("run_as".to_owned(), "agent".to_owned())));
+                if hook != "reboot" {
+                    hooks.insert("run_as".to_owned(), "agent".to_owned());
+                }
             }
             _ => {
                 let note = format!(
                     "hooks.{hook} of the agents is one program without arguments: call this from a script"
                 );
-                pairs
-                    .iter()
-                    .for_each(|pair| pair.mark(ImportOutcome::NoEquivalent, &note));
+                for pair in &pairs {
+                    pair.mark_no_equivalent(&note);
+                }
             }
         }
     }
@@ -39,74 +44,65 @@ fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
 /// The type in a node's `Gres=gpu:TYPE:4`.
 fn parse_gpu_type(pair: &ConfigPair) -> Option<String> {
     let mut types = BTreeSet::new();
-    pair.mark(
-        ImportOutcome::NotNeeded,
-        "agents offer all GPUs that the driver has",
-    );
+    pair.mark_not_needed("agents offer all GPUs that the driver has");
     for word in pair.list_items() {
-        match word
-            .split(':')
-            .filter(|part| *part != "no_consume")
-            .collect::<Vec<_>>()[..]
-        {
+        let mut parts: Vec<_> = word.split(':').collect();
+        parts.retain(|part| *part != "no_consume");
+        match parts[..] {
             ["gpu", name, _, ..] => _ = types.insert(name.to_owned()),
             ["gpu", ..] => {}
-            _ => pair.mark(
-                ImportOutcome::NoEquivalent,
-                "only GPUs are imported: see [custom_resources] of the agents",
-            ),
+            _ => pair
+                .mark_no_equivalent("only GPUs are imported: see [custom_resources] of the agents"),
         }
     }
-    match types.len() {
-        0 => {}
-        1 => pair.mark(ImportOutcome::Imported, ""),
-        _ => pair.mark(
-            ImportOutcome::NoEquivalent,
+    if types.len() > 1 {
+        pair.mark_no_equivalent(
             "on a node with several GPU types, jobs name the models of `berth nodes`",
-        ),
+        );
+        return None;
     }
-    types.pop_first().filter(|_| types.is_empty())
+    let gpu_type = types.pop_first()?;
+    pair.mark_imported();
+    Some(gpu_type)
 }
 
 impl SiteImporter<'_> {
     pub(super) fn add_nodes(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
         let hooks = take_hooks(&mut files.cluster);
         for (head, mut pairs) in files.take("NodeName") {
-            let features = pairs
-                .take("Feature|Features")
-                .map(|pair| pair.import_value().to_owned());
-            let gpu_type = pairs.take("Gres").and_then(|pair| parse_gpu_type(&pair));
-            let labels = [(FEATURES_LABEL, features), (GPU_TYPE_LABEL, gpu_type)].into_iter();
-            let node = ImportedNode {
-                rack: String::new(),
-                labels: labels
-                    .filter_map(|(label, value)| Some((label.to_owned(), value?)))
-                    .collect(),
+            let mut node = ImportedNode {
                 hooks: hooks.clone(),
+                ..ImportedNode::default()
             };
-            let is_closed =
-                self.ledger
-                    .must_close_for_rest(pairs, "node", &format!("node {}", head.value));
+            if let Some(features) = pairs.import_text("Feature|Features") {
+                node.labels.insert(FEATURES_LABEL.to_owned(), features);
+            }
+            if let Some(gpu_type) = pairs.take("Gres").and_then(|pair| parse_gpu_type(&pair)) {
+                node.labels.insert(GPU_TYPE_LABEL.to_owned(), gpu_type);
+            }
+            let entity = format!("node {}", head.value);
+            let is_closed = self.ledger.must_close_for_rest(pairs, "node", &entity);
             for name in head.parse(NODES)? {
                 if self.nodes.insert(name.clone(), node.clone()).is_some() {
                     return Err(head.error(&format!("an earlier line has {name}, too")));
                 }
-                self.closed_nodes.extend(is_closed.then_some(name));
+                if is_closed {
+                    self.closed_nodes.insert(name);
+                }
             }
         }
+
         for (head, pairs) in files.take("DownNodes") {
-            pairs
-                .0
-                .iter()
-                .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "it belongs to DownNodes"));
+            for pair in pairs.iter() {
+                pair.mark_not_needed("it belongs to DownNodes");
+            }
+            let entity = format!("node {}", head.value);
             let reason = "Slurm starts no jobs there, so the queues leave these nodes out";
-            if self
-                .ledger
-                .must_close(&head, &format!("node {}", head.value), reason)
-            {
+            if self.ledger.must_close(&head, &entity, reason) {
                 self.closed_nodes.extend(head.parse(NODES)?);
             }
         }
+
         self.add_switches(&mut files.topology)?;
         for (scope, lines) in [
             ("topology", &mut files.topology),
@@ -127,10 +123,7 @@ impl SiteImporter<'_> {
         let mut uplinks = BTreeMap::new();
         let mut racks = BTreeMap::new();
         for pairs in lines {
-            let Some(switch) = pairs
-                .take("SwitchName|BlockName")
-                .map(|pair| pair.import_value().to_owned())
-            else {
+            let Some(switch) = pairs.import_text("SwitchName|BlockName") else {
                 continue;
             };
             for (key, parents) in [("Switches", &mut uplinks), ("Nodes", &mut racks)] {
@@ -143,8 +136,9 @@ impl SiteImporter<'_> {
             let mut chain =
                 std::iter::successors(racks.get(name), |switch| uplinks.get(*switch)).cloned();
             node.rack = chain.next().unwrap_or_default();
-            node.labels
-                .extend(["pod", "spine"].map(str::to_owned).into_iter().zip(chain));
+            for (layer, switch) in ["pod", "spine"].into_iter().zip(chain) {
+                node.labels.insert(layer.to_owned(), switch);
+            }
         }
         Ok(())
     }
@@ -170,24 +164,17 @@ impl SiteImporter<'_> {
         let mut sets = NodeSets::new();
         for (head, mut pairs) in files.take("NodeSet") {
             let mut members = self.take_members(&mut pairs, &sets)?;
-            if let Some(pair) = pairs.take("Feature") {
-                let feature = pair.import_value();
-                let has_feature = |node: &ImportedNode| {
-                    node.labels
-                        .get(FEATURES_LABEL)
-                        .is_some_and(|features| features.split(',').any(|name| name == feature))
-                };
-                members.extend(
-                    self.nodes
-                        .iter()
-                        .filter(|(_, node)| has_feature(node))
-                        .map(|(name, _)| name.clone()),
-                );
+            if let Some(wanted) = pairs.import_text("Feature") {
+                for (name, node) in &self.nodes {
+                    if let Some(features) = node.labels.get(FEATURES_LABEL)
+                        && features.split(',').any(|feature| feature == wanted)
+                    {
+                        members.insert(name.clone());
+                    }
+                }
             }
-            if self
-                .ledger
-                .must_close_for_rest(pairs, "set", &format!("node set {}", head.value))
-            {
+            let entity = format!("node set {}", head.value);
+            if self.ledger.must_close_for_rest(pairs, "set", &entity) {
                 members.clear();
             }
             sets.insert(head.import_value().to_owned(), members);
@@ -195,5 +182,3 @@ impl SiteImporter<'_> {
         Ok(sets)
     }
 }
-
-pub(super) type NodeSets = BTreeMap<String, BTreeSet<String>>;

@@ -4,29 +4,28 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
-use super::ledger::{
-    ConfigPair, ConfigRecord, ImportLedger, ImportOutcome, PairList, ValueSyntax, matches_any,
-};
+use super::ledger::{ConfigPair, ConfigRecord, ImportLedger, PairList, ValueSyntax, matches_any};
 use super::{FileReader, ImportRequest};
+use crate::partition::{EXPECTED_TIME, parse_number, parse_time_ms};
 use crate::{SlurmError, values};
 
 const MAX_INCLUDE_DEPTH: usize = 16;
 /// The keys of `slurm.conf` that start a record, which extends to the end of the line.
 const RECORD_KEYS: &str = "NodeName|PartitionName|NodeSet|DownNodes";
 /// Files beside `slurm.conf` that are only reported.
-const UNSUPPORTED_FILES: &str = "acct_gather.conf burst_buffer.conf cli_filter.lua helpers.conf job_container.conf job_submit.lua mpi.conf oci.conf plugstack.conf topology.yaml";
+const UNSUPPORTED_FILES: &str =
+    "acct_gather.conf burst_buffer.conf cli_filter.lua helpers.conf job_container.conf
+    job_submit.lua mpi.conf oci.conf plugstack.conf topology.yaml";
 /// A table of QOS without one of these columns would hide a restriction.
-const REQUIRED_QOS_COLUMNS: &str = "Preempt PreemptMode Flags UsageThres UsageFactor GrpTRES GrpTRESMins GrpTRESRunMins GrpJobs GrpSubmit GrpWall MaxTRES MaxTRESPerNode
-    MaxTRESMins MaxWall MaxTRESPU MaxJobsPU MaxSubmitPU MaxTRESPA MaxJobsPA MaxSubmitPA MinTRES";
+const REQUIRED_QOS_COLUMNS: &str = "Preempt PreemptMode Flags UsageThres UsageFactor GrpTRES GrpTRESMins
+    GrpTRESRunMins GrpJobs GrpSubmit GrpWall MaxTRES MaxTRESPerNode MaxTRESMins MaxWall MaxTRESPU MaxJobsPU
+    MaxSubmitPU MaxTRESPA MaxJobsPA MaxSubmitPA MinTRES";
 
 /// The keys of `QOS+=a,b` and `QOS-=a,b`, which `sacctmgr load` takes and ColdFront writes.
 pub(super) const QOS_EDITS: &str = "QOS+|QOS-|QosLevel+|QosLevel-";
 pub(super) const NODES: ValueSyntax<Vec<String>> = (values::nodes, "nodes, such as n[1-4]");
-pub(super) const NUMBER: ValueSyntax<u32> = (crate::partition::parse_number, "a number");
-pub(super) const TIME: ValueSyntax<u64> = (
-    crate::partition::parse_time_ms,
-    "a time, such as 90 or 1-12:00:00",
-);
+pub(super) const NUMBER: ValueSyntax<u32> = (parse_number, "a number");
+pub(super) const TIME: ValueSyntax<u64> = (parse_time_ms, EXPECTED_TIME);
 
 /// The lines of all files. Node and partition records include the values of earlier `DEFAULT` lines.
 #[derive(Default)]
@@ -76,26 +75,27 @@ pub(super) fn parse_files(
             request.file
         )));
     }
+
+    // An unreadable file exists, so that it is reported instead of skipped.
+    let exists = |file: &str| read(file) != Ok(None);
     for (name, lines) in [
         ("topology.conf", &mut files.topology),
         ("gres.conf", &mut files.gres),
         ("cgroup.conf", &mut files.cgroup),
     ] {
         let file = parser.sibling_path(name);
-        if read(&file) != Ok(None) {
+        if exists(&file) {
             *lines = parser.parse_conf(&file, 0)?;
         }
     }
-    for name in UNSUPPORTED_FILES.split(' ') {
+    for name in UNSUPPORTED_FILES.split_whitespace() {
         let file = parser.sibling_path(name);
-        if read(&file) != Ok(None) {
+        if exists(&file) {
             let pair = parser.ledger.add(&file, "File", name);
-            pair.mark(
-                ImportOutcome::NoEquivalent,
-                "nothing in this file is imported",
-            );
+            pair.mark_no_equivalent("nothing in this file is imported");
         }
     }
+
     if let Some(file) = &request.accounts {
         files.records.extend(parser.parse_dump(file)?);
     }
@@ -112,29 +112,30 @@ pub(super) fn parse_files(
 
 /// Splits the lines of `slurm.conf` into cluster-wide keys and records, which inherit from earlier `DEFAULT` lines.
 fn group_records(lines: Vec<PairList>) -> ParsedFiles {
-    let mut files = ParsedFiles::default();
+    let mut cluster = Vec::new();
+    let mut records = Vec::new();
     let mut defaults = BTreeMap::<String, Vec<Rc<ConfigPair>>>::new();
     for PairList(mut pairs) in lines {
         let start = pairs.iter().position(|pair| pair.has_key(RECORD_KEYS));
-        files
-            .cluster
-            .0
-            .extend(pairs.drain(..start.unwrap_or(pairs.len())));
+        cluster.extend(pairs.drain(..start.unwrap_or(pairs.len())));
         let Some((head, rest)) = pairs.split_first() else {
             continue;
         };
         let inherited = defaults.entry(head.key.to_lowercase()).or_default();
         if head.has_key("NodeName|PartitionName") && matches_any(head.import_value(), "DEFAULT") {
-            rest.iter()
-                .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "a default for later lines"));
+            for pair in rest {
+                pair.mark_not_needed("a default for later lines");
+            }
             inherited.extend_from_slice(rest);
         } else {
-            files
-                .records
-                .push((Rc::clone(head), PairList([inherited, rest].concat())));
+            records.push((Rc::clone(head), PairList([inherited, rest].concat())));
         }
     }
-    files
+    ParsedFiles {
+        cluster: PairList(cluster),
+        records,
+        ..ParsedFiles::default()
+    }
 }
 
 fn is_key(word: &str) -> bool {
@@ -156,6 +157,7 @@ fn unescape(line: &str, out: &mut String) -> bool {
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         let rest = chars.as_str();
+        // A backslash continues the line if only blanks or a comment follow it. `\#` is an escape instead.
         let is_last = || {
             !rest.starts_with('#') && matches!(rest.trim_start().chars().next(), None | Some('#'))
         };
@@ -185,18 +187,22 @@ fn split_first_pair(text: &str) -> Option<(&str, &str, &str)> {
 /// `gres/gpu:a100=4`.
 fn split_first_value<'t>(key: &str, text: &'t str) -> Option<(&'t str, &'t str)> {
     if let Some(quote) = text.chars().next().filter(|c| "'\"".contains(*c)) {
-        let last = || Some((text[1..].strip_suffix(quote)?, ""));
-        return text[1..].split_once(&format!("{quote}:")).or_else(last);
+        let quoted = &text[1..];
+        return match quoted.split_once(&format!("{quote}:")) {
+            None => Some((quoted.strip_suffix(quote)?, "")),
+            found => found,
+        };
     }
     let is_in_gres_type = |index: usize| {
         let item = text[..index].rsplit(',').next().unwrap_or_default();
         key.to_lowercase().contains("tres") && item.contains('/') && !item.contains('=')
     };
-    let end = text
-        .match_indices(':')
-        .map(|(index, _)| index)
-        .find(|index| !is_in_gres_type(*index));
-    Some(end.map_or((text, ""), |index| (&text[..index], &text[index + 1..])))
+    for (index, _) in text.match_indices(':') {
+        if !is_in_gres_type(index) {
+            return Some((&text[..index], &text[index + 1..]));
+        }
+    }
+    Some((text, ""))
 }
 
 /// Yields each line that is neither empty nor a comment, with its `FILE:LINE`.
@@ -223,26 +229,28 @@ impl ConfigParser<'_, '_> {
 
     fn parse_conf(&mut self, file: &str, depth: usize) -> Result<Vec<PairList>, SlurmError> {
         let mut lines = Vec::new();
+        // The current logical line, and the offset in it at which each physical line starts.
         let mut joined = String::new();
         let mut starts = Vec::new();
+        // The extra empty line ends a continuation at the end of the file.
         for (index, line) in self.read_text(file)?.lines().chain([""]).enumerate() {
             starts.push(joined.len());
             if unescape(line, &mut joined) {
                 continue;
             }
+
             let mut rest = joined.trim_start();
-            let mut pairs = PairList::default();
+            let mut pairs = Vec::new();
             while !rest.is_empty() {
-                let later_lines = starts.len()
-                    - starts.partition_point(|start| *start <= joined.len() - rest.len());
+                let offset = joined.len() - rest.len();
+                let later_lines = starts.len() - starts.partition_point(|start| *start <= offset);
                 let location = format!("{file}:{}", index + 1 - later_lines);
-                let words = rest.split_once(char::is_whitespace);
-                if let Some((key, name)) =
-                    words.filter(|(key, _)| pairs.0.is_empty() && matches_any(key, "Include"))
+                if pairs.is_empty()
+                    && let Some((key, name)) = rest.split_once(char::is_whitespace)
+                    && matches_any(key, "Include")
                 {
-                    let pair = self
-                        .ledger
-                        .add(&location, key, name.trim().trim_matches('"'));
+                    let name = name.trim().trim_matches('"');
+                    let pair = self.ledger.add(&location, key, name);
                     lines.extend(self.parse_include(&pair, depth)?);
                     break;
                 }
@@ -254,10 +262,12 @@ impl ConfigParser<'_, '_> {
                 let pair = self.ledger.add(&location, key, value);
                 pair.end_location
                     .get_or_init(|| format!("{file}:{}", index + 1));
-                pairs.0.push(pair);
+                pairs.push(pair);
                 rest = remainder;
             }
-            lines.extend(Some(pairs).filter(|pairs| !pairs.0.is_empty()));
+            if !pairs.is_empty() {
+                lines.push(PairList(pairs));
+            }
             joined.clear();
             starts.clear();
         }
@@ -269,61 +279,58 @@ impl ConfigParser<'_, '_> {
         pair: &ConfigPair,
         depth: usize,
     ) -> Result<Vec<PairList>, SlurmError> {
-        let file = self.sibling_path(
-            &pair
-                .import_value()
-                .replace("%c", self.cluster_name.as_deref().unwrap_or("%c")),
-        );
+        let cluster_name = self.cluster_name.as_deref().unwrap_or("%c");
+        let file = self.sibling_path(&pair.import_value().replace("%c", cluster_name));
         if depth >= MAX_INCLUDE_DEPTH {
             return Err(pair.error("files include each other"));
         }
+        // Report an unreadable file at the line that includes it.
         self.read_text(&file)
             .map_err(|error| pair.error(&error.text))?;
         self.parse_conf(&file, depth + 1)
     }
 
-    fn parse_dump(&mut self, file: &str) -> Result<Vec<ConfigRecord>, SlurmError> {
-        let mut records = Vec::<ConfigRecord>::new();
-        for (location, line) in located_lines(file, &self.read_text(file)?) {
-            let malformed = |text| {
-                syntax_error(
-                    &location,
-                    text,
-                    "a line of `sacctmgr dump`, such as User - 'ada':MaxJobs=2",
-                )
-            };
-            let head = line
-                .split_once(" - ")
-                .filter(|(kind, _)| matches_any(kind, "Cluster|Parent|Account|User|QOS"));
-            let (kind, rest) = head.ok_or_else(|| malformed(line))?;
-            let (name, mut rest) =
-                split_first_value(kind, rest.trim()).ok_or_else(|| malformed(rest))?;
-            let head = self.ledger.add(&location, kind, name);
-            let mut pairs = PairList::default();
-            while !rest.is_empty() {
-                let pair = rest.split_once('=').filter(|(key, _)| {
-                    (is_key(key) || matches_any(key, QOS_EDITS)) && !head.has_key("Parent")
-                });
-                let pair = pair.and_then(|(key, text)| Some((key, split_first_value(key, text)?)));
-                let (key, (value, remainder)) = pair.ok_or_else(|| malformed(rest))?;
-                pairs.0.push(self.ledger.add(&location, key, value));
-                rest = remainder;
+    fn parse_dump_line(&mut self, location: &str, line: &str) -> Result<ConfigRecord, SlurmError> {
+        let expected = "a line of `sacctmgr dump`, such as User - 'ada':MaxJobs=2";
+        let malformed = |text: &str| syntax_error(location, text, expected);
+        let (kind, body) = line.split_once(" - ").ok_or_else(|| malformed(line))?;
+        if !matches_any(kind, "Cluster|Parent|Account|User|QOS") {
+            return Err(malformed(line));
+        }
+        let (name, mut rest) =
+            split_first_value(kind, body.trim()).ok_or_else(|| malformed(body))?;
+        let head = self.ledger.add(location, kind, name);
+        let mut pairs = Vec::new();
+        while !rest.is_empty() {
+            let (key, text) = rest.split_once('=').ok_or_else(|| malformed(rest))?;
+            let is_valid_key = is_key(key) || matches_any(key, QOS_EDITS);
+            if !is_valid_key || head.has_key("Parent") {
+                return Err(malformed(rest));
             }
-            records.push((head, pairs));
+            let (value, remainder) = split_first_value(key, text).ok_or_else(|| malformed(rest))?;
+            pairs.push(self.ledger.add(location, key, value));
+            rest = remainder;
         }
-        let mut clusters = records
-            .iter()
-            .map(|(head, _)| head)
-            .filter(|head| head.has_key("Cluster"));
-        match (clusters.next(), &self.cluster_name) {
-            (None, _) => Err(SlurmError::new(format!(
+        Ok((head, PairList(pairs)))
+    }
+
+    fn parse_dump(&mut self, file: &str) -> Result<Vec<ConfigRecord>, SlurmError> {
+        let mut records = Vec::new();
+        for (location, line) in located_lines(file, &self.read_text(file)?) {
+            records.push(self.parse_dump_line(&location, line)?);
+        }
+        let Some((cluster, _)) = records.iter().find(|(head, _)| head.has_key("Cluster")) else {
+            return Err(SlurmError::new(format!(
                 "{file} has no Cluster line: write it with `sacctmgr dump CLUSTER File=FILE`"
-            ))),
-            (Some(head), Some(name)) if !head.value.eq_ignore_ascii_case(name) => Err(head.error(
-                &format!("slurm.conf is that of `{name}`: dump that cluster"),
-            )),
-            _ => Ok(records),
+            )));
+        };
+        if let Some(name) = &self.cluster_name
+            && !cluster.value.eq_ignore_ascii_case(name)
+        {
+            let problem = format!("slurm.conf is that of `{name}`: dump that cluster");
+            return Err(cluster.error(&problem));
         }
+        Ok(records)
     }
 
     fn parse_qos_table(&mut self, file: &str) -> Result<Vec<ConfigRecord>, SlurmError> {
@@ -345,28 +352,22 @@ impl ConfigParser<'_, '_> {
         {
             return Err(malformed(file, format!("it has no column {header}")));
         }
-        let record = |(location, cells): (String, Vec<&str>)| {
+
+        let mut records = Vec::new();
+        for (location, cells) in rows {
             if cells.len() != headers.len() {
-                return Err(malformed(
-                    &location,
-                    format!("{} columns instead of {}", cells.len(), headers.len()),
-                ));
+                let problem = format!("{} columns instead of {}", cells.len(), headers.len());
+                return Err(malformed(&location, problem));
             }
             let head = self.ledger.add(&location, "QOS", cells[0]);
-            let filled = headers
-                .iter()
-                .zip(cells)
-                .skip(1)
-                .filter(|(_, cell)| !cell.is_empty());
-            Ok((
-                head,
-                PairList(
-                    filled
-                        .map(|(header, cell)| self.ledger.add(&location, header, cell))
-                        .collect(),
-                ),
-            ))
-        };
-        rows.map(record).collect()
+            let mut pairs = Vec::new();
+            for (header, cell) in headers.iter().zip(cells).skip(1) {
+                if !cell.is_empty() {
+                    pairs.push(self.ledger.add(&location, header, cell));
+                }
+            }
+            records.push((head, PairList(pairs)));
+        }
+        Ok(records)
     }
 }

@@ -7,7 +7,7 @@ use berth_types::{DEFAULT_QUEUE, QueueConfig, QueueLimits, QueueState};
 
 use super::SiteImporter;
 use super::cluster::{ALL_PARTITIONS, NEEDS_ACCOUNTS, NEEDS_QOS, PreemptType};
-use super::ledger::{ImportOutcome, PairList};
+use super::ledger::PairList;
 use super::nodes::NodeSets;
 use super::parser::ParsedFiles;
 use crate::{SlurmError, partition};
@@ -20,64 +20,44 @@ impl SiteImporter<'_> {
     pub(super) fn add_partitions(&mut self, mut files: ParsedFiles) -> Result<(), SlurmError> {
         let sets = self.take_node_sets(&mut files)?;
         let partitions = files.take("PartitionName");
-        let inherited = Vec::from_iter(
-            files
-                .cluster
-                .0
-                .extract_if(.., |pair| pair.has_key(INHERITED_KEYS)),
-        );
-        inherited
-            .iter()
-            .for_each(|pair| pair.mark(ImportOutcome::NotNeeded, "a default for partitions"));
+        let inherited = files.cluster.take_all(INHERITED_KEYS);
+        for pair in &inherited {
+            pair.mark_not_needed("a default for partitions");
+        }
         self.rules.closes_all |=
             self.ledger
                 .must_close_for_rest(files.cluster, "cluster", ALL_PARTITIONS);
+
         let mut default = None;
-        for (head, mut pairs) in partitions {
-            pairs.0.splice(..0, inherited.iter().cloned());
+        for (head, PairList(own_pairs)) in partitions {
+            let pairs = PairList([inherited.clone(), own_pairs].concat());
             let limits = self.queue_limits(&head.value, pairs, &sets)?;
             let queues = &mut self.config.queues;
-            if let Some(earlier) = limits
-                .is_default
-                .then(|| default.replace(head.value.clone()))
-                .flatten()
-            {
-                queues.entry(earlier).or_default().limits.is_default = false;
+            if limits.is_default {
+                if let Some(earlier) = default {
+                    queues.entry(earlier).or_default().limits.is_default = false;
+                }
+                default = Some(head.value.clone());
             }
-            if queues
-                .insert(
-                    head.value.clone(),
-                    QueueConfig {
-                        limits,
-                        ..QueueConfig::default()
-                    },
-                )
-                .is_some()
-            {
+            let queue = QueueConfig {
+                limits,
+                ..QueueConfig::default()
+            };
+            if queues.insert(head.value.clone(), queue).is_some() {
                 return Err(head.error("an earlier line has this partition, too"));
             }
         }
+
+        let queues = &mut self.config.queues;
         if default.is_none() {
-            self.config
-                .queues
-                .entry(DEFAULT_QUEUE.to_owned())
-                .or_default()
-                .limits
-                .state = QueueState::Closed;
+            let queue = queues.entry(DEFAULT_QUEUE.to_owned()).or_default();
+            queue.limits.state = QueueState::Closed;
         }
         // Associations have their partitions in lower case.
-        let members = self
-            .config
-            .teams
-            .values_mut()
-            .flat_map(|team| team.overrides.values_mut());
+        let teams = self.config.teams.values_mut();
+        let members = teams.flat_map(|team| team.overrides.values_mut());
         for name in members.flat_map(|member| &mut member.queues) {
-            if let Some(queue) = self
-                .config
-                .queues
-                .keys()
-                .rfind(|queue| queue.eq_ignore_ascii_case(name))
-            {
+            if let Some(queue) = queues.keys().rfind(|key| key.eq_ignore_ascii_case(name)) {
                 name.clone_from(queue);
             }
         }
@@ -101,50 +81,45 @@ impl SiteImporter<'_> {
                 .take_preempt_mode(&mut pairs, PreemptType::ByPartition)?,
             ..QueueLimits::default()
         };
-        for (key, _, expected, set) in partition::KEYS {
-            let Some(pair) = pairs.take(if key == "PriorityTier" {
-                "PriorityTier|Priority"
-            } else {
-                key
-            }) else {
+        for key in partition::KEYS {
+            let aliases = match key.name {
+                "PriorityTier" => "PriorityTier|Priority",
+                other => other,
+            };
+            let Some(pair) = pairs.take(aliases) else {
                 continue;
             };
-            set(&mut limits, pair.import_value())
-                .ok_or_else(|| pair.error(&format!("expected {expected}")))?;
-            if key == "MaxTime"
-                && limits.time_limit_ms == 0
-                && !partition::is_unlimited(&pair.value)
-            {
+            (key.set)(&mut limits, pair.import_value())
+                .ok_or_else(|| pair.error(&format!("expected {}", key.expected)))?;
+            let has_time_limit = limits.time_limit_ms > 0;
+            if key.name == "MaxTime" && !has_time_limit && !partition::is_unlimited(&pair.value) {
                 is_closed |= self.ledger.must_close(&pair, &entity, "it allows no time");
-            } else if (1..limits.default_time_ms).contains(&limits.time_limit_ms) {
+            } else if has_time_limit && limits.default_time_ms > limits.time_limit_ms {
                 limits.default_time_ms = limits.time_limit_ms;
-                pair.mark(
-                    ImportOutcome::Imported,
-                    &format!("lowered to the MaxTime of {name}"),
-                );
+                pair.mark_imported_with(&format!("lowered to the MaxTime of {name}"));
             }
         }
+
         let nodes = self.usable_nodes(name, limits.state, self.take_members(&mut pairs, sets)?);
         if let Some(pair) = pairs.take("MaxMemPerNode") {
-            pair.import_value();
+            pair.mark_imported();
             match pair.parse((partition::parse_memory_bytes, "MiB, such as 4000"))? {
                 0 => {}
                 bytes if nodes.len() == 1 || limits.job_limit.get("nodes") == Some(&1) => {
                     limits.job_limit.insert("memory".to_owned(), bytes);
                 }
                 _ => {
-                    is_closed |= self.ledger.must_close(
-                        &pair,
-                        &entity,
-                        "queues limit the memory of a whole job, not that on each node",
-                    )
+                    let reason = "queues limit the memory of a whole job, not that on each node";
+                    is_closed |= self.ledger.must_close(&pair, &entity, reason);
                 }
             }
         }
+
         is_closed |= self.must_close_for_access(&mut pairs, &mut limits, &entity);
         // Shared is the old name, so either replaces the other.
-        let sharing = pairs.take("OverSubscribe|Shared");
-        pairs.0.extend(sharing);
+        if let Some(last) = pairs.take("OverSubscribe|Shared") {
+            pairs.0.push(last);
+        }
         is_closed |= self.ledger.must_close_for_rest(pairs, "partition", &entity);
         if is_closed || nodes.is_empty() {
             limits.state = QueueState::Closed;
@@ -176,15 +151,11 @@ impl SiteImporter<'_> {
             limits.nodes = nodes.into_iter().collect();
             return;
         }
-        limits
-            .node_labels
-            .insert(format!("partition-{name}"), "yes".to_owned());
-        for node in nodes {
-            self.nodes
-                .entry(node)
-                .or_default()
-                .labels
-                .extend(limits.node_labels.clone());
+        let label = format!("partition-{name}");
+        limits.node_labels.insert(label, "yes".to_owned());
+        for member in nodes {
+            let node = self.nodes.entry(member).or_default();
+            node.labels.extend(limits.node_labels.clone());
         }
     }
 
@@ -197,41 +168,34 @@ impl SiteImporter<'_> {
     ) -> bool {
         let config = &self.config;
         let mut is_closed = false;
-        let mut take_list = |key: &str, is_overridden: bool, missing_input: Option<&str>| {
+        let mut take_list = |key: &str, replaced_by: &[String], missing_input: Option<&str>| {
             let Some(pair) = pairs.take(key) else {
                 return Vec::new();
             };
             let names = pair.list_items();
-            if is_overridden || names.is_empty() || key.starts_with("Allow") && names == ["all"] {
-                pair.mark(
-                    ImportOutcome::NotNeeded,
-                    if is_overridden {
-                        "the Allow list replaces it"
-                    } else {
-                        "this value has no effect"
-                    },
-                );
+            if !replaced_by.is_empty() {
+                pair.mark_not_needed("the Allow list replaces it");
                 return Vec::new();
             }
-            pair.import_value();
-            is_closed |=
-                missing_input.is_some_and(|reason| self.ledger.must_close(&pair, entity, reason));
+            if names.is_empty() || (key.starts_with("Allow") && names == ["all"]) {
+                pair.mark_not_needed("this value has no effect");
+                return Vec::new();
+            }
+            pair.mark_imported();
+            if let Some(reason) = missing_input {
+                is_closed |= self.ledger.must_close(&pair, entity, reason);
+            }
             names
         };
         let no_accounts = config.teams.is_empty().then_some(NEEDS_ACCOUNTS);
-        limits.accounts = take_list("AllowAccounts", false, no_accounts);
-        limits.denied_accounts =
-            take_list("DenyAccounts", !limits.accounts.is_empty(), no_accounts);
-        limits.qos = take_list(
-            "AllowQos",
-            false,
-            no_accounts.filter(|_| self.rules.enforces_qos),
-        );
-        limits.denied_qos = take_list(
-            "DenyQos",
-            !limits.qos.is_empty(),
-            config.qos.is_empty().then_some(NEEDS_QOS),
-        );
+        let no_qos = config.qos.is_empty().then_some(NEEDS_QOS);
+        let no_qos_members =
+            (self.rules.enforces_qos && config.teams.is_empty()).then_some(NEEDS_ACCOUNTS);
+        limits.accounts = take_list("AllowAccounts", &[], no_accounts);
+        limits.denied_accounts = take_list("DenyAccounts", &limits.accounts, no_accounts);
+        limits.qos = take_list("AllowQos", &[], no_qos_members);
+        limits.denied_qos = take_list("DenyQos", &limits.qos, no_qos);
+
         // Unknown accounts and QOS need no denial, since no job can name them.
         limits
             .denied_accounts
@@ -240,11 +204,11 @@ impl SiteImporter<'_> {
             .denied_qos
             .retain(|name| config.qos.contains_key(name));
         if let Some(pair) = pairs.take("QOS") {
-            match pair.import_value().to_lowercase() {
-                name if name.is_empty() || config.qos.contains_key(&name) => {
-                    limits.limits_qos = name
-                }
-                _ => is_closed |= self.ledger.must_close(&pair, entity, NEEDS_QOS),
+            let name = pair.import_value().to_lowercase();
+            if name.is_empty() || config.qos.contains_key(&name) {
+                limits.limits_qos = name;
+            } else {
+                is_closed |= self.ledger.must_close(&pair, entity, NEEDS_QOS);
             }
         }
         is_closed

@@ -18,6 +18,16 @@ pub(super) struct FieldSpec {
     pub(super) fixed: Option<&'static str>,
 }
 
+impl FieldSpec {
+    /// The field's fixed value, or else its sanitised value for `row`.
+    fn cell<R>(self, row: &R, value: &impl Fn(&R, &str) -> String) -> String {
+        match self.fixed {
+            Some(text) => text.to_owned(),
+            None => super::sanitize(value(row, self.name)),
+        }
+    }
+}
+
 pub(super) fn fields(table: &'static str) -> impl Iterator<Item = FieldSpec> {
     table.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
@@ -52,6 +62,8 @@ pub(super) struct FormatColumn {
 }
 
 const MAX_WIDTH: usize = 1 << 16;
+const MAX_ACCOUNTING_WIDTH: i32 = 65_535;
+const DEFAULT_ACCOUNTING_WIDTH: i32 = 10;
 
 impl FormatColumn {
     /// Parses a leading width such as `.10`, and returns the rest.
@@ -60,10 +72,8 @@ impl FormatColumn {
         self.is_right_aligned = text.starts_with('.');
         let text = text.trim_start_matches('.');
         let rest = text.trim_start_matches(|c: char| c.is_ascii_digit());
-        self.width = text[..text.len() - rest.len()]
-            .parse()
-            .unwrap_or(0)
-            .min(MAX_WIDTH);
+        let digits = &text[..text.len() - rest.len()];
+        self.width = digits.parse().unwrap_or(0).min(MAX_WIDTH);
         rest
     }
 
@@ -119,11 +129,8 @@ pub(super) fn parse_columns(
             .map(|item| parse_named_column(table, item).ok_or_else(|| invalid(item)))
             .collect(),
         Some((_, "%all")) => {
-            let mut letters = Vec::from_iter(
-                fields(table)
-                    .map(|field| field.letter)
-                    .filter(|letter| *letter != "-"),
-            );
+            let mut letters: Vec<_> = fields(table).map(|field| field.letter).collect();
+            letters.retain(|letter| *letter != "-");
             letters.sort_by_key(|letter| (letter.starts_with(char::is_uppercase), *letter));
             parse_percent_format(table, &format!("%{}", letters.join("|%")))
                 .map_err(|name| invalid(&name))
@@ -135,12 +142,8 @@ pub(super) fn parse_columns(
 
 fn parse_named_column(table: &'static str, item: &str) -> Option<FormatColumn> {
     let (name, size) = item.split_once(':').unwrap_or((item, "20"));
-    let field = fields(table).find(|field| {
-        field
-            .names
-            .split('|')
-            .any(|alias| alias.eq_ignore_ascii_case(name.trim()))
-    })?;
+    let is_name = |alias: &str| alias.eq_ignore_ascii_case(name.trim());
+    let field = fields(table).find(|field| field.names.split('|').any(is_name))?;
     let mut column = FormatColumn {
         field: Some(field),
         ..FormatColumn::default()
@@ -161,11 +164,10 @@ fn parse_percent_format(table: &'static str, text: &str) -> Result<Vec<FormatCol
         column.auto_width = rest.starts_with('#');
         let mut rest = rest.trim_start_matches('#').chars();
         let letter = String::from_iter(rest.next());
-        column.field = Some(
-            fields(table)
-                .find(|field| field.letter == letter && letter != "-")
-                .ok_or(letter)?,
-        );
+        column.field = fields(table).find(|field| field.letter == letter && letter != "-");
+        if column.field.is_none() {
+            return Err(letter);
+        }
         rest.as_str().clone_into(&mut column.suffix);
         columns.push(column);
     }
@@ -179,35 +181,28 @@ pub(super) fn render_table<R>(
     has_header: bool,
     value: impl Fn(&R, &str) -> String,
 ) -> String {
-    let cell = |row: &R, field: FieldSpec| {
-        field
-            .fixed
-            .map_or_else(|| super::sanitize(value(row, field.name)), str::to_owned)
-    };
-    for column in columns.iter_mut().filter(|column| column.auto_width) {
-        let texts = column.field.iter().flat_map(|field| {
-            rows.iter()
-                .map(|row| cell(row, *field))
-                .chain([field.title.to_owned()])
-        });
-        column.width = texts.map(|text| text.chars().count()).max().unwrap_or(0);
+    for column in &mut columns {
+        if column.auto_width
+            && let Some(field) = column.field
+        {
+            let widths = rows
+                .iter()
+                .map(|row| field.cell(row, &value).chars().count());
+            column.width = widths.fold(field.title.chars().count(), usize::max);
+        }
     }
+
     let mut out = String::new();
     if has_header {
-        columns.iter().for_each(|column| {
-            column.print(column.field.map_or("", |field| field.title), &mut out)
-        });
+        for column in &columns {
+            column.print(column.field.map_or("", |field| field.title), &mut out);
+        }
         out.push('\n');
     }
     for row in rows {
         for column in &columns {
-            column.print(
-                &column
-                    .field
-                    .map(|field| cell(row, field))
-                    .unwrap_or_default(),
-                &mut out,
-            );
+            let cell = column.field.map(|field| field.cell(row, &value));
+            column.print(&cell.unwrap_or_default(), &mut out);
         }
         out.push('\n');
     }
@@ -241,6 +236,7 @@ pub(super) fn sort<R>(
             buckets.entry(value(row, name)).or_default().push(index);
         }
     }
+
     let mut sorted = Vec::from_iter(0..rows.len());
     let mut ranks = vec![0; rows.len()];
     // A radix sort, the last key first.
@@ -253,24 +249,26 @@ pub(super) fn sort<R>(
                 natural_cmp(a, b)
             }
         });
+        // Empty the buckets, and refill them in the order so far, which keeps the sort stable.
         for (rank, (_, indices)) in buckets.iter_mut().enumerate() {
-            indices.drain(..).for_each(|index| ranks[index] = rank);
+            for index in indices.drain(..) {
+                ranks[index] = rank;
+            }
         }
-        sorted
-            .drain(..)
-            .for_each(|index| buckets[ranks[index]].1.push(index));
+        for index in sorted.drain(..) {
+            let (_, indices) = &mut buckets[ranks[index]];
+            indices.push(index);
+        }
         sorted.extend(buckets.into_iter().flat_map(|(_, indices)| indices));
     }
+
     let mut unsorted: Vec<_> = rows.drain(..).map(Some).collect();
-    rows.extend(
-        sorted
-            .into_iter()
-            .filter_map(|index| unsorted[index].take()),
-    );
+    rows.extend(sorted.iter().filter_map(|&index| unsorted[index].take()));
 }
 
 /// Compares runs of digits as numbers, so that `n2` sorts before `n10`.
 pub(super) fn natural_cmp(a: &str, b: &str) -> Ordering {
+    /// Keys each run so that shorter numbers come first, and text comes after every number.
     fn pieces(text: &str) -> impl Iterator<Item = (usize, &[u8])> {
         let runs = text
             .as_bytes()
@@ -291,20 +289,36 @@ pub(super) fn natural_cmp(a: &str, b: &str) -> Ordering {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AccountingColumn(pub(super) FieldSpec, i32);
 
+impl AccountingColumn {
+    fn new(field: FieldSpec, width: Option<i32>) -> Self {
+        let default_width = field.letter.parse().unwrap_or(DEFAULT_ACCOUNTING_WIDTH);
+        let width = width
+            .unwrap_or(default_width)
+            .clamp(-MAX_ACCOUNTING_WIDTH, MAX_ACCOUNTING_WIDTH);
+        Self(field, width)
+    }
+
+    /// Pads `text` to the column's width, or truncates it so that it ends with `cut_marker`.
+    fn fit(self, mut text: String, cut_marker: &str) -> String {
+        let Self(_, signed_width) = self;
+        let width = signed_width.unsigned_abs() as usize;
+        if width > 0 && text.chars().count() > width {
+            let kept = text.chars().take(width - cut_marker.len());
+            text = kept.chain(cut_marker.chars()).collect();
+        }
+        if signed_width < 0 {
+            format!("{text:<width$} ")
+        } else {
+            format!("{text:>width$} ")
+        }
+    }
+}
+
 /// Parses a list such as `JobID%20,State`. Any prefix of a field name is accepted.
 pub(super) fn accounting_columns(
     table: &'static str,
     list: &str,
 ) -> Result<Vec<AccountingColumn>, SlurmError> {
-    let column = |field: FieldSpec, width: Option<i32>| {
-        AccountingColumn(
-            field,
-            width
-                .or(field.letter.parse().ok())
-                .unwrap_or(10)
-                .clamp(-65_535, 65_535),
-        )
-    };
     let mut columns = Vec::new();
     for item in list.split([',', ' ']).filter(|item| !item.is_empty()) {
         let (name, width) = item
@@ -312,18 +326,16 @@ pub(super) fn accounting_columns(
             .map_or((item, None), |(name, width)| (name, width.parse().ok()));
         let name = name.to_lowercase();
         if name == "all" {
-            columns.extend(fields(table).map(|field| column(field, width)));
+            columns.extend(fields(table).map(|field| AccountingColumn::new(field, width)));
             continue;
         }
         let find_field = |is_match: &dyn Fn(&str) -> bool| {
             fields(table).find(|field| field.names.to_lowercase().split('|').any(is_match))
         };
         let field = find_field(&|alias| alias == name)
-            .or_else(|| find_field(&|alias| alias.starts_with(&name)));
-        columns.push(column(
-            field.ok_or_else(|| SlurmError::new(format!("Invalid field requested: \"{item}\"")))?,
-            width,
-        ));
+            .or_else(|| find_field(&|alias| alias.starts_with(&name)))
+            .ok_or_else(|| SlurmError::new(format!("Invalid field requested: \"{item}\"")))?;
+        columns.push(AccountingColumn::new(field, width));
     }
     Ok(columns)
 }
@@ -338,53 +350,28 @@ pub(super) fn render_accounting_table<R>(
     let parsable = options.last_of(&["parsable", "parsable2"]);
     let delimiter = options.get("delimiter").unwrap_or("|");
     let line = |text: &dyn Fn(AccountingColumn) -> String, cut_marker: &str| {
-        let padded = |column: &AccountingColumn| {
-            let text = text(*column);
-            let width = column.1.unsigned_abs() as usize;
-            let text = if text.chars().count() > width && width > 0 {
-                text.chars()
-                    .take(width - cut_marker.len())
-                    .chain(cut_marker.chars())
-                    .collect()
-            } else {
-                text
-            };
-            if column.1 < 0 {
-                format!("{text:<width$} ")
-            } else {
-                format!("{text:>width$} ")
-            }
-        };
-        let cells = || {
-            columns
+        let Some((option, _)) = parsable else {
+            let cells = columns
                 .iter()
-                .map(|column| text(*column))
-                .collect::<Vec<_>>()
-                .join(delimiter)
+                .map(|&column| column.fit(text(column), cut_marker));
+            return cells.collect::<String>() + "\n";
         };
-        match parsable {
-            Some(("parsable", _)) => cells() + delimiter + "\n",
-            Some(_) => cells() + "\n",
-            None => columns.iter().map(padded).collect::<String>() + "\n",
-        }
+        let cells: Vec<_> = columns.iter().map(|&column| text(column)).collect();
+        let trailer = if option == "parsable" { delimiter } else { "" };
+        cells.join(delimiter) + trailer + "\n"
     };
+
     let mut out = String::new();
     if !options.has("noheader") {
-        out += &line(&|column| column.0.title.replace('_', " "), "");
+        let title = |AccountingColumn(field, _)| field.title.replace('_', " ");
+        out += &line(&title, "");
         if parsable.is_none() {
-            out += &line(&|column| "-".repeat(column.1.unsigned_abs() as usize), "");
+            let rule = |AccountingColumn(_, width)| "-".repeat(width.unsigned_abs() as usize);
+            out += &line(&rule, "");
         }
     }
     for row in rows {
-        out += &line(
-            &|column| {
-                column
-                    .0
-                    .fixed
-                    .map_or_else(|| super::sanitize(value(row, column.0.name)), str::to_owned)
-            },
-            "+",
-        );
+        out += &line(&|AccountingColumn(field, _)| field.cell(row, &value), "+");
     }
     out
 }

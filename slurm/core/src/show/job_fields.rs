@@ -1,54 +1,69 @@
 //! The field values of a job row, under the names that `squeue --Format` uses.
 
+use berth_types::custom_resources::SCRATCH;
 use berth_types::output_pattern::{NO_INDEX, OutputPlaceholders};
 use berth_types::slurm_env::{self, CLUSTER_NAME, DEFAULT_QOS};
-use berth_types::{AllocationKind, DependencyKind, MILLI, NodeShare, SlurmLayout, hostlist};
+use berth_types::slurm_job::EPILOG_REASON;
+use berth_types::{
+    AllocationKind, DependencyKind, GroupSpec, JobDependency, MILLI, NodeShare, SlurmLayout,
+    hostlist,
+};
 
 use super::DisplayContext;
 use super::rows::{STATES, SlurmRow};
 use super::units::{format_size, non_empty_or, short_duration};
 use crate::job::absolute_path;
 use crate::values::signal_text;
+use crate::{MIB, MINUTE_MS, dependency};
 
 pub(super) const NULL: &str = "(null)";
 pub(super) const NOT_AVAILABLE: &str = "N/A";
 
+pub(super) fn format_exit((code, signal): (u32, u32)) -> String {
+    format!("{code}:{signal}")
+}
+
+fn format_flag(is_set: bool) -> String {
+    String::from(if is_set { "1" } else { "0" })
+}
+
+/// The `,gres/gpu=N` that ends a TRES list. Empty without GPUs.
+pub(super) fn gpu_tres_suffix(gpus: usize) -> String {
+    match gpus {
+        0 => String::new(),
+        _ => format!(",gres/gpu={gpus}"),
+    }
+}
+
 impl SlurmRow<'_> {
+    fn first_group(&self) -> Option<&GroupSpec> {
+        self.groups().next().map(|(group, _)| group)
+    }
+
     pub(super) fn layout(&self) -> SlurmLayout {
-        let first = self
-            .groups()
-            .next()
-            .and_then(|(group, _)| group.layout.as_deref());
-        first.cloned().unwrap_or_default()
+        let layout = self.first_group().and_then(|group| group.layout.as_deref());
+        layout.cloned().unwrap_or_default()
     }
 
     /// Sums the allocated or requested resources over all nodes.
     pub(super) fn total_resources(&self) -> NodeShare {
-        self.groups()
-            .fold(NodeShare::default(), |sum, (group, workers)| NodeShare {
-                cpus: sum.cpus.saturating_add(
-                    group
-                        .resources
-                        .millicpu
-                        .div_ceil(MILLI)
-                        .saturating_mul(workers),
-                ),
-                gpus: sum
-                    .gpus
-                    .saturating_add(self.job.spec.total_gpus(group, workers)),
-                mem_bytes: sum
-                    .mem_bytes
-                    .saturating_add(group.resources.mem_bytes.saturating_mul(workers.into())),
-            })
+        let mut total = NodeShare::default();
+        for (group, workers) in self.groups() {
+            let resources = &group.resources;
+            let cpus = resources.millicpu.div_ceil(MILLI).saturating_mul(workers);
+            let gpus = self.job.spec.total_gpus(group, workers);
+            let mem_bytes = resources.mem_bytes.saturating_mul(workers.into());
+            total.cpus = total.cpus.saturating_add(cpus);
+            total.gpus = total.gpus.saturating_add(gpus);
+            total.mem_bytes = total.mem_bytes.saturating_add(mem_bytes);
+        }
+        total
     }
 
     pub(super) fn node_count(&self) -> u32 {
-        let nodes_needed = |(group, workers): (&berth_types::GroupSpec, u32)| {
-            workers.div_ceil(
-                Some(group.resources.per_node)
-                    .filter(|max| *max > 0)
-                    .unwrap_or(workers.max(1)),
-            )
+        let nodes_needed = |(group, workers): (&GroupSpec, u32)| match group.resources.per_node {
+            0 => workers.min(1),
+            per_node => workers.div_ceil(per_node),
         };
         match self.nodes().len() {
             0 => self.groups().map(nodes_needed).sum(),
@@ -57,12 +72,9 @@ impl SlurmRow<'_> {
     }
 
     pub(super) fn task_count(&self) -> u32 {
-        let tasks = |(group, workers): (&berth_types::GroupSpec, u32)| {
-            group
-                .layout
-                .as_ref()
-                .and_then(|layout| layout.tasks_on(workers))
-                .unwrap_or(workers)
+        let tasks = |(group, workers): (&GroupSpec, u32)| match &group.layout {
+            Some(layout) => layout.tasks_on(workers).unwrap_or(workers),
+            None => workers,
         };
         self.groups().map(tasks).sum()
     }
@@ -75,24 +87,31 @@ impl SlurmRow<'_> {
 
     /// Returns the actual or expected start time.
     pub(super) fn start_ms(&self) -> Option<u64> {
-        let begin_ms = Some(self.job.spec.starts.begin_ms).filter(|ms| *ms > 0);
-        let expected = self
-            .job
-            .expected
-            .map(|estimate| estimate.at_ms)
-            .or(begin_ms)
-            .filter(|_| !self.has_ended());
-        self.attempt().map(|run| run.started_ms).or(expected)
+        if let Some(attempt) = self.attempt() {
+            return Some(attempt.started_ms);
+        }
+        if self.has_ended() {
+            return None;
+        }
+        let begin_ms = self.job.spec.starts.begin_ms;
+        match self.job.expected {
+            Some(estimate) => Some(estimate.at_ms),
+            None => (begin_ms > 0).then_some(begin_ms),
+        }
+    }
+
+    pub(super) fn actual_end_ms(&self) -> Option<u64> {
+        let attempt_end_ms = self.attempt().and_then(|attempt| attempt.ended_ms);
+        attempt_end_ms.or(self.job.ended_ms)
     }
 
     /// Returns the actual end time, or else when the time limit expires.
     pub(super) fn end_ms(&self) -> Option<u64> {
-        let limit_ms = Some(self.job.spec.time_limit_ms).filter(|ms| *ms > 0);
-        let ended_ms = self
-            .attempt()
-            .and_then(|run| run.ended_ms)
-            .or(self.job.ended_ms);
-        ended_ms.or_else(|| Some(self.start_ms()? + limit_ms?))
+        let limit_ms = self.job.spec.time_limit_ms;
+        match self.actual_end_ms() {
+            None if limit_ms > 0 => Some(self.start_ms()? + limit_ms),
+            ended_ms => ended_ms,
+        }
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -119,76 +138,67 @@ impl SlurmRow<'_> {
     }
 
     pub(super) fn reason(&self) -> String {
-        match (self.job.reason.as_str(), self.exit_status()) {
-            ("NonZeroExitCode", (_, signal @ 1..)) => {
+        let (_, signal) = self.exit_status();
+        match self.job.reason.as_str() {
+            "NonZeroExitCode" if signal > 0 => {
                 format!("RaisedSignal:{signal}({})", signal_text(signal))
             }
-            (
-                "" | "Completed" | "Cancelled" | "IdleGpus" | berth_types::slurm_job::EPILOG_REASON,
-                _,
-            ) => "None".to_owned(),
-            ("Policy" | "Alarm", _) => "Priority".to_owned(),
-            ("Image", _) => "Prolog".to_owned(),
-            (reason, _) => reason.to_owned(),
+            "" | "Completed" | "Cancelled" | "IdleGpus" | EPILOG_REASON => "None".to_owned(),
+            "Policy" | "Alarm" => "Priority".to_owned(),
+            "Image" => "Prolog".to_owned(),
+            reason => reason.to_owned(),
         }
     }
 
     fn dependency(&self) -> String {
-        let describe = |dependency: &berth_types::JobDependency| {
-            let delay = match self.job.spec.starts.delay_ms.div_ceil(60_000) {
-                minutes @ 1.. if dependency.when == DependencyKind::Started => {
-                    format!("+{minutes}")
-                }
-                _ => String::new(),
-            };
-            let has_failed = self.job.reason == "DependencyNeverSatisfied";
-            format!(
-                "{}:{}{delay}({})",
-                crate::dependency::type_name(dependency.when),
-                dependency.job,
-                if has_failed { "failed" } else { "unfulfilled" }
-            )
-        };
-        if self.job.spec.starts.one_at_a_time
-            && self.job.spec.starts.after.is_empty()
-            && !self.job.waits_for.is_empty()
-        {
-            "singleton(unfulfilled)".to_owned()
-        } else {
-            self.job
-                .waits_for
-                .iter()
-                .map(describe)
-                .collect::<Vec<_>>()
-                .join(if self.job.spec.starts.one_of {
-                    "?"
-                } else {
-                    ","
-                })
+        let starts = &self.job.spec.starts;
+        if starts.one_at_a_time && starts.after.is_empty() && !self.job.waits_for.is_empty() {
+            return "singleton(unfulfilled)".to_owned();
         }
+        let has_failed = self.job.reason == "DependencyNeverSatisfied";
+        let status = if has_failed { "failed" } else { "unfulfilled" };
+        let delay_minutes = starts.delay_ms.div_ceil(MINUTE_MS);
+        let describe = |awaited: &JobDependency| {
+            let kind = dependency::type_name(awaited.when);
+            if delay_minutes > 0 && awaited.when == DependencyKind::Started {
+                format!("{kind}:{}+{delay_minutes}({status})", awaited.job)
+            } else {
+                format!("{kind}:{}({status})", awaited.job)
+            }
+        };
+        let items: Vec<_> = self.job.waits_for.iter().map(describe).collect();
+        items.join(if starts.one_of { "?" } else { "," })
     }
 
     pub(super) fn work_dir(&self) -> &str {
         let spec = &self.job.spec;
-        Some(&spec.work_dir)
-            .filter(|dir| !dir.is_empty())
-            .or(spec.origin.as_ref().map(|origin| &origin.directory))
-            .map_or("", String::as_str)
+        match &spec.origin {
+            Some(origin) if spec.work_dir.is_empty() => &origin.directory,
+            _ => &spec.work_dir,
+        }
     }
 
-    /// Returns the file name pattern of stdout or stderr, or an empty string if there is none.
-    pub(super) fn output_pattern(&self, is_stderr: bool) -> String {
-        let pattern = self.job.spec.setup.as_ref().map(|environment| {
-            if is_stderr {
-                &environment.error
-            } else {
-                &environment.output
+    /// Returns the file name pattern of stdout, or an empty string if there is none.
+    pub(super) fn stdout_pattern(&self) -> String {
+        match &self.job.spec.setup {
+            Some(setup) if !setup.output.is_empty() => {
+                absolute_path(&setup.output, self.work_dir())
             }
-        });
-        pattern
-            .filter(|pattern| !pattern.is_empty())
-            .map(|pattern| absolute_path(pattern, self.work_dir()))
-            .unwrap_or_default()
+            _ => String::new(),
+        }
+    }
+
+    /// Returns the file name pattern of stderr, or an empty string if it has none of its own.
+    pub(super) fn stderr_pattern(&self) -> String {
+        match &self.job.spec.setup {
+            Some(setup) if !setup.error.is_empty() => absolute_path(&setup.error, self.work_dir()),
+            _ => String::new(),
+        }
+    }
+
+    /// Returns the file that stderr is written to, which by default is that of stdout.
+    pub(super) fn stderr_file(&self) -> String {
+        self.expand_pattern(&non_empty_or(self.stderr_pattern(), &self.stdout_pattern()))
     }
 
     pub(super) fn expand_pattern(&self, pattern: &str) -> String {
@@ -211,9 +221,8 @@ impl SlurmRow<'_> {
     /// Formats a GPU count like `gres/gpu:a100:2`. Empty for 0.
     fn gres(&self, count: u32, separator: char) -> String {
         let model = self
-            .groups()
-            .next()
-            .and_then(|(group, _)| group.resources.gpu_types.first());
+            .first_group()
+            .and_then(|group| group.resources.gpu_types.first());
         match (count, model) {
             (0, _) => String::new(),
             (_, Some(model)) => format!("gres/gpu:{model}{separator}{count}"),
@@ -228,23 +237,28 @@ impl SlurmRow<'_> {
         } else {
             String::new()
         };
-        let gpus = if total.gpus > 0 {
-            format!(",gres/gpu={}", total.gpus)
-        } else {
-            String::new()
+        let cpus = total.cpus;
+        let nodes = self.node_count();
+        let gpus = gpu_tres_suffix(total.gpus as usize);
+        format!("cpu={cpus}{memory},node={nodes},billing={cpus}{gpus}")
+    }
+
+    fn name(&self) -> &str {
+        let Some(index) = self.component else {
+            return &self.job.spec.name;
         };
-        format!(
-            "cpu={0}{memory},node={1},billing={0}{gpus}",
-            total.cpus,
-            self.node_count()
-        )
+        let (name, _) = self.job.spec.name_and_queue(index);
+        name
     }
 
     /// Returns the job's partition or, while it is pending, all those that it may start in.
     fn partition(&self) -> String {
         let spec = &self.job.spec;
         match self.component {
-            Some(index) => spec.name_and_queue(index).1.to_owned(),
+            Some(index) => {
+                let (_, queue) = spec.name_and_queue(index);
+                queue.to_owned()
+            }
             None if spec.has_several_queues() && self.state() == "PENDING" => {
                 Vec::from_iter(spec.queues()).join(",")
             }
@@ -253,15 +267,18 @@ impl SlurmRow<'_> {
     }
 
     fn requested_nodes(&self) -> Option<&Vec<String>> {
-        let groups = &self.job.spec.requested.as_ref()?.groups;
-        Some(&groups.get(self.component.unwrap_or(0))?.nodes)
+        if let Some(requested) = &self.job.spec.requested
+            && let Some(group) = requested.groups.get(self.component.unwrap_or(0))
+        {
+            return Some(&group.nodes);
+        }
+        Some(&self.first_group()?.nodes)
     }
 
     /// Returns the value of a field, or an empty string if the row has none.
     pub(super) fn raw_field(&self, context: &DisplayContext, name: &str) -> String {
         let job = self.job;
         let spec = &*self.job.spec;
-        let group = || self.groups().next().map(|(group, _)| group);
         let folded = |names: Option<&Vec<String>>| {
             hostlist::fold(names.into_iter().flatten().map(String::as_str))
         };
@@ -271,18 +288,12 @@ impl SlurmRow<'_> {
             "JobId" => job.id.to_string(),
             "ArrayJobId" => self.array_id().unwrap_or(job.id).to_string(),
             "ArrayTaskId" => self.array_task_id().unwrap_or_default(),
-            "HetJobId" | "HetJobIdSet" => self
-                .component
-                .map(|_| job.id.to_string())
-                .unwrap_or_default(),
-            "HetJobOffset" => self
-                .component
-                .map(|index| index.to_string())
-                .unwrap_or_default(),
-            "Name" => self
-                .component
-                .map_or(&*spec.name, |index| spec.name_and_queue(index).0)
-                .to_owned(),
+            "HetJobId" | "HetJobIdSet" | "HetJobOffset" if self.component.is_none() => {
+                String::new()
+            }
+            "HetJobId" | "HetJobIdSet" => job.id.to_string(),
+            "HetJobOffset" => self.component.unwrap_or(0).to_string(),
+            "Name" => self.name().to_owned(),
             "Partition" => self.partition(),
             "Cluster" => CLUSTER_NAME.to_owned(),
             "UserName" => spec.user.clone(),
@@ -314,8 +325,8 @@ impl SlurmRow<'_> {
                 .as_ref()
                 .map(|batch| batch.submit_host.clone())
                 .unwrap_or_default(),
-            "ReqNodes" => folded(self.requested_nodes().or(group().map(|group| &group.nodes))),
-            "ExcNodes" => folded(group().map(|group| &group.exclude_nodes)),
+            "ReqNodes" => folded(self.requested_nodes()),
+            "ExcNodes" => folded(self.first_group().map(|group| &group.exclude_nodes)),
             "Dependency" => self.dependency(),
             _ => self
                 .script_field(name)
@@ -325,46 +336,40 @@ impl SlurmRow<'_> {
         }
     }
 
+    fn command(&self) -> Option<String> {
+        let spec = &self.job.spec;
+        let program = self.first_group()?.command.first()?;
+        if program == "wrap" || program == "sbatch" {
+            return None;
+        }
+        match &spec.origin {
+            // The path is absolute, because scripts use it to find their own directory.
+            Some(origin) if spec.is_held_for(AllocationKind::Script) => {
+                Some(absolute_path(program, &origin.directory))
+            }
+            _ => Some(program.clone()),
+        }
+    }
+
     fn script_field(&self, name: &str) -> Option<String> {
-        let job = self.job;
         let spec = &*self.job.spec;
-        let group = || self.groups().next().map(|(group, _)| group);
         Some(match name {
-            "BatchFlag" => u8::from(
-                spec.batch
-                    .as_ref()
-                    .is_none_or(|batch| batch.held_for == AllocationKind::Script),
-            )
-            .to_string(),
-            "Requeue" => u8::from(spec.restart.requeue != Some(false)).to_string(),
-            "RestartCnt" => self
-                .past_attempt
-                .unwrap_or(
-                    job.past
-                        .len()
-                        .saturating_sub(usize::from(job.state.is_final())),
-                )
-                .to_string(),
+            "BatchFlag" => {
+                let batch = spec.batch.as_ref();
+                format_flag(batch.is_none_or(|batch| batch.held_for == AllocationKind::Script))
+            }
+            "Requeue" => format_flag(spec.restart.requeue != Some(false)),
+            "RestartCnt" => self.past_attempt.unwrap_or(self.restarts()).to_string(),
             "Priority" => format!("{:.14}", f64::from(self.priority()) / f64::from(u32::MAX)),
             "PriorityLong" => self.priority().to_string(),
             "Nice" => spec.base_priority().min(0).unsigned_abs().to_string(),
             "OfQos" => spec.qos_priority().to_string(),
-            "exit_code" => format!("{}:{}", self.exit_status().0, self.exit_status().1),
-            "DerivedEC" => format!("{}:{}", self.derived_exit().0, self.derived_exit().1),
-            "Command" => group()
-                .and_then(|group| group.command.first())
-                .filter(|program| !["wrap", "sbatch"].contains(&program.as_str()))
-                // The path is absolute, because scripts use it to find their own directory.
-                .map(|program| match &spec.origin {
-                    Some(origin) if spec.is_held_for(AllocationKind::Script) => {
-                        absolute_path(program, &origin.directory)
-                    }
-                    _ => program.clone(),
-                })
-                .unwrap_or_default(),
+            "exit_code" => format_exit(self.exit_status()),
+            "DerivedEC" => format_exit(self.derived_exit()),
+            "Command" => self.command().unwrap_or_default(),
             "WorkDir" => self.work_dir().to_owned(),
-            "StdOut" => self.output_pattern(false),
-            "StdErr" => self.output_pattern(true),
+            "StdOut" => self.stdout_pattern(),
+            "StdErr" => self.stderr_pattern(),
             _ => return None,
         })
     }
@@ -387,21 +392,13 @@ impl SlurmRow<'_> {
     }
 
     pub(super) fn scratch_bytes(&self) -> u64 {
-        self.groups().next().map_or(0, |(group, _)| {
-            group
-                .resources
-                .counted
-                .get(berth_types::custom_resources::SCRATCH)
-        })
+        self.first_group()
+            .map_or(0, |group| group.resources.counted.get(SCRATCH))
     }
 
     pub(super) fn input_pattern(&self) -> String {
-        let file = self
-            .job
-            .spec
-            .batch
-            .as_ref()
-            .map_or("", |batch| &batch.input);
+        let batch = self.job.spec.batch.as_ref();
+        let file = batch.map_or("", |batch| &batch.input);
         absolute_path(&non_empty_or(file, "/dev/null"), self.work_dir())
     }
 
@@ -413,9 +410,7 @@ impl SlurmRow<'_> {
             "MinTime" => Some(short_duration(self.min_time_s().unwrap_or(0))),
             "MinTmpDisk" => Some(format_size(self.scratch_bytes(), context.keeps_units)),
             "StdIn" => Some(self.input_pattern()),
-            "Contiguous" => {
-                Some(u8::from(self.recorded_option("contiguous").is_some()).to_string())
-            }
+            "Contiguous" => Some(format_flag(self.recorded_option("contiguous").is_some())),
             "OverSubscribe" if !self.layout().whole_nodes => prefixed("YES", "oversubscribe"),
             "Extra" | "Network" | "Prefer" => prefixed("", &name.to_lowercase()),
             "tres-bind" => prefixed("", "tres-bind").or_else(|| prefixed("gres/gpu:", "gpu-bind")),
@@ -426,14 +421,14 @@ impl SlurmRow<'_> {
     }
 
     fn resource_field(&self, context: &DisplayContext, name: &str) -> Option<String> {
-        if !(name.contains("CPU")
-            || name.starts_with(['N', 'M', 'O', 'F'])
-            || name.contains("tres"))
-        {
+        // Avoid cloning the layout for names that cannot match below.
+        let may_match =
+            name.contains("CPU") || name.contains("tres") || name.starts_with(['N', 'M', 'O', 'F']);
+        if !may_match {
             return None;
         }
         let layout = self.layout();
-        let resources = &self.groups().next()?.0.resources;
+        let resources = &self.first_group()?.resources;
         Some(match name {
             "NumCPUs" | "MaxCPUs" => self.total_resources().cpus.to_string(),
             "NumTasks" => self.task_count().to_string(),
@@ -453,26 +448,21 @@ impl SlurmRow<'_> {
             "Feature" => layout.features.join("|"),
             "tres-alloc" => self.tres(context),
             "tres-per-job" => self.gres(layout.gpus, ':'),
-            "tres-per-node" if self.job.spec.batch.is_none() => self.gres(
-                self.total_resources()
-                    .gpus
-                    .div_ceil(self.node_count().max(1)),
-                ':',
-            ),
-            "tres-per-node" => self.gres(layout.gpus_per_node, ':'),
-            "tres-per-task" => {
-                let cpus =
-                    (layout.cpus_per_task > 0).then(|| format!("cpu={}", layout.cpus_per_task));
-                cpus.into_iter()
-                    .chain((layout.gpus_per_task > 0).then(|| self.gres(layout.gpus_per_task, '=')))
-                    .collect::<Vec<_>>()
-                    .join(",")
+            "tres-per-node" if self.job.spec.batch.is_none() => {
+                let nodes = self.node_count().max(1);
+                self.gres(self.total_resources().gpus.div_ceil(nodes), ':')
             }
+            "tres-per-node" => self.gres(layout.gpus_per_node, ':'),
+            "tres-per-task" => match (layout.cpus_per_task, layout.gpus_per_task) {
+                (0, gpus) => self.gres(gpus, '='),
+                (cpus, 0) => format!("cpu={cpus}"),
+                (cpus, gpus) => format!("cpu={cpus},{}", self.gres(gpus, '=')),
+            },
             "cpus-per-tres" if layout.cpus_per_gpu > 0 => {
                 format!("gres/gpu:{}", layout.cpus_per_gpu)
             }
             "mem-per-tres" if layout.mem_per_gpu_bytes > 0 => {
-                format!("gres/gpu:{}", layout.mem_per_gpu_bytes >> 20)
+                format!("gres/gpu:{}", layout.mem_per_gpu_bytes / MIB)
             }
             _ => return None,
         })
@@ -485,24 +475,16 @@ impl SlurmRow<'_> {
             "EligibleTime" | "AccrueTime" => context.time_or(self.eligible_ms(), ""),
             // A job that never ran shows its end as its start.
             "StartTime" => context.time_or(self.start_ms().or(self.job.ended_ms), ""),
-            "EndTime" => context.time_or(
-                self.end_ms(),
-                if self.start_ms().is_some() {
-                    "NONE"
-                } else {
-                    ""
-                },
-            ),
+            "EndTime" if self.start_ms().is_some() => context.time_or(self.end_ms(), "NONE"),
+            "EndTime" => context.time_or(self.end_ms(), ""),
             "TimeUsed" => short_duration(self.elapsed_s(context)),
             "TimeLimit" | "TimeLeft" if limit_s == 0 => "UNLIMITED".to_owned(),
             "TimeLimit" => short_duration(limit_s),
             "TimeLeft" => short_duration(limit_s.saturating_sub(self.elapsed_s(context))),
-            "PendingTime" => (self
-                .attempt()
-                .map_or(context.now_ms, |run| run.started_ms)
-                .saturating_sub(self.job.submitted_ms)
-                / 1_000)
-                .to_string(),
+            "PendingTime" => {
+                let until_ms = self.attempt().map_or(context.now_ms, |run| run.started_ms);
+                (until_ms.saturating_sub(self.job.submitted_ms) / 1_000).to_string()
+            }
             _ => String::new(),
         }
     }

@@ -3,25 +3,33 @@
 use std::collections::BTreeSet;
 
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::{IndexRanges, StepRecord, TaskPlacement, hostlist};
+use berth_types::{IndexRanges, NodeReservation, StepRecord, TaskPlacement, hostlist};
 use serde_json::{Map, Value, json};
 
-use super::DisplayContext;
 use super::json_defaults::with_defaults;
 use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
 use super::rows::{SlurmRow, step_state};
 use super::sacct::SacctEntry;
-use super::scontrol::select_by_name;
-use super::units::non_empty_or;
+use super::select::JobSelection;
+use super::sinfo::{SinfoLine, group_nodes};
+use super::{DisplayContext, squeue};
 use crate::options::SlurmOptions;
-use crate::{SlurmError, VERSION};
+use crate::{MIB, MINUTE_MS, SlurmError, VERSION, partition};
+
+// Slurm's TRES ids.
+const CPU_TRES_ID: u32 = 1;
+const MEMORY_TRES_ID: u32 = 2;
+const NODE_TRES_ID: u32 = 4;
+const GPU_TRES_ID: u32 = 1_001;
 
 /// A job's string values, as `json_key:squeue_field`.
-const STRING_FIELDS: &str = "account:Account allocating_node:AllocNodes batch_host:BatchHost cluster:Cluster command:Command comment:Comment dependency:Dependency
-    excluded_nodes:ExcNodes features:Feature group_name:GroupName name:Name nodes:NodeList partition:Partition qos:QOS required_nodes:ReqNodes
-    resv_name:Reservation state_reason:Reason tres_per_job:tres-per-job tres_per_node:tres-per-node tres_per_task:tres-per-task tres_req_str:tres-alloc
-    cpus_per_tres:cpus-per-tres memory_per_tres:mem-per-tres user_name:UserName wckey:WCKey current_working_directory:WorkDir
-    extra:Extra network:Network prefer:Prefer tres_bind:tres-bind tres_freq:tres-freq tres_per_socket:tres-per-socket";
+const STRING_FIELDS: &str = "account:Account allocating_node:AllocNodes batch_host:BatchHost cluster:Cluster
+    command:Command comment:Comment dependency:Dependency excluded_nodes:ExcNodes features:Feature
+    group_name:GroupName name:Name nodes:NodeList partition:Partition qos:QOS required_nodes:ReqNodes
+    resv_name:Reservation state_reason:Reason tres_per_job:tres-per-job tres_per_node:tres-per-node
+    tres_per_task:tres-per-task tres_req_str:tres-alloc cpus_per_tres:cpus-per-tres memory_per_tres:mem-per-tres
+    user_name:UserName wckey:WCKey current_working_directory:WorkDir extra:Extra network:Network prefer:Prefer
+    tres_bind:tres-bind tres_freq:tres-freq tres_per_socket:tres-per-socket";
 
 /// Renders a complete response, with `list` under `key`.
 pub fn response(key: &str, list: Vec<Value>, context: &DisplayContext) -> String {
@@ -29,11 +37,15 @@ pub fn response(key: &str, list: Vec<Value>, context: &DisplayContext) -> String
     let response = json!({
         key: list,
         "last_update": seconds(Some(context.now_ms)),
-        "last_backfill": number(None::<u64>),
+        "last_backfill": unset(),
         "meta": {
             "plugin": {"data_parser": "data_parser/v0.0.42", "accounting_storage": "accounting_storage/slurmdbd"},
             "client": {"user": context.user},
-            "slurm": {"version": {"major": version[0], "minor": version[1], "micro": version[2]}, "release": VERSION, "cluster": CLUSTER_NAME},
+            "slurm": {
+                "version": {"major": version[0], "minor": version[1], "micro": version[2]},
+                "release": VERSION,
+                "cluster": CLUSTER_NAME,
+            },
         },
         "errors": [],
         "warnings": [],
@@ -45,27 +57,43 @@ fn number(value: Option<impl Into<u64>>) -> Value {
     json!({"set": value.is_some(), "infinite": false, "number": value.map_or(0, Into::into)})
 }
 
+fn unset() -> Value {
+    number(None::<u64>)
+}
+
+fn unset_if_zero(value: u64) -> Value {
+    number((value > 0).then_some(value))
+}
+
 fn seconds(ms: Option<u64>) -> Value {
     number(Some(ms.unwrap_or(0) / 1_000))
 }
 
 /// Encodes a time limit in minutes; 0 means infinite.
 fn time_limit(ms: u64) -> Value {
-    json!({"set": ms > 0, "infinite": ms == 0, "number": ms.div_ceil(60_000)})
+    json!({"set": ms > 0, "infinite": ms == 0, "number": ms.div_ceil(MINUTE_MS)})
 }
 
 fn mib(bytes: u64) -> Value {
-    number(Some(bytes >> 20).filter(|mib| *mib > 0))
+    unset_if_zero(bytes / MIB)
 }
 
 fn exit_status((code, signal): (u32, u32)) -> Value {
-    let status = match (code, signal) {
-        (0, 0) => "SUCCESS",
-        (_, 0) => "ERROR",
-        _ => "SIGNALED",
+    let (status, return_code) = match (code, signal) {
+        (0, 0) => ("SUCCESS", Some(code)),
+        (_, 0) => ("ERROR", Some(code)),
+        _ => ("SIGNALED", None),
     };
-    let id = Some(signal).filter(|id| *id > 0);
-    json!({"status": [status], "return_code": number(Some(code).filter(|_| id.is_none())), "signal": {"id": number(id), "name": ""}})
+    let id = unset_if_zero(signal.into());
+    json!({"status": [status], "return_code": number(return_code), "signal": {"id": id, "name": ""}})
+}
+
+/// The indices of a row that stands for several array elements. Empty for any other row.
+fn array_task_string(row: &SlurmRow<'_>) -> String {
+    match row.index() {
+        Some(_) => String::new(),
+        None => row.array_task_id().unwrap_or_default(),
+    }
 }
 
 /// Returns a job's record for `squeue` and `scontrol show job`.
@@ -74,14 +102,14 @@ pub fn job(row: &SlurmRow<'_>, context: &DisplayContext) -> Value {
     let layout = row.layout();
     let ids = context.accounts.get(&row.job.spec.user);
     let has_run = row.attempt().is_some();
-    let Value::Object(mut object) = json!({
+    let mut record = json!({
         "job_id": job.id.0,
         "job_state": [row.state()],
         "state_description": job.reason_text,
         "array_job_id": number(Some(row.array_id().unwrap_or_default().0)),
         "array_task_id": number(row.index()),
         "array_max_tasks": number(Some(row.throttle)),
-        "array_task_string": row.array_task_id().filter(|_| row.index().is_none()).unwrap_or_default(),
+        "array_task_string": array_task_string(row),
         "het_job_id": number(Some(row.component.map_or(0, |_| job.id.0))),
         "het_job_offset": number(Some(row.component.unwrap_or(0) as u64)),
         "batch_flag": row.raw_field(context, "BatchFlag") == "1",
@@ -98,23 +126,24 @@ pub fn job(row: &SlurmRow<'_>, context: &DisplayContext) -> Value {
         "memory_per_cpu": mib(layout.mem_per_cpu_bytes),
         "tres_alloc_str": if has_run { row.tres(context) } else { String::new() },
         "standard_input": row.expand_pattern(&row.input_pattern()),
-        "standard_output": row.expand_pattern(&row.output_pattern(false)),
-        "standard_error": row.expand_pattern(&non_empty_or(row.output_pattern(true), &row.output_pattern(false))),
+        "standard_output": row.expand_pattern(&row.stdout_pattern()),
+        "standard_error": row.stderr_file(),
         "job_resources": has_run.then(|| resources(row)),
         "gres_detail": gres_detail(row),
         "nice": job.spec.base_priority().min(0).unsigned_abs(),
-    }) else {
-        return Value::Null;
-    };
-    let times = [
-        ("submit", Some(job.submitted_ms)),
-        ("eligible", row.eligible_ms()),
-        ("accrue", row.eligible_ms()),
-        ("start", row.start_ms()),
-        ("end", row.end_ms()),
-    ];
-    object.extend(times.map(|(name, ms)| (format!("{name}_time"), seconds(ms))));
-    let counts = [
+    });
+
+    for (key, ms) in [
+        ("submit_time", Some(job.submitted_ms)),
+        ("eligible_time", row.eligible_ms()),
+        ("accrue_time", row.eligible_ms()),
+        ("start_time", row.start_ms()),
+        ("end_time", row.end_ms()),
+    ] {
+        record[key] = seconds(ms);
+    }
+    let min_cpus = row.raw_field(context, "MinCPUs").parse().unwrap_or(1);
+    for (key, count) in [
         ("cpus", row.total_resources().cpus),
         ("node_count", row.node_count()),
         ("tasks", row.task_count()),
@@ -122,19 +151,15 @@ pub fn job(row: &SlurmRow<'_>, context: &DisplayContext) -> Value {
         ("tasks_per_node", layout.tasks_per_node),
         ("billable_tres", row.total_resources().cpus),
         ("max_nodes", layout.max_nodes),
-        (
-            "minimum_cpus_per_node",
-            row.raw_field(context, "MinCPUs").parse().unwrap_or(1),
-        ),
-    ];
-    object.extend(counts.map(|(name, count)| (name.to_owned(), number(Some(count)))));
-    object.extend(
-        STRING_FIELDS
-            .split_whitespace()
-            .filter_map(|pair| pair.split_once(':'))
-            .map(|(key, field)| (key.to_owned(), row.raw_field(context, field).into())),
-    );
-    with_defaults("job", with_requirements(row, context, object.into()))
+        ("minimum_cpus_per_node", min_cpus),
+    ] {
+        record[key] = number(Some(count));
+    }
+    let pairs = STRING_FIELDS.split_whitespace();
+    for (key, field) in pairs.filter_map(|pair| pair.split_once(':')) {
+        record[key] = row.raw_field(context, field).into();
+    }
+    with_defaults("job", with_requirements(row, context, record))
 }
 
 fn with_requirements(row: &SlurmRow<'_>, context: &DisplayContext, mut job: Value) -> Value {
@@ -148,11 +173,11 @@ fn with_requirements(row: &SlurmRow<'_>, context: &DisplayContext, mut job: Valu
 /// Renders the response of `squeue --steps` and `scontrol show step`.
 pub fn running_steps(
     rows: &[SlurmRow<'_>],
-    selection: &super::select::JobSelection,
+    selection: &JobSelection,
     context: &DisplayContext,
 ) -> String {
     let record = |(row, step): (&SlurmRow<'_>, &StepRecord)| {
-        let text = |name| super::squeue::step_field(row, step, context, name);
+        let text = |name| squeue::step_field(row, step, context, name);
         json!({
             "id": text("StepId"),
             "name": step.name,
@@ -166,18 +191,14 @@ pub fn running_steps(
             "time_limit": time_limit(step.time_limit_ms),
         })
     };
-    let steps = super::squeue::running_steps(rows, selection);
+    let steps = squeue::running_steps(rows, selection);
     response("steps", steps.into_iter().map(record).collect(), context)
 }
 
 /// Returns the records of `scontrol show reservation`. Fails on an unknown name.
 pub fn reservations(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
-    let record = |reservation: &berth_types::NodeReservation| {
-        let nodes: Vec<_> = cluster
-            .nodes()
-            .into_iter()
-            .filter(|node| reservation.covers(node.name()))
-            .collect();
+    let record = |reservation: &NodeReservation| {
+        let nodes = cluster.reserved_nodes(reservation);
         json!({
             "name": reservation.name,
             "start_time": seconds(Some(reservation.from_ms)),
@@ -190,12 +211,7 @@ pub fn reservations(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Valu
             "flags": Vec::from_iter(reservation.maintenance.then_some("MAINT")),
         })
     };
-    let selected = select_by_name(
-        cluster.reservations.iter().collect(),
-        names,
-        "Reservation",
-        |reservation| &reservation.name,
-    )?;
+    let selected = cluster.select_reservations(names)?;
     Ok(selected.into_iter().map(record).collect())
 }
 
@@ -209,14 +225,14 @@ fn resources(row: &SlurmRow<'_>) -> Value {
             "index": index,
             "name": name,
             "cpus": {"count": u64::from(total.cpus) / count, "used": 0},
-            "memory": {"allocated": (total.mem_bytes >> 20) / count, "used": 0},
+            "memory": {"allocated": total.mem_bytes / MIB / count, "used": 0},
             "sockets": [],
         })
     };
     json!({
         "select_type": ["CPU"],
         "cpus": total.cpus,
-        "threads_per_core": number(None::<u64>),
+        "threads_per_core": unset(),
         "nodes": {
             "count": names.len(),
             "select_type": ["ONE_ROW"],
@@ -231,41 +247,32 @@ fn resources(row: &SlurmRow<'_>) -> Value {
 fn gres_detail(row: &SlurmRow<'_>) -> Vec<String> {
     let tasks = row.job.attempt.iter().flat_map(|attempt| attempt.workers());
     let placements = tasks.map(|task| &task.placement);
-    let with_gpus = placements.filter(|placement| {
-        !placement.gpus.is_empty()
-            && row
-                .component
-                .is_none_or(|index| index == usize::from(placement.group))
-    });
+    let with_gpus =
+        placements.filter(|placement| !placement.gpus.is_empty() && row.includes(placement));
     let describe = |placement: &TaskPlacement| {
-        let numbers: BTreeSet<_> = placement
+        let gpus: BTreeSet<_> = placement
             .gpus
             .iter()
             .map(|share| u32::from(share.gpu))
             .collect();
-        format!(
-            "gpu:{}(IDX:{})",
-            numbers.len(),
-            IndexRanges::from_sorted(numbers)
-        )
+        format!("gpu:{}(IDX:{})", gpus.len(), IndexRanges::from_sorted(gpus))
     };
     with_gpus.map(describe).collect()
 }
 
 fn tres(cpus: u32, gpus: u32, mem_bytes: u64, nodes: usize) -> Vec<Value> {
-    let entries = [
-        ("cpu", "", 1, cpus.into()),
-        ("mem", "", 2, mem_bytes >> 20),
-        ("node", "", 4, nodes as u64),
-        ("gres", "gpu", 1_001, gpus.into()),
-    ];
+    let mut entries = Vec::new();
+    for (kind, name, id, count) in [
+        ("cpu", "", CPU_TRES_ID, u64::from(cpus)),
+        ("mem", "", MEMORY_TRES_ID, mem_bytes / MIB),
+        ("node", "", NODE_TRES_ID, nodes as u64),
+        ("gres", "gpu", GPU_TRES_ID, u64::from(gpus)),
+    ] {
+        if count > 0 {
+            entries.push(json!({"type": kind, "name": name, "id": id, "count": count}));
+        }
+    }
     entries
-        .into_iter()
-        .filter(|entry| entry.3 > 0)
-        .map(
-            |(kind, name, id, count)| json!({"type": kind, "name": name, "id": id, "count": count}),
-        )
-        .collect()
 }
 
 fn total_cpu_time(entry: &SacctEntry<'_>) -> Value {
@@ -290,30 +297,28 @@ const SACCT_TEXT_FIELDS: [(&str, &str); 11] = [
 
 pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayContext) -> Value {
     let job = row.job;
-    let entry = SacctEntry {
-        row,
-        step: None,
-        context,
-        options,
-    };
+    let entry = SacctEntry::new(row, None, options, context);
     let amounts = row.total_resources();
     let (from_ms, until_ms) = entry.interval_ms();
     let text = |name: &str| row.raw_field(context, name);
-    let requested = tres(
-        amounts.cpus,
-        amounts.gpus,
-        amounts.mem_bytes,
-        row.node_count() as usize,
-    );
-    let steps = row
-        .steps()
-        .filter(|_| !options.has("allocations"))
-        .map(|step_record| sacct_step(row, step_record, options, context));
+    let nodes = row.node_count() as usize;
+    let requested = tres(amounts.cpus, amounts.gpus, amounts.mem_bytes, nodes);
+    let mut steps = Vec::new();
+    if !options.has("allocations") {
+        for step in row.steps() {
+            steps.push(sacct_step(row, step, options, context));
+        }
+    }
+
     let mut object =
         Map::from_iter(SACCT_TEXT_FIELDS.map(|(key, field)| (key.to_owned(), text(field).into())));
     let rest = json!({
         "job_id": row.raw_id().0,
-        "array": {"job_id": row.array_id().unwrap_or_default().0, "task_id": number(row.index()), "task": row.array_task_id().filter(|_| row.index().is_none()).unwrap_or_default()},
+        "array": {
+            "job_id": row.array_id().unwrap_or_default().0,
+            "task_id": number(row.index()),
+            "task": array_task_string(row),
+        },
         "state": {"current": [row.sacct_state()], "reason": entry.value("Reason")},
         "comment": {"job": text("Comment")},
         "nodes": entry.value("NodeList"),
@@ -330,15 +335,19 @@ pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayCo
             "limit": time_limit(job.spec.time_limit_ms),
             "total": total_cpu_time(&entry),
         },
-        "required": {"CPUs": amounts.cpus, "memory_per_cpu": mib(row.layout().mem_per_cpu_bytes), "memory_per_node": mib(row.layout().mem_per_node_bytes)},
+        "required": {
+            "CPUs": amounts.cpus,
+            "memory_per_cpu": mib(row.layout().mem_per_cpu_bytes),
+            "memory_per_node": mib(row.layout().mem_per_node_bytes),
+        },
         "tres": {"allocated": if from_ms.is_some() { requested.clone() } else { Vec::new() }, "requested": requested},
         "priority": number(Some(row.priority())),
         "restart_cnt": text("RestartCnt").parse::<u32>().unwrap_or(0),
         "kill_request_user": job.cancelled_by,
         "submit_line": entry.value("SubmitLine"),
-        "stdout_expanded": row.expand_pattern(&row.output_pattern(false)),
-        "stderr_expanded": row.expand_pattern(&row.output_pattern(true)),
-        "steps": Vec::from_iter(steps),
+        "stdout_expanded": row.expand_pattern(&row.stdout_pattern()),
+        "stderr_expanded": row.expand_pattern(&row.stderr_pattern()),
+        "steps": steps,
     });
     object.extend(rest.as_object().cloned().unwrap_or_default());
     with_defaults("record", with_accounting(row, context, object.into()))
@@ -349,7 +358,10 @@ fn with_accounting(row: &SlurmRow<'_>, context: &DisplayContext, mut record: Val
     let text = |name: &str| row.raw_field(context, name);
     record["association"] =
         json!({"account": text("Account"), "cluster": CLUSTER_NAME, "user": text("UserName")});
-    record["het"] = json!({"job_id": row.component.map_or(0, |_| row.job.id.0), "job_offset": number(row.component.map(|index| index as u64))});
+    record["het"] = json!({
+        "job_id": row.component.map_or(0, |_| row.job.id.0),
+        "job_offset": number(row.component.map(|index| index as u64)),
+    });
     record["array"]["limits"]["max"]["running"]["tasks"] = row.throttle.into();
     record["reservation"]["name"] = text("Reservation").into();
     record["wckey"]["wckey"] = text("WCKey").into();
@@ -361,28 +373,28 @@ fn with_accounting(row: &SlurmRow<'_>, context: &DisplayContext, mut record: Val
 
 fn sacct_step(
     row: &SlurmRow<'_>,
-    sacct_step: &StepRecord,
+    step: &StepRecord,
     options: &SlurmOptions,
     context: &DisplayContext,
 ) -> Value {
-    let entry = SacctEntry {
-        row,
-        step: Some(sacct_step),
-        context,
-        options,
-    };
+    let entry = SacctEntry::new(row, Some(step), options, context);
     let nodes = entry.nodes();
-    let peak = entry
-        .usage()
-        .map(|usage| json!({"type": "mem", "name": "", "id": 2, "count": usage.mem_peak_bytes}));
+    let peak_bytes = entry.usage().map(|usage| usage.mem_peak_bytes);
+    let peak = peak_bytes
+        .map(|bytes| json!({"type": "mem", "name": "", "id": MEMORY_TRES_ID, "count": bytes}));
     let record = json!({
-        "step": {"id": entry.value("JobIDRaw"), "name": sacct_step.name},
-        "state": [step_state(sacct_step)],
+        "step": {"id": entry.value("JobIDRaw"), "name": step.name},
+        "state": [step_state(step)],
         "exit_code": exit_status(entry.exit_status()),
-        "time": {"start": seconds(Some(sacct_step.started_ms)), "end": seconds(sacct_step.ended_ms), "elapsed": entry.elapsed_s(), "total": total_cpu_time(&entry)},
+        "time": {
+            "start": seconds(Some(step.started_ms)),
+            "end": seconds(step.ended_ms),
+            "elapsed": entry.elapsed_s(),
+            "total": total_cpu_time(&entry),
+        },
         "nodes": {"count": nodes.len(), "range": hostlist::fold_in_order(&nodes), "list": nodes},
-        "tasks": {"count": sacct_step.tasks},
-        "tres": {"allocated": tres(sacct_step.cpus, sacct_step.gpus, 0, nodes.len()), "requested": {"max": Vec::from_iter(peak)}},
+        "tasks": {"count": step.tasks},
+        "tres": {"allocated": tres(step.cpus, step.gpus, 0, nodes.len()), "requested": {"max": Vec::from_iter(peak)}},
     });
     with_defaults("step", record)
 }
@@ -390,14 +402,14 @@ fn sacct_step(
 /// Returns the records of `scontrol show node`. Fails on an unknown name.
 pub fn nodes(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
     let partitions = cluster.partitions();
-    let node = |node: &SlurmNode<'_>| {
-        json!({
+    let node_record = |node: &SlurmNode<'_>| {
+        let record = json!({
             "name": node.name(),
             "hostname": node.name(),
             "address": node.view.spec.address,
             "state": node.states(),
             "reason": node.view.reason,
-            "partitions": Vec::from_iter(partitions.iter().filter(|partition| partition.contains(node)).map(|partition| &partition.queue.name)),
+            "partitions": node.partition_names(&partitions),
             "features": node.features(),
             "active_features": node.features(),
             "gres": node.gres(),
@@ -409,26 +421,27 @@ pub fn nodes(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, Slu
             "sockets": node.cpus(),
             "cores": 1,
             "threads": 1,
-            "real_memory": node.view.spec.mem_bytes >> 20,
-            "alloc_memory": node.view.used_mem_bytes >> 20,
+            "real_memory": node.view.spec.mem_bytes / MIB,
+            "alloc_memory": node.view.used_mem_bytes / MIB,
             "tres": node.tres(),
             "tres_used": node.tres_used(),
             "reservation": node.reservation.map_or("", |reservation| &reservation.name),
             "version": VERSION,
             "boards": 1,
             "weight": 1,
-        })
+        });
+        with_defaults("node", record)
     };
-    Ok(
-        select_by_name(cluster.nodes(), names, "Node", |node| node.name())?
-            .iter()
-            .map(|row| with_defaults("node", node(row)))
-            .collect(),
-    )
+    let selected = cluster.select_nodes(names)?;
+    Ok(selected.iter().map(node_record).collect())
 }
 
 fn partition_record(partition: &SlurmPartition<'_>) -> Value {
     let limits = &partition.queue.limits;
+    let max_nodes = match limits.job_limit.get("nodes") {
+        Some(&max) => number(Some(max)),
+        None => json!({"set": false, "infinite": true, "number": 0}),
+    };
     let record = json!({
         "name": partition.queue.name,
         "nodes": {"configured": partition.node_list(), "total": partition.nodes.len()},
@@ -437,24 +450,22 @@ fn partition_record(partition: &SlurmPartition<'_>) -> Value {
         "groups": {"allowed": limits.groups.join(",")},
         "qos": {"allowed": limits.qos.join(","), "deny": limits.denied_qos.join(","), "assigned": limits.limits_qos},
         "tres": {"configured": partition.tres()},
-        "defaults": {"job": crate::partition::job_defaults(limits), "time": number(Some(limits.default_time_ms / 60_000).filter(|minutes| *minutes > 0)), "partition_memory_per_cpu": mib(limits.mem_per_cpu_bytes)},
-        "maximums": {"time": time_limit(limits.time_limit_ms), "nodes": limits.job_limit.get("nodes").map_or_else(|| time_limit(0), |max| number(Some(*max)))},
-        "partition": {"state": [crate::partition::state_name(limits)]},
-        "priority": {"job_factor": 1, "tier": crate::partition::tier(limits)},
+        "defaults": {
+            "job": partition::job_defaults(limits),
+            "time": unset_if_zero(limits.default_time_ms / MINUTE_MS),
+            "partition_memory_per_cpu": mib(limits.mem_per_cpu_bytes),
+        },
+        "maximums": {"time": time_limit(limits.time_limit_ms), "nodes": max_nodes},
+        "partition": {"state": [partition::state_name(limits)]},
+        "priority": {"job_factor": 1, "tier": partition::tier(limits)},
     });
     with_defaults("partition", record)
 }
 
 /// Returns the records of `scontrol show partition`. Fails on an unknown name.
 pub fn partitions(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
-    Ok(
-        select_by_name(cluster.partitions(), names, "Partition", |partition| {
-            &partition.queue.name
-        })?
-        .iter()
-        .map(partition_record)
-        .collect(),
-    )
+    let selected = cluster.select_partitions(names)?;
+    Ok(selected.iter().map(partition_record).collect())
 }
 
 /// Returns one record for each group of similar nodes. Fails on an invalid `--nodes` list.
@@ -473,45 +484,45 @@ pub fn sinfo_records(
         "Features",
         "Reason",
     ];
-    let line = |line: &super::sinfo::SinfoLine<'_>| {
-        let first = line.nodes.first()?;
-        let sum = |counts: fn(&SlurmNode<'_>) -> [u32; 3], index: usize| {
-            line.nodes
-                .iter()
-                .map(|node| counts(node)[index])
-                .sum::<u32>()
-        };
-        let parts = |counts| json!({"allocated": sum(counts, 0), "idle": sum(counts, 1), "other": sum(counts, 2), "total": sum(counts, 0) + sum(counts, 1) + sum(counts, 2)});
-        let mut nodes = parts(|node| node.state_counts());
-        let mut cpus = parts(|node| node.cpu_counts());
-        let memory = first.view.spec.mem_bytes >> 20;
-        nodes["nodes"] = line.nodes.iter().map(SlurmNode::name).collect();
-        cpus["minimum"] = first.cpus().into();
-        cpus["maximum"] = first.cpus().into();
-        let exactly = |count: u32| json!({"minimum": count, "maximum": count});
-        let record = json!({
-            "sockets": exactly(first.cpus()),
-            "cores": exactly(1),
-            "threads": exactly(1),
-            "weight": exactly(1),
-            "partition": partition_record(&line.partition),
-            "node": {"state": first.states()},
-            "nodes": nodes,
-            "cpus": cpus,
-            "memory": {"minimum": memory, "maximum": memory, "allocated": first.view.used_mem_bytes >> 20},
-            "features": {"total": first.features().join(","), "active": first.features().join(",")},
-            "gres": {"total": first.gres(), "used": first.gres_used()},
-            "reason": {"description": first.view.reason},
-        });
-        Some(with_defaults("summary", record))
-    };
-    Ok(super::sinfo::group_nodes(
-        cluster,
-        &group_by,
-        &options.clone().with("exact", ""),
-        context,
-    )?
-    .iter()
-    .filter_map(line)
-    .collect())
+    let exact = options.clone().with("exact", "");
+    let lines = group_nodes(cluster, &group_by, &exact, context)?;
+    Ok(lines.iter().filter_map(sinfo_record).collect())
+}
+
+/// Sums the `[allocated, idle, other]` counts of several nodes.
+fn sum_by_state(counts: impl Iterator<Item = [u32; 3]>) -> Value {
+    let mut sums = [0_u32; 3];
+    for node_counts in counts {
+        for (sum, count) in sums.iter_mut().zip(node_counts) {
+            *sum += count;
+        }
+    }
+    let [allocated, idle, other] = sums;
+    json!({"allocated": allocated, "idle": idle, "other": other, "total": allocated + idle + other})
+}
+
+fn sinfo_record(line: &SinfoLine<'_>) -> Option<Value> {
+    let first = line.nodes.first()?;
+    let mut nodes = sum_by_state(line.nodes.iter().map(SlurmNode::state_counts));
+    nodes["nodes"] = line.nodes.iter().map(SlurmNode::name).collect();
+    let mut cpus = sum_by_state(line.nodes.iter().map(SlurmNode::cpu_counts));
+    cpus["minimum"] = first.cpus().into();
+    cpus["maximum"] = first.cpus().into();
+    let memory = first.view.spec.mem_bytes / MIB;
+    let exactly = |count: u32| json!({"minimum": count, "maximum": count});
+    let record = json!({
+        "sockets": exactly(first.cpus()),
+        "cores": exactly(1),
+        "threads": exactly(1),
+        "weight": exactly(1),
+        "partition": partition_record(&line.partition),
+        "node": {"state": first.states()},
+        "nodes": nodes,
+        "cpus": cpus,
+        "memory": {"minimum": memory, "maximum": memory, "allocated": first.view.used_mem_bytes / MIB},
+        "features": {"total": first.features().join(","), "active": first.features().join(",")},
+        "gres": {"total": first.gres(), "used": first.gres_used()},
+        "reason": {"description": first.view.reason},
+    });
+    Some(with_defaults("summary", record))
 }

@@ -23,9 +23,11 @@ pub(super) fn with_defaults(kind: &str, mut record: Value) -> Value {
             _ => Value::Null,
         };
         for path in words {
-            let slot = path
-                .split('.')
-                .fold(&mut record, |table, key| &mut table[key]);
+            // Indexing creates the objects along a dotted path, and a null at its end.
+            let mut slot = &mut record;
+            for key in path.split('.') {
+                slot = &mut slot[key];
+            }
             if slot.is_null() {
                 *slot = blank.clone();
             }

@@ -1,14 +1,18 @@
 //! Presents nodes and queues as Slurm's nodes and partitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::layout::FEATURES_LABEL;
 use berth_types::{
     DEFAULT_QUEUE, MILLI, NodeReservation, NodeState, NodeView, QueueState, QueueView, gpu_model,
+    hostlist,
 };
 
 use super::format::natural_cmp;
-use super::units::format_size;
+use super::job_fields::{NOT_AVAILABLE, gpu_tres_suffix};
+use super::units::{format_size, non_empty_or};
+use crate::import::GPU_TYPE_LABEL;
+use crate::{MIB, SlurmError};
 
 /// The cluster's state, as reported by the masters.
 #[derive(Clone, Debug, Default)]
@@ -55,44 +59,102 @@ impl SlurmCluster {
 
     /// Returns the queues as partitions. Hides `default` if another queue is the default, or if it is closed and not
     /// the only one.
-    pub(super) fn partitions<'a>(&'a self) -> Vec<SlurmPartition<'a>> {
+    pub(super) fn partitions(&self) -> Vec<SlurmPartition<'_>> {
         let default = self
             .queues
             .iter()
             .find(|queue| queue.limits.is_default)
             .map_or(DEFAULT_QUEUE, |queue| &queue.name);
         let nodes = self.nodes();
-        let queues = self.queues.iter();
-        let partition = |queue: &'a QueueView| {
-            let QueueView { name, limits, .. } = queue;
-            let is_member = |node: &&SlurmNode<'_>| {
-                let spec = &node.view.spec;
-                (limits.nodes.is_empty() || limits.nodes.contains(&spec.name))
-                    && limits
-                        .node_labels
-                        .iter()
-                        .all(|(label, value)| spec.labels.get(label) == Some(value))
-            };
-            SlurmPartition {
-                queue,
-                is_default: name == default,
-                nodes: nodes.iter().filter(is_member).copied().collect(),
+        let mut partitions = Vec::new();
+        for queue in &self.queues {
+            let is_default = queue.name == default;
+            let is_closed = queue.limits.state == QueueState::Closed;
+            let is_unused = !is_default || (is_closed && self.queues.len() > 1);
+            if queue.name == DEFAULT_QUEUE && is_unused {
+                continue;
             }
-        };
-        queues
-            .filter(|queue| {
-                queue.name != DEFAULT_QUEUE
-                    || default == DEFAULT_QUEUE
-                        && (queue.limits.state != QueueState::Closed || self.queues.len() == 1)
-            })
-            .map(partition)
-            .collect()
+            let members = nodes.iter().filter(|node| node.belongs_to(queue));
+            partitions.push(SlurmPartition {
+                queue,
+                is_default,
+                nodes: members.copied().collect(),
+            });
+        }
+        partitions
     }
+
+    pub(super) fn reserved_nodes(&self, reservation: &NodeReservation) -> Vec<SlurmNode<'_>> {
+        let mut nodes = self.nodes();
+        nodes.retain(|node| reservation.covers(node.name()));
+        nodes
+    }
+
+    pub(super) fn select_nodes(&self, names: &[String]) -> Result<Vec<SlurmNode<'_>>, SlurmError> {
+        select_by_name(self.nodes(), names, "Node", |node| node.name())
+    }
+
+    pub(super) fn select_partitions(
+        &self,
+        names: &[String],
+    ) -> Result<Vec<SlurmPartition<'_>>, SlurmError> {
+        select_by_name(self.partitions(), names, "Partition", |partition| {
+            &partition.queue.name
+        })
+    }
+
+    pub(super) fn select_reservations(
+        &self,
+        names: &[String],
+    ) -> Result<Vec<&NodeReservation>, SlurmError> {
+        let all: Vec<_> = self.reservations.iter().collect();
+        select_by_name(all, names, "Reservation", |reservation| &reservation.name)
+    }
+}
+
+/// Keeps the items in `names`, or all if it is empty. Fails on an unknown name.
+fn select_by_name<T>(
+    mut items: Vec<T>,
+    names: &[String],
+    kind: &str,
+    name_of: fn(&T) -> &str,
+) -> Result<Vec<T>, SlurmError> {
+    for name in names {
+        if !items.iter().any(|item| name_of(item) == name) {
+            return Err(SlurmError::bare(format!("{kind} {name} not found")));
+        }
+    }
+    items.retain(|item| names.is_empty() || names.iter().any(|name| name == name_of(item)));
+    Ok(items)
+}
+
+/// Formats ascending indices like `0-1,3`.
+fn format_ranges(indices: &[usize]) -> String {
+    let runs = indices.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    Vec::from_iter(runs).join(",")
 }
 
 impl<'a> SlurmNode<'a> {
     pub(super) fn name(&self) -> &'a str {
         &self.view.spec.name
+    }
+
+    fn belongs_to(&self, queue: &QueueView) -> bool {
+        let spec = &self.view.spec;
+        let is_listed = queue.limits.nodes.is_empty() || queue.limits.nodes.contains(&spec.name);
+        let mut required = queue.limits.node_labels.iter();
+        is_listed && required.all(|(label, value)| spec.labels.get(label) == Some(value))
+    }
+
+    pub(super) fn partition_names<'p>(&self, partitions: &[SlurmPartition<'p>]) -> Vec<&'p str> {
+        partitions
+            .iter()
+            .filter(|partition| partition.contains(self))
+            .map(|partition| partition.queue.name.as_str())
+            .collect()
     }
 
     pub(super) fn cpus(&self) -> u32 {
@@ -104,11 +166,8 @@ impl<'a> SlurmNode<'a> {
     }
 
     pub(super) fn used_gpus(&self) -> usize {
-        self.view
-            .used_milligpu
-            .iter()
-            .filter(|share| **share > 0)
-            .count()
+        let shares = self.view.used_milligpu.iter();
+        shares.filter(|share| **share > 0).count()
     }
 
     /// Returns Slurm's base state, followed by its flags.
@@ -119,24 +178,20 @@ impl<'a> SlurmNode<'a> {
             _ if self.used_cpus() == self.cpus() => "ALLOCATED",
             _ => "MIXED",
         };
-        let flags = [
-            (self.view.state == NodeState::Draining, "DRAIN"),
-            (
-                self.reservation
-                    .is_some_and(|reservation| reservation.maintenance),
-                "MAINTENANCE",
-            ),
-            (self.reservation.is_some(), "RESERVED"),
-            (!self.view.connected, "NOT_RESPONDING"),
-        ];
-        [base]
-            .into_iter()
-            .chain(
-                flags
-                    .into_iter()
-                    .filter_map(|(is_set, flag)| is_set.then_some(flag)),
-            )
-            .collect()
+        let mut states = vec![base];
+        if self.view.state == NodeState::Draining {
+            states.push("DRAIN");
+        }
+        if let Some(reservation) = self.reservation {
+            if reservation.maintenance {
+                states.push("MAINTENANCE");
+            }
+            states.push("RESERVED");
+        }
+        if !self.view.connected {
+            states.push("NOT_RESPONDING");
+        }
+        states
     }
 
     /// Returns the short and long state names that `sinfo` prints.
@@ -166,7 +221,7 @@ impl<'a> SlurmNode<'a> {
     /// Returns the CPU counts as `[allocated, idle, other]`.
     pub(super) fn cpu_counts(&self) -> [u32; 3] {
         let used = self.used_cpus();
-        let free = self.cpus() - self.used_cpus();
+        let free = self.cpus() - used;
         if self.view.state == NodeState::Ready {
             [used, free, 0]
         } else {
@@ -176,38 +231,32 @@ impl<'a> SlurmNode<'a> {
 
     /// Returns the items of the features label, and the node's GPU models.
     pub(super) fn features(&self) -> Vec<String> {
-        let listed = self
-            .view
-            .spec
-            .labels
-            .get(FEATURES_LABEL)
-            .into_iter()
-            .flat_map(|list| list.split(','));
-        let mut features = Vec::from_iter(listed.map(|feature| feature.trim().to_owned()));
-        for model in std::collections::BTreeSet::from_iter(
-            self.view
-                .spec
-                .gpus
-                .iter()
-                .map(|gpu| gpu_model::short_name(&gpu.model)),
-        ) {
-            features.extend(Some(model).filter(|model| !features.contains(model)));
+        let spec = &self.view.spec;
+        let mut features = Vec::new();
+        if let Some(list) = spec.labels.get(FEATURES_LABEL) {
+            features.extend(list.split(',').map(|feature| feature.trim().to_owned()));
+        }
+        let models = spec
+            .gpus
+            .iter()
+            .map(|gpu| gpu_model::short_name(&gpu.model));
+        for model in BTreeSet::from_iter(models) {
+            if !features.contains(&model) {
+                features.push(model);
+            }
         }
         features
     }
 
     fn gpus_by_model(&self) -> BTreeMap<String, Vec<usize>> {
         let mut by_model = BTreeMap::<String, Vec<usize>>::new();
-        let site_type = self.view.spec.labels.get(crate::import::GPU_TYPE_LABEL);
+        let site_type = self.view.spec.labels.get(GPU_TYPE_LABEL);
         for (index, gpu) in self.view.spec.gpus.iter().enumerate() {
-            by_model
-                .entry(
-                    site_type
-                        .cloned()
-                        .unwrap_or_else(|| gpu_model::short_name(&gpu.model)),
-                )
-                .or_default()
-                .push(index);
+            let model = match site_type {
+                Some(name) => name.clone(),
+                None => gpu_model::short_name(&gpu.model),
+            };
+            by_model.entry(model).or_default().push(index);
         }
         by_model
     }
@@ -223,63 +272,42 @@ impl<'a> SlurmNode<'a> {
 
     /// Formats the allocated GPUs like `gpu:a100:2(IDX:0-1)`.
     pub(super) fn gres_used(&self) -> String {
-        let describe = |(model, indices): (&String, &Vec<usize>)| {
-            let used = indices.iter().filter(|index| {
-                self.view
-                    .used_milligpu
-                    .get(**index)
-                    .is_some_and(|share| *share > 0)
-            });
-            let used = Vec::from_iter(used.copied());
-            let run = |run: &[usize]| {
-                if run.len() == 1 {
-                    run[0].to_string()
-                } else {
-                    format!("{}-{}", run[0], run[run.len() - 1])
-                }
-            };
-            let runs = Vec::from_iter(used.chunk_by(|a, b| a + 1 == *b).map(run)).join(",");
-            format!(
-                "gpu:{model}:{}(IDX:{})",
-                used.len(),
-                super::units::non_empty_or(runs, "N/A")
-            )
-        };
-        self.gpus_by_model()
-            .iter()
-            .map(describe)
-            .collect::<Vec<_>>()
-            .join(",")
+        let shares = &self.view.used_milligpu;
+        let mut items = Vec::new();
+        for (model, mut indices) in self.gpus_by_model() {
+            indices.retain(|&index| shares.get(index).is_some_and(|share| *share > 0));
+            let ranges = non_empty_or(format_ranges(&indices), NOT_AVAILABLE);
+            items.push(format!("gpu:{model}:{}(IDX:{ranges})", indices.len()));
+        }
+        items.join(",")
     }
 
     pub(super) fn tres(&self) -> String {
-        let gpus = self.view.spec.gpus.len();
-        let gpus = if gpus > 0 {
-            format!(",gres/gpu={gpus}")
-        } else {
-            String::new()
-        };
-        format!(
-            "cpu={0},mem={1}M,billing={0}{gpus}",
-            self.cpus(),
-            self.view.spec.mem_bytes >> 20
-        )
+        let cpus = self.cpus();
+        let mib = self.view.spec.mem_bytes / MIB;
+        let gpus = gpu_tres_suffix(self.view.spec.gpus.len());
+        format!("cpu={cpus},mem={mib}M,billing={cpus}{gpus}")
     }
 
     pub(super) fn tres_used(&self) -> String {
-        let parts = [
-            (self.used_cpus() > 0).then(|| format!("cpu={}", self.used_cpus())),
-            (self.view.used_mem_bytes > 0)
-                .then(|| format!("mem={}", format_size(self.view.used_mem_bytes, false))),
-            (self.used_gpus() > 0).then(|| format!("gres/gpu={}", self.used_gpus())),
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join(",")
+        let mut items = Vec::new();
+        if self.used_cpus() > 0 {
+            items.push(format!("cpu={}", self.used_cpus()));
+        }
+        if self.view.used_mem_bytes > 0 {
+            let memory = format_size(self.view.used_mem_bytes, false);
+            items.push(format!("mem={memory}"));
+        }
+        if self.used_gpus() > 0 {
+            items.push(format!("gres/gpu={}", self.used_gpus()));
+        }
+        items.join(",")
     }
 }
 
 impl SlurmPartition<'_> {
     pub(super) fn node_list(&self) -> String {
-        berth_types::hostlist::fold(self.nodes.iter().map(SlurmNode::name))
+        hostlist::fold(self.nodes.iter().map(SlurmNode::name))
     }
 
     pub(super) fn cpus(&self) -> u32 {
@@ -288,19 +316,12 @@ impl SlurmPartition<'_> {
 
     pub(super) fn tres(&self) -> String {
         let specs = || self.nodes.iter().map(|node| &node.view.spec);
-        let memory = specs().map(|spec| spec.mem_bytes >> 20 << 20).sum();
-        let gpus = specs().map(|spec| spec.gpus.len()).sum::<usize>();
-        let gpus = if gpus > 0 {
-            format!(",gres/gpu={gpus}")
-        } else {
-            String::new()
-        };
-        format!(
-            "cpu={0},mem={1},node={2},billing={0}{gpus}",
-            self.cpus(),
-            format_size(memory, false),
-            self.nodes.len()
-        )
+        let cpus = self.cpus();
+        let whole_mib: u64 = specs().map(|spec| spec.mem_bytes / MIB).sum();
+        let memory = format_size(whole_mib * MIB, false);
+        let nodes = self.nodes.len();
+        let gpus = gpu_tres_suffix(specs().map(|spec| spec.gpus.len()).sum());
+        format!("cpu={cpus},mem={memory},node={nodes},billing={cpus}{gpus}")
     }
 
     pub(super) fn contains(&self, node: &SlurmNode<'_>) -> bool {

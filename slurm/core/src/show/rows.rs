@@ -1,12 +1,20 @@
-//! Jobs as Slurm lists them: one row for each component, for each element that has started, and for the rest of an array.
+//! Jobs as Slurm lists them: one row for each component, for each element that has started, and for the rest of an
+//! array.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use berth_types::slurm_job::{DEADLINE_REASON, EPILOG_REASON, SCRIPT_STEP};
 use berth_types::{
-    AttemptEnd, AttemptPhase, FinalOutcome, GroupSpec, IndexRanges, JobId, JobState, JobView,
-    NodeId, StepExit, StepRecord, hostlist,
+    AllocationKind, AttemptEnd, AttemptPhase, Epoch, FinalOutcome, GroupSpec, IndexRanges, JobId,
+    JobState, JobView, MeasuredUsage, NodeId, StepRecord, TaskPlacement, hostlist,
 };
+
+/// Part of the reason that an agent reports for an OOM-killed task.
+const OUT_OF_MEMORY: &str = "out of memory: it used up";
+/// A shell reports death by a signal as this exit code plus the signal's number.
+const SIGNAL_EXIT_BASE: u32 = 128;
+const MAX_SIGNAL: u32 = 64;
 
 /// Slurm's job states with their short names, in listing order.
 pub const STATES: [(&str, &str); 24] = [
@@ -58,58 +66,48 @@ pub struct SlurmRow<'a> {
 /// The current or past attempt that a row describes.
 #[derive(Clone, Debug)]
 pub(super) struct RowAttempt<'a> {
-    pub(super) epoch: berth_types::Epoch,
+    pub(super) epoch: Epoch,
     pub(super) started_ms: u64,
     pub(super) ended_ms: Option<u64>,
     pub(super) end: Option<&'a AttemptEnd>,
     pub(super) nodes: Vec<NodeId>,
-    pub(super) usage: Option<&'a berth_types::MeasuredUsage>,
+    pub(super) usage: Option<&'a MeasuredUsage>,
 }
 
 /// Builds the rows for `jobs`, which includes the elements of its arrays. With `expand_arrays`, every element gets a
 /// row.
 pub fn job_rows(jobs: &[JobView], expand_arrays: bool) -> Vec<SlurmRow<'_>> {
     let mut elements = BTreeMap::<JobId, BTreeMap<u32, &JobView>>::new();
-    for (job, element) in jobs.iter().filter_map(|job| Some((job, job.element?))) {
-        elements
-            .entry(element.array)
-            .or_default()
-            .insert(element.index, job);
+    for job in jobs {
+        if let Some(element) = job.element {
+            let by_index = elements.entry(element.array).or_default();
+            by_index.insert(element.index, job);
+        }
     }
+
     let mut rows = Vec::new();
-    let empty = BTreeMap::new();
     for job in jobs.iter().filter(|job| job.array.is_some()) {
-        rows.extend(array_rows(
-            job,
-            &elements.remove(&job.id).unwrap_or_else(|| empty.clone()),
-            expand_arrays,
-        ));
+        let by_index = elements.remove(&job.id).unwrap_or_default();
+        rows.extend(array_rows(job, &by_index, expand_arrays));
     }
     let standalone = jobs
         .iter()
         .filter(|job| job.array.is_none() && job.element.is_none() && job.service.is_none());
-    for job in standalone.chain(
-        elements
-            .values()
-            .flat_map(|by_index| by_index.values().copied()),
-    ) {
-        match job.spec.groups.len() {
-            count @ 2.. if job.spec.batch.is_some() => {
-                rows.extend((0..count).map(|index| SlurmRow {
-                    component: Some(index),
-                    ..SlurmRow::new(job)
-                }))
-            }
-            _ => rows.push(SlurmRow::new(job)),
+    let without_listed_array = elements.into_values().flat_map(BTreeMap::into_values);
+    for job in standalone.chain(without_listed_array) {
+        if job.spec.batch.is_some() && job.spec.groups.len() > 1 {
+            rows.extend((0..job.spec.groups.len()).map(|index| SlurmRow {
+                component: Some(index),
+                ..SlurmRow::new(job)
+            }));
+        } else {
+            rows.push(SlurmRow::new(job));
         }
     }
+
     rows.sort_by_key(|row| {
-        (
-            row.array_id().unwrap_or(row.job.id),
-            row.unstarted.is_some(),
-            row.index(),
-            row.component,
-        )
+        let id = row.array_id().unwrap_or(row.job.id);
+        (id, row.unstarted.is_some(), row.index(), row.component)
     });
     rows
 }
@@ -126,6 +124,14 @@ fn grouping_key(job: &JobView) -> impl PartialEq {
     )
 }
 
+/// True if an element is shown in its array's row of pending elements.
+fn is_folded(element: &JobView, array: &JobView) -> bool {
+    let is_unstarted = element.state == JobState::Pending && element.past.is_empty();
+    let is_either_held = SlurmRow::new(element).is_held() || SlurmRow::new(array).is_held();
+    let differs_in_hold = is_either_held && array.reason != element.reason;
+    is_unstarted && !differs_in_hold && grouping_key(element) == grouping_key(array)
+}
+
 fn array_rows<'a>(
     job: &'a JobView,
     elements: &BTreeMap<u32, &'a JobView>,
@@ -138,30 +144,23 @@ fn array_rows<'a>(
     let mut waiting = Vec::new();
     let mut missing = Vec::new();
     for (position, index) in (0u32..).zip(spec.indices.iter()) {
+        let is_yet_to_be_created = || {
+            position >= array.jobs
+                && array.skipped.position(position).is_none()
+                && !job.state.is_final()
+        };
         match elements.get(&index) {
-            Some(element)
-                if element.state == JobState::Pending
-                    && element.past.is_empty()
-                    && grouping_key(element) == grouping_key(job)
-                    && (job.reason == element.reason
-                        || !(SlurmRow::new(element).is_held() || SlurmRow::new(job).is_held())) =>
-            {
-                waiting.push(index)
-            }
+            Some(element) if is_folded(element, job) => waiting.push(index),
             Some(element) => rows.push(SlurmRow {
                 throttle: array.limit,
                 is_last_element: position + 1 == spec.len(),
                 ..SlurmRow::new(element)
             }),
-            None if position >= array.jobs
-                && array.skipped.position(position).is_none()
-                && !job.state.is_final() =>
-            {
-                waiting.push(index)
-            }
+            None if is_yet_to_be_created() => waiting.push(index),
             None => missing.push(index),
         }
     }
+
     // Missing elements are shown as cancelled only if the counts agree. Otherwise some have run, and are merely absent
     // from this list.
     let listed = elements
@@ -198,38 +197,39 @@ impl<'a> SlurmRow<'a> {
     }
 
     pub fn array_id(&self) -> Option<JobId> {
-        self.job
-            .element
-            .map(|element| element.array)
-            .or(self.unstarted.as_ref().map(|_| self.job.id))
+        match self.job.element {
+            Some(element) => Some(element.array),
+            None => self.unstarted.is_some().then_some(self.job.id),
+        }
     }
 
-    /// The id in `sacct` and `scontrol show job`. Slurm's last element has that of its array, and clients look for it there.
+    /// The id in `sacct` and `scontrol show job`. Slurm's last element has that of its array, and clients look for it
+    /// there.
     pub(super) fn raw_id(&self) -> JobId {
-        self.array_id()
-            .filter(|_| self.is_last_element)
-            .unwrap_or(self.job.id)
+        match self.array_id() {
+            Some(array) if self.is_last_element => array,
+            _ => self.job.id,
+        }
     }
 
     /// Returns the array index, if the row stands for exactly one element.
     pub fn index(&self) -> Option<u32> {
-        self.job.element.map(|element| element.index).or_else(|| {
-            self.unstarted
-                .as_ref()
-                .filter(|unstarted| unstarted.len() == 1)?
-                .index_at(0)
-        })
+        match (self.job.element, &self.unstarted) {
+            (Some(element), _) => Some(element.index),
+            (None, Some(unstarted)) if unstarted.len() == 1 => unstarted.index_at(0),
+            _ => None,
+        }
     }
 
     /// Formats the array indices like `3` or `2-5%2`.
     pub(super) fn array_task_id(&self) -> Option<String> {
-        match (self.index(), self.throttle) {
-            (Some(index), _) => Some(index.to_string()),
-            (None, 0) => self.unstarted.as_ref().map(IndexRanges::to_string),
-            (None, limit) => self
-                .unstarted
-                .as_ref()
-                .map(|unstarted| format!("{unstarted}%{limit}")),
+        if let Some(index) = self.index() {
+            return Some(index.to_string());
+        }
+        let unstarted = self.unstarted.as_ref()?;
+        match self.throttle {
+            0 => Some(unstarted.to_string()),
+            limit => Some(format!("{unstarted}%{limit}")),
         }
     }
 
@@ -240,6 +240,15 @@ impl<'a> SlurmRow<'a> {
             (Some((array, tasks)), _) => format!("{array}_[{tasks}]"),
             (None, Some(component)) => format!("{}+{component}", self.job.id),
             (None, None) => self.job.id.to_string(),
+        }
+    }
+
+    /// The number of past attempts, other than the one that ended the job.
+    pub(super) fn restarts(&self) -> usize {
+        if self.job.state.is_final() {
+            self.job.past.len().saturating_sub(1)
+        } else {
+            self.job.past.len()
         }
     }
 
@@ -261,11 +270,11 @@ impl<'a> SlurmRow<'a> {
                 usage: current.usage.as_deref(),
             });
         }
-        let past = self
-            .past_attempt
-            .map_or(job.past.last().filter(|_| job.state.is_final()), |index| {
-                job.past.get(index)
-            })?;
+        let past = match self.past_attempt {
+            Some(index) => job.past.get(index)?,
+            None if job.state.is_final() => job.past.last()?,
+            None => return None,
+        };
         Some(RowAttempt {
             epoch: past.epoch,
             started_ms: past.started_ms,
@@ -287,34 +296,23 @@ impl<'a> SlurmRow<'a> {
             _ if self.job.reason == EPILOG_REASON => "COMPLETING",
             _ if self.job.reason == DEADLINE_REASON => "DEADLINE",
             JobState::Starting | JobState::Running | JobState::Fencing => "RUNNING",
-            _ => match (self.job.outcome, self.job.past.last().map(|past| &past.end)) {
-                (Some(FinalOutcome::Cancelled), Some(AttemptEnd::Evicted { .. }))
-                    if self.job.spec.runs_once() && self.job.cancelled_by.is_empty() =>
-                {
-                    "PREEMPTED"
-                }
-                (Some(FinalOutcome::Cancelled), _) => "CANCELLED",
-                (_, Some(end)) => end_state(end),
-                (Some(FinalOutcome::Completed), None) => "COMPLETED",
-                _ => "FAILED",
-            },
+            _ => final_state(self.job),
         }
     }
 
     /// Returns the state that `sacct` shows, which is already the final one while an attempt is stopping.
     pub fn sacct_state(&self) -> &'static str {
-        match (self.state(), self.attempt().and_then(|attempt| attempt.end)) {
-            (
-                "COMPLETING",
-                Some(end @ (AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut)),
-            ) => end_state(end),
-            ("COMPLETING", Some(end @ AttemptEnd::Failed { .. }))
-                if self.job.spec.restart.max_restarts == 0 =>
-            {
+        let state = self.state();
+        if state != "COMPLETING" {
+            return state;
+        }
+        let never_restarts = self.job.spec.restart.max_restarts == 0;
+        match self.attempt().and_then(|attempt| attempt.end) {
+            Some(end @ (AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut)) => {
                 end_state(end)
             }
-            ("COMPLETING", _) => "RUNNING",
-            (state, _) => state,
+            Some(end @ AttemptEnd::Failed { .. }) if never_restarts => end_state(end),
+            _ => "RUNNING",
         }
     }
 
@@ -324,34 +322,34 @@ impl<'a> SlurmRow<'a> {
 
     /// Yields the row's groups, each with its allocated or required number of workers.
     pub(super) fn groups(&self) -> impl Iterator<Item = (&'a GroupSpec, u32)> {
-        let job = self.job;
-        let workers = self
-            .attempt()
-            .map(|attempt| attempt.nodes.len())
-            .filter(|_| job.spec.groups.len() == 1);
-        let size = move |group: &GroupSpec| {
-            workers
-                .and_then(|count| u32::try_from(count).ok())
-                .unwrap_or(group.min_workers)
+        let groups = &self.job.spec.groups;
+        let allocated = match self.attempt() {
+            Some(attempt) if groups.len() == 1 => u32::try_from(attempt.nodes.len()).ok(),
+            _ => None,
         };
-        let groups = job.spec.groups.iter().skip(self.component.unwrap_or(0));
-        groups
-            .take(self.component.map_or(usize::MAX, |_| 1))
-            .map(move |group| (group, size(group)))
+        let shown = match self.component {
+            Some(index) => groups.get(index..=index).unwrap_or_default(),
+            None => &groups[..],
+        };
+        shown
+            .iter()
+            .map(move |group| (group, allocated.unwrap_or(group.min_workers)))
     }
 
-    fn ranks(&self) -> std::ops::Range<u32> {
-        let first_rank = self
-            .job
-            .spec
-            .groups
-            .iter()
-            .take(self.component.unwrap_or(0))
-            .map(|group| group.min_workers)
-            .sum::<u32>();
-        first_rank..self.component.map_or(u32::MAX, |_| {
-            first_rank + self.groups().map(|(_, size)| size).sum::<u32>()
-        })
+    /// False if the placement belongs to another component's row.
+    pub(super) fn includes(&self, placement: &TaskPlacement) -> bool {
+        self.component
+            .is_none_or(|index| index == usize::from(placement.group))
+    }
+
+    fn ranks(&self) -> Range<u32> {
+        let Some(index) = self.component else {
+            return 0..u32::MAX;
+        };
+        let earlier_groups = self.job.spec.groups.iter().take(index);
+        let first_rank: u32 = earlier_groups.map(|group| group.min_workers).sum();
+        let workers: u32 = self.groups().map(|(_, workers)| workers).sum();
+        first_rank..first_rank + workers
     }
 
     /// Returns the distinct node names of the workers with these ranks.
@@ -359,7 +357,7 @@ impl<'a> SlurmRow<'a> {
         let Some(RowAttempt { nodes, .. }) = self.attempt() else {
             return Vec::new();
         };
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let distinct = ranks
             .map_while(|rank| nodes.get(rank as usize))
             .filter(|node| seen.insert(**node));
@@ -382,11 +380,8 @@ impl<'a> SlurmRow<'a> {
         let epoch = self.attempt().map(|attempt| attempt.epoch);
         let ranks = self.ranks();
         self.job.steps.iter().filter(move |step| {
-            Some(step.epoch) == epoch
-                && step
-                    .workers
-                    .first()
-                    .is_some_and(|rank| ranks.contains(rank))
+            let first_rank = step.workers.first();
+            Some(step.epoch) == epoch && first_rank.is_some_and(|rank| ranks.contains(rank))
         })
     }
 
@@ -395,26 +390,23 @@ impl<'a> SlurmRow<'a> {
         let Some(AttemptEnd::Failed { code, reason, .. }) =
             self.attempt().and_then(|attempt| attempt.end)
         else {
-            return (u32::from(matches!(self.state(), "FAILED" | "DEADLINE")), 0);
+            return match self.state() {
+                "FAILED" | "DEADLINE" => (1, 0),
+                _ => (0, 0),
+            };
         };
-        let mut steps = self.job.steps.iter().rev();
-        let step_exit = steps
-            .find_map(|step| step.exit.filter(|exit| exit.shell_code() == *code))
-            .filter(|_| {
-                reason.is_empty()
-                    && !self
-                        .job
-                        .spec
-                        .is_held_for(berth_types::AllocationKind::Script)
-            });
-        match (u32::try_from(*code).unwrap_or(1), step_exit) {
-            (_, Some(exit)) => (exit.code, exit.signal),
-            (code @ 129..=192, _)
-                if reason.contains("signal") || reason.contains(OUT_OF_MEMORY) =>
-            {
-                (0, code - 128)
+        // Unlike the attempt's code, a step's exit tells a code from a signal.
+        if reason.is_empty() && !self.job.spec.is_held_for(AllocationKind::Script) {
+            let mut exits = self.job.steps.iter().filter_map(|step| step.exit);
+            if let Some(exit) = exits.rfind(|exit| exit.shell_code() == *code) {
+                return (exit.code, exit.signal);
             }
-            (code, _) => (code, 0),
+        }
+        let code = u32::try_from(*code).unwrap_or(1);
+        let was_killed = reason.contains("signal") || reason.contains(OUT_OF_MEMORY);
+        match code.checked_sub(SIGNAL_EXIT_BASE) {
+            Some(signal @ 1..=MAX_SIGNAL) if was_killed => (0, signal),
+            _ => (code, 0),
         }
     }
 
@@ -438,8 +430,19 @@ impl<'a> SlurmRow<'a> {
     }
 }
 
-/// Part of the reason that an agent reports for an OOM-killed task.
-const OUT_OF_MEMORY: &str = "out of memory: it used up";
+fn final_state(job: &JobView) -> &'static str {
+    match (job.outcome, job.past.last().map(|past| &past.end)) {
+        (Some(FinalOutcome::Cancelled), Some(AttemptEnd::Evicted { .. }))
+            if job.spec.runs_once() && job.cancelled_by.is_empty() =>
+        {
+            "PREEMPTED"
+        }
+        (Some(FinalOutcome::Cancelled), _) => "CANCELLED",
+        (_, Some(end)) => end_state(end),
+        (Some(FinalOutcome::Completed), None) => "COMPLETED",
+        _ => "FAILED",
+    }
+}
 
 fn end_state(end: &AttemptEnd) -> &'static str {
     match end {
@@ -456,16 +459,13 @@ fn end_state(end: &AttemptEnd) -> &'static str {
 }
 
 pub(super) fn step_state(step: &StepRecord) -> &'static str {
-    match (step.ended_ms, step.exit) {
-        (None, _) => "RUNNING",
-        (_, Some(exit)) if exit.timed_out => "TIMEOUT",
-        (
-            _,
-            Some(StepExit {
-                code: 0, signal: 0, ..
-            }),
-        ) => "COMPLETED",
-        (_, Some(StepExit { signal: 0, .. })) => "FAILED",
+    if step.ended_ms.is_none() {
+        return "RUNNING";
+    }
+    match step.exit {
+        Some(exit) if exit.timed_out => "TIMEOUT",
+        Some(exit) if exit.signal == 0 && exit.code == 0 => "COMPLETED",
+        Some(exit) if exit.signal == 0 => "FAILED",
         _ => "CANCELLED",
     }
 }

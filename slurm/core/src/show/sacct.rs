@@ -4,12 +4,17 @@ use berth_job::timestamp::TimeOccurrence;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{AttemptEnd, HostUsage, StepRecord, hostlist};
 
+use super::format::{accounting_columns, render_accounting_table};
+use super::job_fields::format_exit;
 use super::rows::{SlurmRow, step_state};
 use super::select::JobSelection;
 use super::units::{cpu_time, format_size, format_size_in, long_duration, non_empty_or};
-use super::{DisplayContext, format};
+use super::{DisplayContext, squeue};
 use crate::options::SlurmOptions;
-use crate::{SlurmError, values};
+use crate::{MINUTE_MS, SlurmError, values};
+
+/// An end time includes all of its last second.
+const REST_OF_SECOND_MS: u64 = 999;
 
 /// Fields that `squeue` has under another name.
 const SQUEUE_ALIASES: [(&str, &str); 9] = [
@@ -26,10 +31,12 @@ const SQUEUE_ALIASES: [(&str, &str); 9] = [
 
 pub const FIELDS: &str = include_str!("fields/account.txt");
 const DEFAULT_COLUMNS: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
-const USAGE_COLUMNS: &str = "MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,MaxRSSTask,AveRSS,MaxPages,MaxPagesNode,MaxPagesTask,AvePages,MinCPU,\
-    MinCPUNode,MinCPUTask,AveCPU,NTasks";
-const DISK_COLUMNS: &str = "ConsumedEnergy,MaxDiskRead,MaxDiskReadNode,MaxDiskReadTask,AveDiskRead,MaxDiskWrite,MaxDiskWriteNode,MaxDiskWriteTask,AveDiskWrite";
-const TRES_IN_COLUMNS: &str = "TRESUsageInAve,TRESUsageInMax,TRESUsageInMaxNode,TRESUsageInMaxTask,TRESUsageInMin,TRESUsageInMinNode,TRESUsageInMinTask,TRESUsageInTot";
+const USAGE_COLUMNS: &str = "MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,MaxRSSTask,AveRSS,\
+    MaxPages,MaxPagesNode,MaxPagesTask,AvePages,MinCPU,MinCPUNode,MinCPUTask,AveCPU,NTasks";
+const DISK_COLUMNS: &str = "ConsumedEnergy,MaxDiskRead,MaxDiskReadNode,MaxDiskReadTask,AveDiskRead,MaxDiskWrite,\
+    MaxDiskWriteNode,MaxDiskWriteTask,AveDiskWrite";
+const TRES_IN_COLUMNS: &str = "TRESUsageInAve,TRESUsageInMax,TRESUsageInMaxNode,TRESUsageInMaxTask,TRESUsageInMin,\
+    TRESUsageInMinNode,TRESUsageInMinTask,TRESUsageInTot";
 const CPU_FREQ_COLUMNS: &str = "AveCPUFreq,ReqCPUFreqMin,ReqCPUFreqMax,ReqCPUFreqGov";
 
 /// Returns the queried interval in Unix milliseconds. By default it starts at midnight, unless jobs or states are
@@ -39,24 +46,18 @@ pub fn time_window(
     options: &SlurmOptions,
     context: &DisplayContext,
 ) -> Result<(u64, u64), SlurmError> {
-    let parse = |text: &str| {
+    let parse = |text: &str| -> Result<u64, SlurmError> {
         let text = if text.eq_ignore_ascii_case("today") {
             "00:00"
         } else {
             text
         };
-        let is_epoch = text.starts_with("1970-01-01") || text == "0";
-        let found = if is_epoch {
-            Some(0)
-        } else {
-            values::timestamp(
-                text,
-                context.now_ms,
-                &context.zone,
-                TimeOccurrence::Previous,
-            )
-        };
-        found.ok_or_else(|| SlurmError::bare(format!("Invalid time specification (pos=0): {text}")))
+        if text.starts_with("1970-01-01") || text == "0" {
+            return Ok(0);
+        }
+        let nearest = TimeOccurrence::Previous;
+        values::timestamp(text, context.now_ms, &context.zone, nearest)
+            .ok_or_else(|| SlurmError::bare(format!("Invalid time specification (pos=0): {text}")))
     };
     let from_ms = match options.get("starttime") {
         Some(text) => parse(text)?,
@@ -64,13 +65,16 @@ pub fn time_window(
         None if !selection.states.is_empty() => context.now_ms,
         None => parse("00:00")?,
     };
-    // The masters' clocks may be ahead.
+    // A window until now stays open, since the masters' clocks may be ahead.
     let until_ms = options
         .get("endtime")
         .filter(|text| !text.eq_ignore_ascii_case("now"))
         .map(parse)
         .transpose()?;
-    if let Some(until_ms) = until_ms.filter(|ms| options.has("starttime") && ms + 999 < from_ms) {
+    if let Some(until_ms) = until_ms
+        && options.has("starttime")
+        && until_ms + REST_OF_SECOND_MS < from_ms
+    {
         return Err(SlurmError::new(format!(
             "Start time ({}) requested is after end time ({}).",
             context.format_time(from_ms),
@@ -79,7 +83,7 @@ pub fn time_window(
     }
     Ok((
         from_ms / 1_000 * 1_000,
-        until_ms.map_or(u64::MAX, |ms| ms + 999),
+        until_ms.map_or(u64::MAX, |ms| ms + REST_OF_SECOND_MS),
     ))
 }
 
@@ -91,11 +95,12 @@ pub fn select_rows<'a>(
     context: &DisplayContext,
 ) -> Result<Vec<SlurmRow<'a>>, SlurmError> {
     let (from_ms, until_ms) = time_window(selection, options, context)?;
-    let [cpus, nodes] = ["ncpus", "nnodes"].map(|name| options.parse_with(name, values::range));
-    let cpus = cpus?;
-    let nodes = nodes?;
+    let cpus = options.parse_with("ncpus", values::range)?;
+    let nodes = options.parse_with("nnodes", values::range)?;
     let min_ms = options.parse_with("timelimit-min", values::time_limit)?;
     let max_ms = options.parse_with("timelimit-max", values::time_limit)?;
+    // A minimum without a maximum selects exactly that time limit.
+    let time_limits = min_ms.unwrap_or(0)..=max_ms.or(min_ms).unwrap_or(u64::MAX);
     let is_within = |number: u32, range: Option<(u32, u32)>| {
         range.is_none_or(|(min, max)| (min..=max).contains(&number))
     };
@@ -104,53 +109,37 @@ pub fn select_rows<'a>(
             && row.job.ended_ms.is_none_or(|ms| ms >= from_ms)
             && is_within(row.total_resources().cpus, cpus)
             && is_within(row.node_count(), nodes)
-            && (min_ms.unwrap_or(0)..=max_ms.or(min_ms).unwrap_or(u64::MAX))
-                .contains(&row.job.spec.time_limit_ms)
+            && time_limits.contains(&row.job.spec.time_limit_ms)
     };
+
+    let has_duplicates = options.has("duplicates");
     let attempts = |row: SlurmRow<'a>| {
-        let past_count = row
-            .job
-            .past
-            .len()
-            .saturating_sub(usize::from(row.job.state.is_final()))
-            * usize::from(options.has("duplicates"));
-        (0..past_count)
-            .map(Some)
-            .chain([None])
-            .map(|past_attempt| SlurmRow {
-                past_attempt,
-                ..row.clone()
-            })
-            .collect::<Vec<_>>()
+        let past_count = if has_duplicates { row.restarts() } else { 0 };
+        let past_then_latest = (0..past_count).map(Some).chain([None]);
+        past_then_latest.map(move |past_attempt| SlurmRow {
+            past_attempt,
+            ..row.clone()
+        })
     };
-    let filter_row = |row: SlurmRow<'a>| {
-        let state = match options
-            .last_of(&["starttime", "endtime"])
-            .filter(|_| !selection.states.is_empty())
-        {
-            Some(_) => selection
-                .states
-                .iter()
-                .find(|state| was_in_state(&row, state, (from_ms, until_ms)))?,
-            None => row.sacct_state(),
+    // Within an explicit window, `--state` matches any state that a job had during it.
+    let has_window = options.has("starttime") || options.has("endtime");
+    let select = |row: SlurmRow<'a>| {
+        let state = if has_window && !selection.states.is_empty() {
+            let mut states = selection.states.iter();
+            *states.find(|state| was_in_state(&row, state, from_ms, until_ms))?
+        } else {
+            row.sacct_state()
         };
         selection.apply(row, state, context)
     };
-    Ok(rows
-        .into_iter()
-        .filter(is_match)
-        .flat_map(attempts)
-        .filter_map(filter_row)
-        .collect())
+    let matching = rows.into_iter().filter(is_match);
+    Ok(matching.flat_map(attempts).filter_map(select).collect())
 }
 
 /// True if a job was in `state` at some point of the interval, or ended in that state during it.
-fn was_in_state(row: &SlurmRow<'_>, state: &str, (from_ms, until_ms): (u64, u64)) -> bool {
+fn was_in_state(row: &SlurmRow<'_>, state: &str, from_ms: u64, until_ms: u64) -> bool {
     let started_ms = row.attempt().map(|attempt| attempt.started_ms);
-    let ended_ms = row
-        .attempt()
-        .and_then(|attempt| attempt.ended_ms)
-        .or(row.job.ended_ms);
+    let ended_ms = row.actual_end_ms();
     match state {
         "PENDING" => started_ms.or(ended_ms).is_none_or(|ms| ms >= from_ms),
         "RUNNING" => {
@@ -166,7 +155,7 @@ fn is_eligible_by(row: &SlurmRow<'_>, until_ms: u64) -> bool {
     let has_started = row.unstarted.is_none() && job.started_ms.is_some_and(|ms| ms <= until_ms);
     // An open window ends now, by the masters' clock.
     let is_early = until_ms == u64::MAX && job.reason == "BeginTime";
-    has_started || !is_early && row.eligible_ms().is_some_and(|ms| ms <= until_ms)
+    has_started || (!is_early && row.eligible_ms().is_some_and(|ms| ms <= until_ms))
 }
 
 /// A warning where Slurm could select other rows than these. Scripts rely on Berth's choice, which the manual states.
@@ -202,38 +191,28 @@ pub fn render(
     let mut list = match options.last_of(&["brief", "long"]) {
         Some(("brief", _)) => "JobID,State,ExitCode,".to_owned(),
         Some(_) => format!(
-            "JobID,JobIDRaw,JobName,Partition,{USAGE_COLUMNS},AllocCPUS,Elapsed,State,ExitCode,{CPU_FREQ_COLUMNS},ReqMem,{DISK_COLUMNS},ReqTRES,AllocTRES,{TRES_IN_COLUMNS},\
-             TRESUsageOutMax,TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutAve,TRESUsageOutTot,"
+            "JobID,JobIDRaw,JobName,Partition,{USAGE_COLUMNS},AllocCPUS,Elapsed,State,ExitCode,{CPU_FREQ_COLUMNS},\
+             ReqMem,{DISK_COLUMNS},ReqTRES,AllocTRES,{TRES_IN_COLUMNS},TRESUsageOutMax,TRESUsageOutMaxNode,\
+             TRESUsageOutMaxTask,TRESUsageOutAve,TRESUsageOutTot,"
         ),
         None => String::new(),
     };
     list += &options.list("format").join(",");
-    let columns = format::accounting_columns(FIELDS, &non_empty_or(list, DEFAULT_COLUMNS))?;
-    let mut lines = Vec::new();
+    let columns = accounting_columns(FIELDS, &non_empty_or(list, DEFAULT_COLUMNS))?;
+
+    let mut entries = Vec::new();
     for row in rows {
         // If only steps were requested, the job's line is omitted.
         if selection.selects_whole_job(row) {
-            lines.push((row, None));
+            entries.push(SacctEntry::new(row, None, options, context));
         }
-        let steps = row
-            .steps()
-            .filter(|step| !options.has("allocations") && selection.selects_step(row, step));
-        lines.extend(steps.map(|step| (row, Some(step))));
+        if !options.has("allocations") {
+            let steps = row.steps().filter(|step| selection.selects_step(row, step));
+            entries.extend(steps.map(|step| SacctEntry::new(row, Some(step), options, context)));
+        }
     }
-    Ok(format::render_accounting_table(
-        &columns,
-        &lines,
-        options,
-        |(row, step), name| {
-            SacctEntry {
-                row,
-                step: *step,
-                context,
-                options,
-            }
-            .value(name)
-        },
-    ))
+    let table = render_accounting_table(&columns, &entries, options, SacctEntry::value);
+    Ok(table)
 }
 
 /// A warning if `sstat` is asked for usage.
@@ -259,29 +238,21 @@ pub fn render_sstat(
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
     let default = format!(
-        "JobID,{USAGE_COLUMNS},{CPU_FREQ_COLUMNS},{DISK_COLUMNS},{TRES_IN_COLUMNS},TRESUsageOutAve,TRESUsageOutMax,TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutMin,\
-         TRESUsageOutMinNode,TRESUsageOutMinTask,TRESUsageOutTot"
+        "JobID,{USAGE_COLUMNS},{CPU_FREQ_COLUMNS},{DISK_COLUMNS},{TRES_IN_COLUMNS},TRESUsageOutAve,TRESUsageOutMax,\
+         TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutMin,TRESUsageOutMinNode,TRESUsageOutMinTask,\
+         TRESUsageOutTot"
     );
-    let columns = format::accounting_columns(
-        FIELDS,
-        &non_empty_or(options.list("format").join(","), &default),
-    )?;
-    let mut steps = super::squeue::running_steps(rows, selection);
+    let list = non_empty_or(options.list("format").join(","), &default);
+    let columns = accounting_columns(FIELDS, &list)?;
+    let mut steps = squeue::running_steps(rows, selection);
     if !options.has("allsteps") && selection.ids.iter().all(|id| id.step.is_none()) {
         steps.dedup_by_key(|(row, _)| row.job.id);
     }
     let value = |(row, step): &(&SlurmRow<'_>, &StepRecord), name: &str| {
-        SacctEntry {
-            row,
-            step: Some(step),
-            context,
-            options,
-        }
-        .value(if name == "JobID" { "JobIDRaw" } else { name })
+        let name = if name == "JobID" { "JobIDRaw" } else { name };
+        SacctEntry::new(row, Some(step), options, context).value(name)
     };
-    Ok(format::render_accounting_table(
-        &columns, &steps, options, value,
-    ))
+    Ok(render_accounting_table(&columns, &steps, options, value))
 }
 
 /// A job or one of its steps.
@@ -292,33 +263,43 @@ pub(super) struct SacctEntry<'e> {
     pub(super) options: &'e SlurmOptions,
 }
 
-impl SacctEntry<'_> {
+impl<'e> SacctEntry<'e> {
+    pub(super) fn new(
+        row: &'e SlurmRow<'e>,
+        step: Option<&'e StepRecord>,
+        options: &'e SlurmOptions,
+        context: &'e DisplayContext,
+    ) -> Self {
+        Self {
+            row,
+            step,
+            context,
+            options,
+        }
+    }
+
+    /// The start and end, where known. `--truncate` clips them to the queried window.
     pub(super) fn interval_ms(&self) -> (Option<u64>, Option<u64>) {
-        let attempt = self.row.attempt();
-        let (from_ms, until_ms) = match self.step {
+        let row = self.row;
+        let now_ms = self.context.now_ms;
+        let started_ms = row.attempt().map(|attempt| attempt.started_ms);
+        let (mut from_ms, mut until_ms) = match self.step {
             Some(step) => (Some(step.started_ms), step.ended_ms),
-            None if self.row.state() == "COMPLETING" && self.row.sacct_state() != "RUNNING" => (
-                attempt.map(|attempt| attempt.started_ms),
-                Some(self.context.now_ms),
-            ),
-            None => (
-                attempt.as_ref().map(|attempt| attempt.started_ms),
-                attempt
-                    .and_then(|attempt| attempt.ended_ms)
-                    .or(self.row.job.ended_ms),
-            ),
+            None if row.state() == "COMPLETING" && row.sacct_state() != "RUNNING" => {
+                (started_ms, Some(now_ms))
+            }
+            None => (started_ms, row.actual_end_ms()),
         };
-        let window = self
-            .options
-            .has("truncate")
-            .then(|| time_window(&JobSelection::default(), self.options, self.context).ok());
-        let (min_ms, max_ms) = window.flatten().unwrap_or((0, u64::MAX));
-        (
-            from_ms.map(|ms| ms.max(min_ms)),
-            until_ms
-                .or(Some(max_ms).filter(|ms| *ms < self.context.now_ms))
-                .map(|ms| ms.min(max_ms)),
-        )
+        if self.options.has("truncate")
+            && let Ok((min_ms, max_ms)) =
+                time_window(&JobSelection::default(), self.options, self.context)
+        {
+            from_ms = from_ms.map(|ms| ms.max(min_ms));
+            if until_ms.unwrap_or(now_ms) > max_ms {
+                until_ms = Some(max_ms);
+            }
+        }
+        (from_ms, until_ms)
     }
 
     pub(super) fn elapsed_s(&self) -> u64 {
@@ -329,79 +310,75 @@ impl SacctEntry<'_> {
     }
 
     pub(super) fn usage(&self) -> Option<HostUsage> {
-        let Some(step) = self.step else {
-            let steps_cpu_ms = self
-                .row
-                .steps()
-                // The script's usage includes the steps on its node.
-                .filter(|step| step.number != SCRIPT_STEP)
-                .filter_map(|step| step.exit?.usage)
-                .map(|usage| usage.cpu_ms)
-                .sum();
-            let cpu_ms = self
-                .row
-                .attempt()
-                .and_then(|attempt| attempt.usage)
-                .map_or(0, |usage| usage.cpu_ms)
-                .max(steps_cpu_ms);
-            return Some(HostUsage {
-                cpu_ms,
-                mem_peak_bytes: 0,
-            });
-        };
-        step.exit?.usage
+        if let Some(step) = self.step {
+            return step.exit?.usage;
+        }
+        // The script's usage includes the steps on its node.
+        let steps = self.row.steps().filter(|step| step.number != SCRIPT_STEP);
+        let usages = steps.filter_map(|step| step.exit?.usage);
+        let steps_cpu_ms: u64 = usages.map(|usage| usage.cpu_ms).sum();
+        let measured = self.row.attempt().and_then(|attempt| attempt.usage);
+        Some(HostUsage {
+            cpu_ms: measured.map_or(0, |usage| usage.cpu_ms).max(steps_cpu_ms),
+            mem_peak_bytes: 0,
+        })
+    }
+
+    fn memory_unit(&self) -> Option<char> {
+        self.options.get("units")?.chars().next()
     }
 
     fn format_memory(&self, bytes: u64) -> String {
-        self.options
-            .get("units")
-            .and_then(|unit| unit.chars().next())
-            .map_or_else(
-                || format_size(bytes, self.context.keeps_units),
-                |unit| format_size_in(bytes, unit),
-            )
+        match self.memory_unit() {
+            Some(unit) => format_size_in(bytes, unit),
+            None => format_size(bytes, self.context.keeps_units),
+        }
+    }
+
+    fn peak_memory(&self) -> Option<String> {
+        let whole_kib = self.usage()?.mem_peak_bytes / 1_024;
+        let unit = self.memory_unit().unwrap_or('K');
+        (whole_kib > 0).then(|| format_size_in(whole_kib * 1_024, unit))
     }
 
     pub(super) fn nodes(&self) -> Vec<&str> {
-        self.step.map_or_else(
-            || self.row.nodes(),
-            |step| self.row.node_names_of(step.workers.iter().copied()),
-        )
+        match self.step {
+            Some(step) => self.row.node_names_of(step.workers.iter().copied()),
+            None => self.row.nodes(),
+        }
     }
 
     fn tres(&self) -> String {
         let total = self.row.total_resources();
-        let nodes = self.row.node_count().max(1);
-        let node_count = self.step.map_or(nodes as usize, |_| self.nodes().len());
-        let (cpus, gpus) = self
-            .step
-            .map_or((total.cpus, total.gpus), |step| (step.cpus, step.gpus));
-        let requested = self
-            .step
-            .map(|step| step.mem_bytes)
-            .filter(|bytes| *bytes > 0);
-        let parts = [
-            self.step.is_none().then(|| format!("billing={cpus}")),
-            Some(format!("cpu={cpus}")),
-            (gpus > 0).then(|| format!("gres/gpu={gpus}")),
-            (total.mem_bytes > 0).then(|| {
-                format!(
-                    "mem={}",
-                    self.format_memory(
-                        requested.unwrap_or(total.mem_bytes / u64::from(nodes) * node_count as u64)
-                    )
-                )
-            }),
-            Some(format!("node={node_count}")),
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join(",")
+        let job_nodes = u64::from(self.row.node_count().max(1));
+        let (cpus, gpus, nodes) = match self.step {
+            Some(step) => (step.cpus, step.gpus, self.nodes().len() as u64),
+            None => (total.cpus, total.gpus, job_nodes),
+        };
+        let mut items = Vec::new();
+        if self.step.is_none() {
+            items.push(format!("billing={cpus}"));
+        }
+        items.push(format!("cpu={cpus}"));
+        if gpus > 0 {
+            items.push(format!("gres/gpu={gpus}"));
+        }
+        if total.mem_bytes > 0 {
+            let bytes = match self.step {
+                Some(step) if step.mem_bytes > 0 => step.mem_bytes,
+                _ => total.mem_bytes / job_nodes * nodes,
+            };
+            items.push(format!("mem={}", self.format_memory(bytes)));
+        }
+        items.push(format!("node={nodes}"));
+        items.join(",")
     }
 
     pub(super) fn exit_status(&self) -> (u32, u32) {
-        self.step.map_or_else(
-            || self.row.exit_status(),
-            |step| step.exit.map_or((0, 0), |exit| (exit.code, exit.signal)),
-        )
+        match self.step {
+            Some(step) => step.exit.map_or((0, 0), |exit| (exit.code, exit.signal)),
+            None => self.row.exit_status(),
+        }
     }
 
     pub(super) fn value(&self, name: &str) -> String {
@@ -411,95 +388,73 @@ impl SacctEntry<'_> {
         let cpus = self
             .step
             .map_or(row.total_resources().cpus, |step| step.cpus);
-        let with_step = |id: String| {
-            self.step
-                .map_or(id.clone(), |step| SlurmRow::step_id(&id, step))
+        let with_step = |id: String| match self.step {
+            Some(step) => SlurmRow::step_id(&id, step),
+            None => id,
         };
-        let usage = self.usage();
         let (from_ms, until_ms) = self.interval_ms();
-        let peak = usage
-            .map(|usage| usage.mem_peak_bytes >> 10)
-            .filter(|kib| *kib > 0);
-        let peak = peak.map(|kib| {
-            format_size_in(
-                kib << 10,
-                self.options
-                    .get("units")
-                    .and_then(|unit| unit.chars().next())
-                    .unwrap_or('K'),
-            )
-        });
-        match (name, self.step) {
-            ("JobID", _) => with_step(row.id()),
-            ("JobIDRaw", _) => with_step(row.raw_id().to_string()),
-            ("JobName", Some(step)) => step.name.clone(),
-            ("State", Some(step)) => step_state(step).to_owned(),
-            ("NTasks", Some(step)) => step.tasks.to_string(),
-            ("Submit" | "Eligible", Some(step)) => context.format_time(step.started_ms),
-            ("MaxRSS", Some(_)) => peak.unwrap_or_default(),
-            ("TRESUsageInMax", Some(_)) => {
-                peak.map(|peak| format!("mem={peak}")).unwrap_or_default()
-            }
-            ("TRESUsageInTot", Some(_)) => usage
-                .map(|usage| format!("cpu={}", long_duration(usage.cpu_ms / 1_000)))
-                .unwrap_or_default(),
-            ("AveCPU", Some(step)) => usage
-                .map(|usage| long_duration(usage.cpu_ms / 1_000 / u64::from(step.tasks.max(1))))
-                .unwrap_or_default(),
-            ("Account" | "Cluster", _) => row.raw_field(context, name),
-            ("AllocCPUS" | "NCPUS", _) => (cpus * u32::from(has_run)).to_string(),
-            ("ReqCPUS", _) => cpus.to_string(),
-            ("NNodes" | "ReqNodes", None) => row.node_count().to_string(),
-            ("AllocNodes" | "NNodes" | "ReqNodes", _) => self.nodes().len().to_string(),
-            ("NodeList", _) => {
-                non_empty_or(hostlist::fold_in_order(&self.nodes()), "None assigned")
-            }
-            ("AllocTRES", _) if has_run => self.tres(),
-            ("Start", _) => {
-                context.time_or(from_ms, if row.has_ended() { "None" } else { "Unknown" })
-            }
-            ("End", _) => context.time_or(until_ms, "Unknown"),
-            ("Elapsed", _) => long_duration(self.elapsed_s()),
-            ("ElapsedRaw", _) => self.elapsed_s().to_string(),
-            ("CPUTime", _) => long_duration(self.elapsed_s() * u64::from(cpus)),
-            ("CPUTimeRAW", _) => (self.elapsed_s() * u64::from(cpus)).to_string(),
-            ("TotalCPU", _) => cpu_time(usage.map_or(0, |usage| usage.cpu_ms)),
-            ("ExitCode", _) => format!("{}:{}", self.exit_status().0, self.exit_status().1),
-            ("SubmitLine", Some(step)) if step.number == SCRIPT_STEP => String::new(),
-            (_, Some(_)) => String::new(),
-            (_, None) => self.job_value(name),
+        match name {
+            "JobID" => with_step(row.id()),
+            "JobIDRaw" => with_step(row.raw_id().to_string()),
+            "Account" | "Cluster" => row.raw_field(context, name),
+            "AllocCPUS" | "NCPUS" if !has_run => "0".to_owned(),
+            "AllocCPUS" | "NCPUS" | "ReqCPUS" => cpus.to_string(),
+            "NNodes" | "ReqNodes" if self.step.is_none() => row.node_count().to_string(),
+            "AllocNodes" | "NNodes" | "ReqNodes" => self.nodes().len().to_string(),
+            "NodeList" => non_empty_or(hostlist::fold_in_order(&self.nodes()), "None assigned"),
+            "AllocTRES" if has_run => self.tres(),
+            "Start" => context.time_or(from_ms, if row.has_ended() { "None" } else { "Unknown" }),
+            "End" => context.time_or(until_ms, "Unknown"),
+            "Elapsed" => long_duration(self.elapsed_s()),
+            "ElapsedRaw" => self.elapsed_s().to_string(),
+            "CPUTime" => long_duration(self.elapsed_s() * u64::from(cpus)),
+            "CPUTimeRAW" => (self.elapsed_s() * u64::from(cpus)).to_string(),
+            "TotalCPU" => cpu_time(self.usage().map_or(0, |usage| usage.cpu_ms)),
+            "ExitCode" => format_exit(self.exit_status()),
+            _ => match self.step {
+                Some(step) => self.step_value(step, name).unwrap_or_default(),
+                None => self.job_value(name),
+            },
         }
+    }
+
+    fn step_value(&self, step: &StepRecord, name: &str) -> Option<String> {
+        Some(match name {
+            "JobName" => step.name.clone(),
+            "State" => step_state(step).to_owned(),
+            "NTasks" => step.tasks.to_string(),
+            "Submit" | "Eligible" => self.context.format_time(step.started_ms),
+            "MaxRSS" => self.peak_memory()?,
+            "TRESUsageInMax" => format!("mem={}", self.peak_memory()?),
+            "TRESUsageInTot" => format!("cpu={}", long_duration(self.usage()?.cpu_ms / 1_000)),
+            "AveCPU" => long_duration(self.usage()?.cpu_ms / 1_000 / u64::from(step.tasks.max(1))),
+            _ => return None,
+        })
+    }
+
+    /// How long the job has been eligible without starting.
+    fn waited_s(&self) -> u64 {
+        let Some(eligible_ms) = self.row.eligible_ms() else {
+            return 0;
+        };
+        let until_ms = match self.row.attempt() {
+            Some(attempt) => attempt.started_ms,
+            None => self.row.job.ended_ms.unwrap_or(self.context.now_ms),
+        };
+        until_ms.saturating_sub(eligible_ms) / 1_000
     }
 
     fn job_value(&self, name: &str) -> String {
         let row = self.row;
         let context = self.context;
-        let job = self.row.job;
-        let waited_s = row
-            .attempt()
-            .map_or(job.ended_ms.unwrap_or(context.now_ms), |attempt| {
-                attempt.started_ms
-            })
-            .saturating_sub(row.eligible_ms().unwrap_or(u64::MAX))
-            / 1_000;
-        let joules = row
-            .attempt()
-            .and_then(|attempt| attempt.usage)
-            .map_or(0, |usage| usage.energy_mj / 1_000);
-        let file = |pattern: String| {
-            if self.options.has("expand-patterns") {
-                row.expand_pattern(&pattern)
-            } else {
-                pattern
-            }
-        };
+        let job = row.job;
+        let waited_s = self.waited_s();
         match name {
             "State" if row.sacct_state() == "CANCELLED" && !job.cancelled_by.is_empty() => {
-                let uid = context
-                    .accounts
-                    .get(&job.cancelled_by)
-                    .map(|ids| ids.uid.to_string());
-                format!("CANCELLED by {}", uid.as_ref().unwrap_or(&job.cancelled_by))
+                match context.accounts.get(&job.cancelled_by) {
+                    Some(ids) => format!("CANCELLED by {}", ids.uid),
+                    None => format!("CANCELLED by {}", job.cancelled_by),
+                }
             }
             "State" => row.sacct_state().to_owned(),
             "Submit" => context.format_time(job.submitted_ms),
@@ -509,32 +464,31 @@ impl SacctEntry<'_> {
             "PlannedCPURAW" => (waited_s * u64::from(row.total_resources().cpus)).to_string(),
             "Timelimit" | "TimelimitRaw" if job.spec.time_limit_ms == 0 => "UNLIMITED".to_owned(),
             "Timelimit" => long_duration(job.spec.time_limit_ms / 1_000),
-            "TimelimitRaw" => job.spec.time_limit_ms.div_ceil(60_000).to_string(),
+            "TimelimitRaw" => job.spec.time_limit_ms.div_ceil(MINUTE_MS).to_string(),
             "ReqMem" => self.format_memory(row.total_resources().mem_bytes),
             "ReqTRES" => self.tres(),
             "Reason" if row.state() == "PENDING" => row.reason(),
             "Reason" => "None".to_owned(),
-            "ConsumedEnergy" | "ConsumedEnergyRaw" => joules.to_string(),
+            "ConsumedEnergy" | "ConsumedEnergyRaw" => {
+                let usage = row.attempt().and_then(|attempt| attempt.usage);
+                usage.map_or(0, |usage| usage.energy_mj / 1_000).to_string()
+            }
             "FailedNode" => match row.attempt().and_then(|attempt| attempt.end) {
                 Some(AttemptEnd::NodeLost { node } | AttemptEnd::GpuFault { node, .. }) => {
                     job.node_names.get(node).cloned().unwrap_or_default()
                 }
                 _ => String::new(),
             },
-            "SubmitLine" => job
-                .spec
-                .batch
-                .as_ref()
-                .map(|batch| batch.submit_line.clone())
-                .unwrap_or_default(),
-            "QOSREQ" => job
-                .spec
-                .accounting_field(|accounting| &accounting.qos)
-                .to_owned(),
-            "StdIn" | "StdOut" | "StdErr" => file(row.raw_field(context, name)),
-            "Extra" | "Partition" | "QOS" | "Comment" | "Reservation" | "WCKey" | "WorkDir" => {
-                row.raw_field(context, name)
+            "SubmitLine" => match &job.spec.batch {
+                Some(batch) => batch.submit_line.clone(),
+                None => String::new(),
+            },
+            "QOSREQ" => job.spec.accounting_field(|fields| &fields.qos).to_owned(),
+            "StdIn" | "StdOut" | "StdErr" if self.options.has("expand-patterns") => {
+                row.expand_pattern(&row.raw_field(context, name))
             }
+            "StdIn" | "StdOut" | "StdErr" | "Extra" | "Partition" | "QOS" | "Comment"
+            | "Reservation" | "WCKey" | "WorkDir" => row.raw_field(context, name),
             _ => SQUEUE_ALIASES
                 .iter()
                 .find(|(field, _)| *field == name)

@@ -1,4 +1,5 @@
-//! `sacctmgr`: teams as accounts, their members as associations, and QOS. Without teams there are no accounts and no users.
+//! `sacctmgr`: teams as accounts, their members as associations, and QOS. Without teams there are no accounts and no
+//! users.
 
 use std::collections::BTreeSet;
 
@@ -6,48 +7,40 @@ use berth_types::slurm_env::{CLUSTER_NAME, DEFAULT_QOS};
 use berth_types::team::EVERYBODY;
 use berth_types::{MILLI, Qos, ResourceAmounts, SiteConfig, TrackedResource, UsageLimits};
 
-use super::format;
+use super::format::{AccountingColumn, accounting_columns, render_accounting_table};
 use super::teams::{AssociationRow, associations, default_teams, matches_filter};
 use super::units::{format_size, long_duration, non_empty_or};
-use crate::SlurmError;
 use crate::options::SlurmOptions;
 use crate::settings::abbreviates;
+use crate::{MINUTE_MS, SlurmError};
 
-const FIELDS: &str = "Account 10 Account\nAdminLevel 9 Admin\nCluster 10 Cluster\nControlHost 15 ControlHost\nControlPort 12 ControlPort\nRPC 5 RPC
-    DefaultAccount 10 Def_Acct\nDefaultQOS|DefQOS 9 Def_QOS\nDescription 20 Descr\nFlags 20 Flags\nGraceTime 10 GraceTime\nGrpJobs 7 GrpJobs
-    GrpSubmitJobs 9 GrpSubmit\nGrpTRES 13 GrpTRES\nGrpTRESMins 13 GrpTRESMins\nGrpTRESRunMins 13 GrpTRESRunMins\nGrpWall 11 GrpWall\nMaxCPUs 8 MaxCPUs
-    MaxCPUMins 11 MaxCPUMins\nMaxJobs 7 MaxJobs\nMaxJobsPerAccount|MaxJobsPA 9 MaxJobsPA\nMaxJobsPerUser|MaxJobsPU 9 MaxJobsPU\nMaxNodes 8 MaxNodes
-    MaxSubmitJobs|MaxSubmit 9 MaxSubmit\nMaxSubmitJobsPerAccount|MaxSubmitPA 11 MaxSubmitPA\nMaxSubmitJobsPerUser|MaxSubmitPU|MaxSubmitJobsPU 11 MaxSubmitPU
-    MaxTRES|MaxTRESPerJob 13 MaxTRES\nMaxTRESMins 13 MaxTRESMins\nMaxTRESPerAccount|MaxTRESPA 13 MaxTRESPA\nMaxTRESPerNode 14 MaxTRESPerNode
-    MaxTRESPerUser|MaxTRESPU 13 MaxTRESPU\nMaxTRESRunMinsPA 16 MaxTRESRunMinsPA\nMaxTRESRunMinsPU 16 MaxTRESRunMinsPU
-    MaxWall|MaxWallDurationPerJob 11 MaxWall\nMinTRES 13 MinTRES\nName 10 Name\nOrganization 20 Org\nPartition 10 Partition\nPreempt 10 Preempt
-    PreemptExemptTime 19 PreemptExemptTime\nPreemptMode 11 PreemptMode\nPriority 10 Priority\nQOS|QOSLevel 20 QOS\nShare|Fairshare 9 Share
-    UsageFactor 11 UsageFactor 1.000000\nUsageThreshold 10 UsageThres\nUser 10 User\nParentName 10 ParentName\nGrpCPUs 8 GrpCPUs\nGrpNodes 8 GrpNodes
-    GrpMemory 7 GrpMem\nGrpCPUMins 11 GrpCPUMins";
+const FIELDS: &str = include_str!("fields/sacctmgr.txt");
 /// The entities that can be listed, with their default fields. Any prefix of a name selects it.
 const ENTITIES: [(&str, &str); 5] = [
     ("accounts", "Account,Description,Organization"),
     (
         "associations",
-        "Cluster,Account,User,Partition,Share,Priority,GrpJobs,GrpTRES,GrpSubmitJobs,GrpWall,GrpTRESMins,MaxJobs,MaxTRES,MaxTRESPerNode,MaxSubmit,\
-        MaxWall,MaxTRESMins,QOS,DefaultQOS,GrpTRESRunMins",
+        "Cluster,Account,User,Partition,Share,Priority,GrpJobs,GrpTRES,GrpSubmitJobs,GrpWall,GrpTRESMins,MaxJobs,\
+         MaxTRES,MaxTRESPerNode,MaxSubmit,MaxWall,MaxTRESMins,QOS,DefaultQOS,GrpTRESRunMins",
     ),
     (
         "clusters",
-        "Cluster,ControlHost,ControlPort,RPC,Share,GrpJobs,GrpTRES,GrpSubmitJobs,MaxJobs,MaxTRES,MaxSubmit,MaxWall,QOS,DefaultQOS",
+        "Cluster,ControlHost,ControlPort,RPC,Share,GrpJobs,GrpTRES,GrpSubmitJobs,MaxJobs,MaxTRES,MaxSubmit,MaxWall,\
+         QOS,DefaultQOS",
     ),
     (
         "qos",
-        "Name,Priority,GraceTime,Preempt,PreemptExemptTime,PreemptMode,Flags,UsageThreshold,UsageFactor,GrpTRES,GrpTRESMins,GrpTRESRunMins,GrpJobs,\
-        GrpSubmitJobs,GrpWall,MaxTRES,MaxTRESPerNode,MaxTRESMins,MaxWall,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxTRESRunMinsPA,MaxTRESRunMinsPU,MaxJobsPA,\
-        MaxSubmitPA,MinTRES",
+        "Name,Priority,GraceTime,Preempt,PreemptExemptTime,PreemptMode,Flags,UsageThreshold,UsageFactor,GrpTRES,\
+         GrpTRESMins,GrpTRESRunMins,GrpJobs,GrpSubmitJobs,GrpWall,MaxTRES,MaxTRESPerNode,MaxTRESMins,MaxWall,\
+         MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxTRESRunMinsPA,MaxTRESRunMinsPU,MaxJobsPA,MaxSubmitPA,MinTRES",
     ),
     ("users", "User,DefaultAccount,AdminLevel"),
 ];
 /// The extra columns shown with `WithAssoc`.
-const USER_ASSOC_COLUMNS: &str = "Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
-const ACCOUNT_ASSOC_COLUMNS: &str = "Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,GrpMem,GrpSubmit,GrpWall,GrpCPUMins,MaxJobs,MaxNodes,MaxCPUs,\
-    MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+const USER_ASSOC_COLUMNS: &str = "Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,\
+    MaxWall,MaxCPUMins,QOS,DefaultQOS";
+const ACCOUNT_ASSOC_COLUMNS: &str = "Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,GrpMem,\
+    GrpSubmit,GrpWall,GrpCPUMins,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
 /// The keys of `key=value` arguments.
 const CONDITIONS: [&str; 8] = [
     "accounts",
@@ -59,6 +52,7 @@ const CONDITIONS: [&str; 8] = [
     "defaultaccount",
     "format",
 ];
+const IGNORED_KEYWORDS: [&str; 3] = ["where", "withcoordinators", "withdeleted"];
 
 /// The parsed arguments of `sacctmgr show`.
 #[derive(Debug)]
@@ -102,35 +96,33 @@ impl<'a> SacctmgrQuery<'a> {
         };
         for word in &words[2..] {
             let is_keyword = |keyword: &str| abbreviates(word, keyword, keyword.len().min(5));
-            match word.split_once('=').unwrap_or(("name", word)) {
-                _ if is_keyword("withassociations") => query.has_associations = true,
-                _ if is_keyword("withsubaccounts") => query.has_subaccounts = true,
-                _ if is_keyword("tree") => query.is_tree = true,
-                _ if is_keyword("where")
-                    || is_keyword("withcoordinators")
-                    || is_keyword("withdeleted") => {}
-                (key, value) => {
-                    let key = if abbreviates(key, "names", 1) {
-                        entity
-                    } else {
-                        key
-                    };
-                    let condition = CONDITIONS
-                        .into_iter()
-                        .find(|name| abbreviates(key, name, 1));
-                    let unknown = || {
-                        SlurmError::new(format!(
-                            "Unknown condition: {word}; Berth has {}",
-                            CONDITIONS.join(", ")
-                        ))
-                    };
-                    query
-                        .conditions
-                        .push((condition.ok_or_else(unknown)?, value));
-                }
+            if is_keyword("withassociations") {
+                query.has_associations = true;
+            } else if is_keyword("withsubaccounts") {
+                query.has_subaccounts = true;
+            } else if is_keyword("tree") {
+                query.is_tree = true;
+            } else if !IGNORED_KEYWORDS.into_iter().any(is_keyword) {
+                query.add_condition(word)?;
             }
         }
         Ok(query)
+    }
+
+    /// Adds `key=value`. A bare value, or the key `name`, selects the listed entity by name.
+    fn add_condition(&mut self, word: &'a str) -> Result<(), SlurmError> {
+        let (mut key, value) = word.split_once('=').unwrap_or(("name", word));
+        if abbreviates(key, "names", 1) {
+            key = self.entity;
+        }
+        let Some(&condition) = CONDITIONS.iter().find(|name| abbreviates(key, name, 1)) else {
+            return Err(SlurmError::new(format!(
+                "Unknown condition: {word}; Berth has {}",
+                CONDITIONS.join(", ")
+            )));
+        };
+        self.conditions.push((condition, value));
+        Ok(())
     }
 
     fn values(&self, key: &str) -> Vec<&'a str> {
@@ -138,7 +130,7 @@ impl<'a> SacctmgrQuery<'a> {
         lists.flat_map(|(_, list)| list.split(',')).collect()
     }
 
-    fn columns(&self) -> Result<Vec<format::AccountingColumn>, SlurmError> {
+    fn columns(&self) -> Result<Vec<AccountingColumn>, SlurmError> {
         let extra = match (self.entity, self.has_associations) {
             ("users", true) => USER_ASSOC_COLUMNS,
             ("accounts", true) => ACCOUNT_ASSOC_COLUMNS,
@@ -155,14 +147,8 @@ impl<'a> SacctmgrQuery<'a> {
                 name
             }
         };
-        format::accounting_columns(
-            FIELDS,
-            &list
-                .split(',')
-                .map(with_width)
-                .collect::<Vec<_>>()
-                .join(","),
-        )
+        let names: Vec<_> = list.split(',').map(with_width).collect();
+        accounting_columns(FIELDS, &names.join(","))
     }
 
     /// Renders the table for the user `caller`. Fails on an unknown field.
@@ -173,20 +159,12 @@ impl<'a> SacctmgrQuery<'a> {
         caller: &str,
     ) -> Result<String, SlurmError> {
         let columns = self.columns()?;
-        let defaults = default_teams(config);
-        let [
-            accounts,
-            users,
-            _,
-            qos,
-            partitions,
-            parents,
-            default_accounts,
-            _,
-        ] = CONDITIONS.map(|key| self.values(key));
         if self.entity == "qos" {
-            return Ok(qos_table(config, &qos, &columns, options));
+            return Ok(qos_table(config, &self.values("qos"), &columns, options));
         }
+
+        let defaults = default_teams(config);
+        let accounts = self.values("accounts");
         let levels = if self.has_subaccounts { usize::MAX } else { 1 };
         let is_shown = |team: &str| {
             config
@@ -203,36 +181,31 @@ impl<'a> SacctmgrQuery<'a> {
                 .to_string(),
             _ => association_value(config, row, field),
         };
-        let mut rows = associations(
-            config,
-            if users.is_empty() {
-                std::slice::from_ref(&caller)
-            } else {
-                &users
-            },
-        );
-        rows.retain(|row| {
-            let filters = [
-                (&users, "User"),
-                (&partitions, "Partition"),
-                (&parents, "ParentName"),
-                (&default_accounts, "DefaultAccount"),
-                (&qos, "QOS"),
-            ];
-            let is_match = |(filter, field): (&Vec<&str>, &str)| {
-                filter.is_empty()
-                    || value(row, field)
-                        .split(',')
-                        .any(|name| matches_filter(filter, name))
-            };
-            is_shown(row.account)
-                && filters.into_iter().all(is_match)
-                && !(self.entity == "users" && row.user.is_empty())
-        });
+
+        let mut users = self.values("users");
+        if users.is_empty() {
+            users.push(caller);
+        }
+        let mut rows = associations(config, &users);
+        rows.retain(|row| is_shown(row.account));
+        if self.entity == "users" {
+            rows.retain(|row| !row.user.is_empty());
+        }
+        for (condition, field) in [
+            ("users", "User"),
+            ("partitions", "Partition"),
+            ("parents", "ParentName"),
+            ("defaultaccount", "DefaultAccount"),
+            ("qos", "QOS"),
+        ] {
+            let filter = self.values(condition);
+            if !filter.is_empty() {
+                let is_match = |name: &str| matches_filter(&filter, name);
+                rows.retain(|row| value(row, field).split(',').any(is_match));
+            }
+        }
         self.sort_and_dedup(&mut rows);
-        Ok(format::render_accounting_table(
-            &columns, &rows, options, value,
-        ))
+        Ok(render_accounting_table(&columns, &rows, options, value))
     }
 
     /// Sorts associations by the listed entity, and keeps one per entity unless associations were requested.
@@ -243,18 +216,17 @@ impl<'a> SacctmgrQuery<'a> {
             "clusters" => *rows = vec![AssociationRow::default()],
             _ => {}
         }
-        if !self.has_associations {
-            for row in rows.iter_mut().filter(|_| self.entity == "users") {
+        if self.has_associations {
+            return;
+        }
+        if self.entity == "users" {
+            rows.dedup_by_key(|row| row.user);
+            for row in rows {
                 row.account = "";
                 row.partition = "";
             }
-            rows.dedup_by_key(|row| {
-                if self.entity == "users" {
-                    row.user
-                } else {
-                    row.account
-                }
-            });
+        } else {
+            rows.dedup_by_key(|row| row.account);
         }
     }
 }
@@ -262,31 +234,28 @@ impl<'a> SacctmgrQuery<'a> {
 fn qos_table(
     config: &SiteConfig,
     filter: &[&str],
-    columns: &[format::AccountingColumn],
+    columns: &[AccountingColumn],
     options: &SlurmOptions,
 ) -> String {
     let mut names = Vec::from_iter(qos_names(config));
     names.retain(|name| matches_filter(filter, name));
     names.sort_by_key(|name| *name != DEFAULT_QOS);
-    format::render_accounting_table(columns, &names, options, |name, field| {
+    render_accounting_table(columns, &names, options, |name, field| {
         qos_value(config, name, field)
     })
 }
 
 fn qos_names(config: &SiteConfig) -> BTreeSet<&str> {
-    config
-        .qos
-        .keys()
-        .map(String::as_str)
-        .chain([DEFAULT_QOS])
-        .collect()
+    let configured = config.qos.keys().map(String::as_str);
+    configured.chain([DEFAULT_QOS]).collect()
 }
 
 /// Formats a TRES list or one resource's amount. `field` is the field's name without `Grp` or `Max`.
 fn format_amounts(amounts: &ResourceAmounts, field: &str) -> String {
-    let entries = TrackedResource::entries(amounts).map(|(resource, amount)| {
+    let mut items = Vec::new();
+    for (resource, amount) in TrackedResource::entries(amounts) {
         let whole = (amount as f64 / f64::from(MILLI)).to_string();
-        match resource {
+        let (own_field, tres, text) = match resource {
             TrackedResource::Cpus => ("CPUs", "cpu".to_owned(), whole),
             TrackedResource::Gpus => ("GPUs", "gres/gpu".to_owned(), whole),
             TrackedResource::Model(model) => ("GPUs", format!("gres/gpu:{model}"), whole),
@@ -294,13 +263,14 @@ fn format_amounts(amounts: &ResourceAmounts, field: &str) -> String {
             TrackedResource::Nodes => ("Nodes", "node".to_owned(), amount.to_string()),
             TrackedResource::Jobs => ("Jobs", String::new(), amount.to_string()),
             TrackedResource::Submitted => ("SubmitJobs", String::new(), amount.to_string()),
+        };
+        if field == own_field {
+            items.push(text);
+        } else if field == "TRES" && !tres.is_empty() {
+            items.push(format!("{tres}={text}"));
         }
-    });
-    let shown = entries.filter_map(|(name, tres, amount)| match field {
-        "TRES" => (!tres.is_empty()).then(|| format!("{tres}={amount}")),
-        _ => (name == field).then_some(amount),
-    });
-    Vec::from_iter(shown).join(",")
+    }
+    items.join(",")
 }
 
 fn limit_value(limits: &UsageLimits, field: &str) -> String {
@@ -339,7 +309,8 @@ fn qos_value(config: &SiteConfig, name: &str, field: &str) -> String {
             .collect::<Vec<_>>()
             .join(","),
         ("PreemptMode", None) => "cluster".to_owned(),
-        ("PreemptMode", Some(is_on)) => if is_on { "requeue" } else { "off" }.to_owned(),
+        ("PreemptMode", Some(true)) => "requeue".to_owned(),
+        ("PreemptMode", Some(false)) => "off".to_owned(),
         _ => match field.strip_suffix("PerAccount") {
             Some(field) => format_amounts(&qos.per_team, field.trim_start_matches("Max")),
             None => limit_value(&qos.limits, field),
@@ -355,11 +326,13 @@ fn association_value(config: &SiteConfig, row: &AssociationRow<'_>, field: &str)
     let ancestors = config
         .lineage(row.account)
         .map(|(_, team)| (&team.limits, &team.qos, &team.default_qos));
+    // The settings that apply, from the most specific to the root's.
     let levels = member
         .map(|member| (&member.limits, &member.qos, &member.default_qos))
         .into_iter()
         .chain(ancestors);
-    match (field, team.filter(|_| row.user.is_empty())) {
+    let team_of_account_row = if row.user.is_empty() { team } else { None };
+    match (field, team_of_account_row) {
         ("Cluster", _) => CLUSTER_NAME.to_owned(),
         ("User", _) => row.user.to_owned(),
         ("Name", _) => non_empty_or(row.user, row.account),
@@ -369,7 +342,7 @@ fn association_value(config: &SiteConfig, row: &AssociationRow<'_>, field: &str)
         ("Share", team) => team.map_or(1, |team| team.weight).to_string(),
         ("GrpTRESMins", Some(team)) => team
             .budget
-            .map(|budget| format!("gres/gpu={}", budget.gpu_ms / 60_000))
+            .map(|budget| format!("gres/gpu={}", budget.gpu_ms / MINUTE_MS))
             .unwrap_or_default(),
         ("DefaultQOS", _) => levels
             .map(|(.., name)| name)

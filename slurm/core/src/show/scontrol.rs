@@ -2,26 +2,32 @@
 
 use berth_types::array::MAX_ELEMENTS;
 use berth_types::slurm_env::CLUSTER_NAME;
-use berth_types::{IsolationKind, MILLI, NodeState, SiteConfig, TaskIsolation, hostlist};
+use berth_types::{
+    IsolationKind, MILLI, NodeReservation, NodeState, SiteConfig, StepRecord, TaskIsolation,
+    TaskPlacement, hostlist,
+};
 
-use super::DisplayContext;
 use super::format::render_record;
 use super::job_fields::NULL;
 use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
 use super::rows::SlurmRow;
+use super::sacct::SacctEntry;
 use super::select::JobSelection;
 use super::squeue::{MIN_JOB_AGE_MS, running_steps, step_field};
 use super::units::{long_duration, non_empty_or};
+use super::{DisplayContext, sinfo};
 use crate::options::SlurmOptions;
-use crate::{SlurmError, VERSION, partition};
+use crate::settings::{REPEAT_FLAGS, abbreviates};
+use crate::{MIB, SlurmError, VERSION, partition};
 
-const JOB_TEMPLATE: &str = "JobId={JobId} {Belongs}JobName={Name}
+/// See [`render_record`] for the syntax. A missing `{name}` shows as `(null)`, and a missing `{?name}` as nothing.
+const JOB_TEMPLATE: &str = "JobId={JobId} {ParentIds}JobName={Name}
 ?HetJobIdSet={?HetJobIdSet}
 UserId={UserName}({UserId}) GroupId={GroupName}({GroupId}) MCS_label=N/A
-Priority={PriorityLong} Nice={Nice} Account={Account} QOS={QOS}{Key}
+Priority={PriorityLong} Nice={Nice} Account={Account} QOS={QOS}{WCKeyPair}
 JobState={State} Reason={Reason} Dependency={Dependency}
 Requeue={Requeue} Restarts={RestartCnt} BatchFlag={BatchFlag} Reboot=0 ExitCode={exit_code}
-?DerivedExitCode={Derived}
+?DerivedExitCode={DerivedExitCode}
 RunTime={RunTime} TimeLimit={Limit} TimeMin={TimeMin}
 SubmitTime={SubmitTime} EligibleTime={EligibleTime}
 AccrueTime={AccrueTime}
@@ -33,10 +39,10 @@ NodeList={?NodeList}
 ?BatchHost={?BatchHost}
 NumNodes={NumNodes} NumCPUs={NumCPUs} NumTasks={NumTasks} CPUs/Task={CPUsPerTask} ReqB:S:C:T=0:0:*:*
 ReqTRES={tres-alloc}
-AllocTRES={Has}
+AllocTRES={AllocTRES}
 Socks/Node=* NtasksPerN:B:S:C={NTPerNode}:0:*:* CoreSpec=*
 ?JOB_GRES={Gres}
-{Details}MinCPUsNode={MinCPUs} MinMemory{Per}={MinMemory} MinTmpDiskNode={MinTmpDisk}
+MinCPUsNode={MinCPUs} MinMemory{MemoryScope}={MinMemory} MinTmpDiskNode={MinTmpDisk}
 Features={Feature} DelayBoot=00:00:00
 ?Prefer={?Prefer}
 ?Reservation={?Reservation}
@@ -71,14 +77,14 @@ CPUAlloc={UsedCpus} CPUEfctv={CPUs} CPUTot={CPUs} CPULoad=N/A
 AvailableFeatures={Features}
 ActiveFeatures={Features}
 Gres={Gres}
-?GresUsed={Used}
+?GresUsed={UsedGres}
 NodeAddr={NodeAddr} NodeHostName={NodeHost} Version={Version}
 RealMemory={Memory} AllocMem={AllocMem} FreeMem=N/A Sockets={CPUs} Boards=1
 State={States} ThreadsPerCore=1 TmpDisk={Disk} Weight=1 Owner=N/A MCS_label=N/A
 ?Partitions={Partitions}\x20
 CfgTRES={Tres}
 AllocTRES={TresUsed}
-?Reason={Why}
+?Reason={StateReason}
 ?ReservationName={Reservation}
 
 ";
@@ -95,7 +101,7 @@ JobDefaults={JobDefaults}
 {Memory} MaxMemPerNode={MaxMemory}
 TRES={Tres}";
 const RESERVATION_TEMPLATE: &str =
-    "ReservationName={Name} StartTime={Start} EndTime={End} Duration={Lasts}
+    "ReservationName={Name} StartTime={Start} EndTime={End} Duration={Duration}
 Nodes={Nodes} NodeCnt={Count} CoreCnt={Cpus} Features=(null) PartitionName=(null) Flags={Flags}
 TRES=cpu={Cpus}
 Users={Users} Groups=(null) Accounts={Accounts} Licenses=(null) State={State} BurstBuffer=(null)
@@ -105,91 +111,79 @@ MaxStartDelay=(null)";
 pub fn jobs(rows: &[SlurmRow<'_>], options: &SlurmOptions, context: &DisplayContext) -> String {
     let is_one_line = options.has("oneliner");
     let details = options.has("details");
-    let job = |row: &SlurmRow<'_>| {
-        let text = render_record(JOB_TEMPLATE, is_one_line, |name| {
-            job_value(row, name, details, context)
-        });
-        let separator = if is_one_line { " " } else { "\n   " };
-        let nodes = if details {
-            node_details(row)
-        } else {
-            Vec::new()
-        };
-        text.replacen(
-            "MinCPUsNode=",
-            &(nodes
-                .iter()
-                .map(|line| format!("  {line}{separator}"))
-                .collect::<String>()
-                + "MinCPUsNode="),
-            1,
-        )
-    };
-    non_empty_or(
-        rows.iter().map(job).collect::<String>(),
-        "No jobs in the system\n",
-    )
+    let separator = if is_one_line { " " } else { "\n   " };
+    let mut out = String::new();
+    for row in rows {
+        let value = |name: &str| job_value(row, name, details, context);
+        let mut record = render_record(JOB_TEMPLATE, is_one_line, value);
+        // The lines per node are inserted afterwards, since a template's value cannot contain line breaks.
+        if details && let Some(offset) = record.find("MinCPUsNode=") {
+            let lines = node_details(row)
+                .into_iter()
+                .map(|line| format!("  {line}{separator}"));
+            record.insert_str(offset, &String::from_iter(lines));
+        }
+        out += &record;
+    }
+    non_empty_or(out, "No jobs in the system\n")
+}
+
+/// The keys that place a row within its array or heterogeneous job.
+fn parent_ids(row: &SlurmRow<'_>) -> String {
+    if let Some(array) = row.array_id()
+        && let Some(tasks) = row.array_task_id()
+    {
+        match row.throttle {
+            0 => format!("ArrayJobId={array} ArrayTaskId={tasks} "),
+            limit => format!("ArrayJobId={array} ArrayTaskId={tasks} ArrayTaskThrottle={limit} "),
+        }
+    } else if let Some(index) = row.component {
+        format!("HetJobId={} HetJobOffset={index} ", row.job.id)
+    } else {
+        String::new()
+    }
 }
 
 fn job_value(row: &SlurmRow<'_>, name: &str, details: bool, context: &DisplayContext) -> String {
     let layout = row.layout();
     let limit_s = row.job.spec.time_limit_ms / 1_000;
     match name {
-        "Belongs" => match (
-            row.array_id().zip(row.array_task_id()),
-            row.throttle,
-            row.component,
-        ) {
-            (Some((array, tasks)), 0, _) => format!("ArrayJobId={array} ArrayTaskId={tasks} "),
-            (Some((array, tasks)), throttle, _) => {
-                format!("ArrayJobId={array} ArrayTaskId={tasks} ArrayTaskThrottle={throttle} ")
-            }
-            (None, _, Some(index)) => format!("HetJobId={} HetJobOffset={index} ", row.job.id),
-            _ => String::new(),
-        },
+        "ParentIds" => parent_ids(row),
         "JobId" => row.raw_id().to_string(),
-        "Key" => Some(row.raw_field(context, "WCKey"))
-            .filter(|key| !key.is_empty())
-            .map(|key| format!(" WCKey={key}"))
-            .unwrap_or_default(),
-        "Derived" if details => row.raw_field(context, "DerivedEC"),
-        "Gres" if details && row.attempt().is_some() => Some(row.total_resources().gpus)
-            .filter(|gpus| *gpus > 0)
-            .map_or(NULL.to_owned(), |gpus| format!("gpu:{gpus}")),
-        "Derived" | "Gres" | "Details" => String::new(),
+        "WCKeyPair" => match row.raw_field(context, "WCKey").as_str() {
+            "" => String::new(),
+            key => format!(" WCKey={key}"),
+        },
+        "DerivedExitCode" if details => row.raw_field(context, "DerivedEC"),
+        "Gres" if details && row.attempt().is_some() => match row.total_resources().gpus {
+            0 => NULL.to_owned(),
+            gpus => format!("gpu:{gpus}"),
+        },
+        "DerivedExitCode" | "Gres" => String::new(),
         "RunTime" => long_duration(row.elapsed_s(context)),
         "Limit" if limit_s == 0 => "UNLIMITED".to_owned(),
         "Limit" => long_duration(limit_s),
-        "Has" if row.attempt().is_some() => row.tres(context),
-        "Per" if layout.mem_per_cpu_bytes > 0 => "CPU".to_owned(),
-        "Per" if layout.mem_per_gpu_bytes > 0 => "TRES".to_owned(),
-        "Per" => "Node".to_owned(),
-        "Output" => row.expand_pattern(&row.output_pattern(false)),
-        "Errors" => row.expand_pattern(&non_empty_or(
-            row.output_pattern(true),
-            &row.output_pattern(false),
-        )),
-        "Input" if row.output_pattern(false).is_empty() => String::new(),
+        "AllocTRES" if row.attempt().is_some() => row.tres(context),
+        "MemoryScope" if layout.mem_per_cpu_bytes > 0 => "CPU".to_owned(),
+        "MemoryScope" if layout.mem_per_gpu_bytes > 0 => "TRES".to_owned(),
+        "MemoryScope" => "Node".to_owned(),
+        "Output" => row.expand_pattern(&row.stdout_pattern()),
+        "Errors" => row.stderr_file(),
+        "Input" if row.stdout_pattern().is_empty() => String::new(),
         "Input" => row.expand_pattern(&row.input_pattern()),
         "TimeMin" => row.min_time_s().map_or("N/A".to_owned(), long_duration),
         "EndTime" => context.time_or(row.end_ms(), "Unknown"),
         _ if name.ends_with("Time") => non_empty_or(row.raw_field(context, name), "Unknown"),
-        _ => name.strip_prefix('?').map_or_else(
-            || non_empty_or(row.raw_field(context, name), NULL),
-            |name| row.raw_field(context, name),
-        ),
+        _ => match name.strip_prefix('?') {
+            Some(optional) => row.raw_field(context, optional),
+            None => non_empty_or(row.raw_field(context, name), NULL),
+        },
     }
 }
 
 fn node_details(row: &SlurmRow<'_>) -> Vec<String> {
-    let line = |task: &berth_types::TaskRecord| {
-        let placement = &task.placement;
-        let resources = &row
-            .job
-            .spec
-            .groups
-            .get(usize::from(placement.group))?
-            .resources;
+    let line = |placement: &TaskPlacement| {
+        let group = row.job.spec.groups.get(usize::from(placement.group))?;
         let gpus: Vec<_> = placement
             .gpus
             .iter()
@@ -203,16 +197,14 @@ fn node_details(row: &SlurmRow<'_>) -> Vec<String> {
         Some(format!(
             "Nodes={} CPUs={} Mem={} GRES={gres}",
             row.job.node_names.get(&placement.node)?,
-            resources.millicpu.div_ceil(MILLI),
-            resources.mem_bytes >> 20
+            group.resources.millicpu.div_ceil(MILLI),
+            group.resources.mem_bytes / MIB
         ))
     };
     let tasks = row.job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     tasks
-        .filter(|task| {
-            row.component
-                .is_none_or(|index| index == usize::from(task.placement.group))
-        })
+        .map(|task| &task.placement)
+        .filter(|placement| row.includes(placement))
         .filter_map(line)
         .collect()
 }
@@ -224,43 +216,15 @@ pub fn steps(
     options: &SlurmOptions,
     context: &DisplayContext,
 ) -> String {
-    let step = |(row, step): (&SlurmRow<'_>, &berth_types::StepRecord)| {
+    let record = |(row, step): (&SlurmRow<'_>, &StepRecord)| {
         render_record(STEP_TEMPLATE, options.has("oneliner"), |name| match name {
-            "Tres" => super::sacct::SacctEntry {
-                row,
-                step: Some(step),
-                context,
-                options,
-            }
-            .value("AllocTRES"),
+            "Tres" => SacctEntry::new(row, Some(step), options, context).value("AllocTRES"),
             "TimeLimit" if step.time_limit_ms > 0 => long_duration(step.time_limit_ms / 1_000),
             _ => step_field(row, step, context, name),
         })
     };
-    non_empty_or(
-        running_steps(rows, selection)
-            .into_iter()
-            .map(step)
-            .collect::<String>(),
-        "No job steps in the system\n",
-    )
-}
-
-/// Keeps the items in `names`, or all if it is empty. Fails on an unknown name.
-pub(super) fn select_by_name<T>(
-    mut items: Vec<T>,
-    names: &[String],
-    kind: &str,
-    name_of: fn(&T) -> &str,
-) -> Result<Vec<T>, SlurmError> {
-    if let Some(unknown) = names
-        .iter()
-        .find(|name| !items.iter().any(|item| name_of(item) == *name))
-    {
-        return Err(SlurmError::bare(format!("{kind} {unknown} not found")));
-    }
-    items.retain(|item| names.is_empty() || names.iter().any(|name| name == name_of(item)));
-    Ok(items)
+    let records = running_steps(rows, selection).into_iter().map(record);
+    non_empty_or(String::from_iter(records), "No job steps in the system\n")
 }
 
 /// Renders `scontrol show node`. Fails on an unknown name.
@@ -273,42 +237,29 @@ pub fn nodes(
     let partitions = cluster.partitions();
     let value = |node: &SlurmNode<'_>, name: &str| match name {
         "UsedCpus" => node.used_cpus().to_string(),
-        "Used" => {
-            if options.has("details") {
-                node.gres_used()
-            } else {
-                String::new()
-            }
-        }
+        "UsedGres" if options.has("details") => node.gres_used(),
+        "UsedGres" => String::new(),
         "States" => node.states().join("+"),
-        "Partitions" => partitions
-            .iter()
-            .filter(|partition| partition.contains(node))
-            .map(|partition| partition.queue.name.as_str())
-            .collect::<Vec<_>>()
-            .join(","),
+        "Partitions" => node.partition_names(&partitions).join(","),
         "Tres" => node.tres(),
         "TresUsed" => node.tres_used(),
-        "Why" if node.view.state == NodeState::Ready => String::new(),
-        "Why" => format!(
+        "StateReason" if node.view.state == NodeState::Ready => String::new(),
+        "StateReason" => format!(
             "{} [{}]",
             node.view.reason,
             context.format_time(node.view.since_ms)
         ),
         _ => partitions
             .first()
-            .map(|partition| super::sinfo::field_value(partition, &[*node], context, name))
+            .map(|partition| sinfo::field_value(partition, &[*node], context, name))
             .unwrap_or_default(),
     };
-    let selected = select_by_name(cluster.nodes(), names, "Node", |node| node.name())?;
-    Ok(selected
-        .iter()
-        .map(|node| {
-            render_record(NODE_TEMPLATE, options.has("oneliner"), |name| {
-                value(node, name)
-            })
-        })
-        .collect())
+    let is_one_line = options.has("oneliner");
+    let mut out = String::new();
+    for node in cluster.select_nodes(names)? {
+        out += &render_record(NODE_TEMPLATE, is_one_line, |name| value(&node, name));
+    }
+    Ok(out)
 }
 
 fn access_lists(kind: &str, allowed: &[String], denied: &[String]) -> String {
@@ -327,57 +278,66 @@ pub fn partitions(
     names: &[String],
     options: &SlurmOptions,
 ) -> Result<String, SlurmError> {
-    let value = |partition: &SlurmPartition<'_>, name: &str| {
-        let limits = &partition.queue.limits;
-        let job_limit = |resource: &str, unit: u64| {
-            limits
-                .job_limit
-                .get(resource)
-                .map_or("UNLIMITED".to_owned(), |max| (max / unit).to_string())
-        };
-        let time = |ms: u64, if_zero: &str| {
-            if ms == 0 {
-                if_zero.to_owned()
-            } else {
-                long_duration(ms / 1_000)
-            }
-        };
-        match name {
-            "Name" => partition.queue.name.clone(),
-            "Groups" => non_empty_or(limits.groups.join(","), "ALL"),
-            "Accounts" => access_lists(name, &limits.accounts, &limits.denied_accounts),
-            "Qos" => access_lists(name, &limits.qos, &limits.denied_qos),
-            "LimitsQos" => non_empty_or(limits.limits_qos.as_str(), "N/A"),
-            "MaxNodes" => job_limit("nodes", 1),
-            "MaxMemory" => job_limit("memory", 1 << 20),
-            "Tier" => partition::tier(limits).to_string(),
-            "PreemptMode" => partition::preempt_mode(limits).to_owned(),
-            "State" => partition::state_name(limits).to_owned(),
-            "JobDefaults" => non_empty_or(partition::job_defaults(limits), NULL),
-            "Default" => if partition.is_default { "YES" } else { "NO" }.to_owned(),
-            "DefaultTime" => time(limits.default_time_ms, "NONE"),
-            "MaxTime" => time(limits.time_limit_ms, "UNLIMITED"),
-            "Nodes" => non_empty_or(partition.node_list(), NULL),
-            "Cpus" => partition.cpus().to_string(),
-            "Count" => partition.nodes.len().to_string(),
-            "Memory" if limits.mem_per_cpu_bytes > 0 => {
-                format!("DefMemPerCPU={}", limits.mem_per_cpu_bytes >> 20)
-            }
-            "Memory" => "DefMemPerNode=UNLIMITED".to_owned(),
-            _ => partition.tres(),
-        }
+    let mut out = String::new();
+    for partition in cluster.select_partitions(names)? {
+        let value = |name: &str| partition_value(&partition, name);
+        out += &render_record(PARTITION_TEMPLATE, options.has("oneliner"), value);
+    }
+    Ok(out)
+}
+
+fn partition_value(partition: &SlurmPartition<'_>, name: &str) -> String {
+    let limits = &partition.queue.limits;
+    let job_limit = |resource: &str, unit: u64| match limits.job_limit.get(resource) {
+        Some(max) => (max / unit).to_string(),
+        None => "UNLIMITED".to_owned(),
     };
-    let selected = select_by_name(cluster.partitions(), names, "Partition", |partition| {
-        &partition.queue.name
-    })?;
-    Ok(selected
-        .iter()
-        .map(|partition| {
-            render_record(PARTITION_TEMPLATE, options.has("oneliner"), |name| {
-                value(partition, name)
-            })
-        })
-        .collect())
+    let time = |ms: u64, if_zero: &str| match ms {
+        0 => if_zero.to_owned(),
+        _ => long_duration(ms / 1_000),
+    };
+    match name {
+        "Name" => partition.queue.name.clone(),
+        "Groups" => non_empty_or(limits.groups.join(","), "ALL"),
+        "Accounts" => access_lists(name, &limits.accounts, &limits.denied_accounts),
+        "Qos" => access_lists(name, &limits.qos, &limits.denied_qos),
+        "LimitsQos" => non_empty_or(limits.limits_qos.as_str(), "N/A"),
+        "MaxNodes" => job_limit("nodes", 1),
+        "MaxMemory" => job_limit("memory", MIB),
+        "Tier" => partition::tier(limits).to_string(),
+        "PreemptMode" => partition::preempt_mode(limits).to_owned(),
+        "State" => partition::state_name(limits).to_owned(),
+        "JobDefaults" => non_empty_or(partition::job_defaults(limits), NULL),
+        "Default" => if partition.is_default { "YES" } else { "NO" }.to_owned(),
+        "DefaultTime" => time(limits.default_time_ms, "NONE"),
+        "MaxTime" => time(limits.time_limit_ms, "UNLIMITED"),
+        "Nodes" => non_empty_or(partition.node_list(), NULL),
+        "Cpus" => partition.cpus().to_string(),
+        "Count" => partition.nodes.len().to_string(),
+        "Memory" if limits.mem_per_cpu_bytes > 0 => {
+            format!("DefMemPerCPU={}", limits.mem_per_cpu_bytes / MIB)
+        }
+        "Memory" => "DefMemPerNode=UNLIMITED".to_owned(),
+        "Tres" => partition.tres(),
+        _ => String::new(),
+    }
+}
+
+fn reservation_flags(reservation: &NodeReservation) -> String {
+    let mut flags = Vec::new();
+    if reservation.maintenance {
+        flags.push("MAINT");
+    }
+    for (flag, interval_ms) in REPEAT_FLAGS {
+        if interval_ms == reservation.repeat_ms {
+            flags.push(flag);
+        }
+    }
+    flags.push("SPEC_NODES");
+    if reservation.nodes.is_empty() {
+        flags.push("ALL_NODES");
+    }
+    flags.join(",")
 }
 
 /// Renders `scontrol show reservation`. Fails on an unknown name.
@@ -387,81 +347,50 @@ pub fn reservations(
     options: &SlurmOptions,
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
-    let text = |reservation: &&berth_types::NodeReservation| {
-        let nodes: Vec<_> = cluster
-            .nodes()
-            .into_iter()
-            .filter(|node| reservation.covers(node.name()))
-            .collect();
-        render_record(
-            RESERVATION_TEMPLATE,
-            options.has("oneliner"),
-            |name| match name {
-                "Name" => reservation.name.clone(),
-                "Start" => context.format_time(reservation.from_ms),
-                "End" => context.format_time(reservation.until_ms),
-                "Lasts" => long_duration((reservation.until_ms - reservation.from_ms) / 1_000),
-                "Nodes" => hostlist::fold(nodes.iter().map(SlurmNode::name)),
-                "Count" => nodes.len().to_string(),
-                "Cpus" => nodes.iter().map(SlurmNode::cpus).sum::<u32>().to_string(),
-                "Flags" => format!(
-                    "{}{}SPEC_NODES{}",
-                    if reservation.maintenance {
-                        "MAINT,"
-                    } else {
-                        ""
-                    },
-                    (crate::settings::REPEAT_FLAGS
-                        .iter()
-                        .find(|(_, ms)| *ms == reservation.repeat_ms))
-                    .map_or_else(String::new, |(flag, _)| format!("{flag},")),
-                    if reservation.nodes.is_empty() {
-                        ",ALL_NODES"
-                    } else {
-                        ""
-                    }
-                ),
-                "Users" => non_empty_or(reservation.users.join(","), NULL),
-                "Accounts" => non_empty_or(reservation.accounts.join(","), NULL),
-                _ => if reservation.is_active(context.now_ms) {
-                    "ACTIVE"
-                } else {
-                    "INACTIVE"
-                }
-                .to_owned(),
-            },
-        )
-    };
-    let selected = select_by_name(
-        cluster.reservations.iter().collect(),
-        names,
-        "Reservation",
-        |reservation| &reservation.name,
-    )?;
-    Ok(non_empty_or(
-        selected.iter().map(text).collect::<String>(),
-        "No reservations in the system\n",
-    ))
+    let mut out = String::new();
+    for reservation in cluster.select_reservations(names)? {
+        let nodes = cluster.reserved_nodes(reservation);
+        let value = |name: &str| match name {
+            "Name" => reservation.name.clone(),
+            "Start" => context.format_time(reservation.from_ms),
+            "End" => context.format_time(reservation.until_ms),
+            "Duration" => long_duration((reservation.until_ms - reservation.from_ms) / 1_000),
+            "Nodes" => hostlist::fold(nodes.iter().map(SlurmNode::name)),
+            "Count" => nodes.len().to_string(),
+            "Cpus" => nodes.iter().map(SlurmNode::cpus).sum::<u32>().to_string(),
+            "Flags" => reservation_flags(reservation),
+            "Users" => non_empty_or(reservation.users.join(","), NULL),
+            "Accounts" => non_empty_or(reservation.accounts.join(","), NULL),
+            "State" if reservation.is_active(context.now_ms) => "ACTIVE".to_owned(),
+            "State" => "INACTIVE".to_owned(),
+            _ => String::new(),
+        };
+        out += &render_record(RESERVATION_TEMPLATE, options.has("oneliner"), value);
+    }
+    Ok(non_empty_or(out, "No reservations in the system\n"))
 }
 
 /// Returns the response for an entity that Berth lacks, or shows through a `berth` command. `None` for any other
 /// entity.
 pub fn unsupported_entity(entity: &str) -> Option<Result<&'static str, SlurmError>> {
-    let is_entity = |keyword: &str| crate::settings::abbreviates(entity, keyword, 3);
+    let is_entity = |keyword: &str| abbreviates(entity, keyword, 3);
     let refer_to = |command: &str| {
         Some(Err(SlurmError::new(format!(
             "Berth has no `scontrol show {entity}`: see {command}"
         ))))
     };
-    match () {
-        () if is_entity("licenses") => Some(Ok("No licenses configured in Slurm.\n")),
-        () if is_entity("federation") || is_entity("burstbuffer") || is_entity("frontend") => {
-            Some(Ok(""))
-        }
-        () if is_entity("topology") || is_entity("aliases") => refer_to("`berth nodes -o json`"),
-        () if is_entity("assoc_mgr") || is_entity("cache") => refer_to("`berth teams`"),
-        () if is_entity("daemons") || is_entity("slurmd") => refer_to("`berth status`"),
-        _ => None,
+    if is_entity("licenses") {
+        Some(Ok("No licenses configured in Slurm.\n"))
+    } else if is_entity("federation") || is_entity("burstbuffer") || is_entity("frontend") {
+        Some(Ok(""))
+    } else if is_entity("topology") || is_entity("aliases") {
+        refer_to("`berth nodes -o json`")
+    } else if is_entity("assoc_mgr") || is_entity("cache") {
+        refer_to("`berth teams`")
+    } else if is_entity("daemons") || is_entity("slurmd") {
+        refer_to("`berth status`")
+    } else {
+        None
     }
 }
 
@@ -469,8 +398,8 @@ pub fn unsupported_entity(entity: &str) -> Option<Result<&'static str, SlurmErro
 fn storage_enforce(config: &SiteConfig) -> String {
     let has_teams = !config.teams.is_empty();
     let has_qos = !config.qos.is_empty();
-    let budgets = config.teams.values().filter_map(|team| team.budget);
-    let are_strict = budgets.map(|budget| budget.is_strict).min() == Some(true);
+    let budgets = Vec::from_iter(config.teams.values().filter_map(|team| team.budget));
+    let are_strict = !budgets.is_empty() && budgets.iter().all(|budget| budget.is_strict);
     let words = [
         has_teams.then_some("associations"),
         (has_teams || has_qos).then_some("limits"),
@@ -495,19 +424,16 @@ fn plugins(nodes: &[TaskIsolation]) -> [&'static str; 3] {
             IsolationKind::Cgroup => Some(["jobacct_gather/cgroup", "proctrack/cgroup", task]),
         }
     };
-    nodes
-        .iter()
-        .filter_map(node_plugins)
-        .reduce(|common, node| {
-            std::array::from_fn(|index| {
-                if common[index] == node[index] {
-                    common[index]
-                } else {
-                    ""
-                }
-            })
-        })
-        .unwrap_or_default()
+    let mut reported = nodes.iter().filter_map(node_plugins);
+    let mut common = reported.next().unwrap_or_default();
+    for plugins in reported {
+        for (agreed, plugin) in common.iter_mut().zip(plugins) {
+            if *agreed != plugin {
+                *agreed = "";
+            }
+        }
+    }
+    common
 }
 
 /// Renders `scontrol show config`: the settings that clients read, with the values under which Slurm would behave like
@@ -544,14 +470,12 @@ pub fn config(
         ("TaskPlugin", task),
         ("TmpFS", "/tmp"),
     ];
-    format!(
-        "Configuration data as of {}\n{}",
-        context.format_time(context.now_ms),
-        settings
-            .iter()
-            .filter(|(_, value)| !value.is_empty())
-            .map(|(name, value)| format!("{name:23} = {value}\n"))
-            .collect::<Vec<_>>()
-            .concat()
-    )
+    let now = context.format_time(context.now_ms);
+    let mut out = format!("Configuration data as of {now}\n");
+    for (name, value) in settings {
+        if !value.is_empty() {
+            out += &format!("{name:23} = {value}\n");
+        }
+    }
+    out
 }
