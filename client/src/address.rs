@@ -64,12 +64,12 @@ impl ClusterAddress {
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
         let client = Client::new(self.masters.clone(), timeout);
         // Unix sockets need no certificate.
-        let is_at_socket = self
+        let uses_only_sockets = self
             .masters
             .iter()
             .all(|master| channel::is_unix_socket(master));
         if let Some(dir) = self.tls_dir.as_deref()
-            && !is_at_socket
+            && !uses_only_sockets
         {
             return Ok(client.with_dialler(Dialler::from_dir(dir)?));
         }
@@ -117,10 +117,9 @@ impl AddressSources {
     pub fn resolve(&self) -> Result<ClusterAddress, Error> {
         let mut address = self.find_masters()?;
         // A local cluster runs on this host, and has no certificate authority.
-        let local = self.addr.is_none() && address.dir.is_some();
-        if !local {
-            let configured = || self.configured_tls_dir(&address);
-            address.tls_dir = self.tls_dir.clone().or_else(configured);
+        let is_local_cluster = self.addr.is_none() && address.dir.is_some();
+        if !is_local_cluster {
+            address.tls_dir = self.tls_dir().or_else(|| self.configured_tls_dir(&address));
         }
         Ok(address)
     }
@@ -128,8 +127,8 @@ impl AddressSources {
     /// Returns the configured certificate directory, if each master in `address` is listed in the configuration file or
     /// is remote.
     fn configured_tls_dir(&self, address: &ClusterAddress) -> Option<PathBuf> {
-        let [user, site] = [&self.user_config, &self.site_config]
-            .map(|path| read_config(path.as_deref()).unwrap_or_default());
+        let user = read_config(self.user_config.as_deref()).unwrap_or_default();
+        let site = read_config(self.site_config.as_deref()).unwrap_or_default();
         let (listed, tls_dir) = match user.address {
             Some(listed) => (listed, user.tls_dir),
             None => {
@@ -141,7 +140,10 @@ impl AddressSources {
             }
         };
         let is_covered = |m: &String| listed.masters.contains(m) || !channel::is_loopback(m);
-        tls_dir.filter(|_| address.masters.iter().all(is_covered))
+        if !address.masters.iter().all(is_covered) {
+            return None;
+        }
+        tls_dir
     }
 
     /// `--tls-dir`, or else `BERTH_TLS_DIR`.
@@ -186,11 +188,12 @@ impl AddressSources {
         if let Some(address) = read_config(self.user_config.as_deref())?.address {
             return Ok(address);
         }
-        let site = read_config(self.site_config.as_deref())?.address;
-        Ok(ClusterAddress {
-            is_default: true,
-            ..site.map_or_else(|| from_list(DEFAULT_ADDRESS, "the default", None), Ok)?
-        })
+        let mut address = match read_config(self.site_config.as_deref())?.address {
+            Some(address) => address,
+            None => from_list(DEFAULT_ADDRESS, "the default", None)?,
+        };
+        address.is_default = true;
+        Ok(address)
     }
 }
 
@@ -200,27 +203,21 @@ pub fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
+/// Parses comma-separated addresses. `source` names their origin in errors.
 fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<ClusterAddress, Error> {
-    let parts = list.split(',').map(str::trim).filter(|p| !p.is_empty());
-    let masters: Vec<String> = parts
-        .map(|p| {
-            p.strip_prefix("http://")
-                .unwrap_or(p)
-                .trim_end_matches('/')
-                .to_owned()
-        })
-        .collect();
-    if let Some(bad) = masters.iter().find(|m| !is_address(m)) {
-        return Err(Error::invalid(
-            format!("{source}: `{bad}` is not an address"),
-            "give host:port, several with commas between",
-        ));
+    let hint = "give host:port, several with commas between";
+    let mut masters = Vec::new();
+    for part in list.split(',').map(str::trim).filter(|p| !p.is_empty()) {
+        let without_scheme = part.strip_prefix("http://").unwrap_or(part);
+        let master = without_scheme.trim_end_matches('/');
+        if !is_address(master) {
+            let message = format!("{source}: `{master}` is not an address");
+            return Err(Error::invalid(message, hint));
+        }
+        masters.push(master.to_owned());
     }
     if masters.is_empty() {
-        return Err(Error::invalid(
-            format!("{source} names no master"),
-            "give host:port, several with commas between",
-        ));
+        return Err(Error::invalid(format!("{source} names no master"), hint));
     }
     Ok(ClusterAddress {
         masters,
@@ -232,7 +229,7 @@ fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<ClusterAd
 
 fn is_address(text: &str) -> bool {
     let host_and_port = text.rsplit_once(':');
-    berth_proto::channel::is_unix_socket(text)
+    channel::is_unix_socket(text)
         || host_and_port.is_some_and(|(host, port)| {
             !host.is_empty()
                 && !host.contains(['/', ' ', '@'])
@@ -257,36 +254,19 @@ fn read_config(path: Option<&Path>) -> Result<ClientConfig, Error> {
         return Ok(ClientConfig::default());
     };
     let text = std::fs::read_to_string(path).map_err(|e| Error::file(path, e))?;
-    let invalid = |message: String, hint: String| {
-        Err(Error::invalid(
-            format!("{}: {message}", path.display()),
-            hint,
-        ))
-    };
-    let table: serde_json::Map<String, Value> = match toml::from_str(&text) {
-        Ok(table) => table,
-        Err(e) => return invalid(e.to_string(), String::new()),
-    };
-    if let Some(key) = table.keys().find(|k| !CONFIG_KEYS.contains(&k.as_str())) {
-        // The daemons' configuration files call this key `masters`.
-        let hint = (key == "masters")
-            .then_some("addresses")
-            .or_else(|| closest_match(key, CONFIG_KEYS.iter().copied()))
-            .map_or(format!("known keys: {}", CONFIG_KEYS.join(", ")), |n| {
-                format!("did you mean `{n}`?")
-            });
-        return invalid(format!("unknown key `{key}`"), hint);
-    }
     let source = path.display().to_string();
+    let invalid = |message: &str, hint: &str| Error::invalid(format!("{source}: {message}"), hint);
+    let table: serde_json::Map<String, Value> =
+        toml::from_str(&text).map_err(|e| invalid(&e.to_string(), ""))?;
+    if let Some(key) = table.keys().find(|k| !CONFIG_KEYS.contains(&k.as_str())) {
+        let hint = unknown_key_hint(key);
+        return Err(invalid(&format!("unknown key `{key}`"), &hint));
+    }
+
     let tls_dir = match table.get("tls_dir") {
         None => None,
         Some(Value::String(dir)) => Some(PathBuf::from(dir)),
-        Some(_) => {
-            return invalid(
-                "`tls_dir` is not a string".into(),
-                "tls_dir = \"/path\"".into(),
-            );
-        }
+        Some(_) => return Err(invalid("`tls_dir` is not a string", "tls_dir = \"/path\"")),
     };
     let address = match (table.get("addresses"), table.get("dir")) {
         (Some(Value::Array(list)), _) if list.iter().all(Value::is_string) => {
@@ -296,13 +276,23 @@ fn read_config(path: Option<&Path>) -> Result<ClientConfig, Error> {
         (None, Some(Value::String(dir))) => Some(from_dir(Path::new(dir))?),
         (None, None) => None,
         _ => {
-            return invalid(
-                "`addresses` or `dir` is of the wrong type".into(),
-                "addresses = [\"host:port\"] or dir = \"/path\"".into(),
-            );
+            let hint = "addresses = [\"host:port\"] or dir = \"/path\"";
+            return Err(invalid("`addresses` or `dir` is of the wrong type", hint));
         }
     };
     Ok(ClientConfig { address, tls_dir })
+}
+
+fn unknown_key_hint(key: &str) -> String {
+    let suggestion = match key {
+        // The daemons' configuration files use this name.
+        "masters" => Some("addresses"),
+        _ => closest_match(key, CONFIG_KEYS.iter().copied()),
+    };
+    match suggestion {
+        Some(known) => format!("did you mean `{known}`?"),
+        None => format!("known keys: {}", CONFIG_KEYS.join(", ")),
+    }
 }
 
 #[cfg(test)]
@@ -339,11 +329,8 @@ mod tests {
     fn certificate_is_used_only_for_masters_that_need_it() {
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.toml");
-        std::fs::write(
-            &config,
-            "addresses = ['head:1', '127.0.0.1:1']\ntls_dir = '/file'",
-        )
-        .unwrap();
+        let text = "addresses = ['head:1', '127.0.0.1:1']\ntls_dir = '/file'";
+        std::fs::write(&config, text).unwrap();
         let resolve = |addr: Option<&str>, tls_dir: Option<&str>| {
             let sources = AddressSources {
                 addr: addr.map(str::to_owned),
@@ -360,6 +347,7 @@ mod tests {
         assert_eq!(resolve(Some("other:9"), None), dir("/file"));
         assert_eq!(resolve(Some("127.0.0.1:7600"), None), None, "`berth dev`");
         assert_eq!(resolve(Some("127.0.0.1:7600"), Some("/flag")), dir("/flag"));
+
         let cluster = tempfile::tempdir().unwrap();
         example().save(cluster.path()).unwrap();
         let local = AddressSources {
@@ -373,8 +361,9 @@ mod tests {
     #[test]
     fn site_config_names_the_masters_and_each_user_has_a_certificate() {
         let home = tempfile::tempdir().unwrap();
-        let [user, site, tls] =
-            ["config.toml", "site.toml", "tls"].map(|name| home.path().join(name));
+        let user = home.path().join("config.toml");
+        let site = home.path().join("site.toml");
+        let tls = home.path().join("tls");
         std::fs::write(&site, "\u{feff}addresses = ['site:1']\r\n").unwrap();
         let sources = AddressSources {
             user_config: Some(user.clone()),
@@ -420,8 +409,7 @@ mod tests {
         };
         let missing = sources.resolve().unwrap_err();
         assert!(missing.to_string().contains("no cluster"), "{missing}");
-        let cluster = example();
-        cluster.save(dir.path()).unwrap();
+        example().save(dir.path()).unwrap();
         let address = sources.resolve().unwrap();
         assert_eq!(address.masters, ["127.0.0.1:7001"]);
         assert_eq!(address.dir.as_deref(), Some(dir.path()));
@@ -431,18 +419,14 @@ mod tests {
 
     #[test]
     fn malformed_addresses_are_refused() {
-        for addr in ["", "host", "host:0", ":7600", "host:99999", "a/b:1", ","] {
-            let sources = AddressSources {
-                addr: Some(addr.into()),
-                ..AddressSources::default()
-            };
-            assert!(sources.resolve().is_err(), "{addr}");
-        }
-        let sources = AddressSources {
-            addr: Some("http://[::1]:7600/".into()),
+        let with_flag = |addr: &str| AddressSources {
+            addr: Some(addr.into()),
             ..AddressSources::default()
         };
-        assert_eq!(masters(&sources), ["[::1]:7600"]);
+        for addr in ["", "host", "host:0", ":7600", "host:99999", "a/b:1", ","] {
+            assert!(with_flag(addr).resolve().is_err(), "{addr}");
+        }
+        assert_eq!(masters(&with_flag("http://[::1]:7600/")), ["[::1]:7600"]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! outcome. A call without a response is therefore simply retried at the next master.
 
 use std::any::Any;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::{MAX_RESPONSE_BYTES, ON_BEHALF_OF_HEADER, channel, from_status};
 use berth_tls::Dialler;
-use berth_types::ErrorKind;
+use berth_types::{ApiError, ErrorKind};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, TryFutureExt};
 use futures_util::stream::FuturesUnordered;
@@ -42,9 +43,21 @@ const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(3);
 /// No master accepted a connection. Holds the last error.
 struct NoConnection(String);
 
+/// The outcome of trying every master once without success.
+#[derive(Default)]
+struct FailedRound {
+    last_error: String,
+    api_error: Option<ApiError>,
+    /// True if a master timed out or responded, even with "unavailable".
+    is_any_alive: bool,
+}
+
 /// A connection, and the user on whose behalf its calls are made.
 #[derive(Clone)]
-pub(crate) struct MasterChannel(Connection, Option<http::HeaderValue>);
+pub(crate) struct MasterChannel {
+    connection: Connection,
+    on_behalf_of: Option<http::HeaderValue>,
+}
 
 type HttpRequest = http::Request<tonic::body::Body>;
 
@@ -54,16 +67,16 @@ impl Service<HttpRequest> for MasterChannel {
     type Future = <Connection as Service<HttpRequest>>::Future;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
+        self.connection.poll_ready(context)
     }
 
     fn call(&mut self, mut request: HttpRequest) -> Self::Future {
-        if let Some(user) = &self.1 {
+        if let Some(user) = &self.on_behalf_of {
             request
                 .headers_mut()
                 .insert(ON_BEHALF_OF_HEADER, user.clone());
         }
-        self.0.call(request)
+        self.connection.call(request)
     }
 }
 
@@ -76,10 +89,8 @@ impl AnyResponse {
     }
 
     pub(crate) fn into_inner<T: Any>(self) -> T {
-        *self
-            .0
-            .downcast()
-            .expect("a call takes out the type that it put in")
+        let response = self.0.downcast::<T>();
+        *response.expect("the response has the type that its call stored")
     }
 }
 
@@ -114,9 +125,8 @@ impl Client {
     pub fn is_on_loopback(&self) -> bool {
         let prefixes = ["127.", "localhost", "[::1]"];
         self.addresses.iter().any(|address| {
-            prefixes
-                .iter()
-                .any(|prefix| address.trim_start_matches("http://").starts_with(prefix))
+            let host = address.trim_start_matches("http://");
+            prefixes.iter().any(|prefix| host.starts_with(prefix))
         })
     }
 
@@ -188,25 +198,23 @@ impl Client {
         if let Some(channel) = self.channels()[first].clone() {
             return Ok((first, channel));
         }
+
         let masters = self.addresses.len();
-        let mut next = (0..masters).map(|offset| (first + offset) % masters);
+        let mut undialled = (0..masters).map(|offset| (first + offset) % masters);
         let mut dials = FuturesUnordered::new();
         let mut last_error = String::new();
         let mut left = masters;
         let deadline = tokio::time::sleep(timeout);
         tokio::pin!(deadline);
         while left > 0 {
-            if let Some(master) = next.next() {
+            if let Some(master) = undialled.next() {
                 let address = &self.addresses[master];
                 dials.push(async move {
-                    let dialled = self
-                        .dialler
-                        .connect(address, channel::CONNECT_TIMEOUT)
-                        .await;
-                    (master, dialled)
+                    let dial = self.dialler.connect(address, channel::CONNECT_TIMEOUT);
+                    (master, dial.await)
                 });
             }
-            let is_last = dials.len() == left;
+            let has_dialled_all = dials.len() == left;
             tokio::select! {
                 Some((master, dialled)) = dials.next() => match dialled {
                     Ok(channel) => {
@@ -219,7 +227,7 @@ impl Client {
                         left -= 1;
                     }
                 },
-                () = tokio::time::sleep(HEAD_START), if !is_last => {}
+                () = tokio::time::sleep(HEAD_START), if !has_dialled_all => {}
                 () = &mut deadline => return Err(NoConnection("no answer".to_owned())),
             }
         }
@@ -227,16 +235,16 @@ impl Client {
     }
 
     /// Dials the leader in `leader_file`, and uses that connection for the next try.
-    async fn dial_leader(&self) -> Option<()> {
-        let address = std::fs::read_to_string(self.leader_file.as_ref()?).ok();
-        let address = address.filter(|address| !self.addresses.contains(address))?;
-        let channel = self
-            .dialler
-            .connect(&address, channel::CONNECT_TIMEOUT)
-            .await
-            .ok()?;
-        self.channels()[self.current.load(Ordering::Relaxed)] = Some(channel);
-        Some(())
+    async fn dial_leader(&self) {
+        if let Some(file) = &self.leader_file
+            && let Ok(address) = std::fs::read_to_string(file)
+            && !self.addresses.contains(&address)
+        {
+            let dial = self.dialler.connect(&address, channel::CONNECT_TIMEOUT);
+            if let Ok(channel) = dial.await {
+                self.channels()[self.current.load(Ordering::Relaxed)] = Some(channel);
+            }
+        }
     }
 
     /// Drops the connection to a failed master. If several calls notice the failure, only the first advances to the
@@ -258,12 +266,10 @@ impl Client {
             return Err(Error::invalid("no master is named", "give host:port"));
         }
         for address in &self.addresses {
-            channel::endpoint(address).map_err(|e| {
-                Error::invalid(
-                    format!("`{address}` is not an address: {e}"),
-                    "give host:port",
-                )
-            })?;
+            if let Err(error) = channel::endpoint(address) {
+                let message = format!("`{address}` is not an address: {error}");
+                return Err(Error::invalid(message, "give host:port"));
+            }
         }
         Ok(())
     }
@@ -295,29 +301,31 @@ impl Client {
     async fn call_through_outages(&self, mut make: CallAttempt<'_>) -> Result<AnyResponse, Error> {
         let start = Instant::now();
         loop {
-            let (error, on_outage) = match (
-                self.call_with_timeout(&mut make).await,
-                self.outage_hook.get(),
-            ) {
-                (Err(error), Some(on_outage)) if error.is_outage() => (error, on_outage),
-                (result, _) => return result,
+            let result = self.call_with_timeout(&mut make).await;
+            let Some(on_outage) = self.outage_hook.get() else {
+                return result;
+            };
+            let error = match result {
+                Err(error) if error.is_outage() => error,
+                result => return result,
             };
             self.has_waited.store(true, Ordering::Relaxed);
-            if start.elapsed() >= self.timeout
-                && !self.has_reported_outage.swap(true, Ordering::Relaxed)
-            {
-                on_outage(&error);
+            if start.elapsed() >= self.timeout {
+                let was_reported = self.has_reported_outage.swap(true, Ordering::Relaxed);
+                if !was_reported {
+                    on_outage(&error);
+                }
             }
-            tokio::time::sleep((start.elapsed() / 4).clamp(MAX_RETRY_BACKOFF, MAX_OUTAGE_BACKOFF))
-                .await;
+            let pause = (start.elapsed() / 4).clamp(MAX_RETRY_BACKOFF, MAX_OUTAGE_BACKOFF);
+            tokio::time::sleep(pause).await;
         }
     }
 
     /// Returns an error if this client's certificate has expired, since no master would accept it.
-    fn expired_certificate_error(&self) -> Option<berth_types::ApiError> {
+    fn expired_certificate_error(&self) -> Option<ApiError> {
         let leaf = self.dialler.leaf()?;
         (leaf.not_after_ms <= berth_tls::now_ms()).then(|| {
-            berth_types::ApiError::new(
+            ApiError::new(
                 ErrorKind::Unauthenticated,
                 "CERTIFICATE_EXPIRED",
                 format!("the certificate of {} has expired", leaf.identity),
@@ -330,71 +338,82 @@ impl Client {
         self.check_addresses()?;
         let start = Instant::now();
         let mut pause = MIN_RETRY_BACKOFF;
-        // Even an "unavailable" response shows that a master is alive.
         let mut alive = false;
         loop {
-            let mut last_error = String::new();
-            let mut api_error = None;
-            for left in (1..=u32::try_from(self.addresses.len()).unwrap_or(1)).rev() {
-                let remaining = || self.timeout.saturating_sub(start.elapsed());
-                let (master, channel) = match self.connect(remaining().max(MIN_TRY_TIMEOUT)).await {
-                    Ok(connected) => connected,
-                    Err(NoConnection(reason)) => {
-                        // `connect` has already tried every master.
-                        last_error = reason;
-                        break;
-                    }
-                };
-                let budget = (remaining() / left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
-                match tokio::time::timeout(
-                    budget,
-                    make(MasterChannel(channel, self.on_behalf_of.clone())),
-                )
-                .await
-                {
-                    Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(status)) => {
-                        let error = from_status(&status);
-                        // The leader has answered, so another connection would not help.
-                        let is_node_down =
-                            self.outage_hook.get().is_some() && error.reason == "NODE_UNREACHABLE";
-                        if is_node_down || error.kind != ErrorKind::Unavailable {
-                            return Err(error.into());
-                        }
-                        last_error = error.message.clone();
-                        if !status.details().is_empty() {
-                            alive = true;
-                            api_error = Some(error);
-                        }
-                    }
-                    Err(_) => {
-                        alive = true;
-                        last_error = format!("no answer within {:.1} s", budget.as_secs_f64());
-                    }
-                }
-                self.fail_over(master);
-            }
+            let round = match self.try_each_master(make, start).await {
+                ControlFlow::Break(result) => return result,
+                ControlFlow::Continue(round) => round,
+            };
+            alive |= round.is_any_alive;
             if !alive && let Some(expired) = self.expired_certificate_error() {
                 return Err(expired.into());
             }
             self.dial_leader().await;
+
             let limit = if alive {
                 self.timeout
             } else {
                 self.timeout.min(NO_MASTER_TIMEOUT)
             };
             if self.outage_hook.get().is_some() || start.elapsed() + pause > limit {
-                let addresses = self.addresses.clone();
                 let unreachable = Error::Unreachable {
-                    addresses,
-                    last_error,
+                    addresses: self.addresses.clone(),
+                    last_error: round.last_error,
                     alive,
                 };
-                return Err(api_error.map_or(unreachable, Error::from));
+                return Err(round.api_error.map_or(unreachable, Error::from));
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_RETRY_BACKOFF);
         }
+    }
+
+    /// Tries each master once, and breaks with the first result that another master would not change.
+    async fn try_each_master(
+        &self,
+        make: &mut CallAttempt<'_>,
+        start: Instant,
+    ) -> ControlFlow<Result<AnyResponse, Error>, FailedRound> {
+        let remaining = || self.timeout.saturating_sub(start.elapsed());
+        let mut round = FailedRound::default();
+        for masters_left in (1..=u32::try_from(self.addresses.len()).unwrap_or(1)).rev() {
+            let (master, connection) = match self.connect(remaining().max(MIN_TRY_TIMEOUT)).await {
+                Ok(connected) => connected,
+                Err(NoConnection(reason)) => {
+                    // `connect` has already tried every master.
+                    round.last_error = reason;
+                    break;
+                }
+            };
+            let channel = MasterChannel {
+                connection,
+                on_behalf_of: self.on_behalf_of.clone(),
+            };
+            let budget = (remaining() / masters_left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
+            match tokio::time::timeout(budget, make(channel)).await {
+                Ok(Ok(response)) => return ControlFlow::Break(Ok(response)),
+                Ok(Err(status)) => {
+                    let error = from_status(&status);
+                    // The leader has answered, so another connection would not help.
+                    let is_node_down =
+                        self.outage_hook.get().is_some() && error.reason == "NODE_UNREACHABLE";
+                    if is_node_down || error.kind != ErrorKind::Unavailable {
+                        return ControlFlow::Break(Err(error.into()));
+                    }
+                    round.last_error = error.message.clone();
+                    if !status.details().is_empty() {
+                        round.is_any_alive = true;
+                        round.api_error = Some(error);
+                    }
+                }
+                Err(_) => {
+                    round.is_any_alive = true;
+                    round.last_error = format!("no answer within {:.1} s", budget.as_secs_f64());
+                }
+            }
+            self.fail_over(master);
+        }
+        ControlFlow::Continue(round)
     }
 }
 

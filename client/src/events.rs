@@ -36,9 +36,10 @@ impl EventStream {
         loop {
             let stream = match &mut self.stream {
                 Some(stream) => stream,
-                None => self
-                    .stream
-                    .insert(client.watch(self.next_seq, self.job).await?),
+                None => {
+                    let stream = client.watch(self.next_seq, self.job).await?;
+                    self.stream.insert(stream)
+                }
             };
             if let Ok(Some(event)) = stream.message().await {
                 self.next_seq = event.seq + 1;
@@ -53,9 +54,8 @@ impl EventStream {
 
 /// The time of the oldest event that masters still have, if they have dropped older ones.
 pub async fn retained_since_ms(client: &Client) -> Result<Option<u64>, Error> {
-    let (events, _) = client.events(1, 1).await?;
-    Ok(events
-        .first()
+    let oldest = first_event_from(client, 1).await?;
+    Ok(oldest
         .filter(|event| event.seq > 1)
         .map(|event| event.at_ms))
 }
@@ -73,9 +73,9 @@ pub async fn first_seq_since(client: &Client, at_ms: u64) -> Result<u64, Error> 
     while high - low > 1 {
         let middle = low + (high - low) / 2;
         if is_older(client, middle, at_ms).await? {
-            low = middle
+            low = middle;
         } else {
-            high = middle
+            high = middle;
         }
     }
     Ok(high)
@@ -83,6 +83,11 @@ pub async fn first_seq_since(client: &Client, at_ms: u64) -> Result<u64, Error> 
 
 /// True if the first event from `seq` onwards happened before `at_ms`.
 async fn is_older(client: &Client, seq: u64, at_ms: u64) -> Result<bool, Error> {
+    let event = first_event_from(client, seq).await?;
+    Ok(event.is_some_and(|event| event.at_ms < at_ms))
+}
+
+async fn first_event_from(client: &Client, seq: u64) -> Result<Option<ClusterEvent>, Error> {
     let (events, _) = client.events(seq, 1).await?;
-    Ok(events.first().is_some_and(|event| event.at_ms < at_ms))
+    Ok(events.into_iter().next())
 }

@@ -20,6 +20,7 @@ const STAGING_PREFIX: &str = ".berth-fetch-";
 
 /// The files received in full from one node, in a staging directory.
 struct StagedFiles {
+    rank: u32,
     staging: tempfile::TempDir,
     names: Vec<PathBuf>,
     /// The error that cut the transfer short.
@@ -27,15 +28,13 @@ struct StagedFiles {
 }
 
 impl StagedFiles {
-    /// Removes and returns the files that predate the job. They are unchanged from the upload, so files that an attempt
-    /// wrote take precedence.
-    fn take_uploaded(&mut self, job: &JobView) -> Vec<PathBuf> {
-        let is_uploaded = |name: &mut PathBuf| {
-            let metadata = self.staging.path().join(name).metadata();
-            metadata
-                .is_ok_and(|metadata| metadata.mtime().unsigned_abs() <= job.submitted_ms / 1_000)
+    /// Removes and returns the files that the job wrote. The rest predate it, so they are unchanged from the upload.
+    fn take_written(&mut self, job: &JobView) -> Vec<PathBuf> {
+        let is_written = |name: &mut PathBuf| match self.staging.path().join(name).metadata() {
+            Ok(metadata) => metadata.mtime().unsigned_abs() > job.submitted_ms / 1_000,
+            Err(_) => true,
         };
-        self.names.extract_if(.., is_uploaded).collect()
+        self.names.extract_if(.., is_written).collect()
     }
 }
 
@@ -80,8 +79,8 @@ struct FetchState<'a, F> {
     on_missed: F,
     /// The array whose id prefixes the directories of its elements.
     array: Option<JobId>,
-    /// The current job's unchanged uploaded files by rank, which are installed last.
-    uploaded: Vec<(u32, tempfile::TempDir, Vec<PathBuf>)>,
+    /// The current job's unchanged uploaded files. They are installed last, since written files take precedence.
+    uploaded: Vec<StagedFiles>,
     /// The destinations of all received files, whether or not they could be installed.
     seen_paths: BTreeSet<PathBuf>,
 }
@@ -93,12 +92,10 @@ pub async fn fetch(
     options: &FetchOptions,
     on_missed: impl FnMut(FetchMiss),
 ) -> Result<FetchSummary, Error> {
-    let patterns = job
-        .spec
-        .setup
-        .as_ref()
-        .map(|environment| environment.download.join(", "))
-        .unwrap_or_default();
+    let patterns = match &job.spec.setup {
+        Some(setup) => setup.download.join(", "),
+        None => String::new(),
+    };
     // Another user's patterns are hidden, so leave the rejection to the master.
     if patterns.is_empty() && !is_hidden(job) {
         return Err(Error::invalid(
@@ -106,16 +103,15 @@ pub async fn fetch(
             "add download = [\"out/**\"] to its job file",
         ));
     }
+
     let mut fetch = FetchState {
         options,
         summary: FetchSummary::default(),
         on_missed,
-        array: job
-            .spec
-            .array
-            .as_ref()
-            .map(|_| job.id)
-            .or(job.element.map(|element| element.array)),
+        array: match &job.spec.array {
+            Some(_) => Some(job.id),
+            None => job.element.map(|element| element.array),
+        },
         uploaded: Vec::new(),
         seen_paths: BTreeSet::new(),
     };
@@ -138,15 +134,13 @@ pub async fn fetch(
             }
         }
     }
+
     let summary = fetch.summary;
     if summary.files.is_empty() && summary.missed == 0 {
-        return Err(Error::failed(
-            format!("no file of job {} matches {patterns}", job.id),
-            summary
-                .notes
-                .first()
-                .map_or("patterns start at its working directory", String::as_str),
-        ));
+        let message = format!("no file of job {} matches {patterns}", job.id);
+        let note = summary.notes.first();
+        let hint = note.map_or("patterns start at its working directory", String::as_str);
+        return Err(Error::failed(message, hint));
     }
     Ok(summary)
 }
@@ -162,11 +156,11 @@ async fn newest_run(
         let position = run.spec.array.as_ref()?.indices.position(index)?;
         Some(JobId(run.id.0 + 1 + u64::from(position)))
     };
-    let mut started = None;
+    let mut started: Option<JobView> = None;
     for id in later.iter().filter_map(id_in) {
         match client.job(id).await {
             Ok(job) if job.state == JobState::Completed => return Ok(job),
-            Ok(job) if job.started_ms.is_some() => _ = started.get_or_insert(job),
+            Ok(job) if job.started_ms.is_some() && started.is_none() => started = Some(job),
             Err(error) if !error.is_api_error(ErrorKind::NotFound) => return Err(error),
             _ => {}
         }
@@ -197,11 +191,12 @@ async fn fetch_job(
             ));
         }
     };
+
     fetch.uploaded.clear();
     let mut seen = BTreeSet::new();
     let ranks = ranks_to_fetch(&nodes, fetch.options.rank, &mut seen);
     for &rank in &ranks {
-        let mut received = match receive(client, (job.id, None, rank), dest).await {
+        let mut received = match receive(client, job.id, None, rank, dest).await {
             Err(error) if ranks.len() > 1 => {
                 fetch.record_miss(FetchMiss::Worker(rank, error));
                 continue;
@@ -210,38 +205,32 @@ async fn fetch_job(
         };
         match received.error.take() {
             Some(error) if received.names.is_empty() && ranks.len() == 1 => return Err(error),
-            Some(error) => {
-                fetch.record_miss(FetchMiss::Worker(rank, error));
-            }
+            Some(error) => fetch.record_miss(FetchMiss::Worker(rank, error)),
             None => {}
         }
         received
             .names
             .retain(|name| !is_fetched_copy(name, fetch.array));
-        let uploaded = received.take_uploaded(job);
-        for name in received.names {
-            let source = received.staging.path().join(&name);
-            let path = dest.join(name);
-            fetch
-                .install(&source, &path, rank)
-                .map_err(|e| Error::file(path, e))?;
+        for name in received.take_written(job) {
+            fetch.install(&received, &name, &dest.join(&name))?;
         }
-        fetch.uploaded.push((rank, received.staging, uploaded));
+        fetch.uploaded.push(received);
     }
-    let earlier = fetch_earlier_attempts(client, job, (dest, seen), fetch).await;
-    fetch.install_uploaded(dest).and(earlier)
+
+    // The uploaded files are installed even if an earlier attempt cannot be fetched.
+    let earlier = fetch_earlier_attempts(client, job, dest, seen, fetch).await;
+    fetch.install_uploaded(dest)?;
+    earlier
 }
 
 /// Returns one rank for each node that is not `seen` yet.
 fn ranks_to_fetch(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>) -> Vec<u32> {
-    let ranks = (0..)
-        .zip(nodes)
-        .filter(|(rank, _)| only.is_none_or(|only| only == *rank));
-    let ranks = Vec::from_iter(
-        ranks
-            .filter(|(_, node)| seen.insert(**node))
-            .map(|(rank, _)| rank),
-    );
+    let mut ranks = Vec::new();
+    for (rank, node) in (0u32..).zip(nodes) {
+        if only.is_none_or(|only| only == rank) && seen.insert(*node) {
+            ranks.push(rank);
+        }
+    }
     match only {
         // Let the master report that there is no such worker.
         Some(rank) if seen.is_empty() => vec![rank],
@@ -254,47 +243,43 @@ fn ranks_to_fetch(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeI
 async fn fetch_earlier_attempts(
     client: &Client,
     job: &JobView,
-    (dest, mut seen): (&Path, BTreeSet<NodeId>),
+    dest: &Path,
+    mut seen: BTreeSet<NodeId>,
     fetch: &mut FetchState<'_, impl FnMut(FetchMiss)>,
 ) -> Result<(), Error> {
-    let has_upload = job
-        .spec
-        .setup
-        .as_ref()
-        .is_some_and(|environment| environment.upload.is_some());
-    for past in job.past.iter().rev().filter(|_| has_upload) {
+    let setup = job.spec.setup.as_ref();
+    if setup.is_none_or(|setup| setup.upload.is_none()) {
+        return Ok(());
+    }
+    for past in job.past.iter().rev() {
         let attempt = format!("attempt {} of job {}", past.epoch, job.id);
         for rank in ranks_to_fetch(&past.nodes, fetch.options.rank, &mut seen) {
-            let (error, received) =
-                match receive(client, (job.id, Some(past.epoch), rank), dest).await {
-                    Ok(mut received) => (received.error.take(), Some(received)),
-                    Err(error) => (Some(error), None),
-                };
-            let notes = &mut fetch.summary.notes;
-            notes.extend(
-                error.map(|error| {
-                    format!("what worker {rank} wrote in {attempt} is missing: {error}")
-                }),
-            );
-            let Some(mut received) = received else {
-                continue;
+            let missing_note =
+                |error: Error| format!("what worker {rank} wrote in {attempt} is missing: {error}");
+            let mut received = match receive(client, job.id, Some(past.epoch), rank, dest).await {
+                Ok(received) => received,
+                Err(error) => {
+                    fetch.summary.notes.push(missing_note(error));
+                    continue;
+                }
             };
-            let uploaded = received.take_uploaded(job);
-            let StagedFiles { staging, names, .. } = received;
+            if let Some(error) = received.error.take() {
+                fetch.summary.notes.push(missing_note(error));
+            }
+
+            // An older version of a file that is already fetched goes into the attempt's own directory.
             let aside = dest.join(format!("attempt-{}", past.epoch));
             let mut has_older = false;
-            for name in names {
-                let source = staging.path().join(&name);
+            for name in received.take_written(job) {
+                let source = received.staging.path().join(&name);
                 let mut path = dest.join(&name);
                 if fetch.summary.files.contains(&path) && !files_are_equal(&source, &path)? {
-                    path = aside.join(name);
+                    path = aside.join(&name);
                     has_older = true;
                 }
-                fetch
-                    .install(&source, &path, rank)
-                    .map_err(|e| Error::file(path, e))?;
+                fetch.install(&received, &name, &path)?;
             }
-            fetch.uploaded.push((rank, staging, uploaded));
+            fetch.uploaded.push(received);
             let note = format!(
                 "{} has the files of {attempt} that a later one wrote anew",
                 aside.display()
@@ -325,25 +310,31 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
 
     fn install_uploaded(&mut self, dest: &Path) -> Result<(), Error> {
         let written = std::mem::take(&mut self.seen_paths);
-        for (rank, staging, names) in std::mem::take(&mut self.uploaded) {
-            for name in names {
-                let source = staging.path().join(&name);
+        for staged in std::mem::take(&mut self.uploaded) {
+            for name in &staged.names {
                 let path = dest.join(name);
                 if !written.contains(&path) {
-                    self.install(&source, &path, rank)
-                        .map_err(|e| Error::file(path, e))?;
+                    self.install(&staged, name, &path)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn install(&mut self, source: &Path, path: &Path, rank: u32) -> io::Result<()> {
+    /// Moves a staged file to `path`, or records a miss if a different file has to stay there.
+    fn install(&mut self, staged: &StagedFiles, name: &Path, path: &Path) -> Result<(), Error> {
+        self.move_file(&staged.staging.path().join(name), path, staged.rank)
+            .map_err(|e| Error::file(path, e))
+    }
+
+    fn move_file(&mut self, source: &Path, path: &Path, rank: u32) -> io::Result<()> {
         self.seen_paths.insert(path.to_owned());
         let bytes = source.metadata()?.len();
         let is_fetched = self.summary.files.contains(path);
-        if !path.exists() || self.options.force && !is_fetched {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if !path.exists() || (self.options.force && !is_fetched) {
+            if let Some(dir) = path.parent() {
+                fs::create_dir_all(dir)?;
+            }
             // A directory on the way may be a link to another disk.
             fs::rename(source, path).or_else(|_| fs::copy(source, path).map(drop))?;
         } else if !files_are_equal(source, path)? {
@@ -354,11 +345,10 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
             });
             return Ok(());
         }
-        self.summary.bytes += if self.summary.files.insert(path.to_owned()) {
-            bytes
-        } else {
-            0
-        };
+        if !is_fetched {
+            self.summary.files.insert(path.to_owned());
+            self.summary.bytes += bytes;
+        }
         Ok(())
     }
 }
@@ -378,9 +368,12 @@ fn files_are_equal(left: &Path, right: &Path) -> io::Result<bool> {
     }
 }
 
+/// Downloads a worker's archive of results, and unpacks it into a staging directory in `dest`.
 async fn receive(
     client: &Client,
-    (job, epoch, rank): (JobId, Option<Epoch>, u32),
+    job: JobId,
+    epoch: Option<Epoch>,
+    rank: u32,
     dest: &Path,
 ) -> Result<StagedFiles, Error> {
     let request = v1::LogsRequest {
@@ -394,6 +387,7 @@ async fn receive(
     let staging = fs::create_dir_all(dest)
         .and_then(|()| tempfile::TempDir::with_prefix_in(STAGING_PREFIX, dest))
         .map_err(|e| Error::file(dest, e))?;
+
     let (mut reader, mut writer) = io::pipe()?;
     let dir = staging.path().to_owned();
     let unpacked = tokio::task::spawn_blocking(move || {
@@ -404,16 +398,20 @@ async fn receive(
         (names, result.err())
     });
     let node_error = loop {
-        match chunks.message().await {
-            Ok(Some(chunk)) if writer.write_all(&chunk.data).is_ok() => {}
-            Ok(_) => break None,
+        let chunk = match chunks.message().await {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => break None,
             Err(status) => break Some(from_status(&status).into()),
+        };
+        if writer.write_all(&chunk.data).is_err() {
+            break None;
         }
     };
     drop(writer);
     let (names, disk_error) = unpacked.await.map_err(io::Error::other)?;
     let error = node_error.or(disk_error.map(|e| Error::file(dest, e)));
     Ok(StagedFiles {
+        rank,
         staging,
         names,
         error,

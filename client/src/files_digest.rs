@@ -1,6 +1,7 @@
 //! A digest of the code and weights that a service's replicas load, as far as the submitter's machine shows them.
 //!
-//! Replicas outlive an edit of service-level settings only while it stays the same, so that old and new code do not serve side by side.
+//! Replicas outlive an edit of service-level settings only while the digest stays the same, so that old and new code
+//! do not serve side by side.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::os::unix::fs::MetadataExt;
@@ -22,51 +23,48 @@ const MAX_DEPTH: usize = 2;
 /// The maximum number of entries scanned below one directory.
 const MAX_ENTRIES: usize = 10_000;
 
-/// The digest for a service that is submitted from `job_file`, which itself does not count. `None` if its upload cannot be read.
+/// The digest for a service that is submitted from `job_file`, which itself does not count. `None` if its upload
+/// cannot be read.
 pub fn service_digest(spec: &JobSpec, job_file: &Path) -> Option<u64> {
     let job_file = job_file.canonicalize().unwrap_or_default();
     let mut hasher = Sha256::new();
     let mut files = BTreeSet::new();
     let mut work_dir = PathBuf::new();
-    if let Some(upload) = spec
-        .setup
-        .as_ref()
-        .and_then(|environment| environment.upload.as_ref())
+    if let Some(setup) = &spec.setup
+        && let Some(upload) = &setup.upload
     {
-        UploadListing::scan(upload.directory.as_ref())
-            .ok()?
-            .hash_without(&job_file, &mut hasher)
-            .ok()?;
+        let listing = UploadListing::scan(upload.directory.as_ref()).ok()?;
+        listing.hash_without(&job_file, &mut hasher).ok()?;
     } else {
-        work_dir.extend(spec.origin.as_ref().map(|origin| &origin.directory));
+        if let Some(origin) = &spec.origin {
+            work_dir.push(&origin.directory);
+        }
         work_dir.push(&spec.work_dir);
         collect_inputs(&work_dir, &[INPUT_EXTENSIONS], &mut files);
     }
-    let named = named_paths(spec)
-        .into_iter()
-        .map(|word| work_dir.join(word));
-    for path in named.filter(|path| path.is_absolute() && path.parent().is_some()) {
+
+    for word in named_paths(spec) {
+        let path = work_dir.join(word);
+        // A path that is still relative lies in the upload, if there is one. `/` is never scanned.
+        if path.is_relative() || path.parent().is_none() {
+            continue;
+        }
         if path.is_dir() {
             collect_inputs(&path, &[INPUT_EXTENSIONS, CONFIG_EXTENSIONS], &mut files);
         } else if path.is_file() && !has_extension(&path, OUTPUT_EXTENSIONS) {
             files.insert(path);
         }
     }
+
     for path in files.iter().filter_map(|path| path.canonicalize().ok()) {
         if path != job_file
             && let Ok(file) = path.metadata()
         {
-            hasher.update(format!(
-                "{:?}",
-                (path, file.len(), file.mtime(), file.mtime_nsec())
-            ));
+            let fingerprint = (path, file.len(), file.mtime(), file.mtime_nsec());
+            hasher.update(format!("{fingerprint:?}"));
         }
     }
-    hasher
-        .finalize()
-        .first_chunk()
-        .copied()
-        .map(u64::from_be_bytes)
+    Some(u64::from_be_bytes(*hasher.finalize().first_chunk()?))
 }
 
 /// The words of a job's commands, variables, datasets and mounts, except the targets of redirections.
@@ -84,8 +82,14 @@ fn named_paths(spec: &JobSpec) -> BTreeSet<&str> {
     for text in texts {
         paths.insert(text.as_str());
         for (index, part) in text.split('>').enumerate() {
-            let words = part.split(|c: char| c.is_whitespace() || "=:,;&|<()'\"".contains(c));
-            paths.extend(words.filter(|word| !word.is_empty()).skip(index.min(1)));
+            let mut words = part
+                .split(|c: char| c.is_whitespace() || "=:,;&|<()'\"".contains(c))
+                .filter(|word| !word.is_empty());
+            if index > 0 {
+                // Skip the target of the `>` before this part.
+                words.next();
+            }
+            paths.extend(words);
         }
     }
     paths.remove("");
@@ -109,13 +113,10 @@ fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf
             files.insert(dir.join("bin"));
             continue;
         }
-        for entry in dir
-            .read_dir()
-            .into_iter()
-            .flatten()
-            .flatten()
-            .take(entries_left)
-        {
+        let Ok(entries) = dir.read_dir() else {
+            continue;
+        };
+        for entry in entries.flatten().take(entries_left) {
             entries_left -= 1;
             let path = entry.path();
             let name = entry.file_name();
@@ -166,29 +167,24 @@ mod tests {
             })),
             ..shared.clone()
         };
-        let digests = || {
-            [&shared, &uploaded]
-                .map(|spec| service_digest(spec, &dir.path().join("chat.toml")).unwrap())
-        };
-        for (name, counts) in [
-            ("chat.toml", [false, false]),
-            ("app.py", [true, true]),
-            ("src/api/routes.py", [true, true]),
-            ("tuned/config.json", [true, true]),
-            ("prompt.txt", [true, true]),
-            ("a.log", [false, true]),
-            ("trace", [false, true]),
+        let digest = |spec: &JobSpec| service_digest(spec, &dir.path().join("chat.toml")).unwrap();
+        for (name, changes_shared, changes_uploaded) in [
+            ("chat.toml", false, false),
+            ("app.py", true, true),
+            ("src/api/routes.py", true, true),
+            ("tuned/config.json", true, true),
+            ("prompt.txt", true, true),
+            ("a.log", false, true),
+            ("trace", false, true),
         ] {
             let path = dir.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(&path, "old").unwrap();
-            let before = digests();
+            let old_shared = digest(&shared);
+            let old_upload = digest(&uploaded);
             std::fs::write(&path, "edited").unwrap();
-            assert_eq!(
-                [0, 1].map(|index| digests()[index] != before[index]),
-                counts,
-                "{name}"
-            );
+            assert_eq!(digest(&shared) != old_shared, changes_shared, "{name}");
+            assert_eq!(digest(&uploaded) != old_upload, changes_uploaded, "{name}");
         }
     }
 }

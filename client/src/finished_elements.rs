@@ -64,20 +64,22 @@ impl FinishedElements {
             self.events = Some(client.watch(0, None).await?);
             let array = client.job(self.array).await?;
             let created = array.array.map_or(0, |view| view.jobs);
-            self.to_check.extend(
-                self.remaining
-                    .range(..=JobId(self.array.0 + u64::from(created))),
-            );
+            let last_created = JobId(self.array.0 + u64::from(created));
+            self.to_check.extend(self.remaining.range(..=last_created));
             self.has_array_ended = array.state.is_final();
             return Ok(());
         };
         match tokio::time::timeout(IDLE_TIMEOUT, events.message()).await {
             Ok(Ok(Some(event))) if event.job != Some(self.array.0) => {
-                let is_start = ["job.started", "job.running"].contains(&&*event.kind);
-                let id = event.job.map(JobId).filter(|_| !is_start);
-                self.to_check
-                    .extend(id.filter(|id| self.remaining.contains(id)));
+                let is_start = matches!(&*event.kind, "job.started" | "job.running");
+                if !is_start
+                    && let Some(id) = event.job.map(JobId)
+                    && self.remaining.contains(&id)
+                {
+                    self.to_check.insert(id);
+                }
             }
+            // After an event of the array itself, or a broken or idle stream, the next call reads the array again.
             _ => self.events = None,
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use berth_proto::v1::Event;
-use berth_types::{Attempt, AttemptEnd, AttemptPhase, Epoch, ErrorKind, JobId, JobView};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, ErrorKind, JobId, JobView};
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use tonic::Streaming;
@@ -56,13 +56,16 @@ pub async fn follow_to_end(
         if let Some(sink) = sink.as_deref_mut()
             && let Some(epoch) = next_attempt(&job, shown)
         {
-            if shown > Epoch(0) || epoch > Epoch(1) {
+            if epoch > FIRST_EPOCH {
                 sink.notice(OutputNotice::NextAttempt(id, epoch));
             }
             // Do not wait for output on a lost node.
             tokio::select! {
                 copied = copy_workers(client, &job, epoch, sink, ranks) => copied?,
-                lost = wait_for_node_loss(client, id, epoch) => lost.map(|()| sink.notice(OutputNotice::NodeLost(id, epoch)))?,
+                lost = wait_for_node_loss(client, id, epoch) => {
+                    lost?;
+                    sink.notice(OutputNotice::NodeLost(id, epoch));
+                }
             }
             shown = epoch;
             continue;
@@ -79,22 +82,15 @@ pub async fn follow_to_end(
 pub fn warning(job: &JobView) -> Option<String> {
     let id = job.id;
     let text = &job.reason_text;
-    let is_evicted = |attempt: &Attempt| {
-        matches!(
-            attempt.phase,
-            AttemptPhase::Stopping(AttemptEnd::Evicted { .. })
-        )
-    };
     match job.reason.as_str() {
         "IdleGpus" => Some(format!("warning: job {id}: {text}")),
         "JobHeldAdmin" => Some(format!(
             "job {id} is held: {text}; `berth release {id}` starts it again, `berth cancel {id}` ends it"
         )),
-        _ => job
-            .attempt
-            .as_ref()
-            .filter(|attempt| is_evicted(attempt))
-            .map(|_| format!("job {id}: {text}")),
+        _ => match job.attempt.as_ref()?.phase {
+            AttemptPhase::Stopping(AttemptEnd::Evicted { .. }) => Some(format!("job {id}: {text}")),
+            _ => None,
+        },
     }
 }
 
@@ -105,10 +101,11 @@ pub async fn watch_warnings(client: &Client, id: JobId, on_warning: impl Fn(&str
         tokio::time::sleep(POLL_INTERVAL).await;
         if let Ok(job) = client.job(id).await {
             let current = warning(&job);
-            current
-                .iter()
-                .filter(|_| current != previous)
-                .for_each(|text| on_warning(text));
+            if current != previous
+                && let Some(text) = &current
+            {
+                on_warning(text);
+            }
             previous = current;
         }
     }
@@ -124,7 +121,9 @@ async fn copy_eagerly(
     for _ in 0..EARLY_TRIES {
         let copied = tokio::select! {
             copied = copy(client, attempt_request(id, FIRST_EPOCH, 0), sink) => copied,
-            lost = wait_for_node_loss(client, id, FIRST_EPOCH) => lost.map(|()| sink.notice(OutputNotice::NodeLost(id, FIRST_EPOCH))),
+            lost = wait_for_node_loss(client, id, FIRST_EPOCH) => {
+                lost.map(|()| sink.notice(OutputNotice::NodeLost(id, FIRST_EPOCH)))
+            }
         };
         match copied {
             Ok(()) => return Ok(true),
@@ -164,58 +163,51 @@ async fn copy_workers(
 ) -> Result<(), Error> {
     let workers = workers::count_with_output(job, epoch);
     if ranks == OutputRanks::First || workers == 1 {
-        return copy_attempt(client, job.id, (epoch, 0), sink).await;
+        return copy_attempt(client, job.id, epoch, 0, sink).await;
     }
     if workers > MAX_FOLLOWED {
         sink.notice(OutputNotice::TooManyWorkers(job.id, workers));
     }
     let sink = &Mutex::new(sink);
-    let copy = |rank| async move {
-        copy_attempt(
-            client,
-            job.id,
-            (epoch, rank),
-            &mut LabelledSink::new(sink, rank),
-        )
-        .await
+    let copy_rank = |rank| async move {
+        let mut labelled = LabelledSink::new(sink, rank);
+        copy_attempt(client, job.id, epoch, rank, &mut labelled).await
     };
-    try_join_all((0..workers.min(MAX_FOLLOWED)).map(copy))
-        .await
-        .map(drop)
+    try_join_all((0..workers.min(MAX_FOLLOWED)).map(copy_rank)).await?;
+    Ok(())
 }
 
 /// Copies the output of one rank of an attempt to its end, waiting for its start if need be.
 async fn copy_attempt(
     client: &Client,
     id: JobId,
-    (epoch, rank): (Epoch, u32),
+    epoch: Epoch,
+    rank: u32,
     sink: &mut impl OutputSink,
 ) -> Result<(), Error> {
     let mut late_tries = 0;
     loop {
-        match copy(client, attempt_request(id, epoch, rank), sink).await {
-            Ok(()) => return Ok(()),
-            Err(Error::Api(error)) if is_transient(error.kind) => {
-                let job = client.job(id).await?;
-                if let Some(reason) = never_started(&job, epoch) {
-                    // If the job has ended, its final status gives the reason.
-                    if !job.state.is_final() {
-                        sink.notice(OutputNotice::NeverStarted(reason));
-                    }
-                    return Ok(());
-                }
-                let current = job.attempt.as_ref().is_some_and(|a| a.epoch == epoch);
-                if job.state.is_final() || !current {
-                    late_tries += 1;
-                }
-                if late_tries > MAX_LATE_TRIES {
-                    sink.notice(OutputNotice::NoOutput(id, epoch, *error));
-                    return Ok(());
-                }
-                tokio::time::sleep(LOGS_RETRY_INTERVAL).await;
+        let error = match copy(client, attempt_request(id, epoch, rank), sink).await {
+            Err(Error::Api(error)) if is_transient(error.kind) => error,
+            result => return result,
+        };
+        let job = client.job(id).await?;
+        if let Some(reason) = never_started(&job, epoch) {
+            // If the job has ended, its final status gives the reason.
+            if !job.state.is_final() {
+                sink.notice(OutputNotice::NeverStarted(reason));
             }
-            Err(error) => return Err(error),
+            return Ok(());
         }
+        let is_current = job.attempt.as_ref().is_some_and(|a| a.epoch == epoch);
+        if job.state.is_final() || !is_current {
+            late_tries += 1;
+        }
+        if late_tries > MAX_LATE_TRIES {
+            sink.notice(OutputNotice::NoOutput(id, epoch, *error));
+            return Ok(());
+        }
+        tokio::time::sleep(LOGS_RETRY_INTERVAL).await;
     }
 }
 

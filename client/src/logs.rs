@@ -17,6 +17,8 @@ const MAX_IDLE_BREAKS: u32 = 25;
 /// line.
 const FIRST_TAIL_BYTES: u64 = 64 << 10;
 const MAX_TAIL_BYTES: u64 = 32 << 20;
+/// The factor by which each further read from a file's end grows.
+const TAIL_GROWTH: u64 = 8;
 
 /// A destination for task output.
 pub trait OutputSink {
@@ -66,15 +68,14 @@ pub enum OutputNotice {
 pub fn never_started(job: &JobView, epoch: Epoch) -> Option<String> {
     let past = job.past.iter().find(|past| past.epoch == epoch);
     let current = job.attempt.iter().find(|attempt| attempt.epoch == epoch);
-    let end = past
-        .map(|past| &past.end)
-        .or_else(|| match &current?.phase {
-            AttemptPhase::Stopping(end) => Some(end),
-            AttemptPhase::Starting | AttemptPhase::Running => None,
-        });
-    let message = match end? {
+    let end = match (past, current.map(|attempt| &attempt.phase)) {
+        (Some(past), _) => &past.end,
+        (None, Some(AttemptPhase::Stopping(end))) => end,
+        _ => return None,
+    };
+    let message = match end {
         AttemptEnd::NotStarted { reason } => reason,
-        // A shell also exits with these codes, but then `reason` is empty.
+        // No exit code, not executable, or not found. A shell also exits with these codes, but then `reason` is empty.
         AttemptEnd::Failed {
             code: -1 | 126 | 127,
             reason,
@@ -122,16 +123,17 @@ pub async fn copy(
                         // After a break the output goes on in the same attempt, even if a newer one has started.
                         request.attempt = Some(source.attempt);
                     }
-                    let (stderr, data) = progress.new_part(&chunk);
+                    let data = progress.new_part(&chunk);
                     if !data.is_empty() {
                         got_data = true;
-                        sink.write(stderr, data)?;
+                        sink.write(is_stderr(&chunk), data)?;
                     }
                 }
                 Ok(None) => return Ok(()),
                 Err(status) => break from_status(&status),
             }
         };
+
         idle_breaks = if got_data { 0 } else { idle_breaks + 1 };
         if error.kind != ErrorKind::Unavailable || idle_breaks > MAX_IDLE_BREAKS {
             return Err(error.into());
@@ -153,9 +155,8 @@ pub async fn copy_last_lines(
     sink: &(impl OutputSink + Clone),
 ) -> Result<(), Error> {
     let requested = LogStream::try_from(request.stream).unwrap_or_default();
-    let both = [LogStream::Stdout, LogStream::Stderr];
     let mut copies = Vec::new();
-    for stream in both {
+    for stream in [LogStream::Stdout, LogStream::Stderr] {
         if requested != stream && requested != LogStream::Unspecified {
             continue;
         }
@@ -176,7 +177,7 @@ async fn last_lines_offset(
 ) -> Result<u64, Error> {
     let mut bytes = FIRST_TAIL_BYTES;
     loop {
-        let end = LogsRequest {
+        let tail = LogsRequest {
             tail_bytes: Some(bytes),
             offset: 0,
             follow: false,
@@ -184,7 +185,7 @@ async fn last_lines_offset(
         };
         let mut start = None;
         let mut data = Vec::new();
-        let mut stream = client.logs(&end).await?;
+        let mut stream = client.logs(&tail).await?;
         while let Some(chunk) = stream.message().await.map_err(|s| from_status(&s))? {
             if let Some(source) = &chunk.source {
                 // Both files and all tries are of the same attempt, even if a newer one starts.
@@ -199,7 +200,7 @@ async fn last_lines_offset(
         match last_lines_start(&data, lines) {
             Some(index) => return Ok(start + index as u64),
             None if start == 0 || bytes >= MAX_TAIL_BYTES => return Ok(start),
-            None => bytes *= 8,
+            None => bytes *= TAIL_GROWTH,
         }
     }
 }
@@ -215,18 +216,25 @@ fn last_lines_start(text: &[u8], lines: u64) -> Option<usize> {
     end.map(|(index, _)| index + 1)
 }
 
-/// How far each of the two files has been copied.
+fn is_stderr(chunk: &LogChunk) -> bool {
+    chunk.stream == i32::from(LogStream::Stderr)
+}
+
+/// The next expected offset of each file; `None` until it has delivered data.
 #[derive(Debug, Default)]
 struct CopyProgress {
-    /// The next expected offsets of stdout and stderr; `None` until that stream has delivered data.
-    next: [Option<u64>; 2],
+    stdout: Option<u64>,
+    stderr: Option<u64>,
 }
 
 impl CopyProgress {
     /// The part of a chunk that was not copied yet.
-    fn new_part<'c>(&mut self, chunk: &'c LogChunk) -> (bool, &'c [u8]) {
-        let stderr = chunk.stream == i32::from(LogStream::Stderr);
-        let next = &mut self.next[usize::from(stderr)];
+    fn new_part<'c>(&mut self, chunk: &'c LogChunk) -> &'c [u8] {
+        let next = if is_stderr(chunk) {
+            &mut self.stderr
+        } else {
+            &mut self.stdout
+        };
         let copied = next.map_or(0, |n| n.saturating_sub(chunk.offset));
         let skip = usize::try_from(copied)
             .unwrap_or(usize::MAX)
@@ -235,16 +243,13 @@ impl CopyProgress {
             let end = chunk.offset + chunk.data.len() as u64;
             *next = Some(next.map_or(end, |n| n.max(end)));
         }
-        (stderr, &chunk.data[skip..])
+        &chunk.data[skip..]
     }
 
     /// Returns the offset from which to resume both files.
     fn resume_offset(&self) -> u64 {
-        match self.next {
-            [Some(a), Some(b)] => a.min(b),
-            // A file that has delivered nothing must be read from its start.
-            _ => 0,
-        }
+        // A file that has delivered nothing must be read from its start.
+        self.stdout.unwrap_or(0).min(self.stderr.unwrap_or(0))
     }
 }
 
@@ -265,9 +270,8 @@ mod tests {
     fn nothing_is_shown_twice_after_a_break() {
         let mut progress = CopyProgress::default();
         let mut text = String::new();
-        let mut take = |progress: &mut CopyProgress, c: &LogChunk| {
-            let (_, data) = progress.new_part(c);
-            text.push_str(std::str::from_utf8(data).unwrap());
+        let mut take = |progress: &mut CopyProgress, chunk: &LogChunk| {
+            text.push_str(std::str::from_utf8(progress.new_part(chunk)).unwrap());
         };
         take(&mut progress, &chunk(LogStream::Stdout, 0, "hello "));
         take(&mut progress, &chunk(LogStream::Stderr, 0, "oops"));
@@ -299,11 +303,7 @@ mod tests {
         let mut progress = CopyProgress::default();
         progress.new_part(&chunk(LogStream::Stdout, 100, "tail"));
         assert_eq!(progress.resume_offset(), 0);
-        let (_, data) = {
-            let c = chunk(LogStream::Stdout, 0, "x");
-            let part = progress.new_part(&c);
-            (part.0, part.1.len())
-        };
-        assert_eq!(data, 0);
+        let earlier = chunk(LogStream::Stdout, 0, "x");
+        assert!(progress.new_part(&earlier).is_empty());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{ErrorKind, IndexRanges, JobFilter, JobId, JobView, MAX_PAGE_SIZE};
+use berth_types::{ErrorKind, IndexRanges, JobFilter, JobId, JobView, MAX_PAGE_SIZE, ServiceName};
 use futures_util::future::BoxFuture;
 
 use crate::client::Client;
@@ -16,9 +16,10 @@ const SEARCH_LIMIT: u32 = 200;
 /// Parses `7_3` or `7_[3-9]` into an array id and indices.
 pub fn parse_elements(text: &str) -> Option<(JobId, IndexRanges)> {
     let (array, indices) = text.split_once('_')?;
-    let indices = indices
-        .strip_prefix('[')
-        .map_or(Some(indices), |rest| rest.strip_suffix(']'))?;
+    let indices = match indices.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']')?,
+        None => indices,
+    };
     Some((JobId(array.parse().ok()?), indices.parse().ok()?))
 }
 
@@ -36,10 +37,7 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
             hint: format!("its elements are {}", spec.indices),
         });
     };
-    let was_a_job = job
-        .array
-        .as_ref()
-        .is_some_and(|array| position < array.jobs);
+    let was_a_job = job.array.as_ref().is_some_and(|view| position < view.jobs);
     let never_started = || Error::NotFound {
         message: format!("element {index} of array {array} was cancelled before it started"),
         hint: format!(
@@ -49,6 +47,7 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
     if job.state.is_final() && !was_a_job {
         return Err(never_started());
     }
+    // The ids of the elements follow that of their array.
     match client.job(JobId(array.0 + 1 + u64::from(position))).await {
         Err(Error::Api(error)) if error.reason == "NEVER_STARTED" => Err(never_started()),
         found => found,
@@ -74,7 +73,8 @@ pub fn is_hidden(job: &JobView) -> bool {
 pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobView, Error>> {
     Box::pin(async move {
         if let Some((array, indices)) = parse_elements(text)
-            && let (Some(index), 1) = (indices.index_at(0), indices.len())
+            && indices.len() == 1
+            && let Some(index) = indices.index_at(0)
         {
             return find_element(client, array, index).await;
         }
@@ -85,6 +85,7 @@ pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobVi
                 other => return other,
             }
         }
+
         let list = |id_prefix, name_prefix| async move {
             let filter = JobFilter {
                 id_prefix,
@@ -95,16 +96,16 @@ pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobVi
             };
             client.list(&filter).await
         };
-        let (mut jobs, more) = list(None, Some(text.to_owned())).await?;
-        let mut more = more.is_some();
+        let (mut jobs, next_page) = list(None, Some(text.to_owned())).await?;
+        let mut has_more = next_page.is_some();
         // A number may also be a name, and an exact name beats an id prefix.
         if number.is_some() && !jobs.iter().any(|job| job.spec.name == text) {
-            let (by_id, more_by_id) = list(Some(text.to_owned()), None).await?;
+            let (by_id, next_page) = list(Some(text.to_owned()), None).await?;
             jobs.retain(|job| by_id.iter().all(|other| other.id != job.id));
             jobs.splice(0..0, by_id);
-            more |= more_by_id.is_some();
+            has_more |= next_page.is_some();
         }
-        choose(text, jobs, more)
+        choose(text, jobs, has_more)
     })
 }
 
@@ -114,14 +115,14 @@ fn newest_version(jobs: &[JobView]) -> Option<JobId> {
     let all_ended = jobs.iter().all(|job| job.state.is_final());
     let mut versions = jobs.iter().filter(|job| all_ended || !job.state.is_final());
     let newest = versions.clone().max_by_key(|job| job.id)?;
-    let name = berth_types::ServiceName::from_spec(&newest.spec);
+    let name = ServiceName::from_spec(&newest.spec);
     versions
-        .all(|job| job.service.is_some() && berth_types::ServiceName::from_spec(&job.spec) == name)
+        .all(|job| job.service.is_some() && ServiceName::from_spec(&job.spec) == name)
         .then_some(newest.id)
 }
 
-/// The only candidate; or the only one whose name is exactly `text`.
-fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Error> {
+/// Returns the only candidate, or the only one whose name is exactly `text`. `has_more` says that `jobs` is truncated.
+fn choose(text: &str, mut jobs: Vec<JobView>, has_more: bool) -> Result<JobView, Error> {
     if jobs.iter().any(|j| j.spec.name == text) {
         jobs.retain(|j| j.spec.name == text);
     }
@@ -135,23 +136,16 @@ fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Err
         }),
         1 => Ok(jobs.remove(0)),
         count => {
-            let named = jobs.iter().take(MAX_LISTED_CANDIDATES);
-            let names: Vec<String> = named
-                .map(|j| {
-                    format!(
-                        "{} ({})",
-                        j.id,
-                        j.spec.name.replace(char::is_control, "\u{fffd}")
-                    )
-                })
-                .collect();
-            let more = more || count > MAX_LISTED_CANDIDATES;
-            let and_more = if more { ", …" } else { "" };
+            let mut names = Vec::new();
+            for job in jobs.iter().take(MAX_LISTED_CANDIDATES) {
+                let printable = job.spec.name.replace(char::is_control, "\u{fffd}");
+                names.push(format!("{} ({printable})", job.id));
+            }
+            if has_more || count > MAX_LISTED_CANDIDATES {
+                names.push("…".to_owned());
+            }
             Err(Error::NotFound {
-                message: format!(
-                    "`{text}` matches several jobs: {}{and_more}",
-                    names.join(", ")
-                ),
+                message: format!("`{text}` matches several jobs: {}", names.join(", ")),
                 hint: "give the whole id".into(),
             })
         }
@@ -173,9 +167,8 @@ impl TeamFilter {
             });
         }
         let is_below = |team: &&String| config.lineage(team).any(|(ancestor, _)| ancestor == name);
-        Ok(Self(Some(
-            config.teams.keys().filter(is_below).cloned().collect(),
-        )))
+        let names = config.teams.keys().filter(is_below).cloned().collect();
+        Ok(Self(Some(names)))
     }
 
     pub fn matches_all(&self) -> bool {
@@ -209,7 +202,7 @@ impl TeamFilter {
                 jobs.retain(|job| self.matches(job));
                 return Ok((jobs, next));
             };
-            // Only a master can make the token that continues at this job.
+            // Too many match. Ask for a page that ends before the first surplus job: only a master can make its token.
             scan.limit = surplus_at;
         }
     }
@@ -243,6 +236,7 @@ pub async fn list_for_teams(
         }
         filter.page_token = next;
     };
+
     if filter.in_queue_order && filter.page_token.is_some() {
         // Queue order can change between pages, which duplicates or drops jobs. Id order is stable, and fills the gaps.
         let mut seen = BTreeSet::new();
@@ -252,13 +246,10 @@ pub async fn list_for_teams(
             filter.finished = false;
             filter.page_token = None;
             filter.limit = MAX_PAGE_SIZE;
-            let by_id = client.list_all(&filter, false).await?.jobs.into_iter();
-            let by_id = by_id.filter(|job| teams.matches(job));
-            listed.extend(
-                by_id
-                    .filter(|job| seen.insert(job.id))
-                    .take(remaining as usize),
-            );
+            let outlines = false;
+            let mut missed = client.list_all(&filter, outlines).await?.jobs;
+            missed.retain(|job| teams.matches(job) && seen.insert(job.id));
+            listed.extend(missed.into_iter().take(remaining as usize));
         }
     }
     Ok((listed, next))
@@ -285,21 +276,19 @@ pub(crate) mod tests {
 
     #[test]
     fn unique_prefix_matches_and_ambiguous_prefix_lists_candidates() {
-        assert_eq!(
-            choose("4", vec![job(42, "a")], false).unwrap().id,
-            JobId(42)
-        );
+        let unique = choose("4", vec![job(42, "a")], false);
+        assert_eq!(unique.unwrap().id, JobId(42));
         let exact = choose("digits", vec![job(7, "digits-2"), job(8, "digits")], false);
         assert_eq!(exact.unwrap().id, JobId(8));
         // A number is a name, too.
         let year = choose("2024", vec![job(20_241, "a"), job(7, "2024")], false);
         assert_eq!(year.unwrap().id, JobId(7));
-        let count = choose("4", vec![job(42, "a"), job(43, "b")], true).unwrap_err();
+        let ambiguous = choose("4", vec![job(42, "a"), job(43, "b")], true).unwrap_err();
         assert_eq!(
-            count.to_string(),
+            ambiguous.to_string(),
             "`4` matches several jobs: 42 (a), 43 (b), …"
         );
-        assert!(matches!(count, Error::NotFound { .. }));
+        assert!(matches!(ambiguous, Error::NotFound { .. }));
         let none = choose("9", Vec::new(), false).unwrap_err();
         assert!(none.to_string().contains("no job `9`"));
     }

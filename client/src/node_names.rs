@@ -1,4 +1,5 @@
-//! Loopback addresses as node names. On a single machine, tasks find addresses in `SLURMD_NODENAME` and their node lists.
+//! Loopback addresses as node names. On a single machine, tasks find addresses in `SLURMD_NODENAME` and their node
+//! lists.
 
 use std::net::IpAddr;
 
@@ -11,7 +12,7 @@ pub fn is_loopback_address(name: &str) -> bool {
         .is_ok_and(|address| address.is_loopback())
 }
 
-/// Replaces each loopback address by the name of its node. An address that nodes share stands only for the caller's own node.
+/// Replaces each loopback address by the name of its node. A shared address stands only for the caller's own node.
 pub fn replace_addresses(nodes: &[NodeView], names: &mut [String]) {
     let caller = std::env::var("BERTH_NODE_NAME").unwrap_or_default();
     let specs = || nodes.iter().map(|node| &node.spec);
@@ -19,11 +20,11 @@ pub fn replace_addresses(nodes: &[NodeView], names: &mut [String]) {
         if !is_loopback_address(name) || specs().any(|node| node.name == *name) {
             continue;
         }
-        let matches = Vec::from_iter(specs().filter(|node| node.address == *name));
-        if let Some(node) = matches
-            .iter()
-            .find(|node| matches.len() == 1 || node.name == caller)
-        {
+        let mut candidates: Vec<_> = specs().filter(|node| node.address == *name).collect();
+        if candidates.len() > 1 {
+            candidates.retain(|node| node.name == caller);
+        }
+        if let Some(node) = candidates.first() {
             name.clone_from(&node.name);
         }
     }

@@ -9,6 +9,8 @@ use crate::error::Error;
 
 /// The number of nodes whose readings each refresh fetches, round-robin.
 const NODES_PER_REFRESH: u32 = 250;
+/// Job names are pruned once there are this many more than twice the running jobs.
+const SPARE_JOB_NAMES: u64 = 1_000;
 
 #[derive(Debug, Default)]
 pub struct OverviewCache {
@@ -20,6 +22,7 @@ pub struct OverviewCache {
     pub last: Overview,
     /// Counts the refreshes.
     pub serial: u64,
+    /// The node at which the next refresh continues the round-robin.
     next_node: u32,
 }
 
@@ -32,16 +35,14 @@ impl OverviewCache {
             more_from: self.next_node,
         };
         let mut update = client.overview(request).await?;
+
         self.serial += 1;
         if update.whole {
             self.nodes.clear();
         }
         for node in std::mem::take(&mut update.nodes) {
-            if self
-                .nodes
-                .get(&node.id)
-                .is_none_or(|(_, cached)| *cached != node)
-            {
+            let cached = self.nodes.get(&node.id).map(|(_, tiles)| tiles);
+            if cached != Some(&node) {
                 self.nodes.insert(node.id, (self.serial, node));
             }
         }
@@ -51,7 +52,8 @@ impl OverviewCache {
         self.next_node = later
             .nth(NODES_PER_REFRESH as usize)
             .map_or(0, |(id, _)| *id);
-        if self.jobs.len() as u64 > 2 * self.last.running + 1_000 {
+
+        if self.jobs.len() as u64 > 2 * self.last.running + SPARE_JOB_NAMES {
             let gpus = self.nodes.values().flat_map(|(_, node)| &node.gpus);
             let allocated: BTreeSet<_> = gpus.flat_map(|gpu| &gpu.jobs).collect();
             self.jobs.retain(|id, _| allocated.contains(id));

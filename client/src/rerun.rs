@@ -1,13 +1,13 @@
 //! Resubmits an unsuccessful job from the spec that the masters have stored.
 
-use berth_types::AllocationKind;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::inheritance::CheckpointInheritance;
 use berth_types::{
-    DependencyKind, IndexRanges, JobDependency, JobFilter, JobId, JobSpec, JobState, JobView,
-    MAX_PAGE_SIZE,
+    AllocationKind, DependencyKind, IndexRanges, JobDependency, JobFilter, JobId, JobSpec,
+    JobState, JobView, MAX_PAGE_SIZE,
 };
 
 use crate::client::Client;
@@ -22,6 +22,8 @@ const ON_BEHALF_REJECTIONS: [&str; 5] = [
     "UNKNOWN_PERSON",
     "CERTIFICATE_REVOKED",
 ];
+
+const SUBMIT_HINT: &str = "`berth submit` runs its file once more";
 
 /// `ID-SUBMIT_TIME_MS` of the job or array that a requeued job continues.
 const REQUEUE_OF: &str = "BERTH_REQUEUE_OF";
@@ -42,11 +44,8 @@ fn check_requeueable(job: &JobView) -> Result<(), Error> {
             "the command of job {} was lost in a restore, or is not shown to you",
             job.id
         )
-    } else if job
-        .spec
-        .batch
-        .as_ref()
-        .is_some_and(|batch| batch.held_for == AllocationKind::Script)
+    } else if let Some(batch) = &job.spec.batch
+        && batch.held_for == AllocationKind::Script
     {
         format!(
             "job {} is a batch job that has ended, and its script is no longer stored",
@@ -55,10 +54,7 @@ fn check_requeueable(job: &JobView) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    Err(Error::invalid(
-        message,
-        "`berth submit` runs its file once more",
-    ))
+    Err(Error::invalid(message, SUBMIT_HINT))
 }
 
 /// Resubmits a finished job, and returns the new id and spec. An element becomes a one-element array, and an array
@@ -81,6 +77,7 @@ pub async fn resubmit(
             None => unfinished_indices(client, job, &array.indices).await?,
         };
     }
+
     let from_jobs = if fresh {
         Vec::new()
     } else {
@@ -93,41 +90,47 @@ pub async fn resubmit(
         })
     });
     set_first_run(&mut spec, job, fresh);
-    let starts = &mut spec.starts;
-    starts.held = held;
-    starts.begin_ms = 0;
-    starts.workflow = String::new();
-    // If the job has run, its dependencies were met. Keep only those that are being rerun too.
-    starts
-        .after
-        .retain(|dependency| job.started_ms.is_none() || resubmitted.contains_key(&dependency.job));
-    for dependency in &mut starts.after {
-        dependency.job = resubmitted
-            .get(&dependency.job)
-            .copied()
-            .unwrap_or(dependency.job);
-        if dependency.when == DependencyKind::Each {
-            dependency.when = DependencyKind::Ok;
-        }
-    }
-    let mut after = Vec::new();
-    for dependency in &starts.after {
-        let jobs = match dependency.when {
-            DependencyKind::Ok => replacement_runs(client, dependency.job).await?,
-            _ => vec![dependency.job],
-        };
-        after.extend(
-            jobs.into_iter()
-                .map(|job| JobDependency { job, ..*dependency }),
-        );
-    }
-    starts.after = after;
+
+    spec.starts.held = held;
+    spec.starts.begin_ms = 0;
+    spec.starts.workflow = String::new();
+    spec.starts.after = rerun_dependencies(client, job, &spec.starts.after, resubmitted).await?;
     // The process that supplied its input is gone.
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {
         origin.input = None;
         origin.terminal = None;
     }
     Ok((submit_as_owner(client, job.id, &spec).await?, spec))
+}
+
+/// Returns what a rerun of `ended` waits for in place of its `original` dependencies.
+async fn rerun_dependencies(
+    client: &Client,
+    ended: &JobView,
+    original: &[JobDependency],
+    resubmitted: &BTreeMap<JobId, JobId>,
+) -> Result<Vec<JobDependency>, Error> {
+    let mut dependencies = Vec::new();
+    for dependency in original {
+        let job = match resubmitted.get(&dependency.job) {
+            Some(&rerun) => rerun,
+            // If the job has run, its dependencies were met. Keep only those that are being rerun too.
+            None if ended.started_ms.is_some() => continue,
+            None => dependency.job,
+        };
+        match dependency.when {
+            DependencyKind::Ok | DependencyKind::Each => {
+                for run in replacement_runs(client, job).await? {
+                    dependencies.push(JobDependency {
+                        job: run,
+                        when: DependencyKind::Ok,
+                    });
+                }
+            }
+            when => dependencies.push(JobDependency { job, when }),
+        }
+    }
+    Ok(dependencies)
 }
 
 /// Lets the Python hooks find the checkpoints that a framework has saved without registering them.
@@ -151,7 +154,7 @@ async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Resul
     let owner = &spec.user;
     let certificate = client.dialler().leaf();
     if certificate.is_none_or(|leaf| leaf.identity.name == *owner) {
-        return Ok(client.submit_new(spec).await?.0);
+        return client.submit_new(spec).await.map(|(id, _)| id);
     }
     // Masters that lack this call would ignore for whom the job is submitted.
     let result = match client.caller().await {
@@ -169,11 +172,12 @@ async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Resul
             );
             Err(Error::Api(error))
         }
-        result => Ok(result?.0),
+        result => result.map(|(id, _)| id),
     }
 }
 
-/// The jobs with the newest checkpoints: this one or a later run of it, or of an array the latest such run of each element.
+/// Returns the jobs with the newest checkpoints: this one or a later run of it, or for an array the latest such run of
+/// each element.
 async fn checkpoint_sources(
     client: &Client,
     job: &JobView,
@@ -181,49 +185,36 @@ async fn checkpoint_sources(
 ) -> Result<Vec<JobId>, Error> {
     let Some(array) = &spec.array else {
         let last = last_run(client, job).await?;
-        return Ok(Vec::from_iter(
-            (!last.checkpoints.is_empty()).then_some(last.id),
-        ));
+        if last.checkpoints.is_empty() {
+            return Ok(Vec::new());
+        }
+        return Ok(vec![last.id]);
     };
-    let first = client
-        .job(job.element.map_or(job.id, |element| element.array))
-        .await?;
+
+    let array_id = job.element.map_or(job.id, |element| element.array);
+    let first = client.job(array_id).await?;
     let mut newest = BTreeMap::new();
     let mut record = |run: &JobView| {
-        if let Some(element) = run
-            .element
-            .filter(|element| array.indices.position(element.index).is_some())
+        if let Some(element) = run.element
+            && array.indices.position(element.index).is_some()
             && !run.checkpoints.is_empty()
         {
             newest.entry(element.index).or_insert(run.id);
         }
     };
     let mut runs = later_runs(client, &first).await?;
-    runs.sort_by_key(|run| std::cmp::Reverse(run.id));
+    runs.sort_by_key(|run| Reverse(run.id));
     for run in runs.iter().chain([&first]) {
         let states = vec![JobState::Failed, JobState::Cancelled, JobState::TimedOut];
-        let filter = JobFilter {
-            array: Some(run.id),
-            states,
-            finished: true,
-            limit: u32::MAX,
-            ..JobFilter::default()
-        };
-        list_up_to_limit(client, &filter)
-            .await?
-            .0
-            .iter()
-            .for_each(&mut record);
+        for element in elements_in_states(client, run.id, states).await? {
+            record(&element);
+        }
     }
     // Elements that were cancelled before they started have no record of what they had inherited.
-    for source in first
-        .spec
-        .checkpoint
-        .inherits
-        .iter()
-        .flat_map(|inherits| &inherits.from_jobs)
-    {
-        record(&client.job(*source).await?);
+    if let Some(inherits) = &first.spec.checkpoint.inherits {
+        for source in &inherits.from_jobs {
+            record(&client.job(*source).await?);
+        }
     }
     Ok(newest.into_values().collect())
 }
@@ -240,12 +231,8 @@ async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
     .await?;
     successors.sort_by_key(|successor| successor.id);
     for successor in successors {
-        if successor
-            .spec
-            .checkpoint
-            .inherits
-            .as_ref()
-            .is_some_and(|inherits| inherits.from_jobs == [last.id])
+        if let Some(inherits) = &successor.spec.checkpoint.inherits
+            && inherits.from_jobs == [last.id]
         {
             last = successor;
         }
@@ -268,17 +255,16 @@ async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
 /// Returns the jobs to depend on in place of `id`: an array's running reruns if they cover all its incomplete elements,
 /// and otherwise `id` itself.
 async fn replacement_runs(client: &Client, id: JobId) -> Result<Vec<JobId>, Error> {
-    let job = client.job(id).await.ok();
-    let job = job.filter(|job| job.state.is_final() && job.state != JobState::Completed);
-    let Some((job, array)) = job
-        .as_ref()
-        .and_then(|job| Some((job, job.spec.array.as_ref()?)))
-    else {
+    let Ok(job) = client.job(id).await else {
         return Ok(vec![id]);
+    };
+    let array = match &job.spec.array {
+        Some(array) if job.state.is_final() && job.state != JobState::Completed => array,
+        _ => return Ok(vec![id]),
     };
     let mut covered = completed_indices(client, id).await?;
     let mut running = Vec::new();
-    for run in later_runs(client, job).await? {
+    for run in later_runs(client, &job).await? {
         if run.state.is_final() {
             covered.extend(completed_indices(client, run.id).await?);
         } else {
@@ -306,19 +292,16 @@ async fn unfinished_indices(
         done.extend(verified_completed(client, run).await?);
     }
     let remaining = IndexRanges::from_sorted(indices.iter().filter(|index| !done.contains(index)));
-    match later.first() {
-        Some(last) if remaining.index_at(0).is_none() => {
-            let id = array.id;
-            let last = last.id;
-            let message =
-                format!("all elements of array {id} have completed, the last in array {last}");
-            Err(Error::invalid(
-                message,
-                "`berth submit` runs its file once more",
-            ))
-        }
-        _ => Ok(remaining),
+    if remaining.index_at(0).is_none()
+        && let Some(newest) = later.first()
+    {
+        let message = format!(
+            "all elements of array {} have completed, the last in array {}",
+            array.id, newest.id
+        );
+        return Err(Error::invalid(message, SUBMIT_HINT));
     }
+    Ok(remaining)
 }
 
 /// Returns the completed indices. Fails if the history lacks some, since those would run again.
@@ -340,16 +323,25 @@ async fn verified_completed(client: &Client, array: &JobView) -> Result<BTreeSet
 }
 
 async fn completed_indices(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error> {
+    let jobs = elements_in_states(client, array, vec![JobState::Completed]).await?;
+    let index = |job: &JobView| Some(job.element?.index);
+    Ok(jobs.iter().filter_map(index).collect())
+}
+
+async fn elements_in_states(
+    client: &Client,
+    array: JobId,
+    states: Vec<JobState>,
+) -> Result<Vec<JobView>, Error> {
     let filter = JobFilter {
         array: Some(array),
-        states: vec![JobState::Completed],
+        states,
         finished: true,
         limit: u32::MAX,
         ..JobFilter::default()
     };
     let (jobs, _) = list_up_to_limit(client, &filter).await?;
-    let index = |job: &JobView| Some(job.element?.index);
-    Ok(jobs.iter().filter_map(index).collect())
+    Ok(jobs)
 }
 
 /// Returns the later reruns of the same original array, newest first.

@@ -9,13 +9,16 @@ use std::time::Duration;
 use berth_api::error_line::{TAIL_BYTES, find_error_line, is_peer_failure, visible_lines};
 use berth_proto::v1::{LogStream, LogsRequest};
 use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobView};
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 
 use crate::client::Client;
 use crate::logs::{attempt_request, copy};
 use crate::workers::{self, MAX_FOLLOWED};
 
+/// The exit code of a task that could not start.
+const EXIT_NOT_STARTED: i32 = -1;
+/// The exit code with which a task requests another attempt.
+const EXIT_REQUEUE: i32 = 75;
 const EXCERPT_LINES: usize = 10;
 /// A node that does not respond within this time is skipped.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,9 +44,12 @@ pub fn failed_attempt(job: &JobView, epoch: Option<Epoch>) -> Option<(Epoch, u32
         AttemptPhase::Starting | AttemptPhase::Running => (attempt.epoch, None),
     });
     let mut attempts = past.chain(current);
-    match attempts.rfind(|(candidate, _)| epoch.is_none_or(|epoch| epoch == *candidate))? {
-        // Exit code 75 requests another attempt.
-        (epoch, Some(AttemptEnd::Failed { rank, code, .. })) if ![-1, 75].contains(code) => {
+    let (epoch, end) =
+        attempts.rfind(|(candidate, _)| epoch.is_none_or(|epoch| epoch == *candidate))?;
+    match end? {
+        AttemptEnd::Failed { rank, code, .. }
+            if !matches!(*code, EXIT_NOT_STARTED | EXIT_REQUEUE) =>
+        {
             Some((epoch, rank.0))
         }
         _ => None,
@@ -58,96 +64,106 @@ pub fn find<'a>(
     epoch: Option<Epoch>,
 ) -> BoxFuture<'a, Option<RootCause>> {
     Box::pin(async move {
-        let (epoch, first) = failed_attempt(job, epoch)?;
-        let read = |rank| async move { (rank, tail(client, job, epoch, rank).await) };
-        let mut found = read(first).await;
-        // A process closes its connections before it ends, so a peer can be seen to end first.
-        let mut is_secondary = false;
-        if found.1.iter().any(|line| is_peer_failure(line)) {
-            let ranks = 0..workers::count_with_output(job, epoch).min(MAX_FOLLOWED);
-            let others = ranks.filter(|rank| *rank != first);
-            let mut tails = vec![found];
-            tails.extend(join_all(others.map(read)).await);
-            let mut blamed = find_culprit(&tails);
-            if blamed.is_none() && find_error_line(&tails[0].1).is_none() {
-                let stdout_tails = tails.iter().map(async |(rank, _)| {
-                    let task = attempt_request(job.id, epoch, *rank);
-                    let lines = tail_stream(client, task, LogStream::Stdout).await;
-                    (*rank, lines.unwrap_or_default())
-                });
-                blamed = find_culprit(&join_all(stdout_tails).await);
-                is_secondary = blamed.is_none() && tails.len() > 1;
-            }
-            found = tails.swap_remove(blamed.unwrap_or(0));
-        }
-        let rank = found.0;
-        let mut lines = excerpt(&found.1);
-        // Many programs log their errors to standard output, and have only old warnings on the other.
-        if find_error_line(&found.1).is_none() {
-            let out = tail_stream(
-                client,
-                attempt_request(job.id, epoch, rank),
-                LogStream::Stdout,
-            )
-            .await;
-            let out = out.filter(|out| !out.is_empty() && *out != found.1);
-            if let Some(out) = out {
-                let half = |lines: &[String]| {
-                    lines[lines.len().saturating_sub(EXCERPT_LINES / 2)..].to_vec()
-                };
-                lines = [half(&out), half(&lines)].concat();
-            }
-        }
-        (!lines.is_empty()).then_some(RootCause {
+        let (epoch, rank) = failed_attempt(job, epoch)?;
+        let mut cause = RootCause {
             epoch,
             rank,
-            lines,
-            is_secondary,
-        })
+            lines: tail(client, job, epoch, rank).await,
+            is_secondary: false,
+        };
+        // A process closes its connections before it ends, so a peer can be seen to end first.
+        if has_peer_failure(&cause.lines) {
+            cause = search_peers(client, job, cause).await;
+        }
+
+        let mut lines = excerpt(&cause.lines);
+        // Many programs log their errors to standard output, and have only old warnings on standard error.
+        if find_error_line(&cause.lines).is_none() {
+            let stdout = stdout_tail(client, job, epoch, cause.rank).await;
+            if !stdout.is_empty() && stdout != cause.lines {
+                let half = EXCERPT_LINES / 2;
+                lines = [last_lines(&stdout, half), last_lines(&lines, half)].concat();
+            }
+        }
+        (!lines.is_empty()).then_some(RootCause { lines, ..cause })
     })
+}
+
+/// Looks for the worker that `first`, the first to fail, has lost. Falls back to `first` itself.
+async fn search_peers(client: &Client, job: &JobView, first: RootCause) -> RootCause {
+    let epoch = first.epoch;
+    let mut ranks = vec![first.rank];
+    let mut reads = Vec::new();
+    for rank in 0..workers::count_with_output(job, epoch).min(MAX_FOLLOWED) {
+        if rank != first.rank {
+            ranks.push(rank);
+            reads.push(tail(client, job, epoch, rank));
+        }
+    }
+    let mut tails = vec![first.lines];
+    tails.extend(join_all(reads).await);
+
+    let mut culprit = find_culprit(&tails);
+    let mut is_secondary = false;
+    if culprit.is_none() && find_error_line(&tails[0]).is_none() {
+        let read_stdout = |rank: u32| stdout_tail(client, job, epoch, rank);
+        culprit = find_culprit(&join_all(ranks.iter().copied().map(read_stdout)).await);
+        is_secondary = culprit.is_none() && ranks.len() > 1;
+    }
+    let index = culprit.unwrap_or(0);
+    RootCause {
+        epoch,
+        rank: ranks[index],
+        lines: tails.swap_remove(index),
+        is_secondary,
+    }
 }
 
 /// Returns the index of the first tail with an error, or else with an alarm word. Lines that all workers printed are
 /// ignored, since they were survived.
-fn find_culprit(tails: &[(u32, Vec<String>)]) -> Option<usize> {
+fn find_culprit(tails: &[Vec<String>]) -> Option<usize> {
     let without_digits = |line: &String| line.replace(|c: char| c.is_ascii_digit(), "");
-    let sets = tails
+    let common = tails
         .iter()
-        .map(|(_, lines)| lines.iter().map(without_digits).collect::<BTreeSet<_>>());
-    let common = sets
+        .map(|lines| lines.iter().map(without_digits).collect::<BTreeSet<_>>())
         .reduce(|common, lines| &common & &lines)
         .unwrap_or_default();
-    let unique = tails.iter().map(|(_, lines)| {
-        let unique = lines
-            .iter()
-            .filter(|line| !common.contains(&without_digits(line)));
-        Vec::from_iter(unique.cloned())
-    });
-    let unique = Vec::from_iter(unique);
-    let has_alarm = |lines: &Vec<String>| {
-        let is_alarm = |word: &str| {
-            ALARM_WORDS
-                .iter()
-                .any(|alarm| word.eq_ignore_ascii_case(alarm))
-        };
-        let mut last = lines.iter().rev().take(EXCERPT_LINES);
-        !lines.iter().any(|line| is_peer_failure(line))
-            && last.any(|line| line.split(|c: char| !c.is_alphabetic()).any(is_alarm))
-    };
-    let with_error = unique
+    let mut unique = tails.to_vec();
+    for lines in &mut unique {
+        lines.retain(|line| !common.contains(&without_digits(line)));
+    }
+    unique
         .iter()
-        .position(|lines| find_error_line(lines).is_some());
-    with_error.or_else(|| unique.iter().position(has_alarm))
+        .position(|lines| find_error_line(lines).is_some())
+        .or_else(|| unique.iter().position(|lines| has_own_alarm(lines)))
+}
+
+fn has_peer_failure(lines: &[String]) -> bool {
+    lines.iter().any(|line| is_peer_failure(line))
+}
+
+/// True if the last lines contain an alarm word, and no lost peer explains it.
+fn has_own_alarm(lines: &[String]) -> bool {
+    let is_alarm = |word: &str| ALARM_WORDS.iter().any(|a| word.eq_ignore_ascii_case(a));
+    let mut words = last_lines(lines, EXCERPT_LINES)
+        .iter()
+        .flat_map(|line| line.split(|c: char| !c.is_alphabetic()));
+    !has_peer_failure(lines) && words.any(is_alarm)
 }
 
 /// The last lines of standard error; those of standard output if there are none.
 async fn tail(client: &Client, job: &JobView, epoch: Epoch, rank: u32) -> Vec<String> {
-    let read = |stream| tail_stream(client, attempt_request(job.id, epoch, rank), stream);
-    match read(LogStream::Stderr).await {
-        Some(lines) if lines.is_empty() => read(LogStream::Stdout).await,
-        other => other,
+    let task = attempt_request(job.id, epoch, rank);
+    match tail_stream(client, task, LogStream::Stderr).await {
+        Some(lines) if lines.is_empty() => stdout_tail(client, job, epoch, rank).await,
+        lines => lines.unwrap_or_default(),
     }
-    .unwrap_or_default()
+}
+
+async fn stdout_tail(client: &Client, job: &JobView, epoch: Epoch, rank: u32) -> Vec<String> {
+    let task = attempt_request(job.id, epoch, rank);
+    let lines = tail_stream(client, task, LogStream::Stdout).await;
+    lines.unwrap_or_default()
 }
 
 /// Reads the last lines of one stream. `None` if the node does not respond.
@@ -164,13 +180,18 @@ async fn tail_stream(client: &Client, task: LogsRequest, stream: LogStream) -> O
     (matches!(read, Ok(Ok(()))) || !lines.is_empty()).then_some(lines)
 }
 
+fn last_lines(lines: &[String], count: usize) -> &[String] {
+    &lines[lines.len().saturating_sub(count)..]
+}
+
 fn excerpt(lines: &[String]) -> Vec<String> {
     let from = lines.len().saturating_sub(EXCERPT_LINES);
-    let earlier = find_error_line(lines).filter(|index| *index < from);
-    let earlier = earlier
-        .into_iter()
-        .flat_map(|index| [lines[index].clone(), "…".to_owned()]);
-    earlier.chain(lines[from..].iter().cloned()).collect()
+    let mut shown = match find_error_line(lines) {
+        Some(index) if index < from => vec![lines[index].clone(), "…".to_owned()],
+        _ => Vec::new(),
+    };
+    shown.extend_from_slice(&lines[from..]);
+    shown
 }
 
 #[cfg(test)]
@@ -209,7 +230,7 @@ mod tests {
             ("epoch 3 done", None),
         ] {
             let lines = |last: &str| vec![old.to_owned(), last.to_owned()];
-            let tails = [(0, lines(peer)), (1, lines("step 7")), (2, lines(last))];
+            let tails = [lines(peer), lines("step 7"), lines(last)];
             assert_eq!(find_culprit(&tails), blamed, "{last}");
         }
     }
@@ -226,11 +247,8 @@ mod tests {
             ),
             ("[rank0]: ncclInternalError: Internal check failed.", false),
         ] {
-            assert_eq!(
-                find_error_line(&[line.to_owned()]).is_some(),
-                is_root_error,
-                "{line}"
-            );
+            let found = find_error_line(&[line.to_owned()]);
+            assert_eq!(found.is_some(), is_root_error, "{line}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use berth_api::AcceptedWorkflow;
 use berth_proto::{DecodeError, env_vars, rpc, v1};
@@ -32,10 +32,9 @@ const MIN_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Generates an idempotency key with this timestamp.
 fn key_at(now_ms: u64) -> uuid::Uuid {
-    let seconds = now_ms / 1_000;
-    let nanos = now_ms % 1_000 * 1_000_000;
-    let nanos = u32::try_from(nanos).expect("less than a second");
-    uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, nanos))
+    let now = Duration::from_millis(now_ms);
+    let timestamp = uuid::Timestamp::from_unix(uuid::NoContext, now.as_secs(), now.subsec_nanos());
+    uuid::Uuid::new_v7(timestamp)
 }
 
 /// Rewrites origin and dashboard into the form that masters before cluster version 15 understand, since nearly every
@@ -58,29 +57,29 @@ impl Client {
         spec: &'a JobSpec,
     ) -> BoxFuture<'a, Result<(JobId, bool), Error>> {
         Box::pin(async move {
-            // Asking for the version first would cost a short command a second round trip.
-            let has_one_form = spec.min_cluster_version() > RELEASE_0_3 || spec.needs_release_0_3();
-            if has_one_form && spec.min_cluster_version() > self.version.load(Ordering::Relaxed) {
-                let request = v1::SubmitRequest::new(key.as_u128(), spec)
-                    .for_version(spec.min_cluster_version());
+            // State the version in the request, since asking for it first would cost a second round trip.
+            let version = spec.min_cluster_version();
+            let cannot_downgrade = version > RELEASE_0_3 || spec.needs_release_0_3();
+            if cannot_downgrade && version > self.version.load(Ordering::Relaxed) {
+                let request = v1::SubmitRequest::new(key.as_u128(), spec).for_version(version);
                 match self.send_submit(request).await {
                     Err(Error::Api(error))
                         if VERSION_REJECTIONS.contains(&error.reason.as_str()) => {}
                     response => return response,
                 }
             }
+
             let mut spec = Cow::Borrowed(spec);
-            if spec.min_cluster_version() >= RELEASE_0_3
+            if version >= RELEASE_0_3
                 && self.wait_for_version(FIRST_RELEASE_VERSION).await? < RELEASE_0_3
             {
                 downgrade_spec(spec.to_mut());
             }
-            let since = if berth_template::needs_full_expansion(&spec) {
-                spec.min_cluster_version().max(RELEASE_0_3)
-            } else {
-                spec.min_cluster_version()
-            };
-            self.require_version(since).await?;
+            let mut required = spec.min_cluster_version();
+            if berth_template::needs_full_expansion(&spec) {
+                required = required.max(RELEASE_0_3);
+            }
+            self.require_version(required).await?;
             self.send_submit(v1::SubmitRequest::new(key.as_u128(), &spec))
                 .await
         })
@@ -97,7 +96,7 @@ impl Client {
             .await
     }
 
-    /// Submits all jobs of a workflow or none, under a key or a new one. Repeating it under the same key makes no job twice.
+    /// Submits all jobs of a workflow or none, idempotently under `key`, by default a new one.
     pub async fn submit_workflow(
         &self,
         key: Option<uuid::Uuid>,
@@ -116,7 +115,8 @@ impl Client {
         workflow: &WorkflowSpec,
     ) -> Result<AcceptedWorkflow, Error> {
         // Masters of every version take a single job that names no other.
-        if let ([job], "") = (workflow.jobs.as_slice(), workflow.name.as_str())
+        if let [job] = workflow.jobs.as_slice()
+            && workflow.name.is_empty()
             && job.after.is_empty()
         {
             let (id, duplicate) = self.submit(key, &job.spec).await?;
@@ -126,24 +126,21 @@ impl Client {
                 duplicate,
             });
         }
+
         let request = v1::SubmitWorkflowRequest::new(key.as_u128(), workflow);
         if request.encoded_len() > MAX_WORKFLOW_BYTES {
             let message = format!("they take {} bytes", request.encoded_len());
             let hint = format!("at most {MAX_WORKFLOW_BYTES}; an array holds its texts once");
-            return Err(ApiError::validation(
-                "INVALID_JOB",
-                vec![ValidationError::new("jobs", message, hint)],
-            )
-            .into());
+            let errors = vec![ValidationError::new("jobs", message, hint)];
+            return Err(ApiError::validation("INVALID_JOB", errors).into());
         }
         self.require_version(workflow.min_cluster_version()).await?;
-        let response = self.unary(rpc::JOBS_SUBMIT_WORKFLOW, request);
-        let accepted = AcceptedWorkflow::from(response.await?);
-        if accepted.jobs.len() == workflow.jobs.len() {
-            Ok(accepted)
-        } else {
-            Err(DecodeError::new("jobs", "not one id for each job", "").into())
+        let response = self.unary(rpc::JOBS_SUBMIT_WORKFLOW, request).await?;
+        let accepted = AcceptedWorkflow::from(response);
+        if accepted.jobs.len() != workflow.jobs.len() {
+            return Err(DecodeError::new("jobs", "not one id for each job", "").into());
         }
+        Ok(accepted)
     }
 
     /// Returns the cluster version once it has reached `version`, or has had time to.
@@ -184,14 +181,11 @@ impl Client {
         let response = submit(uuid::Uuid::now_v7()).await;
         let is_clock_error =
             |e: &ApiError| ["KEY_EXPIRED", "KEY_FROM_FUTURE"].contains(&e.reason.as_str());
-        match &response {
-            Err(Error::Api(error)) if is_clock_error(error) => {}
-            _ => return response,
+        if !matches!(&response, Err(Error::Api(error)) if is_clock_error(error)) {
+            return response;
         }
         let cluster_ms = self.status().await?.time_ms;
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH);
-        let wall_ms = wall.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
-        if wall_ms.abs_diff(cluster_ms) < MIN_CLOCK_SKEW_MS {
+        if berth_tls::now_ms().abs_diff(cluster_ms) < MIN_CLOCK_SKEW_MS {
             // The key expired during retries, so an earlier try may have created the job.
             return response;
         }

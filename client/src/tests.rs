@@ -1,4 +1,5 @@
 //! Tests of failover, timeouts and version checks against fake masters.
+
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex};
@@ -8,15 +9,21 @@ use std::time::Duration;
 use berth_proto::v1;
 use berth_proto::v1::cluster_server::{Cluster, ClusterServer};
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::{ApiError, ErrorKind, JobSpec};
+use berth_types::{ApiError, ErrorKind, JobId, JobSpec};
 use futures_util::stream::Empty;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, async_trait};
 
-use crate::{Client, Error};
+use crate::attach::StepConnection;
+use crate::follow::{OutputRanks, follow_to_end};
+use crate::{Client, Error, lookup};
+
+/// The cluster version of release 0.1.0.
+const OLD_VERSION: u32 = 4;
 
 /// A cluster whose first answer to each removal is lost.
 struct LossyCluster {
@@ -123,7 +130,7 @@ impl Service<http::Request<Body>> for RejectingJobs {
 
 /// Serves a 0.1.0 cluster, and returns its address.
 async fn serve_old_cluster() -> String {
-    serve_cluster(4, None).await
+    serve_cluster(OLD_VERSION, None).await
 }
 
 async fn serve_cluster(version: u32, jobs: Option<RejectingJobs>) -> String {
@@ -143,17 +150,15 @@ async fn serve_cluster(version: u32, jobs: Option<RejectingJobs>) -> String {
 
 /// Returns an address that neither accepts nor refuses connections, like a machine that is off. The caller must keep
 /// the sockets alive.
-async fn blackholed_master() -> (String, Vec<tokio::net::TcpStream>, tokio::net::TcpListener) {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+async fn blackholed_master() -> (String, Vec<TcpStream>, TcpListener) {
+    let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(0).unwrap();
     let address = listener.local_addr().unwrap();
     let mut queue = Vec::new();
     let timeout = Duration::from_millis(100);
     // Fill the accept queue, which nobody drains.
-    while let Ok(stream) =
-        tokio::time::timeout(timeout, tokio::net::TcpStream::connect(address)).await
-    {
+    while let Ok(stream) = tokio::time::timeout(timeout, TcpStream::connect(address)).await {
         queue.push(stream.unwrap());
     }
     (address.to_string(), queue, listener)
@@ -161,11 +166,13 @@ async fn blackholed_master() -> (String, Vec<tokio::net::TcpStream>, tokio::net:
 
 #[tokio::test]
 async fn unreachable_masters_are_dialled_in_parallel() {
-    let mut machines = Vec::new();
+    let mut addresses = Vec::new();
+    let mut open_sockets = Vec::new();
     for _ in 0..7 {
-        machines.push(blackholed_master().await);
+        let (address, queue, listener) = blackholed_master().await;
+        addresses.push(address);
+        open_sockets.push((queue, listener));
     }
-    let mut addresses: Vec<String> = machines.iter().map(|machine| machine.0.clone()).collect();
     addresses.push(serve_old_cluster().await);
     // Dialling them in sequence would use up the whole timeout.
     let client = Client::new(addresses, Duration::from_secs(6));
@@ -175,11 +182,10 @@ async fn unreachable_masters_are_dialled_in_parallel() {
 #[tokio::test]
 async fn frozen_masters_share_one_timeout() {
     // The kernel accepts the connections, but nothing responds.
-    let frozen = [
-        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
-    ];
+    let mut frozen = Vec::new();
+    for _ in 0..3 {
+        frozen.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+    }
     let addresses = frozen.iter().map(|f| f.local_addr().unwrap().to_string());
     let client = Client::new(addresses.collect(), Duration::from_millis(300));
     // With 6 s for each it would be 18 s.
@@ -219,8 +225,9 @@ async fn submission_is_retried_unversioned_only_on_an_upgraded_cluster() {
         accounting: Some(Arc::default()),
         ..JobSpec::default()
     };
-    // A value to fill in must not lower the version that the job needs.
+    // A template variable must not lower the version that the job needs.
     spec.env.insert("RUN".into(), "${BERTH_JOB_ID}".into());
+    // Columns: cluster version, the reason for rejecting the first call, part of the final error.
     for (version, first, expected) in [
         (RELEASE_0_3, "QUEUE_REFUSES", "QUEUE_REFUSES"),
         (RELEASE_0_3, "MALFORMED_REQUEST", "SECOND_CALL"),
@@ -246,35 +253,18 @@ async fn threads_share_a_client_whose_first_master_is_gone() {
         tokio::spawn(async move {
             // No jobs are served, so these calls fail at once. They check that the futures are `Send`, so that a server
             // can spawn them.
-            assert!(crate::lookup::find(&client, "train").await.is_err());
-            let id = berth_types::JobId(1);
-            let mut sink = NullSink;
-            assert!(
-                crate::follow::follow_to_end(
-                    &client,
-                    id,
-                    Some(&mut sink),
-                    crate::follow::OutputRanks::All
-                )
-                .await
-                .is_err()
-            );
+            assert!(lookup::find(&client, "train").await.is_err());
+            let mut sink = Vec::<u8>::new();
+            let followed = follow_to_end(&client, JobId(1), Some(&mut sink), OutputRanks::All);
+            assert!(followed.await.is_err());
             let (step, _handle) =
-                crate::attach::StepConnection::new(v1::AttachTo::default(), v1::StepOf::default());
+                StepConnection::new(v1::AttachTo::default(), v1::StepOf::default());
             assert!(step.run(&client, |_, _| {}).await.is_err());
             client.masters().await.unwrap().len()
         })
     };
     for task in (0..8).map(call).collect::<Vec<_>>() {
         assert_eq!(task.await.unwrap(), 3);
-    }
-}
-
-struct NullSink;
-
-impl crate::logs::OutputSink for NullSink {
-    fn write(&mut self, _: bool, _: &[u8]) -> std::io::Result<()> {
-        Ok(())
     }
 }
 

@@ -1,4 +1,5 @@
-//! Unary calls. The message types are erased, so that tonic's client and the retries are compiled once, not for each method and caller.
+//! Unary calls. The message types are erased, so that tonic's client and the retries are compiled once, not for each
+//! method and caller.
 
 use std::sync::Arc;
 
@@ -46,12 +47,9 @@ async fn send(
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
-    let response = grpc.unary(
-        Request::new(AnyRequest(request)),
-        PathAndQuery::from_static(path),
-        codec,
-    );
-    Ok(response.await?.into_inner())
+    let request = Request::new(AnyRequest(request));
+    let path = PathAndQuery::from_static(path);
+    Ok(grpc.unary(request, path, codec).await?.into_inner())
 }
 
 struct AnyRequest(Arc<dyn Wire>);

@@ -14,6 +14,7 @@ use berth_proto::chunk::{MAX_QUERY_CHUNKS, MAX_UPLOAD_BYTES};
 use berth_proto::{CHUNK_BYTES, v1};
 use berth_types::DirectoryUpload;
 use berth_types::job_inputs::hex;
+use bytes::Bytes;
 use fastcdc::v2020::StreamCDC;
 use ignore::WalkBuilder;
 use sha2::{Digest, Sha256};
@@ -41,13 +42,9 @@ pub struct UploadListing {
 }
 
 fn too_large() -> Error {
-    Error::invalid(
-        format!(
-            "an upload has at most {} GiB and {MAX_FILES} files",
-            MAX_UPLOAD_BYTES >> 30
-        ),
-        TOO_LARGE_HINT,
-    )
+    let max_gib = MAX_UPLOAD_BYTES >> 30;
+    let message = format!("an upload has at most {max_gib} GiB and {MAX_FILES} files");
+    Error::invalid(message, TOO_LARGE_HINT)
 }
 
 fn walk_error(error: &ignore::Error) -> Error {
@@ -78,10 +75,8 @@ fn check_ignore_files(dir: &Path) -> Result<(), Error> {
                     "upload: {} is not UTF-8, so its rules would not count",
                     file.display()
                 );
-                return Err(Error::invalid(
-                    message,
-                    "save it as UTF-8; PowerShell's `>` writes UTF-16",
-                ));
+                let hint = "save it as UTF-8; PowerShell's `>` writes UTF-16";
+                return Err(Error::invalid(message, hint));
             }
             Err(error) if file.is_file() => return Err(Error::file(file, error)),
             _ => {}
@@ -91,7 +86,7 @@ fn check_ignore_files(dir: &Path) -> Result<(), Error> {
 }
 
 impl UploadListing {
-    /// Walks a directory by its `.gitignore` and `.berthignore`. It stops as soon as it has found too much for an upload.
+    /// Walks a directory by its `.gitignore` and `.berthignore`. Stops as soon as it has found too much for an upload.
     pub fn scan(root: &Path) -> Result<Self, Error> {
         let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
             return Err(Error::invalid(
@@ -106,10 +101,11 @@ impl UploadListing {
             .git_global(in_git)
             .current_dir(&root)
             .parents(in_git)
-            .require_git(in_git);
-        walk.add_custom_ignore_filename(".berthignore")
+            .require_git(in_git)
+            .add_custom_ignore_filename(".berthignore")
             .filter_entry(|entry| entry.file_name() != ".git")
             .sort_by_file_name(Ord::cmp);
+
         let mut listing = Self {
             root,
             entries: Vec::new(),
@@ -122,7 +118,9 @@ impl UploadListing {
             if entry.file_type().is_some_and(|kind| kind.is_dir()) {
                 check_ignore_files(entry.path())?;
             }
-            entry.error().map_or(Ok(()), |e| Err(walk_error(e)))?;
+            if let Some(error) = entry.error() {
+                return Err(walk_error(error));
+            }
             let metadata = entry.metadata().map_err(|e| walk_error(&e))?;
             if entry.depth() > 0 {
                 listing.add_entry(entry.path(), &metadata);
@@ -146,30 +144,25 @@ impl UploadListing {
         }
     }
 
-    fn warn_dangling_links(&mut self) {
-        let is_listed = |target: PathBuf| {
-            let name = target.strip_prefix(&self.root).ok();
-            name.is_some_and(|name| {
-                name == Path::new("")
-                    || self
-                        .entries
-                        .binary_search_by_key(&name, |(name, _)| name)
-                        .is_ok()
-            })
+    /// True if this canonical path is part of the upload. The entries must be sorted.
+    fn contains(&self, path: &Path) -> bool {
+        let Ok(name) = path.strip_prefix(&self.root) else {
+            return false;
         };
-        let links = self.entries.iter().filter(|(_, size)| size.is_none());
-        let links = links.map(|(name, _)| (name, self.root.join(name)));
-        let dangling = links
-            .filter(|(_, path)| path.is_symlink() && !path.canonicalize().is_ok_and(is_listed));
-        let warnings: Vec<String> = dangling
-            .map(|(name, _)| {
-                format!(
+        let found = self.entries.binary_search_by_key(&name, |(name, _)| name);
+        name == Path::new("") || found.is_ok()
+    }
+
+    fn warn_dangling_links(&mut self) {
+        for (name, _) in self.entries.iter().filter(|(_, size)| size.is_none()) {
+            let path = self.root.join(name);
+            if path.is_symlink() && !path.canonicalize().is_ok_and(|real| self.contains(&real)) {
+                self.warnings.push(format!(
                     "{} is uploaded as a symbolic link, without its target",
                     name.display()
-                )
-            })
-            .collect();
-        self.warnings.extend(warnings);
+                ));
+            }
+        }
     }
 
     /// Adds the files that are included despite `.gitignore`, with their parent directories.
@@ -184,9 +177,7 @@ impl UploadListing {
         let names = names.filter(|name| *name != Path::new("") && !listed.contains(name));
         let paths: BTreeSet<PathBuf> = names.map(|name| self.root.join(name)).collect();
         for path in paths {
-            let metadata = path
-                .symlink_metadata()
-                .map_err(|e| Error::file(path.clone(), e))?;
+            let metadata = path.symlink_metadata().map_err(|e| Error::file(&path, e))?;
             self.add_entry(&path, &metadata);
         }
         self.entries.sort_unstable();
@@ -211,12 +202,11 @@ impl UploadListing {
     /// Hashes the names, link targets, modes and contents of all entries but one file.
     pub(crate) fn hash_without(&self, skipped: &Path, hasher: &mut Sha256) -> io::Result<()> {
         let mut buffer = vec![0; CHUNK_BYTES];
-        for (name, size) in self
-            .entries
-            .iter()
-            .filter(|(name, _)| self.root.join(name) != skipped)
-        {
+        for (name, size) in &self.entries {
             let path = self.root.join(name);
+            if path == skipped {
+                continue;
+            }
             let link = path.read_link().ok();
             let mode = path.symlink_metadata()?.mode();
             hasher.update(format!("{:?}", (name, size, link, mode)));
@@ -236,10 +226,8 @@ impl UploadListing {
             let path = self.root.join(name);
             append_entry(&mut archive, &self.root, name).map_err(|e| Error::file(path, e))?;
         }
-        let mut file = archive
-            .into_inner()?
-            .into_inner()
-            .map_err(io::Error::from)?;
+        let writer = archive.into_inner()?;
+        let mut file = writer.into_inner().map_err(io::Error::from)?;
         file.rewind()?;
         Ok(file)
     }
@@ -248,20 +236,16 @@ impl UploadListing {
 /// Returns a link's target for the copy. An absolute target inside `root` is made relative, or it would lead back to
 /// the original.
 fn link_target(root: &Path, name: &Path) -> io::Result<PathBuf> {
-    let target = root.join(name).read_link()?;
-    let real = root
-        .join(name)
-        .canonicalize()
-        .ok()
-        .filter(|_| target.is_absolute());
-    Ok(
-        match real.as_ref().and_then(|real| real.strip_prefix(root).ok()) {
-            Some(relative) => PathBuf::from_iter(name.components().skip(1).map(|_| ".."))
-                .join(".")
-                .join(relative),
-            None => target,
-        },
-    )
+    let link = root.join(name);
+    let target = link.read_link()?;
+    if target.is_absolute()
+        && let Ok(real) = link.canonicalize()
+        && let Ok(below_root) = real.strip_prefix(root)
+    {
+        let up_to_root: PathBuf = name.components().skip(1).map(|_| "..").collect();
+        return Ok(up_to_root.join(".").join(below_root));
+    }
+    Ok(target)
 }
 
 fn append_entry(
@@ -275,7 +259,8 @@ fn append_entry(
     header.set_metadata_in_mode(&metadata, tar::HeaderMode::Deterministic);
     if metadata.is_symlink() {
         return archive.append_link(&mut header, name, link_target(root, name)?);
-    } else if metadata.is_dir() {
+    }
+    if metadata.is_dir() {
         return archive.append_data(&mut header, name, io::empty());
     }
     // Keep the mtime for `make`, and the mode for programs that refuse keys which others can read.
@@ -287,6 +272,34 @@ fn append_entry(
         0 => Ok(()),
         _ => Err(io::Error::other("it has shrunk while it was read")),
     }
+}
+
+/// The position of a chunk in the archive.
+#[derive(Clone, Copy)]
+struct ChunkRange {
+    offset: u64,
+    length: usize,
+}
+
+/// Returns the chunks, of those in `ranges` by hash, that the masters lack.
+async fn missing_ranges(
+    client: &Client,
+    user: &str,
+    ranges: &BTreeMap<String, ChunkRange>,
+    index_hash: &str,
+) -> Result<Vec<ChunkRange>, Error> {
+    let mut hashes: Vec<String> = ranges.keys().cloned().collect();
+    hashes.push(index_hash.to_owned());
+    let mut missing = Vec::new();
+    for batch in hashes.chunks(MAX_QUERY_CHUNKS) {
+        let request = v1::ChunkNames {
+            user: user.to_owned(),
+            sha256: batch.to_vec(),
+        };
+        let lacking = client.missing_chunks(request).await?.sha256;
+        missing.extend(lacking.iter().filter_map(|hash| ranges.get(hash).copied()));
+    }
+    Ok(missing)
 }
 
 /// Sends the chunks that the masters lack, and stores the archive's hashes and size in `upload`. Returns the bytes
@@ -304,44 +317,28 @@ pub async fn send(
     if upload.bytes > MAX_UPLOAD_BYTES {
         return Err(too_large());
     }
+
+    // The index is one more chunk, which lists the hashes of the others in order.
     let mut hasher = Sha256::new();
     let mut index = Vec::new();
     let mut ranges = BTreeMap::new();
-    for chunk in StreamCDC::new(
-        &archive,
-        MIN_CHUNK_BYTES,
-        MEAN_CHUNK_BYTES,
-        CHUNK_BYTES as u32,
-    ) {
+    let max_chunk_bytes = CHUNK_BYTES as u32;
+    for chunk in StreamCDC::new(&archive, MIN_CHUNK_BYTES, MEAN_CHUNK_BYTES, max_chunk_bytes) {
         let chunk = chunk.map_err(io::Error::from)?;
         let hash = Sha256::digest(&chunk.data);
         hasher.update(&chunk.data);
         index.extend(hash);
-        ranges.insert(hex(&hash), (chunk.offset, chunk.length));
+        let range = ChunkRange {
+            offset: chunk.offset,
+            length: chunk.length,
+        };
+        ranges.insert(hex(&hash), range);
     }
-    (upload.sha256, upload.index) = (hex(&hasher.finalize()), hex(&Sha256::digest(&index)));
-    let mut missing = Vec::new();
-    for names in ranges
-        .keys()
-        .chain([&upload.index])
-        .cloned()
-        .collect::<Vec<_>>()
-        .chunks(MAX_QUERY_CHUNKS)
-    {
-        let response = client
-            .missing_chunks(v1::ChunkNames {
-                user: user.to_owned(),
-                sha256: names.to_vec(),
-            })
-            .await?;
-        missing.extend(
-            response
-                .sha256
-                .iter()
-                .filter_map(|name| ranges.get(name).copied()),
-        );
-    }
-    let total: u64 = missing.iter().map(|(_, length)| *length as u64).sum();
+    upload.sha256 = hex(&hasher.finalize());
+    upload.index = hex(&Sha256::digest(&index));
+
+    let missing = missing_ranges(client, user, &ranges, &upload.index).await?;
+    let total: u64 = missing.iter().map(|range| range.length as u64).sum();
     let mut batch = Vec::new();
     let mut sent = 0;
     let put = |data| {
@@ -350,11 +347,11 @@ pub async fn send(
             data,
         })
     };
-    for (offset, length) in missing {
+    for ChunkRange { offset, length } in missing {
         let mut data = vec![0; length];
         archive.read_exact_at(&mut data, offset)?;
         // Keep requests small, so that none times out on a slow link.
-        if batch.iter().map(bytes::Bytes::len).sum::<usize>() + length > CHUNK_BYTES {
+        if batch.iter().map(Bytes::len).sum::<usize>() + length > CHUNK_BYTES {
             put(std::mem::take(&mut batch)).await?;
             progress(sent, total);
         }

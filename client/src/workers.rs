@@ -14,46 +14,50 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// Counts the workers of an attempt that have separate output. This is 1 if they share a file.
 pub fn count_with_output(job: &JobView, epoch: Epoch) -> u32 {
-    let current = job.attempt.iter().filter(|attempt| attempt.epoch == epoch);
-    let past = job.past.iter().filter(|past| past.epoch == epoch);
-    let mut counts = current
-        .map(|a| a.tasks.len())
-        .chain(past.map(|p| p.nodes.len()));
+    if let Some(setup) = &job.spec.setup
+        && is_shared_file(&setup.output)
+    {
+        return 1;
+    }
+    let count = match &job.attempt {
+        Some(attempt) if attempt.epoch == epoch => attempt.tasks.len(),
+        _ => {
+            let past = job.past.iter().find(|past| past.epoch == epoch);
+            past.map_or(1, |past| past.nodes.len())
+        }
+    };
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// True if an output pattern names a file, but lacks a placeholder for the rank, such as `%t` or `%3t`.
+fn is_shared_file(pattern: &str) -> bool {
     let is_rank_placeholder = |part: &str| {
         part.trim_start_matches(|c: char| c.is_ascii_digit())
             .starts_with('t')
     };
-    let is_shared =
-        |file: &str| !file.is_empty() && !file.split('%').skip(1).any(is_rank_placeholder);
-    if job
-        .spec
-        .setup
-        .as_ref()
-        .is_some_and(|environment| is_shared(&environment.output))
-    {
-        1
-    } else {
-        counts
-            .next()
-            .map_or(1, |count| u32::try_from(count).unwrap_or(u32::MAX))
-    }
+    !pattern.is_empty() && !pattern.split('%').skip(1).any(is_rank_placeholder)
+}
+
+/// A carriage return counts too, since a progress bar begins anew after each.
+fn is_line_end(byte: &u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
 }
 
 /// Labels one worker's lines, and writes them to a shared sink.
 pub struct LabelledSink<'a, S: OutputSink> {
     sink: &'a Mutex<S>,
     rank: u32,
-    /// The unterminated last lines of stdout and stderr.
-    pending: [Vec<u8>; 2],
+    pending_stdout: Vec<u8>,
+    pending_stderr: Vec<u8>,
 }
 
 impl<'a, S: OutputSink> LabelledSink<'a, S> {
     pub fn new(sink: &'a Mutex<S>, rank: u32) -> Self {
-        let pending = Default::default();
         Self {
             sink,
             rank,
-            pending,
+            pending_stdout: Vec::new(),
+            pending_stderr: Vec::new(),
         }
     }
 
@@ -61,18 +65,27 @@ impl<'a, S: OutputSink> LabelledSink<'a, S> {
         self.sink.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The unterminated last line of a stream.
+    fn pending(&mut self, stderr: bool) -> &mut Vec<u8> {
+        if stderr {
+            &mut self.pending_stderr
+        } else {
+            &mut self.pending_stdout
+        }
+    }
+
     fn flush_lines(&mut self, stderr: bool, bytes: usize) -> io::Result<()> {
-        let lines: Vec<u8> = self.pending[usize::from(stderr)].drain(..bytes).collect();
+        let lines: Vec<u8> = self.pending(stderr).drain(..bytes).collect();
         let label = format!("{}: ", self.rank);
         let mut text = Vec::new();
-        // A progress bar begins anew after each carriage return.
-        for line in lines.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
-            if !(line == b"\n" && text.ends_with(b"\r")) {
+        for line in lines.split_inclusive(is_line_end) {
+            let completes_crlf = line == b"\n" && text.ends_with(b"\r");
+            if !completes_crlf {
                 text.extend(label.as_bytes());
             }
             text.extend(line);
         }
-        if !text.ends_with(b"\n") && !text.ends_with(b"\r") {
+        if !text.last().is_some_and(is_line_end) {
             text.push(b'\n');
         }
         self.sink().write(stderr, &text)
@@ -87,26 +100,22 @@ impl<S: OutputSink> Clone for LabelledSink<'_, S> {
 
 impl<S: OutputSink> OutputSink for LabelledSink<'_, S> {
     fn write(&mut self, stderr: bool, data: &[u8]) -> io::Result<()> {
-        let pending = &mut self.pending[usize::from(stderr)];
+        let pending = self.pending(stderr);
         pending.extend(data);
-        let end = pending
-            .iter()
-            .rposition(|byte| matches!(byte, b'\n' | b'\r'));
-        let too_long = Some(pending.len()).filter(|bytes| *bytes > MAX_LINE_BYTES);
-        match end.map(|end| end + 1).or(too_long) {
-            Some(bytes) => self.flush_lines(stderr, bytes),
-            None => Ok(()),
-        }
+        let bytes = match pending.iter().rposition(is_line_end) {
+            Some(end) => end + 1,
+            None if pending.len() > MAX_LINE_BYTES => pending.len(),
+            None => return Ok(()),
+        };
+        self.flush_lines(stderr, bytes)
     }
 
     fn notice(&mut self, notice: OutputNotice) {
-        // Notices about the whole attempt are passed on only for rank 0.
-        if self.rank == 0
-            || !matches!(
-                notice,
-                OutputNotice::NeverStarted(_) | OutputNotice::Paused(_)
-            )
-        {
+        let concerns_all_ranks = matches!(
+            notice,
+            OutputNotice::NeverStarted(_) | OutputNotice::Paused(_)
+        );
+        if self.rank == 0 || !concerns_all_ranks {
             self.sink().notice(notice);
         }
     }
@@ -115,7 +124,7 @@ impl<S: OutputSink> OutputSink for LabelledSink<'_, S> {
 impl<S: OutputSink> Drop for LabelledSink<'_, S> {
     fn drop(&mut self) {
         for stderr in [false, true] {
-            let bytes = self.pending[usize::from(stderr)].len();
+            let bytes = self.pending(stderr).len();
             if bytes > 0 {
                 // A write error means that the reader has gone.
                 let _ = self.flush_lines(stderr, bytes);

@@ -21,19 +21,15 @@ impl TestBinaries {
     /// # Errors
     /// If a binary has not been built.
     pub fn find() -> anyhow::Result<Self> {
-        let exe = std::env::current_exe().context("cannot tell where this program is")?;
-        let exe_dir = exe
-            .parent()
-            .context("this program's path has no directory")?;
-        let dir = if exe_dir.file_name().is_some_and(|name| name == "deps") {
-            exe_dir.parent().unwrap_or(exe_dir)
-        } else {
-            exe_dir
-        };
+        let mut dir = std::env::current_exe().context("cannot tell where this program is")?;
+        dir.pop();
+        if dir.ends_with("deps") {
+            dir.pop();
+        }
         Ok(Self {
-            berth: require_binary(dir, "berth")?,
-            scheduler: require_binary(dir, "berth-scheduler")?,
-            agent: require_binary(dir, "berth-agent")?,
+            berth: require_binary(&dir, "berth")?,
+            scheduler: require_binary(&dir, "berth-scheduler")?,
+            agent: require_binary(&dir, "berth-agent")?,
         })
     }
 }

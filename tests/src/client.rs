@@ -8,8 +8,9 @@ use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::nodes_client::NodesClient;
 use berth_proto::{MAX_RESPONSE_BYTES, connect, v1};
+use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::wait;
 
@@ -55,7 +56,7 @@ impl TestClient {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut index = self.preferred.load(Ordering::Relaxed);
         loop {
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, call(self.channel(index))).await;
+            let response = timeout(REQUEST_TIMEOUT, call(self.channel(index))).await;
             let error = match response {
                 Ok(Ok(response)) => {
                     self.preferred.store(index, Ordering::Relaxed);
@@ -73,6 +74,20 @@ impl TestClient {
         }
     }
 
+    /// Like [`Self::call`], but unwraps the response and decodes an error's reason and hint.
+    async fn unary<T, F>(&self, call: impl Fn(Channel) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        match self.call(call).await {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) => {
+                let error = berth_proto::from_status(&status);
+                bail!("{}: {} (hint: {})", error.reason, error.message, error.hint)
+            }
+        }
+    }
+
     /// Submits a job and returns its id. Retries share one idempotency key, so only one job is created.
     pub async fn submit(&self, spec: &v1::JobSpec) -> anyhow::Result<u64> {
         self.submit_with_key(&new_key(), spec).await
@@ -80,28 +95,14 @@ impl TestClient {
 
     /// Submits a job with an idempotency key that may have been used before.
     pub async fn submit_with_key(&self, key: &str, spec: &v1::JobSpec) -> anyhow::Result<u64> {
-        let request = v1::SubmitRequest {
-            key: key.to_owned(),
-            spec: Some(Box::new(spec.clone())),
-            versioned: None,
-        };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { JobsClient::new(channel).submit(request).await }
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner().job)
+        let request = submit_request(key, spec);
+        let call = self.unary(|c| async { JobsClient::new(c).submit(request.clone()).await });
+        Ok(call.await?.job)
     }
 
     pub async fn job(&self, job: u64) -> anyhow::Result<v1::Job> {
-        let response = self
-            .call(|channel| async move {
-                let request = v1::GetJobRequest { job };
-                JobsClient::new(channel).get(request).await
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner())
+        self.unary(|c| async move { JobsClient::new(c).get(v1::GetJobRequest { job }).await })
+            .await
     }
 
     /// Lists jobs, fetching all pages.
@@ -114,17 +115,11 @@ impl TestClient {
             ..Default::default()
         };
         loop {
-            let response = self
-                .call(|channel| {
-                    let request = request.clone();
-                    async move {
-                        let client = JobsClient::new(channel);
-                        let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
-                        client.list(request).await
-                    }
-                })
-                .await;
-            let page = decode_error(response)?.into_inner();
+            let call = self.unary(|c| async {
+                let mut client = JobsClient::new(c).max_decoding_message_size(MAX_RESPONSE_BYTES);
+                client.list(request.clone()).await
+            });
+            let page = call.await?;
             jobs.extend(page.jobs);
             match page.next_page_token {
                 Some(token) => request.page_token = Some(token),
@@ -139,13 +134,8 @@ impl TestClient {
             name: name.to_owned(),
             gpu,
         };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { NodesClient::new(channel).r#return(request).await }
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner().text)
+        let call = self.unary(|c| async { NodesClient::new(c).r#return(request.clone()).await });
+        Ok(call.await?.text)
     }
 
     pub async fn cancel(&self, job: u64) -> anyhow::Result<String> {
@@ -153,13 +143,8 @@ impl TestClient {
             job,
             user: "tests".into(),
         };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { JobsClient::new(channel).cancel(request).await }
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner().text)
+        let call = self.unary(|c| async { JobsClient::new(c).cancel(request.clone()).await });
+        Ok(call.await?.text)
     }
 
     /// Reruns `check` after each of the job's events, until it succeeds.
@@ -173,9 +158,7 @@ impl TestClient {
         let mut events: Option<tonic::Streaming<v1::Event>> = None;
         let next_event = async |pause| {
             if let Some(stream) = &mut events {
-                if let Ok(Ok(None) | Err(_)) =
-                    tokio::time::timeout(EVENT_TIMEOUT, stream.message()).await
-                {
+                if let Ok(Ok(None) | Err(_)) = timeout(EVENT_TIMEOUT, stream.message()).await {
                     events = None;
                 }
                 return;
@@ -186,7 +169,7 @@ impl TestClient {
                 from_seq: 0,
                 job: Some(job),
             });
-            if let Ok(Ok(stream)) = tokio::time::timeout(EVENT_TIMEOUT, opening).await {
+            if let Ok(Ok(stream)) = timeout(EVENT_TIMEOUT, opening).await {
                 events = Some(stream.into_inner());
             }
         };
@@ -204,19 +187,15 @@ impl TestClient {
         deadline: Duration,
         condition: impl Fn(&v1::Job) -> bool,
     ) -> anyhow::Result<(v1::Job, Duration)> {
-        self.poll_on_events(
-            job,
-            &format!("job {job} {description}"),
-            deadline,
-            async || {
-                let status = self.job(job).await.map_err(|error| format!("{error:#}"))?;
-                if condition(&status) {
-                    Ok(status)
-                } else {
-                    Err(job_summary(&status))
-                }
-            },
-        )
+        let description = format!("job {job} {description}");
+        self.poll_on_events(job, &description, deadline, async || {
+            let status = self.job(job).await.map_err(|error| format!("{error:#}"))?;
+            if condition(&status) {
+                Ok(status)
+            } else {
+                Err(job_summary(&status))
+            }
+        })
         .await
     }
 
@@ -238,14 +217,8 @@ impl TestClient {
     }
 
     pub async fn status(&self) -> anyhow::Result<v1::StatusResponse> {
-        let response = self
-            .call(|channel| async move {
-                ClusterClient::new(channel)
-                    .status(v1::StatusRequest {})
-                    .await
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner())
+        self.unary(|c| async { ClusterClient::new(c).status(v1::StatusRequest {}).await })
+            .await
     }
 
     /// Returns the leader's id, waiting up to [`RETRY_TIMEOUT`] for an election.
@@ -260,37 +233,22 @@ impl TestClient {
     }
 
     pub async fn nodes(&self) -> anyhow::Result<Vec<v1::Node>> {
-        let response = self
-            .call(|channel| async move {
-                NodesClient::new(channel)
-                    .list(v1::ListNodesRequest {})
-                    .await
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner().nodes)
+        let call =
+            self.unary(|c| async { NodesClient::new(c).list(v1::ListNodesRequest {}).await });
+        Ok(call.await?.nodes)
     }
 
     pub async fn node(&self, name: &str) -> anyhow::Result<v1::Node> {
         let request = v1::GetNodeRequest { name: name.into() };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { NodesClient::new(channel).get(request).await }
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner())
+        self.unary(|c| async { NodesClient::new(c).get(request.clone()).await })
+            .await
     }
 
     /// Declares that a lost node runs no tasks. Fails if the node is not lost.
     pub async fn fence(&self, name: &str) -> anyhow::Result<String> {
         let request = v1::FenceRequest { name: name.into() };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { NodesClient::new(channel).fence(request).await }
-            })
-            .await;
-        Ok(decode_error(response)?.into_inner().text)
+        let call = self.unary(|c| async { NodesClient::new(c).fence(request.clone()).await });
+        Ok(call.await?.text)
     }
 
     /// Waits until a node has the given state and connectivity, and returns the node and the time waited.
@@ -306,10 +264,7 @@ impl TestClient {
     ) -> anyhow::Result<(v1::Node, Duration)> {
         let description = format!("node {name} is {}", state.as_str_name());
         wait::until(&description, deadline, async || {
-            let node = self
-                .node(name)
-                .await
-                .map_err(|error| format!("{error:#}"))?;
+            let node = self.node(name).await.map_err(|e| format!("{e:#}"))?;
             if node.state() == state && node.connected == connected {
                 Ok(node)
             } else {
@@ -340,11 +295,17 @@ impl TestClient {
             since_seq,
             limit: 1000,
         };
-        let response = self
-            .call(|channel| async move { ClusterClient::new(channel).events(request).await })
-            .await;
-        let page = decode_error(response)?.into_inner();
+        let call = self.unary(|c| async move { ClusterClient::new(c).events(request).await });
+        let page = call.await?;
         Ok((page.events, page.next_seq))
+    }
+}
+
+fn submit_request(key: &str, spec: &v1::JobSpec) -> v1::SubmitRequest {
+    v1::SubmitRequest {
+        key: key.to_owned(),
+        spec: Some(Box::new(spec.clone())),
+        versioned: None,
     }
 }
 
@@ -355,15 +316,10 @@ pub async fn submit_once(
     spec: &v1::JobSpec,
     deadline: Duration,
 ) -> Result<v1::SubmitResponse, Status> {
-    let mut request = Request::new(v1::SubmitRequest {
-        key: key.to_owned(),
-        spec: Some(Box::new(spec.clone())),
-        versioned: None,
-    });
+    let mut request = Request::new(submit_request(key, spec));
     request.set_timeout(deadline);
-    let response = tokio::time::timeout(deadline, JobsClient::new(channel).submit(request)).await;
-    match response {
-        Ok(response) => response.map(tonic::Response::into_inner),
+    match timeout(deadline, JobsClient::new(channel).submit(request)).await {
+        Ok(response) => response.map(Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer in time")),
     }
 }
@@ -401,14 +357,4 @@ fn is_transient(status: &Status) -> bool {
             | Code::ResourceExhausted
             | Code::Unknown
     )
-}
-
-fn decode_error<T>(response: Result<T, Status>) -> anyhow::Result<T> {
-    match response {
-        Ok(response) => Ok(response),
-        Err(status) => {
-            let error = berth_proto::from_status(&status);
-            bail!("{}: {} (hint: {})", error.reason, error.message, error.hint)
-        }
-    }
 }

@@ -1,7 +1,6 @@
 //! A test cluster of real processes on loopback, in its own directory.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use anyhow::{Context, bail};
 use berth_fake_host::clock::SkewedClock;
 use berth_fake_host::disk::FaultyDisk;
 use berth_fake_nvml::ScenarioPlayer;
+use berth_fake_nvml::playback::SCENARIO_ENV;
 use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1;
 
@@ -46,8 +46,8 @@ pub struct ClusterOptions {
     pub faulty_disks: bool,
     /// Whether each master is behind a proxy, which allows network partitions.
     pub proxied: bool,
-    /// Detect lost nodes and leaders as fast as in production: for tests about failures. Otherwise the timeouts are so long that
-    /// a busy machine loses neither.
+    /// Detect lost nodes and leaders as fast as in production: for tests about failures. Otherwise the timeouts are so
+    /// long that a busy machine loses neither.
     pub short_detectors: bool,
     pub settings: MasterSettings,
     /// Parent of the cluster's directory; the system's temporary directory if `None`.
@@ -70,6 +70,13 @@ impl Default for ClusterOptions {
             dir: None,
         }
     }
+}
+
+/// Whether a master is one of a new cluster's members, or joins a running cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartMode {
+    Bootstrap,
+    Join,
 }
 
 /// A master: its files, and its process while it runs.
@@ -170,9 +177,8 @@ impl TestCluster {
         for id in 1..=cluster.options.masters {
             cluster.prepare_master(id).await?;
         }
-        let ids: Vec<u64> = cluster.masters.keys().copied().collect();
-        for id in ids {
-            cluster.write_master_config(id, false)?;
+        for id in 1..=cluster.options.masters {
+            cluster.write_master_config(id, StartMode::Bootstrap)?;
         }
         for index in 0..cluster.options.agents {
             cluster.prepare_agent(index)?;
@@ -195,16 +201,14 @@ impl TestCluster {
     /// Waits up to a minute until a leader reaches every master, and every node accepts every kind of job.
     pub async fn wait_ready(&mut self) -> anyhow::Result<()> {
         let client = self.client()?;
-        wait::until("the cluster is up", TIMEOUT, async || {
+        let (outcome, _) = wait::until("the cluster is up", TIMEOUT, async || {
             if let Err(ended) = self.check_alive() {
+                // The outer `Ok` ends the wait at once.
                 return Ok(Err(ended));
             }
             let status = client.status().await.map_err(|e| format!("{e:#}"))?;
-            if let Some(unreachable) = status.masters.iter().find(|m| !m.leader && !m.reachable) {
-                return Err(format!(
-                    "the leader does not reach master {}",
-                    unreachable.id
-                ));
+            if let Some(master) = status.masters.iter().find(|m| !m.leader && !m.reachable) {
+                return Err(format!("the leader does not reach master {}", master.id));
             }
             let nodes = client.nodes().await.map_err(|e| format!("{e:#}"))?;
             let is_ready =
@@ -219,8 +223,8 @@ impl TestCluster {
                 Err(format!("{ready} of {} nodes are ready", self.agents.len()))
             }
         })
-        .await?
-        .0
+        .await?;
+        outcome
     }
 
     /// Fails if a daemon has exited unexpectedly.
@@ -278,9 +282,9 @@ impl TestCluster {
         let mut address = backend.clone();
         if let Some(network) = &self.network {
             address = format!("{PROXY_IP}:{port}");
-            let proxy: SocketAddr = address.parse().context("an address of our own")?;
-            let backend: SocketAddr = backend.parse().context("an address of our own")?;
-            network.start_proxy(id, proxy, backend).await?;
+            network
+                .start_proxy(id, address.parse()?, backend.parse()?)
+                .await?;
         }
         let home = self.dir().join(format!("master-{id}"));
         std::fs::create_dir_all(&home)?;
@@ -303,7 +307,8 @@ impl TestCluster {
         Ok(())
     }
 
-    fn write_master_config(&self, id: u64, join: bool) -> anyhow::Result<()> {
+    fn write_master_config(&self, id: u64, mode: StartMode) -> anyhow::Result<()> {
+        let join = mode == StartMode::Join;
         let master = self.master(id)?;
         let listen = ports::loopback(ports::parse_port(&master.address)?);
         // A joining master lists only the existing members.
@@ -325,7 +330,7 @@ impl TestCluster {
     /// Starts a new master in join mode, and returns its address. The caller must add it to the membership.
     pub async fn start_joining_master(&mut self, id: u64) -> anyhow::Result<String> {
         self.prepare_master(id).await?;
-        self.write_master_config(id, true)?;
+        self.write_master_config(id, StartMode::Join)?;
         self.start_master(id)?;
         Ok(self.master(id)?.address.clone())
     }
@@ -336,10 +341,9 @@ impl TestCluster {
 
     /// Starts a stopped master.
     pub fn start_master(&mut self, id: u64) -> anyhow::Result<()> {
-        let binary = self.binaries.scheduler.clone();
         let master = self.masters.get_mut(&id).context("no such master")?;
         let log = master.config.with_file_name("log");
-        let mut command = Command::new(binary);
+        let mut command = Command::new(&self.binaries.scheduler);
         command.arg("--config").arg(&master.config);
         if let Some(disk) = &master.disk {
             disk.attach_to(&mut command)?;
@@ -358,7 +362,7 @@ impl TestCluster {
     /// Skews a master's wall clock. Requires `ClusterOptions::skewed_clocks`.
     pub fn set_clock_offset(&self, id: u64, offset_ms: i64) -> anyhow::Result<()> {
         let clock = self.master(id)?.clock.as_ref();
-        let clock = clock.context("its clock is the machine's")?;
+        let clock = clock.context("`skewed_clocks` is not set")?;
         clock.set_offset(offset_ms).context("cannot set a clock")
     }
 
@@ -372,13 +376,14 @@ impl TestCluster {
     /// Cuts the power to these masters together, and returns how many files and directories that changed. Requires
     /// `ClusterOptions::faulty_disks`.
     pub fn cut_power(&mut self, ids: &[u64], seed: u64) -> anyhow::Result<usize> {
-        ids.iter().for_each(|id| self.kill_master(*id));
+        for id in ids {
+            self.kill_master(*id);
+        }
         let mut changed = 0;
         for id in ids {
             let disk = self.master(*id)?.disk.as_ref();
-            changed += disk
-                .context("no disk that loses power")?
-                .cut_power(seed ^ *id)?;
+            let disk = disk.context("`faulty_disks` is not set")?;
+            changed += disk.cut_power(seed ^ *id)?;
         }
         Ok(changed)
     }
@@ -439,19 +444,18 @@ impl TestCluster {
     /// Starts a scenario on an agent's GPUs. Requires `ClusterOptions::nvml_gpus`.
     pub fn play_nvml(&mut self, index: usize, scenario: &NvmlScenario) -> anyhow::Result<()> {
         let agent = self.agents.get_mut(index).context("no such agent")?;
-        let nvml = agent.nvml.as_mut().context("its GPUs are simulated")?;
+        let nvml = agent.nvml.as_mut().context("`nvml_gpus` is not set")?;
         nvml.play(scenario).context("cannot write a scenario")
     }
 
     /// Starts a stopped agent.
     pub fn start_agent(&mut self, index: usize) -> anyhow::Result<()> {
-        let binary = self.binaries.agent.clone();
         let agent = self.agents.get_mut(index).context("no such agent")?;
         let log = agent.config.with_file_name("log");
-        let mut command = Command::new(binary);
+        let mut command = Command::new(&self.binaries.agent);
         command.arg("--config").arg(&agent.config);
         if let Some(nvml) = &agent.nvml {
-            command.env("FAKE_NVML_SCENARIO", nvml.file());
+            command.env(SCENARIO_ENV, nvml.file());
         }
         let daemon = DaemonProcess::start(&mut command, &log)?;
         if let Some(network) = &self.network {
@@ -485,7 +489,9 @@ impl TestCluster {
             if remaining.is_empty() {
                 return;
             }
-            remaining.iter().for_each(|p| process::kill(p.pid));
+            for survivor in remaining {
+                process::kill(survivor.pid);
+            }
             std::thread::yield_now();
         }
     }
@@ -493,16 +499,18 @@ impl TestCluster {
     /// Cuts an agent off from all masters.
     pub fn partition_agent(&self, index: usize) {
         if let Some(network) = &self.network {
-            let masters = self.masters.keys();
-            masters.for_each(|id| network.cut(LinkEnd::Agent(index), LinkEnd::Master(*id)));
+            for id in self.masters.keys() {
+                network.cut(LinkEnd::Agent(index), LinkEnd::Master(*id));
+            }
         }
     }
 
     /// Cuts a master off from the other masters.
     pub fn partition_master(&self, id: u64) {
         if let Some(network) = &self.network {
-            let others = self.masters.keys().filter(|other| **other != id);
-            others.for_each(|other| network.cut(LinkEnd::Master(id), LinkEnd::Master(*other)));
+            for other in self.masters.keys().filter(|other| **other != id) {
+                network.cut(LinkEnd::Master(id), LinkEnd::Master(*other));
+            }
         }
     }
 
@@ -522,7 +530,7 @@ impl TestCluster {
     /// Reconfigures a master as the cluster's only one, as after a restore.
     pub fn write_single_master_config(&mut self, id: u64) -> anyhow::Result<()> {
         self.masters.retain(|other, _| *other == id);
-        self.write_master_config(id, false)
+        self.write_master_config(id, StartMode::Bootstrap)
     }
 
     /// Kills all masters, deletes their data, and configures the same ids on new ports, without starting them.
@@ -534,7 +542,7 @@ impl TestCluster {
             self.prepare_master(*id).await?;
         }
         ids.iter()
-            .try_for_each(|id| self.write_master_config(*id, false))
+            .try_for_each(|id| self.write_master_config(*id, StartMode::Bootstrap))
     }
 
     /// Writes the current master addresses to an agent's configuration, without restarting it.
@@ -554,11 +562,10 @@ impl TestCluster {
     pub async fn berth_at(&self, addresses: &str, args: &[&str]) -> anyhow::Result<CliOutput> {
         let mut command = self.berth_command(addresses, args);
         let run = tokio::task::spawn_blocking(move || command.output());
-        let output = tokio::time::timeout(TIMEOUT, run)
+        let joined = tokio::time::timeout(TIMEOUT, run)
             .await
-            .with_context(|| {
-                format!("`berth {}` still runs after {TIMEOUT:?}", args.join(" "))
-            })???;
+            .with_context(|| format!("`berth {}` still runs after {TIMEOUT:?}", args.join(" ")))?;
+        let output = joined??;
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Ok(CliOutput {
             code: output.status.code(),
@@ -575,11 +582,8 @@ impl TestCluster {
     /// Builds a bash command in which `berth` is the binary under test and talks to this cluster.
     pub fn bash(&self, script: &str) -> tokio::process::Command {
         let bin_dir = self.binaries.berth.with_file_name("");
-        let bash = self.command(
-            Path::new("bash"),
-            &self.addresses().join(","),
-            &["-c", script],
-        );
+        let addresses = self.addresses().join(",");
+        let bash = self.command(Path::new("bash"), &addresses, &["-c", script]);
         let mut bash = tokio::process::Command::from(bash);
         bash.env("PATH", format!("{}:/usr/bin:/bin", bin_dir.display()));
         bash.kill_on_drop(true);
@@ -627,13 +631,12 @@ impl TestCluster {
             .agents
             .iter()
             .position(|agent| socket.starts_with(&agent.data_dir))?;
-        let number = |name: &str| environment.get(name)?.parse::<u64>().ok();
         Some(LiveTask {
             pid,
             agent,
-            job: number("BERTH_JOB_ID")?,
-            epoch: u32::try_from(number("BERTH_ATTEMPT")?).ok()?,
-            rank: u32::try_from(number("RANK")?).ok()?,
+            job: environment.get("BERTH_JOB_ID")?.parse().ok()?,
+            epoch: environment.get("BERTH_ATTEMPT")?.parse().ok()?,
+            rank: environment.get("RANK")?.parse().ok()?,
         })
     }
 }

@@ -13,7 +13,9 @@ pub fn configure(file: &Path, keys: &str) -> anyhow::Result<()> {
     for (key, value) in keys.parse::<Table>()? {
         match (config.get_mut(&key), value) {
             (Some(Value::Table(table)), Value::Table(overrides)) => table.extend(overrides),
-            (_, value) => _ = config.insert(key, value),
+            (_, value) => {
+                config.insert(key, value);
+            }
         }
     }
     // Replace the file atomically, because a running agent reloads it.
@@ -76,6 +78,7 @@ impl MasterConfigFile<'_> {
         if let Some(entries) = settings.snapshot_entries {
             let _ = writeln!(text, "snapshot_entries = {entries}");
         }
+
         let mut timeouts = BTreeMap::new();
         if !self.short_detectors {
             timeouts.extend([("node", "2m"), ("lease", "2m")]);
@@ -88,6 +91,7 @@ impl MasterConfigFile<'_> {
         for (key, value) in timeouts {
             let _ = writeln!(text, "timeouts.{key} = {value:?}");
         }
+
         text.push_str(&settings.extra_toml);
         for (id, address) in self.masters {
             let _ = write!(text, "[[masters]]\nid = {id}\naddress = {address:?}\n");
@@ -113,7 +117,8 @@ impl AgentConfigFile<'_> {
     pub(crate) fn to_toml(&self) -> String {
         let port_last = self.port_first + (self.port_count - 1);
         let mut text = format!(
-            "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\naccounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{port_last}\"\n",
+            "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\n\
+             accounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{port_last}\"\n",
             self.name, self.data_dir, self.masters, self.cpus, self.port_first
         );
         if !self.short_detectors {
@@ -126,11 +131,8 @@ impl AgentConfigFile<'_> {
         if let Some(nvml_library) = self.nvml_library {
             let _ = write!(text, "[telemetry]\nlibrary = {nvml_library:?}\n");
         } else if self.gpus > 0 {
-            let count = self.gpus;
-            let _ = write!(
-                text,
-                "[[gpus]]\nmodel = \"a100\"\nmemory = \"40GiB\"\ncount = {count}\n"
-            );
+            text.push_str("[[gpus]]\nmodel = \"a100\"\nmemory = \"40GiB\"\n");
+            let _ = writeln!(text, "count = {}", self.gpus);
         }
         text
     }

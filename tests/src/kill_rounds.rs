@@ -14,18 +14,19 @@ use berth_proto::v1::{self, JobState, attempt_end};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::TestClient;
+use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::{LedgerEntry, TaskInstance, TaskLedger};
 use crate::rng::SeededRng;
 use crate::spec::{self, JobSpecExt};
-use crate::wait;
+use crate::{lock, wait};
 
 /// Clients that submit at the same time.
 const CLIENTS: usize = 4;
 const ARRAY_SIZE: u32 = 3;
 /// Pause between one client's submissions.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(150);
+const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time within which the cluster must be ready after the victim restarts.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A job that has not ended this long after the last round counts as lost.
@@ -140,24 +141,23 @@ async fn run_rounds(
         load.spawn(client_load);
     }
     let watcher = tokio::spawn(follow_events(cluster.client()?, stop.clone()));
+
     let mut rng = SeededRng::new(options.seed);
     for number in 1..=options.rounds {
         let round = run_round(cluster, number, &mut rng, &acknowledged).await?;
         on_round(&round);
     }
+
     stop.store(true, Ordering::Relaxed);
     while let Some(result) = load.join_next().await {
         result??;
     }
-    let counted = watcher.await??;
-    let jobs = acknowledged.lock().map_or_else(
-        |poisoned| poisoned.into_inner().clone(),
-        |jobs| jobs.clone(),
-    );
-    let jobs: Vec<u64> = jobs.into_iter().map(|(job, _)| job).collect();
-    build_report(&cluster.client()?, &jobs, &ledger, counted).await
+    let finishes = watcher.await??;
+    let jobs: Vec<u64> = lock(&acknowledged).iter().map(|(job, _)| *job).collect();
+    build_report(&cluster.client()?, &jobs, &ledger, finishes).await
 }
 
+/// Submits jobs of under a second. Of every five, one is an array, and one depends on its predecessor.
 async fn generate_load(
     client: TestClient,
     number: usize,
@@ -172,9 +172,9 @@ async fn generate_load(
         // Allow many restarts, since a job's node may be killed repeatedly.
         let spec = spec::shell(&format!("load-{number}-{count}"), &ledger.script(&work));
         let mut spec = spec.max_restarts(20);
-        let elements = if count % 5 == 3 { ARRAY_SIZE } else { 0 };
-        if elements > 0 {
-            spec = spec.array(elements);
+        let is_array = count % 5 == 3;
+        if is_array {
+            spec = spec.array(ARRAY_SIZE);
         } else if let Some(previous) = previous
             && count % 5 == 1
         {
@@ -182,9 +182,12 @@ async fn generate_load(
         }
         let job = client.submit(&spec).await?;
         // Only an array's elements run. Their ids follow the array's own.
-        for job in job + u64::from(elements.min(1))..=job + u64::from(elements) {
-            record_ack(&acknowledged, job);
-        }
+        let running_ids = if is_array {
+            job + 1..=job + u64::from(ARRAY_SIZE)
+        } else {
+            job..=job
+        };
+        lock(&acknowledged).extend(running_ids.map(|id| (id, Instant::now())));
         previous = Some(job);
         count += 1;
         tokio::time::sleep(SUBMIT_INTERVAL).await;
@@ -192,54 +195,53 @@ async fn generate_load(
     Ok(())
 }
 
-fn record_ack(acknowledged: &Acknowledgements, job: u64) {
-    let mut list = acknowledged
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
-    list.push((job, Instant::now()));
+/// Counts the `job.finished` events of each job.
+struct FinishCounter {
+    client: TestClient,
+    next_seq: u64,
+    counts: BTreeMap<u64, u32>,
 }
 
-/// Counts `job.finished` events per job, until `stop` is set and no events remain.
-async fn follow_events(
-    client: TestClient,
-    stop: Arc<AtomicBool>,
-) -> anyhow::Result<(BTreeMap<u64, u32>, TestClient, u64)> {
-    let mut counted = BTreeMap::new();
-    let mut next = 1;
-    loop {
-        let stopping = stop.load(Ordering::Relaxed);
-        next = count_finish_events(&client, next, &mut counted).await?;
-        if stopping {
-            return Ok((counted, client, next));
+impl FinishCounter {
+    /// Reads all new events.
+    async fn catch_up(&mut self) -> anyhow::Result<()> {
+        loop {
+            let (events, next_seq) = self.client.events_from(self.next_seq).await?;
+            let Some(first) = events.first() else {
+                return Ok(());
+            };
+            ensure!(
+                first.seq == self.next_seq,
+                "events {} to {} are gone before they were read",
+                self.next_seq,
+                first.seq
+            );
+            for event in &events {
+                if event.kind == "job.finished"
+                    && let Some(job) = event.job
+                {
+                    *self.counts.entry(job).or_insert(0) += 1;
+                }
+            }
+            self.next_seq = next_seq;
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Counts the `job.finished` events from `next` on, and returns the sequence number to continue from.
-async fn count_finish_events(
-    client: &TestClient,
-    mut next: u64,
-    counted: &mut BTreeMap<u64, u32>,
-) -> anyhow::Result<u64> {
+/// Counts events until `stop` is set and none remain.
+async fn follow_events(client: TestClient, stop: Arc<AtomicBool>) -> anyhow::Result<FinishCounter> {
+    let mut finishes = FinishCounter {
+        client,
+        next_seq: 1,
+        counts: BTreeMap::new(),
+    };
     loop {
-        let (events, after) = client.events_from(next).await?;
-        if let Some(first) = events.first() {
-            ensure!(
-                first.seq == next,
-                "events {next} to {} are gone before they were read",
-                first.seq
-            );
+        let stopping = stop.load(Ordering::Relaxed);
+        finishes.catch_up().await?;
+        if stopping {
+            return Ok(finishes);
         }
-        for event in &events {
-            if let (Some(job), "job.finished") = (event.job, event.kind.as_str()) {
-                *counted.entry(job).or_insert(0) += 1;
-            }
-        }
-        if events.is_empty() {
-            return Ok(next);
-        }
-        next = after;
+        tokio::time::sleep(EVENT_POLL_INTERVAL).await;
     }
 }
 
@@ -263,6 +265,7 @@ async fn run_round(
         KillTarget::Agent(agent) => cluster.kill_agent(agent),
         KillTarget::Node(agent) => cluster.kill_node(agent),
     }
+
     tokio::time::sleep(Duration::from_millis(300 + rng.below(1_200))).await;
     match victim {
         KillTarget::Master(id) => cluster.start_master(id)?,
@@ -273,6 +276,7 @@ async fn run_round(
         .await
         .with_context(|| format!("round {number}: not healed within {RECOVERY_TIMEOUT:?}"))??;
     let healed = restarted.elapsed();
+
     // Wait for the gap in acknowledgements that this kill caused to end.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let (accepted, longest_gap) = ack_stats_since(acknowledged, started);
@@ -290,7 +294,7 @@ async fn choose_victim(
     rng: &mut SeededRng,
 ) -> anyhow::Result<(KillTarget, String)> {
     let agents: Vec<usize> = (0..cluster.agents.len()).collect();
-    let agent = *rng.choose(&agents).context("there are agents")?;
+    let agent = *rng.choose(&agents).context("the cluster has no agents")?;
     let name = &cluster.agents[agent].name;
     Ok(match rng.below(4) {
         0 => (KillTarget::Agent(agent), format!("agent {name}")),
@@ -298,37 +302,27 @@ async fn choose_victim(
             KillTarget::Node(agent),
             format!("agent {name}, keeper and tasks"),
         ),
-        draw => {
+        2 => {
+            let id = cluster.client()?.leader().await?;
+            (KillTarget::Master(id), format!("master {id}, the leader"))
+        }
+        _ => {
             let leader = cluster.client()?.leader().await?;
-            let followers: Vec<u64> = cluster
-                .masters
-                .keys()
-                .copied()
-                .filter(|id| *id != leader)
-                .collect();
-            if draw == 2 {
-                (
-                    KillTarget::Master(leader),
-                    format!("master {leader}, the leader"),
-                )
-            } else {
-                let id = *rng.choose(&followers).context("there are followers")?;
-                (KillTarget::Master(id), format!("master {id}"))
-            }
+            let mut followers: Vec<u64> = cluster.masters.keys().copied().collect();
+            followers.retain(|id| *id != leader);
+            let id = *rng.choose(&followers).context("there are no followers")?;
+            (KillTarget::Master(id), format!("master {id}"))
         }
     })
 }
 
+/// Returns the number of acknowledgements since `started`, and the longest time without one.
 fn ack_stats_since(acknowledged: &Acknowledgements, started: Instant) -> (usize, Duration) {
-    let list = acknowledged
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
-    let mut times: Vec<Instant> = list
+    let mut times: Vec<Instant> = lock(acknowledged)
         .iter()
         .map(|(_, time)| *time)
         .filter(|time| *time >= started)
         .collect();
-    drop(list);
     let accepted = times.len();
     times.insert(0, started);
     times.push(Instant::now());
@@ -340,13 +334,13 @@ async fn build_report(
     client: &TestClient,
     jobs: &[u64],
     ledger: &TaskLedger,
-    counted: (BTreeMap<u64, u32>, TestClient, u64),
+    mut finishes: FinishCounter,
 ) -> anyhow::Result<KillRoundsReport> {
     let ended = wait_for_jobs(client, jobs).await;
-    let (mut counts, watcher, next) = counted;
-    count_finish_events(&watcher, next, &mut counts).await?;
+    finishes.catch_up().await?;
     let ends = ledger.counts("end");
     let entries = ledger.entries();
+
     let distinct: BTreeSet<u64> = jobs.iter().copied().collect();
     let mut report = KillRoundsReport {
         acknowledged: distinct.len(),
@@ -364,7 +358,7 @@ async fn build_report(
         }
         report.completed += 1;
         let completed = completed_epochs(status);
-        if completed.len() != 1 || counts.get(job) != Some(&1) {
+        if completed.len() != 1 || finishes.counts.get(job) != Some(&1) {
             report.twice.push(*job);
         }
         let task = |epoch| TaskInstance {
@@ -383,7 +377,7 @@ async fn build_report(
         }
         let uncounted = ends
             .keys()
-            .filter(|c| c.job == *job && !completed.contains(&c.epoch));
+            .filter(|end| end.job == *job && !completed.contains(&end.epoch));
         report.ran_again += uncounted.count();
     }
     Ok(report)
@@ -404,31 +398,22 @@ fn respects_dependency(
     let Some(start) = entries.iter().position(is_start) else {
         return false;
     };
-    let elements = (upstream + 1..=upstream + u64::from(ARRAY_SIZE)).filter(|id| {
-        let element = ended.get(id).and_then(|job| job.element.as_ref());
-        element.is_some_and(|element| element.array == upstream)
-    });
-    let dependencies: Vec<u64> = if ended.contains_key(&upstream) {
-        vec![upstream]
-    } else {
-        elements.collect()
-    };
-    !dependencies.is_empty()
-        && dependencies.iter().all(|dependency| {
-            let epochs = ended
-                .get(dependency)
-                .map(completed_epochs)
-                .unwrap_or_default();
-            let is_counted_end = |entry: &LedgerEntry| {
-                entry.task.job == *dependency
-                    && entry.kind == "end"
-                    && epochs.contains(&entry.task.epoch)
-            };
-            entries
-                .iter()
-                .position(is_counted_end)
-                .is_some_and(|end| end < start)
+
+    let completed_earlier = |job: &v1::Job| {
+        let epochs = completed_epochs(job);
+        entries[..start].iter().any(|entry| {
+            entry.task.job == job.id && entry.kind == "end" && epochs.contains(&entry.task.epoch)
         })
+    };
+    if let Some(job) = ended.get(&upstream) {
+        return completed_earlier(job);
+    }
+    // An array is not in `ended`, but its elements are.
+    let elements: Vec<&v1::Job> = (1..=u64::from(ARRAY_SIZE))
+        .filter_map(|offset| ended.get(&(upstream + offset)))
+        .filter(|job| job.element.as_ref().is_some_and(|e| e.array == upstream))
+        .collect();
+    !elements.is_empty() && elements.into_iter().all(completed_earlier)
 }
 
 /// Waits until all jobs have ended or the timeout expires, and returns those that ended.
@@ -441,7 +426,7 @@ async fn wait_for_jobs(client: &TestClient, jobs: &[u64]) -> BTreeMap<u64, v1::J
             }
             let status = client.job(*job).await.map_err(|e| format!("{e:#}"))?;
             if status.ended_ms.is_none() {
-                return Err(crate::client::job_summary(&status));
+                return Err(job_summary(&status));
             }
             ended.insert(*job, status);
         }

@@ -55,49 +55,45 @@ pub async fn verify_short_job_first(
     client: &TestClient,
     gpus: u32,
 ) -> anyhow::Result<String> {
+    let blocker = spec::shell("holder", "exec sleep 600").gpus(1);
     let mut blockers = Vec::new();
     for _ in 0..gpus {
-        let blocker = client
-            .submit(&spec::shell("holder", "exec sleep 600").gpus(1))
-            .await?;
-        client
-            .wait_state(blocker, JobState::Running, TIMEOUT)
-            .await?;
-        blockers.push(blocker);
+        let job = client.submit(&blocker).await?;
+        client.wait_state(job, JobState::Running, TIMEOUT).await?;
+        blockers.push(job);
     }
+
     let long = client.submit(&long_job()).await?;
     let short = client.submit(&short_job()).await?;
-    let (explanation, _) = wait::until(
-        "the long job is told why it is behind",
-        TIMEOUT,
-        async || {
-            let explanation = cluster
-                .berth(&["why", &long.to_string()])
-                .await
-                .map_err(|error| error.to_string())?
-                .stdout;
-            if explanation.contains("of this user and name") {
-                Ok(explanation)
-            } else {
-                Err(explanation)
-            }
-        },
-    )
+    let description = "the long job is told why it is behind";
+    let (explanation, _) = wait::until(description, TIMEOUT, async || {
+        let output = cluster.berth(&["why", &long.to_string()]).await;
+        let explanation = output.map_err(|error| error.to_string())?.stdout;
+        if explanation.contains("of this user and name") {
+            Ok(explanation)
+        } else {
+            Err(explanation)
+        }
+    })
     .await?;
-    client
-        .cancel(blockers.pop().context("there is a GPU")?)
-        .await?;
-    let mut started = Vec::new();
-    for job in [short, long] {
-        let (status, _) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
-        started.push(status.past.first().context("it has run")?.started_ms);
-    }
+
+    // Free one GPU, for which the two jobs compete.
+    let freed = blockers.pop().context("`gpus` must be at least 1")?;
+    client.cancel(freed).await?;
+    let short_ms = first_start_ms(client, short).await?;
+    let long_ms = first_start_ms(client, long).await?;
     ensure!(
-        started[0] < started[1],
+        short_ms < long_ms,
         "the long job started before the short one"
     );
     for blocker in blockers {
         client.cancel(blocker).await?;
     }
     Ok(explanation)
+}
+
+/// Waits for a job to complete, and returns when its first attempt started.
+async fn first_start_ms(client: &TestClient, job: u64) -> anyhow::Result<u64> {
+    let (status, _) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    Ok(status.past.first().context("the job never ran")?.started_ms)
 }

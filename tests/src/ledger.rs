@@ -43,11 +43,9 @@ impl TaskLedger {
 
     /// Returns a task script that records its start, runs `work`, and records its end.
     pub fn script(&self, work: &str) -> String {
-        format!(
-            "{} && {work} && {}",
-            self.append_command("start"),
-            self.append_command("end")
-        )
+        let start = self.append_command("start");
+        let end = self.append_command("end");
+        format!("{start} && {work} && {end}")
     }
 
     /// Returns a task script that records its start, then sleeps until it is killed.
@@ -71,11 +69,7 @@ impl TaskLedger {
     /// Counts the entries of one kind per task instance.
     pub fn counts(&self, kind: &str) -> BTreeMap<TaskInstance, u32> {
         let mut counts = BTreeMap::new();
-        for entry in self
-            .entries()
-            .into_iter()
-            .filter(|entry| entry.kind == kind)
-        {
+        for entry in self.entries().iter().filter(|entry| entry.kind == kind) {
             *counts.entry(entry.task).or_insert(0) += 1;
         }
         counts

@@ -32,8 +32,15 @@ pub mod stragglers;
 pub mod streams;
 pub mod throttling;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use berth_testkit::wait;
 pub use client::TestClient;
 pub use cluster::{ClusterOptions, TestCluster};
 pub use config::{MasterSettings, configure};
 pub use ledger::TaskLedger;
+
+/// Locks a mutex, even if it is poisoned.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

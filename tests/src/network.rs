@@ -1,4 +1,5 @@
-//! A network namespace for third-party frameworks. Ray, for one, probes cloud metadata addresses even with its telemetry off.
+//! A network namespace for third-party frameworks. Ray, for one, probes cloud metadata addresses even with its
+//! telemetry off.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -7,8 +8,8 @@ use anyhow::{Context, ensure};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tiers/private-network");
 
-/// Re-executes this process in a network namespace with no route out, unless it is in one. Call it after downloads, and before any
-/// daemon starts.
+/// Re-executes this process in a network namespace with no route out, unless it is in one. Call it after downloads,
+/// and before any daemon starts.
 ///
 /// # Errors
 /// If the process may be running other tests, or the script cannot start.

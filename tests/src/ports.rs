@@ -11,6 +11,8 @@ const LAST_PORT: u16 = 31_000;
 /// Maximum number of concurrent tests (`real-processes` in `.config/nextest.toml`). Each gets its own part of the
 /// range.
 const SLOTS: u32 = 8;
+/// Knuth's multiplicative hash, which spreads consecutive PIDs apart.
+const HASH_MULTIPLIER: u32 = 2_654_435_761;
 
 /// Hands out ports that were free a moment ago, never the same one twice.
 #[derive(Debug)]
@@ -23,10 +25,12 @@ impl PortAllocator {
     /// Picks the first port by PID and nextest slot, so that concurrent processes rarely collide, and tests never.
     pub fn new() -> Self {
         let span = u32::from(LAST_PORT - FIRST_PORT);
-        let pid_hash = std::process::id().wrapping_mul(2_654_435_761);
+        let slot_span = span / SLOTS;
+        let pid_hash = std::process::id().wrapping_mul(HASH_MULTIPLIER);
         let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").ok();
         let start = match slot.and_then(|slot| slot.parse::<u32>().ok()) {
-            Some(slot) => slot % SLOTS * (span / SLOTS) + pid_hash % (span / SLOTS / 2),
+            // Start in the first half of the slot's part, which leaves the second half to allocate from.
+            Some(slot) => (slot % SLOTS) * slot_span + pid_hash % (slot_span / 2),
             None => pid_hash % span,
         };
         Self {
@@ -77,7 +81,7 @@ pub fn loopback(port: u16) -> String {
 
 /// Extracts the port from `host:port`.
 pub fn parse_port(address: &str) -> anyhow::Result<u16> {
-    let (_, port) = address.rsplit_once(':').context("an address has a port")?;
+    let (_, port) = address.rsplit_once(':').context("address without a port")?;
     port.parse().with_context(|| format!("`{port}` is no port"))
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use berth_proto::v1::{self, JobState};
+use berth_proto::v1::JobState;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -18,7 +18,7 @@ use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::rng::SeededRng;
-use crate::{spec, wait};
+use crate::{lock, spec, wait};
 
 /// Clients that submit at the same time.
 const CLIENTS: usize = 4;
@@ -28,8 +28,9 @@ const SUBMIT_INTERVAL: Duration = Duration::from_millis(20);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Small enough that snapshots and log compaction happen between power cuts.
 const SNAPSHOT_ENTRIES: u64 = 150;
-/// Range of job spec sizes, from small to near the limit.
-const SPEC_BYTES: (u64, u64) = (1_000, 24_000);
+const MIN_SPEC_BYTES: u64 = 1_000;
+/// Near the limit of a job spec's size.
+const MAX_SPEC_BYTES: u64 = 24_000;
 
 #[derive(Clone, Debug)]
 pub struct PowerCutOptions {
@@ -54,8 +55,13 @@ pub struct PowerCutReport {
     pub lost: Vec<u64>,
 }
 
-/// Maps each acknowledged job to whether its cancellation was also acknowledged.
-type AcknowledgedJobs = Arc<Mutex<BTreeMap<u64, bool>>>;
+/// The last acknowledged request for a job.
+enum LastRequest {
+    Submit,
+    Cancel,
+}
+
+type AcknowledgedJobs = Arc<Mutex<BTreeMap<u64, LastRequest>>>;
 
 /// Runs the power cuts on a new cluster.
 ///
@@ -97,24 +103,22 @@ async fn run_cuts(
     for number in 0..CLIENTS as u64 {
         let client = cluster.client()?;
         let rng = SeededRng::new(options.seed ^ number);
-        load.spawn(generate_load(
-            client,
-            rng,
-            acknowledged.clone(),
-            stop.clone(),
-        ));
+        let client_load = generate_load(client, rng, acknowledged.clone(), stop.clone());
+        load.spawn(client_load);
     }
+
     let mut rng = SeededRng::new(options.seed);
     let mut report = PowerCutReport::default();
     for number in 1..=options.cuts {
         tokio::time::sleep(Duration::from_millis(rng.below(1_200))).await;
         let masters: Vec<u64> = cluster.masters.keys().copied().collect();
+        // One cut in three hits a single master.
         let victims = match rng.choose(&masters) {
             Some(master) if rng.below(3) == 0 => vec![*master],
             _ => masters,
         };
         report.changed += cluster.cut_power(&victims, options.seed ^ number as u64)?;
-        let before = job_count(&acknowledged);
+        let before = lock(&acknowledged).len();
         for id in victims {
             cluster.start_master(id)?;
         }
@@ -128,31 +132,22 @@ async fn run_cuts(
     while let Some(result) = load.join_next().await {
         result??;
     }
-    let stored: BTreeMap<u64, v1::Job> = cluster
-        .client()?
-        .jobs(true)
-        .await?
-        .into_iter()
-        .map(|job| (job.id, job))
-        .collect();
-    let acknowledged = acknowledged
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
+
+    let include_finished = true;
+    let jobs = cluster.client()?.jobs(include_finished).await?;
+    let states: BTreeMap<u64, JobState> = jobs.iter().map(|job| (job.id, job.state())).collect();
+    let acknowledged = lock(&acknowledged);
     report.acknowledged = acknowledged.len();
-    for (job, is_cancelled) in &*acknowledged {
-        let state = stored.get(job).map(v1::Job::state);
-        if state.is_none() || (*is_cancelled && state != Some(JobState::Cancelled)) {
+    for (job, request) in &*acknowledged {
+        let has_survived = match request {
+            LastRequest::Submit => states.contains_key(job),
+            LastRequest::Cancel => states.get(job) == Some(&JobState::Cancelled),
+        };
+        if !has_survived {
             report.lost.push(*job);
         }
     }
     Ok(report)
-}
-
-fn job_count(acknowledged: &AcknowledgedJobs) -> usize {
-    let jobs = acknowledged
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
-    jobs.len()
 }
 
 /// Waits until every master runs and jobs are acknowledged again.
@@ -165,10 +160,12 @@ async fn wait_for_recovery(
     let started = Instant::now();
     cluster.wait_ready().await?;
     wait::until("jobs are accepted again", RECOVERY_TIMEOUT, async || {
-        let count = job_count(acknowledged);
-        (count > before + CLIENTS)
-            .then_some(())
-            .ok_or_else(|| format!("{count} jobs after {:?}", started.elapsed()))
+        let count = lock(acknowledged).len();
+        if count > before + CLIENTS {
+            Ok(())
+        } else {
+            Err(format!("{count} jobs after {:?}", started.elapsed()))
+        }
     })
     .await?;
     match load.try_join_next() {
@@ -184,23 +181,16 @@ async fn generate_load(
     acknowledged: AcknowledgedJobs,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
-    let record = |job: u64, is_cancelled: bool| {
-        let mut jobs = acknowledged
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
-        jobs.insert(job, is_cancelled);
-    };
     let mut last = None;
     while !stop.load(Ordering::Relaxed) {
-        let (min, max) = SPEC_BYTES;
-        let length = min + rng.below(max - min);
+        let length = MIN_SPEC_BYTES + rng.below(MAX_SPEC_BYTES - MIN_SPEC_BYTES);
         let padding = "x".repeat(usize::try_from(length)?);
         let spec = spec::shell("load", &format!("true # {padding}"));
         let job = client.submit(&spec).await?;
-        record(job, false);
+        lock(&acknowledged).insert(job, LastRequest::Submit);
         if let Some(previous) = last.replace(job) {
             client.cancel(previous).await?;
-            record(previous, true);
+            lock(&acknowledged).insert(previous, LastRequest::Cancel);
         }
         tokio::time::sleep(SUBMIT_INTERVAL).await;
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{self, SignalKind};
 
@@ -77,8 +77,9 @@ impl DaemonProcess {
     /// Waits up to `deadline` for the process to exit.
     pub async fn wait(&mut self, deadline: Duration) -> anyhow::Result<ExitStatus> {
         let description = format!("process {} ends", self.pid());
-        let check = async || self.exit_status().ok_or("it runs".to_owned());
-        Ok(wait::until(&description, deadline, check).await?.0)
+        let check = async || self.exit_status().ok_or("still running".to_owned());
+        let (status, _) = wait::until(&description, deadline, check).await?;
+        Ok(status)
     }
 
     /// Returns everything logged so far.
@@ -93,6 +94,23 @@ impl Drop for DaemonProcess {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Runs `work` on a new runtime. A signal cancels it, which drops its cluster and so kills the processes.
+pub fn run_until_signal<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        tokio::select! {
+            outcome = work => outcome,
+            received = shutdown_signal() => {
+                received?;
+                bail!("interrupted")
+            }
+        }
+    })
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.

@@ -9,6 +9,8 @@ use std::time::Duration;
 const KTHREADD: i32 = 2;
 /// Polls are 1 ms apart. An `exec` finishes within this many, even on a busy machine.
 const MAX_EXEC_POLLS: u32 = 50;
+/// The state of an established connection in `/proc/net/tcp`.
+const TCP_ESTABLISHED: &str = "01";
 
 /// A process that is not a zombie. Zombies do nothing and hold no resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,19 +23,24 @@ pub struct LiveProcess {
     pub command: Vec<String>,
 }
 
+/// Returns field `number` of `/proc/PID/stat`, counted from 1 as in proc(5). It must be at least 3.
+fn stat_field(stat: &str, number: usize) -> Option<&str> {
+    // The second field is a name in parentheses, which may hold anything.
+    let (_, rest) = stat.rsplit_once(") ")?;
+    rest.split(' ').nth(number - 3)
+}
+
 /// Reads one process; `None` if it is gone or a zombie.
 pub fn read_process(pid: i32) -> Option<LiveProcess> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is a name in parentheses, which may hold anything.
-    let (_, rest) = stat.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split(' ').collect();
-    if matches!(fields.first(), Some(&"Z" | &"X")) {
+    let state = stat_field(&stat, 3)?;
+    if matches!(state, "Z" | "X") {
         return None;
     }
     Some(LiveProcess {
         pid,
-        parent: fields.get(1)?.parse().ok()?,
-        group: fields.get(2)?.parse().ok()?,
+        parent: stat_field(&stat, 4)?.parse().ok()?,
+        group: stat_field(&stat, 5)?.parse().ok()?,
         command: split_nul(&fs::read(format!("/proc/{pid}/cmdline")).ok()?),
     })
 }
@@ -45,10 +52,8 @@ pub fn is_alive(pid: i32) -> bool {
 /// CPU time that a process has used so far, in clock ticks (hundredths of a second), user and system.
 pub fn cpu_ticks(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, rest) = stat.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split(' ').collect();
-    let user: u64 = fields.get(11)?.parse().ok()?;
-    let system: u64 = fields.get(12)?.parse().ok()?;
+    let user: u64 = stat_field(&stat, 14)?.parse().ok()?;
+    let system: u64 = stat_field(&stat, 15)?.parse().ok()?;
     Some(user + system)
 }
 
@@ -94,7 +99,7 @@ fn environment_bytes(pid: i32) -> Vec<u8> {
 /// Finds the processes that mention `dir` in a `BERTH_` variable or in the arguments of a Berth binary, and their
 /// descendants. Excludes this process and its ancestors.
 pub fn belonging_to(dir: &Path) -> Vec<LiveProcess> {
-    let needle = dir.to_string_lossy().into_owned();
+    let needle = dir.to_string_lossy();
     let processes = all_processes();
     let parents: BTreeMap<i32, i32> = processes.iter().map(|p| (p.pid, p.parent)).collect();
     let spared = ancestors(&parents, std::process::id().cast_signed());
@@ -139,11 +144,11 @@ fn connection_inode(port: u16, remote_port: u16) -> Option<String> {
     let remote = format!(":{remote_port:04X}");
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        // A listener has no peer; 01 is an established connection.
-        let is_match = fields.get(1)?.ends_with(&local)
-            && fields.get(2)?.ends_with(&remote)
-            && *fields.get(3)? == "01";
-        is_match.then(|| fields.get(9).map(|inode| (*inode).to_owned()))?
+        let [_, from, to, state, _, _, _, _, _, inode, ..] = fields[..] else {
+            return None;
+        };
+        let is_match = from.ends_with(&local) && to.ends_with(&remote) && state == TCP_ESTABLISHED;
+        is_match.then(|| inode.to_owned())
     })
 }
 
@@ -182,6 +187,7 @@ fn split_nul(bytes: &[u8]) -> Vec<String> {
 mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::process::{Command, Stdio};
+    use std::time::Instant;
 
     use super::*;
 
@@ -195,9 +201,9 @@ mod tests {
             .spawn()
             .unwrap();
         let pid = child.id().cast_signed();
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(10);
         // Between fork and exec the child still has our own environment.
-        while belonging_to(dir.path()).is_empty() && std::time::Instant::now() < deadline {
+        while belonging_to(dir.path()).is_empty() && Instant::now() < deadline {
             std::thread::yield_now();
         }
         let found: Vec<i32> = belonging_to(dir.path()).iter().map(|p| p.pid).collect();
@@ -214,10 +220,9 @@ mod tests {
         let port = stream.local_addr().unwrap().port();
         let pid = std::process::id().cast_signed();
         let remote_port = listener.local_addr().unwrap().port();
-        assert_eq!(
-            connection_owner(port, remote_port, &[1_000_000_000, pid]),
-            Some(pid)
-        );
+        let unused_pid = 1_000_000_000;
+        let owner = connection_owner(port, remote_port, &[unused_pid, pid]);
+        assert_eq!(owner, Some(pid));
         assert_eq!(connection_owner(port, remote_port, &[]), None);
         assert_eq!(connection_owner(port, remote_port - 1, &[pid]), None);
     }

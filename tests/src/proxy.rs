@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -15,11 +15,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use crate::procfs;
+use crate::{lock, procfs};
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// How long to search for the connecting process. A connection is in the kernel's table before it is accepted.
 const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+const PEER_LOOKUP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One end of a link. Clients (the harness, the CLI) are never cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +39,7 @@ struct NetworkState {
 }
 
 /// All proxies of a cluster, and which links are cut.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ProxyNetwork {
     state: Arc<Mutex<NetworkState>>,
     /// Wakes the tasks that wait for a link to heal.
@@ -48,11 +49,7 @@ pub struct ProxyNetwork {
 
 impl ProxyNetwork {
     pub fn new() -> Self {
-        Self {
-            state: Arc::default(),
-            changed: Arc::new(watch::Sender::new(0)),
-            tasks: Arc::default(),
-        }
+        Self::default()
     }
 
     /// Forwards connections from `listen` to master `id` at `backend`.
@@ -66,14 +63,11 @@ impl ProxyNetwork {
             .await
             .with_context(|| format!("cannot listen at {listen}"))?;
         let network = self.clone();
+        let master = LinkEnd::Master(id);
         self.spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {
                 let proxy = network.clone();
-                network.spawn(async move {
-                    proxy
-                        .relay(stream, peer, LinkEnd::Master(id), backend)
-                        .await
-                });
+                network.spawn(async move { proxy.relay(stream, peer, master, backend).await });
             }
         });
         Ok(())
@@ -81,20 +75,20 @@ impl ProxyNetwork {
 
     /// Records the current process of a master or agent.
     pub fn register_pid(&self, end: LinkEnd, pid: i32) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.pids.retain(|_, other| *other != end);
         state.pids.insert(pid, end);
     }
 
     /// Cuts the link between two ends, in both directions.
     pub fn cut(&self, a: LinkEnd, b: LinkEnd) {
-        self.state().cut_links.insert(link_key(a, b));
+        lock(&self.state).cut_links.insert(link_key(a, b));
         self.changed.send_modify(|n| *n += 1);
     }
 
     /// Heals every link.
     pub fn heal(&self) {
-        self.state().cut_links.clear();
+        lock(&self.state).cut_links.clear();
         self.changed.send_modify(|n| *n += 1);
     }
 
@@ -108,7 +102,8 @@ impl ProxyNetwork {
             // Dropping the connection has the same effect on the client as refusing it.
             return;
         };
-        let _ = (client.set_nodelay(true), server.set_nodelay(true));
+        let _ = client.set_nodelay(true);
+        let _ = server.set_nodelay(true);
         let (client_in, client_out) = client.into_split();
         let (server_in, server_out) = server.into_split();
         // Close both directions when either ends, so that a reset or crash does not look like silence.
@@ -143,8 +138,7 @@ impl ProxyNetwork {
     async fn wait_for_link(&self, from: Option<LinkEnd>, to: LinkEnd) {
         let Some(from) = from else { return };
         let mut changed = self.changed.subscribe();
-        let is_cut = |network: &Self| network.state().cut_links.contains(&link_key(from, to));
-        while is_cut(self) {
+        while lock(&self.state).cut_links.contains(&link_key(from, to)) {
             if changed.changed().await.is_err() {
                 return;
             }
@@ -154,46 +148,29 @@ impl ProxyNetwork {
     async fn identify_peer(&self, peer: SocketAddr, local: SocketAddr) -> Option<LinkEnd> {
         let deadline = tokio::time::Instant::now() + PEER_LOOKUP_TIMEOUT;
         loop {
-            let pids: Vec<i32> = self.state().pids.keys().copied().collect();
+            let pids: Vec<i32> = lock(&self.state).pids.keys().copied().collect();
             if let Some(pid) = procfs::connection_owner(peer.port(), local.port(), &pids) {
-                return self.state().pids.get(&pid).copied();
+                return lock(&self.state).pids.get(&pid).copied();
             }
             if tokio::time::Instant::now() >= deadline {
                 return None;
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(PEER_LOOKUP_INTERVAL).await;
         }
     }
 
     fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let handle = tokio::spawn(future).abort_handle();
-        let mut tasks = self
-            .tasks
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut tasks = lock(&self.tasks);
         tasks.retain(|task| !task.is_finished());
         tasks.push(handle);
     }
 
-    fn state(&self) -> MutexGuard<'_, NetworkState> {
-        self.state
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Stops listening and drops every connection.
     pub fn close(&self) {
-        let mut tasks = self
-            .tasks
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
-        tasks.drain(..).for_each(|task| task.abort());
-    }
-}
-
-impl Default for ProxyNetwork {
-    fn default() -> Self {
-        Self::new()
+        for task in lock(&self.tasks).drain(..) {
+            task.abort();
+        }
     }
 }
 
@@ -230,14 +207,11 @@ mod tests {
     #[tokio::test]
     async fn cut_link_holds_data_until_healed() {
         let network = ProxyNetwork::new();
-        let listen: SocketAddr = "127.0.0.2:0".parse().unwrap();
-        let free = std::net::TcpListener::bind(listen).unwrap();
+        let free = std::net::TcpListener::bind("127.0.0.2:0").unwrap();
         let listen = free.local_addr().unwrap();
         drop(free);
-        network
-            .start_proxy(1, listen, start_echo_server().await)
-            .await
-            .unwrap();
+        let backend = start_echo_server().await;
+        network.start_proxy(1, listen, backend).await.unwrap();
         let pid = std::process::id().cast_signed();
         network.register_pid(LinkEnd::Agent(0), pid);
 

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::UiServer;
 use super::auth::SessionUser;
 use super::reply::{RequestParams, UiError, parse_job_id};
+use crate::failure::CliError;
 
 /// A what-if response lists only this many jobs, the most affected.
 const MAX_WHAT_IF_JOBS: usize = 50;
@@ -30,18 +31,17 @@ pub(super) async fn handle(
         ["jobs", id, "hold"] => client.change(parse_job_id(id)?, hold(), user).await?,
         ["jobs", id, "release"] => client.change(parse_job_id(id)?, release(), user).await?,
         ["jobs", id, "requeue"] => {
-            client
-                .change(parse_job_id(id)?, requeue(false), user)
-                .await?
+            let id = parse_job_id(id)?;
+            client.change(id, requeue(false), user).await?
         }
         ["jobs", id, "scale"] => {
             let min = params
                 .number("least")?
                 .ok_or_else(|| UiError::bad_request("the minimum is missing", "enter a number"))?;
             let workers = min..=params.number("most")?.unwrap_or(min);
-            client
-                .scale(parse_job_id(id)?, params.text("group"), &workers, user)
-                .await?
+            let id = parse_job_id(id)?;
+            let group = params.text("group");
+            client.scale(id, group, &workers, user).await?
         }
         ["nodes", "drain"] => {
             let name = params.text("name").unwrap_or_default();
@@ -49,18 +49,16 @@ pub(super) async fn handle(
                 Some(reason) => format!("{reason} (by {user})"),
                 None => format!("drained by {user}"),
             };
-            client.drain(name, &reason, false).await?
+            let evict = false;
+            client.drain(name, &reason, evict).await?
         }
         ["nodes", "undrain"] => {
-            client
-                .undrain(params.text("name").unwrap_or_default())
-                .await?
+            let name = params.text("name").unwrap_or_default();
+            client.undrain(name).await?
         }
         ["policy", "promote"] => {
-            change_policy(PolicyChange::Promote(
-                params.string("artifact").unwrap_or_default(),
-            ))
-            .await?
+            let artifact = params.string("artifact").unwrap_or_default();
+            change_policy(PolicyChange::Promote(artifact)).await?
         }
         ["policy", "rollback"] => change_policy(PolicyChange::RollBack).await?,
         ["policy", "shadow"] => change_policy(PolicyChange::Mode(PolicyMode::Shadow)).await?,
@@ -85,9 +83,7 @@ fn hypothetical_job(
     Ok(Some(JobSpec {
         name: "the new job".to_owned(),
         user: caller.name.clone(),
-        queue: params
-            .string("queue")
-            .unwrap_or_else(|| default.queue.clone()),
+        queue: params.text("queue").unwrap_or(&default.queue).to_owned(),
         expected_ms: duration_ms(params.text("duration").unwrap_or("1h")).map_err(invalid)?,
         groups: vec![GroupSpec {
             command: vec!["what-if".to_owned()],
@@ -108,42 +104,46 @@ async fn what_if(
     caller: &SessionUser,
     params: &RequestParams,
 ) -> Result<Value, UiError> {
-    let busy = |_| {
-        UiError::new(
+    let Ok(_permit) = server.simulations.try_acquire() else {
+        return Err(UiError::new(
             StatusCode::TOO_MANY_REQUESTS,
             "another simulation is running",
             "try again in a moment",
-        )
+        ));
     };
-    let _permit = server.simulations.try_acquire().map_err(busy)?;
     let template = params.text("like").unwrap_or_default();
     let args = WhatIfArgs {
-        add_nodes: Vec::from_iter(
-            params
-                .number::<u32>("add")?
-                .map(|count| format!("{template}={count}")),
-        ),
+        add_nodes: match params.number::<u32>("add")? {
+            Some(count) => vec![format!("{template}={count}")],
+            None => Vec::new(),
+        },
         drain: Vec::from_iter(params.string("drain")),
         policy: params.string("policy"),
         limit: MAX_WHAT_IF_JOBS as u32,
         ..WhatIfArgs::default()
     };
     // A policy's options can name files and hosts of this machine.
-    if args.policy.iter().any(|name| name.contains([':', '/'])) {
+    if args
+        .policy
+        .as_ref()
+        .is_some_and(|name| name.contains([':', '/']))
+    {
         return Err(UiError::bad_request(
             "a policy with options cannot be tried here",
             "use `berth what-if`",
         ));
     }
     let jobs = Vec::from_iter(hypothetical_job(caller, params)?);
+
     let (mut command, _scratch) =
         simulator_command(Some(&caller.client), &args, &jobs, "json").await?;
     let output = command.stdin(Stdio::null()).output().await;
-    let output = output.map_err(crate::failure::CliError::from)?;
+    let output = output.map_err(CliError::from)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     let failed = |_| UiError::bad_request(stderr.trim().trim_start_matches("error: "), "");
     let mut result: Value = serde_json::from_slice(&output.stdout).map_err(failed)?;
     if let Some(jobs) = result["jobs"].as_array_mut() {
+        // Put jobs without an id first, so that the hypothetical job is never cut off.
         jobs.sort_by_key(|job| !job["job"].is_null());
         jobs.truncate(MAX_WHAT_IF_JOBS);
     }

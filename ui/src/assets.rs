@@ -9,17 +9,13 @@ use flate2::Compression;
 
 use super::reply::{CacheableBody, UiError};
 
+/// Embeds a file of `ui/web/dist`, and returns its name and body.
 macro_rules! built {
     ($name:literal, $kind:literal) => {{
         let bytes = Bytes::from_static(include_bytes!(concat!("../web/dist/", $name)));
-        (
-            $name,
-            CacheableBody::new(
-                concat!($kind, "; charset=utf-8"),
-                bytes,
-                Compression::default(),
-            ),
-        )
+        let content_type = concat!($kind, "; charset=utf-8");
+        let body = CacheableBody::new(content_type, bytes, Compression::default());
+        ($name, body)
     }};
 }
 
@@ -36,9 +32,6 @@ static ASSETS: LazyLock<[(&str, CacheableBody); 5]> = LazyLock::new(|| {
 pub(super) fn serve(path: &str, headers: &HeaderMap) -> Result<Response, UiError> {
     let path = if path.is_empty() { "index.html" } else { path };
     let found = ASSETS.iter().find(|(name, _)| *name == path);
-    Ok(found
-        .ok_or_else(UiError::not_found)?
-        .1
-        .clone()
-        .response(headers))
+    let (_, body) = found.ok_or_else(UiError::not_found)?;
+    Ok(body.clone().response(headers))
 }

@@ -25,6 +25,8 @@ const PROXY_SECRET_HEADER: &str = "berth-proxy-secret";
 const MIN_SECRET_BYTES: usize = 16;
 /// How long a user's role is cached. The masters still authorise every call.
 const ROLE_TTL: Duration = Duration::from_secs(5);
+/// How long an inactive user's client is kept.
+const USER_TTL: Duration = Duration::from_secs(100);
 
 /// Secrets are compared by hash, so that timing reveals nothing about them.
 type SecretHash = [u8; 32];
@@ -47,27 +49,42 @@ pub(super) struct SessionUser {
 }
 
 pub(super) enum UiAuthenticator {
-    OneTimeLinks {
-        address: SocketAddr,
-        owner: (String, Role),
-        tokens: Mutex<BTreeSet<SecretHash>>,
-        session_keys: Mutex<BTreeSet<SecretHash>>,
-    },
-    Proxy {
-        secret: SecretHash,
-        header: String,
-        guests: bool,
-        user_cache: Mutex<BTreeMap<String, (Instant, SessionUser)>>,
-    },
+    OneTimeLinks(LinkAuthenticator),
+    Proxy(ProxyAuthenticator),
 }
 
+/// Signs in the browsers of the one user who runs the server.
+pub(super) struct LinkAuthenticator {
+    address: SocketAddr,
+    owner: String,
+    role: Role,
+    tokens: Mutex<BTreeSet<SecretHash>>,
+    session_keys: Mutex<BTreeSet<SecretHash>>,
+}
+
+/// Trusts the user name in requests that carry the proxy's secret.
+pub(super) struct ProxyAuthenticator {
+    secret: SecretHash,
+    user_header: String,
+    admits_guests: bool,
+    user_cache: Mutex<BTreeMap<String, (Instant, SessionUser)>>,
+}
+
+/// Returns a header's value, unless it is missing or repeated.
 fn single_header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
-    values
-        .next()
-        .filter(|_| values.next().is_none())?
-        .to_str()
-        .ok()
+    match (values.next(), values.next()) {
+        (Some(only), None) => only.to_str().ok(),
+        _ => None,
+    }
+}
+
+fn not_signed_in() -> UiError {
+    UiError::new(
+        StatusCode::UNAUTHORIZED,
+        "This browser is not signed in. A link works only once.",
+        "Press Enter where `berth ui` runs, or start it again, and open the link that it prints.",
+    )
 }
 
 fn forbidden(message: &str, hint: &str) -> UiError {
@@ -75,11 +92,9 @@ fn forbidden(message: &str, hint: &str) -> UiError {
 }
 
 pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), UiError> {
-    let hosts = ["host", "x-forwarded-host"].map(|name| single_header(headers, name));
-    let is_same_origin = match (
-        single_header(headers, "sec-fetch-site"),
-        single_header(headers, "origin"),
-    ) {
+    let header = |name: &str| single_header(headers, name);
+    let hosts = [header("host"), header("x-forwarded-host")];
+    let is_same_origin = match (header("sec-fetch-site"), header("origin")) {
         (Some(site), _) => site == "same-origin",
         (None, Some(origin)) => origin
             .split_once("://")
@@ -111,24 +126,21 @@ fn read_secret(file: &Path) -> Result<SecretHash, CliError> {
             "{}: others can read it, or it has fewer than {MIN_SECRET_BYTES} characters",
             file.display()
         );
-        return Err(CliError::usage(
-            message,
-            "(umask 077; openssl rand -hex 24 > FILE) makes one",
-        ));
+        let hint = "(umask 077; openssl rand -hex 24 > FILE) makes one";
+        return Err(CliError::usage(message, hint));
     }
     Ok(hash(secret.trim()))
 }
 
 /// Hashes the proxy's secret, taken from its own header or from the basic-authentication password.
 fn proxy_secret(headers: &HeaderMap) -> Option<SecretHash> {
-    let password = || {
-        let pair =
-            STANDARD.decode(single_header(headers, "authorization")?.strip_prefix("Basic ")?);
-        Some(hash(str::from_utf8(&pair.ok()?).ok()?.split_once(':')?.1))
-    };
-    single_header(headers, PROXY_SECRET_HEADER)
-        .map(hash)
-        .or_else(password)
+    if let Some(secret) = single_header(headers, PROXY_SECRET_HEADER) {
+        return Some(hash(secret));
+    }
+    let encoded = single_header(headers, "authorization")?.strip_prefix("Basic ")?;
+    let credentials = STANDARD.decode(encoded).ok()?;
+    let (_user, password) = str::from_utf8(&credentials).ok()?.split_once(':')?;
+    Some(hash(password))
 }
 
 impl UiAuthenticator {
@@ -136,39 +148,39 @@ impl UiAuthenticator {
     pub(super) fn new(
         args: &UiArgs,
         address: SocketAddr,
-        (identity, user): (Caller, String),
+        identity: &Caller,
+        user: String,
     ) -> Result<Self, CliError> {
         let Some(file) = &args.proxy_secret else {
-            return Ok(Self::OneTimeLinks {
+            return Ok(Self::OneTimeLinks(LinkAuthenticator {
                 address,
-                owner: (user, identity.role()),
+                owner: user,
+                role: identity.role(),
                 tokens: Mutex::default(),
                 session_keys: Mutex::default(),
-            });
+            }));
         };
         let is_local_admin = identity.name.is_empty();
         if identity.role() != Role::Page && (!is_local_admin || args.guests) {
             let hint = "`berth token create --role page --name NAME`, then `berth join` with it and give --tls-dir";
-            return Err(CliError::usage(
-                "a shared web UI needs a certificate with the role `page`",
-                hint,
-            ));
+            let message = "a shared web UI needs a certificate with the role `page`";
+            return Err(CliError::usage(message, hint));
         }
-        Ok(Self::Proxy {
+        Ok(Self::Proxy(ProxyAuthenticator {
             secret: read_secret(file)?,
-            header: args.user_header.to_ascii_lowercase(),
-            guests: args.guests,
+            user_header: args.user_header.to_ascii_lowercase(),
+            admits_guests: args.guests,
             user_cache: Mutex::default(),
-        })
+        }))
     }
 
     /// Issues a one-time sign-in token. Returns `None` behind a proxy.
     pub(super) fn new_token(&self) -> Option<String> {
-        let Self::OneTimeLinks { tokens, .. } = self else {
+        let Self::OneTimeLinks(links) = self else {
             return None;
         };
         let token = random_token()?;
-        lock(tokens).insert(hash(&token));
+        lock(&links.tokens).insert(hash(&token));
         Some(token)
     }
 
@@ -179,37 +191,24 @@ impl UiAuthenticator {
         params: &RequestParams,
         peer: SocketAddr,
     ) -> Result<String, UiError> {
-        let Self::OneTimeLinks {
-            address,
-            tokens,
-            session_keys,
-            ..
-        } = self
-        else {
+        let Self::OneTimeLinks(links) = self else {
             return Err(UiError::not_found());
         };
         let server_uid = rustix::process::geteuid().as_raw();
-        if berth_host::peer_uid(*address, peer).is_some_and(|uid| uid != server_uid && uid != 0) {
+        let peer_uid = berth_host::peer_uid(links.address, peer);
+        if peer_uid.is_some_and(|uid| uid != server_uid && uid != 0) {
             return Err(forbidden(
                 "this link belongs to another account",
                 "run `berth ui` yourself",
             ));
         }
-        let is_valid = lock(tokens).remove(&hash(params.text("token").unwrap_or_default()));
-        let key = random_token()
-            .filter(|_| is_valid)
-            .ok_or_else(Self::not_signed_in)?;
-        lock(session_keys).insert(hash(&key));
+        let is_valid = lock(&links.tokens).remove(&hash(params.text("token").unwrap_or_default()));
+        if !is_valid {
+            return Err(not_signed_in());
+        }
+        let key = random_token().ok_or_else(not_signed_in)?;
+        lock(&links.session_keys).insert(hash(&key));
         Ok(key)
-    }
-
-    fn not_signed_in() -> UiError {
-        let hint = "Press Enter where `berth ui` runs, or start it again, and open the link that it prints.";
-        UiError::new(
-            StatusCode::UNAUTHORIZED,
-            "This browser is not signed in. A link works only once.",
-            hint,
-        )
     }
 
     pub(super) async fn authenticate(
@@ -217,51 +216,52 @@ impl UiAuthenticator {
         client: &Arc<Client>,
         headers: &HeaderMap,
     ) -> Result<SessionUser, UiError> {
-        let (secret, header, guests, user_cache) = match self {
-            Self::Proxy {
-                secret,
-                header,
-                guests,
-                user_cache,
-            } => (secret, header, guests, user_cache),
-            Self::OneTimeLinks {
-                owner,
-                session_keys,
-                ..
-            } => {
-                let is_valid = single_header(headers, SESSION_KEY_HEADER)
-                    .is_some_and(|key| lock(session_keys).contains(&hash(key)));
-                let (name, role) = owner.clone();
-                let client = Arc::clone(client);
-                return is_valid
-                    .then_some(SessionUser { name, role, client })
-                    .ok_or_else(Self::not_signed_in);
-            }
+        let links = match self {
+            Self::Proxy(proxy) => return proxy.authenticate(client, headers).await,
+            Self::OneTimeLinks(links) => links,
         };
-        if proxy_secret(headers) != Some(*secret) {
+        let key = single_header(headers, SESSION_KEY_HEADER).ok_or_else(not_signed_in)?;
+        if !lock(&links.session_keys).contains(&hash(key)) {
+            return Err(not_signed_in());
+        }
+        Ok(SessionUser {
+            name: links.owner.clone(),
+            role: links.role,
+            client: Arc::clone(client),
+        })
+    }
+}
+
+impl ProxyAuthenticator {
+    async fn authenticate(
+        &self,
+        client: &Arc<Client>,
+        headers: &HeaderMap,
+    ) -> Result<SessionUser, UiError> {
+        if proxy_secret(headers) != Some(self.secret) {
             return Err(forbidden(
                 "this request has not come through the proxy",
                 "open the web UI through the proxy's URL",
             ));
         }
-        let missing_name = || {
-            forbidden(
-                &format!("the proxy sent no user name in {header}"),
-                "see `berth ui --user-header`",
-            )
-        };
-        let name = single_header(headers, header)
-            .filter(|name| !name.is_empty())
-            .ok_or_else(missing_name)?;
-        let cached = lock(user_cache).get(name).cloned();
+        let name = single_header(headers, &self.user_header).unwrap_or_default();
+        if name.is_empty() {
+            let message = format!("the proxy sent no user name in {}", self.user_header);
+            return Err(forbidden(&message, "see `berth ui --user-header`"));
+        }
+
+        let cached = lock(&self.user_cache).get(name).cloned();
         let user_client = match cached {
             Some((since, user)) if since.elapsed() < ROLE_TTL => return Ok(user),
+            // A guest's cached client is the server's own, which cannot tell whether they have gained a role.
             Some((_, user)) if user.role != Role::Page => user.client,
             _ => Arc::new(client.for_user(name)?),
         };
         let (role, client) = match user_client.caller().await {
             Ok(caller) => (caller.role(), user_client),
-            Err(berth_client::Error::Api(error)) if *guests && error.reason == "UNKNOWN_PERSON" => {
+            Err(berth_client::Error::Api(error))
+                if self.admits_guests && error.reason == "UNKNOWN_PERSON" =>
+            {
                 (Role::Page, Arc::clone(client))
             }
             Err(error) => return Err(error.into()),
@@ -271,8 +271,8 @@ impl UiAuthenticator {
             role,
             client,
         };
-        let mut user_cache = lock(user_cache);
-        user_cache.retain(|_, (since, _)| since.elapsed() < 20 * ROLE_TTL);
+        let mut user_cache = lock(&self.user_cache);
+        user_cache.retain(|_, (since, _)| since.elapsed() < USER_TTL);
         user_cache.insert(name.to_owned(), (Instant::now(), user.clone()));
         Ok(user)
     }

@@ -17,23 +17,45 @@ const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(5);
 /// Lifetimes are scaled so that, beyond the round-trip allowance, all calls together take `1 / TTL_FACTOR` of the time.
 const TTL_FACTOR: u32 = 50;
 const MAX_TTL: Duration = Duration::from_secs(30);
+/// A slow query counts towards the leader's load for this long after its last use.
+const ACTIVE_PERIOD: Duration = Duration::from_secs(5);
 
 struct CachedResponse {
     fetched_at: Instant,
     next_event: u64,
-    /// The lower of the last two calls' latencies, and the latest latency.
-    latencies: (Duration, Duration),
+    latency: Duration,
+    /// The lower of the last two calls' latencies.
+    steady_latency: Duration,
     body: CacheableBody,
 }
 
+impl CachedResponse {
+    fn is_fresh(&self, next_event: u64, slow_queries: u32) -> bool {
+        let min_ttl = if self.next_event == next_event {
+            MIN_TTL_UNCHANGED
+        } else {
+            MIN_TTL_CHANGED
+        };
+        let leader_time = self.steady_latency.saturating_sub(ROUND_TRIP_ALLOWANCE);
+        let ttl = leader_time.saturating_mul(TTL_FACTOR.saturating_mul(slow_queries));
+        self.fetched_at.elapsed() < ttl.clamp(min_ttl, MAX_TTL)
+    }
+}
+
+/// Locked during a fetch, so that identical queries share one call.
 type CacheSlot = Arc<tokio::sync::Mutex<Option<CachedResponse>>>;
 
 /// The user's name and the request's URL.
 type CacheKey = (String, String);
 
-/// Each entry holds the time of its last use, whether its query is slow, and the response.
+struct CacheEntry {
+    used_at: Instant,
+    is_slow: bool,
+    slot: CacheSlot,
+}
+
 #[derive(Default)]
-pub(super) struct ResponseCache(Mutex<BTreeMap<CacheKey, (Instant, bool, CacheSlot)>>);
+pub(super) struct ResponseCache(Mutex<BTreeMap<CacheKey, CacheEntry>>);
 
 impl ResponseCache {
     /// Returns the cached response, or awaits `fetch`. `next_event` is the sequence number of the cluster's next event.
@@ -43,61 +65,50 @@ impl ResponseCache {
         next_event: u64,
         fetch: impl Future<Output = Result<Value, UiError>>,
     ) -> Result<CacheableBody, UiError> {
-        let (slot, slow_count) = {
-            let mut entries = lock(&self.0);
-            let now = Instant::now();
-            entries.retain(|_, (used_at, ..)| now - *used_at < MAX_TTL);
-            let slow_count = entries
-                .values()
-                .filter(|(used_at, is_slow, _)| *is_slow && now - *used_at < MAX_TTL / 6)
-                .count();
-            let entry = entries
-                .entry(key.clone())
-                .or_insert((now, false, CacheSlot::default()));
-            entry.0 = now;
-            (
-                Arc::clone(&entry.2),
-                u32::try_from(slow_count).unwrap_or(u32::MAX),
-            )
-        };
-        let mut slot = slot.lock().await;
-        if let Some(cached) = &*slot {
-            let min_ttl = if cached.next_event == next_event {
-                MIN_TTL_UNCHANGED
-            } else {
-                MIN_TTL_CHANGED
-            };
-            let ttl = cached
-                .latencies
-                .0
-                .saturating_sub(ROUND_TRIP_ALLOWANCE)
-                .saturating_mul(TTL_FACTOR.saturating_mul(slow_count));
-            if cached.fetched_at.elapsed() < ttl.clamp(min_ttl, MAX_TTL) {
+        let (shared_slot, slow_queries) = self.touch(&key);
+        let mut slot = shared_slot.lock().await;
+        let previous_latency = match &*slot {
+            Some(cached) if cached.is_fresh(next_event, slow_queries) => {
                 return Ok(cached.body.clone());
             }
-        }
+            Some(cached) => cached.latency,
+            None => Duration::ZERO,
+        };
+
         let fetched_at = Instant::now();
         let value = fetch.await?;
         let latency = fetched_at.elapsed();
-        let latencies = (
-            slot.as_ref()
-                .map_or(Duration::ZERO, |cached| cached.latencies.1)
-                .min(latency),
-            latency,
-        );
-        lock(&self.0)
-            .entry(key)
-            .and_modify(|entry| entry.1 = latencies.0 > ROUND_TRIP_ALLOWANCE);
+        let steady_latency = latency.min(previous_latency);
+        if let Some(entry) = lock(&self.0).get_mut(&key) {
+            entry.is_slow = steady_latency > ROUND_TRIP_ALLOWANCE;
+        }
         let body = CacheableBody::json(value.to_string());
-        Ok(slot
-            .insert(CachedResponse {
-                fetched_at,
-                next_event,
-                latencies,
-                body,
-            })
-            .body
-            .clone())
+        *slot = Some(CachedResponse {
+            fetched_at,
+            next_event,
+            latency,
+            steady_latency,
+            body: body.clone(),
+        });
+        Ok(body)
+    }
+
+    /// Evicts unused entries and marks this one as used. Returns its slot, and the number of active slow queries.
+    fn touch(&self, key: &CacheKey) -> (CacheSlot, u32) {
+        let mut entries = lock(&self.0);
+        let now = Instant::now();
+        entries.retain(|_, entry| now - entry.used_at < MAX_TTL);
+        let slow = entries
+            .values()
+            .filter(|entry| entry.is_slow && now - entry.used_at < ACTIVE_PERIOD);
+        let slow_queries = u32::try_from(slow.count()).unwrap_or(u32::MAX);
+        let entry = entries.entry(key.clone()).or_insert_with(|| CacheEntry {
+            used_at: now,
+            is_slow: false,
+            slot: CacheSlot::default(),
+        });
+        entry.used_at = now;
+        (Arc::clone(&entry.slot), slow_queries)
     }
 
     /// Drops a user's responses, so that they see their own changes at once.

@@ -1,9 +1,11 @@
 //! The timeline of GPU allocations, and queue wait statistics. Finished jobs are fetched only once.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
+use berth_client::overview_cache::OverviewCache;
 use berth_proto::v1::{Holding, ListHoldingsRequest};
 use serde_json::{Value, json};
 
@@ -11,6 +13,7 @@ use super::reply::{RequestParams, UiError};
 use super::{UiServer, tiles};
 
 const HOUR_MS: u64 = 3_600_000;
+const DEFAULT_HOURS: u64 = 24;
 const MAX_HOURS: u64 = 31 * 24;
 const MAX_CACHED_ATTEMPTS: usize = 500_000;
 const MAX_TIMELINE_BARS: usize = 20_000;
@@ -21,6 +24,7 @@ const CACHE_TTL_FACTOR: u32 = 50;
 
 #[derive(Default)]
 pub(super) struct AllocationHistory {
+    /// Attempts by job id and epoch.
     attempts: BTreeMap<(u64, u32), Holding>,
     /// The cache holds the jobs that ended after this time (ms), up to this count of finished jobs.
     coverage: Option<(u64, u64)>,
@@ -32,7 +36,7 @@ pub(super) struct AllocationHistory {
 impl AllocationHistory {
     async fn refresh(&mut self, client: &Client, from_ms: u64, now_ms: u64) -> Result<(), UiError> {
         let coverage = self.coverage.filter(|(since_ms, _)| *since_ms <= from_ms);
-        if coverage.is_some() && self.expires > Some(Instant::now()) {
+        if coverage.is_some() && self.expires.is_some_and(|expires| expires > Instant::now()) {
             return Ok(());
         }
         let (from_ms, after_finished) = coverage.unwrap_or((from_ms, 0));
@@ -53,24 +57,24 @@ impl AllocationHistory {
                 break;
             }
         }
+
+        // Running attempts are dropped too, since every refresh fetches them again.
         let oldest_ms = now_ms.saturating_sub(MAX_HOURS * HOUR_MS);
-        self.attempts.retain(|_, attempt| {
-            attempt
-                .ended_ms
-                .is_some_and(|ended_ms| ended_ms >= oldest_ms)
-        });
-        self.attempts.extend(
-            fetched
-                .into_iter()
-                .map(|attempt| ((attempt.job, attempt.epoch), attempt)),
-        );
+        self.attempts
+            .retain(|_, attempt| attempt.ended_ms.is_some_and(|ms| ms >= oldest_ms));
+        for attempt in fetched {
+            self.attempts.insert((attempt.job, attempt.epoch), attempt);
+        }
         self.is_truncated |= self.attempts.len() >= MAX_CACHED_ATTEMPTS;
         while self.attempts.len() > MAX_CACHED_ATTEMPTS {
             self.attempts.pop_first();
         }
         self.coverage = finished.map(|finished| (from_ms, finished));
-        let ttl = coverage.map_or(Duration::ZERO, |_| start.elapsed() * CACHE_TTL_FACTOR);
-        self.expires = Some(Instant::now() + ttl.max(MIN_CACHE_TTL));
+        let ttl = match coverage {
+            Some(_) => MIN_CACHE_TTL.max(start.elapsed() * CACHE_TTL_FACTOR),
+            None => MIN_CACHE_TTL,
+        };
+        self.expires = Some(Instant::now() + ttl);
         Ok(())
     }
 }
@@ -78,82 +82,97 @@ impl AllocationHistory {
 /// Returns the median and longest wait by queue and user, for jobs that first started at or after `from_ms`.
 fn wait_stats(attempts: &[&Holding], from_ms: u64) -> Value {
     let mut waits = BTreeMap::<(&str, &str), Vec<u64>>::new();
-    for attempt in attempts
-        .iter()
-        .filter(|attempt| attempt.started_ms >= from_ms)
-    {
-        if let Some((name, waited_ms)) = attempt.name.as_ref().zip(attempt.waited_ms) {
-            waits
-                .entry((&name.queue, &name.user))
-                .or_default()
-                .push(waited_ms);
+    for attempt in attempts {
+        if attempt.started_ms >= from_ms
+            && let Some(name) = &attempt.name
+            && let Some(waited_ms) = attempt.waited_ms
+        {
+            let group = waits.entry((&name.queue, &name.user)).or_default();
+            group.push(waited_ms);
         }
     }
-    let row = |((queue, user), mut waits_ms): (_, Vec<u64>)| {
+    let rows = waits.into_iter().map(|((queue, user), mut waits_ms)| {
         waits_ms.sort_unstable();
-        let [median, longest] =
-            [waits_ms.len() / 2, waits_ms.len() - 1].map(|index| waits_ms[index] as f64 / 1e3);
-        json!({ "queue": queue, "user": user, "jobs": waits_ms.len(), "median_seconds": median, "longest_seconds": longest })
-    };
-    waits
-        .into_iter()
-        .map(|(key, waits_ms): ((&str, &str), _)| row((key, waits_ms)))
-        .collect()
+        json!({
+            "queue": queue,
+            "user": user,
+            "jobs": waits_ms.len(),
+            "median_seconds": waits_ms[waits_ms.len() / 2] as f64 / 1e3,
+            "longest_seconds": waits_ms[waits_ms.len() - 1] as f64 / 1e3,
+        })
+    });
+    rows.collect()
+}
+
+struct TimelineNode {
+    id: u32,
+    name: String,
+    gpus: usize,
+}
+
+/// Returns the nodes with GPUs whose name contains `search`, with `n2` before `n10`.
+fn gpu_nodes(tiles: &OverviewCache, search: &str) -> Vec<TimelineNode> {
+    let mut nodes = Vec::new();
+    for (_, node) in tiles.nodes.values() {
+        if node.name.contains(search) && !node.gpus.is_empty() {
+            nodes.push(TimelineNode {
+                id: node.id,
+                name: node.name.clone(),
+                gpus: node.gpus.len(),
+            });
+        }
+    }
+    nodes.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
+    nodes
+}
+
+/// Returns the attempts that ran on `nodes`, longest first, each with the row and index of its GPUs there.
+fn timeline_bars<'a>(
+    attempts: &[&'a Holding],
+    nodes: &[TimelineNode],
+    now_ms: u64,
+) -> Vec<(&'a Holding, Vec<(usize, u32)>)> {
+    let rows: BTreeMap<u32, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
+    let mut bars = Vec::new();
+    for &attempt in attempts {
+        let placements = attempt.nodes.iter().zip(&attempt.gpus);
+        let gpus: Vec<_> = placements
+            .filter_map(|(node, gpu)| Some((*rows.get(node)?, *gpu)))
+            .collect();
+        if !gpus.is_empty() {
+            bars.push((attempt, gpus));
+        }
+    }
+    bars.sort_by_key(|(attempt, _)| {
+        let ended_ms = attempt.ended_ms.unwrap_or(now_ms);
+        Reverse(ended_ms.saturating_sub(attempt.started_ms))
+    });
+    bars
 }
 
 pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
-    let hours = params.number("hours")?.unwrap_or(24);
+    let hours = params.number("hours")?.unwrap_or(DEFAULT_HOURS);
     let first = params.number("first")?.unwrap_or(0);
     let tiles = tiles::current(server).await?;
-    let nodes = tiles.nodes.values().map(|(_, node)| node);
-    let nodes = nodes.filter(|node| {
-        node.name.contains(params.text("node").unwrap_or_default()) && !node.gpus.is_empty()
-    });
-    let mut nodes = Vec::from_iter(nodes.map(|node| (node.name.clone(), node.id, node.gpus.len())));
+    let nodes = gpu_nodes(&tiles, params.text("node").unwrap_or_default());
     let now_ms = tiles.last.time_ms;
     drop(tiles);
-    nodes.sort_by(|a, b| (a.0.len(), &a.0).cmp(&(b.0.len(), &b.0)));
     let count = nodes.len();
-    let nodes: Vec<_> = nodes.into_iter().skip(first).take(NODES_PER_PAGE).collect();
+    let page: Vec<_> = nodes.into_iter().skip(first).take(NODES_PER_PAGE).collect();
+
     let from_ms = now_ms.saturating_sub(MAX_HOURS.min(hours) * HOUR_MS);
     let mut history = server.history.lock().await;
     history.refresh(&server.client, from_ms, now_ms).await?;
     let matches = |key: &str, actual: &str| params.text(key).is_none_or(|filter| filter == actual);
-    let attempts: Vec<_> = history
-        .attempts
-        .values()
-        .filter(|attempt| {
-            let is_selected = attempt
-                .name
-                .iter()
-                .all(|name| matches("user", &name.user) && matches("queue", &name.queue));
-            is_selected && attempt.ended_ms.is_none_or(|ended_ms| ended_ms >= from_ms)
-        })
-        .collect();
-    let rows: BTreeMap<_, _> = nodes
-        .iter()
-        .enumerate()
-        .map(|(row, node)| (node.1, row))
-        .collect();
-    let mut bars: Vec<_> = attempts
-        .iter()
-        .filter_map(|attempt| {
-            let gpus = attempt.nodes.iter().zip(&attempt.gpus);
-            let gpus: Vec<_> = gpus
-                .filter_map(|(node, gpu)| Some((*rows.get(node)?, *gpu)))
-                .collect();
-            (!gpus.is_empty()).then_some((attempt, gpus))
-        })
-        .collect();
+    let is_selected = |attempt: &&Holding| {
+        let name = attempt.name.as_ref();
+        name.is_none_or(|name| matches("user", &name.user) && matches("queue", &name.queue))
+            && attempt.ended_ms.is_none_or(|ended_ms| ended_ms >= from_ms)
+    };
+    let attempts: Vec<_> = history.attempts.values().filter(is_selected).collect();
+
     // If there are too many bars, drop the shortest: they are narrower than a pixel.
-    bars.sort_by_key(|(attempt, _)| {
-        std::cmp::Reverse(
-            attempt
-                .ended_ms
-                .unwrap_or(now_ms)
-                .saturating_sub(attempt.started_ms),
-        )
-    });
+    let bars = timeline_bars(&attempts, &page, now_ms);
     let is_truncated = history.is_truncated || bars.len() > MAX_TIMELINE_BARS;
     let bars = bars.iter().take(MAX_TIMELINE_BARS).map(|(attempt, gpus)| {
         let name = attempt.name.clone().unwrap_or_default();
@@ -170,7 +189,7 @@ pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<
         "from_ms": from_ms,
         "to_ms": now_ms,
         "count": count,
-        "nodes": Vec::from_iter(nodes.iter().map(|(name, _, gpus)| (name, gpus))),
+        "nodes": Vec::from_iter(page.iter().map(|node| (&node.name, node.gpus))),
         "bars": Vec::from_iter(bars),
         "cut": is_truncated,
         "waits": wait_stats(&attempts, from_ms),

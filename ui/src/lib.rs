@@ -28,6 +28,7 @@ use axum::Router;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
+use axum::serve::ListenerExt;
 use berth_cli_shared::console::note;
 use berth_cli_shared::{context, failure, process, show};
 use berth_client::Client;
@@ -70,27 +71,30 @@ async fn route(
 ) -> Result<Response, UiError> {
     let (head, body) = request.into_parts();
     let full_path = head.uri.path();
-    let path = full_path
-        .strip_prefix(&server.prefix)
-        .filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    let Some(path) = path.unwrap_or(full_path).strip_prefix('/') else {
+    // A reverse proxy may or may not have stripped the prefix.
+    let below_prefix = match full_path.strip_prefix(&server.prefix) {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => rest,
+        _ => full_path,
+    };
+    let Some(path) = below_prefix.strip_prefix('/') else {
         return Ok(Redirect::temporary(&format!("{full_path}/")).into_response());
     };
     let Some(endpoint) = path.strip_prefix("api/") else {
         return assets::serve(path, &head.headers);
     };
+
     auth::check_origin(&head.headers)?;
     let segments: Vec<_> = endpoint.split('/').collect();
     if head.method == Method::POST && segments == ["session"] {
-        let key = server
-            .auth
-            .redeem_token(&RequestParams::from_body(body).await?, peer)?;
+        let params = RequestParams::from_body(body).await?;
+        let key = server.auth.redeem_token(&params, peer)?;
         return Ok(reply::json(&json!({ "key": key })));
     }
     let user = server
         .auth
         .authenticate(&server.client, &head.headers)
         .await?;
+
     let params = RequestParams::from_query(head.uri.query());
     let reply_body = match (head.method, &segments[..]) {
         (Method::GET, ["tiles"]) => tiles::handle(server, &params).await?,
@@ -110,24 +114,16 @@ async fn route(
             return shell::open(server, user, id, &RequestParams::from_body(body).await?).await;
         }
         (Method::POST, _) => {
-            let result = actions::handle(
-                server,
-                &user,
-                &segments,
-                &RequestParams::from_body(body).await?,
-            )
-            .await;
+            let params = RequestParams::from_body(body).await?;
+            let result = actions::handle(server, &user, &segments, &params).await;
             if segments[0] != "shells" {
                 server.cache.invalidate(&user.name);
             }
             return Ok(reply::json(&result?));
         }
         _ => {
-            return Err(UiError::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "method not allowed",
-                "",
-            ));
+            let status = StatusCode::METHOD_NOT_ALLOWED;
+            return Err(UiError::new(status, "method not allowed", ""));
         }
     };
     Ok(reply_body.response(&head.headers))
@@ -167,16 +163,18 @@ async fn listen(args: &UiArgs) -> Result<TcpListener, CliError> {
 
 /// Opens the link if `BROWSER` is set or there is a desktop. Otherwise a text browser would take over the terminal.
 fn open_browser(link: &str) {
-    let browser = std::env::var_os("BROWSER").filter(|name| !name.is_empty());
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
-    if let Some(program) = browser.or_else(|| has_desktop.then(|| "xdg-open".into())) {
-        let mut command = tokio::process::Command::new(program);
-        command.arg(link).stdin(Stdio::null()).stdout(Stdio::null());
-        // A failure is harmless, because the link is also printed.
-        let _ = command.stderr(Stdio::null()).spawn();
-    }
+    let program = match std::env::var_os("BROWSER") {
+        Some(browser) if !browser.is_empty() => browser,
+        _ if has_desktop => "xdg-open".into(),
+        _ => return,
+    };
+    let mut command = tokio::process::Command::new(program);
+    command.arg(link).stdin(Stdio::null()).stdout(Stdio::null());
+    // A failure is harmless, because the link is also printed.
+    let _ = command.stderr(Stdio::null()).spawn();
 }
 
 /// Prints a sign-in link, and a new one whenever the user presses Enter.
@@ -186,28 +184,23 @@ fn print_links(
     address: SocketAddr,
     should_open: bool,
 ) -> Result<(), CliError> {
-    let (shared, url) = (
-        Arc::clone(server),
-        format!("http://{address}{}/", server.prefix),
-    );
-    let link = move || {
-        format!(
-            "{url}{}",
-            shared
-                .auth
-                .new_token()
-                .map_or_else(String::new, |token| format!("#token={token}"))
-        )
+    let server = Arc::clone(server);
+    let url = format!("http://{address}{}/", server.prefix);
+    let new_link = move || match server.auth.new_token() {
+        Some(token) => format!("{url}#token={token}"),
+        None => url.clone(),
     };
-    let first = link();
-    context.printer.print_item(&crate::show::CommandOutput {
+    let first = new_link();
+    context.printer.print_item(&show::CommandOutput {
         text: format!("{first}\n"),
         json: json!({ "url": first }),
         names: vec![first.clone()],
     })?;
+    // Behind a proxy, the link has no token.
     if !first.contains('#') {
         return Ok(());
     }
+
     let port = address.port();
     note(&format!(
         "this single-use link opens the web UI with your permissions; from another machine, first run: ssh -L {port}:{address} HOST"
@@ -221,10 +214,9 @@ fn print_links(
     if std::io::stdin().is_terminal() && is_foreground {
         note("press Enter for a new link, or Ctrl-C to stop");
         std::thread::spawn(move || {
-            std::io::stdin()
-                .lines()
-                .map_while(Result::ok)
-                .for_each(|_| note(&link()))
+            for _ in std::io::stdin().lines().map_while(Result::ok) {
+                note(&new_link());
+            }
         });
     }
     Ok(())
@@ -244,7 +236,7 @@ async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult 
     let local_address = listener.local_addr()?;
     let prefix = format!("/{}", args.prefix.trim_matches('/'));
     let server = Arc::new(UiServer {
-        auth: UiAuthenticator::new(args, local_address, (caller, context.user()))?,
+        auth: UiAuthenticator::new(args, local_address, &caller, context.user())?,
         client: Arc::clone(&client),
         prefix: prefix.trim_end_matches('/').to_owned(),
         cache: cache::ResponseCache::default(),
@@ -255,9 +247,9 @@ async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult 
         simulations: Semaphore::new(1),
     });
     print_links(context, &server, local_address, !args.no_open)?;
+
     let router = Router::new().fallback(serve).with_state(server);
-    let listener =
-        axum::serve::ListenerExt::tap_io(listener, |stream| drop(stream.set_nodelay(true)));
+    let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
     let serving = axum::serve(
         listener,
         router.into_make_service_with_connect_info::<SocketAddr>(),

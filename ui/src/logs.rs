@@ -1,5 +1,6 @@
 //! Streams the output of a job's ranks to the browser line by line, with server-side search.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -35,42 +36,41 @@ struct LineSink {
     rank: u32,
     /// The search term, in lower case.
     search: String,
-    /// The incomplete last lines of standard output and standard error.
-    partial: [Vec<u8>; 2],
+    partial_stdout: Vec<u8>,
+    partial_stderr: Vec<u8>,
     queue: Arc<Mutex<VecDeque<LogLine>>>,
 }
 
-impl LineSink {
-    fn emit(&self, stderr: bool, is_complete: bool) {
-        let text = String::from_utf8_lossy(&self.partial[usize::from(stderr)]);
-        // Progress bars overwrite their line, so keep only the text after the last carriage return.
-        let text = text
-            .trim_end_matches('\r')
-            .rsplit('\r')
-            .next()
-            .unwrap_or_default();
-        let text = console::strip_ansi_codes(text);
-        if self.search.is_empty() || text.to_lowercase().contains(&self.search) {
-            let mut queue = lock(&self.queue);
-            queue.push_back((self.rank, stderr, text.into_owned(), is_complete));
-            if queue.len() > MAX_QUEUED_LINES {
-                queue.pop_front();
-            }
-        }
-    }
+/// Returns a line as a terminal would show it, without colours.
+fn visible_text(line: &str) -> Cow<'_, str> {
+    // Progress bars overwrite their line, so keep only the text after the last carriage return.
+    let last = line.trim_end_matches('\r').rsplit('\r').next();
+    console::strip_ansi_codes(last.unwrap_or_default())
 }
 
 impl OutputSink for LineSink {
     fn write(&mut self, stderr: bool, data: &[u8]) -> std::io::Result<()> {
+        let partial = if stderr {
+            &mut self.partial_stderr
+        } else {
+            &mut self.partial_stdout
+        };
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
-            let stream = usize::from(stderr);
-            let line = piece.strip_suffix(b"\n");
-            let partial = &mut self.partial[stream];
-            partial.extend(line.unwrap_or(piece));
+            let is_complete = piece.ends_with(b"\n");
+            partial.extend(piece.strip_suffix(b"\n").unwrap_or(piece));
             partial.drain(..partial.len().saturating_sub(MAX_LINE_BYTES));
-            self.emit(stderr, line.is_some());
-            if line.is_some() {
-                self.partial[stream].clear();
+
+            let line = String::from_utf8_lossy(partial);
+            let text = visible_text(&line);
+            if self.search.is_empty() || text.to_lowercase().contains(&self.search) {
+                let mut queue = lock(&self.queue);
+                queue.push_back((self.rank, stderr, text.into_owned(), is_complete));
+                if queue.len() > MAX_QUEUED_LINES {
+                    queue.pop_front();
+                }
+            }
+            if is_complete {
+                partial.clear();
             }
         }
         Ok(())
@@ -83,45 +83,39 @@ pub(super) async fn follow(
     params: &RequestParams,
 ) -> Result<Response, UiError> {
     let client = user.client;
-    let job = client
-        .resolve_replica(client.job(parse_job_id(id)?).await?)
-        .await?;
-    let newest = job
-        .attempt
-        .as_ref()
-        .map(|attempt| attempt.epoch)
-        .or(job.past.last().map(|attempt| attempt.epoch));
-    let attempt = params
-        .number("attempt")?
-        .map(Epoch)
-        .or(newest)
-        .unwrap_or(Epoch(1));
-    let all_ranks = 0..count_with_output(&job, attempt).clamp(1, MAX_FOLLOWED);
-    let ranks = params
-        .number("rank")?
-        .map_or(all_ranks, |rank: u32| rank..rank.saturating_add(1));
+    let job = client.job(parse_job_id(id)?).await?;
+    let job = client.resolve_replica(job).await?;
+    let attempt = match (params.number("attempt")?, &job.attempt) {
+        (Some(requested), _) => Epoch(requested),
+        (None, Some(current)) => current.epoch,
+        (None, None) => job.past.last().map_or(Epoch(1), |past| past.epoch),
+    };
+    let ranks = match params.number::<u32>("rank")? {
+        Some(rank) => rank..rank.saturating_add(1),
+        None => 0..count_with_output(&job, attempt).clamp(1, MAX_FOLLOWED),
+    };
     let search = params.text("search").unwrap_or_default().to_lowercase();
-    let tail_bytes = if search.is_empty() {
+    let total_bytes = if search.is_empty() {
         TAIL_BYTES
     } else {
         SEARCH_TAIL_BYTES
-    } / ranks.len().max(1) as u64;
+    };
     let request = LogsRequest {
         job: job.id.0,
         attempt: Some(attempt.0),
         follow: true,
-        tail_bytes: Some(tail_bytes),
+        tail_bytes: Some(total_bytes / ranks.len().max(1) as u64),
         ..LogsRequest::default()
     };
+
     // Check access first, so that an unauthorised user gets an error instead of a stream.
-    client
-        .logs(&LogsRequest {
-            rank: ranks.start,
-            follow: false,
-            tail_bytes: Some(0),
-            ..request
-        })
-        .await?;
+    let probe = LogsRequest {
+        rank: ranks.start,
+        follow: false,
+        tail_bytes: Some(0),
+        ..request
+    };
+    client.logs(&probe).await?;
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(stream_logs(client, request, ranks, search, sender));
     Ok(event_stream(ReceiverStream::new(receiver)))
@@ -140,7 +134,8 @@ async fn stream_logs(
         let mut lines = LineSink {
             rank,
             search: search.clone(),
-            partial: Default::default(),
+            partial_stdout: Vec::new(),
+            partial_stderr: Vec::new(),
             queue: Arc::clone(&queue),
         };
         let client = Arc::clone(&client);
@@ -153,7 +148,7 @@ async fn stream_logs(
     let send = async {
         while !sender.is_closed() {
             tokio::time::sleep(SEND_INTERVAL).await;
-            if let Some(permit) = sender.reserve().await.ok()
+            if let Ok(permit) = sender.reserve().await
                 && !lock(&queue).is_empty()
             {
                 permit.send(take_batch());
@@ -165,7 +160,6 @@ async fn stream_logs(
         () = send => return,
     };
     let _ = sender.send(take_batch()).await;
-    let _ = sender
-        .send(json!({ "end": Vec::from_iter(errors.into_iter().flatten()) }))
-        .await;
+    let errors: Vec<String> = errors.into_iter().flatten().collect();
+    let _ = sender.send(json!({ "end": errors })).await;
 }

@@ -1,4 +1,5 @@
-//! Node details, as in `berth nodes -o json`. The list is fetched once for all viewers, who each get the nodes on their screen.
+//! Node details, as in `berth nodes -o json`. The list is fetched once for all viewers, who each get the nodes on
+//! their screen.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use berth_client::lookup::{find, is_hidden, list_up_to_limit as job_page};
+use berth_client::lookup::{find, is_hidden, list_up_to_limit};
 use berth_client::{Client, root_cause};
 use berth_job::json::{full, summary};
 use berth_proto::v1::Role;
@@ -23,6 +23,7 @@ pub(super) const JSON_PRINTER: &OutputPrinter = &OutputPrinter {
 };
 const JOBS_PER_PAGE: u32 = 30;
 const MAX_JOBS_PER_CHART: usize = 24;
+const DEFAULT_REPORT_HOURS: u32 = 24;
 
 pub(super) async fn handle(
     server: &UiServer,
@@ -44,19 +45,17 @@ pub(super) async fn handle(
         ["find"] => summary(&find(client, params.text("text").unwrap_or_default()).await?),
         ["jobs", id] => job_detail(client, parse_job_id(id)?).await?,
         ["jobs", id, "cause"] => {
-            let found = root_cause::find(client, &client.job(parse_job_id(id)?).await?, None).await;
-            json!(
-                found.map(
-                    |cause| json!({ "attempt": cause.epoch.0, "rank": cause.rank, "lines": cause.lines })
-                )
-            )
+            let job = client.job(parse_job_id(id)?).await?;
+            match root_cause::find(client, &job, None).await {
+                Some(cause) => {
+                    json!({ "attempt": cause.epoch.0, "rank": cause.rank, "lines": cause.lines })
+                }
+                None => Value::Null,
+            }
         }
         ["jobs", id, "explanation"] => {
-            policy::explanation(
-                JSON_PRINTER,
-                &client.explain_policy(parse_job_id(id)?).await?,
-            )
-            .json
+            let explanation = client.explain_policy(parse_job_id(id)?).await?;
+            policy::explanation(JSON_PRINTER, &explanation).json
         }
         ["curves"] => chart_series(client, params).await?,
         ["groups"] => list_groups(client, params).await?,
@@ -69,12 +68,9 @@ pub(super) async fn handle(
         ["teams", "usage"] => team_usage(&server.client, params).await?,
         ["history"] => history::handle(server, params).await?,
         ["report"] => {
-            let hours: u32 = params.number("hours")?.unwrap_or(24);
-            ledger::report(
-                JSON_PRINTER,
-                &client.report(Duration::from_hours(hours.into())).await?,
-            )
-            .json
+            let hours = params.number("hours")?.unwrap_or(DEFAULT_REPORT_HOURS);
+            let report = client.report(Duration::from_hours(hours.into())).await?;
+            ledger::report(JSON_PRINTER, &report).json
         }
         ["policy"] => {
             let view = client.policy().await?;
@@ -87,17 +83,14 @@ pub(super) async fn handle(
 }
 
 async fn chart_series(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
-    let ids = params
-        .text("jobs")
-        .into_iter()
-        .flat_map(|ids| ids.split(','));
-    let fetch_series = async |id: &str| {
-        Ok::<_, UiError>((
-            id.to_owned(),
-            metrics::to_json(&client.job_metrics(parse_job_id(id)?).await?),
-        ))
+    let Some(ids) = params.text("jobs") else {
+        return Ok(json!({}));
     };
-    let fetches = Vec::from_iter(ids.take(MAX_JOBS_PER_CHART).map(fetch_series));
+    let fetch_series = async |id: &str| {
+        let series = client.job_metrics(parse_job_id(id)?).await?;
+        Ok::<_, UiError>((id.to_owned(), metrics::to_json(&series)))
+    };
+    let fetches = Vec::from_iter(ids.split(',').take(MAX_JOBS_PER_CHART).map(fetch_series));
     Ok(Value::from_iter(try_join_all(fetches).await?))
 }
 
@@ -105,7 +98,8 @@ async fn teams(client: &Client) -> Result<Value, UiError> {
     let ((mut config, _), views) = tokio::try_join!(client.config(), client.teams())?;
     // The view does not show members, who are most of a large configuration.
     for team in config.teams.values_mut() {
-        (team.members, team.overrides) = Default::default();
+        team.members.clear();
+        team.overrides.clear();
     }
     Ok(team::list(JSON_PRINTER, &config, &views, None).json)
 }
@@ -144,7 +138,7 @@ async fn list_jobs(client: &Client, params: &RequestParams) -> Result<Value, UiE
     Ok(json!({ "jobs": jobs, "next": next.map(|token| token.to_string()) }))
 }
 
-/// The number of running jobs for each queue name that they were submitted with. Array elements and replicas count one each.
+/// Counts the running jobs by the queue name that they were submitted with. Array elements and replicas count one each.
 async fn running_by_queue(client: &Client) -> Result<Value, UiError> {
     let filter = JobFilter {
         states: JobState::PLACED.to_vec(),
@@ -152,7 +146,8 @@ async fn running_by_queue(client: &Client) -> Result<Value, UiError> {
         limit: MAX_PAGE_SIZE,
         ..JobFilter::default()
     };
-    let jobs = client.list_all(&filter, true).await?.jobs;
+    let outlines = true;
+    let jobs = client.list_all(&filter, outlines).await?.jobs;
     let mut counts = BTreeMap::<&str, u64>::new();
     for job in jobs.iter().filter(|job| job.attempt.is_some()) {
         *counts.entry(&job.spec.queue).or_default() += 1;
@@ -181,72 +176,61 @@ async fn job_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
 
 /// Arrays and workflows among the newest jobs.
 async fn list_groups(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
-    let mut jobs = client
-        .list(&job_filter(params, &[], MAX_PAGE_SIZE))
-        .await?
-        .0;
-    jobs.extend(
-        client
-            .list(&job_filter(params, &JobState::FINISHED, MAX_PAGE_SIZE))
-            .await?
-            .0,
-    );
-    let mut seen = BTreeSet::new();
-    let is_listed = |job: &&JobView| {
-        let workflow = &job.spec.starts.workflow;
-        job.array.is_some() | (!workflow.is_empty() && seen.insert(workflow.clone()))
+    let mut workflows = BTreeSet::new();
+    let mut groups = Vec::new();
+    let unfinished = job_filter(params, &[], MAX_PAGE_SIZE);
+    let finished = job_filter(params, &JobState::FINISHED, MAX_PAGE_SIZE);
+    for filter in [unfinished, finished] {
+        let (jobs, _) = client.list(&filter).await?;
+        for job in &jobs {
+            let workflow = &job.spec.starts.workflow;
+            let is_new_workflow = !workflow.is_empty() && workflows.insert(workflow.clone());
+            if is_new_workflow || job.array.is_some() {
+                groups.push(summary(job));
+            }
+        }
+    }
+    Ok(Value::Array(groups))
+}
+
+/// Summarises the jobs that match `filter`, finished or not, each with the ids of its dependencies.
+async fn group_members(client: &Client, mut filter: JobFilter) -> Result<Vec<Value>, UiError> {
+    filter.finished = true;
+    let (mut jobs, _) = list_up_to_limit(client, &filter).await?;
+    jobs.sort_by_key(|job| job.id);
+    let with_edges = |job: &JobView| {
+        let dependencies = job.spec.starts.after.iter();
+        let mut value = summary(job);
+        value["after"] = dependencies.map(|after| after.job.to_string()).collect();
+        value
     };
-    Ok(jobs.iter().filter(is_listed).map(summary).collect())
+    Ok(jobs.iter().map(with_edges).collect())
 }
 
 /// Returns a job with its array elements, and the jobs of its workflow.
 async fn group_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
     let job = client.job(id).await?;
-    let members = async |filter: JobFilter| {
-        let (mut jobs, _) = job_page(
-            client,
-            &JobFilter {
-                finished: true,
-                ..filter
-            },
-        )
-        .await?;
-        jobs.sort_by_key(|job| job.id);
-        let with_edges = |job: &JobView| {
-            let mut value = summary(job);
-            value["after"] = job
-                .spec
-                .starts
-                .after
-                .iter()
-                .map(|dependency| dependency.job.to_string())
-                .collect();
-            value
-        };
-        Ok::<_, UiError>(jobs.iter().map(with_edges).collect::<Vec<_>>())
-    };
     let mut elements = Vec::new();
-    let mut workflow = Vec::new();
-    // An exact limit saves the master from searching the whole history for more elements.
-    if let Some(array) = job.array.as_ref().filter(|array| array.jobs > 0) {
-        let limit = array.jobs.min(MAX_PAGE_SIZE);
-        elements = members(JobFilter {
+    if let Some(array) = &job.array
+        && array.jobs > 0
+    {
+        let filter = JobFilter {
             array: Some(id),
-            limit,
+            // An exact limit saves the master from searching the whole history for more elements.
+            limit: array.jobs.min(MAX_PAGE_SIZE),
             ..JobFilter::default()
-        })
-        .await?;
+        };
+        elements = group_members(client, filter).await?;
     }
-    if let Some(name) = Some(job.spec.starts.workflow.clone()).filter(|name| !name.is_empty()) {
-        let user = Some(job.spec.user.clone());
-        let limit = MAX_PAGE_SIZE;
-        workflow = members(JobFilter {
-            workflow: Some(name),
-            user,
-            limit,
+    let mut workflow = Vec::new();
+    if !job.spec.starts.workflow.is_empty() {
+        let filter = JobFilter {
+            workflow: Some(job.spec.starts.workflow.clone()),
+            user: Some(job.spec.user.clone()),
+            limit: MAX_PAGE_SIZE,
             ..JobFilter::default()
-        })
-        .await?;
+        };
+        workflow = group_members(client, filter).await?;
     }
     Ok(json!({ "job": summary(&job), "members": elements, "workflow": workflow }))
 }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::str::FromStr;
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -18,6 +19,7 @@ use serde_json::{Map, Value, json};
 use crate::failure::CliError;
 
 const MAX_BODY_BYTES: usize = 1 << 20;
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Shorter bodies are not compressed.
 const MIN_GZIP_BYTES: usize = 1_400;
 /// The content security policy. Scripts and calls must be same-origin; the terminal needs inline styles.
@@ -38,12 +40,10 @@ impl UiError {
         message: impl Into<String>,
         hint: impl Into<String>,
     ) -> Self {
-        let message = message.into();
-        let hint = hint.into();
         Self {
             status,
-            message,
-            hint,
+            message: message.into(),
+            hint: hint.into(),
         }
     }
 
@@ -60,11 +60,8 @@ impl UiError {
     }
 
     pub(super) fn response(self) -> Response {
-        (
-            self.status,
-            json(&json!({ "error": self.message, "hint": self.hint })),
-        )
-            .into_response()
+        let body = json(&json!({ "error": self.message, "hint": self.hint }));
+        (self.status, body).into_response()
     }
 }
 
@@ -99,19 +96,18 @@ pub(super) struct RequestParams(Map<String, Value>);
 impl RequestParams {
     pub(super) fn from_query(query: Option<&str>) -> Self {
         let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
-        Self(
-            pairs
-                .map(|(key, value)| (key.into_owned(), value.into()))
-                .collect(),
-        )
+        let params = pairs.map(|(key, value)| (key.into_owned(), Value::from(value)));
+        Self(params.collect())
     }
 
     pub(super) async fn from_body(body: Body) -> Result<Self, UiError> {
-        let bytes = to_bytes(body, MAX_BODY_BYTES).await.ok();
-        let keys = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        keys.map(Self).ok_or_else(|| {
-            UiError::bad_request("the request body must be JSON of at most 1 MiB", "")
-        })
+        if let Ok(bytes) = to_bytes(body, MAX_BODY_BYTES).await
+            && let Ok(params) = serde_json::from_slice(&bytes)
+        {
+            return Ok(Self(params));
+        }
+        let message = "the request body must be JSON of at most 1 MiB";
+        Err(UiError::bad_request(message, ""))
     }
 
     /// Returns `None` if the parameter is missing or empty.
@@ -124,15 +120,13 @@ impl RequestParams {
     }
 
     pub(super) fn number<N: FromStr>(&self, key: &str) -> Result<Option<N>, UiError> {
-        let invalid = |text| {
-            UiError::bad_request(
-                format!("{key}: `{text}` is not valid"),
-                "give a whole number",
-            )
+        let Some(text) = self.text(key) else {
+            return Ok(None);
         };
-        self.text(key)
-            .map(|text| text.trim().parse().map_err(|_| invalid(text)))
-            .transpose()
+        text.trim().parse().map(Some).map_err(|_| {
+            let message = format!("{key}: `{text}` is not valid");
+            UiError::bad_request(message, "give a whole number")
+        })
     }
 }
 
@@ -149,20 +143,23 @@ pub(super) struct CacheableBody {
     etag: String,
 }
 
+/// Compresses a body, unless it is too short.
+fn gzip(plain: &[u8], level: Compression) -> Option<Bytes> {
+    if plain.len() < MIN_GZIP_BYTES {
+        return None;
+    }
+    let mut encoder = GzEncoder::new(Vec::new(), level);
+    encoder.write_all(plain).ok()?;
+    encoder.finish().ok().map(Bytes::from)
+}
+
 impl CacheableBody {
     pub(super) fn new(content_type: &'static str, plain: Bytes, level: Compression) -> Self {
-        let compress = || {
-            let mut encoder = GzEncoder::new(Vec::new(), level);
-            encoder.write_all(&plain).ok()?;
-            encoder.finish().ok().map(Bytes::from)
-        };
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&plain);
         Self {
             content_type,
-            gzipped: (plain.len() >= MIN_GZIP_BYTES).then(compress).flatten(),
-            etag: format!(
-                "W/\"{:x}\"",
-                BuildHasherDefault::<DefaultHasher>::new().hash_one(&plain)
-            ),
+            gzipped: gzip(&plain, level),
+            etag: format!("W/\"{hash:x}\""),
             plain,
         }
     }
@@ -178,12 +175,12 @@ impl CacheableBody {
             (header::CONTENT_TYPE, self.content_type),
             (header::VARY, "accept-encoding"),
         ];
+        if header_text(header::IF_NONE_MATCH) == Some(&self.etag) {
+            return (StatusCode::NOT_MODIFIED, headers).into_response();
+        }
         let accepts_gzip = header_text(header::ACCEPT_ENCODING)
             .is_some_and(|encodings| encodings.contains("gzip"));
         match self.gzipped {
-            _ if header_text(header::IF_NONE_MATCH) == Some(&self.etag) => {
-                (StatusCode::NOT_MODIFIED, headers).into_response()
-            }
             Some(gzipped) if accepts_gzip => {
                 (headers, [(header::CONTENT_ENCODING, "gzip")], gzipped).into_response()
             }
@@ -193,25 +190,20 @@ impl CacheableBody {
 }
 
 pub(super) fn json(value: &Value) -> Response {
-    (
-        [(header::CONTENT_TYPE, "application/json")],
-        value.to_string(),
-    )
-        .into_response()
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    (headers, value.to_string()).into_response()
 }
 
 /// Streams `values` as server-sent events, which proxies pass on unbuffered. Periodic comments keep idle connections
 /// open.
 pub(super) fn event_stream(values: impl Stream<Item = Value> + Send + 'static) -> Response {
-    let timed = tokio_stream::StreamExt::timeout_repeating(
-        values,
-        tokio::time::interval(std::time::Duration::from_secs(15)),
-    );
-    let lines = timed.map(|value| {
-        Ok::<_, Infallible>(
-            value.map_or_else(|_| ":\n\n".to_owned(), |value| format!("data: {value}\n\n")),
-        )
-    });
+    let keep_alive = tokio::time::interval(KEEP_ALIVE_INTERVAL);
+    let lines = tokio_stream::StreamExt::timeout_repeating(values, keep_alive)
+        .map(|next| match next {
+            Ok(value) => format!("data: {value}\n\n"),
+            Err(_idle) => ":\n\n".to_owned(),
+        })
+        .map(Ok::<_, Infallible>);
     let headers = [
         ("content-type", "text/event-stream"),
         ("x-accel-buffering", "no"),
@@ -220,15 +212,14 @@ pub(super) fn event_stream(values: impl Stream<Item = Value> + Send + 'static) -
 }
 
 pub(super) fn with_security_headers(mut response: Response) -> Response {
+    let headers = response.headers_mut();
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CSP),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
         (header::CACHE_CONTROL, "private, no-cache"),
     ] {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
+        headers.insert(name, HeaderValue::from_static(value));
     }
     response
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use berth_client::Client;
 use berth_client::attach::{StepConnection, StepControl, StepHandle, new_step_id};
 use berth_proto::v1::{AttachTo, Begin, StepOf, TerminalSize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -20,6 +21,9 @@ use super::reply::{RequestParams, UiError, event_stream, parse_job_id};
 /// The limit on output queued for a browser. The oldest is dropped, which a terminal tolerates.
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
 const SEND_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest wait for the shell to consume a batch of keystrokes.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
+const NO_TIME_LIMIT: u64 = 0;
 
 /// The open shells by id, each with the name of its owner.
 #[derive(Default)]
@@ -39,18 +43,17 @@ impl ShellSessions {
         id: &str,
         params: &RequestParams,
     ) -> Result<String, UiError> {
-        let session = lock(&self.0)
-            .get(id)
-            .filter(|(name, _)| *name == user.name)
-            .cloned();
-        let (_, mut handle) = session.ok_or_else(UiError::not_found)?;
+        let mut handle = match lock(&self.0).get(id) {
+            Some((owner, handle)) if *owner == user.name => handle.clone(),
+            _ => return Err(UiError::not_found()),
+        };
         if let Some(size) = terminal_size(params)? {
             handle.send(StepControl::Resize(size.rows, size.columns));
         }
         if let Some(keys) = params.string("keys") {
             handle.consumed.mark_unchanged();
             handle.send(StepControl::Input(keys.into()));
-            let _ = tokio::time::timeout(Duration::from_secs(5), handle.consumed.changed()).await;
+            let _ = tokio::time::timeout(INPUT_TIMEOUT, handle.consumed.changed()).await;
         }
         Ok(String::new())
     }
@@ -59,71 +62,76 @@ impl ShellSessions {
 pub(super) async fn open(
     server: &Arc<UiServer>,
     user: SessionUser,
-    id: &str,
+    job_id: &str,
     params: &RequestParams,
 ) -> Result<Response, UiError> {
-    let server = Arc::clone(server);
     let client = user.client;
-    let job = client
-        .resolve_replica(client.job(parse_job_id(id)?).await?)
-        .await?;
-    let rank = params.number("rank")?.unwrap_or(0);
-    let id = new_step_id();
+    let job = client.job(parse_job_id(job_id)?).await?;
+    let job = client.resolve_replica(job).await?;
     let target = AttachTo {
         job: job.id.0,
-        rank,
+        rank: params.number("rank")?.unwrap_or(0),
         ..AttachTo::default()
     };
-    let (connection, handle) = StepConnection::new(
-        target,
-        StepOf {
-            id: id.clone(),
-            start: true,
-            ..StepOf::default()
-        },
-    );
-    handle.send(StepControl::Begin(
-        Box::new(Begin {
-            terminal: terminal_size(params)?,
-            env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
-            ..Begin::default()
-        }),
-        0,
-    ));
+    let id = new_step_id();
+    let step = StepOf {
+        id: id.clone(),
+        start: true,
+        ..StepOf::default()
+    };
+    let shell = Begin {
+        terminal: terminal_size(params)?,
+        env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
+        ..Begin::default()
+    };
+    let (connection, handle) = StepConnection::new(target, step);
+    handle.send(StepControl::Begin(Box::new(shell), NO_TIME_LIMIT));
     lock(&server.shells.0).insert(id.clone(), (user.name, handle.clone()));
+
+    let server = Arc::clone(server);
     let (sender, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
-        let output = Mutex::new(Vec::new());
-        let take_output =
-            || json!({ "output": STANDARD.encode(std::mem::take(&mut *lock(&output))) });
-        let send = async {
-            let _ = sender.send(json!({ "shell": id })).await;
-            while let Ok(permit) = sender.reserve().await {
-                tokio::time::sleep(SEND_INTERVAL).await;
-                if !lock(&output).is_empty() {
-                    permit.send(take_output());
-                }
-            }
-            handle.send(StepControl::Cancel);
-            std::future::pending().await
-        };
-        let buffer = |data: &[u8], _| {
-            let mut output = lock(&output);
-            output.extend(data);
-            let surplus = output.len().saturating_sub(MAX_BUFFERED_BYTES);
-            output.drain(..surplus);
-        };
-        let ended = tokio::select! {
-            ended = connection.run(&client, buffer) => ended,
-            never = send => never,
-        };
-        lock(&server.shells.0).remove(&id);
-        let end = ended.map_or_else(
-            |error| error.to_string(),
-            |ended| format!("exited with code {} {}", ended.code, ended.reason),
-        );
-        let _ = sender.send(take_output()).await;
-        let _ = sender.send(json!({ "end": [end] })).await;
-    });
+    tokio::spawn(run_shell(server, client, id, connection, handle, sender));
     Ok(event_stream(ReceiverStream::new(receiver)))
+}
+
+/// Sends the browser the shell's id, its output and its end. Cancels the shell if the browser disconnects.
+async fn run_shell(
+    server: Arc<UiServer>,
+    client: Arc<Client>,
+    id: String,
+    connection: StepConnection,
+    handle: StepHandle,
+    sender: mpsc::Sender<Value>,
+) {
+    let output = Mutex::new(Vec::new());
+    let take_output = || json!({ "output": STANDARD.encode(std::mem::take(&mut *lock(&output))) });
+    let send = async {
+        let _ = sender.send(json!({ "shell": id })).await;
+        while let Ok(permit) = sender.reserve().await {
+            tokio::time::sleep(SEND_INTERVAL).await;
+            if !lock(&output).is_empty() {
+                permit.send(take_output());
+            }
+        }
+        handle.send(StepControl::Cancel);
+        std::future::pending().await
+    };
+    let buffer = |data: &[u8], _| {
+        let mut output = lock(&output);
+        output.extend(data);
+        let surplus = output.len().saturating_sub(MAX_BUFFERED_BYTES);
+        output.drain(..surplus);
+    };
+    let ended = tokio::select! {
+        ended = connection.run(&client, buffer) => ended,
+        never = send => never,
+    };
+
+    lock(&server.shells.0).remove(&id);
+    let end = match ended {
+        Ok(exit) => format!("exited with code {} {}", exit.code, exit.reason),
+        Err(error) => error.to_string(),
+    };
+    let _ = sender.send(take_output()).await;
+    let _ = sender.send(json!({ "end": [end] })).await;
 }

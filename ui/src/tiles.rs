@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use berth_client::overview_cache::OverviewCache;
+use berth_proto::v1::{GpuTile, NodeTiles};
 use serde::Serialize;
 use tokio::sync::{MappedMutexGuard, MutexGuard};
 
@@ -26,11 +27,8 @@ pub(super) async fn current(
     server: &UiServer,
 ) -> Result<MappedMutexGuard<'_, OverviewCache>, UiError> {
     let mut cache = server.tiles.lock().await;
-    if cache
-        .last_refresh
-        .as_ref()
-        .is_none_or(|(time, _)| time.elapsed() >= TTL)
-    {
+    let last_refresh = cache.last_refresh.as_ref();
+    if last_refresh.is_none_or(|(time, _)| time.elapsed() >= TTL) {
         // Start serials at the current time, so that a browser with a serial from an earlier server gets everything.
         if cache.tiles.serial == 0 {
             cache.tiles.serial = now_ms();
@@ -38,10 +36,9 @@ pub(super) async fn current(
         let result = cache.tiles.refresh(&server.client).await;
         cache.last_refresh = Some((Instant::now(), result.map_err(UiError::from)));
     }
-    cache
-        .last_refresh
-        .iter()
-        .try_for_each(|(_, result)| result.clone())?;
+    if let Some((_, Err(error))) = &cache.last_refresh {
+        return Err(error.clone());
+    }
     Ok(MutexGuard::map(cache, |cache| &mut cache.tiles))
 }
 
@@ -65,6 +62,29 @@ type NodeTuple<'t> = (
     Vec<GpuTuple<'t>>,
 );
 
+fn gpu_tuple(gpu: &GpuTile) -> GpuTuple<'_> {
+    (
+        &gpu.jobs[..],
+        gpu.milligpu,
+        gpu.util_pct,
+        gpu.mem_pct,
+        gpu.temp_c,
+        &*gpu.fault,
+    )
+}
+
+fn node_tuple(node: &NodeTiles) -> NodeTuple<'_> {
+    (
+        node.id,
+        &*node.name,
+        &*node.model,
+        node.simulated,
+        &*node.state,
+        &*node.reason,
+        node.gpus.iter().map(gpu_tuple).collect(),
+    )
+}
+
 /// The nodes that changed since a serial. Uses arrays instead of keyed objects, since there may be 80,000 GPUs.
 #[derive(Serialize)]
 struct TileDelta<'t> {
@@ -72,6 +92,7 @@ struct TileDelta<'t> {
     /// The total number of nodes, changed or not.
     count: usize,
     nodes: Vec<NodeTuple<'t>>,
+    /// The name, user and queue of the jobs on these nodes.
     jobs: BTreeMap<u64, [&'t str; 3]>,
     waiting: u64,
     running: u64,
@@ -85,55 +106,26 @@ pub(super) async fn handle(
 ) -> Result<CacheableBody, UiError> {
     let since = params.number::<u64>("since")?.unwrap_or(0);
     let tiles = current(server).await?;
-    let changed = || {
-        tiles
-            .nodes
-            .values()
-            .filter(|(serial, _)| *serial > since)
-            .map(|(_, node)| node)
-    };
-    let nodes = changed().map(|node| {
-        let gpus = node.gpus.iter();
-        let gpus = gpus.map(|gpu| {
-            (
-                &gpu.jobs[..],
-                gpu.milligpu,
-                gpu.util_pct,
-                gpu.mem_pct,
-                gpu.temp_c,
-                &*gpu.fault,
-            )
-        });
-        (
-            node.id,
-            &*node.name,
-            &*node.model,
-            node.simulated,
-            &*node.state,
-            &*node.reason,
-            gpus.collect(),
-        )
-    });
-    let job_ids = changed()
-        .flat_map(|node| &node.gpus)
-        .flat_map(|gpu| &gpu.jobs);
-    let jobs = job_ids.filter_map(|id| {
-        tiles
-            .jobs
-            .get(id)
-            .map(|job| (*id, [&*job.name, &job.user, &job.queue]))
-    });
+    let mut nodes = Vec::new();
+    let mut jobs = BTreeMap::new();
+    for (_, node) in tiles.nodes.values().filter(|(serial, _)| *serial > since) {
+        nodes.push(node_tuple(node));
+        for id in node.gpus.iter().flat_map(|gpu| &gpu.jobs) {
+            if let Some(job) = tiles.jobs.get(id) {
+                jobs.insert(*id, [&*job.name, &job.user, &job.queue]);
+            }
+        }
+    }
     let changes = TileDelta {
         serial: tiles.serial,
         count: tiles.nodes.len(),
-        nodes: nodes.collect(),
-        jobs: jobs.collect(),
+        nodes,
+        jobs,
         waiting: tiles.last.waiting,
         running: tiles.last.running,
         time_ms: tiles.last.time_ms,
         alarm: &tiles.last.alarm,
     };
-    Ok(CacheableBody::json(
-        serde_json::to_string(&changes).unwrap_or_default(),
-    ))
+    let text = serde_json::to_string(&changes).unwrap_or_default();
+    Ok(CacheableBody::json(text))
 }

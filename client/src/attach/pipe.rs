@@ -25,9 +25,10 @@ impl Client {
     /// Connects to a step or a port of a running task, and returns the sending and receiving halves.
     pub fn attach<'a>(
         &'a self,
-        target: &'a v1::AttachTo,
+        target: &'a AttachTo,
     ) -> BoxFuture<'a, Result<(AttachSender, Streaming<v1::AttachResponse>), Error>> {
         Box::pin(async move {
+            // Each try needs its own request stream, so keep the sender of the last one.
             let mut outbox = None;
             let call = self.call(|c| {
                 let (sender, requests) = tokio::sync::mpsc::channel(OUTBOX_CAPACITY);
@@ -38,7 +39,7 @@ impl Client {
                 async move { jobs_stub(c).attach(ReceiverStream::new(requests)).await }
             });
             let responses = call.await?;
-            let outbox = outbox.expect("a call was made");
+            let outbox = outbox.expect("every try stores its sender");
             Ok((outbox, responses))
         })
     }
@@ -46,7 +47,8 @@ impl Client {
 
 /// Waits until the task of this rank, or every task, has started or never will.
 ///
-/// Tasks of an attempt start at different times: one node still pulls an image while the script on another wants to reach it.
+/// Tasks of an attempt start at different times: one node still pulls an image while the script on another wants to
+/// reach it.
 pub async fn wait_until_started(
     client: &Client,
     mut job: JobView,

@@ -19,7 +19,8 @@ pub async fn forward(client: &Client, stream: TcpStream, target: &AttachTo) -> R
     next_response(&mut responses).await?;
     let _ = stream.set_nodelay(true);
     let (mut reader, mut writer) = stream.into_split();
-    let up = async move {
+
+    let to_task = async move {
         let mut chunk = vec![0; CHUNK_BYTES];
         while let Ok(bytes @ 1..) = reader.read(&mut chunk).await {
             let kind = Some(Kind::Data(Bytes::copy_from_slice(&chunk[..bytes])));
@@ -28,7 +29,7 @@ pub async fn forward(client: &Client, stream: TcpStream, target: &AttachTo) -> R
             }
         }
     };
-    let down = async move {
+    let from_task = async move {
         while let Some(response) = next_response(&mut responses).await? {
             if writer.write_all(&response.data).await.is_err() {
                 return Ok(());
@@ -37,7 +38,7 @@ pub async fn forward(client: &Client, stream: TcpStream, target: &AttachTo) -> R
         let _ = writer.shutdown().await;
         Ok(())
     };
-    let (_, result) = tokio::join!(up, down);
+    let ((), result) = tokio::join!(to_task, from_task);
     result
 }
 

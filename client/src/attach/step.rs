@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use berth_agent_protocol::step::ProgramExit;
+use berth_proto::from_status;
 use berth_proto::step::{CHUNK_BYTES, FrameDecoder, encode, id_from_random};
 use berth_proto::v1::attach_request::Kind;
 use berth_proto::v1::attach_to::Target;
-use berth_proto::v1::{self, AttachRequest, AttachTo, FromStep, ToStep, from_step, to_step};
-use berth_proto::{from_status, v1::StepOf};
+use berth_proto::v1::{
+    self, AttachRequest, AttachTo, FromStep, StepOf, ToStep, from_step, to_step,
+};
 use berth_step::link::{HostLink, LinkEffect};
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
@@ -104,11 +106,10 @@ impl StepConnection {
                 Err(error) => return Err(error),
             };
             let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or_default();
-            if !self
-                .link
-                .on_broken(now_ms, api_error.as_deref(), self.step.start)
-                && let Some(error) = api_error
-            {
+            let should_reconnect =
+                self.link
+                    .on_broken(now_ms, api_error.as_deref(), self.step.start);
+            if !should_reconnect && let Some(error) = api_error {
                 return Err(Error::Api(error));
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
@@ -149,9 +150,8 @@ impl StepConnection {
                     LinkEffect::Print(data, is_stderr) => output(&data, is_stderr),
                     LinkEffect::Close(ended) => {
                         close(outbox, responses).await;
-                        return ended
-                            .map(Some)
-                            .ok_or_else(|| Error::failed("it is cancelled", ""));
+                        let exit = ended.ok_or_else(|| Error::failed("it is cancelled", ""))?;
+                        return Ok(Some(exit));
                     }
                 }
             }
@@ -176,15 +176,15 @@ impl StepConnection {
             effects.extend(self.link.on_message(kind.into()));
         }
         let bytes = self.link.read_bytes();
-        self.consumed
-            .send_if_modified(|consumed| std::mem::replace(consumed, bytes) != bytes);
+        if *self.consumed.borrow() != bytes {
+            self.consumed.send_replace(bytes);
+        }
         Ok(effects)
     }
 }
 
 pub(super) async fn send(outbox: &AttachSender, kind: to_step::Kind) {
     let message = encode(&ToStep { kind: Some(kind) });
-    // Long messages are split into chunks.
     for chunk in message.chunks(CHUNK_BYTES) {
         let kind = Some(Kind::Data(Bytes::copy_from_slice(chunk)));
         // A broken connection is noticed where it is read.

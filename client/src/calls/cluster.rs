@@ -9,8 +9,7 @@ use berth_types::{CertIdentity, CertificateView, ClusterEvent, ErrorKind, Goodpu
 use futures_util::future::BoxFuture;
 use tonic::Streaming;
 
-use crate::client::Client;
-use crate::client::MasterChannel;
+use crate::client::{Client, MasterChannel};
 use crate::error::Error;
 
 impl Client {
@@ -54,8 +53,7 @@ impl Client {
     pub async fn remove_master(&self, id: u64) -> Result<String, Error> {
         let was_member = self.masters().await?.iter().any(|m| m.id.0 == id);
         let request = v1::RemoveMasterRequest { id };
-        let call = self.unary(rpc::CLUSTER_REMOVE_MASTER, request);
-        match call.await {
+        match self.unary(rpc::CLUSTER_REMOVE_MASTER, request).await {
             // An earlier try succeeded, but its response was lost with the master that it removed.
             Err(error) if was_member && error.is_api_error(ErrorKind::NotFound) => {
                 Ok(format!("master {id} is removed"))
@@ -75,18 +73,18 @@ impl Client {
     /// Has a node's certificate signing request signed, which requires an admin. Returns the certificate followed by
     /// the CA certificates, all in DER.
     pub async fn certify_node(&self, name: &str, request: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
-        let token = self.create_token(v1::CreateTokenRequest {
+        let single_use = v1::CreateTokenRequest {
             role: v1::Role::Node.into(),
             name: name.to_owned(),
             lifetime_ms: 60_000,
             uses: 1,
-        });
-        let request = v1::JoinRequest {
-            token: token.await?.token,
+        };
+        let join = v1::JoinRequest {
+            token: self.create_token(single_use).await?.token,
             name: name.to_owned(),
             signing_request: request.into(),
         };
-        let response = self.unary(rpc::SECURITY_JOIN, request).await?;
+        let response = self.unary(rpc::SECURITY_JOIN, join).await?;
         let chain = std::iter::once(&response.certificate).chain(&response.authorities);
         Ok(chain.map(|der| der.to_vec()).collect())
     }

@@ -82,7 +82,7 @@ impl Client {
             }
             // Decode this page while the master prepares the next.
             let next = fetch_page(page.next_page_token);
-            page = tokio::try_join!(next, listing.add_page(page))?.0;
+            (page, ()) = tokio::try_join!(next, listing.add_page(page))?;
         }
     }
 

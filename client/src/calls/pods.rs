@@ -25,8 +25,7 @@ impl Client {
 
     /// Reports the state observed in Kubernetes.
     pub async fn report_pods(&self, report: &PodReport) -> Result<(), Error> {
-        self.unary(rpc::PODS_REPORT, v1::PodReport::from(report))
-            .await
-            .map(drop)
+        let call = self.unary(rpc::PODS_REPORT, v1::PodReport::from(report));
+        call.await.map(drop)
     }
 }

@@ -3,7 +3,7 @@
 use berth_proto::{rpc, v1};
 use berth_types::{
     JobId, NodeReservation, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView,
-    SiteConfig, TeamUsage, TeamView,
+    SiteConfig, TeamUsage, TeamView, WeekReplay,
 };
 
 use crate::client::Client;
@@ -32,13 +32,10 @@ impl Client {
 
     /// Returns all queues, teams and QOS, with the revision of that configuration.
     pub async fn config(&self) -> Result<(SiteConfig, u64), Error> {
-        let response = self
-            .unary(rpc::QUEUES_GET_CONFIG, v1::GetConfigRequest {})
-            .await?;
-        Ok((
-            response.config.unwrap_or_default().try_into()?,
-            response.revision,
-        ))
+        let request = v1::GetConfigRequest {};
+        let response = self.unary(rpc::QUEUES_GET_CONFIG, request).await?;
+        let config = response.config.unwrap_or_default().try_into()?;
+        Ok((config, response.revision))
     }
 
     /// Replaces all queues, teams and QOS. With a `revision`, fails with `CONFIG_CHANGED` if they have changed since.
@@ -61,24 +58,15 @@ impl Client {
     /// Returns allocated time by team and user. `to_ms` defaults to now.
     pub async fn team_usage(&self, from_ms: u64, to_ms: Option<u64>) -> Result<TeamUsage, Error> {
         let request = v1::GetTeamUsageRequest { from_ms, to_ms };
-        Ok(self
-            .unary(rpc::QUEUES_GET_TEAM_USAGE, request)
-            .await?
-            .into())
+        let response = self.unary(rpc::QUEUES_GET_TEAM_USAGE, request).await?;
+        Ok(response.into())
     }
 
     /// Lists current and future reservations.
     pub async fn reservations(&self) -> Result<Vec<NodeReservation>, Error> {
-        let call = self.unary(
-            rpc::QUEUES_LIST_RESERVATIONS,
-            v1::ListReservationsRequest {},
-        );
-        Ok(call
-            .await?
-            .reservations
-            .into_iter()
-            .map(NodeReservation::from)
-            .collect())
+        let request = v1::ListReservationsRequest {};
+        let response = self.unary(rpc::QUEUES_LIST_RESERVATIONS, request).await?;
+        Ok(response.reservations.into_iter().map(Into::into).collect())
     }
 
     /// Creates a reservation, or updates the one of the same name.
@@ -95,10 +83,8 @@ impl Client {
         let request = v1::DeleteReservationRequest {
             name: name.to_owned(),
         };
-        Ok(self
-            .unary(rpc::QUEUES_DELETE_RESERVATION, request)
-            .await?
-            .text)
+        let response = self.unary(rpc::QUEUES_DELETE_RESERVATION, request).await?;
+        Ok(response.text)
     }
 
     /// Returns the rollout status of the learned policy.
@@ -119,7 +105,7 @@ impl Client {
     }
 
     /// Records the results of the trainer's replays of the last week.
-    pub async fn record_replay(&self, replay: berth_types::WeekReplay) -> Result<(), Error> {
+    pub async fn record_replay(&self, replay: WeekReplay) -> Result<(), Error> {
         let request = v1::ChangePolicyRequest::from(replay);
         self.unary(rpc::POLICIES_CHANGE, request).await.map(drop)
     }
@@ -127,7 +113,6 @@ impl Client {
     /// Explains the learned policy's decisions for a job.
     pub async fn explain_policy(&self, id: JobId) -> Result<PolicyExplanation, Error> {
         let request = v1::ExplainPolicyRequest { job: id.0 };
-        let call = self.unary(rpc::POLICIES_EXPLAIN, request);
-        Ok(call.await?.into())
+        Ok(self.unary(rpc::POLICIES_EXPLAIN, request).await?.into())
     }
 }

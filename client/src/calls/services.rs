@@ -29,13 +29,11 @@ impl Client {
 
     /// The keys of a user, without their hashes.
     pub async fn keys(&self, user: &str) -> Result<Vec<AccessKey>, Error> {
-        let call = self.unary(
-            rpc::SERVICES_LIST_KEYS,
-            v1::ListKeysRequest {
-                user: user.to_owned(),
-            },
-        );
-        Ok(call.await?.keys.into_iter().map(Into::into).collect())
+        let request = v1::ListKeysRequest {
+            user: user.to_owned(),
+        };
+        let response = self.unary(rpc::SERVICES_LIST_KEYS, request).await?;
+        Ok(response.keys.into_iter().map(Into::into).collect())
     }
 
     /// For a service, returns a representative replica: a ready one, else one that has run, else the last. Returns any

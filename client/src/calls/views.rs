@@ -39,13 +39,11 @@ impl Client {
         user: &str,
         notify: Option<&NotifySettings>,
     ) -> Result<String, Error> {
-        let user = user.to_owned();
-        let notify = notify.map(Into::into);
-        let call = self.unary(
-            rpc::MESSAGES_SUBSCRIBE,
-            v1::SubscribeRequest { user, notify },
-        );
-        Ok(call.await?.text)
+        let request = v1::SubscribeRequest {
+            user: user.to_owned(),
+            notify: notify.map(Into::into),
+        };
+        Ok(self.unary(rpc::MESSAGES_SUBSCRIBE, request).await?.text)
     }
 
     /// Returns a user's notification preferences and delivery status.

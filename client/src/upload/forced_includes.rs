@@ -100,9 +100,8 @@ pub(super) fn warn_empty_submodules(root: &Path, warnings: &mut Vec<String>) {
         let name = name.trim();
         let path = top.join(name);
         if path.starts_with(root)
-            && path
-                .read_dir()
-                .is_ok_and(|mut files| files.next().is_none())
+            && let Ok(mut files) = path.read_dir()
+            && files.next().is_none()
         {
             warnings.push(format!(
                 "the submodule {name} is empty; `git submodule update --init` fills it"
@@ -168,7 +167,8 @@ fn matches_any(dir: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
     let matcher = builder
         .add_line(None, rule)
         .and_then(|builder| builder.build());
-    matcher.is_ok_and(|matcher| names.any(|name| matcher.matched(name, true).is_ignore()))
+    let is_dir = true;
+    matcher.is_ok_and(|matcher| names.any(|name| matcher.matched(name, is_dir).is_ignore()))
 }
 
 /// What the `.berthignore` files say about a file.
@@ -195,8 +195,10 @@ impl BerthignoreRules<'_> {
             .skip(1)
             .take_while(|dir| dir.starts_with(top));
         for dir in ancestors {
-            let read = || Gitignore::new(dir.join(".berthignore")).0;
-            let rules = self.by_directory.entry(dir.to_owned()).or_insert_with(read);
+            let rules = self.by_directory.entry(dir.to_owned()).or_insert_with(|| {
+                let (rules, _error) = Gitignore::new(dir.join(".berthignore"));
+                rules
+            });
             let is_dir = false;
             match rules.matched_path_or_any_parents(&path, is_dir) {
                 Match::Whitelist(_) => return Verdict::Included,
@@ -210,8 +212,8 @@ impl BerthignoreRules<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::UploadListing;
     use super::*;
+    use crate::upload::{UploadListing, link_target};
 
     /// A repository with ignored files, two symbolic links and an empty submodule.
     fn sample_repository() -> tempfile::TempDir {
@@ -241,11 +243,8 @@ mod tests {
             assert!(git.unwrap().success());
         }
         let root = dir.path().canonicalize().unwrap();
-        std::fs::write(
-            root.join(".gitmodules"),
-            "[submodule \"a\"]\n\tpath = apex\n",
-        )
-        .unwrap();
+        let submodules = "[submodule \"a\"]\n\tpath = apex\n";
+        std::fs::write(root.join(".gitmodules"), submodules).unwrap();
         std::fs::create_dir(root.join("apex")).unwrap();
         std::os::unix::fs::symlink("raw/b.tsv", root.join("ignored")).unwrap();
         std::os::unix::fs::symlink(root.join("config.json"), root.join("absolute")).unwrap();
@@ -256,7 +255,7 @@ mod tests {
     fn absolute_link_within_the_upload_becomes_relative() {
         let dir = sample_repository();
         let root = dir.path().canonicalize().unwrap();
-        let target = super::super::link_target(&root, Path::new("absolute")).unwrap();
+        let target = link_target(&root, Path::new("absolute")).unwrap();
         assert_eq!(target, Path::new("./config.json"));
     }
 

@@ -113,11 +113,10 @@ impl FaultyDisk {
         }
         let root = shadow::key(&fs::metadata(&self.root)?);
         cut.recover_dir(&root, &surviving)?;
-        let changed = cut.changed;
         fs::remove_dir_all(&self.root)?;
         fs::rename(surviving, &self.root)?;
         self.sync_all()?;
-        Ok(changed)
+        Ok(cut.changed)
     }
 }
 
@@ -190,15 +189,15 @@ impl PowerCut<'_> {
     /// Writes what survives of a file to `to`.
     fn recover_file(&mut self, key: &str, to: &Path) -> io::Result<()> {
         let synced = fs::read(self.shadow.join(key)).unwrap_or_default();
-        let bytes = match self.live_paths.get(key).map(fs::read).transpose()? {
-            Some(current) => {
-                let surviving = self.surviving_bytes(synced, &current);
-                self.changed += usize::from(surviving != current);
-                surviving
-            }
-            None => synced,
+        let Some(path) = self.live_paths.get(key) else {
+            return fs::write(to, synced);
         };
-        fs::write(to, bytes)
+        let current = fs::read(path)?;
+        let surviving = self.surviving_bytes(synced, &current);
+        if surviving != current {
+            self.changed += 1;
+        }
+        fs::write(to, surviving)
     }
 
     fn surviving_bytes(&mut self, synced: Vec<u8>, current: &[u8]) -> Vec<u8> {
@@ -208,26 +207,22 @@ impl PowerCut<'_> {
         match self.draw_outcome() {
             WriteOutcome::Lost => synced,
             WriteOutcome::Kept => current.to_vec(),
-            WriteOutcome::Torn => {
-                let mut surviving = synced;
-                let length = if self.rng.random() {
-                    current.len()
-                } else {
-                    surviving.len()
-                };
-                // Unwritten pages read as zeros.
-                surviving.resize(length, 0);
-                for (page, new_page) in surviving
-                    .chunks_mut(PAGE_BYTES)
-                    .zip(current.chunks(PAGE_BYTES))
-                {
-                    if self.rng.random() {
-                        let count = page.len().min(new_page.len());
-                        page[..count].copy_from_slice(&new_page[..count]);
-                    }
-                }
-                surviving
+            WriteOutcome::Torn => self.tear(synced, current),
+        }
+    }
+
+    /// Applies a random part of the change from `bytes` to `current`: the new length, and each page, independently.
+    fn tear(&mut self, mut bytes: Vec<u8>, current: &[u8]) -> Vec<u8> {
+        if self.rng.random() {
+            // Unwritten pages read as zeros.
+            bytes.resize(current.len(), 0);
+        }
+        for (page, new_page) in bytes.chunks_mut(PAGE_BYTES).zip(current.chunks(PAGE_BYTES)) {
+            if self.rng.random() {
+                let count = page.len().min(new_page.len());
+                page[..count].copy_from_slice(&new_page[..count]);
             }
         }
+        bytes
     }
 }

@@ -15,30 +15,32 @@ const BLOCKED_MARKER: &str = "awaited";
 
 /// A directory that hangs from the start.
 #[derive(Debug)]
-pub struct HangingMount(PathBuf);
+pub struct HangingMount {
+    dir: PathBuf,
+}
 
 impl HangingMount {
     /// Creates `dir`, which must be an absolute path.
     pub fn new(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
         std::fs::write(dir.with_extension(HANG_MARKER), "")?;
-        Ok(Self(dir.to_owned()))
+        Ok(Self { dir: dir.into() })
     }
 
     /// Makes the mount hang for `command`. Fails if the shared library has not been built.
     pub fn attach_to(&self, command: &mut Command) -> io::Result<()> {
         command.env(crate::PRELOAD_ENV, crate::library_path()?);
-        command.env(MOUNT_ENV, &self.0);
+        command.env(MOUNT_ENV, &self.dir);
         Ok(())
     }
 
     pub fn has_blocked_call(&self) -> bool {
-        self.0.with_extension(BLOCKED_MARKER).exists()
+        self.dir.with_extension(BLOCKED_MARKER).exists()
     }
 
     /// Unblocks the mount. Fails if it has already been resumed.
     pub fn resume(&self) -> io::Result<()> {
-        std::fs::remove_file(self.0.with_extension(HANG_MARKER))
+        std::fs::remove_file(self.dir.with_extension(HANG_MARKER))
     }
 }
 

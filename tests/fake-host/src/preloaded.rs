@@ -7,7 +7,7 @@
 use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_void};
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -34,12 +34,13 @@ unsafe extern "C" {
     fn __errno_location() -> *mut c_int;
 }
 
-/// Looks up the function that this library interposes. Returns null if there is none.
-fn next_symbol(name: &CStr) -> *mut c_void {
+/// Looks up the function that this library interposes.
+fn next_symbol(name: &CStr) -> Option<*mut c_void> {
     // `RTLD_NEXT`: the next library in search order.
     let handle = std::ptr::without_provenance_mut(usize::MAX);
     // SAFETY: the name is a C string.
-    unsafe { dlsym(handle, name.as_ptr()) }
+    let symbol = unsafe { dlsym(handle, name.as_ptr()) };
+    (!symbol.is_null()).then_some(symbol)
 }
 
 fn clock_offset_ms() -> i64 {
@@ -57,10 +58,9 @@ fn clock_offset_ms() -> i64 {
 pub unsafe extern "C" fn clock_gettime(clock: c_int, out: *mut Timespec) -> c_int {
     static REAL: OnceLock<Option<ClockGettimeFn>> = OnceLock::new();
     let real = REAL.get_or_init(|| {
-        let symbol = next_symbol(c"clock_gettime");
+        let symbol = next_symbol(c"clock_gettime")?;
         // SAFETY: the type matches the C library's signature.
-        (!symbol.is_null())
-            .then(|| unsafe { std::mem::transmute::<*mut c_void, ClockGettimeFn>(symbol) })
+        Some(unsafe { std::mem::transmute::<*mut c_void, ClockGettimeFn>(symbol) })
     });
     let Some(real) = real else {
         return -1;
@@ -88,10 +88,9 @@ pub unsafe extern "C" fn fsync(descriptor: c_int) -> c_int {
     let Some(shadow) = std::env::var_os(shadow::DIR_ENV) else {
         static REAL: OnceLock<Option<FsyncFn>> = OnceLock::new();
         let real = REAL.get_or_init(|| {
-            let symbol = next_symbol(c"fsync");
+            let symbol = next_symbol(c"fsync")?;
             // SAFETY: the type matches the C library's signature.
-            (!symbol.is_null())
-                .then(|| unsafe { std::mem::transmute::<*mut c_void, FsyncFn>(symbol) })
+            Some(unsafe { std::mem::transmute::<*mut c_void, FsyncFn>(symbol) })
         });
         // SAFETY: forwards the caller's argument unchanged.
         return real.map_or(-1, |real| unsafe { real(descriptor) });
@@ -124,12 +123,12 @@ fn remaining_syncs() -> &'static AtomicI64 {
 }
 
 fn sync_to_shadow(shadow: PathBuf, descriptor: c_int) -> io::Result<()> {
-    if remaining_syncs().fetch_sub(1, Ordering::Relaxed) <= 0 {
+    let syncs_left = remaining_syncs().fetch_sub(1, Ordering::Relaxed);
+    if syncs_left <= 0 {
         // Simulate the power cut.
         std::process::exit(1);
     }
-    while std::env::var_os(shadow::HANG_MARKER_ENV).is_some_and(|file| PathBuf::from(file).exists())
-    {
+    while std::env::var_os(shadow::HANG_MARKER_ENV).is_some_and(|file| Path::new(&file).exists()) {
         std::thread::sleep(Duration::from_millis(10));
     }
     let path = PathBuf::from(format!("/proc/self/fd/{descriptor}"));
@@ -156,9 +155,9 @@ pub unsafe extern "C" fn statx(
 ) -> c_int {
     static REAL: OnceLock<Option<StatxFn>> = OnceLock::new();
     let real = REAL.get_or_init(|| {
-        let symbol = next_symbol(c"statx");
+        let symbol = next_symbol(c"statx")?;
         // SAFETY: the type matches the C library's signature.
-        (!symbol.is_null()).then(|| unsafe { std::mem::transmute::<*mut c_void, StatxFn>(symbol) })
+        Some(unsafe { std::mem::transmute::<*mut c_void, StatxFn>(symbol) })
     });
     if !path.is_null() {
         // SAFETY: the caller guarantees that a non-null `path` is a C string.

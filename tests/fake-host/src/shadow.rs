@@ -20,11 +20,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// Identifies a file by inode and creation time, because inode numbers are reused.
 pub(crate) fn key(metadata: &Metadata) -> String {
-    let created = metadata
-        .created()
-        .ok()
-        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    format!("{}-{}", metadata.ino(), created.map_or(0, |d| d.as_nanos()))
+    let created = metadata.created().unwrap_or(UNIX_EPOCH);
+    let since_epoch = created.duration_since(UNIX_EPOCH).unwrap_or_default();
+    format!("{}-{}", metadata.ino(), since_epoch.as_nanos())
 }
 
 /// Copies a file into the shadow directory, writing only the chunks that changed.

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, LazyLock, Mutex, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use nvml_wrapper_sys::bindings as c;
@@ -29,7 +30,7 @@ pub struct ActiveScenario {
 static OPEN_DEVICES: Mutex<BTreeMap<u32, File>> = Mutex::new(BTreeMap::new());
 static CURRENT: RwLock<Option<Arc<ActiveScenario>>> = RwLock::new(None);
 static LAST_RELOAD_MS: AtomicU64 = AtomicU64::new(0);
-static LOADED_AT: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+static LOADED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl ActiveScenario {
     pub fn elapsed_s(&self) -> f64 {
@@ -46,9 +47,9 @@ impl ActiveScenario {
     fn is_hanging(&self, call: &str, gpu: Option<u32>) -> bool {
         let seconds = self.elapsed_s();
         self.scenario.hang.iter().any(|hang| {
-            (hang.call == call || hang.call == "*" && gpu.is_some())
-                && (hang.gpu.is_none() || hang.gpu == gpu)
-                && is_within(seconds, hang.from, hang.until)
+            let matches_call = hang.call == call || (hang.call == "*" && gpu.is_some());
+            let matches_gpu = hang.gpu.is_none() || hang.gpu == gpu;
+            matches_call && matches_gpu && is_within(seconds, hang.from, hang.until)
         })
     }
 }
@@ -66,40 +67,33 @@ pub fn current() -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
         return Ok(active);
     }
     LAST_RELOAD_MS.store(now_ms, Ordering::Relaxed);
-    reload()
+    // The file may be in the middle of being written, so on an error keep the cached scenario until the next check.
+    reload().or_else(|message| cached().ok_or_else(|| report_error(&message)))
 }
 
 fn cached() -> Option<Arc<ActiveScenario>> {
     CURRENT.read().ok()?.clone()
 }
 
-fn reload() -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
-    let path = std::env::var_os(SCENARIO_ENV).map(PathBuf::from);
-    let fall_back = |message: String| {
-        // The file may be in the middle of being written, so keep the cached scenario until the next check.
-        cached().ok_or_else(|| report_error(&message))
+fn reload() -> Result<Arc<ActiveScenario>, String> {
+    let Some(path) = std::env::var_os(SCENARIO_ENV).map(PathBuf::from) else {
+        return Err(format!("{SCENARIO_ENV} names no scenario"));
     };
-    let Some(path) = path else {
-        return fall_back(format!("{SCENARIO_ENV} names no scenario"));
-    };
-    let start = match std::fs::metadata(&path).and_then(|m| m.modified()) {
-        Ok(start) => start,
-        Err(e) => return fall_back(format!("{}: {e}", path.display())),
-    };
+    load_if_changed(&path).map_err(|e| format!("{}: {e}", path.display()))
+}
+
+fn load_if_changed(path: &Path) -> io::Result<Arc<ActiveScenario>> {
+    let start = std::fs::metadata(path)?.modified()?;
     if let Some(active) = cached().filter(|active| active.start == start) {
         return Ok(active);
     }
-    let text = std::fs::read_to_string(&path).map_err(|e| e.to_string());
-    match text.and_then(|text| NvmlScenario::parse(&text)) {
-        Ok(scenario) => {
-            let active = Arc::new(ActiveScenario { scenario, start });
-            if let Ok(mut current) = CURRENT.write() {
-                *current = Some(Arc::clone(&active));
-            }
-            Ok(active)
-        }
-        Err(e) => fall_back(format!("{}: {e}", path.display())),
+    let text = std::fs::read_to_string(path)?;
+    let scenario = NvmlScenario::parse(&text).map_err(io::Error::other)?;
+    let active = Arc::new(ActiveScenario { scenario, start });
+    if let Ok(mut current) = CURRENT.write() {
+        *current = Some(Arc::clone(&active));
     }
+    Ok(active)
 }
 
 #[allow(clippy::print_stderr)]
@@ -110,16 +104,13 @@ fn report_error(message: &str) -> c::nvmlReturn_t {
 
 /// Keeps the GPU's device file open until the process exits, as the real library does. This prevents a GPU reset.
 pub fn open_device(gpu: u32) {
-    let Some(file) =
-        std::env::var_os(SCENARIO_ENV).map(|path| device_file(&PathBuf::from(path), gpu))
-    else {
-        return;
-    };
-    if let Ok(mut opened) = OPEN_DEVICES.lock()
+    if let Some(scenario) = std::env::var_os(SCENARIO_ENV)
+        && let Ok(mut opened) = OPEN_DEVICES.lock()
         && let Entry::Vacant(entry) = opened.entry(gpu)
     {
+        let path = device_file(Path::new(&scenario), gpu);
         // The scenario's directory may be read-only, in which case no test checks who has the file open.
-        if let Ok(file) = File::options().create(true).append(true).open(file) {
+        if let Ok(file) = File::options().create(true).append(true).open(path) {
             entry.insert(file);
         }
     }
@@ -150,6 +141,7 @@ pub fn begin_gpu_call(
     let (index, _) = active
         .gpu(device)
         .ok_or(c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT)?;
+    // The scenario may be replaced while the call hangs, so look the GPU up again afterwards.
     let active = block_while_hanging(call, Some(index))?;
     let seconds = active.elapsed_s();
     let (_, gpu) = active

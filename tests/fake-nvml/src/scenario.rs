@@ -162,42 +162,29 @@ pub struct NvmlScenario {
 
 /// One GPU, or `count` identical ones.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct FakeGpu {
-    #[serde(default = "one")]
     pub count: u32,
     /// Model name, as the driver reports it.
-    #[serde(default = "name")]
     pub name: String,
     /// Derived from the GPU's index if absent.
-    #[serde(default)]
     pub uuid: Option<String>,
     /// Bytes of device memory.
-    #[serde(default = "memory")]
     pub memory: u64,
     /// NUMA node; not supported if absent.
-    #[serde(default)]
     pub numa: Option<u32>,
     /// Readings, keyed by [`READING_NAMES`].
-    #[serde(default)]
     pub values: BTreeMap<String, ValueCurve>,
-    #[serde(default)]
     pub nvlink: Option<FakeNvlink>,
     /// Exported functions that this GPU does not support.
-    #[serde(default)]
     pub unsupported: Vec<String>,
     /// Time in seconds from which every call fails with `GPU_IS_LOST`.
-    #[serde(default)]
     pub lost_from: Option<f64>,
     /// Time in seconds from which every call fails with `RESET_REQUIRED`.
-    #[serde(default)]
     pub reset_from: Option<f64>,
-    #[serde(default)]
     pub process: Vec<FakeProcess>,
-    #[serde(default)]
     pub mig: Vec<FakeMigDevice>,
     /// Whether a change of MIG mode is pending until the next reset.
-    #[serde(default)]
     pub mig_changes: bool,
 }
 
@@ -300,29 +287,17 @@ fn yes() -> bool {
     true
 }
 
-fn one() -> u32 {
-    1
-}
-
 fn driver_version() -> String {
     "570.124.06".into()
-}
-
-fn name() -> String {
-    "NVIDIA H100 80GB HBM3".into()
-}
-
-fn memory() -> u64 {
-    80 << 30
 }
 
 impl Default for FakeGpu {
     fn default() -> Self {
         Self {
             count: 1,
-            name: name(),
+            name: "NVIDIA H100 80GB HBM3".into(),
             uuid: None,
-            memory: memory(),
+            memory: 80 << 30,
             numa: None,
             values: BTreeMap::new(),
             nvlink: None,
@@ -356,10 +331,8 @@ impl NvmlScenario {
         let scenario = Self {
             driver_version: driver_version(),
             driver_loaded: true,
-            version_mismatch: false,
             gpu: vec![gpu],
-            event: Vec::new(),
-            hang: Vec::new(),
+            ..Self::default()
         };
         scenario.expand_counts()
     }
@@ -371,13 +344,11 @@ impl NvmlScenario {
             gpu.values.clear();
             gpu.nvlink = None;
             gpu.numa = None;
-            gpu.unsupported = [
-                "nvmlDeviceGetComputeRunningProcesses_v3",
-                "nvmlDeviceGetSupportedEventTypes",
-                "nvmlDeviceGetMinorNumber",
-            ]
-            .map(String::from)
-            .to_vec();
+            gpu.unsupported = vec![
+                "nvmlDeviceGetComputeRunningProcesses_v3".into(),
+                "nvmlDeviceGetSupportedEventTypes".into(),
+                "nvmlDeviceGetMinorNumber".into(),
+            ];
         }
         scenario
     }
@@ -396,24 +367,25 @@ impl NvmlScenario {
 
     /// Expands each entry into [`FakeGpu::count`] single GPUs, and assigns missing UUIDs.
     fn expand_counts(mut self) -> Self {
-        let gpus = std::mem::take(&mut self.gpu).into_iter().flat_map(|gpu| {
-            (0..gpu.count).map(move |_| FakeGpu {
-                count: 1,
-                ..gpu.clone()
-            })
-        });
-        self.gpu = gpus.collect();
-        for (index, gpu) in self.gpu.iter_mut().enumerate() {
-            gpu.uuid
-                .get_or_insert_with(|| format!("GPU-fa4e0000-0000-4000-8000-{index:012x}"));
+        for entry in std::mem::take(&mut self.gpu) {
+            for _ in 0..entry.count {
+                let index = self.gpu.len();
+                let mut gpu = entry.clone();
+                gpu.count = 1;
+                gpu.uuid
+                    .get_or_insert_with(|| format!("GPU-fa4e0000-0000-4000-8000-{index:012x}"));
+                self.gpu.push(gpu);
+            }
         }
         self
     }
 
     /// Parses a scenario or a capture, and expands each [`FakeGpu::count`].
     pub fn parse(text: &str) -> Result<Self, String> {
-        let parse_toml = || toml::from_str(text).map_err(|e| e.to_string());
-        let scenario = crate::captures::parse(text).unwrap_or_else(parse_toml)?;
+        let scenario = match crate::captures::parse(text) {
+            Some(captured) => captured?,
+            None => toml::from_str::<Self>(text).map_err(|e| e.to_string())?,
+        };
         let mut names = scenario.gpu.iter().flat_map(|gpu| gpu.values.keys());
         if let Some(unknown) = names.find(|name| !READING_NAMES.contains(&name.as_str())) {
             return Err(format!("no reading is called `{unknown}`"));
@@ -449,14 +421,14 @@ mod tests {
     #[test]
     fn steps_and_ramps_are_evaluated() {
         let steps = ValueCurve::Steps(vec![(2.0, 10.0), (4.0, 20.0)]);
-        for (t, value) in [
+        for (seconds, value) in [
             (0.0, 10.0),
             (2.0, 10.0),
             (3.9, 10.0),
             (4.0, 20.0),
             (99.0, 20.0),
         ] {
-            assert_eq!(steps.value_at(t), value, "{t}");
+            assert_eq!(steps.value_at(seconds), value, "at {seconds} s");
         }
         let ramp = ValueCurve::Ramp {
             start: 1.0,

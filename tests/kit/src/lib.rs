@@ -9,5 +9,6 @@ pub mod wait;
 
 /// Returns how many seeds a randomised test tries: `normal`, or `soak` under `make soak`.
 pub fn seed_count(normal: u64, soak: u64) -> u64 {
-    std::env::var_os("BERTH_SOAK").map_or(normal, |_| soak)
+    let is_soak = std::env::var_os("BERTH_SOAK").is_some();
+    if is_soak { soak } else { normal }
 }

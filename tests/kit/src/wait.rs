@@ -10,6 +10,8 @@ use anyhow::bail;
 pub const DEADLINE: Duration = Duration::from_secs(120);
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// The pause grows with the time waited so far, divided by this.
+const BACKOFF_DIVISOR: u32 = 50;
 
 /// Polls `check` until it succeeds, and returns its value and the time waited. Its `Err` describes what is still
 /// missing.
@@ -30,7 +32,9 @@ pub async fn until<T>(
 /// After [`DEADLINE`].
 pub async fn until_true(description: &str, mut condition: impl FnMut() -> bool) {
     let check = async || condition().then_some(()).ok_or("not yet".to_owned());
-    until(description, DEADLINE, check).await.expect("in vain");
+    until(description, DEADLINE, check)
+        .await
+        .expect("the condition should hold before the deadline");
 }
 
 /// Like [`until`], for tests without an async runtime.
@@ -46,7 +50,7 @@ pub fn until_blocking<T>(
         std::thread::sleep(delay)
     });
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(result) => Ok(result?.0),
+        Poll::Ready(result) => result.map(|(value, _waited)| value),
         Poll::Pending => unreachable!("neither closure awaits anything"),
     }
 }
@@ -70,7 +74,8 @@ pub async fn until_with_pause<T>(
             Err(_) => {}
         }
         // Back off during long waits and after costly checks, to leave the CPU to the code under test.
-        let delay = check_started.elapsed().max(started.elapsed() / 50);
+        let backoff = started.elapsed() / BACKOFF_DIVISOR;
+        let delay = check_started.elapsed().max(backoff);
         pause(delay.clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
 }

@@ -15,6 +15,10 @@ struct Args {
     names: Vec<String>,
 }
 
+fn print_row(name: &str, run: &str, cancel: &str, recovery: &str, result: &str) {
+    println!("{name:<18} {run:>8} {cancel:>8} {recovery:>12}  {result}");
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
@@ -27,26 +31,23 @@ async fn main() -> anyhow::Result<ExitCode> {
             .collect::<anyhow::Result<_>>()?
     };
     FrameworkExample::isolate(&examples)?;
+
     let mut code = ExitCode::SUCCESS;
-    println!(
-        "{:<18} {:>8} {:>8} {:>12}  result",
-        "framework", "run", "cancel", "node lost"
-    );
+    print_row("framework", "run", "cancel", "node lost", "result");
     for example in examples {
         let mut cluster = example.start_cluster().await?;
         let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
         let result = example.run(&mut cluster).await;
         match cluster.keep_on_error(result) {
-            Ok(report) => println!(
-                "{:<18} {:>8} {:>8} {:>12}  works: {}",
+            Ok(report) => print_row(
                 example.name,
-                seconds(report.run_time),
-                seconds(report.cancel_time),
-                seconds(report.recovery_time),
-                report.notes.join("; "),
+                &seconds(report.run_time),
+                &seconds(report.cancel_time),
+                &seconds(report.recovery_time),
+                &format!("works: {}", report.notes.join("; ")),
             ),
             Err(error) => {
-                println!("{:<18} {:>8} {:>8} {:>12}  fails", example.name, "", "", "");
+                print_row(example.name, "", "", "", "fails");
                 eprintln!("{}: {error:#}", example.name);
                 code = ExitCode::FAILURE;
             }

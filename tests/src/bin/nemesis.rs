@@ -3,12 +3,11 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use anyhow::bail;
 use berth_tests::kill_rounds::{self, KillRound, KillRoundOptions, KillRoundsReport};
 use berth_tests::power_cuts::{self, PowerCutOptions};
-use berth_tests::process::shutdown_signal;
+use berth_tests::process::run_until_signal;
 use berth_tests::recovery;
 use berth_tests::scenario::{self, FailureScenario, ScenarioOptions};
 use berth_tests::stats::{LatencySummary, format_seconds, format_table};
@@ -59,6 +58,25 @@ struct Args {
     /// How to write the result: `table` or `json`; progress goes to standard error
     #[arg(short, long, default_value = "table", value_parser = ["table", "json"])]
     output: String,
+}
+
+impl Args {
+    fn is_json(&self) -> bool {
+        self.output == "json"
+    }
+
+    fn seed_or_clock(&self) -> anyhow::Result<u64> {
+        match self.seed {
+            Some(seed) => Ok(seed),
+            None => Ok(UNIX_EPOCH.elapsed()?.as_secs()),
+        }
+    }
+}
+
+/// The outcome of one kind of fault.
+struct ReportSection {
+    passed: bool,
+    json: Value,
 }
 
 /// The faults to inject, with defaults applied.
@@ -121,6 +139,7 @@ fn main() -> ExitCode {
     }
 }
 
+/// Returns whether everything passed.
 fn run(args: &Args) -> anyhow::Result<bool> {
     if args.list {
         for scenario in scenario::ALL {
@@ -128,49 +147,31 @@ fn run(args: &Args) -> anyhow::Result<bool> {
         }
         return Ok(true);
     }
-    let plan = FaultPlan::from_args(args)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        tokio::select! {
-            passed = run_all(args, &plan) => passed,
-            // Cancelling the other future drops the cluster, which kills its processes.
-            signal = shutdown_signal() => {
-                signal?;
-                bail!("interrupted")
-            }
-        }
-    })
+    run_until_signal(run_all(args, &FaultPlan::from_args(args)?))
 }
 
 async fn run_all(args: &Args, plan: &FaultPlan) -> anyhow::Result<bool> {
     let mut passed = true;
     let mut report = serde_json::Map::new();
-    let json = args.output == "json";
+    let mut add = |name: &str, section: ReportSection| {
+        passed &= section.passed;
+        report.insert(name.to_owned(), section.json);
+    };
     if plan.rounds > 0 {
-        let (ok, value) = run_kill_rounds(args, plan.rounds, json).await?;
-        passed &= ok;
-        report.insert("rounds".to_owned(), value);
+        add("rounds", run_kill_rounds(args, plan.rounds).await?);
     }
     if plan.leader_kills + plan.node_kills + plan.task_kills > 0 {
-        let (ok, value) = measure_recovery(args, plan, json).await?;
-        passed &= ok;
-        report.insert("kills".to_owned(), value);
+        add("kills", measure_recovery(args, plan).await?);
     }
     if plan.power_cuts > 0 {
-        let (ok, value) = run_power_cuts(args, plan.power_cuts, json).await?;
-        passed &= ok;
-        report.insert("power_cuts".to_owned(), value);
+        add("power_cuts", run_power_cuts(args, plan.power_cuts).await?);
     }
     if !plan.scenarios.is_empty() {
-        let (ok, value) = run_scenarios(args, &plan.scenarios, json).await;
-        passed &= ok;
-        report.insert("scenarios".to_owned(), value);
+        add("scenarios", run_scenarios(args, &plan.scenarios).await);
     }
+
     report.insert("held".to_owned(), passed.into());
-    if json {
+    if args.is_json() {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
         println!("{}", if passed { "PASS" } else { "FAIL" });
@@ -183,41 +184,43 @@ const POWER_CUT_CLUSTERS: [(&str, u64); 4] = [("redb", 1), ("redb", 3), ("sled",
 /// The cluster is replaced after this many cuts, because simulated disks slow down as they fill.
 const MAX_CUTS_PER_CLUSTER: usize = 15;
 
-async fn run_power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
-    let seed = args.seed.map_or_else(seed_from_clock, Ok)?;
+async fn run_power_cuts(args: &Args, count: usize) -> anyhow::Result<ReportSection> {
+    let seed = args.seed_or_clock()?;
     eprintln!("{count} power cuts under submission load, seed {seed}");
     let mut done = 0;
     let mut passed = true;
     let started = Instant::now();
     let mut rows = Vec::new();
     let mut reports = Vec::new();
-    let mut index = 0;
+    let cuts_per_cluster = MAX_CUTS_PER_CLUSTER.min(count.div_ceil(POWER_CUT_CLUSTERS.len()));
     while done < count {
+        let index = reports.len();
         let (storage, masters) = POWER_CUT_CLUSTERS[index % POWER_CUT_CLUSTERS.len()];
         let options = PowerCutOptions {
-            cuts: (count - done)
-                .min(MAX_CUTS_PER_CLUSTER)
-                .min(count.div_ceil(POWER_CUT_CLUSTERS.len())),
+            cuts: cuts_per_cluster.min(count - done),
             storage,
             masters,
             seed: seed + index as u64,
             dir: args.dir.clone(),
         };
-        index += 1;
         let report = power_cuts::run(&options, &mut |_| {
             done += 1;
             let eta = format_eta(started, done, count);
             eprintln!("cut {done} of {count} ({storage}, masters: {masters}); about {eta} left");
         })
         .await?;
-        let numbers = [report.cuts, report.changed, report.acknowledged];
-        let mut row = vec![storage.to_owned(), masters.to_string()];
-        row.extend(numbers.map(|n| n.to_string()));
-        row.push(format_jobs(&report.lost));
-        rows.push(row);
+        rows.push(vec![
+            storage.to_owned(),
+            masters.to_string(),
+            report.cuts.to_string(),
+            report.changed.to_string(),
+            report.acknowledged.to_string(),
+            format_jobs(&report.lost),
+        ]);
         reports.push(json!({"storage": storage, "masters": masters, "verdict": report}));
         passed &= report.lost.is_empty();
     }
+
     let heading = [
         "storage",
         "masters",
@@ -226,10 +229,11 @@ async fn run_power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result
         "acknowledged jobs",
         "lost jobs",
     ];
-    if !json {
+    if !args.is_json() {
         println!("{}", format_table(&heading, &rows));
     }
-    Ok((passed, json!({"seed": seed, "clusters": reports})))
+    let json = json!({"seed": seed, "clusters": reports});
+    Ok(ReportSection { passed, json })
 }
 
 /// Formats the number of jobs and their ids.
@@ -240,21 +244,14 @@ fn format_jobs(jobs: &[u64]) -> String {
     }
 }
 
-fn seed_from_clock() -> anyhow::Result<u64> {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
-    Ok(now.as_secs())
-}
-
-async fn run_kill_rounds(args: &Args, count: usize, json: bool) -> anyhow::Result<(bool, Value)> {
+async fn run_kill_rounds(args: &Args, count: usize) -> anyhow::Result<ReportSection> {
+    let seed = args.seed_or_clock()?;
     let options = KillRoundOptions {
         rounds: count,
-        seed: args.seed.map_or_else(seed_from_clock, Ok)?,
+        seed,
         dir: args.dir.clone(),
     };
-    eprintln!(
-        "{count} rounds of kill -9 under submission load, seed {}",
-        options.seed
-    );
+    eprintln!("{count} rounds of kill -9 under submission load, seed {seed}");
     let mut done: Vec<KillRound> = Vec::new();
     let started = Instant::now();
     let report = kill_rounds::run(&options, &mut |round| {
@@ -266,11 +263,13 @@ async fn run_kill_rounds(args: &Args, count: usize, json: bool) -> anyhow::Resul
         );
     })
     .await?;
-    if !json {
+    if !args.is_json() {
         print_rounds(&done, &report);
     }
-    let value = json!({"seed": options.seed, "rounds": done, "verdict": report});
-    Ok((report.passed(), value))
+    Ok(ReportSection {
+        passed: report.passed(),
+        json: json!({"seed": seed, "rounds": done, "verdict": report}),
+    })
 }
 
 fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
@@ -294,7 +293,8 @@ fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
         })
         .collect();
     println!("{}", format_table(&heading, &rows));
-    let rows = [
+
+    let totals = [
         ("acknowledged submissions", report.acknowledged.to_string()),
         ("completed", report.completed.to_string()),
         ("lost", format_jobs(&report.lost)),
@@ -314,14 +314,24 @@ fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
             report.ran_again.to_string(),
         ),
     ];
-    let rows: Vec<Vec<String>> = rows.map(|(label, n)| vec![label.to_owned(), n]).into();
+    let rows: Vec<Vec<String>> = totals.map(|(label, n)| vec![label.to_owned(), n]).into();
     println!("{}", format_table(&["after the last round", "jobs"], &rows));
 }
 
-/// Label, latencies and p99 bound.
-type LatencyRow<'a> = (&'a str, LatencySummary, Option<Duration>);
+struct LatencyRow {
+    label: &'static str,
+    summary: LatencySummary,
+    p99_bound: Option<Duration>,
+}
 
-fn print_latencies(rows: &[LatencyRow<'_>]) {
+impl LatencyRow {
+    fn meets_bound(&self) -> bool {
+        self.p99_bound
+            .is_none_or(|bound| self.summary.p99_ms < bound.as_secs_f64() * 1000.0)
+    }
+}
+
+fn print_latencies(rows: &[LatencyRow]) {
     let heading = [
         "what",
         "times",
@@ -332,89 +342,75 @@ fn print_latencies(rows: &[LatencyRow<'_>]) {
     ];
     let cells: Vec<Vec<String>> = rows
         .iter()
-        .map(|(label, summary, limit)| {
+        .map(|row| {
             vec![
-                (*label).to_owned(),
-                summary.count.to_string(),
-                summary.p50_ms.to_string(),
-                summary.p99_ms.to_string(),
-                summary.max_ms.to_string(),
-                limit.map_or_else(|| "-".to_owned(), format_seconds),
+                row.label.to_owned(),
+                row.summary.count.to_string(),
+                row.summary.p50_ms.to_string(),
+                row.summary.p99_ms.to_string(),
+                row.summary.max_ms.to_string(),
+                row.p99_bound.map_or_else(|| "-".to_owned(), format_seconds),
             ]
         })
         .collect();
     println!("{}", format_table(&heading, &cells));
 }
 
-async fn measure_recovery(
-    args: &Args,
-    plan: &FaultPlan,
-    json: bool,
-) -> anyhow::Result<(bool, Value)> {
-    let mut rows: Vec<LatencyRow<'_>> = Vec::new();
+async fn measure_recovery(args: &Args, plan: &FaultPlan) -> anyhow::Result<ReportSection> {
+    let dir = || args.dir.clone();
+    let mut rows = Vec::new();
     if plan.leader_kills > 0 {
         eprintln!("{} kills of the leader", plan.leader_kills);
-        let mut on_progress = progress_printer("kill");
-        let times =
-            recovery::measure_leader_kills(args.dir.clone(), plan.leader_kills, &mut on_progress)
-                .await?;
-        rows.push((
-            "leader killed: next accepted write",
-            times.next_write.summary(),
-            Some(NEXT_WRITE_BOUND),
-        ));
-        rows.push((
-            "leader killed: a waiting call is answered, at each other master",
-            times.in_flight.summary(),
-            Some(NEXT_WRITE_BOUND),
-        ));
+        let mut progress = kill_printer();
+        let times = recovery::measure_leader_kills(dir(), plan.leader_kills, &mut progress).await?;
+        rows.push(LatencyRow {
+            label: "leader killed: next accepted write",
+            summary: times.next_write.summary(),
+            p99_bound: Some(NEXT_WRITE_BOUND),
+        });
+        rows.push(LatencyRow {
+            label: "leader killed: a waiting call is answered, at each other master",
+            summary: times.in_flight.summary(),
+            p99_bound: Some(NEXT_WRITE_BOUND),
+        });
     }
     if plan.node_kills > 0 {
         eprintln!("{} kills of a node under a gang of 4", plan.node_kills);
-        let mut on_progress = progress_printer("kill");
-        let times =
-            recovery::measure_node_kills(args.dir.clone(), plan.node_kills, &mut on_progress)
-                .await?;
-        rows.push((
-            "node killed: known as lost",
-            times.detected.summary(),
-            Some(DETECTION_BOUND),
-        ));
-        rows.push((
-            "node killed: gang runs elsewhere",
-            times.restarted.summary(),
-            None,
-        ));
+        let mut progress = kill_printer();
+        let times = recovery::measure_node_kills(dir(), plan.node_kills, &mut progress).await?;
+        rows.push(LatencyRow {
+            label: "node killed: known as lost",
+            summary: times.detected.summary(),
+            p99_bound: Some(DETECTION_BOUND),
+        });
+        rows.push(LatencyRow {
+            label: "node killed: gang runs elsewhere",
+            summary: times.restarted.summary(),
+            p99_bound: None,
+        });
     }
     if plan.task_kills > 0 {
         eprintln!("{} kills of a task of a gang of 4", plan.task_kills);
-        let mut on_progress = progress_printer("kill");
-        let times =
-            recovery::measure_task_kills(args.dir.clone(), plan.task_kills, &mut on_progress)
-                .await?;
-        rows.push((
-            "task killed: its gang runs again",
-            times.summary(),
-            Some(TASK_RESTART_BOUND),
-        ));
+        let mut progress = kill_printer();
+        let times = recovery::measure_task_kills(dir(), plan.task_kills, &mut progress).await?;
+        rows.push(LatencyRow {
+            label: "task killed: its gang runs again",
+            summary: times.summary(),
+            p99_bound: Some(TASK_RESTART_BOUND),
+        });
     }
-    let meets_bound = |summary: &LatencySummary, limit: &Option<Duration>| {
-        limit.is_none_or(|limit| summary.p99_ms < limit.as_secs_f64() * 1000.0)
-    };
-    let passed = rows
-        .iter()
-        .all(|(_, summary, limit)| meets_bound(summary, limit));
-    if !json {
+
+    if !args.is_json() {
         print_latencies(&rows);
     }
-    let value = rows
-        .iter()
-        .map(|(label, summary, _)| json!({"what": label, "times": summary}))
-        .collect();
-    Ok((passed, value))
+    let to_json = |row: &LatencyRow| json!({"what": row.label, "times": row.summary});
+    Ok(ReportSection {
+        passed: rows.iter().all(LatencyRow::meets_bound),
+        json: rows.iter().map(to_json).collect(),
+    })
 }
 
-async fn run_scenarios(args: &Args, chosen: &[&FailureScenario], json: bool) -> (bool, Value) {
+async fn run_scenarios(args: &Args, chosen: &[&FailureScenario]) -> ReportSection {
     let options = ScenarioOptions {
         dir: args.dir.clone(),
         timed: true,
@@ -432,29 +428,30 @@ async fn run_scenarios(args: &Args, chosen: &[&FailureScenario], json: bool) -> 
             Ok(measured) => (measured.values, None),
             Err(error) => (Vec::new(), Some(format!("{error:#}"))),
         };
-        if !json {
+        if !args.is_json() {
             println!("{verdict} {} ({elapsed})", scenario.name);
-            metrics
-                .iter()
-                .for_each(|(label, value)| println!("     {label}: {value}"));
-            error.iter().for_each(|error| println!("     {error}"));
+            for (label, value) in &metrics {
+                println!("     {label}: {value}");
+            }
+            if let Some(error) = &error {
+                println!("     {error}");
+            }
         }
         values.push(json!({
             "name": scenario.name, "held": error.is_none(), "took": elapsed, "figures": metrics, "error": error,
         }));
     }
-    (passed, values.into())
+    let json = Value::Array(values);
+    ReportSection { passed, json }
 }
 
-/// Returns a callback that prints each iteration's duration and the estimated time remaining.
-fn progress_printer(label: &'static str) -> impl FnMut(usize, usize, Duration) + Send {
+/// Returns a callback that prints each kill's recovery time and the estimated time remaining.
+fn kill_printer() -> impl FnMut(usize, usize, Duration) + Send {
     let started = Instant::now();
     move |done, total, time| {
         let eta = format_eta(started, done, total);
-        eprintln!(
-            "{label} {done} of {total}: {:.0} ms; about {eta} left",
-            time.as_secs_f64() * 1000.0
-        );
+        let time_ms = time.as_secs_f64() * 1000.0;
+        eprintln!("kill {done} of {total}: {time_ms:.0} ms; about {eta} left");
     }
 }
 

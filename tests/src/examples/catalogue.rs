@@ -16,6 +16,14 @@ const DEFAULTS: FrameworkExample = FrameworkExample {
     client_port: None,
     nodes: NodeLayout::Uniform(3),
 };
+const MPI_DEFAULTS: FrameworkExample = FrameworkExample {
+    dir: "mpi",
+    environment: "mpi",
+    final_output: "rank 5 of 6",
+    endless_overrides: &["command=python held.py pi.py"],
+    nodes: NodeLayout::Uniform(4),
+    ..DEFAULTS
+};
 /// MPI counts processes by host name, which all test nodes share, so each node must run the same number.
 const MPI_OVERRIDES: &[&str] = &[
     "gpus=2",
@@ -53,43 +61,26 @@ pub const EXAMPLES: &[FrameworkExample] = &[
     },
     FrameworkExample {
         name: "mpi",
-        dir: "mpi",
-        environment: "mpi",
         overrides: MPI_OVERRIDES,
-        final_output: "rank 5 of 6",
-        endless_overrides: &["command=python held.py pi.py"],
-        nodes: NodeLayout::Uniform(4),
-        ..DEFAULTS
+        ..MPI_DEFAULTS
     },
     FrameworkExample {
         name: "pmix",
-        dir: "mpi",
-        environment: "mpi",
         overrides: &["launcher=pmix", "gpus=2"],
-        final_output: "rank 5 of 6",
-        endless_overrides: &["command=python held.py pi.py"],
-        nodes: NodeLayout::Uniform(4),
-        ..DEFAULTS
+        ..MPI_DEFAULTS
     },
     FrameworkExample {
         name: "mpich",
-        dir: "mpi",
         environment: "horovod",
         overrides: &["launcher=mpich", "gpus=2"],
-        final_output: "rank 5 of 6",
-        endless_overrides: &["command=python held.py pi.py"],
-        nodes: NodeLayout::Uniform(4),
-        ..DEFAULTS
+        ..MPI_DEFAULTS
     },
     FrameworkExample {
         name: "pmi",
-        dir: "mpi",
         environment: "horovod",
         overrides: &["launcher=pmi", "gpus=2"],
         final_output: "rank 2 of 3",
-        endless_overrides: &["command=python held.py pi.py"],
-        nodes: NodeLayout::Uniform(4),
-        ..DEFAULTS
+        ..MPI_DEFAULTS
     },
     FrameworkExample {
         name: "torchrun",

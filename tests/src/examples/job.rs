@@ -16,9 +16,11 @@ use crate::wait;
 /// Generous, because some frameworks compile code on their first start.
 const TIMEOUT: Duration = Duration::from_secs(400);
 
-/// A submitted job, by id.
+/// A submitted job.
 #[derive(Clone, Copy)]
-pub(super) struct ExampleJob(pub(super) u64);
+pub(super) struct ExampleJob {
+    pub(super) id: u64,
+}
 
 /// A snapshot of a job and its logs.
 pub(super) struct ObservedJob {
@@ -51,13 +53,9 @@ impl ObservedJob {
 
     /// The highest step reported as progress or as a checkpoint.
     pub(super) fn step(&self) -> u64 {
-        let checkpoint = self
-            .job
-            .checkpoints
-            .first()
-            .map(|checkpoint| checkpoint.step);
-        let reported = self.job.progress.as_ref().map(|progress| progress.step);
-        checkpoint.max(reported).unwrap_or(0)
+        let saved = self.job.checkpoints.first().map_or(0, |saved| saved.step);
+        let reported = self.job.progress.as_ref().map_or(0, |report| report.step);
+        saved.max(reported)
     }
 }
 
@@ -70,34 +68,31 @@ impl ExampleJob {
         let file = file.display().to_string();
         let mut args = vec!["submit", "--parsable", &file];
         args.extend(overrides.iter().flat_map(|setting| ["--set", setting]));
-        let id = cluster.berth(&args).await?.ok()?;
-        id.trim().parse().map(Self).with_context(|| id.clone())
+        let output = cluster.berth(&args).await?.ok()?;
+        let parsed = output.trim().parse::<u64>();
+        let id = parsed.with_context(|| output.clone())?;
+        Ok(Self { id })
     }
 
     async fn observe(self, cluster: &TestCluster) -> anyhow::Result<ObservedJob> {
-        let job = cluster.client()?.job(self.0).await?;
-        let ids: Vec<u32> = if let Some(attempt) = &job.attempt {
-            let placements = attempt
-                .tasks
-                .iter()
-                .filter_map(|task| task.placement.as_ref());
-            placements.map(|placement| placement.node).collect()
-        } else {
-            let last = job.past.iter().max_by_key(|past| past.epoch);
-            last.map(|past| past.nodes.clone()).unwrap_or_default()
+        let job = cluster.client()?.job(self.id).await?;
+        let last_past = job.past.iter().max_by_key(|past| past.epoch);
+        let (epoch, ids): (u32, Vec<u32>) = match (&job.attempt, last_past) {
+            (Some(attempt), _) => {
+                let placements = attempt.tasks.iter().filter_map(|t| t.placement.as_ref());
+                (attempt.epoch, placements.map(|p| p.node).collect())
+            }
+            (None, Some(past)) => (past.epoch, past.nodes.clone()),
+            (None, None) => (0, Vec::new()),
         };
         let name = |id| job.node_names.get(id).cloned().unwrap_or_default();
         let nodes: Vec<String> = ids.iter().map(name).collect();
+
         let mut logs = Vec::new();
-        let epochs = job.past.iter().map(|past| past.epoch);
-        let epoch = epochs
-            .chain(job.attempt.as_ref().map(|attempt| attempt.epoch))
-            .max()
-            .unwrap_or(0);
         for (rank, node) in nodes.iter().enumerate() {
             // Read the files directly, because `berth logs` would wait for a lost node.
             let data_dir = &cluster.agents[cluster.agent_index(node)?].data_dir;
-            let task = data_dir.join(format!("tasks/{}/{epoch}/{rank}", self.0));
+            let task = data_dir.join(format!("tasks/{}/{epoch}/{rank}", self.id));
             let streams = ["stdout.log", "stderr.log"]
                 .map(|name| std::fs::read(task.join(name)).unwrap_or_default());
             logs.push(String::from_utf8_lossy(&streams.concat()).into_owned());
@@ -123,11 +118,12 @@ impl ExampleJob {
             }
             last => Ok(last),
         };
-        let observed = crate::wait::until(description, TIMEOUT, check).await?.0?;
+        let (last, _) = wait::until(description, TIMEOUT, check).await?;
+        let observed = last?;
         ensure!(
             condition(&observed),
             "job {} never {description}; {}",
-            self.0,
+            self.id,
             describe(&observed)
         );
         Ok(observed)
@@ -160,16 +156,15 @@ impl ExampleJob {
     pub(super) async fn cancel(self, cluster: &TestCluster) -> anyhow::Result<Duration> {
         let started = Instant::now();
         let client = cluster.client()?;
-        client.cancel(self.0).await?;
+        client.cancel(self.id).await?;
         client
-            .wait_state(self.0, JobState::Cancelled, TIMEOUT)
+            .wait_state(self.id, JobState::Cancelled, TIMEOUT)
             .await?;
         wait::until("every process is gone", TIMEOUT, async || {
-            let remaining = cluster.tasks_of(self.0);
-            remaining
-                .is_empty()
-                .then_some(())
-                .ok_or(format!("{remaining:?}"))
+            match cluster.tasks_of(self.id).as_slice() {
+                [] => Ok(()),
+                remaining => Err(format!("{remaining:?}")),
+            }
         })
         .await?;
         Ok(started.elapsed())
@@ -182,13 +177,12 @@ impl ExampleJob {
         port: ForwardedPort,
         program: &mut Command,
     ) -> anyhow::Result<()> {
-        let job = cluster.client()?.job(self.0).await?;
-        let mut forward = cluster.berth_command(
-            &cluster.addresses().join(","),
-            &["forward", &self.0.to_string()],
-        );
+        let job = cluster.client()?.job(self.id).await?;
+        let masters = cluster.addresses().join(",");
+        let mut forward = cluster.berth_command(&masters, &["forward", &self.id.to_string()]);
         if matches!(port, ForwardedPort::Master) {
-            forward.arg(job.attempt.context("it runs")?.master_port.to_string());
+            let attempt = job.attempt.context("the job is not running")?;
+            forward.arg(attempt.master_port.to_string());
         }
         let forward = DaemonProcess::start(&mut forward, &cluster.dir().join("forward.log"))?;
         let (address, _) = wait::until("the port is forwarded", TIMEOUT, async || {
@@ -199,15 +193,12 @@ impl ExampleJob {
             url.map(|(address, _)| address.to_owned()).ok_or(output)
         })
         .await?;
-        program
-            .arg(address)
-            .envs(job.spec.context("it has a spec")?.env);
-        let mut program = DaemonProcess::start(program, &cluster.dir().join("outside.log"))?;
-        ensure!(
-            program.wait(TIMEOUT).await?.success(),
-            "from outside: {}",
-            program.output()
-        );
+
+        let spec = job.spec.context("the job has no spec")?;
+        program.arg(address).envs(spec.env);
+        let mut process = DaemonProcess::start(program, &cluster.dir().join("outside.log"))?;
+        let status = process.wait(TIMEOUT).await?;
+        ensure!(status.success(), "from outside: {}", process.output());
         Ok(())
     }
 }

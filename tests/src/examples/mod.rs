@@ -98,7 +98,7 @@ pub fn install_environment(name: &str) -> anyhow::Result<PathBuf> {
         .arg(name)
         .arg(&dir)
         .output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "environment `{name}`: {stderr}");
     Ok(dir)
 }
@@ -112,12 +112,14 @@ pub fn isolated_environment(name: &str) -> anyhow::Result<PathBuf> {
 
 /// Starts three nodes that have distinct addresses, as real hosts do.
 pub async fn start_cluster() -> anyhow::Result<TestCluster> {
-    start_with_layout(NodeLayout::Uniform(3), false).await
+    let short_detectors = false;
+    start_with_layout(NodeLayout::Uniform(3), short_detectors).await
 }
 
 /// Like [`start_cluster`], for tests that lose nodes.
 pub async fn start_cluster_with_short_detectors() -> anyhow::Result<TestCluster> {
-    start_with_layout(NodeLayout::Uniform(3), true).await
+    let short_detectors = true;
+    start_with_layout(NodeLayout::Uniform(3), short_detectors).await
 }
 
 async fn start_with_layout(
@@ -165,22 +167,23 @@ impl FrameworkExample {
 
     /// Starts a cluster with the nodes that this example needs.
     pub async fn start_cluster(&self) -> anyhow::Result<TestCluster> {
-        start_with_layout(self.nodes, true).await
+        let short_detectors = true;
+        start_with_layout(self.nodes, short_detectors).await
     }
 
     /// Runs the example to completion. Then runs it again, kills a node, and cancels the job once it has recovered.
     pub async fn run(&self, cluster: &mut TestCluster) -> anyhow::Result<ExampleReport> {
         let installed = self.install(cluster)?;
         let run_time = self.run_to_completion(cluster, &installed).await?;
+
         let mut overrides = [ENDLESS_OVERRIDES, self.endless_overrides].concat();
-        overrides.extend(
-            self.checkpoints_on_request
-                .then_some("env.SAVE_STEPS=1000000"),
-        );
+        if self.checkpoints_on_request {
+            overrides.push("env.SAVE_STEPS=1000000");
+        }
         let job = self.submit(cluster, &installed, &overrides).await?;
         let mut notes = Vec::new();
-        if let (true, ExpectedRecovery::Resumes(text)) =
-            (self.checkpoints_on_request, self.recovery)
+        if self.checkpoints_on_request
+            && let ExpectedRecovery::Resumes(text) = self.recovery
         {
             let step = node_loss::verify_requeue(cluster, job, text).await?;
             notes.push(format!("saves step {step} on request"));
@@ -195,6 +198,7 @@ impl FrameworkExample {
             job.run_external_client(cluster, port, &mut program).await?;
             notes.push("serves a client outside".to_owned());
         }
+
         let (recovery_time, summary) = self
             .recovery
             .kill_node_and_verify(cluster, &before, &installed.dir, self.final_output)
@@ -213,13 +217,8 @@ impl FrameworkExample {
     pub async fn start_and_cancel(&self, cluster: &TestCluster) -> anyhow::Result<()> {
         let installed = self.install(cluster)?;
         self.run_to_completion(cluster, &installed).await?;
-        let job = self
-            .submit(
-                cluster,
-                &installed,
-                &[ENDLESS_OVERRIDES, self.endless_overrides].concat(),
-            )
-            .await?;
+        let overrides = [ENDLESS_OVERRIDES, self.endless_overrides].concat();
+        let job = self.submit(cluster, &installed, &overrides).await?;
         let is_running = |observed: &ObservedJob| observed.job.state() == JobState::Running;
         job.wait_until(cluster, "runs", is_running).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -236,12 +235,16 @@ impl FrameworkExample {
             .submit(cluster, installed, &["restart.max_restarts=0"])
             .await?;
         let observed = job.wait_for_completion(cluster, self.final_output).await?;
-        ensure!(observed.node_count() > 1, "it ran on one node");
+        ensure!(observed.node_count() > 1, "the job ran on only one node");
         if let NodeLayout::Sites { cloud_ranks } = self.nodes {
-            let mut ranks = observed.nodes.iter().enumerate();
-            let by_label =
-                ranks.all(|(rank, node)| (*node == cluster.agents[0].name) == (rank < cloud_ranks));
-            ensure!(by_label, "it ran on {:?}", observed.nodes);
+            for (rank, node) in observed.nodes.iter().enumerate() {
+                let is_in_cloud = *node == cluster.agents[0].name;
+                ensure!(
+                    is_in_cloud == (rank < cloud_ranks),
+                    "rank {rank} ran at the wrong site: {:?}",
+                    observed.nodes
+                );
+            }
         }
         discard_outputs(&installed.dir)?;
         Ok(started.elapsed())
@@ -263,13 +266,12 @@ impl FrameworkExample {
         let dir = cluster.dir().join(self.name);
         copy_dir(&repo_root().join("examples").join(self.dir), &dir)?;
         copy_dir(&repo_root().join("tests/frameworks/endless"), &dir)?;
-        let is_conda = environment.join("conda-meta").is_dir();
-        let variable = if is_conda {
+        let variable = if environment.join("conda-meta").is_dir() {
             "CONDA_PREFIX"
         } else {
             "VIRTUAL_ENV"
         };
-        let activation = format!("env.{variable}={}", environment.display());
+
         let built = Command::new("sh")
             .args(["-ec", self.build_script])
             .current_dir(&dir)
@@ -278,12 +280,9 @@ impl FrameworkExample {
             .output()?;
         let stderr = String::from_utf8_lossy(&built.stderr);
         ensure!(built.status.success(), "{}: {stderr}", self.name);
-        let built = String::from_utf8(built.stdout)?;
-        let overrides = built
-            .lines()
-            .map(str::to_owned)
-            .chain([activation])
-            .collect();
+        let stdout = String::from_utf8(built.stdout)?;
+        let mut overrides: Vec<String> = stdout.lines().map(str::to_owned).collect();
+        overrides.push(format!("env.{variable}={}", environment.display()));
         Ok(InstalledExample {
             environment,
             dir,
@@ -311,9 +310,9 @@ fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
         let entry = entry?;
         let to = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &to)?
+            copy_dir(&entry.path(), &to)?;
         } else {
-            _ = std::fs::copy(entry.path(), to)?
+            std::fs::copy(entry.path(), to)?;
         }
     }
     Ok(())
@@ -326,11 +325,8 @@ mod tests {
     #[test]
     fn job_files_have_at_most_six_lines_per_role() {
         for example in EXAMPLES {
-            let file = repo_root()
-                .join("examples")
-                .join(example.dir)
-                .join(example.job_file);
-            let text = std::fs::read_to_string(file).unwrap();
+            let dir = repo_root().join("examples").join(example.dir);
+            let text = std::fs::read_to_string(dir.join(example.job_file)).unwrap();
             let lines = text
                 .lines()
                 .filter(|line| !line.starts_with('#') && !line.is_empty());

@@ -30,18 +30,14 @@ pub(super) enum ExpectedRecovery {
 
 /// Returns the last rank that is not on rank 0's node, and the node to kill.
 fn choose_victim(before: &ObservedJob) -> anyhow::Result<(usize, &String)> {
-    let remote_rank = before
-        .nodes
+    let ObservedJob { job, nodes, .. } = before;
+    let remote_rank = nodes
         .iter()
-        .rposition(|node| *node != before.nodes[0]);
-    let remote_rank = remote_rank.context("it is on one node")?;
-    let writer = before
-        .job
-        .places
-        .first()
-        .and_then(|location| before.job.node_names.get(&location.written_on?));
-    let lost = writer.unwrap_or(&before.nodes[remote_rank]);
-    Ok((remote_rank, lost))
+        .rposition(|node| *node != nodes[0])
+        .context("the job runs on only one node")?;
+    let checkpoint = job.places.first();
+    let writer = checkpoint.and_then(|location| job.node_names.get(&location.written_on?));
+    Ok((remote_rank, writer.unwrap_or(&nodes[remote_rank])))
 }
 
 impl ExpectedRecovery {
@@ -55,11 +51,8 @@ impl ExpectedRecovery {
         match self {
             Self::Resumes(_) => {
                 let copied = |observed: &ObservedJob| {
-                    observed
-                        .job
-                        .places
-                        .iter()
-                        .any(|location| !location.copied_to.is_empty())
+                    let mut locations = observed.job.places.iter();
+                    locations.any(|location| !location.copied_to.is_empty())
                 };
                 job.wait_until(cluster, "has a copy of a checkpoint", copied)
                     .await
@@ -79,7 +72,7 @@ impl ExpectedRecovery {
         dir: &Path,
         final_output: &str,
     ) -> anyhow::Result<(Duration, String)> {
-        let job = ExampleJob(before.job.id);
+        let job = ExampleJob { id: before.job.id };
         let (remote_rank, lost) = choose_victim(before)?;
         let started = Instant::now();
         let agent = cluster.agent_index(lost)?;
@@ -89,6 +82,7 @@ impl ExpectedRecovery {
         }
         // All nodes share this machine, so the others could otherwise read the lost node's disk.
         std::fs::remove_dir_all(&cluster.agents[agent].data_dir)?;
+
         let is_placed =
             |observed: &ObservedJob| observed.epoch() > 0 && !observed.nodes.contains(lost);
         let placed = job
@@ -102,10 +96,10 @@ impl ExpectedRecovery {
                 let summary = format!("goes on from step {step}, on {to} nodes after {from}");
                 (after, summary)
             }
-            Self::Restarts => (
-                job.wait_for_output(cluster, final_output).await?,
-                "starts again".to_owned(),
-            ),
+            Self::Restarts => {
+                let after = job.wait_for_output(cluster, final_output).await?;
+                (after, "starts again".to_owned())
+            }
             Self::ReplacesWorker(text) => {
                 let after = wait_for_full_round(cluster, job, &placed, text).await?;
                 (after, "goes on with a new worker".to_owned())
@@ -121,12 +115,11 @@ impl ExpectedRecovery {
             }
             Self::RerunsTask => {
                 let text = format!("{}: {final_output}", placed.nodes[remote_rank]);
-                (
-                    job.wait_for_output(cluster, &text).await?,
-                    "runs the lost task again".to_owned(),
-                )
+                let after = job.wait_for_output(cluster, &text).await?;
+                (after, "runs the lost task again".to_owned())
             }
         };
+
         let expects_new_attempt = matches!(self, Self::Resumes(_) | Self::Restarts);
         ensure!(
             (after.epoch() > before.epoch()) == expects_new_attempt,
@@ -146,15 +139,16 @@ pub(super) async fn verify_requeue(
     let before = job
         .wait_until(cluster, "reports steps", |observed| observed.step() > 5)
         .await?;
-    ensure!(before.job.checkpoints.is_empty(), "it saved by itself");
-    cluster
-        .berth(&["requeue", &job.0.to_string()])
-        .await?
-        .ok()?;
+    ensure!(
+        before.job.checkpoints.is_empty(),
+        "the job saved a checkpoint without a request"
+    );
+    let id = job.id.to_string();
+    cluster.berth(&["requeue", &id]).await?.ok()?;
     let (_, step) = wait_for_resume(cluster, job, &before, text).await?;
     ensure!(
         step >= before.step(),
-        "it went back from step {} to {step}",
+        "the job went back from step {} to {step}",
         before.step()
     );
     Ok(step)
@@ -169,29 +163,18 @@ async fn wait_for_resume(
 ) -> anyhow::Result<(ObservedJob, u64)> {
     let has_started =
         |observed: &ObservedJob| observed.epoch() > before.epoch() && observed.has_logged(text);
-    let started = job
-        .wait_until(
-            cluster,
-            &format!("prints `{text}` in a new attempt"),
-            has_started,
-        )
-        .await?;
+    let description = format!("prints `{text}` in a new attempt");
+    let started = job.wait_until(cluster, &description, has_started).await?;
     let step = started.max_number_after(text).unwrap_or(0);
-    let registered = started
-        .job
-        .attempt
-        .as_ref()
-        .and_then(|attempt| attempt.resumed_step);
+    let attempt = started.job.attempt.as_ref();
+    let registered = attempt.and_then(|attempt| attempt.resumed_step);
     ensure!(
         step > 0 && registered == Some(step),
-        "it starts at step {step}, and Berth has {registered:?}\n{}",
+        "the job starts at step {step}, but Berth registered {registered:?}\n{}",
         started.logs.concat()
     );
-    let after = job
-        .wait_until(cluster, "gets further", |observed| {
-            observed.step() > started.step()
-        })
-        .await?;
+    let is_further = |observed: &ObservedJob| observed.step() > started.step();
+    let after = job.wait_until(cluster, "gets further", is_further).await?;
     Ok((after, step))
 }
 
@@ -203,10 +186,8 @@ async fn wait_for_full_round(
     text: &str,
 ) -> anyhow::Result<ObservedJob> {
     let count = |observed: &ObservedJob| {
-        observed
-            .logs
-            .first()
-            .map_or(0, |log| log.matches(text).count())
+        let first_log = observed.logs.first();
+        first_log.map_or(0, |log| log.matches(text).count())
     };
     // The next round may have begun before the loss.
     let has_recovered = |observed: &ObservedJob| count(observed) > count(placed) + 1;

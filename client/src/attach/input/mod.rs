@@ -54,32 +54,35 @@ pub async fn forward_stdin(
 ) -> InputError {
     let mut fed_epoch = Epoch(0);
     let mut pause = MIN_POLL_INTERVAL;
-    let mut failing_since = None;
+    let mut failing_since: Option<Instant> = None;
     let mut has_warned = false;
     loop {
         // Lookup errors are reported by whoever follows the job.
-        let view = client.job(job).await.ok();
-        let attempt = view.as_ref().and_then(|view| view.attempt.as_ref());
-        if let Some(attempt) = attempt.filter(|attempt| attempt.epoch > fed_epoch) {
-            let sent = feed(
-                client,
-                attach_target(job, attempt.epoch, step),
-                source,
-                &mut pause,
-            )
-            .await;
+        if let Ok(view) = client.job(job).await
+            && let Some(attempt) = &view.attempt
+            && attempt.epoch > fed_epoch
+        {
+            let target = attach_target(job, attempt.epoch, step);
+            let sent = feed(client, target, source, &mut pause).await;
+
             let is_running = matches!(attempt.phase, AttemptPhase::Running);
-            let is_failing =
-                is_running && matches!(sent, Err(FeedError::Failed(_) | FeedError::NoStep));
-            failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));
-            let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= ERROR_GRACE);
+            let is_lasting =
+                if is_running && matches!(sent, Err(FeedError::Failed(_) | FeedError::NoStep)) {
+                    failing_since.get_or_insert_with(Instant::now).elapsed() >= ERROR_GRACE
+                } else {
+                    failing_since = None;
+                    false
+                };
             match sent {
-                Ok(()) => (fed_epoch, pause) = (attempt.epoch, MAX_POLL_INTERVAL),
+                Ok(()) => {
+                    fed_epoch = attempt.epoch;
+                    pause = MAX_POLL_INTERVAL;
+                }
                 Err(FeedError::Unreadable(error)) => return InputError::Unreadable(error),
                 // An old agent closes the task's input after a while, which is correct only if there is no data.
                 Err(FeedError::NoStep) if is_lasting && source.has_data() => {
                     let node = attempt.tasks.first().map(|task| task.placement.node);
-                    let name = node.and_then(|node| view.as_ref()?.node_names.get(&node));
+                    let name = node.and_then(|node| view.node_names.get(&node));
                     return InputError::OldAgent(name.cloned().unwrap_or_default());
                 }
                 Err(FeedError::Failed(reason)) if is_lasting && !has_warned => {
@@ -113,10 +116,10 @@ async fn feed(
     source: &ReplayableInput,
     pause: &mut Duration,
 ) -> Result<(), FeedError> {
-    let (outbox, mut responses) = client.attach(&target).await.map_err(FeedError::from)?;
+    let (outbox, mut responses) = client.attach(&target).await?;
     send(&outbox, to_step::Kind::Resume(v1::Resume::default())).await;
-    // `next` is the offset to send from: `None` until the step is ready, and after the last chunk.
     let mut incoming = FrameDecoder::default();
+    // The offset to send from: `None` until the step is ready, and after the last chunk.
     let mut next = None;
     let mut consumed = 0;
     loop {

@@ -45,14 +45,15 @@ impl ReplayableInput {
     pub fn new(mut file: File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         // Files in `/proc` and `/sys` report a wrong length.
-        let has_length =
-            |length: u64| length > 0 && file.read_exact_at(&mut [0], length - 1).is_ok();
-        if !(metadata.is_file() && has_length(metadata.len())) {
+        let length = metadata.len();
+        let has_true_length =
+            metadata.is_file() && length > 0 && file.read_exact_at(&mut [0], length - 1).is_ok();
+        if !has_true_length {
             return Self::from_stream(file);
         }
         let start = file.stream_position()?;
         let (_, extent) = watch::channel(InputExtent {
-            bytes: metadata.len().saturating_sub(start),
+            bytes: length.saturating_sub(start),
             is_complete: true,
             error: None,
         });
@@ -90,17 +91,19 @@ impl ReplayableInput {
 
     /// Returns the chunk at `offset`, waiting until there is data or the end is known.
     pub(super) async fn chunk_at(&self, offset: u64) -> io::Result<Typed> {
-        let mut extent = self.extent.clone();
+        let mut updates = self.extent.clone();
         let is_available = |extent: &InputExtent| {
             extent.bytes > offset || extent.is_complete || extent.error.is_some()
         };
-        let extent = extent
+        let extent = updates
             .wait_for(is_available)
             .await
             .map_err(io::Error::other)?
             .clone();
         let length = extent.bytes.saturating_sub(offset).min(CHUNK_BYTES as u64);
-        if let (0, Some(error)) = (length, extent.error) {
+        if length == 0
+            && let Some(error) = extent.error
+        {
             return Err(io::Error::other(error));
         }
         let mut data = vec![0; usize::try_from(length).unwrap_or(CHUNK_BYTES)];
@@ -125,12 +128,11 @@ fn spool(
     let mut buffer = vec![0; 2 * CHUNK_BYTES];
     let mut bytes = 0;
     while !extent.is_closed() {
-        let read = if bytes > read_bytes.load(Ordering::Relaxed) + READ_AHEAD_BYTES {
-            Err(ErrorKind::WouldBlock.into())
-        } else {
-            from.read(&mut buffer)
-        };
-        match read {
+        if bytes > read_bytes.load(Ordering::Relaxed) + READ_AHEAD_BYTES {
+            std::thread::sleep(RETRY_INTERVAL);
+            continue;
+        }
+        match from.read(&mut buffer) {
             Ok(0) => break,
             Ok(read) => {
                 to.write_all(&buffer[..read])?;
@@ -178,7 +180,8 @@ mod tests {
         file.write_all(b"head\nrest\n").unwrap();
         file.seek(io::SeekFrom::Start(5)).unwrap();
         let source = ReplayableInput::new(file.try_clone().unwrap()).unwrap();
-        assert_eq!(read_all(&source).await.0, b"rest\n");
+        let (data, _) = read_all(&source).await;
+        assert_eq!(data, b"rest\n");
         assert_eq!(file.stream_position().unwrap(), 5);
     }
 
@@ -186,21 +189,19 @@ mod tests {
     async fn file_without_a_length_can_be_replayed() {
         let source = ReplayableInput::new(File::open("/proc/version").unwrap()).unwrap();
         for _ in 0..2 {
-            assert_eq!(
-                read_all(&source).await.0,
-                std::fs::read("/proc/version").unwrap()
-            );
+            let (data, _) = read_all(&source).await;
+            assert_eq!(data, std::fs::read("/proc/version").unwrap());
         }
     }
 
     #[tokio::test]
     async fn stream_error_is_reported_and_would_block_is_retried() {
         for (kind, is_complete) in [(ErrorKind::Other, false), (ErrorKind::WouldBlock, true)] {
-            let source =
-                ReplayableInput::from_stream(ScriptedReader(vec![Err(kind.into()), Ok(b"half")]))
-                    .unwrap();
-            let (read, end) = read_all(&source).await;
-            assert_eq!((&read[..], end.is_ok()), (&b"half"[..], is_complete));
+            let reader = ScriptedReader(vec![Err(kind.into()), Ok(b"half")]);
+            let source = ReplayableInput::from_stream(reader).unwrap();
+            let (data, end) = read_all(&source).await;
+            assert_eq!(data, b"half");
+            assert_eq!(end.is_ok(), is_complete);
         }
     }
 }

@@ -7,7 +7,12 @@ mod nvidia_smi;
 mod report;
 mod tree;
 
-use crate::scenario::NvmlScenario;
+use std::collections::BTreeMap;
+
+use crate::scenario::{NvmlScenario, ValueCurve};
+
+/// The NUMA node reported for the memory of a GPU that shares the host's address space.
+const GPU_NUMA_NODE: f64 = 2.0;
 
 /// Parses a capture. Returns `None` if the text is in none of the capture formats.
 pub fn parse(text: &str) -> Option<Result<NvmlScenario, String>> {
@@ -20,4 +25,13 @@ pub fn parse(text: &str) -> Option<Result<NvmlScenario, String>> {
         let (_, log) = text.split_once("==NVSMI LOG==")?;
         Some(nvidia_smi::parse_scenario(&tree::parse_text(log), text))
     }
+}
+
+/// Turns the readings that have a value into constant curves.
+fn constant_curves<'a>(
+    readings: impl Iterator<Item = (&'a str, Option<f64>)>,
+) -> BTreeMap<String, ValueCurve> {
+    readings
+        .filter_map(|(name, value)| Some((name.to_owned(), ValueCurve::Constant(value?))))
+        .collect()
 }

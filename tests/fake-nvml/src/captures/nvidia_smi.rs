@@ -1,7 +1,8 @@
 //! Converts `nvidia-smi -q` output to NVML readings. Each path has alternatives for the XML and text formats.
 
 use super::tree::SmiEntry;
-use crate::scenario::{FakeGpu, FakeMigDevice, FakeProcess, NvmlScenario, ValueCurve};
+use super::{GPU_NUMA_NODE, constant_curves};
+use crate::scenario::{FakeGpu, FakeMigDevice, FakeProcess, NvmlScenario};
 
 const MIB: f64 = 1_048_576.0;
 
@@ -64,16 +65,14 @@ pub(super) fn parse_scenario(log: &SmiEntry, full_text: &str) -> Result<NvmlScen
     if log.find_all("gpu").is_empty() {
         return Err("the capture lists no GPU".into());
     }
-    let version = log
-        .text("driver_version|Driver Version")
-        .unwrap_or_default();
+    let version = log.text("driver_version|Driver Version");
     let mig_lines = full_text
         .lines()
         .filter(|line| line.contains("(UUID: MIG-"));
     let mut profiles = mig_lines.filter_map(|line| line.split_whitespace().nth(1));
     let gpus = log.find_all("gpu").into_iter();
     Ok(NvmlScenario {
-        driver_version: version.into(),
+        driver_version: version.unwrap_or_default().into(),
         gpu: gpus.map(|entry| parse_gpu(entry, &mut profiles)).collect(),
         ..NvmlScenario::bare(0)
     })
@@ -84,43 +83,45 @@ fn parse_gpu<'a>(entry: &SmiEntry, profiles: &mut impl Iterator<Item = &'a str>)
         let number = entry.number(paths).map(|number| number * factor);
         (*name, number)
     });
-    let words = ENUM_READINGS.iter().map(|(name, words, paths)| {
+    let enums = ENUM_READINGS.iter().map(|(name, labels, paths)| {
         let text = entry.text(paths);
-        let number = words.iter().position(|word| Some(*word) == text);
+        let number = labels.iter().position(|label| Some(*label) == text);
         (*name, number.map(|number| number as f64))
     });
     // With ATS, a GPU shares the host's address space, and its memory is a NUMA node.
     let is_coherent = entry.text("addressing_mode|Addressing Mode") == Some("ATS");
-    let total = entry.number("fb_memory_usage/total|FB Memory Usage/Total");
-    let cluster = entry.text("fabric/clusterUuid|Fabric/ClusterUUID");
-    let is_multi_node = cluster.is_some_and(|uuid| uuid.contains(|c| c != '0' && c != '-'));
-    let clique = entry.number("fabric/cliqueId|Fabric/CliqueId");
     let others = [
-        ("fabric_clique", clique.filter(|_| is_multi_node)),
+        ("fabric_clique", fabric_clique(entry)),
         ("throttle", throttle_mask(entry)),
-        ("numa_node_id", is_coherent.then_some(2.0)),
+        ("numa_node_id", is_coherent.then_some(GPU_NUMA_NODE)),
     ];
-    let values = numbers.chain(words).chain(ecc_totals(entry)).chain(others);
-    let instances = entry
-        .find_all("mig_devices/mig_device|MIG Device")
-        .into_iter();
-    let instances = instances.filter_map(|instance| parse_mig(instance, profiles));
+
     let name = entry.text("product_name|Product Name");
-    let modes = [
-        "mig_mode/current_mig|MIG Mode/Current",
-        "mig_mode/pending_mig|MIG Mode/Pending",
-    ];
+    let total_mib = entry.number("fb_memory_usage/total|FB Memory Usage/Total");
+    let current_mig = entry.text("mig_mode/current_mig|MIG Mode/Current");
+    let pending_mig = entry.text("mig_mode/pending_mig|MIG Mode/Pending");
     FakeGpu {
         name: name.unwrap_or_default().into(),
-        memory: (total.unwrap_or(0.0) * MIB) as u64,
-        values: values
-            .filter_map(|(name, value)| Some((name.into(), ValueCurve::Constant(value?))))
-            .collect(),
+        memory: (total_mib.unwrap_or(0.0) * MIB) as u64,
+        values: constant_curves(numbers.chain(enums).chain(ecc_totals(entry)).chain(others)),
         process: parse_processes(entry),
-        mig: instances.collect(),
-        mig_changes: entry.text(modes[0]) != entry.text(modes[1]),
+        mig: entry
+            .find_all("mig_devices/mig_device|MIG Device")
+            .into_iter()
+            .filter_map(|instance| parse_mig(instance, profiles))
+            .collect(),
+        mig_changes: current_mig != pending_mig,
         ..FakeGpu::default()
     }
+}
+
+/// Returns the clique of a fabric that spans several nodes. Any other has a cluster UUID of zeros.
+fn fabric_clique(gpu: &SmiEntry) -> Option<f64> {
+    let cluster = gpu.text("fabric/clusterUuid|Fabric/ClusterUUID")?;
+    if cluster.chars().all(|c| matches!(c, '0' | '-')) {
+        return None;
+    }
+    gpu.number("fabric/cliqueId|Fabric/CliqueId")
 }
 
 fn snake_case(entry: &SmiEntry) -> String {
@@ -172,23 +173,24 @@ fn ecc_totals(gpu: &SmiEntry) -> [(&'static str, Option<f64>); 4] {
 }
 
 fn parse_processes(gpu: &SmiEntry) -> Vec<FakeProcess> {
-    let process = |(entry, list): (&SmiEntry, &str)| {
+    let mut processes = Vec::new();
+    for entry in gpu.find_all("processes/process_info|Processes/Process ID") {
+        let Some(pid) = entry.number("pid").or_else(|| entry.numeric_value()) else {
+            continue;
+        };
         let memory = entry.number("used_memory|Used GPU Memory");
-        Some(FakeProcess {
-            pid: entry.number("pid").or_else(|| entry.numeric_value())? as u32,
-            memory: memory.map(|mib| (mib * MIB) as u64),
-            is_graphics: list == "G",
-            is_recorded: true,
-            ..FakeProcess::default()
-        })
-    };
-    let entries = gpu.find_all("processes/process_info|Processes/Process ID");
-    // `C+G` is in both of NVML's lists.
-    let listed = entries.into_iter().flat_map(|entry| {
-        let lists = entry.text("type|Type").unwrap_or("C").split('+');
-        lists.map(move |list| (entry, list))
-    });
-    listed.filter_map(process).collect()
+        // `C+G` is in both of NVML's lists.
+        for list in entry.text("type|Type").unwrap_or("C").split('+') {
+            processes.push(FakeProcess {
+                pid: pid as u32,
+                memory: memory.map(|mib| (mib * MIB) as u64),
+                is_graphics: list == "G",
+                is_recorded: true,
+                ..FakeProcess::default()
+            });
+        }
+    }
+    processes
 }
 
 fn parse_mig<'a>(

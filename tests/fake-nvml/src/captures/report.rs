@@ -2,9 +2,19 @@
 
 use serde_json::Value;
 
-use crate::scenario::{FakeGpu, FakeMigDevice, FakeNvlink, NvmlScenario, ValueCurve};
+use super::{GPU_NUMA_NODE, constant_curves};
+use crate::scenario::{FakeGpu, FakeMigDevice, FakeNvlink, NvmlScenario};
+
+// Values of NVML's enums.
+const FABRIC_IN_PROGRESS: f64 = 2.0;
+const FABRIC_COMPLETED: f64 = 3.0;
+const COMPUTE_DEFAULT: f64 = 0.0;
+const COMPUTE_PROHIBITED: f64 = 2.0;
+
+const NO_NUMA_NODE: f64 = -1.0;
 
 /// Reading name, and its JSON pointer within an element of `gpus`.
+#[rustfmt::skip]
 const READINGS: &[(&str, &str)] = &[
     ("gpu_util", "/reading/gpu_util_pct"),
     ("mem_util", "/reading/mem_util_pct"),
@@ -26,18 +36,9 @@ const READINGS: &[(&str, &str)] = &[
     ("pstate", "/reading/pstate"),
     ("recovery_action", "/reading/recovery_action"),
     ("ecc_corrected_volatile", "/reading/ecc/corrected_volatile"),
-    (
-        "ecc_uncorrected_volatile",
-        "/reading/ecc/uncorrected_volatile",
-    ),
-    (
-        "ecc_corrected_aggregate",
-        "/reading/ecc/corrected_aggregate",
-    ),
-    (
-        "ecc_uncorrected_aggregate",
-        "/reading/ecc/uncorrected_aggregate",
-    ),
+    ("ecc_uncorrected_volatile", "/reading/ecc/uncorrected_volatile"),
+    ("ecc_corrected_aggregate", "/reading/ecc/corrected_aggregate"),
+    ("ecc_uncorrected_aggregate", "/reading/ecc/uncorrected_aggregate"),
     ("rows_corrected", "/reading/rows/corrected"),
     ("rows_uncorrected", "/reading/rows/uncorrected"),
     ("rows_pending", "/reading/rows/pending"),
@@ -81,47 +82,59 @@ fn parse_gpu(entry: &Value) -> FakeGpu {
         value => value.as_f64(),
     };
     let flag = |value: &Value, set, unset| Some(if value.as_bool()? { set } else { unset });
+    let fabric_state = flag(&reading["fabric_up"], FABRIC_COMPLETED, FABRIC_IN_PROGRESS);
+    let compute_mode = flag(
+        &reading["is_prohibited"],
+        COMPUTE_PROHIBITED,
+        COMPUTE_DEFAULT,
+    );
+    let numa_node = flag(&identity["shares_memory"], GPU_NUMA_NODE, NO_NUMA_NODE);
     let others = [
         ("fabric_clique", reading.get("nvlink_domain").map(|_| 0.0)),
-        ("fabric_state", flag(&reading["fabric_up"], 3.0, 2.0)),
-        ("compute_mode", flag(&reading["is_prohibited"], 2.0, 0.0)),
-        ("numa_node_id", flag(&identity["shares_memory"], 2.0, -1.0)),
+        ("fabric_state", fabric_state),
+        ("compute_mode", compute_mode),
+        ("numa_node_id", numa_node),
     ];
     let values = READINGS
         .iter()
         .map(|(name, pointer)| (*name, number(pointer)));
-    let as_u32 = |value: &Value| value.as_u64().map(|number| number as u32);
+
     let nvlink = as_u32(&reading["nvlink"]["links"]).map(|links| FakeNvlink {
         links,
         down: links.saturating_sub(as_u32(&reading["nvlink"]["up"]).unwrap_or(0)),
         switch: true,
         peers: Vec::new(),
     });
-    let instance = |instance: &Value| FakeMigDevice {
-        gpu_instance: as_u32(&instance["gpu_slices"]).unwrap_or(1),
-        compute_instance: as_u32(&instance["compute_slices"]).unwrap_or(1),
-        memory_mib: instance["mem_bytes"].as_u64().unwrap_or(0) >> 20,
-        profile: instance["profile"].as_str().map(String::from),
-    };
     let instances = reading["mig"]["devices"].as_array().into_iter().flatten();
-    let lists_processes = !reading["processes"].is_null();
+    let mut unsupported = Vec::new();
+    if reading["processes"].is_null() {
+        unsupported.push("nvmlDeviceGetComputeRunningProcesses_v3".to_owned());
+    }
     let since_start = |condition| (reading["condition"] == condition).then_some(0.0);
     FakeGpu {
         name: identity["name"].as_str().unwrap_or_default().into(),
         memory: identity["mem_bytes"].as_u64().unwrap_or(0),
         numa: as_u32(&identity["numa"]),
-        values: values
-            .chain(others)
-            .filter_map(|(name, value)| Some((name.into(), ValueCurve::Constant(value?))))
-            .collect(),
+        values: constant_curves(values.chain(others)),
         nvlink,
-        unsupported: Vec::from_iter(
-            (!lists_processes).then(|| "nvmlDeviceGetComputeRunningProcesses_v3".into()),
-        ),
+        unsupported,
         lost_from: since_start("lost"),
         reset_from: since_start("reset_required"),
-        mig: instances.map(instance).collect(),
+        mig: instances.map(parse_mig).collect(),
         mig_changes: reading["mig"]["enabled"] != reading["mig"]["pending"],
         ..FakeGpu::default()
     }
+}
+
+fn parse_mig(instance: &Value) -> FakeMigDevice {
+    FakeMigDevice {
+        gpu_instance: as_u32(&instance["gpu_slices"]).unwrap_or(1),
+        compute_instance: as_u32(&instance["compute_slices"]).unwrap_or(1),
+        memory_mib: instance["mem_bytes"].as_u64().unwrap_or(0) >> 20,
+        profile: instance["profile"].as_str().map(String::from),
+    }
+}
+
+fn as_u32(value: &Value) -> Option<u32> {
+    value.as_u64().map(|number| number as u32)
 }

@@ -22,11 +22,10 @@ impl SmiEntry {
 
     /// Returns the first value at `paths` that is neither empty nor `N/A`.
     pub(super) fn text(&self, paths: &str) -> Option<&str> {
-        let mut values = self
-            .find_all(paths)
+        self.find_all(paths)
             .into_iter()
-            .map(|entry| entry.value.as_str());
-        values.find(|value| !value.is_empty() && *value != "N/A")
+            .map(|entry| entry.value.as_str())
+            .find(|value| !value.is_empty() && *value != "N/A")
     }
 
     /// Returns the first number at `paths`, stripping units as in `16x`, `P0` or `71.27 W`.
@@ -61,11 +60,12 @@ pub(super) fn parse_xml(text: &str) -> Result<SmiEntry, String> {
 
 /// Stops at a line that starts with `#`, which begins the next output in a combined capture.
 pub(super) fn parse_text(text: &str) -> SmiEntry {
-    let lines = text
+    let mut lines = text
         .lines()
         .skip(1)
-        .take_while(|line| !line.starts_with('#'));
-    let mut lines = lines.filter(|line| !line.trim().is_empty()).peekable();
+        .take_while(|line| !line.starts_with('#'))
+        .filter(|line| !line.trim().is_empty())
+        .peekable();
     SmiEntry {
         children: parse_indented(&mut lines, 0),
         ..SmiEntry::default()

@@ -7,19 +7,19 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, OK, gpu_handle, put, query_gpu};
+use super::{INVALID, OK, gpu_handle, put, query_gpu, status};
 use crate::playback::{self, ActiveScenario};
 
 /// How often a waiting call checks for a due event.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The object behind an `nvmlEventSet_t`.
-struct EventSet(Mutex<EventSetState>);
+type EventSet = Mutex<EventSetState>;
 
 struct EventSetState {
     gpus: BTreeSet<u32>,
     /// Start time of the scenario that `since_s` and `delivered` refer to.
-    scenario_start: Option<SystemTime>,
+    scenario_start: SystemTime,
     since_s: f64,
     /// Indices of the events already returned.
     delivered: BTreeSet<usize>,
@@ -28,24 +28,18 @@ struct EventSetState {
 impl EventSetState {
     /// Returns the GPU and XID of the earliest due event, and marks it as delivered.
     fn take_due_event(&mut self, active: &ActiveScenario) -> Option<(u32, u64)> {
-        if self.scenario_start != Some(active.start) {
+        if self.scenario_start != active.start {
             // Deliver all events of a scenario that starts while this set exists.
-            self.since_s = self
-                .scenario_start
-                .map_or_else(|| active.elapsed_s(), |_| 0.0);
-            self.scenario_start = Some(active.start);
+            self.since_s = 0.0;
+            self.scenario_start = active.start;
             self.delivered.clear();
         }
-        let now = active.elapsed_s();
+        let due = self.since_s..=active.elapsed_s();
         let events = active.scenario.event.iter().enumerate();
         let (index, event) = events
-            .filter(|(index, e)| {
-                e.at >= self.since_s
-                    && e.at <= now
-                    && self.gpus.contains(&e.gpu)
-                    && !self.delivered.contains(index)
-            })
-            .min_by(|a, b| a.1.at.total_cmp(&b.1.at))?;
+            .filter(|(_, event)| due.contains(&event.at) && self.gpus.contains(&event.gpu))
+            .filter(|(index, _)| !self.delivered.contains(index))
+            .min_by(|(_, a), (_, b)| a.at.total_cmp(&b.at))?;
         self.delivered.insert(index);
         Some((event.gpu, event.xid))
     }
@@ -56,11 +50,11 @@ pub unsafe extern "C" fn nvmlEventSetCreate(out: *mut c::nvmlEventSet_t) -> c::n
     let result = playback::begin_call("nvmlEventSetCreate").map(|active| {
         let state = EventSetState {
             gpus: BTreeSet::new(),
-            scenario_start: Some(active.start),
+            scenario_start: active.start,
             since_s: active.elapsed_s(),
             delivered: BTreeSet::new(),
         };
-        Box::into_raw(Box::new(EventSet(Mutex::new(state)))) as c::nvmlEventSet_t
+        Box::into_raw(Box::new(EventSet::new(state))) as c::nvmlEventSet_t
     });
     // SAFETY: passes on the caller's pointer.
     unsafe { put(out, result) }
@@ -99,10 +93,10 @@ pub unsafe extern "C" fn nvmlDeviceRegisterEvents(
         return INVALID;
     };
     let result = query_gpu("nvmlDeviceRegisterEvents", device, |_, index, _| {
-        set.0.lock().map_err(|_| INVALID)?.gpus.insert(index);
+        set.lock().map_err(|_| INVALID)?.gpus.insert(index);
         Ok(())
     });
-    result.map_or_else(|code| code, |()| OK)
+    status(result)
 }
 
 #[unsafe(no_mangle)]
@@ -121,7 +115,7 @@ pub unsafe extern "C" fn nvmlEventSetWait_v2(
             Ok(active) => active,
             Err(code) => return code,
         };
-        let Ok(mut state) = set.0.lock() else {
+        let Ok(mut state) = set.lock() else {
             return INVALID;
         };
         if let Some((gpu, xid)) = state.take_due_event(&active) {

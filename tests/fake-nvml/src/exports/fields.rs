@@ -5,7 +5,7 @@ use std::ffi::c_int;
 use nvml_wrapper_sys::bindings as c;
 use nvml_wrapper_sys::bindings::field_id;
 
-use super::{INVALID, NOT_SUPPORTED, OK, current_value, query_gpu};
+use super::{INVALID, NOT_SUPPORTED, OK, current_value, query_gpu, status};
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
@@ -37,7 +37,7 @@ pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
         }
         Ok(())
     });
-    result.map_or_else(|code| code, |()| OK)
+    status(result)
 }
 
 fn reading_name(field: u32) -> Option<&'static str> {

@@ -50,9 +50,11 @@ pub unsafe extern "C" fn nvmlDeviceGetNvLinkRemotePciInfo_v2(
         if nvlink.switch {
             return Ok(pci_info(0, SWITCH_BUS));
         }
-        let peer_index = (link as usize).checked_rem(nvlink.peers.len());
-        let peer = peer_index.and_then(|index| nvlink.peers.get(index));
-        peer.map(|peer| gpu_pci_info(*peer)).ok_or(NOT_SUPPORTED)
+        if nvlink.peers.is_empty() {
+            return Err(NOT_SUPPORTED);
+        }
+        let peer = nvlink.peers[link as usize % nvlink.peers.len()];
+        Ok(gpu_pci_info(peer))
     });
     // SAFETY: passes on the caller's pointer.
     unsafe { put(out, result) }
@@ -132,10 +134,10 @@ pub unsafe extern "C" fn nvmlDeviceGetP2PStatus(
         })
     };
     let result = playback::begin_call(call).and_then(|_| {
-        let (_, a) = links(first)?;
-        let (b, second) = links(second)?;
-        let is_connected = match (a, second) {
-            (Some(a), Some(second)) => a.switch && second.switch || a.peers.contains(&b),
+        let (_, first_links) = links(first)?;
+        let (second_index, second_links) = links(second)?;
+        let is_connected = match (first_links, second_links) {
+            (Some(a), Some(b)) => (a.switch && b.switch) || a.peers.contains(&second_index),
             _ => false,
         };
         Ok(if is_connected {

@@ -4,16 +4,18 @@ use std::ffi::c_uint;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, NOT_FOUND, OK, gpu_handle, put, query_gpu};
+use super::{INVALID, NOT_FOUND, OK, current_value, gpu_handle, put, query_gpu};
 
-/// MIG handles start here, with 64 per GPU. GPU handles are small numbers.
+/// MIG handles start here. GPU handles are small numbers.
 const FIRST_MIG_HANDLE: usize = 0x1_0000;
+const HANDLES_PER_GPU: usize = 64;
+const MAX_INSTANCES: c_uint = 7;
 
 /// Returns the parent GPU and instance number of a MIG handle, or `None` for a GPU handle.
 pub(super) fn decode_handle(device: c::nvmlDevice_t) -> Option<(c::nvmlDevice_t, usize)> {
     let number = (device as usize).checked_sub(FIRST_MIG_HANDLE)?;
-    let index = u32::try_from(number / 64).ok()?;
-    Some((gpu_handle(index), number % 64))
+    let index = u32::try_from(number / HANDLES_PER_GPU).ok()?;
+    Some((gpu_handle(index), number % HANDLES_PER_GPU))
 }
 
 /// Like [`decode_handle`], for calls that also accept a whole GPU.
@@ -28,7 +30,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMigMode(
     pending: *mut c_uint,
 ) -> c::nvmlReturn_t {
     let result = query_gpu("nvmlDeviceGetMigMode", device, |active, _, gpu| {
-        let mode = super::current_value(active, gpu, "mig_mode")? as c_uint;
+        let mode = current_value(active, gpu, "mig_mode")? as c_uint;
         let next = if gpu.mig_changes { 1 - mode } else { mode };
         Ok((mode, next))
     });
@@ -47,11 +49,8 @@ pub unsafe extern "C" fn nvmlDeviceGetMaxMigDeviceCount(
     count: *mut c_uint,
 ) -> c::nvmlReturn_t {
     let result = query_gpu("nvmlDeviceGetMaxMigDeviceCount", device, |_, _, gpu| {
-        Ok(if gpu.values.contains_key("mig_mode") {
-            7
-        } else {
-            0
-        })
+        let supports_mig = gpu.values.contains_key("mig_mode");
+        Ok(if supports_mig { MAX_INSTANCES } else { 0 })
     });
     // SAFETY: passes on the caller's pointer.
     unsafe { put(count, result) }
@@ -63,15 +62,14 @@ pub unsafe extern "C" fn nvmlDeviceGetMigDeviceHandleByIndex(
     number: c_uint,
     out: *mut c::nvmlDevice_t,
 ) -> c::nvmlReturn_t {
-    let result = query_gpu(
-        "nvmlDeviceGetMigDeviceHandleByIndex",
-        device,
-        |_, index, gpu| {
-            let exists = gpu.mig.len() > number as usize;
-            let handle = FIRST_MIG_HANDLE + index as usize * 64 + number as usize;
-            exists.then_some(handle as c::nvmlDevice_t).ok_or(NOT_FOUND)
-        },
-    );
+    let call = "nvmlDeviceGetMigDeviceHandleByIndex";
+    let result = query_gpu(call, device, |_, index, gpu| {
+        if number as usize >= gpu.mig.len() {
+            return Err(NOT_FOUND);
+        }
+        let handle = FIRST_MIG_HANDLE + index as usize * HANDLES_PER_GPU + number as usize;
+        Ok(handle as c::nvmlDevice_t)
+    });
     // SAFETY: passes on the caller's pointer.
     unsafe { put(out, result) }
 }
@@ -81,24 +79,23 @@ pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
     device: c::nvmlDevice_t,
     attributes: *mut c::nvmlDeviceAttributes_t,
 ) -> c::nvmlReturn_t {
-    let result = decode_handle(device)
-        .ok_or(INVALID)
-        .and_then(|(parent, number)| {
-            query_gpu("nvmlDeviceGetAttributes_v2", parent, |_, _, gpu| {
-                let mig = gpu.mig.get(number).ok_or(NOT_FOUND)?;
-                Ok(c::nvmlDeviceAttributes_t {
-                    multiprocessorCount: 16,
-                    sharedCopyEngineCount: 1,
-                    sharedDecoderCount: 1,
-                    sharedEncoderCount: 0,
-                    sharedJpegCount: 1,
-                    sharedOfaCount: 0,
-                    gpuInstanceSliceCount: mig.gpu_instance,
-                    computeInstanceSliceCount: mig.compute_instance,
-                    memorySizeMB: mig.memory_mib,
-                })
-            })
-        });
+    let Some((parent, number)) = decode_handle(device) else {
+        return INVALID;
+    };
+    let result = query_gpu("nvmlDeviceGetAttributes_v2", parent, |_, _, gpu| {
+        let mig = gpu.mig.get(number).ok_or(NOT_FOUND)?;
+        Ok(c::nvmlDeviceAttributes_t {
+            multiprocessorCount: 16,
+            sharedCopyEngineCount: 1,
+            sharedDecoderCount: 1,
+            sharedEncoderCount: 0,
+            sharedJpegCount: 1,
+            sharedOfaCount: 0,
+            gpuInstanceSliceCount: mig.gpu_instance,
+            computeInstanceSliceCount: mig.compute_instance,
+            memorySizeMB: mig.memory_mib,
+        })
+    });
     // SAFETY: passes on the caller's pointer.
     unsafe { put(attributes, result) }
 }

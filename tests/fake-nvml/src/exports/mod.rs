@@ -29,6 +29,11 @@ const NOT_SUPPORTED: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_SUPPORT
 const INVALID: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT;
 const NOT_FOUND: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
 
+/// Returns the NVML status of a call without an out-pointer.
+fn status<T>(result: NvmlResult<T>) -> c::nvmlReturn_t {
+    result.err().unwrap_or(OK)
+}
+
 /// Writes a successful result to an out-pointer, and returns the NVML status.
 unsafe fn put<T>(out: *mut T, result: NvmlResult<T>) -> c::nvmlReturn_t {
     match result {
@@ -86,6 +91,7 @@ fn current_value(active: &ActiveScenario, gpu: &FakeGpu, name: &str) -> NvmlResu
     Ok(curve.value_at(active.elapsed_s()))
 }
 
+/// Handles count from 1, so that none is null.
 fn gpu_handle(index: u32) -> c::nvmlDevice_t {
     (index as usize + 1) as c::nvmlDevice_t
 }

@@ -1,28 +1,38 @@
 //! Queries for the processes that use a GPU.
 
 use std::ffi::c_uint;
+use std::path::Path;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, OK, mig, query_gpu};
+use super::{INVALID, NvmlResult, OK, mig, query_gpu};
 use crate::scenario::is_within;
 
 /// NVML's value for unknown process memory.
 const NOT_AVAILABLE: u64 = u64::MAX;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProcessKind {
+    Compute,
+    Graphics,
+}
+
 /// The list of a MIG instance is always empty.
 fn list_processes(
     call: &str,
     device: c::nvmlDevice_t,
-    is_graphics: bool,
-) -> Result<Vec<c::nvmlProcessInfo_t>, c::nvmlReturn_t> {
+    kind: ProcessKind,
+) -> NvmlResult<Vec<c::nvmlProcessInfo_t>> {
+    let is_graphics = kind == ProcessKind::Graphics;
     let (device, instance) = mig::resolve_parent(device);
     query_gpu(call, device, |active, _, gpu| {
+        if instance.is_some() {
+            return Ok(Vec::new());
+        }
         let seconds = active.elapsed_s();
-        let exists = |pid: u32| std::path::Path::new("/proc").join(pid.to_string()).exists();
+        let exists = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
         let running = gpu.process.iter().filter(|p| {
-            instance.is_none()
-                && p.is_graphics == is_graphics
+            p.is_graphics == is_graphics
                 && is_within(seconds, p.from, p.until)
                 && (p.is_recorded || exists(p.pid))
         });
@@ -42,7 +52,8 @@ pub unsafe extern "C" fn nvmlDeviceGetComputeRunningProcesses_v3(
     count: *mut c_uint,
     infos: *mut c::nvmlProcessInfo_t,
 ) -> c::nvmlReturn_t {
-    let result = list_processes("nvmlDeviceGetComputeRunningProcesses_v3", device, false);
+    let call = "nvmlDeviceGetComputeRunningProcesses_v3";
+    let result = list_processes(call, device, ProcessKind::Compute);
     // SAFETY: passes on the caller's pointers.
     unsafe { put_list(count, infos, result) }
 }
@@ -53,7 +64,8 @@ pub unsafe extern "C" fn nvmlDeviceGetGraphicsRunningProcesses_v3(
     count: *mut c_uint,
     infos: *mut c::nvmlProcessInfo_t,
 ) -> c::nvmlReturn_t {
-    let result = list_processes("nvmlDeviceGetGraphicsRunningProcesses_v3", device, true);
+    let call = "nvmlDeviceGetGraphicsRunningProcesses_v3";
+    let result = list_processes(call, device, ProcessKind::Graphics);
     // SAFETY: passes on the caller's pointers.
     unsafe { put_list(count, infos, result) }
 }
@@ -67,20 +79,15 @@ pub unsafe extern "C" fn nvmlDeviceGetMPSComputeRunningProcesses_v3(
 ) -> c::nvmlReturn_t {
     let call = "nvmlDeviceGetMPSComputeRunningProcesses_v3";
     let (device, _) = mig::resolve_parent(device);
+    let result = query_gpu(call, device, |_, _, _| Ok(Vec::new()));
     // SAFETY: passes on the caller's pointers.
-    unsafe {
-        put_list(
-            count,
-            infos,
-            query_gpu(call, device, |_, _, _| Ok(Vec::new())),
-        )
-    }
+    unsafe { put_list(count, infos, result) }
 }
 
 unsafe fn put_list(
     count: *mut c_uint,
     infos: *mut c::nvmlProcessInfo_t,
-    result: Result<Vec<c::nvmlProcessInfo_t>, c::nvmlReturn_t>,
+    result: NvmlResult<Vec<c::nvmlProcessInfo_t>>,
 ) -> c::nvmlReturn_t {
     let list = match result {
         Ok(list) => list,
@@ -91,7 +98,7 @@ unsafe fn put_list(
     }
     // SAFETY: `count` is not null. It holds the capacity of `infos` on entry, and the number of processes on return.
     let capacity = unsafe { count.replace(list.len() as c_uint) } as usize;
-    if capacity < list.len() || infos.is_null() && !list.is_empty() {
+    if capacity < list.len() || (infos.is_null() && !list.is_empty()) {
         return c::nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE;
     }
     for (index, info) in list.into_iter().enumerate() {

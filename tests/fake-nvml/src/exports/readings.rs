@@ -6,6 +6,9 @@ use nvml_wrapper_sys::bindings as c;
 
 use super::{INVALID, NOT_SUPPORTED, OK, current_value, mig, put, query_gpu, reading};
 
+/// The sampling period reported with encoder and decoder utilisation.
+const SAMPLING_PERIOD_US: c_uint = 167_000;
+
 /// Defines NVML functions that each return one named reading.
 macro_rules! numbers {
     ($($function:ident: $type:ty = $name:literal;)*) => {$(
@@ -62,7 +65,7 @@ unsafe fn put_utilization(
     // SAFETY: passes on the caller's pointers.
     unsafe {
         match put(utilization, result) {
-            OK => put(period_us, Ok(167_000)),
+            OK => put(period_us, Ok(SAMPLING_PERIOD_US)),
             code => code,
         }
     }
@@ -95,6 +98,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     device: c::nvmlDevice_t,
     out: *mut c::nvmlMemory_v2_t,
 ) -> c::nvmlReturn_t {
+    // NVML's struct versions hold the version number in the top byte, and the struct's size below it.
     let version = (size_of::<c::nvmlMemory_v2_t>() | (2 << 24)) as c_uint;
     // SAFETY: NVML asks the caller to fill in `version`, so there is a value to read.
     if out.is_null() || unsafe { (*out).version } != version {

@@ -5,10 +5,13 @@ use std::ffi::{c_char, c_int, c_uint, c_ulong};
 use nvml_wrapper_sys::bindings as c;
 
 use super::{
-    INVALID, NOT_SUPPORTED, OK, gpu_handle, gpu_pci_info, mig, put, put_c_string, query_gpu,
-    reading,
+    INVALID, NOT_SUPPORTED, OK, current_value, gpu_handle, gpu_pci_info, mig, put, put_c_string,
+    query_gpu, reading, status,
 };
 use crate::playback;
+
+/// CUDA 12.8, in NVML's encoding.
+const CUDA_VERSION: c_int = 12_080;
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlInit_v2() -> c::nvmlReturn_t {
@@ -32,7 +35,7 @@ pub unsafe extern "C" fn nvmlInitWithFlags(_flags: c_uint) -> c::nvmlReturn_t {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlShutdown() -> c::nvmlReturn_t {
-    playback::begin_call("nvmlShutdown").map_or_else(|code| code, |_| OK)
+    status(playback::begin_call("nvmlShutdown"))
 }
 
 #[unsafe(no_mangle)]
@@ -40,15 +43,10 @@ pub unsafe extern "C" fn nvmlSystemGetDriverVersion(
     version: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
-    let result = playback::begin_call("nvmlSystemGetDriverVersion");
+    let result = playback::begin_call("nvmlSystemGetDriverVersion")
+        .map(|active| active.scenario.driver_version.clone());
     // SAFETY: passes on the caller's buffer.
-    unsafe {
-        put_c_string(
-            version,
-            length,
-            result.map(|s| s.scenario.driver_version.clone()),
-        )
-    }
+    unsafe { put_c_string(version, length, result) }
 }
 
 #[unsafe(no_mangle)]
@@ -56,22 +54,17 @@ pub unsafe extern "C" fn nvmlSystemGetNVMLVersion(
     version: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
-    let result = playback::begin_call("nvmlSystemGetNVMLVersion");
+    let result = playback::begin_call("nvmlSystemGetNVMLVersion")
+        .map(|active| format!("12.{}", active.scenario.driver_version));
     // SAFETY: passes on the caller's buffer.
-    unsafe {
-        put_c_string(
-            version,
-            length,
-            result.map(|s| format!("12.{}", s.scenario.driver_version)),
-        )
-    }
+    unsafe { put_c_string(version, length, result) }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlSystemGetCudaDriverVersion_v2(version: *mut c_int) -> c::nvmlReturn_t {
     let result = playback::begin_call("nvmlSystemGetCudaDriverVersion_v2");
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(version, result.map(|_| 12_080)) }
+    unsafe { put(version, result.map(|_| CUDA_VERSION)) }
 }
 
 #[unsafe(no_mangle)]
@@ -101,10 +94,10 @@ pub unsafe extern "C" fn nvmlDeviceGetName(
     let (device, instance) = mig::resolve_parent(device);
     let result = query_gpu("nvmlDeviceGetName", device, |_, _, gpu| {
         let profile = instance.and_then(|number| gpu.mig.get(number)?.profile.as_ref());
-        Ok(profile.map_or_else(
-            || gpu.name.clone(),
-            |profile| format!("{} MIG {profile}", gpu.name),
-        ))
+        Ok(match profile {
+            Some(profile) => format!("{} MIG {profile}", gpu.name),
+            None => gpu.name.clone(),
+        })
     });
     // SAFETY: passes on the caller's buffer.
     unsafe { put_c_string(name, length, result) }
@@ -162,17 +155,16 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryAffinity(
     let result = query_gpu("nvmlDeviceGetMemoryAffinity", device, |_, _, gpu| {
         gpu.numa.ok_or(NOT_SUPPORTED)
     });
-    let node = match result {
-        Ok(node) if node / 64 < size && !nodes.is_null() => node,
-        Ok(_) => return INVALID,
+    // `nodes` is a bit mask of `size` words.
+    let (node_word, node_bit) = match result {
+        Ok(node) => (node / c_ulong::BITS, node % c_ulong::BITS),
         Err(code) => return code,
     };
+    if node_word >= size || nodes.is_null() {
+        return INVALID;
+    }
     for word in 0..size {
-        let bits = if word == node / 64 {
-            1 << (node % 64)
-        } else {
-            0
-        };
+        let bits = if word == node_word { 1 << node_bit } else { 0 };
         // SAFETY: the caller guarantees that `nodes` holds `size` words.
         unsafe { nodes.add(word as usize).write(bits) };
     }
@@ -186,12 +178,13 @@ pub unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
 ) -> c::nvmlReturn_t {
     let result = query_gpu("nvmlDeviceGetGpuFabricInfo", device, |active, _, gpu| {
         // The clique is negative or absent if the fabric spans only this node.
-        let clique = super::current_value(active, gpu, "fabric_clique").unwrap_or(-1.0);
+        let clique = current_value(active, gpu, "fabric_clique").unwrap_or(-1.0);
+        let cluster_uuid: u128 = if clique >= 0.0 { 1 } else { 0 };
         Ok(c::nvmlGpuFabricInfo_t {
-            clusterUuid: u128::from(clique >= 0.0).to_be_bytes(),
+            clusterUuid: cluster_uuid.to_be_bytes(),
             status: OK,
             cliqueId: clique as u32,
-            state: super::current_value(active, gpu, "fabric_state")? as u8,
+            state: current_value(active, gpu, "fabric_state")? as u8,
         })
     });
     // SAFETY: passes on the caller's pointer.
@@ -204,9 +197,11 @@ pub unsafe extern "C" fn nvmlDeviceGetNumaNodeId(
     device: c::nvmlDevice_t,
     node: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let result = reading("nvmlDeviceGetNumaNodeId", device, "numa_node_id");
-    let result =
-        result.and_then(|node| (node >= 0.0).then_some(node as c_uint).ok_or(NOT_SUPPORTED));
+    let result = match reading("nvmlDeviceGetNumaNodeId", device, "numa_node_id") {
+        Ok(id) if id >= 0.0 => Ok(id as c_uint),
+        Ok(_) => Err(NOT_SUPPORTED),
+        Err(code) => Err(code),
+    };
     // SAFETY: passes on the caller's pointer.
     unsafe { put(node, result) }
 }

@@ -10,8 +10,7 @@ mod training;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::bail;
-use berth_tests::process::shutdown_signal;
+use berth_tests::process::run_until_signal;
 use clap::Parser;
 
 use timeline::DemoTimeline;
@@ -40,28 +39,11 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&Args::parse()) {
+    match run_until_signal(sequence::run_demo(&Args::parse())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
     }
-}
-
-fn run(args: &Args) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        tokio::select! {
-            outcome = sequence::run_demo(args) => outcome,
-            // Cancelling the other future drops the cluster, which kills its processes.
-            signal = shutdown_signal() => {
-                signal?;
-                bail!("interrupted")
-            }
-        }
-    })
 }

@@ -1,8 +1,8 @@
 //! The demo's steps: train without interruption, train again while the leader and a node are killed, then compare the
 //! weights.
 
-use std::collections::BTreeMap;
-use std::process::Command;
+use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -17,6 +17,7 @@ use crate::{Args, DemoTimeline, TrainingRun};
 
 /// Required accuracy on held-out images.
 const MIN_ACCURACY: f64 = 0.95;
+const RANKS: usize = 4;
 /// GPUs that remain after a node is killed.
 const SURVIVING_GPUS: u32 = 4;
 /// Generous limit for waits that the demo measures but does not bound.
@@ -50,6 +51,7 @@ pub(crate) async fn run_demo(args: &Args) -> anyhow::Result<()> {
     let outcome = train_with_failures(&mut cluster, args, &mut timeline).await;
     cluster.keep_on_error(outcome)?;
     drop(cluster);
+
     timeline.log(
         "a second cluster: 3 masters, and a node whose 2 GPUs are read through a stand-in for NVML",
     );
@@ -57,6 +59,7 @@ pub(crate) async fn run_demo(args: &Args) -> anyhow::Result<()> {
     let outcome = throttling::run(&mut cluster, &|text| timeline.log(text)).await;
     cluster.keep_on_error(outcome)?;
     drop(cluster);
+
     timeline.record_duration("total", timeline.elapsed());
     println!(
         "\n{}\n\nPASS: the same weights, to the bit",
@@ -68,7 +71,7 @@ pub(crate) async fn run_demo(args: &Args) -> anyhow::Result<()> {
 fn check_python_packages() -> anyhow::Result<()> {
     let check = Command::new("python3")
         .args(["-c", "import numpy, sklearn"])
-        .stderr(std::process::Stdio::null())
+        .stderr(Stdio::null())
         .status();
     if !check.is_ok_and(|status| status.success()) {
         bail!(
@@ -124,11 +127,9 @@ async fn show_learned_order(
     cluster: &mut TestCluster,
     timeline: &DemoTimeline,
 ) -> anyhow::Result<()> {
-    let dead = cluster
-        .masters
-        .values()
-        .filter(|master| master.daemon.is_none());
-    for id in Vec::from_iter(dead.map(|master| master.id)) {
+    let mut dead: Vec<u64> = cluster.masters.keys().copied().collect();
+    dead.retain(|id| cluster.masters[id].daemon.is_none());
+    for id in dead {
         cluster.start_master(id)?;
     }
     let client = cluster.client()?;
@@ -195,12 +196,10 @@ async fn kill_leader(
     timeline: &mut DemoTimeline,
 ) -> anyhow::Result<()> {
     let leader = cluster.client()?.leader().await?;
-    let pids: Vec<i32> = cluster
-        .tasks_of(training.job)
-        .iter()
-        .map(|t| t.pid)
-        .collect();
-    ensure!(pids.len() == 4, "{} ranks run instead of 4", pids.len());
+    let tasks = cluster.tasks_of(training.job);
+    let running = tasks.len();
+    ensure!(running == RANKS, "{running} ranks run instead of {RANKS}");
+
     timeline.log(&format!("kill -9 of master {leader}, the leader"));
     let write = spec::shell("write", "true");
     let kill = recovery::kill_leader(cluster, leader, &write).await?;
@@ -212,6 +211,7 @@ async fn kill_leader(
         writes.len()
     ));
     timeline.record_duration("without a leader, as a writing client sees it", leaderless);
+
     let client = live_masters_client(cluster)?;
     for job in &writes {
         client
@@ -219,7 +219,7 @@ async fn kill_leader(
             .await?;
     }
     ensure!(
-        pids.iter().all(|pid| procfs::is_alive(*pid)),
+        tasks.iter().all(|task| procfs::is_alive(task.pid)),
         "a rank died with the leader"
     );
     timeline.log("all 4 ranks train on, as the same processes");
@@ -233,61 +233,48 @@ async fn kill_node(
     timeline: &mut DemoTimeline,
 ) -> anyhow::Result<()> {
     let status = client.job(training.job).await?;
-    let epoch = status.attempt.context("it runs")?.epoch;
+    let epoch = status.attempt.context("the job is not running")?.epoch;
     let tasks = cluster.tasks_of(training.job);
     // Rank 0's node is the worst case: it writes the checkpoints, and all ranks connect to it.
-    let victim = tasks
-        .iter()
-        .find(|task| task.rank == 0)
-        .context("rank 0 runs")?
-        .agent;
+    let first_task = tasks.iter().find(|task| task.rank == 0);
+    let victim = first_task.context("rank 0 is not running")?.agent;
     let name = cluster.agents[victim].name.clone();
-    let ranks: BTreeMap<u32, i32> = tasks
-        .iter()
-        .filter(|task| task.agent == victim)
-        .map(|task| (task.rank, task.pid))
-        .collect();
+    let on_victim = tasks.iter().filter(|task| task.agent == victim);
+    let ranks: BTreeSet<u32> = on_victim.map(|task| task.rank).collect();
+    let ranks = Vec::from_iter(ranks);
+
     let killed = Instant::now();
     cluster.kill_node(victim);
     let reached = training.last_step(cluster, epoch);
-    let ranks: Vec<u32> = ranks.into_keys().collect();
     timeline.log(&format!(
         "kill -9 of agent {name} with its keeper and its tasks (ranks {ranks:?}), at step {reached}"
     ));
+    let connected = false;
     client
-        .wait_node(&name, NodeState::Lost, false, TIMEOUT)
+        .wait_node(&name, NodeState::Lost, connected, TIMEOUT)
         .await?;
     let detected = killed.elapsed();
     timeline.log(&format!("{name} is known as lost"));
-    let new_step = || training.last_step(cluster, epoch + 1);
-    wait::until("the job trains again", TIMEOUT, async || {
-        if new_step() > 0 {
-            Ok(())
-        } else {
-            Err("no step yet".to_owned())
-        }
-    })
-    .await?;
+
+    let has_new_step = async || match training.last_step(cluster, epoch + 1) {
+        0 => Err("no step yet".to_owned()),
+        _ => Ok(()),
+    };
+    wait::until("the job trains again", TIMEOUT, has_new_step).await?;
     let recovery_time = killed.elapsed();
     let status = client.job(training.job).await?;
-    let resumed = status
-        .attempt
-        .context("it runs again")?
-        .resumed_step
-        .unwrap_or(0);
+    let attempt = status.attempt.context("the job has stopped again")?;
+    let resumed = attempt.resumed_step.unwrap_or(0);
     let nodes = node_names(cluster, training.job);
     timeline.log(&format!(
         "it trains again on {nodes}, from the checkpoint of step {resumed}"
     ));
+
     timeline.record_duration("death of a node until it is known as lost", detected);
     timeline.record_duration("death of a node until the first new step", recovery_time);
-    timeline.record(
-        "steps done again",
-        format!(
-            "{} ({reached} reached, {resumed} saved)",
-            reached.saturating_sub(resumed)
-        ),
-    );
+    let redone = reached.saturating_sub(resumed);
+    let steps = format!("{redone} ({reached} reached, {resumed} saved)");
+    timeline.record("steps done again", steps);
     Ok(())
 }
 
@@ -326,13 +313,7 @@ fn compare_results(
 }
 
 fn live_masters_client(cluster: &TestCluster) -> anyhow::Result<TestClient> {
-    let running = cluster
-        .masters
-        .values()
-        .filter(|master| master.daemon.is_some());
-    TestClient::new(
-        &running
-            .map(|master| master.address.clone())
-            .collect::<Vec<_>>(),
-    )
+    let running = cluster.masters.values().filter(|m| m.daemon.is_some());
+    let addresses: Vec<String> = running.map(|m| m.address.clone()).collect();
+    TestClient::new(&addresses)
 }

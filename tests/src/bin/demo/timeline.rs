@@ -20,10 +20,7 @@ impl DemoTimeline {
 
     /// Prints a message with the time since the demo started.
     pub(crate) fn log(&self, message: &str) {
-        println!(
-            "[{:>6.1} s] {message}",
-            self.started.elapsed().as_secs_f64()
-        );
+        println!("[{:>6.1} s] {message}", self.elapsed().as_secs_f64());
     }
 
     /// Adds a row to the final table.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use berth_proto::v1::{self, JobState};
+use berth_tests::client::job_summary;
 use berth_tests::{TestClient, TestCluster, wait};
 use serde::Deserialize;
 
@@ -43,7 +44,7 @@ impl TrainingRun {
         steps: u64,
     ) -> anyhow::Result<Self> {
         let out_dir = cluster.dir().join(name);
-        let file = std::path::absolute(file).context("where am I?")?;
+        let file = std::path::absolute(file).context("cannot resolve the job file's path")?;
         let checkpoints = cluster.dir().join("checkpoints");
         // The job file's command, with our step count and a log line for every step.
         let command = format!(
@@ -85,10 +86,7 @@ impl TrainingRun {
             if step >= target && !status.checkpoints.is_empty() {
                 Ok(step)
             } else {
-                Err(format!(
-                    "step {step}; {}",
-                    berth_tests::client::job_summary(&status)
-                ))
+                Err(format!("step {step}; {}", job_summary(&status)))
             }
         })
         .await?;
@@ -115,7 +113,7 @@ impl TrainingRun {
         let has_ended = |job: &v1::Job| job.ended_ms.is_some();
         let (status, _) = client.wait(self.job, "is over", TIMEOUT, has_ended).await?;
         if status.state() != JobState::Completed {
-            bail!("the job is {}", berth_tests::client::job_summary(&status));
+            bail!("the job is {}", job_summary(&status));
         }
         let outcome = TrainingResult::read(&self.out_dir.join("result.json"))?;
         ensure!(
@@ -128,10 +126,9 @@ impl TrainingRun {
 }
 
 fn last_logged_step(text: &str) -> Option<u64> {
-    let step = text
+    let (_, rest) = text
         .lines()
         .rev()
-        .find_map(|line| line.split_once("] step "))?
-        .1;
-    step.split(' ').next()?.parse().ok()
+        .find_map(|line| line.split_once("] step "))?;
+    rest.split(' ').next()?.parse().ok()
 }
