@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState, NodeState};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -34,6 +33,7 @@ const WARM_UP: Duration = Duration::from_millis(300);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Generous limit for all other waits.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const GANG_SIZE: u32 = 4;
 
 /// Rank 0 checkpoints once per attempt, because a job with a checkpoint does not wait for a lost node.
 const CHECKPOINT_SCRIPT: &str = r#"
@@ -87,16 +87,18 @@ async fn kill_leaders(
     client
         .wait_state(blocker, JobState::Running, WAIT_TIMEOUT)
         .await?;
+
     let mut times = FailoverTimes::default();
     for done in 0..kills {
         let leader = client.leader().await?;
         let write = spec::shell("write", "true").gpus(1);
         let kill = kill_leader(cluster, leader, &write).await?;
         times.next_write.add(kill.next_write);
-        kill.in_flight
-            .into_iter()
-            .for_each(|time| times.in_flight.add(time));
+        for time in kill.in_flight {
+            times.in_flight.add(time);
+        }
         on_progress(done + 1, kills, kill.next_write);
+
         for job in kill.jobs {
             client.cancel(job).await?;
         }
@@ -126,9 +128,9 @@ pub async fn kill_leader(
     leader: u64,
     spec: &v1::JobSpec,
 ) -> anyhow::Result<FailoverSample> {
-    let client = Arc::new(cluster.client()?);
+    let client = cluster.client()?;
     let (stop, stopped) = watch::channel(false);
-    let (accepted, mut writes) = tokio::sync::mpsc::unbounded_channel();
+    let (accepted, mut writes) = mpsc::unbounded_channel();
     let mut writers = JoinSet::new();
     for (index, master) in cluster.masters.keys().copied().enumerate() {
         for timeout in [SHORT_TIMEOUT, LONG_TIMEOUT] {
@@ -144,12 +146,12 @@ pub async fn kill_leader(
     }
     drop(accepted);
     tokio::time::sleep(WARM_UP).await;
+
     let daemon = cluster.master(leader)?.daemon.as_ref();
-    let pid = daemon
-        .map(process::DaemonProcess::pid)
-        .context("the leader runs")?;
+    let pid = daemon.context("the leader is not running")?.pid();
     let killed_at = Instant::now();
     process::kill(pid);
+
     let mut jobs = Vec::new();
     let survivors = cluster.masters.len() - 1;
     let mut next_write = None;
@@ -164,12 +166,14 @@ pub async fn kill_leader(
             if write.sent >= killed_at {
                 next_write.get_or_insert(time);
             }
-            if write.timeout == LONG_TIMEOUT && write.master != leader && time > MIN_ELECTION_TIME {
+            let is_from_survivor = write.master != leader && time > MIN_ELECTION_TIME;
+            if is_from_survivor && write.timeout == LONG_TIMEOUT {
                 in_flight.entry(write.master).or_insert(time);
             }
         }
     })
     .await;
+
     let _ = stop.send(true);
     cluster.kill_master(leader);
     while writers.join_next().await.is_some() {}
@@ -180,9 +184,8 @@ pub async fn kill_leader(
         in_flight.len() == survivors,
         "no answer from every surviving master within {FAILOVER_TIMEOUT:?}"
     );
-    let next_write = next_write.context("no write was accepted")?;
     Ok(FailoverSample {
-        next_write,
+        next_write: next_write.context("no write was accepted")?,
         in_flight: in_flight.into_values().collect(),
         jobs,
     })
@@ -202,7 +205,7 @@ struct LoadWriter {
     master: u64,
     timeout: Duration,
     spec: v1::JobSpec,
-    accepted: tokio::sync::mpsc::UnboundedSender<AcceptedWrite>,
+    accepted: mpsc::UnboundedSender<AcceptedWrite>,
 }
 
 impl LoadWriter {
@@ -232,8 +235,8 @@ impl LoadWriter {
 
 /// Waits until every follower is reachable and up to date, so that the next kill hits a healthy cluster.
 async fn wait_caught_up(client: &TestClient, restarted: u64) -> anyhow::Result<()> {
-    let what = format!("master {restarted} has caught up");
-    wait::until(&what, WAIT_TIMEOUT, async || {
+    let label = format!("master {restarted} has caught up");
+    wait::until(&label, WAIT_TIMEOUT, async || {
         let status = client.status().await.map_err(|e| format!("{e:#}"))?;
         let behind = status
             .masters
@@ -289,13 +292,14 @@ async fn kill_nodes(
             .wait_state(job, JobState::Running, WAIT_TIMEOUT)
             .await?;
         let status = client.job(job).await?;
-        let epoch = status.attempt.context("it runs")?.epoch;
+        let epoch = status.attempt.context("the gang has no attempt")?.epoch;
         let has_checkpoint =
             |status: &v1::Job| status.checkpoints.first().is_some_and(|c| c.epoch == epoch);
         client
             .wait(job, "has saved", WAIT_TIMEOUT, has_checkpoint)
             .await?;
-        let victim = cluster.tasks_of(job).first().context("it runs")?.agent;
+
+        let victim = cluster.tasks_of(job).first().context("no live task")?.agent;
         let name = cluster.agents[victim].name.clone();
         let killed_at = Instant::now();
         cluster.kill_node(victim);
@@ -306,11 +310,12 @@ async fn kill_nodes(
         wait_for_restart(&ledger, job, epoch).await?;
         times.restarted.add(killed_at.elapsed());
         on_progress(done + 1, kills, killed_at.elapsed());
+
         let (status, _) = client
             .wait_state(job, JobState::Running, WAIT_TIMEOUT)
             .await?;
         ensure!(
-            placed_nodes(&status).iter().all(|node| *node != name),
+            !placed_nodes(&status).contains(&name),
             "the gang was placed on a node that is dead"
         );
         cluster.start_agent(victim)?;
@@ -326,9 +331,10 @@ fn checkpointing_gang(cluster: &TestCluster, ledger: &TaskLedger) -> v1::JobSpec
         "{} && {{ [ $RANK != 0 ] || python3 -c '{CHECKPOINT_SCRIPT}'; }} && exec sleep 3600",
         ledger.append_command("start")
     );
-    let mut gang = spec::shell("gang", &script).gpus(1).workers(4);
-    let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
-    gang.env.insert("PYTHONPATH".to_owned(), sdk.to_owned());
+    let mut gang = spec::shell("gang", &script)
+        .gpus(1)
+        .workers(GANG_SIZE)
+        .with_sdk();
     gang.checkpoint = Some(v1::CheckpointSpec {
         dir: cluster.dir().join("checkpoints").display().to_string(),
         ..Default::default()
@@ -362,7 +368,7 @@ async fn kill_tasks(
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let gang = spec::shell("gang", &ledger.endless_script())
         .gpus(1)
-        .workers(4);
+        .workers(GANG_SIZE);
     let all_nodes_job = spec::shell("well", "true").gpus(1).workers(6);
     for done in 0..kills {
         // Use a new job each time, because restarts after the first are subject to the job's backoff.
@@ -370,12 +376,13 @@ async fn kill_tasks(
         client
             .wait_state(job, JobState::Running, WAIT_TIMEOUT)
             .await?;
-        let victim = *cluster.tasks_of(job).first().context("it runs")?;
+        let victim = *cluster.tasks_of(job).first().context("no live task")?;
         let killed_at = Instant::now();
         process::kill(victim.pid);
         wait_for_restart(&ledger, job, victim.epoch).await?;
         times.add(killed_at.elapsed());
         on_progress(done + 1, kills, killed_at.elapsed());
+
         client.cancel(job).await?;
         client
             .wait_state(job, JobState::Cancelled, WAIT_TIMEOUT)
@@ -394,10 +401,10 @@ async fn wait_for_restart(ledger: &TaskLedger, job: u64, epoch: u32) -> anyhow::
     wait::until("the gang runs again", WAIT_TIMEOUT, async || {
         let lines = ledger.entries_for(job, "start");
         let started = lines.iter().filter(|line| line.task.epoch > epoch).count();
-        if started >= 4 {
+        if started >= GANG_SIZE as usize {
             Ok(())
         } else {
-            Err(format!("{started} of 4 ranks"))
+            Err(format!("{started} of {GANG_SIZE} ranks"))
         }
     })
     .await?;

@@ -20,10 +20,10 @@ impl SeededRng {
 
     /// Picks a random element, or `None` if there is none.
     pub fn choose<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
-        let count = u64::try_from(items.len()).ok().filter(|n| *n > 0)?;
-        usize::try_from(self.below(count))
-            .ok()
-            .and_then(|index| items.get(index))
+        if items.is_empty() {
+            return None;
+        }
+        items.get(self.below(items.len() as u64) as usize)
     }
 }
 

@@ -83,9 +83,9 @@ impl Drop for ScratchDir {
             if remaining.is_empty() {
                 break;
             }
-            remaining
-                .iter()
-                .for_each(|process| process::kill(process.pid));
+            for survivor in remaining {
+                process::kill(survivor.pid);
+            }
             std::thread::sleep(Duration::from_millis(20));
         }
         process::kill(self.reaper.id().cast_signed());
@@ -114,7 +114,7 @@ mod tests {
         let mut child = spawn_sleeper(scratch.path());
         let path = scratch.path().to_path_buf();
         drop(scratch);
-        assert_eq!(child.wait().unwrap().code(), None, "ended by a signal");
+        assert_eq!(child.wait().unwrap().code(), None, "must end by a signal");
         assert!(!path.exists());
     }
 
@@ -124,7 +124,7 @@ mod tests {
         let mut child = spawn_sleeper(scratch.path());
         // Simulate this process being killed: the pipe closes, but `drop` does not run.
         drop(scratch.reaper.stdin.take());
-        assert_eq!(child.wait().unwrap().code(), None, "ended by a signal");
+        assert_eq!(child.wait().unwrap().code(), None, "must end by a signal");
         assert!(scratch.path().exists());
     }
 }

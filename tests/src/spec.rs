@@ -24,6 +24,14 @@ pub fn shell(name: &str, script: &str) -> v1::JobSpec {
     }
 }
 
+/// Like [`shell`], for a Python script that can import the SDK.
+pub fn python(name: &str, script: &str, args: &[String]) -> v1::JobSpec {
+    let mut job = shell(name, "").with_sdk();
+    job.groups[0].command = vec!["python3".to_owned(), "-c".to_owned(), script.to_owned()];
+    job.groups[0].command.extend_from_slice(args);
+    job
+}
+
 /// Chainable setters for a job spec.
 pub trait JobSpecExt: Sized {
     /// Sets the gang size.
@@ -39,6 +47,8 @@ pub trait JobSpecExt: Sized {
     fn array(self, elements: u32) -> Self;
     /// Adds a dependency on the successful completion of `job`.
     fn after(self, job: u64) -> Self;
+    /// Puts this repository's Python SDK on the job's `PYTHONPATH`.
+    fn with_sdk(self) -> Self;
 }
 
 impl JobSpecExt for v1::JobSpec {
@@ -59,8 +69,7 @@ impl JobSpecExt for v1::JobSpec {
     }
 
     fn on_lost_node(mut self, rule: v1::LostNodeRule) -> Self {
-        let restart = self.restart.get_or_insert_default();
-        restart.on_lost_node = rule.into();
+        self.restart.get_or_insert_default().on_lost_node = rule.into();
         self
     }
 
@@ -71,8 +80,7 @@ impl JobSpecExt for v1::JobSpec {
     }
 
     fn max_restarts(mut self, restarts: u32) -> Self {
-        let restart = self.restart.get_or_insert_default();
-        restart.max_restarts = Some(restarts);
+        self.restart.get_or_insert_default().max_restarts = Some(restarts);
         self
     }
 
@@ -82,8 +90,7 @@ impl JobSpecExt for v1::JobSpec {
             last: elements.saturating_sub(1),
             step: 1,
         };
-        let array = self.array.get_or_insert_default();
-        array.indices = vec![range];
+        self.array.get_or_insert_default().indices = vec![range];
         self
     }
 
@@ -91,6 +98,12 @@ impl JobSpecExt for v1::JobSpec {
         let when = v1::When::Ok.into();
         let starts = self.starts.get_or_insert_default();
         starts.after.push(v1::Dependency { job, when });
+        self
+    }
+
+    fn with_sdk(mut self) -> Self {
+        let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
+        self.env.insert("PYTHONPATH".to_owned(), sdk.to_owned());
         self
     }
 }

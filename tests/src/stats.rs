@@ -11,7 +11,7 @@ pub struct LatencySamples {
     sorted: Vec<Duration>,
 }
 
-/// Percentiles of [`LatencySamples`].
+/// Percentiles of [`LatencySamples`], rounded to 0.1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct LatencySummary {
     pub count: usize,
@@ -29,7 +29,7 @@ impl LatencySamples {
     /// Returns the nearest-rank quantile, without interpolation. `fraction` is between 0 and 1.
     pub fn quantile(&self, fraction: f64) -> Duration {
         let rank = (fraction * self.sorted.len() as f64).ceil() as usize;
-        let index = rank.max(1) - 1;
+        let index = rank.saturating_sub(1);
         self.sorted.get(index).copied().unwrap_or_default()
     }
 
@@ -77,15 +77,12 @@ mod tests {
         for ms in (1..=100).rev() {
             samples.add(Duration::from_millis(ms));
         }
-        let summary = samples.summary();
-        assert_eq!(
-            (
-                summary.count,
-                summary.p50_ms,
-                summary.p99_ms,
-                summary.max_ms
-            ),
-            (100, 50.0, 99.0, 100.0)
-        );
+        let expected = LatencySummary {
+            count: 100,
+            p50_ms: 50.0,
+            p99_ms: 99.0,
+            max_ms: 100.0,
+        };
+        assert_eq!(samples.summary(), expected);
     }
 }

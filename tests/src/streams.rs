@@ -15,6 +15,9 @@ use crate::wait;
 /// A fake model server, run as `python3 FILE PORT VERSION`.
 pub const SERVER_SCRIPT: &str = include_str!("tokens.py");
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// Delay between the first requests of two clients.
+const CLIENT_STAGGER: Duration = Duration::from_millis(170);
+const REQUEST_PAUSE: Duration = Duration::from_millis(10);
 
 /// Starts `berth gateway`, and returns its process and `host:port`.
 pub async fn start_gateway(cluster: &TestCluster) -> anyhow::Result<(DaemonProcess, String)> {
@@ -25,12 +28,12 @@ pub async fn start_gateway(cluster: &TestCluster) -> anyhow::Result<(DaemonProce
     let daemon = DaemonProcess::start(&mut command, &cluster.dir().join("gateway.log"))?;
     let (address, _) = wait::until("the gateway listens", TIMEOUT, async || {
         let output = daemon.output();
-        let address = output
-            .split_once("http://")
-            .and_then(|(_, rest)| rest.split_once('\n'));
-        address
-            .map(|(address, _)| address.to_owned())
-            .ok_or_else(|| output.clone())
+        if let Some((_, rest)) = output.split_once("http://")
+            && let Some((address, _)) = rest.split_once('\n')
+        {
+            return Ok(address.to_owned());
+        }
+        Err(output)
     })
     .await?;
     Ok((daemon, address))
@@ -44,30 +47,26 @@ pub async fn wait_for_routes(address: &str, replicas: usize) -> anyhow::Result<(
             line.starts_with("berth_gateway_ready_replicas")
                 && line.ends_with(&format!(" {replicas}"))
         });
-        has_routes.then_some(()).ok_or(metrics)
+        if has_routes { Ok(()) } else { Err(metrics) }
     })
-    .await
-    .map(drop)
+    .await?;
+    Ok(())
 }
 
 /// Sends one completion request, and returns the raw response.
 pub async fn post_completion(address: &str, model: &str) -> String {
-    request(
-        address,
-        "POST /v1/completions",
-        &format!("{{\"model\": \"{model}\"}}"),
-    )
-    .await
+    let body = format!(r#"{{"model": "{model}"}}"#);
+    request(address, "POST /v1/completions", &body).await
 }
 
+/// Returns the bytes received, followed by the I/O result so that failure messages show it.
 async fn request(address: &str, target: &str, body: &str) -> String {
     let mut response = Vec::new();
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let head = format!("{target} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
-        stream
-            .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
-            .await?;
+        let message = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(message.as_bytes()).await?;
         stream.read_to_end(&mut response).await
     };
     let result = tokio::time::timeout(TIMEOUT, exchange).await;
@@ -100,14 +99,14 @@ impl StreamingLoad {
             let responses = Arc::clone(&load.responses);
             let stopped = Arc::clone(&load.stopped);
             load.clients.spawn(async move {
-                tokio::time::sleep(Duration::from_millis(170) * index).await;
+                tokio::time::sleep(CLIENT_STAGGER * index).await;
                 while !stopped.load(Ordering::Relaxed) {
                     let response = post_completion(&address, model).await;
                     responses
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
                         .push(response);
-                    tokio::time::sleep(Duration::from_millis(10)).await;
+                    tokio::time::sleep(REQUEST_PAUSE).await;
                 }
             });
         }
@@ -118,11 +117,7 @@ impl StreamingLoad {
     pub async fn stop(self) -> Vec<String> {
         self.stopped.store(true, Ordering::Relaxed);
         self.clients.join_all().await;
-        std::mem::take(
-            &mut self
-                .responses
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        let responses = self.responses.lock();
+        std::mem::take(&mut responses.unwrap_or_else(PoisonError::into_inner))
     }
 }

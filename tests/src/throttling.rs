@@ -9,11 +9,20 @@ use berth_proto::v1::JobState;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::scenario::TIMEOUT;
+use crate::scenario::support::{allocated_gpus, poll, run_berth, wait_running};
 use crate::spec::{self, JobSpecExt};
-use crate::wait;
 
 /// `nvmlClocksEventReasonSwThermalSlowdown`, which takes no GPU out of service.
 const THERMAL_SLOWDOWN: f64 = 32.0;
+/// `nvmlClocksEventReasonGpuIdle`.
+const GPU_IDLE: f64 = 1.0;
+const MAX_SM_MHZ: f64 = 1_980.0;
+
+enum GpuCondition {
+    Idle,
+    Busy,
+    Throttled,
+}
 
 /// Three masters with the `learned` policy, and one node with two GPUs.
 pub fn cluster_options(dir: Option<PathBuf>) -> ClusterOptions {
@@ -30,14 +39,18 @@ pub fn cluster_options(dir: Option<PathBuf>) -> ClusterOptions {
     }
 }
 
-/// Sets each GPU's utilisation, SM clock and throttle reasons.
-fn set_readings(cluster: &mut TestCluster, gpus: [[f64; 3]; 2]) -> anyhow::Result<()> {
+fn set_readings(cluster: &mut TestCluster, gpus: [GpuCondition; 2]) -> anyhow::Result<()> {
     let mut scenario = NvmlScenario::healthy(2);
-    for (gpu, values) in gpus.into_iter().enumerate() {
-        scenario.set_reading(gpu, "max_sm_mhz", 1_980.0);
-        for (name, value) in ["gpu_util", "sm_mhz", "throttle"].into_iter().zip(values) {
-            scenario.set_reading(gpu, name, value);
-        }
+    for (gpu, condition) in gpus.into_iter().enumerate() {
+        let (utilisation, sm_mhz, throttle_reasons) = match condition {
+            GpuCondition::Idle => (0.0, 345.0, GPU_IDLE),
+            GpuCondition::Busy => (97.0, MAX_SM_MHZ, 0.0),
+            GpuCondition::Throttled => (97.0, 1_190.0, THERMAL_SLOWDOWN),
+        };
+        scenario.set_reading(gpu, "max_sm_mhz", MAX_SM_MHZ);
+        scenario.set_reading(gpu, "gpu_util", utilisation);
+        scenario.set_reading(gpu, "sm_mhz", sm_mhz);
+        scenario.set_reading(gpu, "throttle", throttle_reasons);
     }
     cluster.play_nvml(0, &scenario)
 }
@@ -51,32 +64,19 @@ pub async fn run(cluster: &mut TestCluster, log: &dyn Fn(&str)) -> anyhow::Resul
     let first = client
         .submit(&spec::shell("both", "exec sleep 600").gpus(2))
         .await?;
-    client.wait_state(first, JobState::Running, TIMEOUT).await?;
-    set_readings(
-        cluster,
-        [[97.0, 1_190.0, THERMAL_SLOWDOWN], [97.0, 1_980.0, 0.0]],
-    )?;
+    wait_running(&client, first).await?;
+    set_readings(cluster, [GpuCondition::Throttled, GpuCondition::Busy])?;
     log("a job runs on both GPUs, and the driver holds GPU 0 at 60 % of its clock for heat");
-    let (policy, _) = wait::until(
-        "the slow GPU is in the learned state",
-        TIMEOUT,
-        async || {
-            let output = cluster
-                .berth(&["policy"])
-                .await
-                .map_err(|error| error.to_string())?
-                .stdout;
-            if output.contains("thermal throttling") {
-                Ok(output)
-            } else {
-                Err(output)
-            }
-        },
-    )
+    let (policy, _) = poll("the policy knows the slow GPU", TIMEOUT, async || {
+        let output = cluster.berth(&["policy"]).await?.stdout;
+        ensure!(output.contains("thermal throttling"), "{output}");
+        Ok(output)
+    })
     .await?;
     log(&format!("$ berth policy\n{policy}"));
+
     // An idle GPU does not throttle, so from here on only the learned state identifies it.
-    set_readings(cluster, [[0.0, 345.0, 1.0]; 2])?;
+    set_readings(cluster, [GpuCondition::Idle, GpuCondition::Idle])?;
     client.cancel(first).await?;
     client
         .wait_state(first, JobState::Cancelled, TIMEOUT)
@@ -90,17 +90,9 @@ pub async fn run(cluster: &mut TestCluster, log: &dyn Fn(&str)) -> anyhow::Resul
     let next = client
         .submit(&spec::shell("next", "exec sleep 600").gpus(1))
         .await?;
-    let (status, _) = client.wait_state(next, JobState::Running, TIMEOUT).await?;
-    let tasks = status.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    let gpus: Vec<_> = tasks
-        .flat_map(|task| &task.placement)
-        .flat_map(|placement| &placement.gpus)
-        .map(|share| share.gpu)
-        .collect();
-    let explanation = cluster
-        .berth(&["why", "--placed", &next.to_string()])
-        .await?
-        .ok()?;
+    let status = wait_running(&client, next).await?;
+    let gpus = allocated_gpus(&status);
+    let explanation = run_berth(cluster, &["why", "--placed", &next.to_string()]).await?;
     ensure!(
         gpus == [1] && explanation.contains("GPU 0: clock at"),
         "the next job has GPUs {gpus:?}: {explanation}"

@@ -88,9 +88,11 @@ pub(crate) fn run(commit: &str, rounds: u32) -> anyhow::Result<()> {
     let baseline = build_commit(&hash, &target)?;
     let candidate = target.join("against/working-tree");
     build(&layering::root(), &target, &[], &candidate)?;
+
     let mut rows = Vec::new();
     for benchmark in &BENCHMARKS {
-        let mut results = [Vec::new(), Vec::new()];
+        let mut before = Vec::new();
+        let mut after = Vec::new();
         for round in 0..rounds {
             eprintln!(
                 "berth bench {}: round {} of {rounds}",
@@ -98,21 +100,26 @@ pub(crate) fn run(commit: &str, rounds: u32) -> anyhow::Result<()> {
                 round + 1
             );
             // Alternate the order, because the second run finds the disk still busy with the first one's writes.
-            for side in [round as usize % 2, 1 - round as usize % 2] {
-                results[side].push(measure([&baseline, &candidate][side], benchmark.args)?);
+            if round.is_multiple_of(2) {
+                before.push(measure(&baseline, benchmark.args)?);
+                after.push(measure(&candidate, benchmark.args)?);
+            } else {
+                after.push(measure(&candidate, benchmark.args)?);
+                before.push(measure(&baseline, benchmark.args)?);
             }
         }
         for metric in benchmark.metrics {
-            rows.push(row(metric, &results[0], &results[1])?);
+            rows.push(row(metric, &before, &after)?);
         }
     }
+
     let title = format!("median (range) of {rounds}");
     println!(
         "{title:<40} {:>24} {:>24}  ratio",
         &hash[..7],
         "working tree"
     );
-    rows.iter().for_each(|row| println!("{row}"));
+    println!("{}", rows.join("\n"));
     Ok(())
 }
 
@@ -158,8 +165,8 @@ fn build_commit(hash: &str, target: &Path) -> anyhow::Result<PathBuf> {
     Ok(bin_dir)
 }
 
-/// Both builds share the target directory, and so third-party crates. Cargo would mistake the commit's own crates for those of the
-/// working tree, unless their profile differs: these arguments spell out a default.
+/// Both builds share the target directory, and so third-party crates. Cargo would mistake the commit's own crates for
+/// those of the working tree, unless their profile differs: these arguments spell out a default.
 fn isolation_args(source: &Path) -> anyhow::Result<Vec<String>> {
     let output = tools::cargo()
         .args(["metadata", "--format-version", "1", "--no-deps"])
@@ -185,6 +192,7 @@ fn build(tree: &Path, target: &Path, args: &[String], bin_dir: &Path) -> anyhow:
     build.env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     build.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo");
     must_succeed(build)?;
+
     let partial = bin_dir.with_extension("partial");
     std::fs::create_dir_all(&partial)?;
     for (_, name) in BINARIES {
@@ -228,14 +236,18 @@ fn row(metric: &BenchMetric, baseline: &[Value], candidate: &[Value]) -> anyhow:
         Some((median, format!("{median:.0} ({min:.0} to {max:.0})")))
     };
     let name = metric.name;
-    let ((before, baseline), (after, candidate)) = summary(baseline)
-        .zip(summary(candidate))
-        .with_context(|| format!("`berth bench` did not tell {}", name.trim()))?;
-    let is_worse = after != before && (after > before) != metric.higher_is_better;
+    let missing = || format!("`berth bench` did not tell {}", name.trim());
+    let (before, before_text) = summary(baseline).with_context(missing)?;
+    let (after, after_text) = summary(candidate).with_context(missing)?;
+    let is_worse = if metric.higher_is_better {
+        after < before
+    } else {
+        after > before
+    };
     let verdict = if is_worse { "  worse" } else { "" };
     let ratio = after / before;
     Ok(format!(
-        "{name:<40} {baseline:>24} {candidate:>24}  {ratio:>5.2}{verdict}"
+        "{name:<40} {before_text:>24} {after_text:>24}  {ratio:>5.2}{verdict}"
     ))
 }
 

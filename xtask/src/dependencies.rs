@@ -35,10 +35,8 @@ pub(crate) fn check() -> anyhow::Result<Vec<String>> {
         .args(["metadata", "--format-version", "1", "--locked"])
         .output()?;
     if !output.status.success() {
-        bail!(
-            "cargo metadata failed: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("cargo metadata failed: {stderr}");
     }
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     Ok(DependencyGraph::parse(&metadata)?.violations())
@@ -61,6 +59,7 @@ impl DependencyGraph {
             .iter()
             .map(|package| (text(&package["id"]), text(&package["name"])))
             .collect();
+
         let mut packages = BTreeMap::new();
         for node in list(&metadata["resolve"]["nodes"], "resolve.nodes")? {
             let id = text(&node["id"]);
@@ -79,25 +78,22 @@ impl DependencyGraph {
                 .get(&id)
                 .cloned()
                 .with_context(|| format!("{id} has no package"))?;
-            packages.insert(
-                id.clone(),
-                ResolvedPackage {
-                    name,
-                    in_workspace: members.contains(&id),
-                    edges,
-                },
-            );
+            let package = ResolvedPackage {
+                name,
+                in_workspace: members.contains(&id),
+                edges,
+            };
+            packages.insert(id, package);
         }
         Ok(Self { packages })
     }
 
     fn violations(&self) -> Vec<String> {
         let mut violations = BTreeSet::new();
-        for (id, package) in self
-            .packages
-            .iter()
-            .filter(|(_, package)| package.in_workspace)
-        {
+        for (id, package) in &self.packages {
+            if !package.in_workspace {
+                continue;
+            }
             if !UNRESTRICTED.contains(&package.name.as_str()) {
                 self.check_direct(package, &mut violations);
             }
@@ -152,12 +148,9 @@ impl DependencyGraph {
             let Some(node) = self.packages.get(current) else {
                 continue;
             };
-            for (to, _) in node
-                .edges
-                .iter()
-                .filter(|(_, kind)| *kind == EdgeKind::Normal)
-            {
-                if to == id || came_from.contains_key(to.as_str()) {
+            for (to, kind) in &node.edges {
+                let is_visited = to == id || came_from.contains_key(to.as_str());
+                if *kind != EdgeKind::Normal || is_visited {
                     continue;
                 }
                 came_from.insert(to, current);
@@ -264,13 +257,11 @@ mod tests {
             violations,
             ["berth-state -> berth-agent (Dev dependency) is no allowed arrow"]
         );
-        assert!(
-            violations_for(&[
-                ("berth-tests", "berth-agent", None),
-                ("xtask", "sled", None)
-            ])
-            .is_empty()
-        );
+        let unrestricted = [
+            ("berth-tests", "berth-agent", None),
+            ("xtask", "sled", None),
+        ];
+        assert!(violations_for(&unrestricted).is_empty());
     }
 
     #[test]
@@ -292,20 +283,13 @@ mod tests {
 
     #[test]
     fn runtime_is_allowed_in_builds_tests_and_impure_crates() {
-        assert!(
-            violations_for(&[
-                ("berth-policy", "criterion", Some("dev")),
-                ("criterion", "tokio", None)
-            ])
-            .is_empty()
-        );
-        assert!(
-            violations_for(&[
-                ("berth-state", "codegen", Some("build")),
-                ("codegen", "tokio", None)
-            ])
-            .is_empty()
-        );
+        for (from, through, kind) in [
+            ("berth-policy", "criterion", "dev"),
+            ("berth-state", "codegen", "build"),
+        ] {
+            let edges = [(from, through, Some(kind)), (through, "tokio", None)];
+            assert!(violations_for(&edges).is_empty(), "{edges:?}");
+        }
         assert!(violations_for(&[("berth-agent", "tokio", None)]).is_empty());
     }
 

@@ -37,6 +37,7 @@ pub(crate) fn build_all() -> anyhow::Result<()> {
     build.args(["build", "--locked", "--bins", "--profile", PROFILE]);
     build.args(BINARIES.iter().flat_map(|(krate, _)| ["-p", krate]));
     must_succeed(build)?;
+
     let target = tools::target_dir()?;
     for package in DEB_PACKAGE_ARGS {
         let mut command = Command::new(&cargo_deb);
@@ -45,12 +46,14 @@ pub(crate) fn build_all() -> anyhow::Result<()> {
         command.args(["--profile", PROFILE]).args(package);
         must_succeed(command)?;
     }
+
     let bin_dir = target.join(PROFILE);
     let wheels = target.join("wheels");
     // Remove wheels of earlier versions.
     let _ = std::fs::remove_dir_all(&wheels);
     build_wheel(&bin_dir, &wheels)?;
     println!("{}", only_file(&wheels)?.display());
+
     let mut total_bytes = 0;
     for (_, name) in BINARIES {
         let bytes = std::fs::metadata(bin_dir.join(name))?.len();
@@ -73,6 +76,7 @@ pub(crate) fn build_wheel(bin_dir: &Path, out: &Path) -> anyhow::Result<()> {
         .arg(layering::root().join("sdk/python"))
         .env("BERTH_PROGRAMS", bin_dir);
     must_succeed(build)?;
+
     let mut audit = Command::new(&python);
     audit
         .args(["-m", "auditwheel", "repair", "--wheel-dir"])
@@ -124,7 +128,5 @@ fn run_quietly(mut command: Command) -> anyhow::Result<()> {
 }
 
 fn megabytes(bytes: u64) -> f64 {
-    #[allow(clippy::cast_precision_loss)] // only for display
-    let bytes = bytes as f64;
-    bytes / 1e6
+    bytes as f64 / 1e6
 }

@@ -4,9 +4,9 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
-use crate::{dependencies, tidy, tools};
+use crate::{dependencies, layering, tidy, tools};
 
 /// A named check that returns one line per violation.
 pub(crate) struct CheckStep {
@@ -66,11 +66,8 @@ pub(crate) fn run(steps: &[CheckStep]) -> anyhow::Result<()> {
         } else {
             "FAILED"
         };
-        println!(
-            "{:<8} {verdict:<7} {:>6.1} s",
-            step.name,
-            started.elapsed().as_secs_f64()
-        );
+        let seconds = started.elapsed().as_secs_f64();
+        println!("{:<8} {verdict:<7} {seconds:>6.1} s", step.name);
         for violation in &violations {
             println!("  {violation}");
         }
@@ -107,7 +104,7 @@ pub(crate) fn exec_with_daemons(
     };
     must_succeed(command)?;
     let mut run = Command::new(tools::target_dir()?.join(profile_dir).join(binary));
-    run.current_dir(crate::layering::root()).args(args);
+    run.current_dir(layering::root()).args(args);
     // Use `exec` so that signals reach the test binary, which then shuts down its cluster.
     Err(run.exec()).with_context(|| format!("cannot start {binary}"))
 }
@@ -119,16 +116,12 @@ fn fmt() -> anyhow::Result<Vec<String>> {
         .args(["fmt", "--all", "--check", "--", "--color", "never"])
         .stderr(Stdio::inherit());
     let output = command.output().context("cannot start cargo fmt")?;
-    let root = crate::layering::root();
+    let root_prefix = format!("{}/", layering::root().display());
     let text = String::from_utf8_lossy(&output.stdout);
     let mut violations: Vec<String> = text
         .lines()
         .filter_map(|line| line.strip_prefix("Diff in "))
-        .map(|location| {
-            location
-                .trim_end_matches(':')
-                .replace(&format!("{}/", root.display()), "")
-        })
+        .map(|location| location.trim_end_matches(':').replace(&root_prefix, ""))
         .map(|location| format!("{location}: run `cargo fmt --all`"))
         .collect();
     if !output.status.success() && violations.is_empty() {
@@ -139,17 +132,8 @@ fn fmt() -> anyhow::Result<Vec<String>> {
 
 fn clippy() -> anyhow::Result<Vec<String>> {
     let mut command = tools::cargo();
-    command.args([
-        "clippy",
-        "--quiet",
-        "--all-targets",
-        "--locked",
-        "--features",
-        UNLINKED_FEATURE,
-        "--",
-        "-D",
-        "warnings",
-    ]);
+    command.args(["clippy", "--quiet", "--all-targets", "--locked"]);
+    command.args(["--features", UNLINKED_FEATURE, "--", "-D", "warnings"]);
     run_check(&mut command, "clippy has warnings; see above")
 }
 
@@ -163,18 +147,10 @@ fn docs() -> anyhow::Result<Vec<String>> {
 }
 
 fn deny() -> anyhow::Result<Vec<String>> {
-    let program = tools::DENY.ensure_installed()?;
-    let mut command = Command::new(program);
-    command.current_dir(crate::layering::root());
-    command.args([
-        "--log-level",
-        "error",
-        "--locked",
-        "check",
-        "bans",
-        "licenses",
-        "sources",
-    ]);
+    let mut command = Command::new(tools::DENY.ensure_installed()?);
+    command.current_dir(layering::root());
+    command.args(["--log-level", "error", "--locked"]);
+    command.args(["check", "bans", "licenses", "sources"]);
     run_check(&mut command, "cargo deny found something; see above")
 }
 
@@ -182,18 +158,14 @@ fn run_check(command: &mut Command, failure_message: &str) -> anyhow::Result<Vec
     let status = command
         .status()
         .with_context(|| format!("cannot start {:?}", command.get_program()))?;
-    Ok(if status.success() {
-        Vec::new()
-    } else {
-        vec![failure_message.to_owned()]
-    })
+    if status.success() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![failure_message.to_owned()])
 }
 
 pub(crate) fn must_succeed(mut command: Command) -> anyhow::Result<()> {
     let violations = run_check(&mut command, "the command failed; see above")?;
-    if violations.is_empty() {
-        Ok(())
-    } else {
-        bail!("{}", violations.join("; "))
-    }
+    ensure!(violations.is_empty(), "{}", violations.join("; "));
+    Ok(())
 }

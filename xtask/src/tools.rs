@@ -1,7 +1,7 @@
 //! External tools that the checks call. A missing tool is installed at its pinned version into `.deps/tools`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
@@ -92,16 +92,18 @@ impl CargoTool {
                 return Ok(candidate);
             }
         }
+
         println!(
             "installing {} {} into .deps/tools (once, a few minutes)",
             self.name, self.version
         );
+        let package = format!("{}@{}", self.name, self.version);
         let mut install = cargo();
         install
             .args(["install", "--locked", "--force", "--root"])
             .arg(&tools_dir)
             .args(self.features)
-            .arg(format!("{}@{}", self.name, self.version))
+            .arg(&package)
             // Optimise for build time: cargo-deny runs in a second either way.
             .envs([
                 ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0"),
@@ -113,18 +115,14 @@ impl CargoTool {
             .env("PATH", path_with_prefix(&tools_dir.join("bin"))?);
         let status = install.status().context("cannot start cargo install")?;
         if !status.success() {
-            bail!(
-                "cargo install {}@{} failed; see above",
-                self.name,
-                self.version
-            );
+            bail!("cargo install {package} failed; see above");
         }
         // The intermediate files are a few hundred MB and never needed again.
         let _ = std::fs::remove_dir_all(tools_dir.join("build"));
         Ok(installed)
     }
 
-    fn is_usable(&self, program: &PathBuf) -> bool {
+    fn is_usable(&self, program: &Path) -> bool {
         let output = Command::new(program)
             .arg("--version")
             .stdin(Stdio::null())
@@ -132,13 +130,13 @@ impl CargoTool {
             .output();
         let Ok(output) = output else { return false };
         let text = String::from_utf8_lossy(&output.stdout);
-        output.status.success()
-            && (self.accepts_any_version || text.split_whitespace().nth(1) == Some(self.version))
+        let is_pinned_version = text.split_whitespace().nth(1) == Some(self.version);
+        output.status.success() && (self.accepts_any_version || is_pinned_version)
     }
 }
 
 /// Returns `PATH` with `dir` in front. This also silences `cargo install`'s warning about `PATH`.
-pub(crate) fn path_with_prefix(dir: &std::path::Path) -> anyhow::Result<OsString> {
+pub(crate) fn path_with_prefix(dir: &Path) -> anyhow::Result<OsString> {
     let old = std::env::var_os("PATH").unwrap_or_default();
     let paths = std::iter::once(dir.to_owned()).chain(std::env::split_paths(&old));
     Ok(std::env::join_paths(paths)?)

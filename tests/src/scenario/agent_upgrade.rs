@@ -1,13 +1,14 @@
 //! An agent is stopped and restarted, as for an upgrade. In other schedulers, this leaves two copies of a job running.
 
-use anyhow::ensure;
-use berth_proto::v1::{JobState, NodeState};
+use std::time::Instant;
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, cancel_job, latest_epoch,
-    sole_task, start_endless, wait_idle,
+use anyhow::ensure;
+use berth_proto::v1::JobState;
+
+use super::support::{
+    cancel_job, ensure_attempt, ensure_same_task, start_endless, wait_idle, wait_node_ready,
 };
-use crate::client::job_summary;
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::procfs;
@@ -23,30 +24,24 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let (job, task) = start_endless(cluster, &client, &ledger, |job| job).await?;
     let name = cluster.agents[task.agent].name.clone();
-    let started = std::time::Instant::now();
+
+    let started = Instant::now();
     cluster.stop_agent(task.agent).await?;
     metrics.record_time("agent ended after SIGTERM", started.elapsed());
     ensure!(procfs::is_alive(task.pid), "the task died with its agent");
+
     cluster.start_agent(task.agent)?;
-    let (_, reconnect_time) = client
-        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
-        .await?;
+    let reconnect_time = wait_node_ready(&client, &name, heal_deadline).await?;
     metrics.record_time("agent back after its start", reconnect_time);
     let (status, _) = client
-        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
+        .wait_state(job, JobState::Running, heal_deadline)
         .await?;
-    ensure!(
-        latest_epoch(&status) == 1,
-        "the job was restarted: {}",
-        job_summary(&status)
-    );
-    ensure!(
-        sole_task(cluster, job)? == task,
-        "another process than before"
-    );
+    ensure_attempt(&status, 1)?;
+    ensure_same_task(cluster, task)?;
     ensure!(
         ledger.entries_for(job, "start").len() == 1,
         "the task was started twice"
@@ -57,6 +52,6 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         "the node counted as lost meanwhile"
     );
     cancel_job(cluster, &client, job).await?;
-    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(&client, heal_deadline).await?;
     Ok(metrics)
 }

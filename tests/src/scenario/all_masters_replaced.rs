@@ -4,10 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use berth_proto::v1::JobState;
 
-use super::corrupt_master::wait_for_voters;
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
+use super::support::{run_berth, wait_completed, wait_for_voters};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec;
 
@@ -28,13 +27,12 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     run_probe_job(cluster, "before").await?;
     let mut members = INITIAL_MASTERS.to_vec();
     for old in INITIAL_MASTERS {
-        let new = old + 3;
+        let new = old + INITIAL_MASTERS.len() as u64;
         let address = cluster.start_joining_master(new).await?;
-        let id = new.to_string();
-        let add = ["masters", "add", &id, &address];
-        cluster.berth(&add).await?.ok()?;
+        run_berth(cluster, &["masters", "add", &new.to_string(), &address]).await?;
         members.push(new);
         wait_for_voters(&cluster.client()?, &members).await?;
+
         let started = Instant::now();
         let remove = ["masters", "remove", &old.to_string()];
         // A departing leader may not respond, and the retry then finds it already removed. Check the membership
@@ -71,6 +69,6 @@ async fn run_probe_job(cluster: &TestCluster, name: &str) -> anyhow::Result<Dura
     let start = Instant::now();
     let client = cluster.client()?;
     let job = client.submit(&spec::shell(name, "true")).await?;
-    client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    wait_completed(&client, job).await?;
     Ok(start.elapsed())
 }

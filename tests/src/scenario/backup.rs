@@ -4,9 +4,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use berth_proto::v1::{JobState, NodeState};
+use berth_proto::v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, sole_task, start_endless};
+use super::support::{ensure_same_task, run_berth, start_endless, wait_completed, wait_node_ready};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, LiveTask, TestCluster};
 use crate::ledger::TaskLedger;
@@ -43,18 +44,17 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         procfs::is_alive(unknown_task.pid),
         "a task that the backup does not know was stopped"
     );
-    ensure!(
-        sole_task(cluster, before.running)? == before.task,
-        "the task that the backup knows is another process"
-    );
+    ensure_same_task(cluster, before.task)?;
     ensure_state(&client, before.running, JobState::Running).await?;
     ensure_state(&client, before.pending, JobState::Pending).await?;
+
     ensure_fresh_id(cluster, &client, unknown).await?;
     ensure_state(&client, unknown, JobState::Running).await?;
     ensure!(
         procfs::is_alive(unknown_task.pid),
         "a new job has stopped job {unknown}"
     );
+
     client.cancel(unknown).await?;
     client
         .wait_state(unknown, JobState::Cancelled, TIMEOUT)
@@ -68,10 +68,11 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         .wait_state(
             before.running,
             JobState::Cancelled,
-            options.deadline(super::HEAL_BOUND),
+            options.deadline(HEAL_BOUND),
         )
         .await?;
-    metrics.record("jobs back", before.finished.len() + 2);
+    let unfinished = [before.running, before.pending];
+    metrics.record("jobs back", before.finished.len() + unfinished.len());
     Ok(metrics)
 }
 
@@ -95,15 +96,13 @@ async fn submit_and_back_up(
         finished.push(client.submit(&spec::shell("done", "true")).await?);
     }
     for job in &finished {
-        client
-            .wait_state(*job, JobState::Completed, TIMEOUT)
-            .await?;
+        wait_completed(&client, *job).await?;
     }
     let (running, task) = start_endless(cluster, &client, ledger, |job| job.gpus(2)).await?;
     // Both GPUs are taken.
     let pending = client.submit(&spec::shell("waits", "true").gpus(1)).await?;
     let started = Instant::now();
-    cluster.berth(&["backup", file]).await?.ok()?;
+    run_berth(cluster, &["backup", file]).await?;
     metrics.record_time("backup", started.elapsed());
     metrics.record("bytes of the backup", std::fs::metadata(file)?.len());
     Ok(BackedUpJobs {
@@ -128,20 +127,17 @@ async fn destroy_and_restore(
     let started = Instant::now();
     let master = cluster.master(1)?;
     let data = master.data_dir.display().to_string();
-    let restore = ["restore", file, "--data-dir", &data, "--id", "1"];
-    let address = ["--address", &master.address];
-    cluster
-        .berth(&[&restore[..], &address[..]].concat())
-        .await?
-        .ok()?;
+    let mut restore = vec!["restore", file, "--data-dir", &data, "--id", "1"];
+    restore.extend(["--address", &master.address]);
+    run_berth(cluster, &restore).await?;
+
     cluster.start_master(1)?;
     let client = cluster.client()?;
     client.leader().await?;
     metrics.record_time("restored: a leader answers after", started.elapsed());
-    client
-        .wait_node("n1", NodeState::Ready, true, TIMEOUT)
+    wait_node_ready(&client, "n1", TIMEOUT)
         .await
-        .context("the agent finds the restored master")?;
+        .context("the agent did not find the restored master")?;
     metrics.record_time("the agent is back after", started.elapsed());
     Ok(())
 }
@@ -153,11 +149,10 @@ async fn ensure_fresh_id(
     unknown: u64,
 ) -> anyhow::Result<()> {
     let ledger = TaskLedger::new(cluster.dir(), "fresh");
-    let new = spec::shell("new", &ledger.script("true"));
-    let new = client.submit(&new).await?;
+    let job_spec = spec::shell("new", &ledger.script("true"));
+    let new = client.submit(&job_spec).await?;
     ensure!(new > unknown, "the id {new} was issued before");
-    client
-        .wait_state(new, JobState::Completed, TIMEOUT)
+    wait_completed(client, new)
         .await
         .with_context(|| format!("job {unknown} of the old cluster still runs"))?;
     let ends = ledger.entries_for(new, "end").len();

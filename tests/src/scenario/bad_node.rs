@@ -2,10 +2,10 @@
 //! whole queue.
 
 use anyhow::ensure;
-use berth_proto::v1;
-use v1::JobState;
+use berth_proto::v1::{self, JobState};
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_idle};
+use super::support::wait_idle;
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
@@ -32,6 +32,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
         let job = spec::shell(&format!("queued-{number}"), script).gpus(1);
         jobs.push(client.submit(&job.max_restarts(0)).await?);
     }
+
     let mut failed = 0;
     let mut completed = 0;
     for job in jobs {
@@ -49,6 +50,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     );
     metrics.record("jobs that the broken node failed", failed);
     metrics.record("jobs that ran elsewhere", completed);
+
     let nodes = client.nodes().await?;
     let is_quarantined = nodes.iter().any(|node| {
         let name = node.spec.as_ref().map_or("", |spec| spec.name.as_str());

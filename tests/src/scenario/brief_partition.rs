@@ -4,13 +4,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use berth_proto::v1::{JobState, NodeState};
+use berth_proto::v1::JobState;
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
-    latest_epoch, wait_for, wait_idle,
+use super::support::{
+    cancel_job, ensure_attempt, first_task, run_berth, wait_for, wait_idle, wait_node_lost,
+    wait_running,
 };
-use crate::client::{TestClient, job_summary};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
+use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::procfs;
@@ -43,7 +44,7 @@ async fn start_gang(client: &TestClient, ledger: &TaskLedger) -> anyhow::Result<
     );
     let gang = spec::shell("steps", &script).workers(2).gpus(2);
     let job = client.submit(&gang).await?;
-    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    wait_running(client, job).await?;
     let both_progress = || ledger.counts("step").values().filter(|n| **n > 10).count() == 2;
     wait_for("both workers make steps", TIMEOUT, both_progress).await?;
     Ok(job)
@@ -55,45 +56,43 @@ async fn partition_briefly(
     metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
     let client = cluster.client()?;
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "cut");
     let job = start_gang(&client, &ledger).await?;
     let before = cluster.tasks_of(job);
-    let victim = before.first().context("it runs")?.agent;
+    let victim = before.first().context("the gang has no live task")?.agent;
     let name = cluster.agents[victim].name.clone();
 
     cluster.partition_agent(victim);
     let cut_at = Instant::now();
-    client
-        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
-        .await?;
+    wait_node_lost(&client, &name, heal_deadline).await?;
     metrics.record_time("lost after the cut", cut_at.elapsed());
-    let explanation = cluster.berth(&["why", &job.to_string()]).await?.ok()?;
+    let explanation = run_berth(cluster, &["why", &job.to_string()]).await?;
     ensure!(
         explanation.contains(&format!("{name} is lost: waits for its return until")),
         "`berth why` does not say what is waited for: {explanation}"
     );
     tokio::time::sleep(PARTITION_TIME.saturating_sub(cut_at.elapsed())).await;
+
     let steps = ledger.entries().len();
     cluster.heal();
     metrics.record_time("cut for", cut_at.elapsed());
     let (status, resume_time) = client
-        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
+        .wait_state(job, JobState::Running, heal_deadline)
         .await?;
     metrics.record_time("goes on after the heal", resume_time);
     let has_progressed = || ledger.entries().len() > steps + 20;
     wait_for("steps go on", TIMEOUT, has_progressed).await?;
-    ensure!(
-        latest_epoch(&status) == 1 && ledger.entries_for(job, "start").len() == 2,
-        "a cut of seconds cost a restart: {}",
-        job_summary(&status)
-    );
+    ensure_attempt(&status, 1)?;
+    let starts = ledger.entries_for(job, "start").len();
+    ensure!(starts == 2, "2 workers started {starts} times");
     ensure!(
         cluster.tasks_of(job) == before,
         "other processes than before: {:?}",
         cluster.tasks_of(job)
     );
     cancel_job(cluster, &client, job).await?;
-    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(&client, heal_deadline).await?;
     Ok(())
 }
 
@@ -106,21 +105,17 @@ async fn lose_node(
     let client = cluster.client()?;
     let ledger = TaskLedger::new(cluster.dir(), "dead");
     let job = start_gang(&client, &ledger).await?;
-    let victim = cluster.tasks_of(job).first().context("it runs")?.agent;
+    let victim = first_task(cluster, job)?.agent;
+
     cluster.kill_node(victim);
     let killed = Instant::now();
     let has_restarted = || ledger.entries_for(job, "start").len() == 4;
     wait_for("the gang starts elsewhere", TIMEOUT, has_restarted).await?;
     metrics.record_time("starts elsewhere after the node died", killed.elapsed());
-    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
-    ensure!(
-        latest_epoch(&status) == 2,
-        "attempt 2 was expected: {}",
-        job_summary(&status)
-    );
-    let old = ledger.entries_for(job, "start");
-    let old = old.iter().filter(|entry| entry.task.epoch == 1);
-    for entry in old {
+    let status = wait_running(&client, job).await?;
+    ensure_attempt(&status, 2)?;
+    let starts = ledger.entries_for(job, "start");
+    for entry in starts.iter().filter(|entry| entry.task.epoch == 1) {
         ensure!(!procfs::is_alive(entry.pid), "an old copy lives: {entry:?}");
     }
     cancel_job(cluster, &client, job).await?;

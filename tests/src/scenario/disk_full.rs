@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
+use super::support::wait_caught_up;
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult};
 use crate::cluster::{ClusterOptions, TestCluster};
-use crate::{spec, wait};
+use crate::spec;
 
 /// Size of the filler file. Other processes may write half as much without affecting the test.
 const FILL_BYTES: u64 = 2 << 30;
@@ -57,42 +58,21 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     options.record_bounded(&mut metrics, label, next_write, NEXT_WRITE_BOUND)?;
     ensure!(
         client.leader().await? != VICTIM,
-        "master {VICTIM} leads without room"
+        "master {VICTIM} still leads with a full disk"
     );
-    let read_log = || {
-        let daemon = cluster.master(VICTIM)?.daemon.as_ref();
-        anyhow::Ok(daemon.context("it runs")?.output())
-    };
-    ensure!(
-        read_log()?.contains("the disk is nearly full"),
-        "{}",
-        read_log()?
-    );
+    ensure_victim_logged(cluster, "the disk is nearly full")?;
 
     std::fs::remove_file(&filler)?;
-    wait::until("the master goes on", TIMEOUT, async || {
-        let status = client.status().await.map_err(|e| format!("{e:#}"))?;
-        let matched = |id| {
-            status
-                .masters
-                .iter()
-                .find(|m| m.id == id)
-                .map(|m| m.matched)
-        };
-        let last = status.masters.iter().map(|m| m.matched).max();
-        if matched(VICTIM) == last {
-            Ok(())
-        } else {
-            Err(format!("{:?}", matched(VICTIM)))
-        }
-    })
-    .await?;
-    ensure!(
-        read_log()?.contains("the disk has free space again"),
-        "{}",
-        read_log()?
-    );
+    wait_caught_up(&client, VICTIM).await?;
+    ensure_victim_logged(cluster, "the disk has free space again")?;
     Ok(metrics)
+}
+
+fn ensure_victim_logged(cluster: &TestCluster, message: &str) -> anyhow::Result<()> {
+    let daemon = cluster.master(VICTIM)?.daemon.as_ref();
+    let log = daemon.context("the master is not running")?.output();
+    ensure!(log.contains(message), "`{message}` is not in:\n{log}");
+    Ok(())
 }
 
 /// Sets `disk_reserve` so that the filler file takes only `VICTIM` below it.

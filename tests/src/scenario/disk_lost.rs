@@ -5,11 +5,10 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use berth_proto::v1::{self, JobState};
+use berth_proto::v1;
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, wait_idle,
-};
+use super::support::{cancel_job, run_berth, wait_attempt, wait_for, wait_idle};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::job_summary;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -18,6 +17,8 @@ use crate::spec::{self, JobSpecExt};
 const CHECKPOINT_INTERVAL: u64 = 20;
 /// Large enough that a copy takes many messages.
 const CHECKPOINT_BYTES: usize = 8 << 20;
+const FIRST_ATTEMPT: u32 = 1;
+const SECOND_ATTEMPT: u32 = 2;
 
 /// Every rank logs its starting step and each step it does. Rank 0 writes the checkpoints.
 const TRAINING_SCRIPT: &str = r#"
@@ -58,34 +59,30 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let is_copied =
         |status: &v1::Job| copied_step(status).is_some_and(|step| step >= 2 * CHECKPOINT_INTERVAL);
     let (status, _) = client.wait(job, "has a copy", TIMEOUT, is_copied).await?;
-    let safe_step = copied_step(&status).context("it was there a moment ago")?;
-    let output = cluster.berth(&["job", &job.to_string()]).await?.ok()?;
-    ensure!(output.contains("COPIED TO"), "no word of copies: {output}");
+    let safe_step = copied_step(&status).context("no checkpoint has a copy")?;
+    let output = run_berth(cluster, &["job", &job.to_string()]).await?;
+    ensure!(output.contains("COPIED TO"), "no copy is listed: {output}");
 
     let tasks = cluster.tasks_of(job);
     let writer = tasks.iter().find(|task| task.rank == 0);
-    let victim = writer.context("rank 0 runs")?.agent;
+    let victim = writer.context("rank 0 is not running")?.agent;
     cluster.kill_node(victim);
     std::fs::remove_dir_all(&cluster.agents[victim].data_dir)?;
     let died = Instant::now();
-    let done = logged_steps(&log, "step", 0, 1)?.len() as u64;
+    let done = logged_steps(&log, "step", 0, FIRST_ATTEMPT)?.len() as u64;
 
-    let has_moved = |status: &v1::Job| {
-        let attempt = status.attempt.as_ref();
-        status.state() == JobState::Running && attempt.is_some_and(|a| a.epoch == 2)
-    };
     // With a checkpoint a restart is cheap, so the job does not wait for the node.
     let deadline = options.deadline(HEAL_BOUND);
-    let (status, _) = client
-        .wait(job, "runs elsewhere", deadline, has_moved)
-        .await?;
+    let (status, _) = wait_attempt(&client, job, SECOND_ATTEMPT, deadline).await?;
     metrics.record_time("runs elsewhere after its machine died", died.elapsed());
-    let both_progress = |_: &v1::Job| {
-        (0..2).all(|rank| logged_steps(&log, "step", rank, 2).is_ok_and(|l| !l.is_empty()))
+    let has_steps = |rank| {
+        logged_steps(&log, "step", rank, SECOND_ATTEMPT).is_ok_and(|steps| !steps.is_empty())
     };
+    let both_progress = |_: &v1::Job| has_steps(0) && has_steps(1);
     client
         .wait(job, "makes steps", TIMEOUT, both_progress)
         .await?;
+
     let resumed = resume_step(&log)?;
     ensure!(
         resumed >= safe_step,
@@ -99,6 +96,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     );
     metrics.record("steps done when it died", done);
     metrics.record("steps done again", repeated);
+
     // Later checkpoints must be copied too.
     let has_new_copy = |status: &v1::Job| copied_step(status).is_some_and(|step| step > resumed);
     client
@@ -106,19 +104,15 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         .await?;
     cancel_job(cluster, &client, job).await?;
     wait_idle(&client, TIMEOUT).await?;
-    let cleanup_time =
-        super::wait_for("no copy is left", TIMEOUT, || copy_count(cluster) == 0).await?;
+    let cleanup_time = wait_for("no copy is left", TIMEOUT, || copy_count(cluster) == 0).await?;
     metrics.record_time("copies deleted after the job's end", cleanup_time);
     Ok(metrics)
 }
 
 /// Returns the step from which both ranks of the second attempt started.
 fn resume_step(log: &Path) -> anyhow::Result<u64> {
-    let starts = [
-        logged_steps(log, "start", 0, 2)?,
-        logged_steps(log, "start", 1, 2)?,
-    ]
-    .concat();
+    let mut starts = logged_steps(log, "start", 0, SECOND_ATTEMPT)?;
+    starts.extend(logged_steps(log, "start", 1, SECOND_ATTEMPT)?);
     ensure!(
         starts.len() == 2 && starts[0] == starts[1],
         "ranks start from different steps: {starts:?}"
@@ -127,12 +121,11 @@ fn resume_step(log: &Path) -> anyhow::Result<u64> {
 }
 
 fn copy_count(cluster: &TestCluster) -> usize {
-    let stores = cluster
+    cluster
         .agents
         .iter()
-        .map(|agent| agent.data_dir.join("copies"));
-    stores
-        .filter_map(|dir| Some(std::fs::read_dir(dir).ok()?.count()))
+        .filter_map(|agent| std::fs::read_dir(agent.data_dir.join("copies")).ok())
+        .map(Iterator::count)
         .sum()
 }
 
@@ -145,19 +138,15 @@ fn copied_step(status: &v1::Job) -> Option<u64> {
 
 /// Two ranks on separate nodes, with checkpoints on local disk.
 fn training_job(log: &Path) -> v1::JobSpec {
-    let mut job = spec::shell("training", "")
-        .workers(2)
-        .gpus(1)
-        .max_restarts(0);
-    let python = ["python3", "-c", TRAINING_SCRIPT].map(str::to_owned);
-    let arguments = [
+    let args = [
         log.display().to_string(),
         CHECKPOINT_INTERVAL.to_string(),
         CHECKPOINT_BYTES.to_string(),
     ];
-    job.groups[0].command = python.into_iter().chain(arguments).collect();
-    let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
-    job.env.insert("PYTHONPATH".to_owned(), sdk.to_owned());
+    let mut job = spec::python("training", TRAINING_SCRIPT, &args)
+        .workers(2)
+        .gpus(1)
+        .max_restarts(0);
     job.checkpoint.get_or_insert_default().copies = Some(1);
     job
 }

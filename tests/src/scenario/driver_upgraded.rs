@@ -5,6 +5,7 @@ use anyhow::ensure;
 use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1::{self, JobState};
 
+use super::support::{run_berth, wait_running};
 use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -20,11 +21,14 @@ pub(super) fn cluster_options() -> ClusterOptions {
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let client = cluster.client()?;
-    let [gate, repaired] = ["go", "whole"].map(|name| cluster.dir().join(name));
+    let gate = cluster.dir().join("go");
+    let repaired = cluster.dir().join("whole");
+    // The job stands in for a CUDA program, which fails until the driver is repaired.
     let script = format!("until test -e {gate:?}; do sleep 0.05; done; test -e {repaired:?}");
     let job = spec::shell("cuda", &script).gpus(1).max_restarts(0);
     let job = client.submit(&job).await?;
-    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    wait_running(&client, job).await?;
+
     let mut scenario = NvmlScenario::healthy(1);
     scenario.version_mismatch = true;
     cluster.play_nvml(0, &scenario)?;
@@ -33,12 +37,9 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let (status, _) = client
         .wait(job, "has failed once", TIMEOUT, has_ended)
         .await?;
-    ensure!(
-        status.state() == JobState::Pending,
-        "it is {:?}",
-        status.state()
-    );
-    let output = cluster.berth(&["job", &job.to_string()]).await?.ok()?;
+    let state = status.state();
+    ensure!(state == JobState::Pending, "the job is {state:?}");
+    let output = run_berth(cluster, &["job", &job.to_string()]).await?;
     ensure!(output.contains("version mismatch"), "{output}");
 
     std::fs::write(repaired, "")?;
@@ -46,7 +47,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let (status, elapsed) = client
         .wait_state(job, JobState::Completed, 2 * TIMEOUT)
         .await?;
-    ensure!(status.restarts == 0, "the job was charged");
+    ensure!(status.restarts == 0, "the fault was charged to the job");
     let mut metrics = ScenarioMetrics::default();
     metrics.record_time("from the repair to the job's end", elapsed);
     Ok(metrics)

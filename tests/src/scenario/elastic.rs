@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use berth_proto::v1::{self, JobState};
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle};
+use super::support::{first_task, run_berth, wait_completed, wait_for, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
@@ -38,25 +39,25 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let job = submit(cluster, STEPS, &[]).await?;
-    wait_for_attempt(&client, job, 1, 4, TIMEOUT).await?;
+    wait_for_size(&client, job, 1, 4, TIMEOUT).await?;
     wait_for_progress(cluster, job).await?;
+
     let id = job.to_string();
+    let deadline = options.deadline(RESIZE_BOUND);
     for (epoch, workers, label) in [
         (2, 2, "4 workers to 2, until all run again"),
         (3, 4, "2 workers to 4"),
         (4, 2, "4 workers to 2, once more"),
     ] {
-        let args = ["scale", &id, &workers.to_string()];
-        cluster.berth(&args).await?.ok()?;
-        let elapsed =
-            wait_for_attempt(&client, job, epoch, workers, options.deadline(RESIZE_BOUND)).await?;
+        run_berth(cluster, &["scale", &id, &workers.to_string()]).await?;
+        let elapsed = wait_for_size(&client, job, epoch, workers, deadline).await?;
         metrics.record_time(label, elapsed);
         wait_for_progress(cluster, job).await?;
     }
-    let tasks = cluster.tasks_of(job);
-    let node = &cluster.agents[tasks.first().context("it runs")?.agent].name;
-    cluster.berth(&["drain", node, "--evict"]).await?.ok()?;
-    let elapsed = wait_for_attempt(&client, job, 5, 2, options.deadline(RESIZE_BOUND)).await?;
+
+    let node = &cluster.agents[first_task(cluster, job)?.agent].name;
+    run_berth(cluster, &["drain", node, "--evict"]).await?;
+    let elapsed = wait_for_size(&client, job, 5, 2, deadline).await?;
     metrics.record_time("off a node that drains", elapsed);
     wait_for_progress(cluster, job).await?;
 
@@ -68,21 +69,21 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
         .wait_state(urgent, JobState::Running, TIMEOUT)
         .await?;
     metrics.record_time("a more urgent job runs in its place", elapsed);
-    wait_for_attempt(&client, job, 6, 2, TIMEOUT).await?;
+    wait_for_size(&client, job, 6, 2, TIMEOUT).await?;
 
-    let (status, _) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
+    let status = wait_completed(&client, job).await?;
     ensure!(
         status.restarts == 0,
-        "charged for it: {}",
+        "a resize was charged as a restart: {}",
         job_summary(&status)
     );
     let lines = logged_lines(cluster, job);
     let steps: Vec<u64> = lines.iter().filter_map(|line| parse_step(line)).collect();
     let expected: Vec<u64> = (1..=STEPS).collect();
-    ensure!(steps == expected, "not each step once: {lines:#?}");
+    ensure!(steps == expected, "steps were lost or repeated: {lines:#?}");
     let last = STEPS * NUMBERS_PER_STEP;
     let sum = format!("sum {}", last * (last + 1) / 2);
-    ensure!(lines.last() == Some(&sum), "not {sum}: {lines:#?}");
+    ensure!(lines.last() == Some(&sum), "expected {sum}: {lines:#?}");
     metrics.record("steps, each done once", steps.len());
     wait_idle(&client, TIMEOUT).await?;
     Ok(metrics)
@@ -99,12 +100,12 @@ pub(super) async fn submit(
     let file = file.display().to_string();
     let mut args = vec!["submit", &file, "--parsable", "--set", &command];
     args.extend(overrides.iter().flat_map(|setting| ["--set", setting]));
-    let stdout = cluster.berth(&args).await?.ok()?;
-    stdout.trim().parse().context("`berth submit` prints an id")
+    let stdout = run_berth(cluster, &args).await?;
+    stdout.trim().parse().context("no job id was printed")
 }
 
 /// Waits until attempt `epoch` runs with `workers` workers, and returns the time waited.
-async fn wait_for_attempt(
+async fn wait_for_size(
     client: &TestClient,
     job: u64,
     epoch: u32,
@@ -117,7 +118,8 @@ async fn wait_for_attempt(
         status.state() == JobState::Running
             && attempt.is_some_and(|a| a.epoch == epoch && a.tasks.len() == workers)
     };
-    Ok(client.wait(job, &label, deadline, is_running).await?.1)
+    let (_, elapsed) = client.wait(job, &label, deadline, is_running).await?;
+    Ok(elapsed)
 }
 
 /// Waits until the job has made some more steps.

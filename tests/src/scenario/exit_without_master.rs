@@ -5,9 +5,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use berth_proto::v1::{JobState, OutcomeKind};
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle,
-};
+use super::support::{gate_script, wait_for, wait_idle, wait_running};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec::{self, JobSpecExt};
@@ -23,17 +22,17 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let gate = cluster.dir().join("gate");
-    let wait = format!("until [ -e '{}' ]; do sleep 0.1; done", gate.display());
-    let succeeding = client
-        .submit(&spec::shell("well", &ledger.script(&wait)).gpus(1))
-        .await?;
-    let failing = spec::shell("badly", &format!("{}; exit 3", ledger.script(&wait)));
+    let script = ledger.script(&gate_script(&gate));
+    let succeeding = client.submit(&spec::shell("well", &script).gpus(1)).await?;
+    let failing = spec::shell("badly", &format!("{script}; exit 3"));
     let failing = client.submit(&failing.gpus(1).max_restarts(0)).await?;
     for job in [succeeding, failing] {
-        client.wait_state(job, JobState::Running, TIMEOUT).await?;
+        wait_running(&client, job).await?;
     }
+
     for id in 1..=3 {
         cluster.kill_master(id);
     }
@@ -44,19 +43,16 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     .await?;
     // Wait long enough that an agent with limited retries would give up reporting.
     tokio::time::sleep(Duration::from_secs(2)).await;
+
     for id in 1..=3 {
         cluster.start_master(id)?;
     }
     client.leader().await?;
     let (_, success_delay) = client
-        .wait_state(
-            succeeding,
-            JobState::Completed,
-            options.deadline(HEAL_BOUND),
-        )
+        .wait_state(succeeding, JobState::Completed, heal_deadline)
         .await?;
     let (status, failure_delay) = client
-        .wait_state(failing, JobState::Failed, options.deadline(HEAL_BOUND))
+        .wait_state(failing, JobState::Failed, heal_deadline)
         .await?;
     metrics.record_time(
         "end known after a leader was there",
@@ -68,7 +64,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         "exit code 3 became {outcome:?}"
     );
     ensure!(ledger.counts("start").len() == 2, "a task ran twice");
-    let release_time = wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    let release_time = wait_idle(&client, heal_deadline).await?;
     metrics.record_time("every slot free after that", release_time);
     Ok(metrics)
 }

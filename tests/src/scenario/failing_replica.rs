@@ -1,17 +1,21 @@
 //! One of three replicas passes its probe and fails every request.
 
 use anyhow::ensure;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::service::{SERVICE, wait_for_replicas};
+use super::support::{berth_json, poll, run_berth};
 use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
-use crate::cluster::{CliOutput, ClusterOptions, TestCluster};
+use crate::cluster::{ClusterOptions, TestCluster};
 use crate::streams::{self, is_complete};
-use crate::wait;
 
 const CLIENTS: usize = 10;
 const REQUESTS: usize = 1_000;
+/// 2 % of the requests.
+const FAILURE_LIMIT: usize = REQUESTS / 50;
+/// Prompt tokens that the fake server reports for each request.
+const PROMPT_TOKENS: usize = 7;
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -20,12 +24,16 @@ pub(super) fn cluster_options() -> ClusterOptions {
     }
 }
 
-async fn berth_json(cluster: &TestCluster, args: &[&str]) -> Result<Value, String> {
-    let output = cluster.berth(&[args, &["-o", "json"]].concat()).await;
-    let text = output
-        .and_then(CliOutput::ok)
-        .map_err(|error| error.to_string())?;
-    serde_json::from_str(&text).map_err(|error| error.to_string())
+/// Sends one client's share of the requests, and returns how many failed.
+async fn count_failures(address: String) -> usize {
+    let mut failed = 0;
+    for _ in 0..REQUESTS / CLIENTS {
+        let response = streams::post_completion(&address, SERVICE).await;
+        if !is_complete(&response) {
+            failed += 1;
+        }
+    }
+    failed
 }
 
 pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioResult {
@@ -33,54 +41,43 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     let (_gateway, address) = streams::start_gateway(cluster).await?;
     std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER_SCRIPT)?;
     let command = "exec python3 tokens.py $BERTH_PORT only 1";
-    let file = json!({ "kind": "service", "name": SERVICE, "command": command, "replicas": 3, "ready": "/health", "work_dir": cluster.dir() });
+    let file = json!({
+        "kind": "service", "name": SERVICE, "command": command, "replicas": 3, "ready": "/health",
+        "work_dir": cluster.dir(),
+    });
     std::fs::write(cluster.dir().join("chat.json"), file.to_string())?;
-    cluster
-        .berth(&["submit", "--wait", "chat.json"])
-        .await?
-        .ok()?;
-    let (broken, _) = wait_for_replicas(cluster, 3, "").await?.remove(0);
+    run_berth(cluster, &["submit", "--wait", "chat.json"]).await?;
+    let broken = wait_for_replicas(cluster, 3, None).await?.remove(0).id;
     streams::wait_for_routes(&address, 3).await?;
     std::fs::write(cluster.dir().join(format!("broken-{broken}")), "")?;
 
-    let client = |address: String| async move {
-        let mut failed = 0;
-        for _ in 0..REQUESTS / CLIENTS {
-            failed += usize::from(!is_complete(
-                &streams::post_completion(&address, SERVICE).await,
-            ));
-        }
-        failed
-    };
-    let clients = JoinSet::from_iter((0..CLIENTS).map(|_| client(address.clone())));
+    let clients: JoinSet<_> = (0..CLIENTS)
+        .map(|_| count_failures(address.clone()))
+        .collect();
     let failed: usize = clients.join_all().await.into_iter().sum();
     ensure!(
-        (1..REQUESTS / 50).contains(&failed),
+        (1..FAILURE_LIMIT).contains(&failed),
         "{failed} of {REQUESTS} requests failed"
     );
     metrics.record("failed requests of 1,000", failed);
 
-    wait::until("the broken replica is restarted", TIMEOUT, async || {
+    poll("the broken replica is restarted", TIMEOUT, async || {
         streams::post_completion(&address, SERVICE).await;
-        let job = berth_json(cluster, &["job", &broken]).await?;
-        let is_reported = job.to_string().contains("while other replicas answer");
-        is_reported.then_some(()).ok_or(job.to_string())
+        let job = berth_json(cluster, &["job", &broken]).await?.to_string();
+        ensure!(job.contains("while other replicas answer"), "{job}");
+        Ok(())
     })
     .await?;
-    wait::until(
-        "the report has the requests and their tokens",
-        TIMEOUT,
-        async || {
-            let row = berth_json(cluster, &["report"]).await?["keys"][0].take();
-            let count = |field: &str| row[field].as_u64().unwrap_or(0) as usize;
-            let is_counted =
-                count("requests") >= REQUESTS && count("requests_with_usage") >= REQUESTS - failed;
-            let is_exact = count("input_tokens") == 7 * count("requests_with_usage");
-            (is_counted && is_exact)
-                .then_some(())
-                .ok_or(row.to_string())
-        },
-    )
+    poll("requests and tokens are reported", TIMEOUT, async || {
+        let report = berth_json(cluster, &["report"]).await?;
+        let row = &report["keys"][0];
+        let count = |field: &str| row[field].as_u64().unwrap_or(0) as usize;
+        let with_usage = count("requests_with_usage");
+        ensure!(count("requests") >= REQUESTS, "{row}");
+        ensure!(with_usage >= REQUESTS - failed, "{row}");
+        ensure!(count("input_tokens") == PROMPT_TOKENS * with_usage, "{row}");
+        Ok(())
+    })
     .await?;
     Ok(metrics)
 }

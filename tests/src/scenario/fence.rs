@@ -3,19 +3,18 @@
 
 use std::time::Instant;
 
-use anyhow::ensure;
-use berth_proto::v1::{JobState, LostNodeRule, NodeState};
+use anyhow::{Context, ensure};
+use berth_proto::v1::{JobState, LostNodeRule};
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
-    latest_epoch, sole_task, start_endless, wait_idle,
+use super::support::{
+    cancel_job, ensure_attempt, poll, sole_task, start_endless, wait_idle, wait_node_ready,
 };
-use crate::client::job_summary;
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::ledger::TaskLedger;
+use crate::procfs;
 use crate::spec::JobSpecExt;
-use crate::{procfs, wait};
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -33,6 +32,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let (job, old) = start_endless(cluster, &client, &ledger, |job| {
         job.gpus(1).on_lost_node(LostNodeRule::Fence)
@@ -44,23 +44,21 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let cut_at = Instant::now();
     client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
     metrics.record_time("waits for the fence after the cut", cut_at.elapsed());
+
     let mut exit_time = None;
     // No poll may find both copies alive, even if the new one is only starting.
-    wait::until("the new copy runs", TIMEOUT, async || {
+    let (copies, _) = poll("a new copy runs", TIMEOUT, async || {
         let copies = cluster.tasks_of(job);
         if exit_time.is_none() && !procfs::is_alive(old.pid) {
             exit_time = Some(cut_at.elapsed());
         }
-        match copies.as_slice() {
-            [task] if task.epoch == 2 => Ok(Ok(())),
-            [_, _, ..] => Ok(Err(anyhow::anyhow!("two copies live: {copies:?}"))),
-            other => Err(format!("{other:?}")),
-        }
+        let has_new_copy = copies.len() > 1 || copies.iter().any(|task| task.epoch == 2);
+        ensure!(has_new_copy, "{copies:?}");
+        Ok(copies)
     })
-    .await?
-    .0?;
-    let exit_time =
-        exit_time.ok_or_else(|| anyhow::anyhow!("the old copy was never seen to end"))?;
+    .await?;
+    ensure!(copies.len() == 1, "two copies are alive: {copies:?}");
+    let exit_time = exit_time.context("the old copy was never seen to end")?;
     metrics.record_time("old copy ended by its lease after the cut", exit_time);
     metrics.record_time("new copy runs after the cut", cut_at.elapsed());
     ensure!(
@@ -69,23 +67,17 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     );
 
     cluster.heal();
-    client
-        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
-        .await?;
+    wait_node_ready(&client, &name, heal_deadline).await?;
     let (status, _) = client
-        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
+        .wait_state(job, JobState::Running, heal_deadline)
         .await?;
-    ensure!(
-        latest_epoch(&status) == 2,
-        "attempt 2 was expected: {}",
-        job_summary(&status)
-    );
+    ensure_attempt(&status, 2)?;
     let copy = sole_task(cluster, job)?;
     ensure!(
         copy.epoch == 2 && copy.agent != old.agent,
-        "the heal changed something: {copy:?}"
+        "the new copy did not survive the heal: {copy:?}"
     );
     cancel_job(cluster, &client, job).await?;
-    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(&client, heal_deadline).await?;
     Ok(metrics)
 }

@@ -4,19 +4,19 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use berth_proto::v1::{JobState, LostNodeRule, NodeState};
+use berth_proto::v1::{JobState, LostNodeRule};
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
-    latest_epoch, wait_for,
+use super::support::{
+    cancel_job, ensure_attempt, first_task, gate_script, wait_for, wait_node_ready, wait_running,
 };
-use crate::client::{TestClient, job_summary};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
+use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::ledger::TaskLedger;
-use crate::process::{self, DaemonProcess};
+use crate::process;
+use crate::procfs;
 use crate::spec::{self, JobSpecExt};
-use crate::{procfs, wait};
 
 /// Longer than the lease, but shorter than the time until the node is fenced.
 const FREEZE_TIME: Duration = Duration::from_secs(5);
@@ -53,16 +53,13 @@ async fn exit_while_frozen(
 ) -> anyhow::Result<()> {
     let ledger = TaskLedger::new(cluster.dir(), "frozen");
     let gate = cluster.dir().join("gate");
-    let work = format!("until [ -e '{}' ]; do sleep 0.1; done", gate.display());
+    let work = gate_script(&gate);
     let job = spec::shell("ends", &ledger.script(&work)).on_lost_node(LostNodeRule::Fence);
     let job = client.submit(&job).await?;
-    client.wait_state(job, JobState::Running, TIMEOUT).await?;
-    let agent = cluster.tasks_of(job).first().context("it runs")?.agent;
-    let agent_pid = cluster.agents[agent]
-        .daemon
-        .as_ref()
-        .map(DaemonProcess::pid);
-    let agent_pid = agent_pid.context("the agent runs")?;
+    wait_running(client, job).await?;
+    let agent = first_task(cluster, job)?.agent;
+    let daemon = cluster.agents[agent].daemon.as_ref();
+    let agent_pid = daemon.context("the agent is not running")?.pid();
 
     process::freeze(agent_pid);
     let started = Instant::now();
@@ -73,15 +70,14 @@ async fn exit_while_frozen(
     tokio::time::sleep(FREEZE_TIME.saturating_sub(started.elapsed())).await;
     process::thaw(agent_pid);
     exited?;
+
     let (status, report_time) = client
         .wait_state(job, JobState::Completed, options.deadline(HEAL_BOUND))
         .await?;
     metrics.record_time("an end is known after the agent woke up", report_time);
-    ensure!(
-        latest_epoch(&status) == 1 && ledger.entries_for(job, "start").len() == 1,
-        "a task that was done ran again: {}",
-        job_summary(&status)
-    );
+    ensure_attempt(&status, 1)?;
+    let starts = ledger.entries_for(job, "start").len();
+    ensure!(starts == 1, "the finished task started {starts} times");
     Ok(())
 }
 
@@ -104,40 +100,34 @@ async fn lose_agent_and_keeper(
     let script = format!("setsid sleep 3600 & {}", ledger.endless_script());
     let job = spec::shell("stays", &script).on_lost_node(LostNodeRule::Fence);
     let job = client.submit(&job).await?;
-    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    wait_running(client, job).await?;
     let has_child = || cluster.tasks_of(job).len() >= 2;
     wait_for("the task has started another process", TIMEOUT, has_child).await?;
-    let agent = cluster.tasks_of(job).first().context("it runs")?.agent;
+    let agent = first_task(cluster, job)?.agent;
     let old = cluster.tasks_of(job);
 
-    let pid = cluster.agents[agent].data_dir.join("keeper/pid");
-    let pid: i32 = std::fs::read_to_string(pid)?.trim().parse()?;
+    let pid_file = cluster.agents[agent].data_dir.join("keeper/pid");
+    let keeper: i32 = std::fs::read_to_string(pid_file)?.trim().parse()?;
     cluster.kill_agent(agent);
     match fault {
-        KeeperFault::Frozen => process::freeze(pid),
-        KeeperFault::Killed => process::kill(pid),
+        KeeperFault::Frozen => process::freeze(keeper),
+        KeeperFault::Killed => process::kill(keeper),
     }
     let started = Instant::now();
     let all_exited = || !old.iter().any(|task| procfs::is_alive(task.pid));
     let exit_time = wait_for("nothing of the task is left", TIMEOUT, all_exited).await;
-    let moved = wait::until("the job runs elsewhere", TIMEOUT, async || {
-        match ledger.entries_for(job, "start").len() {
-            2 => Ok(()),
-            n => Err(format!("{n} starts")),
-        }
-    })
-    .await;
+    let has_restarted = || ledger.entries_for(job, "start").len() == 2;
+    let moved = wait_for("the job runs elsewhere", TIMEOUT, has_restarted).await;
+    // Thaw the keeper before returning an error from either wait.
     if fault == KeeperFault::Frozen {
-        process::thaw(pid);
+        process::thaw(keeper);
     }
     metrics.record_time(&format!("the task is gone, keeper {name}"), exit_time?);
     moved?;
     metrics.record_time("it runs elsewhere after that", started.elapsed());
+
     cancel_job(cluster, client, job).await?;
     cluster.start_agent(agent)?;
-    let name = cluster.agents[agent].name.clone();
-    client
-        .wait_node(&name, NodeState::Ready, true, TIMEOUT)
-        .await?;
+    wait_node_ready(client, &cluster.agents[agent].name, TIMEOUT).await?;
     Ok(())
 }

@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use berth_proto::v1::JobState;
 
+use super::support::{wait_completed, wait_running};
 use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
@@ -20,16 +21,15 @@ pub(super) fn cluster_options() -> ClusterOptions {
 
 pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
-    let clients: Result<Vec<TestClient>, _> = cluster
+    let clients = cluster
         .addresses()
         .into_iter()
         .map(|address| TestClient::new(&[address]))
-        .collect();
-    let clients = clients?;
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let mut jobs = Vec::new();
     for round in 0..ROUNDS {
-        let writer = &clients[round % 3];
-        let reader = &clients[(round + 1) % 3];
+        let writer = &clients[round % clients.len()];
+        let reader = &clients[(round + 1) % clients.len()];
         let job = writer.submit(&spec::shell("follower", "true")).await?;
         let status = reader.job(job).await?;
         ensure!(status.id == job, "asked for {job}, got {}", status.id);
@@ -37,30 +37,24 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     }
     metrics.record("written at one master and read at the next", ROUNDS);
     for (index, job) in jobs.iter().enumerate() {
-        let client = &clients[index % 3];
-        client
-            .wait_state(*job, JobState::Completed, TIMEOUT)
-            .await?;
+        wait_completed(&clients[index % clients.len()], *job).await?;
     }
+
     let endless = clients[0]
         .submit(&spec::shell("endless", "sleep 3600"))
         .await?;
-    clients[1]
-        .wait_state(endless, JobState::Running, TIMEOUT)
-        .await?;
+    wait_running(&clients[1], endless).await?;
     clients[2].cancel(endless).await?;
     clients[0]
         .wait_state(endless, JobState::Cancelled, TIMEOUT)
         .await?;
+
+    let expected = ROUNDS + 1;
+    let include_finished = true;
     for client in &clients {
-        let listed = client.jobs(true).await?;
-        ensure!(
-            listed.len() == ROUNDS + 1,
-            "{} jobs listed instead of {}",
-            listed.len(),
-            ROUNDS + 1
-        );
+        let listed = client.jobs(include_finished).await?.len();
+        ensure!(listed == expected, "{listed} of {expected} jobs are listed");
     }
-    metrics.record("listed by each master", ROUNDS + 1);
+    metrics.record("listed by each master", expected);
     Ok(metrics)
 }

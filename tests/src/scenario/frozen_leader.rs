@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use berth_proto::v1::JobState;
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, sole_task,
-    start_endless,
+use super::support::{
+    cancel_job, client_without, ensure_same_task, master_client, master_pid, start_endless,
+    wait_completed,
 };
-use crate::client::{self, TestClient};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult};
+use crate::client;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
-use crate::process::{self, DaemonProcess};
+use crate::process;
 use crate::spec;
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -29,16 +30,9 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let (job, task) = start_endless(cluster, &all_masters, &ledger, |job| job).await?;
     let old = all_masters.leader().await?;
-    let master = cluster.master(old)?;
-    let old_leader = TestClient::new(std::slice::from_ref(&master.address))?;
-    let others = cluster.masters.values().filter(|master| master.id != old);
-    let others: Vec<String> = others.map(|master| master.address.clone()).collect();
-    let others = TestClient::new(&others)?;
-    let pid = master
-        .daemon
-        .as_ref()
-        .map(DaemonProcess::pid)
-        .context("the leader runs")?;
+    let old_leader = master_client(cluster, old)?;
+    let others = client_without(cluster, old)?;
+    let pid = master_pid(cluster, old)?;
     // The old leader may read this submission from its socket as soon as it resumes.
     let key = client::new_key();
     let spec = spec::shell("in-the-pause", "true");
@@ -47,14 +41,11 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let frozen_at = Instant::now();
     let in_flight =
         client::submit_once(old_leader.channel(0), &key, &spec, Duration::from_secs(20));
-    let in_flight = async { in_flight.await.map(|response| response.job) };
     let failover = async {
         let new_job = others.submit(&spec::shell("elsewhere", "true")).await?;
         let next_write = frozen_at.elapsed();
         // The agent takes a little longer to switch to the new leader.
-        others
-            .wait_state(new_job, JobState::Completed, TIMEOUT)
-            .await?;
+        wait_completed(&others, new_job).await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         process::thaw(pid);
         anyhow::Ok((new_job, next_write))
@@ -62,32 +53,30 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let (stale_write, failover) = tokio::join!(in_flight, failover);
     let (new_job, next_write) = failover?;
     metrics.record_time("next accepted write after the freeze", next_write);
+
     let thawed_at = Instant::now();
     let (status, _) = old_leader
         .wait_state(new_job, JobState::Completed, options.deadline(HEAL_BOUND))
         .await
-        .context("the old leader answers with what happened while it was frozen")?;
-    ensure!(status.id == new_job, "another job");
+        .context("the old leader does not know what happened while it was frozen")?;
+    ensure!(status.id == new_job, "got job {}, not {new_job}", status.id);
     metrics.record_time(
         "the old leader answers rightly after the thaw",
         thawed_at.elapsed(),
     );
+
     if let Ok(accepted) = stale_write {
         // An acknowledged job must run, whichever master acknowledged it.
-        others
-            .wait_state(accepted, JobState::Completed, TIMEOUT)
-            .await?;
+        wait_completed(&others, accepted.job).await?;
     }
     let retried = others.submit_with_key(&key, &spec).await?;
-    others
-        .wait_state(retried, JobState::Completed, TIMEOUT)
-        .await?;
+    wait_completed(&others, retried).await?;
     let jobs = others.jobs(true).await?;
     let created = jobs
         .iter()
         .filter(|job| job.spec.as_ref().is_some_and(|s| s.name == spec.name));
     ensure!(created.count() == 1, "one key made several jobs");
-    ensure!(sole_task(cluster, job)? == task, "the task noticed");
+    ensure_same_task(cluster, task)?;
     cancel_job(cluster, &all_masters, job).await?;
     Ok(metrics)
 }

@@ -6,11 +6,10 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use berth_fake_nvml::scenario::{NvmlScenario, ValueCurve, XidEvent};
-use berth_proto::v1;
-use v1::JobState;
+use berth_proto::v1::{self, JobState};
 
-use super::fatal_xid::allocated_gpus;
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_idle};
+use super::support::{first_gpu, wait_idle, wait_running};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
@@ -51,11 +50,8 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let client = cluster.client()?;
     let steps = cluster.dir().join("steps");
     let job = client.submit(&training_job(cluster.dir(), &steps)).await?;
-    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
-    let bad_gpu = allocated_gpus(&status)
-        .first()
-        .copied()
-        .context("it holds a GPU")?;
+    let status = wait_running(&client, job).await?;
+    let bad_gpu = first_gpu(&status)?;
 
     // Remapped rows and corrected ECC errors start to climb.
     cluster.play_nvml(0, &degrading_gpu(bad_gpu))?;
@@ -63,12 +59,13 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let (status, elapsed) = client.wait(job, "has moved", TIMEOUT, has_moved).await?;
     metrics.record_time("first symptom to the move at a checkpoint", elapsed);
     let nodes = client.nodes().await?;
-    let health = nodes.iter().flat_map(|node| &node.health);
-    let mut evidence = health
+    let forecast = nodes
+        .iter()
+        .flat_map(|node| &node.health)
         .flat_map(|health| &health.evidence)
-        .map(|note| note.text.as_str());
-    let forecast = evidence.find(|text| text.starts_with("will probably fail soon"));
-    metrics.record("evidence", forecast.context("nobody foresaw it")?);
+        .find(|evidence| evidence.text.starts_with("will probably fail soon"))
+        .context("the failure was not forecast")?;
+    metrics.record("evidence", &forecast.text);
     ensure!(status.restarts == 0, "the move was charged to the job");
 
     let mut dying = degrading_gpu(bad_gpu);
@@ -80,17 +77,10 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     cluster.play_nvml(0, &dying)?;
     let has_ended = |status: &v1::Job| status.ended_ms.is_some();
     let (status, _) = client.wait(job, "is over", 3 * TIMEOUT, has_ended).await?;
-    ensure!(
-        status.state() == JobState::Completed,
-        "it is {:?}",
-        status.state()
-    );
-    let attempts = status.past.len();
-    ensure!(
-        attempts == 2,
-        "it needed {attempts} attempts: {:?}",
-        status.past
-    );
+    let state = status.state();
+    ensure!(state == JobState::Completed, "the job is {state:?}");
+    let attempts = &status.past;
+    ensure!(attempts.len() == 2, "expected 2 attempts: {attempts:?}");
     let repeated = repeated_steps(&steps)?;
     // One step may be in progress while the checkpoint is being committed.
     ensure!(repeated <= 1, "{repeated} steps were done again");
@@ -100,13 +90,14 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
 }
 
 fn training_job(dir: &Path, steps: &Path) -> v1::JobSpec {
-    let mut job = spec::shell("training", "").gpus(1).max_restarts(0);
-    let numbers = [STEPS, CHECKPOINT_INTERVAL].map(|number| number.to_string());
-    let python = ["python3", "-c", TRAINING_SCRIPT].map(str::to_owned);
-    let command = python.into_iter().chain([steps.display().to_string()]);
-    job.groups[0].command = command.chain(numbers).collect();
-    let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
-    job.env.insert("PYTHONPATH".to_owned(), sdk.to_owned());
+    let args = [
+        steps.display().to_string(),
+        STEPS.to_string(),
+        CHECKPOINT_INTERVAL.to_string(),
+    ];
+    let mut job = spec::python("training", TRAINING_SCRIPT, &args)
+        .gpus(1)
+        .max_restarts(0);
     let checkpoint = job.checkpoint.get_or_insert_default();
     checkpoint.dir = dir.join("checkpoints").display().to_string();
     job
@@ -114,23 +105,11 @@ fn training_job(dir: &Path, steps: &Path) -> v1::JobSpec {
 
 fn degrading_gpu(bad_gpu: u32) -> NvmlScenario {
     let mut scenario = NvmlScenario::healthy(GPUS);
-    let template = scenario.gpu[0].clone();
-    scenario.gpu = (0..GPUS)
-        .map(|index| {
-            let mut gpu = template.clone();
-            gpu.count = 1;
-            if index == bad_gpu {
-                let rising = |start, per_second| ValueCurve::Ramp { start, per_second };
-                let values = [
-                    ("rows_corrected", rising(1.0, 2.0)),
-                    ("ecc_corrected_volatile", rising(2.0, 150.0)),
-                ];
-                gpu.values
-                    .extend(values.map(|(name, curve)| (name.to_owned(), curve)));
-            }
-            gpu
-        })
-        .collect();
+    scenario.gpu = vec![scenario.gpu[0].clone(); GPUS as usize];
+    let rising = |start, per_second| ValueCurve::Ramp { start, per_second };
+    let values = &mut scenario.gpu[bad_gpu as usize].values;
+    values.insert("rows_corrected".to_owned(), rising(1.0, 2.0));
+    values.insert("ecc_corrected_volatile".to_owned(), rising(2.0, 150.0));
     scenario
 }
 

@@ -1,13 +1,14 @@
 //! GPU utilisation is recorded per job. Jobs with a record of low utilisation share a GPU, and a job that leaves it
 //! idle is warned and then evicted.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1::{JobSpec, JobState};
-use serde_json::Value;
 
-use super::fatal_xid::allocated_gpus;
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, wait_idle};
+use super::support::{
+    allocated_gpus, berth_json, cancel_job, run_berth, wait_completed, wait_idle,
+};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
@@ -42,49 +43,30 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let client = cluster.client()?;
     set_utilisation(cluster, 30.0)?;
     let first = client.submit(&light_job("sleep 6")).await?;
-    client
-        .wait_state(first, JobState::Completed, TIMEOUT)
-        .await?;
-    let output = cluster
-        .berth(&["job", &first.to_string(), "-o", "json"])
-        .await?
-        .ok()?;
-    let output: Value = serde_json::from_str(&output)?;
+    wait_completed(&client, first).await?;
+    let report = berth_json(cluster, &["job", &first.to_string()]).await?;
     // The first reading may predate the change of scenario.
-    let utilisation = output["usage"]["gpu_utilisation"].as_f64().unwrap_or(0.0);
-    ensure!(
-        (0.29..0.5).contains(&utilisation)
-            && output["usage"]["memory_peak_bytes"].as_u64() > Some(0),
-        "{output}"
-    );
-    ensure!(
-        output["better_request"][0]["key"] == "share_gpus",
-        "{output}"
-    );
+    let utilisation = report["usage"]["gpu_utilisation"].as_f64().unwrap_or(0.0);
+    ensure!((0.29..0.5).contains(&utilisation), "{report}");
+    let memory_peak = report["usage"]["memory_peak_bytes"].as_u64().unwrap_or(0);
+    ensure!(memory_peak > 0, "{report}");
+    let advice = &report["better_request"][0];
+    ensure!(advice["key"] == "share_gpus", "{report}");
 
-    cluster
-        .berth(&[
-            "queue",
-            "set",
-            "default",
-            "--share-gpus",
-            "user",
-            "--idle-limit",
-            "6s",
-        ])
-        .await?
-        .ok()?;
+    let mut args = vec!["queue", "set", "default"];
+    args.extend(["--share-gpus", "user", "--idle-limit", "6s"]);
+    run_berth(cluster, &args).await?;
     let mut pair = Vec::new();
     for _ in 0..2 {
         let job = client.submit(&light_job("exec sleep 600")).await?;
         let (status, elapsed) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
-        ensure!(allocated_gpus(&status) == [0], "it has the GPU");
+        ensure!(allocated_gpus(&status) == [0], "job {job} is not on GPU 0");
         metrics.record_time("submission to start on the one GPU", elapsed);
         pair.push(job);
     }
     ensure!(
         pair.iter().all(|job| cluster.tasks_of(*job).len() == 1),
-        "both run"
+        "the two jobs do not run at the same time"
     );
     cancel_job(cluster, &client, pair[0]).await?;
 
@@ -95,10 +77,9 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     metrics.record_time("idle to evicted", elapsed);
     let events = client.events().await?;
     let position = |kind: &str| events.iter().position(|event| event.kind == kind);
-    ensure!(
-        position("job.idle").is_some() && position("job.idle") < position("job.evicted"),
-        "it was not warned first"
-    );
+    let warning = position("job.idle").context("the job was not warned")?;
+    let eviction = position("job.evicted").context("the job was not evicted")?;
+    ensure!(warning < eviction, "the job was evicted before its warning");
     cancel_job(cluster, &client, pair[1]).await?;
     wait_idle(&client, TIMEOUT).await?;
     Ok(metrics)

@@ -3,17 +3,19 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use berth_proto::v1::JobState;
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, sole_task,
-    start_endless,
+use super::support::{
+    cancel_job, client_without, ensure_same_task, master_client, poll, start_endless,
 };
-use crate::client::{self, TestClient};
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
+use crate::client;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
-use crate::{spec, wait};
+use crate::spec;
+
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -30,10 +32,8 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let (job, task) = start_endless(cluster, &all_masters, &ledger, |job| job).await?;
     let old = all_masters.leader().await?;
-    let old_leader = TestClient::new(&[cluster.master(old)?.address.clone()])?;
-    let majority = cluster.masters.values().filter(|master| master.id != old);
-    let majority: Vec<String> = majority.map(|master| master.address.clone()).collect();
-    let majority = TestClient::new(&majority)?;
+    let old_leader = master_client(cluster, old)?;
+    let majority = client_without(cluster, old)?;
 
     cluster.partition_master(old);
     let cut_at = Instant::now();
@@ -41,13 +41,8 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     metrics.record_time("next accepted write after the cut", cut_at.elapsed());
     // Any write that the old leader accepted now would be lost.
     let spec = spec::shell("wrong-side", "true");
-    let stale_write = client::submit_once(
-        old_leader.channel(0),
-        &client::new_key(),
-        &spec,
-        SUBMIT_TIMEOUT,
-    )
-    .await;
+    let key = client::new_key();
+    let stale_write = client::submit_once(old_leader.channel(0), &key, &spec, SUBMIT_TIMEOUT).await;
     ensure!(
         stale_write.is_err(),
         "the leader that was cut off accepted a job: {stale_write:?}"
@@ -59,30 +54,20 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
 
     cluster.heal();
     let healed_at = Instant::now();
-    wait::until(
-        "the old leader follows",
-        options.deadline(HEAL_BOUND),
-        async || {
-            let job_status = old_leader
-                .job(new_job)
-                .await
-                .map_err(|e| format!("{e:#}"))?;
-            let status = old_leader.status().await.map_err(|e| format!("{e:#}"))?;
-            let leader = status.masters.iter().find(|master| master.leader);
-            match leader.context("no leader") {
-                Ok(_) if job_status.state() == JobState::Completed => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        },
-    )
+    let deadline = options.deadline(HEAL_BOUND);
+    poll("the old leader follows", deadline, async || {
+        let state = old_leader.job(new_job).await?.state();
+        let masters = old_leader.status().await?.masters;
+        ensure!(masters.iter().any(|master| master.leader), "no leader");
+        ensure!(state == JobState::Completed, "the new job is {state:?}");
+        Ok(())
+    })
     .await?;
     metrics.record_time(
         "the old leader answers rightly after the heal",
         healed_at.elapsed(),
     );
-    ensure!(sole_task(cluster, job)? == task, "the task noticed");
+    ensure_same_task(cluster, task)?;
     cancel_job(cluster, &all_masters, job).await?;
     Ok(metrics)
 }
-
-const SUBMIT_TIMEOUT: Duration = Duration::from_secs(1);

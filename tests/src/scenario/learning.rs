@@ -4,17 +4,19 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use berth_policy::learned::{shipped, urgency};
 use serde_json::Value;
 
+use super::support::{berth_json, poll};
 use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::{MasterSettings, configure};
-use crate::{learned_order, wait};
+use crate::learned_order;
 
-/// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest jobs.
+/// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest
+/// jobs.
 const GPUS: u32 = 1;
 const HISTORY_JOBS: usize = 80;
 /// Time for restarted masters to elect a leader. Without a leader, training is skipped.
@@ -39,24 +41,19 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     learned_order::run_sample_jobs(&client, HISTORY_JOBS).await?;
     schedule_training(cluster, ELECTION_WAIT).await?;
     // Training runs at the lowest CPU priority, so allow extra time.
-    let (first, _) = wait::until("the leader has trained", 5 * TIMEOUT, async || {
-        let events = policy_events(&client)
-            .await
-            .map_err(|error| error.to_string())?;
-        events
-            .into_iter()
-            .next()
-            .ok_or("no event of the policy".to_owned())
+    let (first, _) = poll("the leader has trained", 5 * TIMEOUT, async || {
+        let events = policy_events(&client).await?;
+        events.into_iter().next().context("no policy event")
     })
     .await?;
     ensure!(first.contains("goes to shadow"), "{first}");
     metrics.record("the night's candidate", first);
 
     let started = Instant::now();
-    while policy_status(cluster).await?["mode"] != "live" {
+    while berth_json(cluster, &["policy"]).await?["mode"] != "live" {
         ensure!(
             started.elapsed() < 2 * TIMEOUT,
-            "it is not live: {:?}",
+            "the candidate did not go live: {:?}",
             policy_events(&client).await?
         );
         learned_order::run_sample_jobs(&client, 10).await?;
@@ -67,12 +64,12 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         "{events:?}"
     );
     metrics.record_time("from shadow to live", started.elapsed());
-    let before = policy_status(cluster).await?;
-    let live = before["artifact"].clone();
-    let replay = &before["replay"];
+
+    let before = berth_json(cluster, &["policy"]).await?;
+    let fifo_s = before["replay"]["simulated_fifo_s"].as_f64().unwrap_or(0.0);
     ensure!(
-        replay["jobs"].as_u64() >= Some(40) && replay["simulated_fifo_s"].as_f64() > Some(0.0),
-        "the night's replay of the last week is not shown: {replay}"
+        replayed_jobs(&before) >= 40 && fifo_s > 0.0,
+        "the nightly replay is not shown: {before}"
     );
 
     learned_order::wait_for_state_export().await;
@@ -82,32 +79,34 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     learned_order::run_sample_jobs(&client, HISTORY_JOBS / 2).await?;
     let verdict = submit_harmful_candidate(cluster).await?;
     ensure!(verdict["wins"] == false, "{verdict}");
-    metrics.record(
-        "the harmful candidate",
-        verdict["summary"].as_str().unwrap_or_default(),
-    );
-    let after = policy_status(cluster).await?;
+    let summary = verdict["summary"].as_str().unwrap_or_default();
+    metrics.record("the harmful candidate", summary);
+
+    let after = berth_json(cluster, &["policy"]).await?;
     let events = policy_events(&client).await?;
+    ensure!(after["artifact"] == before["artifact"], "{after}");
+    ensure!(after["mode"] == "live", "{after}");
+    ensure!(after["candidate"].is_null(), "{after}");
     ensure!(
-        after["artifact"] == live && after["mode"] == "live" && after["candidate"].is_null(),
-        "{after}"
+        replayed_jobs(&after) > replayed_jobs(&before),
+        "`berth policy train` did not update the replay: {after}"
     );
-    ensure!(
-        after["replay"]["jobs"].as_u64() > replay["jobs"].as_u64(),
-        "`berth policy train` has left the replay as it was: {after}"
-    );
-    ensure!(events.last().is_some_and(|last| last.contains("harmful is dropped") && last.contains("it is worse")), "{events:?}");
+    let last = events.last().context("no policy event")?;
+    ensure!(last.contains("harmful is dropped"), "{events:?}");
+    ensure!(last.contains("it is worse"), "{events:?}");
     Ok(metrics)
 }
 
 /// Restarts all masters with `train_at` set to `delay` from now.
 async fn schedule_training(cluster: &mut TestCluster, delay: Duration) -> anyhow::Result<()> {
     let ids: Vec<_> = cluster.masters.keys().copied().collect();
-    ids.iter().for_each(|id| cluster.kill_master(*id));
-    let train_at = Command::new("date")
+    for id in &ids {
+        cluster.kill_master(*id);
+    }
+    let date = Command::new("date")
         .args(["-d", &format!("+{} seconds", delay.as_secs() + 1), "+%T"])
         .output()?;
-    let train_at = String::from_utf8(train_at.stdout)?;
+    let train_at = String::from_utf8(date.stdout)?;
     for id in ids {
         let file = &cluster.master(id)?.config;
         configure(file, &format!("train_at = {:?}", train_at.trim()))?;
@@ -135,16 +134,11 @@ async fn submit_harmful_candidate(cluster: &TestCluster) -> anyhow::Result<Value
     let file = cluster.dir().join("harmful.safetensors");
     std::fs::write(&file, artifact.to_bytes())?;
     let file = file.display().to_string();
-    let response = cluster
-        .berth(&["policy", "train", "--candidate", &file, "-o", "json"])
-        .await?;
-    Ok(serde_json::from_str(&response.ok()?)?)
+    berth_json(cluster, &["policy", "train", "--candidate", &file]).await
 }
 
-async fn policy_status(cluster: &TestCluster) -> anyhow::Result<Value> {
-    Ok(serde_json::from_str(
-        &cluster.berth(&["policy", "-o", "json"]).await?.ok()?,
-    )?)
+fn replayed_jobs(policy: &Value) -> u64 {
+    policy["replay"]["jobs"].as_u64().unwrap_or(0)
 }
 
 /// Returns the texts of the events about policy trials and changes.

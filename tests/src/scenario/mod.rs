@@ -1,6 +1,7 @@
 //! Named failure scenarios with real processes, based on problems reported in other schedulers' issue trackers.
 //!
-//! Each scenario has its own file, and returns its measurements or an error that names the violated guarantee.
+//! Each scenario has its own file, and returns its measurements or an error that names the violated guarantee. Steps
+//! and checks that several scenarios share are in `support`.
 
 mod agent_killed;
 mod agent_upgrade;
@@ -45,6 +46,7 @@ mod speculative_copy;
 mod steps;
 mod straggler_detection;
 mod straggler_mitigation;
+pub(crate) mod support;
 mod throttled_gpu;
 mod vanished_gpu;
 mod wait_rule;
@@ -56,12 +58,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use berth_proto::v1;
 
-use crate::client::TestClient;
-use crate::cluster::{LiveTask, TestCluster};
-use crate::ledger::TaskLedger;
-use crate::{spec, stats, wait};
+use crate::cluster::TestCluster;
+use crate::stats;
 
 /// Within this time after a fault ends, all state must be correct and any isolated task must have exited.
 pub const HEAL_BOUND: Duration = Duration::from_secs(5);
@@ -79,8 +78,8 @@ pub struct ScenarioOptions {
 }
 
 impl ScenarioOptions {
-    /// Records a recovery time, and checks it in a timed run. The tests of `berth-world` and `berth-replica` check the same bounds
-    /// in virtual time.
+    /// Records a recovery time, and checks it in a timed run. The tests of `berth-world` and `berth-replica` check the
+    /// same bounds in virtual time.
     fn record_bounded(
         &self,
         metrics: &mut ScenarioMetrics,
@@ -267,92 +266,4 @@ pub fn by_name(name: &str) -> anyhow::Result<&'static FailureScenario> {
     ALL.iter()
         .find(|scenario| scenario.name == name)
         .with_context(|| format!("no scenario `{name}`. hint: one of {}", names.join(", ")))
-}
-
-// --- shared helpers ---
-
-/// Starts a single-worker job that runs until cancelled, and returns its id and task.
-async fn start_endless(
-    cluster: &TestCluster,
-    client: &TestClient,
-    ledger: &TaskLedger,
-    customize: impl FnOnce(v1::JobSpec) -> v1::JobSpec,
-) -> anyhow::Result<(u64, LiveTask)> {
-    let job = client
-        .submit(&customize(spec::shell("endless", &ledger.endless_script())))
-        .await?;
-    client
-        .wait_state(job, v1::JobState::Running, TIMEOUT)
-        .await?;
-    wait_for(
-        &format!("job {job} has written that it started"),
-        TIMEOUT,
-        || !ledger.entries_for(job, "start").is_empty(),
-    )
-    .await?;
-    Ok((job, sole_task(cluster, job)?))
-}
-
-/// Returns a job's running task, and fails unless there is exactly one.
-fn sole_task(cluster: &TestCluster, job: u64) -> anyhow::Result<LiveTask> {
-    let tasks = cluster.tasks_of(job);
-    ensure!(
-        tasks.len() == 1,
-        "job {job} has {} live copies instead of 1: {tasks:?}",
-        tasks.len()
-    );
-    Ok(tasks[0])
-}
-
-/// Waits for `condition`, and returns the time waited.
-async fn wait_for(
-    label: &str,
-    deadline: Duration,
-    mut condition: impl FnMut() -> bool,
-) -> anyhow::Result<Duration> {
-    let check = async || condition().then_some(()).ok_or("not yet".to_owned());
-    Ok(wait::until(label, deadline, check).await?.1)
-}
-
-/// Waits until no node has any resources allocated.
-async fn wait_idle(client: &TestClient, deadline: Duration) -> anyhow::Result<Duration> {
-    let check = async || {
-        let nodes = client.nodes().await.map_err(|e| format!("{e:#}"))?;
-        let is_allocated = |n: &&v1::Node| {
-            n.used_millicpu > 0 || n.used_mem_bytes > 0 || n.used_milligpu.iter().any(|m| *m > 0)
-        };
-        let leaks: Vec<String> = nodes
-            .iter()
-            .filter(is_allocated)
-            .map(|n| {
-                let name = n.spec.as_ref().map_or("?", |spec| spec.name.as_str());
-                format!(
-                    "{name}: {} mCPU, GPUs {:?}, jobs {:?}",
-                    n.used_millicpu, n.used_milligpu, n.jobs
-                )
-            })
-            .collect();
-        if leaks.is_empty() {
-            Ok(())
-        } else {
-            Err(leaks.join("; "))
-        }
-    };
-    Ok(wait::until("every slot is free", deadline, check).await?.1)
-}
-
-/// Cancels a job and waits until its processes are gone.
-async fn cancel_job(cluster: &TestCluster, client: &TestClient, job: u64) -> anyhow::Result<()> {
-    client.cancel(job).await?;
-    client
-        .wait_state(job, v1::JobState::Cancelled, TIMEOUT)
-        .await?;
-    let label = format!("job {job}'s processes are gone");
-    wait_for(&label, TIMEOUT, || cluster.tasks_of(job).is_empty()).await?;
-    Ok(())
-}
-
-fn latest_epoch(job: &v1::Job) -> u32 {
-    let past = job.past.last().map_or(0, |past| past.epoch);
-    job.attempt.as_ref().map_or(past, |attempt| attempt.epoch)
 }

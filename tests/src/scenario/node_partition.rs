@@ -4,13 +4,12 @@
 use std::time::Instant;
 
 use anyhow::ensure;
-use berth_proto::v1::{JobState, NodeState};
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
-    latest_epoch, start_endless, wait_for, wait_idle,
+use super::support::{
+    cancel_job, ensure_attempt, sole_task, start_endless, wait_for, wait_idle, wait_node_lost,
+    wait_node_ready, wait_running,
 };
-use crate::client::job_summary;
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::procfs;
@@ -28,15 +27,14 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let (job, old) = start_endless(cluster, &client, &ledger, |job| job.gpus(1)).await?;
     let name = cluster.agents[old.agent].name.clone();
 
     cluster.partition_agent(old.agent);
     let cut_at = Instant::now();
-    client
-        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
-        .await?;
+    wait_node_lost(&client, &name, heal_deadline).await?;
     metrics.record_time("lost after the cut", cut_at.elapsed());
     let has_restarted = || ledger.entries_for(job, "start").len() == 2;
     // The job has no checkpoint, so it waits briefly for the node to return.
@@ -44,38 +42,24 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     metrics.record_time("new copy runs after the cut", cut_at.elapsed());
     ensure!(
         procfs::is_alive(old.pid),
-        "rule restart: an isolated copy lives until contact"
+        "the isolated copy ended before the partition healed"
     );
     let copies = cluster.tasks_of(job);
     let connected = copies.iter().filter(|t| t.agent != old.agent).count();
     ensure!(
         connected == 1 && copies.len() == 2,
-        "one copy on each side of the cut, but: {copies:?}"
+        "expected one copy on each side of the partition: {copies:?}"
     );
 
     cluster.heal();
     let has_exited = || !procfs::is_alive(old.pid);
-    let exit_time = wait_for(
-        "the old copy ends",
-        options.deadline(HEAL_BOUND),
-        has_exited,
-    )
-    .await?;
+    let exit_time = wait_for("the old copy ends", heal_deadline, has_exited).await?;
     metrics.record_time("old copy gone after the heal", exit_time);
-    client
-        .wait_node(&name, NodeState::Ready, true, options.deadline(HEAL_BOUND))
-        .await?;
-    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
-    ensure!(
-        latest_epoch(&status) == 2,
-        "attempt 2 was expected: {}",
-        job_summary(&status)
-    );
-    let copies = cluster.tasks_of(job);
-    ensure!(
-        copies.len() == 1 && copies[0].epoch == 2,
-        "one copy of attempt 2, but: {copies:?}"
-    );
+    wait_node_ready(&client, &name, heal_deadline).await?;
+    let status = wait_running(&client, job).await?;
+    ensure_attempt(&status, 2)?;
+    let copy = sole_task(cluster, job)?;
+    ensure!(copy.epoch == 2, "the wrong copy survived: {copy:?}");
     let node = client.node(&name).await?;
     ensure!(
         node.used_milligpu.iter().all(|used| *used == 0),
@@ -83,6 +67,6 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         node.used_milligpu
     );
     cancel_job(cluster, &client, job).await?;
-    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(&client, heal_deadline).await?;
     Ok(metrics)
 }

@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use berth_proto::v1::JobState;
+use anyhow::ensure;
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::support::{master_pid, run_berth, wait_completed, wait_for, wait_idle};
 use super::{
     ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, restored_elsewhere, service,
-    wait_for, wait_idle,
 };
 use crate::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
-use crate::process::{self, DaemonProcess};
+use crate::process;
 use crate::rng::SeededRng;
 use crate::streams::{self, StreamingLoad, is_complete};
 
@@ -38,9 +37,11 @@ wait
 "#;
 const JOB_NAMES: [&str; 2] = ["script", "allocation"];
 const FAULT_TIME: Duration = Duration::from_millis(800);
+const FAULTS: u32 = 4;
+const OUTAGE_TIME: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
-    run_with(cluster, 4, Duration::from_secs(10)).await
+    run_with(cluster, FAULTS, OUTAGE_TIME).await
 }
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -72,30 +73,33 @@ pub(super) async fn run_with(
     let load = StreamingLoad::start(&address, service::SERVICE, 2);
     inject_faults(cluster, faults).await?;
 
-    (1..=3).for_each(|id| cluster.kill_master(id));
+    for id in 1..=3 {
+        cluster.kill_master(id);
+    }
     std::fs::write(dir.join("away"), "")?;
-    wait_for("tasks print and end without masters", TIMEOUT, || {
-        all_have("ends.0.done")
-    })
-    .await?;
+    let have_ended = || all_have("ends.0.done");
+    wait_for("tasks print and end without masters", TIMEOUT, have_ended).await?;
     cluster.kill_agent(0);
     sleep(outage).await;
     cluster.start_agent(0)?;
-    (1..=3).try_for_each(|id| cluster.start_master(id))?;
-    wait_for("the callers hear of it", TIMEOUT, || {
-        all_have("ends.code") && all_have("begins.code")
-    })
-    .await?;
+    for id in 1..=3 {
+        cluster.start_master(id)?;
+    }
+    let have_codes = || all_have("ends.code") && all_have("begins.code");
+    wait_for("the callers get their exit codes", TIMEOUT, have_codes).await?;
 
-    cluster.berth(&["backup", "backup"]).await?.ok()?;
+    run_berth(cluster, &["backup", "backup"]).await?;
     restored_elsewhere::restore_masters(cluster, "backup").await?;
-    (0..2).try_for_each(|agent| cluster.update_agent_masters(agent))?;
+    for agent in 0..2 {
+        cluster.update_agent_masters(agent)?;
+    }
     std::fs::write(dir.join("back"), "")?;
     let client = cluster.client()?;
     for (name, id) in JOB_NAMES.into_iter().zip(jobs) {
         check_records(&client, name, id).await?;
         check_output(cluster, name)?;
     }
+
     let responses = load.stop().await;
     let truncated = responses.iter().find(|response| !is_complete(response));
     ensure!(
@@ -103,14 +107,9 @@ pub(super) async fn run_with(
         "of {} streams, one is cut: {truncated:?}",
         responses.len()
     );
-    ensure!(
-        std::fs::read(dir.join("replicas"))?.len() == 2,
-        "a replica was restarted"
-    );
-    cluster
-        .berth(&["cancel", "--yes", service::SERVICE])
-        .await?
-        .ok()?;
+    let starts = std::fs::read(dir.join("replicas"))?.len();
+    ensure!(starts == 2, "2 replicas started {starts} times");
+    run_berth(cluster, &["cancel", "--yes", service::SERVICE]).await?;
     wait_idle(&client, TIMEOUT).await?;
     let mut metrics = ScenarioMetrics::default();
     metrics.record_time("without masters", outage);
@@ -126,13 +125,14 @@ async fn submit_service(cluster: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Submits the jobs of [`JOB_NAMES`], in that order.
 async fn submit_jobs(cluster: &TestCluster) -> anyhow::Result<Vec<u64>> {
-    let allocation = json!({ "allocation": true, "workers": 2, "gpus": 1, "command": "sh steps allocation berth run" }).to_string();
+    let script = "#!/bin/sh\n#SBATCH -N2 --mem=200M\nsh steps script srun\n";
+    let command = "sh steps allocation berth run";
+    let allocation =
+        json!({ "allocation": true, "workers": 2, "gpus": 1, "command": command }).to_string();
     let files = [
-        (
-            "job.sh",
-            "#!/bin/sh\n#SBATCH -N2 --mem=200M\nsh steps script srun\n",
-        ),
+        ("job.sh", script),
         ("job.json", &allocation),
         ("steps", STEPS_SCRIPT),
         ("task", TASK_SCRIPT),
@@ -141,15 +141,9 @@ async fn submit_jobs(cluster: &TestCluster) -> anyhow::Result<Vec<u64>> {
         std::fs::write(cluster.dir().join(name), text)?;
     }
     let mut jobs = Vec::new();
-    for (name, _) in &files[..2] {
-        jobs.push(
-            cluster
-                .berth(&["submit", "--parsable", name])
-                .await?
-                .ok()?
-                .trim()
-                .parse()?,
-        );
+    for file in ["job.sh", "job.json"] {
+        let id = run_berth(cluster, &["submit", "--parsable", file]).await?;
+        jobs.push(id.trim().parse()?);
     }
     Ok(jobs)
 }
@@ -161,12 +155,7 @@ async fn inject_faults(cluster: &mut TestCluster, faults: u32) -> anyhow::Result
         let leader = cluster.client()?.leader().await?;
         match fault % 4 {
             0 => {
-                let pid = cluster
-                    .master(leader)?
-                    .daemon
-                    .as_ref()
-                    .map(DaemonProcess::pid)
-                    .context("the leader runs")?;
+                let pid = master_pid(cluster, leader)?;
                 process::freeze(pid);
                 sleep(2 * FAULT_TIME).await;
                 process::thaw(pid);
@@ -177,15 +166,10 @@ async fn inject_faults(cluster: &mut TestCluster, faults: u32) -> anyhow::Result
                 sleep(FAULT_TIME).await;
                 cluster.start_agent(agent)?;
             }
-            kind => {
-                let master = if kind == 2 {
-                    leader
-                } else {
-                    (leader + rng.below(2)) % 3 + 1
-                };
-                cluster.kill_master(master);
-                sleep(FAULT_TIME).await;
-                cluster.start_master(master)?;
+            2 => restart_master(cluster, leader).await?,
+            _ => {
+                let follower = (leader + rng.below(2)) % 3 + 1;
+                restart_master(cluster, follower).await?;
             }
         }
         sleep(FAULT_TIME).await;
@@ -193,9 +177,15 @@ async fn inject_faults(cluster: &mut TestCluster, faults: u32) -> anyhow::Result
     Ok(())
 }
 
+async fn restart_master(cluster: &mut TestCluster, id: u64) -> anyhow::Result<()> {
+    cluster.kill_master(id);
+    sleep(FAULT_TIME).await;
+    cluster.start_master(id)
+}
+
 /// Checks that the job completes in its first attempt, with one record per step.
 async fn check_records(client: &TestClient, name: &str, id: u64) -> anyhow::Result<()> {
-    client.wait_state(id, JobState::Completed, TIMEOUT).await?;
+    wait_completed(client, id).await?;
     let job = client.job(id).await?;
     let codes: Vec<_> = job
         .steps
@@ -222,6 +212,7 @@ fn check_output(cluster: &TestCluster, name: &str) -> anyhow::Result<()> {
         let code = read("code")?;
         let label = format!("{rank}: ");
         let received = out.lines().filter_map(|line| line.strip_prefix(&label));
+        // Each run of `TASK_SCRIPT` ends with 9,000 lines of 100 digits, and exits with 7.
         let ran_once = printed.lines().filter(|line| line.len() == 100).count() == 9_000;
         ensure!(
             ran_once && received.eq(printed.lines()) && code == "7\n",

@@ -10,18 +10,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use berth_proto::v1;
-use v1::JobState;
+use berth_proto::v1::JobState;
 
-use super::{
-    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, elastic, latest_epoch,
-};
+use super::support::{cancel_job, latest_epoch, poll, wait_completed, wait_running};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, elastic};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::ports::PortAllocator;
 use crate::spec::{self, JobSpecExt};
-use crate::wait;
 
 /// Ports that each pool node allocates to gangs.
 const PORTS_PER_NODE: u16 = 50;
@@ -44,18 +41,11 @@ pub(super) fn cluster_options() -> ClusterOptions {
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
-    let provider = write_provider(cluster)?;
-    let master = cluster.master(1)?.config.clone();
-    let mut file = fs::File::options().append(true).open(master)?;
-    write!(
-        file,
-        "[[pools]]\nname = \"burst\"\nmax_nodes = {MAX_NODES}\nscale_up = {provider:?}\nscale_down = {provider:?}\n\
-         gpus = 2\ngpu = \"a100\"\ncpus = 16\nmemory = \"16GiB\"\nboot_time = \"5s\"\n"
-    )?;
+    add_pool(cluster)?;
     cluster.start_master(1)?;
     cluster.wait_ready().await?;
     let client = cluster.client()?;
-    ensure!(client.nodes().await?.is_empty(), "nobody needs a node yet");
+    ensure!(client.nodes().await?.is_empty(), "the pool is not empty");
 
     let gang = client
         .submit(&spec::shell("gang", GANG_SCRIPT).workers(4).gpus(1))
@@ -68,30 +58,28 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let nodes = client.nodes().await?.len();
     ensure!(nodes == 2, "{nodes} nodes for a gang that needs 2");
     metrics.record("nodes that came for a gang of 4 GPUs", nodes);
-    client
-        .wait_state(gang, JobState::Completed, TIMEOUT)
-        .await?;
+    wait_completed(&client, gang).await?;
     metrics.record_time("idle nodes given back", wait_for_size(&client, 0).await?);
 
     let single = client
         .submit(&spec::shell("single", "sleep 600").gpus(1))
         .await?;
     let colocated = submit_elastic(cluster).await?;
-    let wait_running = async |job| client.wait_state(job, JobState::Running, TIMEOUT).await;
-    wait_running(single).await?;
-    wait_running(colocated).await?;
+    wait_running(&client, single).await?;
+    wait_running(&client, colocated).await?;
     let nodes = connected_nodes(&client).await?;
     ensure!(nodes == 1, "{nodes} nodes for two jobs of one GPU");
+
     let separate = submit_elastic(cluster).await?;
-    wait_running(separate).await?;
+    wait_running(&client, separate).await?;
     cancel_job(cluster, &client, single).await?;
     let elapsed = wait_for_size(&client, 1).await?;
     metrics.record_time("two nodes with a job each, until one has both", elapsed);
-    let (first, _) = wait_running(colocated).await?;
-    let (second, _) = wait_running(separate).await?;
+    let first = wait_running(&client, colocated).await?;
+    let second = wait_running(&client, separate).await?;
     ensure!(
         latest_epoch(&first) + latest_epoch(&second) == 3,
-        "one has moved, once"
+        "exactly one of the jobs must move, once"
     );
     cancel_job(cluster, &client, colocated).await?;
     cancel_job(cluster, &client, separate).await?;
@@ -111,12 +99,26 @@ async fn connected_nodes(client: &TestClient) -> anyhow::Result<usize> {
 
 /// Waits until exactly `count` nodes are connected.
 async fn wait_for_size(client: &TestClient, count: usize) -> anyhow::Result<Duration> {
-    let check = async || match connected_nodes(client).await {
-        Ok(size) if size == count => Ok(()),
-        Ok(size) => Err(format!("{size} nodes are still there")),
-        Err(error) => Err(format!("{error:#}")),
-    };
-    Ok(wait::until("idle nodes are gone", TIMEOUT, check).await?.1)
+    let (_, elapsed) = poll("idle nodes are gone", TIMEOUT, async || {
+        let size = connected_nodes(client).await?;
+        ensure!(size == count, "{size} nodes are connected");
+        Ok(())
+    })
+    .await?;
+    Ok(elapsed)
+}
+
+/// Appends the pool to the master's configuration.
+fn add_pool(cluster: &TestCluster) -> anyhow::Result<()> {
+    let provider = write_provider(cluster)?;
+    let config = &cluster.master(1)?.config;
+    let mut file = fs::File::options().append(true).open(config)?;
+    write!(
+        file,
+        "[[pools]]\nname = \"burst\"\nmax_nodes = {MAX_NODES}\nscale_up = {provider:?}\nscale_down = {provider:?}\n\
+         gpus = 2\ngpu = \"a100\"\ncpus = 16\nmemory = \"16GiB\"\nboot_time = \"5s\"\n"
+    )?;
+    Ok(())
 }
 
 /// Writes a wrapper for the example provider and its agents' configuration, and returns the wrapper's path.
@@ -129,12 +131,13 @@ fn write_provider(cluster: &TestCluster) -> anyhow::Result<PathBuf> {
         cluster.addresses()
     );
     fs::write(home.join("agent.toml"), agent)?;
+
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/pools/local");
     let bin_dir = cluster
         .binaries()
         .agent
         .parent()
-        .context("it lies somewhere")?;
+        .context("the agent's binary has no directory")?;
     let text = format!(
         "#!/bin/sh\nexport BERTH_POOL_HOME={home:?} BERTH_POOL_PORT={} PATH={bin_dir:?}:$PATH\nexec {example:?} \"$@\"\n",
         PortAllocator::new().allocate_range(PORTS_PER_NODE * MAX_NODES)?

@@ -3,13 +3,12 @@
 use std::time::Instant;
 
 use anyhow::ensure;
-use berth_proto::v1::JobState;
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
-    latest_epoch, sole_task, start_endless, wait_for, wait_idle,
+use super::support::{
+    cancel_job, ensure_attempt, sole_task, start_endless, wait_completed, wait_for, wait_idle,
+    wait_running,
 };
-use crate::client::job_summary;
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec;
@@ -27,28 +26,25 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let (job, task) = start_endless(cluster, &client, &ledger, |job| job).await?;
     let mut jobs = Vec::new();
     for index in 0..JOBS {
         let work = format!("sleep 1.{}", index % 10);
-        jobs.push(
-            client
-                .submit(&spec::shell("short", &ledger.script(&work)))
-                .await?,
-        );
+        let short = spec::shell("short", &ledger.script(&work));
+        jobs.push(client.submit(&short).await?);
     }
+
     for id in 1..=3 {
         cluster.kill_master(id);
     }
     for agent in 0..2 {
         cluster.kill_node(agent);
     }
-    ensure!(
-        cluster.tasks().is_empty(),
-        "somebody survived: {:?}",
-        cluster.tasks()
-    );
+    let survivors = cluster.tasks();
+    ensure!(survivors.is_empty(), "tasks survived: {survivors:?}");
+
     for id in 1..=3 {
         cluster.start_master(id)?;
     }
@@ -57,36 +53,29 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     }
     cluster.wait_ready().await?;
     let ready_at = Instant::now();
-    wait_for(
-        "the endless job runs again",
-        options.deadline(HEAL_BOUND),
-        || ledger.entries_for(job, "start").len() == 2,
-    )
+    wait_for("the endless job runs again", heal_deadline, || {
+        ledger.entries_for(job, "start").len() == 2
+    })
     .await?;
     metrics.record_time(
         "running jobs run again after the cluster is up",
         ready_at.elapsed(),
     );
+
     for short in &jobs {
-        client
-            .wait_state(*short, JobState::Completed, TIMEOUT)
-            .await?;
+        wait_completed(&client, *short).await?;
     }
     metrics.record(
         "acknowledged jobs that ended well",
         format!("{} of {JOBS}", jobs.len()),
     );
-    let (status, _) = client.wait_state(job, JobState::Running, TIMEOUT).await?;
-    ensure!(
-        latest_epoch(&status) == 2,
-        "attempt 2 was expected: {}",
-        job_summary(&status)
-    );
+    let status = wait_running(&client, job).await?;
+    ensure_attempt(&status, 2)?;
     ensure!(
         sole_task(cluster, job)?.pid != task.pid,
-        "a process that was killed"
+        "the killed task is still running"
     );
     cancel_job(cluster, &client, job).await?;
-    wait_idle(&client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(&client, heal_deadline).await?;
     Ok(metrics)
 }

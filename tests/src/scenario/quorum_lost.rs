@@ -4,12 +4,13 @@
 use std::time::Instant;
 
 use anyhow::ensure;
-use berth_proto::v1::{JobState, NodeState};
 
 use super::restored_elsewhere::restore_masters;
-use super::{
-    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, sole_task, start_endless,
+use super::support::{
+    cancel_job, ensure_same_task, run_berth, start_endless, wait_completed, wait_node_ready,
+    wait_running,
 };
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::spec::{self, JobSpecExt};
@@ -28,9 +29,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
     let short = spec::shell("short", &ledger.script("true")).gpus(1);
     let finished = client.submit(&short).await?;
-    client
-        .wait_state(finished, JobState::Completed, TIMEOUT)
-        .await?;
+    wait_completed(&client, finished).await?;
     let (running, task) = start_endless(cluster, &client, &ledger, |job| job.gpus(2)).await?;
     let pending = client.submit(&short).await?;
 
@@ -40,15 +39,11 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         cluster.kill_master(id);
     }
     // The survivor may still consider itself the leader during the first call.
-    let status = ["--timeout", "2s", "status"];
-    cluster.berth(&status).await?;
-    let status = cluster.berth(&status).await?;
-    ensure!(
-        status.stderr.contains("repairs.md"),
-        "{}{}",
-        status.stdout,
-        status.stderr
-    );
+    let args = ["--timeout", "2s", "status"];
+    cluster.berth(&args).await?;
+    let output = cluster.berth(&args).await?;
+    ensure!(output.stderr.contains("repairs.md"), "{output:?}");
+
     let started = Instant::now();
     let file = cluster.dir().join("backup").display().to_string();
     let data = cluster.master(survivor)?.data_dir.display().to_string();
@@ -59,29 +54,18 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         "a running master's directory was opened"
     );
     cluster.stop_master(survivor).await?;
-    cluster.berth(&backup).await?.ok()?;
+    run_berth(cluster, &backup).await?;
     restore_masters(cluster, &file).await?;
     cluster.update_agent_masters(0)?;
     let client = cluster.client()?;
-    client
-        .wait_node("n1", NodeState::Ready, true, TIMEOUT)
-        .await?;
+    wait_node_ready(&client, "n1", TIMEOUT).await?;
     metrics.record_time("the cluster is back after", started.elapsed());
 
-    client
-        .wait_state(finished, JobState::Completed, TIMEOUT)
-        .await?;
-    client
-        .wait_state(running, JobState::Running, TIMEOUT)
-        .await?;
-    ensure!(
-        sole_task(cluster, running)? == task,
-        "job {running} was disturbed"
-    );
+    wait_completed(&client, finished).await?;
+    wait_running(&client, running).await?;
+    ensure_same_task(cluster, task)?;
     cancel_job(cluster, &client, running).await?;
-    client
-        .wait_state(pending, JobState::Completed, TIMEOUT)
-        .await?;
+    wait_completed(&client, pending).await?;
     for job in [finished, running, pending] {
         let starts = ledger.entries_for(job, "start").len();
         ensure!(starts == 1, "job {job} has started {starts} times");

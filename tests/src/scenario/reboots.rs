@@ -4,11 +4,11 @@
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::ensure;
-use berth_proto::v1::{self, JobState, NodeState};
+use berth_proto::v1::NodeState;
+use tokio::process::Command;
 
-use super::{
-    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_for,
-};
+use super::support::{cancel_job, run_berth, wait_attempt, wait_for, wait_node_ready};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -51,27 +51,24 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     install_reboot_hook(cluster)?;
     cluster.start_all().await?;
     let client = cluster.client()?;
-    let mut job = spec::shell("training", "").gpus(1).max_restarts(0);
-    let steps = cluster.dir().join("steps").display().to_string();
-    job.groups[0].command = ["python3", "-c", TRAINING_SCRIPT, &steps]
-        .map(String::from)
-        .into();
-    let sdk = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
-    job.env.insert("PYTHONPATH".to_owned(), sdk.to_owned());
-    let job = client.submit(&job).await?;
+    let log = cluster.dir().join("steps");
+    let training = spec::python("training", TRAINING_SCRIPT, &[log.display().to_string()]);
+    let job = client.submit(&training.gpus(1).max_restarts(0)).await?;
     for attempt in 1..=SHUTDOWNS {
         wait_for_progress(cluster, &client, job, attempt).await?;
-        let mut shutdown = tokio::process::Command::new(&cluster.binaries().agent);
+        let mut shutdown = Command::new(&cluster.binaries().agent);
         shutdown.args(["shutdown", "--timeout", "1m", "--config"]);
         let status = shutdown.arg(&cluster.agents[0].config).status().await?;
         ensure!(status.success(), "the shutdown command ended with {status}");
-        ensure!(cluster.tasks().is_empty(), "a task is left");
+        ensure!(cluster.tasks().is_empty(), "a task survived the shutdown");
         reboot(cluster).await?;
     }
     wait_for_progress(cluster, &client, job, SHUTDOWNS + 1).await?;
-    cluster.berth(&["node", "reboot", "n1"]).await?.ok()?;
+
+    run_berth(cluster, &["node", "reboot", "n1"]).await?;
+    let connected = true;
     client
-        .wait_node("n1", NodeState::Draining, true, TIMEOUT)
+        .wait_node("n1", NodeState::Draining, connected, TIMEOUT)
         .await?;
     wait_for_progress(cluster, &client, job, SHUTDOWNS + 1).await?;
     let hook_marker = cluster.dir().join("reboot.asked");
@@ -79,11 +76,9 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     cancel_job(cluster, &client, job).await?;
     wait_for("the hook has run", TIMEOUT, || hook_marker.exists()).await?;
     reboot(cluster).await?;
-    client
-        .wait_node("n1", NodeState::Ready, true, TIMEOUT)
-        .await?;
+    wait_node_ready(&client, "n1", TIMEOUT).await?;
 
-    let steps = std::fs::read_to_string(steps)?;
+    let steps = std::fs::read_to_string(log)?;
     for (expected, step) in steps.lines().enumerate() {
         ensure!(
             step == expected.to_string(),
@@ -101,19 +96,17 @@ async fn wait_for_progress(
     job: u64,
     attempt: u32,
 ) -> anyhow::Result<()> {
-    let is_running =
-        |status: &v1::Job| latest_epoch(status) == attempt && status.state() == JobState::Running;
-    client.wait(job, "runs again", TIMEOUT, is_running).await?;
+    wait_attempt(client, job, attempt, TIMEOUT).await?;
     let log_size = || std::fs::metadata(cluster.dir().join("steps")).map_or(0, |file| file.len());
     let before = log_size();
-    wait_for("it makes steps", TIMEOUT, || log_size() > before + 20).await?;
+    wait_for("the job makes steps", TIMEOUT, || log_size() > before + 20).await?;
     Ok(())
 }
 
 /// Kills all of the node's processes, then starts the agent as the packaged systemd units do.
 async fn reboot(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cluster.kill_node(0);
-    let mut cancel = tokio::process::Command::new(&cluster.binaries().agent);
+    let mut cancel = Command::new(&cluster.binaries().agent);
     cancel.args(["shutdown", "--cancel", "--config"]);
     cancel.arg(&cluster.agents[0].config).status().await?;
     cluster.start_agent(0)

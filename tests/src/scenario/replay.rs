@@ -7,6 +7,7 @@ use anyhow::ensure;
 use berth_proto::v1::{JobSpec, JobState};
 use serde_json::Value;
 
+use super::support::run_berth;
 use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
@@ -31,10 +32,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 
 pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let client = cluster.client()?;
-    cluster
-        .berth(&["queue", "set", "default", "--user-limit", "2"])
-        .await?
-        .ok()?;
+    run_berth(cluster, &["queue", "set", "default", "--user-limit", "2"]).await?;
     let mut jobs = Vec::new();
     for (user, count, gpus) in [("ada", 4, 2), ("bob", 3, 1)] {
         let spec = JobSpec {
@@ -62,23 +60,11 @@ pub(super) async fn compare_with_replay(
             .wait_state(*job, JobState::Completed, 3 * TIMEOUT)
             .await?;
         let ended_ms = status.past.last().map_or(0, |attempt| attempt.ended_ms);
-        recorded_s +=
-            ended_ms.saturating_sub(status.submitted_ms) as f64 / 1000.0 / jobs.len() as f64;
+        let completion_s = ended_ms.saturating_sub(status.submitted_ms) as f64 / 1000.0;
+        recorded_s += completion_s / jobs.len() as f64;
     }
-    let backup = cluster.dir().join("backup").display().to_string();
-    cluster.berth(&["backup", &backup]).await?.ok()?;
-    let simulator = cluster.binaries().agent.with_file_name("berth-sim");
-    let replay = Command::new(simulator)
-        .args(["replay", &backup, "--policy", "learned", "--json", "-"])
-        .output()?;
-    let stderr = String::from_utf8_lossy(&replay.stderr);
-    ensure!(
-        replay.status.success() && stderr.contains("s recorded"),
-        "{stderr}"
-    );
-    let simulated_s = serde_json::from_slice::<Value>(&replay.stdout)?["avg_jct_s"]
-        .as_f64()
-        .unwrap_or(0.0);
+
+    let simulated_s = replay_backup(cluster).await?;
     let error = simulated_s / recorded_s - 1.0;
     metrics.record(
         "error of the replay",
@@ -95,4 +81,19 @@ pub(super) async fn compare_with_replay(
         "jobs took {recorded_s:.1} s, and {simulated_s:.1} s in the replay"
     );
     Ok(metrics)
+}
+
+/// Replays a new backup in the simulator, and returns the mean completion time in seconds.
+async fn replay_backup(cluster: &TestCluster) -> anyhow::Result<f64> {
+    let backup = cluster.dir().join("backup").display().to_string();
+    run_berth(cluster, &["backup", &backup]).await?;
+    let simulator = cluster.binaries().agent.with_file_name("berth-sim");
+    let replay = Command::new(simulator)
+        .args(["replay", &backup, "--policy", "learned", "--json", "-"])
+        .output()?;
+    let stderr = String::from_utf8_lossy(&replay.stderr);
+    ensure!(replay.status.success(), "{stderr}");
+    ensure!(stderr.contains("s recorded"), "{stderr}");
+    let report: Value = serde_json::from_slice(&replay.stdout)?;
+    Ok(report["avg_jct_s"].as_f64().unwrap_or(0.0))
 }

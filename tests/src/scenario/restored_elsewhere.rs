@@ -3,10 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
-use berth_proto::v1::{JobState, NodeState};
+use berth_proto::v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, sole_task, start_endless};
+use super::support::{
+    ensure_same_task, run_berth, start_endless, wait_completed, wait_node_ready, wait_running,
+};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
@@ -32,7 +34,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         running.push(start_endless(cluster, &cluster.client()?, &ledger, |job| job.gpus(2)).await?);
     }
     let file = cluster.dir().join("backup").display().to_string();
-    cluster.berth(&["backup", &file]).await?.ok()?;
+    run_berth(cluster, &["backup", &file]).await?;
 
     let started = Instant::now();
     restore_masters(cluster, &file).await?;
@@ -46,12 +48,8 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     wait_for_agents(&client).await?;
     metrics.record_time("both agents are back after", started.elapsed());
     for (job, task) in &running {
-        client.wait_state(*job, JobState::Running, TIMEOUT).await?;
-        let current = sole_task(cluster, *job)?;
-        ensure!(
-            current == *task,
-            "job {job} is another process: {current:?}"
-        );
+        wait_running(&client, *job).await?;
+        ensure_same_task(cluster, *task)?;
     }
 
     // A restarted agent must also find the new masters and accept jobs.
@@ -59,10 +57,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     cluster.start_agent(0)?;
     wait_for_agents(&client).await?;
     for (job, task) in &running {
-        ensure!(
-            sole_task(cluster, *job)? == *task,
-            "job {job} was disturbed"
-        );
+        ensure_same_task(cluster, *task)?;
         client.cancel(*job).await?;
         client
             .wait_state(*job, JobState::Cancelled, TIMEOUT)
@@ -71,39 +66,34 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let gang = client
         .submit(&spec::shell("gang", "true").workers(2).gpus(2))
         .await?;
-    client
-        .wait_state(gang, JobState::Completed, TIMEOUT)
-        .await?;
+    wait_completed(&client, gang).await?;
     Ok(metrics)
 }
 
 /// Restores all masters at new addresses, each from the same backup and with the same member list.
 pub(super) async fn restore_masters(cluster: &mut TestCluster, file: &str) -> anyhow::Result<()> {
     cluster.move_masters().await?;
-    let masters: Vec<(u64, String)> = cluster
+    let members: Vec<String> = cluster
         .masters
         .values()
-        .map(|master| (master.id, format!("{}={}", master.id, master.address)))
+        .map(|master| format!("{}={}", master.id, master.address))
         .collect();
-    for (id, _) in &masters {
-        let data = cluster.master(*id)?.data_dir.display().to_string();
-        let id = id.to_string();
+    for master in cluster.masters.values() {
+        let data = master.data_dir.display().to_string();
+        let id = master.id.to_string();
         let mut restore = vec!["restore", file, "--data-dir", &data, "--id", &id];
-        for (_, master) in &masters {
-            restore.extend(["--master", master]);
+        for member in &members {
+            restore.extend(["--master", member]);
         }
-        cluster.berth(&restore).await?.ok()?;
+        run_berth(cluster, &restore).await?;
     }
-    masters
-        .iter()
-        .try_for_each(|(id, _)| cluster.start_master(*id))
+    let ids: Vec<u64> = cluster.masters.keys().copied().collect();
+    ids.into_iter().try_for_each(|id| cluster.start_master(id))
 }
 
 async fn wait_for_agents(client: &TestClient) -> anyhow::Result<()> {
     for node in ["n1", "n2"] {
-        client
-            .wait_node(node, NodeState::Ready, true, TIMEOUT)
-            .await?;
+        wait_node_ready(client, node, TIMEOUT).await?;
     }
     Ok(())
 }

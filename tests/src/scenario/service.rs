@@ -3,17 +3,23 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
-use serde_json::{Value, json};
+use anyhow::{Context, ensure};
+use serde_json::json;
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_idle};
+use super::support::{berth_json, poll, run_berth, wait_completed, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{CliOutput, ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
 use crate::streams::{self, StreamingLoad, is_complete};
-use crate::wait;
 
 pub(super) const SERVICE: &str = "chat";
+const CLIENTS: u32 = 8;
+
+pub(super) struct ReadyReplica {
+    pub(super) id: String,
+    node: String,
+}
 
 pub(super) fn cluster_options() -> ClusterOptions {
     let settings = MasterSettings {
@@ -36,42 +42,29 @@ pub(super) async fn submit(cluster: &TestCluster, command: &str) -> anyhow::Resu
     cluster.berth(&["submit", "--wait", "chat.json"]).await
 }
 
-/// Waits until there are `count` replicas, all ready and none on `excluded_node`. Returns each one's id and node.
+/// Waits until there are `count` replicas, all ready and none on `excluded_node`.
 pub(super) async fn wait_for_replicas(
     cluster: &TestCluster,
     count: usize,
-    excluded_node: &str,
-) -> anyhow::Result<Vec<(String, String)>> {
-    let check = async || {
-        let output = cluster
-            .berth(&["job", SERVICE, "-o", "json"])
-            .await
-            .and_then(CliOutput::ok)
-            .map_err(|error| error.to_string())?;
-        let job: Value = serde_json::from_str(&output).unwrap_or_default();
-        let replicas = job["service"]["replicas"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        let is_settled = replicas.len() == count
-            && replicas
-                .iter()
-                .all(|replica| replica["state"] == "ready" && replica["node"] != excluded_node);
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        is_settled
-            .then(|| {
-                replicas
-                    .iter()
-                    .map(|replica| (text(&replica["id"]), text(&replica["node"])))
-                    .collect::<Vec<_>>()
-            })
-            .ok_or(job["service"].to_string())
-    };
-    Ok(
-        wait::until(&format!("{count} replicas are ready"), TIMEOUT, check)
-            .await?
-            .0,
-    )
+    excluded_node: Option<&str>,
+) -> anyhow::Result<Vec<ReadyReplica>> {
+    let label = format!("{count} replicas are ready");
+    let (replicas, _) = poll(&label, TIMEOUT, async || {
+        let job = berth_json(cluster, &["job", SERVICE]).await?;
+        let service = &job["service"];
+        let mut ready = Vec::new();
+        for replica in service["replicas"].as_array().context("no replicas")? {
+            let id = replica["id"].as_str().unwrap_or_default().to_owned();
+            let node = replica["node"].as_str().unwrap_or_default().to_owned();
+            let is_placed = !node.is_empty() && excluded_node != Some(node.as_str());
+            ensure!(replica["state"] == "ready" && is_placed, "{service}");
+            ready.push(ReadyReplica { id, node });
+        }
+        ensure!(ready.len() == count, "{service}");
+        Ok(ready)
+    })
+    .await?;
+    Ok(replicas)
 }
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
@@ -81,10 +74,13 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     submit(cluster, "exec python3 tokens.py $BERTH_PORT first")
         .await?
         .ok()?;
-    let replicas = wait_for_replicas(cluster, 2, "").await?;
-    ensure!(replicas[0].1 != replicas[1].1, "replicas share a node");
+    let replicas = wait_for_replicas(cluster, 2, None).await?;
+    ensure!(
+        replicas[0].node != replicas[1].node,
+        "replicas share a node"
+    );
 
-    let load = StreamingLoad::start(&address, SERVICE, 8);
+    let load = StreamingLoad::start(&address, SERVICE, CLIENTS);
     update_and_roll_back(cluster, &address, &mut metrics).await?;
     disrupt(cluster).await?;
     let responses = load.stop().await;
@@ -96,21 +92,21 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     );
     metrics.record("streams, none of them cut", responses.len());
 
-    let load = StreamingLoad::start(&address, SERVICE, 8);
-    let (id, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
+    let load = StreamingLoad::start(&address, SERVICE, CLIENTS);
+    let ReadyReplica { id, node } = wait_for_replicas(cluster, 2, None).await?.remove(0);
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill_node(cluster.agent_index(&node)?);
-    wait_for_replicas(cluster, 2, &node).await?;
+    wait_for_replicas(cluster, 2, Some(&node)).await?;
     let mut truncated = load.stop().await;
     truncated.retain(|response| !is_complete(response));
     let was_on_victim = |response: &String| response.contains(&format!("replica {id} "));
     ensure!(
-        (1..=8).contains(&truncated.len()) && truncated.iter().all(was_on_victim),
+        (1..=CLIENTS as usize).contains(&truncated.len()) && truncated.iter().all(was_on_victim),
         "replica {id} has died, and these are cut: {truncated:?}"
     );
     metrics.record("streams that a dead node cuts, of 8", truncated.len());
 
-    cluster.berth(&["cancel", "--yes", SERVICE]).await?.ok()?;
+    run_berth(cluster, &["cancel", "--yes", SERVICE]).await?;
     wait_idle(&cluster.client()?, TIMEOUT).await?;
     Ok(metrics)
 }
@@ -138,23 +134,21 @@ async fn update_and_roll_back(
 /// Scales the service, kills the leader while a replica drains, evicts a replica, and drains a node.
 async fn disrupt(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let client = cluster.client()?;
-    cluster.berth(&["scale", SERVICE, "3"]).await?.ok()?;
-    wait_for_replicas(cluster, 3, "").await?;
-    cluster.berth(&["scale", SERVICE, "2"]).await?.ok()?;
+    run_berth(cluster, &["scale", SERVICE, "3"]).await?;
+    wait_for_replicas(cluster, 3, None).await?;
+    run_berth(cluster, &["scale", SERVICE, "2"]).await?;
     cluster.kill_master(client.leader().await?);
-    let (_, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
+    let node = wait_for_replicas(cluster, 2, None).await?.remove(0).node;
 
     let mut urgent = spec::shell("urgent", "true").gpus(2);
     urgent.priority = 10;
     urgent.groups[0].nodes = vec![node];
     let urgent = client.submit(&urgent).await?;
-    client
-        .wait_state(urgent, berth_proto::v1::JobState::Completed, TIMEOUT)
-        .await?;
-    let (_, node) = wait_for_replicas(cluster, 2, "").await?.remove(0);
+    wait_completed(&client, urgent).await?;
+    let node = wait_for_replicas(cluster, 2, None).await?.remove(0).node;
 
-    cluster.berth(&["drain", &node]).await?.ok()?;
-    wait_for_replicas(cluster, 2, &node).await?;
-    cluster.berth(&["undrain", &node]).await?.ok()?;
+    run_berth(cluster, &["drain", &node]).await?;
+    wait_for_replicas(cluster, 2, Some(&node)).await?;
+    run_berth(cluster, &["undrain", &node]).await?;
     Ok(())
 }

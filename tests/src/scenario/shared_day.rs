@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_proto::v1::JobSpec;
 
+use super::support::run_berth;
 use super::{ScenarioOptions, ScenarioResult, replay};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
@@ -35,17 +36,17 @@ pub(super) fn cluster_options() -> ClusterOptions {
 }
 
 pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
-    cluster
-        .berth(&["queue", "set", "default", "--max-delay", "15s"])
-        .await?
-        .ok()?;
+    run_berth(cluster, &["queue", "set", "default", "--max-delay", "15s"]).await?;
     let client = cluster.client()?;
     let mut jobs = Vec::new();
     let mut arrivals = tokio::time::interval(ARRIVAL_GAP);
     for number in 0..JOBS {
         arrivals.tick().await;
+        // Users take turns to submit three jobs: a plain one, one with a runtime estimate, and one with a time limit.
         let (user, workers, gpus, typical_ms) = USERS[(number / 3) as usize % USERS.len()];
-        let run_ms = typical_ms * (50 + number * 37 % 100) / 100;
+        // A stride of 37 scatters the runtimes over 50 to 150 % of the typical one.
+        let percent = 50 + (number * 37) % 100;
+        let run_ms = typical_ms * percent / 100;
         let script = format!("sleep {}", run_ms as f64 / 1000.0);
         let spec = JobSpec {
             user: user.to_owned(),

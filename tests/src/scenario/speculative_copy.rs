@@ -2,10 +2,10 @@
 //! stopped.
 
 use anyhow::ensure;
-use berth_proto::v1;
-use v1::JobState;
+use berth_proto::v1::JobState;
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle};
+use super::support::{wait_for, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::job_summary;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -28,8 +28,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     let script = "[ \"$RANK\" = 3 ] && [ -z \"$BERTH_COPY\" ] && exec sleep 86400; sleep 0.2";
     let mut sweep = spec::shell("sweep", script).workers(TASKS).gpus(1);
     sweep.groups[0].gang = Some(false);
-    let speculation = "berth.speculation".to_owned();
-    sweep.labels.insert(speculation, "1".to_owned());
+    sweep.labels.insert("berth.speculation".into(), "1".into());
     let job = client.submit(&sweep.max_restarts(0)).await?;
 
     let (status, elapsed) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
@@ -39,6 +38,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
         "one attempt was expected: {}",
         job_summary(&status)
     );
+
     let events = client.events().await?;
     let count_events = |kind: &str| {
         let job_events = events.iter().filter(|event| event.job == Some(job));

@@ -6,9 +6,10 @@ use std::process::{Child, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use berth_proto::v1::{JobState, TaskRules};
+use berth_proto::v1::TaskRules;
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, wait_for, wait_idle};
+use super::support::{poll, wait_for, wait_idle, wait_running};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
@@ -44,16 +45,23 @@ fn spawn_berth(cluster: &TestCluster, args: &[&str]) -> anyhow::Result<Child> {
 }
 
 async fn wait_for_output(child: Child) -> anyhow::Result<Output> {
-    let result = tokio::task::spawn_blocking(move || child.wait_with_output());
-    let result = tokio::time::timeout(TIMEOUT, result).await;
-    Ok(result.context("`berth` still runs")???)
+    let waiter = tokio::task::spawn_blocking(move || child.wait_with_output());
+    let joined = tokio::time::timeout(TIMEOUT, waiter)
+        .await
+        .context("`berth` did not exit in time")?;
+    joined?.context("cannot read the output of `berth`")
 }
 
-/// Returns the numbers that the program printed, in order.
-fn line_numbers(output: &Output) -> Vec<usize> {
+/// Waits until a counting script exits with `code`, and returns the numbers that it printed, in order.
+async fn printed_numbers(child: Child, code: i32) -> anyhow::Result<Vec<usize>> {
+    let output = wait_for_output(child).await?;
+    ensure!(
+        output.status.code() == Some(code),
+        "expected exit code {code}: {output:?}"
+    );
     let text = String::from_utf8_lossy(&output.stdout);
     let numbers = text.lines().filter_map(|line| line.strip_prefix("line-"));
-    numbers.filter_map(|number| number.parse().ok()).collect()
+    Ok(numbers.filter_map(|number| number.parse().ok()).collect())
 }
 
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
@@ -65,7 +73,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         ..TaskRules::default()
     });
     let job = client.submit(&spec).await?;
-    client.wait_state(job, JobState::Running, TIMEOUT).await?;
+    wait_running(&client, job).await?;
     let id = job.to_string();
 
     survive_kills(cluster, &client, &id).await?;
@@ -95,6 +103,7 @@ async fn survive_kills(
         cluster,
         &["run", "--job", id, "--overlap", "sh", "-c", &script],
     )?;
+
     tokio::time::sleep(KILL_INTERVAL).await;
     let leader = client.leader().await?;
     cluster.kill_master(leader);
@@ -106,30 +115,12 @@ async fn survive_kills(
     cluster.start_master(leader)?;
 
     let expected: Vec<usize> = (1..=LINES).collect();
-    let shell = wait_for_output(shell).await?;
-    let stderr = String::from_utf8_lossy(&shell.stderr).into_owned();
-    ensure!(
-        shell.status.code() == Some(7),
-        "the shell ended with {}: {stderr}",
-        shell.status
-    );
-    ensure!(
-        line_numbers(&shell) == expected,
-        "the shell printed {:?}: {stderr}",
-        line_numbers(&shell)
-    );
-    let step = wait_for_output(step).await?;
-    let stderr = String::from_utf8_lossy(&step.stderr).into_owned();
-    ensure!(
-        step.status.success(),
-        "the step ended with {}: {stderr}",
-        step.status
-    );
-    let mut twice: Vec<usize> = expected.iter().flat_map(|line| [*line, *line]).collect();
-    let mut lines = line_numbers(&step);
-    lines.sort_unstable();
-    twice.sort_unstable();
-    ensure!(lines == twice, "two ranks printed {lines:?}");
+    let shell_lines = printed_numbers(shell, 7).await?;
+    ensure!(shell_lines == expected, "the shell printed {shell_lines:?}");
+    let mut step_lines = printed_numbers(step, 0).await?;
+    step_lines.sort_unstable();
+    let twice: Vec<usize> = (1..=LINES).flat_map(|line| [line, line]).collect();
+    ensure!(step_lines == twice, "two ranks printed {step_lines:?}");
     for file in [
         shell_log.with_extension("0"),
         step_log.with_extension("0"),
@@ -142,6 +133,7 @@ async fn survive_kills(
     Ok(())
 }
 
+/// Kills a `berth shell`, and returns the time until its program has ended.
 async fn kill_caller(
     cluster: &TestCluster,
     options: &ScenarioOptions,
@@ -150,22 +142,14 @@ async fn kill_caller(
     let pid_file = cluster.dir().join("left");
     let script = format!("echo $$ > {0}; sleep 3600", pid_file.display());
     let mut caller = spawn_berth(cluster, &["shell", id, "--", "sh", "-c", &script])?;
-    let pid = || {
-        std::fs::read_to_string(&pid_file)
-            .ok()?
-            .trim()
-            .parse::<u32>()
-            .ok()
-    };
-    wait_for("the program runs", TIMEOUT, || pid().is_some()).await?;
-    let pid = pid().context("it has written its number")?;
+    let (pid, _) = poll("the program writes its pid", TIMEOUT, async || {
+        Ok(std::fs::read_to_string(&pid_file)?.trim().parse::<u32>()?)
+    })
+    .await?;
+
     caller.kill()?;
     caller.wait()?;
-    let is_running = || Path::new(&format!("/proc/{pid}")).exists();
-    wait_for(
-        "it ends with its caller",
-        options.deadline(CLEANUP_BOUND),
-        || !is_running(),
-    )
-    .await
+    let has_exited = || !Path::new(&format!("/proc/{pid}")).exists();
+    let deadline = options.deadline(CLEANUP_BOUND);
+    wait_for("the program ends with its caller", deadline, has_exited).await
 }

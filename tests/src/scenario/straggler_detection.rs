@@ -3,12 +3,14 @@
 
 use anyhow::ensure;
 
-use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, wait_idle};
+use super::support::{cancel_job, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::stragglers::{self, SlowdownKind, TrainingGang};
 
 /// A straggler must be reported within this many steps.
 const DETECTION_STEPS: u64 = 10;
+const WARM_UP_STEPS: u64 = 15;
 
 pub(super) fn cluster_options() -> ClusterOptions {
     TrainingGang::cluster_options()
@@ -27,7 +29,8 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         job.labels.insert("berth.cure-slow".into(), "0".into());
     })
     .await?;
-    gang.wait_for_step(&client, 15).await?;
+    gang.wait_for_step(&client, WARM_UP_STEPS).await?;
+
     for (index, slowdown) in SlowdownKind::ALL.into_iter().enumerate() {
         // Skip rank 0, which has no link to throttle.
         let rank = 1 + index % (stragglers::RANKS - 1);
@@ -38,16 +41,18 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
             .wait_for_event(&client, "job.slow", since, TIMEOUT)
             .await?;
         let steps = gang.current_step(&client).await? - first_step;
-        let expected = format!("rank {rank} on node");
-        ensure!(event.contains(&expected), "not {expected}: {event}");
-        let expected = format!("cause {}:", slowdown.expected_cause());
-        ensure!(event.contains(&expected), "not {expected} {event}");
+
+        let has_rank = event.contains(&format!("rank {rank} on node"));
+        ensure!(has_rank, "expected rank {rank}: {event}");
+        let cause = format!("cause {}:", slowdown.expected_cause());
+        ensure!(event.contains(&cause), "expected `{cause}` in: {event}");
         let max_steps = DETECTION_STEPS * u64::from(options.tolerance());
         ensure!(steps <= max_steps, "{steps} steps until {event}");
         metrics.record(
             &format!("{}: named after", slowdown.name()),
             format!("{steps} steps"),
         );
+
         drop(guard);
         gang.wait_for_event(&client, "job.recovered", since, TIMEOUT)
             .await?;

@@ -2,13 +2,16 @@
 //! share of each batch, and one with a slow link resumes from the checkpoint on another node.
 
 use anyhow::ensure;
+use berth_proto::v1;
 
-use super::{
-    ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job, latest_epoch, wait_idle,
-};
+use super::support::{cancel_job, latest_epoch, wait_idle};
+use super::{ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::stragglers::{self, SlowdownKind, TrainingGang};
 
+const WARM_UP_STEPS: u64 = 25;
+/// Steps between a mitigation and the measurement of its effect.
+const SETTLE_STEPS: u64 = 8;
 /// Steps over which a step rate is measured.
 const MEASURED_STEPS: u64 = 15;
 /// Fewer steps are measured during the slowdown, because mitigation starts soon.
@@ -23,13 +26,15 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    // `epoch` is the attempt that runs after the mitigation, and `mitigation` is a part of the event's text.
     for (slowdown, rank, epoch, mitigation) in [
         (SlowdownKind::Pauses, 2, 1, "less of each batch"),
         (SlowdownKind::Network, 3, 2, "moves away"),
     ] {
         let gang = TrainingGang::start(&client, u64::MAX, |_| ()).await?;
-        gang.wait_for_step(&client, 25).await?;
+        gang.wait_for_step(&client, WARM_UP_STEPS).await?;
         let baseline = gang.measure_step_rate(&client, MEASURED_STEPS).await?;
+
         let since = stragglers::next_event_seq(&client).await?;
         let node = gang.task(cluster, rank)?.agent;
         let guard = gang.slow_down(cluster, rank, slowdown)?;
@@ -39,23 +44,24 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
             .await?;
         ensure!(
             event.contains(mitigation),
-            "another cure than `{mitigation}`: {event}"
+            "expected the mitigation `{mitigation}`: {event}"
         );
-        let is_resumed = |status: &berth_proto::v1::Job| latest_epoch(status) == epoch;
+        let is_resumed = |status: &v1::Job| latest_epoch(status) == epoch;
         client
             .wait(gang.job, "goes on", TIMEOUT, is_resumed)
             .await?;
+
         // The slowdown is still active, so any recovery is due to the mitigation.
         let step = gang.current_step(&client).await?;
-        gang.wait_for_step(&client, step + 8).await?;
+        gang.wait_for_step(&client, step + SETTLE_STEPS).await?;
         let after = gang.measure_step_rate(&client, MEASURED_STEPS).await?;
         drop(guard);
-        let uses_node = cluster
-            .tasks_of(gang.job)
-            .iter()
-            .any(|task| task.agent == node);
+
+        let tasks = cluster.tasks_of(gang.job);
+        let uses_node = tasks.iter().any(|task| task.agent == node);
+        let should_stay = epoch == 1;
         ensure!(
-            uses_node == (epoch == 1),
+            uses_node == should_stay,
             "{mitigation}, but the slow rank's node is in use: {uses_node}"
         );
         let recovered = (after - slow) / (baseline - slow);
@@ -66,7 +72,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         metrics.record(&format!("{}: {mitigation}", slowdown.name()), text);
         ensure!(
             recovered >= MIN_RECOVERED / f64::from(options.tolerance()),
-            "only {:.0} % of the pace came back",
+            "only {:.0} % of the lost step rate was recovered",
             recovered * 100.0
         );
         cancel_job(cluster, &client, gang.job).await?;

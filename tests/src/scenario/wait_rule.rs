@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use berth_proto::v1::{JobState, LostNodeRule, NodeState};
+use berth_proto::v1::{JobState, LostNodeRule};
 
-use super::{
-    HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT, cancel_job,
-    latest_epoch, sole_task, start_endless, wait_idle,
+use super::support::{
+    cancel_job, ensure_attempt, ensure_same_task, sole_task, start_endless, wait_idle,
+    wait_node_lost,
 };
+use super::{HEAL_BOUND, ScenarioMetrics, ScenarioOptions, ScenarioResult, TIMEOUT};
 use crate::client::{TestClient, job_summary};
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
@@ -46,38 +47,29 @@ async fn node_returns(
     options: &ScenarioOptions,
     metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "returned");
     let (job, task) = start_endless(cluster, client, &ledger, |job| {
         job.gpus(1).on_lost_node(LostNodeRule::Wait)
     })
     .await?;
     let name = cluster.agents[task.agent].name.clone();
+
     cluster.partition_agent(task.agent);
-    client
-        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
-        .await?;
+    wait_node_lost(client, &name, heal_deadline).await?;
     client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
-    ensure!(
-        sole_task(cluster, job)? == task,
-        "another process than before"
-    );
+    ensure_same_task(cluster, task)?;
+
     cluster.heal();
     let (status, resume_time) = client
-        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
+        .wait_state(job, JobState::Running, heal_deadline)
         .await?;
     metrics.record_time("runs again after the heal", resume_time);
-    ensure!(
-        latest_epoch(&status) == 1,
-        "the job was restarted: {}",
-        job_summary(&status)
-    );
-    ensure!(
-        sole_task(cluster, job)? == task,
-        "another process than before"
-    );
+    ensure_attempt(&status, 1)?;
+    ensure_same_task(cluster, task)?;
     cancel_job(cluster, client, job).await?;
-    wait_idle(client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(client, heal_deadline).await?;
     Ok(())
 }
 
@@ -88,16 +80,16 @@ async fn operator_fences(
     options: &ScenarioOptions,
     metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
+    let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "fenced");
     let (job, task) = start_endless(cluster, client, &ledger, |job| {
         job.gpus(1).on_lost_node(LostNodeRule::Wait)
     })
     .await?;
     let name = cluster.agents[task.agent].name.clone();
+
     cluster.kill_node(task.agent);
-    client
-        .wait_node(&name, NodeState::Lost, false, options.deadline(HEAL_BOUND))
-        .await?;
+    wait_node_lost(client, &name, heal_deadline).await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
     let status = client.job(job).await?;
     ensure!(
@@ -105,22 +97,19 @@ async fn operator_fences(
         "nobody fenced the node, but the job went on: {}",
         job_summary(&status)
     );
+
     let fenced_at = Instant::now();
     client.fence(&name).await?;
     let (status, _) = client
-        .wait_state(job, JobState::Running, options.deadline(HEAL_BOUND))
+        .wait_state(job, JobState::Running, heal_deadline)
         .await?;
     metrics.record_time("runs elsewhere after `node fence`", fenced_at.elapsed());
-    ensure!(
-        latest_epoch(&status) == 2,
-        "attempt 2 was expected: {}",
-        job_summary(&status)
-    );
+    ensure_attempt(&status, 2)?;
     ensure!(
         sole_task(cluster, job)?.agent != task.agent,
-        "runs on a dead node"
+        "the job restarted on the dead node"
     );
     cancel_job(cluster, client, job).await?;
-    wait_idle(client, options.deadline(HEAL_BOUND)).await?;
+    wait_idle(client, heal_deadline).await?;
     Ok(())
 }

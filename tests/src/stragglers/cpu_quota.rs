@@ -49,16 +49,20 @@ impl CpuQuotaGuard {
     /// Limits a process to a fraction of one core.
     pub(super) fn apply(pid: i32, cores: f64) -> Option<Self> {
         let root = cgroup_root()?;
+        let is_v1 = root.ends_with("cpu");
         let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         let original = cgroups.lines().find_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            let controls_cpu = if root.ends_with("cpu") {
+            // Each line is `ID:CONTROLLERS:PATH`. The v2 hierarchy lists no controllers.
+            let (_id, rest) = line.split_once(':')?;
+            let (controllers, path) = rest.split_once(':')?;
+            let controls_cpu = if is_v1 {
                 controllers.split(',').any(|name| name == "cpu")
             } else {
                 controllers.is_empty()
             };
             controls_cpu.then(|| root.join(path.trim_start_matches('/')))
         })?;
+
         let cgroup = root.join(format!("berth-quota-{pid}"));
         fs::create_dir(&cgroup).ok()?;
         let quota = Self {
@@ -66,24 +70,22 @@ impl CpuQuotaGuard {
             original,
             pid,
         };
+
+        // The quota is fixed at its minimum, so the period sets the fraction.
         let period = Duration::from_secs_f64(MIN_QUOTA_US as f64 / 1e6 / cores.max(1e-6));
         let period_us = period.min(MAX_PERIOD).as_micros();
-        let result = if root.ends_with("cpu") {
-            quota
-                .write("cpu.cfs_period_us", &period_us.to_string())
-                .and_then(|()| quota.write("cpu.cfs_quota_us", &MIN_QUOTA_US.to_string()))
+        if is_v1 {
+            quota.write("cpu.cfs_period_us", period_us)?;
+            quota.write("cpu.cfs_quota_us", MIN_QUOTA_US)?;
         } else {
-            quota.write("cpu.max", &format!("{MIN_QUOTA_US} {period_us}"))
-        };
-        let pid = pid.to_string();
-        result
-            .and_then(|()| quota.write("cgroup.procs", &pid))
-            .ok()?;
+            quota.write("cpu.max", format!("{MIN_QUOTA_US} {period_us}"))?;
+        }
+        quota.write("cgroup.procs", pid)?;
         Some(quota)
     }
 
-    fn write(&self, file: &str, text: &str) -> std::io::Result<()> {
-        fs::write(self.cgroup.join(file), text)
+    fn write(&self, file: &str, value: impl ToString) -> Option<()> {
+        fs::write(self.cgroup.join(file), value.to_string()).ok()
     }
 }
 

@@ -5,7 +5,6 @@
 mod cpu_quota;
 mod rank_io;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,6 +29,8 @@ const SAMPLE_MS: u64 = 5;
 pub const STEP_TIME: Duration = Duration::from_millis(SAMPLE_MS * SAMPLES_PER_RANK);
 /// Generous limit for waits that have no guaranteed bound.
 const TIMEOUT: Duration = Duration::from_secs(120);
+const SLOW_INPUT_DELAY: Duration = Duration::from_millis(300);
+const SLOW_LINK_BYTES_PER_S: u64 = 160 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlowdownKind {
@@ -109,28 +110,25 @@ impl TrainingGang {
         for _ in 0..RANKS {
             rank_io.push(RankIo::new().await?);
         }
-        let crate_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-        let program = crate_dir.join("src/stragglers/train.py");
-        let sdk = crate_dir.join("../sdk/python");
-        let mut job = spec::shell("paced", "").workers(RANKS as u32).gpus(1);
-        job.groups[0].command = vec!["python3".into(), program.display().to_string()];
-        let mut set = |name: String, value: String| job.env.insert(name, value);
-        set("PYTHONPATH".into(), sdk.display().to_string());
-        set("PYTHONDONTWRITEBYTECODE".into(), "1".into());
-        set("STEPS".into(), steps.to_string());
-        set(
-            "SAMPLES".into(),
-            (SAMPLES_PER_RANK * RANKS as u64).to_string(),
-        );
-        set("SAMPLE_MS".into(), SAMPLE_MS.to_string());
-        set("SAVE_EVERY".into(), "20".into());
+
+        let program = concat!(env!("CARGO_MANIFEST_DIR"), "/src/stragglers/train.py");
+        let mut job = spec::shell("paced", "")
+            .workers(RANKS as u32)
+            .gpus(1)
+            .with_sdk();
+        job.groups[0].command = vec!["python3".into(), program.into()];
+        let mut set_env = |name: &str, value: u64| job.env.insert(name.into(), value.to_string());
+        set_env("PYTHONDONTWRITEBYTECODE", 1);
+        set_env("STEPS", steps);
+        set_env("SAMPLES", SAMPLES_PER_RANK * RANKS as u64);
+        set_env("SAMPLE_MS", SAMPLE_MS);
+        set_env("SAVE_EVERY", 20);
         for (rank, io) in rank_io.iter().enumerate() {
-            let storage = io.storage_port;
-            let link = io.link_port;
-            set(format!("STORAGE_PORT_{rank}"), storage.to_string());
-            set(format!("LINK_PORT_{rank}"), link.to_string());
+            set_env(&format!("STORAGE_PORT_{rank}"), io.storage_port.into());
+            set_env(&format!("LINK_PORT_{rank}"), io.link_port.into());
         }
         customize(&mut job);
+
         let job = client.submit(&job).await?;
         let gang = Self { rank_io, job };
         gang.wait_for_step(client, 1).await?;
@@ -182,16 +180,17 @@ impl TrainingGang {
         let task = self.task(cluster, rank)?;
         match kind {
             SlowdownKind::Pauses => {
-                let pid = Pid::from_raw(task.pid).context("a process has a number above 0")?;
+                let pid = Pid::from_raw(task.pid).context("the task's pid is not positive")?;
                 guard.stop_in_bursts(pid);
             }
             SlowdownKind::CpuQuota => guard.halve_cpu_time(task.pid),
-            SlowdownKind::Input => io.delay_input(Duration::from_millis(300)),
+            SlowdownKind::Input => io.delay_input(SLOW_INPUT_DELAY),
             // A slow link belongs to the node: it affects any rank placed there, and none that moves away.
             SlowdownKind::Network => {
                 let node = &cluster.agents[task.agent].name;
-                let links = self.rank_io.iter();
-                links.for_each(|io| io.throttle(node, 160 << 10));
+                for link in &self.rank_io {
+                    link.throttle(node, SLOW_LINK_BYTES_PER_S);
+                }
             }
             SlowdownKind::DataSkew => io.set_sample_length(2),
         }
@@ -210,9 +209,9 @@ impl TrainingGang {
         let (text, _) = wait::until(&format!("{kind} of job {job}"), deadline, async || {
             let events = client.events_from(since_seq).await;
             let (events, _) = events.map_err(|error| format!("{error:#}"))?;
-            let mut job_events = events.into_iter().filter(|event| event.job == Some(job));
-            let found = job_events.find(|event| event.kind == kind);
-            found
+            events
+                .into_iter()
+                .find(|event| event.job == Some(job) && event.kind == kind)
                 .map(|event| event.text)
                 .ok_or_else(|| "not yet".to_owned())
         })
@@ -251,7 +250,10 @@ impl SlowdownGuard<'_> {
         let stop = Arc::clone(&self.stop);
         std::thread::spawn(move || {
             let pause = |ms| std::thread::sleep(Duration::from_millis(ms));
-            while !stop.load(Ordering::Relaxed) && kill_process(pid, Signal::STOP).is_ok() {
+            while !stop.load(Ordering::Relaxed) {
+                if kill_process(pid, Signal::STOP).is_err() {
+                    return;
+                }
                 pause(30);
                 let _ = kill_process(pid, Signal::CONT);
                 pause(20);

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 /// Maximum size that a link forwards at once.
 const CHUNK_BYTES: usize = 4 << 10;
+const MAX_CONNECT_RETRIES: u32 = 300;
 
 /// A rank's storage server, and its proxy to rank 0.
 #[derive(Debug)]
@@ -44,9 +45,10 @@ impl IoSettings {
 
     /// Returns the delay after each chunk sent from `node`.
     fn chunk_delay_us(&self, node: &str) -> u64 {
-        let throttle = self.throttle();
-        let on_node = throttle.as_ref().filter(|throttle| throttle.node == node);
-        on_node.map_or(0, |throttle| throttle.chunk_delay_us)
+        match &*self.throttle() {
+            Some(throttle) if throttle.node == node => throttle.chunk_delay_us,
+            _ => 0,
+        }
     }
 }
 
@@ -60,29 +62,14 @@ impl RankIo {
         });
         let storage = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let link = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let storage_port = storage.local_addr()?.port();
-        let link_port = link.local_addr()?.port();
-        let storage_settings = Arc::clone(&settings);
-        let link_settings = Arc::clone(&settings);
-        let tasks = vec![
-            tokio::spawn(async move {
-                while let Ok((rank, _)) = storage.accept().await {
-                    tokio::spawn(serve_batches(rank, Arc::clone(&storage_settings)));
-                }
-            })
-            .abort_handle(),
-            tokio::spawn(async move {
-                while let Ok((rank, _)) = link.accept().await {
-                    tokio::spawn(relay(rank, Arc::clone(&link_settings)));
-                }
-            })
-            .abort_handle(),
-        ];
         Ok(Self {
-            storage_port,
-            link_port,
+            storage_port: storage.local_addr()?.port(),
+            link_port: link.local_addr()?.port(),
+            tasks: vec![
+                spawn_server(storage, Arc::clone(&settings), serve_batches),
+                spawn_server(link, Arc::clone(&settings), relay),
+            ],
             settings,
-            tasks,
         })
     }
 
@@ -101,18 +88,14 @@ impl RankIo {
 
     /// Limits the link's bandwidth while the rank runs on `node`.
     pub fn throttle(&self, node: &str, bytes_per_s: u64) {
-        self.set_throttle(Some(LinkThrottle {
+        *self.settings.throttle() = Some(LinkThrottle {
             node: node.to_owned(),
             chunk_delay_us: CHUNK_BYTES as u64 * 1_000_000 / bytes_per_s.max(1),
-        }));
+        });
     }
 
     pub fn unthrottle(&self) {
-        self.set_throttle(None);
-    }
-
-    fn set_throttle(&self, throttle: Option<LinkThrottle>) {
-        *self.settings.throttle() = throttle;
+        *self.settings.throttle() = None;
     }
 }
 
@@ -124,6 +107,21 @@ impl Drop for RankIo {
     }
 }
 
+/// Runs `handler` on every connection to `listener`, in the background.
+fn spawn_server<F: Future<Output = ()> + Send + 'static>(
+    listener: TcpListener,
+    settings: Arc<IoSettings>,
+    handler: fn(TcpStream, Arc<IoSettings>) -> F,
+) -> AbortHandle {
+    let server = tokio::spawn(async move {
+        while let Ok((rank, _)) = listener.accept().await {
+            tokio::spawn(handler(rank, Arc::clone(&settings)));
+        }
+    });
+    server.abort_handle()
+}
+
+/// Answers each one-byte request with the sample length, after the input delay.
 async fn serve_batches(mut rank: TcpStream, settings: Arc<IoSettings>) {
     while rank.read_u8().await.is_ok() {
         let delay = settings.input_delay_ms.load(Ordering::Relaxed);
@@ -152,6 +150,7 @@ async fn relay(rank: TcpStream, settings: Arc<IoSettings>) {
     let Ok(root) = connect_with_retry(address).await else {
         return;
     };
+
     let (mut from_root, mut to_root) = root.into_split();
     let replies = tokio::spawn(async move {
         let _ = tokio::io::copy(&mut from_root, &mut to_rank).await;
@@ -174,14 +173,11 @@ async fn relay(rank: TcpStream, settings: Arc<IoSettings>) {
 
 /// Retries, because rank 0 may start later.
 async fn connect_with_retry(address: &str) -> std::io::Result<TcpStream> {
-    let mut tries = 0;
-    loop {
-        match TcpStream::connect(address).await {
-            Err(_) if tries < 300 => {
-                tries += 1;
-                sleep(Duration::from_millis(100)).await;
-            }
-            result => return result,
+    for _ in 0..MAX_CONNECT_RETRIES {
+        if let Ok(stream) = TcpStream::connect(address).await {
+            return Ok(stream);
         }
+        sleep(Duration::from_millis(100)).await;
     }
+    TcpStream::connect(address).await
 }

@@ -4,17 +4,15 @@ use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::nodes_client::NodesClient;
 use berth_proto::{from_status, v1};
-use berth_tests::{ClusterOptions, TestCluster, client, spec};
+use berth_tests::{client, spec};
 use berth_types::{ApiError, ErrorKind};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Status;
 
-/// Label, mutation that invalidates the request, expected error kind, and the field that the error must name.
-type InvalidCase = (
-    &'static str,
-    fn(&mut v1::SubmitRequest),
-    ErrorKind,
-    &'static str,
-);
+use crate::harness::small_cluster;
+
+/// Label, the field that the error must name, and the mutation that invalidates the request.
+type InvalidCase = (&'static str, &'static str, fn(&mut v1::SubmitRequest));
 
 fn job(request: &mut v1::SubmitRequest) -> &mut v1::JobSpec {
     request.spec.as_mut().unwrap()
@@ -29,201 +27,111 @@ fn resources(request: &mut v1::SubmitRequest) -> &mut v1::Resources {
 }
 
 const INVALID_SUBMISSIONS: &[InvalidCase] = &[
-    (
-        "no key",
-        |r| r.key.clear(),
-        ErrorKind::InvalidArgument,
-        "key",
-    ),
-    (
-        "no UUID",
-        |r| r.key = "mine".into(),
-        ErrorKind::InvalidArgument,
-        "key",
-    ),
-    (
-        "a UUID of version 4",
-        |r| r.key = "7c9e6679-7425-40de-944b-e07fc1f90ae7".into(),
-        ErrorKind::InvalidArgument,
-        "key",
-    ),
-    (
-        "no job",
-        |r| r.spec = None,
-        ErrorKind::InvalidArgument,
-        "spec",
-    ),
-    (
-        "no name",
-        |r| job(r).name.clear(),
-        ErrorKind::InvalidArgument,
-        "name",
-    ),
-    (
-        "a name of 300 bytes",
-        |r| job(r).name = "n".repeat(300),
-        ErrorKind::InvalidArgument,
-        "name",
-    ),
-    (
-        "a name with a control character",
-        |r| job(r).name = "a\u{1b}[2J".into(),
-        ErrorKind::InvalidArgument,
-        "name",
-    ),
-    (
-        "a role that waits for no group",
-        |r| group(r).role.get_or_insert_default().after = vec!["none".into()],
-        ErrorKind::InvalidArgument,
-        "after",
-    ),
-    (
-        "a role without time to start",
-        |r| group(r).role.get_or_insert_default().start_timeout_ms = Some(0),
-        ErrorKind::InvalidArgument,
-        "start_timeout",
-    ),
-    (
-        "no group",
-        |r| job(r).groups.clear(),
-        ErrorKind::InvalidArgument,
-        "groups",
-    ),
-    (
-        "a thousand groups",
-        |r| {
-            let template = group(r).clone();
-            job(r).groups = vec![template; 1000];
-        },
-        ErrorKind::InvalidArgument,
-        "groups",
-    ),
-    (
-        "no command",
-        |r| group(r).command.clear(),
-        ErrorKind::InvalidArgument,
-        "groups[0].command",
-    ),
-    (
-        "a command with a NUL",
-        |r| group(r).command = vec!["a\0b".into()],
-        ErrorKind::InvalidArgument,
-        "groups[0].command",
-    ),
-    (
-        "no workers",
-        |r| group(r).min_workers = 0,
-        ErrorKind::InvalidArgument,
-        "groups[0].min_workers",
-    ),
-    (
-        "most below least",
-        |r| {
-            group(r).min_workers = 4;
-            group(r).max_workers = Some(3);
-        },
-        ErrorKind::InvalidArgument,
-        "groups[0].max_workers",
-    ),
-    (
-        "four billion workers",
-        |r| group(r).min_workers = u32::MAX,
-        ErrorKind::InvalidArgument,
-        "groups",
-    ),
-    (
-        "one and a half GPUs",
-        |r| resources(r).milligpu = 1500,
-        ErrorKind::InvalidArgument,
-        "groups[0].resources",
-    ),
-    (
-        "a GPU model without GPUs",
-        |r| resources(r).gpu_types = vec!["a100".into()],
-        ErrorKind::InvalidArgument,
-        "groups[0].resources",
-    ),
+    ("no key", "key", |r| r.key.clear()),
+    ("no UUID", "key", |r| r.key = "mine".into()),
+    ("a UUID of version 4", "key", |r| {
+        r.key = "7c9e6679-7425-40de-944b-e07fc1f90ae7".into()
+    }),
+    ("no job", "spec", |r| r.spec = None),
+    ("no name", "name", |r| job(r).name.clear()),
+    ("a name of 300 bytes", "name", |r| {
+        job(r).name = "n".repeat(300)
+    }),
+    ("a name with a control character", "name", |r| {
+        job(r).name = "a\u{1b}[2J".into()
+    }),
+    ("a role that waits for no group", "after", |r| {
+        group(r).role.get_or_insert_default().after = vec!["none".into()]
+    }),
+    ("a role without time to start", "start_timeout", |r| {
+        group(r).role.get_or_insert_default().start_timeout_ms = Some(0)
+    }),
+    ("no group", "groups", |r| job(r).groups.clear()),
+    ("a thousand groups", "groups", |r| {
+        let template = group(r).clone();
+        job(r).groups = vec![template; 1000];
+    }),
+    ("no command", "groups[0].command", |r| {
+        group(r).command.clear()
+    }),
+    ("a command with a NUL", "groups[0].command", |r| {
+        group(r).command = vec!["a\0b".into()]
+    }),
+    ("no workers", "groups[0].min_workers", |r| {
+        group(r).min_workers = 0
+    }),
+    ("most below least", "groups[0].max_workers", |r| {
+        group(r).min_workers = 4;
+        group(r).max_workers = Some(3);
+    }),
+    ("four billion workers", "groups", |r| {
+        group(r).min_workers = u32::MAX
+    }),
+    ("one and a half GPUs", "groups[0].resources", |r| {
+        resources(r).milligpu = 1500
+    }),
+    ("a GPU model without GPUs", "groups[0].resources", |r| {
+        resources(r).gpu_types = vec!["a100".into()]
+    }),
     (
         "more GPUs than any node has",
-        |r| resources(r).milligpu = 3_000,
-        ErrorKind::InvalidArgument,
         "groups[0].resources.gpus",
+        |r| resources(r).milligpu = 3_000,
     ),
     (
         "more memory than any node has",
-        |r| resources(r).mem_bytes = u64::MAX,
-        ErrorKind::InvalidArgument,
         "groups[0].resources.mem",
+        |r| resources(r).mem_bytes = u64::MAX,
     ),
     (
         "more CPUs than any node has",
-        |r| resources(r).millicpu = u32::MAX,
-        ErrorKind::InvalidArgument,
         "groups[0].resources.cpu",
+        |r| resources(r).millicpu = u32::MAX,
     ),
     (
         "a GPU model that no node has",
+        "groups[0].resources.gpu",
         |r| {
             resources(r).milligpu = 1_000;
             resources(r).gpu_types = vec!["tpu".into()];
         },
-        ErrorKind::InvalidArgument,
-        "groups[0].resources.gpu",
     ),
-    (
-        "labels that no node has",
-        |r| drop(group(r).node_labels.insert("zone".into(), "nowhere".into())),
-        ErrorKind::InvalidArgument,
-        "groups[0].node_labels",
-    ),
+    ("labels that no node has", "groups[0].node_labels", |r| {
+        group(r).node_labels.insert("zone".into(), "nowhere".into());
+    }),
     (
         "a gang larger than the cluster",
+        "groups[0].min_workers",
         |r| {
             resources(r).milligpu = 1_000;
             group(r).min_workers = 5;
         },
-        ErrorKind::InvalidArgument,
-        "groups[0].min_workers",
     ),
-    (
-        "a directory that is not absolute",
-        |r| job(r).work_dir = "here".into(),
-        ErrorKind::InvalidArgument,
-        "work_dir",
-    ),
-    (
-        "an environment variable without a name",
-        |r| drop(job(r).env.insert(String::new(), "x".into())),
-        ErrorKind::InvalidArgument,
-        "env",
-    ),
-    (
-        "an environment of 100 KiB",
-        |r| drop(job(r).env.insert("LARGE".into(), "x".repeat(100 << 10))),
-        ErrorKind::InvalidArgument,
-        "env",
-    ),
-    (
-        "no checkpoint kept",
-        |r| job(r).checkpoint.get_or_insert_default().keep = Some(0),
-        ErrorKind::InvalidArgument,
-        "checkpoint.keep",
-    ),
+    ("a directory that is not absolute", "work_dir", |r| {
+        job(r).work_dir = "here".into()
+    }),
+    ("an environment variable without a name", "env", |r| {
+        job(r).env.insert(String::new(), "x".into());
+    }),
+    ("an environment of 100 KiB", "env", |r| {
+        job(r).env.insert("LARGE".into(), "x".repeat(100 << 10));
+    }),
+    ("no checkpoint kept", "checkpoint.keep", |r| {
+        job(r).checkpoint.get_or_insert_default().keep = Some(0)
+    }),
     (
         "a lost-node rule that is not known",
-        |r| job(r).restart.get_or_insert_default().on_lost_node = 99,
-        ErrorKind::InvalidArgument,
         "restart.on_lost_node",
+        |r| job(r).restart.get_or_insert_default().on_lost_node = 99,
     ),
 ];
 
-async fn start_cluster() -> TestCluster {
-    let options = ClusterOptions {
-        masters: 1,
-        agents: 2,
-        ..ClusterOptions::default()
-    };
-    TestCluster::start(options).await.unwrap()
+fn submit_request(name: &str) -> v1::SubmitRequest {
+    v1::SubmitRequest {
+        key: client::new_key(),
+        spec: Some(Box::new(spec::shell(name, "true"))),
+        versioned: None,
+    }
 }
 
 fn expect_error<T: std::fmt::Debug>(label: &str, response: Result<T, Status>) -> ApiError {
@@ -238,30 +146,23 @@ fn expect_error<T: std::fmt::Debug>(label: &str, response: Result<T, Status>) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_submissions_name_the_field() {
-    let cluster = start_cluster().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let events = client.events().await.unwrap().len();
-    for (label, mutate, kind, field) in INVALID_SUBMISSIONS {
-        let mut request = v1::SubmitRequest {
-            key: client::new_key(),
-            spec: Some(Box::new(spec::shell("good", "true"))),
-            versioned: None,
-        };
+    for (label, field, mutate) in INVALID_SUBMISSIONS {
+        let mut request = submit_request("good");
         mutate(&mut request);
         let error = expect_error(label, jobs.submit(request).await);
-        assert_eq!(error.kind, *kind, "{label}: {error:?}");
+        assert_eq!(error.kind, ErrorKind::InvalidArgument, "{label}: {error:?}");
         assert!(
             error.fields.iter().any(|(name, _, _)| name.contains(field)),
             "{label}: `{field}` is not named in {error:?}"
         );
     }
+
     // All validation errors are reported together.
-    let mut request = v1::SubmitRequest {
-        key: client::new_key(),
-        spec: Some(Box::new(spec::shell("", "true"))),
-        versioned: None,
-    };
+    let mut request = submit_request("");
     job(&mut request).work_dir = "here".into();
     group(&mut request).min_workers = 0;
     let error = expect_error("three faults", jobs.submit(request).await);
@@ -274,20 +175,19 @@ async fn invalid_submissions_name_the_field() {
     assert_eq!(
         client.events().await.unwrap().len(),
         events,
-        "something happened"
+        "a refused submission emitted an event"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idempotency_key_is_bound_to_one_job() {
-    let cluster = start_cluster().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let key = client::new_key();
     let submit = |name: &str| v1::SubmitRequest {
         key: key.clone(),
-        spec: Some(Box::new(spec::shell(name, "true"))),
-        versioned: None,
+        ..submit_request(name)
     };
     let first = jobs.submit(submit("one")).await.unwrap().into_inner();
     let retry = jobs.submit(submit("one")).await.unwrap().into_inner();
@@ -299,16 +199,12 @@ async fn idempotency_key_is_bound_to_one_job() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_is_rejected() {
-    let cluster = start_cluster().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
-    let mut large = spec::shell("large", "true");
-    large.env.insert("LARGE".into(), "x".repeat(2 << 20));
-    let request = v1::SubmitRequest {
-        key: client::new_key(),
-        spec: Some(Box::new(large)),
-        versioned: None,
-    };
+    let mut request = submit_request("large");
+    let value = "x".repeat(2 << 20);
+    job(&mut request).env.insert("LARGE".into(), value);
     let error = expect_error("2 MiB", jobs.submit(request).await);
     assert_eq!(error.reason, "MESSAGE_TOO_LARGE", "{error:?}");
     assert!(client.jobs(true).await.unwrap().is_empty());
@@ -318,7 +214,7 @@ async fn oversized_message_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_jobs_nodes_and_masters_are_not_found() {
-    let cluster = start_cluster().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let mut nodes = NodesClient::new(client.channel(0));
@@ -371,7 +267,7 @@ async fn unknown_jobs_nodes_and_masters_are_not_found() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_ids_and_addresses_are_rejected() {
-    let cluster = start_cluster().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let mut masters = ClusterClient::new(client.channel(0));
@@ -387,13 +283,15 @@ async fn invalid_ids_and_addresses_are_rejected() {
             address: address.into(),
             replaces: None,
         };
-        let add = expect_error(field, masters.add_master(add).await);
-        assert_eq!(add.fields[0].0, field, "{add:?}");
+        let error = expect_error(field, masters.add_master(add).await);
+        let (named_field, _, _) = &error.fields[0];
+        assert_eq!(named_field, field, "{error:?}");
     }
     let after = client.status().await.unwrap();
     assert_eq!(members(&before), members(&after));
 }
 
+/// Returns the Raft term and the masters' ids.
 fn members(status: &v1::StatusResponse) -> (u64, Vec<u64>) {
     (status.term, status.masters.iter().map(|m| m.id).collect())
 }
@@ -406,8 +304,7 @@ async fn first_chunk(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn master_survives_garbage_on_its_port() {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let cluster = start_cluster().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().unwrap();
     let address = &cluster.addresses()[0];
     let noise: &[&[u8]] = &[

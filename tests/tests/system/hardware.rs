@@ -1,15 +1,20 @@
 //! Replays captures of healthy machines, which must offer their GPUs, run jobs and raise no health alarm.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 
 use berth_fake_nvml::scenario::NvmlScenario;
 use berth_proto::v1::JobState;
 use berth_state::health::{GpuContext, HealthMonitor};
+use berth_tests::binaries::TestBinaries;
 use berth_tests::cluster::{ClusterOptions, TestCluster};
 use berth_tests::scenario::TIMEOUT;
 use berth_tests::spec::{self, JobSpecExt};
 use berth_tests::wait;
 use berth_types::{GpuDigest, HealthStage, NodeView};
+
+use crate::harness::single_master;
 
 const WEEK_MS: u64 = 7 * 86_400_000;
 
@@ -39,10 +44,8 @@ pub(crate) async fn check_amd_sysfs(sysfs: &Path, devices: usize) -> NodeView {
 
 async fn check_node(devices: usize, prepare: impl FnOnce(&mut TestCluster)) -> NodeView {
     let options = ClusterOptions {
-        masters: 1,
-        agents: 1,
         nvml_gpus: Some(1),
-        ..ClusterOptions::default()
+        ..single_master(1)
     };
     let mut cluster = TestCluster::prepare(options).await.unwrap();
     prepare(&mut cluster);
@@ -51,28 +54,31 @@ async fn check_node(devices: usize, prepare: impl FnOnce(&mut TestCluster)) -> N
     let read_node = async || {
         let node = NodeView::try_from(client.node("n1").await.unwrap()).unwrap();
         let has_all_gpus = node.spec.gpus.len() == devices && node.telemetry.len() == devices;
-        has_all_gpus.then_some(node).ok_or("not yet".to_owned())
+        if has_all_gpus {
+            Ok(node)
+        } else {
+            Err(format!("expected {devices} GPUs with telemetry"))
+        }
     };
     let (node, _) = wait::until("all GPUs are read", TIMEOUT, &read_node)
         .await
         .unwrap();
+
     let gpu = node.spec.gpus.last().unwrap();
-    let mut job = spec::shell(
-        "looks",
-        "test -n \"$CUDA_VISIBLE_DEVICES$ROCR_VISIBLE_DEVICES\"",
-    )
-    .gpus(1);
+    let script = r#"test -n "$CUDA_VISIBLE_DEVICES$ROCR_VISIBLE_DEVICES""#;
+    let mut job = spec::shell("looks", script).gpus(1);
     let resources = job.groups[0].resources.as_mut().unwrap();
     resources.gpu_types = vec![gpu.model.clone()];
     resources.gpu_mem_bytes = gpu.mem_bytes.min(1 << 30);
     let job = client.submit(&job).await.unwrap();
     let result = client.wait_state(job, JobState::Completed, TIMEOUT).await;
     cluster.keep_on_error(result).unwrap();
+
     let node = read_node().await.unwrap();
-    let is_healthy = |health: &berth_types::HealthView| {
-        health.stage == HealthStage::Healthy && health.evidence.is_empty()
-    };
-    assert!(node.health.iter().all(is_healthy), "{:?}", node.health);
+    for health in &node.health {
+        assert_eq!(health.stage, HealthStage::Healthy, "{health:?}");
+        assert!(health.evidence.is_empty(), "{health:?}");
+    }
     assert_healthy_for_a_week(&node);
     node
 }
@@ -82,7 +88,7 @@ fn assert_healthy_for_a_week(node: &NodeView) {
     let context = GpuContext {
         record: None,
         gpus: &node.spec.gpus,
-        jobs: std::collections::BTreeMap::new(),
+        jobs: BTreeMap::new(),
     };
     let mut monitor = HealthMonitor::default();
     for elapsed_ms in (0..WEEK_MS).step_by(60_000) {
@@ -95,6 +101,7 @@ fn assert_healthy_for_a_week(node: &NodeView) {
     }
 }
 
+/// Returns each GPU's model, and its memory in MiB.
 fn inventory(node: &NodeView) -> Vec<(&str, u64)> {
     let gpus = node.spec.gpus.iter();
     gpus.map(|gpu| (&*gpu.model, gpu.mem_bytes >> 20)).collect()
@@ -128,12 +135,12 @@ async fn unified_memory_gpu_reports_host_memory() {
 
 #[test]
 fn hardware_report_round_trips_and_omits_identifiers() {
-    let binaries = berth_tests::binaries::TestBinaries::find().unwrap();
+    let binaries = TestBinaries::find().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let library = berth_fake_nvml::library_path().unwrap();
     std::os::unix::fs::symlink(library, dir.path().join("libnvidia-ml.so.1")).unwrap();
     let report = |scenario: &Path| {
-        let mut doctor = std::process::Command::new(&binaries.agent);
+        let mut doctor = Command::new(&binaries.agent);
         doctor
             .args(["doctor", "--report"])
             .env("LD_LIBRARY_PATH", dir.path());
@@ -143,6 +150,7 @@ fn hardware_report_round_trips_and_omits_identifiers() {
         report["gpus"][0]["reading"]["took_us"] = 0.into();
         report.to_string()
     };
+
     let captures = [
         "eight-lanes.xml",
         "page-cache.xml",
@@ -150,10 +158,8 @@ fn hardware_report_round_trips_and_omits_identifiers() {
         "desktop.txt",
     ]
     .map(read_capture);
-    for text in captures
-        .into_iter()
-        .chain(NvmlScenario::healthy(1).to_toml())
-    {
+    let generated = NvmlScenario::healthy(1).to_toml().unwrap();
+    for text in captures.into_iter().chain([generated]) {
         let file = dir.path().join("capture");
         std::fs::write(&file, text).unwrap();
         let first = report(&file);
@@ -161,10 +167,9 @@ fn hardware_report_round_trips_and_omits_identifiers() {
             first.contains("NVIDIA") || first.contains("Tesla"),
             "{first}"
         );
-        assert!(
-            !first.contains("fa4e0000") && !first.contains("419000"),
-            "{first}"
-        );
+        for identifier in ["fa4e0000", "419000"] {
+            assert!(!first.contains(identifier), "{first}");
+        }
         std::fs::write(&file, &first).unwrap();
         assert_eq!(report(&file), first);
     }

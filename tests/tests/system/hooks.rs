@@ -5,8 +5,10 @@ use std::path::Path;
 
 use berth_proto::v1::JobState;
 use berth_tests::wait::{self, DEADLINE};
-use berth_tests::{ClusterOptions, TestCluster, configure, spec};
+use berth_tests::{TestCluster, configure, spec};
 use serde_json::Value;
+
+use crate::harness::{run_json, run_ok, single_master};
 
 fn write_script(dir: &Path, name: &str, text: &str) -> String {
     let path = dir.join(name);
@@ -19,14 +21,9 @@ fn write_script(dir: &Path, name: &str, text: &str) -> String {
 }
 
 async fn cluster_with_hooks() -> TestCluster {
-    let options = ClusterOptions {
-        masters: 1,
-        agents: 1,
-        ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::prepare(options).await.unwrap();
-    let [prolog, health] =
-        ["prolog", "health"].map(|name| write_script(cluster.dir(), name, "exit 0"));
+    let mut cluster = TestCluster::prepare(single_master(1)).await.unwrap();
+    let prolog = write_script(cluster.dir(), "prolog", "exit 0");
+    let health = write_script(cluster.dir(), "health", "exit 0");
     let keys = format!(
         "isolation.cgroup = 'off'\n[hooks]\nprolog = {prolog:?}\nhealth_check = {health:?}\nhealth_check_interval = '100ms'"
     );
@@ -42,17 +39,15 @@ async fn wait_for_node(
     condition: impl Fn(&Value) -> bool,
 ) -> Value {
     let check = async || {
-        let text = cluster
-            .berth(&["nodes", "-o", "json"])
-            .await
-            .unwrap()
-            .stdout;
-        let nodes: Value = serde_json::from_str(&text).unwrap();
-        Some(nodes["nodes"][0].clone())
-            .filter(&condition)
-            .ok_or(text)
+        let node = run_json(cluster, &["nodes"]).await["nodes"][0].clone();
+        if condition(&node) {
+            Ok(node)
+        } else {
+            Err(node.to_string())
+        }
     };
-    wait::until(label, DEADLINE, check).await.unwrap().0
+    let (node, _) = wait::until(label, DEADLINE, check).await.unwrap();
+    node
 }
 
 mod smoke {
@@ -66,6 +61,7 @@ mod smoke {
         let is_ready = |node: &Value| node["state"] == "ready" && node["connected"] == true;
         let node = wait_for_node(&cluster, "the node is ready", is_ready).await;
         assert_eq!(node["isolation"]["kind"], "process-group");
+
         write_script(cluster.dir(), "health", "echo ib0 is down; exit 1");
         let node = wait_for_node(&cluster, "the node drains", is_draining).await;
         let reason = node["reason"].as_str().unwrap();
@@ -75,6 +71,7 @@ mod smoke {
         );
         write_script(cluster.dir(), "health", "exit 0");
         wait_for_node(&cluster, "the node is back", is_ready).await;
+
         write_script(cluster.dir(), "prolog", "echo scratch is full >&2; exit 1");
         let job = client.submit(&spec::shell("short", "true")).await.unwrap();
         let node = wait_for_node(&cluster, "the node drains", is_draining).await;
@@ -83,16 +80,13 @@ mod smoke {
             reason.contains("prolog") && reason.ends_with("scratch is full"),
             "{reason}"
         );
+
         write_script(cluster.dir(), "prolog", "exit 0");
         // Passing health checks do not lift a drain caused by the prolog.
-        let undrained = cluster.berth(&["undrain", "n1"]).await;
-        undrained.unwrap().ok().unwrap();
+        run_ok(&cluster, &["undrain", "n1"]).await;
         wait_for_node(&cluster, "the node is back", is_ready).await;
         let completed = client.wait_state(job, JobState::Completed, DEADLINE).await;
-        assert_eq!(
-            completed.unwrap().0.restarts,
-            0,
-            "the node's fault is not the job's"
-        );
+        let (status, _) = completed.unwrap();
+        assert_eq!(status.restarts, 0, "the fault was charged to the job");
     }
 }

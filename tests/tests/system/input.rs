@@ -8,6 +8,8 @@ use berth_tests::{ClusterOptions, TestCluster, wait};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Child;
 
+use crate::harness::run_cli;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn start_cluster(masters: u64) -> TestCluster {
@@ -80,12 +82,13 @@ async fn job_fails_if_caller_is_killed_mid_input() {
     input.write_all(b"half\n").await.unwrap();
     wait_until_read(&cluster, "half\n").await;
     let job = cluster.tasks()[0].job;
+
     run.kill().await.unwrap();
     client
         .wait_state(job, JobState::Failed, TIMEOUT)
         .await
         .unwrap();
-    let logs = cluster.berth(&["logs", &job.to_string()]).await.unwrap();
+    let logs = run_cli(&cluster, &["logs", &job.to_string()]).await;
     let text = logs.stdout + &logs.stderr;
     assert!(text.contains("cut off after 5 bytes"), "{text}");
 }
@@ -97,9 +100,10 @@ mod smoke {
     async fn input_of_every_kind_arrives_intact() {
         let cluster = start_cluster(1).await;
         // Covers all byte values, and is many times larger than the data allowed in flight.
-        let large = "seq 1500000 | gzip -1 > large; cat large large large";
+        let generate = "seq 1500000 | gzip -1 > large; cat large large large";
         let slow_reader = "berth run sh -c 'sleep 1; cat > copy'";
-        let large = format!("{large} | tee all | {slow_reader} && cmp all copy && echo same");
+        let large = format!("{generate} | tee all | {slow_reader} && cmp all copy && echo same");
+        // Command line, and its expected output.
         let cases = [
             ("echo hello | berth run cat", "hello\n"),
             (

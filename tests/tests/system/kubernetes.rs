@@ -1,13 +1,14 @@
-//! The bridge on a real control plane. The tests are in `tests/kubernetes`, and `make kubernetes` adds those with a real kubelet.
+//! The bridge on a real control plane. The tests are in `tests/kubernetes`, and `make kubernetes` adds those with a
+//! real kubelet.
 
-use crate::script::{command, passes};
+use crate::script::{assert_passes, command};
 
 macro_rules! unittests {
     ($($test:ident: $names:literal,)*) => {$(
         #[test]
         fn $test() {
             let run = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/run");
-            passes(command(run, "kubernetes").args($names.split(' ')));
+            assert_passes(command(run, "kubernetes").args($names.split(' ')));
         }
     )*};
 }

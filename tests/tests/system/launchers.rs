@@ -2,6 +2,8 @@
 
 use berth_tests::examples::{self, FrameworkExample};
 
+use crate::harness::{run_cli, run_ok};
+
 pub(crate) async fn run_example(name: &str) {
     let example = FrameworkExample::by_name(name).unwrap();
     let mut cluster = example.start_cluster().await.unwrap();
@@ -37,24 +39,13 @@ command = "echo {cpus} && {command}"
         "launcher = \"./mailbox.toml\"\ncommand = \"sleep 3; exit 7\"\nworkers = 2\ncpus = 2\nrestart = { max_restarts = 0 }\n",
     );
     let file = cluster.dir().join("job.toml").display().to_string();
-    let result = cluster.berth(&["submit", "--wait", &file]).await.unwrap();
-    assert_eq!(
-        result.code,
-        Some(7),
-        "the command's code is the job's: {result:?}"
-    );
-    let logs = |rank: &'static str| {
-        let cluster = &cluster;
-        async move {
-            cluster
-                .berth(&["logs", "job", "--rank", rank])
-                .await
-                .unwrap()
-                .stdout
-        }
-    };
-    assert!(logs("0").await.contains("2\n"));
-    assert_eq!(logs("1").await, "b'hello\\n'\n");
+    let result = run_cli(&cluster, &["submit", "--wait", &file]).await;
+    // The job exits with its command's code.
+    assert_eq!(result.code, Some(7), "{result:?}");
+    let server = run_cli(&cluster, &["logs", "job", "--rank", "0"]).await;
+    assert!(server.stdout.contains("2\n"), "{server:?}");
+    let reader = run_cli(&cluster, &["logs", "job", "--rank", "1"]).await;
+    assert_eq!(reader.stdout, "b'hello\\n'\n");
 }
 
 /// The second worker of `client` only serves its head, and `files` never exits.
@@ -90,17 +81,11 @@ command = """python3 -c "import urllib.request as r; r.urlretrieve('$URL', 'got-
     let file = cluster.dir().join("job.toml");
     std::fs::write(cluster.dir().join("head.toml"), launcher).unwrap();
     std::fs::write(&file, job).unwrap();
-    let submitted = cluster
-        .berth(&["submit", file.to_str().unwrap()])
-        .await
-        .unwrap();
-    submitted.ok().unwrap();
-    let followed = cluster
-        .berth(&["logs", "1", "--rank=2", "--follow"])
-        .await
-        .unwrap();
+    run_ok(&cluster, &["submit", file.to_str().unwrap()]).await;
+
+    let followed = run_cli(&cluster, &["logs", "1", "--rank=2", "--follow"]).await;
     assert!(format!("{followed:?}").contains("fetched"), "{followed:?}");
-    let result = cluster.berth(&["wait", "1"]).await.unwrap();
+    let result = run_cli(&cluster, &["wait", "1"]).await;
     assert_eq!(result.code, Some(0), "{result:?}");
     let read = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).ok();
     assert_eq!(read("got-0-of-2").as_deref(), Some("weights-1\n"));

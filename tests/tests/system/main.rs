@@ -6,6 +6,7 @@ mod bad_input;
 mod cli;
 mod frameworks;
 mod hardware;
+mod harness;
 mod hooks;
 mod input;
 mod kubernetes;

@@ -11,13 +11,24 @@ use std::time::Duration;
 use berth_tests::{ClusterOptions, MasterSettings, TestCluster};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::harness::{run_cli, run_ok};
 
-/// Answers requests with `status`, and yields each one's `webhook-id`, body and response status.
-fn start_webhook(
-    listener: TcpListener,
-    status: Arc<AtomicU16>,
-) -> mpsc::Receiver<(String, Value, u16)> {
+const TIMEOUT: Duration = Duration::from_secs(60);
+const HTTP_NO_CONTENT: u16 = 204;
+const HTTP_UNAVAILABLE: u16 = 503;
+
+struct WebhookRequest {
+    /// The `webhook-id` header.
+    id: String,
+    body: Value,
+    /// The status of the response.
+    status: u16,
+}
+
+/// Starts a server that answers with `status`. Returns its origin and the requests that it receives.
+fn start_webhook(status: Arc<AtomicU16>) -> (String, mpsc::Receiver<WebhookRequest>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let origin = format!("http://{}", listener.local_addr().unwrap());
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -30,11 +41,12 @@ fn start_webhook(
             // A leader may be killed in the middle of a request.
             if let Ok(body) = serde_json::from_reader(reader.take(length)) {
                 let _ = write!(&stream, "HTTP/1.1 {status} \r\ncontent-length: 0\r\n\r\n");
-                let _ = sender.send((header("webhook-id: ").unwrap().to_owned(), body, status));
+                let id = header("webhook-id: ").unwrap().to_owned();
+                let _ = sender.send(WebhookRequest { id, body, status });
             }
         }
     });
-    requests
+    (origin, requests)
 }
 
 /// Starts a cluster whose user subscribes to failure and node notifications, by both webhook and mail.
@@ -53,67 +65,54 @@ async fn subscribed_cluster(origin: &str, sendmail: &Path, short_detectors: bool
     };
     let cluster = TestCluster::start(options).await.unwrap();
     let hook = format!("{origin}/secret");
-    let args = [
-        "notify",
-        "set",
-        "--on",
-        "failure,nodes",
-        "--to",
-        &hook,
-        "--to",
-        "ada@example.org",
-    ];
-    cluster.berth(&args).await.unwrap().ok().unwrap();
+    let mut args = vec!["notify", "set", "--on", "failure,nodes"];
+    args.extend(["--to", &hook, "--to", "ada@example.org"]);
+    run_ok(&cluster, &args).await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn notification_survives_failover_and_failing_receiver() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let origin = format!("http://{}", listener.local_addr().unwrap());
-    let status = Arc::new(AtomicU16::new(503));
+    let status = Arc::new(AtomicU16::new(HTTP_UNAVAILABLE));
+    let (origin, requests) = start_webhook(Arc::clone(&status));
     let mail_dir = tempfile::tempdir().unwrap();
-    let requests = start_webhook(listener, Arc::clone(&status));
     let sendmail = mail_dir.path().join("sendmail");
-    let mut cluster = subscribed_cluster(&origin, &sendmail, true).await;
+    let short_detectors = true;
+    let mut cluster = subscribed_cluster(&origin, &sendmail, short_detectors).await;
     let disallowed = ["notify", "set", "--to", "http://127.0.0.1:1/"];
-    let refused = cluster.berth(&disallowed).await.unwrap();
+    let refused = run_cli(&cluster, &disallowed).await;
     assert!(refused.stderr.contains("messages.hosts"), "{refused:?}");
 
-    cluster.berth(&["run", "true"]).await.unwrap();
+    run_cli(&cluster, &["run", "true"]).await;
     let failing_run = ["run", "--name", "<!channel>", "false"];
-    assert_eq!(cluster.berth(&failing_run).await.unwrap().code, Some(1));
-    let (id, body, _) = requests.recv_timeout(TIMEOUT).unwrap();
-    assert_eq!(
-        [&body["berth"]["kind"], &body["berth"]["job"]],
-        ["job.failed", "2"]
-    );
-    assert!(
-        body["text"].as_str().unwrap().contains("&lt;!channel&gt;"),
-        "{body}"
-    );
+    assert_eq!(run_cli(&cluster, &failing_run).await.code, Some(1));
+    let first = requests.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(first.body["berth"]["kind"], "job.failed");
+    assert_eq!(first.body["berth"]["job"], "2");
+    let text = first.body["text"].as_str().unwrap();
+    assert!(text.contains("&lt;!channel&gt;"), "{text}");
+
     let leader = cluster.client().unwrap().leader().await.unwrap();
     cluster.kill_master(leader);
-    status.store(204, Ordering::SeqCst);
+    status.store(HTTP_NO_CONTENT, Ordering::SeqCst);
     let mut received = std::iter::from_fn(|| requests.recv_timeout(TIMEOUT).ok());
-    assert_eq!(
-        received.find(|request| request.2 == 204),
-        Some((id.clone(), body, 204))
-    );
+    let delivered = received
+        .find(|request| request.status == HTTP_NO_CONTENT)
+        .expect("the new leader must retry the notification");
+    assert_eq!(delivered.id, first.id);
+    assert_eq!(delivered.body, first.body);
 
     cluster.kill_node(0);
-    let next = received.find(|request| request.0 != id).unwrap();
-    assert_eq!(next.1["berth"]["kind"], "node.lost");
-    let tested = cluster.berth(&["notify", "test"]).await.unwrap();
-    assert_eq!(
-        tested.ok().unwrap(),
-        "the test notification was delivered\n"
-    );
+    let next = received.find(|request| request.id != first.id).unwrap();
+    assert_eq!(next.body["berth"]["kind"], "node.lost");
+
+    let tested = run_ok(&cluster, &["notify", "test"]).await;
+    assert_eq!(tested, "the test notification was delivered\n");
     let mails = std::fs::read_to_string(sendmail.with_extension("out")).unwrap();
     let expected = "-i -- ada@example.org\nTo: ada@example.org\nSubject: Berth: job 2 `<!channel>`";
     // The killed leader may already have begun to send this mail.
     assert!(mails.contains(expected), "{mails}");
-    let output = cluster.berth(&["notify"]).await.unwrap().stdout;
+    let output = run_cli(&cluster, &["notify"]).await.stdout;
     assert!(
         output.contains(&origin) && !output.contains("secret"),
         "{output}"
@@ -125,22 +124,17 @@ mod smoke {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn sweep_notification_names_failed_parameters_and_error() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let origin = format!("http://{}", listener.local_addr().unwrap());
-        let requests = start_webhook(listener, Arc::new(AtomicU16::new(204)));
+        let (origin, requests) = start_webhook(Arc::new(AtomicU16::new(HTTP_NO_CONTENT)));
         let dir = tempfile::tempdir().unwrap();
-        let cluster = subscribed_cluster(&origin, &dir.path().join("sendmail"), false).await;
+        let sendmail = dir.path().join("sendmail");
+        let short_detectors = false;
+        let cluster = subscribed_cluster(&origin, &sendmail, short_detectors).await;
         let file = dir.path().join("sweep.toml");
         let job = "command = '[ {lr} = 0.1 ] || { echo ValueError: diverged; echo closing >&2; exit 1; }'\n\
                    parameters.lr = [0.1, 0.5]\nrestart.max_restarts = 0";
         std::fs::write(&file, job).unwrap();
-        cluster
-            .berth(&["submit", file.to_str().unwrap()])
-            .await
-            .unwrap()
-            .ok()
-            .unwrap();
-        let (_, body, _) = requests.recv_timeout(TIMEOUT).unwrap();
+        run_ok(&cluster, &["submit", file.to_str().unwrap()]).await;
+        let body = requests.recv_timeout(TIMEOUT).unwrap().body;
         assert_eq!(
             body["berth"]["text"],
             "job 1 `sweep` failed: 1 completed, 1 failed; failed: 1_1 (lr=0.5)\n1_1, rank 0: ValueError: diverged"

@@ -39,19 +39,21 @@ async fn power_cuts_lose_no_acknowledged_job() {
             dir: None,
         };
         let report = power_cuts::run(&options, &mut |_| ()).await.unwrap();
-        assert_eq!((report.cuts, &report.lost[..]), (3, &[][..]));
+        assert_eq!(report.cuts, 3);
+        assert!(report.lost.is_empty(), "{report:?}");
         assert!(report.acknowledged > 20, "hardly any load: {report:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_after_two_leader_kills() {
-    let mut progress = 0;
-    let mut on_progress = |done, total, _| progress = done * 10 + total;
+    let mut progress = (0, 0);
+    let mut on_progress = |done, total, _| progress = (done, total);
     let times = recovery::measure_leader_kills(None, 2, &mut on_progress)
         .await
         .unwrap();
-    assert_eq!((times.next_write.summary().count, progress), (2, 22));
+    assert_eq!(progress, (2, 2));
+    assert_eq!(times.next_write.summary().count, 2);
     assert_eq!(times.in_flight.summary().count, 4, "two survivors, twice");
 }
 
@@ -93,6 +95,7 @@ async fn terminating_nemesis_stops_its_cluster() {
     wait::until("a keeper runs", DEADLINE, find_keeper)
         .await
         .unwrap();
+
     // Signal the whole process group, as `timeout` does.
     let group = Pid::from_raw(nemesis.pid()).unwrap();
     kill_process_group(group, Signal::TERM).unwrap();

@@ -3,30 +3,20 @@
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::{ClusterOptions, TestCluster, examples};
+use berth_tests::{TestCluster, examples};
+
+use crate::harness::single_master;
 
 async fn run_suite(module: &str) {
     let python = examples::install_environment("notebook")
         .unwrap()
         .join("bin/python");
-    let options = ClusterOptions {
-        masters: 1,
-        agents: 1,
-        ..ClusterOptions::default()
-    };
-    let cluster = TestCluster::start(options).await.unwrap();
+    let cluster = TestCluster::start(single_master(1)).await.unwrap();
     let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python");
     let package = package.canonicalize().unwrap();
     let output = Command::new(python)
-        .args([
-            "-B",
-            "-m",
-            "unittest",
-            "discover",
-            "--pattern",
-            module,
-            "-s",
-        ])
+        .args(["-B", "-m", "unittest", "discover"])
+        .args(["--pattern", module, "-s"])
         .arg(package.join("tests/live"))
         .current_dir(cluster.dir())
         .env_remove("BERTH_DIR")

@@ -25,14 +25,12 @@ async fn nvidia_machines_offer_gpus_and_stay_healthy() {
         assert!(unpacked.status.success(), "{unpacked:?}");
         let node = check_nvidia_capture(&String::from_utf8_lossy(&unpacked.stdout)).await;
         let gpus = &node.spec.gpus;
-        assert_eq!((gpus.len(), &*gpus[0].model), (count, model), "{file}");
-        assert!(gpus.iter().all(|gpu| gpu.mem_bytes > 1 << 30), "{file}");
+        assert_eq!(gpus.len(), count, "{file}");
+        assert_eq!(gpus[0].model, model, "{file}");
+        assert!(gpus.iter().all(|gpu| gpu.mem_bytes > (1 << 30)), "{file}");
         let domain = node.spec.labels.get("nvlink");
-        assert_eq!(
-            domain.is_some(),
-            model.starts_with("gb"),
-            "{file}: {domain:?}"
-        );
+        let expects_domain = model.starts_with("gb");
+        assert_eq!(domain.is_some(), expects_domain, "{file}: {domain:?}");
     }
 }
 
@@ -53,9 +51,7 @@ async fn amd_machines_offer_gpus_and_stay_healthy() {
             .current_dir(dir)
             .status();
         assert!(unpacked.unwrap().success());
-        assert_eq!(
-            check_amd_sysfs(sysfs.path(), count).await.spec.gpus[0].model,
-            model
-        );
+        let node = check_amd_sysfs(sysfs.path(), count).await;
+        assert_eq!(node.spec.gpus[0].model, model);
     }
 }

@@ -8,6 +8,8 @@ use berth_tests::binaries::TestBinaries;
 use berth_tests::examples::install_environment;
 use berth_tests::scratch::ScratchDir;
 
+pub(crate) const FIRST_RELEASE: &str = "1d2f392";
+/// Commits of the later releases.
 pub(crate) const RELEASES: [&str; 3] = ["539a154", "9fb97b12", "499c9899"];
 
 pub(crate) fn fixtures_dir() -> PathBuf {
@@ -56,16 +58,13 @@ fn jobs_from_released_backup_run_unchanged() {
 
 #[test]
 fn recorded_calls_of_released_clients_get_the_same_answers() {
-    for release in ["1d2f392"].into_iter().chain(RELEASES) {
+    for release in [FIRST_RELEASE].into_iter().chain(RELEASES) {
         run_script("calls.py", &[fixtures_dir().join(release)], &["replay"]);
     }
 }
 
 #[test]
 fn slurm_import_stays_compatible_with_scripts() {
-    run_script(
-        "slurm_import.py",
-        &[fixtures_dir().join("slurm-import")],
-        &[],
-    );
+    let fixture = fixtures_dir().join("slurm-import");
+    run_script("slurm_import.py", &[fixture], &[]);
 }

@@ -15,13 +15,18 @@ async fn runbooks_repair_cluster_while_job_runs() {
     let dir = tempfile::tempdir().unwrap();
     let mut ports = PortAllocator::new();
     let bin_dir = TestBinaries::find().unwrap().berth.with_file_name("");
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/runbooks"));
-    script.args([(); 2].map(|()| ports.allocate().unwrap().to_string()));
-    script.current_dir(dir.path());
-    script.env("PATH", format!("{}:/usr/bin:/bin", bin_dir.display()));
-    SkewedClock::new(dir.path()).attach_to(&mut script).unwrap();
-    let mut script = DaemonProcess::start(&mut script, &dir.path().join("output")).unwrap();
-    let check = async || script.exit_status().ok_or("it still runs".to_owned());
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/runbooks"));
+    for _ in 0..2 {
+        command.arg(ports.allocate().unwrap().to_string());
+    }
+    command.current_dir(dir.path());
+    command.env("PATH", format!("{}:/usr/bin:/bin", bin_dir.display()));
+    SkewedClock::new(dir.path())
+        .attach_to(&mut command)
+        .unwrap();
+
+    let mut script = DaemonProcess::start(&mut command, &dir.path().join("output")).unwrap();
+    let check = async || script.exit_status().ok_or("still running".to_owned());
     let result = wait::until("the script ends", 5 * TIMEOUT, check).await;
     let output = script.output();
     assert!(

@@ -3,19 +3,20 @@
 use berth_tests::scenario::{self, ScenarioOptions};
 
 /// Runs the named scenario, and panics unless its guarantees hold.
-async fn holds(name: &str) {
+async fn run_scenario(name: &str) {
     let options = ScenarioOptions::default();
     if let Err(error) = scenario::by_name(name).unwrap().run(&options).await {
         panic!("{name}: {error:#}");
     }
 }
 
+/// Defines a test for each scenario, and lists the scenarios in `NAMES`.
 macro_rules! scenarios {
     ($($test:ident: $name:literal),* $(,)?) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $test() {
-                crate::scenarios::holds($name).await;
+                crate::scenarios::run_scenario($name).await;
             }
         )*
 

@@ -10,10 +10,8 @@ use berth_tests::binaries::TestBinaries;
 pub(crate) fn search_path() -> String {
     let binaries = TestBinaries::find().unwrap();
     let bin_dir = binaries.berth.parent().unwrap().display();
-    format!(
-        "{bin_dir}:{}:{bin_dir}/deps",
-        std::env::var("PATH").unwrap()
-    )
+    let system_path = std::env::var("PATH").unwrap();
+    format!("{bin_dir}:{system_path}:{bin_dir}/deps")
 }
 
 /// Builds a command that runs in `dir`, relative to `tests`.
@@ -28,7 +26,7 @@ pub(crate) fn command(program: impl AsRef<OsStr>, dir: &str) -> Command {
 }
 
 /// Asserts that `command` succeeds, and that unittest did not run zero tests.
-pub(crate) fn passes(command: &mut Command) {
+pub(crate) fn assert_passes(command: &mut Command) {
     let result = command.output().unwrap();
     let output = [result.stdout, result.stderr].concat();
     let output = String::from_utf8_lossy(&output);

@@ -1,7 +1,7 @@
 //! Tests the daemons' systemd notifications: readiness, watchdog and shutdown.
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use berth_tests::wait::{self, DEADLINE};
+use berth_tests::wait::DEADLINE;
 use berth_tests::{ClusterOptions, TestCluster};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::harness::block_until;
+
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(8);
+const PAGE_BYTES: u64 = 4_096;
 
 /// Stands in for systemd's end of `NOTIFY_SOCKET`.
 struct NotifyListener {
@@ -46,7 +49,23 @@ impl NotifyListener {
                 return;
             }
         }
-        panic!("in vain: {expected}");
+        panic!("the daemon did not send {expected} within {DEADLINE:?}");
+    }
+}
+
+/// Copies a non-blocking pipe to `file` until it is closed, and pauses while `reading` is unset.
+fn copy_log(mut pipe: PipeReader, mut file: File, reading: &AtomicBool) {
+    let mut chunk = [0; 64 << 10];
+    let pause = Duration::from_millis(5);
+    loop {
+        while !reading.load(Ordering::SeqCst) {
+            std::thread::sleep(pause);
+        }
+        match pipe.read(&mut chunk) {
+            Ok(0) => return,
+            Ok(length) => file.write_all(&chunk[..length]).unwrap(),
+            Err(_) => std::thread::sleep(pause),
+        }
     }
 }
 
@@ -54,7 +73,7 @@ impl NotifyListener {
 struct SupervisedDaemon {
     child: Child,
     listener: NotifyListener,
-    log: std::io::PipeWriter,
+    log: PipeWriter,
     reading: Arc<AtomicBool>,
 }
 
@@ -62,7 +81,7 @@ impl SupervisedDaemon {
     fn start(binary: &Path, config: &Path) -> Self {
         let dir = config.parent().unwrap();
         let listener = NotifyListener::new(dir);
-        let (mut reader, log) = std::io::pipe().unwrap();
+        let (reader, log) = std::io::pipe().unwrap();
         let child = Command::new(binary)
             .arg("--config")
             .arg(config)
@@ -79,23 +98,12 @@ impl SupervisedDaemon {
             .process_group(0)
             .spawn()
             .unwrap();
+
         rustix::io::ioctl_fionbio(&reader, true).unwrap();
         let reading = Arc::new(AtomicBool::new(true));
         let should_read = Arc::clone(&reading);
-        let mut log_file = File::create(dir.join("log")).unwrap();
-        std::thread::spawn(move || {
-            let mut chunk = [0; 64 << 10];
-            loop {
-                let read = should_read
-                    .load(Ordering::SeqCst)
-                    .then(|| reader.read(&mut chunk));
-                match read {
-                    Some(Ok(0)) => return,
-                    Some(Ok(n)) => log_file.write_all(&chunk[..n]).unwrap(),
-                    Some(Err(_)) | None => std::thread::sleep(Duration::from_millis(5)),
-                }
-            }
-        });
+        let log_file = File::create(dir.join("log")).unwrap();
+        std::thread::spawn(move || copy_log(reader, log_file, &should_read));
         Self {
             child,
             listener,
@@ -107,10 +115,8 @@ impl SupervisedDaemon {
     fn assert_feeds_watchdog(&self) {
         self.listener.wait_for("WATCHDOG=1");
         for _ in 0..4 {
-            assert_eq!(
-                self.listener.receive(WATCHDOG_TIMEOUT).unwrap().trim(),
-                "WATCHDOG=1"
-            );
+            let message = self.listener.receive(WATCHDOG_TIMEOUT).unwrap();
+            assert_eq!(message.trim(), "WATCHDOG=1");
         }
     }
 
@@ -123,9 +129,9 @@ impl SupervisedDaemon {
             let _ = log.write_all(&vec![b'\n'; 1 << 20]);
         });
         // Only the first page of a full pipe can have room left.
-        let full = rustix::pipe::fcntl_getpipe_size(&self.log).unwrap() as u64 - 4_096;
-        let is_full = || (rustix::io::ioctl_fionread(&self.log).unwrap() > full).then_some(());
-        wait::until_blocking("the pipe is full", is_full).unwrap();
+        let capacity = rustix::pipe::fcntl_getpipe_size(&self.log).unwrap() as u64;
+        let is_full = || rustix::io::ioctl_fionread(&self.log).unwrap() > capacity - PAGE_BYTES;
+        block_until("the pipe is full", is_full);
     }
 
     /// Waits for a silence long enough that systemd would restart the daemon.
@@ -134,7 +140,7 @@ impl SupervisedDaemon {
         while let Some(message) = self.listener.receive(WATCHDOG_TIMEOUT) {
             assert!(
                 Instant::now() < deadline,
-                "its loop is stuck, and yet: {message}"
+                "the daemon's loop is stuck, but it still sends {message}"
             );
         }
     }
@@ -144,8 +150,7 @@ impl SupervisedDaemon {
     }
 
     fn assert_stops_on_sigterm(mut self) {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
-        kill_process(pid, Signal::TERM).unwrap();
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         self.listener.wait_for("STOPPING=1");
         assert!(self.child.wait().unwrap().success());
     }
@@ -212,38 +217,26 @@ pub(crate) fn unit_path(name: &str) -> PathBuf {
 
 #[test]
 fn units_have_settings_that_daemons_need() {
-    for (file, lines) in [
-        (
-            "berth-agent.service",
-            &[
-                "Type=notify",
-                "WatchdogSec=30s",
-                "KillMode=process",
-                "Delegate=yes",
-                "OOMPolicy=continue",
-            ][..],
-        ),
-        (
-            "berth-scheduler.service",
-            &[
-                "Type=notify",
-                "WatchdogSec=30s",
-                "KillMode=process",
-                "User=berth",
-            ][..],
-        ),
+    // A setting without `=` may have any value.
+    let shared = [
+        "Type=notify",
+        "WatchdogSec=30s",
+        "KillMode=process",
+        "Restart",
+        "StateDirectory",
+        "RuntimeDirectory",
+        "LogsDirectory",
+    ];
+    let agent: &[&str] = &["Delegate=yes", "OOMPolicy=continue"];
+    let master: &[&str] = &["User=berth"];
+    for (file, specific) in [
+        ("berth-agent.service", agent),
+        ("berth-scheduler.service", master),
     ] {
         let text = std::fs::read_to_string(unit_path(file)).unwrap();
-        for line in lines.iter().chain(&[
-            "Restart",
-            "StateDirectory",
-            "RuntimeDirectory",
-            "LogsDirectory",
-        ]) {
-            let is_present = text
-                .lines()
-                .any(|l| l == *line || l.starts_with(&format!("{line}=")));
-            assert!(is_present, "{file} without {line}");
+        for setting in shared.iter().chain(specific) {
+            let sets = |line: &str| line == *setting || line.starts_with(&format!("{setting}="));
+            assert!(text.lines().any(sets), "{file} lacks {setting}");
         }
     }
 }

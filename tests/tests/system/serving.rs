@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::ensure;
 use berth_tests::cluster::{CliOutput, TestCluster};
 use berth_tests::{examples, streams, wait};
 use serde_json::Value;
@@ -12,67 +13,80 @@ use serde_json::Value;
 async fn run_example(cluster: &TestCluster) -> anyhow::Result<()> {
     let environment = examples::install_environment("serving")?;
     let (_gateway, address) = streams::start_gateway(cluster).await?;
+    submit_workflow(cluster, &environment)?;
+    let python = environment.join("bin/python");
+    check_scale_from_zero(cluster, &python, &address).await?;
+    check_cache_affinity(cluster, &python, &address).await
+}
+
+/// Copies the example into the cluster's directory, submits it, and waits for it.
+fn submit_workflow(cluster: &TestCluster, environment: &Path) -> anyhow::Result<()> {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/serving");
-    for file in std::fs::read_dir(example)?
-        .flatten()
-        .filter(|file| file.path().is_file())
-    {
-        std::fs::copy(file.path(), cluster.dir().join(file.file_name()))?;
+    for file in std::fs::read_dir(example)?.flatten() {
+        if file.path().is_file() {
+            std::fs::copy(file.path(), cluster.dir().join(file.file_name()))?;
+        }
     }
+
     let mut submit = cluster.berth_command(
         &cluster.addresses().join(","),
         &["submit", "--wait", "workflow.toml"],
     );
-    submit.env(
-        "PATH",
-        format!("{}/bin:{}", environment.display(), std::env::var("PATH")?),
-    );
+    let path = format!("{}/bin:{}", environment.display(), std::env::var("PATH")?);
     submit
-        .env("CONDA_PREFIX", &environment)
+        .env("PATH", path)
+        .env("CONDA_PREFIX", environment)
         .env_remove("VIRTUAL_ENV");
     // Forward the variables that this machine needs to reach the model hub.
-    for (name, value) in
-        std::env::vars().filter(|(name, _)| name.starts_with("HF_") || name.starts_with("SSL_"))
-    {
-        submit.args(["--set", &format!("env.{name}=\"{value}\"")]);
+    for (name, value) in std::env::vars() {
+        if name.starts_with("HF_") || name.starts_with("SSL_") {
+            submit.args(["--set", &format!("env.{name}=\"{value}\"")]);
+        }
     }
     let submitted = submit.output()?;
-    anyhow::ensure!(submitted.status.success(), "{submitted:?}");
+    ensure!(submitted.status.success(), "{submitted:?}");
+    Ok(())
+}
 
+async fn check_scale_from_zero(
+    cluster: &TestCluster,
+    python: &Path,
+    address: &str,
+) -> anyhow::Result<()> {
     // An idle service would scale to zero by itself, but only after minutes.
     cluster.berth(&["scale", "chat", "0"]).await?.ok()?;
-    wait::until("no replica is left", Duration::from_secs(60), async || {
-        cluster
-            .tasks()
-            .is_empty()
-            .then_some(())
-            .ok_or(String::new())
-    })
+    wait::until(
+        "no replica is left",
+        Duration::from_secs(60),
+        async || match cluster.tasks().len() {
+            0 => Ok(()),
+            count => Err(format!("{count} tasks")),
+        },
+    )
     .await?;
     cluster.berth(&["scale", "chat", "0-2"]).await?.ok()?;
     let job: Value =
         serde_json::from_str(&cluster.berth(&["job", "chat", "-o", "json"]).await?.ok()?)?;
-    anyhow::ensure!(job["service"]["wanted"] == 0, "{job}");
+    ensure!(job["service"]["wanted"] == 0, "{job}");
 
-    let mut client = Command::new(environment.join("bin/python"));
-    let output = client
+    let output = Command::new(python)
         .arg("ask.py")
         .current_dir(cluster.dir())
         .env("OPENAI_BASE_URL", format!("http://{address}/v1"))
         .output()?;
-    anyhow::ensure!(
-        String::from_utf8_lossy(&output.stdout).contains("Berth runs me"),
-        "{output:?}"
-    );
-    check_cache_affinity(cluster, (&environment, &address)).await
+    let answer = String::from_utf8_lossy(&output.stdout);
+    ensure!(answer.contains("Berth runs me"), "{output:?}");
+    Ok(())
 }
 
-async fn check_cache_affinity(cluster: &TestCluster, client: (&Path, &str)) -> anyhow::Result<()> {
-    let [one, three] = [
-        computed_tokens(cluster, client, 1).await?,
-        computed_tokens(cluster, client, 3).await?,
-    ];
-    anyhow::ensure!(
+async fn check_cache_affinity(
+    cluster: &TestCluster,
+    python: &Path,
+    address: &str,
+) -> anyhow::Result<()> {
+    let one = computed_tokens(cluster, python, address, 1).await?;
+    let three = computed_tokens(cluster, python, address, 3).await?;
+    ensure!(
         three <= 1.2 * one,
         "conversations take {three} prompt tokens on three replicas, and {one} on one"
     );
@@ -86,7 +100,8 @@ async fn check_cache_affinity(cluster: &TestCluster, client: (&Path, &str)) -> a
 /// Returns how many prompt tokens `replicas` fresh replicas compute for a fixed set of conversations.
 async fn computed_tokens(
     cluster: &TestCluster,
-    (environment, address): (&Path, &str),
+    python: &Path,
+    address: &str,
     replicas: u64,
 ) -> anyhow::Result<f64> {
     for count in [0, replicas] {
@@ -94,27 +109,22 @@ async fn computed_tokens(
             .berth(&["scale", "chat", &count.to_string()])
             .await?
             .ok()?;
-        wait::until(
-            "the replicas are ready",
-            Duration::from_secs(120),
-            async || {
-                let job = cluster
-                    .berth(&["job", "chat", "-o", "json"])
-                    .await
-                    .and_then(CliOutput::ok);
-                let job: Value = serde_json::from_str(&job.unwrap_or_default()).unwrap_or_default();
-                let is_ready =
-                    job["service"]["ready"] == count && cluster.tasks().len() as u64 == count;
-                is_ready.then_some(()).ok_or(job.to_string())
-            },
-        )
+        let deadline = Duration::from_secs(120);
+        wait::until("the replicas are ready", deadline, async || {
+            let output = cluster.berth(&["job", "chat", "-o", "json"]).await;
+            let text = output.and_then(CliOutput::ok).unwrap_or_default();
+            let job: Value = serde_json::from_str(&text).unwrap_or_default();
+            let is_ready =
+                job["service"]["ready"] == count && cluster.tasks().len() as u64 == count;
+            if is_ready { Ok(()) } else { Err(text) }
+        })
         .await?;
     }
-    let output = Command::new(environment.join("bin/python"))
+    let output = Command::new(python)
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("serving/conversations.py"))
         .args([address, &replicas.to_string()])
         .output()?;
-    anyhow::ensure!(output.status.success(), "{output:?}");
+    ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stdout).trim().parse()?)
 }
 

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::script::{command, passes};
+use crate::script::{assert_passes, command};
 
 pub(crate) fn python(args: &[&str]) -> Command {
     let mut python = command("python3", "slurm");
@@ -15,7 +15,7 @@ macro_rules! compare_with_slurm {
     ($($case:ident),*) => {$(
         #[test]
         fn $case() {
-            passes(&mut python(&["compare.py", stringify!($case)]));
+            assert_passes(&mut python(&["compare.py", stringify!($case)]));
         }
     )*};
 }
@@ -24,27 +24,27 @@ compare_with_slurm!(changes, errors, layouts, options, signals, steps, views);
 
 #[test]
 fn imported_site_accepts_rejects_and_holds_like_slurm() {
-    passes(&mut python(&["teams.py"]));
+    assert_passes(&mut python(&["teams.py"]));
 }
 
 #[test]
 fn admins_import_a_site_and_keep_their_privileges() {
-    passes(&mut python(&["-m", "unittest", "test_admins"]));
+    assert_passes(&mut python(&["-m", "unittest", "test_admins"]));
 }
 
 #[test]
 fn scripts_and_steps_support_berth_extensions() {
-    passes(&mut python(&["-m", "unittest", "test_product.Scripts"]));
+    assert_passes(&mut python(&["-m", "unittest", "test_product.Scripts"]));
 }
 
 #[test]
 fn berth_run_and_srun_make_the_same_steps() {
-    passes(&mut python(&["-m", "unittest", "test_product.Steps"]));
+    assert_passes(&mut python(&["-m", "unittest", "test_product.Steps"]));
 }
 
 #[test]
 fn site_hooks_profiles_and_scratch_space_apply() {
-    passes(&mut python(&["-m", "unittest", "test_site"]));
+    assert_passes(&mut python(&["-m", "unittest", "test_site"]));
 }
 
 mod smoke {

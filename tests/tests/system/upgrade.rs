@@ -1,6 +1,6 @@
 //! Runs the CLIs of earlier releases against the current daemons. `make test-upgrade` builds them.
 
-use crate::released::{RELEASES, check_release, fixtures_dir, run_script};
+use crate::released::{FIRST_RELEASE, RELEASES, check_release, fixtures_dir, run_script};
 
 fn released_cli(release: &str) -> String {
     let berth = fixtures_dir().join(format!("../../.deps/released/{release}/berth"));
@@ -18,5 +18,5 @@ fn released_clis_work_with_current_daemons() {
 
 #[test]
 fn first_release_cli_works_with_current_daemons() {
-    run_script("first.py", &[], &[&released_cli("1d2f392")]);
+    run_script("first.py", &[], &[&released_cli(FIRST_RELEASE)]);
 }

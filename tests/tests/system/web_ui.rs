@@ -2,20 +2,13 @@
 
 use berth_tests::examples;
 
-use crate::script::{command, passes, search_path};
+use crate::script::{assert_passes, command, search_path};
 
 fn run_node_test(file: &str) {
-    let sign_in_bin = examples::install_environment("sign-in")
-        .unwrap()
-        .join("bin");
-    passes(
-        command("node", "../ui/web")
-            .env(
-                "PATH",
-                format!("{}:{}", sign_in_bin.display(), search_path()),
-            )
-            .args(["--test", "--test-reporter=spec", file]),
-    );
+    let sign_in = examples::install_environment("sign-in").unwrap();
+    let path = format!("{}/bin:{}", sign_in.display(), search_path());
+    let args = ["--test", "--test-reporter=spec", file];
+    assert_passes(command("node", "../ui/web").env("PATH", path).args(args));
 }
 
 #[test]

@@ -31,8 +31,8 @@ fn link_targets(line: &str) -> Vec<&str> {
     // Link text may itself be inline code, so search for its end rather than for the opening bracket.
     for piece in prose {
         let mut rest = piece;
-        while let Some(start) = rest.find("](") {
-            rest = &rest[start + 2..];
+        while let Some((_, after)) = rest.split_once("](") {
+            rest = after;
             targets.push(rest.split([')', ' ']).next().unwrap_or_default());
         }
     }

@@ -29,18 +29,11 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
             ));
         }
     }
-    for file in files
-        .iter()
-        .filter(|file| file.file_name().is_some_and(|name| name == "Cargo.toml"))
-    {
+    for file in files.iter().filter(|file| file.ends_with("Cargo.toml")) {
         let manifest: Table = read(file)?
             .parse()
             .with_context(|| format!("{}", file.display()))?;
-        let inherits = manifest
-            .get("lints")
-            .and_then(|lints| lints.get("workspace"))
-            == Some(&Value::Boolean(true));
-        if manifest.contains_key("package") && !inherits {
+        if manifest.contains_key("package") && !inherits_lints(&manifest) {
             violations.push(format!(
                 "{}: needs `[lints] workspace = true`",
                 file.display()
@@ -48,6 +41,11 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
         }
     }
     Ok(violations)
+}
+
+fn inherits_lints(manifest: &Table) -> bool {
+    let lints = manifest.get("lints");
+    lints.is_some_and(|lints| lints.get("workspace") == Some(&Value::Boolean(true)))
 }
 
 /// Reports third-party entries of `[workspace.dependencies]` that have no comment.
@@ -63,7 +61,9 @@ fn unexplained_dependencies(manifest: &str) -> Vec<String> {
         };
         let starts_entry = section == "[workspace.dependencies]"
             && line.starts_with(|c: char| c.is_alphanumeric());
-        if starts_entry && !value.contains("path =") && !value.contains("# ") {
+        let is_third_party = !value.contains("path =");
+        let has_reason = value.contains("# ");
+        if starts_entry && is_third_party && !has_reason {
             violations.push(format!(
                 "Cargo.toml:{}: say in a comment why {} is here",
                 index + 1,
@@ -89,14 +89,11 @@ fn parse_bans(text: &str) -> anyhow::Result<Vec<String>> {
     let lists = ["disallowed-types", "disallowed-methods"]
         .into_iter()
         .filter_map(|key| table.get(key)?.as_array());
-    let path = |entry: &Value| {
-        entry
-            .get("path")
-            .unwrap_or(entry)
-            .as_str()
-            .map(str::to_owned)
-    };
-    Ok(lists.flatten().filter_map(path).collect())
+    // A ban is either a path, or a table with a `path` key.
+    let paths = lists
+        .flatten()
+        .filter_map(|ban| ban.get("path").unwrap_or(ban).as_str());
+    Ok(paths.map(str::to_owned).collect())
 }
 
 #[cfg(test)]

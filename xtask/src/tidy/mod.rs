@@ -60,6 +60,7 @@ fn check_file(root: &Path, file: &Path, violations: &mut Vec<String>) -> anyhow:
         ));
         return Ok(());
     }
+
     // The remaining rules apply only to text files.
     let Ok(text) = std::fs::read_to_string(&path) else {
         return Ok(());
@@ -75,11 +76,7 @@ fn check_file(root: &Path, file: &Path, violations: &mut Vec<String>) -> anyhow:
     match extension {
         "rs" => violations.extend(sources::check(file, &text).into_iter().map(locate)),
         "md" => {
-            let exists = |target: &Path| {
-                root.join(file)
-                    .parent()
-                    .is_some_and(|p| p.join(target).exists())
-            };
+            let exists = |target: &Path| path.parent().is_some_and(|dir| dir.join(target).exists());
             violations.extend(links::check(&text, exists).into_iter().map(locate));
         }
         _ => {}
@@ -113,24 +110,17 @@ fn source_files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 fn git_files(root: &Path) -> Option<Vec<PathBuf>> {
-    let arguments = [
-        "ls-files",
-        "-z",
-        "--cached",
-        "--others",
-        "--exclude-standard",
-    ];
     let output = Command::new("git")
-        .args(arguments)
+        .args(["ls-files", "-z"])
+        .args(["--cached", "--others", "--exclude-standard"])
         .current_dir(root)
         .output()
         .ok()?;
+    if !output.status.success() {
+        return None;
+    }
     let list = String::from_utf8(output.stdout).ok()?;
-    let files = list
-        .split('\0')
-        .filter(|name| !name.is_empty())
-        .map(PathBuf::from);
-    output.status.success().then(|| files.collect())
+    Some(list.split_terminator('\0').map(PathBuf::from).collect())
 }
 
 fn walk(root: &Path, directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
@@ -139,11 +129,7 @@ fn walk(root: &Path, directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Resu
         let path = directory.join(entry.file_name());
         if !entry.file_type()?.is_dir() {
             files.push(path);
-        } else if !entry
-            .file_name()
-            .to_str()
-            .is_some_and(|name| IGNORED_DIRS.contains(&name))
-        {
+        } else if !IGNORED_DIRS.iter().any(|name| path.ends_with(name)) {
             walk(root, &path, files)?;
         }
     }

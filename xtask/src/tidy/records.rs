@@ -36,23 +36,23 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
     }
     let pins = read(Path::new(PINS_FILE))?;
     let mut violations = check_names(&pins, &records);
-    violations.extend(check_table(&pins, &read(Path::new(TABLE_FILE))?));
+    if let Some(violation) = check_table(&pins, &read(Path::new(TABLE_FILE))?) {
+        violations.push(violation);
+    }
     Ok(violations)
 }
 
 fn is_encoded(file: &Path) -> bool {
-    ENCODED_DIRS
-        .iter()
-        .any(|directory| file.starts_with(directory))
+    ENCODED_DIRS.iter().any(|dir| file.starts_with(dir))
         && file.iter().any(|part| part == "src")
         && file.extension().is_some_and(|extension| extension == "rs")
 }
 
 /// Returns the pinned fields by record name.
 fn parse_pins(text: &str) -> BTreeMap<&str, Vec<&str>> {
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let lines = lines.filter_map(|line| line.split_once(' '));
-    lines
+    text.lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| line.split_once(' '))
         .map(|(name, fields)| (name, fields.split(' ').collect()))
         .collect()
 }
@@ -70,13 +70,14 @@ fn check_names(pins: &str, records: &[SerdeRecord]) -> Vec<String> {
                 fields.join(", ")
             ));
         }
-        violations.extend(others.iter().chain(pinned.iter().skip(1)).map(|record| {
-            format!(
+        // Only one record may have the name, even if several begin with the pinned fields.
+        for record in others.iter().chain(pinned.iter().skip(1)) {
+            violations.push(format!(
                 "{}: the codec takes `{name}` for the record of 0.1.0 with that name; give this one another \
                  with #[serde(rename = \"...\")]",
                 record.location
-            )
-        }));
+            ));
+        }
     }
     violations
 }
@@ -91,8 +92,12 @@ fn check_table(pins: &str, table: &str) -> Option<String> {
     pinned.sort();
     let rows = table.lines().map(str::trim);
     let rows = rows.filter(|line| line.starts_with("(\""));
-    (!rows.eq(&pinned))
-        .then(|| format!("{TABLE_FILE}: differs from {PINS_FILE}; what 0.1.0 wrote never changes"))
+    if rows.eq(&pinned) {
+        return None;
+    }
+    Some(format!(
+        "{TABLE_FILE}: differs from {PINS_FILE}; what 0.1.0 wrote never changes"
+    ))
 }
 
 fn records_in(file: &Path, text: &str) -> Vec<SerdeRecord> {
@@ -147,11 +152,8 @@ impl Visit<'_> for RecordCollector<'_> {
                     Some(case) if case != "PascalCase" => format!("{} in {case}", variant.ident),
                     _ => variant.ident.to_string(),
                 });
-            self.add_record(
-                format!("{name}::{variant_name}"),
-                &variant.ident,
-                &variant.fields,
-            );
+            let record_name = format!("{name}::{variant_name}");
+            self.add_record(record_name, &variant.ident, &variant.fields);
         }
     }
 }
@@ -183,6 +185,7 @@ fn serde_name(ident: &Ident, attributes: &[Attribute]) -> String {
 fn serde_setting(attributes: &[Attribute], key: &str) -> Option<String> {
     attribute_lists(attributes, "serde").find_map(|list| {
         let tokens = list.tokens.clone().into_iter();
+        // The value is the third token of `key = "text"`.
         let value = tokens.skip_while(|token| token.to_string() != key).nth(2)?;
         Some(syn::parse2::<LitStr>(value.into()).ok()?.value())
     })

@@ -33,10 +33,8 @@ pub(super) fn find_markers(text: &str) -> Vec<Violation> {
     for (index, line) in text.lines().enumerate() {
         let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
         if let Some(word) = words.find(|word| MARKERS.contains(word)) {
-            violations.push((
-                index + 1,
-                format!("{word} is left over; do it or write an issue"),
-            ));
+            let message = format!("{word} is left over; do it or write an issue");
+            violations.push((index + 1, message));
         }
     }
     violations
@@ -47,25 +45,21 @@ pub(super) fn check(file: &Path, text: &str) -> Vec<Violation> {
     let mut violations = Vec::new();
     let lines = text.lines().count();
     if lines > MAX_FILE_LINES {
-        violations.push((
-            lines,
-            format!("{lines} lines; split it below {MAX_FILE_LINES}"),
-        ));
+        let message = format!("{lines} lines; split it below {MAX_FILE_LINES}");
+        violations.push((lines, message));
     }
     let parsed = match syn::parse_file(text) {
         Ok(parsed) => parsed,
         Err(error) => {
-            violations.push((
-                error.span().start().line,
-                format!("does not parse: {error}"),
-            ));
+            let line = error.span().start().line;
+            violations.push((line, format!("does not parse: {error}")));
             return violations;
         }
     };
     check_crate_doc(file, text, &mut violations);
     let mut visitor = SourceVisitor {
         violations,
-        test_depth: 0,
+        in_test: false,
         is_pure: is_pure_source(file),
     };
     visitor.visit_file(&parsed);
@@ -73,56 +67,51 @@ pub(super) fn check(file: &Path, text: &str) -> Vec<Violation> {
 }
 
 fn check_crate_doc(file: &Path, text: &str, violations: &mut Vec<Violation>) {
-    let name = file
-        .file_name()
-        .and_then(|n| n.to_str())
-        .unwrap_or_default();
-    let in_src = file.parent().is_some_and(|p| p.ends_with("src"));
-    let is_binary =
-        (name == "main.rs" && in_src) || file.parent().is_some_and(|p| p.ends_with("src/bin"));
-    let min_lines = match (name == "lib.rs" && in_src, is_binary) {
-        (true, _) => MIN_LIBRARY_DOC_LINES,
-        (_, true) => 1,
-        _ => return,
+    let in_bin_dir = file.parent().is_some_and(|dir| dir.ends_with("src/bin"));
+    let min_lines = if file.ends_with("src/lib.rs") {
+        MIN_LIBRARY_DOC_LINES
+    } else if file.ends_with("src/main.rs") || in_bin_dir {
+        1
+    } else {
+        return;
     };
     let doc = text.lines().take_while(|line| line.starts_with("//!"));
-    let found = doc.filter(|line| line.len() > 4).count();
+    let found = doc.filter(|line| line.len() > "//! ".len()).count();
     if found < min_lines {
-        violations.push((1, format!("starts with {found} lines of //! documentation; at least {min_lines}: what it owns, what it must not know, where to start reading")));
+        let message = format!(
+            "starts with {found} lines of //! documentation; at least {min_lines}: what it owns, what it must not \
+             know, where to start reading"
+        );
+        violations.push((1, message));
     }
 }
 
 /// Whether the file is library code of a PURE crate, as opposed to a test or benchmark.
 fn is_pure_source(file: &Path) -> bool {
-    PURE.iter()
-        .any(|(_, directory)| file.starts_with(Path::new(directory).join("src")))
-        && !file
-            .iter()
-            .any(|part| part == "tests" || part == "tests.rs")
+    let mut source_dirs = PURE.iter().map(|(_, dir)| Path::new(dir).join("src"));
+    let is_test = file
+        .iter()
+        .any(|part| part == "tests" || part == "tests.rs");
+    !is_test && source_dirs.any(|dir| file.starts_with(dir))
 }
 
 struct SourceVisitor {
     violations: Vec<Violation>,
-    /// Number of enclosing `#[cfg(test)]` items.
-    test_depth: usize,
+    /// Whether the current item is, or is inside, a test or a `#[cfg(test)]` item.
+    in_test: bool,
     is_pure: bool,
 }
 
 impl SourceVisitor {
-    fn check_function_length(
-        &mut self,
-        name: &syn::Ident,
-        signature: proc_macro2::Span,
-        block: &syn::Block,
-    ) {
-        let start = signature.start().line;
+    fn check_function_length(&mut self, signature: &syn::Signature, block: &syn::Block) {
+        let start = signature.span().start().line;
         let end = block.span().end().line;
         let lines = end - start + 1;
         if lines > MAX_FUNCTION_LINES {
-            self.violations.push((
-                start,
-                format!("fn {name} has {lines} lines; split it below {MAX_FUNCTION_LINES}"),
-            ));
+            let name = &signature.ident;
+            let message =
+                format!("fn {name} has {lines} lines; split it below {MAX_FUNCTION_LINES}");
+            self.violations.push((start, message));
         }
     }
 
@@ -150,25 +139,25 @@ impl SourceVisitor {
 
 impl<'ast> Visit<'ast> for SourceVisitor {
     fn visit_item(&mut self, item: &'ast syn::Item) {
-        let is_test = is_test_only(item);
-        self.test_depth += usize::from(is_test);
+        let was_in_test = self.in_test;
+        self.in_test = was_in_test || is_test_only(item);
         visit::visit_item(self, item);
-        self.test_depth -= usize::from(is_test);
+        self.in_test = was_in_test;
     }
 
     fn visit_item_fn(&mut self, item: &'ast syn::ItemFn) {
-        self.check_function_length(&item.sig.ident, item.sig.span(), &item.block);
+        self.check_function_length(&item.sig, &item.block);
         visit::visit_item_fn(self, item);
     }
 
     fn visit_impl_item_fn(&mut self, item: &'ast syn::ImplItemFn) {
-        self.check_function_length(&item.sig.ident, item.sig.span(), &item.block);
+        self.check_function_length(&item.sig, &item.block);
         visit::visit_impl_item_fn(self, item);
     }
 
     fn visit_trait_item_fn(&mut self, item: &'ast syn::TraitItemFn) {
         if let Some(block) = &item.default {
-            self.check_function_length(&item.sig.ident, item.sig.span(), block);
+            self.check_function_length(&item.sig, block);
         }
         visit::visit_trait_item_fn(self, item);
     }
@@ -188,15 +177,10 @@ impl<'ast> Visit<'ast> for SourceVisitor {
                 .push((line, "#[ignore]: a test runs or goes".to_owned()));
         }
         let allows_lint = node.path().is_ident("allow") || node.path().is_ident("expect");
-        if self.is_pure
-            && self.test_depth == 0
-            && allows_lint
-            && tokens_of(node).contains("disallowed_")
-        {
-            self.violations.push((
-                line,
-                "lifts a ban of a PURE crate outside its tests".to_owned(),
-            ));
+        let lifts_ban = allows_lint && tokens_of(node).contains("disallowed_");
+        if lifts_ban && self.is_pure && !self.in_test {
+            let message = "lifts a ban of a PURE crate outside its tests";
+            self.violations.push((line, message.to_owned()));
         }
         visit::visit_attribute(self, node);
     }
@@ -256,17 +240,15 @@ mod tests {
 
     #[test]
     fn library_needs_longer_crate_docs_than_binary() {
-        assert_eq!(violations("a/src/lib.rs", "//! Name\n").len(), 1);
-        assert_eq!(
-            violations("a/src/lib.rs", "//! Owns.\n//! Not.\n//! Start.\n").len(),
-            0
-        );
-        assert_eq!(violations("a/src/main.rs", "fn main() {}\n").len(), 1);
-        assert_eq!(
-            violations("a/src/main.rs", "//! The binary.\nfn main() {}\n").len(),
-            0
-        );
-        assert_eq!(violations("a/src/other.rs", "fn other() {}\n").len(), 0);
+        for (file, text, expected) in [
+            ("a/src/lib.rs", "//! Name\n", 1),
+            ("a/src/lib.rs", "//! Owns.\n//! Not.\n//! Start.\n", 0),
+            ("a/src/main.rs", "fn main() {}\n", 1),
+            ("a/src/main.rs", "//! The binary.\nfn main() {}\n", 0),
+            ("a/src/other.rs", "fn other() {}\n", 0),
+        ] {
+            assert_eq!(violations(file, text).len(), expected, "{file}: {text}");
+        }
     }
 
     #[test]

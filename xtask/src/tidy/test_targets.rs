@@ -15,9 +15,10 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
     let mut violations = Vec::new();
     for manifest in files.iter().filter(|file| file.ends_with("Cargo.toml")) {
         let table: Table = read(manifest)?.parse()?;
-        let Some(crate_dir) = manifest.parent().filter(|_| table.contains_key("package")) else {
+        if !table.contains_key("package") {
             continue;
-        };
+        }
+        let crate_dir = manifest.parent().unwrap_or(Path::new(""));
         let mut sources = Vec::new();
         for file in files {
             if let Ok(path) = file.strip_prefix(crate_dir)
@@ -27,8 +28,9 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
                 sources.push((path, read(file)?));
             }
         }
-        let found = check_crate(&table, &sources).into_iter();
-        violations.extend(found.map(|violation| format!("{}: {violation}", manifest.display())));
+        for violation in check_crate(&table, &sources) {
+            violations.push(format!("{}: {violation}", manifest.display()));
+        }
     }
     Ok(violations)
 }
@@ -42,6 +44,7 @@ fn check_crate(manifest: &Table, sources: &[SourceFile<'_>]) -> Vec<String> {
             "each of {binaries:?} is linked by itself; make them modules of one tests/NAME/main.rs"
         ));
     }
+
     let is_disabled = |target: &Value, key| target.get(key) == Some(&Value::Boolean(false));
     let lib_disables = |key| manifest.get("lib").is_some_and(|lib| is_disabled(lib, key));
     let bins = manifest.get("bin").and_then(Value::as_array);
@@ -68,7 +71,7 @@ fn check_crate(manifest: &Table, sources: &[SourceFile<'_>]) -> Vec<String> {
 /// Matches cargo's auto-discovery: `tests/NAME.rs` and `tests/NAME/main.rs`.
 fn is_test_binary(path: &Path) -> bool {
     let depth = path.iter().count();
-    path.starts_with("tests") && (depth == 2 || depth == 3 && path.ends_with("main.rs"))
+    path.starts_with("tests") && (depth == 2 || (depth == 3 && path.ends_with("main.rs")))
 }
 
 fn has_test(text: &str) -> bool {

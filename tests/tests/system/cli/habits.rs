@@ -1,9 +1,14 @@
 //! Shell workflows that users bring from other schedulers.
 
-use berth_tests::TestCluster;
-use tokio::process::Command;
+use std::process::Command;
 
-use super::{TIMEOUT, small_cluster};
+use berth_tests::TestCluster;
+use berth_tests::binaries::TestBinaries;
+
+use super::TIMEOUT;
+use crate::harness::{single_master, small_cluster};
+
+const SDK_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk/python");
 
 /// Shell helpers: `job FILE LINE…` writes a small job without restarts, `till TEST` polls, and `is ID STATE` tests a
 /// job's state.
@@ -20,10 +25,13 @@ async fn assert_prints(cluster: &TestCluster, script: &str, expected: &[&str]) -
     let output = output.expect(script).unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{script}\n{text}");
-    expected.iter().fold(text.as_str(), |rest, part| {
-        let found = rest.split_once(part);
-        found.unwrap_or_else(|| panic!("no `{part}` in\n{text}")).1
-    });
+    let mut rest = text.as_str();
+    for part in expected {
+        let Some((_, after)) = rest.split_once(part) else {
+            panic!("no `{part}` in\n{text}");
+        };
+        rest = after;
+    }
     text
 }
 
@@ -140,12 +148,8 @@ async fn steps_start_immediately_and_run_concurrently() {
         echo 'echo $BERTH_CPUS CPU $OMP_NUM_THREADS; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
         job b.toml 'allocation = true' 'gpus = 2' 'command = "for n in 1 2; do berth run -n 1 -g 1 sh meet & done; wait; echo met"'
         berth submit b.toml --set cpus=2 --logs"#;
-    assert_prints(
-        &cluster,
-        script,
-        &["Job 1: completed", "1 CPU 1\n1 CPU 1\nmet"],
-    )
-    .await;
+    let expected = ["Job 1: completed", "1 CPU 1\n1 CPU 1\nmet"];
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,10 +171,7 @@ async fn finished_job_shows_its_last_step() {
     let cluster = small_cluster().await;
     let script = r#"printf 'import berth\ntask = berth.init()\nfor step in range(1, 102): task.progress(step)\n' > count.py
         berth run --set env.PYTHONPATH=$SDK python3 -B count.py; berth job 1"#;
-    let script = format!(
-        "SDK='{}/../sdk/python'\n{script}",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let script = format!("SDK='{SDK_DIR}'\n{script}");
     assert_prints(&cluster, &script, &["step 101"]).await;
 }
 
@@ -207,12 +208,8 @@ async fn requeued_job_resumes_from_checkpoint_on_another_node() {
         "from nothing",
         "`{setp}` stands for nothing",
     ];
-    assert_prints(
-        &small_cluster().await,
-        &format!("{CHECKPOINT_THEN_FAIL}{script}"),
-        &expected,
-    )
-    .await;
+    let script = format!("{CHECKPOINT_THEN_FAIL}{script}");
+    assert_prints(&small_cluster().await, &script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -220,35 +217,21 @@ async fn requeued_elements_resume_from_their_latest_run() {
     let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out$BERTH_ARRAY_INDEX/*"' 'array = "0-1"'; berth submit a.toml --wait || true
         berth requeue 1_1; till 'is 4 failed'; berth requeue 1; till 'is 6 failed'; berth logs 6_0; berth logs 6_1"#;
     let expected = ["of 2 of its elements", "from 100", "from 200"];
-    assert_prints(
-        &small_cluster().await,
-        &format!("{CHECKPOINT_THEN_FAIL}{script}"),
-        &expected,
-    )
-    .await;
+    let script = format!("{CHECKPOINT_THEN_FAIL}{script}");
+    assert_prints(&small_cluster().await, &script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pending_batch_scripts_survive_key_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let keys = dir.path().join("keys");
-    let mut new_key = Command::new(berth_tests::binaries::TestBinaries::find().unwrap().berth);
-    assert!(
-        new_key
-            .args(["secret", "new-key"])
-            .arg(&keys)
-            .output()
-            .await
-            .unwrap()
-            .status
-            .success()
-    );
-    let mut options = berth_tests::ClusterOptions {
-        masters: 1,
-        agents: 1,
-        ..Default::default()
-    };
+    let mut new_key = Command::new(TestBinaries::find().unwrap().berth);
+    new_key.args(["secret", "new-key"]).arg(&keys);
+    assert!(new_key.output().unwrap().status.success());
+    let mut options = single_master(1);
     options.settings.extra_toml = format!("secret_keys = {keys:?}\n");
+    let cluster = TestCluster::start(options).await.unwrap();
+
     let script = r#"berth slurm install slurm; PATH=$PWD/slurm:$PATH
         sbatch --hold --wrap 'echo plain'; sbatch --hold --array 4 --wrap 'echo element'
         berth secret new-key $keys; cp $keys both; sed -i 2d $keys; berth secret reseal || cp both $keys
@@ -258,12 +241,7 @@ async fn pending_batch_scripts_survive_key_rotation() {
         "batch scripts (2)",
         "plain\nelement",
     ];
-    assert_prints(
-        &TestCluster::start(options).await.unwrap(),
-        &format!("keys={keys:?}; {script}"),
-        &expected,
-    )
-    .await;
+    assert_prints(&cluster, &format!("keys={keys:?}; {script}"), &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,9 +261,8 @@ async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
 
 #[test]
 fn metrics_token_is_written_to_given_tls_dir() {
-    let binaries = berth_tests::binaries::TestBinaries::find().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let mut berth = std::process::Command::new(binaries.berth);
+    let mut berth = Command::new(TestBinaries::find().unwrap().berth);
     berth
         .args(["token", "metrics", "prometheus", "--tls-dir"])
         .arg(dir.path());
@@ -315,10 +292,7 @@ async fn submissions_warn_about_unforwarded_variables() {
         berth validate a.toml; berth submit a.toml --dry-run; berth submit a.toml --parsable --set array=0-1; berth run sh go.sh
         python3 -Bc 'import berth; berth.Client().submit("a.toml")'
         berth run --set 'env_from_submitter=["FOLD"]' sh go.sh"#;
-    let script = format!(
-        "export PYTHONPATH='{}/../sdk/python'\n{script}",
-        env!("CARGO_MANIFEST_DIR")
-    );
+    let script = format!("export PYTHONPATH='{SDK_DIR}'\n{script}");
     let text = assert_prints(&cluster, &script, &["fold <>", "fold <3>"]).await;
     assert_eq!(text.matches("\"FOLD\"").count(), 5, "{text}");
 }
@@ -333,18 +307,14 @@ async fn time_limit_that_would_end_elements_or_service_needs_confirmation() {
         job s.toml 'command = "python3 -m http.server -b $SLURMD_NODENAME $BERTH_PORT"' 'kind = "service"' 'replicas = 1'; berth submit s.toml --wait
         berth time-limit 8 1ms || berth cancel 8"#;
     let elements = "2 elements of array 1 have already";
-    assert_prints(
-        &cluster,
-        script,
-        &[
-            elements,
-            elements,
-            "job 1_1 has already",
-            "30m",
-            "job 8 has already",
-        ],
-    )
-    .await;
+    let expected = [
+        elements,
+        elements,
+        "job 1_1 has already",
+        "30m",
+        "job 8 has already",
+    ];
+    assert_prints(&cluster, script, &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

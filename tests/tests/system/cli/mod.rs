@@ -12,42 +12,22 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use berth_proto::v1::{JobState, NodeState};
-use berth_tests::binaries::TestBinaries;
+use berth_proto::v1::JobState;
 use berth_tests::cluster::CliOutput;
-use berth_tests::{ClusterOptions, TestClient, TestCluster, spec, wait};
+use berth_tests::scenario::TIMEOUT;
+use berth_tests::{ClusterOptions, TestClient, TestCluster, spec};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-async fn small_cluster() -> TestCluster {
-    let options = ClusterOptions {
-        masters: 1,
-        agents: 2,
-        ..ClusterOptions::default()
-    };
-    TestCluster::start(options).await.unwrap()
-}
+use crate::harness::{
+    FAILED, NOT_FOUND, run_cli, run_json, run_ok, single_master, small_cluster, wait_state,
+};
 
 async fn cluster_with_short_detectors() -> TestCluster {
     let options = ClusterOptions {
-        masters: 1,
-        agents: 2,
         short_detectors: true,
-        ..ClusterOptions::default()
+        ..single_master(2)
     };
     TestCluster::start(options).await.unwrap()
-}
-
-async fn run_ok(cluster: &TestCluster, args: &[&str]) -> String {
-    cluster.berth(args).await.unwrap().ok().unwrap()
-}
-
-async fn run_json(cluster: &TestCluster, args: &[&str]) -> Value {
-    let mut json_args = args.to_vec();
-    json_args.extend(["-o", "json"]);
-    let text = run_ok(cluster, &json_args).await;
-    serde_json::from_str(&text).unwrap_or_else(|error| panic!("{args:?}: {error}\n{text}"))
 }
 
 /// Asserts that `berth` exits with `code`, and prints an error that contains each of `expected`.
@@ -56,10 +36,10 @@ async fn assert_fails(cluster: &TestCluster, args: &[&str], code: i32, expected:
         code: actual,
         stdout,
         stderr,
-    } = cluster.berth(args).await.unwrap();
+    } = run_cli(cluster, args).await;
     assert_eq!(actual, Some(code), "{args:?}: {stdout}{stderr}");
     assert!(stderr.starts_with("error: "), "{args:?}: {stderr}");
-    assert_eq!(stdout, "", "{args:?}: an error belongs to standard error");
+    assert_eq!(stdout, "", "{args:?}: errors must go to standard error");
     for part in expected {
         assert!(stderr.contains(part), "{args:?}: no `{part}` in\n{stderr}");
     }
@@ -80,30 +60,20 @@ async fn submit(cluster: &TestCluster, name: &str, text: &str) -> String {
 }
 
 async fn wait_running(client: &TestClient, id: &str) {
-    let id = id.parse().unwrap();
-    client
-        .wait_state(id, JobState::Running, TIMEOUT)
-        .await
-        .unwrap();
+    wait_state(client, id.parse().unwrap(), JobState::Running).await;
 }
 
 /// Asserts that the simulator replays the single job in the backup `saved` on the backup's nodes.
 fn assert_backup_replays(cluster: &TestCluster) {
-    let berth_sim = TestBinaries::find()
-        .unwrap()
-        .berth
-        .with_file_name("berth-sim");
-    let replay = std::process::Command::new(berth_sim)
+    let replay = Command::new(cluster.binaries().berth.with_file_name("berth-sim"))
         .args(["replay", "saved", "--policy", "srtf", "--json", "-"])
         .current_dir(cluster.dir())
         .output()
         .unwrap();
     let stderr = String::from_utf8_lossy(&replay.stderr);
     let metrics: Value = serde_json::from_slice(&replay.stdout).expect(&stderr);
-    assert_eq!(
-        (&metrics["jobs"], &metrics["completed"]),
-        (&1.into(), &1.into())
-    );
+    assert_eq!(metrics["jobs"], 1);
+    assert_eq!(metrics["completed"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -115,10 +85,8 @@ async fn cluster_commands_report_masters_status_and_events() {
     let cluster = TestCluster::start(options).await.unwrap();
     let client = cluster.client().unwrap();
     let job = client.submit(&spec::shell("one", "true")).await.unwrap();
-    client
-        .wait_state(job, JobState::Completed, TIMEOUT)
-        .await
-        .unwrap();
+    wait_state(&client, job, JobState::Completed).await;
+
     let masters = run_json(&cluster, &["masters"]).await;
     let masters = masters["masters"].as_array().unwrap();
     assert_eq!(masters.len(), 3);
@@ -127,6 +95,7 @@ async fn cluster_commands_report_masters_status_and_events() {
     let status = run_json(&cluster, &["status"]).await;
     assert_eq!(status["nodes"]["ready"], 1);
     assert_eq!(status["alarm"], "");
+
     let events = run_ok(&cluster, &["events", "-o", "json"]).await;
     let events: Vec<Value> = events
         .lines()
@@ -149,22 +118,18 @@ async fn cluster_commands_report_masters_status_and_events() {
 
     run_ok(&cluster, &["backup", "saved"]).await;
     assert_backup_replays(&cluster);
-    assert_fails(&cluster, &["masters", "remove", "9"], 3, &["9", "hint: "]).await;
-    let followers: Vec<&str> = masters
-        .iter()
-        .filter(|master| master["leader"] == false)
-        .map(|master| master["address"].as_str().unwrap())
-        .collect();
-    for follower in followers {
-        let out = cluster
-            .berth_at(follower, &["job", &job.to_string()])
-            .await
-            .unwrap();
-        assert_eq!(
-            out.code,
-            Some(0),
-            "through the follower {follower}: {out:?}"
-        );
+    assert_fails(
+        &cluster,
+        &["masters", "remove", "9"],
+        NOT_FOUND,
+        &["9", "hint: "],
+    )
+    .await;
+    for follower in masters.iter().filter(|master| master["leader"] == false) {
+        let address = follower["address"].as_str().unwrap();
+        let args = ["job", &job.to_string()];
+        let output = cluster.berth_at(address, &args).await.unwrap();
+        assert_eq!(output.code, Some(0), "follower {address}: {output:?}");
     }
 }
 
@@ -177,12 +142,11 @@ async fn exact_id_wins_and_ambiguous_name_cancels_nothing() {
         let job = spec::shell(&format!("name-{index}"), "sleep 600");
         ids.push(client.submit(&job).await.unwrap());
     }
-    let tenth = ids[9].to_string();
-    assert_eq!(tenth, "10", "ids count from 1");
+    assert_eq!(ids[9], 10, "ids count from 1");
     // An exact id takes precedence over a prefix of `10` and `11`.
     assert_eq!(run_json(&cluster, &["job", "1"]).await["id"], "1");
     client.cancel(1).await.unwrap();
-    let cancelled = cluster.berth(&["cancel", "name-1"]).await.unwrap();
+    let cancelled = run_cli(&cluster, &["cancel", "name-1"]).await;
     assert_ne!(cancelled.code, Some(0), "{cancelled:?}");
     let job = client.job(ids[10]).await.unwrap();
     assert_ne!(
@@ -219,40 +183,28 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
     let wait_s = job_field(&grown, "wait_s", &pending).as_f64().unwrap();
     assert!(
         (3_000.0..=3_600.0).contains(&wait_s),
-        "it starts when one of both is over: {grown}"
+        "the job must start when a running one ends: {grown}"
     );
-    assert_eq!(
-        job_field(&grown, "wait_changed_s", &pending),
-        0.0,
-        "{grown}"
-    );
+    let changed_wait = job_field(&grown, "wait_changed_s", &pending);
+    assert_eq!(changed_wait, 0.0, "{grown}");
     assert_eq!(grown["now"]["gpus"], 4.0);
     assert_eq!(grown["changed"]["gpus"], 6.0);
 
     let drained = run_json(&cluster, &["what-if", "--drain", "n[1-2]"]).await;
-    assert_eq!(
-        job_field(&drained, "wait_changed_s", &pending),
-        Value::Null,
-        "{drained}"
-    );
+    let changed_wait = job_field(&drained, "wait_changed_s", &pending);
+    assert!(changed_wait.is_null(), "{drained}");
     assert_eq!(drained["changed"]["never"], 1, "{drained}");
     let end_s = job_field(&drained, "end_changed_s", &first)
         .as_f64()
         .unwrap();
-    assert!(end_s > 3_000.0, "what runs there finishes: {drained}");
+    assert!(end_s > 3_000.0, "running jobs must finish: {drained}");
 
     let file = job_file(cluster.dir(), "new.toml", &text("new"));
-    let new = run_json(
-        &cluster,
-        &["what-if", "--submit", &file, "--policy", "srtf"],
-    )
-    .await;
+    let args = ["what-if", "--submit", &file, "--policy", "srtf"];
+    let new = run_json(&cluster, &args).await;
     assert_eq!(new["changed"]["policy"], "srtf");
-    let added = &new["jobs"].as_array().unwrap()[0];
-    assert_eq!(
-        (&added["name"], &added["job"]),
-        (&"new".into(), &Value::Null)
-    );
+    assert_eq!(new["jobs"][0]["name"], "new");
+    assert_eq!(new["jobs"][0]["job"], Value::Null);
     let table = run_ok(&cluster, &["what-if", "--submit", &file]).await;
     assert!(
         table.contains("(new)") && table.contains("STARTS IN"),
@@ -260,9 +212,9 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
     );
 
     let nodes = ["what-if", "--add-nodes", "h100x8=1"];
-    assert_fails(&cluster, &nodes, 1, &["h100x8", "a100x2"]).await;
+    assert_fails(&cluster, &nodes, FAILED, &["h100x8", "a100x2"]).await;
     let policy = ["what-if", "--policy", "strf"];
-    assert_fails(&cluster, &policy, 1, &["srtf"]).await;
+    assert_fails(&cluster, &policy, FAILED, &["srtf"]).await;
     assert_eq!(client.nodes().await.unwrap().len(), 2);
     assert_eq!(client.jobs(true).await.unwrap().len(), 3);
 }
@@ -275,28 +227,24 @@ async fn job_table_lists_running_jobs_first() {
     let running = submit(&cluster, "runs.toml", text).await;
     wait_running(&client, &running).await;
     // Needs more GPUs than are free.
-    let file = job_file(
-        cluster.dir(),
-        "waits.toml",
-        "command = \"true\"\nworkers = 2\ngpus = 2\n",
-    );
+    let too_large = "command = \"true\"\nworkers = 2\ngpus = 2\n";
+    let file = job_file(cluster.dir(), "waits.toml", too_large);
     for args in [
         &["submit", &file][..],
         &["submit", &file, "-o", "json"],
         &["submit", &file, "--parsable"],
         &["submit", &file, "--set", "work_dir=/tmp"],
     ] {
-        let output = cluster.berth(args).await.unwrap();
-        assert_eq!(
-            (output.code, output.stderr.as_str()),
-            (Some(0), ""),
-            "{args:?}"
-        );
+        let output = run_cli(&cluster, args).await;
+        assert_eq!(output.code, Some(0), "{args:?}");
+        assert_eq!(output.stderr, "", "{args:?}");
     }
+
     let table = run_ok(&cluster, &["jobs", "--limit", "1", "--no-heading"]).await;
     assert!(table.trim_start().starts_with(&running), "{table}");
+    // JSON lists the newest job first.
     let listed = run_json(&cluster, &["jobs", "--limit", "1"]).await;
-    assert_ne!(listed["jobs"][0]["id"], running.as_str(), "the newest");
+    assert_ne!(listed["jobs"][0]["id"], running.as_str());
     let all = run_ok(&cluster, &["jobs", "--no-heading"]).await;
     let ids = all
         .lines()
@@ -305,15 +253,15 @@ async fn job_table_lists_running_jobs_first() {
     assert_eq!(ids, [1, 2, 3, 4, 5]);
 }
 
-/// Runs `command` with `input` piped to it, and returns its exit code, standard output and standard error.
-async fn run_piped(mut command: Command, input: &'static [u8]) -> (Option<i32>, String, String) {
+/// Runs `command` with `input` piped to it, asserts that it succeeds, and returns its standard output.
+async fn run_piped(mut command: Command, input: &'static [u8]) -> String {
     let run = tokio::task::spawn_blocking(move || {
-        let child = command
+        let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .spawn();
-        let mut child = child.unwrap();
+            .spawn()
+            .unwrap();
         let mut pipe = child.stdin.take().unwrap();
         // Write in two parts. Ignore errors, since a job that stops reading closes the pipe.
         let _ = pipe.write_all(&input[..input.len() / 2]);
@@ -323,12 +271,8 @@ async fn run_piped(mut command: Command, input: &'static [u8]) -> (Option<i32>, 
         child.wait_with_output().unwrap()
     });
     let output = tokio::time::timeout(TIMEOUT, run).await.unwrap().unwrap();
-    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    (
-        output.status.code(),
-        text(output.stdout),
-        text(output.stderr),
-    )
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -346,14 +290,8 @@ async fn run_inherits_stdin_directory_and_virtualenv() {
         command
     };
 
-    let text = "first\nsecond\n";
-    let result = run_piped(run(&["-n2", "-c0.1", "cat"]), text.as_bytes()).await;
-    assert_eq!(
-        (result.0, result.1.as_str()),
-        (Some(0), "0: first\n0: second\n"),
-        "{}",
-        result.2
-    );
+    let stdout = run_piped(run(&["-n2", "-c0.1", "cat"]), b"first\nsecond\n").await;
+    assert_eq!(stdout, "0: first\n0: second\n");
 
     // Large input from a file rather than a pipe.
     let large = work_dir.join("large");
@@ -368,23 +306,16 @@ async fn run_inherits_stdin_directory_and_virtualenv() {
     assert_eq!(count.trim(), (3 << 20).to_string(), "{stderr}");
 
     let mut command = run(&["tool"]);
-    command.env("VIRTUAL_ENV", work_dir.join("venv"));
-    let (code, stdout, stderr) = run_piped(command, b"").await;
-    assert_eq!(code, Some(0), "{stderr}");
-    assert_eq!(
-        stdout,
-        format!("the tool of {}\n", work_dir.join("venv").display())
-    );
+    let venv = work_dir.join("venv");
+    command.env("VIRTUAL_ENV", &venv);
+    let stdout = run_piped(command, b"").await;
+    assert_eq!(stdout, format!("the tool of {}\n", venv.display()));
 
     // A restarted attempt receives the input again.
     let script = "if [ -e seen ]; then cat; else cat > seen; exit 1; fi";
     let restart = ["--set", "restart.max_restarts=1", "sh", "-c", script];
-    let (code, stdout, stderr) = run_piped(run(&restart), b"once more\n").await;
-    assert_eq!(
-        (code, stdout.as_str()),
-        (Some(0), "once more\n"),
-        "{stderr}"
-    );
+    let stdout = run_piped(run(&restart), b"once more\n").await;
+    assert_eq!(stdout, "once more\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -393,19 +324,13 @@ async fn read_commands_support_names_tails_filters_and_completion() {
     let client = cluster.client().unwrap();
     let text = "command = \"seq 1 1000; seq 1 30 >&2\"\nname = \"2024\"\n";
     let id = submit(&cluster, "year.toml", text).await;
-    let job = id.parse().unwrap();
-    client
-        .wait_state(job, JobState::Completed, TIMEOUT)
-        .await
-        .unwrap();
+    wait_state(&client, id.parse().unwrap(), JobState::Completed).await;
     // Look the job up by its name, which resembles an id.
-    assert_eq!(
-        run_json(&cluster, &["job", "2024"]).await["id"],
-        id.as_str()
-    );
-    let tail = cluster.berth(&["logs", "2024", "--tail", "2"]).await;
-    let tail = tail.unwrap();
-    assert_eq!((&*tail.stdout, &*tail.stderr), ("999\n1000\n", "29\n30\n"));
+    let job = run_json(&cluster, &["job", "2024"]).await;
+    assert_eq!(job["id"], id.as_str());
+    let tail = run_cli(&cluster, &["logs", "2024", "--tail", "2"]).await;
+    assert_eq!(tail.stdout, "999\n1000\n");
+    assert_eq!(tail.stderr, "29\n30\n");
     let tail = run_ok(&cluster, &["logs", &id, "--stdout", "--tail-bytes", "3"]).await;
     assert_eq!(tail, "00\n");
 
@@ -416,12 +341,9 @@ async fn read_commands_support_names_tails_filters_and_completion() {
     assert_eq!(run_ok(&cluster, &["events", "--since", "1ms"]).await, "");
 
     let typo = submit(&cluster, "typo.toml", "command = [\"trian\"]\n").await;
-    client
-        .wait_state(typo.parse().unwrap(), JobState::Failed, TIMEOUT)
-        .await
-        .unwrap();
+    wait_state(&client, typo.parse().unwrap(), JobState::Failed).await;
     let expected = ["never started", "command not found: `trian`"];
-    assert_fails(&cluster, &["logs", &typo], 3, &expected).await;
+    assert_fails(&cluster, &["logs", &typo], NOT_FOUND, &expected).await;
 
     for _ in 0..120 {
         let job = spec::shell("many", "sleep 600");
@@ -431,12 +353,8 @@ async fn read_commands_support_names_tails_filters_and_completion() {
     assert_eq!(names.lines().count(), 120);
     let listed = run_json(&cluster, &["jobs"]).await;
     assert_eq!(listed["jobs"].as_array().unwrap().len(), 100);
-    let table = cluster.berth(&["jobs"]).await.unwrap();
-    assert!(
-        table.stderr.contains("20 jobs are left out"),
-        "{}",
-        table.stderr
-    );
+    let notice = run_cli(&cluster, &["jobs"]).await.stderr;
+    assert!(notice.contains("20 jobs are left out"), "{notice}");
 
     let mut shell = cluster.berth_command("", &["--", "berth", "drain", "n"]);
     shell

@@ -4,10 +4,12 @@ use std::os::unix::fs::PermissionsExt;
 
 use berth_proto::v1::JobState;
 use berth_tests::binaries::TestBinaries;
-use berth_tests::cluster::{ClusterOptions, TestCluster};
-use berth_tests::wait;
+use berth_tests::cluster::{CliOutput, TestCluster};
 
-use super::{TIMEOUT, assert_fails, job_file, run_json, run_ok, small_cluster, submit};
+use super::{TIMEOUT, assert_fails, job_file, submit};
+use crate::harness::{
+    NOT_FOUND, run_cli, run_json, run_ok, single_master, small_cluster, wait_for_output, wait_state,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workflow_exit_code_ignores_skipped_jobs() {
@@ -20,7 +22,7 @@ async fn workflow_exit_code_ignores_skipped_jobs() {
     run_ok(&cluster, &["submit", &file, "--wait"]).await;
     let bad_dir = "jobs.train.work_dir=/no/such/directory";
     let args = ["submit", &file, "--wait", "--set", bad_dir];
-    let output = cluster.berth(&args).await.unwrap();
+    let output = run_cli(&cluster, &args).await;
     assert_eq!(output.code, Some(126), "{}", output.stderr);
 }
 
@@ -46,7 +48,7 @@ max_restarts = 0
         berth.display()
     );
     let file = job_file(cluster.dir(), "allocation.toml", &text);
-    let result = cluster.berth(&["submit", "--logs", &file]).await.unwrap();
+    let result = run_cli(&cluster, &["submit", "--logs", &file]).await;
     assert_eq!(result.code, Some(0), "{result:?}");
     let mut lines: Vec<&str> = result.stdout.lines().collect();
     lines.sort_unstable();
@@ -59,12 +61,7 @@ max_restarts = 0
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn step_waits_for_worker_with_slow_prolog() {
-    let options = ClusterOptions {
-        masters: 1,
-        agents: 2,
-        ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::prepare(options).await.unwrap();
+    let mut cluster = TestCluster::prepare(single_master(2)).await.unwrap();
     // The prolog is slow on n1 for job 1 and on n2 for job 2, so one job's slow node is not the one that runs its
     // script.
     let script = "#!/bin/sh\n[ \"n$BERTH_JOB_ID\" != \"$BERTH_NODE_NAME\" ] || sleep 1\n";
@@ -80,7 +77,7 @@ async fn step_waits_for_worker_with_slow_prolog() {
     );
     let file = job_file(cluster.dir(), "allocation.toml", &text);
     for _ in 0..2 {
-        let result = cluster.berth(&["submit", "--logs", &file]).await.unwrap();
+        let result = run_cli(&cluster, &["submit", "--logs", &file]).await;
         assert_eq!(result.stdout, "here\nhere\n", "{result:?}");
     }
 }
@@ -88,54 +85,41 @@ async fn step_waits_for_worker_with_slow_prolog() {
 mod smoke {
     use super::*;
 
+    async fn job_id(cluster: &TestCluster, name: &str) -> u64 {
+        let job = run_json(cluster, &["job", name]).await;
+        job["id"].as_str().unwrap().parse().unwrap()
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn array_elements_can_be_inspected_and_cancelled() {
         let cluster = small_cluster().await;
-        let text = "name = \"sweep\"\narray = \"1-6%2\"\ncpus = 0.1\n\
-        command = \"echo index $BERTH_ARRAY_INDEX lr $LR; test $BERTH_ARRAY_INDEX != 2; exec sleep 600\"\n";
-        let text = text.replace(
-            "test $BERTH_ARRAY_INDEX != 2;",
-            "test $BERTH_ARRAY_INDEX != 2 || exit 5;",
-        ) + "[restart]\nmax_restarts = 0\n";
-        let id = submit(&cluster, "sweep.toml", &text).await;
+        let text = r#"
+name = "sweep"
+array = "1-6%2"
+cpus = 0.1
+command = "echo index $BERTH_ARRAY_INDEX lr $LR; test $BERTH_ARRAY_INDEX != 2 || exit 5; exec sleep 600"
+[restart]
+max_restarts = 0
+"#;
+        let id = submit(&cluster, "sweep.toml", text).await;
         let element = |index: u32| format!("{id}_{index}");
-        wait::until(
-            "element 2 has failed, and 3 has its place",
-            TIMEOUT,
-            async || {
-                let job = cluster.berth(&["job", &element(3), "-o", "json"]).await;
-                let text = job.map_err(|e| e.to_string())?.stdout;
-                text.contains("\"running\"").then_some(()).ok_or(text)
-            },
-        )
-        .await
-        .unwrap();
+        let is_running = |output: &CliOutput| output.stdout.contains("\"running\"");
+
+        // Element 3 starts once element 2 has failed.
+        wait_for_output(&cluster, &["job", &element(3), "-o", "json"], is_running).await;
         let jobs = run_ok(&cluster, &["jobs"]).await;
         assert_eq!(jobs.lines().count(), 2, "one line for the array: {jobs}");
-        assert_eq!(
-            run_json(&cluster, &["job", &element(2)]).await["outcome"]["exit_code"],
-            5
-        );
-        assert_eq!(
-            run_ok(&cluster, &["logs", &element(2)]).await,
-            "index 2 lr\n"
-        );
+        let failed = run_json(&cluster, &["job", &element(2)]).await;
+        assert_eq!(failed["outcome"]["exit_code"], 5);
+        let logs = run_ok(&cluster, &["logs", &element(2)]).await;
+        assert_eq!(logs, "index 2 lr\n");
+
         run_ok(&cluster, &["limit", &id, "3"]).await;
         run_ok(&cluster, &["cancel", &format!("{id}_[1,3-5]")]).await;
-        wait::until("the last one runs", TIMEOUT, async || {
-            let job = cluster.berth(&["job", &element(6), "-o", "json"]).await;
-            let text = job.map_err(|e| e.to_string())?.stdout;
-            text.contains("\"running\"").then_some(()).ok_or(text)
-        })
-        .await
-        .unwrap();
-        assert_fails(
-            &cluster,
-            &["logs", &element(9)],
-            3,
-            &["has no element 9", "1-6"],
-        )
-        .await;
+        wait_for_output(&cluster, &["job", &element(6), "-o", "json"], is_running).await;
+        let expected = ["has no element 9", "1-6"];
+        assert_fails(&cluster, &["logs", &element(9)], NOT_FOUND, &expected).await;
+
         run_ok(&cluster, &["cancel", &id]).await;
         let id = id.parse().unwrap();
         let client = cluster.client().unwrap();
@@ -143,12 +127,8 @@ mod smoke {
             .wait(id, "is over", TIMEOUT, |job| job.ended_ms.is_some())
             .await
             .unwrap();
-        assert_eq!(
-            job.state(),
-            JobState::Failed,
-            "one element has failed: {}",
-            job.reason_text
-        );
+        // Element 2 makes the whole array count as failed.
+        assert_eq!(job.state(), JobState::Failed, "{}", job.reason_text);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,15 +154,12 @@ if_unmet = "hold"
         let ids = run_ok(&cluster, &["submit", &file, "--parsable"]).await;
         assert_eq!(ids.lines().count(), 4, "{ids}");
         let client = cluster.client().unwrap();
-        let report = run_json(&cluster, &["job", "report"]).await["id"].clone();
-        let report = report.as_str().unwrap().parse().unwrap();
-        client
-            .wait_state(report, JobState::Completed, TIMEOUT)
-            .await
-            .unwrap();
+        let report_id = job_id(&cluster, "report").await;
+        wait_state(&client, report_id, JobState::Completed).await;
         let report = run_json(&cluster, &["job", "report"]).await;
         assert_eq!(report["state"], "completed", "{report}");
         assert_eq!(run_ok(&cluster, &["logs", "report"]).await, "data\n");
+
         let explanation = run_ok(&cluster, &["why", "alarm"]).await;
         assert!(
             explanation.contains("depends on its failure"),
@@ -192,14 +169,8 @@ if_unmet = "hold"
         for name in ["prepare", "train", "report", "alarm"] {
             assert!(workflow.contains(name), "{workflow}");
         }
-        let alarm = run_json(&cluster, &["job", "alarm"]).await["id"]
-            .as_str()
-            .unwrap()
-            .to_owned();
-        run_ok(&cluster, &["release", &alarm]).await;
-        client
-            .wait_state(alarm.parse().unwrap(), JobState::Completed, TIMEOUT)
-            .await
-            .unwrap();
+        let alarm_id = job_id(&cluster, "alarm").await;
+        run_ok(&cluster, &["release", &alarm_id.to_string()]).await;
+        wait_state(&client, alarm_id, JobState::Completed).await;
     }
 }

@@ -1,6 +1,14 @@
 //! Smoke tests of the everyday commands.
 
-use super::*;
+use berth_proto::v1::{JobState, NodeState};
+use berth_tests::{TestCluster, spec};
+use serde_json::Value;
+
+use super::{assert_fails, job_file, submit, wait_running};
+use crate::harness::{
+    FAILED, NOT_FOUND, UNAVAILABLE, USAGE, run_cli, run_json, run_ok, small_cluster,
+    wait_for_output, wait_state,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_is_submitted_inspected_and_cancelled() {
@@ -22,40 +30,24 @@ async fn job_is_submitted_inspected_and_cancelled() {
     let job = run_json(&cluster, &["job", &id]).await;
     assert_eq!(job["name"], "talker");
     // Read-only commands accept a job name.
-    assert_eq!(
-        run_json(&cluster, &["job", "talker"]).await["id"],
-        id.as_str()
-    );
+    let by_name = run_json(&cluster, &["job", "talker"]).await;
+    assert_eq!(by_name["id"], id.as_str());
     let yaml = run_ok(&cluster, &["job", &id, "-o", "yaml"]).await;
     assert!(yaml.contains("name: talker"), "{yaml}");
-    wait::until("both lines are there", TIMEOUT, async || {
-        let logs = cluster
-            .berth(&["logs", &id])
-            .await
-            .map_err(|e| e.to_string())?;
-        let has_both =
-            logs.stdout.contains("hello\n") && (logs.stdout + &logs.stderr).contains("oops\n");
-        if has_both {
-            Ok(())
-        } else {
-            Err("not yet".to_owned())
-        }
+
+    wait_for_output(&cluster, &["logs", &id], |logs| {
+        let has_error = logs.stdout.contains("oops\n") || logs.stderr.contains("oops\n");
+        logs.stdout.contains("hello\n") && has_error
     })
-    .await
-    .unwrap();
-    assert_eq!(
-        run_ok(&cluster, &["logs", &id, "--stdout"]).await,
-        "hello\n"
-    );
+    .await;
+    let logs = run_ok(&cluster, &["logs", &id, "--stdout"]).await;
+    assert_eq!(logs, "hello\n");
 
     let placed = run_ok(&cluster, &["why", &id, "--placed"]).await;
     assert!(placed.contains("n1") || placed.contains("n2"), "{placed}");
     let output = run_ok(&cluster, &["cancel", &id]).await;
     assert!(output.contains(&id), "{output}");
-    client
-        .wait_state(id.parse().unwrap(), JobState::Cancelled, TIMEOUT)
-        .await
-        .unwrap();
+    wait_state(&client, id.parse().unwrap(), JobState::Cancelled).await;
     assert_eq!(run_ok(&cluster, &["jobs", "-o", "name"]).await, "");
     let all = run_ok(&cluster, &["jobs", "--all", "-o", "name"]).await;
     assert_eq!(all.trim(), id);
@@ -85,44 +77,30 @@ async fn waiting_forwards_output_and_exit_code() {
     let text = "name = \"ends\"\ncommand = \"for i in 1 2 3; do echo line $i; sleep 0.2; done; exit 7\"\n\
                 [restart]\nmax_restarts = 0\n";
     let file = job_file(cluster.dir(), "ends.toml", text);
-    let waited = cluster.berth(&["submit", &file, "--logs"]).await.unwrap();
+    let waited = run_cli(&cluster, &["submit", &file, "--logs"]).await;
     assert_eq!(waited.code, Some(7), "{waited:?}");
     assert_eq!(waited.stdout, "line 1\nline 2\nline 3\n");
-    let followed = cluster.berth(&["logs", "ends", "-f"]).await.unwrap();
+    let followed = run_cli(&cluster, &["logs", "ends", "-f"]).await;
     assert_eq!(followed.stdout, "line 1\nline 2\nline 3\n");
-    let run = cluster
-        .berth(&["run", "sh", "-c", "echo ran; exit 3"])
-        .await
-        .unwrap();
-    assert_eq!(
-        (run.code, run.stdout.as_str()),
-        (Some(3), "ran\n"),
-        "{}",
-        run.stderr
-    );
-    let run = cluster
-        .berth(&["run", "--", "sh", "-c", "kill -9 $$"])
-        .await
-        .unwrap();
+
+    let run = run_cli(&cluster, &["run", "sh", "-c", "echo ran; exit 3"]).await;
+    assert_eq!(run.code, Some(3), "{}", run.stderr);
+    assert_eq!(run.stdout, "ran\n");
+    let run = run_cli(&cluster, &["run", "--", "sh", "-c", "kill -9 $$"]).await;
     assert_eq!(run.code, Some(128 + 9), "{}", run.stderr);
-    let missing = cluster
-        .berth(&["run", "no-such-program-here"])
-        .await
-        .unwrap();
+    let missing = run_cli(&cluster, &["run", "no-such-program-here"]).await;
     assert!(
         matches!(missing.code, Some(126 | 127)) && missing.stderr.contains("no-such-program-here"),
         "{missing:?}"
     );
+
     let key = berth_tests::client::new_key();
     let args = ["submit", &file, "--key", &key, "--parsable"];
     let first = run_ok(&cluster, &args).await;
     let second = run_ok(&cluster, &args).await;
     assert_eq!(first, second, "the same key makes one job");
-    let yaml = job_file(
-        cluster.dir(),
-        "short.yaml",
-        "name: short\ncommand: [\"true\"]\n",
-    );
+    let text = "name: short\ncommand: [\"true\"]\n";
+    let yaml = job_file(cluster.dir(), "short.yaml", text);
     run_ok(&cluster, &["submit", &yaml, "--wait"]).await;
 }
 
@@ -143,53 +121,27 @@ async fn nodes_drain_and_pending_jobs_are_explained() {
 
     run_ok(&cluster, &["drain", "n[1-2]", "--reason", "new disks"]).await;
     let node = client.node("n2").await.unwrap();
-    assert_eq!(
-        (node.state(), node.reason.as_str()),
-        (NodeState::Draining, "new disks")
-    );
+    assert_eq!(node.state(), NodeState::Draining);
+    assert_eq!(node.reason, "new disks");
     let id = submit(&cluster, "one.toml", "command = [\"true\"]\ngpus = 1\n").await;
     let explanation = run_json(&cluster, &["why", &id]).await;
-    let text = explanation.to_string();
-    assert!(
-        !explanation["reason"].as_str().unwrap().is_empty(),
-        "{explanation}"
-    );
-    assert!(
-        text.contains("drain"),
-        "it does not say that the nodes drain: {explanation}"
-    );
+    assert_ne!(explanation["reason"].as_str().unwrap(), "", "{explanation}");
+    assert!(explanation.to_string().contains("drain"), "{explanation}");
     run_ok(&cluster, &["undrain", "n1", "n2"]).await;
-    let id: u64 = id.parse().unwrap();
-    client
-        .wait_state(id, JobState::Completed, TIMEOUT)
-        .await
-        .unwrap();
+    wait_state(&client, id.parse().unwrap(), JobState::Completed).await;
 
     let wide = "name = \"wide\"\nworkers = 4\ngpus = 1\ncommand = \"exec sleep 600\"\n";
     let wide = submit(&cluster, "wide.toml", wide).await;
     wait_running(&client, &wide).await;
     let id = submit(&cluster, "blocked.toml", "command = [\"true\"]\ngpus = 1\n").await;
-    let explanation = wait::until("the reason is known", TIMEOUT, async || {
-        let explanation = cluster
-            .berth(&["why", &id])
-            .await
-            .map_err(|e| e.to_string())?;
-        if explanation.stdout.contains("Resources") || explanation.stdout.contains("GPU") {
-            Ok(explanation.stdout)
-        } else {
-            Err(explanation.stdout)
-        }
+    wait_for_output(&cluster, &["why", &id], |output| {
+        output.stdout.contains("Resources") || output.stdout.contains("GPU")
     })
     .await;
-    assert!(explanation.is_ok(), "{explanation:?}");
-    assert_fails(
-        &cluster,
-        &["node", "fence", "n1"],
-        1,
-        &["not marked lost", "hint: "],
-    )
-    .await;
-    assert_fails(&cluster, &["drain", "n9"], 3, &["n9"]).await;
+
+    let expected = ["not marked lost", "hint: "];
+    assert_fails(&cluster, &["node", "fence", "n1"], FAILED, &expected).await;
+    assert_fails(&cluster, &["drain", "n9"], NOT_FOUND, &["n9"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -198,57 +150,37 @@ async fn errors_have_hints_and_exit_codes() {
     let dir = cluster.dir();
     let client = cluster.client().unwrap();
     for index in 0..12 {
-        client
-            .submit(&spec::shell(&format!("job-{index}"), "true"))
-            .await
-            .unwrap();
+        let job = spec::shell(&format!("job-{index}"), "true");
+        client.submit(&job).await.unwrap();
     }
-    assert_fails(&cluster, &["job", "4711"], 3, &["4711", "hint: "]).await;
-    assert_fails(&cluster, &["cancel", "4711"], 3, &["4711"]).await;
-    assert_fails(&cluster, &["logs", "4711"], 3, &["4711"]).await;
-    assert_fails(&cluster, &["node", "n9"], 3, &["n9"]).await;
+    assert_fails(&cluster, &["job", "4711"], NOT_FOUND, &["4711", "hint: "]).await;
+    assert_fails(&cluster, &["cancel", "4711"], NOT_FOUND, &["4711"]).await;
+    assert_fails(&cluster, &["logs", "4711"], NOT_FOUND, &["4711"]).await;
+    assert_fails(&cluster, &["node", "n9"], NOT_FOUND, &["n9"]).await;
     for _ in 0..2 {
-        client
-            .submit(&spec::shell("twin", "sleep 600"))
-            .await
-            .unwrap();
+        let job = spec::shell("twin", "sleep 600");
+        client.submit(&job).await.unwrap();
     }
-    assert_fails(&cluster, &["job", "twin"], 3, &["twin"]).await;
+    assert_fails(&cluster, &["job", "twin"], NOT_FOUND, &["twin"]).await;
+
     let unknown = job_file(dir, "unknown.toml", "comand = \"true\"\ngpus = -1\n");
-    assert_fails(
-        &cluster,
-        &["submit", &unknown],
-        2,
-        &["comand", "`command`", "gpus"],
-    )
-    .await;
+    let expected = ["comand", "`command`", "gpus"];
+    assert_fails(&cluster, &["submit", &unknown], USAGE, &expected).await;
     let large = job_file(dir, "large.toml", "command = \"true\"\ngpus = 3\n");
-    assert_fails(
-        &cluster,
-        &["submit", &large],
-        1,
-        &["resources.gpus", "no node has more than 2"],
-    )
-    .await;
+    let expected = ["resources.gpus", "no node has more than 2"];
+    assert_fails(&cluster, &["submit", &large], FAILED, &expected).await;
     let broken = job_file(dir, "broken.toml", "command = [\n");
-    assert_fails(&cluster, &["submit", &broken], 2, &["TOML"]).await;
-    assert_fails(&cluster, &["submit", "absent.toml"], 1, &["absent.toml"]).await;
-    assert_fails(
-        &cluster,
-        &["jobs", "--state", "sleeping"],
-        2,
-        &["sleeping", "hint: "],
-    )
-    .await;
-    let usage = cluster.berth(&["jbos"]).await.unwrap();
-    assert_eq!(usage.code, Some(2), "{usage:?}");
-    assert!(
-        usage.stderr.contains("jobs"),
-        "no nearest name: {}",
-        usage.stderr
-    );
+    assert_fails(&cluster, &["submit", &broken], USAGE, &["TOML"]).await;
+    let absent = "absent.toml";
+    assert_fails(&cluster, &["submit", absent], FAILED, &[absent]).await;
+
+    let expected = ["sleeping", "hint: "];
+    assert_fails(&cluster, &["jobs", "--state", "sleeping"], USAGE, &expected).await;
+    let typo = run_cli(&cluster, &["jbos"]).await;
+    assert_eq!(typo.code, Some(USAGE), "{typo:?}");
+    assert!(typo.stderr.contains("jobs"), "no suggestion: {typo:?}");
     let unreachable = cluster.berth_at("127.0.0.1:9", &["jobs"]).await.unwrap();
-    assert_eq!(unreachable.code, Some(69), "{unreachable:?}");
+    assert_eq!(unreachable.code, Some(UNAVAILABLE), "{unreachable:?}");
     assert!(
         unreachable.stderr.contains("127.0.0.1:9") && unreachable.stderr.contains("hint: "),
         "{}",

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use super::{assert_fails, job_file, run_json, run_ok, small_cluster, submit};
+use berth_tests::client::new_key;
+
+use super::{assert_fails, job_file, submit};
+use crate::harness::{NOT_FOUND, run_cli, run_json, run_ok, small_cluster};
 
 fn read(dir: &Path, file: &str) -> String {
     std::fs::read_to_string(dir.join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
@@ -19,10 +22,7 @@ async fn workflow_submission_is_atomic_and_idempotent() {
         ("jobs.2.gpus=99", "jobs.2."),
         ("jobs.2.after=nobody", "`nobody`"),
     ] {
-        let refused = cluster
-            .berth(&["submit", &file, "--set", invalid])
-            .await
-            .unwrap();
+        let refused = run_cli(&cluster, &["submit", &file, "--set", invalid]).await;
         assert!(
             refused.stderr.contains("none of its jobs runs") && refused.stderr.contains(expected),
             "{refused:?}"
@@ -32,14 +32,12 @@ async fn workflow_submission_is_atomic_and_idempotent() {
 
     // Create a finished job with id 1, which `after = [1]` must not be confused with.
     run_ok(&cluster, &["run", "true"]).await;
-    let key = berth_tests::client::new_key();
+    let key = new_key();
     run_ok(&cluster, &["submit", &file, "--key", &key, "--wait"]).await;
     assert_eq!(read(cluster.dir(), "order"), "1\n2 full 0.1\n");
     let retry = run_json(&cluster, &["submit", &file, "--key", &key]).await;
-    assert_eq!(
-        (&retry["duplicate"], &retry["jobs"][1]["id"]),
-        (&true.into(), &"3".into())
-    );
+    assert_eq!(retry["duplicate"], true);
+    assert_eq!(retry["jobs"][1]["id"], "3");
     assert_eq!(client.jobs(true).await.unwrap().len(), 3);
 }
 
@@ -52,16 +50,15 @@ async fn dependency_name_resolves_to_same_users_job() {
     submit(&cluster, "other.toml", &held_job("bob")).await;
     let text = format!("{}after = 'prepare'", held_job("ada"));
     let file = job_file(cluster.dir(), "next.toml", &text);
-    let key = berth_tests::client::new_key();
+    let key = new_key();
     let next = run_json(&cluster, &["submit", &file, "--key", &key]).await;
     let job = run_json(&cluster, &["job", next["id"].as_str().unwrap()]).await;
     assert_eq!(job["spec"]["after"][0], format!("{adas_job}:ok"));
+
     // The name is now ambiguous, which affects new submissions but not retries.
-    assert_eq!(
-        run_json(&cluster, &["submit", &file, "--key", &key]).await["id"],
-        next["id"]
-    );
-    assert_fails(&cluster, &["submit", &file], 3, &["several jobs"]).await;
+    let retry = run_json(&cluster, &["submit", &file, "--key", &key]).await;
+    assert_eq!(retry["id"], next["id"]);
+    assert_fails(&cluster, &["submit", &file], NOT_FOUND, &["several jobs"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,11 +81,10 @@ parameters = [{ LR = 0.10, NOTE = "it's $(id)" }, { LR = 2, NOTE = "" }]
         "[1][it's $(id)][0.10][$LR]"
     );
     assert_eq!(read(cluster.dir(), "lr-2.txt"), "[1][][2][$LR]");
+
     let element = run_json(&cluster, &["job", "1_0"]).await;
-    assert_eq!(
-        (&element["name"], &element["parameters"]["LR"]),
-        (&"try-0.10".into(), &"0.10".into())
-    );
+    assert_eq!(element["name"], "try-0.10");
+    assert_eq!(element["parameters"]["LR"], "0.10");
     let output = run_ok(&cluster, &["job", "1_1"]).await;
     assert!(
         output.contains("LR=2 NOTE=''") && output.contains(": {NOTE} ${LR} '$LR'\n"),

@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use berth_tests::cluster::{ClusterOptions, TestCluster};
+use berth_tests::cluster::TestCluster;
 use serde_json::{Value, json};
+
+use crate::harness::{run_cli, single_master};
 
 const AGENTS: usize = 2;
 /// Gang size, which gives two ranks per node.
@@ -23,8 +25,7 @@ fn install_frameworks() -> PathBuf {
     std::fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
     lock.lock().unwrap();
-    let mut install = Command::new("python3");
-    let output = install
+    let output = Command::new("python3")
         .arg(fixture("install.py"))
         .arg(&dir)
         .output()
@@ -37,23 +38,13 @@ fn install_frameworks() -> PathBuf {
 
 /// Starts two nodes that have distinct addresses, as real hosts do.
 async fn start_cluster() -> TestCluster {
-    let options = ClusterOptions {
-        masters: 1,
-        agents: AGENTS,
-        ..ClusterOptions::default()
-    };
-    let mut cluster = TestCluster::prepare(options).await.unwrap();
+    let mut cluster = TestCluster::prepare(single_master(AGENTS)).await.unwrap();
     for (index, agent) in cluster.agents.iter().enumerate() {
         let text = std::fs::read_to_string(&agent.config).unwrap();
         let address = format!("address = \"127.0.0.1{}\"\n", index + 1);
         std::fs::write(&agent.config, address + &text).unwrap();
     }
-    cluster.start_master(1).unwrap();
-    for agent in 0..AGENTS {
-        cluster.start_agent(agent).unwrap();
-    }
-    let ready = cluster.wait_ready().await;
-    cluster.keep_on_error(ready).unwrap();
+    cluster.start_all().await.unwrap();
     cluster
 }
 
@@ -70,16 +61,13 @@ async fn detect(cluster: &TestCluster, dir: &Path, settings: &[&str]) -> Vec<Val
     std::fs::write(&path, file.to_string()).unwrap();
     let mut args = vec!["submit", "--wait", "-o", "json", path.to_str().unwrap()];
     args.extend(settings.iter().flat_map(|setting| ["--set", *setting]));
-    let job = cluster.berth(&args).await.unwrap();
+    let job = run_cli(cluster, &args).await;
     let status: Value = serde_json::from_str(&job.stdout).unwrap();
     let id = status["id"].as_str().unwrap().to_owned();
+
     let mut ranks = Vec::new();
     for rank in 0..RANKS {
-        let rank = rank.to_string();
-        let logs = cluster
-            .berth(&["logs", &id, "--rank", &rank])
-            .await
-            .unwrap();
+        let logs = run_cli(cluster, &["logs", &id, "--rank", &rank.to_string()]).await;
         let last = logs.stdout.lines().last().unwrap_or_default();
         ranks.push(serde_json::from_str(last).unwrap_or_else(|_| panic!("{settings:?}: {logs:?}")));
     }
@@ -97,15 +85,10 @@ async fn frameworks_detect_rank_and_world_size() {
     // Rank 0 may be on either node, but all ranks must agree on its address.
     let with_main = |ranks: &[Value], rank, local| {
         let main = ranks[0]["lightning"]["main"].clone();
-        assert!(
-            ["127.0.0.11", "127.0.0.12"]
-                .map(Value::from)
-                .contains(&main),
-            "{main}"
-        );
-        let mut rank_info = rank_info(rank, RANKS, local);
-        rank_info["main"] = main;
-        rank_info
+        assert!(main == "127.0.0.11" || main == "127.0.0.12", "{main}");
+        let mut info = rank_info(rank, RANKS, local);
+        info["main"] = main;
+        info
     };
 
     // By default each rank sees only its own GPU, so its local rank is 0.
@@ -137,7 +120,8 @@ async fn frameworks_detect_rank_and_world_size() {
     }
     // Without Slurm's variables, only Accelerate still detects the ranks.
     for (rank, detected) in (0..).zip(detect(&cluster, &dir, &["slurm_env=false"]).await) {
-        assert_eq!([&detected["lightning"], &detected["jax"]], [&json!({}); 2]);
+        assert_eq!(detected["lightning"], json!({}));
+        assert_eq!(detected["jax"], json!({}));
         assert_eq!(detected["accelerate"], rank_info(rank, RANKS, 0));
     }
 }
@@ -147,28 +131,13 @@ async fn open_mpi_starts_in_a_job() {
     let dir = tokio::task::spawn_blocking(install_frameworks)
         .await
         .unwrap();
-    let options = ClusterOptions {
-        masters: 1,
-        agents: 1,
-        ..ClusterOptions::default()
-    };
-    let cluster = TestCluster::start(options).await.unwrap();
+    let cluster = TestCluster::start(single_master(1)).await.unwrap();
     let mpirun = dir.join("bin/mpirun");
-    let allow_root = "env.OMPI_ALLOW_RUN_AS_ROOT=1";
-    let confirm_root = "env.OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1";
-    let run = [
-        "run",
-        "--set",
-        allow_root,
-        "--set",
-        confirm_root,
-        mpirun.to_str().unwrap(),
-    ];
-    let mpirun_args = ["--display", "allocation", "-n", "1", "echo", "hello"];
-    let result = cluster
-        .berth(&[&run[..], &mpirun_args].concat())
-        .await
-        .unwrap();
+    let mut args = vec!["run", "--set", "env.OMPI_ALLOW_RUN_AS_ROOT=1"];
+    args.extend(["--set", "env.OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1"]);
+    args.push(mpirun.to_str().unwrap());
+    args.extend(["--display", "allocation", "-n", "1", "echo", "hello"]);
+    let result = run_cli(&cluster, &args).await;
     assert!(
         result.stdout.contains("slots=1") && result.stdout.contains("\nhello"),
         "{result:?}"

@@ -5,9 +5,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_proto::v1::{Job, JobState};
-use berth_tests::examples;
+use berth_tests::{TestCluster, examples};
 
 const TIMEOUT: Duration = Duration::from_secs(200);
+/// The workflow's jobs prepare, train and evaluate, in that order.
+const TRAINING_JOB: u64 = 2;
 
 fn epoch(job: &Job) -> u32 {
     job.attempt.as_ref().map_or(0, |attempt| attempt.epoch)
@@ -15,11 +17,19 @@ fn epoch(job: &Job) -> u32 {
 
 /// Returns the node that wrote a replicated checkpoint of the current attempt.
 fn checkpoint_writer(job: &Job) -> Option<&String> {
-    let is_copied = |location: &&berth_proto::v1::CheckpointPlaces| {
-        location.epoch == epoch(job) && !location.copied_to.is_empty()
-    };
-    job.node_names
-        .get(&job.places.iter().find(is_copied)?.written_on?)
+    let copied = job
+        .places
+        .iter()
+        .find(|place| place.epoch == epoch(job) && !place.copied_to.is_empty())?;
+    job.node_names.get(&copied.written_on?)
+}
+
+/// Kills a node and deletes its files, which the other nodes on this machine could otherwise read.
+fn destroy_node(cluster: &mut TestCluster, name: &str, work_dir: &Path) {
+    let agent = cluster.agent_index(name).unwrap();
+    cluster.kill_node(agent);
+    std::fs::remove_dir_all(&cluster.agents[agent].data_dir).unwrap();
+    std::fs::remove_file(work_dir.join("out/checkpoint.pt")).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,35 +57,29 @@ async fn torchrun_workflow_survives_scaling_and_node_loss() {
         assert!(output.status.success(), "{args:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
+
     assert_eq!(python(&["submit"]), "1 2 3\n");
     let has_saved = |job: &Job| checkpoint_writer(job).is_some();
     let (initial, _) = client
-        .wait(2, "has saved", TIMEOUT, has_saved)
+        .wait(TRAINING_JOB, "has saved", TIMEOUT, has_saved)
         .await
         .unwrap();
     python(&["scale", "2", "2"]);
     let has_saved_again = |job: &Job| epoch(job) > epoch(&initial) && has_saved(job);
     let (scaled, _) = client
-        .wait(2, "has saved on two workers", TIMEOUT, has_saved_again)
+        .wait(TRAINING_JOB, "has saved again", TIMEOUT, has_saved_again)
         .await
         .unwrap();
 
-    let agent = cluster
-        .agent_index(checkpoint_writer(&scaled).unwrap())
-        .unwrap();
-    cluster.kill_node(agent);
-    // All nodes share this machine, so the others could otherwise read the lost node's files.
-    std::fs::remove_dir_all(&cluster.agents[agent].data_dir).unwrap();
-    std::fs::remove_file(dir.join("out/checkpoint.pt")).unwrap();
+    destroy_node(&mut cluster, checkpoint_writer(&scaled).unwrap(), &dir);
     let (finished, _) = client
-        .wait_state(2, JobState::Completed, TIMEOUT)
+        .wait_state(TRAINING_JOB, JobState::Completed, TIMEOUT)
         .await
         .unwrap();
     let sizes: Vec<usize> = finished.past.iter().map(|past| past.nodes.len()).collect();
-    assert!(
-        sizes[0] == 4 && sizes.len() > 2 && sizes[1..].iter().all(|size| *size == 2),
-        "{sizes:?}"
-    );
+    assert!(sizes.len() > 2, "{sizes:?}");
+    assert_eq!(sizes[0], 4);
+    assert!(sizes[1..].iter().all(|size| *size == 2), "{sizes:?}");
     assert_eq!(finished.spec.unwrap().groups[0].command, ["train.py"]);
     let resumed = finished.past.last().unwrap().resumed_step.unwrap();
     let log = python(&["wait", "2"]);
@@ -85,8 +89,7 @@ async fn torchrun_workflow_survives_scaling_and_node_loss() {
     );
 
     let result = python(&["wait", "3"]);
-    let correct = result
-        .strip_prefix("step 400: ")
-        .and_then(|rest| rest.split(' ').next()?.parse::<u32>().ok());
-    assert!(correct > Some(93), "{result}");
+    let score = result.strip_prefix("step 400: ").expect(&result);
+    let correct: u32 = score.split(' ').next().unwrap().parse().expect(&result);
+    assert!(correct > 93, "{result}");
 }

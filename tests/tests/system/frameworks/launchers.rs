@@ -2,6 +2,8 @@
 
 use berth_tests::examples::{self, FrameworkExample};
 
+use crate::harness::run_cli;
+
 async fn run_example(name: &str) {
     FrameworkExample::isolate(&[FrameworkExample::by_name(name).unwrap()]).unwrap();
     crate::launchers::run_example(name).await;
@@ -36,12 +38,10 @@ async fn early_rank_exit_ends_pmix_job() {
         let program = format!(
             "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {exit_call}"
         );
-        let job = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0 --set";
-        let args: Vec<_> = job
-            .split(' ')
-            .chain([&*venv_setting, "python", "-c", &program])
-            .collect();
-        let result = cluster.berth(&args).await.unwrap();
+        let flags = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0";
+        let mut args: Vec<&str> = flags.split(' ').collect();
+        args.extend(["--set", &venv_setting, "python", "-c", &program]);
+        let result = run_cli(&cluster, &args).await;
         assert_eq!(result.code, Some(code), "{exit_call}: {result:?}");
     }
 }

@@ -9,12 +9,12 @@ mod slurm;
 
 use berth_tests::examples::isolated_environment;
 
-use crate::script::{command, passes};
+use crate::script::{assert_passes, command};
 
 /// Runs Python tests from a subdirectory of `tests`, in a framework's environment.
 fn run_unittest(dir: &str, environment: &str, name: &str) {
     let python = isolated_environment(environment)
         .unwrap()
         .join("bin/python");
-    passes(command(python, dir).args(["-m", "unittest", name]));
+    assert_passes(command(python, dir).args(["-m", "unittest", name]));
 }

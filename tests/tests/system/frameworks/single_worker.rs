@@ -1,4 +1,5 @@
-//! A single worker trains as a workstation does, and resumes only from its own checkpoints. The tests are in `tests/training`.
+//! A single worker trains as a workstation does, and resumes only from its own checkpoints. The tests are in
+//! `tests/training`.
 
 fn run_suite(test: &str) {
     super::run_unittest("training", "training", test);

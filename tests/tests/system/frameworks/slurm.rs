@@ -2,7 +2,7 @@
 
 use berth_tests::examples::install_environment;
 
-use crate::script::passes;
+use crate::script::assert_passes;
 use crate::slurm::python;
 
 fn test_client(environment_name: &str, test: &str) {
@@ -49,7 +49,7 @@ mod long {
 
     #[test]
     fn step_time_limit() {
-        passes(&mut python(&["-m", "unittest", "test_product.TimeLimit"]));
+        assert_passes(&mut python(&["-m", "unittest", "test_product.TimeLimit"]));
     }
 }
 
@@ -61,6 +61,8 @@ mod namespaces {
         let apptainer = install_environment("apptainer")
             .unwrap()
             .join("bin/apptainer");
-        passes(python(&["-m", "unittest", "test_product.Images"]).env("APPTAINER", apptainer));
+        assert_passes(
+            python(&["-m", "unittest", "test_product.Images"]).env("APPTAINER", apptainer),
+        );
     }
 }

@@ -62,7 +62,9 @@ fn follow(page: &ManualPage) {
 
 /// Checks a `tested by` comment: whether the file or directory that it names contains the quoted text.
 fn claim_holds(claim: &str) -> bool {
-    let (text, path) = claim.split_once("` in ").expect("`TEXT` in PATH");
+    let (text, path) = claim
+        .split_once("` in ")
+        .expect("a claim has the form `TEXT` in PATH");
     let files = page::files_below(Path::new(path));
     let mut sources = files.iter().flat_map(std::fs::read_to_string);
     sources.any(|source| source.contains(text))
@@ -167,11 +169,8 @@ mod smoke {
                     "" => page.path.clone(),
                     file => page.path.with_file_name(file),
                 };
-                if !ManualPage::read(target)
-                    .anchors
-                    .iter()
-                    .any(|a| a == heading)
-                {
+                let anchors = ManualPage::read(target).anchors;
+                if !anchors.iter().any(|anchor| anchor == heading) {
                     dead.push(format!("{}: {link}", page.path.display()));
                 }
             }
@@ -182,11 +181,10 @@ mod smoke {
     #[test]
     fn index_links_to_every_page() {
         let index = ManualPage::read("docs/README.md");
-        for page in page::all_pages()
-            .iter()
-            .filter(|page| page.path != index.path)
-        {
-            if let Ok(path) = page.path.strip_prefix("docs") {
+        for page in page::all_pages() {
+            if page.path != index.path
+                && let Ok(path) = page.path.strip_prefix("docs")
+            {
                 let is_linked = index.links.iter().any(|link| Path::new(link) == path);
                 assert!(is_linked, "docs/README.md lacks {}", path.display());
             }

@@ -36,7 +36,8 @@ impl FencedBlock {
     /// The name in a first line such as `# train.py`.
     pub(super) fn file_name(&self) -> Option<&str> {
         let name = self.text.lines().next()?.strip_prefix("# ")?;
-        (name.contains('.') && !name.contains([' ', '/'])).then_some(name)
+        let is_file_name = name.contains('.') && !name.contains([' ', '/']);
+        is_file_name.then_some(name)
     }
 }
 
@@ -47,6 +48,7 @@ impl ManualPage {
             .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let mut page = Self::default();
         let mut comment = String::new();
+        // The text of the current heading, paragraph or code block.
         let mut content = String::new();
         for (event, range) in Parser::new_ext(&text, Options::ENABLE_TABLES).into_offset_iter() {
             match event {

@@ -6,11 +6,11 @@ use berth_scheduler::metrics::table::{LEADER_METRICS, MASTER_METRICS, MetricDefi
 use super::page::repo_root;
 
 /// Top-level keys under "Environment and files".
-const FILE_KEYS: &str = "env env_from_submitter slurm_env gpu_binding work_dir output error append upload download datasets secrets \
-                     secret_files image mounts";
+const FILE_KEYS: &str = "env env_from_submitter slurm_env gpu_binding work_dir output error append upload download \
+                         datasets secrets secret_files image mounts";
 /// Top-level keys under "Start and end".
-const START_KEYS: &str = "time_limit expected signal grace begin start_now hold one_at_a_time after after_one_of after_delay if_unmet array \
-                     max_failures parameters jobs";
+const START_KEYS: &str = "time_limit expected signal grace begin start_now hold one_at_a_time after after_one_of \
+                          after_delay if_unmet array max_failures parameters jobs";
 
 /// Compares the table after each `<!-- generated: NAME -->` marker with the entry of that name in `tables`.
 fn check_tables(page: &str, tables: &[(&str, String)]) {
@@ -28,7 +28,8 @@ fn check_tables(page: &str, tables: &[(&str, String)]) {
         expected = format!("{before}{marker}{table}{}", String::from_iter(after));
     }
     if std::env::var_os("BERTH_UPDATE_GOLDEN").is_some() {
-        return std::fs::write(path, expected).unwrap();
+        std::fs::write(path, expected).unwrap();
+        return;
     }
     assert!(
         published == expected,
@@ -51,11 +52,10 @@ fn key_table<'a>(keys: impl IntoIterator<Item = &'a KeySpec>) -> String {
 #[test]
 fn job_file_page_matches_keys() {
     let job_key = |name: &str| keys::JOB.iter().find(|key| key.name == name).unwrap();
-    let grouped = keys::SHORT_FORM
+    let grouped: Vec<_> = keys::SHORT_FORM
         .iter()
         .chain(&keys::SERVICE)
-        .map(|key| key.name);
-    let grouped: Vec<_> = grouped
+        .map(|key| key.name)
         .chain(FILE_KEYS.split(' '))
         .chain(START_KEYS.split(' '))
         .collect();
@@ -79,13 +79,11 @@ fn job_file_page_matches_keys() {
 }
 
 fn metric_table(metrics: impl IntoIterator<Item = (String, &'static str)>) -> String {
-    let rows = metrics
-        .into_iter()
-        .map(|(name, help)| format!("| `{name}` | {help} |\n"));
-    format!(
-        "| name | meaning |\n| --- | --- |\n{}",
-        String::from_iter(rows)
-    )
+    let mut table = "| name | meaning |\n| --- | --- |\n".to_owned();
+    for (name, help) in metrics {
+        table += &format!("| `{name}` | {help} |\n");
+    }
+    table
 }
 
 fn labelled(name: &str, labels: &[&str]) -> String {
@@ -102,23 +100,17 @@ fn metrics_page_matches_daemons() {
     let (dcgm, agents): (Vec<_>, Vec<_>) = berth_agent::metrics::table::METRICS
         .iter()
         .map(|metric| {
-            (
-                labelled(&metric.served_name(), metric.labels()),
-                metric.help,
-            )
+            let name = labelled(&metric.served_name(), metric.labels());
+            (name, metric.help)
         })
         .partition(|(name, _)| name.starts_with("DCGM_"));
+    let masters = MASTER_METRICS.iter().map(master_row);
+    let leader = LEADER_METRICS.iter().map(master_row);
     let tables = [
         ("agents", metric_table(agents)),
         ("dcgm", metric_table(dcgm)),
-        (
-            "masters",
-            metric_table(MASTER_METRICS.iter().map(master_row)),
-        ),
-        (
-            "leader",
-            metric_table(LEADER_METRICS.iter().map(master_row)),
-        ),
+        ("masters", metric_table(masters)),
+        ("leader", metric_table(leader)),
         ("gateways", metric_table(berth_gateway::metric_reference())),
     ];
     check_tables("metrics.md", &tables);
@@ -135,13 +127,12 @@ fn configuration_table(file: &str) -> String {
             .split_once(" # ")
             .unwrap_or_else(|| panic!("{file}: `{line}` needs a comment"));
         let setting = setting.trim_end();
-        table += &match setting.split_once(" = ") {
-            Some((key, value)) => format!("| `{prefix}{key}` | `{value}` | {meaning} |\n"),
-            None => {
-                prefix = format!("{}.", setting.trim_matches(['[', ']']));
-                format!("| `{setting}` | | {meaning} |\n")
-            }
-        };
+        if let Some((key, value)) = setting.split_once(" = ") {
+            table += &format!("| `{prefix}{key}` | `{value}` | {meaning} |\n");
+        } else {
+            prefix = format!("{}.", setting.trim_matches(['[', ']']));
+            table += &format!("| `{setting}` | | {meaning} |\n");
+        }
     }
     table
 }

@@ -50,24 +50,29 @@ impl BashSession {
 
     pub(super) fn run(&mut self, command: &str) -> Result<ShellOutput, String> {
         self.command_count += 1;
-        let [output, status] =
-            ["output", "status"].map(|name| format!("{name}-{}", self.command_count));
+        let output_file = format!("output-{}", self.command_count);
+        let status_file = format!("status-{}", self.command_count);
         // The final subshell restores `$?` for the next command.
         writeln!(
             self.bash.stdin.as_mut().unwrap(),
-            "{{ {command}\n}} < /dev/null > \"$BERTH_SCRATCH/{output}\" 2>&1\n\
-             status=$?; echo $status > \"$BERTH_SCRATCH/{status}\"; (exit $status)"
+            "{{ {command}\n}} < /dev/null > \"$BERTH_SCRATCH/{output_file}\" 2>&1\n\
+             status=$?; echo $status > \"$BERTH_SCRATCH/{status_file}\"; (exit $status)"
         )
         .unwrap();
-        let read = |name| std::fs::read_to_string(self.scratch.path().join(name));
-        let status = wait::until_blocking(command, || match read(&status) {
-            Ok(status) if status.ends_with('\n') => Some(Some(status)),
-            _ => self.bash.try_wait().unwrap().map(|_| None),
-        });
-        let output = read(&output).unwrap_or_default();
-        let Ok(Some(status)) = status else {
+
+        let dir = self.scratch.path();
+        let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
+        let status = wait::until_blocking(command, || {
+            let status = read(&status_file);
+            let is_over = status.ends_with('\n') || self.bash.try_wait().unwrap().is_some();
+            is_over.then_some(status)
+        })
+        .unwrap_or_default();
+        let output = read(&output_file);
+        // The status is incomplete after a timeout, or if bash itself has exited.
+        if !status.ends_with('\n') {
             return Err(format!("`{command}` does not end. It printed:\n{output}"));
-        };
+        }
         let succeeded = status == "0\n";
         Ok(ShellOutput { succeeded, output })
     }

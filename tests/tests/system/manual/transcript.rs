@@ -2,7 +2,7 @@
 
 use berth_tests::wait;
 
-use super::shell::BashSession;
+use super::shell::{BashSession, ShellOutput};
 
 /// Matches any text within a line or, as a whole line, any number of lines.
 const WILDCARD: &str = "...";
@@ -15,56 +15,65 @@ struct TranscriptStep<'a> {
     expected: Vec<&'a str>,
 }
 
+impl TranscriptStep<'_> {
+    fn is_read_only(&self) -> bool {
+        let words: Vec<&str> = self.command.split(' ').collect();
+        matches!(words[..], ["berth", verb, ..] if READ_ONLY_COMMANDS.contains(&verb))
+    }
+
+    fn run(&self, shell: &mut BashSession, may_fail: bool) -> Result<(), String> {
+        let ShellOutput { succeeded, output } = shell.run(&self.command)?;
+        let printed: Vec<&str> = output.lines().collect();
+        if (succeeded || may_fail) && lines_match(&self.expected, &printed) {
+            return Ok(());
+        }
+        let outcome = if succeeded { "succeeded" } else { "failed" };
+        Err(format!(
+            "`{}` {outcome}, and printed:\n{output}\nThe page shows:\n{}",
+            self.command,
+            self.expected.join("\n")
+        ))
+    }
+}
+
 /// Runs the commands. Each must print what the block shows, and succeed unless `echo $?` shows its exit code.
 pub(super) fn replay(block: &str, shell: &mut BashSession) -> Result<(), String> {
     let steps = parse(block)?;
-    for (index, TranscriptStep { command, expected }) in steps.iter().enumerate() {
+    for (index, step) in steps.iter().enumerate() {
         let may_fail = steps.get(index + 1).is_some_and(|s| s.command == "echo $?");
-        let words: Vec<&str> = command.split(' ').collect();
-        let is_read_only =
-            matches!(words[..], ["berth", verb, ..] if READ_ONLY_COMMANDS.contains(&verb));
-        let mut run = || {
-            let result = shell.run(command)?;
-            let printed: Vec<&str> = result.output.lines().collect();
-            if (result.succeeded || may_fail) && lines_match(expected, &printed) {
-                return Ok(());
+        if step.is_read_only() {
+            let retried = wait::until_blocking(&step.command, || step.run(shell, may_fail).ok());
+            if retried.is_ok() {
+                continue;
             }
-            let outcome = if result.succeeded {
-                "succeeded"
-            } else {
-                "failed"
-            };
-            let printed = &result.output;
-            let documented = expected.join("\n");
-            Err(format!(
-                "`{command}` {outcome}, and printed:\n{printed}\nThe page shows:\n{documented}"
-            ))
-        };
-        if !is_read_only || wait::until_blocking(command, || run().ok()).is_err() {
-            run()?;
         }
+        // If the retries timed out, this last run supplies the error.
+        step.run(shell, may_fail)?;
     }
     Ok(())
 }
 
 fn parse(block: &str) -> Result<Vec<TranscriptStep<'_>>, String> {
     let mut steps: Vec<TranscriptStep> = Vec::new();
-    let mut here_document_end = None;
+    let mut here_document_end: Option<&str> = None;
     for line in block.lines() {
-        match (here_document_end, line.strip_prefix("$ "), steps.last_mut()) {
-            (Some(end), _, Some(step)) => {
-                step.command += &format!("\n{line}");
-                here_document_end = (line != end).then_some(end);
+        if let Some(end) = here_document_end
+            && let Some(step) = steps.last_mut()
+        {
+            step.command += &format!("\n{line}");
+            if line == end {
+                here_document_end = None;
             }
-            (_, Some(command), _) => {
-                here_document_end = command.split_once("<<").map(|(_, end)| end);
-                steps.push(TranscriptStep {
-                    command: command.to_owned(),
-                    expected: Vec::new(),
-                });
-            }
-            (_, None, Some(step)) => step.expected.push(line),
-            (_, None, None) => return Err(format!("`{line}` does not begin with `$ `")),
+        } else if let Some(command) = line.strip_prefix("$ ") {
+            here_document_end = command.split_once("<<").map(|(_, end)| end);
+            steps.push(TranscriptStep {
+                command: command.to_owned(),
+                expected: Vec::new(),
+            });
+        } else if let Some(step) = steps.last_mut() {
+            step.expected.push(line);
+        } else {
+            return Err(format!("`{line}` does not begin with `$ `"));
         }
     }
     Ok(steps)

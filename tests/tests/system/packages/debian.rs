@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::pack::{build_package, repo_root, run_ok, unpack};
 
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -29,9 +31,11 @@ fn control_file(deb: &Path, out: &Path, name: &str) -> String {
 fn assert_starts_no_service(deb: &Path, out: &Path) {
     for script in ["postinst", "prerm", "postrm"] {
         let text = control_file(deb, out, script);
+        // Ignore comments, and commands that are only echoed as advice.
         let commands: Vec<&str> = text
             .lines()
-            .filter(|l| !l.trim_start().starts_with('#'))
+            .map(str::trim_start)
+            .filter(|line| !line.starts_with('#') && !line.starts_with("echo"))
             .collect();
         for forbidden in [
             "systemctl start",
@@ -40,19 +44,10 @@ fn assert_starts_no_service(deb: &Path, out: &Path) {
             "invoke-rc.d",
             "deb-systemd",
         ] {
-            // Ignore commands that are only echoed as advice.
-            let invokes =
-                |line: &&&str| line.contains(forbidden) && !line.trim_start().starts_with("echo");
-            assert!(
-                !commands.iter().any(|line| invokes(&line)),
-                "{script}: {forbidden}"
-            );
+            let is_invoked = commands.iter().any(|line| line.contains(forbidden));
+            assert!(!is_invoked, "{script}: {forbidden}");
         }
-        assert!(
-            run_ok(Command::new("sh").args(["-n", "-c", &text]))
-                .status
-                .success()
-        );
+        run_ok(Command::new("sh").args(["-n", "-c", &text]));
     }
 }
 
@@ -72,32 +67,29 @@ fn assert_daemon_starts(binary: &Path, config: &Path, dir: &Path) {
         .process_group(0)
         .spawn()
         .unwrap();
+
     let mut message = [0; 4_096];
     let received = socket.recv(&mut message);
-    let read_log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
-    let pid = rustix::process::Pid::from_child(&child);
-    let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+    let _ = kill_process(Pid::from_child(&child), Signal::TERM);
     let status = child.wait().unwrap();
-    assert!(
-        received.is_ok_and(|n| message[..n].starts_with(b"READY=1")),
-        "{}",
-        read_log()
-    );
-    assert!(status.success(), "{}", read_log());
+    let output = std::fs::read_to_string(dir.join("log")).unwrap_or_default();
+    let was_ready = received.is_ok_and(|length| message[..length].starts_with(b"READY=1"));
+    assert!(was_ready, "{output}");
+    assert!(status.success(), "{output}");
+}
+
+fn assert_config_is_valid(binary: &Path, file: &Path) {
+    run_ok(Command::new(binary).args(["--check", "--config"]).arg(file));
 }
 
 /// Copies an installed configuration, substituting directories and ports that a test can use.
-fn rewrite_config(installed: &Path, to: &Path, changes: &[(&str, &str)]) {
+fn rewrite_config(installed: &Path, copy: &Path, changes: &[(&str, &str)]) {
     let mut text = std::fs::read_to_string(installed).unwrap();
     for (from, to) in changes {
-        assert!(
-            text.contains(from),
-            "{from} is not in {}",
-            installed.display()
-        );
+        assert!(text.contains(from), "{from} is not in {installed:?}");
         text = text.replace(from, to);
     }
-    std::fs::write(to, text).unwrap();
+    std::fs::write(copy, text).unwrap();
 }
 
 fn free_port() -> String {
@@ -124,11 +116,10 @@ fn agent_package_installs_and_starts() {
     // A node needs the CLI for `berth join`.
     assert_eq!(control_field(&deb, "Recommends"), "systemd, berth");
     assert_starts_no_service(&deb, dir.path());
+
     unpack(&deb, &root);
-    assert!(
-        root.join("usr/lib/systemd/system/berth-agent.service")
-            .is_file()
-    );
+    let unit = root.join("usr/lib/systemd/system/berth-agent.service");
+    assert!(unit.is_file());
     let binary = root.join("usr/bin/berth-agent");
     let config = dir.path().join("agent.toml");
     let port = free_port();
@@ -141,11 +132,7 @@ fn agent_package_installs_and_starts() {
             ("gpus = \"auto\"", "metrics = \"off\""),
         ],
     );
-    run_ok(
-        Command::new(&binary)
-            .args(["--check", "--config"])
-            .arg(root.join("etc/berth/agent.toml")),
-    );
+    assert_config_is_valid(&binary, &root.join("etc/berth/agent.toml"));
     assert_daemon_starts(&binary, &config, dir.path());
     run_ok(
         Command::new(&binary)
@@ -184,11 +171,8 @@ fn agent_unit_waits_for_dependencies_and_does_not_disturb_tasks() {
         assert!(after.contains(&needed), "{needed}");
     }
     assert!(unit.contains("\nLimitCORE=0:") && !unit.contains("\nProtectKernelLogs"));
-    assert!(
-        read("logind.conf")
-            .unwrap()
-            .contains("[Login]\nRemoveIPC=no")
-    );
+    let logind = read("logind.conf").unwrap();
+    assert!(logind.contains("[Login]\nRemoveIPC=no"));
 }
 
 #[test]
@@ -203,6 +187,7 @@ fn master_package_installs_and_starts() {
         "/etc/berth/scheduler.toml"
     );
     assert_starts_no_service(&deb, dir.path());
+
     unpack(&deb, &root);
     for file in [
         "usr/lib/systemd/system/berth-scheduler.service",
@@ -222,11 +207,7 @@ fn master_package_installs_and_starts() {
             ("7600", &port),
         ],
     );
-    run_ok(
-        Command::new(&binary)
-            .args(["--check", "--config"])
-            .arg(root.join("etc/berth/scheduler.toml")),
-    );
+    assert_config_is_valid(&binary, &root.join("etc/berth/scheduler.toml"));
     assert_daemon_starts(&binary, &config, dir.path());
 }
 
@@ -252,16 +233,14 @@ fn run_people_tests(is_selected: impl Fn(&str) -> bool) {
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     let modules = names.filter_map(|name| Some(name.strip_suffix(".py")?.to_owned()));
     let modules = modules.filter(|name| name.starts_with("test_") && is_selected(name));
+    // Fail before building the packages if this host cannot create namespaces.
     run_ok(Command::new("unshare").args(["--mount", "--net", "--pid", "--fork", "true"]));
     let dir = tempfile::tempdir().unwrap();
     for krate in ["berth-cli", "berth-slurm", "berth-scheduler", "berth-agent"] {
         build_package(krate, dir.path());
     }
-    std::fs::copy(
-        berth_fake_nvml::library_path().unwrap(),
-        dir.path().join("libberth_fake_nvml.so"),
-    )
-    .unwrap();
+    let fake_nvml = berth_fake_nvml::library_path().unwrap();
+    std::fs::copy(fake_nvml, dir.path().join("libberth_fake_nvml.so")).unwrap();
     run_ok(
         Command::new("python3")
             .arg(repo_root().join("tests/people/run.py"))

@@ -39,15 +39,12 @@ impl Drop for InstalledCluster {
 
 /// Starts a cluster with the binaries in `bin`, and runs a job on it.
 fn assert_job_runs(bin: &Path, dir: &Path) {
-    let bin = bin.to_owned();
-    let dir = dir.to_owned();
-    let cluster = InstalledCluster { bin, dir };
-    let cluster_dir = cluster.dir.join("cluster");
-    run_ok(
-        cluster
-            .berth(&["up", "--masters", "1", "--agents", "1", "--dir"])
-            .arg(&cluster_dir),
-    );
+    let cluster = InstalledCluster {
+        bin: bin.to_owned(),
+        dir: dir.to_owned(),
+    };
+    let mut up = cluster.berth(&["up", "--masters", "1", "--agents", "1", "--dir"]);
+    run_ok(up.arg(dir.join("cluster")));
     let output = run_ok(&mut cluster.berth(&["run", "--", "echo", "it runs"]));
     assert_eq!(String::from_utf8(output.stdout).unwrap(), "it runs\n");
 }
@@ -90,6 +87,7 @@ fn a_python_wheel() {
     let name = wheel.file_name().into_string().unwrap();
     // The wheel must suit any Python 3, and declare a minimum glibc version.
     assert!(name.contains("-py3-none-manylinux_2_"), "{name}");
+
     let venv = dir.path().join("venv");
     run_ok(Command::new("python3").args(["-m", "venv"]).arg(&venv));
     run_ok(
@@ -109,11 +107,8 @@ fn a_python_wheel() {
 mod from_git {
     use super::*;
 
-    #[test]
-    fn cargo_install_from_git() {
-        let dir = tempfile::tempdir().unwrap();
-        // Copy the working tree, including uncommitted changes.
-        let source = dir.path().join("source");
+    /// Copies the working tree, including uncommitted changes, into a new repository at `source`.
+    fn commit_working_tree(source: &Path) {
         let files = run_ok(Command::new("git").current_dir(repo_root()).args([
             "ls-files",
             "--cached",
@@ -131,7 +126,7 @@ mod from_git {
         let git = |args: &[&str]| {
             run_ok(
                 Command::new("git")
-                    .current_dir(&source)
+                    .current_dir(source)
                     .args(["-c", "user.name=test", "-c", "user.email=test@localhost"])
                     .args(args),
             );
@@ -139,6 +134,13 @@ mod from_git {
         git(&["init", "--quiet"]);
         git(&["add", "--all"]);
         git(&["commit", "--quiet", "--message", "What is here"]);
+    }
+
+    #[test]
+    fn cargo_install_from_git() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = dir.path().join("source");
+        commit_working_tree(&source);
         let root = dir.path().join("root");
         run_ok(
             Command::new("cargo")

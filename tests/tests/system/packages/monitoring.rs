@@ -4,14 +4,15 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use berth_tests::ports::{PortAllocator, loopback};
 use berth_tests::process::DaemonProcess;
 use berth_tests::{ClusterOptions, TestCluster, configure, wait};
 use serde_json::Value;
 
-use super::pack::repo_root;
+use super::pack::{self, repo_root};
+use crate::harness::{block_until, single_master};
 
 fn monitoring_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/monitoring")
@@ -27,19 +28,14 @@ fn prometheus_tool(name: &str) -> Command {
 }
 
 fn run_ok(command: &mut Command) -> String {
-    let output = command.stdin(Stdio::null()).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {stderr}");
-    String::from_utf8(output.stdout).unwrap()
+    String::from_utf8(pack::run_ok(command).stdout).unwrap()
 }
 
 /// Starts a master and two agents with GPUs, all with certificates.
 async fn start_tls_cluster() -> TestCluster {
     let options = ClusterOptions {
-        masters: 1,
-        agents: 2,
         nvml_gpus: Some(2),
-        ..ClusterOptions::default()
+        ..single_master(2)
     };
     let mut cluster = TestCluster::prepare(options).await.unwrap();
     run_ok(&mut admin_command(&cluster, &["init", "tls"]));
@@ -47,22 +43,17 @@ async fn start_tls_cluster() -> TestCluster {
     configure(&cluster.masters[&1].config, &format!("tls_dir = {tls:?}")).unwrap();
     cluster.start_master(1).unwrap();
     wait::until_true("a leader", || {
-        admin_command(&cluster, &["status"])
-            .output()
-            .unwrap()
-            .status
-            .success()
+        let output = admin_command(&cluster, &["status"]).output().unwrap();
+        output.status.success()
     })
     .await;
+
     for index in 0..2 {
         let metrics = loopback(cluster.ports.allocate().unwrap());
         let agent = &cluster.agents[index];
         let tls = issue_certificate(&cluster, "node", &agent.name);
-        configure(
-            &agent.config,
-            &format!("tls_dir = {tls:?}\nmetrics = {metrics:?}"),
-        )
-        .unwrap();
+        let keys = format!("tls_dir = {tls:?}\nmetrics = {metrics:?}");
+        configure(&agent.config, &keys).unwrap();
         cluster.start_agent(index).unwrap();
     }
     cluster
@@ -97,10 +88,7 @@ impl PrometheusServer {
         std::fs::write(&file, config).unwrap();
         let mut command = prometheus_tool("prometheus");
         command.arg(format!("--config.file={}", file.display()));
-        command.arg(format!(
-            "--storage.tsdb.path={}",
-            dir.join("series").display()
-        ));
+        command.arg(format!("--storage.tsdb.path={}/series", dir.display()));
         command.arg(format!("--web.listen-address={address}"));
         let _daemon = DaemonProcess::start(&mut command, &dir.join("prometheus.log")).unwrap();
         Self { address, _daemon }
@@ -124,6 +112,20 @@ impl PrometheusServer {
         let series = data.and_then(|data| data["result"].as_array().cloned());
         series.unwrap_or_default()
     }
+
+    /// Whether there are rules, and all of them have evaluated without an error.
+    fn rules_are_healthy(&self) -> bool {
+        let data = self.api_get("rules").unwrap_or_default();
+        let Some(groups) = data["groups"].as_array() else {
+            return false;
+        };
+        let rules: Vec<&Value> = groups
+            .iter()
+            .filter_map(|group| group["rules"].as_array())
+            .flatten()
+            .collect();
+        !rules.is_empty() && rules.iter().all(|rule| rule["health"] == "ok")
+    }
 }
 
 /// The second scrape job keeps only one metric, because duplicate series would match twice.
@@ -143,27 +145,26 @@ fn prometheus_config(cluster: &TestCluster) -> String {
         let from = cluster.dir().join("tls/metrics-tokens");
         std::fs::copy(from, cluster.dir().join(node).join("metrics-tokens")).unwrap();
     }
-    let example = std::fs::read_to_string(monitoring_dir().join("prometheus.yml")).unwrap();
+
     let tls = tls.display().to_string();
-    let example = example
-        .replace("10.0.0.1:7600", &cluster.masters[&1].address)
+    let master = &cluster.masters[&1].address;
+    let alerts = monitoring_dir().join("berth-alerts.yml");
+    let example = std::fs::read_to_string(monitoring_dir().join("prometheus.yml"))
+        .unwrap()
+        .replace("10.0.0.1:7600", master)
         .replace("/etc/prometheus/berth", &tls)
-        .replace(
-            "berth-alerts.yml",
-            &monitoring_dir()
-                .join("berth-alerts.yml")
-                .display()
-                .to_string(),
-        );
+        .replace("berth-alerts.yml", alerts.to_str().unwrap());
     let by_token = |name: &str| {
         format!(
-            "authorization: {{credentials_file: {tls}/token}}, tls_config: {{ca_file: {tls}/ca.pem, server_name: {name}.berth}}"
+            "authorization: {{credentials_file: {tls}/token}}, \
+             tls_config: {{ca_file: {tls}/ca.pem, server_name: {name}.berth}}"
         )
     };
     format!(
-        "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{example}\n  - {{job_name: by-token, enable_http2: false, {KEEP_AGENT_INFO}, {}, http_sd_configs: [{{url: 'https://{}/targets?role=node', {}}}]}}\n",
+        "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{example}\n  \
+         - {{job_name: by-token, enable_http2: false, {KEEP_AGENT_INFO}, {}, \
+         http_sd_configs: [{{url: 'https://{master}/targets?role=node', {}}}]}}\n",
         by_token("node"),
-        cluster.masters[&1].address,
         by_token("master"),
     )
 }
@@ -172,26 +173,24 @@ fn prometheus_config(cluster: &TestCluster) -> String {
 fn dashboard_queries() -> Vec<(String, String)> {
     let text = std::fs::read_to_string(monitoring_dir().join("berth-dashboard.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&text).unwrap();
-    let panels = dashboard["panels"].as_array().unwrap().iter();
-    let queries = panels.flat_map(|panel| {
-        let targets = panel["targets"].as_array().cloned().unwrap_or_default();
-        let title = panel["title"].as_str().unwrap().to_owned();
-        targets.into_iter().map(move |target| {
+    let mut queries = Vec::new();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        let title = panel["title"].as_str().unwrap();
+        for target in panel["targets"].as_array().into_iter().flatten() {
             let expression = target["expr"].as_str().unwrap();
-            (title.clone(), expression.replace("$node", ".*"))
-        })
-    });
-    queries.collect()
+            queries.push((title.to_owned(), expression.replace("$node", ".*")));
+        }
+    }
+    queries
 }
 
 #[tokio::test]
 async fn prometheus_scrapes_cluster_and_dashboard_has_data() {
     let mut cluster = start_tls_cluster().await;
-    wait::until_blocking("all GPUs", || {
+    block_until("both nodes are ready", || {
         let nodes = run_ok(&mut admin_command(&cluster, &["nodes", "-o", "json"]));
-        (nodes.matches("\"ready\"").count() == 2).then_some(())
-    })
-    .unwrap();
+        nodes.matches("\"ready\"").count() == 2
+    });
     let team = "team set vision --members * --quota 2 --budget 100/total";
     run_ok(admin_command(&cluster, &[]).args(team.split(' ')));
     // Two jobs run and one stays pending.
@@ -200,30 +199,20 @@ async fn prometheus_scrapes_cluster_and_dashboard_has_data() {
     for _ in 0..3 {
         run_ok(&mut admin_command(&cluster, &["submit", "job.toml"]));
     }
+
     let dir = cluster.dir().to_owned();
     let config = prometheus_config(&cluster);
     let prometheus = PrometheusServer::start(&dir, &config, &mut cluster.ports);
     // The targets are the master, and each node by certificate and by token.
-    wait::until_blocking("five targets that answer", || {
-        (prometheus.query("up == 1").len() == 5).then_some(())
-    })
-    .unwrap();
+    block_until("5 targets are up", || {
+        prometheus.query("up == 1").len() == 5
+    });
     assert_eq!(prometheus.query("up == 0"), [] as [Value; 0]);
     for (panel, expression) in dashboard_queries() {
-        wait::until_blocking(&format!("{panel}: {expression}"), || {
-            (!prometheus.query(&expression).is_empty()).then_some(())
-        })
-        .unwrap();
+        let has_data = || !prometheus.query(&expression).is_empty();
+        block_until(&format!("{panel}: {expression}"), has_data);
     }
-    wait::until_blocking("all rules", || {
-        let rules = prometheus.api_get("rules")?;
-        let groups = rules["groups"].as_array()?;
-        let rules = groups.iter().flat_map(|group| group["rules"].as_array());
-        let mut rules = rules.flatten().peekable();
-        rules.peek()?;
-        rules.all(|rule| rule["health"] == "ok").then_some(())
-    })
-    .unwrap();
+    block_until("all rules evaluate", || prometheus.rules_are_healthy());
     let firing = prometheus.query("ALERTS{alertstate=\"firing\"}");
     assert_eq!(firing, [] as [Value; 0]);
 }

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 /// Directory of the binaries that were built with this test.
 pub(crate) fn build_dir() -> PathBuf {
     let exe = std::env::current_exe().unwrap();
-    // TARGET/PROFILE/deps/THIS
+    // The test binary is `TARGET/PROFILE/deps/NAME`.
     exe.parent().and_then(Path::parent).unwrap().to_owned()
 }
 
@@ -35,7 +35,8 @@ pub(crate) fn build_package(krate: &str, out: &Path) -> PathBuf {
     let lock = File::create(cached.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     let this_run = std::env::var("NEXTEST_RUN_ID").unwrap_or(std::process::id().to_string());
-    if !std::fs::read_to_string(&stamp).is_ok_and(|run| run == this_run) {
+    let is_fresh = std::fs::read_to_string(&stamp).is_ok_and(|run| run == this_run);
+    if !is_fresh {
         run_cargo_deb(krate, &cached);
         std::fs::write(stamp, this_run).unwrap();
     }
@@ -51,8 +52,7 @@ fn run_cargo_deb(krate: &str, file: &Path) {
         "debug" => "dev",
         other => other,
     };
-    let tools = repo_root().join(".deps/tools/bin");
-    let mut path = OsString::from(tools);
+    let mut path = OsString::from(repo_root().join(".deps/tools/bin"));
     path.push(":");
     path.push(std::env::var_os("PATH").unwrap_or_default());
     let version = Command::new("cargo")
@@ -64,20 +64,14 @@ fn run_cargo_deb(krate: &str, file: &Path) {
         is_installed,
         "cargo-deb is missing. hint: `cargo xtask tools` installs it"
     );
+
     run_ok(
         Command::new("cargo")
             .current_dir(repo_root())
             .env("PATH", &path)
             .env("CARGO_TARGET_DIR", profile_dir.parent().unwrap())
-            .args([
-                "deb",
-                "--no-build",
-                "--fast",
-                "--locked",
-                "--offline",
-                "--profile",
-                profile,
-            ])
+            .args(["deb", "--no-build", "--fast", "--locked", "--offline"])
+            .args(["--profile", profile])
             .args(match krate {
                 "berth-slurm" => vec!["-p", "berth-cli", "--variant", "slurm"],
                 _ => vec!["-p", krate],

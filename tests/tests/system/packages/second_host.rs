@@ -3,18 +3,21 @@
 //! The hosts are network namespaces.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use berth_tests::binaries::TestBinaries;
 use berth_tests::process::DaemonProcess;
 use berth_tests::scratch::ScratchDir;
-use berth_tests::wait;
+
+use crate::harness::{NOT_FOUND, NOT_PERMITTED, TlsMode, USAGE, block_until};
 
 const PORT: u16 = 7600;
+const MASTER_HOST: usize = 0;
+const NODE_HOST: usize = 1;
+const HOST_ADDRESSES: [&str; 2] = ["10.203.0.1", "10.203.0.2"];
 
 struct HostPair {
     namespaces: [String; 2],
-    addresses: [&'static str; 2],
 }
 
 fn ip(arguments: &str) -> Result<(), String> {
@@ -33,23 +36,22 @@ impl HostPair {
     /// Creates two namespaces joined by a veth pair, with no link to the outside.
     fn new() -> Self {
         let pid = std::process::id();
-        let names = [format!("berth-{pid}-a"), format!("berth-{pid}-b")];
         let hosts = Self {
-            namespaces: names.clone(),
-            addresses: ["10.203.0.1", "10.203.0.2"],
+            namespaces: [format!("berth-{pid}-a"), format!("berth-{pid}-b")],
         };
-        let connected = hosts.connect(&names);
+        let connected = hosts.connect();
         connected.expect("network namespaces need root and iproute2");
         hosts
     }
 
-    fn connect(&self, [a, b]: &[String; 2]) -> Result<(), String> {
+    fn connect(&self) -> Result<(), String> {
+        let [a, b] = &self.namespaces;
         ip(&format!("netns add {a}"))?;
         ip(&format!("netns add {b}"))?;
         ip(&format!(
             "link add veth0 netns {a} type veth peer name veth0 netns {b}"
         ))?;
-        for (name, address) in [(a, self.addresses[0]), (b, self.addresses[1])] {
+        for (name, address) in self.namespaces.iter().zip(HOST_ADDRESSES) {
             ip(&format!("-n {name} address add {address}/24 dev veth0"))?;
             ip(&format!("-n {name} link set lo up"))?;
             ip(&format!("-n {name} link set veth0 up"))?;
@@ -57,7 +59,7 @@ impl HostPair {
         Ok(())
     }
 
-    /// Builds a command that runs on host 0 or 1.
+    /// Builds a command that runs on `MASTER_HOST` or `NODE_HOST`.
     fn command(&self, host: usize, binary: &Path) -> Command {
         let mut command = Command::new("ip");
         command
@@ -87,7 +89,7 @@ impl TwoHostCluster {
     }
 
     fn master_address(&self) -> String {
-        format!("{}:{PORT}", self.hosts.addresses[0])
+        format!("{}:{PORT}", HOST_ADDRESSES[MASTER_HOST])
     }
 
     /// Builds a `berth` command on `host`, for the user whose home directory is named `home`.
@@ -105,8 +107,20 @@ impl TwoHostCluster {
         command
     }
 
+    /// Starts a daemon that reads `NAME.toml` and logs to `NAME.log`.
+    fn start_daemon(&self, host: usize, binary: &Path, name: &str) -> DaemonProcess {
+        let config = self.path(name).with_extension("toml");
+        let mut command = self.hosts.command(host, binary);
+        command.arg("--config").arg(&config);
+        DaemonProcess::start(&mut command, &config.with_extension("log")).unwrap()
+    }
+
+    fn as_user(&self, name: &str) -> Command {
+        self.berth(NODE_HOST, name)
+    }
+
     fn as_admin(&self) -> Command {
-        let mut command = self.berth(0, "root");
+        let mut command = self.berth(MASTER_HOST, "root");
         command.env("BERTH_ADDR", self.master_address());
         command.env("BERTH_TLS_DIR", self.path("tls/admin"));
         command
@@ -117,148 +131,117 @@ impl TwoHostCluster {
         run_ok(self.as_admin().args(arguments))
     }
 
-    /// Joins a user or node from the second host, and returns its home directory.
-    fn join(&self, role: &str, name: &str) -> PathBuf {
+    /// Joins a user or node from the second host.
+    fn join(&self, role: &str, name: &str) {
         let create = [
             "token", "create", "--role", role, "--name", name, "-o", "name",
         ];
         let token = self.admin(&create);
-        let mut command = self.berth(1, name);
+        let mut command = self.as_user(name);
         command.args(["join", "--addr", &self.master_address()]);
         command.env("BERTH_TOKEN", token.trim());
         if role == "node" {
             command.arg("--tls-dir").arg(self.path(name).join("tls"));
         }
         run_ok(&mut command);
-        self.path(name)
     }
 }
 
-fn run(command: &mut Command) -> (Output, String) {
-    let output = command.output().expect("a program that starts");
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output, stderr)
+/// Asserts that `command` exits with `code`, and returns its standard error.
+fn expect_exit(code: i32, command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert_eq!(output.status.code(), Some(code), "{command:?}: {output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 fn run_ok(command: &mut Command) -> String {
-    let (output, stderr) = run(command);
-    assert!(output.status.success(), "{command:?}: {stderr}");
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn node_state(cluster: &TwoHostCluster, node: &str) -> String {
-    let nodes = cluster.admin(&["nodes", "-o", "json"]);
-    let nodes: serde_json::Value = serde_json::from_str(&nodes).expect("JSON");
-    let all = nodes["nodes"].as_array().cloned().unwrap_or_default();
-    let found = all.iter().find(|n| n["name"] == node);
-    found.map_or_else(String::new, |n| {
-        n["state"].as_str().unwrap_or_default().to_owned()
-    })
+fn wait_for_node_state(cluster: &TwoHostCluster, name: &str, state: &str) {
+    block_until(&format!("{name} is {state}"), || {
+        let output = cluster.admin(&["nodes", "-o", "json"]);
+        let listing: serde_json::Value = serde_json::from_str(&output).unwrap();
+        let mut nodes = listing["nodes"].as_array().into_iter().flatten();
+        nodes.any(|node| node["name"] == name && node["state"] == state)
+    });
 }
 
-/// Returns the error with which a daemon rejects a configuration file.
-fn config_error(binary: &Path, file: &Path) -> String {
-    let mut check = Command::new(binary);
-    let (output, stderr) = run(check.arg("--check").arg("--config").arg(file));
-    assert_eq!(output.status.code(), Some(2), "{stderr}");
-    stderr
-}
-
-fn write_configs(cluster: &TwoHostCluster, tls: bool) -> (PathBuf, PathBuf) {
-    let master = cluster.path("master.toml");
-    let agent = cluster.path("agent.toml");
+fn write_configs(cluster: &TwoHostCluster, tls: TlsMode) {
     let address = cluster.master_address();
-    let tls_line = |dir: PathBuf| {
-        if tls {
-            format!("tls_dir = '{}'\n", dir.display())
-        } else {
-            String::new()
-        }
+    let tls_line = |dir: PathBuf| match tls {
+        TlsMode::On => format!("tls_dir = '{}'\n", dir.display()),
+        TlsMode::Off => String::new(),
     };
     let text = format!(
         "id = 1\ndata_dir = '{}'\nlisten = '{address}'\n{}[[masters]]\nid = 1\naddress = '{address}'\n",
         cluster.path("m1").display(),
         tls_line(cluster.path("tls")),
     );
-    std::fs::write(&master, text).unwrap();
+    std::fs::write(cluster.path("master.toml"), text).unwrap();
     let text = format!(
         "accounts = 'agent'\nname = 'gpu-02'\nmasters = ['{address}']\naddress = '{}'\ndata_dir = '{}'\nmetrics = 'off'\n{}",
-        cluster.hosts.addresses[1],
+        HOST_ADDRESSES[NODE_HOST],
         cluster.path("a").display(),
         tls_line(cluster.path("gpu-02/tls")),
     );
-    std::fs::write(&agent, text).unwrap();
-    (master, agent)
+    std::fs::write(cluster.path("agent.toml"), text).unwrap();
 }
 
-fn assert_tls_required(cluster: &TwoHostCluster) -> (PathBuf, PathBuf) {
-    let binaries = &cluster.binaries;
-    let (master_file, agent_file) = write_configs(cluster, false);
+fn assert_tls_required(cluster: &TwoHostCluster) {
+    write_configs(cluster, TlsMode::Off);
     for (binary, file) in [
-        (&binaries.scheduler, &master_file),
-        (&binaries.agent, &agent_file),
+        (&cluster.binaries.scheduler, "master.toml"),
+        (&cluster.binaries.agent, "agent.toml"),
     ] {
-        let stderr = config_error(binary, file);
+        let mut check = Command::new(binary);
+        check.args(["--check", "--config"]).arg(cluster.path(file));
+        let stderr = expect_exit(USAGE, &mut check);
         assert!(
             stderr.contains("not a loopback address") && stderr.contains("berth init"),
             "{stderr}"
         );
     }
-    (master_file, agent_file)
 }
 
 /// Checks that users can manage their own jobs, but neither other users' jobs nor nodes.
 fn check_user_permissions(cluster: &TwoHostCluster) {
     cluster.join("submitter", "ada");
     cluster.join("submitter", "bob");
+    let ada = || cluster.as_user("ada");
     // `berth join` has stored the masters' address and the client certificate.
-    let stdout =
-        run_ok(
-            cluster
-                .berth(1, "ada")
-                .args(["run", "sh", "-c", "echo from the second host"]),
-        );
+    let stdout = run_ok(ada().args(["run", "sh", "-c", "echo from the second host"]));
     assert_eq!(stdout, "from the second host\n");
+
     // Standard input travels from the first host to the task on the second.
     let input = cluster.path("typed");
     std::fs::write(&input, "from the first host\n").unwrap();
     let mut admin = cluster.as_admin();
     admin.stdin(std::fs::File::open(&input).unwrap());
     assert_eq!(run_ok(admin.args(["run", "cat"])), "from the first host\n");
+
     let job = cluster.path("job.toml");
-    std::fs::write(
-        &job,
-        "name = 'long'\n[[groups]]\nname = 'w'\ncommand = ['sleep', '600']\n",
-    )
-    .unwrap();
-    let id = run_ok(
-        cluster
-            .berth(1, "ada")
-            .args(["submit", "--parsable"])
-            .arg(&job),
-    );
+    let text = "name = 'long'\n[[groups]]\nname = 'w'\ncommand = ['sleep', '600']\n";
+    std::fs::write(&job, text).unwrap();
+    let id = run_ok(ada().args(["submit", "--parsable"]).arg(&job));
     let id = id.trim();
-    let (refused, stderr) = run(cluster.berth(1, "bob").args(["cancel", id]));
-    assert_eq!(refused.status.code(), Some(77), "{stderr}");
-    assert!(
-        stderr.contains(&format!("job {id} is ada's: bob may not cancel it")),
-        "{stderr}"
-    );
+    let stderr = expect_exit(NOT_PERMITTED, cluster.as_user("bob").args(["cancel", id]));
+    let refusal = format!("job {id} is ada's: bob may not cancel it");
+    assert!(stderr.contains(&refusal), "{stderr}");
     assert!(stderr.contains("ask ada or an admin"), "{stderr}");
-    run_ok(cluster.berth(1, "ada").args(["cancel", id]));
-    let (refused, stderr) = run(cluster.berth(1, "ada").args(["drain", "gpu-02"]));
-    assert_eq!(refused.status.code(), Some(77), "{stderr}");
+    run_ok(ada().args(["cancel", id]));
+    expect_exit(NOT_PERMITTED, ada().args(["drain", "gpu-02"]));
 }
 
 fn check_revocation(cluster: &TwoHostCluster) {
     let typo = ["cert", "revoke", "submitter", "adda"];
-    let (refused, stderr) = run(cluster.as_admin().args(typo));
-    assert_eq!(refused.status.code(), Some(3), "{stderr}");
+    let stderr = expect_exit(NOT_FOUND, cluster.as_admin().args(typo));
     assert!(stderr.contains("nothing was revoked"), "{stderr}");
     cluster.admin(&["cert", "revoke", "submitter", "beside", "--unlisted"]);
     cluster.admin(&["cert", "revoke", "submitter", "ada"]);
-    let (refused, stderr) = run(cluster.berth(1, "ada").arg("jobs"));
-    assert_eq!(refused.status.code(), Some(77), "{stderr}");
+    let stderr = expect_exit(NOT_PERMITTED, cluster.as_user("ada").arg("jobs"));
     assert!(stderr.contains("revoked"), "{stderr}");
 }
 
@@ -272,53 +255,29 @@ mod namespaces {
             binaries: TestBinaries::find().unwrap(),
             scratch: ScratchDir::new(None).unwrap(),
         };
-        let binaries = cluster.binaries.clone();
-        let (master_file, agent_file) = assert_tls_required(&cluster);
-        write_configs(&cluster, true);
-        let mut init = cluster.berth(0, "root");
+        let binaries = &cluster.binaries;
+        assert_tls_required(&cluster);
+
+        write_configs(&cluster, TlsMode::On);
+        let mut init = cluster.berth(MASTER_HOST, "root");
         init.current_dir(cluster.scratch.path());
         let admin_dir = run_ok(init.args(["init", "tls", "-o", "name"]));
         assert_eq!(Path::new(admin_dir.trim()), cluster.path("tls/admin"));
-        let mut master = cluster.hosts.command(0, &binaries.scheduler);
-        let mut master = DaemonProcess::start(
-            master.arg("--config").arg(&master_file),
-            &cluster.path("master.log"),
-        )
-        .unwrap();
-        wait::until_blocking("a leader", || {
-            (cluster.admin(&["status", "-o", "name"]).len() > 1).then_some(())
-        })
-        .unwrap();
+        let mut master = cluster.start_daemon(MASTER_HOST, &binaries.scheduler, "master");
+        let has_leader = || cluster.admin(&["status", "-o", "name"]).len() > 1;
+        block_until("a leader is elected", has_leader);
         cluster.join("node", "gpu-02");
-        let mut agent = cluster.hosts.command(1, &binaries.agent);
-        let mut agent = DaemonProcess::start(
-            agent.arg("--config").arg(&agent_file),
-            &cluster.path("agent.log"),
-        )
-        .unwrap();
-        wait::until_blocking("the second host", || {
-            (node_state(&cluster, "gpu-02") == "ready").then_some(())
-        })
-        .unwrap();
+        let mut agent = cluster.start_daemon(NODE_HOST, &binaries.agent, "agent");
+        wait_for_node_state(&cluster, "gpu-02", "ready");
 
         check_user_permissions(&cluster);
         // `berth bench` must also present the caller's certificate, which the master requires.
-        let report = cluster.admin(&[
-            "bench",
-            "submit",
-            "--held",
-            "--seconds",
-            "1",
-            "--clients",
-            "2",
-        ]);
+        let bench = "bench submit --held --seconds 1 --clients 2";
+        let report = run_ok(cluster.as_admin().args(bench.split(' ')));
         assert!(report.contains("a second"), "{report}");
         check_revocation(&cluster);
         cluster.admin(&["cert", "revoke", "node", "gpu-02"]);
-        wait::until_blocking("the loss of the second host", || {
-            (node_state(&cluster, "gpu-02") == "lost").then_some(())
-        })
-        .unwrap();
+        wait_for_node_state(&cluster, "gpu-02", "lost");
 
         agent.kill();
         let mut stop = Command::new(&binaries.agent);

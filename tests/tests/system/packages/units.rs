@@ -28,11 +28,7 @@ fn units_pass_systemd_verify() {
         assert!(text.contains(&installed));
         // `systemd-analyze` checks that the binary exists.
         let copy = dir.path().join(&file);
-        std::fs::write(
-            &copy,
-            text.replace(&installed, &binary.display().to_string()),
-        )
-        .unwrap();
+        std::fs::write(&copy, text.replace(&installed, binary.to_str().unwrap())).unwrap();
         let verify = Command::new("systemd-analyze")
             .arg("verify")
             .arg(&copy)
@@ -73,7 +69,7 @@ fn master_can_read_ca_key_created_by_root() {
     const BERTH_UID: u32 = 4_242;
     assert!(
         rustix::process::geteuid().is_root(),
-        "only root can hand a key over"
+        "this test must run as root"
     );
     let binaries = TestBinaries::find().unwrap();
     let root = tempfile::tempdir().unwrap();
@@ -84,16 +80,11 @@ fn master_can_read_ca_key_created_by_root() {
     // Simulate a copy made with restrictive permissions.
     let private = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(tls.join("ca.pem"), private).unwrap();
-    std::fs::write(
-        etc.join("passwd"),
-        format!("berth:x:{BERTH_UID}:{BERTH_UID}::/:/x\n"),
-    )
-    .unwrap();
-    std::fs::write(
-        etc.join("group"),
-        format!("root:x:0:\nberth:x:{BERTH_UID}:\n"),
-    )
-    .unwrap();
+    let passwd = format!("berth:x:{BERTH_UID}:{BERTH_UID}::/:/x\n");
+    std::fs::write(etc.join("passwd"), passwd).unwrap();
+    let group = format!("root:x:0:\nberth:x:{BERTH_UID}:\n");
+    std::fs::write(etc.join("group"), group).unwrap();
+
     let tmpfiles = Command::new("systemd-tmpfiles")
         .arg("--create")
         .arg(format!("--root={}", root.path().display()))
@@ -102,17 +93,19 @@ fn master_can_read_ca_key_created_by_root() {
         .expect(NO_SYSTEMD);
     let stderr = String::from_utf8_lossy(&tmpfiles.stderr);
     assert!(tmpfiles.status.success(), "{stderr}");
+
+    let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o777;
     let ownership = |path: &Path| {
         let meta = std::fs::metadata(path).unwrap();
-        (meta.uid(), meta.gid(), meta.mode() & 0o777)
+        (meta.uid(), meta.gid(), mode(path))
     };
-    assert_eq!(ownership(&etc.join("berth")).2 & 0o055, 0o055, "{stderr}");
+    assert_eq!(mode(&etc.join("berth")) & 0o055, 0o055, "{stderr}");
     assert_eq!(ownership(&tls), (0, BERTH_UID, 0o710));
     assert_eq!(
         ownership(&tls.join("ca-key.pem")),
         (BERTH_UID, BERTH_UID, 0o600)
     );
-    assert_eq!(ownership(&tls.join("ca.pem")).2, 0o644);
+    assert_eq!(mode(&tls.join("ca.pem")), 0o644);
     assert_eq!(ownership(&tls.join("admin")), (0, 0, 0o700));
 }
 

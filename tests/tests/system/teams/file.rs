@@ -7,7 +7,14 @@ use berth_types::{
 };
 use proptest::prelude::*;
 
-/// Every field is listed, so that a new one does not compile until it is tested.
+/// Picks a value from a table of names and values.
+fn pick<T: Copy>(table: &[(&str, T)], number: u64) -> T {
+    let (_, value) = table[number as usize % table.len()];
+    value
+}
+
+/// Derives a valid queue from three arbitrary numbers. Every field is listed, so that a new one does not compile until
+/// it is tested.
 fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> QueueConfig {
     let names = || vec![name.to_owned()];
     let flag = c % 2 == 0;
@@ -22,7 +29,7 @@ fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> 
             max_priority: Some(a as i32),
             users: names(),
             idle_limit_ms: b.max(3_600_000),
-            share_gpus: GpuSharing::ALL[a as usize % 3].1,
+            share_gpus: pick(&GpuSharing::ALL, a),
             nodes: names(),
             node_labels: [(name.into(), name.into())].into(),
             is_default: flag,
@@ -36,7 +43,7 @@ fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> 
             fair_share_off: false,
             min_run_ms: b,
             max_delay_ms: Some(c),
-            state: QueueState::ALL[b as usize % 4].1,
+            state: pick(&QueueState::ALL, b),
             cpus_per_gpu: b as u32 % 100,
             mem_per_gpu_bytes: if flag { 0 } else { b },
             groups: names(),
@@ -81,7 +88,7 @@ fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteCon
         limits: limits.clone(),
         budget: Some(GpuBudget {
             gpu_ms: a,
-            period: CalendarPeriod::ALL[b as usize % 6].1,
+            period: pick(&CalendarPeriod::ALL, b),
             is_strict: c % 2 == 0,
         }),
         qos: names(),
@@ -109,6 +116,7 @@ fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteCon
     }
 }
 
+/// Names that resemble keywords, or that need quoting or escaping.
 const NAME_PATTERN: &str =
     r#"none|gpus|default|\*|1|[a-b ,=#'"\\\[\]{}é漢🙂\u{feff}\u{2028}]{1,6}(\.a)?"#;
 
@@ -130,6 +138,7 @@ proptest! {
 
 #[test]
 fn all_errors_are_reported_with_their_lines() {
+    // A line of the file, and a part of its error. An empty part requires no error.
     let rows = [
         ("[teams.a]", ""),
         ("member = ['ada']", "did you mean `members`?"),
@@ -150,13 +159,10 @@ fn all_errors_are_reported_with_their_lines() {
     let errors = site::parse(&rows.map(|(line, _)| line).join("\r\n")).unwrap_err();
     for (line, (_, expected)) in (1..).zip(rows) {
         let found = errors.0.iter().find(|error| error.line == line);
-        assert!(
-            found.map_or(expected.is_empty(), |error| error
-                .error
-                .to_string()
-                .contains(expected)),
-            "{line}: {errors}"
-        );
+        let message = found
+            .map(|found| found.error.to_string())
+            .unwrap_or_default();
+        assert!(message.contains(expected), "{line}: {errors}");
     }
 }
 

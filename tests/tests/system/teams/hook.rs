@@ -1,9 +1,9 @@
 //! Tests how the submit hook rejects and amends jobs.
 
-use berth_tests::wait::{self, DEADLINE};
-use berth_tests::{client, procfs};
+use berth_tests::{client, procfs, wait};
 
 use super::TestSite;
+use crate::harness::TlsMode;
 
 const WORKFLOW: &str = "command = 'true'\nhold = true\n[jobs.a]\n[jobs.b]\ngpus = 2";
 const AT_MOST_ONE_GPU: &str =
@@ -11,7 +11,7 @@ const AT_MOST_ONE_GPU: &str =
 
 #[tokio::test]
 async fn hook_can_reject_every_job_kind_and_sees_no_variables() {
-    let site = TestSite::start(true, Some("5s")).await;
+    let site = TestSite::start(TlsMode::On, Some("5s")).await;
     site.set_hook(AT_MOST_ONE_GPU);
     site.write("flow.toml", WORKFLOW);
     for command in [
@@ -31,6 +31,7 @@ async fn hook_can_reject_every_job_kind_and_sees_no_variables() {
         !hook_input.contains("hunter2") && hook_input.contains(r#""admin":false"#),
         "{hook_input}"
     );
+
     site.run_ok("ada submit job.toml --set gpus=1").await;
     site.assert_fails("ada scale 1 2", "one GPU each").await;
     site.run_ok("berth scale 1 2").await;
@@ -40,17 +41,19 @@ async fn hook_can_reject_every_job_kind_and_sees_no_variables() {
 
 #[tokio::test]
 async fn amendments_are_checked_and_an_update_cannot_undo_them() {
-    let site = TestSite::start(true, Some("5s")).await;
+    let site = TestSite::start(TlsMode::On, Some("5s")).await;
     site.run_ok("berth queue set short --time-limit 2h; berth queue set long --weight 1")
         .await;
     site.set_hook(r#"echo '{"queue": "short", "time_limit": "1h", "hold": true}'"#);
-    site.run_ok("ada submit job.toml --set hold=false; ada update 1 --queue long --name other; ada time-limit 1 2h").await;
+    site.run_ok("ada submit job.toml --set hold=false").await;
+    site.run_ok("ada update 1 --queue long --name other").await;
+    site.run_ok("ada time-limit 1 2h").await;
     let job = site.run_json("ada job 1").await;
-    assert_eq!(
-        [&job["queue"], &job["name"], &job["state"]],
-        ["short", "other", "pending"]
-    );
+    assert_eq!(job["queue"], "short");
+    assert_eq!(job["name"], "other");
+    assert_eq!(job["state"], "pending");
     assert_eq!(job["spec"]["time_limit_seconds"], 3600.0);
+
     site.set_hook(r#"echo '{"node_labels": {"pool": "a"}}'"#);
     site.assert_fails("ada update 1 --name third", "submit a new job")
         .await;
@@ -75,24 +78,17 @@ async fn amendments_are_checked_and_an_update_cannot_undo_them() {
 
 #[tokio::test]
 async fn hanging_hook_is_killed_with_its_children() {
-    let site = TestSite::start(false, Some("2s")).await;
+    let site = TestSite::start(TlsMode::Off, Some("2s")).await;
     site.set_hook("sleep 600 & echo $! > child; wait");
     site.assert_fails("berth submit job.toml", "longer than 2s")
         .await;
     let child = site.run_ok("cat child").await.parse().unwrap();
-    let has_exited = async || {
-        (!procfs::is_alive(child))
-            .then_some(())
-            .ok_or("it runs".to_owned())
-    };
-    wait::until("the child ends", DEADLINE, has_exited)
-        .await
-        .unwrap();
+    wait::until_true("the child ends", || !procfs::is_alive(child)).await;
 }
 
 #[tokio::test]
 async fn retry_returns_original_job_regardless_of_hook() {
-    let site = TestSite::start(false, Some("5s")).await;
+    let site = TestSite::start(TlsMode::Off, Some("5s")).await;
     site.write("flow.toml", WORKFLOW);
     for file in ["job.toml", "flow.toml"] {
         let submit = format!("berth submit {file} --parsable --key {}", client::new_key());
@@ -109,7 +105,7 @@ async fn retry_returns_original_job_regardless_of_hook() {
 
 #[tokio::test]
 async fn slow_hook_runs_once_per_submission_in_a_burst() {
-    let site = TestSite::start(false, Some("5s")).await;
+    let site = TestSite::start(TlsMode::Off, Some("5s")).await;
     // Two consecutive runs of the hook exceed the client's request timeout.
     site.set_hook("sleep 3.1");
     site.run_ok("seq 17 | xargs -P17 -I@ berth submit job.toml --timeout 100s")

@@ -7,75 +7,73 @@ use std::os::unix::fs::PermissionsExt;
 
 use berth_proto::v1::{self, pods_client::PodsClient};
 use berth_tests::wait::{self, DEADLINE};
-use berth_tests::{ClusterOptions, TestCluster, client, configure};
+use berth_tests::{TestCluster, client, configure};
 use berth_types::GroupSpec;
 use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport};
 use serde_json::Value;
 
+use crate::harness::{TlsMode, single_master};
+
 /// One master and one node. With TLS, `berth` runs as an admin, and the shell function `ada` runs it as a submitter.
-struct TestSite(TestCluster);
+struct TestSite {
+    cluster: TestCluster,
+}
 
 impl TestSite {
-    async fn start(has_tls: bool, hook_timeout: Option<&str>) -> Self {
-        let options = ClusterOptions {
-            masters: 1,
-            agents: 1,
-            ..ClusterOptions::default()
-        };
-        let mut site = Self(TestCluster::prepare(options).await.unwrap());
-        let dir = site.0.dir().display();
-        let master = &site.0.master(1).unwrap().config;
+    /// A submit hook is configured only if `hook_timeout` is given.
+    async fn start(tls: TlsMode, hook_timeout: Option<&str>) -> Self {
+        let cluster = TestCluster::prepare(single_master(1)).await.unwrap();
+        let mut site = Self { cluster };
         if let Some(timeout) = hook_timeout {
-            configure(
-                master,
-                &format!("submit_hook = {{ command = '{dir}/hook', timeout = '{timeout}' }}"),
-            )
-            .unwrap();
+            let dir = site.cluster.dir().display();
+            let keys = format!("submit_hook = {{ command = '{dir}/hook', timeout = '{timeout}' }}");
+            configure(&site.cluster.masters[&1].config, &keys).unwrap();
         }
-        if has_tls {
-            site.run_ok("berth init tls").await;
-            for (role, name) in [("node", "n1"), ("submitter", "ada")] {
-                site.run_ok(&format!("berth cert issue --authority tls --role {role} --name {name} --tls-dir tls-{name}")).await;
-            }
-            configure(
-                master,
-                &format!("tls_dir = '{dir}/tls'\naudit_log = '{dir}/audit'"),
-            )
-            .unwrap();
-            configure(
-                &site.0.agents[0].config,
-                &format!("tls_dir = '{dir}/tls-n1'\naccounts = 'agent'"),
-            )
-            .unwrap();
+        if tls == TlsMode::On {
+            site.enable_tls().await;
         }
-        site.0.start_master(1).unwrap();
-        site.0.start_agent(0).unwrap();
+        site.cluster.start_master(1).unwrap();
+        site.cluster.start_agent(0).unwrap();
         site.write("job.toml", "command = 'sleep 600'\nhold = true");
         site.wait_until("berth node n1 && berth teams").await;
         site
     }
 
+    async fn enable_tls(&self) {
+        self.run_ok("berth init tls").await;
+        for (role, name) in [("node", "n1"), ("submitter", "ada")] {
+            let flags = format!("--authority tls --role {role} --name {name} --tls-dir tls-{name}");
+            self.run_ok(&format!("berth cert issue {flags}")).await;
+        }
+        let dir = self.cluster.dir().display();
+        let master_keys = format!("tls_dir = '{dir}/tls'\naudit_log = '{dir}/audit'");
+        configure(&self.cluster.masters[&1].config, &master_keys).unwrap();
+        let agent_keys = format!("tls_dir = '{dir}/tls-n1'\naccounts = 'agent'");
+        configure(&self.cluster.agents[0].config, &agent_keys).unwrap();
+    }
+
     fn write(&self, name: &str, text: &str) {
-        std::fs::write(self.0.dir().join(name), text).unwrap();
+        std::fs::write(self.cluster.dir().join(name), text).unwrap();
     }
 
     /// Installs a submit hook that appends its input to the file `seen`, then runs `script`.
     fn set_hook(&self, script: &str) {
-        self.write("hook", &format!("#!/bin/sh\ncd \"${{0%/*}}\"\nread -r job\nprintf '%s\\n' \"$job\" >> seen\n{script}\n"));
-        std::fs::set_permissions(self.0.dir().join("hook"), PermissionsExt::from_mode(0o755))
-            .unwrap();
+        let prelude = "#!/bin/sh\ncd \"${0%/*}\"\nread -r job\nprintf '%s\\n' \"$job\" >> seen";
+        self.write("hook", &format!("{prelude}\n{script}\n"));
+        let hook = self.cluster.dir().join("hook");
+        std::fs::set_permissions(hook, PermissionsExt::from_mode(0o755)).unwrap();
     }
 
     /// Runs a bash script. Returns its standard output or, if it fails, its status and all output.
     async fn run(&self, script: &str) -> Result<String, String> {
         let prelude = "set -e; [ -d tls ] && export BERTH_TLS_DIR=tls/admin; ada() { BERTH_TLS_DIR=tls-ada berth \"$@\"; }";
-        let output = self.0.bash(&format!("{prelude}\n{script}")).output();
+        let output = self.cluster.bash(&format!("{prelude}\n{script}")).output();
         let output = tokio::time::timeout(DEADLINE, output)
             .await
             .unwrap()
             .unwrap();
-        let [out, err] =
-            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        let out = String::from_utf8(output.stdout).unwrap();
+        let err = String::from_utf8(output.stderr).unwrap();
         if output.status.success() {
             Ok(out.trim().to_owned())
         } else {
@@ -115,7 +113,7 @@ default_teams.ada = 'a.b c'";
 
 #[tokio::test]
 async fn owners_cannot_override_admin_holds_and_priorities() {
-    let site = TestSite::start(true, None).await;
+    let site = TestSite::start(TlsMode::On, None).await;
     site.run_ok("berth queue set default --admins-raise --state paused")
         .await;
     site.write(
@@ -136,12 +134,13 @@ async fn owners_cannot_override_admin_holds_and_priorities() {
 
 #[tokio::test]
 async fn job_requeued_by_admin_keeps_owner_and_team() {
-    for has_tls in [false, true] {
-        let site = TestSite::start(has_tls, None).await;
+    for tls in [TlsMode::Off, TlsMode::On] {
+        let site = TestSite::start(tls, None).await;
         site.run_ok("berth team set audio --members bob; berth team set vision --members bob")
             .await;
-        let as_bob = if has_tls {
-            "token=$(berth token create --role submitter --name bob -o name); export BERTH_TLS_DIR=bob; berth join --token $token --tls-dir bob;"
+        let as_bob = if tls == TlsMode::On {
+            "token=$(berth token create --role submitter --name bob -o name); export BERTH_TLS_DIR=bob; \
+             berth join --token $token --tls-dir bob;"
         } else {
             "USER=bob"
         };
@@ -150,11 +149,9 @@ async fn job_requeued_by_admin_keeps_owner_and_team() {
         ))
         .await;
         let job = site.run_json("berth job 2").await;
-        assert_eq!(
-            [&job["user"], &job["spec"]["booking"]["account"]],
-            ["bob", "vision"]
-        );
-        if has_tls {
+        assert_eq!(job["user"], "bob");
+        assert_eq!(job["spec"]["booking"]["account"], "vision");
+        if tls == TlsMode::On {
             site.wait_until(r#"grep Jobs/Submit audit | grep '"who":"bob"' | grep '"via":"'"#)
                 .await;
             site.assert_fails("ada requeue 1", "status: 77").await;
@@ -169,31 +166,28 @@ async fn job_requeued_by_admin_keeps_owner_and_team() {
 
 #[tokio::test]
 async fn team_filter_includes_subteams() {
-    let site = TestSite::start(false, None).await;
+    let site = TestSite::start(TlsMode::Off, None).await;
     site.run_ok(
         "for team in lab ads 'vision --parent lab'; do berth team set $team --members '*'; done",
     )
     .await;
-    site.run_ok("for team in lab vision ads vision ads vision ads; do berth submit job.toml --team $team; done; berth cancel 2").await;
+    for team in ["lab", "vision", "ads", "vision", "ads", "vision", "ads"] {
+        site.run_ok(&format!("berth submit job.toml --team {team}"))
+            .await;
+    }
+    site.run_ok("berth cancel 2").await;
+
     for (flags, ids) in [
         ("lab", "6 4 1"),
         ("vision --all", "6 4 2"),
         ("lab --limit 2", "6 4"),
     ] {
-        assert_eq!(
-            site.run_ok(&format!("berth jobs -o name --team {flags} | xargs"))
-                .await,
-            ids
-        );
+        let list = format!("berth jobs -o name --team {flags} | xargs");
+        assert_eq!(site.run_ok(&list).await, ids);
     }
     let token = site.run_json("berth jobs --team lab --limit 1").await["next_page_token"].take();
-    assert_eq!(
-        site.run_ok(&format!(
-            "berth jobs -o name --team lab --page-token {token}"
-        ))
-        .await,
-        "4\n1"
-    );
+    let next_page = format!("berth jobs -o name --team lab --page-token {token}");
+    assert_eq!(site.run_ok(&next_page).await, "4\n1");
     site.run_ok("berth jobs --team lab --limit 1 2>&1 | grep '^2 jobs are left out'")
         .await;
     site.assert_fails("berth jobs --team none", "there is no team `none`")
@@ -202,7 +196,7 @@ async fn team_filter_includes_subteams() {
 
 #[tokio::test]
 async fn unix_group_grants_team_membership() {
-    let site = TestSite::start(false, None).await;
+    let site = TestSite::start(TlsMode::Off, None).await;
     site.run_ok("berth team set first --members root; berth submit job.toml --set user=root")
         .await;
     site.run_ok(
@@ -215,11 +209,8 @@ async fn unix_group_grants_team_membership() {
     site.assert_fails("berth update 1 --team other", "account")
         .await;
     for user in ["nobody", "has-no-account"] {
-        site.assert_fails(
-            &format!("berth submit job.toml --set user={user} --team wheel"),
-            "member",
-        )
-        .await;
+        let submit = format!("berth submit job.toml --set user={user} --team wheel");
+        site.assert_fails(&submit, "member").await;
     }
     assert_eq!(
         site.run_ok("berth teams --user root -o name").await,
@@ -229,7 +220,7 @@ async fn unix_group_grants_team_membership() {
 
 #[tokio::test]
 async fn teams_and_usage_survive_a_restart_and_a_restore() {
-    let mut site = TestSite::start(false, None).await;
+    let mut site = TestSite::start(TlsMode::Off, None).await;
     site.write("site.toml", SITE_FILE);
     site.run_ok("berth config apply site.toml; berth run -g 1 --qos high sleep 1")
         .await;
@@ -241,15 +232,15 @@ async fn teams_and_usage_survive_a_restart_and_a_restore() {
         (usage, budget, site.run_ok("berth config export").await)
     };
     let before = snapshot(&site).await;
-    assert!(
-        before.0[0]["gpu_hours"].as_f64().unwrap() >= 1.0 / 3600.0,
-        "{before:?}"
-    );
-    assert_eq!(before.0[0]["gpu_hours"], before.1["spent_gpu_hours"]);
+    let (usage, budget, _) = &before;
+    let gpu_hours = &usage[0]["gpu_hours"];
+    assert!(gpu_hours.as_f64().unwrap() >= 1.0 / 3600.0, "{before:?}");
+    assert_eq!(*gpu_hours, budget["spent_gpu_hours"]);
+
     for restores in [false, true] {
-        site.0.kill_master(1);
+        site.cluster.kill_master(1);
         if restores {
-            let master = site.0.master(1).unwrap();
+            let master = site.cluster.master(1).unwrap();
             std::fs::remove_dir_all(&master.data_dir).unwrap();
             site.run_ok(&format!(
                 "berth restore backup --id 1 --data-dir {:?} --address {}",
@@ -257,7 +248,7 @@ async fn teams_and_usage_survive_a_restart_and_a_restore() {
             ))
             .await;
         }
-        site.0.start_master(1).unwrap();
+        site.cluster.start_master(1).unwrap();
         site.wait_until("berth status").await;
         site.run_ok("berth submit job.toml --set user=root --team wheel")
             .await;
@@ -270,7 +261,7 @@ mod smoke {
 
     #[tokio::test]
     async fn site_file_applies_atomically_and_deletes_only_with_prune() {
-        let site = TestSite::start(true, None).await;
+        let site = TestSite::start(TlsMode::On, None).await;
         site.write("site.toml", SITE_FILE);
         site.assert_fails(
             "berth config diff site.toml",
@@ -288,6 +279,7 @@ mod smoke {
         ] {
             assert_eq!(site.run_ok(script).await, "no changes");
         }
+
         site.assert_fails("berth config apply /dev/null --prune", "the file is empty")
             .await;
         site.run_ok("ada submit job.toml").await;
@@ -301,13 +293,8 @@ mod smoke {
         site.run_ok("seq 8 | xargs -P8 -n1 berth team set research --add-members")
             .await;
         let teams = site.run_json("berth teams").await;
-        assert_eq!(
-            teams["teams"][0]["settings"]["members"]
-                .as_array()
-                .unwrap()
-                .len(),
-            8
-        );
+        let members = &teams["teams"][0]["settings"]["members"];
+        assert_eq!(members.as_array().unwrap().len(), 8);
         let output = site
             .run_ok("berth qos set high --limit gpus:x9=1 2>&1")
             .await;
@@ -319,7 +306,7 @@ mod smoke {
 
     #[tokio::test]
     async fn pods_need_a_team_for_their_namespace_and_pass_the_hook() {
-        let site = TestSite::start(false, Some("5s")).await;
+        let site = TestSite::start(TlsMode::Off, Some("5s")).await;
         let pod = PodRef {
             name: "p".into(),
             uid: "u".into(),
@@ -338,7 +325,8 @@ mod smoke {
             command: vec!["pod".into()],
             ..GroupSpec::default()
         });
-        let mut pods = PodsClient::new(site.0.client().unwrap().channel(0));
+
+        let mut pods = PodsClient::new(site.cluster.client().unwrap().channel(0));
         let kubelet = KubeletStatus {
             cluster: "k".into(),
             millicpu: 4_000,
@@ -358,24 +346,20 @@ mod smoke {
             })
             .await
         };
+
         site.set_hook(r#"echo '{"comment": "seen"}'"#);
         site.run_ok("berth team set vision --members ada").await;
         let error = submit().await.unwrap_err();
-        assert!(
-            ["kube:ml", "team"]
-                .iter()
-                .all(|word| error.message().contains(word)),
-            "{error}"
-        );
+        assert!(error.message().contains("kube:ml"), "{error}");
+        assert!(error.message().contains("team"), "{error}");
+
         site.run_ok("berth team set vision --add-members kube:ml")
             .await;
         submit().await.unwrap();
         site.wait_until("berth job 1 | grep 'state: *starting'")
             .await;
         let accounting = site.run_json("berth job 1").await["spec"]["booking"].take();
-        assert_eq!(
-            [&accounting["account"], &accounting["comment"]],
-            ["vision", "seen"]
-        );
+        assert_eq!(accounting["account"], "vision");
+        assert_eq!(accounting["comment"], "seen");
     }
 }
