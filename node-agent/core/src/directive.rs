@@ -180,7 +180,7 @@ impl AgentCore {
         };
         let stop = StopRequest {
             kill_at_ms: now_ms.saturating_add(task.meta.grace_ms),
-            reason: format!("{}: its attempt goes on without it", TaskExit::STOPPED),
+            reason: TaskExit::STOPPED_ALONE.to_owned(),
             by_node: false,
             requested_ms: now_ms,
         };

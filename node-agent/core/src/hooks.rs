@@ -87,7 +87,7 @@ impl HookTracker {
 /// Separates signals from exit codes. A task that a signal ends has the code 128 plus the signal's number.
 fn step_exit(exit: &TaskExit) -> StepExit {
     match exit.code.unsigned_abs() {
-        code @ 129..=192 if exit.reason.contains("signal") => StepExit::from_signal(code - 128),
+        code @ 129..=192 if exit.flags().was_signalled => StepExit::from_signal(code - 128),
         code => StepExit::from_code(code),
     }
 }

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use berth_types::host::{MAX_HOST_TEXT_BYTES, truncate_utf8};
-use berth_types::{IsolationKind, TaskIsolation, TaskKey};
+use berth_types::{IsolationKind, TaskExit, TaskIsolation, TaskKey};
 
 use crate::cgroup::{CgroupLimits, CgroupTree, hierarchy, tree};
 use crate::clock::wall_ms;
@@ -254,12 +254,11 @@ impl TaskConfinement {
         }
         let limit_mib = limits.mem_bytes.div_ceil(1 << 20);
         let cause = if limit_mib == 0 || tree.stayed_within_memory_limit(key) {
-            "the node had none left".to_owned()
+            "out of memory: the node had none left".to_owned()
         } else {
-            format!("it used up its {limit_mib} MiB")
+            format!("{} its {limit_mib} MiB", TaskExit::OVER_MEMORY_LIMIT)
         };
-        let message =
-            format!("out of memory: {cause}, and the kernel killed {killed} of its processes");
+        let message = format!("{cause}, and the kernel killed {killed} of its processes");
         exit.reason = match exit.reason.as_str() {
             "" => message,
             reason => format!("{message}; {reason}"),

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::step::ProgramExit;
-use berth_types::StepExit;
 use berth_types::slurm_job::TASKS_COMMAND;
+use berth_types::{ExitFlags, StepExit};
 
 use crate::{KILL_GRACE_MS, SIGKILL, SIGTERM};
 
@@ -201,7 +201,9 @@ struct RunState {
 /// mention it in the reason.
 pub fn task_exit(ended: &ProgramExit) -> StepExit {
     match u32::try_from(ended.code).unwrap_or(EXIT_CANNOT_EXECUTE) {
-        code @ 129..=192 if ended.reason.contains("signal") => StepExit::from_signal(code - 128),
+        code @ 129..=192 if ExitFlags::from_reason(&ended.reason).was_signalled => {
+            StepExit::from_signal(code - 128)
+        }
         code => StepExit::from_code(code),
     }
 }

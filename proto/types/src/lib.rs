@@ -12,6 +12,7 @@ pub mod admission;
 pub mod array;
 pub mod attempt;
 pub mod batch_size;
+pub mod cause;
 pub mod checkpoint;
 pub mod checkpoint_watch;
 pub mod compression;
@@ -80,6 +81,7 @@ pub use attempt::{
     Attempt, AttemptEnd, AttemptPhase, PastAttempt, TaskPhase, TaskPlacement, TaskRecord,
 };
 pub use batch_size::BatchSizeReport;
+pub use cause::{DrainCause, EvictionCause, ExitFlags, StopScope};
 pub use checkpoint::{
     CheckpointCopyOrder, CheckpointCopyStore, CheckpointFile, CheckpointHolder, CheckpointKey,
     CheckpointLocations, CheckpointRecord,

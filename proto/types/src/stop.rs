@@ -4,10 +4,7 @@ use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AttemptEnd, Epoch, JobId};
-
-/// Prefix of the eviction reason when a user has requeued the job.
-pub const REQUEUED_PREFIX: &str = "queued again";
+use crate::{AttemptEnd, Epoch, EvictionCause, JobId};
 
 /// The external cause that stops an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,10 +32,10 @@ impl StopCause {
         match end {
             AttemptEnd::Cancelled => Some(Self::Cancelled),
             AttemptEnd::TimedOut => Some(Self::TimeLimit),
-            AttemptEnd::Evicted { reason } if reason.starts_with(REQUEUED_PREFIX) => {
-                Some(Self::Requeued)
-            }
-            AttemptEnd::Evicted { .. } => Some(Self::Preempted),
+            AttemptEnd::Evicted { reason } => match EvictionCause::from_reason(reason) {
+                EvictionCause::Requeued => Some(Self::Requeued),
+                EvictionCause::Preempted | EvictionCause::Other => Some(Self::Preempted),
+            },
             AttemptEnd::NodeLost { .. } | AttemptEnd::GpuFault { .. } => Some(Self::NodeFailure),
             AttemptEnd::Completed
             | AttemptEnd::Failed { .. }

@@ -21,20 +21,13 @@ pub struct TaskExit {
     pub code: i32,
     /// Exit time by the node's clock.
     pub at_ms: u64,
-    /// Error details beyond the exit code; may be empty.
+    /// Error details beyond the exit code; may be empty. Code branches only on [`TaskExit::flags`].
     pub reason: String,
     /// True if the node and not the job is to blame (a leased port in use, no space, …): not charged to the job.
     pub node_fault: bool,
     /// Resource usage of the task's processes, if known.
     #[serde(default)]
     pub usage: Option<HostUsage>,
-}
-
-impl TaskExit {
-    /// Appears in the `reason` of a task that was stopped on the leader's order.
-    pub const STOPPED: &str = "stopped by the scheduler";
-    /// Appears in the `reason` of a failed task that was forked from a standby.
-    pub const WARM_START: &str = "it started from a standby";
 }
 
 /// The state of one task in an agent's inventory.

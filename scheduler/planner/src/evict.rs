@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use berth_state::apply::MAX_NOMINATIONS;
 use berth_state::command::{Eviction, JobStart, PlanBundle};
-use berth_state::reboot::is_reboot_drain;
 use berth_state::{Job, NominatedPlacement, State, allocated_milligpu};
 use berth_types::{AttemptPhase, JobId, Rank, TaskPhase, TaskPlacement};
 
@@ -118,7 +117,7 @@ impl<'a> SchedulingRound<'a> {
                     continue;
                 };
                 // A reboot should only move jobs, but evicting this one would end it.
-                if job.spec.runs_once() && is_reboot_drain(drain) {
+                if job.spec.runs_once() && drain.ends_with_reboot() {
                     continue;
                 }
                 // The node may host only a speculative copy of a task, which is stopped separately.

@@ -62,7 +62,6 @@ use task_validity::current_attempt;
 use timers::KeyedTimers;
 
 pub(super) use eviction_notices::checkpoints_before_eviction;
-pub(super) use host::{is_health_check_drain, operator_drain};
 pub(super) use view::AgentsView;
 
 /// Keeps a command well below the size limit of a log entry.

@@ -71,7 +71,7 @@ pub use clock::{ClockReport, MAX_CLOCK_DIFFERENCE_MS};
 pub use config::{Bootstrap, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input};
 pub use peer::{PeerDecodeError, PeerMessage};
-pub use pools::{PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
+pub use pools::{PoolConfig, ProviderRequest};
 pub use reads::{PreparedRead, ReadCost};
 pub use services::{LearnedScaling, learned_scaling, request_history};
 pub use submission::MAX_WORKFLOW_ERRORS;

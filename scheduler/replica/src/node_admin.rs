@@ -2,7 +2,6 @@
 
 use berth_types::{ApiError, ErrorKind, HealthOrder, NodeChange, NodeDrain};
 
-use super::agents::operator_drain;
 use super::errors::not_found;
 use super::leader::Leader;
 use berth_state::command::{Command, NodeCommand};
@@ -18,7 +17,7 @@ impl Leader<'_> {
         if drain.is_none() {
             return Ok(self.undrain(node));
         }
-        let drain = drain.map(operator_drain);
+        let drain = drain.map(NodeDrain::to_manual);
         Ok(Command::SetDrain { node, drain })
     }
 

@@ -6,7 +6,7 @@
 //!     |                 failed, or has expired               | lost for long                 | nothing runs there
 //!     '------------terminating-------'-----------------------'-------------------------------'
 //! ```
-//! A released node drains with the reason [`SCALE_DOWN_REASON`]. The leader names the nodes by the lowest free number.
+//! A released node drains with the cause [`DrainCause::ScaleDown`]. The leader names nodes by the lowest free number.
 //! Each launch and termination is in the log before the provider is called (`records`). A new leader repeats a call
 //! whose result the log lacks, so providers must be idempotent. A node that was released and launched again takes work
 //! once it has registered: until then the log keeps its old record.
@@ -25,7 +25,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{ApiError, ErrorKind, NodeDrain, NodeId, NodeSpec};
+use berth_types::{ApiError, DrainCause, ErrorKind, NodeDrain, NodeId, NodeSpec};
 
 use super::Effect;
 use super::leader::Leader;
@@ -39,8 +39,6 @@ use records::PendingInstanceRecords;
 use scale_down::LocalCheckpoints;
 use terminations::PoolTerminations;
 
-/// The drain reason of a node that its pool has released.
-pub const SCALE_DOWN_REASON: &str = "given back by its pool";
 /// The initial back-off after a failed provider request. It doubles with each further failure.
 const RETRY_MS: u64 = 30_000;
 const MAX_RETRY_MS: u64 = 600_000;
@@ -140,7 +138,7 @@ impl PoolConfig {
 
 fn scale_down_drain() -> NodeDrain {
     NodeDrain {
-        reason: SCALE_DOWN_REASON.to_owned(),
+        reason: NodeDrain::SCALE_DOWN.to_owned(),
         evict: false,
     }
 }
@@ -148,7 +146,7 @@ fn scale_down_drain() -> NodeDrain {
 fn is_released(node: &Node) -> bool {
     node.drain
         .as_ref()
-        .is_some_and(|drain| drain.reason == SCALE_DOWN_REASON)
+        .is_some_and(|drain| drain.cause() == DrainCause::ScaleDown)
 }
 
 /// True if there is no machine of this name, as far as the log knows.

@@ -12,9 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::command::NodeCommand;
 use crate::{Node, State};
 
-/// The reason that marks a drain as part of a reboot, with which it ends.
-pub const DRAIN_REASON: &str = "reboot requested";
-
 /// A requested reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReboot {
@@ -53,14 +50,10 @@ impl RebootStage {
 impl NodeReboot {
     pub(crate) fn drain(&self) -> NodeDrain {
         NodeDrain {
-            reason: DRAIN_REASON.to_owned(),
+            reason: NodeDrain::REBOOT.to_owned(),
             evict: self.evict,
         }
     }
-}
-
-pub fn is_reboot_drain(drain: &NodeDrain) -> bool {
-    drain.reason == DRAIN_REASON
 }
 
 /// Counts the nodes whose reboot stage satisfies `predicate`.

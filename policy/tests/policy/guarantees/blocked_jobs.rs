@@ -86,7 +86,7 @@ fn reboot_evicts_only_requeueable_jobs() {
         let job = harness.start(2, |spec| spec.restart.requeue = Some(requeue));
         harness.cluster.add_node(lab::node("spare", 2, "a100"));
         let drain = Some(NodeDrain {
-            reason: berth_state::reboot::DRAIN_REASON.into(),
+            reason: NodeDrain::REBOOT.into(),
             evict: true,
         });
         harness.cluster.commit(Command::SetDrain {

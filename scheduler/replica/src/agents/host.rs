@@ -1,11 +1,10 @@
 //! Handles nodes' reports about themselves: task isolation, health checks, failed hooks and reboots.
 //!
-//! A failing health check drains the node with a reason that starts with [`HEALTH_CHECK_PREFIX`], so that any leader
+//! A failing health check drains the node with the cause [`DrainCause::HealthCheck`], so that any leader
 //! can end the drain when the check passes again. A drain by an operator or a failed hook stays until an operator ends
 //! it.
 
-use berth_types::host::SHUTTING_DOWN;
-use berth_types::{HostReport, NodeChange, NodeDrain, NodeHook, NodeId, TaskKey};
+use berth_types::{DrainCause, HostReport, NodeChange, NodeDrain, NodeHook, NodeId, TaskKey};
 
 use super::AgentTracker;
 use crate::leader::Leader;
@@ -14,33 +13,6 @@ use berth_state::health::INFINIBAND;
 use berth_state::reboot;
 
 const REBOOT_POLL_MS: u64 = 1_000;
-
-/// Marks the reason of a drain by a node's health check. No other drain may use it.
-pub(crate) const HEALTH_CHECK_PREFIX: &str = "health check: ";
-
-pub(crate) fn is_health_check_drain(drain: &NodeDrain) -> bool {
-    drain.reason.starts_with(HEALTH_CHECK_PREFIX)
-}
-
-/// Rewrites an operator's drain so that it cannot be mistaken for an automatic one.
-pub(crate) fn operator_drain(drain: &NodeDrain) -> NodeDrain {
-    let reason = match drain.reason.strip_prefix(HEALTH_CHECK_PREFIX) {
-        Some(rest) => format!("operator: {rest}"),
-        None if reboot::is_reboot_drain(drain) => format!("operator: {}", drain.reason),
-        None => drain.reason.clone(),
-    };
-    NodeDrain {
-        reason,
-        evict: drain.evict,
-    }
-}
-
-fn health_check_drain(failure: &str) -> NodeDrain {
-    NodeDrain {
-        reason: format!("{HEALTH_CHECK_PREFIX}{failure}"),
-        evict: false,
-    }
-}
 
 #[derive(Debug, PartialEq, Eq)]
 enum DrainUpdate {
@@ -52,16 +24,13 @@ enum DrainUpdate {
 /// How a node's drain changes, given the health check's `failure`, if any.
 fn drain_update(drain: Option<&NodeDrain>, failure: Option<&str>) -> DrainUpdate {
     // A reboot or shutdown drain is out of date once the node reports another failure.
-    let is_superseded = |drain: &NodeDrain, reason: &str| {
-        let is_transient =
-            reboot::is_reboot_drain(drain) || *drain == health_check_drain(SHUTTING_DOWN);
-        is_transient && !drain.evict && reason != SHUTTING_DOWN
+    let is_superseded = |old: &NodeDrain, new: &NodeDrain| {
+        let is_transient = matches!(old.cause(), DrainCause::Reboot | DrainCause::Shutdown);
+        is_transient && !old.evict && new.cause() != DrainCause::Shutdown
     };
-    match failure {
-        Some(reason) if drain.is_none_or(|drain| is_superseded(drain, reason)) => {
-            DrainUpdate::Set(health_check_drain(reason))
-        }
-        None if drain.is_some_and(is_health_check_drain) => DrainUpdate::Clear,
+    match failure.map(NodeDrain::for_health_check) {
+        Some(new) if drain.is_none_or(|old| is_superseded(old, &new)) => DrainUpdate::Set(new),
+        None if drain.is_some_and(NodeDrain::ends_when_healthy) => DrainUpdate::Clear,
         _ => DrainUpdate::Keep,
     }
 }
@@ -136,7 +105,7 @@ impl Leader<'_> {
     pub(crate) fn undrain(&self, node: NodeId) -> Command {
         let host = self.agents.host_report(node);
         let failure = host.and_then(|host| host.unhealthy_reason.as_deref());
-        let drain = failure.map(health_check_drain);
+        let drain = failure.map(NodeDrain::for_health_check);
         let record = self.state.nodes.get(&node);
         let is_drained = record.is_some_and(|record| record.drain.is_some());
         // A reboot that is still queued has no drain to end.
@@ -175,9 +144,7 @@ impl Leader<'_> {
         let record = self.state.nodes.get(&node);
         let current = record.and_then(|node| node.drain.as_ref());
         // Replace an automatic drain, so that neither a recovered check nor a finished reboot undrains the node.
-        if current
-            .is_some_and(|drain| !is_health_check_drain(drain) && !reboot::is_reboot_drain(drain))
-        {
+        if current.is_some_and(|drain| !drain.ends_when_healthy() && !drain.ends_with_reboot()) {
             return;
         }
         let reason = format!("{} of job {}: {reason}", hook.name(), key.job);
@@ -211,7 +178,7 @@ mod tests {
             let update = drain_update(current, failure);
             assert_eq!(update, expected, "{current:?} {failure:?}");
         }
-        assert_eq!(operator_drain(&check_drain), drain("operator: no link"));
-        assert_eq!(operator_drain(&manual), manual);
+        assert_eq!(check_drain.to_manual(), drain("operator: no link"));
+        assert_eq!(manual.to_manual(), manual);
     }
 }

@@ -199,7 +199,7 @@ impl Leader<'_> {
             // The earliest failure counts as the cause, so a task that was stopped for it must end later, whatever its
             // node's clock says. The exit code is checked too, since a restarted agent no longer knows that it sent the
             // signal.
-            if exit.reason.contains(TaskExit::STOPPED) || exit.code == EXIT_SIGTERM {
+            if exit.flags().stop.is_some() || exit.code == EXIT_SIGTERM {
                 let failed_ms = self.state.job(key.job).and_then(|job| failed_at_ms(job));
                 exit.at_ms = exit.at_ms.max(failed_ms.unwrap_or(0));
             }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{PoolConfig, PoolManager, is_released};
-use crate::agents::is_health_check_drain;
 use berth_state::{Node, NodeSummary, RecordChange, State};
 use berth_types::{NodeId, NodeState};
 
@@ -171,7 +170,7 @@ fn is_dead(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
 /// Whether a node has been lost for longer than the boot timeout. A node that an operator has drained is exempt.
 fn is_overdue(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
     let drain = node.drain.as_ref();
-    let is_operator_drained = drain.is_some_and(|drain| !is_health_check_drain(drain));
+    let is_operator_drained = drain.is_some_and(|drain| !drain.ends_when_healthy());
     let deadline_ms = node.since_ms.saturating_add(pool.boot_timeout_ms());
     node.lost && deadline_ms <= now_ms && !is_operator_drained
 }

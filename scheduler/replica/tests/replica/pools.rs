@@ -6,8 +6,8 @@ use std::sync::Arc;
 use berth_api::Request;
 use berth_planner::policy::POOL_LABEL;
 use berth_replica::ProviderRequest::{Bring, TakeAway};
-use berth_replica::{Input, PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
-use berth_types::{JobId, JobState, NodeId, NodeSpec, TaskInventory};
+use berth_replica::{Input, PoolConfig, ProviderRequest};
+use berth_types::{JobId, JobState, NodeDrain, NodeId, NodeSpec, TaskInventory};
 
 use crate::cluster::{
     ReplicaCluster, TICK_MS, cancel_request, drain_request, exit, gang, node, running, task_key,
@@ -172,7 +172,10 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
         requests,
         [terminate(0), terminate(1)].concat().into_iter().collect()
     );
-    assert_eq!(fixture.drain_reason(1).as_deref(), Some(SCALE_DOWN_REASON));
+    assert_eq!(
+        fixture.drain_reason(1).as_deref(),
+        Some(NodeDrain::SCALE_DOWN)
+    );
     fixture.provider_succeeds(0, TakeAway);
     fixture.provider_succeeds(1, TakeAway);
     fixture.live_sessions.clear();
@@ -184,7 +187,10 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
     fixture.cluster.submit(gang(2));
     fixture.advance(3_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
-    assert_eq!(fixture.drain_reason(1).as_deref(), Some(SCALE_DOWN_REASON));
+    assert_eq!(
+        fixture.drain_reason(1).as_deref(),
+        Some(NodeDrain::SCALE_DOWN)
+    );
     fixture.provider_succeeds(0, Bring);
     fixture.join(0);
     fixture.advance(1_000);
@@ -429,7 +435,10 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
     // The node joins too late, so it is drained.
     fixture.join(0);
     fixture.advance(1_000);
-    assert_eq!(fixture.drain_reason(1).as_deref(), Some(SCALE_DOWN_REASON));
+    assert_eq!(
+        fixture.drain_reason(1).as_deref(),
+        Some(NodeDrain::SCALE_DOWN)
+    );
 }
 
 #[test]

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use berth_planner::Plan;
 use berth_planner::policy::is_pool_node_name;
-use berth_replica::{Input, PoolConfig, ProviderRequest, SCALE_DOWN_REASON};
+use berth_replica::{Input, PoolConfig, ProviderRequest};
+use berth_types::DrainCause;
 
 use super::operations::OPERATIONS_FINISH;
 use super::{ChaosEvent, ChaosSim, HostBoot};
@@ -148,7 +149,7 @@ impl ChaosSim<'_> {
             let node = state.node_named(&self.machines[*machine].spec.name);
             node.is_some_and(|node| {
                 let drain = node.drain.as_ref();
-                !node.lost && drain.is_none_or(|drain| drain.reason != SCALE_DOWN_REASON)
+                !node.lost && drain.is_none_or(|drain| drain.cause() != DrainCause::ScaleDown)
             })
         };
         state.operations.instances.is_empty() && self.pool.instances.keys().all(is_kept)

@@ -6,12 +6,11 @@ use std::ops::Range;
 
 use berth_types::slurm_job::{DEADLINE_REASON, EPILOG_REASON, SCRIPT_STEP};
 use berth_types::{
-    AllocationKind, AttemptEnd, AttemptPhase, Epoch, FinalOutcome, GroupSpec, IndexRanges, JobId,
-    JobState, JobView, MeasuredUsage, NodeId, StepRecord, TaskPlacement, hostlist,
+    AllocationKind, AttemptEnd, AttemptPhase, Epoch, ExitFlags, FinalOutcome, GroupSpec,
+    IndexRanges, JobId, JobState, JobView, MeasuredUsage, NodeId, StepRecord, TaskPlacement,
+    hostlist,
 };
 
-/// Part of the reason that an agent reports for an OOM-killed task.
-const OUT_OF_MEMORY: &str = "out of memory: it used up";
 /// A shell reports death by a signal as this exit code plus the signal's number.
 const SIGNAL_EXIT_BASE: u32 = 128;
 const MAX_SIGNAL: u32 = 64;
@@ -403,7 +402,8 @@ impl<'a> SlurmRow<'a> {
             }
         }
         let code = u32::try_from(*code).unwrap_or(1);
-        let was_killed = reason.contains("signal") || reason.contains(OUT_OF_MEMORY);
+        let flags = ExitFlags::from_reason(reason);
+        let was_killed = flags.was_signalled || flags.exceeded_memory;
         match code.checked_sub(SIGNAL_EXIT_BASE) {
             Some(signal @ 1..=MAX_SIGNAL) if was_killed => (0, signal),
             _ => (code, 0),
@@ -451,7 +451,9 @@ fn end_state(end: &AttemptEnd) -> &'static str {
         AttemptEnd::TimedOut => "TIMEOUT",
         AttemptEnd::Evicted { .. } => "PREEMPTED",
         AttemptEnd::NodeLost { .. } | AttemptEnd::GpuFault { .. } => "NODE_FAIL",
-        AttemptEnd::Failed { reason, .. } if reason.contains(OUT_OF_MEMORY) => "OUT_OF_MEMORY",
+        AttemptEnd::Failed { reason, .. } if ExitFlags::from_reason(reason).exceeded_memory => {
+            "OUT_OF_MEMORY"
+        }
         AttemptEnd::Failed { .. } | AttemptEnd::NotStarted { .. } | AttemptEnd::Hung { .. } => {
             "FAILED"
         }

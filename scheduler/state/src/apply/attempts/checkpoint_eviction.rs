@@ -102,8 +102,7 @@ impl Transition<'_> {
     /// Records the first attempt in which a task started from a standby fails. That task's exit need not be the first
     /// one reported.
     pub(super) fn record_warm_failure(&mut self, id: JobId, exit: &TaskExit) {
-        let was_warm = exit.reason.contains(TaskExit::WARM_START);
-        if !was_warm || exit.node_fault || exit.code == EXIT_REQUEUE {
+        if !exit.flags().was_warm || exit.node_fault || exit.code == EXIT_REQUEUE {
             return;
         }
         let Some(job) = self.state.job(id) else {

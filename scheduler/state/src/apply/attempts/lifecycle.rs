@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, Epoch, FinalOutcome, JobId, NodeId, PastAttempt, TaskPhase,
-    TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, Epoch, EvictionCause, FinalOutcome, JobId, NodeId,
+    PastAttempt, TaskPhase, TaskRecord,
 };
 
 use super::completion::may_run_again;
@@ -197,7 +197,7 @@ impl Transition<'_> {
     }
 
     pub(super) fn evict_now(&mut self, job: JobId, reason: String) {
-        let text = if reason.starts_with("preempted ") {
+        let text = if EvictionCause::from_reason(&reason) == EvictionCause::Preempted {
             format!("is {reason}")
         } else {
             format!("is evicted: {reason}")

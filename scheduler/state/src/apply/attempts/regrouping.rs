@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use berth_types::units::pluralise;
 use berth_types::{
-    Attempt, AttemptEnd, Generation, JobId, Rank, TaskExit, TaskPhase, TaskPlacement, TaskRecord,
+    Attempt, AttemptEnd, ExitFlags, Generation, JobId, Rank, TaskPhase, TaskPlacement, TaskRecord,
     TimeClass,
 };
 
@@ -420,7 +420,7 @@ fn is_job_failure(job: &Job, end: &AttemptEnd) -> bool {
     let AttemptEnd::Failed { code, reason, .. } = end else {
         return false;
     };
-    *code == EXIT_REQUEUE || !(job.has_failed_warm() && reason.contains(TaskExit::WARM_START))
+    *code == EXIT_REQUEUE || !(job.has_failed_warm() && ExitFlags::from_reason(reason).was_warm)
 }
 
 /// True if a task was removed from the generation, or is leaving one that survives losses.

@@ -1,8 +1,7 @@
 //! Dispatches users' changes to submitted jobs, and implements requeueing and admin holds.
 
 use berth_types::job_rules::RELEASE_0_3;
-use berth_types::stop::REQUEUED_PREFIX;
-use berth_types::{AdminChange, AttemptEnd, JobChange, JobId};
+use berth_types::{AdminChange, AttemptEnd, EvictionCause, JobChange, JobId};
 
 use crate::apply::Rejection;
 use crate::apply::attempts::lifecycle::by_user;
@@ -124,7 +123,7 @@ impl Transition<'_> {
         }
 
         let was_stopping = is_stopping(attempt);
-        let reason = format!("{REQUEUED_PREFIX}{}", by_user(user));
+        let reason = format!("{}{}", EvictionCause::REQUEUED_PREFIX, by_user(user));
         if hold && let Some(job) = self.state.job_mut(id) {
             job.set_hold(JobHold {
                 cause: HoldCause::User,

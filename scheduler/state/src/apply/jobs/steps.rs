@@ -232,7 +232,7 @@ impl Transition<'_> {
         let code = u32::try_from(task_exit.code).unwrap_or(1);
         let signal = code.saturating_sub(SIGNAL_EXIT_BASE);
         let was_signalled =
-            (1..=MAX_SIGNAL_NUMBER).contains(&signal) && task_exit.reason.contains("signal");
+            (1..=MAX_SIGNAL_NUMBER).contains(&signal) && task_exit.flags().was_signalled;
         let exit = StepExit {
             code: if was_signalled { 0 } else { code },
             signal: if was_signalled { signal } else { 0 },

@@ -101,9 +101,7 @@ impl Transition<'_> {
             .insert(id, NodeReboot { stage, ..reboot });
         self.touched_nodes.insert(id);
         if stage != RebootStage::Requested {
-            let other = self
-                .drain_of(id)
-                .filter(|drain| !reboot::is_reboot_drain(drain));
+            let other = self.drain_of(id).filter(|drain| !drain.ends_with_reboot());
             let mut drain = other.cloned().unwrap_or_else(|| reboot.drain());
             drain.evict |= reboot.evict;
             self.change_drain(id, Some(drain));
@@ -117,7 +115,7 @@ impl Transition<'_> {
     pub(super) fn end_reboot(&mut self, id: NodeId, kind: &str, text: &str) {
         self.state.reboots.remove(&id);
         self.node_event(kind, id, text);
-        if self.drain_of(id).is_some_and(reboot::is_reboot_drain) {
+        if self.drain_of(id).is_some_and(NodeDrain::ends_with_reboot) {
             self.change_drain(id, None);
         }
     }

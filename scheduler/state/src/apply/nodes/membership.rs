@@ -15,7 +15,7 @@ use berth_types::{
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, is_stopping, truncate_reason};
 use crate::command::REQUESTS_SINCE;
-use crate::reboot::{self, RebootStage};
+use crate::reboot::RebootStage;
 use crate::{Job, Node, NodeEvent, ResourceClaim, State};
 
 /// Maximum number of nodes ever registered. Ids are never reused, so nodes that never return count too.
@@ -232,7 +232,7 @@ impl Transition<'_> {
         });
         let reboot = self.state.reboots.get(&id);
         match reboot.filter(|reboot| drain.is_none() && reboot.stage != RebootStage::Requested) {
-            Some(_) if node.drain.as_ref().is_some_and(reboot::is_reboot_drain) => {
+            Some(_) if node.drain.as_ref().is_some_and(NodeDrain::ends_with_reboot) => {
                 self.end_reboot(id, "node.reboot_cancelled", "is no longer to reboot");
             }
             // The operator's drain has ended, but the reboot still needs one.

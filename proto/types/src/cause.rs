@@ -1,0 +1,171 @@
+//! The causes of drains, evictions and task exits.
+//!
+//! Records and messages carry a cause as a marker in their reason, which every release reads and writes. One function
+//! for each kind decodes it, and all other code branches on the result. The markers are stored, so they never change.
+
+use crate::host::SHUTTING_DOWN;
+use crate::{NodeDrain, TaskExit};
+
+/// Why a node is drained, which decides what ends the drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DrainCause {
+    /// An operator or a failed hook has drained the node, and only an operator undrains it.
+    Manual,
+    HealthCheck,
+    /// The node reports itself unhealthy because it is shutting down.
+    Shutdown,
+    Reboot,
+    /// The node's pool has released it.
+    ScaleDown,
+}
+
+impl NodeDrain {
+    pub const REBOOT: &str = "reboot requested";
+    pub const SCALE_DOWN: &str = "given back by its pool";
+    const HEALTH_CHECK_PREFIX: &str = "health check: ";
+
+    pub fn for_health_check(failure: &str) -> Self {
+        Self {
+            reason: format!("{}{failure}", Self::HEALTH_CHECK_PREFIX),
+            evict: false,
+        }
+    }
+
+    /// Rewrites an operator's drain so that it cannot be mistaken for an automatic one.
+    pub fn to_manual(&self) -> Self {
+        if self.cause() == DrainCause::Manual {
+            return self.clone();
+        }
+        let failure = self.reason.strip_prefix(Self::HEALTH_CHECK_PREFIX);
+        Self {
+            reason: format!("operator: {}", failure.unwrap_or(&self.reason)),
+            evict: self.evict,
+        }
+    }
+
+    pub fn cause(&self) -> DrainCause {
+        match self.reason.strip_prefix(Self::HEALTH_CHECK_PREFIX) {
+            Some(SHUTTING_DOWN) => DrainCause::Shutdown,
+            Some(_) => DrainCause::HealthCheck,
+            None if self.reason == Self::REBOOT => DrainCause::Reboot,
+            None if self.reason == Self::SCALE_DOWN => DrainCause::ScaleDown,
+            None => DrainCause::Manual,
+        }
+    }
+
+    pub fn ends_when_healthy(&self) -> bool {
+        matches!(self.cause(), DrainCause::HealthCheck | DrainCause::Shutdown)
+    }
+
+    pub fn ends_with_reboot(&self) -> bool {
+        self.cause() == DrainCause::Reboot
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvictionCause {
+    /// A user has requeued the job.
+    Requeued,
+    /// The job makes room for another.
+    Preempted,
+    /// For example a drain or a resize.
+    Other,
+}
+
+impl EvictionCause {
+    pub const REQUEUED_PREFIX: &str = "queued again";
+
+    pub fn from_reason(reason: &str) -> Self {
+        if reason.starts_with(Self::REQUEUED_PREFIX) {
+            Self::Requeued
+        } else if reason.starts_with("preempted ") {
+            Self::Preempted
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// What a leader has told an agent to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopScope {
+    Attempt,
+    Task,
+}
+
+/// What is known about a process's end beyond its exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExitFlags {
+    /// Set if the process was stopped on a leader's order.
+    pub stop: Option<StopScope>,
+    /// The process was forked from a standby, and failed.
+    pub was_warm: bool,
+    /// A code above 128 stands for a signal, and is not the program's own.
+    pub was_signalled: bool,
+    /// The kernel killed a process at the task's own memory limit.
+    pub exceeded_memory: bool,
+}
+
+impl ExitFlags {
+    pub fn from_reason(reason: &str) -> Self {
+        let stop = if reason.contains(TaskExit::STOPPED_ALONE) {
+            Some(StopScope::Task)
+        } else if reason.contains(TaskExit::STOPPED) {
+            Some(StopScope::Attempt)
+        } else {
+            None
+        };
+        Self {
+            stop,
+            was_warm: reason.contains(TaskExit::WARM_START),
+            was_signalled: reason.contains("signal"),
+            exceeded_memory: reason.contains(TaskExit::OVER_MEMORY_LIMIT),
+        }
+    }
+}
+
+impl TaskExit {
+    pub const STOPPED: &str = "stopped by the scheduler";
+    pub const STOPPED_ALONE: &str = "stopped by the scheduler: its attempt goes on without it";
+    pub const WARM_START: &str = "it started from a standby";
+    pub const OVER_MEMORY_LIMIT: &str = "out of memory: it used up";
+
+    pub fn flags(&self) -> ExitFlags {
+        ExitFlags::from_reason(&self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_drain_reasons_keep_their_cause_unless_an_operator_gives_them() {
+        for (reason, cause) in [
+            ("new fan", DrainCause::Manual),
+            ("health check: no link", DrainCause::HealthCheck),
+            (
+                "health check: the node is shutting down",
+                DrainCause::Shutdown,
+            ),
+            ("reboot requested", DrainCause::Reboot),
+            ("given back by its pool", DrainCause::ScaleDown),
+        ] {
+            let drain = NodeDrain {
+                reason: reason.to_owned(),
+                evict: false,
+            };
+            assert_eq!(drain.cause(), cause);
+            assert_eq!(drain.to_manual().cause(), DrainCause::Manual);
+        }
+    }
+
+    #[test]
+    fn released_exit_reasons_keep_their_flags() {
+        let reason = "stopped by the scheduler; it started from a standby; out of memory: it used up its 1 MiB; killed by signal 9";
+        let flags = ExitFlags::from_reason(reason);
+        assert_eq!(flags.stop, Some(StopScope::Attempt));
+        assert!(flags.was_warm && flags.was_signalled && flags.exceeded_memory);
+        assert!(!ExitFlags::from_reason("out of memory: the node had none left").exceeded_memory);
+    }
+}
