@@ -5,8 +5,8 @@ use berth_api::Request;
 use berth_replica::Replica;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    ArraySpec, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState, NodeDrain, StepExit,
-    StepRecord, TaskInventory, TaskKey,
+    ArraySpec, AttemptEnd, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState, NodeDrain,
+    StepExit, StepRecord, TaskExit, TaskInventory, TaskKey,
 };
 
 use crate::cluster::{
@@ -311,4 +311,52 @@ fn cancellation_also_stops_a_later_orphan_attempt_that_is_reported_afterwards() 
     cluster.call(cancel_request(ORPHAN, "bob"));
     cluster.reconnect_node(2, vec![(task_key(ORPHAN, 2, 0), running())]);
     assert_eq!(cluster.job(ORPHAN).state, JobState::Stopping);
+}
+
+/// Restores a job that allows no restarts, and ends its task. Returns the attempt's end, unless the job has finished.
+fn end_after_restore(
+    backup: fn(JobSpec) -> BackupJob,
+    code: i32,
+    reason: &str,
+) -> Option<AttemptEnd> {
+    let mut spec = gang(1);
+    spec.restart.max_restarts = 0;
+    let mut cluster = restored_cluster(backup(spec));
+    let job = JobId(1);
+    let key = task_key(job, 1, 0);
+    let mut nodes = cluster.state().nodes.values();
+    let is_on_second = nodes.any(|node| node.name() == "n2" && node.jobs.contains_key(&job));
+    let session = if is_on_second { 2 } else { 1 };
+    cluster.reconnect_node(session, vec![(key, running())]);
+    let exit = TaskExit {
+        code,
+        at_ms: cluster.now_ms,
+        reason: reason.into(),
+        node_fault: false,
+        usage: None,
+    };
+    cluster.agent_sends(
+        session,
+        vec![TaskEvent::State(key, TaskInventory::Ended(exit))],
+    );
+    Some(cluster.state().job(job)?.past[0].end.clone())
+}
+
+#[test]
+fn stop_ordered_after_the_backup_counts_as_eviction() {
+    for backup in [BackupJob::Placed, BackupJob::Pending] {
+        for (code, reason) in [
+            (143, TaskExit::STOPPED),
+            (137, TaskExit::STOPPED),
+            (0, TaskExit::STOPPED),
+            (143, TaskExit::STOPPED_ALONE),
+        ] {
+            let end = end_after_restore(backup, code, reason);
+            assert!(
+                matches!(end, Some(AttemptEnd::Evicted { .. })),
+                "{code}: {end:?}"
+            );
+        }
+        assert_eq!(end_after_restore(backup, 143, ""), None);
+    }
 }

@@ -11,8 +11,8 @@ use berth_types::job::{MAX_NAME_LEN, MAX_WORKERS};
 use berth_types::node::MAX_GPUS;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, JobState, MILLI, NodeId, Rank, TaskExit,
-    TaskKey, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
+    AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, JobState, MILLI, NodeId, Rank, StopScope,
+    TaskExit, TaskKey, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 
 use super::completion::push_past_attempt;
@@ -21,6 +21,8 @@ use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::RELEASE_0_5;
 use crate::{HoldCause, Job, JobHold, OrphanAttempt, OrphanTask};
 
+pub(super) const STOPPED_AFTER_BACKUP: &str =
+    "stopped after the backup from which the cluster was restored";
 const ORPHANED_REASON: &str = "started after the backup from which the cluster was restored; it runs on, and can only be cancelled";
 
 impl Transition<'_> {
@@ -218,8 +220,17 @@ impl Transition<'_> {
         if !task.is_some_and(OrphanTask::is_live) {
             return;
         }
+        let was_stopped = match exit.flags().stop {
+            Some(StopScope::Attempt) => true,
+            // A worker that has left cleanly must not stop the others.
+            Some(StopScope::Task) => exit.code != 0,
+            None => false,
+        };
         let failure = if exit.node_fault {
             Some(AttemptEnd::NodeLost { node })
+        } else if was_stopped && self.state.cluster_version >= RELEASE_0_5 {
+            let reason = STOPPED_AFTER_BACKUP.to_owned();
+            Some(AttemptEnd::Evicted { reason })
         } else if exit.code != 0 {
             Some(AttemptEnd::Failed {
                 rank: key.rank,

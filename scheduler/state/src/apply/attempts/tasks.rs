@@ -12,13 +12,14 @@ use std::sync::Arc;
 use berth_types::job_rules::RELEASE_0_5;
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
-    AttemptEnd, AttemptPhase, GroupSpec, JobId, LostNodePolicy, NodeId, Rank, TaskExit,
+    AttemptEnd, AttemptPhase, GroupSpec, JobId, LostNodePolicy, NodeId, Rank, StopScope, TaskExit,
     TaskInventory, TaskKey, TaskPhase,
 };
 
 use super::completion::may_run_again;
 use super::fencing::lost_nodes;
 use super::lifecycle::will_run_again;
+use super::orphans::STOPPED_AFTER_BACKUP;
 use super::regrouping::is_expendable;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, is_ended, is_stopping, task_of, truncate_reason};
@@ -49,6 +50,10 @@ impl Transition<'_> {
         for (key, inventory) in tasks {
             if let TaskInventory::Ended(exit) = inventory {
                 self.record_orphan_exit(node, *key, exit);
+                if self.was_stopped_after_backup(node, *key, exit) {
+                    self.evict_now(key.job, STOPPED_AFTER_BACKUP.to_owned());
+                    changed.insert(key.job);
+                }
             }
             if self.record_task(node, *key, inventory) {
                 changed.insert(key.job);
@@ -58,6 +63,27 @@ impl Transition<'_> {
             self.advance_attempt(job);
         }
         Ok(())
+    }
+
+    /// True if a leader stopped the task by a decision that a restore has lost. The exit code then says nothing about
+    /// the job, even if it is 0.
+    fn was_stopped_after_backup(&self, node: NodeId, key: TaskKey, exit: &TaskExit) -> bool {
+        if self.state.cluster_version < RELEASE_0_5 || key.epoch.0 > self.state.epoch_floor {
+            return false;
+        }
+        let (Some(job), Some(scope)) = (self.state.job(key.job), exit.flags().stop) else {
+            return false;
+        };
+        let is_live = self
+            .state
+            .task_on(node, key)
+            .is_some_and(|task| !is_ended(task));
+        let has_copy = self.state.speculation(key.job, key.rank).is_some();
+        let is_expected = job.attempt.as_deref().is_some_and(is_stopping)
+            || early_end(self.state, job).is_some()
+            || self.is_dismissed(key)
+            || (scope == StopScope::Task && has_copy);
+        is_live && !is_expected
     }
 
     /// Applies one task's report. Returns true if its record changed.
