@@ -337,10 +337,16 @@ impl EventLoop {
             }
             Effect::CloseAgent {
                 session,
+                cause,
                 reason,
                 leader,
             } => {
-                self.send_agent(session, ToAgent::Redirect { reason, leader });
+                let redirect = ToAgent::Redirect {
+                    cause,
+                    reason,
+                    leader,
+                };
+                self.send_agent(session, redirect);
                 self.agents.remove(&session);
             }
             Effect::AskPolicy { round, view } => {
@@ -359,13 +365,7 @@ impl EventLoop {
                 self.send_history(HistoryTask::Append(jobs, layout))
             }
             Effect::Read(read) => self.dispatch_read(read),
-            Effect::HistoryGap { through } => {
-                self.sinks.history_through.send_if_modified(|current| {
-                    let has_grown = through > *current;
-                    *current = through.max(*current);
-                    has_grown
-                });
-            }
+            Effect::HistoryGap { through } => self.on_history_gap(through),
             Effect::Publish(events) => {
                 let sender = &self.sinks.shared.events;
                 if sender.receiver_count() > 0 {
@@ -388,6 +388,14 @@ impl EventLoop {
                 self.exit = Some(LoopExit::Fatal(reason));
             }
         }
+    }
+
+    fn on_history_gap(&self, through: u64) {
+        self.sinks.history_through.send_if_modified(|current| {
+            let has_grown = through > *current;
+            *current = through.max(*current);
+            has_grown
+        });
     }
 
     fn reply(&mut self, id: u64, reply: CallReply) {

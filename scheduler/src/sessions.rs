@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use berth_agent_protocol::Directive;
+use berth_agent_protocol::{CloseCause, Directive};
 use berth_proto::convert::DirectiveParts;
 use berth_proto::v1;
 use berth_proto::v1::master_message::Kind;
@@ -18,6 +18,7 @@ const OUTBOX_CAPACITY: usize = 256;
 pub(crate) enum ToAgent {
     Directive(Directive),
     Redirect {
+        cause: CloseCause,
         reason: String,
         leader: Option<MasterInfo>,
     },
@@ -32,11 +33,16 @@ impl ToAgent {
     ) -> impl Iterator<Item = v1::MasterMessage> + Send {
         let (directive, other) = match self {
             ToAgent::Directive(directive) => (Some(directive), None),
-            ToAgent::Redirect { reason, leader } => {
+            ToAgent::Redirect {
+                cause,
+                reason,
+                leader,
+            } => {
                 let leader_address = leader.map(|info| info.address).unwrap_or_default();
                 let redirect = v1::Redirect {
                     leader_address,
                     reason,
+                    name_taken: Some(cause == CloseCause::NameTaken),
                 };
                 (None, Some(Kind::Redirect(redirect)))
             }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_agent_protocol::step::BusyCause;
 use berth_proto::v1::{self, PipeError};
 use berth_types::TaskKey;
 use rustix::fs::Access;
@@ -141,7 +142,7 @@ impl TargetLookup {
             Ok(Some(container)) => Ok(container),
             Ok(None) => Err(AttachError::new(
                 PipeError::Busy,
-                "its image is being fetched",
+                BusyCause::FETCHING_MESSAGE,
             )),
             Err(reason) => Err(not_found(&reason)),
         }

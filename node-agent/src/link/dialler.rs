@@ -180,7 +180,7 @@ async fn receive_messages(
     loop {
         match timeout(idle_timeout, stream.message()).await {
             Ok(Ok(Some(message))) => match message.kind {
-                Some(Kind::Redirect(redirect)) if redirect.reason.starts_with(NAME_TAKEN) => {
+                Some(Kind::Redirect(redirect)) if is_name_taken(&redirect) => {
                     return SessionEnd::Refused(redirect.reason);
                 }
                 Some(Kind::Redirect(redirect)) => {
@@ -208,6 +208,13 @@ async fn receive_messages(
             }
         }
     }
+}
+
+/// Masters before 0.5 say so only in the reason.
+fn is_name_taken(redirect: &v1::Redirect) -> bool {
+    redirect
+        .name_taken
+        .unwrap_or_else(|| redirect.reason.starts_with(NAME_TAKEN))
 }
 
 #[cfg(test)]

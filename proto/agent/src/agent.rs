@@ -394,5 +394,14 @@ pub struct AgentReport {
     pub events: Vec<TaskEvent>,
 }
 
-/// Prefix of the reason with which the leader rejects an agent whose node name another machine is using.
+/// Why a master ends an agent's connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CloseCause {
+    /// The agent should look for the leader again.
+    Redirected,
+    /// Another machine is using the agent's node name.
+    NameTaken,
+}
+
+/// Prefix of the reason for [`CloseCause::NameTaken`]. Masters and agents before 0.5 have only this.
 pub const NAME_TAKEN: &str = "the name is taken";

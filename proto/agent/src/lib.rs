@@ -9,8 +9,8 @@ pub mod standby;
 pub mod step;
 
 pub use agent::{
-    AgentReport, ArrayElementInfo, CheckpointInterval, Directive, EpilogAck, GroupPorts,
-    LEGACY_MAX_TASKS, LaunchTask, MAX_TASKS, NAME_TAKEN, PreemptionNotice, RankBlock, SignalTime,
-    TaskEvent, TaskGroupInfo, Tombstone,
+    AgentReport, ArrayElementInfo, CheckpointInterval, CloseCause, Directive, EpilogAck,
+    GroupPorts, LEGACY_MAX_TASKS, LaunchTask, MAX_TASKS, NAME_TAKEN, PreemptionNotice, RankBlock,
+    SignalTime, TaskEvent, TaskGroupInfo, Tombstone,
 };
 pub use standby::{PythonImports, StandbyOrder};

@@ -80,3 +80,23 @@ pub struct ProgramExit {
     /// Whether the step's time limit stopped the program.
     pub timed_out: bool,
 }
+
+/// Why a node cannot start a step yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BusyCause {
+    OtherSteps,
+    FetchingImage,
+}
+
+impl BusyCause {
+    pub const FETCHING_MESSAGE: &str = "its image is being fetched";
+
+    /// Both causes share one error code, since released clients retry no other.
+    pub fn from_message(message: &str) -> Self {
+        if message.contains(Self::FETCHING_MESSAGE) {
+            Self::FetchingImage
+        } else {
+            Self::OtherSteps
+        }
+    }
+}

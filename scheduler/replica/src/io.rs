@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, Directive};
+use berth_agent_protocol::{AgentReport, CloseCause, Directive};
 use berth_api::{Request, Response};
 use berth_raft::PersistBatch;
 use berth_types::{ClusterEvent, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
@@ -115,6 +115,7 @@ pub enum Effect {
     /// End an agent's connection; it should try the leader.
     CloseAgent {
         session: u64,
+        cause: CloseCause,
         /// The reason, for the agent's log.
         reason: String,
         /// Where the leader listens, if known.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use berth_agent_protocol::step::ID_VARIABLE;
+use berth_agent_protocol::step::{BusyCause, ID_VARIABLE};
 use berth_client::attach::{ProgramExit, StepConnection, StepControl, StepHandle, new_step_id};
 use berth_client::{Client, Error};
 use berth_proto::step::{CHUNK_BYTES, FrameDecoder, WINDOW_BYTES, encode};
@@ -508,11 +508,9 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         let reason = match end {
             Ok(ended) => CloseReason::Ended(ended),
             Err(Error::Api(error)) if error.reason == "GPUS_BUSY" => {
-                // Agents send `PipeError::Busy` in both cases, so only the text differs.
-                if error.message.contains("image") {
-                    CloseReason::Fetching
-                } else {
-                    CloseReason::Busy
+                match BusyCause::from_message(&error.message) {
+                    BusyCause::FetchingImage => CloseReason::Fetching,
+                    BusyCause::OtherSteps => CloseReason::Busy,
                 }
             }
             Err(error) => {

@@ -319,6 +319,7 @@ impl Agents for FakeAgentsService {
             let redirect = v1::Redirect {
                 leader_address,
                 reason: "a test says so".into(),
+                name_taken: None,
             };
             let kind = Some(master_message::Kind::Redirect(redirect));
             let _ = to_agent.try_send(Ok(v1::MasterMessage { kind }));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_agent_protocol::{AgentReport, Directive, Tombstone};
+use berth_agent_protocol::{AgentReport, CloseCause, Directive, Tombstone};
 use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
@@ -150,6 +150,7 @@ impl AgentTracker {
     ) {
         out.extend(self.sessions.keys().map(|session| Effect::CloseAgent {
             session: *session,
+            cause: CloseCause::Redirected,
             reason: reason.to_owned(),
             leader: leader.cloned(),
         }));
@@ -188,6 +189,7 @@ impl Replica {
             Some(mut leader) => leader.on_agent_connected(id, hello, out),
             None => out.push(Effect::CloseAgent {
                 session: id,
+                cause: CloseCause::Redirected,
                 reason: "this master is not the leader".to_owned(),
                 leader: self.announced.leader(&self.raft),
             }),
@@ -202,6 +204,7 @@ impl Leader<'_> {
         if agent_cluster_id != 0 && agent_cluster_id != cluster_id {
             out.push(Effect::CloseAgent {
                 session: id,
+                cause: CloseCause::Redirected,
                 reason: format!("this is cluster {cluster_id:016x}, the agent has served {agent_cluster_id:016x}"),
                 leader: self.announced.leader(self.raft),
             });
@@ -211,6 +214,7 @@ impl Leader<'_> {
         if let Some(reason) = node.and_then(|node| self.name_conflict(node, &hello)) {
             out.push(Effect::CloseAgent {
                 session: id,
+                cause: CloseCause::NameTaken,
                 reason,
                 leader: None,
             });
@@ -241,6 +245,7 @@ impl Leader<'_> {
             self.agents.remove_session(old);
             out.push(Effect::CloseAgent {
                 session: old,
+                cause: CloseCause::Redirected,
                 reason: "a newer connection of this node took over".to_owned(),
                 leader: None,
             });
@@ -307,6 +312,7 @@ impl Leader<'_> {
             self.on_agent_gone(id);
             out.push(Effect::CloseAgent {
                 session: id,
+                cause: CloseCause::Redirected,
                 reason: reason.to_owned(),
                 leader: self.announced.leader(self.raft),
             });

@@ -245,6 +245,7 @@ impl ChaosSim<'_> {
                 session,
                 reason,
                 leader,
+                ..
             } => self.close_agent(session, &reason, leader),
             Effect::AskPolicy { round, view } => self.run_policy(master, round, &view),
             Effect::Reply { id, response } => self.reply(host_index, id, response),
