@@ -57,21 +57,53 @@ pub struct ModelArtifact {
 /// The reason why this binary cannot load an artifact.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ArtifactError {
-    #[error("not a learned policy artifact: {reason}; hint: berth-train writes them")]
-    Unreadable { reason: String },
-    #[error(
-        "the artifact `{version}` was trained on features of schema {schema}, and this binary has schema {SCHEMA}; \
-         hint: train it again"
-    )]
-    SchemaMismatch { version: String, schema: u32 },
-    #[error(
-        "the artifact `{version}` is damaged: its weights have the hash {found} instead of {expected}"
-    )]
+    Unreadable {
+        reason: String,
+    },
+    SchemaMismatch {
+        version: String,
+        schema: u32,
+    },
     HashMismatch {
         version: String,
         found: String,
         expected: String,
     },
+}
+
+impl ArtifactError {
+    pub fn problem(&self) -> String {
+        match self {
+            Self::Unreadable { reason } => format!("not a learned policy artifact: {reason}"),
+            Self::SchemaMismatch { version, schema } => format!(
+                "the artifact `{version}` was trained on features of schema {schema}, and this binary has schema {SCHEMA}"
+            ),
+            Self::HashMismatch {
+                version,
+                found,
+                expected,
+            } => format!(
+                "the artifact `{version}` is damaged: its weights have the hash {found} instead of {expected}"
+            ),
+        }
+    }
+
+    pub fn hint(&self) -> Option<&'static str> {
+        match self {
+            Self::Unreadable { .. } => Some("berth-train writes them"),
+            Self::SchemaMismatch { .. } => Some("train it again"),
+            Self::HashMismatch { .. } => None,
+        }
+    }
+}
+
+impl std::fmt::Display for ArtifactError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.hint() {
+            Some(hint) => write!(f, "{}; hint: {hint}", self.problem()),
+            None => f.write_str(&self.problem()),
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]

@@ -56,13 +56,11 @@ impl v1::policies_server::Policies for PoliciesService {
 /// Parses an artifact file, and checks that this master can run it.
 pub(crate) fn parse_artifact(file: Vec<u8>) -> Result<PolicyArtifact, ApiError> {
     let artifact = ModelArtifact::from_bytes(&file).map_err(|error| {
-        let text = error.to_string();
-        let (message, hint) = text.split_once("; hint: ").unwrap_or((&text, ""));
         ApiError::new(
             ErrorKind::InvalidArgument,
             "ARTIFACT_INVALID",
-            message,
-            hint,
+            error.problem(),
+            error.hint().unwrap_or_default(),
         )
     })?;
     Ok(to_policy_artifact(artifact, file))

@@ -118,6 +118,28 @@ impl ArrayStatus {
 
     /// Returns a text such as `97 completed, 3 failed`.
     pub fn summary(&self) -> String {
+        self.summary_with(&self.failed_indices())
+    }
+
+    /// The reason with which the array finishes. `failed` lists its failed elements.
+    pub(crate) fn final_reason(&self, failed: &str, max_failures: u32) -> String {
+        let mut reason = self.summary_with(failed);
+        if max_failures > 0 && self.failures() >= max_failures {
+            reason += &format!("; `max_failures` is {max_failures}");
+        }
+        reason
+    }
+
+    pub(crate) fn failed_indices(&self) -> String {
+        let failed = IndexRanges::from_sorted(self.failed.iter().copied());
+        if self.failed.len() < self.failures() as usize {
+            format!("{failed} and more")
+        } else {
+            failed.to_string()
+        }
+    }
+
+    fn summary_with(&self, failed: &str) -> String {
         let names = ["completed", "failed", "cancelled", "timed out"];
         let counts = self.ended.iter().zip(names);
         let non_zero = counts.filter(|(count, _)| **count > 0);
@@ -128,11 +150,8 @@ impl ArrayStatus {
             return "no element has ended".to_owned();
         }
         let ended = parts.join(", ");
-        let failed = IndexRanges::from_sorted(self.failed.iter().copied());
         if self.failed.is_empty() {
             ended
-        } else if self.failed.len() < self.failures() as usize {
-            format!("{ended}; failed: {failed} and more")
         } else {
             format!("{ended}; failed: {failed}")
         }

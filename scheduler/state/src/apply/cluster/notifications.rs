@@ -28,11 +28,13 @@ fn first_failed(job: &Job) -> Option<JobId> {
     Some(job.element_at(position))
 }
 
-/// Adds the ids and parameter values of failed elements to an array's final text. Events have only indices, since
+/// An array's final text with the ids and parameter values of its failed elements. Events have only indices, since
 /// everybody can read those.
-fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
+fn with_failed_elements(job: &Job, outcome: FinalOutcome) -> Option<String> {
     let (progress, array) = job.array.as_ref().zip(job.spec.array.as_ref())?;
-    let (counts, rest) = text.split_once("; failed: ")?;
+    if !progress.is_finished() || progress.failed.is_empty() {
+        return None;
+    }
     let element = |index: &u32| {
         let values = array
             .parameter_map(*index)
@@ -60,12 +62,10 @@ fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    // The new list replaces the old one, which ends at the next semicolon.
-    let rest = rest.find(';').map_or("", |index| &rest[index..]);
-    Some(format!(
-        "{counts}; failed: {}{more}{rest}",
-        listed.join(", ")
-    ))
+    let failed = format!("{}{more}", listed.join(", "));
+    let reason = progress.final_reason(&failed, array.max_failures);
+    let (_, verb) = outcome.event();
+    Some(format!("{verb}: {reason}"))
 }
 
 /// The operator trigger for an event kind, if it has one.
@@ -251,7 +251,7 @@ impl Transition<'_> {
             _ => &[NotifyTrigger::End, NotifyTrigger::Failure],
         };
         let array_text = match self.state.job(id) {
-            Some(job) if self.state.has_guarantees() => with_failed_elements(job, text),
+            Some(job) if self.state.has_guarantees() => with_failed_elements(job, outcome),
             _ => None,
         };
         let (kind, _) = outcome.event();

@@ -223,11 +223,8 @@ impl Transition<'_> {
             return;
         };
         let outcome = progress.outcome();
-        let mut summary = progress.summary();
-        if max_failures > 0 && progress.failures() >= max_failures {
-            summary += &format!("; `max_failures` is {max_failures}");
-        }
-        self.finish_job(id, outcome, summary);
+        let reason = progress.final_reason(&progress.failed_indices(), max_failures);
+        self.finish_job(id, outcome, reason);
     }
 
     /// While retrying elements could still reach `max_failures`, makes unstarted elements wait for the first of them.
