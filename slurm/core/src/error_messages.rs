@@ -8,35 +8,71 @@ pub const UNKNOWN_JOB: &str = "Invalid job id specified";
 
 const OVER_LIMIT: &str =
     "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)";
-const NOT_AVAILABLE: &str = "Required partition not available (inactive or drain)";
 const ACCESS_DENIED: &str = "Access/permission denied";
 const DEPENDENCY_PROBLEM: &str = "Job dependency problem";
 const DISABLED: &str = "Requested operation is presently disabled";
 
-/// Fields for which Slurm has several messages: the field, a substring of Berth's error, and Slurm's message.
-const BY_FIELD_AND_TEXT: [(&str, &str, &str); 9] = [
-    (
-        "queue",
-        "no default queue",
-        "No partition specified or system default partition",
-    ),
-    ("queue", "is closed", NOT_AVAILABLE),
-    ("queue", "is draining", NOT_AVAILABLE),
-    (
-        "queue",
-        "is not open to",
-        "User's group not permitted to use this partition",
-    ),
-    ("time_limit", "than QOS", OVER_LIMIT),
-    ("time_limit", "than team", OVER_LIMIT),
-    (
-        "limit",
-        "PartitionNodeLimit",
-        "Node count specification invalid",
-    ),
-    ("limit", "", OVER_LIMIT),
-    ("priority", "only admins", "Invalid --nice value"),
-];
+/// Why a field is refused, where Slurm has several messages for that field.
+#[derive(Clone, Copy)]
+enum FieldRefusal {
+    NoDefaultQueue,
+    QueueClosed,
+    QueueForbidden,
+    TooManyNodes,
+    OverLimit,
+    RaisedPriority,
+}
+
+impl FieldRefusal {
+    fn message(self) -> &'static str {
+        match self {
+            Self::NoDefaultQueue => "No partition specified or system default partition",
+            Self::QueueClosed => "Required partition not available (inactive or drain)",
+            Self::QueueForbidden => "User's group not permitted to use this partition",
+            Self::TooManyNodes => "Node count specification invalid",
+            Self::OverLimit => OVER_LIMIT,
+            Self::RaisedPriority => "Invalid --nice value",
+        }
+    }
+}
+
+/// The causes that Slurm tells apart and the API's stable reasons do not.
+struct RefusalCauses<'a> {
+    first_field: Option<FieldRefusal>,
+    unknown_queue: Option<&'a str>,
+    has_unknown_node: bool,
+    needs_admin: bool,
+}
+
+impl<'a> RefusalCauses<'a> {
+    /// Masters give these causes only as text, which nothing else may read.
+    fn from_error(error: &'a ApiError) -> Self {
+        let first_field = error.fields.first().and_then(|(field, problem, _)| {
+            let says = |text: &str| problem.contains(text);
+            Some(match field.rsplit('.').next()? {
+                "queue" if says("no default queue") => FieldRefusal::NoDefaultQueue,
+                "queue" if says("is closed") || says("is draining") => FieldRefusal::QueueClosed,
+                "queue" if says("is not open to") => FieldRefusal::QueueForbidden,
+                "time_limit" if says("than QOS") || says("than team") => FieldRefusal::OverLimit,
+                "limit" if says("PartitionNodeLimit") => FieldRefusal::TooManyNodes,
+                "limit" => FieldRefusal::OverLimit,
+                "priority" if says("only admins") => FieldRefusal::RaisedPriority,
+                _ => return None,
+            })
+        });
+        let unknown_queue = error.fields.iter().find_map(|(_, problem, _)| {
+            let rest = problem.strip_prefix("there is no queue `")?;
+            rest.split('`').next()
+        });
+        let says = |text: &str| error.message.contains(text);
+        Self {
+            first_field,
+            unknown_queue,
+            has_unknown_node: says("no node is called"),
+            needs_admin: says("only admins") || says("admin for more time"),
+        }
+    }
+}
 
 /// Messages by a substring of the invalid field's path. The first match wins.
 const BY_FIELD: [(&str, &str); 12] = [
@@ -60,24 +96,16 @@ const BY_FIELD: [(&str, &str); 12] = [
     ("nodes", "Requested node configuration is not available"),
 ];
 
-fn by_field_and_text(error: &ApiError) -> Option<&'static str> {
-    let (path, problem, _) = error.fields.first()?;
-    let field = path.rsplit('.').next()?;
-    BY_FIELD_AND_TEXT
-        .into_iter()
-        .find(|&(name, needle, _)| name == field && problem.contains(needle))
-        .map(|(.., message)| message)
-}
-
 /// Returns the message for a rejected submission.
 pub fn for_submission(error: &ApiError) -> &'static str {
-    if let Some(message) = by_field_and_text(error) {
-        return message;
+    let causes = RefusalCauses::from_error(error);
+    if let Some(refusal) = causes.first_field {
+        return refusal.message();
     }
     if error.reason == "DEPENDENCY_NOT_FOUND" {
         return DEPENDENCY_PROBLEM;
     }
-    if error.message.contains("no node is called") {
+    if causes.has_unknown_node {
         return "Invalid node name specified";
     }
     for (part, message) in BY_FIELD {
@@ -95,16 +123,13 @@ pub fn for_submission(error: &ApiError) -> &'static str {
 
 /// Returns Slurm's line about a partition that does not exist, if that is the error.
 pub fn for_unknown_partition(error: &ApiError) -> Option<String> {
-    let mut problems = error.fields.iter().map(|(_, problem, _)| problem);
-    let rest = problems.find_map(|problem| problem.strip_prefix("there is no queue `"))?;
-    let name = rest.split('`').next()?;
+    let name = RefusalCauses::from_error(error).unknown_queue?;
     Some(format!("invalid partition specified: {name}\n"))
 }
 
 /// Returns the message for a rejected job update, or Berth's own if Slurm has none.
 pub fn for_job_update(error: &ApiError) -> &str {
-    let needs_admin =
-        error.message.contains("only admins") || error.message.contains("admin for more time");
+    let needs_admin = RefusalCauses::from_error(error).needs_admin;
     match (error.kind, error.reason.as_str()) {
         (_, "DEPENDENCY_NOT_FOUND") => DEPENDENCY_PROBLEM,
         (ErrorKind::NotFound, _) => UNKNOWN_JOB,
