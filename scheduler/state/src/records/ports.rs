@@ -3,6 +3,7 @@
 use berth_types::{Attempt, JobSpec, NodeId};
 
 use super::Node;
+use crate::command::RELEASE_0_5;
 
 /// The ports of each task, by rank.
 pub fn ports_of<'a>(
@@ -26,12 +27,53 @@ impl Node {
             || self.orphan_ports.iter().any(|(leased, _)| *leased == port)
     }
 
+    pub(crate) fn free_ports(&self) -> impl Iterator<Item = u16> + '_ {
+        let ports = (0..self.spec.port_count).map(|offset| self.spec.port_first + offset);
+        ports.filter(|port| !self.is_port_leased(*port))
+    }
+
     /// Returns the node's free ports, starting at `from` and wrapping around.
-    pub(crate) fn free_ports(&self, from: u16) -> impl Iterator<Item = u16> + '_ {
+    pub(crate) fn free_ports_from(
+        &self,
+        from: u16,
+        cluster_version: u32,
+    ) -> impl Iterator<Item = u16> + '_ {
         let first = self.spec.port_first;
         let count = self.spec.port_count;
         let skip = from.saturating_sub(first).min(count);
-        let ports = (0..count).map(move |offset| first + (offset + skip) % count);
+        let until_end = count - skip;
+        let ports = (0..count).map(move |offset| {
+            if offset < until_end {
+                first + skip + offset
+            } else if cluster_version >= RELEASE_0_5 {
+                first + (offset - until_end)
+            } else {
+                // The sum can overflow and repeat ports, but old logs must replay as they did.
+                first + offset.wrapping_add(skip) % count
+            }
+        });
         ports.filter(|port| !self.is_port_leased(*port))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::NodeSpec;
+
+    use super::*;
+
+    #[test]
+    fn large_range_offers_each_port_once() {
+        let spec = NodeSpec {
+            port_first: 1_024,
+            port_count: 64_512,
+            ..NodeSpec::default()
+        };
+        let node = Node::new(NodeId(1), spec.into(), 1, 0);
+        let expected = (65_000..=u16::MAX).chain(1_024..65_000);
+        assert!(node.free_ports_from(65_000, RELEASE_0_5).eq(expected));
+
+        let old_ports = node.free_ports_from(65_000, RELEASE_0_5 - 1);
+        assert_eq!(old_ports.filter(|port| *port == 1_024).count(), 2);
     }
 }

@@ -61,7 +61,7 @@ impl Transition<'_> {
             };
             // Prefer the ports that follow the gang's rendezvous port, since some programs rely on that.
             let ports: Vec<u16> = node
-                .free_ports(start.master_port)
+                .free_ports_from(start.master_port, state.cluster_version)
                 .take(port_count)
                 .collect();
             node.ports.extend(ports.iter().map(|port| (*port, job.id)));

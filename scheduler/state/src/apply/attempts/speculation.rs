@@ -72,7 +72,7 @@ impl Transition<'_> {
         let mut ports = Vec::new();
         if let Some(node) = self.state.nodes.get_mut(&placement.node).map(Arc::make_mut) {
             node.take_task(job, claim);
-            ports.extend(node.free_ports(0).take(port_count));
+            ports.extend(node.free_ports().take(port_count));
             node.ports.extend(ports.iter().map(|port| (*port, job)));
         }
 
@@ -394,7 +394,7 @@ fn check_speculation(
     }
     let ports = group.map_or(0, |group| group.leased_ports() as usize);
     let node = state.nodes.get(&placement.node);
-    if node.is_some_and(|node| node.free_ports(0).take(ports).count() < ports) {
+    if node.is_some_and(|node| node.free_ports().take(ports).count() < ports) {
         return Err("that node has not enough free ports");
     }
     Ok(if is_lost {
