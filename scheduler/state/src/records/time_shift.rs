@@ -12,6 +12,7 @@ use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use imbl::OrdMap;
 
 use super::{Job, State};
+use crate::command::RELEASE_0_5;
 
 /// A correction of state time.
 #[derive(Clone, Copy, Debug)]
@@ -110,6 +111,18 @@ fn shift_job_timers(job: &mut Job, shift: TimeShift) {
     }
 }
 
+fn shift_resize_timers(job: &mut Job, shift: TimeShift) {
+    if let Some(borrowed) = &mut job.borrowed {
+        shift.apply(&mut borrowed.since_ms);
+    }
+    if let Some(attempt) = &mut job.attempt
+        && let Some(generation) = &mut attempt.generation
+    {
+        shift.apply(&mut generation.since_ms);
+        shift.apply(&mut generation.joining_ms);
+    }
+}
+
 impl State {
     /// Sets state time, and shifts the timers. Events, the hourly ledger and certificates stay, since they record what
     /// the clocks said.
@@ -120,8 +133,14 @@ impl State {
         self.time_ms = now_ms;
 
         if self.cluster_version >= QUEUE_LIMITS_SINCE {
-            self.jobs
-                .update_each(|job| shift_job_timers(Arc::make_mut(job), shift))
+            let cluster_version = self.cluster_version;
+            self.jobs.update_each(|job| {
+                let job = Arc::make_mut(job);
+                shift_job_timers(job, shift);
+                if cluster_version >= RELEASE_0_5 {
+                    shift_resize_timers(job, shift);
+                }
+            })
         } else {
             self.shift_job_history(shift)
         }
@@ -154,18 +173,12 @@ impl State {
                 shift.apply(&mut past.started_ms);
                 shift.apply(&mut past.ended_ms);
             }
-            if let Some(borrowed) = &mut job.borrowed {
-                shift.apply(&mut borrowed.since_ms);
-            }
+            shift_resize_timers(job, shift);
             if let Some(progress) = &mut job.progress {
                 shift.apply(&mut progress.at_ms);
             }
             if let Some(attempt) = &mut job.attempt {
                 shift.apply_to_start(&mut attempt.started_ms);
-                if let Some(generation) = &mut attempt.generation {
-                    shift.apply(&mut generation.since_ms);
-                    shift.apply(&mut generation.joining_ms);
-                }
                 for task in &mut attempt.tasks {
                     shift.apply_if_set(phase_timestamp(&mut task.phase));
                 }

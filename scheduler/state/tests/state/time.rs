@@ -1,6 +1,9 @@
 //! Tests of skew between state time and client clocks, and of correcting state time.
 
+use std::sync::Arc;
+
 use berth_state::apply::{CommandResult, MIN_VALID_TIME_MS, Rejection, apply};
+use berth_state::command::RELEASE_0_5;
 use berth_state::{Command, KEY_WINDOW_MS, State};
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{Epoch, JobId, NodeId, Rank, TaskExit, TaskInventory, TaskKey};
@@ -203,4 +206,35 @@ fn recorded_times_survive_master_outage_of_one_day() {
     let submitted = state.jobs.values().map(|job| job.submitted_ms);
     assert_eq!(Vec::from_iter(submitted), [NOW, NOW + 1, NOW + 6]);
     assert_eq!(state.jobs[&JobId(1)].deadline_ms(), Some(NOW + HOUR));
+}
+
+#[test]
+fn correction_shifts_the_timers_of_regrouping_and_borrowing() {
+    for (version, now_ms, expected_ms) in [
+        (RELEASE_0_5, NOW + HOUR, NOW + HOUR),
+        (RELEASE_0_5, NOW - HOUR, NOW - HOUR),
+        (RELEASE_0_5 - 1, NOW + HOUR, NOW),
+    ] {
+        let mut state = state_with_node(version);
+        assert!(is_new(&submit(&mut state, NOW, NOW)));
+        commit(&mut state, NOW, make::start(1, &[0]));
+        let job = Arc::make_mut(state.jobs.get_mut(&JobId(1)).unwrap());
+        job.borrowed.get_or_insert_default().since_ms = NOW;
+        let attempt = job.attempt.as_mut().unwrap();
+        let generation = attempt.generation.get_or_insert_default();
+        generation.members = vec![Rank(0)];
+        generation.since_ms = NOW;
+        generation.joining_ms = NOW;
+
+        let correction = make::entry(NOW, vec![Command::SetTime { now_ms }]);
+        assert_eq!(
+            apply(&mut state, 1, &correction).results,
+            [CommandResult::Done]
+        );
+        let job = &state.jobs[&JobId(1)];
+        assert_eq!(job.borrowed.as_ref().unwrap().since_ms, expected_ms);
+        let generation = job.generation().unwrap();
+        assert_eq!(generation.since_ms, expected_ms);
+        assert_eq!(generation.joining_ms, expected_ms);
+    }
 }
