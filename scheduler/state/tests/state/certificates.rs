@@ -213,3 +213,33 @@ fn revoking_a_user_deletes_their_api_keys_and_no_others() {
         assert_eq!(keys, [remaining, 1], "{role:?} at version {version}");
     }
 }
+
+#[test]
+fn adding_an_api_key_again_with_other_restrictions_is_refused() {
+    let key = AccessKey {
+        user: "ann".into(),
+        name: "laptop".into(),
+        sha256: "a".repeat(64),
+        ..AccessKey::default()
+    };
+    let scoped = AccessKey {
+        services: vec!["chat".into()],
+        ..key.clone()
+    };
+    let expiring = AccessKey {
+        expires_ms: Some(START_MS + HOUR_MS),
+        ..key.clone()
+    };
+    let add = |key: &AccessKey| Command::Serve(ServiceCommand::ChangeKey(key.clone()));
+    for version in [17, 18] {
+        let mut fixture = CertificateFixture::new();
+        fixture.state.cluster_version = version;
+        assert_eq!(fixture.execute(add(&key)), CommandResult::Done);
+        for changed in [&scoped, &expiring] {
+            let result = fixture.execute(add(changed));
+            let is_refused = matches!(result, CommandResult::Rejected(Rejection::BadApiKey(_)));
+            assert_eq!(is_refused, version == 18, "{result:?}");
+        }
+        assert_eq!(fixture.execute(add(&key)), CommandResult::Done, "a retry");
+    }
+}

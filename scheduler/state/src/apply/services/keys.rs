@@ -35,8 +35,11 @@ fn is_sha256(text: &str) -> bool {
 /// True if a deletion was meant as an update: a listed key has no hash, so sending it back edited would delete it.
 fn is_mistaken_deletion(request: &AccessKey, stored: &AccessKey) -> bool {
     let is_filled_in = request.is_restricted() || request.created_ms > 0;
-    let differs = request.services != stored.services || request.expires_ms != stored.expires_ms;
-    is_filled_in && differs
+    is_filled_in && changes_restrictions(request, stored)
+}
+
+fn changes_restrictions(request: &AccessKey, stored: &AccessKey) -> bool {
+    request.services != stored.services || request.expires_ms != stored.expires_ms
 }
 
 impl Transition<'_> {
@@ -75,7 +78,14 @@ impl Transition<'_> {
     pub(super) fn change_key(&mut self, key: &AccessKey) -> Result<(), Rejection> {
         let key_id = (key.user.clone(), key.name.clone());
         let stored = self.state.api_keys.get(&key_id);
-        if is_sha256(&key.sha256) && stored.is_some_and(|stored| stored.sha256 == key.sha256) {
+        if let Some(stored) = stored
+            && is_sha256(&key.sha256)
+            && stored.sha256 == key.sha256
+        {
+            if self.state.cluster_version >= RELEASE_0_5 && changes_restrictions(key, stored) {
+                let problem = "that key exists with another scope or expiry";
+                return Err(bad_key("name", problem, "call UpdateKey to change them"));
+            }
             return Ok(());
         }
         let mut errors = Vec::new();
