@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use berth_types::node::CERTIFICATE_EXPIRED;
 use berth_types::{
-    ArrayElement, ArrayView, Attempt, AttemptPhase, FinalOutcome, JobBrief, JobId, JobState,
-    JobView, NodeId, NodeView, TaskIsolation,
+    ArrayElement, ArrayView, Attempt, FinalOutcome, JobBrief, JobId, JobState, JobView, NodeId,
+    NodeView, TaskIsolation,
 };
 
 use crate::health::{self, GpuTelemetry};
@@ -43,10 +43,6 @@ pub use uploads::{importers, pending_imports, referenced_uploads};
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {
     let (reason, reason_text) = reason::job_reason(state, job, reason);
     let orphan = state.orphan_attempt(job);
-    let job_state = match orphan.as_ref().map(|orphan| &orphan.phase) {
-        Some(AttemptPhase::Stopping(_)) => JobState::Stopping,
-        _ => job.state(),
-    };
     let node_names = node_names(state, job, orphan.as_ref());
     let attempt = match job.attempt.as_deref() {
         Some(attempt) => Some(state.with_winning_copies(job.id, attempt.clone())),
@@ -65,7 +61,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
             .map_or_else(BTreeMap::new, |element| state.parameters_of(element)),
         service: service.map(|service| Box::new(services::view(state, service))),
         borrowed_milligpu: job.borrowed_milligpu(),
-        ..base_view(job, job_state)
+        ..base_view(job, state.job_state(job))
     }
 }
 

@@ -46,7 +46,7 @@ impl ReadSnapshot {
     pub(super) fn explain_unplanned(&self, job: &Job) -> Option<WhyView> {
         let explanation = |reason: &str, text: String, unblock: &str| WhyView {
             unblock: unblock.to_owned(),
-            ..basic_explanation(job.id, job.state(), reason.to_owned(), text)
+            ..basic_explanation(job.id, self.state.job_state(job), reason.to_owned(), text)
         };
         if job.is_orphaned() {
             let (reason, text) = query::blocked_reason(&self.state, job)?;

@@ -132,7 +132,7 @@ fn pages_match_a_full_scan() {
         }));
     }
     for mut filter in filters {
-        let matches = |id: &JobId| query::matches(&filter, &state.jobs[id]);
+        let matches = |id: &JobId| query::matches(&state, &filter, &state.jobs[id]);
         let newest_first: Vec<_> = state.jobs.keys().rev().copied().filter(matches).collect();
         let listed = cluster.list_all_pages(filter.clone());
         assert_eq!(listed.ids, newest_first, "{filter:?}");

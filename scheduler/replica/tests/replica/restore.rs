@@ -1,11 +1,12 @@
 //! Tests of a restored cluster whose agents run tasks that are missing from the backup.
 
 use berth_agent_protocol::TaskEvent;
-use berth_api::Request;
+use berth_api::{Request, Response};
 use berth_replica::Replica;
+use berth_state::query;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    ArraySpec, AttemptEnd, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState, NodeDrain,
+JobFilter,    ArraySpec, AttemptEnd, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState, NodeDrain,
     StepExit, StepRecord, TaskExit, TaskInventory, TaskKey,
 };
 
@@ -359,4 +360,24 @@ fn stop_ordered_after_the_backup_counts_as_eviction() {
         }
         assert_eq!(end_after_restore(backup, 143, ""), None);
     }
+}
+
+#[test]
+fn cancelled_orphan_is_listed_and_explained_as_stopping() {
+    let mut cluster = restored_cluster(BackupJob::None);
+    cluster.reconnect_node(1, vec![(task_key(ORPHAN, 1, 0), running())]);
+    cluster.call(cancel_request(ORPHAN, "bob"));
+    for (state, expected) in [(JobState::Running, 0), (JobState::Stopping, 1)] {
+        let filter = JobFilter {
+            states: vec![state],
+            ..JobFilter::default()
+        };
+        let (jobs, _) = query::list_jobs(cluster.state(), &filter, None, 10);
+        assert_eq!(jobs.len(), expected, "{state:?}");
+    }
+    let response = cluster.call(Request::Why { job: ORPHAN });
+    let Response::Why(explanation) = response else {
+        panic!("{response:?}")
+    };
+    assert_eq!(explanation.state, JobState::Stopping);
 }

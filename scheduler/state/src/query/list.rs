@@ -139,7 +139,7 @@ pub fn list_jobs<'s>(
     let (source, _) = CandidateSet::smallest(state, filter);
     let before = before.unwrap_or(MAX_JOB_ID);
     let jobs = source.jobs(state, JobId(0), before, SortOrder::NewestFirst);
-    let mut matching = jobs.filter(|job| matches(filter, job));
+    let mut matching = jobs.filter(|job| matches(state, filter, job));
     let page = matching.by_ref().take(limit).collect();
     (page, matching.next().is_some())
 }
@@ -173,7 +173,7 @@ pub fn list_in_queue_order<'s>(
             Some(element) if filter.array.is_none() => state.job(element.array)?,
             _ => job,
         };
-        let is_new_match = matches(filter, listed) && seen.insert(listed.id);
+        let is_new_match = matches(state, filter, listed) && seen.insert(listed.id);
         is_new_match.then_some(listed)
     };
     let (lists_waiting, rest_from) = match from {
@@ -208,7 +208,7 @@ pub fn list_in_queue_order<'s>(
     }
 
     let rest = candidates_from(rest_from).filter(|job| {
-        !job.is_pending() && matches(filter, job) && first_pending_key(state, job).is_none()
+        !job.is_pending() && matches(state, filter, job) && first_pending_key(state, job).is_none()
     });
     for job in rest.take(needed.saturating_sub(found.len())) {
         found.push((JobListCursor::Rest(job.id), job));
@@ -242,8 +242,8 @@ fn first_pending_key(state: &State, job: &Job) -> Option<PendingKey> {
 }
 
 /// True if an unfinished job passes the filter.
-pub fn matches(filter: &JobFilter, job: &Job) -> bool {
-    matches_state(filter, job.state()) && matches_job(filter, job)
+pub fn matches(state: &State, filter: &JobFilter, job: &Job) -> bool {
+    matches_state(filter, state.job_state(job)) && matches_job(filter, job)
 }
 
 /// True if a finished job passes the filter, which must ask for finished ones.

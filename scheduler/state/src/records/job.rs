@@ -321,6 +321,7 @@ impl Job {
             .any(|group| group.needs.outside_queue)
     }
 
+    /// An orphan counts as running until it ends, since its attempt is not in this record. See [`crate::State::job_state`].
     pub fn state(&self) -> JobState {
         match &self.array {
             Some(array) if array.stops => return JobState::Stopping,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Rank, TaskKey, TaskPhase,
+    Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, JobState, NodeId, Rank, TaskKey, TaskPhase,
     TaskPlacement, TaskRecord,
 };
 use imbl::OrdMap;
@@ -104,6 +104,14 @@ impl Job {
 }
 
 impl State {
+    /// The state that users see. Unlike [`Job::state`], it tells whether an orphan is stopping.
+    pub fn job_state(&self, job: &Job) -> JobState {
+        match self.restored.orphans.get(&job.id) {
+            Some(orphan) if orphan.stops && orphan.end.is_some() => JobState::Stopping,
+            _ => job.state(),
+        }
+    }
+
     /// Turns a backup's state into the initial state of a new cluster, skipping `bump` job ids. Every master gets the
     /// same result.
     pub fn restore(&mut self, bump: u64) {
