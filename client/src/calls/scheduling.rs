@@ -45,7 +45,11 @@ impl Client {
         revision: Option<u64>,
     ) -> Result<String, Error> {
         let config = Some(config.into());
-        let request = v1::ApplyConfigRequest { config, revision };
+        let request = v1::ApplyConfigRequest {
+            config,
+            revision,
+            known_version: SiteConfig::VERSION,
+        };
         Ok(self.unary(rpc::QUEUES_APPLY_CONFIG, request).await?.text)
     }
 

@@ -78,6 +78,7 @@ impl BenchLeader {
         self.cluster.call(Request::ApplyConfig {
             config: config.into(),
             revision: None,
+            known_version: SiteConfig::VERSION,
         });
         self.cluster.tick(20);
     }

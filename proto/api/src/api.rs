@@ -256,6 +256,9 @@ pub enum Request {
         config: Arc<SiteConfig>,
         /// The expected current revision. `None` replaces any.
         revision: Option<u64>,
+        /// The client's [`SiteConfig::VERSION`], or 0 before 0.5.0. Newer settings are kept where `config` lacks them.
+        #[serde(default)]
+        known_version: u32,
     },
     /// List teams with their usage and budgets.
     ListTeams,

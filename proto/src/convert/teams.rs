@@ -124,6 +124,7 @@ impl TryFrom<v1::ApplyConfigRequest> for Request {
         Ok(Self::ApplyConfig {
             config: Arc::new(config),
             revision: request.revision,
+            known_version: request.known_version,
         })
     }
 }

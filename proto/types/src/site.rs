@@ -68,6 +68,9 @@ fn unknown_name_error(field: &str, kind: &str, name: &str) -> ValidationError {
 }
 
 impl SiteConfig {
+    /// The newest cluster version that added a setting.
+    pub const VERSION: u32 = crate::job_rules::RELEASE_0_5;
+
     /// A team and its ancestors, with their names. Bounded even if parents form a cycle.
     pub fn lineage(&self, name: &str) -> impl Iterator<Item = (&String, &Team)> + use<'_> {
         let parent = |(_, team): &(&String, &Team)| self.teams.get_key_value(&team.parent);

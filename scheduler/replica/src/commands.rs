@@ -7,9 +7,11 @@ use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_state::apply::{CommandResult, Rejection};
-use berth_state::command::{Command, JobCommand, PolicyCommand, ServiceCommand};
-use berth_state::{Node, State};
-use berth_types::{AccessRole, AdminChange, ApiError, JobChange, JobId, NodeId};
+use berth_state::command::{Command, JobCommand, PolicyCommand, RELEASE_0_5, ServiceCommand};
+use berth_state::{Node, State, query};
+use berth_types::{
+    AccessRole, AdminChange, ApiError, DEFAULT_QUEUE, JobChange, JobId, NodeId, SiteConfig,
+};
 
 use self::job_changes::{change_result_text, change_text};
 use crate::errors::{no_such_node, unknown_job};
@@ -169,7 +171,22 @@ fn done_text(request: &Request) -> String {
     }
 }
 
-fn admin_command(request: &Request) -> Option<Command> {
+/// Fills in the queue settings that clients before 0.5.0 drop when they edit the configuration.
+fn keep_strict_settings(state: &State, config: &mut SiteConfig) {
+    for (name, stored) in query::site_config(state).queues {
+        // Such a client may omit `default`, in which it sees no settings.
+        if name == DEFAULT_QUEUE && stored.limits.needs_release_0_5() {
+            config.queues.entry(name.clone()).or_default();
+        }
+        if let Some(queue) = config.queues.get_mut(&name) {
+            let limits = &mut queue.limits;
+            limits.strict_backfill = limits.strict_backfill.or(stored.limits.strict_backfill);
+            limits.strict_fair_share = limits.strict_fair_share.or(stored.limits.strict_fair_share);
+        }
+    }
+}
+
+fn admin_command(state: &State, request: &Request) -> Option<Command> {
     match request {
         Request::IssueCertificate {
             identity,
@@ -180,8 +197,16 @@ fn admin_command(request: &Request) -> Option<Command> {
             lifetime_ms: *lifetime_ms,
             grant: *grant,
         }),
-        Request::ApplyConfig { config, revision } => {
-            Some(Command::ApplyConfig(Arc::clone(config), *revision))
+        Request::ApplyConfig {
+            config,
+            revision,
+            known_version,
+        } => {
+            let mut config = Arc::clone(config);
+            if *known_version < RELEASE_0_5 {
+                keep_strict_settings(state, Arc::make_mut(&mut config));
+            }
+            Some(Command::ApplyConfig(config, *revision))
         }
         Request::SetWindow(reservation) => Some(Command::SetWindow(Arc::clone(reservation))),
         Request::DeleteWindow(name) => Some(Command::DeleteWindow(name.clone())),
@@ -255,7 +280,7 @@ impl Leader<'_> {
             Request::UpdateKey(key) => Ok(Command::Serve(ServiceCommand::UpdateKey(key.clone()))),
             Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
-            _ => return admin_command(request).map(Ok),
+            _ => return admin_command(self.state, request).map(Ok),
         })
     }
 

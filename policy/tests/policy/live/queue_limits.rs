@@ -140,6 +140,7 @@ fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
         let response = master.call(Request::ApplyConfig {
             config: config.into(),
             revision: None,
+            known_version: SiteConfig::VERSION,
         });
         assert!(matches!(response, Response::Done(_)), "{response:?}");
         master.advance(3_000);

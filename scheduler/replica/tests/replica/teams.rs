@@ -73,6 +73,7 @@ impl ReplicaCluster {
         let response = self.call(Request::ApplyConfig {
             config: config.into(),
             revision,
+            known_version: SiteConfig::VERSION,
         });
         assert_eq!(self.state().check(), Ok(()));
         into_result(response)
@@ -382,4 +383,39 @@ fn job_cannot_scale_beyond_team_limit() {
     assert_rejected(scale(worker, 2), "team research has a limit");
     scale(2 * worker, 2).unwrap();
     scale(0, 1).unwrap();
+}
+
+#[test]
+fn only_a_client_that_knows_a_queue_setting_clears_it() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
+    cluster.configure(|config| {
+        for name in ["default", "lab", "deleted"] {
+            let limits = &mut config.queues.entry(name.into()).or_default().limits;
+            limits.strict_backfill = Some(true);
+            limits.strict_fair_share = Some(false);
+        }
+    });
+    let mut edited = SiteConfig::default();
+    edited.queues.entry("lab".into()).or_default().limits.tier = 3;
+
+    // The second call is a retry.
+    let revision = Some(cluster.state().teams.revision);
+    for _ in 0..2 {
+        let response = cluster.call(Request::ApplyConfig {
+            config: edited.clone().into(),
+            revision,
+            known_version: 0,
+        });
+        into_result(response).unwrap();
+    }
+    let queues = query::site_config(cluster.state()).queues;
+    assert_eq!(Vec::from_iter(queues.keys()), ["default", "lab"]);
+    assert_eq!(queues["lab"].limits.tier, 3);
+    for queue in queues.values() {
+        assert_eq!(queue.limits.strict_backfill, Some(true));
+        assert_eq!(queue.limits.strict_fair_share, Some(false));
+    }
+
+    cluster.configure(|config| config.clone_from(&edited));
+    assert_eq!(query::site_config(cluster.state()), edited);
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_types::{ErrorKind, HealthOrder, JobDependency, JobFilter, JobId, JobSpec, NodeDrain};
+use berth_types::{
+    ErrorKind, HealthOrder, JobDependency, JobFilter, JobId, JobSpec, NodeDrain, SiteConfig,
+};
 
 use super::{ChaosEvent, ChaosSim, EPOCH_MS};
 use crate::client::{AdminOperation, CallPurpose, SimClientCall};
@@ -456,6 +458,7 @@ fn operation_request(operation: &AdminOperation) -> Request {
         AdminOperation::ApplyConfig(config) => Request::ApplyConfig {
             config,
             revision: None,
+            known_version: SiteConfig::VERSION,
         },
         AdminOperation::Why { job } => Request::Why { job },
     }
