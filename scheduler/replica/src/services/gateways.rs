@@ -42,6 +42,8 @@ struct GatewayQueue {
 pub(crate) struct GatewayTracker {
     led_since_ms: Option<u64>,
     by_id: BTreeMap<u64, GatewayRecord>,
+    /// When gateways sent their last reports. Any further report of theirs is a retry, or was delayed.
+    signed_off: BTreeMap<u64, u64>,
     /// When each attempt began to drain; `None` once it has finished.
     drains: BTreeMap<(JobId, Epoch), Option<u64>>,
 }
@@ -53,6 +55,9 @@ impl GatewayTracker {
 
     /// Whether the report's usage is new. Must be called before `record_report`.
     pub(super) fn has_new_usage(&self, report: &GatewayReport) -> bool {
+        if self.signed_off.contains_key(&report.gateway) {
+            return false;
+        }
         self.by_id
             .get(&report.gateway)
             .is_none_or(|gateway| report.usage_serial > gateway.usage_serial)
@@ -66,6 +71,12 @@ impl GatewayTracker {
 
     /// Returns whether the report's counts are new.
     pub(super) fn record_report(&mut self, report: &GatewayReport, now_ms: u64) -> bool {
+        if self.signed_off.contains_key(&report.gateway) {
+            return false;
+        }
+        if report.is_last && self.signed_off.len() < MAX_GATEWAYS {
+            self.signed_off.insert(report.gateway, now_ms);
+        }
         let is_over_limit =
             self.by_id.len() >= MAX_GATEWAYS && !self.by_id.contains_key(&report.gateway);
         if report.is_last || is_over_limit {
@@ -126,6 +137,8 @@ impl GatewayTracker {
     pub(super) fn forget_silent(&mut self, now_ms: u64) {
         self.by_id
             .retain(|_, gateway| now_ms.abs_diff(gateway.last_seen_ms) < GATEWAY_TIMEOUT_MS);
+        self.signed_off
+            .retain(|_, at_ms| now_ms.abs_diff(*at_ms) < GATEWAY_TIMEOUT_MS);
     }
 
     /// The gateways' distinct URLs.

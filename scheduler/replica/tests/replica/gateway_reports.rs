@@ -246,10 +246,11 @@ fn repeated_usage_batch_counts_once() {
             output: 7 * times,
         },
     };
-    for usage_serial in [1, 1, 2, 2, 2] {
+    for usage_serial in [1, 1, 2, 2, 2, 3, 3, 2] {
         fixture.report(GatewayReport {
             usage: vec![row(1)],
             usage_serial,
+            is_last: usage_serial == 3,
             ..GatewayReport::default()
         });
     }
@@ -258,7 +259,7 @@ fn repeated_usage_batch_counts_once() {
     let Response::Report(report) = response else {
         panic!("{response:?}")
     };
-    assert_eq!(report.keys, [row(2)]);
+    assert_eq!(report.keys, [row(3)]);
 }
 
 #[test]
