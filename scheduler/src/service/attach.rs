@@ -66,7 +66,7 @@ pub(super) async fn attach(
     }
 
     let (key, node) = running_task(shared, &to).await?;
-    let pipe = PipeRelay::open(shared, node, key, to.target)?;
+    let pipe = PipeRelay::open(&shared.sessions, node, key, to.target)?;
     // Relay the caller's input concurrently with the output, until the response stream is dropped.
     let (stop, stopped) = oneshot::channel::<()>();
     let input = relay_to_agent(messages, pipe.outbox.clone(), pipe.id, pipe.credit.clone());
@@ -175,13 +175,18 @@ struct PipeRelay {
 
 impl PipeRelay {
     fn open(
-        shared: &MasterContext,
+        sessions: &AgentSessions,
         node: String,
         key: TaskKey,
         target: Option<Target>,
     ) -> Result<Self, Status> {
-        let id = shared.sessions.next_id();
-        let opened = shared.sessions.open_pipe(&node, id);
+        let target = match target {
+            Some(Target::Port(port)) => v1::open_pipe::Target::Port(port),
+            Some(Target::Step(step)) => v1::open_pipe::Target::Step(step),
+            None => return Err(no_target("neither a step nor a port is named")),
+        };
+        let id = sessions.next_id();
+        let opened = sessions.open_pipe(&node, id);
         let (outbox, events) = opened.map_err(|error| match error {
             OpenPipeError::NotConnected => node_unreachable(&node),
             OpenPipeError::Unsupported => {
@@ -190,14 +195,9 @@ impl PipeRelay {
                 api_status(ErrorKind::FailedPrecondition, "OLD_AGENT", message, hint)
             }
         })?;
-        let target = match target {
-            Some(Target::Port(port)) => v1::open_pipe::Target::Port(port),
-            Some(Target::Step(step)) => v1::open_pipe::Target::Step(step),
-            None => return Err(no_target("neither a step nor a port is named")),
-        };
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(0);
         let pipe = Self {
-            sessions: shared.sessions.clone(),
+            sessions: sessions.clone(),
             node,
             id,
             outbox,
@@ -283,5 +283,19 @@ impl Drop for PipeRelay {
             // If this message is dropped, the agent keeps the pipe until its session ends.
             try_send_raw(&self.outbox, Kind::ClosePipe(v1::ClosePipe { pipe_id }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_target_is_refused_before_a_pipe_is_registered() {
+        // No agent is connected, so registering a pipe would fail as unavailable.
+        let sessions = AgentSessions::default();
+        let opened = PipeRelay::open(&sessions, "n1".into(), TaskKey::default(), None);
+        let code = opened.err().map(|status| status.code());
+        assert_eq!(code, Some(tonic::Code::InvalidArgument));
     }
 }
