@@ -112,7 +112,11 @@ async fn fetch_upload(
     index: String,
     needed: &mut BTreeSet<PathBuf>,
 ) {
-    let index_data = get_or_fetch(shared, user, &index).await.unwrap_or_default();
+    let Some(index_data) = get_or_fetch(shared, user, &index).await else {
+        // Without the index, any of the user's chunks may belong to the upload.
+        needed.insert(shared.chunk_store.user_dir(user));
+        return;
+    };
     let mut unchecked = v1::ChunkNames {
         user: user.to_owned(),
         sha256: Vec::new(),

@@ -61,7 +61,7 @@ impl ChunkStore {
         self.user_dir(user).join(name)
     }
 
-    fn user_dir(&self, user: &str) -> PathBuf {
+    pub(super) fn user_dir(&self, user: &str) -> PathBuf {
         self.dir.join(hex(&Sha256::digest(user)))
     }
 
@@ -121,7 +121,8 @@ impl ChunkStore {
         Ok(())
     }
 
-    /// Recomputes the used space. If `needed` is given, also deletes expired chunks that are not in it.
+    /// Recomputes the used space. If `needed` is given, also deletes expired chunks, unless it has their path
+    /// or their directory.
     pub(super) fn sweep(&self, needed: Option<&BTreeSet<PathBuf>>) {
         let is_low_on_space = self.used_bytes.load(Ordering::Relaxed) > self.capacity_bytes / 2;
         let retention = if is_low_on_space {
@@ -145,8 +146,9 @@ impl ChunkStore {
             let is_old = metadata
                 .modified()
                 .is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > retention));
-            let is_expired = is_old && needed.is_some_and(|needed| !needed.contains(&path));
-            if is_expired && fs::remove_file(&path).is_ok() {
+            let is_needed = needed
+                .is_none_or(|needed| path.ancestors().take(2).any(|part| needed.contains(part)));
+            if is_old && !is_needed && fs::remove_file(&path).is_ok() {
                 continue;
             }
             used += metadata.len().max(BLOCK_BYTES);
@@ -187,6 +189,8 @@ mod tests {
                 .set_modified(SystemTime::UNIX_EPOCH)
                 .unwrap();
         }
+        store.sweep(Some(&[store.user_dir("ada")].into()));
+        assert!(store.get("ada", &old).is_some());
         store.sweep(Some(&[store.path("ada", &needed)].into()));
         assert!(store.get("ada", &needed).is_some());
         assert!(store.get("ada", &old).is_none());
