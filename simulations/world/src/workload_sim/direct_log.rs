@@ -64,7 +64,7 @@ impl DirectLog {
         }
         self.index += 1;
         let applied = apply(&mut self.state, self.index, &entry);
-        for result in &applied.results {
+        for (command_index, result) in applied.results.iter().enumerate() {
             let refused = match result {
                 CommandResult::Rejected(rejection) => Some(rejection),
                 CommandResult::Bundles(bundles) => bundles.iter().find_map(|b| b.as_ref().err()),
@@ -75,6 +75,7 @@ impl DirectLog {
             if let Some(rejection) = refused {
                 return Err(WorkloadSimError::Refused {
                     at_ms: now_ms,
+                    command_index,
                     reason: rejection.to_string(),
                 });
             }

@@ -87,6 +87,8 @@ pub enum WorkloadSimError {
     Refused {
         /// Virtual time.
         at_ms: u64,
+        /// The command's position in its entry.
+        command_index: usize,
         /// The state's reason.
         reason: String,
     },

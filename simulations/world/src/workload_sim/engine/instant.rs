@@ -271,12 +271,13 @@ impl SimEngine<'_> {
         self.faults.idle_faults = 0;
         let applied = match self.log.commit(now_ms, commands) {
             Ok(applied) => applied,
-            Err(WorkloadSimError::Refused { reason, .. }) => {
-                // Find the first job that the state did not accept.
-                let index = direct_log::job_index(JobId(self.log.state.next_job));
-                let key = trace.jobs.get(index).map(|job| job.key.clone());
+            Err(WorkloadSimError::Refused {
+                command_index,
+                reason,
+                ..
+            }) => {
                 return Err(WorkloadSimError::InvalidJob {
-                    key: key.unwrap_or_default(),
+                    key: trace.jobs[from + command_index].key.clone(),
                     reason,
                 });
             }

@@ -132,11 +132,14 @@ fn input_errors_name_the_job_or_node() {
     assert_eq!(error, WorkloadSimError::UnsortedTrace { key: "a".into() });
 
     let bad = with_spec(job("bad", 0, 1_000, 1), |spec| spec.groups.clear());
-    let error = run(cluster(&[1]), vec![job("good", 0, 1_000, 1), bad]);
-    assert!(
-        matches!(&error, WorkloadSimError::InvalidJob { key, .. } if key == "bad"),
-        "{error}"
-    );
+    let good = job("good", 0, 1_000, 1);
+    for jobs in [vec![good.clone(), bad.clone()], vec![bad, good]] {
+        let error = run(cluster(&[1]), jobs);
+        assert!(
+            matches!(&error, WorkloadSimError::InvalidJob { key, .. } if key == "bad"),
+            "{error}"
+        );
+    }
 
     let mut duplicate = cluster(&[1, 1]);
     duplicate.nodes[1].name = "n0".into();
