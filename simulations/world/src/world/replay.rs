@@ -320,10 +320,38 @@ impl ChaosSim<'_> {
         let replay = self.replay.take().ok_or_else(missing)?;
         match &self.violation {
             Some(violation) => Err(WorkloadSimError::InvariantViolated {
-                at_ms: 0,
+                at_ms: self.now().saturating_sub(replay.begin_ms),
                 detail: violation.to_string(),
             }),
             None => Ok(replay),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_planner::policy::Policy;
+
+    use super::*;
+    use crate::ChaosViolation;
+
+    #[test]
+    fn violation_is_timed_from_the_beginning_of_the_trace() {
+        let options = fault_free_options(1, 1, &MaxLatencies::default());
+        let workload = ChaosWorkload { jobs: Vec::new() };
+        let policies = |_: u64| -> Box<dyn Policy> { panic!("no master runs") };
+        let verbose = false;
+        let mut sim = ChaosSim::empty(options, workload, &policies, verbose);
+        sim.replay = Some(ReplayRecorder {
+            begin_ms: 7_000,
+            until_ms: u64::MAX,
+            jobs: 0,
+            digest: RunDigest::default(),
+            finished: BTreeMap::new(),
+        });
+        assert!(sim.calendar.pop(7_250).is_none());
+        sim.record_verdict(Err(ChaosViolation::new("EXAMPLE", "is violated")));
+        let error = sim.run_replay().unwrap_err().to_string();
+        assert!(error.starts_with("at 250 ms"), "{error}");
     }
 }
