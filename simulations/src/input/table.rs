@@ -75,13 +75,12 @@ impl<R: Read> Read for NormalisedLines<R> {
                 return Ok(1);
             }
 
-            // Compact the buffer in place, dropping any line end that follows a carriage return.
+            // Compact the buffer in place, dropping any line feed that follows a carriage return.
             let mut kept = 0;
             for index in 0..read {
                 let byte = buffer[index];
-                let is_line_end = matches!(byte, b'\n' | b'\r');
-                if !(is_line_end && self.last == b'\r') {
-                    buffer[kept] = if is_line_end { b'\n' } else { byte };
+                if byte != b'\n' || self.last != b'\r' {
+                    buffer[kept] = if byte == b'\r' { b'\n' } else { byte };
                     kept += 1;
                 }
                 self.last = byte;
@@ -312,5 +311,20 @@ pub(crate) fn truncate_text(text: &str, max: usize) -> String {
     match text.char_indices().nth(max) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_lines_count_with_every_line_ending() {
+        for ending in ["\n", "\r\n", "\r"] {
+            let text = ["a", "", "", "b"].join(ending);
+            let lines = NormalisedLines::new(text.as_bytes());
+            let normalised = std::io::read_to_string(lines).unwrap();
+            assert_eq!(normalised, "a\n\n\nb\n", "{ending:?}");
+        }
     }
 }
