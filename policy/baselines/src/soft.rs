@@ -15,8 +15,8 @@
 //! Tiresias (NSDI 2019, section 5.2) and the hysteresis of time slices in Gandiva (OSDI 2018, section 3).
 
 use berth_planner::policy::{
-    ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, Proposal, ProposedBundle,
-    StartEstimates,
+    ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, PolicyScope, Proposal,
+    ProposedBundle, StartEstimates,
 };
 use berth_planner::{Job, LearnedState};
 use berth_policy::options::{PolicyNameError, PolicyOptions};
@@ -112,6 +112,10 @@ impl Policy for SoftPreemption {
         self.inner.export_state(updates)
     }
 
+    fn set_scope(&mut self, scope: PolicyScope) {
+        self.inner.set_scope(scope);
+    }
+
     fn estimate_starts(&mut self, view: &ClusterSnapshot) -> Option<StartEstimates> {
         self.inner.estimate_starts(view)
     }
@@ -131,6 +135,7 @@ impl Policy for SoftPreemption {
             }
         }
         proposal.bundles = allowed;
+        proposal.resizes.retain(|bundle| self.allows(bundle, view));
         proposal
     }
 }

@@ -35,6 +35,7 @@ mod migration;
 mod node_constraints;
 mod order;
 mod placement;
+mod soft;
 
 /// Policies with settings that change what they do. None blocks for ever behind a job that cannot start.
 const POLICY_VARIANTS: [&str; 7] = [
