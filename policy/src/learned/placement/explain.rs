@@ -162,24 +162,25 @@ fn exclusion_reason(
     evaluation: &PlacementEvaluation<'_>,
     candidate: &CostedCandidate,
 ) -> Option<String> {
-    let size = |bytes: f64| format!("{:.0} GiB", bytes / f64::from(1 << 30));
-    let capacity = size(candidate.mem_bytes as f64);
     let name = |model: usize| &evaluation.available.supply[model].model.name;
     match evaluation.compatibility {
-        Some(ModelCompatibility::WorksOn(model)) if candidate.fit == ModelFit::No => {
-            return Some(format!(
-                "the job worked on {}, and has failed on another model",
-                name(model)
-            ));
-        }
-        Some(ModelCompatibility::FailsOn(model)) if candidate.models.contains(&model) => {
-            return Some(format!(
-                "the job has failed at once on {}, twice",
-                name(model)
-            ));
-        }
-        _ => {}
+        Some(ModelCompatibility::WorksOn(model)) if candidate.fit == ModelFit::No => Some(format!(
+            "the job worked on {}, and has failed on another model",
+            name(model)
+        )),
+        Some(ModelCompatibility::FailsOn(model)) if candidate.models.contains(&model) => Some(
+            format!("the job has failed at once on {}, twice", name(model)),
+        ),
+        _ => memory_shortfall(evaluation, candidate),
     }
+}
+
+fn memory_shortfall(
+    evaluation: &PlacementEvaluation<'_>,
+    candidate: &CostedCandidate,
+) -> Option<String> {
+    let size = |bytes: f64| format!("{:.0} GiB", bytes / f64::from(1 << 30));
+    let capacity = size(candidate.mem_bytes as f64);
     match (candidate.fit, evaluation.prediction.peak_bytes) {
         (ModelFit::Yes, _) => None,
         (ModelFit::Unknown | ModelFit::No, Some(peak)) => Some(format!(
@@ -199,11 +200,14 @@ fn wait_reason(
 ) -> String {
     let awaited = model_names(evaluation, later);
     let free = model_names(evaluation, now);
-    let cause = match exclusion_reason(evaluation, now) {
-        Some(reason) if evaluation.must_wait => match evaluation.compatibility {
-            Some(ModelCompatibility::WorksOn(_)) => reason,
-            _ => format!("the free {free} GPUs have {reason}"),
-        },
+    let obstacle = match evaluation.compatibility {
+        Some(ModelCompatibility::WorksOn(_)) => exclusion_reason(evaluation, now),
+        // Early failures alone make no job wait.
+        Some(ModelCompatibility::FailsOn(_)) | None => memory_shortfall(evaluation, now)
+            .map(|memory| format!("the free {free} GPUs have {memory}")),
+    };
+    let cause = match obstacle {
+        Some(reason) if evaluation.must_wait => reason,
         _ => {
             let factor = (later.log_speed - now.log_speed).exp() / now.speed_factor;
             let throttled = if now.speed_factor < 1.0 {

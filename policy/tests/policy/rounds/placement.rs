@@ -193,22 +193,50 @@ fn step_rates_overrule_the_data_sheet() {
     assert_eq!(probe(&mut harness, user_job("ann", "loader")).node, 1);
 }
 
+fn report_peak_memory(harness: &mut LearnedHarness, job: JobId, gib: u64) {
+    let usage = MeasuredUsage {
+        read_ms: HOUR_MS,
+        busy_ms: HOUR_MS,
+        gpu_mem_read_ms: HOUR_MS,
+        gpu_mem_peak_bytes: gib << 30,
+        ..MeasuredUsage::default()
+    };
+    let epoch = harness.cluster.state.jobs[&job].epoch;
+    let report = (job, epoch, UsageReport { usage, idle_ms: 0 });
+    harness.cluster.commit(Command::RecordUsage(vec![report]));
+}
+
+#[test]
+fn job_that_failed_twice_on_a_small_gpu_waits_for_memory() {
+    let mut harness = with_nodes(&[("a100", 24, 1), ("t4", 48, 1)]);
+    let sibling = start(&mut harness, on_model("t4", user_job("ann", "train")));
+    harness.advance_minutes(60);
+    let job = start(&mut harness, user_job("ann", "train"));
+    harness.cluster.fail(job);
+    harness.advance_minutes(2);
+    assert_eq!(placement_of(&harness, job).node, 0);
+
+    report_peak_memory(&mut harness, sibling, 30);
+    harness.advance_minutes(0);
+    harness.cluster.end(sibling);
+    start(&mut harness, on_model("t4", job_of_hours(1, "holder")));
+    harness.cluster.fail(job);
+    harness.advance_minutes(5);
+    let plan = harness.plan();
+    let reason = &plan.wait_reasons[&job].text;
+    assert!(
+        reason.contains("the free a100 GPUs have 24 GiB"),
+        "{reason}"
+    );
+}
+
 #[test]
 fn less_memory_is_chosen_only_once_the_family_was_seen_to_fit() {
     for (peak_gib, expected) in [(None, 1), (Some(10), 0), (Some(30), 1)] {
         let mut harness = with_nodes(&[("a100", 24, 2), ("t4", 48, 2)]);
         if let Some(gib) = peak_gib {
             let job = start(&mut harness, on_model("t4", user_job("ann", "train")));
-            let usage = MeasuredUsage {
-                read_ms: HOUR_MS,
-                busy_ms: HOUR_MS,
-                gpu_mem_read_ms: HOUR_MS,
-                gpu_mem_peak_bytes: gib << 30,
-                ..MeasuredUsage::default()
-            };
-            let epoch = harness.cluster.state.jobs[&job].epoch;
-            let report = (job, epoch, UsageReport { usage, idle_ms: 0 });
-            harness.cluster.commit(Command::RecordUsage(vec![report]));
+            report_peak_memory(&mut harness, job, gib);
             harness.advance_minutes(60);
             harness.cluster.end(job);
         }
