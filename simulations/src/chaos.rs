@@ -1,7 +1,5 @@
 //! `berth-sim chaos`: runs many seeds of the chaos simulation in parallel.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -12,6 +10,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::ChaosOptions;
 use crate::output::InterruptFlag;
+use crate::runner::{catch_panic, run_on_threads};
 
 #[derive(Debug)]
 pub enum SeedOutcome {
@@ -98,38 +97,28 @@ pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
     let seeds = options.seeds();
     let started = Instant::now();
     let bar = progress_bar(seeds.len() as u64, quiet);
-    let queue = Mutex::new(seeds.iter().copied().enumerate());
-    let outcomes = Mutex::new(Vec::new());
     let stop = AtomicBool::new(false);
     let verbose = options.verbose && options.seed.is_some();
     let interrupt = InterruptFlag::install();
 
-    let worker = || {
-        while !stop.load(Ordering::Relaxed) && !interrupt.is_set() {
-            let next = queue.lock().ok().and_then(|mut queue| queue.next());
-            let Some((index, seed)) = next else { break };
-            let outcome = run_one(options_for_seed(options, seed), verbose);
-            if outcome.failure().is_some() && !options.keep_going {
-                stop.store(true, Ordering::Relaxed);
-            }
-            if let Ok(mut done) = outcomes.lock() {
-                done.push((index, outcome));
-            }
-            bar.inc(1);
+    // Unlike an experiment's runs, seeds in progress at Ctrl-C finish and count.
+    let run_seed = |index: usize| {
+        if stop.load(Ordering::Relaxed) || interrupt.is_set() {
+            return None;
         }
+        let outcome = run_one(options_for_seed(options, seeds[index]), verbose);
+        if outcome.failure().is_some() && !options.keep_going {
+            stop.store(true, Ordering::Relaxed);
+        }
+        Some(outcome)
     };
-    std::thread::scope(|scope| {
-        for _ in 0..thread_count(options.jobs).min(seeds.len().max(1)) {
-            scope.spawn(worker);
-        }
-    });
+    let mut on_progress = |done: usize| bar.set_position(done as u64);
+    let outcomes = run_on_threads(options.jobs, seeds.len(), &run_seed, &mut on_progress);
     bar.finish_and_clear();
 
-    let mut outcomes = outcomes.into_inner().unwrap_or_default();
     let interrupted = interrupt.is_set() && outcomes.len() < seeds.len();
-    outcomes.sort_by_key(|(index, _)| *index);
     ChaosCampaign {
-        outcomes: outcomes.into_iter().map(|(_, outcome)| outcome).collect(),
+        outcomes,
         elapsed: started.elapsed(),
         requested: seeds.len(),
         gang: options.gang,
@@ -148,26 +137,9 @@ pub fn options_for_seed(options: &ChaosOptions, seed: u64) -> SeedOptions {
 
 fn run_one(options: SeedOptions, verbose: bool) -> SeedOutcome {
     let seed = options.seed;
-    let run = || Box::new(run_options(options, &policy, verbose));
-    match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(report) => SeedOutcome::Ran(report),
-        Err(payload) => {
-            let message = if let Some(text) = payload.downcast_ref::<String>() {
-                text.clone()
-            } else if let Some(text) = payload.downcast_ref::<&str>() {
-                (*text).to_owned()
-            } else {
-                "no panic message".to_owned()
-            };
-            SeedOutcome::Panicked { seed, message }
-        }
-    }
-}
-
-fn thread_count(requested: usize) -> usize {
-    match requested {
-        0 => std::thread::available_parallelism().map_or(1, usize::from),
-        requested => requested,
+    match catch_panic(|| run_options(options, &policy, verbose)) {
+        Ok(report) => SeedOutcome::Ran(Box::new(report)),
+        Err(message) => SeedOutcome::Panicked { seed, message },
     }
 }
 

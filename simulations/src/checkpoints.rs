@@ -16,6 +16,8 @@ use comfy_table::presets::UTF8_BORDERS_ONLY;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
+use crate::output;
+
 const NODES: u32 = 720;
 /// Mean time between failures of one node.
 const NODE_MTBF_S: f64 = 30.0 * 86_400.0;
@@ -84,11 +86,8 @@ pub fn run(options: &CheckpointsOptions) -> anyhow::Result<ExitCode> {
         FIXED_INTERVAL_S / 60.0,
         MIN_SAVING * 100.0,
     )?;
-    if over_best <= MAX_EXCESS_WASTE && saved >= MIN_SAVING {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Ok(ExitCode::FAILURE)
-    }
+    let has_passed = over_best <= MAX_EXCESS_WASTE && saved >= MIN_SAVING;
+    Ok(output::exit_code(has_passed))
 }
 
 fn cases(seed: u64) -> Vec<IntervalCase> {

@@ -19,7 +19,7 @@ use comfy_table::presets::ASCII_MARKDOWN;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-use crate::output::ProgressReporter;
+use crate::output::{self, ProgressReporter};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -76,11 +76,7 @@ pub fn run(options: &ForecastOptions) -> anyhow::Result<ExitCode> {
             let fitted = readings::fit::fit(&mut |nodes| bar.set_done(nodes));
             drop(bar);
             write!(out, "{}", weights_source(&fitted))?;
-            if fitted == FITTED {
-                Ok(ExitCode::SUCCESS)
-            } else {
-                Ok(ExitCode::FAILURE)
-            }
+            Ok(output::exit_code(fitted == FITTED))
         }
         ForecastCommand::Score(options) => {
             write!(out, "{}", score(*options)?)?;

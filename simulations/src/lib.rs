@@ -4,7 +4,7 @@
 //! simulator internals, real clusters, or networks (except for callers of [`policy_server`]).
 //!
 //! Start reading at [`chaos`] (fault injection over many seeds), [`experiment`] (one workload under one policy),
-//! [`load`] (trace formats), then [`cli`].
+//! [`load`] (trace formats), [`runner`] (many runs in parallel), then [`cli`].
 
 pub mod chaos;
 pub mod checkpoints;
@@ -20,11 +20,12 @@ pub mod help;
 pub mod input;
 pub mod load;
 pub mod output;
-pub mod parallel;
 pub mod policy_server;
 pub mod report;
 pub mod reproduce;
+pub mod runner;
 pub mod scale;
 pub mod serve;
+pub mod statistics;
 pub mod stragglers;
 pub mod whatif;

@@ -7,6 +7,7 @@ use clap::FromArgMatches;
 
 use berth_sim::cli::{ChaosOptions, Command, OutputFormat, SimArgs};
 use berth_sim::output::EXIT_INTERRUPTED;
+use berth_sim::runner::RunInterrupted;
 use berth_sim::{
     chaos, checkpoints, compare, describe, experiment, forecast, gains, generate, policy_server,
     report, reproduce, scale, serve, stragglers, whatif,
@@ -20,6 +21,7 @@ fn main() -> ExitCode {
     let arguments = SimArgs::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match dispatch(arguments.command) {
         Ok(code) => code,
+        Err(error) if error.is::<RunInterrupted>() => ExitCode::from(EXIT_INTERRUPTED),
         // A reader that closes the pipe early is not an error.
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
@@ -42,10 +44,10 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Run(options) => experiment::run::run(&options),
         Command::Replay(options) => experiment::replay::run(&options),
         Command::Compare(options) => compare::run(&options),
-        Command::Gains(options) => gains::run(&options),
+        Command::Gains(options) => to_exit_code(gains::run(&options)),
         Command::Reproduce(options) => reproduce::command::run(&options),
         Command::Checkpoints(options) => checkpoints::run(&options),
-        Command::Scale(options) => scale::run(&options),
+        Command::Scale(options) => to_exit_code(scale::run(&options)),
         Command::Serve(options) => to_exit_code(serve::run(&options)),
         Command::Describe(options) => to_exit_code(describe::run(&options)),
         Command::Generate(options) => to_exit_code(generate::run(&options)),

@@ -2,7 +2,6 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use berth_scaling::fluid_model::ScalingOutcome;
@@ -16,8 +15,8 @@ use serde_json::{Map, Value, json};
 
 use crate::load::prompts;
 use crate::load::requests::{self, RequestSeries};
-use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
-use crate::parallel::in_parallel;
+use crate::output;
+use crate::runner::ExperimentRunner;
 use crate::serve::ServerOptions;
 
 /// Training needs two days in the first half of the trace.
@@ -123,7 +122,7 @@ fn selected_scalers(options: &ScaleOptions) -> anyhow::Result<Vec<(&'static str,
 }
 
 /// Runs the scalers and prints a row for each.
-pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
+pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
     if let Some(path) = &options.json {
         output::check_writable(path)?;
     }
@@ -156,39 +155,29 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
         LoadTrace::for_replicas(ticks, options.replicas, options.start.as_secs_f64(), budget)
     };
 
-    let interrupt = InterruptFlag::install();
-    let mut bar = ProgressReporter::new(selected.len() as u64, "scalers");
-    let work = |index: usize, _: &_| {
-        let (scaler, _) = selected[index];
-        match &workload {
+    let runner = ExperimentRunner::install(options.jobs, "scalers");
+    let outcomes = runner.run_all(&selected, |&(scaler, _)| {
+        let outcome = match &workload {
             Some(workload) => workload.outcome(scaler, &network),
             None => evaluate_scaler(scaler, &load, &network, options.seed),
-        }
-    };
-    let outcomes = in_parallel(options.jobs, selected.len(), &interrupt, &mut bar, work);
-    drop(bar);
-    if outcomes.len() < selected.len() {
-        return Ok(ExitCode::from(EXIT_INTERRUPTED));
-    }
+        };
+        outcome.with_context(|| format!("{scaler} has no result"))
+    })?;
 
     let [_, measured_ticks] = load.halves();
     let days = measured_ticks.len() as f64 / (MINUTES_PER_DAY * TICKS_PER_MINUTE) as f64;
-    let results = selected.into_iter().zip(outcomes.into_values());
-    print_results(options, results, days)?;
-    Ok(ExitCode::SUCCESS)
+    print_results(options, &selected, &outcomes, days)
 }
 
-fn print_results<'n>(
+fn print_results(
     options: &ScaleOptions,
-    outcomes: impl Iterator<Item = ((&'n str, &'n str), Result<Option<ScalingOutcome>, String>)>,
+    scalers: &[(&str, &str)],
+    outcomes: &[ScalingOutcome],
     days: f64,
 ) -> anyhow::Result<()> {
     let mut metrics = Map::new();
     let mut text = format!("{:<16}  replica-hours  missed %   starts\n", "scaler");
-    for ((name, description), result) in outcomes {
-        let outcome = result
-            .map_err(anyhow::Error::msg)?
-            .with_context(|| format!("{name} has no result"))?;
+    for (&(name, description), outcome) in scalers.iter().zip(outcomes) {
         text += &format!(
             "{name:<16}  {:>13.1}  {:>8.2}  {:>7}  {description}\n",
             outcome.replica_hours,

@@ -10,8 +10,8 @@ use clap::Args;
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
 
-use crate::output::{EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
-use crate::parallel::{WorkProgress, in_parallel};
+use crate::output;
+use crate::runner::ExperimentRunner;
 
 /// The seeds on which the thresholds were tuned.
 const TUNING_SEEDS: Range<u64> = 0..200;
@@ -54,9 +54,7 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
         ("stages", StragglerTrials::pipeline()),
         ("experts", StragglerTrials::moe()),
     ];
-    let Some(measured) = measure(&kinds.map(|(_, trials)| trials), options)? else {
-        return Ok(ExitCode::from(EXIT_INTERRUPTED));
-    };
+    let measured = measure(&kinds.map(|(_, trials)| trials), options)?;
 
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
@@ -69,11 +67,7 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
     }
     writeln!(std::io::stdout(), "{table}")?;
     let passed = measured.iter().flatten().all(|row| row.passed);
-    Ok(if passed {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(output::exit_code(passed))
 }
 
 /// Accumulated results for one kind of gang.
@@ -100,11 +94,11 @@ struct TrialBatch {
     seeds: Range<u64>,
 }
 
-/// Returns the metrics for each kind of gang, or `None` after Ctrl-C.
+/// Returns the metrics for each kind of gang.
 fn measure(
     kinds: &[StragglerTrials],
     options: &StragglerOptions,
-) -> anyhow::Result<Option<Vec<Vec<MetricRow>>>> {
+) -> anyhow::Result<Vec<Vec<MetricRow>>> {
     let healthy_gangs = options.hours.div_ceil(HOURS_PER_GANG);
     let mut batches = Vec::new();
     for kind in 0..kinds.len() {
@@ -122,8 +116,8 @@ fn measure(
     }
 
     let thresholds = SlowdownThresholds::default();
-    let run_batch = |index: usize, _: &WorkProgress| {
-        let TrialBatch { kind, trial, seeds } = batches[index].clone();
+    let run_batch = |batch: &TrialBatch| {
+        let TrialBatch { kind, trial, seeds } = batch.clone();
         let trials = &kinds[kind];
         let mut totals = TrialTotals::default();
         match trial {
@@ -135,27 +129,20 @@ fn measure(
                 totals.mitigation = trials.score_mitigation(seeds, MITIGATION_STEPS, thresholds)
             }
         }
-        totals
+        anyhow::Ok(totals)
     };
-    let interrupt = InterruptFlag::install();
-    let mut bar = ProgressReporter::new(batches.len() as u64, "parts");
-    let results = in_parallel(options.jobs, batches.len(), &interrupt, &mut bar, run_batch);
-    drop(bar);
+    let results = ExperimentRunner::install(options.jobs, "parts").run_all(&batches, run_batch)?;
 
     let mut sums = vec![TrialTotals::default(); kinds.len()];
-    for (index, totals) in results {
-        let totals = totals.map_err(anyhow::Error::msg)?;
-        let sum = &mut sums[batches[index].kind];
+    for (batch, totals) in batches.iter().zip(results) {
+        let sum = &mut sums[batch.kind];
         sum.score += totals.score;
         sum.false_alarms += totals.false_alarms;
         sum.mitigation += totals.mitigation;
     }
-    if interrupt.is_set() {
-        return Ok(None);
-    }
     let hours = healthy_gangs * HOURS_PER_GANG;
     let rows = sums.iter().map(|sum| metric_rows(sum, hours));
-    Ok(Some(rows.collect()))
+    Ok(rows.collect())
 }
 
 struct MetricRow {

@@ -23,7 +23,7 @@ use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, measure};
 use crate::load::requests;
 use crate::output::InterruptFlag;
-use crate::parallel::run_each;
+use crate::runner::{ExperimentRunner, RunInterrupted};
 
 const TICK_MS: u64 = TICK_S * 1_000;
 const REPLICA_START_MS: u64 = 120_000;
@@ -318,20 +318,20 @@ impl ColocatedServices {
     /// Runs each policy in both modes, and returns a Markdown section, which is empty after Ctrl-C.
     pub(super) fn table(
         &self,
+        runner: &ExperimentRunner,
         workloads: &[PreparedWorkload],
         policies: &[String],
-        threads: usize,
-        interrupt: &InterruptFlag,
     ) -> anyhow::Result<String> {
         let modes = [ReplicaMode::Static, ReplicaMode::Autoscaled];
         let runs: Vec<_> = (0..policies.len())
             .flat_map(|index| modes.map(|mode| (index, mode)))
             .collect();
         let work = |(index, mode): (usize, ReplicaMode)| {
-            self.simulate(&workloads[index], &policies[index], mode, interrupt)
+            self.simulate(&workloads[index], &policies[index], mode, &runner.interrupt)
         };
-        let Some(results) = run_each(&runs, threads, interrupt, work)? else {
-            return Ok(String::new());
+        let results = match runner.run_keyed(&runs, work) {
+            Err(error) if error.is::<RunInterrupted>() => return Ok(String::new()),
+            results => results?,
         };
 
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;

@@ -6,8 +6,8 @@ use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 
 use super::runs::{FinishedRun, RunFailure};
-use super::statistics::MeanEstimate;
 use crate::experiment::{PreparedWorkload, RunReport};
+use crate::statistics::MeanEstimate;
 
 /// A column's heading, number of decimals and metric.
 type MetricColumn = (&'static str, usize, fn(&RunReport) -> f64);

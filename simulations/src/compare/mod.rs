@@ -1,13 +1,12 @@
 //! `berth-sim compare`: runs several policies on one workload, with several seeds each.
 //!
-//! [`runs`] spreads the runs over threads, [`statistics`] computes means with confidence intervals, `markdown` writes
-//! the report and `plots` its charts. After Ctrl-C, the report covers the finished runs.
+//! [`runs`] defines the runs, `markdown` writes the report and `plots` its charts. After Ctrl-C, the report covers the
+//! finished runs.
 
 pub(crate) mod colocation;
 mod markdown;
 pub(crate) mod plots;
 pub mod runs;
-pub mod statistics;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -20,10 +19,11 @@ use crate::experiment::lending::LEND_PREFIX;
 use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, WorkloadOptions, bounds};
 use crate::load::TraceFormat;
-use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag};
+use crate::output;
+use crate::runner::ExperimentRunner;
 use colocation::ColocatedServices;
 use markdown::ComparisonReport;
-use runs::{FinishedRun, RunFailure};
+use runs::ComparisonRuns;
 
 /// What to compare.
 #[derive(Clone, Debug, Args)]
@@ -69,43 +69,40 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     let workload = &workloads[0];
     let services = ColocatedServices::open(&options.service, options.service_replicas, workload)?;
 
-    let interrupt = InterruptFlag::install();
-    let plan = runs::ComparisonPlan {
-        workloads: &workloads,
-        policies: &policies,
-        seeds: options.seeds,
-        threads: options.jobs,
-    };
-    let (finished, failed) = plan.run_all(&interrupt);
-    let is_complete = finished.len() as u64 == policies.len() as u64 * options.seeds;
+    let runner = ExperimentRunner::install(options.jobs, "runs");
+    let ComparisonRuns { finished, failed } =
+        runs::run_all(&runner, &workloads, &policies, options.seeds);
     let services_table = match services {
-        Some(services) if !interrupt.is_set() => {
-            services.table(&workloads, &policies, options.jobs, &interrupt)?
-        }
-        _ => String::new(),
+        Some(services) => services.table(&runner, &workloads, &policies)?,
+        None => String::new(),
     };
 
-    write_report(
-        options,
-        &policies,
+    let mut plot_files = Vec::new();
+    for plot in plots::draw(&policies, workload, &finished)? {
+        let file = output::write_plot(&options.report, &plot.name, &plot.svg)?;
+        plot_files.push((plot.title, file));
+    }
+    let report = ComparisonReport {
+        policies: &policies,
+        seeds: options.seeds,
         workload,
-        &finished,
-        &failed,
-        &services_table,
-    )?;
+        load: options.workload.load,
+        finished: &finished,
+        failed: &failed,
+        plots: &plot_files,
+    };
+    output::write(&options.report, |out| {
+        report.write(out)?;
+        out.write_all(services_table.as_bytes())
+    })?;
+
     let mut out = std::io::stdout().lock();
     writeln!(out, "{}", markdown::terminal_table(&policies, &finished))?;
     writeln!(out, "{services_table}report: {}", options.report.display())?;
     for failure in &failed {
         writeln!(std::io::stderr(), "error: {failure}")?;
     }
-    if interrupt.is_set() {
-        Ok(ExitCode::from(EXIT_INTERRUPTED))
-    } else if is_complete {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Ok(ExitCode::FAILURE)
-    }
+    Ok(runner.exit_code(failed.is_empty()))
 }
 
 /// Opens one workload for each of `policies`, which must not be empty.
@@ -148,35 +145,6 @@ fn split_policies(text: &str) -> Vec<String> {
         }
     }
     policies
-}
-
-fn write_report(
-    options: &CompareOptions,
-    policies: &[String],
-    workload: &PreparedWorkload,
-    finished: &[FinishedRun],
-    failed: &[RunFailure],
-    services_table: &str,
-) -> anyhow::Result<()> {
-    let mut plot_files = Vec::new();
-    for plot in plots::draw(policies, workload, finished)? {
-        let file = output::write_plot(&options.report, &plot.name, &plot.svg)?;
-        plot_files.push((plot.title, file));
-    }
-    let report = ComparisonReport {
-        policies,
-        seeds: options.seeds,
-        workload,
-        load: options.workload.load,
-        finished,
-        failed,
-        plots: &plot_files,
-    };
-    output::write(&options.report, |out| {
-        report.write(out)?;
-        out.write_all(services_table.as_bytes())
-    })?;
-    Ok(())
 }
 
 #[cfg(test)]

@@ -5,21 +5,22 @@ use berth_world::workload_sim::{OccupancyPoint, SimOutcome, TimelineSpan};
 use thiserror::Error;
 
 use crate::experiment::{PreparedWorkload, RunReport, measure};
-use crate::output::{InterruptFlag, ProgressReporter};
-use crate::parallel::{WorkProgress, in_parallel};
+use crate::runner::{ExperimentRunner, FinishedCase};
 
 /// Time series are downsampled to at most this many points.
 const SERIES_POINTS: usize = 500;
 
-#[derive(Clone, Copy, Debug)]
-pub struct ComparisonPlan<'p> {
-    /// One workload for each policy.
-    pub workloads: &'p [PreparedWorkload],
-    pub policies: &'p [String],
-    /// Number of seeds per policy, starting at 0.
-    pub seeds: u64,
-    /// 0 means one thread per core.
-    pub threads: usize,
+struct ComparisonCase<'c> {
+    workload: &'c PreparedWorkload,
+    policy: &'c str,
+    seed: u64,
+}
+
+/// Ordered by policy and seed.
+#[derive(Default)]
+pub(super) struct ComparisonRuns {
+    pub(super) finished: Vec<FinishedRun>,
+    pub(super) failed: Vec<RunFailure>,
 }
 
 #[derive(Clone, Debug)]
@@ -56,61 +57,49 @@ pub struct RunFailure {
     pub reason: String,
 }
 
-impl ComparisonPlan<'_> {
-    /// Runs everything, or until Ctrl-C, which discards the runs in progress. Results are ordered by policy and seed,
-    /// whatever the number of threads.
-    pub fn run_all(&self, interrupt: &InterruptFlag) -> (Vec<FinishedRun>, Vec<RunFailure>) {
-        let mut cases: Vec<(&String, u64)> = Vec::new();
-        for policy in self.policies {
-            cases.extend((0..self.seeds).map(|seed| (policy, seed)));
-        }
-        let mut bar = ProgressReporter::new(cases.len() as u64, "runs");
-        let work = |index: usize, run_progress: &WorkProgress| {
-            let (policy, seed) = cases[index];
-            self.run_one(policy, seed, interrupt, run_progress)
-        };
-        let results = in_parallel(self.threads, cases.len(), interrupt, &mut bar, work);
-
-        let mut finished = Vec::new();
-        let mut failed = Vec::new();
-        for (index, result) in results {
-            let (policy, seed) = cases[index];
-            match result.flatten() {
-                Ok(run) => finished.push(run),
-                Err(reason) => failed.push(RunFailure {
-                    policy: policy.clone(),
-                    seed,
-                    reason,
-                }),
-            }
-        }
-        (finished, failed)
-    }
-
-    fn run_one(
-        &self,
-        name: &str,
-        seed: u64,
-        interrupt: &InterruptFlag,
-        run_progress: &WorkProgress,
-    ) -> Result<FinishedRun, String> {
-        let index = self.policies.iter().position(|policy| policy == name);
-        let workload = index.and_then(|index| self.workloads.get(index));
-        let mut workload = workload.ok_or("no workload")?.clone();
-        let mut policy = workload.policy(name).map_err(|error| error.to_string())?;
-        workload.config.timeline = seed == 0;
-        let measured = measure(&workload, policy.as_mut(), seed, &mut |progress| {
-            run_progress.set(progress.finished, progress.jobs);
-            interrupt.control_flow()
-        })
-        .map_err(|error| error.to_string())?;
-        Ok(FinishedRun {
-            policy: name.to_owned(),
+/// Runs each policy on its workload, with the seeds below `seeds`.
+pub(super) fn run_all(
+    runner: &ExperimentRunner,
+    workloads: &[PreparedWorkload],
+    policies: &[String],
+    seeds: u64,
+) -> ComparisonRuns {
+    let mut cases: Vec<ComparisonCase<'_>> = Vec::new();
+    for (workload, policy) in workloads.iter().zip(policies) {
+        cases.extend((0..seeds).map(|seed| ComparisonCase {
+            workload,
+            policy,
             seed,
+        }));
+    }
+    let results = runner.run_each(&cases, |case, run_progress| {
+        let mut workload = case.workload.clone();
+        let mut policy = workload.policy(case.policy)?;
+        workload.config.timeline = case.seed == 0;
+        let measured = measure(&workload, policy.as_mut(), case.seed, &mut |progress| {
+            run_progress.set(progress.finished, progress.jobs);
+            runner.interrupt.control_flow()
+        })?;
+        Ok(FinishedRun {
+            policy: case.policy.to_owned(),
+            seed: case.seed,
             plot_data: PlotData::new(&measured.outcome),
             report: RunReport::new(&measured, &workload, false),
         })
+    });
+
+    let mut runs = ComparisonRuns::default();
+    for FinishedCase { case, result } in results {
+        match result {
+            Ok(run) => runs.finished.push(run),
+            Err(error) => runs.failed.push(RunFailure {
+                policy: case.policy.to_owned(),
+                seed: case.seed,
+                reason: error.to_string(),
+            }),
+        }
     }
+    runs
 }
 
 impl PlotData {

@@ -10,14 +10,13 @@ mod trials;
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
 
 use crate::experiment::WorkloadOptions;
-use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag};
-use crate::parallel::run_each;
+use crate::output;
+use crate::runner::ExperimentRunner;
 use limit::{StressAxis, TOLERANCE};
 use trials::{ComparedScheduler, GainsBench, GainsTrial};
 
@@ -52,14 +51,12 @@ pub struct GainsOptions {
 }
 
 /// Runs all trials and writes the report.
-pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
+pub fn run(options: &GainsOptions) -> anyhow::Result<()> {
     output::check_report_path(&options.report)?;
     let bench = GainsBench::open(options)?;
-    let interrupt = InterruptFlag::install();
-    let run = |trial| bench.run(trial, f64::INFINITY, &interrupt);
-    let Some(runs) = run_each(&GainsTrial::independent(), options.jobs, &interrupt, run)? else {
-        return Ok(ExitCode::from(EXIT_INTERRUPTED));
-    };
+    let runner = ExperimentRunner::install(options.jobs, "runs");
+    let run = |trial| bench.run(trial, f64::INFINITY, &runner.interrupt);
+    let runs = runner.run_keyed(&GainsTrial::independent(), run)?;
 
     let baseline_hours = runs[&GainsTrial::Recorded(ComparedScheduler::Plain)]
         .completion
@@ -69,15 +66,13 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
         .map(|side| [(side, StressAxis::Load), (side, StressAxis::Nodes)]);
     let search = |(side, axis): (ComparedScheduler, StressAxis)| {
         axis.find_limit(side, max_hours, |trial| {
-            Ok(bench.run(trial, max_hours, &interrupt)?.completion)
+            Ok(bench.run(trial, max_hours, &runner.interrupt)?.completion)
         })
     };
-    let Some(limits) = run_each(searches.as_flattened(), options.jobs, &interrupt, search)? else {
-        return Ok(ExitCode::from(EXIT_INTERRUPTED));
-    };
+    let limits = runner.run_keyed(searches.as_flattened(), search)?;
 
     let table = report::write(&bench, &runs, &limits)?;
     let mut out = std::io::stdout().lock();
     writeln!(out, "{table}\nreport: {}", options.report.display())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

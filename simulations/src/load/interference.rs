@@ -24,6 +24,7 @@ use berth_world::workload_sim::{
 use serde_json::Value;
 
 use crate::input::{InputError, InputLocation, InputSource, traces_dir};
+use crate::statistics::mean;
 
 /// Relative to `BERTH_TRACES`.
 const DEFAULT_FILE: &str = "gavel-2020/simulation_throughputs.json.gz";
@@ -141,7 +142,7 @@ fn gpu_needs(neighbours: &ColocationSpeeds) -> GpuNeeds {
         let fitting: Vec<_> = speeds.iter().copied().filter(|sum| *sum > 0.0).collect();
         let misfit_share = 1.0 - fitting.len() as f64 / speeds.len() as f64;
         let need = GpuNeed {
-            utilisation: 1.0 / average(&fitting).unwrap_or(1.0).max(1.0),
+            utilisation: 1.0 / mean(&fitting).unwrap_or(1.0).max(1.0),
             memory: MIN_MEMORY_SHARE + EXTRA_MEMORY_SHARE * misfit_share.sqrt(),
         };
         (family.clone(), need)
@@ -233,7 +234,7 @@ fn parse_model(
     }
     Ok(ColocationSpeeds {
         by_pair,
-        default: average(&measured_shares).unwrap_or(TIME_SLICED_SHARE),
+        default: mean(&measured_shares).unwrap_or(TIME_SLICED_SHARE),
     })
 }
 
@@ -262,12 +263,8 @@ fn mean_over_models<'n>(
     ColocationSpeeds {
         by_pair: shares
             .into_iter()
-            .filter_map(|(pair, values)| Some((pair.clone(), average(&values)?)))
+            .filter_map(|(pair, values)| Some((pair.clone(), mean(&values)?)))
             .collect(),
-        default: average(&defaults).unwrap_or(TIME_SLICED_SHARE),
+        default: mean(&defaults).unwrap_or(TIME_SLICED_SHARE),
     }
-}
-
-fn average(values: &[f64]) -> Option<f64> {
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }

@@ -18,6 +18,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use sessions::PolicySessions;
 
+use crate::runner::core_count;
+
 const IO_THREADS: usize = 2;
 
 /// Who decides, and where it listens.
@@ -50,11 +52,10 @@ fn parse_loopback_address(text: &str) -> Result<SocketAddr, String> {
 /// Fails if the policy is unknown or the address is in use.
 pub fn run(options: &PolicyServerOptions) -> anyhow::Result<()> {
     let sessions = PolicySessions::new(&options.policy)?;
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(IO_THREADS)
         // Each decision occupies one blocking thread.
-        .max_blocking_threads(cores)
+        .max_blocking_threads(core_count())
         .enable_all()
         .build()
         .context("cannot start the runtime")?;

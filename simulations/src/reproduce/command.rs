@@ -12,8 +12,8 @@ use clap::{Args, ValueEnum};
 use super::table::{self, ReportRow, RowVerdict, Tolerance};
 use super::{conservation, datasets, openb, preemption, queues, sia, speed};
 use crate::input::traces_dir;
-use crate::output::{self, EXIT_INTERRUPTED, InterruptFlag, ProgressReporter};
-use crate::parallel::{WorkProgress, in_parallel};
+use crate::output;
+use crate::runner::{ExperimentRunner, FinishedCase};
 
 /// The Sia workloads that are compared with the reference results.
 const SIA_WORKLOADS: [&str; 6] = [
@@ -115,9 +115,10 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
     }
 
     let untimed = untimed_tasks(options, &traces)?;
-    let interrupt = InterruptFlag::install();
-    let mut rows = run_tasks(&untimed, options.jobs, &interrupt);
-    rows.extend(run_tasks(&timed_tasks(options, &traces), 1, &interrupt));
+    let mut runner = ExperimentRunner::install(options.jobs, "results");
+    let mut rows = run_tasks(&runner, &untimed);
+    runner.threads = 1;
+    rows.extend(run_tasks(&runner, &timed_tasks(options, &traces)));
 
     table::write_markdown(&rows, &mut std::io::stdout().lock())?;
     if let Some(path) = &options.report {
@@ -136,29 +137,18 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
         std::io::stdout(),
         "\n{passed} within tolerance, {failed} not"
     )?;
-    if interrupt.is_set() {
-        Ok(ExitCode::from(EXIT_INTERRUPTED))
-    } else if failed > 0 {
-        Ok(ExitCode::FAILURE)
-    } else {
-        Ok(ExitCode::SUCCESS)
-    }
+    Ok(runner.exit_code(failed == 0))
 }
 
-fn run_tasks(
-    tasks: &[MeasurementTask<'_>],
-    threads: usize,
-    interrupt: &InterruptFlag,
-) -> Vec<ReportRow> {
-    let mut bar = ProgressReporter::new(tasks.len() as u64, "results");
-    let work = |index: usize, _: &WorkProgress| {
-        (tasks[index].measure)().map_err(|error| format!("{error:#}"))
-    };
+fn run_tasks(runner: &ExperimentRunner, tasks: &[MeasurementTask<'_>]) -> Vec<ReportRow> {
     let mut rows = Vec::new();
-    for (index, result) in in_parallel(threads, tasks.len(), interrupt, &mut bar, work) {
-        match result.flatten() {
+    for FinishedCase { case, result } in runner.run_each(tasks, |task, _| (task.measure)()) {
+        match result {
             Ok(measured) => rows.extend(measured),
-            Err(error) => rows.push(ReportRow::failed("-", tasks[index].name.clone(), error)),
+            Err(error) => {
+                let reason = format!("{error:#}");
+                rows.push(ReportRow::failed("-", case.name.clone(), reason));
+            }
         }
     }
     rows

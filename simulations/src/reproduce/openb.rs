@@ -23,6 +23,7 @@ use crate::cluster;
 use crate::input::{InputError, InputSource, TableDialect, TableReader};
 use crate::load::{LoadedTrace, openb};
 use crate::output::until_interrupted;
+use crate::statistics::mean;
 
 /// The pod lists that have recorded arrival orders.
 pub const POD_LISTS: [&str; 13] = [
@@ -252,18 +253,12 @@ pub fn compare_runs(
             list: list.to_owned(),
             policy,
             load,
-            measured: mean(measured)?,
-            published: mean(reference)?,
+            measured: mean(&measured.collect::<Option<Vec<_>>>()?)?,
+            published: mean(&reference.collect::<Option<Vec<_>>>()?)?,
             tolerance,
         })
     };
     LOADS.iter().filter_map(compare_at).collect()
-}
-
-/// Returns `None` if there are no values, or if one is missing.
-fn mean(values: impl Iterator<Item = Option<f64>>) -> Option<f64> {
-    let values: Vec<f64> = values.collect::<Option<_>>()?;
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
 /// Runs to average per arrival order under `random`. Single runs differ by 0.3 points or more, which says nothing about

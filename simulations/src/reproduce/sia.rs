@@ -19,6 +19,7 @@ use crate::input::{InputSource, TableDialect, TableReader};
 use crate::load::ClusterLimits;
 use crate::load::sia::{self, SiaOptions};
 use crate::output::until_interrupted;
+use crate::statistics::{mean_or_zero, median};
 
 /// Allowed relative deviation of the mean completion time under a deterministic policy.
 const MEAN_TOLERANCE: f64 = 0.05;
@@ -209,7 +210,7 @@ pub fn measure(
         gpu_hours: mean(|run| run.measured.gpu_hours),
     };
     let errors: Option<Vec<f64>> = runs.iter().map(|run| run.job_error).collect();
-    let job_error = errors.map(|errors| errors.iter().sum::<f64>() / repeats as f64);
+    let job_error = errors.map(|errors| mean_or_zero(&errors));
     let Some(first) = runs.into_iter().next() else {
         bail!("no run of {}", case.workload);
     };
@@ -242,24 +243,17 @@ pub fn compare(
         gpu_hours: metrics.gpu_hours / count,
     };
     let jobs = compare_jobs(case, &outcome, traces)?;
-    let mut errors: Vec<f64> = jobs
+    let errors: Vec<f64> = jobs
         .iter()
         .map(|job| (job.jct_s / job.reference_jct_s - 1.0).abs())
         .collect();
-    errors.sort_by(f64::total_cmp);
     Ok(SiaComparison {
         case: case.clone(),
         measured,
         reference,
-        job_error: median(&errors),
+        job_error: median(errors),
         jobs,
     })
-}
-
-fn median(sorted: &[f64]) -> Option<f64> {
-    let high = sorted.get(sorted.len() / 2)?;
-    let low = sorted.get(sorted.len().saturating_sub(1) / 2)?;
-    Some((low + high) / 2.0)
 }
 
 /// Like the reference, excludes free restarts (moves to a placement of the same shape).

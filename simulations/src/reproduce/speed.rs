@@ -25,6 +25,7 @@ use crate::experiment::StopCosts;
 use crate::input::InputSource;
 use crate::load::{self, ClusterLimits, LoadOptions, TraceFormat};
 use crate::output::{self, until_interrupted};
+use crate::statistics::median;
 
 /// Limit for Sia's first workload. The authors' simulator takes 55 s on an idle machine.
 const MAX_SIA_CPU_S: f64 = 1.1;
@@ -148,8 +149,7 @@ fn median_round_cpu_s(nodes: u32) -> anyhow::Result<f64> {
         decide(&mut *policy, &view, &PlanLimits::default());
         cpu_s.push(process_cpu_s() - start_s);
     }
-    cpu_s.sort_by(f64::total_cmp);
-    Ok(cpu_s[ROUNDS / 2])
+    median(cpu_s).context("no round was timed")
 }
 
 /// Plots round time per node as SVG. A flat line means linear scaling.

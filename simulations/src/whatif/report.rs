@@ -15,6 +15,7 @@ use super::services::{self, ReplicaSummary, ServiceComparison};
 use super::snapshot::ClusterBackup;
 use crate::cli::OutputFormat;
 use crate::experiment::StopCosts;
+use crate::statistics::mean;
 
 const MS_PER_SECOND: f64 = 1_000.0;
 
@@ -127,10 +128,6 @@ impl ScenarioSummary {
             _ => text,
         }
     }
-}
-
-fn mean(values: &[f64]) -> Option<f64> {
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
 impl WhatIfReport {

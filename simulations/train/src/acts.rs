@@ -7,10 +7,11 @@
 
 use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, TrainingHook};
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use rand_chacha::ChaCha8Rng;
 
 use crate::lessons::Lesson;
-use crate::parallel::{average, in_parallel};
 use crate::rollout::{Times, rollout};
 use berth_scaling::random::ScalingRng;
 
@@ -139,7 +140,7 @@ pub fn explore(
     let mut acts = Vec::new();
     for ((_, cost), explored) in lessons.iter().zip(explored.chunks_exact(runs)) {
         let cost = cost.unwrap_or_else(|| {
-            average(
+            mean_or_zero(
                 &explored
                     .iter()
                     .map(|(_, times)| times.cost())

@@ -2,9 +2,8 @@
 
 use std::fmt::Write;
 
-use berth_sim::compare::statistics::MeanEstimate;
+use berth_sim::statistics::{MeanEstimate, mean_or_zero};
 
-use crate::parallel::average;
 use crate::rollout::Times;
 
 /// Jobs are taken together in so many stretches of time: those that wait at the same time wait for each other.
@@ -38,7 +37,7 @@ impl Comparison {
             .map_or(0, |[run, _]| run.jct_s.len().saturating_sub(first));
         let both = |figure: &dyn Fn(&Times) -> f64| {
             [0, 1].map(|side| {
-                average(
+                mean_or_zero(
                     &runs
                         .iter()
                         .map(|run| figure(&run[side]))
@@ -46,12 +45,12 @@ impl Comparison {
                 )
             })
         };
-        let mean_s = both(&|times| average(&times.jct_s[first..]));
+        let mean_s = both(&|times| mean_or_zero(&times.jct_s[first..]));
         let ratio = mean_s[1] / mean_s[0].max(f64::MIN_POSITIVE);
         // The error of a ratio of two sums is that of what each stretch is off from it (Cochran, Sampling Techniques, chapter 6).
         let off = (0..STRETCHES).map(|at| {
             let stretch = first + at * jobs / STRETCHES..first + (at + 1) * jobs / STRETCHES;
-            let [present, candidate] = both(&|times| average(&times.jct_s[stretch.clone()]));
+            let [present, candidate] = both(&|times| mean_or_zero(&times.jct_s[stretch.clone()]));
             (candidate - ratio * present) / mean_s[0].max(f64::MIN_POSITIVE)
         });
         Self {

@@ -12,15 +12,15 @@ use berth_policy::FamilyPriors;
 use berth_policy::flow::{Flow, FlowConfig};
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, shipped};
 use berth_policy::packing::PackingWeights;
-use berth_sim::compare::statistics::MeanEstimate;
 use berth_sim::load::sia::SiaOptions;
+use berth_sim::runner::with_progress;
+use berth_sim::statistics::{MeanEstimate, mean_or_zero};
 use berth_state::health::GpuTelemetry;
 use berth_world::workload_sim;
 use berth_world::workload_sim::adaptive::SpeedKnowledge;
 use clap::{Args, ValueEnum};
 use rand_chacha::ChaCha8Rng;
 
-use crate::parallel::measured;
 use crate::rollout::{Times, rollout};
 use crate::workloads::{Case, Library};
 use crate::{packing, suites};
@@ -328,7 +328,7 @@ impl Figures {
         let jobs = jct_s.len().max(1) as f64;
         let makespan_s: f64 = runs.iter().map(|run| run.makespan_s).sum();
         let restarts: u64 = runs.iter().map(|run| run.restarts).sum();
-        let mean_h = |jct_s: &[f64]| jct_s.iter().sum::<f64>() / jct_s.len().max(1) as f64 / HOUR_S;
+        let mean_h = |jct_s: &[f64]| mean_or_zero(jct_s) / HOUR_S;
         Self {
             mean_h: mean_h(&jct_s),
             runs_h: runs.iter().map(|run| mean_h(&run.jct_s)).collect(),
@@ -406,7 +406,7 @@ impl Bench {
             each.flat_map(move |turn| cases.iter().map(move |case| (turn, case)))
         });
         let turns: Vec<((&Row, usize), &Case)> = turns.collect();
-        let runs = measured(threads, turns.len(), &|turn| {
+        let runs = with_progress(threads, turns.len(), &|turn| {
             let ((row, network), case) = turns[turn];
             self.run(row, network, case)
         })?;

@@ -14,13 +14,13 @@ use berth_policy::packing::{
     BinPacker, LearnedPacking, PackingRule, PackingWeights, TypicalWorkload, WorkloadSource,
 };
 use berth_sim::reproduce::openb::{POD_LISTS, PackingExperiment};
+use berth_sim::runner::in_parallel;
 use berth_state::apply::apply;
 use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry, State};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
-use crate::parallel::in_parallel;
 use crate::workloads::traces;
 
 /// What has arrived while it is looked at what is unallocated, as shares of the cluster.

@@ -7,11 +7,12 @@ use std::path::Path;
 
 use berth_policy::learned::ModelArtifact;
 use berth_sim::output::{self, InterruptFlag, ProgressReporter};
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 
 use crate::acts::{Act, DEVIATIONS, PARTS, explore, networks, networks_mut};
 use crate::evaluate::read_file;
 use crate::events::Events;
-use crate::parallel::mean;
 use crate::search::SearchOptions;
 use crate::train::{Measured, Queues};
 
@@ -91,9 +92,10 @@ pub fn train(
             .filter(|artifact| artifact.card.results == kind)
     };
     let cost = |artifact: &ModelArtifact| {
-        mean(*jobs, episodes.len().min(2), &|turn| {
+        let costs = in_parallel(*jobs, episodes.len().min(2), &|turn| {
             Queues::cost_of(&episodes[turn], artifact)
-        })
+        })?;
+        anyhow::Ok(mean_or_zero(&costs))
     };
     let mut newest = resumed(&newest_path).unwrap_or_else(|| start.clone());
     let done = if newest.card.results == kind {

@@ -22,7 +22,6 @@ pub mod lessons;
 pub mod mix;
 pub mod mixed;
 pub mod packing;
-pub mod parallel;
 #[cfg(feature = "torch")]
 pub mod ppo;
 pub mod recorded;

@@ -9,11 +9,11 @@ use berth_baselines::Fgd;
 use berth_planner::policy::Policy;
 use berth_policy::packing::features::{COUNT, FEATURES};
 use berth_policy::packing::{BinPacker, LearnedPacking, PackingWeights, WorkloadSource};
-use berth_sim::compare::statistics::MeanEstimate;
 use berth_sim::reproduce::openb::{POD_LISTS, PackingExperiment};
+use berth_sim::runner::with_progress;
+use berth_sim::statistics::{MeanEstimate, mean_or_zero};
 
 use crate::filling::Filling;
-use crate::parallel::{average, measured};
 use crate::search::{Search, SearchOptions, Task};
 use crate::workloads::traces;
 
@@ -61,7 +61,7 @@ impl Task for Fillings {
     }
 
     fn artifact(&self, tried: &[f64], recipe: String, costs: &[f64]) -> Vec<u8> {
-        let cost = average(costs);
+        let cost = mean_or_zero(costs);
         let results = format!("openb, orders 45 and 46: {cost:.4} of what fgd leaves unallocated");
         weights(tried).to_json(recipe, results).into_bytes()
     }
@@ -100,7 +100,7 @@ pub fn evaluate(
 ) -> anyhow::Result<()> {
     let traces = traces()?;
     let lists: Vec<&str> = POD_LISTS.into_iter().chain(UNSEEN_LISTS).collect();
-    let runs = measured(threads, lists.len() * UNSEEN.len(), &|turn| {
+    let runs = with_progress(threads, lists.len() * UNSEEN.len(), &|turn| {
         let list = lists[turn / UNSEEN.len()];
         let seed = UNSEEN[turn % UNSEEN.len()];
         let packing = PackingExperiment::generate(&traces, list, seed)?;
@@ -128,7 +128,7 @@ pub fn evaluate(
     let (runs, whole): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
     table(&lists, &runs, tried.len(), out)?;
     let [full, over] =
-        [0, 1].map(|at| average(&whole.iter().map(|left| left[at]).collect::<Vec<_>>()));
+        [0, 1].map(|at| mean_or_zero(&whole.iter().map(|left| left[at]).collect::<Vec<_>>()));
     Ok(writeln!(
         out,
         "\nUnder `learned`, over all lists: {full:.2} and {over:.2}"
@@ -150,7 +150,7 @@ fn table(lists: &[&str], runs: &[Left], tried: usize, out: &mut impl Write) -> a
     writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
     let mean = |values: &mut dyn Iterator<Item = f64>| {
         let values: Vec<f64> = values.collect();
-        values.iter().sum::<f64>() / values.len().max(1) as f64
+        mean_or_zero(&values)
     };
     let row = |name: &str, runs: &[(_, Vec<_>)]| {
         let mut text = format!("| {name} |");

@@ -10,6 +10,8 @@ use anyhow::{Context, bail, ensure};
 use berth_policy::learned::network::{HIDDEN, pooling_weights};
 use berth_policy::learned::{ModelArtifact, ScoringNetwork, shipped};
 use berth_sim::output::{self, InterruptFlag, ProgressReporter};
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use clap::Args;
 use tch::nn::{self, OptimizerConfig};
 use tch::{Device, Kind, Tensor};
@@ -19,7 +21,6 @@ use crate::evaluate::read_file;
 use crate::events::Events;
 use crate::lessons::Lesson;
 use crate::mixed;
-use crate::parallel::{average, in_parallel};
 use crate::train::{Measured, Queues};
 use berth_scaling::random::ScalingRng;
 
@@ -271,7 +272,7 @@ impl Course {
             .filter(|block| !block.starts_with("placement"));
         let own = format!(
             "placement: validation cost {:.4} of the rule's, on clusters with three GPU models",
-            average(costs)
+            mean_or_zero(costs)
         );
         artifact.card.results = [own.as_str()]
             .into_iter()
@@ -339,7 +340,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
         })
     };
     let mut best = if chosen.exists() {
-        average(&costs(&read_file(&chosen, ModelArtifact::from_bytes)?)?)
+        mean_or_zero(&costs(&read_file(&chosen, ModelArtifact::from_bytes)?)?)
     } else {
         f64::INFINITY
     };
@@ -353,7 +354,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
         if generation.is_multiple_of(every) || !chosen.exists() && generation == options.generations
         {
             let costs = costs(&networks)?;
-            let cost = average(&costs);
+            let cost = mean_or_zero(&costs);
             events.scalar(generation, "choice/cost", cost)?;
             bar.set_message(format!("(cost {cost:.4} relative to the heuristics)"));
             curve.push((generation, cost));

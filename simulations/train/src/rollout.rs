@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use anyhow::bail;
 use berth_planner::policy::Policy;
+use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::{self, SimOutcome, SimSettings};
 
 /// One job of so many is among the slowest.
@@ -43,7 +44,7 @@ impl Times {
 
     /// The mean time to completion.
     pub fn mean_s(&self) -> f64 {
-        crate::parallel::average(&self.jct_s)
+        mean_or_zero(&self.jct_s)
     }
 
     /// The part of the cost that falls after this time.

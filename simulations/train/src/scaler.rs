@@ -11,12 +11,13 @@ use berth_scaling::fluid_model::training::{AntitheticPair, NOISE_STD, ScalingEnv
 use berth_scaling::network::{HIDDEN_WEIGHTS, SHIPPED_TENSOR, ScalerNetwork, WEIGHTS};
 use berth_scaling::random::ScalingRng;
 use berth_sim::output::{self, ProgressReporter};
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use clap::Args;
 use safetensors::tensor::TensorView;
 use tch::nn::{self, OptimizerConfig};
 use tch::{Device, Kind, Tensor};
 
-use crate::parallel::{average, in_parallel};
 use crate::services::{SERIES, recorded};
 
 const MADE_UP: usize = 16;
@@ -128,7 +129,7 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
             writeln!(
                 std::io::stderr(),
                 "step {step}: {:.0} hours",
-                average(&costs).exp()
+                mean_or_zero(&costs).exp()
             )?;
         }
         bar.set_done(step);

@@ -11,11 +11,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use berth_sim::output::{self, InterruptFlag, ProgressReporter};
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use clap::Args;
 use cmaes::{CMAESOptions, DVector};
 
 use crate::events::Events;
-use crate::parallel::{average, in_parallel, mean};
 
 /// Weights that are tried in a generation.
 const TRIED: usize = 14;
@@ -126,9 +127,10 @@ impl<'o> Search<'o> {
         }
         let lessons = task.lessons().iter().skip(number / TRIED % T::PARTS);
         let lessons: Vec<&T::Lesson> = lessons.step_by(T::PARTS).collect();
-        let cost = mean(self.options.jobs, lessons.len(), &|turn| {
+        let costs = in_parallel(self.options.jobs, lessons.len(), &|turn| {
             task.cost(lessons[turn], tried)
         })?;
+        let cost = mean_or_zero(&costs);
         // At once, so that whoever is killed leaves whole lines.
         self.file.write_all(format!("{cost:?}\n").as_bytes())?;
         Ok(cost)
@@ -187,7 +189,7 @@ impl<'o> Search<'o> {
                 let costs = in_parallel(*jobs, choice.len(), &|turn| {
                     task.cost(&choice[turn], &weights)
                 })?;
-                let cost = average(&costs);
+                let cost = mean_or_zero(&costs);
                 events.scalar(generation, "choice/cost", cost)?;
                 bar.set_message(format!("(cost {cost:.4} relative to {})", T::HEURISTIC));
                 if cost < best {

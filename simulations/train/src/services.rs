@@ -13,10 +13,11 @@ use berth_scaling::network::ScalerNetwork;
 use berth_scaling::scaler::ScalingParams;
 use berth_scaling::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
 use berth_sim::load::requests;
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use berth_state::State;
 use berth_types::ServiceName;
 
-use crate::parallel::{average, in_parallel};
 use crate::workloads::traces;
 
 /// Below `requests` of the traces. Every other one, from the first, is trained on.
@@ -163,7 +164,7 @@ pub fn evaluate(_: &ModelArtifact, threads: usize, out: &mut dyn Write) -> anyho
         )?;
         for (name, _) in SCALERS {
             let ratio = |others: &[&str], figure: fn(ScalingOutcome) -> f64| {
-                average(
+                mean_or_zero(
                     &some
                         .iter()
                         .map(|of| (figure(of[name]) / figure(better(of, others))).ln())

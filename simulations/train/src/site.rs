@@ -15,6 +15,8 @@ use berth_sim::experiment::workload::{PreparedWorkload, WorkloadOptions, policy_
 use berth_sim::load::berth::fidelity::{RecordedCompletions, ReplayFidelity};
 use berth_sim::load::{self, TraceFormat};
 use berth_sim::output;
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use berth_state::State;
 use berth_types::{DEFAULT_QUEUE, PolicyMode, TrainingResult, WeekReplay};
 use berth_world::workload_sim::{self, SimSettings, TraceJob};
@@ -23,7 +25,6 @@ use clap::Args;
 use crate::comparison::Comparison;
 use crate::evaluate::read_file;
 use crate::lessons::Lesson;
-use crate::parallel::{average, in_parallel};
 use crate::recorded::{DAY_MS, faster, shaken, with_jobs};
 use crate::rollout::{Times, rollout};
 use crate::search::SearchOptions;
@@ -184,7 +185,7 @@ impl Site {
             && !has_models
             && runs
                 .iter()
-                .all(|(times, _)| average(&times.wait_s) < LEAST_WAITING * times.mean_s())
+                .all(|(times, _)| mean_or_zero(&times.wait_s) < LEAST_WAITING * times.mean_s())
         {
             writeln!(
                 std::io::stderr(),

@@ -4,11 +4,12 @@ use berth_policy::FamilyPriors;
 use berth_policy::learned::features::SCHEMA;
 use berth_policy::learned::{FeatureStats, LearnedPolicy, ModelArtifact};
 use berth_sim::load::sia::SiaOptions;
+use berth_sim::runner::in_parallel;
+use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::RestartMechanism;
 
 use crate::lessons::{Course, Lesson};
 use crate::mix;
-use crate::parallel::{average, in_parallel};
 use crate::recorded::{PHILLY, VENUS, thinned};
 use crate::rollout::rollout;
 use crate::search::{Search, SearchOptions, Task};
@@ -193,12 +194,12 @@ fn results(costs: &[f64]) -> String {
         [] => String::new(),
         others => format!(
             ", and {:.4} of the heuristics' cost on fixed-size jobs",
-            average(others)
+            mean_or_zero(others)
         ),
     };
     let mut text = format!(
         "validation cost (lower is better): {:.4} of the `flow` baseline on elastic jobs{others}\n\n| load | philly-5 | philly-6 |\n| --- | --- | --- |\n",
-        average(costs)
+        mean_or_zero(costs)
     );
     for (load, costs) in LOADS.iter().zip(costs.chunks(CHOICE.len())) {
         let cells: String = costs.iter().map(|cost| format!(" {cost:.3} |")).collect();

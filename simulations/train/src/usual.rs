@@ -4,10 +4,10 @@ use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::flow::{Flow, FlowConfig};
 use berth_policy::learned::feature_stats::{FeatureAccumulator, FeatureStats};
 use berth_policy::learned::features;
+use berth_sim::runner::in_parallel;
 use rand_chacha::ChaCha8Rng;
 
 use crate::lessons::Course;
-use crate::parallel::in_parallel;
 use crate::rollout::rollout;
 
 /// Lessons that are looked at: their loads and clusters are spread over all that training draws.

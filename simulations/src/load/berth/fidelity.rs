@@ -8,6 +8,7 @@ use berth_world::workload_sim::SimOutcome;
 
 use super::{read_history, to_trace_job};
 use crate::input::InputError;
+use crate::statistics::mean_or_zero;
 
 /// A replay is unreliable if its mean completion time is off by more than this share.
 const MAX_ERROR: f64 = 0.25;
@@ -53,11 +54,10 @@ impl RecordedCompletions {
                 simulated_s.push((end_ms - job.submit_ms) as f64 / 1000.0);
             }
         }
-        let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len().max(1) as f64;
         ReplayFidelity {
             jobs: recorded_s.len(),
-            recorded_s: mean(&recorded_s),
-            simulated_s: mean(&simulated_s),
+            recorded_s: mean_or_zero(&recorded_s),
+            simulated_s: mean_or_zero(&simulated_s),
         }
     }
 }

@@ -9,10 +9,10 @@ use berth_policy::FamilyPriors;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact};
 use berth_scaling::random::ScalingRng;
 use berth_sim::experiment::behaviour::JobBehaviourMix;
+use berth_sim::runner::with_progress;
 use berth_world::workload_sim::{self, GuaranteeMode, SimOutcome, SimSettings};
 
 use super::head;
-use crate::parallel::measured;
 use crate::recorded::{PHILLY, Recorded, VENUS, thinned};
 
 /// Loads from 0.1 to 2 times what the cluster can do.
@@ -82,7 +82,7 @@ pub fn cost(artifact: &ModelArtifact, threads: usize, out: &mut dyn Write) -> an
         {
             let mut setting = recorded.setting(recorded.days(&origin.unseen), load, saves);
             habits.apply(&mut setting);
-            let runs = measured(threads, 2, &|turn| {
+            let runs = with_progress(threads, 2, &|turn| {
                 let setting = SimSettings {
                     guarantees: [GuaranteeMode::On, GuaranteeMode::Off][turn],
                     ..setting.clone()
@@ -152,7 +152,7 @@ pub fn violations(
             .map(|turn| checked(&recorded, &origin.unseen, turn))
             .collect();
         for name in registry::NAMES.into_iter().rev().chain(WITH_SETTINGS) {
-            let runs = measured(threads, LOADS, &|turn| {
+            let runs = with_progress(threads, LOADS, &|turn| {
                 run(&settings[turn], name, artifact).with_context(|| {
                     format!("{name} on {}, load {} of {LOADS}", origin.name, turn + 1)
                 })

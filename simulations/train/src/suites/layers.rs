@@ -7,13 +7,14 @@ use berth_planner::policy::Policy;
 use berth_policy::FamilyPriors;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact};
 use berth_sim::experiment::workload::policy_by_name;
+use berth_sim::runner::with_progress;
+use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::SimSettings;
 
 use super::weeks::{self, Hardware};
 use super::{head, ratio};
 use crate::evaluate::Blind;
 use crate::mixed;
-use crate::parallel::{average, measured};
 use crate::rollout::rollout;
 
 const LOAD: f64 = 0.7;
@@ -71,7 +72,7 @@ fn gains(
 }
 
 fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
-    average(&Vec::from_iter(values.map(f64::ln))).exp()
+    mean_or_zero(&Vec::from_iter(values.map(f64::ln))).exp()
 }
 
 /// Prints a row for each kind of cluster. `artifacts` are the same training with different seeds.
@@ -101,7 +102,7 @@ pub fn evaluate(
         };
         let unseen = ailing(&unseen)?;
         let before = ailing(&before)?;
-        let runs = measured(threads, unseen.len(), &|week| {
+        let runs = with_progress(threads, unseen.len(), &|week| {
             gains(artifacts, &unseen[week], &before[week])
         })?;
         let column = |at: usize| runs.iter().map(move |gains| gains[at]);

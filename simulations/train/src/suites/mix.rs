@@ -4,10 +4,11 @@ use std::io::Write;
 
 use berth_policy::learned::ModelArtifact;
 use berth_sim::load::sia::SiaOptions;
+use berth_sim::runner::with_progress;
+use berth_sim::statistics::mean_or_zero;
 
 use super::{cell, head};
 use crate::mix::setting;
-use crate::parallel::{average, measured};
 use crate::recorded::PHILLY;
 use crate::rollout::rollout;
 use crate::site::under;
@@ -54,7 +55,7 @@ pub fn evaluate(
         } else {
             SiaOptions::rigid()
         };
-        let means = measured(threads, WORKLOADS.len(), &|turn| {
+        let means = with_progress(threads, WORKLOADS.len(), &|turn| {
             let setting = setting(&library, WORKLOADS[turn], &reading, &recorded, turn as u64)?;
             let times = match name {
                 "learned" => under(artifact, &setting)?,
@@ -68,7 +69,7 @@ pub fn evaluate(
         writeln!(
             out,
             "| {name} | {:.0} | {} |",
-            average(&means),
+            mean_or_zero(&means),
             cell(own.iter().zip(&means).map(|(own, other)| own / other))
         )?;
     }

@@ -12,7 +12,7 @@ mod weeks;
 
 use std::io::Write;
 
-use berth_sim::compare::statistics::MeanEstimate;
+use berth_sim::statistics::MeanEstimate;
 
 fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
     writeln!(

@@ -8,13 +8,14 @@ use berth_policy::FamilyPriors;
 use berth_policy::learned::placement::features::{COUNT, NAMES};
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, PlacementMode, ScoringNetwork};
 use berth_sim::load::outages::OutageTrace;
+use berth_sim::runner::{in_parallel, with_progress};
+use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::{self, SimCluster, SimSettings};
 
 use super::weeks::{self, Hardware, WEEKS};
 use super::{head, ratio};
 use crate::evaluate::Blind;
 use crate::mixed;
-use crate::parallel::{average, in_parallel, measured};
 use crate::recorded::DAY_MS;
 use crate::rollout::{Times, rollout};
 use crate::workloads::traces;
@@ -111,7 +112,7 @@ fn compare(
                 .map(|artifact| (artifact, PlacementMode::Learned)),
         )
         .collect();
-    let runs = measured(threads, settings.len() * policies.len(), &|turn| {
+    let runs = with_progress(threads, settings.len() * policies.len(), &|turn| {
         let (artifact, placement) = policies[turn % policies.len()];
         let times = rollout(
             &settings[turn / policies.len()],
@@ -121,7 +122,7 @@ fn compare(
     })?;
     let weeks = || runs.chunks(policies.len());
     let network = |week: &[[f64; 2]], figure: usize| {
-        average(
+        mean_or_zero(
             &week[baselines.len()..]
                 .iter()
                 .map(|run| run[figure].ln())
@@ -140,7 +141,7 @@ fn compare(
     let mut text = cells.join(" | ");
     if artifacts.len() > 1 {
         let seeds = (baselines.len()..policies.len()).map(|at| {
-            average(&Vec::from_iter(
+            mean_or_zero(&Vec::from_iter(
                 weeks().map(|week| (week[at][0] / week[3][0]).ln()),
             ))
             .exp()
@@ -258,7 +259,7 @@ fn against(
     other: &PolicyMaker<'_>,
     threads: usize,
 ) -> anyhow::Result<String> {
-    let ratios = measured(threads, settings.len(), &|week| {
+    let ratios = with_progress(threads, settings.len(), &|week| {
         let own = rollout(
             &settings[week],
             &mut learned(artifact, PlacementMode::Learned),
@@ -272,7 +273,7 @@ fn against(
 fn interruptions(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<String> {
     let outages = OutageTrace::read(&traces()?.join("infinitehbd-2025/fault_trace.json.gz"))?
         .since(OUTAGE_DAYS.start * DAY_MS);
-    let ratios = measured(threads, WEEKS as usize, &|draw| {
+    let ratios = with_progress(threads, WEEKS as usize, &|draw| {
         let cluster = SimCluster {
             nodes: (0..400).map(|number| mixed::node(number, "h100")).collect(),
             ..SimCluster::default()

@@ -11,12 +11,12 @@ use berth_policy::learned::{LearnedPolicy, ModelArtifact};
 use berth_scaling::random::ScalingRng;
 use berth_sim::experiment::behaviour::{JobBehaviourMix, TimeLimitMode};
 use berth_sim::experiment::waits::{WaitReport, WaitSummary};
+use berth_sim::runner::with_progress;
 use berth_world::workload_sim::{self, GuaranteeMode, JobTruth, SimSettings, TraceJob};
 
 use super::head;
 use super::weeks::{self, Hardware};
 use crate::mixed;
-use crate::parallel::measured;
 use crate::recorded::{KTH, PAI, PHILLY, VENUS, thinned};
 
 /// Berth's policies have every plan checked. The others run as published, and none of them starves a job.
@@ -257,7 +257,7 @@ pub fn evaluate(
         .into_iter()
         .chain(with_mixed_habits()?)
     {
-        let runs = measured(threads, POLICIES.len(), &|turn| {
+        let runs = with_progress(threads, POLICIES.len(), &|turn| {
             run(&setting, POLICIES[turn], artifact)
                 .with_context(|| format!("{name}, under {}", POLICIES[turn].0))
         })?;

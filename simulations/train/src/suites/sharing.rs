@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use berth_policy::learned::ModelArtifact;
 use berth_sim::load::interference;
+use berth_sim::runner::with_progress;
 use berth_types::{DEFAULT_QUEUE, GpuSharing};
 use berth_world::workload_sim::SimSettings;
 
 use super::{cell, head};
-use crate::parallel::measured;
 use crate::recorded::{PHILLY, Recorded, VENUS, thinned};
 use crate::site::under;
 use berth_scaling::random::ScalingRng;
@@ -61,7 +61,7 @@ pub fn evaluate(
     ];
     head(out, &["load", VENUS.name, PHILLY.name, "both"])?;
     for load in [0.6, 1.0, 1.2] {
-        let ratios = measured(threads, 6, &|turn| {
+        let ratios = with_progress(threads, 6, &|turn| {
             let (recorded, first_day) = &traces[turn / 3];
             let [without, with] = settings(recorded, *first_day, load, turn as u64)?;
             Ok(under(artifact, &with)?.mean_s() / under(artifact, &without)?.mean_s())

@@ -3,9 +3,9 @@
 use std::io::Write;
 
 use berth_policy::learned::ModelArtifact;
+use berth_sim::runner::in_parallel;
 
 use super::{cell, head};
-use crate::parallel::in_parallel;
 use crate::recorded::{Origin, PAI, PHILLY, VENUS, shaken, thinned, with_jobs};
 use crate::search::SearchOptions;
 use crate::site::{Site, under};

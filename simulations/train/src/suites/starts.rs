@@ -6,11 +6,11 @@ use std::io::Write;
 use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
 use berth_policy::FamilyPriors;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact};
+use berth_sim::runner::with_progress;
 use berth_types::{ExpectedStart, JobId};
 use rand_chacha::ChaCha8Rng;
 
 use super::head;
-use crate::parallel::measured;
 use crate::recorded::{PHILLY, VENUS, thinned};
 use crate::rollout::rollout;
 use berth_scaling::random::ScalingRng;
@@ -57,7 +57,7 @@ pub fn evaluate(
             "within predicted interval",
         ],
     )?;
-    let rows = measured(threads, 4, &|turn| {
+    let rows = with_progress(threads, 4, &|turn| {
         let origin = &[VENUS, PHILLY][turn / 2];
         let saves = turn % 2 == 0;
         let recorded = origin.read()?;

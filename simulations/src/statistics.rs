@@ -1,4 +1,4 @@
-//! Means with confidence intervals.
+//! Means, medians and confidence intervals.
 
 /// Two-sided 95 % quantiles of Student's t by degrees of freedom, from 1; the normal one is used beyond.
 const T_QUANTILES: [f64; 30] = [
@@ -7,6 +7,20 @@ const T_QUANTILES: [f64; 30] = [
     2.052, 2.048, 2.045, 2.042,
 ];
 const NORMAL_QUANTILE: f64 = 1.960;
+
+pub fn mean(values: &[f64]) -> Option<f64> {
+    (!values.is_empty()).then(|| mean_or_zero(values))
+}
+
+pub fn mean_or_zero(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len().max(1) as f64
+}
+
+pub fn median(mut values: Vec<f64>) -> Option<f64> {
+    values.sort_by(f64::total_cmp);
+    let high = values.get(values.len() / 2)?;
+    Some((values[(values.len() - 1) / 2] + high) / 2.0)
+}
 
 /// A mean with its 95 % confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -19,11 +33,8 @@ pub struct MeanEstimate {
 impl MeanEstimate {
     /// Assumes independent, roughly normal values. Returns `None` if there are none.
     pub fn from_samples(values: &[f64]) -> Option<Self> {
-        if values.is_empty() {
-            return None;
-        }
+        let mean = mean(values)?;
         let count = values.len() as f64;
-        let mean = values.iter().sum::<f64>() / count;
         let degrees = values.len() - 1;
         if degrees == 0 {
             return Some(Self {
