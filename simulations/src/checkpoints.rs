@@ -12,11 +12,11 @@ use berth_state::checkpoint::CheckpointCosts;
 use berth_state::checkpoint::failures::{FailureRates, NodeReliability};
 use clap::Args;
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::output;
+use crate::output::table::terminal_table;
 
 const NODES: u32 = 720;
 /// Mean time between failures of one node.
@@ -169,8 +169,7 @@ fn summary(cases: &[IntervalCase]) -> (f64, f64) {
 }
 
 fn table(cases: &[IntervalCase]) -> Table {
-    let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY);
+    let mut table = terminal_table();
     table.set_header([
         "MTBF",
         "save time",

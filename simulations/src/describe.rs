@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use berth_world::workload_sim::{JobTruth, RecordedEnd, TraceJob};
 use clap::Args;
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use crate::cluster;
@@ -17,6 +16,7 @@ use crate::experiment::workload::{check_not_empty, load_notes};
 use crate::input::InputSource;
 use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
 use crate::output;
+use crate::output::table::terminal_table;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -119,10 +119,7 @@ pub fn run(options: &DescribeOptions) -> anyhow::Result<()> {
     let milligpu = cluster.map(|file| file.cluster.milligpu());
     let summary = WorkloadSummary::new(&loaded, milligpu);
     match &options.json {
-        Some(path) => output::write(path, |out| {
-            serde_json::to_writer_pretty(&mut *out, &summary)?;
-            writeln!(out)
-        })?,
+        Some(path) => output::write_json(path, &summary)?,
         None => summary.print()?,
     }
     Ok(())
@@ -221,8 +218,7 @@ impl WorkloadSummary {
     }
 
     fn table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
+        let mut table = terminal_table();
         let mut row = |label: &str, value: String| {
             table.add_row([label.to_owned(), value]);
         };

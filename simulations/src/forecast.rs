@@ -15,10 +15,10 @@ use berth_world::workload_sim::{
 };
 use clap::{Args, Subcommand};
 use comfy_table::Table;
-use comfy_table::presets::ASCII_MARKDOWN;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
+use crate::output::table::aligned_table;
 use crate::output::{self, ProgressReporter};
 
 const MINUTE_MS: u64 = 60_000;
@@ -111,8 +111,7 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
     let gpus = usize::try_from(options.nodes * NODE_GPUS)?;
     let failures = enforced.warnings.score_failures(gpus, enforced.end_ms);
     let slowdowns = enforced.warnings.score_slowdowns(gpus, enforced.end_ms);
-    let mut quality = Table::new();
-    quality.load_style(ASCII_MARKDOWN).set_header([
+    let mut quality = aligned_table(&[
         "",
         "actual",
         "predicted",
@@ -130,12 +129,7 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
 }
 
 fn savings_table(ignored: &SimOutcome, enforced: &SimOutcome) -> Table {
-    let mut savings = Table::new();
-    savings.load_style(ASCII_MARKDOWN).set_header([
-        "GPU hours",
-        "without forecasts",
-        "with forecasts",
-    ]);
+    let mut savings = aligned_table(&["GPU hours", "without forecasts", "with forecasts"]);
     let mut row = |label: &str, cell: &dyn Fn(&SimOutcome) -> String| {
         savings.add_row([label.to_owned(), cell(ignored), cell(enforced)]);
     };

@@ -5,11 +5,12 @@ use std::fmt::Display;
 use std::io::{self, Write};
 
 use berth_world::{FaultKind, StableHasher};
-use comfy_table::{Table, presets::UTF8_BORDERS_ONLY};
+use comfy_table::Table;
 use serde::Serialize;
 
 use crate::chaos::{self, ChaosCampaign, SeedOutcome};
 use crate::cli::{ChaosOptions, OutputFormat};
+use crate::output::table::terminal_table;
 
 /// Totals over all seeds. The JSON keys are stable.
 #[derive(Debug, Default, Serialize)]
@@ -179,8 +180,7 @@ fn totals_table(totals: &CampaignTotals) -> Table {
         "{sent}, of which {lost} lost, {cut} cut off, {duplicated} duplicated, {late} reordered"
     );
 
-    let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY);
+    let mut table = terminal_table();
     let mut row = |name: &str, value: &dyn Display| {
         table.add_row([name.to_owned(), value.to_string()]);
     };

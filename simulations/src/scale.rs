@@ -11,8 +11,9 @@ use berth_scaling::network::ScalerNetwork;
 use berth_scaling::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
 use berth_serving::scalers::{self, ServiceDemand, ServingWorkload};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 
+use crate::experiment::run::print_notes;
 use crate::load::prompts;
 use crate::load::requests::{self, RequestSeries};
 use crate::output;
@@ -97,9 +98,7 @@ fn load_series(options: &ScaleOptions) -> anyhow::Result<RequestSeries> {
             .notes
             .push("the trace is short: its first half must cover six hours for a forecast, and two days for training".to_owned());
     }
-    for note in &series.notes {
-        writeln!(std::io::stderr(), "note: {note}")?;
-    }
+    print_notes(&series.notes)?;
     Ok(series)
 }
 
@@ -192,7 +191,7 @@ fn print_results(
         metrics.insert(name.to_owned(), value);
     }
     if let Some(path) = &options.json {
-        output::write(path, |file| writeln!(file, "{:#}", Value::from(metrics)))?;
+        output::write_json(path, &metrics)?;
     }
     let missed = options.missed;
     writeln!(

@@ -163,7 +163,7 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
     }
 
     if let Some(path) = &options.json {
-        output::write(path, |file| writeln!(file, "{:#}", Value::from(metrics)))?;
+        output::write_json(path, &metrics)?;
     }
     let span = humantime::format_duration(Duration::from_secs(setup.measured.end / 1_000_000));
     let count = requests.len();

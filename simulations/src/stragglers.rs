@@ -7,10 +7,9 @@ use std::process::ExitCode;
 use berth_replica::stragglers::SlowdownThresholds;
 use berth_world::training::{DetectionScore, MitigationGain, StragglerTrials, trial};
 use clap::Args;
-use comfy_table::Table;
-use comfy_table::presets::ASCII_MARKDOWN;
 
 use crate::output;
+use crate::output::table::{aligned_table, markdown_header};
 use crate::runner::ExperimentRunner;
 
 /// The seeds on which the thresholds were tuned.
@@ -56,10 +55,8 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
     ];
     let measured = measure(&kinds.map(|(_, trials)| trials), options)?;
 
-    let mut table = Table::new();
-    table.load_style(ASCII_MARKDOWN);
     let names = kinds.each_ref().map(|(name, _)| *name);
-    table.set_header([&["gangs of 64 ranks"], &names[..], &["bound"]].concat());
+    let mut table = aligned_table(&[&["gangs of 64 ranks"], &names[..], &["bound"]].concat());
     for (index, first) in measured[0].iter().enumerate() {
         let values = measured.iter().map(|rows| rows[index].text.as_str());
         let cells = [first.label.as_str()].into_iter().chain(values);
@@ -198,11 +195,16 @@ fn metric_rows(totals: &TrialTotals, hours: u64) -> Vec<MetricRow> {
 fn sweep_thresholds() -> anyhow::Result<ExitCode> {
     let trials = StragglerTrials::tuning();
     let mut out = std::io::stdout();
-    writeln!(
-        out,
-        "| tolerated slowdown | alarm log-odds | min. samples | found in time | steps | false alarms | in 20 healthy hours |"
-    )?;
-    writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
+    let header = markdown_header(&[
+        "tolerated slowdown",
+        "alarm log-odds",
+        "min. samples",
+        "found in time",
+        "steps",
+        "false alarms",
+        "in 20 healthy hours",
+    ]);
+    write!(out, "{header}")?;
     for tolerated in [0.05, 0.1] {
         for log_odds in [15.0, 30.0] {
             for min_samples in [4.0, 5.0, 6.0] {

@@ -23,6 +23,7 @@ use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, measure};
 use crate::load::requests;
 use crate::output::InterruptFlag;
+use crate::output::table::markdown_header;
 use crate::runner::{ExperimentRunner, RunInterrupted};
 
 const TICK_MS: u64 = TICK_S * 1_000;
@@ -337,9 +338,15 @@ impl ColocatedServices {
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;
         let mut text = format!(
             "\n## Sharing with services\n\nGPU-hours in the first {days:.1} days: with a static partition, sized in hindsight to \
-             miss 1 % of requests → with Berth's autoscaler.\n\n| policy | held by services | requests missed | work of jobs | \
-             gain for jobs |\n| --- | --- | --- | --- | --- |\n"
+             miss 1 % of requests → with Berth's autoscaler.\n\n"
         );
+        text += &markdown_header(&[
+            "policy",
+            "held by services",
+            "requests missed",
+            "work of jobs",
+            "gain for jobs",
+        ]);
         for (index, policy) in policies.iter().enumerate() {
             let fixed = &results[&(index, ReplicaMode::Static)];
             let scaled = &results[&(index, ReplicaMode::Autoscaled)];

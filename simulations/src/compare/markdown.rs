@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 
 use super::runs::{FinishedRun, RunFailure};
 use crate::experiment::{PreparedWorkload, RunReport};
+use crate::output::table::{markdown_header, markdown_row, terminal_table};
 use crate::statistics::MeanEstimate;
 
 /// A column's heading, number of decimals and metric.
@@ -57,9 +57,8 @@ fn cell(policy: &str, runs: &[FinishedRun], (_, decimals, metric): MetricColumn)
 }
 
 /// A summary with only the main columns.
-pub(super) fn terminal_table(policies: &[String], runs: &[FinishedRun]) -> Table {
-    let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY);
+pub(super) fn summary_table(policies: &[String], runs: &[FinishedRun]) -> Table {
+    let mut table = terminal_table();
     let shown = TERMINAL_COLUMNS.map(|index| COLUMNS[index]);
     let names = shown.map(|(name, ..)| name);
     table.set_header(["policy"].into_iter().chain(names));
@@ -115,15 +114,12 @@ impl ComparisonReport<'_> {
     fn write_table(&self, out: &mut dyn Write) -> io::Result<()> {
         let names = COLUMNS.iter().map(|(name, _, _)| *name);
         let names: Vec<&str> = ["policy", "runs"].into_iter().chain(names).collect();
-        writeln!(out, "| {} |", names.join(" | "))?;
-        writeln!(out, "|{}", " --- |".repeat(names.len()))?;
+        write!(out, "{}", markdown_header(&names))?;
         for policy in self.policies {
             let runs = reports_for(policy, self.finished).count();
-            write!(out, "| {policy} | {runs} |")?;
-            for column in COLUMNS {
-                write!(out, " {} |", cell(policy, self.finished, column))?;
-            }
-            writeln!(out)?;
+            let mut cells = vec![policy.clone(), runs.to_string()];
+            cells.extend(COLUMNS.map(|column| cell(policy, self.finished, column)));
+            write!(out, "{}", markdown_row(&cells))?;
         }
         Ok(())
     }

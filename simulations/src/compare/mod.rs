@@ -97,7 +97,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     })?;
 
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", markdown::terminal_table(&policies, &finished))?;
+    writeln!(out, "{}", markdown::summary_table(&policies, &finished))?;
     writeln!(out, "{services_table}report: {}", options.report.display())?;
     for failure in &failed {
         writeln!(std::io::stderr(), "error: {failure}")?;

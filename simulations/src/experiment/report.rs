@@ -9,11 +9,11 @@ use berth_planner::policy::POOL_LABEL;
 use berth_types::{FinalOutcome, GroupSpec, MILLI, TimeClass};
 use berth_world::workload_sim::{PoolUsage, SimCluster, SimJobOutcome, SimPoolConfig};
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use super::waits::WaitReport;
 use super::{MeasuredRun, PreparedWorkload};
+use crate::output::table::terminal_table;
 
 const SECOND_MS: f64 = 1_000.0;
 const HOUR_MS: f64 = 3_600_000.0;
@@ -238,8 +238,7 @@ impl RunReport {
 
     /// A summary for the terminal.
     pub fn table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
+        let mut table = terminal_table();
         self.add_job_rows(&mut table);
         let percent = |share: f64| format!("{:.1} %", share * 100.0);
         let hours = |hours: f64| format!("{hours:.1}");

@@ -67,10 +67,7 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
         output::write(path, |out| report::write_csv(rows, out))?;
     }
     match &options.json {
-        Some(path) => output::write(path, |out| {
-            serde_json::to_writer_pretty(&mut *out, &report)?;
-            writeln!(out)
-        })?,
+        Some(path) => output::write_json(path, &report)?,
         None => writeln!(std::io::stdout(), "{}", report.table())?,
     }
     Ok(if report.interrupted {

@@ -12,6 +12,7 @@ use super::trials::{
 };
 use crate::compare::plots::{NamedSeries, line_chart};
 use crate::output;
+use crate::output::table::{markdown_header, markdown_row};
 
 /// The assumed speedup from doubling a job's workers.
 const DOUBLING_SPEEDUP: f64 = 1.6;
@@ -48,7 +49,7 @@ impl ClaimedGain {
             Some((measured, true)) if self.is_assumed => (measured.as_str(), "assumed, not shown"),
             Some((measured, true)) => (measured.as_str(), "met"),
         };
-        format!("| {} | {measured} | {verdict} |\n", self.claim)
+        markdown_row(&[self.claim, measured, verdict])
     }
 }
 
@@ -194,9 +195,15 @@ fn describe_setup(bench: &GainsBench<'_>) -> String {
 }
 
 fn comparison_table(results: &TrialResults) -> String {
-    let mut text = "| side | mean completion, h | GPUs held by jobs | their GPU-hours | of those not productive | GPU-hours of services | \
-                    requests missed |\n| --- | --- | --- | --- | --- | --- | --- |\n"
-        .to_owned();
+    let mut text = markdown_header(&[
+        "side",
+        "mean completion, h",
+        "GPUs held by jobs",
+        "their GPU-hours",
+        "of those not productive",
+        "GPU-hours of services",
+        "requests missed",
+    ]);
     for side in [Plain, Berth] {
         let result = results[&GainsTrial::Recorded(side)];
         let services = result
@@ -269,10 +276,8 @@ pub(super) fn write(
     gains.extend(search_gains(results));
     gains.extend(scaling_gains(results));
     let rows: String = gains.iter().map(ClaimedGain::row).collect();
-    let table = format!(
-        "| claim | simulated | verdict |\n| --- | --- | --- |\n{rows}\n{}",
-        comparison_table(results)
-    );
+    let header = markdown_header(&["claim", "simulated", "verdict"]);
+    let table = format!("{header}{rows}\n{}", comparison_table(results));
     let mut text =
         format!("# Berth against first come, first served\n\n{table}\n## Definitions\n\n");
     for gain in &gains {

@@ -4,6 +4,7 @@ use std::io::{self, BufWriter, IntoInnerError, Write};
 use std::path::{Path, PathBuf};
 
 use berth_host::OutputTarget;
+use serde::Serialize;
 use thiserror::Error;
 
 /// A file could not be written.
@@ -64,6 +65,13 @@ pub fn write(
     written.map_err(|source| OutputError::Write {
         path: path.to_owned(),
         source,
+    })
+}
+
+pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), OutputError> {
+    write(path, |out| {
+        serde_json::to_writer_pretty(&mut *out, value)?;
+        writeln!(out)
     })
 }
 

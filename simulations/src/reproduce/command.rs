@@ -122,13 +122,10 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
 
     table::write_markdown(&rows, &mut std::io::stdout().lock())?;
     if let Some(path) = &options.report {
-        output::write(path, |out| match path.extension() {
-            Some(json) if json == "json" => {
-                serde_json::to_writer_pretty(&mut *out, &rows)?;
-                writeln!(out)
-            }
-            _ => table::write_markdown(&rows, out),
-        })?;
+        match path.extension() {
+            Some(json) if json == "json" => output::write_json(path, &rows)?,
+            _ => output::write(path, |out| table::write_markdown(&rows, out))?,
+        }
     }
     let count = |verdict: RowVerdict| rows.iter().filter(|row| row.verdict == verdict).count();
     let failed = count(RowVerdict::Fail);

@@ -5,6 +5,8 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
+use crate::output::table::markdown_header;
+
 #[derive(Clone, Debug, Serialize)]
 pub struct ReportRow {
     /// One of `openb`, `sia`, `queues`, `speed`, `preemption`, `datasets` and `conservation`.
@@ -144,11 +146,16 @@ pub fn write_markdown(rows: &[ReportRow], out: &mut dyn Write) -> io::Result<()>
         Some(value) if value.abs() >= 1_000.0 => format!("{value:.0}"),
         Some(value) => format!("{value:.3}"),
     };
-    writeln!(
-        out,
-        "| experiment | metric | measured | reference | tolerance | deviation | |"
-    )?;
-    writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
+    let header = markdown_header(&[
+        "experiment",
+        "metric",
+        "measured",
+        "reference",
+        "tolerance",
+        "deviation",
+        "",
+    ]);
+    write!(out, "{header}")?;
     for row in rows {
         let deviation = match (row.tolerance, row.deviation) {
             (_, None) => "-".to_owned(),

@@ -6,7 +6,6 @@ use std::time::Duration;
 use berth_types::{JobSpec, MILLI};
 use berth_world::workload_sim::scaling::throughput;
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use super::WhatIfOptions;
@@ -15,6 +14,7 @@ use super::services::{self, ReplicaSummary, ServiceComparison};
 use super::snapshot::ClusterBackup;
 use crate::cli::OutputFormat;
 use crate::experiment::StopCosts;
+use crate::output::table::terminal_table;
 use crate::statistics::mean;
 
 const MS_PER_SECOND: f64 = 1_000.0;
@@ -180,8 +180,7 @@ impl WhatIfReport {
     }
 
     fn table(&self, limit: usize) -> String {
-        let mut jobs = Table::new();
-        jobs.load_style(UTF8_BORDERS_ONLY);
+        let mut jobs = terminal_table();
         jobs.set_header([
             "JOB",
             "NAME",
@@ -210,8 +209,7 @@ impl WhatIfReport {
     }
 
     fn summary_table(&self) -> Table {
-        let mut summaries = Table::new();
-        summaries.load_style(UTF8_BORDERS_ONLY);
+        let mut summaries = terminal_table();
         summaries.set_header(["", "NOW", "WITH THE CHANGE"]);
         let mut row = |label: &str, value: &dyn Fn(&ScenarioSummary) -> String| {
             summaries.add_row([label.to_owned(), value(&self.now), value(&self.changed)]);
