@@ -5,6 +5,9 @@
 //! a full cluster of 1,000 nodes with 10,000 pending jobs in less than 200 ms under `best-fit`, one of 10,000
 //! nodes with 100,000 in less than 1 s.
 
+#[path = "../../simulations/src/reproduce/snapshot.rs"]
+mod snapshot;
+
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +19,12 @@ use berth_planner::estimate::{
 use berth_planner::policy::{ClusterSnapshot, Policy};
 use berth_planner::{PlanLimits, decide};
 use berth_policy::guard::{JoinFn, PolicyGuard};
-use berth_state::{Job, Node, State};
-use berth_types::{
-    Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec,
-    PolicyMode, Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
-};
+use berth_types::{GpuInfo, GroupSpec, JobId, JobSpec, NodeId, PolicyMode, WorkerResources};
 use criterion::{Criterion, criterion_group, criterion_main};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
+use snapshot::{GPUS_PER_NODE, SnapshotBuilder};
 
-const GPUS_PER_NODE: u16 = 8;
 const NOW_MS: u64 = 10_000_000;
 
 /// The distribution of the pending jobs' requests.
@@ -49,8 +48,7 @@ struct BenchCase {
     queue: QueueMix,
 }
 
-fn node_spec(id: u32) -> NodeSpec {
-    let model = if id.is_multiple_of(4) { "h100" } else { "a100" };
+fn add_node(builder: &mut SnapshotBuilder, id: u32, model: &str) {
     let gpu = |gpu: u16| GpuInfo {
         uuid: format!("GPU-{id}-{gpu}"),
         model: model.to_owned(),
@@ -58,25 +56,15 @@ fn node_spec(id: u32) -> NodeSpec {
         nvlink_group: gpu / 4,
         numa: gpu / 4,
     };
-    NodeSpec {
-        name: format!("n{id}"),
-        rack: format!("r{}", id / 32),
-        millicpu: 128_000,
-        mem_bytes: 1 << 40,
-        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
-        port_first: 20_000,
-        port_count: 1_000,
-        ..NodeSpec::default()
-    }
+    let gpus = (0..GPUS_PER_NODE).map(gpu).collect();
+    builder.add_node(NodeId(id), format!("r{}", id / 32), gpus);
 }
 
 fn worker_group(workers: u32, milligpu: u32, millicpu: u32) -> GroupSpec {
     GroupSpec {
-        name: "worker".to_owned(),
         command: vec!["train".to_owned()],
         min_workers: workers,
         max_workers: workers,
-        gang: true,
         resources: WorkerResources {
             milligpu,
             millicpu,
@@ -124,9 +112,12 @@ fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
     }
 }
 
-fn running_job(id: u64, node: u32, gpu: u16) -> Job {
+fn add_running(builder: &mut SnapshotBuilder, node: u32, gpu: u16, max_workers: u32) {
+    let JobId(id) = builder.next_job_id();
+    let mut group = worker_group(1, 1_000, 1_000);
+    group.max_workers = max_workers;
     let spec = JobSpec {
-        groups: vec![worker_group(1, 1_000, 1_000)],
+        groups: vec![group],
         expected_ms: if id.is_multiple_of(3) {
             3_600_000 + id
         } else {
@@ -134,72 +125,25 @@ fn running_job(id: u64, node: u32, gpu: u16) -> Job {
         },
         ..JobSpec::default()
     };
-    let mut job = Job::new(JobId(id), Arc::new(spec), 0);
-    let gpus = vec![GpuShare {
-        gpu,
-        milligpu: 1_000,
-    }];
-    let placement = TaskPlacement {
-        rank: Rank(0),
-        group: 0,
-        node: NodeId(node),
-        gpus,
-        slice_milligpu: 0,
-    };
-    job.epoch = Epoch(1);
-    job.attempt = Some(Box::new(Attempt {
-        epoch: Epoch(1),
-        phase: AttemptPhase::Running,
-        tasks: vec![TaskRecord {
-            placement,
-            phase: TaskPhase::Running { since_ms: id },
-        }],
-        master_port: 20_000 + gpu,
-        started_ms: id,
-        resumed_step: None,
-        placed_because: String::new(),
-        ports: Vec::new(),
-        usage: None,
-        shared_with: None,
-        generation: None,
-    }));
-    job
+    builder.add_running(spec, NodeId(node), gpu, id);
 }
 
 fn build_view(case: BenchCase) -> ClusterSnapshot {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
-    let mut state = State::new();
+    let mut builder = SnapshotBuilder::new();
     for id in 1..=case.nodes {
-        let node = Node::new(NodeId(id), Arc::new(node_spec(id)), 1, 0);
-        state.nodes.insert(NodeId(id), Arc::new(node));
-    }
-    let mut next_id = 1;
-    if case.full {
-        for node in 1..=case.nodes {
+        let model = if id.is_multiple_of(4) { "h100" } else { "a100" };
+        add_node(&mut builder, id, model);
+        if case.full {
             for gpu in 0..GPUS_PER_NODE {
-                state
-                    .jobs
-                    .insert(JobId(next_id), Arc::new(running_job(next_id, node, gpu)));
-                next_id += 1;
+                add_running(&mut builder, id, gpu, 1);
             }
         }
     }
     for index in 0..case.pending {
-        let spec = job_spec(case, index, &mut rng);
-        let job = Job::new(JobId(next_id), Arc::new(spec), 0);
-        state.jobs.insert(JobId(next_id), Arc::new(job));
-        next_id += 1;
+        builder.add_pending(job_spec(case, index, &mut rng));
     }
-    state.rebuild_derived();
-    ClusterSnapshot {
-        round: 1,
-        seed: 1,
-        now_ms: NOW_MS,
-        state,
-        estimates: JobEstimates::new(),
-        pools: Arc::default(),
-        telemetry: Default::default(),
-    }
+    builder.finish(NOW_MS)
 }
 
 fn measure(bench: &mut Criterion, name: &str, policy: &str, case: BenchCase, limits: &PlanLimits) {
@@ -318,17 +262,10 @@ impl JobSpeed for ConcaveSpeed {
 /// Builds a cluster with ten GPU kinds, and on each node a one-GPU job that may grow to 64. Speeds and remaining work
 /// are known.
 fn elastic_cluster(nodes: u32) -> ClusterSnapshot {
-    let mut view = build_view(empty(nodes, 0));
+    let mut builder = SnapshotBuilder::new();
+    let mut estimates = JobEstimates::new();
     for id in 1..=nodes {
-        let mut spec = node_spec(id);
-        for gpu in &mut spec.gpus {
-            gpu.model = format!("k{}", id % 10);
-        }
-        let node = Node::new(NodeId(id), Arc::new(spec), 1, 0);
-        view.state.nodes.insert(NodeId(id), Arc::new(node));
-
-        let mut job = running_job(id.into(), id, 0);
-        Arc::make_mut(&mut job.spec).groups[0].max_workers = 64;
+        add_node(&mut builder, id, &format!("k{}", id % 10));
         let record = TrainingHistory {
             total: Some(f64::from(id % 97 + 1) * 10_000.0),
             ..TrainingHistory::default()
@@ -339,11 +276,13 @@ fn elastic_cluster(nodes: u32) -> ClusterSnapshot {
             history: Some(Arc::new(record)),
             ..JobEstimate::default()
         };
-        view.estimates.insert(job.id, Arc::new(estimate));
-        view.state.jobs.insert(job.id, Arc::new(job));
+        estimates.insert(builder.next_job_id(), Arc::new(estimate));
+        add_running(&mut builder, id, 0, 64);
     }
-    view.state.rebuild_derived();
-    view
+    ClusterSnapshot {
+        estimates,
+        ..builder.finish(NOW_MS)
+    }
 }
 
 fn median(mut values: Vec<f64>) -> f64 {

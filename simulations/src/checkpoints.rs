@@ -13,10 +13,11 @@ use berth_state::checkpoint::failures::{FailureRates, NodeReliability};
 use clap::Args;
 use comfy_table::Table;
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{Rng, SeedableRng};
+use rand_chacha::rand_core::SeedableRng;
 
 use crate::output;
 use crate::output::table::terminal_table;
+use crate::synthetic::uniform;
 
 const NODES: u32 = 720;
 /// Mean time between failures of one node.
@@ -153,9 +154,7 @@ fn failure_gaps(rng: &mut ChaCha8Rng, mtbf_s: f64) -> Vec<f64> {
 }
 
 fn exponential(rng: &mut ChaCha8Rng, mean: f64) -> f64 {
-    // The top 53 bits fill an `f64`'s mantissa, which gives a uniform value in [0, 1).
-    let unit = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
-    -(-unit).ln_1p() * mean
+    -(-uniform(rng)).ln_1p() * mean
 }
 
 /// Returns the worst excess waste over the best interval, and the mean saving over the fixed one.

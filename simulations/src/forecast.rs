@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use berth_policy::Fifo;
 use berth_state::health::forecast::model::{FEATURES, FITTED, ForecastWeights};
-use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, TimeClass, WorkerResources};
+use berth_types::{JobSpec, MILLI, NodeSpec, TimeClass};
 use berth_world::workload_sim::{
     self, FaultConfig, JobOverhead, JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, SimCluster,
     SimOutcome, SimProgress, SimSettings, TelemetryMode, TraceJob, WarningScore, WorkloadTrace,
@@ -16,10 +16,11 @@ use berth_world::workload_sim::{
 use clap::{Args, Subcommand};
 use comfy_table::Table;
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{Rng, SeedableRng};
+use rand_chacha::rand_core::SeedableRng;
 
 use crate::output::table::aligned_table;
 use crate::output::{self, ProgressReporter};
+use crate::synthetic::{node_gpus, uniform, worker_group};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -210,18 +211,11 @@ fn simulate(
 }
 
 fn cluster(nodes: u64) -> SimCluster {
-    let gpu = |index: u64| GpuInfo {
-        uuid: format!("GPU-{index}"),
-        model: "h100".to_owned(),
-        mem_bytes: 80 << 30,
-        nvlink_group: 0,
-        numa: 0,
-    };
     let node = |index: u64| NodeSpec {
         name: format!("n{index}"),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: (0..NODE_GPUS).map(gpu).collect(),
+        gpus: node_gpus(NODE_GPUS as u16, "GPU-", "h100", 80),
         ..NodeSpec::default()
     };
     SimCluster {
@@ -234,24 +228,12 @@ fn cluster(nodes: u64) -> SimCluster {
 /// Generates whole-node training jobs that arrive at a steady load.
 fn trace(options: ScoreOptions) -> WorkloadTrace {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
-    // The top 53 bits fill an `f64`'s mantissa, which gives a uniform value in [0, 1).
-    let mut uniform = || (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
     let mut jobs = Vec::new();
     let mut at_ms = 0.0;
     while at_ms < (options.days * DAY_MS) as f64 {
-        let nodes = JOB_NODES[(uniform() * JOB_NODES.len() as f64) as usize];
-        let run_ms = 2.0 * MEAN_JOB_MS * uniform();
-        let group = GroupSpec {
-            command: vec!["train".to_owned()],
-            min_workers: nodes,
-            max_workers: nodes,
-            gang: true,
-            resources: WorkerResources {
-                milligpu: NODE_GPUS as u32 * MILLI,
-                ..WorkerResources::default()
-            },
-            ..GroupSpec::default()
-        };
+        let nodes = JOB_NODES[(uniform(&mut rng) * JOB_NODES.len() as f64) as usize];
+        let run_ms = 2.0 * MEAN_JOB_MS * uniform(&mut rng);
+        let group = worker_group("train", nodes, NODE_GPUS as u32 * MILLI);
         let key = format!("job-{}", jobs.len());
         let spec = JobSpec {
             name: key.clone(),

@@ -28,4 +28,5 @@ pub mod scale;
 pub mod serve;
 pub mod statistics;
 pub mod stragglers;
+mod synthetic;
 pub mod whatif;

@@ -18,7 +18,7 @@ use crate::load::prompts;
 use crate::load::requests::{self, RequestSeries};
 use crate::output;
 use crate::runner::ExperimentRunner;
-use crate::serve::ServerOptions;
+use crate::serve::{ScalingOptions, ServerOptions};
 
 /// Training needs two days in the first half of the trace.
 const MIN_TRACE_DAYS: u32 = 4;
@@ -34,12 +34,8 @@ pub struct ScaleOptions {
     /// Mean load, in busy replicas.
     #[arg(long, default_value_t = 8.0)]
     pub replicas: f64,
-    /// Time from a replica's start until it is ready.
-    #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = humantime::parse_duration)]
-    pub start: std::time::Duration,
-    /// Percentage of requests that may miss the latency target.
-    #[arg(long, value_name = "PERCENT", default_value_t = 1.0)]
-    pub missed: f64,
+    #[command(flatten)]
+    pub scaling: ScalingOptions,
     /// The column with the request counts, if it cannot be detected.
     #[arg(long, value_name = "NAME")]
     pub column: Option<String>,
@@ -71,14 +67,7 @@ fn load_series(options: &ScaleOptions) -> anyhow::Result<RequestSeries> {
         (0.01..=1_000.0).contains(&options.replicas),
         "--replicas is from 0.01 to 1000"
     );
-    ensure!(
-        (0.001..=50.0).contains(&options.missed),
-        "--missed is from 0.001 to 50 percent"
-    );
-    ensure!(
-        (1..=3_600).contains(&options.start.as_secs()),
-        "--start is from 1s to 1h"
-    );
+    options.scaling.validate()?;
     ensure!(
         (1..=86_400).contains(&options.step.as_secs()),
         "--step is from 1s to 1d"
@@ -131,11 +120,11 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
     let lengths = options.lengths.as_deref().map(prompts::load).transpose()?;
     let server = options.server.server()?;
 
-    let budget = options.missed / 100.0;
+    let budget = options.scaling.missed / 100.0;
     let workload = lengths.as_deref().map(|lengths| {
         let demand = ServiceDemand {
             replicas: options.replicas,
-            startup: options.start.as_micros() as u64,
+            startup: options.scaling.start.as_micros() as u64,
             ttft_target: options.server.within.as_micros() as u64,
             miss_budget: budget,
         };
@@ -151,7 +140,12 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
         workload.load().clone()
     } else {
         let ticks = spread_over_ticks(&series.counts, series.step_s, options.seed);
-        LoadTrace::for_replicas(ticks, options.replicas, options.start.as_secs_f64(), budget)
+        LoadTrace::for_replicas(
+            ticks,
+            options.replicas,
+            options.scaling.start.as_secs_f64(),
+            budget,
+        )
     };
 
     let runner = ExperimentRunner::install(options.jobs, "scalers");
@@ -193,7 +187,7 @@ fn print_results(
     if let Some(path) = &options.json {
         output::write_json(path, &metrics)?;
     }
-    let missed = options.missed;
+    let missed = options.scaling.missed;
     writeln!(
         std::io::stdout(),
         "{text}\nMeasured on the last {days:.1} days. All scalers but learned-untuned and reactive are tuned in \

@@ -57,6 +57,30 @@ impl ServerOptions {
     }
 }
 
+#[derive(Clone, Debug, Args)]
+pub struct ScalingOptions {
+    /// Time from a replica's start until it is ready.
+    #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = humantime::parse_duration)]
+    pub start: Duration,
+    /// Percentage of requests that may miss the latency target.
+    #[arg(long, value_name = "PERCENT", default_value_t = 1.0)]
+    pub missed: f64,
+}
+
+impl ScalingOptions {
+    pub(crate) fn validate(&self) -> anyhow::Result<()> {
+        ensure!(
+            (0.001..=50.0).contains(&self.missed),
+            "--missed is from 0.001 to 50 percent"
+        );
+        ensure!(
+            (1..=3_600).contains(&self.start.as_secs()),
+            "--start is from 1s to 1h"
+        );
+        Ok(())
+    }
+}
+
 /// Which requests, and which service.
 #[derive(Clone, Debug, Args)]
 pub struct ServeOptions {
@@ -69,12 +93,8 @@ pub struct ServeOptions {
     /// A fixed number of replicas, or an autoscaling range such as 1-8.
     #[arg(long, default_value = "8")]
     pub replicas: String,
-    /// Time from a replica's start until it is ready.
-    #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = humantime::parse_duration)]
-    pub start: Duration,
-    /// Percentage of requests that may miss the latency target.
-    #[arg(long, value_name = "PERCENT", default_value_t = 1.0)]
-    pub missed: f64,
+    #[command(flatten)]
+    pub scaling: ScalingOptions,
     /// What a replica is like.
     #[command(flatten)]
     pub server: ServerOptions,
@@ -116,14 +136,7 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
     let (min, max) = parse_replica_range(&options.replicas).with_context(|| {
         format!("--replicas is a number or a range such as 0-8, up to {MAX_REPLICAS}")
     })?;
-    ensure!(
-        (0.001..=50.0).contains(&options.missed),
-        "--missed is from 0.001 to 50 percent"
-    );
-    ensure!(
-        (1..=3_600).contains(&options.start.as_secs()),
-        "--start is from 1s to 1h"
-    );
+    options.scaling.validate()?;
     if let Some(path) = &options.json {
         output::check_writable(path)?;
     }
@@ -135,9 +148,9 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
         router: RoutingPolicy::Berth,
         replica_range: (min, max),
         initial_replicas: min.max(1),
-        startup: options.start.as_micros() as u64,
+        startup: options.scaling.start.as_micros() as u64,
         ttft_target: options.server.within.as_micros() as u64,
-        miss_budget: options.missed / 100.0,
+        miss_budget: options.scaling.missed / 100.0,
         client_timeout: u64::MAX,
         from: 0,
         measured: 0..requests.last().map_or(0, |last| last.arrival) + 1,

@@ -16,7 +16,7 @@ use berth_scaling::fluid_model::{BerthController, FluidQueue, ScalingController,
 use berth_scaling::network::ScalerNetwork;
 use berth_scaling::scaler::{ReplicaScaler, ServiceTickStats};
 use berth_scaling::{TICK_S, TICKS_PER_MINUTE};
-use berth_types::{GroupSpec, JobSpec, MILLI, TimeClass, WorkerResources};
+use berth_types::{JobSpec, MILLI, TimeClass};
 use berth_world::workload_sim::{JobTruth, ServiceModel, ServiceProfile, TimelineSpan, TraceJob};
 
 use crate::experiment::run::print_notes;
@@ -25,6 +25,7 @@ use crate::load::requests;
 use crate::output::InterruptFlag;
 use crate::output::table::markdown_header;
 use crate::runner::{ExperimentRunner, RunInterrupted};
+use crate::synthetic::worker_group;
 
 const TICK_MS: u64 = TICK_S * 1_000;
 const REPLICA_START_MS: u64 = 120_000;
@@ -151,14 +152,7 @@ fn replica_spec(jobs: &[TraceJob]) -> JobSpec {
         user: REPLICA_USER.into(),
         queue: busiest.map_or("", |(queue, _)| queue).to_owned(),
         priority: top_priority.unwrap_or(0).saturating_add(1),
-        groups: vec![GroupSpec {
-            command: vec!["replayed".into()],
-            resources: WorkerResources {
-                milligpu: MILLI,
-                ..WorkerResources::default()
-            },
-            ..GroupSpec::default()
-        }],
+        groups: vec![worker_group("replayed", 1, MILLI)],
         ..JobSpec::default()
     }
 }

@@ -4,7 +4,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use anyhow::ensure;
-use berth_types::{FinalOutcome, GroupSpec, JobSpec, MILLI, TimeClass, WorkerResources};
+use berth_types::{FinalOutcome, GroupSpec, JobSpec, MILLI, TimeClass};
 use berth_world::workload_sim::{
     JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, RestartMechanism, SimJobOutcome,
     SimOutcome, SimProgress, SimSettings, TraceJob,
@@ -17,6 +17,7 @@ use crate::experiment::lending::LEND_PREFIX;
 use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, measure};
 use crate::output::InterruptFlag;
+use crate::synthetic::worker_group;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -241,7 +242,8 @@ impl<'o> GainsBench<'o> {
                 for search in 1..=SEARCHES {
                     let at_ms = start + (end - start) * search / (SEARCHES + 1);
                     for run_ms in worker_busy_ms(stopping, self.options.seed ^ (search << 32)) {
-                        jobs.push(self.added_job(search, at_ms, worker_group(1, 1), run_ms));
+                        let group = worker_group("replayed", 1, MILLI);
+                        jobs.push(self.added_job(search, at_ms, group, run_ms));
                     }
                 }
                 jobs.sort_by_key(|job| job.submit_ms);
@@ -249,7 +251,7 @@ impl<'o> GainsBench<'o> {
             GainsTrial::Gang(_, nodes) => {
                 let cluster = &self.workload.config.cluster;
                 let max_gpus = cluster.nodes.iter().map(|node| node.gpus.len()).max();
-                let group = worker_group(nodes, max_gpus.unwrap_or(1) as u32);
+                let group = worker_group("replayed", nodes, max_gpus.unwrap_or(1) as u32 * MILLI);
                 jobs = vec![self.added_job(0, start, group, GANG_DAYS * DAY_MS)];
             }
         }
@@ -317,19 +319,6 @@ fn restrict_to_baseline(config: &mut SimSettings) {
     config.mechanism = RestartMechanism::Cold;
     config.share_gpus = Default::default();
     config.overheads.default.eviction_loses_work = true;
-}
-
-fn worker_group(workers: u32, gpus_each: u32) -> GroupSpec {
-    GroupSpec {
-        command: vec!["replayed".into()],
-        min_workers: workers,
-        max_workers: workers,
-        resources: WorkerResources {
-            milligpu: gpus_each * MILLI,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
-    }
 }
 
 fn hours(ms: u64) -> f64 {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_config::closest_match;
-use berth_types::{GroupSpec, JobSpec, MILLI, WorkerResources};
+use berth_types::{GroupSpec, JobSpec, MILLI};
 use berth_world::workload_sim::adaptive::{AdaptiveModel, BatchTuning, SpeedKnowledge};
 use berth_world::workload_sim::{JobTruth, TraceJob};
 
@@ -18,6 +18,7 @@ use crate::input::{
     InputError, InputLocation, InputSource, TableColumn, TableDialect, TableReader, TableRow,
     traces_dir,
 };
+use crate::synthetic::worker_group;
 
 const PROFILES_ARCHIVE: &str = "scaling_profiles.tar.gz";
 /// The artifact's limit on a job's GPUs.
@@ -190,14 +191,8 @@ impl SiaColumns {
 
 fn job_spec(key: &str, family: &str, min_workers: u32, max_workers: u32) -> JobSpec {
     let worker = GroupSpec {
-        command: vec!["replayed".into()],
-        min_workers,
         max_workers,
-        resources: WorkerResources {
-            milligpu: MILLI,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
+        ..worker_group("replayed", min_workers, MILLI)
     };
     JobSpec {
         name: key.to_owned(),

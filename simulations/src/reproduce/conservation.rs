@@ -8,12 +8,11 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use berth_baselines::by_name;
-use berth_world::workload_sim::{self, NodeFaultRates, ScalingModel, TimelineSpan};
+use berth_world::workload_sim::{NodeFaultRates, ScalingModel, TimelineSpan};
 
 use super::preemption;
+use super::simulate;
 use super::table::{ReportRow, Tolerance};
-use crate::output::until_interrupted;
 
 const JOB_COUNT: usize = 400;
 const NODE_COUNT: usize = 8;
@@ -43,8 +42,7 @@ pub fn row(policy: &str) -> anyhow::Result<ReportRow> {
     };
     setting.checks = true;
     setting.timeline = true;
-    let outcome = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted)
-        .with_context(|| policy.to_owned())?;
+    let outcome = simulate(&setting, policy).with_context(|| policy.to_owned())?;
 
     let span_time = |span: &TimelineSpan| u64::from(span.milligpu) * (span.end_ms - span.start_ms);
     let allocated: u64 = outcome.timeline.iter().map(span_time).sum();

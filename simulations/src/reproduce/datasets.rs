@@ -4,13 +4,12 @@
 
 use std::sync::Arc;
 
-use berth_baselines::by_name;
 use berth_types::{JobEnvironment, MILLI, TimeClass};
-use berth_world::workload_sim::{self, FamilyOverheads, SimDatasetCache, SimSettings};
+use berth_world::workload_sim::{FamilyOverheads, SimDatasetCache, SimSettings};
 
 use super::preemption;
+use super::simulate;
 use super::table::ReportRow;
-use crate::output::until_interrupted;
 
 const DATASETS: u64 = 20;
 const FETCH_MS: u64 = 600_000;
@@ -37,8 +36,7 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
                 is_reported,
             };
             let setting = setting(seed, cache);
-            let outcome =
-                workload_sim::run(&setting, by_name("fifo")?.as_mut(), &mut until_interrupted)?;
+            let outcome = simulate(&setting, "fifo")?;
             fetches += outcome.fetches as f64;
             jobs.extend(outcome.jobs);
         }

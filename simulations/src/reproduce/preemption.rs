@@ -8,20 +8,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::Context;
-use berth_baselines::by_name;
-use berth_types::{
-    GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, RestartSpec, TimeClass, WorkerResources,
-};
+use berth_types::{JobSpec, MILLI, NodeSpec, RestartSpec, TimeClass};
 use berth_world::workload_sim::generate::{
     GeneratedJob, GeneratorConfig, PublishedTrace, generate,
 };
 use berth_world::workload_sim::{
-    self, FamilyOverheads, GuaranteeMode, JobOverhead, JobTruth, RecordedRun, SimCluster,
-    SimOutcome, SimSettings, TraceJob, WorkloadTrace,
+    FamilyOverheads, GuaranteeMode, JobOverhead, JobTruth, RecordedRun, SimCluster, SimOutcome,
+    SimSettings, TraceJob, WorkloadTrace,
 };
 
+use super::simulate;
 use super::table::ReportRow;
-use crate::output::until_interrupted;
+use crate::synthetic::{node_gpus, worker_group};
 
 /// The two policies that are compared under one eviction timing.
 struct TimingVariant {
@@ -107,7 +105,7 @@ fn measure_loss(policy: &str, levels: u64, seeds: &Range<u64>) -> anyhow::Result
     let mut loss = PreemptionLoss::default();
     for seed in seeds.clone() {
         let setting = setting(seed, levels);
-        let run = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted);
+        let run = simulate(&setting, policy);
         let outcome = run.with_context(|| format!("{policy}, seed {seed}"))?;
         loss.add(&setting, &outcome);
     }
@@ -185,16 +183,7 @@ pub(super) fn setting(seed: u64, levels: u64) -> SimSettings {
 
 fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
     let workers = (job.milligpu / MILLI).max(1);
-    let group = GroupSpec {
-        command: vec!["made-up".to_owned()],
-        min_workers: workers,
-        max_workers: workers,
-        resources: WorkerResources {
-            milligpu: job.milligpu.min(MILLI),
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
-    };
+    let group = worker_group("made-up", workers, job.milligpu.min(MILLI));
     let spec = JobSpec {
         name: format!("family-{}", job.family),
         user: format!("user-{}", job.user),
@@ -222,15 +211,8 @@ fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
 
 fn node(index: usize) -> NodeSpec {
     let name = format!("n{index}");
-    let gpu = |gpu: u16| GpuInfo {
-        uuid: format!("{name}/{gpu}"),
-        model: "v100".to_owned(),
-        mem_bytes: 32 << 30,
-        nvlink_group: 0,
-        numa: 0,
-    };
     NodeSpec {
-        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
+        gpus: node_gpus(GPUS_PER_NODE, &format!("{name}/"), "v100", 32),
         millicpu: 96_000,
         mem_bytes: 512 << 30,
         name,

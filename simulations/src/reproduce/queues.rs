@@ -18,22 +18,20 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_baselines::by_name;
-use berth_policy::PolicyNameError;
+use anyhow::Context;
 use berth_types::{JobSpec, MILLI};
 use berth_world::workload_sim::{
-    self, FamilyOverheads, GuaranteeMode, JobOverhead, JobTruth, RuntimeVisibility, SimCluster,
-    SimSettings, TraceJob, WorkloadSimError, WorkloadTrace,
+    FamilyOverheads, GuaranteeMode, JobOverhead, JobTruth, RuntimeVisibility, SimCluster,
+    SimSettings, TraceJob, WorkloadTrace,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
-use thiserror::Error;
 
+use super::simulate;
 use super::table::{ReportRow, Tolerance};
 use crate::cluster;
-use crate::input::{InputError, InputSource};
+use crate::input::InputSource;
 use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
-use crate::output::until_interrupted;
 
 const GPUS_PER_NODE: u64 = 8;
 /// The most by which a job's run time may differ between Philly's two lists.
@@ -133,25 +131,9 @@ pub struct QueueingResult {
     pub caveat: &'static str,
 }
 
-#[derive(Debug, Error)]
-pub enum QueuesError {
-    #[error(transparent)]
-    Input(#[from] InputError),
-    #[error(transparent)]
-    Policy(#[from] PolicyNameError),
-    #[error("the run of `{cluster}` under `{policy}` failed")]
-    Run {
-        /// The virtual cluster.
-        cluster: String,
-        policy: &'static str,
-        #[source]
-        source: WorkloadSimError,
-    },
-}
-
 /// Runs Philly, and returns a result for each virtual cluster and policy, followed by the totals (`all`). `seed`
 /// determines the errors in QSSF's estimates.
-pub fn philly(traces: &Path, seed: u64) -> Result<Vec<QueueingResult>, QueuesError> {
+pub fn philly(traces: &Path, seed: u64) -> anyhow::Result<Vec<QueueingResult>> {
     let lists = philly_jobs(traces)?;
     let whole_cluster = cluster::open("philly-vc")?.cluster;
     let mut rows = Vec::new();
@@ -192,7 +174,7 @@ pub fn philly(traces: &Path, seed: u64) -> Result<Vec<QueueingResult>, QueuesErr
 /// Nothing comparable is published for these months. FIFO's reference value is for September with virtual clusters
 /// (Helios, table 3), and is shown only at the recorded load. At that load the mean wait in a shared cluster is below a
 /// second, so policies differ only at a higher one, such as 1.6.
-pub fn venus(traces: &Path, load: f64, seed: u64) -> Result<Vec<QueueingResult>, QueuesError> {
+pub fn venus(traces: &Path, load: f64, seed: u64) -> anyhow::Result<Vec<QueueingResult>> {
     let path = traces.join("helios-venus-2020/jobs.csv.gz");
     let mut cluster = cluster::open("venus")?.cluster;
     for node in &mut cluster.nodes {
@@ -284,7 +266,7 @@ pub fn to_report_rows(rows: &[QueueingResult]) -> Vec<ReportRow> {
 
 /// Merges Philly's two job lists for the published period, without duplicates. Jobs are grouped by virtual cluster and
 /// sorted by submission time.
-fn philly_jobs(traces: &Path) -> Result<BTreeMap<String, Vec<TraceJob>>, QueuesError> {
+fn philly_jobs(traces: &Path) -> anyhow::Result<BTreeMap<String, Vec<TraceJob>>> {
     // Run times of the earlier list's jobs, by virtual cluster, second of submission and size.
     let mut seen: BTreeMap<(String, u64, u64), Vec<u64>> = BTreeMap::new();
     let mut lists: BTreeMap<String, Vec<TraceJob>> = BTreeMap::new();
@@ -393,7 +375,7 @@ fn measure(
     entry: &HeliosPolicy,
     seed: u64,
     caveat: &'static str,
-) -> Result<QueueingResult, QueuesError> {
+) -> anyhow::Result<QueueingResult> {
     let mut setting = setting.clone();
     match entry.durations {
         DurationKnowledge::Unknown => {}
@@ -402,14 +384,9 @@ fn measure(
             setting.trace = Arc::new(with_noisy_estimates(&setting.trace, seed))
         }
     }
-    let mut policy = by_name(entry.policy)?;
     let name = setting.trace.name.clone();
-    let run = workload_sim::run(&setting, policy.as_mut(), &mut until_interrupted);
-    let outcome = run.map_err(|source| QueuesError::Run {
-        cluster: name.clone(),
-        policy: entry.policy,
-        source,
-    })?;
+    let outcome = simulate(&setting, entry.policy)
+        .with_context(|| format!("the run of `{name}` under `{}` failed", entry.policy))?;
     let metrics = outcome.metrics(entry.policy, &name);
     Ok(QueueingResult {
         policy: entry.name,

@@ -7,25 +7,23 @@ use std::time::Duration;
 
 use anyhow::Context;
 use berth_baselines::registry;
-use berth_planner::estimate::JobEstimates;
 use berth_planner::{ClusterSnapshot, PlanLimits, decide};
-use berth_state::{Job, Node, State};
-use berth_types::{
-    Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId,
-    NodeSpec, Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
-};
-use berth_world::workload_sim::{self, SimSettings};
+use berth_types::{JobSpec, MILLI, NodeId};
+use berth_world::workload_sim::SimSettings;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::sia::{self, SiaCase};
+use super::simulate;
+use super::snapshot::{GPUS_PER_NODE, SnapshotBuilder};
 use super::table::ReportRow;
 use crate::cluster;
 use crate::compare::plots::log_chart;
 use crate::experiment::StopCosts;
 use crate::input::InputSource;
 use crate::load::{self, ClusterLimits, LoadOptions, TraceFormat};
-use crate::output::{self, until_interrupted};
+use crate::output;
 use crate::statistics::median;
+use crate::synthetic::{node_gpus, worker_group};
 
 /// Limit for Sia's first workload. The authors' simulator takes 55 s on an idle machine.
 const MAX_SIA_CPU_S: f64 = 1.1;
@@ -38,7 +36,6 @@ const NODE_COUNTS: [u32; 3] = [100, 1_000, MAX_NODES];
 const MAX_NODES: u32 = 10_000;
 /// Limit on the cost per node in the largest cluster, relative to the smallest.
 const MAX_GROWTH: f64 = 1.5;
-const GPUS_PER_NODE: u16 = 8;
 /// Repetitions, of which the fastest counts: memory contention can only slow a run down.
 const RUNS: usize = 3;
 /// Rounds timed per cluster size, of which the median counts.
@@ -71,8 +68,7 @@ pub fn sia(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
     };
     let cpu_s = fastest_cpu_s(|| {
         let setting = sia::setting(&case, traces)?;
-        let mut policy = registry::by_name("sia")?;
-        workload_sim::run(&setting, &mut *policy, &mut until_interrupted)?;
+        simulate(&setting, "sia")?;
         Ok(())
     })?;
     let label = "philly-1 under sia, CPU s".to_owned();
@@ -92,9 +88,7 @@ pub fn venus(traces: &Path) -> anyhow::Result<Vec<ReportRow>> {
         jobs = trace.jobs.len();
         let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = StopCosts::default().overheads();
-        let mut policy = registry::by_name("fifo")?;
-        workload_sim::run(&setting, &mut *policy, &mut until_interrupted)
-            .context("Venus under fifo")?;
+        simulate(&setting, "fifo").context("Venus under fifo")?;
         Ok(())
     })?;
     let label = format!("{jobs} Venus jobs under fifo with backfill, CPU s");
@@ -174,97 +168,25 @@ fn pending_count(nodes: u32) -> u64 {
 
 /// Builds a snapshot with every GPU allocated and a backlog of pending jobs.
 fn full_cluster(nodes: u32) -> ClusterSnapshot {
-    let mut state = State::new();
-    let mut next_id = 1;
+    let mut builder = SnapshotBuilder::new();
     for id in (1..=nodes).map(NodeId) {
-        let node = Node::new(id, Arc::new(node_spec(id)), 1, 0);
-        state.nodes.insert(id, Arc::new(node));
+        let gpus = node_gpus(GPUS_PER_NODE, &format!("{id}-"), "a100", 80);
+        builder.add_node(id, String::new(), gpus);
         for gpu in 0..GPUS_PER_NODE {
-            let job = running_job(JobId(next_id), id, gpu);
-            state.jobs.insert(job.id, Arc::new(job));
-            next_id += 1;
+            builder.add_running(job_spec(1), id, gpu, 0);
         }
     }
     for (_, gpus) in (0..pending_count(nodes)).zip(REQUESTED_GPUS.into_iter().cycle()) {
-        let job = Job::new(JobId(next_id), Arc::new(job_spec(gpus)), 0);
-        state.jobs.insert(job.id, Arc::new(job));
-        next_id += 1;
+        builder.add_pending(job_spec(gpus));
     }
-    state.rebuild_derived();
-    ClusterSnapshot {
-        round: 1,
-        seed: 1,
-        now_ms: 3_600_000,
-        state,
-        estimates: JobEstimates::new(),
-        pools: Arc::default(),
-        telemetry: Default::default(),
-    }
-}
-
-fn node_spec(id: NodeId) -> NodeSpec {
-    let gpu = |index: u16| GpuInfo {
-        uuid: format!("{id}-{index}"),
-        model: "a100".to_owned(),
-        mem_bytes: 80 << 30,
-        nvlink_group: 0,
-        numa: 0,
-    };
-    NodeSpec {
-        name: format!("n{id}"),
-        millicpu: 128_000,
-        mem_bytes: 1 << 40,
-        gpus: (0..GPUS_PER_NODE).map(gpu).collect(),
-        port_first: 20_000,
-        port_count: 1_000,
-        ..NodeSpec::default()
-    }
+    builder.finish(3_600_000)
 }
 
 fn job_spec(gpus: u32) -> JobSpec {
-    let group = GroupSpec {
-        command: vec!["train".to_owned()],
-        resources: WorkerResources {
-            milligpu: gpus * MILLI,
-            millicpu: gpus * MILLI,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
-    };
+    let mut group = worker_group("train", 1, gpus * MILLI);
+    group.resources.millicpu = gpus * MILLI;
     JobSpec {
         groups: vec![group],
         ..JobSpec::default()
     }
-}
-
-fn running_job(id: JobId, node: NodeId, gpu: u16) -> Job {
-    let mut job = Job::new(id, Arc::new(job_spec(1)), 0);
-    let placement = TaskPlacement {
-        rank: Rank(0),
-        group: 0,
-        node,
-        gpus: vec![GpuShare {
-            gpu,
-            milligpu: MILLI,
-        }],
-        slice_milligpu: 0,
-    };
-    job.epoch = Epoch(1);
-    job.attempt = Some(Box::new(Attempt {
-        epoch: Epoch(1),
-        phase: AttemptPhase::Running,
-        tasks: vec![TaskRecord {
-            placement,
-            phase: TaskPhase::Running { since_ms: 0 },
-        }],
-        master_port: 20_000 + gpu,
-        started_ms: 0,
-        resumed_step: None,
-        placed_because: String::new(),
-        ports: Vec::new(),
-        usage: None,
-        shared_with: None,
-        generation: None,
-    }));
-    job
 }

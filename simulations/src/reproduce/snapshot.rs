@@ -1,0 +1,98 @@
+//! Builds the input of a planning round directly, without a log.
+//!
+//! `policy/benches/round.rs` includes this file by its path, so it must use nothing else of this crate.
+
+use std::sync::Arc;
+
+use berth_planner::ClusterSnapshot;
+use berth_planner::estimate::JobEstimates;
+use berth_state::{Job, Node, State};
+use berth_types::{
+    Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, JobId, JobSpec, MILLI, NodeId, NodeSpec, Rank,
+    TaskPhase, TaskPlacement, TaskRecord,
+};
+
+pub(super) const GPUS_PER_NODE: u16 = 8;
+const FIRST_PORT: u16 = 20_000;
+
+pub(super) struct SnapshotBuilder {
+    state: State,
+}
+
+impl SnapshotBuilder {
+    pub(super) fn new() -> Self {
+        Self {
+            state: State::new(),
+        }
+    }
+
+    pub(super) fn next_job_id(&self) -> JobId {
+        JobId(self.state.jobs.len() as u64 + 1)
+    }
+
+    pub(super) fn add_node(&mut self, id: NodeId, rack: String, gpus: Vec<GpuInfo>) {
+        let spec = NodeSpec {
+            name: format!("n{id}"),
+            rack,
+            millicpu: 128_000,
+            mem_bytes: 1 << 40,
+            gpus,
+            port_first: FIRST_PORT,
+            port_count: 1_000,
+            ..NodeSpec::default()
+        };
+        let node = Node::new(id, Arc::new(spec), 1, 0);
+        self.state.nodes.insert(id, Arc::new(node));
+    }
+
+    pub(super) fn add_pending(&mut self, spec: JobSpec) {
+        let job = Job::new(self.next_job_id(), Arc::new(spec), 0);
+        self.state.jobs.insert(job.id, Arc::new(job));
+    }
+
+    /// Adds a job whose one worker holds a whole GPU.
+    pub(super) fn add_running(&mut self, spec: JobSpec, node: NodeId, gpu: u16, since_ms: u64) {
+        let mut job = Job::new(self.next_job_id(), Arc::new(spec), 0);
+        let placement = TaskPlacement {
+            rank: Rank(0),
+            group: 0,
+            node,
+            gpus: vec![GpuShare {
+                gpu,
+                milligpu: MILLI,
+            }],
+            slice_milligpu: 0,
+        };
+        job.epoch = Epoch(1);
+        job.attempt = Some(Box::new(Attempt {
+            epoch: Epoch(1),
+            phase: AttemptPhase::Running,
+            tasks: vec![TaskRecord {
+                placement,
+                phase: TaskPhase::Running { since_ms },
+            }],
+            master_port: FIRST_PORT + gpu,
+            started_ms: since_ms,
+            resumed_step: None,
+            placed_because: String::new(),
+            ports: Vec::new(),
+            usage: None,
+            shared_with: None,
+            generation: None,
+        }));
+        self.state.jobs.insert(job.id, Arc::new(job));
+    }
+
+    pub(super) fn finish(mut self, now_ms: u64) -> ClusterSnapshot {
+        self.state.rebuild_derived();
+        ClusterSnapshot {
+            round: 1,
+            seed: 1,
+            now_ms,
+            state: self.state,
+            estimates: JobEstimates::new(),
+            pools: Arc::default(),
+            telemetry: Default::default(),
+        }
+    }
+}
