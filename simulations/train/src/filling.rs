@@ -1,7 +1,7 @@
-//! A cluster that fills up with recorded workers until it is full, without the rest of the twin.
+//! A cluster that fills up with recorded workers until it is full, without the rest of the simulator.
 //!
 //! As in Weng et al. (USENIX ATC 2023, section 6), workers come one at a time, start at once or never, and never leave. A test
-//! holds what comes out equal to the twin's.
+//! holds what comes out equal to the simulator's.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Trains the learned policies on recorded workloads, and measures them beside others.
 //!
 //! Owns what is trained on, the search, the event files and the tables. Must not know: how a policy decides, or how the
-//! twin works. What is trained is a [`ScoringNetwork`](berth_policy::learned::ScoringNetwork); whoever adds another algorithm needs
+//! simulator works. What is trained is a [`ScoringNetwork`](berth_policy::learned::ScoringNetwork); whoever adds another algorithm needs
 //! [`lessons`] and [`rollout`] alone.
 //!
 //! [`packing`] trains the weights of `learned-packing`, which are another kind of thing.

@@ -21,15 +21,15 @@ fn under_flow(lesson: &Lesson) -> Times {
 }
 
 #[test]
-fn a_cluster_fills_up_as_in_the_twin() {
+fn a_cluster_fills_up_as_in_the_simulator() {
     let traces = traces().expect("BERTH_TRACES has openb-2023");
     let packing = PackingExperiment::read(&traces, "gpuspec10", 44).expect("it is recorded");
     let filling = Filling::new(&packing);
     let fgd = Fgd::with_workload(packing.workload.clone());
     let left = filling.unallocated(fgd, 0.995..1.005);
-    let twin = packing.run("fgd", 0).expect("it runs");
-    let difference = 100.0 * (1.0 - left) - twin[&100];
-    assert!(difference.abs() < 1e-9, "{left} {}", twin[&100]);
+    let simulated = packing.run("fgd", 0).expect("it runs");
+    let difference = 100.0 * (1.0 - left) - simulated[&100];
+    assert!(difference.abs() < 1e-9, "{left} {}", simulated[&100]);
     let weights = PackingWeights::shipped();
     assert!(filling.cost(&weights) < 0.95, "less is left than by fgd");
 }

@@ -103,7 +103,7 @@ pub enum WorkloadSimError {
     },
     /// The settings use a feature that the simulator's full mode lacks.
     #[error(
-        "the full lane runs rigid jobs on whole nodes, planned on events at once, without costs and faults; {0}"
+        "the simulator's full mode runs rigid jobs on whole nodes, planned on events at once, without costs and faults; {0}"
     )]
     UnsupportedInFullMode(String),
     #[error("at {at_ms} ms {detail}")]
