@@ -149,7 +149,7 @@ fn is_resizable(job: &Job, view: &ClusterSnapshot) -> bool {
     let is_plain_gang = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
     is_plain_gang
         && !job.spec.start_now
-        && job.replica.is_none()
+        && job.kind().runs_to_completion()
         && (is_elastic() || (reports_speed() && view.state.sharing_mode(job) == GpuSharing::Off))
 }
 
@@ -158,9 +158,7 @@ impl JobBacklog {
         self.placement.observe(view);
         let mut changes = std::mem::take(&mut self.changes);
         changes.observe(view, |change| match change {
-            // The parent jobs of arrays and services are never placed themselves.
-            JobDelta::Updated(job) | JobDelta::Progressed(job)
-                if job.spec.array.is_some() || job.service.is_some() => {}
+            JobDelta::Updated(job) | JobDelta::Progressed(job) if job.kind().is_parent() => {}
             // This is the most frequent change, so the remaining updates are left to timers.
             JobDelta::Progressed(job) => {
                 self.measure(job, view);
@@ -269,7 +267,7 @@ impl JobBacklog {
                 predicted_s: 0.0,
             },
         };
-        if job.replica.is_none() {
+        if job.kind().runs_to_completion() {
             if entry.counted_until == 0 && bucket > 0 {
                 entry.predicted_s = self.median_runtime_s(&class);
             }
@@ -350,7 +348,7 @@ impl JobBacklog {
             bucket,
             priority: job.spec.priority,
             share_gpus: job.spec.share_gpus,
-            is_replica: job.replica.is_some(),
+            is_replica: job.kind().serves_requests(),
             request: RequestKey::for_job(job, Some(job.spec.queue.as_str().into())),
         });
         if !enqueue {
@@ -424,7 +422,7 @@ impl JobBacklog {
         }
 
         if let Some(runtime_ms) = runtime_ms
-            && job.replica.is_none()
+            && job.kind().runs_to_completion()
         {
             let predicted_s = if entry.counted_until == 0 {
                 self.median_runtime_s(&entry.group.class)

@@ -448,7 +448,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         let job = head.job;
         let may_gain = self.has_movable_jobs
             || (self.order.avoided_models.contains_key(&job.id) && head.waited_s < RESERVE_AFTER_S)
-            || job.replica.is_some()
+            || job.kind().goes_before_equals()
             || self.view.state.sharing_mode(job) != GpuSharing::Off
             || self.victims.has_lower_priority(self.view, job);
         if may_gain {
@@ -540,7 +540,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             while victims.len() < batch
                 && let Some((priority, id)) = candidates.next()
             {
-                if priority == threshold.priority && job.replica.is_none() {
+                if priority == threshold.priority && !job.kind().goes_before_equals() {
                     if self.speed_checks >= max_checks {
                         break;
                     }
@@ -584,8 +584,8 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         let is_outranked = other.spec.priority < threshold.priority;
         let may_evict = if is_outranked {
             victim.yields || victims::yields_to_priority(view, other)
-        } else if job.replica.is_some() {
-            victim.yields || (other.replica.is_none() && !would_lose_work(other, view))
+        } else if job.kind().goes_before_equals() {
+            victim.yields || (!other.kind().goes_before_equals() && !would_lose_work(other, view))
         } else {
             victim.yields && can_afford_wait(view, other)
         };

@@ -290,7 +290,7 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         let is_new_single = is_new && !is_gang;
         let starving_factor = if is_new_single { 2.0 } else { 1.0 };
 
-        if job.replica.is_some() {
+        if job.kind().goes_before_equals() {
             RankTier::Replica
         } else if self.view.state.is_overdue(job, now_ms) || waited_s > overdue_s * starving_factor
         {

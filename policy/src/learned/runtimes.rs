@@ -53,7 +53,9 @@ impl JobPredictor<'_> {
                 .informed_forecast(job, worked_ms, ForecastBasis::Comparable)?
                 .quantile_s(worked_ms, QUANTILE),
         };
-        job.replica.is_none().then_some(1000.0 * remaining_s)
+        job.kind()
+            .runs_to_completion()
+            .then_some(1000.0 * remaining_s)
     }
 
     /// The gap that a waiting job needs to backfill.

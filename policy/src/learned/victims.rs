@@ -193,7 +193,7 @@ impl VictimIndex {
         threshold: PreemptionThreshold,
     ) -> impl Iterator<Item = (i32, JobId)> + use<'_> {
         let ranked = self.victims_for(view, job);
-        let equals = if job.replica.is_some() {
+        let equals = if job.kind().goes_before_equals() {
             &ranked.all
         } else {
             &ranked.yielding

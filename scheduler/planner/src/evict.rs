@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use berth_state::apply::MAX_NOMINATIONS;
 use berth_state::command::{Eviction, JobStart, PlanBundle};
-use berth_state::{Job, NominatedPlacement, State, allocated_milligpu};
+use berth_state::{Job, JobKind, NominatedPlacement, State, allocated_milligpu};
 use berth_types::{AttemptPhase, JobId, Rank, TaskPhase, TaskPlacement};
 
 use crate::capacity::BackfillMask;
@@ -113,7 +113,10 @@ impl<'a> SchedulingRound<'a> {
                     return;
                 }
                 // A replica stops on its own once its replacement is ready.
-                let Some(job) = self.evictable(*id).filter(|job| job.replica.is_none()) else {
+                let Some(job) = self
+                    .evictable(*id)
+                    .filter(|job| job.kind() != JobKind::Replica)
+                else {
                     continue;
                 };
                 // A reboot should only move jobs, but evicting this one would end it.

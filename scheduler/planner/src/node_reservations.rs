@@ -1,6 +1,6 @@
 //! Enforces node reservations, which exclude jobs from nodes regardless of the policy.
 
-use berth_state::{Job, State};
+use berth_state::{Job, JobKind, State};
 use berth_types::JobSpec;
 
 use crate::capacity::ClusterCapacity;
@@ -112,7 +112,7 @@ pub(crate) fn exclusion_reason(state: &State, spec: &JobSpec, now_ms: u64) -> Op
     let text = if first.from_ms <= now_ms {
         let ends = time_until(first.until_ms);
         format!("its nodes are reserved for {kind} {name}, which ends in {ends}")
-    } else if spec.service.is_some() {
+    } else if JobKind::from_spec(spec).serves_requests() {
         let begins = time_until(first.from_ms);
         format!("{kind} {name} begins on its nodes in {begins}")
     } else {

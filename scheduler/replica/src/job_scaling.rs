@@ -8,7 +8,7 @@ use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_state::apply::scale::{scaled_spec, workers_text};
 use berth_state::command::Command;
-use berth_state::{query, resolve};
+use berth_state::{JobKind, query, resolve};
 
 impl Leader<'_> {
     /// Builds the command, or fails if the cluster could never fit the job at that size.
@@ -35,7 +35,7 @@ impl Leader<'_> {
             max_workers: *workers.end(),
             user: user.to_owned(),
         };
-        if record.service.is_some() {
+        if record.kind() == JobKind::Service {
             return Ok(command(0));
         }
 

@@ -1,6 +1,6 @@
 //! Detects misspelt queue names at submission.
 
-use berth_state::State;
+use berth_state::{JobKind, State};
 use berth_types::{DEFAULT_QUEUE, JobSpec, ValidationError};
 
 /// Shorter names differ by design: `ml1` is not a typo for `ml`.
@@ -14,7 +14,7 @@ pub(super) fn check_queue_name(state: &State, spec: &JobSpec) -> Result<(), Vali
     let is_known = name == DEFAULT_QUEUE
         || state.queues.contains_key(name)
         || state.index.queue_names.contains_key(name);
-    if is_known || state.queues.is_empty() || spec.pods.is_some() {
+    if is_known || state.queues.is_empty() || JobKind::from_spec(spec) == JobKind::Pods {
         return Ok(());
     }
     let configured = state.queues.keys().map(|existing| &**existing);

@@ -100,7 +100,7 @@ impl PreparedRead {
         let state = &self.snapshot.state;
         match &self.request {
             Request::GetJob { job } => match state.job(*job) {
-                Some(job) if job.array.is_some() || job.service.is_some() => ReadCost::Small,
+                Some(job) if job.kind().is_parent() => ReadCost::Small,
                 Some(job) if let Some(attempt) = &job.attempt => {
                     ReadCost::for_records(attempt.tasks.len()).min(ReadCost::Small)
                 }

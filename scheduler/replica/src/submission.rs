@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use berth_api::{AcceptedWorkflow, Request, Response};
 use berth_state::command::{Command, WorkflowSubmission};
-use berth_state::{Job, JobKind, State, codec, query, resolve};
+use berth_state::{Job, State, codec, query, resolve};
 use berth_types::job_rules::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::{ApiError, JobChange, JobId, JobSpec, JobUpdate, ValidationError, WorkflowSpec};
 
@@ -119,7 +119,7 @@ impl Leader<'_> {
 /// Adds a queue move to `update` if the new time limit exceeds that of the pending job's queue, and another of its
 /// queues allows it.
 fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<JobUpdate> {
-    let may_move = state.keeps_requests() && job.kind() != JobKind::Service && !job.is_orphaned();
+    let may_move = state.keeps_requests() && !job.kind().serves_requests() && !job.is_orphaned();
     if !may_move {
         return None;
     }

@@ -127,10 +127,7 @@ pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Opti
     let [group] = &spec.groups[..] else {
         return None;
     };
-    let is_plain = job.array.is_none()
-        && job.service.is_none()
-        && job.parent().is_none()
-        && !spec.has_several_queues();
+    let is_plain = !job.kind().is_parent() && job.parent().is_none() && !spec.has_several_queues();
     if !is_plain || job.state() != JobState::Pending {
         return None;
     }
@@ -168,7 +165,7 @@ fn array_view(job: &Job) -> Option<ArrayView> {
 
 /// Returns the pending element that represents an array, unless the whole array is held.
 pub fn next_element<'a>(state: &'a State, array: &Job) -> Option<&'a Arc<Job>> {
-    if array.array.is_none() || array.hold.is_some() {
+    if !array.kind().is_array() || array.hold.is_some() {
         return None;
     }
     let elements = state.jobs.range(array.element_at(0)..=array.last_element());

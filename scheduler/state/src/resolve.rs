@@ -202,9 +202,13 @@ pub(crate) fn renewed_spec(
     new.queue.clone_from(&spec.queue);
 
     let has_started = match job.kind() {
-        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => {
-            job.epoch.0 > 0 && !was_moved
-        }
+        JobKind::Command
+        | JobKind::CommandArray
+        | JobKind::Script
+        | JobKind::ScriptArray
+        | JobKind::Allocation
+        | JobKind::Pods => job.epoch.0 > 0 && !was_moved,
+        JobKind::Replica => true,
         JobKind::Service => job
             .service
             .as_ref()
@@ -286,7 +290,13 @@ fn lookup_queue<'a>(
         return Ok(queue);
     }
     let must_exist = match JobKind::from_spec(spec) {
-        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Service => true,
+        JobKind::Command
+        | JobKind::CommandArray
+        | JobKind::Script
+        | JobKind::ScriptArray
+        | JobKind::Allocation
+        | JobKind::Service
+        | JobKind::Replica => true,
         // The queue of pods is their namespace, unless they name one.
         JobKind::Pods => spec
             .pods
@@ -386,10 +396,8 @@ fn resolve_component_queues(state: &State, spec: &mut JobSpec) -> Result<(), Vec
 /// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows. A service
 /// is meant to run until it is cancelled, so only maximums apply to it.
 fn default_time_limit_ms(state: &State, spec: &JobSpec) -> u64 {
-    let takes_default = match JobKind::from_spec(spec) {
-        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
-        JobKind::Service => state.cluster_version < RELEASE_0_5,
-    };
+    let takes_default =
+        JobKind::from_spec(spec).runs_to_completion() || state.cluster_version < RELEASE_0_5;
     let queue_ms = std::iter::once(spec.queue.as_str())
         .chain(group_queues(spec))
         .filter_map(|queue| state.queue_limits(queue))

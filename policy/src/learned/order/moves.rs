@@ -60,7 +60,7 @@ impl<'v> OrderingRound<'v, '_> {
         let has_whole_gpus = groups.all(|group| group.resources.milligpu % MILLI == 0);
         has_whole_gpus
             && (job.progress.is_some() || victims::has_checkpointed(self.view, job))
-            && job.replica.is_none()
+            && job.kind().runs_to_completion()
             && job.generation().is_none()
             && job.borrowed_milligpu() == 0
             && job.tolerates_restarts()

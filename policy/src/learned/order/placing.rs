@@ -137,7 +137,7 @@ impl<'v> OrderingRound<'v, '_> {
                 placer.model_index(&gpu_info(state, task.placement.node, share.gpu)?.model)
             });
             if let Some(model) = model
-                && job.replica.is_none()
+                && job.kind().runs_to_completion()
             {
                 let predictor = &mut self.ranking.predictor;
                 let (remaining, _) = predictor.remaining_and_waited(job, self.view.now_ms);

@@ -92,7 +92,8 @@ impl PlacementMeasurements {
         view: &ClusterSnapshot,
         runtime_ms: u64,
     ) {
-        if job.past.is_empty() && job.replica.is_none() && job.spec.pods.is_none() {
+        let kind = job.kind();
+        if job.past.is_empty() && kind.runs_to_completion() && kind.is_run_by_agents() {
             self.measure(job, view, RateSource::Runtime, 1_000.0 / runtime_ms as f64);
         }
     }

@@ -192,7 +192,7 @@ impl<'e> PlacementEvaluation<'e> {
             speeds: available.supply.iter().map(speed).collect(),
         };
 
-        let checkpoints = has_checkpointed(view, job) || job.replica.is_some();
+        let checkpoints = has_checkpointed(view, job) || job.kind().is_stateless();
         for (index, placement) in available.placements.iter().enumerate() {
             let candidate = evaluation.cost_placement(placer, index, placement, checkpoints);
             evaluation.candidates.push(candidate);
@@ -235,7 +235,7 @@ impl<'e> PlacementEvaluation<'e> {
 
     /// Returns the remaining runtime on an average GPU.
     pub(super) fn remaining_s(&self) -> f64 {
-        if self.job.replica.is_some() {
+        if self.job.kind().serves_requests() {
             REPLICA_RUNTIME_S
         } else {
             self.prediction.remaining_s

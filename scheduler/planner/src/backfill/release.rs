@@ -205,7 +205,7 @@ pub(crate) fn upcoming_releases<'r>(
         release.time.at_ms().is_some()
             || state
                 .job(release.job)
-                .is_none_or(|job| job.replica.is_none())
+                .is_none_or(|job| job.kind().runs_to_completion())
     })
 }
 

@@ -72,10 +72,12 @@ pub fn would_lose_work(job: &Job, view: &ClusterSnapshot) -> bool {
             || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
     };
     let is_fragile = || match job.kind() {
-        JobKind::Command | JobKind::Pods => has_much_unsaved_work(job, view),
+        JobKind::Command | JobKind::CommandArray | JobKind::Pods => {
+            has_much_unsaved_work(job, view)
+        }
         // Slurm never stops a job of its own accord, so scripts are not written to run twice.
-        JobKind::Script | JobKind::Allocation => true,
-        JobKind::Service => false,
+        JobKind::Script | JobKind::ScriptArray | JobKind::Allocation => true,
+        JobKind::Service | JobKind::Replica => false,
     };
     job.spec.runs_once() || job.resumes_badly() || (!checkpoints && is_fragile())
 }

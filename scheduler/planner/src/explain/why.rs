@@ -208,7 +208,7 @@ impl<'a> PendingJobExplainer<'a> {
             .map(|dependency| dependency.job)
             .collect();
         match ids.as_slice() {
-            [] if job.array.is_none() => "the return of its nodes, or another queue".to_owned(),
+            [] if !job.kind().is_array() => "the return of its nodes, or another queue".to_owned(),
             [] => "the end of running elements, or free resources for more".to_owned(),
             ids => format!("a state change of {}", reason::list_jobs(ids)),
         }

@@ -142,7 +142,7 @@ enum CursorGroup {
 fn precedes(view: &ClusterSnapshot, waiting: &Job, job: &Job) -> bool {
     let state = &view.state;
     let is_overdue = || {
-        job.replica.is_none()
+        !job.kind().goes_before_equals()
             && waiting.pending_key() < job.pending_key()
             && state.is_overdue(waiting, view.now_ms)
     };

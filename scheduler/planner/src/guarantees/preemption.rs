@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use berth_state::teams::{ResourceTotals, TeamCapacity};
-use berth_state::{Job, JobKind, State};
+use berth_state::{Job, State};
 use berth_types::{AttemptPhase, JobId};
 
 use super::size::may_resize;
@@ -84,7 +84,7 @@ impl<'a> PreemptionRules<'a> {
             return Some(PreemptionCause::Priority);
         }
         let can_wait = job.id < victim.id || can_afford_wait(self.view, victim);
-        let goes_first = outranks || job.replica.is_some();
+        let goes_first = outranks || job.kind().goes_before_equals();
         let is_allowed = can_restart_losslessly(self.view, victim)
             && (goes_first || (can_wait && self.is_fair(victim, job)));
         is_allowed.then_some(PreemptionCause::Speed)
@@ -204,17 +204,12 @@ pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_
     };
     job.tolerates_restarts()
         && state.is_preemptible(&job.spec) != Some(false)
-        && (job.replica.is_some() || (is_running && checkpoints))
+        && (job.kind().is_stateless() || (is_running && checkpoints))
 }
 
 /// True if an eviction on Berth's own initiative must wait for this job's checkpoint. A replica is drained instead.
 pub(crate) fn needs_checkpoint(state: &State, job: &Job) -> bool {
-    match job.kind() {
-        JobKind::Service => false,
-        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => {
-            state.has_guarantees()
-        }
-    }
+    state.has_guarantees() && !job.kind().serves_requests()
 }
 
 impl<'a> SchedulingRound<'a> {

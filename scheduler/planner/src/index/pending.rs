@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_state::teams::TeamQueueKey;
-use berth_state::{Job, PendingKey, Queue, RequestKey, State, USAGE_DECAY_STEP_MS};
+use berth_state::{Job, JobKind, PendingKey, Queue, RequestKey, State, USAGE_DECAY_STEP_MS};
 use berth_types::{JobId, JobSpec, TeamId};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
@@ -67,7 +67,7 @@ impl PendingRank {
     pub(crate) fn for_job(job: &Job) -> Self {
         Self {
             key: job.pending_key(),
-            is_replica: job.replica.is_some(),
+            is_replica: job.kind() == JobKind::Replica,
         }
     }
 }

@@ -332,7 +332,7 @@ impl<'a> TeamQueue<'a> {
             .heap
             .peek()
             .and_then(|Reverse(rank)| self.user_queues[rank.index].peek(self.state));
-        let rank = |job: &Job| (job.spec.priority, job.replica.is_some());
+        let rank = |job: &Job| (job.spec.priority, job.kind().goes_before_equals());
         let next_job = next.and_then(QueueItem::job);
         if let Some(key) = self.overdue.peek()
             && let Some(overdue) = self.state.job(key.job)

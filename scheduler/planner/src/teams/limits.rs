@@ -172,7 +172,7 @@ impl<'a> SchedulingRound<'a> {
 
     /// Asks for a round when the budget renews, provided that a full budget would let the job start.
     fn wake_for_budget_renewal(&mut self, job: &Job, budget: &GpuBudget) {
-        let min_gpu_ms = if budget.is_strict && job.replica.is_none() {
+        let min_gpu_ms = if budget.is_strict && job.kind().runs_to_completion() {
             job.spec
                 .min_milligpu()
                 .saturating_mul(job.spec.time_limit_ms)
@@ -260,7 +260,7 @@ impl<'a> SchedulingRound<'a> {
                         return Some((claim.first, scope));
                     }
                     if let Some(overdue) = claim.overdue
-                        && job.replica.is_none()
+                        && !job.kind().goes_before_equals()
                     {
                         return Some((overdue, scope));
                     }

@@ -1,6 +1,6 @@
 //! Confirmation messages for changes to a job.
 
-use berth_state::{Job, State};
+use berth_state::{Job, JobKind, State};
 use berth_types::units::exact_duration;
 use berth_types::{JobChange, JobId};
 
@@ -15,7 +15,7 @@ pub(super) fn change_result_text(state: &State, job: &Job, change: &JobChange) -
         JobChange::Requeue { hold: false } if !is_running() => {
             format!("job {id} is not running, and stays in the queue")
         }
-        JobChange::Requeue { hold: false } if job.service.is_some() => {
+        JobChange::Requeue { hold: false } if job.kind() == JobKind::Service => {
             format!("the replicas of service {id} are replaced")
         }
         JobChange::Hold if job.attempt.is_some() => {

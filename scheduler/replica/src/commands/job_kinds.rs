@@ -28,17 +28,20 @@ fn cancel_error(job: &Job) -> Option<ApiError> {
             use_kubectl_error(job, "delete them, or their Job or other owner")
         }
         JobKind::Command
+        | JobKind::CommandArray
         | JobKind::Script
+        | JobKind::ScriptArray
         | JobKind::Allocation
         | JobKind::Service
+        | JobKind::Replica
         | JobKind::Pods => None,
     }
 }
 
 fn scale_error(job: &Job) -> Option<ApiError> {
     match job.kind() {
-        JobKind::Command => None,
-        JobKind::Script | JobKind::Allocation => Some(precondition_error(
+        JobKind::Command | JobKind::CommandArray | JobKind::Service => None,
+        JobKind::Script | JobKind::ScriptArray | JobKind::Allocation => Some(precondition_error(
             "SIZE_IS_FIXED",
             format!(
                 "the size of job {} is fixed by its Slurm options",
@@ -46,8 +49,7 @@ fn scale_error(job: &Job) -> Option<ApiError> {
             ),
             "submit it again with other --nodes or --ntasks",
         )),
-        JobKind::Service => {
-            // The service itself has no `replica`, and can be scaled.
+        JobKind::Replica => {
             let service = job.replica.as_ref()?.service;
             Some(precondition_error(
                 "IS_REPLICA",
@@ -61,7 +63,12 @@ fn scale_error(job: &Job) -> Option<ApiError> {
 
 fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
     match job.kind() {
-        JobKind::Command | JobKind::Script | JobKind::Allocation => None,
+        JobKind::Command
+        | JobKind::CommandArray
+        | JobKind::Script
+        | JobKind::ScriptArray
+        | JobKind::Allocation
+        | JobKind::Replica => None,
         JobKind::Service => {
             let holds = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
             let is_active = job.service.as_ref()?.begun.is_some();

@@ -1,7 +1,7 @@
 //! Locates a task's logs.
 
 use berth_api::Response;
-use berth_state::{CopyRole, Job, State};
+use berth_state::{CopyRole, Job, JobKind, State};
 use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
 use crate::errors::{not_found, use_kubectl_error};
@@ -73,7 +73,7 @@ fn no_logs_error(job: &Job) -> Response {
                 format!("such as `berth logs {id}_{first_index}`"),
             )
         }
-        None if job.service.is_some() => (
+        None if job.kind() == JobKind::Service => (
             format!("job {id} is a service, and only its replicas have logs"),
             format!("`berth job {id}` lists them"),
         ),

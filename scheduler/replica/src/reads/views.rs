@@ -10,7 +10,7 @@ use berth_api::Response;
 use berth_api::views::{
     AllocationsPage, AllocationsRequest, ClusterOverview, JobMetricsView, OverviewRequest,
 };
-use berth_state::{FinishedJob, Job, query};
+use berth_state::{FinishedJob, Job, JobKind, query};
 use berth_types::{ClusterEvent, JobId, MAX_PAGE_SIZE, NodeId, ServiceName};
 use imbl::OrdMap;
 
@@ -69,7 +69,7 @@ impl ChangeTracker {
 
 impl Leader<'_> {
     pub(super) fn job_metrics(&self, job: &Job) -> Response {
-        let minutes = if job.service.is_some() {
+        let minutes = if job.kind() == JobKind::Service {
             self.minute_stats(&ServiceName::from_spec(&job.spec))
         } else {
             Vec::new()

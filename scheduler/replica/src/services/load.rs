@@ -429,6 +429,6 @@ impl Leader<'_> {
     fn jobs_wait_for_gpus(&self) -> bool {
         let waiting = self.state.pending.iter().take(MAX_PENDING_SCANNED);
         let mut waiting = waiting.filter_map(|key| self.state.job(key.job));
-        waiting.any(|job| job.replica.is_none() && job.spec.min_milligpu() > 0)
+        waiting.any(|job| !job.kind().serves_requests() && job.spec.min_milligpu() > 0)
     }
 }

@@ -15,7 +15,7 @@ use super::Rejection;
 use super::attempts::lifecycle::by_user;
 use super::transition::{Transition, truncate_reason};
 use crate::command::{RELEASE_0_5, ServiceCommand};
-use crate::{Job, JobKind, ReplicaStatus, ServiceStatus};
+use crate::{Job, ReplicaStatus, ServiceStatus};
 
 pub(super) use replicas::next_backoff_ms;
 
@@ -88,7 +88,7 @@ impl Transition<'_> {
     pub(super) fn mark_service_due(&mut self, id: JobId) {
         if !self.state.services.is_empty()
             && let Some(job) = self.state.job(id)
-            && JobKind::from_spec(&job.spec) == JobKind::Service
+            && job.kind().serves_requests()
         {
             self.services_due.insert(ServiceName::from_spec(&job.spec));
         }

@@ -12,7 +12,8 @@ pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport
             .to_owned()
     });
     for (id, job) in &state.jobs {
-        let is_early = job.attempt.is_some() && (job.array.is_some() || !job.waits_for.is_empty());
+        let is_early =
+            job.attempt.is_some() && (job.kind().is_array() || !job.waits_for.is_empty());
         report.expect(!is_early, "STARTED_EARLY", || {
             format!("job {id} runs and waits for {:?}", job.waits_for)
         });

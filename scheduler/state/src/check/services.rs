@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ViolationReport;
-use crate::State;
 use crate::apply::MAX_UNFINISHED;
+use crate::{JobKind, State};
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     check_membership(state, report);
@@ -22,7 +22,7 @@ fn check_membership(state: &State, report: &mut ViolationReport) {
         if let Some(replica) = &job.replica {
             replicas.entry(replica.service).or_default().insert(*id);
         }
-        if job.service.is_some() {
+        if job.kind() == JobKind::Service {
             services.insert(*id);
         }
     }

@@ -262,7 +262,7 @@ fn matches_state(filter: &JobFilter, state: JobState) -> bool {
 
 fn matches_queue(queue: &str, job: &Job) -> bool {
     // Each element of an array may start in any of its queues.
-    let is_undecided = job.first_started_ms.is_none() || job.array.is_some();
+    let is_undecided = job.first_started_ms.is_none() || job.kind().is_array();
     job.spec.queue == queue || (is_undecided && job.spec.queues().any(|name| name == queue))
 }
 

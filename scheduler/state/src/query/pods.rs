@@ -5,7 +5,7 @@ use berth_types::{AttemptEnd, AttemptPhase, TaskPhase};
 use imbl::ordmap::DiffItem;
 
 use super::reason::stop_reason;
-use crate::{Job, Node, State};
+use crate::{Job, JobKind, Node, State};
 
 /// Returns the changes since `before`, or everything if it is `None`.
 pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
@@ -25,7 +25,7 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
                     work.jobs.push(job);
                 }
             }
-            DiffItem::Remove(id, job) if job.spec.pods.is_some() => work.ended.push(*id),
+            DiffItem::Remove(id, job) if job.kind() == JobKind::Pods => work.ended.push(*id),
             DiffItem::Remove(..) => {}
         }
     }

@@ -70,7 +70,7 @@ impl State {
             .limits_for(&job.spec)
             .and_then(|(_, limits)| limits.strict_backfill);
         let max_delay_ms = self.max_delay_ms(job);
-        if self.is_strict(setting) || max_delay_ms == 0 || job.replica.is_some() {
+        if self.is_strict(setting) || max_delay_ms == 0 || job.kind().goes_before_equals() {
             return BackfillPhase::Strict;
         }
         let Some(window) = &job.delay.window else {

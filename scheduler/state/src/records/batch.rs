@@ -78,7 +78,7 @@ impl Job {
     /// The time from which a waiting job cannot meet its deadline. The elements of an array miss it one by one.
     pub(crate) fn misses_deadline_at_ms(&self) -> Option<u64> {
         let latest_ms = self.spec.latest_start_ms()?;
-        let is_waiting = self.array.is_none() && self.state() == JobState::Pending;
+        let is_waiting = !self.kind().is_array() && self.state() == JobState::Pending;
         is_waiting.then_some(latest_ms.saturating_add(1))
     }
 

@@ -81,8 +81,10 @@ impl Job {
         let spec = &self.spec;
         let can_resume = match self.kind() {
             // The checkpoint of one independent task says nothing of the others.
-            JobKind::Command | JobKind::Script => spec.groups.iter().any(|group| group.gang),
-            JobKind::Service => true,
+            JobKind::Command | JobKind::CommandArray | JobKind::Script | JobKind::ScriptArray => {
+                spec.groups.iter().any(|group| group.gang)
+            }
+            JobKind::Service | JobKind::Replica => true,
             JobKind::Allocation | JobKind::Pods => false,
         };
         can_resume && !spec.runs_once() && spec.preemptible != Some(false) && !self.resumes_badly()

@@ -7,7 +7,7 @@ use berth_types::unreleased::RESIZE_SINCE;
 use berth_types::{ResourceCounts, ServiceName, TaskPhase};
 
 use super::usage::ResourceClaim;
-use super::{GpuUse, Job, NominatedPlacement, State, StateIndexes, TaskCounts};
+use super::{GpuUse, Job, JobKind, NominatedPlacement, State, StateIndexes, TaskCounts};
 
 impl State {
     /// Rebuilds every derived field from jobs, nodes and nominations.
@@ -149,10 +149,10 @@ impl State {
         if job.spec.unpinned_image().is_some() {
             self.importing.insert(job.id);
         }
-        if job.array.is_some() {
+        if job.kind().is_array() {
             self.arrays.insert(job.id);
         }
-        if job.service.is_some() {
+        if job.kind() == JobKind::Service {
             let name = ServiceName::from_spec(&job.spec);
             self.services.entry(name).or_default().insert(job.id);
         }

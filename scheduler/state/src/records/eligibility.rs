@@ -11,7 +11,7 @@ use berth_types::{
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::{Job, State, outcome_class};
+use super::{Job, JobKind, State, outcome_class};
 
 /// The maximum number of unsuccessful outcomes that are remembered for future dependents.
 pub const MAX_UNSUCCESSFUL: usize = 100_000;
@@ -199,7 +199,7 @@ impl Job {
 
     /// True if the job needs only free capacity to start an attempt.
     pub fn is_eligible(&self) -> bool {
-        self.array.is_none() && self.service.is_none() && self.is_unblocked()
+        !self.kind().is_parent() && self.is_unblocked()
     }
 
     /// True if the job waits for no hold, dependency or image.
@@ -356,7 +356,7 @@ impl State {
         for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
             self.pods.remove(&pod.uid);
         }
-        if job.service.is_some() {
+        if job.kind() == JobKind::Service {
             remove_from_index(&mut self.services, &ServiceName::from_spec(&job.spec), id);
         }
         if job.spec.starts.one_at_a_time {

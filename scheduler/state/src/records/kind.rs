@@ -2,83 +2,180 @@
 
 use berth_types::{AllocationKind, JobId, JobSpec, NodeReservation};
 
+use self::JobKind::{
+    Allocation, Command, CommandArray, Pods, Replica, Script, ScriptArray, Service,
+};
 use super::{Job, State};
 
 /// Replicas leave reserved nodes this long before the reservation begins, so that their successors can get ready.
 const REPLICA_LEAD_MS: u64 = 600_000;
 
-/// The kind of work that a job runs. An array has the kind of its elements.
+/// The kind of work that a job runs. An array's element is an ordinary job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
     /// The command of a job file, on each worker.
     Command,
+    /// The parent of `Command` elements.
+    CommandArray,
     /// A batch script, from `sbatch`.
     Script,
+    /// The parent of `Script` elements.
+    ScriptArray,
     /// Nodes that are held for a caller, from `salloc` or `srun`.
     Allocation,
-    /// A service, or one of its replicas.
+    /// The parent of replicas.
     Service,
+    /// One server of a service.
+    Replica,
     /// Kubernetes pods.
     Pods,
 }
 
 impl JobKind {
-    /// Expects a validated spec, which has only one kind. Earlier code must test `service` and `pods` itself.
+    /// The kind of a submission, so never `Replica`. Expects a validated spec, which has only one kind. Earlier code
+    /// must test `pods` itself.
+    #[inline]
     pub fn from_spec(spec: &JobSpec) -> Self {
+        if spec.service.is_some() {
+            return Service;
+        }
+        let is_array = spec.array.is_some();
         match spec.batch.as_ref().map(|batch| batch.held_for) {
-            Some(AllocationKind::Script) => Self::Script,
-            Some(AllocationKind::Step | AllocationKind::Caller) => Self::Allocation,
-            None if spec.service.is_some() => Self::Service,
-            None if spec.pods.is_some() => Self::Pods,
-            None => Self::Command,
+            Some(_) if is_array => ScriptArray,
+            Some(AllocationKind::Script) => Script,
+            Some(AllocationKind::Step | AllocationKind::Caller) => Allocation,
+            None if is_array => CommandArray,
+            None if spec.pods.is_some() => Pods,
+            None => Command,
+        }
+    }
+
+    /// True if the job is never placed itself, only its elements or replicas.
+    #[inline]
+    pub fn is_parent(self) -> bool {
+        match self {
+            CommandArray | ScriptArray | Service => true,
+            Command | Script | Allocation | Replica | Pods => false,
+        }
+    }
+
+    #[inline]
+    pub fn is_array(self) -> bool {
+        match self {
+            CommandArray | ScriptArray => true,
+            Command | Script | Allocation | Service | Replica | Pods => false,
+        }
+    }
+
+    /// True for a service and for its replicas.
+    #[inline]
+    pub fn serves_requests(self) -> bool {
+        match self {
+            Service | Replica => true,
+            Command | CommandArray | Script | ScriptArray | Allocation | Pods => false,
+        }
+    }
+
+    /// True if the job's work ends, so that its runtime can be predicted, budgeted and waited for.
+    #[inline]
+    pub fn runs_to_completion(self) -> bool {
+        match self {
+            Command | CommandArray | Script | ScriptArray | Allocation | Pods => true,
+            Service | Replica => false,
+        }
+    }
+
+    /// True if the job goes before others of its priority, whatever their wait or fair share, since requests wait for it.
+    #[inline]
+    pub fn goes_before_equals(self) -> bool {
+        match self {
+            Replica => true,
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Pods => false,
+        }
+    }
+
+    /// True if a restart loses no work, even without a checkpoint.
+    #[inline]
+    pub fn is_stateless(self) -> bool {
+        match self {
+            Replica => true,
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Pods => false,
+        }
+    }
+
+    /// True if idle GPUs cause no warning or eviction. Replicas idle while waiting for requests.
+    #[inline]
+    pub fn may_idle(self) -> bool {
+        match self {
+            Replica => true,
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Pods => false,
+        }
+    }
+
+    /// True if the job counts against limits on submitted jobs. A service counts once, whatever its size.
+    #[inline]
+    pub fn counts_as_submission(self) -> bool {
+        match self {
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Pods => true,
+            Replica => false,
         }
     }
 
     /// True if agents start and stop the job's tasks. A kubelet runs pods, which go on without the agent.
+    #[inline]
     pub fn is_run_by_agents(self) -> bool {
         match self {
-            Self::Command | Self::Script | Self::Allocation | Self::Service => true,
-            Self::Pods => false,
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Replica => true,
+            Pods => false,
         }
     }
 
     /// True if the job comes from a Slurm command, and so follows Slurm's rules.
+    #[inline]
     pub fn is_slurm(self) -> bool {
         match self {
-            Self::Script | Self::Allocation => true,
-            Self::Command | Self::Service | Self::Pods => false,
+            Script | ScriptArray | Allocation => true,
+            Command | CommandArray | Service | Replica | Pods => false,
         }
     }
 
     /// True if a policy may stop or move the job to speed up others. Kubernetes would replace a pod, not resume it.
+    #[inline]
     pub fn yields_for_speed(self) -> bool {
         match self {
-            Self::Command | Self::Script | Self::Allocation | Self::Service => true,
-            Self::Pods => false,
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Replica => true,
+            Pods => false,
         }
     }
 
     /// True if the job may stay pending for faster GPUs while slower ones are free. The other kinds would keep a
     /// person, requests or a controller waiting.
+    #[inline]
     pub fn can_wait_for_better_gpus(self) -> bool {
         match self {
-            Self::Command | Self::Script => true,
-            Self::Allocation | Self::Service | Self::Pods => false,
+            Command | CommandArray | Script | ScriptArray => true,
+            Allocation | Service | Replica | Pods => false,
         }
     }
 
     /// True if a higher priority preempts the job even where work is lost, as users of Kubernetes expect.
+    #[inline]
     pub fn always_yields_to_priority(self) -> bool {
         match self {
-            Self::Pods => true,
-            Self::Command | Self::Script | Self::Allocation | Self::Service => false,
+            Pods => true,
+            Command | CommandArray | Script | ScriptArray | Allocation | Service | Replica => false,
         }
     }
 }
 
 impl Job {
+    #[inline]
     pub fn kind(&self) -> JobKind {
-        JobKind::from_spec(&self.spec)
+        match JobKind::from_spec(&self.spec) {
+            // A replica has its service's spec, but not its status.
+            Service if self.service.is_none() => Replica,
+            kind => kind,
+        }
     }
 }
 
@@ -103,11 +200,11 @@ impl State {
         now_ms: u64,
     ) -> bool {
         let can_leave_in_time = match JobKind::from_spec(spec) {
-            JobKind::Service => {
+            Service | Replica => {
                 self.has_guarantees()
                     && now_ms.saturating_add(REPLICA_LEAD_MS) < reservation.from_ms
             }
-            JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => false,
+            Command | CommandArray | Script | ScriptArray | Allocation | Pods => false,
         };
         !can_leave_in_time && reservation.excludes(spec, now_ms)
     }

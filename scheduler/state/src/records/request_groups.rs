@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use berth_types::{DEFAULT_QUEUE, GroupSpec, JobId, JobSpec};
 
-use super::{Job, State};
+use super::{Job, JobKind, State};
 use crate::resolve::group_queues;
 use crate::teams::TeamQueueKey;
 
@@ -65,7 +65,7 @@ impl RequestKey {
 /// and whether it is resized when nodes join.
 fn reservation_key(spec: &JobSpec) -> impl Ord {
     let reservation = spec.accounting_field(|accounting| &accounting.reservation);
-    let is_service = spec.service.is_some();
+    let is_service = JobKind::from_spec(spec).serves_requests();
     (reservation, is_service, spec.start_now, has_layout(spec))
 }
 

@@ -12,8 +12,12 @@ impl Job {
     /// Returns the job's group, if the job consists of one plain gang.
     pub fn sole_gang(&self) -> Option<&GroupSpec> {
         let is_plain = match self.kind() {
-            JobKind::Command | JobKind::Pods => !self.spec.tasks.allocation,
-            JobKind::Script | JobKind::Allocation | JobKind::Service => false,
+            JobKind::Command | JobKind::CommandArray | JobKind::Pods => !self.spec.tasks.allocation,
+            JobKind::Script
+            | JobKind::ScriptArray
+            | JobKind::Allocation
+            | JobKind::Service
+            | JobKind::Replica => false,
         };
         match self.spec.groups.as_slice() {
             [group] if group.gang && is_plain => Some(group),

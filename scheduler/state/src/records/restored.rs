@@ -183,8 +183,7 @@ impl State {
         match self.job(id) {
             Some(job) if job.is_orphaned() => epoch >= job.epoch,
             Some(job) => {
-                let has_tasks =
-                    job.array.is_none() && job.service.is_none() && job.kind().is_run_by_agents();
+                let has_tasks = !job.kind().is_parent() && job.kind().is_run_by_agents();
                 let started_since_restore = job.epoch.0 > self.epoch_floor;
                 predates_restore && has_tasks && !started_since_restore && epoch > job.epoch
             }

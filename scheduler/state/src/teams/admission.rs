@@ -260,8 +260,9 @@ pub(crate) fn size_error(state: &State, spec: &JobSpec) -> Option<ValidationErro
     let mut requested = ResourceTotals::minimum(state, spec);
     requested.submitted = ResourceTotals::submission(spec).submitted;
     let gpu_ms = requested.milligpu.saturating_mul(spec.time_limit_ms) / u64::from(MILLI);
-    let is_exceeded =
-        |budget: GpuBudget| budget.is_strict && spec.service.is_none() && gpu_ms > budget.gpu_ms;
+    let is_exceeded = |budget: GpuBudget| {
+        budget.is_strict && JobKind::from_spec(spec).runs_to_completion() && gpu_ms > budget.gpu_ms
+    };
     let mut lineage = state.teams.tree.lineage(spec.team());
     if let Some(team) = lineage.find(|team| team.budget.is_some_and(is_exceeded)) {
         let message = format!(

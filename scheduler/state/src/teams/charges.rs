@@ -242,7 +242,7 @@ impl State {
         let spec = &*job.spec;
         let nomination = self.nominations.get(&job.id);
         let is_placed = job.attempt.is_some() || nomination.is_some();
-        let submitted = if job.replica.is_none() && self.limits_submissions(spec) {
+        let submitted = if job.kind().counts_as_submission() && self.limits_submissions(spec) {
             job.array.as_ref().map_or(1, |array| u64::from(array.left))
         } else {
             0

@@ -8,7 +8,7 @@ use berth_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{ResourceTotals, TeamNode};
-use crate::{Job, State};
+use crate::{Job, JobKind, State};
 
 /// The set of jobs that a limit counts. Stored in snapshots, so variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -372,7 +372,7 @@ impl<'a> TeamCapacity<'a> {
             return Some(excess(None));
         }
         // Replicas have no time limits.
-        if !budget.is_strict || spec.service.is_some() {
+        if !budget.is_strict || !JobKind::from_spec(spec).runs_to_completion() {
             return None;
         }
         let allocated = self.allocated(&LimitScope::Team(team.id));

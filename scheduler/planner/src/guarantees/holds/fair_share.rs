@@ -95,7 +95,7 @@ impl<'a> SchedulingRound<'a> {
         if team == other_team
             || job.spec.min_milligpu() == 0
             || job.attempt.is_some()
-            || job.replica.is_some()
+            || job.kind().goes_before_equals()
             || state.priority_class(&job.spec) > state.priority_class(&waiting.spec)
         {
             return false;
@@ -179,7 +179,7 @@ impl<'a> SchedulingRound<'a> {
     fn yields_to_users(&self, job: &Job) -> bool {
         let pods = job.spec.pods.as_ref();
         job.attempt.is_none()
-            && job.replica.is_none()
+            && !job.kind().goes_before_equals()
             && job.spec.min_milligpu() > 0
             && !pods.is_some_and(|pods| pods.completes_gang)
             && !self.view.state.is_overdue(job, self.view.now_ms)

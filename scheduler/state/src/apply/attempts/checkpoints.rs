@@ -61,7 +61,7 @@ impl Transition<'_> {
 
     /// Registers the checkpoints that a new job was submitted with. An array only passes them on.
     pub(in crate::apply) fn inherit_checkpoints(&mut self, job: &mut Job) {
-        if job.spec.array.is_some() {
+        if job.kind().is_array() {
             return;
         }
         let inherited = job.spec.inherited_checkpoints();

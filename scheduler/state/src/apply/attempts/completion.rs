@@ -544,8 +544,10 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
 /// True if the exit code requests another attempt. Slurm gives that code no meaning, so scripts must allow restarts.
 fn requests_requeue(job: &Job, code: i32) -> bool {
     let is_honoured = match job.kind() {
-        JobKind::Command | JobKind::Service => true,
-        JobKind::Script | JobKind::Allocation => job.spec.restart.max_restarts > 0,
+        JobKind::Command | JobKind::CommandArray | JobKind::Service | JobKind::Replica => true,
+        JobKind::Script | JobKind::ScriptArray | JobKind::Allocation => {
+            job.spec.restart.max_restarts > 0
+        }
         JobKind::Pods => false,
     };
     code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_honoured
@@ -560,7 +562,8 @@ fn has_used_only_run(job: &Job, end: &AttemptEnd) -> bool {
 /// A server that ends has failed, whatever its exit code.
 fn is_replica_failure(job: &Job, end: &AttemptEnd) -> bool {
     use AttemptEnd::{Completed, Failed, Hung, TimedOut};
-    job.replica.is_some() && matches!(end, Completed | Failed { .. } | Hung { .. } | TimedOut)
+    job.kind() == JobKind::Replica
+        && matches!(end, Completed | Failed { .. } | Hung { .. } | TimedOut)
 }
 
 /// True if a task ran until the signal before the time limit was due.

@@ -14,7 +14,7 @@ use crate::apply::scale::resized_text;
 use crate::apply::transition::{Transition, truncate_reason};
 use crate::checkpoint::copies::reachable_checkpoints;
 use crate::command::{Eviction, JobStart};
-use crate::{Job, JobEvent, ResourceClaim, TaskCounts, milligpu_of};
+use crate::{Job, JobEvent, JobKind, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
     /// Begins an attempt on the placements of an already validated start.
@@ -227,15 +227,15 @@ impl Transition<'_> {
         let reason = || format!("cancelled{}", by_user(user));
         if record.is_orphaned() {
             self.cancel_orphan(job, user);
-        } else if record.array.is_some() {
+        } else if record.kind().is_array() {
             self.cancel_array(job, user);
-        } else if record.service.is_some() {
+        } else if record.kind() == JobKind::Service {
             self.emit_cancelling_event(job, user);
             self.stop_service(job, FinalOutcome::Cancelled, reason());
         } else if let Some(attempt) = &record.attempt {
             let is_already_ending = match attempt.phase {
                 AttemptPhase::Stopping(AttemptEnd::Cancelled) => true,
-                AttemptPhase::Stopping(AttemptEnd::TimedOut) => record.replica.is_none(),
+                AttemptPhase::Stopping(AttemptEnd::TimedOut) => record.kind().runs_to_completion(),
                 AttemptPhase::Starting | AttemptPhase::Running | AttemptPhase::Stopping(_) => false,
             };
             if !is_already_ending {

@@ -19,7 +19,7 @@ use super::completion::push_past_attempt;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, truncate_reason};
 use crate::command::RELEASE_0_5;
-use crate::{HoldCause, Job, JobHold, OrphanAttempt, OrphanTask};
+use crate::{HoldCause, Job, JobHold, JobKind, OrphanAttempt, OrphanTask};
 
 pub(super) const STOPPED_AFTER_BACKUP: &str =
     "stopped after the backup from which the cluster was restored";
@@ -90,7 +90,7 @@ impl Transition<'_> {
         }
         let end = if stays_cancelled {
             Some(AttemptEnd::Cancelled)
-        } else if job.replica.is_some() {
+        } else if job.kind() == JobKind::Replica {
             // An orphaned replica is stopped: it has no attempt record, so no gateway could reach it.
             let reason = "the cluster was restored".to_owned();
             Some(AttemptEnd::Evicted { reason })

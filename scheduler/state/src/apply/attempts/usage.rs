@@ -100,8 +100,7 @@ impl Transition<'_> {
 
     /// Warns the owner at half of the idle limit, and evicts the job only after they have had the other half to react.
     fn enforce_idle_limit(&mut self, id: JobId, idle_ms: u64) {
-        // Replicas are exempt, since they idle while waiting for requests.
-        let Some(job) = self.state.job(id).filter(|job| job.replica.is_none()) else {
+        let Some(job) = self.state.job(id).filter(|job| !job.kind().may_idle()) else {
             return;
         };
         let (queue, limit_ms) = self

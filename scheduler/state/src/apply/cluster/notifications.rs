@@ -258,10 +258,9 @@ impl Transition<'_> {
         self.notify_owner(id, triggers, kind, array_text.as_deref().unwrap_or(text));
     }
 
-    /// Notifies about an idle GPU, once per attempt and once for a whole array. Replicas are exempt, since they idle
-    /// while waiting for requests.
+    /// Notifies about an idle GPU, once per attempt and once for a whole array.
     pub(in crate::apply) fn notify_idle(&mut self, id: JobId, idle_ms: u64) {
-        let Some(job) = self.state.job(id).filter(|job| job.replica.is_none()) else {
+        let Some(job) = self.state.job(id).filter(|job| !job.kind().may_idle()) else {
             return;
         };
         let settings = self.state.notify_settings(job, NotifyTrigger::Idle);

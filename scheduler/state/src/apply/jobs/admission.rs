@@ -21,7 +21,7 @@ impl Transition<'_> {
             abilities: abilities.unwrap_or_default(),
             ..AdmissionNeeds::default()
         };
-        needs.abilities.services = spec.service.is_some() || spec.has_roles();
+        needs.abilities.services = JobKind::from_spec(spec).serves_requests() || spec.has_roles();
         needs.abilities.scripts = JobKind::from_spec(spec).is_slurm();
 
         let mut spec = spec

@@ -7,7 +7,7 @@ use crate::apply::Rejection;
 use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::transition::{Transition, is_stopping, truncate_reason};
 use crate::command::JobCommand;
-use crate::{HoldCause, JobHold};
+use crate::{HoldCause, JobHold, JobKind};
 
 impl Transition<'_> {
     pub(in crate::apply) fn change_job(&mut self, order: &JobCommand) -> Result<(), Rejection> {
@@ -105,11 +105,11 @@ impl Transition<'_> {
     /// Stops a job and returns it to the queue. A pending job stays pending.
     fn requeue_job(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
         let record = self.require_job(id)?;
-        if record.service.is_some() && !hold {
+        if record.kind() == JobKind::Service && !hold {
             self.replace_all_replicas(id, user);
             return Ok(());
         }
-        if record.array.is_some() && self.state.has_guarantees() {
+        if record.kind().is_array() && self.state.has_guarantees() {
             return self.requeue_array(id, hold, user);
         }
         let Some(attempt) = &record.attempt else {

@@ -9,9 +9,9 @@ use berth_types::{
     DependencyKind, FinalOutcome, JobDependency, JobId, JobSpec, UnmetDependencyAction,
 };
 
-use crate::HoldCause;
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
+use crate::{HoldCause, JobKind};
 
 /// A job with more dependencies than this rechecks only those that changed.
 const FULL_SCAN_LIMIT: usize = 32;
@@ -49,7 +49,7 @@ impl Transition<'_> {
     pub(in crate::apply) fn dependencies_of(&self, spec: &JobSpec) -> Vec<JobDependency> {
         let is_per_element = |after: &JobDependency| {
             let other = self.state.job(after.job);
-            after.when == DependencyKind::Each && other.is_some_and(|job| job.array.is_some())
+            after.when == DependencyKind::Each && other.is_some_and(|job| job.kind().is_array())
         };
         // `each` dependencies on arrays are attached to the elements instead.
         let mut dependencies = spec.starts.after.clone();
@@ -150,9 +150,9 @@ impl Transition<'_> {
         }
         self.state.set_waits_for(id, remaining);
         let job = self.state.jobs.get(&id);
-        if job.is_some_and(|job| job.array.is_some()) {
+        if job.is_some_and(|job| job.kind().is_array()) {
             self.arrays_due.insert(id);
-        } else if job.is_some_and(|job| job.service.is_some()) {
+        } else if job.is_some_and(|job| job.kind() == JobKind::Service) {
             self.mark_service_due(id);
         } else if job.is_some_and(|job| job.is_pending()) {
             self.state.add_pending(id);
@@ -198,7 +198,7 @@ impl Transition<'_> {
             UnmetDependencyAction::Hold => {
                 self.hold_and_notify(id, HoldCause::Unmet, reason);
             }
-            UnmetDependencyAction::End if job.array.is_some() => {
+            UnmetDependencyAction::End if job.kind().is_array() => {
                 self.job_event("job.unmet", id, &format!("will never start: {reason}"));
                 self.cancel_array(id, "");
             }

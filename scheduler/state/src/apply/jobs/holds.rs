@@ -56,9 +56,11 @@ impl Transition<'_> {
         let job = self.require_job(id)?;
         let is_running = job.attempt.is_some() || job.fencing.is_some();
         let can_hold = match job.kind() {
-            JobKind::Command | JobKind::Pods => !is_running,
+            JobKind::Command | JobKind::CommandArray | JobKind::Replica | JobKind::Pods => {
+                !is_running
+            }
             // As in Slurm, a running script continues, and the hold takes effect if it is requeued.
-            JobKind::Script | JobKind::Allocation => {
+            JobKind::Script | JobKind::ScriptArray | JobKind::Allocation => {
                 !is_running || self.state.cluster_version >= RELEASE_0_3
             }
             JobKind::Service => {

@@ -6,7 +6,7 @@ use berth_types::{JobId, JobSpec};
 
 use crate::apply::{CommandResult, transition::Transition};
 use crate::query::can_ever_fit;
-use crate::{Job, replica_spec, resolve};
+use crate::{Job, JobKind, replica_spec, resolve};
 
 impl Transition<'_> {
     /// Records the original requests of the affected jobs, and returns their ids. Call this before changing a queue or
@@ -113,7 +113,7 @@ impl Transition<'_> {
     }
 
     fn move_job(&mut self, job: &Job, mut spec: Arc<JobSpec>, reason: &str) {
-        if job.replica.is_some() {
+        if job.kind() == JobKind::Replica {
             spec = replica_spec(&spec);
         }
         let text = format!("moves to queue {}, which {reason}", spec.queue);
@@ -142,7 +142,6 @@ impl Transition<'_> {
 
 /// True if a waiting job requests nodes outside its current queue, and has other queues to try.
 fn is_stranded(job: &Job) -> bool {
-    let is_waiting =
-        job.attempt.is_none() && job.array.is_none() && job.service.is_none() && !job.is_orphaned();
+    let is_waiting = job.attempt.is_none() && !job.kind().is_parent() && !job.is_orphaned();
     is_waiting && job.spec.has_several_queues() && job.is_outside_queue()
 }

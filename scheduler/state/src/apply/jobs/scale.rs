@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use berth_types::{Attempt, JobId, JobSpec};
 
-use crate::JobKind;
 use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::{Rejection, transition::Transition};
 
@@ -22,7 +21,7 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         self.reject_if_orphan(job)?;
         let record = self.require_job(job)?;
-        if record.kind() == JobKind::Service {
+        if record.kind().serves_requests() {
             return self.scale_service(job, workers, user);
         }
         let old_spec = self.state.next_spec(record);

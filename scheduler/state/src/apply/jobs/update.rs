@@ -97,7 +97,7 @@ impl Transition<'_> {
     }
 
     fn check_update(&self, job: &Job, update: &JobUpdate) -> Result<(), Rejection> {
-        if update.array_limit.is_some() && job.array.is_none() {
+        if update.array_limit.is_some() && !job.kind().is_array() {
             return Err(Rejection::NotAnArray(job.id));
         }
         let mut spec = JobSpec::clone(&job.spec);
@@ -113,8 +113,12 @@ impl Transition<'_> {
                 return Err(Rejection::AlreadyStarted(job.id));
             }
             match job.kind() {
-                JobKind::Command | JobKind::Script | JobKind::Allocation => {}
-                JobKind::Service | JobKind::Pods => {
+                JobKind::Command
+                | JobKind::CommandArray
+                | JobKind::Script
+                | JobKind::ScriptArray
+                | JobKind::Allocation => {}
+                JobKind::Service | JobKind::Replica | JobKind::Pods => {
                     let problem =
                         "the queue, start time and dependencies of services and pods are fixed";
                     errors.push(ValidationError::new("job", problem, "submit it again"));
@@ -133,7 +137,7 @@ impl Transition<'_> {
             errors.extend(limits.priority_error(name, &spec));
         }
         errors.extend(self.privilege_error(job, &spec, update));
-        let is_found_by_name = spec.starts.one_at_a_time || job.kind() == JobKind::Service;
+        let is_found_by_name = spec.starts.one_at_a_time || job.kind().serves_requests();
         if is_found_by_name && spec.name != job.spec.name {
             let problem = "others find this job by its name";
             let hint = "submit it again under the new one";
@@ -146,7 +150,7 @@ impl Transition<'_> {
             if let Some((name, limits)) = limits {
                 errors.extend(limits.time_limit_error(name, limit_ms));
             }
-            let is_running = |job: &Job| job.attempt.is_some() || job.service.is_some();
+            let is_running = |job: &Job| job.attempt.is_some() || job.kind() == JobKind::Service;
             let mut jobs = self.state.jobs.range(job.id..=job.last_element());
             if jobs.any(|(_, job)| is_running(job) && extends_time_limit(job, limit_ms)) {
                 let problem = "the job runs, and others have been planned around its end";
@@ -194,9 +198,15 @@ impl Transition<'_> {
         let jobs = ids.iter().filter_map(|job| self.state.job(*job));
         for job in Vec::from_iter(jobs.cloned()) {
             let is_limited = match job.kind() {
-                JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
+                JobKind::Command
+                | JobKind::CommandArray
+                | JobKind::Script
+                | JobKind::ScriptArray
+                | JobKind::Allocation
+                | JobKind::Service
+                | JobKind::Pods => true,
                 // Replicas end with their service.
-                JobKind::Service => job.id == id,
+                JobKind::Replica => job.id == id,
             };
             if is_limited {
                 self.amend_spec(job.id, |spec| update.apply(spec));

@@ -11,7 +11,7 @@ use crate::apply::transition::{
     Transition, is_running, is_stopping, require_attempt, truncate_reason,
 };
 use crate::command::{RELEASE_0_5, REQUESTS_SINCE};
-use crate::{Job, ReplicaStatus, replica_spec};
+use crate::{Job, JobKind, ReplicaStatus, replica_spec};
 
 /// A run of this length resets the restart backoff.
 const STABLE_RUN_MS: u64 = 600_000;
@@ -142,7 +142,10 @@ impl Transition<'_> {
         if self.state.services.is_empty() || self.state.cluster_version < RELEASE_0_5 {
             return;
         }
-        if let Some(job) = self.state.job(id).filter(|job| job.replica.is_some())
+        if let Some(job) = self
+            .state
+            .job(id)
+            .filter(|job| job.kind() == JobKind::Replica)
             && let Some(attempt) = &job.attempt
             && !is_stopping(attempt)
             && (rank.0 == 0 || end_of_group(self.state, job) == Some(AttemptEnd::Completed))
