@@ -176,7 +176,7 @@ impl TeamFilter {
     }
 
     fn matches(&self, job: &JobView) -> bool {
-        let team = job.spec.accounting_field(|accounting| &accounting.account);
+        let team = job.spec.account();
         self.0.as_ref().is_none_or(|names| names.contains(team))
     }
 

@@ -84,8 +84,8 @@ impl<'v> ScratchCapacity<'v> {
         let spec = &job.spec;
         let excluded = berth_planner::excluding_reservations(&view.state, spec, view.now_ms);
         self.exclude_reserved(view, excluded);
-        let account = spec.accounting_field(|accounting| &accounting.account);
-        let reservation = spec.accounting_field(|accounting| &accounting.reservation);
+        let account = spec.account();
+        let reservation = spec.reservation();
         (
             shape,
             [&spec.queue, account, spec.qos()],

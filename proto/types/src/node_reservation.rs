@@ -81,9 +81,7 @@ impl NodeReservation {
             0 => u64::MAX,
             limit_ms => started_ms.saturating_add(limit_ms),
         };
-        let named = job
-            .spec
-            .accounting_field(|accounting| &accounting.reservation);
+        let named = job.spec.reservation();
         let belongs = !named.is_empty() && named == self.name;
         (end_ms > self.from_ms && !belongs && job.replica_of.is_none()).then_some(end_ms)
     }
@@ -142,7 +140,7 @@ impl NodeReservation {
 
     /// True if the job may use the reservation. `teams` are the job's team and its ancestors.
     pub fn admits(&self, spec: &JobSpec, teams: &[&str]) -> bool {
-        let account = spec.accounting_field(|accounting| &accounting.account);
+        let account = spec.account();
         let applies = |name: &String| name == account || teams.contains(&name.as_str());
         self.users.contains(&spec.user) || self.accounts.iter().any(applies)
     }
@@ -159,8 +157,6 @@ impl NodeReservation {
     pub fn excludes(&self, spec: &JobSpec, now_ms: u64) -> bool {
         let ends_before =
             spec.time_limit_ms > 0 && now_ms.saturating_add(spec.time_limit_ms) <= self.from_ms;
-        now_ms < self.until_ms
-            && !ends_before
-            && spec.accounting_field(|accounting| &accounting.reservation) != self.name
+        now_ms < self.until_ms && !ends_before && spec.reservation() != self.name
     }
 }

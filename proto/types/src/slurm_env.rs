@@ -87,7 +87,7 @@ impl AllocationComponent {
     fn variables(&self, id: JobId, spec: &JobSpec) -> Vec<(&'static str, String)> {
         let layout = &self.layout;
         let (job_name, queue) = spec.name_and_queue(self.index);
-        let reservation = spec.accounting_field(|accounting| &accounting.reservation);
+        let reservation = spec.reservation();
         let cpus_per_node = run_length_encode(self.hosts.iter().map(|_| self.share.cpus));
         let tasks_per_node = run_length_encode(self.tasks_per_node().into_iter());
         let mut vars = vec![
@@ -150,7 +150,7 @@ pub fn has_unresolvable_names<'a>(
 
 /// The job's Slurm account, which defaults to the user's name.
 pub fn account(spec: &JobSpec) -> &str {
-    match spec.accounting_field(|accounting| &accounting.account) {
+    match spec.account() {
         "" => &spec.user,
         named => named,
     }

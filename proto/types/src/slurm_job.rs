@@ -396,11 +396,35 @@ impl JobSpec {
         self.restart.requeue == Some(false) || has_caller
     }
 
-    /// The selected accounting attribute; empty if it is not set.
-    pub fn accounting_field(&self, field: fn(&JobAccounting) -> &String) -> &str {
+    /// The Slurm account, which names the team; empty if it is not set.
+    pub fn account(&self) -> &str {
         self.accounting
-            .as_deref()
-            .map_or("", |accounting| field(accounting))
+            .as_ref()
+            .map_or("", |fields| &fields.account)
+    }
+
+    /// The QOS without its [default](Self::qos); empty if it is not set.
+    pub fn named_qos(&self) -> &str {
+        self.accounting.as_ref().map_or("", |fields| &fields.qos)
+    }
+
+    /// The name of the node reservation; empty if it is not set.
+    pub fn reservation(&self) -> &str {
+        self.accounting
+            .as_ref()
+            .map_or("", |fields| &fields.reservation)
+    }
+
+    /// The submitter's comment; empty if it is not set.
+    pub fn comment(&self) -> &str {
+        self.accounting
+            .as_ref()
+            .map_or("", |fields| &fields.comment)
+    }
+
+    /// The workload characterisation key; empty if it is not set.
+    pub fn wckey(&self) -> &str {
+        self.accounting.as_ref().map_or("", |fields| &fields.wckey)
     }
 
     pub(crate) fn accounting_mut(&mut self) -> &mut JobAccounting {

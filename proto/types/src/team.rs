@@ -130,7 +130,7 @@ impl JobSpec {
 
     /// The name of the job's QOS.
     pub fn qos(&self) -> &str {
-        match self.accounting_field(|accounting| &accounting.qos) {
+        match self.named_qos() {
             "" => DEFAULT_QOS,
             name => name,
         }

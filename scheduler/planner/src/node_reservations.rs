@@ -65,7 +65,7 @@ pub(crate) fn reservation_or_suspension_wait(
     if let Some((code, text, _)) = state.suspension_reason(spec) {
         return Some(WaitReason::new(WaitCode::Team(code), text));
     }
-    let name = spec.accounting_field(|accounting| &accounting.reservation);
+    let name = spec.reservation();
     if name.is_empty() {
         return None;
     }

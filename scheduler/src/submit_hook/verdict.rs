@@ -75,7 +75,7 @@ impl HookVerdict {
     /// Applies the reservation and node constraints, which a `JobUpdate` cannot express.
     fn apply_placement(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.reservation
-            && name != spec.accounting_field(|accounting| &accounting.reservation)
+            && name != spec.reservation()
         {
             let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
             accounting.reservation.clone_from(name);
@@ -96,13 +96,13 @@ impl HookVerdict {
         {
             amendment.priority = Some(priority);
         }
-        let comment = spec.accounting_field(|accounting| &accounting.comment);
+        let comment = spec.comment();
         set_if_changed(&mut amendment.comment, self.comment.as_deref(), comment);
 
         let mut revision = update.revision.take().unwrap_or_default();
-        let account = spec.accounting_field(|accounting| &accounting.account);
+        let account = spec.account();
         set_if_changed(&mut revision.account, self.account.as_deref(), account);
-        let qos = spec.accounting_field(|accounting| &accounting.qos);
+        let qos = spec.named_qos();
         set_if_changed(&mut revision.qos, self.qos.as_deref(), qos);
         let components = spec.batch.iter().flat_map(|batch| &batch.components);
         let component_queues = components

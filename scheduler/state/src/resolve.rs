@@ -55,10 +55,6 @@ pub(crate) fn group_queues(spec: &JobSpec) -> impl Iterator<Item = &str> {
     (0..spec.groups.len()).map(move |group| group_queue(spec, group))
 }
 
-fn reservation_name(spec: &JobSpec) -> &str {
-    spec.accounting_field(|accounting| &accounting.reservation)
-}
-
 /// Resolves a job for one of its queues, without sizing its layouts.
 ///
 /// # Errors
@@ -160,7 +156,7 @@ pub fn with_request(state: &State, spec: &JobSpec) -> JobSpec {
         return spec.clone();
     }
     let mut requested = OriginalRequest::from_spec(spec);
-    let reservation = state.node_reservations.get(reservation_name(spec));
+    let reservation = state.node_reservations.get(spec.reservation());
     for (index, group) in requested.groups.iter_mut().enumerate() {
         let queue = group_queue(spec, index);
         let limits = state.queue_limits(queue).map(|(_, limits)| limits);
@@ -334,7 +330,7 @@ fn apply_settings(
         spec.time_limit_ms = default_time_limit_ms(state, &spec);
     }
 
-    let reservation = state.node_reservations.get(reservation_name(&spec));
+    let reservation = state.node_reservations.get(spec.reservation());
     let queues = Vec::from_iter(group_queues(&spec).map(|name| state.queue_limits(name)));
     for (group, queue) in spec.groups.iter_mut().zip(queues) {
         let by_reservation = reservation.and_then(|reservation| {
@@ -434,7 +430,7 @@ pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
     });
     is_plain
         && !JobKind::from_spec(spec).is_slurm()
-        && reservation_name(spec).is_empty()
+        && spec.reservation().is_empty()
         && is_current(state, spec)
 }
 
@@ -504,7 +500,7 @@ fn restrict_nodes(
 }
 
 fn reservation_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
-    let name = reservation_name(spec);
+    let name = spec.reservation();
     if name.is_empty() {
         return None;
     }

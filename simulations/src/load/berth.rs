@@ -156,7 +156,7 @@ fn is_within_team_limits(state: &State, spec: &JobSpec) -> bool {
     if !state.teams.is_active() {
         return true;
     }
-    let account = spec.accounting_field(|accounting| &accounting.account);
+    let account = spec.account();
     let team = state.teams.tree.ids.get(account).copied();
     let mut spec = spec.clone();
     Arc::make_mut(spec.authorization.get_or_insert_default()).team = team.unwrap_or_default();

@@ -124,7 +124,7 @@ fn may_wait_for_limit(view: &ClusterSnapshot, job: &Job) -> bool {
 
 fn may_wait_for_reservation(view: &ClusterSnapshot, job: &Job) -> bool {
     let spec = &job.spec;
-    let requested = spec.accounting_field(|accounting| &accounting.reservation);
+    let requested = spec.reservation();
     let mut reservations = view.state.node_reservations.values();
     !requested.is_empty()
         || reservations.any(|reservation| view.state.is_excluded_by(reservation, spec, view.now_ms))

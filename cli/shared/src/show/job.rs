@@ -175,8 +175,8 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
 fn overview_text(job: &JobView, now_ms: u64) -> String {
     let spec = &job.spec;
     let queue = format!("{} (priority {})", queues_text(job), spec.priority);
-    let team = spec.accounting_field(|accounting| &accounting.account);
-    let qos = spec.accounting_field(|accounting| &accounting.qos);
+    let team = spec.account();
+    let qos = spec.named_qos();
     let limit = non_zero(spec.time_limit_ms).map(duration_text);
     let progress = job.progress.as_ref().map(progress_text);
     field_list(&[

@@ -348,10 +348,7 @@ fn replacement_with_another_team_becomes_that_teams_job() {
         owned_pod("batch/v1", "Job", json!({ "berth/team": "ads" })),
     );
     let decision = fixture.decide();
-    assert_eq!(
-        decision.submissions[0].accounting_field(|accounting| &accounting.account),
-        "ads"
-    );
+    assert_eq!(decision.submissions[0].account(), "ads");
     assert_eq!(first_report(decision).takeovers, []);
 }
 

@@ -47,9 +47,9 @@ fn batch_variables(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
         .iter()
         .rfind(|component| component.first_rank <= launch.key.rank.0)?;
 
-    let qos = spec.accounting_field(|accounting| &accounting.qos);
-    let comment = spec.accounting_field(|accounting| &accounting.comment);
-    let reservation = spec.accounting_field(|accounting| &accounting.reservation);
+    let qos = spec.named_qos();
+    let comment = spec.comment();
+    let reservation = spec.reservation();
     let cpus_per_node = component.hosts.iter().map(|_| component.share.cpus);
     let extra = batch.options.iter().find(|option| option.name == "extra");
     let oversubscribe = if component.layout.whole_nodes {

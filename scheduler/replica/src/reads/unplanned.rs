@@ -16,9 +16,7 @@ impl ReadSnapshot {
         expected: Option<ExpectedStart>,
     ) -> Option<ExpectedStart> {
         let expected = expected?;
-        let name = job
-            .spec
-            .accounting_field(|accounting| &accounting.reservation);
+        let name = job.spec.reservation();
         let is_open = name.is_empty()
             || self
                 .state

@@ -125,7 +125,7 @@ fn membership_and_limits_hold_for_every_kind() {
         });
         let job = cluster.try_submit(with_account(kind, "", "LONG")).unwrap();
         let admitted = &cluster.state().jobs[&job].spec;
-        let account = admitted.accounting_field(|accounting| &accounting.account);
+        let account = admitted.account();
         assert_eq!(account, "vision");
         assert_eq!((admitted.qos(), admitted.priority), ("long", 7));
         assert_eq!(cluster.running_jobs(), 0, "{kind}");

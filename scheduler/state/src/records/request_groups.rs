@@ -64,7 +64,7 @@ impl RequestKey {
 /// Returns the fields that decide which node reservations block a job (apart from its time limit), whether it can wait,
 /// and whether it is resized when nodes join.
 fn reservation_key(spec: &JobSpec) -> impl Ord {
-    let reservation = spec.accounting_field(|accounting| &accounting.reservation);
+    let reservation = spec.reservation();
     let is_service = JobKind::from_spec(spec).serves_requests();
     (reservation, is_service, spec.start_now, has_layout(spec))
 }

@@ -40,10 +40,6 @@ fn normalise_case(name: &str, exists: impl Fn(&str) -> bool) -> Cow<'_, str> {
     }
 }
 
-fn account_name(spec: &JobSpec) -> &str {
-    spec.accounting_field(|accounting| &accounting.account)
-}
-
 /// Chooses the team that a job names, or else its user's default team, or else their only one.
 fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError> {
     let tree = &state.teams.tree;
@@ -73,7 +69,7 @@ fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError>
         Err(ValidationError::new("account", message, hint))
     };
 
-    let named = account_name(spec);
+    let named = spec.account();
     if !named.is_empty() {
         let exists = |name: &str| tree.ids.contains_key(name);
         return match find_usable(&normalise_case(named, exists)) {
@@ -105,7 +101,7 @@ impl<'a> TeamAssignment<'a> {
         let (team, mut team_error) = match choose_team(state, spec) {
             Ok(team) => (team, None),
             // A job that was admitted stays in the team that it names.
-            Err(error) => match tree.ids.get(account_name(spec)) {
+            Err(error) => match tree.ids.get(spec.account()) {
                 Some(named) if was_admitted => (*named, Some(error)),
                 _ => (TeamId::ROOT, Some(error)),
             },
@@ -158,7 +154,7 @@ impl<'a> TeamAssignment<'a> {
             team_allows && qos_allows
         };
 
-        let named = spec.accounting_field(|accounting| &accounting.qos);
+        let named = spec.named_qos();
         if named.is_empty() {
             self.default_qos = match allowed {
                 [only] => [default, DEFAULT_QOS, only.as_str()]
@@ -213,7 +209,7 @@ impl<'a> TeamAssignment<'a> {
             auth.lost_qos = self.qos_error.is_some();
         }
         if let Some(team) = state.teams.tree.get(self.team)
-            && account_name(spec) != team.name
+            && spec.account() != team.name
         {
             let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());
             accounting.account.clone_from(&team.name);

@@ -203,7 +203,7 @@ impl State {
             return None;
         }
         let user = &spec.user;
-        let account = spec.accounting_field(|accounting| &accounting.account);
+        let account = spec.account();
         match spec.authorization.as_deref() {
             Some(auth) if auth.lost_team => {
                 let text = format!("{user} may no longer use team {account} here");

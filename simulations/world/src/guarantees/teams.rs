@@ -20,7 +20,7 @@ pub(super) fn lineage<'a>(
     let name = if job.spec.team() == TeamId::ROOT {
         ""
     } else {
-        job.spec.accounting_field(|accounting| &accounting.account)
+        job.spec.account()
     };
     state.teams.config.lineage(name)
 }

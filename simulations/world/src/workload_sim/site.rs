@@ -67,7 +67,7 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
 /// Adapts a job for replay: it keeps the nodes and defaults that its original cluster filled in, and becomes a member
 /// of the team that it names.
 pub(super) fn as_replayed(spec: &Arc<JobSpec>, has_site: bool) -> Arc<JobSpec> {
-    let team = spec.accounting_field(|accounting| &accounting.account);
+    let team = spec.account();
     let has_team = has_site && !team.is_empty();
     if spec.requested.is_none() && spec.authorization.is_none() && !has_team {
         return Arc::clone(spec);

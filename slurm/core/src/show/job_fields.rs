@@ -2,7 +2,7 @@
 
 use berth_types::custom_resources::SCRATCH;
 use berth_types::output_pattern::{NO_INDEX, OutputPlaceholders};
-use berth_types::slurm_env::{self, CLUSTER_NAME, DEFAULT_QOS};
+use berth_types::slurm_env::{self, CLUSTER_NAME};
 use berth_types::slurm_job::EPILOG_REASON;
 use berth_types::{
     AllocationKind, DependencyKind, GroupSpec, JobDependency, MILLI, NodeShare, SlurmLayout,
@@ -282,7 +282,6 @@ impl SlurmRow<'_> {
         let folded = |names: Option<&Vec<String>>| {
             hostlist::fold(names.into_iter().flatten().map(String::as_str))
         };
-        let accounting = |field| spec.accounting_field(field).to_owned();
         match name {
             "JobArrayId" => self.id(),
             "JobId" => job.id.to_string(),
@@ -301,10 +300,10 @@ impl SlurmRow<'_> {
             "GroupId" => context.account_field(&spec.user, |ids| ids.gid.to_string()),
             "GroupName" => context.account_field(&spec.user, |ids| ids.group.clone()),
             "Account" => slurm_env::account(spec).to_owned(),
-            "QOS" => non_empty_or(accounting(|fields| &fields.qos), DEFAULT_QOS),
-            "Comment" => accounting(|fields| &fields.comment),
-            "WCKey" => accounting(|fields| &fields.wckey),
-            "Reservation" => accounting(|fields| &fields.reservation),
+            "QOS" => spec.qos().to_owned(),
+            "Comment" => spec.comment().to_owned(),
+            "WCKey" => spec.wckey().to_owned(),
+            "Reservation" => spec.reservation().to_owned(),
             "State" => self.state().to_owned(),
             "StateCompact" => STATES
                 .iter()

@@ -483,7 +483,7 @@ impl<'e> SacctEntry<'e> {
                 Some(batch) => batch.submit_line.clone(),
                 None => String::new(),
             },
-            "QOSREQ" => job.spec.accounting_field(|fields| &fields.qos).to_owned(),
+            "QOSREQ" => job.spec.named_qos().to_owned(),
             "StdIn" | "StdOut" | "StdErr" if self.options.has("expand-patterns") => {
                 row.expand_pattern(&row.raw_field(context, name))
             }

@@ -46,9 +46,7 @@ impl Transition<'_> {
             .chain([reservation])
             .map(|entry| (entry.name.clone(), Arc::clone(entry)))
             .collect();
-        let jobs = self.prepare_to_resolve(|spec| {
-            spec.accounting_field(|accounting| &accounting.reservation) == reservation.name
-        });
+        let jobs = self.prepare_to_resolve(|spec| spec.reservation() == reservation.name);
         self.state.node_reservations = updated;
         self.resolve_jobs(jobs);
         let text = format!("reservation {} is set", reservation.name);
