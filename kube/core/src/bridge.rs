@@ -22,7 +22,7 @@ use crate::pod_request::PodSelector;
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::{UNREADABLE, WorkloadOwner};
 use crate::read::pod::{MAX_REASON_BYTES, Pod};
-use crate::read::workload::{GangId, GangKey, gang_key_text};
+use crate::read::workload::{GangId, GangKey};
 use crate::read::{NamespacedName, ObjectKind};
 use crate::reserved::PodFootprints;
 use crate::steer::SteeredNodes;
@@ -681,7 +681,7 @@ impl Bridge {
 }
 
 fn workload_name(job: &PodJob) -> NamespacedName {
-    (job.namespace.clone(), gang_key_text(&job.workload).into())
+    (job.namespace.clone(), job.workload.gang.clone())
 }
 
 /// Builds the reports that make the masters forget all pods and kubelets. Running pods continue without placements.

@@ -161,7 +161,7 @@ impl Bridge {
 
     /// The settings of a pod, its owners and its claims that have no effect, each with advice.
     fn ignored_settings(&self, pod: &Pod) -> BTreeSet<String> {
-        let [queue, ..] = self.accounting(pod);
+        let queue = self.accounting(pod).queue;
         let mut ignored = BTreeSet::new();
         let queue = queue.as_ref().unwrap_or(&pod.namespace);
         for hints in self.cache.hints_of(pod) {

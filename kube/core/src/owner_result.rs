@@ -122,7 +122,7 @@ impl Bridge {
         if !self.has_release_0_5() || job.tasks.iter().all(|task| task.pod.is_vacant) {
             return;
         }
-        let Some(key) = GangKey::parse(&job.workload) else {
+        let Some(key) = GangKey::parse(&job.workload.gang) else {
             return;
         };
         let mut result = match key.kind {
@@ -158,7 +158,7 @@ impl Bridge {
     /// Returns the step to report for a deleted pod, for masters that do not record owners' results.
     pub(crate) fn deletion_step(&self, job: &PodJob, pods: &[Arc<Pod>]) -> PodTransition {
         let has_pods = job.stop.is_none() && job.tasks.iter().any(|task| !task.pod.is_vacant);
-        let key = match GangKey::parse(&job.workload) {
+        let key = match GangKey::parse(&job.workload.gang) {
             Some(key) if has_pods && key.kind.rules().has_result => key,
             _ => return PodTransition::Left,
         };

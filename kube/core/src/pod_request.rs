@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::node::MAX_GPUS;
+use berth_types::pod_workload::PodAccounting;
 use berth_types::pods::{MAX_SELECTORS, PodTask};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -15,7 +16,6 @@ use crate::explain::PendingReason;
 use crate::inter_pod::InterPodConstraints;
 use crate::read::amounts::PodLoad;
 use crate::read::claim::{DeviceRequest, whole_gpu_count};
-use crate::read::hints::AccountingNames;
 use crate::read::node_constraints::{NodeConstraints, SelectorTerms};
 use crate::read::pod::Pod;
 use crate::read::volume::VolumeRequest;
@@ -58,14 +58,25 @@ pub(crate) struct PodSelector {
     #[serde(skip_serializing_if = "is_default", rename = "ties")]
     pub(crate) inter_pod: InterPodConstraints,
     /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
-    #[serde(skip_serializing_if = "is_default")]
-    accounting: AccountingNames,
+    #[serde(
+        skip_serializing_if = "is_default",
+        serialize_with = "serialise_accounting"
+    )]
+    accounting: PodAccounting,
     /// Nodes whose kubelets have rejected a similar pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rejected_by: Vec<String>,
     /// The GPU charge for the pod's [slices](crate::slices).
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) slice_milligpu: u32,
+}
+
+/// Released bridges hash the names as a list.
+fn serialise_accounting<S: serde::Serializer>(
+    names: &PodAccounting,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    [&names.queue, &names.team, &names.qos].serialize(serializer)
 }
 
 /// Unused fields stay out of the hash, so that pending jobs survive an upgrade of the bridge.
@@ -209,17 +220,17 @@ impl Bridge {
         Ok(borrowed)
     }
 
-    pub(crate) fn accounting(&self, pod: &Pod) -> AccountingNames {
+    pub(crate) fn accounting(&self, pod: &Pod) -> PodAccounting {
         let driver = pod
             .gang()
             .filter(|gang| gang.kind.rules().is_owned_by_pod)
             .and_then(|gang| self.cache.pods.get(&gang.part));
-        std::array::from_fn(|index| {
-            self.cache
-                .hints_of(pod)
-                .chain(driver.map(|driver| &driver.request.hints))
-                .find_map(|hints| hints.accounting[index].clone())
-        })
+        let driver_hints = driver.map(|driver| &driver.request.hints);
+        let mut accounting = PodAccounting::default();
+        for hints in self.cache.hints_of(pod).chain(driver_hints) {
+            accounting.fill_from(&hints.accounting);
+        }
+        accounting
     }
 
     pub(crate) fn selector_hash(&self, selector: &PodSelector) -> u64 {

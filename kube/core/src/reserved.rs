@@ -69,7 +69,7 @@ impl Bridge {
             return Some(PodFootprint::from_selector(&selector));
         }
         let present: Vec<_> = job.tasks.iter().filter_map(pod_of).cloned().collect();
-        let key = GangKey::parse(&job.workload)?;
+        let key = GangKey::parse(&job.workload.gang)?;
         let (_, request) = self.expected_pod(&key, &group[0].pod.role, &present).ok()?;
         self.selector(request.selector)
             .map(PodFootprint::from_selector)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_NAME_LEN};
+use berth_types::pod_workload::{PodAccounting, PodWorkload};
 use berth_types::pods::{JobPods, PodRef};
 use berth_types::{GroupSpec, JobAccounting, JobSpec, MILLI, WorkerResources};
 
@@ -11,9 +12,9 @@ use crate::Bridge;
 use crate::explain::PendingReason;
 use crate::pod_request::{GpuRequestMode, PodRequest, PodSelector};
 use crate::read::claim::whole_gpu_count;
-use crate::read::hints::{ACCOUNTING_KEYS, AccountingNames};
+use crate::read::hints::ACCOUNTING_KEYS;
 use crate::read::pod::Pod;
-use crate::read::workload::{GangId, with_accounting};
+use crate::read::workload::GangId;
 use crate::steer::SteeringPlan;
 
 /// The number of nodes sampled to estimate how many pods fit on one.
@@ -85,6 +86,22 @@ fn group_by_request(
     Ok(groups)
 }
 
+/// Records a pod's value for the label `key`, on which its gang must agree.
+fn merge_name(
+    key: &str,
+    common: &mut Option<String>,
+    name: Option<String>,
+) -> Result<(), PendingReason> {
+    let Some(name) = name else { return Ok(()) };
+    let first = common.get_or_insert_with(|| name.clone());
+    if *first != name {
+        return Err(PendingReason::unsupported(format!(
+            "{key} is both `{first:.60}` and `{name:.60}` in its gang: give all pods the same"
+        )));
+    }
+    Ok(())
+}
+
 impl Bridge {
     pub(crate) fn submit(
         &mut self,
@@ -119,10 +136,10 @@ impl Bridge {
             members: pod_refs(members, pods, workload),
             never_preempts: requests().any(|request| request.never_preempts),
             completes_gang: purpose == JobPurpose::CompleteGang,
-            workload: with_accounting(workload, &accounting),
+            workload: PodWorkload::new(workload, accounting.clone()),
             ..JobPods::default()
         };
-        let [queue, team, qos] = accounting;
+        let PodAccounting { queue, team, qos } = accounting;
         let spec = JobSpec {
             name: format!("{:.MAX_NAME_LEN$}", id.name),
             queue: queue.unwrap_or_else(|| id.namespace.clone()),
@@ -221,20 +238,14 @@ impl Bridge {
     fn common_accounting(
         &self,
         pods: &[(Arc<Pod>, PodRequest)],
-    ) -> Result<AccountingNames, PendingReason> {
-        let mut common = AccountingNames::default();
-        let named = pods
-            .iter()
-            .flat_map(|(pod, _)| self.accounting(pod).into_iter().enumerate());
-        for (index, name) in named {
-            let Some(name) = name else { continue };
-            let first = common[index].get_or_insert_with(|| name.clone());
-            if *first != name {
-                return Err(PendingReason::unsupported(format!(
-                    "{} is both `{first:.60}` and `{name:.60}` in its gang: give all pods the same",
-                    ACCOUNTING_KEYS[index]
-                )));
-            }
+    ) -> Result<PodAccounting, PendingReason> {
+        let mut common = PodAccounting::default();
+        let [queue_key, team_key, qos_key] = ACCOUNTING_KEYS;
+        for (pod, _) in pods {
+            let named = self.accounting(pod);
+            merge_name(queue_key, &mut common.queue, named.queue)?;
+            merge_name(team_key, &mut common.team, named.team)?;
+            merge_name(qos_key, &mut common.qos, named.qos)?;
         }
         Ok(common)
     }

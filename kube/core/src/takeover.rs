@@ -22,7 +22,7 @@ use crate::pod_request::PodRequest;
 use crate::read::ObjectKind;
 use crate::read::owner::WorkloadOwner;
 use crate::read::pod::Pod;
-use crate::read::workload::{GangKey, matches_accounting};
+use crate::read::workload::GangKey;
 
 pub(crate) const OWNER_INACTIVE_REASON: &str = "its owner has finished or is suspended";
 
@@ -108,7 +108,7 @@ impl Bridge {
             return self.check_placeholder_needed(job, task);
         }
         let has_placeholders = job.tasks.iter().any(is_placeholder);
-        if let Some(key) = GangKey::parse(&job.workload) {
+        if let Some(key) = GangKey::parse(&job.workload.gang) {
             let reason = self.explanations.reasons.get(&job.id);
             let never_fits = reason
                 .is_some_and(|(code, _)| code == "ReqNodeNotAvail" || code == "BadConstraints");
@@ -141,7 +141,8 @@ impl Bridge {
             .collect();
         vacant.dedup_by_key(|pod| &pod.role);
         for pod in vacant {
-            let key = GangKey::parse(&job.workload).ok_or("its workload is of an unknown kind")?;
+            let key =
+                GangKey::parse(&job.workload.gang).ok_or("its workload is of an unknown kind")?;
             let (_, request) = self
                 .expected_pod(&key, &pod.role, pods)
                 .map_err(|reason| reason.text)?;
@@ -360,7 +361,7 @@ impl Bridge {
         let released = released_uid(pod);
         node.zip(self.selector(request.selector))
             .is_some_and(|(node, selector)| node.mismatch_reason(selector).is_none())
-            && matches_accounting(&kept.job.workload, &self.accounting(pod))
+            && kept.job.workload.accounting.covers(&self.accounting(pod))
             && kept.job.tasks.iter().all(|task| task.pod.uid != released)
     }
 

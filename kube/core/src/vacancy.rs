@@ -56,7 +56,7 @@ impl GangPeers {
 impl Bridge {
     pub(crate) fn peers(&self, job: &PodJob) -> GangPeers {
         let mut peers = GangPeers::default();
-        let Some(key) = GangKey::parse(&job.workload) else {
+        let Some(key) = GangKey::parse(&job.workload.gang) else {
             return peers;
         };
         let owner = self.owner(key.kind, &job.namespace, key.name);
@@ -91,7 +91,7 @@ impl Bridge {
 
     /// How many more pods of a task's role its gang needs to have placed, if that is known.
     fn unplaced_count(&self, job: &PodJob, task: &PodTask, peers: &GangPeers) -> Option<u64> {
-        let key = GangKey::parse(&job.workload)?;
+        let key = GangKey::parse(&job.workload.gang)?;
         let owner = self.owner(key.kind, &job.namespace, key.name);
         if let Some(role) = owner.and_then(|owner| owner.roles.get(&task.pod.role)) {
             let placed = peers.placed.get(&task.pod.role).map_or(0, Vec::len) as u64;
@@ -106,7 +106,7 @@ impl Bridge {
 
     /// How long a task without a pod waits for one; `None` if no pod is expected.
     fn vacancy_timeout_ms(&self, job: &PodJob, task: &PodTask, peers: &GangPeers) -> Option<u64> {
-        let key = GangKey::parse(&job.workload)?;
+        let key = GangKey::parse(&job.workload.gang)?;
         let rules = key.kind.rules();
         let has_placed_pods = peers.placed_count() > 0;
         let late_pod_timeout_ms = if task.pod.is_vacant {
@@ -216,7 +216,7 @@ impl Bridge {
         let request = self.register_request(sibling).ok()?;
         let members = [(Arc::clone(sibling), request)];
         let index = self.submissions.len();
-        self.submit(id, &members, JobPurpose::CompleteGang, &job.workload)
+        self.submit(id, &members, JobPurpose::CompleteGang, &job.workload.gang)
             .ok()?;
 
         let (_, spec) = self.submissions.get_mut(index)?;

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 
+use berth_types::pod_workload::PodWorkload;
 use berth_types::{Epoch, JobId, MasterId, NodeId, Rank};
 
 use super::{DecodeError, decode_u16};
@@ -98,6 +99,18 @@ macro_rules! id_fields {
 }
 
 id_fields!(JobId: u64, MasterId: u64, Epoch: u32, NodeId: u32, Rank: u32);
+
+impl Field<String> for PodWorkload {
+    type Error = Infallible;
+
+    fn to_wire(&self) -> String {
+        self.encode()
+    }
+
+    fn from_wire(wire: String, _: &dyn Display) -> Result<Self, Infallible> {
+        Ok(wire.into())
+    }
+}
 
 impl Field<u32> for u16 {
     type Error = DecodeError;

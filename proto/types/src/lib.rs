@@ -49,6 +49,7 @@ pub mod orphan;
 pub mod output_pattern;
 pub mod period;
 pub mod placement_report;
+pub mod pod_workload;
 pub mod pods;
 pub mod progress;
 pub mod queue;

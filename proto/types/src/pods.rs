@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::job::validate_name;
 use crate::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::node::MAX_GPUS;
+use crate::pod_workload::PodWorkload;
 use crate::validation::ErrorList;
 use crate::{
     Epoch, JobId, JobSpec, LostNodePolicy, MILLI, RestartSpec, TaskKey, TopologyLayer,
@@ -40,7 +41,7 @@ pub struct JobPods {
     pub completes_gang: bool,
     /// Names the gang whose later pods may take over the job's placements; empty if none may.
     #[serde(default)]
-    pub workload: String,
+    pub workload: PodWorkload,
     /// A disruption budget covers one of the pods, or their gang has surplus pods, so other jobs are preempted first.
     #[serde(default)]
     pub is_protected: bool,
@@ -278,7 +279,7 @@ pub struct PodJob {
     pub is_evicted: bool,
     /// See `JobPods::workload`.
     #[serde(default)]
-    pub workload: String,
+    pub workload: PodWorkload,
     /// See `JobPods::is_protected`.
     #[serde(default)]
     pub is_protected: bool,
@@ -425,7 +426,7 @@ impl JobPods {
             errors.reject("pods", format!("{count} in one job"), hint);
             return;
         }
-        if self.workload.len() > MAX_TEXT_BYTES {
+        if self.workload.encode().len() > MAX_TEXT_BYTES {
             let hint = format!("at most {MAX_TEXT_BYTES} bytes");
             errors.reject("pods", "the name of their workload is too long", hint);
         }

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use berth_types::pod_workload::PodAccounting;
 use serde::Serialize;
 
 use super::{ObjectKind, api};
 use crate::BridgeSettings;
 
-/// The label or annotation keys of [`AccountingNames`], in the same order.
+/// The label or annotation keys of [`PodAccounting`], in the same order.
 pub(crate) const ACCOUNTING_KEYS: [&str; 3] = ["berth/queue", "berth/team", "berth/qos"];
 /// These keys have no effect as labels.
 const ANNOTATION_ONLY_KEYS: [&str; 3] = ["berth/gang", "berth/expected", "berth/within"];
@@ -88,9 +89,6 @@ const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
     ("gpu-fraction-", "only KAI reads it"),
 ];
 
-/// The queue, team and QOS, each `None` unless specified.
-pub(crate) type AccountingNames = [Option<String>; 3];
-
 /// A co-location constraint: the pods of a gang that have equal constraints share a topology domain.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) struct RequiredTopology {
@@ -101,7 +99,7 @@ pub(crate) struct RequiredTopology {
 
 #[derive(Default, PartialEq)]
 pub(crate) struct SchedulingHints {
-    pub(crate) accounting: AccountingNames,
+    pub(crate) accounting: PodAccounting,
     pub(crate) topologies: Vec<RequiredTopology>,
     /// Whether one of `topologies` comes from a PodGroup's spec.
     pub(crate) has_group_topology: bool,
@@ -172,7 +170,7 @@ impl SchedulingHints {
             .filter_map(value)
             .map(RequiredTopology::whole_gang);
         Self {
-            accounting: [queue, team, qos],
+            accounting: PodAccounting { queue, team, qos },
             topologies: gang.chain(podset).collect(),
             has_group_topology: false,
             foreign_queues: FOREIGN_QUEUE_KEYS

@@ -5,10 +5,8 @@ use berth_types::host::truncate_utf8;
 use super::ObjectKind;
 use super::api::{Metadata, Pod};
 pub(crate) use super::gang_id::GangId;
-use super::hints::AccountingNames;
 
 const MAX_KEY_BYTES: usize = 700;
-const MAX_WORKLOAD_BYTES: usize = 1_000;
 /// Keys that ask for a gang but do not define one. A pod that has only these is refused.
 const GANG_INTENT_KEYS: [&str; 3] = [
     "berth/gang",
@@ -45,7 +43,7 @@ impl<'a> GangKey<'a> {
     }
 
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        let mut fields = gang_key_text(text).splitn(6, '/');
+        let mut fields = text.splitn(6, '/');
         Some(Self {
             kind: kind_for_resource(fields.next()?, fields.next()?)?,
             name: fields.next()?,
@@ -54,32 +52,6 @@ impl<'a> GangKey<'a> {
             identity: fields.next().unwrap_or_default(),
         })
     }
-}
-
-/// Builds a job's `workload`: the encoded [`GangKey`], then one line each for the queue, team and QOS that its pods
-/// specify.
-pub(crate) fn with_accounting(workload: &str, accounting: &AccountingNames) -> String {
-    if workload.is_empty() {
-        return String::new();
-    }
-    let mut text = gang_key_text(workload).to_owned();
-    for name in accounting {
-        text.push('\n');
-        text.push_str(name.as_deref().unwrap_or_default());
-    }
-    truncate_utf8(&mut text, MAX_WORKLOAD_BYTES);
-    text.trim_end().into()
-}
-
-pub(crate) fn gang_key_text(workload: &str) -> &str {
-    workload.lines().next().unwrap_or_default()
-}
-
-/// True if every queue, team or QOS set in `accounting` equals the one in a job's `workload`.
-pub(crate) fn matches_accounting(workload: &str, accounting: &AccountingNames) -> bool {
-    (1..)
-        .zip(accounting)
-        .all(|(line, name)| name.is_none() || name.as_deref() == workload.lines().nth(line))
 }
 
 fn kind_for_resource(api: &str, plural: &str) -> Option<ObjectKind> {

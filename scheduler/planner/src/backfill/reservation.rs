@@ -295,7 +295,7 @@ fn waits_for_gang_of(reservation: &ActiveReservation, job: &Job, view: &ClusterS
         .filter_map(|id| view.state.job(*id));
     let pods = job.spec.pods.as_ref();
     pods.is_some_and(|pods| pods.completes_gang)
-        && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
+        && awaited.any(|other| job.spec.completes_workload_of(&other.spec))
 }
 
 impl SchedulingRound<'_> {

@@ -77,7 +77,7 @@ fn completes_awaited_gang(view: &ClusterSnapshot, plan: &Plan, job: &Job, waitin
         .filter_map(|id| view.state.job(*id));
     let pods = job.spec.pods.as_ref();
     pods.is_some_and(|pods| pods.completes_gang)
-        && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
+        && awaited.any(|other| job.spec.completes_workload_of(&other.spec))
 }
 
 fn may_be_delayed(view: &ClusterSnapshot, plan: &Plan, overdue: &Job, is_first: bool) -> bool {

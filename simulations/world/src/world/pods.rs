@@ -320,7 +320,7 @@ impl ChaosSim<'_> {
             let mut gangs = self.pods.kubernetes.gangs.iter().enumerate();
             let is_correct = match pods.owner_result {
                 Some(OwnerResult::Succeeded) => gangs.any(|(index, gang)| {
-                    gang.is_done && pods.workload.contains(&format!("/gang-{index}/"))
+                    gang.is_done && pods.workload.gang.contains(&format!("/gang-{index}/"))
                 }),
                 Some(OwnerResult::Failed | OwnerResult::Aborted) => false,
                 _ => true,
