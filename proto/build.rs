@@ -84,6 +84,6 @@ fn unary_constant(service: &str, method: &str, request: &str, response: &str) ->
         name.push(letter.to_ascii_uppercase());
     }
     format!(
-        "/// `{service}.{method}`.\npub const {name}: Unary<{request}, {response}> = Unary::at(\"/berth.v1.{service}/{method}\");\n"
+        "/// `{service}.{method}`.\npub const {name}: UnaryMethod<{request}, {response}> = UnaryMethod::at(\"/berth.v1.{service}/{method}\");\n"
     )
 }

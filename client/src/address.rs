@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_config::closest_match;
 use berth_proto::channel;
-use berth_tls::Dialler;
+use berth_tls::MasterDialler;
 use serde_json::Value;
 
 use crate::client::Client;
@@ -71,7 +71,7 @@ impl ClusterAddress {
         if let Some(dir) = self.tls_dir.as_deref()
             && !uses_only_sockets
         {
-            return Ok(client.with_dialler(Dialler::from_dir(dir)?));
+            return Ok(client.with_dialler(MasterDialler::from_dir(dir)?));
         }
         let is_remote =
             |master: &&String| !channel::is_loopback(master) && !channel::is_unix_socket(master);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::{MAX_RESPONSE_BYTES, ON_BEHALF_OF_HEADER, channel, from_status};
-use berth_tls::Dialler;
+use berth_tls::MasterDialler;
 use berth_types::{ApiError, ErrorKind};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, TryFutureExt};
@@ -101,7 +101,7 @@ type CallAttempt<'a> =
 /// A client of one cluster. Tasks and threads may share it.
 pub struct Client {
     addresses: Vec<String>,
-    dialler: Dialler,
+    dialler: MasterDialler,
     channels: Mutex<Vec<Option<Connection>>>,
     /// The user to act for, as the web UI does.
     on_behalf_of: Option<http::HeaderValue>,
@@ -135,7 +135,7 @@ impl Client {
         Self {
             channels: Mutex::new(vec![None; addresses.len()]),
             addresses,
-            dialler: Dialler::plain(),
+            dialler: MasterDialler::plain(),
             on_behalf_of: None,
             current: AtomicUsize::new(0),
             timeout,
@@ -149,7 +149,7 @@ impl Client {
     }
 
     /// Sets the dialler, and with it the client certificate.
-    pub fn with_dialler(mut self, dialler: Dialler) -> Self {
+    pub fn with_dialler(mut self, dialler: MasterDialler) -> Self {
         self.dialler = dialler;
         self
     }
@@ -183,7 +183,7 @@ impl Client {
         })
     }
 
-    pub fn dialler(&self) -> Dialler {
+    pub fn dialler(&self) -> MasterDialler {
         self.dialler.clone()
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use berth_api::AcceptedWorkflow;
 use berth_proto::{DecodeError, env_vars, rpc, v1};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::legacy_labels::DASHBOARD_LABEL;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, JobId, JobSpec, ValidationError, WorkflowSpec};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use berth_proto::v1;
 use berth_proto::v1::cluster_server::{Cluster, ClusterServer};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{ApiError, ErrorKind, JobId, JobSpec};
 use futures_util::stream::Empty;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use berth_proto::MAX_RESPONSE_BYTES;
-use berth_proto::rpc::{Unary, Wire};
+use berth_proto::rpc::{UnaryMethod, Wire};
 use futures_util::future::{BoxFuture, TryFutureExt};
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -18,7 +18,7 @@ impl Client {
     /// Calls a method at one master after the other until one answers.
     pub(crate) fn unary<Q: Wire, A: Wire>(
         &self,
-        method: Unary<Q, A>,
+        method: UnaryMethod<Q, A>,
         request: Q,
     ) -> impl Future<Output = Result<A, Error>> {
         let codec = ErasedCodec(|buffer| Ok(AnyResponse::new(A::read(buffer)?)));

@@ -61,13 +61,13 @@ fn internal(error: &dyn std::error::Error) -> Status {
 }
 
 /// A unary gRPC method with request type `Req` and response type `Resp`.
-pub struct Unary<Req, Resp> {
+pub struct UnaryMethod<Req, Resp> {
     /// HTTP path, such as `/berth.v1.Jobs/List`.
     pub path: &'static str,
     types: PhantomData<fn(Req) -> Resp>,
 }
 
-impl<Req, Resp> Unary<Req, Resp> {
+impl<Req, Resp> UnaryMethod<Req, Resp> {
     const fn at(path: &'static str) -> Self {
         Self {
             path,
@@ -79,7 +79,8 @@ impl<Req, Resp> Unary<Req, Resp> {
 include!(concat!(env!("OUT_DIR"), "/rpc.rs"));
 
 /// `Jobs.List`, with the jobs left encoded.
-pub const JOBS_LIST_PAGE: Unary<v1::ListJobsRequest, JobPage> = Unary::at(JOBS_LIST.path);
+pub const JOBS_LIST_PAGE: UnaryMethod<v1::ListJobsRequest, JobPage> =
+    UnaryMethod::at(JOBS_LIST.path);
 wire!(JobPage);
 
 /// Sends `T` and receives `U`.

@@ -22,7 +22,7 @@ use tracing::{error, info, warn};
 
 use crate::clock::{ClockSkewLogger, SteadyClock};
 use crate::history::{self, HistoryTask};
-use crate::inbox::{CallReply, Inbox, InboxMessage};
+use crate::inbox::{CallReply, InboxMessage, InboxSender};
 use crate::peers::{OutgoingMessage, PeerLinks};
 use crate::planning::PolicyThread;
 use crate::provider::NodeProvider;
@@ -474,6 +474,6 @@ impl EventLoop {
 }
 
 /// Asks the event loop to stop.
-pub(crate) async fn stop(inbox: &Inbox) {
+pub(crate) async fn stop(inbox: &InboxSender) {
     inbox.send(InboxMessage::Stop).await;
 }

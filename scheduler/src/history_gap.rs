@@ -6,7 +6,7 @@ use std::time::Duration;
 use berth_proto::channel::CONNECT_TIMEOUT;
 use berth_proto::v1::peers_client::PeersClient;
 use berth_proto::{MAX_RESPONSE_BYTES, v1};
-use berth_tls::Dialler;
+use berth_tls::MasterDialler;
 use berth_types::{MasterId, MasterInfo};
 use tokio::sync::{Notify, oneshot, watch};
 use tonic::Status;
@@ -24,7 +24,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fills gaps whenever `through` grows or `gap_signal` fires. Returns when the sender of `through` is dropped.
 pub(crate) async fn fill(
     local_id: MasterId,
-    dialler: Dialler,
+    dialler: MasterDialler,
     mut through: watch::Receiver<u64>,
     masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
     tasks: HistorySender,
@@ -105,7 +105,7 @@ async fn import(tasks: &HistorySender, records: Vec<v1::HistoryRecord>) -> bool 
 }
 
 async fn fetch(
-    dialler: &Dialler,
+    dialler: &MasterDialler,
     address: &str,
     from_seq: u64,
     to_seq: u64,

@@ -70,12 +70,12 @@ pub(crate) struct AgentHello {
 
 /// The sending end. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Inbox(SyncSender<InboxMessage>);
+pub(crate) struct InboxSender(SyncSender<InboxMessage>);
 
 /// Creates the queue. The receiver belongs to the event loop.
-pub(crate) fn inbox() -> (Inbox, Receiver<InboxMessage>) {
+pub(crate) fn inbox() -> (InboxSender, Receiver<InboxMessage>) {
     let (sender, receiver) = sync_channel(CAPACITY);
-    (Inbox(sender), receiver)
+    (InboxSender(sender), receiver)
 }
 
 pub(crate) fn stopping_error() -> ApiError {
@@ -96,7 +96,7 @@ pub(crate) fn overloaded_error() -> ApiError {
     )
 }
 
-impl Inbox {
+impl InboxSender {
     /// Enqueues a call, and returns the channel for its reply.
     pub(crate) fn call(&self, request: Request) -> Result<oneshot::Receiver<CallReply>, ApiError> {
         let (reply, receiver) = oneshot::channel();

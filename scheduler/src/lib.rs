@@ -5,9 +5,9 @@
 //! restoring from a backup. All decisions belong in `berth_replica`.
 //!
 //! ```text
-//! gRPC services, peers, agents --Inbox--> event loop (replica) --+--> storage thread --Persisted--> Inbox
-//!                                              |                 +--> policy thread --PolicyAnswer--> Inbox
-//!                          replies, directives,|peers' streams   +--> history, snapshot threads --> Inbox
+//! gRPC services, peers, agents --inbox--> event loop (replica) --+--> storage thread --Persisted--> inbox
+//!                                              |                 +--> policy thread --PolicyAnswer--> inbox
+//!                          replies, directives,|peers' streams   +--> history, snapshot threads --> inbox
 //! ```
 //!
 //! Start reading at [`Master::start`], then `event_loop`, then `service`.

@@ -15,7 +15,7 @@ use berth_policy::guard::{JoinFn, PolicyGuard, fallback_for};
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_raft_store::{HistoryStore, LogStore, StoreBackend, StoreError, StoreOptions};
 use berth_replica::{Effect, Replica, ReplicaError};
-use berth_tls::{CertAuthority, Dialler, MasterAcceptor, SealingKeys, TlsError};
+use berth_tls::{CertAuthority, MasterAcceptor, MasterDialler, SealingKeys, TlsError};
 use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 use tokio::net::TcpListener;
@@ -37,7 +37,7 @@ use crate::disk_space::DiskSpaceMonitor;
 use crate::event_loop::{self, EffectSinks, EventLoop, LoopExit};
 use crate::groups::GroupResolver;
 use crate::history::{self, HistoryIndex, HistorySender};
-use crate::inbox::{Inbox, InboxMessage, inbox};
+use crate::inbox::{InboxMessage, InboxSender, inbox};
 use crate::outage::OutageDetector;
 use crate::peers::{self, PeerLinks};
 use crate::planning::PolicyThread;
@@ -146,7 +146,7 @@ struct MasterThreads {
 /// A running master.
 pub struct Master {
     address: SocketAddr,
-    inbox: Inbox,
+    inbox: InboxSender,
     threads: MasterThreads,
     close: oneshot::Sender<()>,
     server: task::JoinHandle<Result<(), tonic::transport::Error>>,
@@ -320,7 +320,7 @@ fn start_threads(
     config: &MasterConfig,
     listen_addr: SocketAddr,
     acceptor: Option<Arc<MasterAcceptor>>,
-    inbox: Inbox,
+    inbox: InboxSender,
     messages: Receiver<InboxMessage>,
 ) -> Result<(MasterContext, MasterThreads), StartError> {
     let configured = fallback_for(&config.policy).unwrap_or_else(|| config.policy.clone());
@@ -404,14 +404,14 @@ fn start_history(
 fn build_shared(
     config: &MasterConfig,
     acceptor: Option<Arc<MasterAcceptor>>,
-    inbox: Inbox,
+    inbox: InboxSender,
     history: Weak<dyn HistoryStore>,
     leader: watch::Receiver<LeaderStatus>,
     masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
 ) -> std::io::Result<MasterContext> {
     let dialler = match &acceptor {
         Some(acceptor) => acceptor.dialler().clone(),
-        None => Dialler::plain(),
+        None => MasterDialler::plain(),
     };
     Ok(MasterContext {
         readers: ReaderPools::start(config.timeouts.call)?,

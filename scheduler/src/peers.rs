@@ -21,7 +21,7 @@ use berth_proto::v1::peers_client::PeersClient;
 use berth_proto::{CHUNK_BYTES, MAX_RESPONSE_BYTES, v1};
 use berth_raft::RaftMessageKind;
 use berth_replica::{Input, PeerMessage};
-use berth_tls::Dialler;
+use berth_tls::MasterDialler;
 use berth_types::{MasterId, MasterInfo};
 use bytes::Bytes;
 use tokio::runtime::Handle;
@@ -31,7 +31,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tracing::{debug, info, warn};
 
-use crate::inbox::{Inbox, InboxMessage};
+use crate::inbox::{InboxMessage, InboxSender};
 use announced::AnnouncedAddresses;
 
 /// Queue length per peer: enough for a few pipelined appends, plus the calls forwarded meanwhile.
@@ -84,7 +84,7 @@ pub(crate) struct LocalMaster {
     /// The address at which peers reach this master.
     pub(crate) local_address: String,
     pub(crate) cluster_id: Arc<AtomicU64>,
-    pub(crate) dialler: Dialler,
+    pub(crate) dialler: MasterDialler,
 }
 
 /// Links to all other masters. Owned by the event loop.
@@ -92,15 +92,15 @@ pub(crate) struct PeerLinks {
     local_id: MasterId,
     local_address: watch::Sender<String>,
     cluster_id: Arc<AtomicU64>,
-    dialler: Dialler,
-    inbox: Inbox,
+    dialler: MasterDialler,
+    inbox: InboxSender,
     runtime: Handle,
     links: BTreeMap<MasterId, PeerLink>,
     announced: AnnouncedAddresses,
 }
 
 impl PeerLinks {
-    pub(crate) fn new(local: LocalMaster, inbox: Inbox, runtime: Handle) -> Self {
+    pub(crate) fn new(local: LocalMaster, inbox: InboxSender, runtime: Handle) -> Self {
         Self {
             local_id: local.id,
             local_address: watch::Sender::new(local.local_address),
@@ -204,8 +204,8 @@ struct LinkTask {
     address: String,
     reconnects: bool,
     cluster_id: Arc<AtomicU64>,
-    dialler: Dialler,
-    inbox: Inbox,
+    dialler: MasterDialler,
+    inbox: InboxSender,
     messages: mpsc::Receiver<OutgoingMessage>,
 }
 

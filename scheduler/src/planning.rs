@@ -12,7 +12,7 @@ use berth_planner::{BackgroundPlanner, LARGE_CLUSTER_SIZE, Plan, PlanLimits, Pla
 use berth_replica::Input;
 use tracing::{debug, error, info, warn};
 
-use crate::inbox::{Inbox, InboxMessage};
+use crate::inbox::{InboxMessage, InboxSender};
 use background::BackgroundThread;
 
 struct RoundRequest {
@@ -37,7 +37,7 @@ impl PolicyThread {
         fallback: Box<dyn Policy>,
         limits: PlanLimits,
         deadline: Duration,
-        inbox: Inbox,
+        inbox: InboxSender,
     ) -> std::io::Result<Self> {
         let (sender, requests) = sync_channel(1);
         let mut worker = PolicyWorker {
@@ -108,7 +108,7 @@ struct PolicyWorker {
     limits: PlanLimits,
     planner: Planner,
     background: BackgroundThread,
-    inbox: Inbox,
+    inbox: InboxSender,
 }
 
 impl PolicyWorker {

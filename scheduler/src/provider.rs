@@ -13,17 +13,17 @@ use tokio::runtime::Handle;
 use tracing::{info, warn};
 
 use crate::config::PoolSettings;
-use crate::inbox::{Inbox, InboxMessage};
+use crate::inbox::{InboxMessage, InboxSender};
 
 pub(crate) struct NodeProvider {
     pools: BTreeMap<String, PoolSettings>,
-    inbox: Inbox,
+    inbox: InboxSender,
     runtime: Handle,
 }
 
 impl NodeProvider {
     /// Must be called within a tokio runtime.
-    pub(crate) fn new(pools: &[PoolSettings], inbox: Inbox) -> Self {
+    pub(crate) fn new(pools: &[PoolSettings], inbox: InboxSender) -> Self {
         let by_name = |pool: &PoolSettings| (pool.config.name.clone(), pool.clone());
         Self {
             pools: pools.iter().map(by_name).collect(),

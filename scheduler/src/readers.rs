@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::history::{HistorySender, HistoryTask, purged_error};
-use crate::inbox::{Inbox, InboxMessage, overloaded_error, stopping_error};
+use crate::inbox::{InboxMessage, InboxSender, overloaded_error, stopping_error};
 
 /// Queue length per pool. Each queued read keeps a state snapshot alive.
 const QUEUE_CAPACITY: usize = 4_096;
@@ -185,7 +185,7 @@ impl ReaderPools {
         self: Arc<Self>,
         confirmed: ConfirmedRead,
         (to, id, layout): (MasterId, u64, RecordLayout),
-        inbox: Inbox,
+        inbox: InboxSender,
     ) {
         self.runtime.clone().spawn(async move {
             if !lock(&self.forwarded).insert((to, id)) {

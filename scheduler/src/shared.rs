@@ -8,14 +8,14 @@ use std::time::Duration;
 use berth_api::{Request, Response};
 use berth_raft_store::HistoryStore;
 use berth_replica::ClockReport;
-use berth_tls::{Dialler, LeafCert, MasterAcceptor, SealingKeys, TlsError};
+use berth_tls::{LeafCert, MasterAcceptor, MasterDialler, SealingKeys, TlsError};
 use berth_types::{ApiError, ClusterEvent, ErrorKind, MasterId, MasterInfo};
 use tokio::sync::{broadcast, watch};
 
 use crate::chunk_store::ChunkStore;
 use crate::config::{NotificationConfig, UsersConfig};
 use crate::groups::GroupResolver;
-use crate::inbox::{CallReply, Inbox};
+use crate::inbox::{CallReply, InboxSender};
 use crate::outage::OutageDetector;
 use crate::readers::ReaderPools;
 use crate::service::access;
@@ -40,7 +40,7 @@ pub(crate) struct LeaderStatus {
 #[derive(Clone)]
 pub(crate) struct MasterContext {
     pub(crate) id: MasterId,
-    pub(crate) inbox: Inbox,
+    pub(crate) inbox: InboxSender,
     pub(crate) readers: Arc<ReaderPools>,
     pub(crate) sessions: AgentSessions,
     /// Owned by the history thread; a connection that lingers must not keep the store open.
@@ -60,7 +60,7 @@ pub(crate) struct MasterContext {
     /// The masters' addresses according to the log.
     pub(crate) masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
     /// Connects to other masters.
-    pub(crate) dialler: Dialler,
+    pub(crate) dialler: MasterDialler,
     /// Issues certificates and authenticates connections. `None` without TLS.
     pub(crate) acceptor: Option<Arc<MasterAcceptor>>,
     /// Also the place for temporary files.

@@ -9,7 +9,7 @@ use berth_state::{State, codec};
 use tracing::{error, info};
 
 use crate::history::{HistorySender, HistoryTask};
-use crate::inbox::{Inbox, InboxMessage};
+use crate::inbox::{InboxMessage, InboxSender};
 
 pub(crate) enum SnapshotTask {
     /// Encodes the state, which is at this log index.
@@ -21,7 +21,7 @@ pub(crate) enum SnapshotTask {
 /// Starts the thread. It ends when the sender is dropped.
 pub(crate) fn start(
     history: HistorySender,
-    inbox: Inbox,
+    inbox: InboxSender,
 ) -> std::io::Result<(Sender<SnapshotTask>, JoinHandle<()>)> {
     let (sender, tasks) = channel::<SnapshotTask>();
     let thread = std::thread::Builder::new()
@@ -30,7 +30,7 @@ pub(crate) fn start(
     Ok((sender, thread))
 }
 
-fn run(tasks: &Receiver<SnapshotTask>, history: &HistorySender, inbox: &Inbox) {
+fn run(tasks: &Receiver<SnapshotTask>, history: &HistorySender, inbox: &InboxSender) {
     for task in tasks {
         match task {
             SnapshotTask::Encode(index, state) => {

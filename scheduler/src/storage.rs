@@ -10,7 +10,7 @@ use berth_replica::Input;
 use tracing::error;
 
 use crate::disk_space::DiskSpaceMonitor;
-use crate::inbox::{Inbox, InboxMessage};
+use crate::inbox::{InboxMessage, InboxSender};
 
 /// Interval between free-space checks while the disk is nearly full.
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -19,7 +19,7 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) fn start(
     mut store: Box<dyn LogStore>,
     mut disk_space: DiskSpaceMonitor,
-    inbox: Inbox,
+    inbox: InboxSender,
 ) -> std::io::Result<(Sender<PersistBatch>, JoinHandle<()>)> {
     // Unbounded, so that the event loop cannot deadlock with this thread. The replica bounds what is in flight.
     let (sender, batches) = channel::<PersistBatch>();
@@ -33,7 +33,7 @@ fn run(
     store: &mut dyn LogStore,
     disk_space: &mut DiskSpaceMonitor,
     batches: &Receiver<PersistBatch>,
-    inbox: &Inbox,
+    inbox: &InboxSender,
 ) {
     let mut group = Vec::new();
     while let Ok(first) = batches.recv() {

@@ -8,7 +8,7 @@ use berth_agent_protocol::step::LEADER_FILE;
 use berth_client::Client;
 use berth_client::address::{AddressSources, ClusterAddress};
 use berth_proto::env_vars::JOB_TLS_DIR;
-use berth_tls::Dialler;
+use berth_tls::MasterDialler;
 use clap::Args;
 
 use crate::failure::CliError;
@@ -60,7 +60,7 @@ pub struct CommandContext {
     /// Prints results in the selected output format.
     pub printer: OutputPrinter,
     /// The dialler used for the masters, if it has a certificate.
-    pub dialler: OnceCell<Dialler>,
+    pub dialler: OnceCell<MasterDialler>,
 }
 
 impl CommandContext {
@@ -106,7 +106,7 @@ impl CommandContext {
             std::env::var_os("BERTH_TASK_DIR").map(|dir| Path::new(&dir).join(JOB_TLS_DIR));
         let client = match tls_dir {
             Some(dir) if dir.is_dir() => Client::new(self.address()?.masters, self.global.timeout)
-                .with_dialler(Dialler::from_dir(&dir)?),
+                .with_dialler(MasterDialler::from_dir(&dir)?),
             _ => self.client()?,
         };
         let socket = std::env::var_os("BERTH_SOCKET");
@@ -117,7 +117,7 @@ impl CommandContext {
     /// Returns the acting user: the name in the certificate, or else the local user.
     pub fn user(&self) -> String {
         let dir = self.address().ok().and_then(|address| address.tls_dir);
-        let leaf = dir.and_then(|dir| Dialler::from_dir(&dir).ok()?.leaf());
+        let leaf = dir.and_then(|dir| MasterDialler::from_dir(&dir).ok()?.leaf());
         leaf.map_or_else(user_name, |leaf| leaf.identity.name)
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use berth_proto::channel::{CONNECT_TIMEOUT, KEEPALIVE_INTERVAL};
 use berth_proto::from_status;
 use berth_proto::v1::{self, SubmitRequest, SubmitResponse};
-use berth_tls::Dialler;
+use berth_tls::MasterDialler;
 use berth_types::{ErrorKind, GroupSpec, JobSpec};
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -36,7 +36,7 @@ pub(super) const BENCH_LABEL: &str = "berth-bench";
 pub(super) struct LoadConfig {
     /// Address of the master to submit to.
     pub(super) master: String,
-    pub(super) dialler: Dialler,
+    pub(super) dialler: MasterDialler,
     /// The number of connections that the clients share.
     pub(super) connections: usize,
     /// The number of submissions in flight.
@@ -122,7 +122,7 @@ pub(super) fn user_name(number: u64) -> String {
 struct LoadState {
     mix: RequestMix,
     master: String,
-    dialler: Dialler,
+    dialler: MasterDialler,
     uri: Uri,
     template: Bytes,
     measure_from: Instant,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::pods::{
     OwnerResult, PodJob, PodNode, PodQuery, PodReport, PodStop, PodStopKind, PodSync, PodTask,
     PodTransition, PodUpdate,

@@ -51,9 +51,9 @@ pub(crate) struct PipeTable {
     lookup_locks: BTreeMap<Option<TaskKey>, Weak<Mutex<()>>>,
 }
 
-type Outbox = mpsc::Sender<v1::AgentMessage>;
+type PipeOutbox = mpsc::Sender<v1::AgentMessage>;
 /// Yields the data for the task; `None` marks the end.
-type Inbox = mpsc::UnboundedReceiver<Option<Bytes>>;
+type PipeInbox = mpsc::UnboundedReceiver<Option<Bytes>>;
 
 impl PipeTable {
     /// Opens a pipe. If the task is still starting, `started` yields its root PID.
@@ -61,7 +61,7 @@ impl PipeTable {
         &mut self,
         mut lookup: TargetLookup,
         started: Option<oneshot::Receiver<Option<u32>>>,
-        outbox: Outbox,
+        outbox: PipeOutbox,
     ) {
         self.open.retain(|_, pipe| !pipe.task.is_finished());
         let id = lookup.request.pipe_id;
@@ -152,9 +152,9 @@ impl PipeTable {
 async fn serve(
     id: u64,
     target: impl Future<Output = Result<PipeTarget, AttachError>>,
-    data: Inbox,
+    data: PipeInbox,
     credit: Arc<Semaphore>,
-    outbox: Outbox,
+    outbox: PipeOutbox,
 ) {
     let forwarder = PipeForwarder { id, credit, outbox };
     let result = match target.await {
@@ -182,11 +182,11 @@ fn data_message(data: v1::PipeData) -> v1::AgentMessage {
 struct PipeForwarder {
     id: u64,
     credit: Arc<Semaphore>,
-    outbox: Outbox,
+    outbox: PipeOutbox,
 }
 
 impl PipeForwarder {
-    async fn connect(&self, target: PipeTarget, data: Inbox) -> Result<(), AttachError> {
+    async fn connect(&self, target: PipeTarget, data: PipeInbox) -> Result<(), AttachError> {
         let step = match target {
             PipeTarget::Step(socket, uid) => sockets::connect_step(socket, uid).await.map(Some),
             PipeTarget::Input(task_dir, uid) => sockets::connect_stdin(task_dir, uid).await,
@@ -223,7 +223,7 @@ impl PipeForwarder {
         &self,
         reader: impl AsyncRead + Unpin,
         writer: impl AsyncWrite + Unpin,
-        data: Inbox,
+        data: PipeInbox,
     ) {
         let opened = v1::PipeData {
             pipe_id: self.id,
@@ -269,7 +269,7 @@ impl PipeForwarder {
         let _ = self.outbox.send(end).await;
     }
 
-    async fn copy_to_task(&self, mut writer: impl AsyncWrite + Unpin, mut inbox: Inbox) {
+    async fn copy_to_task(&self, mut writer: impl AsyncWrite + Unpin, mut inbox: PipeInbox) {
         while let Some(Some(data)) = inbox.recv().await {
             if writer.write_all(&data).await.is_err() {
                 return;

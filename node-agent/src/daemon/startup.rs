@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_host::service::ServiceWatchdog;
-use berth_tls::{Dialler, TlsError};
+use berth_tls::{MasterDialler, TlsError};
 use berth_types::{AccessRole, CertIdentity};
 use rustix::fs::{FlockOperation, flock};
 use thiserror::Error;
@@ -128,7 +128,7 @@ fn build_preparer(
     config: &DaemonConfig,
     layout: DataLayout,
     accounts: AccountResolver,
-    tls: Dialler,
+    tls: MasterDialler,
     program: &Path,
     sender: &EventSender,
 ) -> Result<TaskPreparer, DaemonError> {
@@ -192,17 +192,20 @@ fn link_cli(layout: &DataLayout, program: &Path) -> Option<PathBuf> {
 }
 
 /// Builds the dialler. With `tls_dir`, checks that the certificate matches the node's name, as masters will.
-fn load_dialler(config: &DaemonConfig, accounts: &AccountResolver) -> Result<Dialler, DaemonError> {
+fn load_dialler(
+    config: &DaemonConfig,
+    accounts: &AccountResolver,
+) -> Result<MasterDialler, DaemonError> {
     let Some(dir) = &config.tls_dir else {
         return Ok(if config.private {
-            Dialler::plain_to_owner(rustix::process::geteuid().as_raw())
+            MasterDialler::plain_to_owner(rustix::process::geteuid().as_raw())
         } else if accounts.is_per_user() {
-            Dialler::plain_to_system(config.account_rules.min_uid)
+            MasterDialler::plain_to_system(config.account_rules.min_uid)
         } else {
-            Dialler::plain()
+            MasterDialler::plain()
         });
     };
-    let dialler = Dialler::from_dir(dir)?;
+    let dialler = MasterDialler::from_dir(dir)?;
     if let Some(found) = dialler.leaf().map(|leaf| leaf.identity)
         && (found.role != AccessRole::Node || found.name != config.node.name)
     {

@@ -29,7 +29,7 @@ pub(crate) struct LeaderDialler {
     route: MasterSelector,
     configured: watch::Receiver<Vec<String>>,
     learned: watch::Receiver<KnownMasters>,
-    tls: berth_tls::Dialler,
+    tls: berth_tls::MasterDialler,
     idle_timeout: Duration,
     session: u64,
     rng_state: u64,
@@ -53,7 +53,7 @@ impl LeaderDialler {
     pub(crate) fn new(
         configured: watch::Receiver<Vec<String>>,
         learned: watch::Receiver<KnownMasters>,
-        tls: berth_tls::Dialler,
+        tls: berth_tls::MasterDialler,
         idle_timeout: Duration,
         seed: u64,
     ) -> Self {
@@ -225,7 +225,7 @@ mod tests {
     fn retry_delays_stay_within_bounds() {
         let (_, learned) = watch::channel(KnownMasters::default());
         let (_, masters) = watch::channel(vec!["a:1".to_owned()]);
-        let plain = berth_tls::Dialler::plain();
+        let plain = berth_tls::MasterDialler::plain();
         let mut dialler = LeaderDialler::new(masters, learned, plain, Duration::from_secs(1), 3);
         for _ in 0..100 {
             let delay = dialler.retry_delay();

@@ -25,7 +25,7 @@ const REASON: &str = "consolidation, so that its node can be scaled down";
 
 /// Tracks the nodes whose jobs would fit elsewhere.
 #[derive(Debug, Default)]
-pub(super) struct Consolidator {
+pub(super) struct NodeConsolidator {
     drainable_since_ms: BTreeMap<NodeId, u64>,
     /// When to scan again if no event comes first.
     pub(super) next_scan_ms: Option<u64>,
@@ -40,7 +40,7 @@ struct NodeEvacuation {
     last_start_ms: u64,
 }
 
-impl Consolidator {
+impl NodeConsolidator {
     /// Returns a bundle that empties one node, if any node has passed its break-even time.
     pub(super) fn scan(&mut self, view: &ClusterSnapshot) -> Option<ProposedBundle> {
         let previous = std::mem::take(&mut self.drainable_since_ms);

@@ -32,7 +32,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::learned_state::{decode_entries, encode_entry};
 use crate::options::{PolicyNameError, PolicyOptions};
-use consolidate::Consolidator;
+use consolidate::NodeConsolidator;
 use gaps::IdleGaps;
 
 /// The subject under which idle gaps are stored in the learned state.
@@ -51,7 +51,7 @@ pub struct Autoscale {
     /// True if the last scan requested nodes. The request may still be denied.
     is_scaling_up: bool,
     /// `None` with `consolidate=no`.
-    consolidator: Option<Consolidator>,
+    consolidator: Option<NodeConsolidator>,
 }
 
 struct IdleNode {
@@ -86,7 +86,7 @@ impl Autoscale {
             is_scaling_up: false,
             consolidator: options
                 .flag("consolidate", false)?
-                .then(Consolidator::default),
+                .then(NodeConsolidator::default),
         })
     }
 

@@ -11,7 +11,7 @@ use berth_types::{Epoch, JobId, MasterId, NodeId, Rank};
 use super::{DecodeError, decode_u16};
 
 /// A domain type that is sent in a protobuf field of type `W`.
-pub(super) trait Field<W>: Sized {
+pub(super) trait WireField<W>: Sized {
     type Error: FieldError;
 
     /// Whether an error in a list of these values names the index.
@@ -51,7 +51,7 @@ impl From<Infallible> for DecodeError {
     }
 }
 
-pub(super) fn decode<W, D: Field<W>>(wire: W, field: &str) -> Result<D, D::Error> {
+pub(super) fn decode<W, D: WireField<W>>(wire: W, field: &str) -> Result<D, D::Error> {
     D::from_wire(wire, &field)
 }
 
@@ -59,10 +59,10 @@ pub(super) fn is_default<D: Default + PartialEq>(value: &D) -> bool {
     *value == D::default()
 }
 
-/// Implements `Field` for types that protobuf carries as they are.
+/// Implements `WireField` for types that protobuf carries as they are.
 macro_rules! unchanged_fields {
     ($($type:ty $(where $param:ident)?),*) => {$(
-        impl$(<$param: Clone>)? Field<Self> for $type {
+        impl$(<$param: Clone>)? WireField<Self> for $type {
             type Error = Infallible;
 
             fn to_wire(&self) -> Self {
@@ -84,7 +84,7 @@ unchanged_fields!(bool, i32, i64, u32, u64, f32, f64, String, BTreeMap<String, V
 
 macro_rules! id_fields {
     ($($id:ident: $wire:ty),*) => {$(
-        impl Field<$wire> for $id {
+        impl WireField<$wire> for $id {
             type Error = Infallible;
 
             fn to_wire(&self) -> $wire {
@@ -100,7 +100,7 @@ macro_rules! id_fields {
 
 id_fields!(JobId: u64, MasterId: u64, Epoch: u32, NodeId: u32, Rank: u32);
 
-impl Field<String> for PodWorkload {
+impl WireField<String> for PodWorkload {
     type Error = Infallible;
 
     fn to_wire(&self) -> String {
@@ -112,7 +112,7 @@ impl Field<String> for PodWorkload {
     }
 }
 
-impl Field<u32> for u16 {
+impl WireField<u32> for u16 {
     type Error = DecodeError;
 
     const REPORTS_INDEX: bool = false;
@@ -126,7 +126,7 @@ impl Field<u32> for u16 {
     }
 }
 
-impl<W, D: Field<W>> Field<Option<W>> for Option<D> {
+impl<W, D: WireField<W>> WireField<Option<W>> for Option<D> {
     type Error = D::Error;
 
     fn to_wire(&self) -> Option<W> {
@@ -143,7 +143,7 @@ impl<W, D: Field<W>> Field<Option<W>> for Option<D> {
 }
 
 /// An absent enum is sent as 0, its `Unspecified` value.
-impl<D: Field<i32, Error = DecodeError>> Field<i32> for Option<D> {
+impl<D: WireField<i32, Error = DecodeError>> WireField<i32> for Option<D> {
     type Error = DecodeError;
 
     fn to_wire(&self) -> i32 {
@@ -158,7 +158,7 @@ impl<D: Field<i32, Error = DecodeError>> Field<i32> for Option<D> {
     }
 }
 
-impl<W, D: Field<W>> Field<Vec<W>> for Vec<D> {
+impl<W, D: WireField<W>> WireField<Vec<W>> for Vec<D> {
     type Error = D::Error;
 
     fn to_wire(&self) -> Vec<W> {
@@ -183,7 +183,7 @@ impl<W, D: Field<W>> Field<Vec<W>> for Vec<D> {
     }
 }
 
-impl<W, D: Field<W>> Field<Vec<W>> for Arc<[D]> {
+impl<W, D: WireField<W>> WireField<Vec<W>> for Arc<[D]> {
     type Error = D::Error;
 
     fn to_wire(&self) -> Vec<W> {
@@ -195,7 +195,7 @@ impl<W, D: Field<W>> Field<Vec<W>> for Arc<[D]> {
     }
 }
 
-impl<W, D: Field<W>> Field<W> for Arc<D> {
+impl<W, D: WireField<W>> WireField<W> for Arc<D> {
     type Error = D::Error;
 
     fn to_wire(&self) -> W {
@@ -207,7 +207,7 @@ impl<W, D: Field<W>> Field<W> for Arc<D> {
     }
 }
 
-impl<W, D: Field<W>> Field<W> for Box<D> {
+impl<W, D: WireField<W>> WireField<W> for Box<D> {
     type Error = D::Error;
 
     fn to_wire(&self) -> W {

@@ -1,6 +1,6 @@
 //! The `convert!` macro, which generates both directions of a conversion from one list of fields.
 
-/// Converts between a domain type and its type in `v1`, and makes it usable as a [`Field`](super::field::Field).
+/// Converts between a domain type and its type in `v1`, and makes it usable as a [`WireField`](super::field::WireField).
 ///
 /// # Structs
 ///
@@ -23,7 +23,7 @@
 /// Encoding is `From`, by value and by reference. Decoding is the trait in the header; `From` compiles only if no field
 /// can fail. Both expand to struct literals, so a field that is missing on either side is a compile error. Fields are
 /// decoded in the order given, and errors name the protobuf field. Ids, `u16`s, options, lists, pointers, enums and
-/// nested messages need no annotation. Expressions can use the two names in the header, and `field` and `Field`.
+/// nested messages need no annotation. Expressions can use the two names in the header, and `field` and `WireField`.
 ///
 /// | syntax | meaning |
 /// | --- | --- |
@@ -47,13 +47,13 @@
 ///
 /// # Hand-written conversions
 ///
-/// `convert! { field Domain as v1::Message }` only implements `Field`, through the existing conversions.
+/// `convert! { field Domain as v1::Message }` only implements `WireField`, through the existing conversions.
 macro_rules! convert {
     (field $domain:ident as $message:ty $(, $into_wire:item)?) => {
         const _: () = {
-            use $crate::convert::field::{Field, FieldError};
+            use $crate::convert::field::{WireField, FieldError};
 
-            impl Field<$message> for $domain {
+            impl WireField<$message> for $domain {
                 type Error = <Self as TryFrom<$message>>::Error;
 
                 fn to_wire(&self) -> $message {
@@ -103,7 +103,7 @@ macro_rules! convert {
             }
         }
 
-        impl $crate::convert::field::Field<i32> for $domain {
+        impl $crate::convert::field::WireField<i32> for $domain {
             type Error = $crate::DecodeError;
 
             fn to_wire(&self) -> i32 {
@@ -130,7 +130,7 @@ macro_rules! convert {
         { $($encoded:tt)* } { $($decoded:tt)* } $($finish:ident)?
     ) => {
         const _: () = {
-            use $crate::convert::field::{self, Field};
+            use $crate::convert::field::{self, WireField};
 
             impl From<&$domain> for $message {
                 fn from($value: &$domain) -> Self {

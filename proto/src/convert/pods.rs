@@ -7,7 +7,7 @@ use berth_types::pods::{
 };
 use berth_types::{ApiError, JobId};
 
-use super::field::Field;
+use super::field::WireField;
 use super::response::into_error;
 use super::{DecodeError, decode_list, encode_list, optional, required};
 use crate::v1;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::job_rules::RELEASE_0_3;
+use crate::cluster_version::RELEASE_0_3;
 
 /// Longest name in a certificate, in bytes: the upper bound of a common name (RFC 5280, appendix A.1).
 pub const MAX_IDENTITY_NAME: usize = 64;

@@ -10,8 +10,6 @@ use crate::secret::validate_variable_name;
 use crate::validation::ErrorList;
 use crate::{AgentCapabilities, ContainerImage, GroupSpec, JobSpec, UnixAccount, ValidationError};
 
-/// The cluster version that introduced `JobEnvironment`.
-pub const SETUP_SINCE: u32 = 7;
 /// Maximum number of secrets, datasets, mounts or download patterns per job.
 pub const MAX_SETUP_ITEMS: usize = 64;
 

@@ -3,8 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_version::{
+    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE, RULES_SINCE, SETUP_SINCE,
+};
 use crate::job::STEP_PLACEHOLDER;
-use crate::job_environment::SETUP_SINCE;
 use crate::pods::JobPods;
 use crate::validation::ErrorList;
 use crate::{
@@ -14,22 +16,6 @@ use crate::{
 
 /// Maximum number of dependencies per job.
 pub const MAX_DEPENDENCIES: usize = 1_024;
-
-/// The cluster version that introduced start rules, task rules, placement rules and arrays.
-const RULES_SINCE: u32 = 6;
-/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: job templates, workflows, queue
-/// limits, usage, services, metrics, notifications, resizing, batch jobs, revisions and pods. Versions 8 to 14 are
-/// [`crate::unreleased`].
-pub const RELEASE_0_3: u32 = 15;
-/// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for
-/// all steps.
-pub const GUARANTEES_SINCE: u32 = 16;
-/// The cluster version from which masters keep a job's original request, and resolve its queues when they plan. It also
-/// introduced atomic updates, roles with their own launcher and world, hardware warnings, node reboot and removal,
-/// restricted API keys and their usage, per-replica models, teams, QOS and admin holds.
-pub const REQUESTS_SINCE: u32 = 17;
-/// The cluster version of release 0.5.0. Commands and rules of `apply` that 0.4.0 lacks need it.
-pub const RELEASE_0_5: u32 = 18;
 
 impl JobSpec {
     /// True if the spec uses a setting of [`REQUESTS_SINCE`].

@@ -15,6 +15,7 @@ pub mod batch_size;
 pub mod cause;
 pub mod checkpoint;
 pub mod checkpoint_watch;
+pub mod cluster_version;
 pub mod compression;
 pub mod custom_resources;
 pub mod error;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_version::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::job::validate_name;
-use crate::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::node::MAX_GPUS;
 use crate::pod_workload::PodWorkload;
 use crate::validation::ErrorList;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3};
 use crate::job::{MAX_ITEMS, map_bytes, validate_name};
-use crate::job_rules::{GUARANTEES_SINCE, RELEASE_0_3};
 use crate::limits::validate_job_limit;
 use crate::units::exact_duration;
 use crate::validation::ErrorList;

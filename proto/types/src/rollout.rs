@@ -5,8 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_version::RELEASE_0_3;
 use crate::job::validate_name;
-use crate::job_rules::RELEASE_0_3;
 use crate::validation::ErrorList;
 use crate::{JobId, PlacementReport, ValidationError, WeekReplay};
 

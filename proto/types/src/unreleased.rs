@@ -1,7 +1,7 @@
 //! The gates of cluster versions 8 to 14 that `apply` still needs.
 //!
 //! No release had these versions, so leaders and clients use their features only from
-//! [`RELEASE_0_3`](crate::job_rules::RELEASE_0_3) on. But builds between 0.2.0 and 0.3.0 wrote logs at them, and a log
+//! [`RELEASE_0_3`](crate::cluster_version::RELEASE_0_3) on. But builds between 0.2.0 and 0.3.0 wrote logs at them, and a log
 //! must always replay to the same state. Each gate here changes what a command of such a log does, so it cannot be
 //! raised. Versions 11 and 14 left none. Gate nothing new on these.
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_version::RELEASE_0_3;
 use crate::job::validate_name;
-use crate::job_rules::{MAX_DEPENDENCIES, RELEASE_0_3};
+use crate::job_rules::MAX_DEPENDENCIES;
 use crate::validation::ErrorList;
 use crate::{DependencyKind, JobId, JobSpec, ValidationError};
 

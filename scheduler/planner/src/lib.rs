@@ -50,7 +50,7 @@ mod teams;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::PlanBundle;
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use berth_api::{Request, Response};
-use berth_types::job_rules::{RELEASE_0_3, REQUESTS_SINCE};
+use berth_types::cluster_version::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::pods::PodTransition;
 use berth_types::{ApiError, ErrorKind, MasterId};
 

@@ -3,7 +3,7 @@
 use berth_api::Request;
 use berth_state::JobConcern;
 use berth_state::command::Command;
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::notifications::NotificationChange;
 use berth_types::{ApiError, JobId, JobSpec, ValidationError};
 

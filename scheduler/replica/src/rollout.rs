@@ -6,7 +6,7 @@ use berth_api::Response;
 use berth_codec::RecordLayout;
 use berth_planner::policy::GuardVerdict;
 use berth_state::command::{Command, PolicyCommand};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{
     ApiError, ErrorKind, JobId, PlacementReport, PolicyArtifact, PolicyChange, PolicyExplanation,
     PolicyMode, PolicyStats, PolicyView, WeekReplay,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use berth_api::{AcceptedWorkflow, Request, Response};
 use berth_state::command::{Command, WorkflowSubmission};
 use berth_state::{Job, State, codec, query, resolve};
-use berth_types::job_rules::{RELEASE_0_3, REQUESTS_SINCE};
+use berth_types::cluster_version::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::{ApiError, JobChange, JobId, JobSpec, JobUpdate, ValidationError, WorkflowSpec};
 
 use super::leader::Leader;

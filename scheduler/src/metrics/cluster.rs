@@ -165,7 +165,7 @@ async fn read_teams(
     shared: &MasterContext,
     status: &StatusView,
 ) -> Result<Vec<(Team, TeamView)>, ApiError> {
-    if status.cluster_version < berth_types::job_rules::REQUESTS_SINCE {
+    if status.cluster_version < berth_types::cluster_version::REQUESTS_SINCE {
         return Ok(Vec::new());
     }
     let Response::Config { mut config, .. } = read(shared, Request::GetConfig).await? else {

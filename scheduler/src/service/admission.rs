@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use berth_api::{AcceptedWorkflow, Request as ApiRequest, Response as ApiResponse};
 use berth_tls::LeafCert;
-use berth_types::job_rules::REQUESTS_SINCE;
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::{
     AccessRole, AdminChange, ApiError, ErrorKind, JobAuthorization, JobChange, JobId, JobSpec,
 };

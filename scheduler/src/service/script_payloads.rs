@@ -11,7 +11,7 @@ use berth_api::{Request, Response};
 use berth_proto::v1::Parcel;
 use berth_state::script_payload;
 use berth_tls::SealingKeys;
-use berth_types::job_rules::REQUESTS_SINCE;
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::secret::SealedScript;
 use berth_types::slurm_job::{MAX_PAYLOAD_BYTES, PAYLOAD_SECRET};
 use berth_types::{AllocationKind, ApiError, JobId, JobSpec, SecretValue, ValidationError};

@@ -54,8 +54,9 @@ pub struct LogEntry {
 ///
 /// Release `1d2f392` is 4, `539a154` is 7, `9fb97b12` is 15, and `499c9899` is 17.
 pub const CLUSTER_VERSION: u32 = 18;
-pub use berth_types::job_environment::SETUP_SINCE;
-pub use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
+pub use berth_types::cluster_version::{
+    GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE, SETUP_SINCE,
+};
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

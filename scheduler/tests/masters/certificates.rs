@@ -7,7 +7,9 @@ use berth_proto::v1::agents_client::AgentsClient;
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::security_client::SecurityClient;
-use berth_tls::{CertAuthority, Dialler, NamePattern, TlsError, lifetime_ms, now_ms, renew_if_due};
+use berth_tls::{
+    CertAuthority, MasterDialler, NamePattern, TlsError, lifetime_ms, now_ms, renew_if_due,
+};
 use berth_types::{AccessRole, ErrorKind};
 use tonic::transport::Channel;
 
@@ -51,7 +53,7 @@ async fn join(
     token: &str,
     name: &str,
     dir_name: &str,
-) -> Result<Dialler, TlsError> {
+) -> Result<MasterDialler, TlsError> {
     let tls_dir = cluster.identity_dir(dir_name);
     let address = &cluster.masters[master].address;
     with_deadline(berth_tls::join(address, token, name, &tls_dir)).await?;

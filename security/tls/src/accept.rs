@@ -25,8 +25,8 @@ use tonic::transport::server::Connected;
 
 use crate::dial::{private_key, provider, root_store};
 use crate::{
-    CertAuthority, DAEMON_CERT_LIFETIME_MS, Dialler, IssuedCert, LeafCert, NodeAcceptor, TlsError,
-    now_ms,
+    CertAuthority, DAEMON_CERT_LIFETIME_MS, IssuedCert, LeafCert, MasterDialler, NodeAcceptor,
+    TlsError, now_ms,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ pub struct MasterAcceptor {
     authority: CertAuthority,
     master: CertIdentity,
     config: RwLock<Arc<ServerConfig>>,
-    dialler: Dialler,
+    dialler: MasterDialler,
     registry: Arc<ConnectionRegistry>,
 }
 
@@ -84,7 +84,7 @@ impl MasterAcceptor {
         let signed = authority.issue(&master, now_ms(), DAEMON_CERT_LIFETIME_MS)?;
         Ok(Self {
             config: RwLock::new(server_config(&authority, &signed)?),
-            dialler: Dialler::for_master(&authority, &signed)?,
+            dialler: MasterDialler::for_master(&authority, &signed)?,
             authority,
             master,
             registry: Arc::default(),
@@ -96,7 +96,7 @@ impl MasterAcceptor {
     }
 
     /// The dialler for connections to other masters.
-    pub fn dialler(&self) -> &Dialler {
+    pub fn dialler(&self) -> &MasterDialler {
         &self.dialler
     }
 
@@ -593,7 +593,8 @@ mod tests {
             let identity = CertIdentity::new(role, name.to_owned()).unwrap();
             authority.issue(&identity, at_ms, DAY_MS).unwrap()
         };
-        let dialler = Dialler::for_master(&authority, &sign(AccessRole::Node, "n1", now)).unwrap();
+        let dialler =
+            MasterDialler::for_master(&authority, &sign(AccessRole::Node, "n1", now)).unwrap();
         for (at_ms, expected) in [
             (now + 3 * DAY_MS, "is not valid yet: set the clock"),
             (now - 3 * DAY_MS, "has expired: is the clock right?"),

@@ -25,7 +25,7 @@ use crate::{CertAuthority, IssuedCert, LeafCert, TlsError, files};
 
 /// Dials masters. Cheap to clone; clones share the certificate, including renewals.
 #[derive(Clone, Debug, Default)]
-pub struct Dialler {
+pub struct MasterDialler {
     pub(crate) tls: Option<Arc<TlsCredentials>>,
     /// Without TLS, the accounts under which a master must run.
     pub(crate) trusted_uids: Option<TrustedUids>,
@@ -71,7 +71,7 @@ struct LoadedCredentials {
     stamps: [Option<(SystemTime, u64)>; 2],
 }
 
-impl Dialler {
+impl MasterDialler {
     /// Dials in plaintext, for masters on this host.
     pub fn plain() -> Self {
         Self::default()

@@ -2,7 +2,7 @@
 //! the mutual TLS that every connection uses once a CA exists.
 //!
 //! This crate creates, stores, reloads and renews keys and certificates. It accepts connections ([`MasterAcceptor`]),
-//! dials masters ([`Dialler`]) and guards monitoring endpoints ([`MonitoringAuth`]). It must not know what a role may
+//! dials masters ([`MasterDialler`]) and guards monitoring endpoints ([`MonitoringAuth`]). It must not know what a role may
 //! do, or where issued certificates are recorded.
 //!
 //! ```text
@@ -17,7 +17,7 @@
 //! which is all that clients verify: its holder may speak for the cluster at any address, so addresses can change
 //! without new certificates. A node's certificate has `node.berth`; a client also checks the node's name.
 //!
-//! Start reading at [`CertAuthority`], then [`Dialler`].
+//! Start reading at [`CertAuthority`], then [`MasterDialler`].
 //!
 //! # Design decisions
 //!
@@ -50,7 +50,7 @@ pub use accept::{
     AcceptedConnection, ConnectionInfo, IncomingConnections, MasterAcceptor, PeerAuth, incoming,
 };
 pub use authority::{CertAuthority, IssuedCert};
-pub use dial::Dialler;
+pub use dial::MasterDialler;
 pub use error::{TlsError, describe_failure};
 pub use files::{CA_FILE, CA_KEY_FILE, IDENTITY_FILE, now_ms, save_identity};
 pub use joining::{JoinOutcome, connect_pinned, join};

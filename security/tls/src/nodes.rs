@@ -26,19 +26,19 @@ use crate::accept::{
 };
 use crate::authority::NODE_DNS_NAME;
 use crate::dial::{TrustedUids, dial_tls, dial_with, provider};
-use crate::{Dialler, IncomingConnections, LeafCert, TlsError};
+use crate::{IncomingConnections, LeafCert, MasterDialler, TlsError};
 
 /// The TLS server side of a node.
 #[derive(Clone, Debug)]
 pub struct NodeAcceptor {
-    dialler: Dialler,
+    dialler: MasterDialler,
     registry: Arc<ConnectionRegistry>,
     allows_users: bool,
 }
 
 impl NodeAcceptor {
     /// Uses the dialler's certificate, or plaintext if it has none.
-    pub fn new(dialler: Dialler) -> Self {
+    pub fn new(dialler: MasterDialler) -> Self {
         Self {
             dialler,
             registry: Arc::default(),
@@ -118,7 +118,7 @@ impl NodeAcceptor {
     }
 }
 
-impl Dialler {
+impl MasterDialler {
     /// Connects to the agent at `address`, a `host:port`. With TLS, fails unless its certificate names `node`.
     pub fn connect_node<'a>(
         &'a self,

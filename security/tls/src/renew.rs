@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::time::{sleep, timeout};
 
 use crate::error::root_cause;
-use crate::{Dialler, LeafCert, TlsError, files, now_ms};
+use crate::{LeafCert, MasterDialler, TlsError, files, now_ms};
 
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest sleep before a retry, or before the clock is checked again, since the machine may be suspended.
@@ -77,7 +77,7 @@ pub(crate) fn ca_certificates(response: &v1::Credentials) -> Vec<CertificateDer<
 
 /// Renews the dialler's certificate at the master at `address` once two thirds of its lifetime have passed. Returns
 /// true if it did; later connections use the new certificate.
-pub async fn renew_if_due(dialler: &Dialler, address: &str) -> Result<bool, TlsError> {
+pub async fn renew_if_due(dialler: &MasterDialler, address: &str) -> Result<bool, TlsError> {
     let leaf = dialler.leaf();
     let is_due = leaf.is_some_and(|leaf| leaf.renew_at_ms() <= now_ms());
     if is_due {
@@ -87,7 +87,10 @@ pub async fn renew_if_due(dialler: &Dialler, address: &str) -> Result<bool, TlsE
 }
 
 /// Renews the dialler's certificate, whether or not renewal is due.
-pub fn renew<'a>(dialler: &'a Dialler, address: &'a str) -> BoxFuture<'a, Result<(), TlsError>> {
+pub fn renew<'a>(
+    dialler: &'a MasterDialler,
+    address: &'a str,
+) -> BoxFuture<'a, Result<(), TlsError>> {
     Box::pin(async move {
         let (Some(dir), Some(leaf)) = (dialler.dir(), dialler.leaf()) else {
             return Ok(());
@@ -111,7 +114,7 @@ pub fn renew<'a>(dialler: &'a Dialler, address: &'a str) -> BoxFuture<'a, Result
 
 /// Keeps the dialler's certificate renewed, trying the next of `masters` after each failure. Returns immediately
 /// without TLS.
-pub async fn renew_forever(dialler: Dialler, masters: impl Fn() -> Vec<String>) {
+pub async fn renew_forever(dialler: MasterDialler, masters: impl Fn() -> Vec<String>) {
     let mut master_index = 0;
     while let Some(leaf) = dialler.leaf() {
         let due = leaf.renew_at_ms();

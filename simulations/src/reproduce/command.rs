@@ -9,7 +9,7 @@ use anyhow::bail;
 use berth_baselines::registry;
 use clap::{Args, ValueEnum};
 
-use super::table::{self, ReportRow, RowVerdict, Tolerance};
+use super::table::{self, MetricTolerance, ReportRow, RowVerdict};
 use super::{conservation, datasets, openb, preemption, queues, sia, speed};
 use crate::input::traces_dir;
 use crate::output;
@@ -241,7 +241,7 @@ fn openb_row(cell: &openb::AllocationComparison) -> ReportRow {
     let policy = cell.policy;
     let load = cell.load;
     let label = format!("{list} under {policy}, allocated % at arrived {load} %");
-    let tolerance = Tolerance::Absolute(cell.tolerance);
+    let tolerance = MetricTolerance::Absolute(cell.tolerance);
     let published = Some(cell.published);
     ReportRow::new("openb", label, cell.measured, published, tolerance)
 }

@@ -10,9 +10,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use berth_world::workload_sim::{NodeFaultRates, ScalingModel, TimelineSpan};
 
-use super::preemption;
-use super::simulate;
-use super::table::{ReportRow, Tolerance};
+use super::table::{MetricTolerance, ReportRow};
+use super::{preemption, simulate};
 
 const JOB_COUNT: usize = 400;
 const NODE_COUNT: usize = 8;
@@ -54,6 +53,6 @@ pub fn row(policy: &str) -> anyhow::Result<ReportRow> {
         label,
         hours(ledger),
         Some(hours(allocated)),
-        Tolerance::Absolute(0.0),
+        MetricTolerance::Absolute(0.0),
     ))
 }

@@ -28,7 +28,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::simulate;
-use super::table::{ReportRow, Tolerance};
+use super::table::{MetricTolerance, ReportRow};
 use crate::cluster;
 use crate::input::InputSource;
 use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
@@ -243,7 +243,13 @@ pub fn to_report_rows(rows: &[QueueingResult]) -> Vec<ReportRow> {
             ("avg queue s", row.avg_queue_s, row.published_queue_s),
         ] {
             let label = format!("{} under {}, {metric}", row.cluster, row.policy);
-            let line = ReportRow::new("queues", label, measured, published, Tolerance::Unchecked);
+            let line = ReportRow::new(
+                "queues",
+                label,
+                measured,
+                published,
+                MetricTolerance::Unchecked,
+            );
             report.push(line.with_remark(row.caveat));
         }
     }

@@ -13,7 +13,7 @@ use berth_planner::policy::Policy;
 use berth_world::workload_sim::adaptive::{BatchTuning, SpeedKnowledge};
 use berth_world::workload_sim::{self, GuaranteeMode, RoundSchedule, SimOutcome, SimSettings};
 
-use super::table::{ReportRow, Tolerance};
+use super::table::{MetricTolerance, ReportRow};
 use crate::cluster;
 use crate::input::{InputSource, TableDialect, TableReader};
 use crate::load::ClusterLimits;
@@ -77,17 +77,17 @@ pub struct SiaJobResult {
 impl SiaComparison {
     /// Returns a row for each metric except GPU-hours. `pollux` is randomised, so only its mean is checked.
     pub fn rows(&self) -> Vec<ReportRow> {
-        use Tolerance::{AtMost, Relative, Unchecked};
+        use MetricTolerance::{AtMost, Relative, Unchecked};
         let case = &self.case;
         let (mean_tolerance, tolerance, job_tolerance) = match case.policy.as_str() {
             "pollux" => (DEFAULT_TOLERANCE, Unchecked, Unchecked),
             _ => (MEAN_TOLERANCE, Relative(DEFAULT_TOLERANCE), AtMost),
         };
-        let row = |name: &str, measured: f64, reference: f64, tolerance: Tolerance| {
+        let row = |name: &str, measured: f64, reference: f64, tolerance: MetricTolerance| {
             let label = format!("{} under {}, {name}", case.workload, case.policy);
             ReportRow::new("sia", label, measured, Some(reference), tolerance)
         };
-        let metric_row = |name: &str, value: fn(SiaMetrics) -> f64, tolerance: Tolerance| {
+        let metric_row = |name: &str, value: fn(SiaMetrics) -> f64, tolerance: MetricTolerance| {
             row(name, value(self.measured), value(self.reference), tolerance)
         };
         let mut rows = vec![

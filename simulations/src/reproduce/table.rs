@@ -20,7 +20,7 @@ pub struct ReportRow {
     /// The published value, or an upper bound.
     pub reference: Option<f64>,
     #[serde(rename = "band")]
-    pub tolerance: Tolerance,
+    pub tolerance: MetricTolerance,
     /// The difference from the reference, in the unit of the tolerance.
     #[serde(rename = "off")]
     pub deviation: Option<f64>,
@@ -33,7 +33,7 @@ pub struct ReportRow {
 /// The allowed difference between a measured value and its reference.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Tolerance {
+pub enum MetricTolerance {
     /// A difference in the metric's own unit.
     #[serde(rename = "points")]
     Absolute(f64),
@@ -63,16 +63,16 @@ impl ReportRow {
         metric: String,
         measured: f64,
         reference: Option<f64>,
-        tolerance: Tolerance,
+        tolerance: MetricTolerance,
     ) -> Self {
         let deviation = reference.and_then(|reference| match tolerance {
-            Tolerance::Absolute(_) | Tolerance::AtMost => Some(measured - reference),
-            Tolerance::Relative(_) | Tolerance::Unchecked => {
+            MetricTolerance::Absolute(_) | MetricTolerance::AtMost => Some(measured - reference),
+            MetricTolerance::Relative(_) | MetricTolerance::Unchecked => {
                 (reference != 0.0).then(|| measured / reference - 1.0)
             }
         });
         let verdict = match (tolerance, deviation) {
-            (Tolerance::Unchecked, _) => RowVerdict::Unchecked,
+            (MetricTolerance::Unchecked, _) => RowVerdict::Unchecked,
             (_, Some(deviation)) if tolerance.allows(deviation) => RowVerdict::Pass,
             _ => RowVerdict::Fail,
         };
@@ -90,12 +90,24 @@ impl ReportRow {
 
     /// Creates a row that fails if `measured` exceeds `bound`.
     pub fn at_most(experiment: &'static str, metric: String, measured: f64, bound: f64) -> Self {
-        Self::new(experiment, metric, measured, Some(bound), Tolerance::AtMost)
+        Self::new(
+            experiment,
+            metric,
+            measured,
+            Some(bound),
+            MetricTolerance::AtMost,
+        )
     }
 
     /// Creates an informational row without a reference.
     pub fn unchecked(experiment: &'static str, metric: String, measured: f64) -> Self {
-        Self::new(experiment, metric, measured, None, Tolerance::Unchecked)
+        Self::new(
+            experiment,
+            metric,
+            measured,
+            None,
+            MetricTolerance::Unchecked,
+        )
     }
 
     /// Creates a failing row for a measurement that could not be made.
@@ -105,7 +117,7 @@ impl ReportRow {
             metric,
             measured: None,
             reference: None,
-            tolerance: Tolerance::Unchecked,
+            tolerance: MetricTolerance::Unchecked,
             deviation: None,
             verdict: RowVerdict::Fail,
             remark: error,
@@ -119,23 +131,25 @@ impl ReportRow {
     }
 }
 
-impl Tolerance {
+impl MetricTolerance {
     fn allows(self, deviation: f64) -> bool {
         match self {
-            Tolerance::Absolute(max) | Tolerance::Relative(max) => deviation.abs() <= max,
-            Tolerance::AtMost => deviation <= 0.0,
-            Tolerance::Unchecked => true,
+            MetricTolerance::Absolute(max) | MetricTolerance::Relative(max) => {
+                deviation.abs() <= max
+            }
+            MetricTolerance::AtMost => deviation <= 0.0,
+            MetricTolerance::Unchecked => true,
         }
     }
 }
 
-impl fmt::Display for Tolerance {
+impl fmt::Display for MetricTolerance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Tolerance::Absolute(max) => write!(f, "± {max}"),
-            Tolerance::Relative(max) => write!(f, "± {:.0} %", max * 100.0),
-            Tolerance::AtMost => f.write_str("at most"),
-            Tolerance::Unchecked => f.write_str("-"),
+            MetricTolerance::Absolute(max) => write!(f, "± {max}"),
+            MetricTolerance::Relative(max) => write!(f, "± {:.0} %", max * 100.0),
+            MetricTolerance::AtMost => f.write_str("at most"),
+            MetricTolerance::Unchecked => f.write_str("-"),
         }
     }
 }
@@ -159,7 +173,7 @@ pub fn write_markdown(rows: &[ReportRow], out: &mut dyn Write) -> io::Result<()>
     for row in rows {
         let deviation = match (row.tolerance, row.deviation) {
             (_, None) => "-".to_owned(),
-            (Tolerance::Relative(_) | Tolerance::Unchecked, Some(deviation)) => {
+            (MetricTolerance::Relative(_) | MetricTolerance::Unchecked, Some(deviation)) => {
                 format!("{:+.1} %", deviation * 100.0)
             }
             (_, Some(deviation)) => format!("{deviation:+.3}"),
@@ -192,19 +206,34 @@ mod tests {
     #[test]
     fn verdict_follows_tolerance() {
         for (measured, reference, tolerance, verdict) in [
-            (95.1, Some(95.0), Tolerance::Absolute(0.2), RowVerdict::Pass),
-            (95.3, Some(95.0), Tolerance::Absolute(0.2), RowVerdict::Fail),
+            (
+                95.1,
+                Some(95.0),
+                MetricTolerance::Absolute(0.2),
+                RowVerdict::Pass,
+            ),
+            (
+                95.3,
+                Some(95.0),
+                MetricTolerance::Absolute(0.2),
+                RowVerdict::Fail,
+            ),
             (
                 0.95,
                 Some(1.0),
-                Tolerance::Relative(0.051),
+                MetricTolerance::Relative(0.051),
                 RowVerdict::Pass,
             ),
-            (0.90, Some(1.0), Tolerance::Relative(0.05), RowVerdict::Fail),
-            (1.0, Some(1.1), Tolerance::AtMost, RowVerdict::Pass),
-            (1.2, Some(1.1), Tolerance::AtMost, RowVerdict::Fail),
-            (1.0, None, Tolerance::Absolute(1.0), RowVerdict::Fail),
-            (1.0, None, Tolerance::Unchecked, RowVerdict::Unchecked),
+            (
+                0.90,
+                Some(1.0),
+                MetricTolerance::Relative(0.05),
+                RowVerdict::Fail,
+            ),
+            (1.0, Some(1.1), MetricTolerance::AtMost, RowVerdict::Pass),
+            (1.2, Some(1.1), MetricTolerance::AtMost, RowVerdict::Fail),
+            (1.0, None, MetricTolerance::Absolute(1.0), RowVerdict::Fail),
+            (1.0, None, MetricTolerance::Unchecked, RowVerdict::Unchecked),
         ] {
             let row = ReportRow::new("x", String::new(), measured, reference, tolerance);
             assert_eq!(row.verdict, verdict, "{row:?}");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_planner::policy::{Policy, Proposal};
 use berth_planner::{ClusterSnapshot, PlanLimits, decide};
-use berth_types::job_rules::GUARANTEES_SINCE;
+use berth_types::cluster_version::GUARANTEES_SINCE;
 use berth_world::{guarantees, workload_sim};
 use rand_chacha::ChaCha8Rng;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_client::address::absolute;
 use berth_proto::v1;
 use berth_tls::{
-    CertAuthority, Dialler, JoinOutcome, METRICS_TOKENS_FILE, TlsError, lifetime_ms, now_ms,
+    CertAuthority, JoinOutcome, METRICS_TOKENS_FILE, MasterDialler, TlsError, lifetime_ms, now_ms,
 };
 use berth_types::{AccessRole, CertIdentity, CertificateView};
 use serde_json::{Value, json};
@@ -289,14 +289,14 @@ fn ensure_listed(
     })
 }
 
-fn load_certificate(context: &CommandContext) -> Result<Dialler, CliError> {
+fn load_certificate(context: &CommandContext) -> Result<MasterDialler, CliError> {
     let address = context.address()?;
     let dir = address.tls_dir.ok_or_else(|| {
         let hint =
             "name its directory with --tls-dir or BERTH_TLS_DIR, or get one with `berth join`";
         CliError::usage("no certificate is in use", hint)
     })?;
-    Ok(Dialler::from_dir(&dir)?)
+    Ok(MasterDialler::from_dir(&dir)?)
 }
 
 fn show_current(context: &CommandContext) -> Result<(), CliError> {
@@ -399,7 +399,11 @@ enum RenewalMode {
     IfDue,
 }
 
-async fn renew(masters: &[String], dialler: &Dialler, mode: RenewalMode) -> Result<(), CliError> {
+async fn renew(
+    masters: &[String],
+    dialler: &MasterDialler,
+    mode: RenewalMode,
+) -> Result<(), CliError> {
     let mut last_error = None;
     for address in masters {
         let renewed = match mode {

@@ -1,6 +1,6 @@
 //! Groups that have no object, because their pods declare the name and size.
 
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::read::api;
 use crate::read::workload::{metadata_value, parse_size};
 
@@ -41,7 +41,7 @@ impl OwnerAdapter for InlineGroupAdapter {
         }
         Some(GangMembership {
             size: parse_size(pod, size_key),
-            ..GangMembership::new(Precedence::InlineGroup, kind, name)
+            ..GangMembership::new(GangPrecedence::InlineGroup, kind, name)
         })
     }
 }

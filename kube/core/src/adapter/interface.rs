@@ -110,7 +110,7 @@ pub(crate) struct OwnerRules {
 
 /// Decides between the gangs that a pod could be in. The first variant wins, and then the first kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Precedence {
+pub(crate) enum GangPrecedence {
     /// An owner that knows stages or subgroups, which a group cannot express.
     Set,
     Group,
@@ -122,7 +122,7 @@ pub(crate) enum Precedence {
 
 /// A gang that a pod could be in. The fields become those of [`GangId`] and [`GangMember`].
 pub(crate) struct GangMembership {
-    pub(crate) precedence: Precedence,
+    pub(crate) precedence: GangPrecedence,
     pub(crate) kind: ObjectKind,
     pub(crate) name: String,
     pub(crate) part: String,
@@ -132,7 +132,7 @@ pub(crate) struct GangMembership {
 }
 
 impl GangMembership {
-    pub(super) fn new(precedence: Precedence, kind: ObjectKind, name: String) -> Self {
+    pub(super) fn new(precedence: GangPrecedence, kind: ObjectKind, name: String) -> Self {
         Self {
             precedence,
             kind,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::job_set::is_exclusive;
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::owner::{Object, WorkloadOwner, leader_and_workers, objects, read_as};
 use crate::read::workload::GangMember;
@@ -40,7 +40,7 @@ impl OwnerAdapter for JobAdapter {
         let owner = pod.metadata.controller();
         (owner.kind == "Job" && owner.api_version == "batch/v1").then(|| GangMembership {
             part: owner.uid.clone(),
-            ..GangMembership::new(Precedence::BuiltIn, kind, owner.name.clone())
+            ..GangMembership::new(GangPrecedence::BuiltIn, kind, owner.name.clone())
         })
     }
 

@@ -7,7 +7,7 @@ use berth_types::job::MAX_GROUPS;
 use serde_json::{Value, json};
 
 use super::job::Job;
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::read::api;
 use crate::read::hints::RequiredTopology;
 use crate::read::owner::{
@@ -55,7 +55,7 @@ impl OwnerAdapter for JobSetAdapter {
             Some(GangMembership {
                 part: label(pod, "jobset-uid").unwrap_or_default(),
                 role,
-                ..GangMembership::new(Precedence::Set, kind, label(pod, "jobset-name")?)
+                ..GangMembership::new(GangPrecedence::Set, kind, label(pod, "jobset-name")?)
             })
         };
         let job = match exclusive_job(&pod.metadata) {
@@ -73,7 +73,7 @@ impl OwnerAdapter for JobSetAdapter {
         Some(GangMembership {
             part: owner.uid.clone(),
             role,
-            ..GangMembership::new(Precedence::Set, ObjectKind::Job, owner.name.clone())
+            ..GangMembership::new(GangPrecedence::Set, ObjectKind::Job, owner.name.clone())
         })
     }
 

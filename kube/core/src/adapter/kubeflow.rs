@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::api;
 use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts, objects, read_as};
@@ -62,7 +62,7 @@ impl OwnerAdapter for KubeflowAdapter {
         };
         Some(GangMembership {
             role,
-            ..GangMembership::new(Precedence::Operator, kind, name)
+            ..GangMembership::new(GangPrecedence::Operator, kind, name)
         })
     }
 }

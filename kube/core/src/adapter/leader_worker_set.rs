@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::api;
 use crate::read::hints::ACCOUNTING_KEYS;
@@ -42,7 +42,7 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
             part: label(pod, "group-index").unwrap_or_default(),
             role: role_for_index(label(pod, "worker-index")),
             size: parse_size(pod, &format!("{LWS_PREFIX}/size")),
-            ..GangMembership::new(Precedence::Set, kind, name)
+            ..GangMembership::new(GangPrecedence::Set, kind, name)
         })
     }
 

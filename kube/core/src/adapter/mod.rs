@@ -20,7 +20,7 @@ mod pod_group;
 mod ray;
 mod spark;
 
-pub(crate) use interface::{GangMembership, OwnerAdapter, OwnerRules, Precedence};
+pub(crate) use interface::{GangMembership, GangPrecedence, OwnerAdapter, OwnerRules};
 
 /// Defines [`ObjectKind`] from rows of the form `Kind (API group, plural, version) => adapter`.
 macro_rules! object_kinds {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::amounts::ResourceAmounts;
 use crate::read::api::{self, Quantities};
@@ -63,7 +63,7 @@ impl OwnerAdapter for PodGroupAdapter {
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
         let (_, name) = pod_group(pod).filter(|(named, _)| *named == kind)?;
-        Some(GangMembership::new(Precedence::Group, kind, name))
+        Some(GangMembership::new(GangPrecedence::Group, kind, name))
     }
 
     fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::kubeflow::is_mpi_pod;
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts, objects, read_as};
 use crate::read::workload::{GangKey, GangMember, controller_name, metadata_value};
@@ -54,7 +54,7 @@ impl OwnerAdapter for RayClusterAdapter {
         let name = controller_name(pod, kind)?;
         Some(GangMembership {
             role: metadata_value(pod, "ray.io/group")?,
-            ..GangMembership::new(Precedence::Operator, kind, name)
+            ..GangMembership::new(GangPrecedence::Operator, kind, name)
         })
     }
 

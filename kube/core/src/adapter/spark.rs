@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{GangMembership, ObjectKind, OwnerAdapter, OwnerRules, Precedence};
+use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::api;
 use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts};
@@ -55,7 +55,7 @@ impl OwnerAdapter for SparkAdapter {
         Some(GangMembership {
             part: uid.clone(),
             role,
-            ..GangMembership::new(Precedence::Operator, kind, name.clone())
+            ..GangMembership::new(GangPrecedence::Operator, kind, name.clone())
         })
     }
 

@@ -4,7 +4,7 @@ use berth_planner::JobExplanation;
 use berth_planner::policy::{Proposal, RemainingJobs};
 use berth_pods::ObjectKind;
 use berth_state::query;
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 use serde_json::{Value, json};
 
 use crate::cluster::BridgeCluster;

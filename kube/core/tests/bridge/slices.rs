@@ -1,7 +1,7 @@
 //! MIG instances and replicas count against GPU limits.
 
 use berth_pods::ObjectKind;
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 use serde_json::json;
 
 use crate::cluster::BridgeCluster;

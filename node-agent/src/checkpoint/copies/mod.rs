@@ -25,7 +25,7 @@ use berth_agent_core::{AgentInput, DamagedCheckpoint, PrepareError};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
-use berth_tls::{ConnectionInfo, Dialler, NodeAcceptor, PeerAuth};
+use berth_tls::{ConnectionInfo, MasterDialler, NodeAcceptor, PeerAuth};
 use berth_types::{
     AccessRole, CheckpointCopyOrder, CheckpointCopyStore, CheckpointKey, CheckpointRecord,
     UnixAccount,
@@ -51,7 +51,7 @@ use store::CopyDirectory;
 #[derive(Debug)]
 pub(crate) struct CheckpointCopier {
     store: Arc<CopyDirectory>,
-    pub(crate) tls: Dialler,
+    pub(crate) tls: MasterDialler,
     /// Accepts connections from other nodes, and from users for [`legacy_input`].
     acceptor: NodeAcceptor,
     pub(crate) runtime: Handle,
@@ -102,7 +102,7 @@ impl CheckpointCopier {
     /// Opens the store and listens. `host` is how other nodes reach this one.
     pub(crate) fn start(
         config: &CopyConfig,
-        tls: Dialler,
+        tls: MasterDialler,
         host: &str,
         layout: DataLayout,
         cache: Arc<CacheStore>,

@@ -10,7 +10,7 @@ use crate::checkpoint::files::{MANIFEST_FILE, verify_reported};
 const JOB: JobId = JobId(7);
 
 /// Starts a node's copier in its own subdirectory of `dir`.
-fn start_node(dir: &Path, name: &str, tls: Dialler) -> Arc<CheckpointCopier> {
+fn start_node(dir: &Path, name: &str, tls: MasterDialler) -> Arc<CheckpointCopier> {
     let config = CopyConfig {
         listen: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
         dir: dir.join(name),
@@ -25,7 +25,7 @@ fn start_node(dir: &Path, name: &str, tls: Dialler) -> Arc<CheckpointCopier> {
 }
 
 fn start_nodes<const N: usize>(dir: &Path, names: [&str; N]) -> [Arc<CheckpointCopier>; N] {
-    names.map(|name| start_node(dir, name, Dialler::plain()))
+    names.map(|name| start_node(dir, name, MasterDialler::plain()))
 }
 
 fn holder(node: &str, copies: &CheckpointCopier, record: &CheckpointRecord) -> CheckpointHolder {
@@ -84,7 +84,7 @@ fn is_empty(dir: &Path) -> bool {
 #[test]
 fn damaged_checkpoint_falls_back_to_previous_one() {
     let dir = tempfile::tempdir().unwrap();
-    let copies = start_node(dir.path(), "n1", Dialler::plain());
+    let copies = start_node(dir.path(), "n1", MasterDialler::plain());
     let records = write_checkpoints(dir.path(), [30, 20, 10]);
     let choose = || resume(&copies, &records, &[]).unwrap();
     let (chosen, _) = choose();
@@ -234,7 +234,7 @@ fn nodes_authenticate_each_other() {
         let identity = CertIdentity::new(role, name.to_owned()).unwrap();
         let signed = authority.issue(&identity, now, 60_000).unwrap();
         berth_tls::save_identity(&tls, &authority, &signed).unwrap();
-        Dialler::from_dir(&tls).unwrap()
+        MasterDialler::from_dir(&tls).unwrap()
     };
     let n1 = start_node(dir.path(), "n1", dialler_for(AccessRole::Node, "n1"));
     let [record] = write_checkpoints(dir.path(), [10]);
@@ -253,7 +253,11 @@ fn nodes_authenticate_each_other() {
     assert_refused(&n2, "n3", "not node n3");
     let ada = start_node(dir.path(), "ada", dialler_for(AccessRole::Submitter, "ada"));
     assert_refused(&ada, "n1", "");
-    assert_refused(&start_node(dir.path(), "plain", Dialler::plain()), "n1", "");
+    assert_refused(
+        &start_node(dir.path(), "plain", MasterDialler::plain()),
+        "n1",
+        "",
+    );
 
     // A revocation affects only the node that it names.
     let node = |name| CertIdentity::new(AccessRole::Node, name).unwrap();

@@ -152,7 +152,7 @@ impl PlacementMeasurements {
             conditions,
             weights,
             load: ClusterLoad::new(&view.state, waiting_milligpu),
-            may_probe: view.state.initial_version >= berth_types::job_rules::RELEASE_0_5,
+            may_probe: view.state.initial_version >= berth_types::cluster_version::RELEASE_0_5,
             predictions: BTreeMap::new(),
         })
     }

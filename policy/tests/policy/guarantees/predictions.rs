@@ -4,7 +4,7 @@ use berth_planner::policy::ProposedBundle;
 use berth_planner::{Planner, Proposal, RemainingJobs, RuntimePredictions};
 use berth_state::{BackfillPhase, Command};
 use berth_types::JobId;
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 
 use super::order::{user_job, without_preemption};
 use super::{HOUR, MINUTE, PolicyHarness, policies};

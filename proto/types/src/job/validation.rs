@@ -7,7 +7,7 @@ use super::{
     GroupSpec, JobSpec, MAX_GRACE_MS, MAX_GROUPS, MAX_ITEMS, MAX_NAME_LEN, MAX_TEXT_BYTES,
     MAX_WORKERS,
 };
-use crate::job_rules::RELEASE_0_3;
+use crate::cluster_version::RELEASE_0_3;
 use crate::resources::MAX_PORTS;
 use crate::slurm_job::MAX_COMMENT_BYTES;
 use crate::units::exact_duration;

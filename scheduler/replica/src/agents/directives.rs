@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::{CheckpointInterval, Directive, PreemptionNotice, SignalTime};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{
     AllocationKind, Attempt, AttemptPhase, Epoch, JobId, JobProgress, NodeId, StopCause,
     StopNotice, TaskExit, TaskInventory, TaskKey, TaskPhase,

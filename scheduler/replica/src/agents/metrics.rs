@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_state::Job;
 use berth_state::command::Command;
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::metric_series::{
     JobMetricSeries, MetricBuffer, MetricReport, MetricValue, PointsByMetric,
 };

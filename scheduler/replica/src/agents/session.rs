@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, CloseCause, Directive, Tombstone};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_state::Node;
+use berth_state::codec::{self, RecordLayout};
+use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{
     CheckpointCopyStore, Epoch, GenerationOrder, HealthCheck, HostReport, JobId, MasterInfo,
     NodeAdmission, NodeId, NodeSpec, ResourceCounts, TaskKey,
@@ -16,9 +19,6 @@ use super::standbys::SentStandby;
 use super::task_validity::is_abandoned;
 use crate::leader::Leader;
 use crate::{Effect, Replica};
-use berth_state::Node;
-use berth_state::codec::{self, RecordLayout};
-use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
 
 /// One agent connection, and what has been sent over it.
 #[derive(Default)]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use berth_agent_protocol::{PythonImports, StandbyOrder};
 use berth_state::command::PlanBundle;
 use berth_state::{Job, Node, State};
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{JobId, JobState, NodeId, TaskKey};
 
 use super::AgentTracker;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::{
     CalendarPeriod, JobId, JobState, TaskPhase, TaskPlacement, TeamId, TrackedResource,
 };

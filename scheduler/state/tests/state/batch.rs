@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_state::command::{CLUSTER_VERSION, JobCommand};
 use berth_state::{Command, State};
-use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
+use berth_types::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     AllocationKind, AttemptPhase, BatchSpec, Epoch, JobAmendment, JobChange, JobId, JobUpdate,

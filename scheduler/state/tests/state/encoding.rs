@@ -19,7 +19,7 @@ use berth_state::command::ProposalTag;
 use berth_state::ledger::HourlyLedger;
 use berth_state::{Command, FinishedJob, LogEntry, State, SubmissionMarks, TrackedMap};
 use berth_types::JobId;
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use proptest::prelude::*;
 
 use crate::make;

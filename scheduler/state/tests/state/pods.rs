@@ -3,7 +3,7 @@
 use berth_state::apply::apply;
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
-use berth_types::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
+use berth_types::cluster_version::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::*;
 use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId};
 

@@ -6,7 +6,7 @@ use berth_state::apply::apply;
 use berth_state::command::{CLUSTER_VERSION, JobCommand};
 use berth_state::{Command, State, visit_count};
 use berth_types::array::MAX_READY_ELEMENTS;
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{
     ArraySpec, DependencyKind, DependencyUpdate, IndexRanges, JobChange, JobDependency, JobId,
     JobSpec, PendingJobUpdate,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use berth_proto::v1::StatusRequest;
 use berth_proto::v1::cluster_client::ClusterClient;
-use berth_tls::{CertAuthority, Dialler, lifetime_ms, now_ms, save_identity};
+use berth_tls::{CertAuthority, MasterDialler, lifetime_ms, now_ms, save_identity};
 use berth_types::{AccessRole, CertIdentity};
 use tonic::transport::Channel;
 
@@ -46,7 +46,7 @@ impl TlsCluster {
     }
 
     /// Issues a certificate directly from the CA, without a log entry.
-    pub(crate) fn issue(&self, role: AccessRole, name: &str) -> Dialler {
+    pub(crate) fn issue(&self, role: AccessRole, name: &str) -> MasterDialler {
         self.issue_at(role, name, now_ms(), lifetime_ms(role))
     }
 
@@ -57,7 +57,7 @@ impl TlsCluster {
         name: &str,
         at_ms: u64,
         life_ms: u64,
-    ) -> Dialler {
+    ) -> MasterDialler {
         let identity = CertIdentity::new(role, name).unwrap();
         let signed = self.authority.issue(&identity, at_ms, life_ms).unwrap();
         let dir = self.identity_dir(name);
@@ -70,11 +70,11 @@ impl TlsCluster {
         self.channel(&self.issue(role, name), 0)
     }
 
-    pub(crate) fn channel(&self, dialler: &Dialler, master: usize) -> Channel {
+    pub(crate) fn channel(&self, dialler: &MasterDialler, master: usize) -> Channel {
         dialler.connect_lazy(&self.masters[master].address).unwrap()
     }
 }
 
-pub(crate) fn dialler(dir: &Path) -> Dialler {
-    Dialler::from_dir(dir).unwrap()
+pub(crate) fn dialler(dir: &Path) -> MasterDialler {
+    MasterDialler::from_dir(dir).unwrap()
 }

@@ -15,7 +15,9 @@ use tokio_rustls::TlsConnector;
 use super::*;
 use crate::authority::NODE_DNS_NAME;
 use crate::dial::{private_key, provider, root_store};
-use crate::{CertAuthority, Dialler, IssuedCert, lifetime_ms, new_metrics_token, save_identity};
+use crate::{
+    CertAuthority, IssuedCert, MasterDialler, lifetime_ms, new_metrics_token, save_identity,
+};
 
 /// Generous enough that reaching it means a hang.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -55,7 +57,7 @@ impl MetricsNode {
         let dir = tempfile::tempdir().unwrap();
         let cert = issue(&authority, AccessRole::Node, "n1");
         save_identity(dir.path(), &authority, &cert).unwrap();
-        let acceptor = NodeAcceptor::new(Dialler::from_dir(dir.path()).unwrap());
+        let acceptor = NodeAcceptor::new(MasterDialler::from_dir(dir.path()).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let auth = MonitoringAuth::for_node(&acceptor, Some(dir.path()), AccessRole::READERS);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use berth_api::{Request, Response};
 use berth_step::engine::{EngineConfig, EngineEffect, EngineInput, OnFailure, StepEngine};
 use berth_step::link::LinkRequest;
-use berth_types::job_rules::GUARANTEES_SINCE;
+use berth_types::cluster_version::GUARANTEES_SINCE;
 use berth_types::{AttemptPhase, JobChange, StepExit, StepRecord, TaskKey};
 
 use super::{ChaosEvent, ChaosSim};

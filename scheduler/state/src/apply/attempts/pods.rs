@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::attempt::EXIT_UNKNOWN;
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::pods::{
     JobPods, PodRef, PodReport, PodStop, PodStopKind, PodTakeover, PodTransition, PodUpdate,
 };

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::job_rules::RELEASE_0_5;
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
 use berth_types::{
     AttemptEnd, AttemptPhase, GroupSpec, JobId, LostNodePolicy, NodeId, Rank, StopScope, TaskExit,

@@ -1,6 +1,6 @@
 //! Dispatches users' changes to submitted jobs, and implements requeueing and admin holds.
 
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{AdminChange, AttemptEnd, EvictionCause, JobChange, JobId};
 
 use crate::apply::Rejection;

@@ -1,7 +1,7 @@
 //! Holds and releases jobs.
 
 use berth_types::JobId;
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::notifications::NotifyTrigger;
 
 use crate::apply::Rejection;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::units::pluralise;
 use berth_types::{

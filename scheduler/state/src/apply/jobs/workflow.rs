@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::job_rules::RELEASE_0_3;
+use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::workflow::WorkflowGraph;
 use berth_types::{DependencyKind, JobDependency, JobId, JobSpec, ValidationError};
 

@@ -1,0 +1,19 @@
+//! The cluster versions that gate settings, commands and rules of `apply`.
+
+/// The cluster version that introduced start rules, task rules, placement rules and arrays.
+pub(crate) const RULES_SINCE: u32 = 6;
+/// The cluster version that introduced `JobEnvironment`.
+pub const SETUP_SINCE: u32 = 7;
+/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: job templates, workflows, queue
+/// limits, usage, services, metrics, notifications, resizing, batch jobs, revisions and pods. Versions 8 to 14 are
+/// [`crate::unreleased`].
+pub const RELEASE_0_3: u32 = 15;
+/// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for
+/// all steps.
+pub const GUARANTEES_SINCE: u32 = 16;
+/// The cluster version from which masters keep a job's original request, and resolve its queues when they plan. It also
+/// introduced atomic updates, roles with their own launcher and world, hardware warnings, node reboot and removal,
+/// restricted API keys and their usage, per-replica models, teams, QOS and admin holds.
+pub const REQUESTS_SINCE: u32 = 17;
+/// The cluster version of release 0.5.0. Commands and rules of `apply` that 0.4.0 lacks need it.
+pub const RELEASE_0_5: u32 = 18;
