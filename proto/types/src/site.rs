@@ -69,7 +69,7 @@ fn unknown_name_error(field: &str, kind: &str, name: &str) -> ValidationError {
 
 impl SiteConfig {
     /// The newest cluster version that added a setting.
-    pub const VERSION: u32 = crate::job_rules::RELEASE_0_5;
+    pub const VERSION: u32 = crate::cluster_version::RELEASE_0_5;
 
     /// A team and its ancestors, with their names. Bounded even if parents form a cycle.
     pub fn lineage(&self, name: &str) -> impl Iterator<Item = (&String, &Team)> + use<'_> {
