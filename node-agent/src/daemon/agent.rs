@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use berth_agent_core::env::hook_env;
 use berth_agent_core::{
-    AdoptedPhase, AdoptedTask, AgentConfig, AgentCore, AgentEffect, AgentInput, EnabledHooks,
-    HookRun, KnownMasters, PrepareError, PreparedTask, StopSignal, TaskMessage,
+    AdoptedPhase, AdoptedTask, AgentConfig, AgentCore, AgentInput, EnabledHooks, HookRun,
+    KnownMasters, PrepareError, PreparedTask, StopSignal, TaskMessage,
 };
 use berth_agent_protocol::{AgentReport, Directive};
 use berth_host::service;

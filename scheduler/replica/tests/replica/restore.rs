@@ -6,8 +6,8 @@ use berth_replica::Replica;
 use berth_state::query;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-JobFilter,    ArraySpec, AttemptEnd, Epoch, IndexRanges, JobChange, JobId, JobSpec, JobState, NodeDrain,
-    StepExit, StepRecord, TaskExit, TaskInventory, TaskKey,
+    ArraySpec, AttemptEnd, Epoch, IndexRanges, JobChange, JobFilter, JobId, JobSpec, JobState,
+    NodeDrain, StepExit, StepRecord, TaskExit, TaskInventory, TaskKey,
 };
 
 use crate::cluster::{
