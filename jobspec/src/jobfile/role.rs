@@ -119,7 +119,8 @@ mod tests {
         assert_eq!(on_group.env.len(), 1);
 
         let on_job = read("launcher = 'ray'", "", "ready = 'port'").unwrap();
-        for spec in [on_group, on_job] {
+        let capitalised = read("launcher = 'ray'", "", "ready = 'port'\nworld = 'Group'").unwrap();
+        for spec in [on_group, on_job, capitalised] {
             assert_eq!(spec.groups[0].resources.ports, 3);
             assert_eq!(spec.groups[1].resources.ports, 0);
             assert!(spec.groups[0].gang && spec.groups[1].gang);

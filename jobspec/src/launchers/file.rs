@@ -126,8 +126,8 @@ fn insert_group_default(groups: &mut [Value], name: &str, value: &Value) {
 
 /// True for a group that the job's launcher does not start.
 fn has_own_world(group: &Map<String, Value>) -> bool {
-    match group.get("world") {
-        Some(world) => world == "group",
+    match group.get("world").and_then(Value::as_str) {
+        Some(world) => world.eq_ignore_ascii_case("group"),
         None => group.contains_key("launcher") || group.contains_key("ready"),
     }
 }
