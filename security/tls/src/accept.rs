@@ -242,12 +242,12 @@ impl ConnectionRegistry {
 
     /// Adds revocations to the existing ones.
     pub(crate) fn revoke(&self, revocations: impl Iterator<Item = (CertIdentity, u64)>) {
-        let mut revoked = self.lock().revoked.clone();
+        let mut state = self.lock();
         for (identity, max_serial) in revocations {
-            let current = revoked.entry(identity).or_default();
+            let current = state.revoked.entry(identity).or_default();
             *current = max_serial.max(*current);
         }
-        self.set_revoked(revoked);
+        state.close_revoked();
     }
 
     fn close_expired(&self, now_ms: u64) {
@@ -256,11 +256,17 @@ impl ConnectionRegistry {
 
     fn set_revoked(&self, revoked: BTreeMap<CertIdentity, u64>) {
         let mut state = self.lock();
-        state.connections.retain(|_, connection| {
-            let leaf = connection.leaf.as_ref();
-            leaf.is_none_or(|leaf| !is_revoked(&revoked, leaf))
-        });
         state.revoked = revoked;
+        state.close_revoked();
+    }
+}
+
+impl RegistryState {
+    fn close_revoked(&mut self) {
+        self.connections.retain(|_, connection| {
+            let leaf = connection.leaf.as_ref();
+            leaf.is_none_or(|leaf| !is_revoked(&self.revoked, leaf))
+        });
     }
 }
 
@@ -584,6 +590,23 @@ mod tests {
     use crate::describe_failure;
 
     const DAY_MS: u64 = 24 * 3_600_000;
+
+    #[test]
+    fn concurrent_revocations_are_all_kept() {
+        let registry = &ConnectionRegistry::default();
+        std::thread::scope(|scope| {
+            for thread in 0..4 {
+                scope.spawn(move || {
+                    for node in 0..200 {
+                        let name = format!("n{thread}-{node}");
+                        let identity = CertIdentity::new(AccessRole::Node, name).unwrap();
+                        registry.revoke(std::iter::once((identity, 1)));
+                    }
+                });
+            }
+        });
+        assert_eq!(registry.lock().revoked.len(), 800);
+    }
 
     #[tokio::test]
     async fn clock_skew_is_named_in_error() {
