@@ -230,12 +230,6 @@ impl AttemptCheckpoints {
         reported: ReportedCheckpoint,
     ) -> Result<Option<CompleteCheckpoint>, String> {
         let pending = self.pending_for(&reported, CheckpointPhase::Collecting)?;
-        if pending.path != reported.path || pending.shards != reported.shards {
-            return Err(format!(
-                "step {} was reported before with directory {} and {} shards",
-                reported.step, pending.path, pending.shards
-            ));
-        }
         pending.reporters.insert(key);
         pending.trains_on &= reported.trains_on;
         if pending.phase != CheckpointPhase::Collecting {
@@ -270,7 +264,7 @@ impl AttemptCheckpoints {
         Ok(())
     }
 
-    /// Validates a shard's number, and returns its checkpoint, which is created in `initial_phase` if it is new.
+    /// Validates a shard, and returns its checkpoint, which is created in `initial_phase` if it is new.
     fn pending_for(
         &mut self,
         reported: &ReportedCheckpoint,
@@ -295,6 +289,12 @@ impl AttemptCheckpoints {
                 reporters: BTreeSet::new(),
                 phase: initial_phase,
             });
+        if pending.path != reported.path || pending.shards != reported.shards {
+            return Err(format!(
+                "step {} was reported before with directory {} and {} shards",
+                reported.step, pending.path, pending.shards
+            ));
+        }
         Ok(pending)
     }
 
@@ -326,4 +326,37 @@ fn ack(key: TaskKey, step: u64, result: Result<(), String>) -> AgentEffect {
         reason: result.err().unwrap_or_default(),
     };
     AgentEffect::SendToTask { key, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::Rank;
+
+    use super::*;
+
+    #[test]
+    fn shared_shard_must_match_earlier_shards_of_its_step() {
+        let key = TaskKey {
+            job: JobId(1),
+            epoch: Epoch(1),
+            rank: Rank(0),
+        };
+        let mut attempt = AttemptCheckpoints::default();
+        let mut add = |path: &str, shards| {
+            let reported = ReportedCheckpoint {
+                step: 10,
+                path: path.to_owned(),
+                files: Vec::new(),
+                save_ms: 0,
+                trains_on: false,
+                shard: 0,
+                shards,
+            };
+            attempt.add_shared_shard(key, &reported)
+        };
+        assert_eq!(add("/c/a", 2), Ok(()));
+        assert!(add("/c/b", 2).is_err());
+        assert!(add("/c/a", 3).is_err());
+        assert_eq!(add("/c/a", 2), Ok(()));
+    }
 }
