@@ -13,20 +13,24 @@ pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
     Some((parent, start))
 }
 
+/// A value from `/proc/PID/status`. That file includes the process's name, which need not be UTF-8.
+fn status_field(pid: u32, label: &str) -> Option<String> {
+    let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+    Some(value.trim().to_owned())
+}
+
 pub(crate) fn has_signal_handler(pid: Pid, signal: u32) -> bool {
-    let pid = pid.as_raw_nonzero();
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let hex = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    let caught = hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    let hex = status_field(pid.as_raw_nonzero().get().cast_unsigned(), "SigCgt:");
+    let caught = hex.and_then(|hex| u64::from_str_radix(&hex, 16).ok());
     // Bit 0 of the mask stands for signal 1.
     caught.is_some_and(|mask| (mask >> signal.saturating_sub(1)) & 1 == 1)
 }
 
 /// A process's real UID, which identifies who started it even if the program is setuid.
 pub(crate) fn real_uid(pid: u32) -> Option<u32> {
-    let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    let ids = status_field(pid, "Uid:")?;
     ids.split_whitespace().next()?.parse().ok()
 }
 
@@ -53,7 +57,7 @@ impl NonUtf8Process {
         use std::os::unix::process::CommandExt;
         let mut child = std::process::Command::new("sh")
             .arg("-c")
-            .arg(r"printf '\377) (\376' > /proc/$$/comm && echo && read forever")
+            .arg(r"trap : ALRM; printf '\377) (\376' > /proc/$$/comm && echo && read forever")
             .env(crate::keeper::orphans::TASK_DIR_VARIABLE, task_dir)
             .stdin(std::process::Stdio::piped())
             .stdout(std::process::Stdio::piped())
@@ -73,5 +77,27 @@ impl Drop for NonUtf8Process {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::Signal;
+
+    use super::*;
+
+    #[test]
+    fn signal_handler_is_found_despite_non_utf8_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let process = NonUtf8Process::start(dir.path());
+        let pid = Pid::from_child(&process.0);
+        assert!(has_signal_handler(
+            pid,
+            Signal::ALARM.as_raw().cast_unsigned()
+        ));
+        assert!(!has_signal_handler(
+            pid,
+            Signal::KILL.as_raw().cast_unsigned()
+        ));
     }
 }
