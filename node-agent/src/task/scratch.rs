@@ -194,9 +194,9 @@ impl ScratchDirs {
         crate::blocking::spawn(move || {
             for dir in trash {
                 // Processes that are being killed may still make files.
-                let removed = std::fs::remove_dir_all(&dir).or_else(|_| {
+                let removed = directories::remove(&dir).or_else(|_| {
                     std::thread::sleep(std::time::Duration::from_secs(1));
-                    std::fs::remove_dir_all(&dir)
+                    directories::remove(&dir)
                 });
                 if let Err(error) = removed {
                     tracing::warn!(%error, dir = %dir.display(), "cannot delete a job's scratch directory");
