@@ -408,6 +408,8 @@ impl Keeper {
             self.journal.write()
         };
         self.journal_failed = written.is_err();
+        // After a failure, an overdue deadline would wake the loop at once instead of after `JOURNAL_RETRY_DELAY`.
+        self.announce_at = None;
         if let Err(error) = written {
             let error = &error as &dyn std::error::Error;
             tracing::error!(
@@ -417,7 +419,6 @@ impl Keeper {
             return;
         }
         self.must_sync = false;
-        self.announce_at = None;
         for reply in std::mem::take(&mut self.announcements) {
             self.broadcast(&reply);
         }
