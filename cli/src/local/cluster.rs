@@ -130,7 +130,14 @@ fn write_configs(dir: &Path, spec: &LocalClusterSpec) -> Result<LocalClusterFile
     let addresses: Vec<String> = masters.iter().map(|m| m.address.clone()).collect();
     for (index, agent) in (0..).zip(&agents) {
         let paths = layout::agent(dir, &agent.name);
-        daemons::write_agent(&paths, &agent.name, index, &addresses, &spec.agent)?;
+        daemons::write_agent(
+            &paths,
+            &agent.name,
+            index,
+            spec.agents,
+            &addresses,
+            &spec.agent,
+        )?;
     }
     let cluster = LocalClusterFile { masters, agents };
     cluster.save(dir)?;

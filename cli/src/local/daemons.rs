@@ -1,6 +1,7 @@
 //! The two daemons' configuration files and command lines, as far as a local cluster needs them.
 
 use std::fs::Permissions;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -13,13 +14,13 @@ use crate::process::find_binary;
 
 pub(crate) const SCHEDULER: &str = "berth-scheduler";
 pub(crate) const AGENT: &str = "berth-agent";
-/// Ports that each agent of a local cluster leases to gangs.
-const PORTS_PER_AGENT: u16 = 200;
+/// Ports that each agent of a local cluster leases to gangs, unless there are too many agents for that.
+const PORTS_PER_AGENT: u32 = 200;
 /// Gang ports start here, below the range that the kernel hands out by itself.
-const FIRST_PORT: u16 = 20_000;
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
-/// Each cluster uses one of this many port blocks, chosen by pid, so that clusters on one machine rarely collide.
-const PORT_BLOCKS: u16 = 10;
+const FIRST_PORT: u32 = 20_000;
+const FIRST_EPHEMERAL_PORT: u32 = 32_768;
+/// Each cluster starts at one of this many port blocks, chosen by pid, so that clusters on one machine rarely collide.
+const PORT_BLOCKS: u32 = 10;
 /// The host part of the first agent's loopback address.
 const FIRST_AGENT_HOST: u16 = 11;
 
@@ -229,16 +230,17 @@ pub(crate) fn write_agent(
     paths: &DaemonPaths,
     name: &str,
     index: u16,
+    agents: u32,
     masters: &[String],
     settings: &LocalAgentSettings,
 ) -> Result<(), CliError> {
-    let first = first_port(index);
+    let ports = agent_ports(index, agents, std::process::id());
     let mut config = json!({
         "name": name,
         "data_dir": path_text(&paths.data())?,
         "masters": masters,
         "address": agent_address(index),
-        "ports": format!("{first}-{}", first + PORTS_PER_AGENT - 1),
+        "ports": format!("{}-{}", ports.start, ports.end - 1),
         // All agents would bind the same metrics port.
         "metrics": "off",
         "accounts": "agent",
@@ -273,10 +275,14 @@ pub(crate) fn write_agent(
 }
 
 /// Each agent has ports of its own, since all of them share the host.
-fn first_port(index: u16) -> u16 {
-    let block = u16::try_from(std::process::id() % u32::from(PORT_BLOCKS)).unwrap_or(0);
-    let block_size = (FIRST_EPHEMERAL_PORT - FIRST_PORT) / PORT_BLOCKS;
-    FIRST_PORT + block * block_size + (index * PORTS_PER_AGENT) % block_size
+fn agent_ports(index: u16, agents: u32, pid: u32) -> Range<u32> {
+    let total = FIRST_EPHEMERAL_PORT - FIRST_PORT;
+    let per_agent = (total / agents).clamp(1, PORTS_PER_AGENT);
+    let slots = total / per_agent;
+    let first_slot = (pid % PORT_BLOCKS) * (slots / PORT_BLOCKS);
+    let slot = (first_slot + u32::from(index)) % slots;
+    let first = FIRST_PORT + slot * per_agent;
+    first..first + per_agent
 }
 
 /// Returns the arguments that start a daemon.
@@ -312,13 +318,16 @@ mod tests {
 
     #[test]
     fn agents_of_one_cluster_share_no_port() {
-        let mut ranges: Vec<u16> = (0..6).map(first_port).collect();
-        ranges.dedup();
-        assert_eq!(ranges.len(), 6);
-        for pair in ranges.windows(2) {
-            assert!(pair[1] >= pair[0] + PORTS_PER_AGENT, "{ranges:?}");
+        for agents in [6_u16, 8, 63, 64, 400] {
+            for pid in 0..PORT_BLOCKS {
+                let mut used = std::collections::BTreeSet::new();
+                for port in (0..agents).flat_map(|index| agent_ports(index, agents.into(), pid)) {
+                    assert!((FIRST_PORT..FIRST_EPHEMERAL_PORT).contains(&port));
+                    assert!(used.insert(port), "port {port} with {agents} agents");
+                }
+            }
         }
-        assert!(ranges[5] + PORTS_PER_AGENT <= FIRST_EPHEMERAL_PORT);
+        assert_eq!(agent_ports(5, 6, 0), 21_000..21_200);
     }
 
     #[test]
