@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use berth_client::Client;
 use serde_json::json;
 
 use super::load::{self, JobIdRange, LoadConfig, RequestMix, StopCondition, trivial_job};
@@ -43,12 +44,40 @@ pub(super) async fn report(context: &CommandContext, args: &BenchSubmitArgs) -> 
         first: u64::MAX,
         last: 0,
     };
+    let readings = measure_backlogs(context, args, &client, dir, &mut job_ids).await;
+    if !target.is_temporary {
+        let cancelled = cancel_bench_jobs(&client, &context.user(), job_ids).await;
+        // Undrain only after cancelling, or the nodes would start the jobs.
+        for name in drained {
+            client.undrain(&name).await?;
+        }
+        cancelled?;
+    }
+    let readings = readings?;
+
+    let mut restart_time = None;
+    if target.is_temporary {
+        restart_time = Some(measure_restart(dir, &temporary_cluster(args)).await?);
+    }
+    let output = render(context, args.jobs, &readings, restart_time);
+    context.printer.print(&output)?;
+    Ok(0)
+}
+
+/// Reads the masters' memory at each backlog size, and widens `job_ids` to include the submitted jobs.
+async fn measure_backlogs(
+    context: &CommandContext,
+    args: &BenchSubmitArgs,
+    client: &Client,
+    dir: &Path,
+    job_ids: &mut JobIdRange,
+) -> Result<[MemoryReading; 3], CliError> {
     let mut pending = 0;
     let mut readings: [MemoryReading; 3] = Default::default();
     for (reading, backlog) in readings.iter_mut().zip([0, SMALL_BACKLOG, args.jobs]) {
         if backlog > pending {
             let load = LoadConfig {
-                master: leader_address(&client).await?,
+                master: leader_address(client).await?,
                 dialler: client.dialler(),
                 connections: args.connections,
                 clients: args.clients.min(MAX_CLIENTS),
@@ -67,21 +96,7 @@ pub(super) async fn report(context: &CommandContext, args: &BenchSubmitArgs) -> 
             .filter_map(|(id, process)| Some((id, process.memory_bytes()?)))
             .collect();
     }
-
-    let mut restart_time = None;
-    if target.is_temporary {
-        restart_time = Some(measure_restart(dir, &temporary_cluster(args)).await?);
-    } else {
-        let cancelled = cancel_bench_jobs(&client, &context.user(), job_ids).await;
-        // Undrain only after cancelling, or the nodes would start the jobs.
-        for name in drained {
-            client.undrain(&name).await?;
-        }
-        cancelled?;
-    }
-    let output = render(context, args.jobs, &readings, restart_time);
-    context.printer.print(&output)?;
-    Ok(0)
+    Ok(readings)
 }
 
 /// Restarts all masters and returns the time until a leader answers.
