@@ -1,14 +1,14 @@
-//! Atomic, durable file replacement.
+//! Atomic, durable file replacement, and private temporary directories.
 //!
 //! `tempfile` creates a sibling file, renames it, and removes it on drop. This module adds permissions, a recognisable
 //! name, and syncs of the file and its directory, so that the replacement is also atomic across a power cut.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use tempfile::{Builder, NamedTempFile};
+use tempfile::{Builder, NamedTempFile, TempDir};
 
 /// Suffix of files that are being written. Only a killed writer leaves one behind.
 pub const UNFINISHED_SUFFIX: &str = ".unfinished";
@@ -74,6 +74,14 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Creates a temporary directory that only its owner can enter. By default, `tempfile` leaves that to the umask.
+pub fn private_temp_dir(prefix: &str) -> io::Result<TempDir> {
+    Builder::new()
+        .prefix(prefix)
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
+}
+
 fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -84,9 +92,15 @@ fn parent_dir(path: &Path) -> &Path {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn private_temp_dir_is_closed_to_others() {
+        let dir = private_temp_dir("berth-test-").unwrap();
+        let mode = dir.path().metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
+    }
 
     #[test]
     fn unfinished_file_leaves_the_old_contents() {

@@ -15,7 +15,7 @@ pub mod service;
 pub mod subprocess;
 pub mod terminal;
 
-pub use file::{AtomicFile, UNFINISHED_SUFFIX, sync_dir, write_atomically};
+pub use file::{AtomicFile, UNFINISHED_SUFFIX, private_temp_dir, sync_dir, write_atomically};
 pub use input::{read_small, read_small_text};
 pub use output::OutputTarget;
 pub use peer::peer_uid;

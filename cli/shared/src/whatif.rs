@@ -1,7 +1,5 @@
 //! The arguments of `berth what-if`, and the simulator command that evaluates them on a snapshot of the cluster.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use berth_client::Client;
@@ -54,11 +52,7 @@ pub struct WhatIfArgs {
 
 /// Creates a temporary directory that only its owner can enter: a snapshot contains the environment of every job.
 pub fn private_snapshot_dir(prefix: &str) -> Result<TempDir, CliError> {
-    tempfile::Builder::new()
-        .prefix(prefix)
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir()
-        .map_err(|e| CliError::file(std::env::temp_dir(), e))
+    berth_host::private_temp_dir(prefix).map_err(|e| CliError::file(std::env::temp_dir(), e))
 }
 
 /// Builds the simulator command. The returned directory holds its input files, and must outlive it.

@@ -38,7 +38,7 @@ pub(super) fn submit_latency(
     target: &BenchTarget,
     extra_args: &[&str],
 ) -> Result<Histogram<u64>, CliError> {
-    let scratch = tempfile::tempdir()?;
+    let scratch = berth_host::private_temp_dir("berth-bench-")?;
     let job = scratch.path().join("hello.toml");
     let text = "command = [\"echo\", \"hello\"]\ncpus = 0\nlabels = { berth-bench = \"1\" }\n";
     std::fs::write(&job, text).map_err(|e| CliError::file(&job, e))?;

@@ -40,7 +40,7 @@ impl BenchTarget {
                 _guard: None,
             });
         }
-        let scratch = tempfile::Builder::new().prefix("berth-bench-").tempdir()?;
+        let scratch = berth_host::private_temp_dir("berth-bench-")?;
         let guard = TempClusterGuard { scratch };
         let mut started = cluster::start(guard.scratch.path(), plan)?;
         started.wait_ready(READY_TIMEOUT).await?;

@@ -110,10 +110,7 @@ fn find_pmix_library(host: &CommandHost, plan: &TaskPlan) -> PathBuf {
 }
 
 fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<MpiServer, String> {
-    let dir = tempfile::Builder::new()
-        .prefix("pmix")
-        .tempdir()
-        .map_err(|error| error.to_string())?;
+    let dir = berth_host::private_temp_dir("pmix").map_err(|error| error.to_string())?;
     let job = format!("berth.{}.{}", plan.job, plan.step);
     let path = dir.path().to_string_lossy();
     let (events, inbox) = channel();

@@ -153,7 +153,7 @@ pub(crate) fn down(context: &CommandContext, args: &DownArgs) -> CliResult {
 pub(crate) async fn dev(context: &CommandContext, args: &DevArgs) -> CliResult {
     // Install the handlers first, so that no signal kills this process and orphans the daemons.
     let shutdown = shutdown_signal()?;
-    let scratch = tempfile::Builder::new().prefix("berth-dev-").tempdir()?;
+    let scratch = berth_host::private_temp_dir("berth-dev-")?;
     let dir = context.sources.dir.as_deref().unwrap_or(scratch.path());
     let uses_real_gpus = args.gpus.is_none() && gpus::has_real()?;
     let spec = LocalClusterSpec {

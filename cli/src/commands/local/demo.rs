@@ -18,7 +18,7 @@ const DEFAULT_JOBS_PER_NODE: u32 = 2;
 
 pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult {
     let shutdown = shutdown_signal()?;
-    let scratch = tempfile::Builder::new().prefix("berth-demo-").tempdir()?;
+    let scratch = berth_host::private_temp_dir("berth-demo-")?;
     let dir = scratch.path();
     let spec = LocalClusterSpec {
         master: LocalMasterSettings {
