@@ -1,5 +1,5 @@
 //! Operating system helpers that Berth's binaries share: atomic file replacement, service manager notifications,
-//! running hooks, measuring process trees, and identifying local callers.
+//! running subprocesses, measuring process trees, and identifying local callers.
 //!
 //! Must not know who is calling, or what files mean. Start reading at [`AtomicFile`], and for daemons also at
 //! [`service`].

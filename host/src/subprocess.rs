@@ -1,8 +1,8 @@
-//! Runs an operator's hook with a timeout. Its output is always drained, so a verbose hook neither blocks nor dies of
-//! `SIGPIPE`.
+//! Runs a short-lived program, such as an operator's hook. Its output is always drained, so a verbose program neither
+//! blocks nor dies of `SIGPIPE`.
 
 use std::io;
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -27,7 +27,7 @@ pub enum StdoutMode {
     AtMost(usize),
 }
 
-/// How to run a hook.
+/// How to run a program.
 #[derive(Clone, Copy, Debug)]
 pub struct Subprocess<'a> {
     /// The process is killed after this time.
@@ -66,6 +66,22 @@ pub struct ProcessOutput {
     pub stderr: Vec<u8>,
 }
 
+impl ProcessOutput {
+    /// Returns the output of a process that exited, whatever its status.
+    pub fn into_exited(self) -> io::Result<Output> {
+        let status = self.status.map_err(|error| match error {
+            SubprocessError::Io(error) => error,
+            SubprocessError::TimedOut => io::ErrorKind::TimedOut.into(),
+            SubprocessError::TooMuchOutput => io::Error::other("too much output"),
+        })?;
+        Ok(Output {
+            status,
+            stdout: self.stdout,
+            stderr: self.stderr,
+        })
+    }
+}
+
 struct KillGroupOnDrop(Pid);
 
 impl Drop for KillGroupOnDrop {
@@ -75,6 +91,14 @@ impl Drop for KillGroupOnDrop {
 }
 
 impl Subprocess<'_> {
+    /// Captures all standard output, without a time limit.
+    pub const CAPTURE: Self = Self {
+        timeout: Duration::MAX,
+        input: &[],
+        stdout: StdoutMode::AtMost(usize::MAX),
+        kill_group: false,
+    };
+
     /// Runs `command` until it exits. Background processes that hold its pipes open do not delay the result.
     pub async fn run(self, command: Command) -> ProcessOutput {
         let mut stdout = Vec::new();
@@ -85,6 +109,23 @@ impl Subprocess<'_> {
             stdout,
             stderr,
         }
+    }
+
+    /// Like [`Self::run`], for synchronous callers. A timeout is an error of the kind `TimedOut`.
+    pub fn run_blocking(self, command: std::process::Command) -> io::Result<Output> {
+        let run = move || -> io::Result<Output> {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            runtime.block_on(self.run(command.into())).into_exited()
+        };
+        // The caller's thread may already drive a runtime, and runtimes cannot be nested.
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, run)?;
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     async fn supervise(
@@ -178,5 +219,35 @@ impl<'a> PipeCapture<'a> {
             self.buffer.drain(..excess);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str) -> std::process::Command {
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", script]);
+        command
+    }
+
+    #[tokio::test]
+    async fn blocking_run_captures_output_inside_a_runtime() {
+        let command = shell("head -c 200000 /dev/zero; echo failed >&2; exit 3");
+        let output = Subprocess::CAPTURE.run_blocking(command).unwrap();
+        assert_eq!(output.status.code(), Some(3));
+        assert_eq!(output.stdout.len(), 200_000);
+        assert_eq!(output.stderr, b"failed\n");
+    }
+
+    #[test]
+    fn blocking_run_times_out() {
+        let subprocess = Subprocess {
+            timeout: Duration::from_millis(10),
+            ..Subprocess::CAPTURE
+        };
+        let error = subprocess.run_blocking(shell("exec sleep 60")).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -1,10 +1,9 @@
 //! The web UI's POST endpoints. Each acts with the permissions of the signed-in user.
 
-use std::process::Stdio;
-
 use axum::http::StatusCode;
 use berth_cli_shared::whatif::{WhatIfArgs, simulator_command};
 use berth_client::change::{hold, release, requeue};
+use berth_host::subprocess::Subprocess;
 use berth_job::jobfile::duration_ms;
 use berth_types::{GroupSpec, JobSpec, MILLI, PolicyChange, PolicyMode, WorkerResources};
 use serde_json::{Value, json};
@@ -135,9 +134,8 @@ async fn what_if(
     }
     let jobs = Vec::from_iter(hypothetical_job(caller, params)?);
 
-    let (mut command, _scratch) =
-        simulator_command(Some(&caller.client), &args, &jobs, "json").await?;
-    let output = command.stdin(Stdio::null()).output().await;
+    let (command, _scratch) = simulator_command(Some(&caller.client), &args, &jobs, "json").await?;
+    let output = Subprocess::CAPTURE.run(command).await.into_exited();
     let output = output.map_err(CliError::from)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     let failed = |_| UiError::bad_request(stderr.trim().trim_start_matches("error: "), "");

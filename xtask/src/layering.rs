@@ -40,7 +40,10 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("berth-config", &["berth-types"]),
     ("berth-template", &["berth-types"]),
     ("berth-host", &[]),
-    ("berth-accounts", &["berth-config", "berth-types"]),
+    (
+        "berth-accounts",
+        &["berth-config", "berth-host", "berth-types"],
+    ),
     (
         "berth-proto",
         &["berth-api", "berth-agent-protocol", "berth-types"],

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use berth_host::subprocess::Subprocess;
 use serde_json::{Value, json};
 
 use super::latency::submit_latency;
@@ -56,6 +57,8 @@ fn agent_start_costs() -> Option<Value> {
         return None;
     }
     let agent = DaemonBinaries::find().ok()?.agent;
-    let output = Command::new(agent).arg("start-cost").output().ok()?;
+    let mut command = Command::new(agent);
+    command.arg("start-cost");
+    let output = Subprocess::CAPTURE.run_blocking(command).ok()?;
     serde_json::from_slice(&output.stdout).ok()
 }

@@ -9,6 +9,7 @@ mod jobs;
 use std::process::Command;
 
 use berth_api::diagnosis::{Diagnosis, DiagnosisStatus};
+use berth_host::subprocess::Subprocess;
 use berth_types::{NodeView, hostlist};
 use serde_json::json;
 
@@ -71,7 +72,9 @@ pub(crate) async fn run(context: &CommandContext, args: &DoctorArgs) -> CliResul
 /// Runs `berth-agent doctor` on this machine and returns its standard output.
 fn run_agent_doctor(options: &[&str]) -> Result<Vec<u8>, CliError> {
     let program = find_binary(AGENT)?;
-    let output = Command::new(&program).arg("doctor").args(options).output();
+    let mut command = Command::new(&program);
+    command.arg("doctor").args(options);
+    let output = Subprocess::CAPTURE.run_blocking(command);
     let output = output.map_err(|e| CliError::file(&program, e))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);

@@ -3,11 +3,12 @@
 use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_client::local_cluster::{AgentEntry, LocalClusterFile, MasterEntry};
+use berth_host::subprocess::Subprocess;
 use berth_types::{NodeState, NodeView};
 
 use super::daemons::{
@@ -356,19 +357,16 @@ fn stop_keeper(paths: &DaemonPaths) -> Result<bool, CliError> {
     }
     let keeper = keeper_process(paths);
     let program = DaemonBinaries::find()?.agent;
-    let mut child = Command::new(&program)
-        .args(daemons::keeper_stop_args(paths)?)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .map_err(|e| CliError::file(&program, e))?;
-    let deadline = Instant::now() + KEEPER_GRACE;
-    while child.try_wait()?.is_none() {
-        if Instant::now() > deadline {
-            child.kill()?;
-        }
-        std::thread::sleep(Duration::from_millis(5));
+    let mut command = Command::new(&program);
+    command.args(daemons::keeper_stop_args(paths)?);
+    let subprocess = Subprocess {
+        timeout: KEEPER_GRACE,
+        ..Subprocess::CAPTURE
+    };
+    if let Err(error) = subprocess.run_blocking(command)
+        && error.kind() != std::io::ErrorKind::TimedOut
+    {
+        return Err(CliError::file(&program, error));
     }
     // Kill a keeper that ignored the request.
     if let Some(keeper) = keeper

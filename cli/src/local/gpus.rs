@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use berth_api::diagnosis::GpuProbeCounts;
+use berth_host::subprocess::Subprocess;
 use berth_types::NodeView;
 
 use super::daemons::AGENT;
@@ -15,10 +16,10 @@ use crate::process::find_binary;
 /// True if NVIDIA's driver lists a GPU.
 pub(crate) fn has_real() -> Result<bool, CliError> {
     let program = find_binary(AGENT)?;
-    let output = Command::new(&program)
-        .args(["doctor", "--gpus"])
-        .stderr(Stdio::null())
-        .output()
+    let mut command = Command::new(&program);
+    command.args(["doctor", "--gpus"]);
+    let output = Subprocess::CAPTURE
+        .run_blocking(command)
         .map_err(|e| CliError::file(&program, e))?;
     let visible: GpuProbeCounts = serde_json::from_slice(&output.stdout).unwrap_or_default();
     if let Some(reason) = visible.failure

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use berth_client::local_cluster::cluster_file;
+use berth_host::subprocess::Subprocess;
 
 use crate::failure::CliError;
 
@@ -66,7 +67,8 @@ pub(crate) fn agent(dir: &Path, name: &str) -> DaemonPaths {
 pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
     std::fs::remove_dir_all(dir).or_else(|_| {
         let mut chmod = Command::new("chmod");
-        chmod.args(["-R", "u+rwX", "--"]).arg(dir).output()?;
+        chmod.args(["-R", "u+rwX", "--"]).arg(dir);
+        Subprocess::CAPTURE.run_blocking(chmod)?;
         std::fs::remove_dir_all(dir)
     })
 }

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use berth_host::subprocess::Subprocess;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use ignore::{Match, WalkBuilder};
 
@@ -78,10 +79,11 @@ fn tracked_by_git(root: &Path, warnings: &mut Vec<String>) -> BTreeSet<PathBuf> 
 
 /// Returns the NUL-separated names in git's index, or the error message.
 fn git_ls_files(root: &Path) -> Result<Vec<u8>, String> {
-    let output = Command::new("git")
-        .current_dir(root)
-        .args(["ls-files", "-z", "--cached", "--recurse-submodules"])
-        .output()
+    let mut git = Command::new("git");
+    git.current_dir(root)
+        .args(["ls-files", "-z", "--cached", "--recurse-submodules"]);
+    let output = Subprocess::CAPTURE
+        .run_blocking(git)
         .map_err(|error| error.to_string())?;
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).into_owned());

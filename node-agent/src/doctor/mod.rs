@@ -5,9 +5,10 @@ mod host;
 
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use berth_api::diagnosis::{Diagnosis, DiagnosisStatus};
+use berth_host::subprocess::Subprocess;
 
 use crate::launch::container::{ContainerRuntime, RuntimeKind};
 
@@ -58,11 +59,9 @@ fn diagnose_runtime(runtime: &ContainerRuntime) -> Option<Diagnosis> {
     } else {
         "--version"
     };
-    let output = Command::new(&runtime.program)
-        .arg(version_arg)
-        .env("PATH", runtime.search_path())
-        .stdin(Stdio::null())
-        .output();
+    let mut command = Command::new(&runtime.program);
+    command.arg(version_arg).env("PATH", runtime.search_path());
+    let output = Subprocess::CAPTURE.run_blocking(command);
     if output.is_ok_and(|output| output.status.success()) {
         return None;
     }

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use berth_host::subprocess::Subprocess;
 use berth_types::BindMount;
 use berth_types::slurm_job::TASKS_COMMAND;
 
@@ -21,7 +22,8 @@ fn loader_path() -> String {
 /// Mounts for a program's dynamic loader and libraries; empty if it is statically linked.
 pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
     let mut ldd = Command::new(program);
-    let listing = ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1").output();
+    ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1");
+    let listing = Subprocess::CAPTURE.run_blocking(ldd);
     let listing = listing.map(|output| output.stdout).unwrap_or_default();
     String::from_utf8_lossy(&listing)
         .lines()

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+use berth_host::subprocess::Subprocess;
 use berth_types::UnixAccount;
 use rustix::fs::Mode;
 use rustix::process::{geteuid, getuid};
@@ -166,8 +167,8 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
         let is_impersonating = geteuid() != getuid();
         if !is_impersonating {
             let mut rm = Command::new("/bin/rm");
-            let status = rm.args(["-rf", "--"]).arg(dir).output()?.status;
-            if status.success() {
+            rm.args(["-rf", "--"]).arg(dir);
+            if Subprocess::CAPTURE.run_blocking(rm)?.status.success() {
                 return Ok(());
             }
         }

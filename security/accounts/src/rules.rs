@@ -1,9 +1,11 @@
 //! The `[account_rules]` of a master or an agent, which map an authenticated user to a Unix account. They fail closed.
 
 use std::collections::BTreeMap;
-use std::process::{Command, Stdio};
+use std::process::Command;
+use std::time::Duration;
 
 use berth_config::ConfigSection;
+use berth_host::subprocess::Subprocess;
 use berth_types::UnixAccount;
 
 use crate::nss::{self, AccountLock};
@@ -12,7 +14,11 @@ use crate::nss::{self, AccountLock};
 const MIN_UID: u32 = 1_000;
 /// `nobody`, and the numbers that mean "no change" to the kernel.
 const RESERVED_UIDS: [u32; 4] = [65_534, 65_535, u32::MAX - 1, u32::MAX];
-const COMMAND_TIMEOUT_S: &str = "5";
+const MAPPING_COMMAND: Subprocess<'static> = Subprocess {
+    timeout: Duration::from_secs(5),
+    kill_group: true,
+    ..Subprocess::CAPTURE
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountRules {
@@ -158,10 +164,10 @@ fn run_mapping_command(command: &str, user: &str) -> Result<String, AccountError
             "{command} did not name the account of {user}: {detail}"
         ))
     };
-    let output = Command::new("timeout")
-        .args(["-s", "KILL", COMMAND_TIMEOUT_S, command, user])
-        .stdin(Stdio::null())
-        .output()
+    let mut program = Command::new(command);
+    program.arg(user);
+    let output = MAPPING_COMMAND
+        .run_blocking(program)
         .map_err(|error| unanswered(error.to_string()))?;
     let first_line = |bytes: &[u8]| {
         let text = String::from_utf8_lossy(bytes);

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use berth_client::Error;
+use berth_host::subprocess::Subprocess;
 use berth_job::site::{self, SiteEntry};
 use berth_types::site::MAX_CONFIG_BYTES;
 use berth_types::team::EVERYBODY;
@@ -63,7 +64,9 @@ async fn list_teams(
     };
 
     // `id` prints the names of the user's Unix groups, separated by NUL bytes.
-    let id_output = Command::new("id").args(["-Gnz", "--", &user]).output();
+    let mut id = Command::new("id");
+    id.args(["-Gnz", "--", &user]);
+    let id_output = Subprocess::CAPTURE.run_blocking(id);
     let groups = id_output.map(|output| output.stdout).unwrap_or_default();
     let is_in_group = |group: &String| {
         groups

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
+use berth_host::subprocess::Subprocess;
 use serde_json::json;
 
 use crate::context::CommandContext;
@@ -16,11 +17,9 @@ const ADDRESS: &str = "127.0.0.1:7600";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn enable_services() -> Result<(), CliError> {
-    let output = Command::new("systemctl")
-        .args(["enable", "--now"])
-        .args(UNITS)
-        .output();
-    let reason = match output {
+    let mut systemctl = Command::new("systemctl");
+    systemctl.args(["enable", "--now"]).args(UNITS);
+    let reason = match Subprocess::CAPTURE.run_blocking(systemctl) {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => format!("systemctl: {error}"),
