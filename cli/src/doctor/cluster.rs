@@ -4,7 +4,7 @@ use berth_api::MasterView;
 use berth_api::diagnosis::Diagnosis;
 use berth_api::diagnosis::DiagnosisStatus::{Failed, Untested, Warning};
 use berth_types::node::CERTIFICATE_EXPIRED;
-use berth_types::{HealthStage, HealthView, IsolationKind, NodeState, NodeView};
+use berth_types::{GpuFaultCause, HealthStage, HealthView, IsolationKind, NodeState, NodeView};
 
 use crate::local::gpus::has_declared_gpus;
 use crate::show::node::refuses_native_jobs;
@@ -68,7 +68,7 @@ pub(super) fn check_only_pods(node: &NodeView) -> Option<Diagnosis> {
 pub(super) fn check_node(node: &NodeView) -> Vec<Diagnosis> {
     let name = &node.spec.name;
     let reason = &node.reason;
-    if reason.starts_with(CERTIFICATE_EXPIRED) {
+    if node.has_expired_certificate() {
         let fix = "`berth join` there with a new token; see docs/operate/repairs.md";
         return vec![Diagnosis::new("agent", Failed, CERTIFICATE_EXPIRED, fix)];
     }
@@ -129,25 +129,30 @@ fn check_health(health: &HealthView, name: &str) -> Option<Diagnosis> {
         (HealthStage::Healthy, _) | (_, None) => None,
         (_, Some(gpu)) => {
             let finding = format!("GPU {gpu} is out of service: {evidence}");
-            let fix = gpu_fix(evidence, name, gpu);
+            let fix = gpu_fix(GpuFaultCause::from_evidence(evidence), name, gpu);
             Some(Diagnosis::new("driver", Failed, finding, fix))
         }
     }
 }
 
-/// Suggests a fix for an out-of-service GPU, based on the text of its latest evidence.
-fn gpu_fix(evidence: &str, name: &str, gpu: u16) -> String {
-    if evidence.contains("MIG") {
-        "create instances with `nvidia-smi mig -cgi PROFILE -C`, or turn MIG off: `nvidia-smi -i N -mig 0`".to_owned()
-    } else if evidence.contains("version mismatch") {
-        format!("load the upgraded kernel module: `berth node reboot {name}`")
-    } else if evidence.contains("compute mode") {
-        "`nvidia-smi -i N -c DEFAULT`".to_owned()
-    } else if evidence.contains("its memory") || evidence.contains("occupied") {
-        "stop the process that holds its memory; the GPU returns by itself".to_owned()
-    } else if evidence.contains("does not answer") {
-        "`berth doctor --local` there looks at the driver".to_owned()
-    } else {
-        format!("reset or replace it, then `berth node return {name} --gpu {gpu}`")
+fn gpu_fix(cause: GpuFaultCause, name: &str, gpu: u16) -> String {
+    match cause {
+        GpuFaultCause::NoMigInstances => {
+            let fix = "create instances with `nvidia-smi mig -cgi PROFILE -C`, or turn MIG off: `nvidia-smi -i N -mig 0`";
+            fix.to_owned()
+        }
+        GpuFaultCause::DriverMismatch => {
+            format!("load the upgraded kernel module: `berth node reboot {name}`")
+        }
+        GpuFaultCause::ComputeProhibited => "`nvidia-smi -i N -c DEFAULT`".to_owned(),
+        GpuFaultCause::Occupied => {
+            "stop the process that holds its memory; the GPU returns by itself".to_owned()
+        }
+        GpuFaultCause::Unresponsive => {
+            "`berth doctor --local` there looks at the driver".to_owned()
+        }
+        GpuFaultCause::Other => {
+            format!("reset or replace it, then `berth node return {name} --gpu {gpu}`")
+        }
     }
 }

@@ -8,7 +8,7 @@ use berth_client::follow::{OutputRanks, follow_to_end};
 use berth_client::logs::copy;
 use berth_client::{Client, Error, root_cause};
 use berth_proto::v1::{LogStream, LogsRequest};
-use berth_types::{FinalOutcome, JobView, NodeView};
+use berth_types::{ExitFlags, FinalOutcome, JobView, NodeView};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -89,6 +89,11 @@ impl TestJobRunner<'_> {
             .map_err(|error| untested(error.to_string(), "look at --image and --queue"))?;
 
         let refused = |error: Error| {
+            if let Error::Api(error) = &error
+                && ExitFlags::from_reason(&error.message).was_root_refused
+            {
+                return root_refusal(check);
+            }
             let reason = format!("the job was refused: {error}");
             untested(reason, fix_for_refusal(&error))
         };
@@ -119,6 +124,9 @@ impl TestJobRunner<'_> {
                     "no suitable PyTorch was found".to_owned(),
                     "activate an environment that the nodes have, or name an --image",
                 ))
+            }
+            _ if ExitFlags::from_reason(&job.reason_text).was_root_refused => {
+                Err(root_refusal(check))
             }
             _ => {
                 let finding = format!("job {id}: {}{last_line}", job.reason_text);
@@ -151,12 +159,6 @@ impl TestJobRunner<'_> {
         let fix = "your account must exist there (docs/operate/accounts.md), and its agent must be of this version";
         let job = match self.run_job(JOB_CHECK, keys, fix).await {
             Ok(job) => job,
-            // Refusing root's jobs is not a fault of the node.
-            Err(refused) if refused.finding.contains("is root, which runs no tasks") => {
-                let finding = "root runs no jobs there";
-                let fix = "run `berth doctor` without sudo";
-                return vec![Diagnosis::new(JOB_CHECK, Untested, finding, fix)];
-            }
             Err(finding) => return vec![finding],
         };
 
@@ -264,6 +266,12 @@ fn judge_gpu_isolation(visible: &GpuProbeCounts, is_isolated: bool) -> Diagnosis
         }
         None => Diagnosis::ok(GPU_CHECK, "a job with one GPU can use the driver"),
     }
+}
+
+/// Refusing root's jobs is not a fault of the node.
+fn root_refusal(check: &str) -> Diagnosis {
+    let fix = "run `berth doctor` without sudo";
+    Diagnosis::new(check, Untested, "root runs no jobs there", fix)
 }
 
 fn fix_for_refusal(error: &Error) -> &'static str {

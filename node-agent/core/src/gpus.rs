@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{GpuCondition, GpuDigest, GpuShare, JobId, TaskKey};
+use berth_types::{GpuCondition, GpuDigest, GpuFaultCause, GpuShare, JobId, TaskKey};
 
 use crate::core::{AgentCore, node_failed_to_start};
 use crate::effect::AgentEffect;
@@ -90,9 +90,7 @@ pub fn gpu_availability(
         GpuCondition::ResetRequired => return GpuAvailability::Broken("needs a reset".into()),
         GpuCondition::Unknown => return GpuAvailability::NotYet("was not heard of yet".into()),
         GpuCondition::Unresponsive => {
-            return GpuAvailability::NotYet(
-                "does not answer: its driver hangs or is not loaded".into(),
-            );
+            return GpuAvailability::NotYet(GpuFaultCause::DRIVER_HANGS.into());
         }
         GpuCondition::Answering => {}
     }
@@ -146,9 +144,7 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
         return match (&observed.processes, unmeasured) {
             (Some(_), None) => GpuAvailability::Free,
             (_, Some(process)) => held_by(process),
-            (None, None) => {
-                GpuAvailability::NotYet("does not say whether its memory is free".into())
-            }
+            (None, None) => GpuAvailability::NotYet(GpuFaultCause::MEMORY_UNKNOWN.into()),
         };
     };
     // Check the remaining memory, which can be computed only if the tenants' use is known.
@@ -159,8 +155,9 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
     match unmeasured {
         Some(process) => held_by(process),
         None => GpuAvailability::NotYet(format!(
-            "has {} MiB of its memory in use by an unknown process",
-            rest >> 20
+            "has {} MiB {}",
+            rest >> 20,
+            GpuFaultCause::MEMORY_IN_USE
         )),
     }
 }
@@ -175,7 +172,7 @@ fn held_by(process: &ObservedProcess) -> GpuAvailability {
         None => String::new(),
     };
     let pid = process.pid;
-    GpuAvailability::NotYet(format!("has its memory held by process {pid}{task}{name}"))
+    GpuAvailability::NotYet(format!("{} {pid}{task}{name}", GpuFaultCause::MEMORY_HELD))
 }
 
 /// The live tasks of a node, and those of them that hold a share of one GPU.

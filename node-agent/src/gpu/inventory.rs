@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading, GpuXid};
 use berth_agent_core::{AgentInput, GpuObservation, ObservedProcess, roster};
-use berth_types::{Epoch, GpuCondition, GpuDigest, GpuInfo, JobId, Rank, TaskKey};
+use berth_types::{Epoch, GpuCondition, GpuDigest, GpuFaultCause, GpuInfo, JobId, Rank, TaskKey};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::time::Instant;
 
@@ -206,7 +206,7 @@ impl GpuInventory {
             ProbeUpdate::Silent { reason } => {
                 self.probe_pid = None;
                 for slot in 0..self.slots.len() {
-                    let message = format!("does not answer: {reason}");
+                    let message = format!("{}: {reason}", GpuFaultCause::UNRESPONSIVE);
                     self.mark_unresponsive(slot, &reason, Some(message), &mut outcome);
                 }
             }
@@ -692,10 +692,10 @@ impl GpuInventory {
 /// Why the GPU's settings prevent any process from using it, if they do.
 fn unusable_reason(reading: &GpuReading) -> Option<&'static str> {
     if reading.is_prohibited {
-        return Some("has the compute mode PROHIBITED");
+        return Some(GpuFaultCause::COMPUTE_PROHIBITED);
     }
     let mig = reading.mig.as_ref()?;
-    (mig.enabled && mig.devices.is_empty()).then_some("is in MIG mode without instances")
+    (mig.enabled && mig.devices.is_empty()).then_some(GpuFaultCause::NO_MIG_INSTANCES)
 }
 
 /// Summarises a reading for the leader.

@@ -1,10 +1,11 @@
-//! The causes of drains, evictions and task exits.
+//! The causes of drains, lost nodes, unavailable GPUs, evictions and task exits.
 //!
 //! Records and messages carry a cause as a marker in their reason, which every release reads and writes. One function
 //! for each kind decodes it, and all other code branches on the result. The markers are stored, so they never change.
 
 use crate::host::SHUTTING_DOWN;
-use crate::{NodeDrain, TaskExit};
+use crate::node::CERTIFICATE_EXPIRED;
+use crate::{NodeDrain, NodeState, NodeView, TaskExit};
 
 /// Why a node is drained, which decides what ends the drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +63,63 @@ impl NodeDrain {
     }
 }
 
+impl NodeView {
+    /// True if the node is lost, and needs a new certificate to connect.
+    pub fn has_expired_certificate(&self) -> bool {
+        self.state == NodeState::Lost && self.reason.starts_with(CERTIFICATE_EXPIRED)
+    }
+}
+
+/// Why a GPU is out of service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GpuFaultCause {
+    /// A process that is not a task holds the GPU's memory.
+    Occupied,
+    NoMigInstances,
+    ComputeProhibited,
+    /// The driver's library and its kernel module have different versions.
+    DriverMismatch,
+    Unresponsive,
+    /// For example an XID or a failed health test.
+    Other,
+}
+
+impl GpuFaultCause {
+    pub const OCCUPIED: &str = "is occupied";
+    pub const MEMORY_HELD: &str = "has its memory held by process";
+    pub const MEMORY_IN_USE: &str = "of its memory in use by an unknown process";
+    pub const MEMORY_UNKNOWN: &str = "does not say whether its memory is free";
+    pub const NO_MIG_INSTANCES: &str = "is in MIG mode without instances";
+    pub const COMPUTE_PROHIBITED: &str = "has the compute mode PROHIBITED";
+    pub const UNRESPONSIVE: &str = "does not answer";
+    pub const DRIVER_HANGS: &str = "does not answer: its driver hangs or is not loaded";
+    /// NVML's own wording.
+    const DRIVER_MISMATCH: &str = "version mismatch";
+
+    pub fn from_evidence(text: &str) -> Self {
+        let occupied = [
+            Self::OCCUPIED,
+            Self::MEMORY_HELD,
+            Self::MEMORY_IN_USE,
+            Self::MEMORY_UNKNOWN,
+        ];
+        // Occupation is checked first, because its evidence includes a process's name.
+        if occupied.into_iter().any(|marker| text.contains(marker)) {
+            Self::Occupied
+        } else if text.contains(Self::NO_MIG_INSTANCES) {
+            Self::NoMigInstances
+        } else if text.contains(Self::COMPUTE_PROHIBITED) {
+            Self::ComputeProhibited
+        } else if text.contains(Self::DRIVER_MISMATCH) {
+            Self::DriverMismatch
+        } else if text.contains(Self::UNRESPONSIVE) {
+            Self::Unresponsive
+        } else {
+            Self::Other
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionCause {
     /// A user has requeued the job.
@@ -104,6 +162,8 @@ pub struct ExitFlags {
     pub was_signalled: bool,
     /// The kernel killed a process at the task's own memory limit.
     pub exceeded_memory: bool,
+    /// The process did not start, because the account rules forbid root.
+    pub was_root_refused: bool,
 }
 
 impl ExitFlags {
@@ -120,6 +180,7 @@ impl ExitFlags {
             was_warm: reason.contains(TaskExit::WARM_START),
             was_signalled: reason.contains("signal"),
             exceeded_memory: reason.contains(TaskExit::OVER_MEMORY_LIMIT),
+            was_root_refused: reason.contains(TaskExit::ROOT_REFUSED),
         }
     }
 }
@@ -129,6 +190,7 @@ impl TaskExit {
     pub const STOPPED_ALONE: &str = "stopped by the scheduler: its attempt goes on without it";
     pub const WARM_START: &str = "it started from a standby";
     pub const OVER_MEMORY_LIMIT: &str = "out of memory: it used up";
+    pub const ROOT_REFUSED: &str = "is root, which runs no tasks";
 
     pub fn flags(&self) -> ExitFlags {
         ExitFlags::from_reason(&self.reason)
@@ -167,5 +229,27 @@ mod tests {
         assert_eq!(flags.stop, Some(StopScope::Attempt));
         assert!(flags.was_warm && flags.was_signalled && flags.exceeded_memory);
         assert!(!ExitFlags::from_reason("out of memory: the node had none left").exceeded_memory);
+        assert!(!flags.was_root_refused);
+        let refusal = "the account `root` is root, which runs no tasks unless an admin names it";
+        assert!(ExitFlags::from_reason(refusal).was_root_refused);
+    }
+
+    #[test]
+    fn released_gpu_evidence_keeps_its_cause() {
+        use GpuFaultCause::*;
+        for (text, cause) in [
+            ("has its memory held by process 7, MIGRATE", Occupied),
+            (
+                "has 900 MiB of its memory in use by an unknown process",
+                Occupied,
+            ),
+            ("is in MIG mode without instances", NoMigInstances),
+            ("has the compute mode PROHIBITED", ComputeProhibited),
+            ("does not answer: version mismatch", DriverMismatch),
+            (GpuFaultCause::DRIVER_HANGS, Unresponsive),
+            ("a row of its memory waits to be replaced", Other),
+        ] {
+            assert_eq!(GpuFaultCause::from_evidence(text), cause, "{text}");
+        }
     }
 }

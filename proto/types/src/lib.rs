@@ -83,7 +83,7 @@ pub use attempt::{
     Attempt, AttemptEnd, AttemptPhase, PastAttempt, TaskPhase, TaskPlacement, TaskRecord,
 };
 pub use batch_size::BatchSizeReport;
-pub use cause::{DrainCause, EvictionCause, ExitFlags, StopScope};
+pub use cause::{DrainCause, EvictionCause, ExitFlags, GpuFaultCause, StopScope};
 pub use checkpoint::{
     CheckpointCopyOrder, CheckpointCopyStore, CheckpointFile, CheckpointHolder, CheckpointKey,
     CheckpointLocations, CheckpointRecord,

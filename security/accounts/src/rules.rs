@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_config::ConfigSection;
 use berth_host::subprocess::Subprocess;
-use berth_types::UnixAccount;
+use berth_types::{TaskExit, UnixAccount};
 
 use crate::nss::{self, AccountLock};
 
@@ -109,7 +109,7 @@ impl AccountRules {
             // Passwords of system accounts are locked as a rule.
             None | Some(AccountLock::Password) if is_system && is_allowed => Ok(()),
             Some(AccountLock::Expired) => denied("has expired: ask an admin".to_owned()),
-            _ if *uid == 0 => denied(format!("is root, which runs no tasks {unless}")),
+            _ if *uid == 0 => denied(format!("{} {unless}", TaskExit::ROOT_REFUSED)),
             _ if is_system => denied(format!(
                 "is a system account (uid {uid}), which runs no tasks {unless}"
             )),

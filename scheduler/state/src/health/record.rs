@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use berth_types::health::MAX_EVIDENCE_BYTES;
-use berth_types::{GpuOutage, HealthEvidence, HealthLogEntry, HealthStage, HealthView, units};
+use berth_types::{
+    GpuFaultCause, GpuOutage, HealthEvidence, HealthLogEntry, HealthStage, HealthView, units,
+};
 use serde::{Deserialize, Serialize};
 
 use super::failures::TaskFailure;
@@ -303,8 +305,8 @@ impl HealthRecord {
             return HealthEffect::None;
         }
         let text = match outage {
-            GpuOutage::Occupied => return self.on_occupied("is occupied", now_ms),
-            GpuOutage::Unresponsive => "does not answer: its driver hangs or is not loaded",
+            GpuOutage::Occupied => return self.on_occupied(GpuFaultCause::OCCUPIED, now_ms),
+            GpuOutage::Unresponsive => GpuFaultCause::DRIVER_HANGS,
             GpuOutage::Lost if version < LOST_SINCE => "is gone: its driver no longer lists it",
             GpuOutage::Lost => "is lost: its driver cannot open it, or no longer lists it",
             GpuOutage::ResetRequired => "needs a reset, says its driver",
