@@ -13,7 +13,8 @@ use crate::args::WaitArgs;
 use crate::commands::services;
 use crate::console::{note, printable};
 use crate::context::CommandContext;
-use crate::failure::CliResult;
+use crate::failure::{CliResult, exit};
+use crate::process::shutdown_signal;
 use crate::show::{CommandOutput, OutputFormat, metrics};
 
 /// `berth wait`.
@@ -23,6 +24,22 @@ pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult 
     for id in &args.ids {
         jobs.push(find(&client, id).await?);
     }
+    if jobs.iter().all(|job| job.service.is_none()) {
+        return wait_for_all(context, &client, jobs, args).await;
+    }
+    // A signal handler stays installed, so it must also cover the jobs after a service.
+    tokio::select! {
+    outcome = wait_for_all(context, &client, jobs, args) => outcome,
+    _ = shutdown_signal()? => Ok(exit::INTERRUPTED),
+    }
+}
+
+async fn wait_for_all(
+    context: &CommandContext,
+    client: &Client,
+    jobs: Vec<JobView>,
+    args: &WaitArgs,
+) -> CliResult {
     // CSV rows are buffered, because the columns are known only at the end.
     let mut rows = Vec::new();
     let mut print = |output: CommandOutput| match context.printer.format {
@@ -36,17 +53,17 @@ pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult 
     let mut code = 0;
     for job in jobs {
         if job.service.is_some() && !job.state.is_final() {
-            code = code.max(services::wait(&client, job.id).await?);
+            code = code.max(services::follow(client, job.id).await?);
             continue;
         }
         if args.each && job.array.is_some() {
             let mut elements = FinishedElements::new(&job);
-            while let Some(element) = elements.next(&client).await? {
-                print(finish_output(&client, &element, args).await)?;
+            while let Some(element) = elements.next(client).await? {
+                print(finish_output(client, &element, args).await)?;
             }
         }
-        let job = follow_to_end(&client, job.id, None::<&mut Vec<u8>>, OutputRanks::First).await?;
-        print(finish_output(&client, &job, args).await)?;
+        let job = follow_to_end(client, job.id, None::<&mut Vec<u8>>, OutputRanks::First).await?;
+        print(finish_output(client, &job, args).await)?;
         if code == 0 {
             code = exit_code(&job);
         }

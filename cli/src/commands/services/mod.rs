@@ -49,7 +49,8 @@ fn report_once(replica: &ReplicaView, reported: &mut BTreeSet<String>) {
     }
 }
 
-async fn follow(client: &Client, id: JobId) -> CliResult {
+/// Like [`wait`], but leaves signals to the caller.
+pub(super) async fn follow(client: &Client, id: JobId) -> CliResult {
     let mut reported = BTreeSet::new();
     let mut stable_since = Instant::now();
     loop {
