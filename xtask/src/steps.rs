@@ -109,12 +109,21 @@ pub(crate) fn exec_with_daemons(
     Err(run.exec()).with_context(|| format!("cannot start {binary}"))
 }
 
+/// A macro declares the modules in this directory, so rustfmt finds them only by name.
+const ADAPTER_DIR: &str = "kube/core/src/adapter";
+
 /// Reports only locations, because a large diff would bury the other steps' output.
 fn fmt() -> anyhow::Result<Vec<String>> {
     let mut command = tools::cargo();
     command
         .args(["fmt", "--all", "--check", "--", "--color", "never"])
         .stderr(Stdio::inherit());
+    for entry in std::fs::read_dir(layering::root().join(ADAPTER_DIR)).context(ADAPTER_DIR)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "rs") {
+            command.arg(path);
+        }
+    }
     let output = command.output().context("cannot start cargo fmt")?;
     let root_prefix = format!("{}/", layering::root().display());
     let text = String::from_utf8_lossy(&output.stdout);
@@ -122,7 +131,7 @@ fn fmt() -> anyhow::Result<Vec<String>> {
         .lines()
         .filter_map(|line| line.strip_prefix("Diff in "))
         .map(|location| location.trim_end_matches(':').replace(&root_prefix, ""))
-        .map(|location| format!("{location}: run `cargo fmt --all`"))
+        .map(|location| format!("{location}: run `cargo fmt --all -- {ADAPTER_DIR}/*.rs`"))
         .collect();
     if !output.status.success() && violations.is_empty() {
         violations.push("cargo fmt failed; see above".to_owned());

@@ -2,32 +2,31 @@
 //!
 //! To support a new kind:
 //!
-//! 1. Add a module here that implements [`OwnerAdapter`]; `job` is a short example. Most kinds need only `membership`
+//! 1. Add a file here that implements [`OwnerAdapter`]; `job` is a short example. Most kinds need only `membership`
 //!    (which gang a pod is in), `read` (the gang's roles and sizes) and `rules`. Set [`OwnerRules::is_optional`], since
 //!    installed RBAC roles do not allow the kind yet.
-//! 2. Add a line to the `object_kinds!` table below. The bridge then watches the kind.
-//! 3. Let the bridge's ClusterRole list and watch the resource, and add a case to `tests/bridge/workloads.rs`.
+//! 2. Add a line to the `object_kinds!` table below. It declares the module, and the bridge then watches the kind if
+//!    its ClusterRole allows that.
+//!
+//! The kinds are tested in `tests/bridge/workloads.rs`. Since rustfmt expands no macros, `make check` passes it the
+//! files of this directory by name.
 //!
 //! Never rename a kind: its name is hashed into the selectors that the masters store.
 
-mod inline_group;
 mod interface;
-mod job;
-mod job_set;
-mod kubeflow;
-mod leader_worker_set;
-mod pod_group;
-mod ray;
-mod spark;
 
 pub(crate) use interface::{GangMembership, GangPrecedence, OwnerAdapter, OwnerRules};
 
-/// Defines [`ObjectKind`] from rows of the form `Kind (API group, plural, version) => adapter`.
+/// Defines [`ObjectKind`] from rows of the form `Kind (API group, plural, version) => adapter`. The first row that
+/// uses a module declares it, with `in mod name` before the arrow.
 macro_rules! object_kinds {
     (
-        watched { $($kind:ident $resource:tt $(=> $adapter:expr)?,)* }
-        fetched { $($fetched:ident $fetched_resource:tt => $fetched_adapter:expr,)* }
+        watched { $($kind:ident $resource:tt $(in mod $module:ident)? $(=> $adapter:expr)?,)* }
+        fetched { $($fetched:ident $fetched_resource:tt $(in mod $fetched_module:ident)? => $fetched_adapter:expr,)* }
     ) => {
+        $($(mod $module;)?)*
+        $($(mod $fetched_module;)?)*
+
         /// The kinds of Kubernetes object that the bridge reads.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ObjectKind { $($kind,)* $($fetched,)* }
@@ -59,7 +58,7 @@ macro_rules! object_kinds {
 // Adapters are consulted, and gangs reconciled, in this order.
 object_kinds! {
     watched {
-        Pod ("", "pods", Some("v1")) => inline_group::InlineGroupAdapter,
+        Pod ("", "pods", Some("v1")) in mod inline_group => inline_group::InlineGroupAdapter,
         Node ("", "nodes", Some("v1")),
         Volume ("", "persistentvolumes", Some("v1")),
         VolumeClaim ("", "persistentvolumeclaims", Some("v1")),
@@ -67,26 +66,26 @@ object_kinds! {
         Claim ("resource.k8s.io", "resourceclaims", Some("v1")),
         Slice ("resource.k8s.io", "resourceslices", Some("v1")),
         DeviceClass ("resource.k8s.io", "deviceclasses", Some("v1")),
-        Job ("batch", "jobs", Some("v1")) => job::JobAdapter,
-        JobSet ("jobset.x-k8s.io", "jobsets", None) => job_set::JobSetAdapter,
-        LeaderWorkerSet ("leaderworkerset.x-k8s.io", "leaderworkersets", None) => leader_worker_set::LeaderWorkerSetAdapter,
-        PodGroup ("scheduling.k8s.io", "podgroups", None) => pod_group::PodGroupAdapter::Native,
+        Job ("batch", "jobs", Some("v1")) in mod job => job::JobAdapter,
+        JobSet ("jobset.x-k8s.io", "jobsets", None) in mod job_set => job_set::JobSetAdapter,
+        LeaderWorkerSet ("leaderworkerset.x-k8s.io", "leaderworkersets", None) in mod leader_worker_set => leader_worker_set::LeaderWorkerSetAdapter,
+        PodGroup ("scheduling.k8s.io", "podgroups", None) in mod pod_group => pod_group::PodGroupAdapter::Native,
         Coscheduling ("scheduling.x-k8s.io", "podgroups", None) => pod_group::PodGroupAdapter::Custom,
         Volcano ("scheduling.volcano.sh", "podgroups", None) => pod_group::PodGroupAdapter::Custom,
-        PyTorchJob ("kubeflow.org", "pytorchjobs", None) => kubeflow::KubeflowAdapter::Training,
+        PyTorchJob ("kubeflow.org", "pytorchjobs", None) in mod kubeflow => kubeflow::KubeflowAdapter::Training,
         TfJob ("kubeflow.org", "tfjobs", None) => kubeflow::KubeflowAdapter::Training,
         MpiJob ("kubeflow.org", "mpijobs", None) => kubeflow::KubeflowAdapter::Mpi,
         JaxJob ("kubeflow.org", "jaxjobs", None) => kubeflow::KubeflowAdapter::Training,
         XgboostJob ("kubeflow.org", "xgboostjobs", None) => kubeflow::KubeflowAdapter::Training,
         PaddleJob ("kubeflow.org", "paddlejobs", None) => kubeflow::KubeflowAdapter::Training,
-        RayCluster ("ray.io", "rayclusters", None) => ray::RayClusterAdapter,
+        RayCluster ("ray.io", "rayclusters", None) in mod ray => ray::RayClusterAdapter,
         RayJob ("ray.io", "rayjobs", None) => ray::RayJobAdapter,
         TrainJob ("trainer.kubeflow.org", "trainjobs", None) => job_set::TrainJobAdapter,
         DisruptionBudget ("policy", "poddisruptionbudgets", None),
         ClaimTemplate ("resource.k8s.io", "resourceclaimtemplates", Some("v1")),
     }
     fetched {
-        Spark ("", "configmaps", Some("v1")) => spark::SparkAdapter,
+        Spark ("", "configmaps", Some("v1")) in mod spark => spark::SparkAdapter,
     }
 }
 
