@@ -297,8 +297,10 @@ impl ObjectCache {
         object: Option<&Value>,
         settings: &BridgeSettings,
     ) -> serde_json::Result<()> {
-        let hints =
-            api::parse(object)?.and_then(|owner| SchedulingHints::from_owner(owner, settings));
+        let hints = object.map(|owner| kind.adapter().read_hints(owner, settings));
+        let hints = hints
+            .transpose()?
+            .filter(|hints| *hints != SchedulingHints::default());
         let owner = object.map_or(Ok(None), |owner| kind.adapter().read(owner, settings))?;
         insert_or_remove(&mut self.hints, (kind, name.clone()), hints);
         self.set_workload((kind, name), owner);

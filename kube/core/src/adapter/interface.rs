@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::ObjectKind;
 use crate::read::api;
-use crate::read::hints::RequiredTopology;
+use crate::read::hints::SchedulingHints;
 use crate::read::owner::{WorkloadOwner, WorkloadRole};
 use crate::read::pod::Pod;
 use crate::read::workload::{GangId, GangKey, GangMember};
@@ -35,10 +35,20 @@ pub(crate) trait OwnerAdapter {
     /// Adds what this kind's labels say about a member of any gang. Owners nest, so the gang may be of another kind.
     fn amend_member(&self, _pod: &api::Pod, _member: &mut GangMember) {}
 
-    /// The topology that this kind's annotations require of a pod.
-    fn required_topology(&self, _meta: &api::Metadata) -> Option<RequiredTopology> {
-        None
+    /// Reads the hints that an object passes on to its pods.
+    fn read_hints(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<SchedulingHints> {
+        Ok(SchedulingHints::from_owner(
+            &api::metadata_of(object)?,
+            settings,
+        ))
     }
+
+    /// Adds what this kind's fields and annotations ask for in any pod.
+    fn amend_hints(&self, _pod: &api::Pod, _hints: &mut SchedulingHints) {}
 
     /// The stage and minimum size of a pod that does not start with its owner's other pods.
     fn separate_stage(
@@ -106,6 +116,8 @@ pub(crate) struct OwnerRules {
     pub(crate) keeps_single_placement: bool,
     /// The pods that name one group may form several gangs of this kind.
     pub(crate) splits_group: bool,
+    /// The label or annotation, on a pod or its owner, that keeps a whole gang in one topology domain.
+    pub(crate) topology_key: Option<&'static str>,
 }
 
 /// Decides between the gangs that a pod could be in. The first variant wins, and then the first kind.

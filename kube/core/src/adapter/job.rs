@@ -7,12 +7,15 @@ use serde_json::Value;
 use super::job_set::is_exclusive;
 use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
-use crate::read::owner::{Object, WorkloadOwner, leader_and_workers, objects, read_as};
+use crate::read::owner::{
+    Object, WorkloadOwner, leader_and_workers, objects, read_as, read_status,
+};
 use crate::read::workload::GangMember;
 use crate::read::{api, rendezvous};
 
 objects! {
     pub(super) struct Job { parallelism: Option<u64>, completions: Option<u64>, suspend: bool, pub(super) template: Value }
+    struct BatchJobStatus { succeeded: u64, failed_indexes: String }
 }
 
 pub(super) struct JobAdapter;
@@ -33,7 +36,8 @@ impl OwnerAdapter for JobAdapter {
         object: &Value,
         _settings: &BridgeSettings,
     ) -> serde_json::Result<Option<WorkloadOwner>> {
-        read_as(object, read_job)
+        let status: BatchJobStatus = read_status(object)?;
+        read_as(object, |job| read_job(job, &status))
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
@@ -87,8 +91,8 @@ fn count_indices(list: &str) -> u64 {
     list.split(',').filter_map(length).sum()
 }
 
-fn read_job(job: Object<Job>) -> WorkloadOwner {
-    let Object { spec, status, .. } = job;
+fn read_job(job: Object<Job>, status: &BatchJobStatus) -> WorkloadOwner {
+    let spec = job.spec;
     let wave_size = spec.concurrent_pods(0);
     let size = spec.concurrent_pods(status.succeeded + count_indices(&status.failed_indexes));
     WorkloadOwner {

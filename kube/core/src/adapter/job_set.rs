@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 use super::job::Job;
 use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::read::api;
-use crate::read::hints::RequiredTopology;
+use crate::read::hints::{RequiredTopology, SchedulingHints};
 use crate::read::owner::{
-    Metadata, Object, WorkloadOwner, WorkloadRole, gang_parts, leader_and_workers, objects, read_as,
+    Metadata, Object, WorkloadOwner, WorkloadRole, gang_parts, leader_and_workers, objects,
+    read_as, read_status,
 };
 use crate::read::pod::Pod;
 use crate::read::workload::{GangId, GangMember, metadata_value, role_for_index};
@@ -27,6 +28,8 @@ objects! {
     struct StartupPolicy { startup_policy_order: String }
     struct ReplicatedJob { name: String, replicas: Option<u64>, depends_on: Vec<Dependency>, template: Object<Job> }
     struct Dependency { name: String, status: String }
+    struct JobSetStatus { replicated_jobs_status: Vec<RoleStatus> }
+    struct RoleStatus { name: String, succeeded: u64 }
 }
 
 pub(super) struct JobSetAdapter;
@@ -46,7 +49,9 @@ impl OwnerAdapter for JobSetAdapter {
         object: &Value,
         settings: &BridgeSettings,
     ) -> serde_json::Result<Option<WorkloadOwner>> {
-        read_as(object, |set| read_job_set(set, settings))
+        let status: JobSetStatus = read_status(object)?;
+        let statuses = &status.replicated_jobs_status;
+        read_as(object, |set| read_job_set(set, statuses, settings))
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
@@ -89,9 +94,14 @@ impl OwnerAdapter for JobSetAdapter {
         }
     }
 
-    fn required_topology(&self, meta: &api::Metadata) -> Option<RequiredTopology> {
-        let key = meta.label_or_annotation(EXCLUSIVE_TOPOLOGY)?;
-        Some(RequiredTopology::exclusive(key, &exclusive_job(meta)?))
+    fn amend_hints(&self, pod: &api::Pod, hints: &mut SchedulingHints) {
+        if let Some(key) = pod.metadata.label_or_annotation(EXCLUSIVE_TOPOLOGY)
+            && let Some(job) = exclusive_job(&pod.metadata)
+        {
+            hints
+                .topologies
+                .push(RequiredTopology::exclusive(key, &job));
+        }
     }
 
     fn finished_count(
@@ -215,7 +225,11 @@ impl ReplicatedJob {
 
 /// Assigns a JobSet's roles to stages. A role that waits for another to be ready joins that role's stage. A role that
 /// waits for completion starts a new stage, so that no GPU idles during a download.
-fn read_job_set(object: Object<JobSet>, settings: &BridgeSettings) -> WorkloadOwner {
+fn read_job_set(
+    object: Object<JobSet>,
+    statuses: &[RoleStatus],
+    settings: &BridgeSettings,
+) -> WorkloadOwner {
     let set = object.spec;
     let job_count = |job: &ReplicatedJob| match job.exclusive_key(&object.metadata) {
         Some(_) => job.replicas.unwrap_or(1),
@@ -243,7 +257,6 @@ fn read_job_set(object: Object<JobSet>, settings: &BridgeSettings) -> WorkloadOw
             joined_stage = stages.values().next();
         }
         let pods = |jobs| job.template.spec.concurrent_pods(0).saturating_mul(jobs);
-        let statuses = &object.status.replicated_jobs_status;
         let status = statuses.iter().find(|role| role.name == job.name);
         let role = WorkloadRole {
             stage: joined_stage.map_or_else(|| job.own_stage(), String::clone),

@@ -6,11 +6,13 @@ use sha2::{Digest, Sha256};
 use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::api;
-use crate::read::hints::ACCOUNTING_KEYS;
+use crate::read::hints::{ACCOUNTING_KEYS, SchedulingHints};
 use crate::read::owner::{Object, WorkloadOwner, gang_parts, leader_and_workers, objects, read_as};
 use crate::read::workload::{GangMember, metadata_value, parse_size, role_for_index};
 
 const LWS_PREFIX: &str = "leaderworkerset.sigs.k8s.io";
+const EXCLUSIVE_TOPOLOGY: &str = "leaderworkerset.sigs.k8s.io/exclusive-topology";
+const SUBGROUP_TOPOLOGY: &str = "leaderworkerset.sigs.k8s.io/subgroup-exclusive-topology";
 
 objects! {
     struct LeaderWorkerSet { replicas: Option<u64>, startup_policy: String, leader_worker_template: GroupTemplate }
@@ -24,6 +26,7 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
         OwnerRules {
             keeps_single_placement: true,
             splits_group: true,
+            topology_key: Some(EXCLUSIVE_TOPOLOGY),
             ..OwnerRules::default()
         }
     }
@@ -34,6 +37,23 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
         settings: &BridgeSettings,
     ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, |set| read_leader_worker_set(set, settings))
+    }
+
+    fn read_hints(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<SchedulingHints> {
+        let metadata = api::metadata_of(object)?;
+        let mut hints = SchedulingHints::from_owner(&metadata, settings);
+        if object["spec"]["startupPolicy"] == "LeaderReady"
+            && metadata.label_or_annotation(SUBGROUP_TOPOLOGY).is_some()
+        {
+            hints.ignore(format!(
+                "{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"
+            ));
+        }
+        Ok(hints)
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
@@ -119,9 +139,7 @@ fn read_leader_worker_set(
     };
     // With an exclusive topology, the controller copies the domain of the leader's node into the workers.
     let has_late_workers = spec.startup_policy == "LeaderReady"
-        || metadata
-            .annotations
-            .contains_key("leaderworkerset.sigs.k8s.io/exclusive-topology");
+        || metadata.annotations.contains_key(EXCLUSIVE_TOPOLOGY);
     if has_late_workers && !workload.is_leader_separate {
         workload.roles = leader_and_workers(size.unwrap_or(1), worker_template);
     }

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::amounts::ResourceAmounts;
 use crate::read::api::{self, Quantities};
+use crate::read::hints::{
+    PACKING_ADVICE, PRIORITY_ADVICE, RequiredTopology, SchedulingHints, VOLCANO_QUEUE,
+};
 use crate::read::owner::{Object, WorkloadOwner, objects, read_as};
 use crate::read::workload::{GangMember, metadata_value};
 
@@ -24,16 +28,28 @@ const UNSUPPORTED_FIELDS: [&str; 3] = [
     "parentCompositePodGroupName",
     "networkTopology",
 ];
+const SIZE_ADVICE: &str = "only minMember counts";
+/// Fields without effect, each with advice for the user.
+const IGNORED_FIELDS: [(&str, &str); 4] = [
+    ("minTaskMember", SIZE_ADVICE),
+    ("subGroupPolicy", SIZE_ADVICE),
+    ("priorityClassName", PRIORITY_ADVICE),
+    ("networkTopology", PACKING_ADVICE),
+];
 
 objects! {
     struct PodGroup {
         min_member: Option<u64>,
         min_resources: Option<Quantities>,
         scheduling_policy: SchedulingPolicy,
+        scheduling_constraints: Option<GroupConstraints>,
+        queue: Option<String>,
         #[serde(flatten)]
         others: BTreeMap<String, Value>,
     }
     struct SchedulingPolicy { gang: Gang }
+    struct GroupConstraints { topology: Option<Vec<GroupTopology>> }
+    struct GroupTopology { key: Option<String> }
     struct Gang { min_count: Option<u64> }
 }
 
@@ -59,6 +75,46 @@ impl OwnerAdapter for PodGroupAdapter {
         _settings: &BridgeSettings,
     ) -> serde_json::Result<Option<WorkloadOwner>> {
         read_as(object, read_pod_group)
+    }
+
+    fn read_hints(
+        &self,
+        object: &Value,
+        settings: &BridgeSettings,
+    ) -> serde_json::Result<SchedulingHints> {
+        let spec = Object::<PodGroup>::deserialize(object)?.spec;
+        let mut metadata = api::metadata_of(object)?;
+        // Volcano fills in `default`.
+        if let Some(queue) = spec.queue
+            && !["", "default"].contains(&queue.as_str())
+        {
+            metadata.annotations.insert(VOLCANO_QUEUE.into(), queue);
+        }
+        let mut hints = SchedulingHints::from_owner(&metadata, settings);
+        let constraints = spec.scheduling_constraints.unwrap_or_default();
+        for topology in constraints.topology.unwrap_or_default() {
+            hints.topologies.push(RequiredTopology {
+                key: topology.key.unwrap_or_default(),
+                set: Some(format!("PodGroup {}", metadata.name)),
+            });
+            hints.has_group_topology = true;
+        }
+        for (field, advice) in IGNORED_FIELDS {
+            if !object["spec"][field].is_null() {
+                hints.ignore(format!("{field} of its PodGroup ({advice})"));
+            }
+        }
+        Ok(hints)
+    }
+
+    fn amend_hints(&self, pod: &api::Pod, hints: &mut SchedulingHints) {
+        if *self == Self::Native
+            && pod.spec.scheduling_group.pod_group_name.is_some()
+            && let Some(gang) = pod.metadata.annotations.get("berth/gang")
+            && gang.trim().eq_ignore_ascii_case("false")
+        {
+            hints.ignore("schedulingGroup and its topology (drop berth/gang)");
+        }
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {

@@ -140,15 +140,11 @@ objects! {
     AllocatedDevices { results: Vec<AllocatedDevice> }
     AllocatedDevice { driver: String, pool: String, device: String, admin_access: bool }
 
-    // Any object that owns or groups pods. `startup_policy` is a LeaderWorkerSet field; the rest of the spec is a
-    // PodGroup's.
-    Group { metadata: Metadata, spec: GroupSpec }
-    GroupSpec {
-        queue: String, min_task_member: Present, sub_group_policy: Present, priority_class_name: Present, network_topology: Present,
-        scheduling_constraints: GroupConstraints, startup_policy: Value,
-    }
-    GroupConstraints { topology: Vec<GroupTopology> }
-    GroupTopology { key: String }
+    AnyObject { metadata: Metadata }
+}
+
+pub(crate) fn metadata_of(object: &Value) -> serde_json::Result<Metadata> {
+    Ok(AnyObject::deserialize(object)?.metadata)
 }
 
 pub(crate) fn find_condition<'c>(conditions: &'c [Condition], kind: &str) -> Option<&'c Condition> {

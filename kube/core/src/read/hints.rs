@@ -13,7 +13,7 @@ use crate::BridgeSettings;
 pub(crate) const ACCOUNTING_KEYS: [&str; 3] = ["berth/queue", "berth/team", "berth/qos"];
 /// These keys have no effect as labels.
 const ANNOTATION_ONLY_KEYS: [&str; 3] = ["berth/gang", "berth/expected", "berth/within"];
-const VOLCANO_QUEUE: &str = "scheduling.volcano.sh/queue-name";
+pub(crate) const VOLCANO_QUEUE: &str = "scheduling.volcano.sh/queue-name";
 const FOREIGN_QUEUE_KEYS: [&str; 6] = [
     "kueue.x-k8s.io/queue-name",
     "kai.scheduler/queue",
@@ -23,17 +23,12 @@ const FOREIGN_QUEUE_KEYS: [&str; 6] = [
     "yunikorn.apache.org/queue",
 ];
 const PODSET_TOPOLOGY: &str = "kueue.x-k8s.io/podset-required-topology";
-const SUBGROUP_TOPOLOGY: &str = "leaderworkerset.sigs.k8s.io/subgroup-exclusive-topology";
-const GANG_TOPOLOGY: [&str; 2] = [
-    "kai.scheduler/topology-required-placement",
-    "leaderworkerset.sigs.k8s.io/exclusive-topology",
-];
+const GANG_TOPOLOGY: &str = "kai.scheduler/topology-required-placement";
 /// The prefix of [`RequiredTopology::set`] for a Job with an exclusive topology domain.
 const EXCLUSIVE_JOB_PREFIX: &str = "Job ";
 
-const PACKING_ADVICE: &str = "Berth places a gang as compactly as it can";
-const PRIORITY_ADVICE: &str = "set the pod's spec.priorityClassName";
-const SIZE_ADVICE: &str = "only minMember counts";
+pub(crate) const PACKING_ADVICE: &str = "Berth places a gang as compactly as it can";
+pub(crate) const PRIORITY_ADVICE: &str = "set the pod's spec.priorityClassName";
 /// Key prefixes, each with advice for the user. The first match wins. Empty advice marks a key that is honoured or
 /// requests nothing.
 const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
@@ -153,7 +148,7 @@ fn ignored_keys(meta: &api::Metadata, settings: &BridgeSettings) -> BTreeSet<Str
 }
 
 impl SchedulingHints {
-    fn ignore(&mut self, note: impl Into<String>) {
+    pub(crate) fn ignore(&mut self, note: impl Into<String>) {
         self.ignored.insert(note.into());
     }
 
@@ -165,8 +160,10 @@ impl SchedulingHints {
             key,
             set: value("kueue.x-k8s.io/podset-group-name"),
         });
-        let gang = GANG_TOPOLOGY
-            .into_iter()
+        let owner_keys =
+            ObjectKind::watched_and_fetched().filter_map(|kind| kind.rules().topology_key);
+        let gang = std::iter::once(GANG_TOPOLOGY)
+            .chain(owner_keys)
             .filter_map(value)
             .map(RequiredTopology::whole_gang);
         Self {
@@ -183,11 +180,10 @@ impl SchedulingHints {
 
     pub(super) fn from_pod(pod: &api::Pod, settings: &BridgeSettings) -> Self {
         let mut hints = Self::read(&pod.metadata, settings);
+        for kind in ObjectKind::watched_and_fetched() {
+            kind.adapter().amend_hints(pod, &mut hints);
+        }
         let affinity = &pod.spec.affinity;
-        let adapters = ObjectKind::watched_and_fetched().map(ObjectKind::adapter);
-        hints
-            .topologies
-            .extend(adapters.filter_map(|adapter| adapter.required_topology(&pod.metadata)));
         for (field, terms) in [
             ("nodeAffinity", &affinity.node_affinity.preferred),
             ("podAffinity", &affinity.pod_affinity.preferred),
@@ -201,57 +197,18 @@ impl SchedulingHints {
         if spread.any(|term| term.when_unsatisfiable == "ScheduleAnyway") {
             hints.ignore("topologySpreadConstraints with ScheduleAnyway (use DoNotSchedule)");
         }
-        let gang = pod.metadata.annotations.get("berth/gang");
-        let is_alone = gang.is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
-        if is_alone && pod.spec.scheduling_group.pod_group_name.is_some() {
-            hints.ignore("schedulingGroup and its topology (drop berth/gang)");
-        }
         hints
     }
 
-    /// Reads the hints of an object that owns or groups pods. Returns `None` if it has none.
-    pub(crate) fn from_owner(owner: api::Group, settings: &BridgeSettings) -> Option<Self> {
-        let api::Group { mut metadata, spec } = owner;
-        // Volcano fills in `default`.
-        if !["", "default"].contains(&spec.queue.as_str()) {
-            metadata
-                .annotations
-                .insert(VOLCANO_QUEUE.into(), spec.queue);
-        }
-        let mut hints = Self::read(&metadata, settings);
-        for api::GroupTopology { key } in spec.scheduling_constraints.topology {
-            let set = Some(format!("PodGroup {}", metadata.name));
-            hints.topologies.push(RequiredTopology { key, set });
-            hints.has_group_topology = true;
-        }
-
-        for (field, value, advice) in [
-            ("minTaskMember", spec.min_task_member, SIZE_ADVICE),
-            ("subGroupPolicy", spec.sub_group_policy, SIZE_ADVICE),
-            (
-                "priorityClassName",
-                spec.priority_class_name,
-                PRIORITY_ADVICE,
-            ),
-            ("networkTopology", spec.network_topology, PACKING_ADVICE),
-        ] {
-            if value.is_some() {
-                hints.ignore(format!("{field} of its PodGroup ({advice})"));
-            }
-        }
-        if spec.startup_policy == "LeaderReady"
-            && metadata.label_or_annotation(SUBGROUP_TOPOLOGY).is_some()
-        {
-            hints.ignore(format!(
-                "{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"
-            ));
-        }
+    /// Reads the labels and annotations of an object that owns or groups pods.
+    pub(crate) fn from_owner(metadata: &api::Metadata, settings: &BridgeSettings) -> Self {
+        let mut hints = Self::read(metadata, settings);
         let name = &metadata.name;
         for key in metadata.annotations.keys() {
             if key.starts_with("berth/") && !ACCOUNTING_KEYS.contains(&key.as_str()) {
                 hints.ignore(format!("{key} on {name} (annotate the pod template)"));
             }
         }
-        (hints != Self::default()).then_some(hints)
+        hints
     }
 }

@@ -72,13 +72,10 @@ macro_rules! objects {
 pub(crate) use objects;
 
 objects! {
-    pub(crate) struct Object<S: Default> { pub(crate) metadata: Metadata, pub(crate) spec: S, pub(crate) status: Status }
+    pub(crate) struct Object<S: Default> { pub(crate) metadata: Metadata, pub(crate) spec: S, status: Status }
     pub(crate) struct Metadata { uid: String, deletion_timestamp: Option<String>, pub(crate) annotations: BTreeMap<String, String> }
-    pub(crate) struct Status {
-        conditions: Option<Vec<Condition>>,
-        pub(crate) succeeded: u64, pub(crate) failed_indexes: String, pub(crate) replicated_jobs_status: Vec<RoleStatus>,
-    }
-    pub(crate) struct RoleStatus { pub(crate) name: String, pub(crate) succeeded: u64 }
+    struct Status { conditions: Option<Vec<Condition>> }
+    struct WithStatus<T: Default> { status: T }
     struct Condition { r#type: String, status: String }
 }
 
@@ -130,6 +127,13 @@ pub(crate) fn read_as<'v, S: Default + Deserialize<'v>>(
     workload.has_succeeded = has_succeeded;
     workload.has_failed = has_failed;
     Ok(Some(workload))
+}
+
+/// Deserialises the fields of an owner's status that only its kind has.
+pub(crate) fn read_status<'v, T: Default + Deserialize<'v>>(
+    object: &'v Value,
+) -> serde_json::Result<T> {
+    Ok(WithStatus::<T>::deserialize(object)?.status)
 }
 
 impl WorkloadOwner {
