@@ -5,8 +5,6 @@ use berth_types::{AttemptEnd, AttemptPhase, Rank, TaskPhase};
 
 use super::Job;
 
-const OWNER_FAILED: &str = "the owner of its pods has failed";
-
 impl Job {
     pub(crate) fn owner_result(&self) -> Option<OwnerResult> {
         self.spec.pods.as_ref()?.owner_result
@@ -29,17 +27,28 @@ impl Job {
             && !self.successes().all(|is_success| is_success)
     }
 
+    fn pod_failure(&self) -> Option<AttemptEnd> {
+        self.failure().filter(|end| *end != AttemptEnd::Cancelled)
+    }
+
+    /// True if the owner has failed although no pod of the current attempt has.
+    pub(crate) fn has_only_owner_failed(&self) -> bool {
+        let phase = self.attempt.as_ref().map(|attempt| &attempt.phase);
+        self.owner_result() == Some(OwnerResult::Failed)
+            && self.pod_failure().is_none()
+            && !matches!(phase, Some(AttemptPhase::Stopping(_)))
+    }
+
     /// Returns the result of an attempt whose pods have all ended; `None` if no bridge has reported on their owner.
     pub(crate) fn end_by_owner(&self) -> Option<AttemptEnd> {
         let result = self.owner_result()?;
-        let failure = self.failure().filter(|end| *end != AttemptEnd::Cancelled);
-        Some(match (result, failure) {
+        Some(match (result, self.pod_failure()) {
             (OwnerResult::Succeeded, _) => AttemptEnd::Completed,
             (_, Some(failure)) => failure,
             (OwnerResult::Failed, None) => AttemptEnd::Failed {
                 rank: Rank(0),
                 code: 1,
-                reason: OWNER_FAILED.to_owned(),
+                reason: "the owner of its pods has failed".to_owned(),
             },
             _ if self.successes().all(|is_success| is_success) => AttemptEnd::Completed,
             _ => AttemptEnd::Cancelled,
@@ -51,7 +60,6 @@ impl Job {
         Some(match (end, self.owner_result()?) {
             (AttemptEnd::Completed, OwnerResult::Succeeded) => "its workload has succeeded",
             (AttemptEnd::Completed, _) => "every pod exited 0",
-            (AttemptEnd::Failed { reason, .. }, _) if reason == OWNER_FAILED => OWNER_FAILED,
             (AttemptEnd::Cancelled, OwnerResult::Aborted) => {
                 "pods were deleted, and their owner was deleted or suspended"
             }

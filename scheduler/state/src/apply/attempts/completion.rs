@@ -205,6 +205,7 @@ impl Transition<'_> {
         let now = self.now();
         let state = &mut *self.state;
         let own_end = state.job(id).and_then(|job| natural_end(state, job));
+        let only_owner_failed = state.job(id).is_some_and(|job| job.has_only_owner_failed());
         let Some(attempt) = take_attempt(state, id) else {
             return;
         };
@@ -252,7 +253,12 @@ impl Transition<'_> {
             self.clear_node_failures(&nodes);
             self.exonerate_job(id, &nodes, false);
         }
-        self.requeue_or_finish(id, &end, was_signalled);
+        if only_owner_failed && let AttemptEnd::Failed { reason, .. } = &end {
+            // No task is to blame, and pods never restart.
+            self.finish_job(id, end.outcome(), reason.clone());
+        } else {
+            self.requeue_or_finish(id, &end, was_signalled);
+        }
     }
 
     pub(super) fn requeue_or_finish(&mut self, id: JobId, end: &AttemptEnd, was_signalled: bool) {
