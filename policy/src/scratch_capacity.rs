@@ -4,9 +4,10 @@
 use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{
     BackfillMask, CandidateSearch, ClusterCapacity, GpuModel, GpuSupply, Job, JobPlacement,
-    PlacementCandidates, ShapeId, ShapeTable, SuspectHardware, place, place_largest,
+    PlacementCandidates, ShapeId, ShapeTable, SuspectHardware, VictimCandidate, VictimSearch,
+    place, place_largest,
 };
-use berth_types::{NodeId, TaskPhase, TaskPlacement};
+use berth_types::NodeId;
 
 /// Limit on the victims considered for one start. A job that needs more evictions waits.
 const MAX_VICTIMS: usize = 4_096;
@@ -223,44 +224,21 @@ impl<'v> ScratchCapacity<'v> {
         if self.trial_moves >= MAX_TRIAL_MOVES {
             return None;
         }
-        let shape = self.shapes.get(shape);
-        let checks = &mut self.node_checks;
-        let (count, placed) = berth_planner::release_until_placed(
-            &mut self.capacity,
-            victims.len().min(MAX_VICTIMS),
-            |capacity, index, is_released| {
-                self.trial_moves += 1;
-                if is_released {
-                    release_tasks(capacity, victims[index]);
-                } else {
-                    restore_tasks(capacity, victims[index]);
-                }
-            },
-            |capacity| {
-                let sizes = shape.min_sizes();
-                place(capacity, shape, &sizes, BackfillMask::ALL, checks)
-            },
-        )?;
-        let groups = shape.groups;
-        self.capacity
-            .allocate(groups, &placed.tasks, BackfillMask::ALL);
-
-        // Reprieve the victims that turn out not to be needed, the last one first.
-        let mut evicted = Vec::new();
-        for victim in victims[..count].iter().rev() {
-            restore_tasks(&mut self.capacity, victim);
-            let victim_fits = live_placements(victim)
-                .all(|task| self.capacity.is_within_capacity(&victim.spec.groups, task));
-            // GPUs that two jobs share are overcommitted anyway, so the new placement is checked too.
-            if !victim_fits && !self.capacity.is_within_capacity(groups, &placed.tasks) {
-                self.release(victim);
-                evicted.push(*victim);
-            }
-        }
-
+        let search = VictimSearch {
+            capacity: &mut self.capacity,
+            shape: self.shapes.get(shape),
+            candidates: &victims[..victims.len().min(MAX_VICTIMS)],
+            mask: BackfillMask::ALL,
+            spares_shared_gpus: true,
+            checks: &mut self.node_checks,
+            trial_moves: &mut self.trial_moves,
+        };
+        let (indexes, placed) = search.run()?;
+        let evicted: Vec<_> = indexes.iter().map(|&index| victims[index]).collect();
         for victim in &evicted {
-            restore_tasks(&mut self.capacity, victim);
+            victim.restore_to(&mut self.capacity);
         }
+        let groups = self.shapes.get(shape).groups;
         self.capacity.release(groups, &placed.tasks);
         Some(PreemptionPlan { evicted, placed })
     }
@@ -277,26 +255,6 @@ impl<'v> ScratchCapacity<'v> {
 
     /// Counts the resources of `victim` as free.
     pub(crate) fn release(&mut self, victim: &Job) {
-        release_tasks(&mut self.capacity, victim);
+        victim.release_from(&mut self.capacity);
     }
-}
-
-fn release_tasks(capacity: &mut ClusterCapacity, victim: &Job) {
-    for task in live_placements(victim) {
-        capacity.release(&victim.spec.groups, task);
-    }
-}
-
-fn restore_tasks(capacity: &mut ClusterCapacity, victim: &Job) {
-    for task in live_placements(victim) {
-        capacity.allocate(&victim.spec.groups, task, BackfillMask::ALL);
-    }
-}
-
-/// The placement of each task that has not ended.
-fn live_placements(job: &Job) -> impl Iterator<Item = &[TaskPlacement]> {
-    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
-    tasks
-        .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
-        .map(|task| std::slice::from_ref(&task.placement))
 }

@@ -70,7 +70,7 @@ pub use capacity::shape::{RequestShape, ShapeId, ShapeTable};
 pub use capacity::what_if::WhatIfCluster;
 pub use capacity::{BackfillMask, ClusterCapacity};
 pub use evict::cost::{lost_gpu_ms, resize_cost_ms, restart_cost_ms, would_lose_work};
-pub use evict::search::release_until_placed;
+pub use evict::search::{VictimCandidate, VictimSearch};
 pub use evict::{is_evictable, live_placements};
 pub use explain::reason::{WaitCode, WaitReason};
 pub use explain::why::{JobExplanation, explain_job};

@@ -27,6 +27,8 @@
 //! **Several heads.** A job whose node classes are not yet covered by any reservation gets its own, so a head that
 //! waits for one kind of GPU does not let a gang that waits for another starve.
 
+use std::ops::Range;
+
 use berth_state::{BackfillPhase, Job};
 use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
@@ -37,6 +39,7 @@ use crate::capacity::free::CapacityChange;
 use crate::capacity::node::NodeAccess;
 use crate::capacity::shape::RequestShape;
 use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::evict::search::{ReleaseSequence, release_until_placed};
 use crate::place::{JobPlacement, place};
 use crate::policy::ClusterSnapshot;
 use crate::round::SchedulingRound;
@@ -83,29 +86,23 @@ pub(crate) fn find_earliest_start<'r>(
         capacity.access = NodeAccess::Later;
         let mut search = ReleaseSearch {
             capacity,
-            applied: 0,
             relevant: Vec::new(),
             remaining: &mut releases,
             shape,
             checks,
         };
-        let Some((count, placement)) = search.find_min_releases() else {
-            search.seek(0);
-            return None;
-        };
+        let min_count = search.min_releases_by_gpu_count();
+        let (count, placement) = release_until_placed(&mut search, min_count)?;
         let awaited = &search.relevant[..count];
         let reservation = build_reservation(search.capacity, job, shape.groups, placement, awaited);
-        search.seek(0);
+        search.adjust(0..count, CapacityChange::Allocate);
         search.relevant.truncate(count);
         Some((reservation, search.relevant))
     })
 }
 
 struct ReleaseSearch<'s, 'r> {
-    /// Free capacity after the first `applied` releases.
     capacity: &'s mut ClusterCapacity,
-    /// Number of `relevant` releases that are applied to `capacity`.
-    applied: usize,
     /// The releases fetched so far that are on nodes the job can use.
     relevant: Vec<ResourceRelease<'r>>,
     remaining: &'s mut dyn Iterator<Item = ResourceRelease<'r>>,
@@ -114,37 +111,6 @@ struct ReleaseSearch<'s, 'r> {
 }
 
 impl ReleaseSearch<'_, '_> {
-    /// Returns the smallest number of releases after which the job fits, and its placement then. The search doubles and
-    /// then bisects, so a job that waits for few releases is cheap.
-    fn find_min_releases(&mut self) -> Option<(usize, JobPlacement)> {
-        let mut low = self.min_releases_by_gpu_count();
-        let mut high = low;
-        let mut found = loop {
-            if let Some(placement) = self.place_after(high) {
-                break placement;
-            }
-            for _ in 0..high.max(1) {
-                if self.fetch_next_release().is_none() {
-                    break;
-                }
-            }
-            if high == self.relevant.len() {
-                return None;
-            }
-            low = high + 1;
-            high = self.relevant.len();
-        };
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match self.place_after(middle) {
-                Some(placement) => (high, found) = (middle, placement),
-                None => low = middle + 1,
-            }
-        }
-        self.seek(high);
-        Some((high, found))
-    }
-
     /// Fetches the next release on a node that the job can use, and returns how many GPUs it frees on such nodes.
     fn fetch_next_release(&mut self) -> Option<usize> {
         loop {
@@ -179,33 +145,36 @@ impl ReleaseSearch<'_, '_> {
         }
         self.relevant.len()
     }
+}
 
-    /// Places the job as if the first `count` releases had happened.
-    fn place_after(&mut self, count: usize) -> Option<JobPlacement> {
-        self.seek(count);
+impl ReleaseSequence for ReleaseSearch<'_, '_> {
+    fn fetch(&mut self, count: usize) -> usize {
+        while self.relevant.len() < count && self.fetch_next_release().is_some() {}
+        count.min(self.relevant.len())
+    }
+
+    fn midpoint(too_few: usize, enough: usize) -> usize {
+        (too_few + enough).div_ceil(2)
+    }
+
+    fn try_place(&mut self) -> Option<JobPlacement> {
+        let sizes = self.shape.min_sizes();
         place(
             self.capacity,
             self.shape,
-            &self.shape.min_sizes(),
+            &sizes,
             BackfillMask::ALL,
             self.checks,
         )
     }
 
-    /// Applies or reverts releases until exactly the first `count` are applied.
-    fn seek(&mut self, count: usize) {
-        let (range, change) = if count > self.applied {
-            (self.applied..count, CapacityChange::Release)
-        } else {
-            (count..self.applied, CapacityChange::Allocate)
-        };
+    fn adjust(&mut self, range: Range<usize>, change: CapacityChange) {
         *self.checks += range.len() as u64;
         for release in &self.relevant[range] {
             for task in release.placements() {
                 self.capacity.adjust_free(release.groups(), task, change);
             }
         }
-        self.applied = count;
     }
 }
 

@@ -17,14 +17,14 @@ use std::collections::BTreeMap;
 use berth_state::{Job, milligpu_of};
 use berth_types::{JobId, TaskPlacement};
 
-use crate::capacity::shape::{RequestShape, ShapeId};
-use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::capacity::BackfillMask;
+use crate::capacity::shape::ShapeId;
 use crate::evict::cost::{lost_gpu_ms, would_lose_work};
-use crate::evict::search::release_until_placed;
+use crate::evict::search::{VictimCandidate, VictimSearch};
 use crate::evict::{is_evictable, live_placements};
 use crate::guarantees::overload::queued_since_ms;
 use crate::guarantees::preemption::{PreemptionCause, is_protected, may_preempt};
-use crate::place::{JobPlacement, place};
+use crate::place::JobPlacement;
 use crate::policy::PriorityPreemption;
 use crate::queues::base_milligpu;
 use crate::resize::in_place::{renumber_ranks, supported_size, worker_placements};
@@ -199,13 +199,24 @@ impl<'a> SchedulingRound<'a> {
         let mask = self.backfill_mask(job);
         let current = live_placements(job);
         self.capacity.release(&job.spec.groups, &current);
-        let found = select_victims(
-            &mut self.capacity,
-            self.shapes.get(shape),
+        let search = VictimSearch {
+            capacity: &mut self.capacity,
+            shape: self.shapes.get(shape),
             candidates,
             mask,
-            &mut self.checks,
-        );
+            spares_shared_gpus: false,
+            checks: &mut self.checks,
+            trial_moves: &mut 0,
+        };
+        let mut found = search.run();
+        if let Some((victims, placement)) = &mut found {
+            let groups = self.shapes.get(shape).groups;
+            self.capacity.release(groups, &placement.tasks);
+            for &index in victims.iter() {
+                candidates[index].restore_to(&mut self.capacity);
+            }
+            victims.reverse();
+        }
         self.capacity
             .allocate(&job.spec.groups, &current, BackfillMask::ALL);
         found
@@ -468,45 +479,4 @@ pub(crate) fn add_whole_jobs<'a>(candidates: &mut Vec<VictimTasks<'a>>, jobs: Ve
 
 pub(crate) fn reclaim_reason(job: &Job) -> String {
     format!("borrowed GPUs are reclaimed for job {}", job.id)
-}
-
-/// Finds the shortest prefix of `candidates` whose eviction lets the shape fit. Returns the indexes of those that
-/// conflict with the placement, and the placement. Leaves `capacity` unchanged.
-fn select_victims(
-    capacity: &mut ClusterCapacity,
-    shape: &RequestShape<'_>,
-    candidates: &[VictimTasks<'_>],
-    mask: BackfillMask,
-    checks: &mut u64,
-) -> Option<(Vec<usize>, JobPlacement)> {
-    let set_released = |capacity: &mut ClusterCapacity, index: usize, is_released| {
-        let (job, tasks) = &candidates[index];
-        if is_released {
-            capacity.release(&job.spec.groups, tasks)
-        } else {
-            capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL)
-        }
-    };
-    let (count, placement) =
-        release_until_placed(capacity, candidates.len(), set_released, |capacity| {
-            place(capacity, shape, &shape.min_sizes(), mask, checks)
-        })?;
-
-    capacity.allocate(shape.groups, &placement.tasks, BackfillMask::ALL);
-    // Spare candidates that do not conflict, most expensive first.
-    let mut evicted = Vec::new();
-    for (index, (job, tasks)) in candidates[..count].iter().enumerate().rev() {
-        capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL);
-        if !capacity.is_within_capacity(&job.spec.groups, tasks) {
-            capacity.release(&job.spec.groups, tasks);
-            evicted.push(index);
-        }
-    }
-    capacity.release(shape.groups, &placement.tasks);
-    for &index in &evicted {
-        let (job, tasks) = &candidates[index];
-        capacity.allocate(&job.spec.groups, tasks, BackfillMask::ALL);
-    }
-    evicted.reverse();
-    Some((evicted, placement))
 }
