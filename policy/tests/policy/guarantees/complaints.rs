@@ -1,6 +1,8 @@
 //! Situations that users of other schedulers have reported, scaled down and with default settings.
 
-use berth_types::{ArraySpec, IndexRanges, JobId, JobSpec};
+use std::sync::Arc;
+
+use berth_types::{ArraySpec, BatchSpec, IndexRanges, JobId, JobSpec, SecretValue, ServiceSpec};
 
 use super::{HOUR, MINUTE, PolicyHarness};
 use crate::lab;
@@ -130,9 +132,7 @@ fn users_of_cpu_jobs_share_equally_whoever_came_first() {
         .map(|(minute, user)| [(minute, user, 1, 0, 5); 60])
         .concat();
     let starts = start_minutes(cluster(&[0; 3]), &jobs, |spec| {
-        let resources = &mut spec.groups[0].resources;
-        resources.milligpu = 0;
-        resources.millicpu = 16_000;
+        request_cpus(spec, 16);
     });
     let second_wave = starts
         .chunks(60)
@@ -214,4 +214,150 @@ fn head_and_workers_start_together_on_different_gpu_models() {
         }
     });
     assert_eq!(starts[0], 30);
+}
+
+/// Makes a job what `sbatch` submits.
+fn make_batch_script(spec: &mut JobSpec) {
+    spec.batch = Some(Arc::new(BatchSpec {
+        payload: SecretValue(vec![7]),
+        ..BatchSpec::default()
+    }));
+    spec.tasks.allocation = true;
+}
+
+/// Requests CPUs instead of GPUs. A node has 64.
+fn request_cpus(spec: &mut JobSpec, cpus: u32) {
+    let resources = &mut spec.groups[0].resources;
+    resources.milligpu = 0;
+    resources.millicpu = cpus * 1_000;
+}
+
+fn running_jobs_of(harness: &PolicyHarness, user: &str) -> usize {
+    let active = harness.cluster.state.active_jobs();
+    active.filter(|job| job.spec.user == user).count()
+}
+
+/// Slurm: <https://github.com/jade-hpc-gpu/jade-hpc-gpu.github.io/issues/34>. The array's own limit stands in for the
+/// per-user limit that the reporter suspected.
+#[test]
+fn array_at_its_limit_does_not_hold_up_the_job_behind_it() {
+    let mut harness = cluster(&[8; 3]);
+    let script = |user: &'static str| {
+        move |spec: &mut JobSpec| {
+            make_batch_script(spec);
+            spec.user = user.into();
+            spec.time_limit_ms = 24 * HOUR;
+        }
+    };
+    let others = [(); 8].map(|()| harness.start(1, script("a")));
+    harness.submit(1, |spec| {
+        script("b")(spec);
+        spec.array = Some(Box::new(ArraySpec {
+            indices: IndexRanges::from_sorted(0..25),
+            limit: 16,
+            ..ArraySpec::default()
+        }));
+    });
+    harness.advance(0);
+    harness.advance(10 * HOUR);
+    let behind = harness.submit(1, script("c"));
+    harness.advance(HOUR);
+    assert!(!harness.is_running(behind));
+
+    harness.cluster.report_exit(others[0], 0);
+    harness.advance(0);
+    assert!(harness.is_running(behind));
+    assert_eq!(running_jobs_of(&harness, "b"), 16);
+}
+
+/// Slurm: <https://github.com/ai4d-iasc/trixie/issues/18>, where such a script was due the next day.
+#[test]
+fn one_minute_script_without_gpus_starts_while_gpu_jobs_queue() {
+    let mut jobs = vec![(120, "b", 1, 1, 1)];
+    jobs.extend([(0, "a", 1, 1_441, 1_440); 6]);
+    let starts = start_minutes(cluster(&[4; 3]), &jobs, |spec| {
+        make_batch_script(spec);
+        if spec.user == "a" {
+            request_cpus(spec, 32);
+            spec.groups[0].resources.milligpu = 4_000;
+        } else {
+            request_cpus(spec, 1);
+        }
+    });
+    assert_eq!(starts[0], 120);
+}
+
+/// Slurm: <https://github.com/ArjunaCluster/ArjunaUsers/issues/68>. The reporter fears that a week-long job's usage is
+/// forgotten by the time that it ends.
+#[test]
+fn users_who_held_all_cpu_nodes_for_a_week_go_after_a_newcomer() {
+    const DAY: u64 = 24 * HOUR;
+    let mut harness = cluster(&[0; 4]);
+    let submit = |harness: &mut PolicyHarness, user: &str| {
+        harness.submit(1, |spec| {
+            make_batch_script(spec);
+            request_cpus(spec, 64);
+            spec.user = user.into();
+            spec.time_limit_ms = 7 * DAY + HOUR;
+        })
+    };
+    let first_week = ["a", "b", "a", "b"].map(|user| submit(&mut harness, user));
+    harness.advance(0);
+    for user in ["a", "b"].repeat(4) {
+        submit(&mut harness, user);
+    }
+    for _ in 0..3 {
+        harness.advance(DAY);
+    }
+    let newcomer = submit(&mut harness, "c");
+    for _ in 0..4 {
+        harness.advance(DAY);
+    }
+    assert!(!harness.is_running(newcomer));
+
+    for job in first_week {
+        harness.cluster.report_exit(job, 0);
+    }
+    harness.advance(0);
+    assert!(harness.is_running(newcomer));
+}
+
+/// <https://github.com/kubernetes/kubernetes/issues/88108>.
+#[test]
+fn service_starts_at_once_on_a_node_that_a_long_backlog_cannot_use() {
+    let mut harness = cluster(&[0; 12]);
+    let mut backend = lab::node("backend", 0, "a100");
+    backend.millicpu = 8_000;
+    harness.cluster.add_node(backend);
+    for _ in 0..300 {
+        harness.submit(1, |spec| request_cpus(spec, 63));
+    }
+    harness.advance(0);
+    harness.advance(50 * MINUTE);
+    harness.submit(1, |spec| {
+        request_cpus(spec, 2);
+        spec.user = "backend".into();
+        spec.service = Some(Arc::new(ServiceSpec::default()));
+    });
+    harness.advance(0);
+    assert_eq!(running_jobs_of(&harness, "backend"), 1);
+    assert_eq!(running_jobs_of(&harness, "ann"), 12);
+}
+
+/// <https://github.com/kubernetes/kubernetes/issues/106546>.
+#[test]
+fn pod_without_requests_starts_while_large_pods_of_a_higher_priority_wait() {
+    let mut harness = PolicyHarness::with_kubelets(&[0; 2]);
+    for number in 0..20 {
+        harness.submit_pods_with(&[&format!("large-{number}")], |spec| {
+            request_cpus(spec, 48);
+            spec.priority = 5;
+        });
+    }
+    harness.cluster.now_ms += HOUR;
+    harness.round();
+    assert_eq!(harness.cluster.state.active.len(), 2);
+
+    let small = harness.submit_pods_with(&["small"], |spec| request_cpus(spec, 0));
+    assert!(harness.is_running(small));
 }

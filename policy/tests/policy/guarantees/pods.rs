@@ -17,7 +17,7 @@ impl PolicyHarness {
         self.cluster.commit(Command::RecordPods(Box::new(report)));
     }
 
-    fn with_kubelets(nodes: &[u16]) -> Self {
+    pub(super) fn with_kubelets(nodes: &[u16]) -> Self {
         let mut harness = Self::new("learned", nodes);
         let kubelet = KubeletStatus {
             cluster: "c".into(),
@@ -38,6 +38,14 @@ impl PolicyHarness {
 
     /// Submits a gang in which each pod has one GPU and its own role.
     fn submit_pods(&mut self, names: &[&str], priority: i32) -> JobId {
+        self.submit_pods_with(names, |spec| spec.priority = priority)
+    }
+
+    pub(super) fn submit_pods_with(
+        &mut self,
+        names: &[&str],
+        configure: impl FnOnce(&mut JobSpec),
+    ) -> JobId {
         let pod = |&name: &&str| PodRef {
             name: name.into(),
             uid: name.into(),
@@ -53,12 +61,12 @@ impl PolicyHarness {
             ..JobPods::default()
         };
         let groups = vec![lab::group(names.len() as u32, 1_000)];
-        let spec = JobSpec {
+        let mut spec = JobSpec {
             name: "j".into(),
-            priority,
             groups,
             ..pods.into_job()
         };
+        configure(&mut spec);
         let job = self.cluster.submit(spec).expect("the job is valid");
         self.round();
         for rank in 0..names.len() as u32 {
