@@ -3,4 +3,5 @@
 mod launches;
 mod malformed;
 mod roundtrip;
+mod samples;
 mod script_payloads;
