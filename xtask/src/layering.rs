@@ -266,6 +266,10 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("berth-fake-nvml", &[]),
     ("berth-testkit", &[]),
     (
+        "berth-fixtures",
+        &["berth-planner", "berth-state", "berth-types"],
+    ),
+    (
         "berth-train",
         &[
             "berth-baselines",
@@ -285,7 +289,12 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 pub(crate) const UNRESTRICTED: &[&str] = &["berth-tests", "xtask"];
 
 /// Test-support crates, which any crate may have as development dependencies.
-pub(crate) const TEST_ONLY: &[&str] = &["berth-fake-host", "berth-fake-nvml", "berth-testkit"];
+pub(crate) const TEST_ONLY: &[&str] = &[
+    "berth-fake-host",
+    "berth-fake-nvml",
+    "berth-fixtures",
+    "berth-testkit",
+];
 
 /// Never reachable from a PURE crate through normal dependencies: async runtimes, their I/O, and libtorch.
 pub(crate) const FORBIDDEN_IN_PURE: &[&str] = &[

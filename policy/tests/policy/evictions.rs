@@ -8,10 +8,10 @@ use berth_planner::estimate::{JobEstimate, JobEstimates, JobSpeed, WorkerConfigu
 use berth_planner::policy::{BackfillMode, ClusterSnapshot, Policy, Proposal, RemainingJobs};
 use berth_planner::{Plan, PlanLimits, decide, plan};
 use berth_state::apply::{CommandResult, apply};
-use berth_state::command::{CLUSTER_VERSION, ProposalTag};
-use berth_state::{Command, LogEntry, State};
+use berth_state::command::CLUSTER_VERSION;
+use berth_state::{Command, State};
 use berth_types::{
-    GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, TaskExit, TaskInventory, TaskKey, WorkerResources,
+    GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, TaskInventory, TaskKey, WorkerResources,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -35,7 +35,6 @@ const POLICIES: [&str; 9] = [
     "flow",
 ];
 const MODELS: [&str; 2] = ["a100", "v100"];
-const SIGTERM_EXIT_CODE: i32 = 143;
 
 /// A job's speed by GPU model, with diminishing returns for more workers.
 #[derive(Debug)]
@@ -105,10 +104,7 @@ impl RandomCluster {
             port_count: 8,
             ..lab::node(&name, 0, model)
         };
-        Command::RegisterNode {
-            spec: Arc::new(spec),
-            incarnation: 1,
-        }
+        lab::register(spec, 1)
     }
 
     fn random_job(&mut self) -> Command {
@@ -132,10 +128,9 @@ impl RandomCluster {
             }],
             ..lab::job(workers, 0)
         };
-        let number = (u128::from(self.state.next_job) << 32) | u128::from(self.rng.next_u32());
+        let number = (self.state.next_job << 32) | u64::from(self.rng.next_u32());
         Command::SubmitJob {
-            // A UUIDv7: timestamp, version, variant and unique bits.
-            key: (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | number,
+            key: lab::uuid_v7(self.now_ms, number),
             hash: 0,
             spec: Arc::new(spec),
         }
@@ -150,11 +145,7 @@ impl RandomCluster {
 
     /// Commits commands that must all be accepted.
     fn commit(&mut self, commands: Vec<Command>) {
-        let entry = LogEntry {
-            tag: ProposalTag::default(),
-            stamp_ms: self.now_ms,
-            commands,
-        };
+        let entry = lab::entry(self.now_ms, commands);
         for result in apply(&mut self.state, 1, &entry).results {
             match result {
                 CommandResult::Done | CommandResult::Submitted { .. } => {}
@@ -193,13 +184,7 @@ impl RandomCluster {
     }
 
     fn end_job(&mut self, job: JobId, code: i32) {
-        let exit = TaskExit {
-            code,
-            at_ms: self.now_ms,
-            reason: String::new(),
-            node_fault: false,
-            usage: None,
-        };
+        let exit = lab::exit(code, self.now_ms);
         self.report_tasks(job, &TaskInventory::Ended(exit));
     }
 
@@ -263,7 +248,7 @@ impl RandomCluster {
             .map(|e| e.job)
             .collect();
         for job in &evicted {
-            self.end_job(*job, SIGTERM_EXIT_CODE);
+            self.end_job(*job, lab::SIGTERM_EXIT);
         }
 
         self.start_jobs(RemainingJobs::Skip);

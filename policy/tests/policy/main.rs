@@ -8,9 +8,6 @@ mod packing;
 mod rounds;
 
 // `scripts/*.txt` use berth-planner's script language. `policy NAME` selects the policy for the rounds.
-#[path = "../../../scheduler/planner/tests/planner/lab.rs"]
-#[allow(dead_code)] // berth-planner's property tests use the rest
-mod lab;
 #[path = "../../../scheduler/planner/tests/planner/script.rs"]
 mod script;
 // Reads golden files and `UPDATE_GOLDEN`, which this crate's lints otherwise forbid.
@@ -18,6 +15,7 @@ mod script;
 #[path = "../../../scheduler/planner/tests/planner/scripts.rs"]
 mod scripts;
 
+use berth_fixtures as lab;
 use berth_planner::policy::Policy;
 
 fn policy(name: &str) -> Box<dyn Policy> {

@@ -5,19 +5,14 @@ use std::collections::BTreeMap;
 
 use berth_planner::policy::{Proposal, RemainingJobs};
 use berth_pods::{ApiCall, ApiVerb, Bridge, BridgeSettings, CallOutcome, ObjectKind};
-use berth_state::command::{LogEntry, ProposalTag};
 use berth_state::{Command, Job, State, query};
 use berth_types::{ApiError, FinalOutcome, JobId, QueueChange};
 use serde_json::{Value, json};
 
 use crate::fixture::{GPU, container_with, merged};
 
-#[allow(dead_code, reason = "shared with the planner's tests")]
-#[path = "../../../../scheduler/planner/tests/planner/lab.rs"]
-pub(crate) mod masters;
-
 pub(crate) struct BridgeCluster {
-    pub(crate) masters: masters::TestCluster,
+    pub(crate) masters: berth_fixtures::TestCluster,
     pub(crate) outcomes: BTreeMap<JobId, FinalOutcome>,
     /// The API server's objects. Direct changes reach the bridge only when it restarts.
     pub(crate) objects: BTreeMap<(ObjectKind, String), Value>,
@@ -33,7 +28,7 @@ impl BridgeCluster {
     /// Creates a cluster in which each node's device plugin offers `resources`.
     pub(crate) fn new(nodes: u32, resources: Value) -> Self {
         let mut cluster = Self {
-            masters: masters::TestCluster::new(),
+            masters: berth_fixtures::TestCluster::new(),
             outcomes: BTreeMap::new(),
             objects: BTreeMap::new(),
             settings: BridgeSettings::default(),
@@ -47,7 +42,9 @@ impl BridgeCluster {
         );
         let ready = json!([{ "type": "Ready", "status": "True" }]);
         for name in (1..=nodes).map(|number| format!("n{number}")) {
-            cluster.masters.add_node(masters::node(&name, 4, "a100"));
+            cluster
+                .masters
+                .add_node(berth_fixtures::node(&name, 4, "a100"));
             let status =
                 json!({ "conditions": ready, "capacity": resources, "allocatable": resources });
             cluster.patch(ObjectKind::Node, &name, json!({ "status": status }));
@@ -148,11 +145,7 @@ impl BridgeCluster {
             .into_iter()
             .map(|report| Command::RecordPods(report.into()))
             .collect();
-        let entry = LogEntry {
-            tag: ProposalTag::default(),
-            stamp_ms: now_ms,
-            commands,
-        };
+        let entry = berth_fixtures::entry(now_ms, commands);
         let finished = berth_state::apply::apply(state, 1, &entry).finished;
         self.outcomes
             .extend(finished.iter().map(|end| (end.job.id, end.outcome)));

@@ -212,11 +212,8 @@ fn standbys_are_opt_in_on_real_gpus_and_disabled_by_one_uncharged_failure() {
 
     let failed = |_| {
         TaskInventory::Ended(TaskExit {
-            code: 1,
-            at_ms: 0,
             reason: TaskExit::WARM_START.to_owned(),
-            node_fault: false,
-            usage: None,
+            ..berth_fixtures::exit(1, 0)
         })
     };
     harness.cluster.report_tasks(job, failed);

@@ -4,7 +4,7 @@ use berth_state::{Command, outcome_class};
 use berth_types::pods::{
     JobPods, KubeletStatus, PodRef, PodReport, PodStop, PodStopKind, PodTransition, PodUpdate,
 };
-use berth_types::{Epoch, FinalOutcome, JobId, JobSpec, Rank, TaskKey};
+use berth_types::{Epoch, FinalOutcome, JobId, JobSpec};
 
 use super::{MINUTE, PolicyHarness};
 use crate::lab;
@@ -76,11 +76,7 @@ impl PolicyHarness {
     }
 
     fn report_pod(&mut self, job: JobId, rank: u32, step: PodTransition) {
-        let key = TaskKey {
-            job,
-            epoch: Epoch(1),
-            rank: Rank(rank),
-        };
+        let key = lab::task_key(job, 1, rank);
         let tasks = vec![PodUpdate {
             key,
             step,

@@ -13,8 +13,7 @@ use berth_planner::{ClusterSnapshot, Plan, PlanLimits, Planner};
 use berth_policy::guard::{PolicyGuard, fallback_for};
 use berth_replica::{Bootstrap, Effect, Input, PreparedRead, Replica, ReplicaConfig};
 use berth_types::{
-    CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec,
-    Rank, TaskExit, TaskInventory, TaskKey, WorkerResources,
+    Epoch, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, TaskInventory, TaskKey,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -22,7 +21,6 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 pub(crate) const USERS: u64 = 20;
 const HOUR_MS: u64 = 3_600_000;
 const TICK_MS: u64 = 20;
-const SIGTERM_EXIT_CODE: i32 = 143;
 /// `(percent of jobs, min workers, max workers, GPUs per worker)`.
 const JOB_SIZES: [(u64, u32, u32, u32); 10] = [
     (42, 1, 1, 1),
@@ -194,9 +192,7 @@ impl BusyLeader {
     }
 
     pub(crate) fn submit(&mut self) {
-        // A UUIDv7: timestamp, version, variant and unique bits.
-        let number = u128::from(self.last_request_id);
-        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | number;
+        let key = berth_fixtures::uuid_v7(self.now_ms, self.last_request_id);
         let spec = Arc::new(random_job(&mut self.rng, self.users));
         self.call(Request::Submit { key, spec });
     }
@@ -274,32 +270,22 @@ impl BusyLeader {
                 })
                 .collect();
             for (key, _) in stopped {
-                self.report(session, exit_event(key, SIGTERM_EXIT_CODE, self.now_ms));
+                self.report(
+                    session,
+                    exit_event(key, berth_fixtures::SIGTERM_EXIT, self.now_ms),
+                );
             }
         }
     }
 }
 
 fn exit_event(key: TaskKey, code: i32, at_ms: u64) -> TaskEvent {
-    let exit = TaskExit {
-        code,
-        at_ms,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
-    };
+    let exit = berth_fixtures::exit(code, at_ms);
     TaskEvent::State(key, TaskInventory::Ended(exit))
 }
 
 fn checkpoint_event(job: JobId, epoch: Epoch, step: u64) -> TaskEvent {
-    let record = CheckpointRecord {
-        epoch,
-        step,
-        path: format!("/checkpoints/{step}"),
-        bytes: 1,
-        manifest_sha256: "ab".repeat(32),
-        save_ms: 1,
-    };
+    let record = berth_fixtures::checkpoint(epoch, step, &format!("/checkpoints/{step}"));
     TaskEvent::CheckpointVerified {
         job,
         record,
@@ -313,23 +299,17 @@ fn node_spec(number: u64) -> Arc<NodeSpec> {
     } else {
         "a100"
     };
-    let gpu = |gpu: u16| GpuInfo {
-        uuid: format!("{number}-{gpu}"),
-        model: model.into(),
-        mem_bytes: 80 << 30,
-        nvlink_group: 0,
-        numa: gpu / 4,
-    };
+    let mut gpus = berth_fixtures::linked_gpus(&number.to_string(), 8, model, 80 << 30);
+    for gpu in &mut gpus[4..] {
+        gpu.numa = 1;
+    }
     Arc::new(NodeSpec {
-        name: format!("n{number}"),
-        address: "127.0.0.1".into(),
         rack: format!("r{}", number / 32),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: (0..8).map(gpu).collect(),
-        port_first: 20_000,
+        gpus,
         port_count: 1_000,
-        ..NodeSpec::default()
+        ..berth_fixtures::node(&format!("n{number}"), 0, "")
     })
 }
 
@@ -341,20 +321,10 @@ fn random_job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
     let (min_workers, max_workers, gpus) = sizes
         .nth(draw(100) as usize)
         .expect("the percentages add up to 100");
-    let group = GroupSpec {
-        name: "worker".into(),
-        command: vec!["train".into()],
-        min_workers,
-        max_workers,
-        gang: true,
-        resources: WorkerResources {
-            milligpu: 1_000 * gpus,
-            millicpu: 8_000 * gpus,
-            mem_bytes: u64::from(gpus) << 35,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
-    };
+    let mut group = berth_fixtures::group(min_workers, 1_000 * gpus);
+    group.max_workers = max_workers;
+    group.resources.millicpu = 8_000 * gpus;
+    group.resources.mem_bytes = u64::from(gpus) << 35;
     JobSpec {
         name: "train".into(),
         user: format!("user{}", draw(users)),

@@ -9,13 +9,11 @@ use berth_planner::policy::Policy;
 use berth_planner::{BackgroundPlanner, ClusterSnapshot, PlanLimits, Planner};
 use berth_replica::{Bootstrap, Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
-    BatchSizeReport, CheckpointRecord, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GroupSpec,
-    JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, StepTimes, TaskExit, TaskInventory,
-    TaskKey, TaskProgress, WorkerResources,
+    BatchSizeReport, GpuCondition, GpuDigest, GpuEvent, JobId, JobSpec, MasterId, MasterInfo,
+    NodeSpec, Rank, StepTimes, TaskInventory, TaskKey, TaskProgress,
 };
 
 const REPORT_INTERVAL_MS: u64 = 1_000;
-const SIGTERM_EXIT_CODE: i32 = 143;
 /// Samples per step, over all workers.
 const GLOBAL_BATCH: u32 = 512;
 /// `nvmlClocksEventReasonHwThermalSlowdown`.
@@ -76,14 +74,7 @@ impl TaskTraining {
     fn checkpoint(&self, key: TaskKey) -> TaskEvent {
         TaskEvent::CheckpointVerified {
             job: key.job,
-            record: CheckpointRecord {
-                epoch: key.epoch,
-                step: self.step,
-                path: "/checkpoints".into(),
-                bytes: 1,
-                manifest_sha256: "ab".repeat(32),
-                save_ms: 1,
-            },
+            record: berth_fixtures::checkpoint(key.epoch, self.step, "/checkpoints"),
             trains_on: false,
         }
     }
@@ -284,9 +275,7 @@ impl TestMaster {
 
     pub(crate) fn submit(&mut self, spec: JobSpec) -> JobId {
         self.last_request_id += 1;
-        // A UUIDv7: timestamp, version, variant and unique bits.
-        let number = u128::from(self.last_request_id);
-        let key = (u128::from(self.now_ms) << 80) | (7 << 76) | (2 << 62) | number;
+        let key = berth_fixtures::uuid_v7(self.now_ms, self.last_request_id);
         let spec = Arc::new(spec);
         match self.call(Request::Submit { key, spec }) {
             Response::Submitted { job, .. } => job,
@@ -301,55 +290,22 @@ impl TestMaster {
 }
 
 fn stopped_at(at_ms: u64) -> TaskInventory {
-    TaskInventory::Ended(TaskExit {
-        code: SIGTERM_EXIT_CODE,
-        at_ms,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
-    })
+    TaskInventory::Ended(berth_fixtures::exit(berth_fixtures::SIGTERM_EXIT, at_ms))
 }
 
 fn node(number: u64, gpus: u16) -> NodeSpec {
-    let gpu = |gpu: u16| GpuInfo {
-        uuid: format!("{number}-{gpu}"),
-        model: "a100".into(),
-        mem_bytes: 40 << 30,
-        nvlink_group: 0,
-        numa: 0,
-    };
     NodeSpec {
-        name: format!("n{number}"),
-        address: "127.0.0.1".into(),
-        millicpu: 64_000,
-        mem_bytes: 512 << 30,
-        gpus: (0..gpus).map(gpu).collect(),
-        port_first: 20_000,
-        port_count: 100,
+        gpus: berth_fixtures::linked_gpus(&number.to_string(), gpus, "a100", 40 << 30),
         labels: [("disk".into(), "nvme".into())].into(),
-        ..NodeSpec::default()
+        ..berth_fixtures::node(&format!("n{number}"), 0, "")
     }
 }
 
 /// A gang with one GPU per worker.
 pub(crate) fn gang(name: &str, min_workers: u32, max_workers: u32) -> JobSpec {
-    let group = GroupSpec {
-        name: "worker".into(),
-        command: vec!["train".into()],
-        min_workers,
-        max_workers,
-        gang: true,
-        resources: WorkerResources {
-            milligpu: 1_000,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
-    };
-    JobSpec {
-        name: name.into(),
-        user: "ann".into(),
-        borrow: (min_workers < max_workers).then_some(true),
-        groups: vec![group],
-        ..JobSpec::default()
-    }
+    let mut spec = berth_fixtures::job(min_workers, 1_000);
+    spec.name = name.into();
+    spec.borrow = (min_workers < max_workers).then_some(true);
+    spec.groups[0].max_workers = max_workers;
+    spec
 }

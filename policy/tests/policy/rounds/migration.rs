@@ -1,7 +1,7 @@
 //! Tests of when `learned` migrates running jobs to better GPUs.
 
 use berth_planner::policy::{PolicyAction, Proposal, ProposedBundle};
-use berth_types::{AttemptEnd, GpuShare, NodeId, Rank, TaskPlacement};
+use berth_types::{AttemptEnd, NodeId};
 
 use super::order::{LearnedHarness, user_job};
 use super::placement::{
@@ -126,16 +126,7 @@ fn move_to_occupied_slots_restarts_nothing() {
     start(&mut harness, user_job("ann", "b"));
     harness.cluster.checkpoint(job);
     for (gpu, evictions) in [(1, 0), (2, 1)] {
-        let slots = vec![TaskPlacement {
-            rank: Rank(0),
-            group: 0,
-            node: NodeId(1),
-            gpus: vec![GpuShare {
-                gpu,
-                milligpu: 1_000,
-            }],
-            slice_milligpu: 0,
-        }];
+        let slots = vec![lab::placement(NodeId(1), &[gpu])];
         let bundle = ProposedBundle {
             actions: vec![PolicyAction::Move { job, slots }],
             score: 0.0,

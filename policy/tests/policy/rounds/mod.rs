@@ -17,12 +17,11 @@ use berth_policy::flow::FlowConfig;
 use berth_policy::history::RuntimeHistory;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, ScoringNetwork, features};
 use berth_state::apply::{CommandResult, apply};
-use berth_state::command::ProposalTag;
 use berth_state::health::GpuTelemetry;
-use berth_state::{Command, LogEntry, State};
+use berth_state::{Command, State};
 use berth_types::{
-    ArraySpec, CheckpointRecord, DependencyKind, HealthEvidence, HealthFinding, IndexRanges,
-    JobDependency, JobId, JobSpec, NodeSpec,
+    ArraySpec, DependencyKind, HealthEvidence, HealthFinding, IndexRanges, JobDependency, JobId,
+    JobSpec, NodeSpec,
 };
 use proptest::prelude::*;
 
@@ -156,14 +155,11 @@ impl RoundCluster {
     }
 
     fn checkpoint(&mut self, job: JobId) {
-        let record = CheckpointRecord {
-            epoch: self.state.jobs[&job].epoch,
-            step: self.state.next_event,
-            path: "/checkpoints/1".to_owned(),
-            bytes: 1,
-            manifest_sha256: "ab".repeat(32),
-            save_ms: 1,
-        };
+        let record = lab::checkpoint(
+            self.state.jobs[&job].epoch,
+            self.state.next_event,
+            "/checkpoints/1",
+        );
         self.commit(Command::RecordCheckpoint {
             job,
             record,

@@ -309,27 +309,16 @@ fn priority_preempts_behind_any_number_of_blocked_request_groups() {
 #[test]
 fn jobs_in_an_overflow_group_start_and_leave_it() {
     let mut harness = LearnedHarness::new(&[2]);
-    // A UUIDv7: timestamp, version, variant and unique bits.
-    let key =
-        |number: u32| (u128::from(START_MS) << 80) | (7 << 76) | (2 << 62) | u128::from(number);
-    let submit = |number| {
-        let spec = Arc::new(user_job("ann", &unique_name(number)));
-        Command::SubmitJob {
-            key: key(number),
-            hash: berth_state::codec::spec_hash(&spec),
-            spec,
-        }
+    let submit = |number: u32| {
+        let key = lab::uuid_v7(START_MS, number.into());
+        lab::submit(key, user_job("ann", &unique_name(number)))
     };
     let cancel = |job| Command::CancelJob {
         job: JobId(job),
         user: "ann".into(),
     };
     let commit = |harness: &mut LearnedHarness, commands| {
-        let entry = LogEntry {
-            tag: ProposalTag::default(),
-            stamp_ms: START_MS,
-            commands,
-        };
+        let entry = lab::entry(START_MS, commands);
         apply(&mut harness.cluster.state, 1, &entry);
     };
     commit(&mut harness, (0..2_100).map(submit).collect::<Vec<_>>());

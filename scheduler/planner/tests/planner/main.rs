@@ -3,7 +3,6 @@
 
 mod cost;
 mod idle;
-mod lab;
 mod overtaking;
 mod partitions;
 mod properties;
@@ -13,6 +12,8 @@ mod script;
 mod scripts;
 mod single_worker;
 mod starvation;
+
+use berth_fixtures as lab;
 
 /// A stub for the script runner. Policies live in another crate, whose tests reuse the runner with real ones.
 fn policy(name: &str) -> Box<dyn berth_planner::policy::Policy> {

@@ -7,7 +7,7 @@ use berth_planner::policy::BackfillMode;
 use berth_state::apply::CommandResult;
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, allocated_milligpu};
-use berth_types::{CheckpointRecord, Epoch, JobId, JobProgress, JobSpec, QueueChange};
+use berth_types::{Epoch, JobId, JobProgress, JobSpec, QueueChange};
 use proptest::prelude::*;
 
 use crate::lab::{self, HOUR_MS, TestCluster};
@@ -146,14 +146,7 @@ fn recently_checkpointed_job_is_evicted_first() {
     cluster.commit(Command::RecordProgress {
         progress: vec![(old, epoch, progress)],
     });
-    let record = CheckpointRecord {
-        epoch,
-        step: 100,
-        path: "/checkpoints/100".to_owned(),
-        bytes: 1,
-        manifest_sha256: "ab".repeat(32),
-        save_ms: 1,
-    };
+    let record = lab::checkpoint(epoch, 100, "/checkpoints/100");
     cluster.commit_ok(Command::RecordCheckpoint {
         job: old,
         record,

@@ -4,8 +4,8 @@
 use berth_state::Command;
 use berth_state::command::{RegroupCommand, RegroupStep};
 use berth_types::{
-    AttemptEnd, Epoch, Generation, JobId, JobSpec, JobState, QueueChange, Rank, TaskExit,
-    TaskInventory, TaskKey,
+    AttemptEnd, Epoch, Generation, JobId, JobSpec, JobState, QueueChange, Rank, TaskInventory,
+    TaskKey,
 };
 
 use crate::lab::{self, SIGTERM_EXIT, TestCluster};
@@ -76,13 +76,7 @@ fn exit_task(cluster: &mut TestCluster, job: JobId, rank: u32, code: i32) {
         epoch: attempt.epoch,
         rank: Rank(rank),
     };
-    let exit = TaskExit {
-        code,
-        at_ms: cluster.now_ms,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
-    };
+    let exit = lab::exit(code, cluster.now_ms);
     let tasks = vec![(key, TaskInventory::Ended(exit))];
     cluster.commit(Command::RecordTasks { node, tasks });
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, LaunchTask, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
+pub(crate) use berth_fixtures::{task_key, uuid_v7};
 use berth_planner::policy::{NodePool, Policy, ProposedBundle};
 use berth_planner::{BackfillMode, ClusterSnapshot, PlanLimits, PolicyAction, Proposal};
 use berth_raft::{Membership, RaftSnapshot, RecoveredLog, SnapshotMeta};
@@ -14,8 +15,8 @@ use berth_replica::{
 };
 use berth_state::{PendingKey, State, codec};
 use berth_types::{
-    ApiError, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, JobView, MasterId,
-    MasterInfo, NodeDrain, NodeSpec, Rank, TaskExit, TaskInventory, TaskKey, WorkerResources,
+    ApiError, CheckpointRecord, Epoch, JobId, JobSpec, JobView, MasterId, MasterInfo, NodeDrain,
+    NodeSpec, TaskInventory, TaskKey,
 };
 
 use crate::slow_links::SlowLink;
@@ -488,11 +489,6 @@ impl ReplicaCluster {
     }
 }
 
-pub(crate) fn uuid_v7(now_ms: u64, serial: u64) -> u128 {
-    const VERSION_AND_VARIANT: u128 = (7 << 76) | (2 << 62);
-    (u128::from(now_ms) << 80) | VERSION_AND_VARIANT | u128::from(serial)
-}
-
 pub(crate) fn agent_report(session: u64, events: Vec<TaskEvent>) -> Input {
     let report = AgentReport {
         full_inventory: false,
@@ -548,46 +544,21 @@ pub(crate) fn checkpoint_verified(job: JobId, step: u64) -> TaskEvent {
 }
 
 pub(crate) fn node(name: &str) -> NodeSpec {
-    let gpu = |i: u16| GpuInfo {
-        uuid: format!("{name}-{i}"),
-        model: "sim".into(),
-        mem_bytes: 1 << 34,
-        nvlink_group: 0,
-        numa: 0,
-    };
     NodeSpec {
-        name: name.into(),
-        address: "127.0.0.1".into(),
         millicpu: 8_000,
         mem_bytes: 1 << 34,
-        gpus: (0..2).map(gpu).collect(),
+        gpus: berth_fixtures::linked_gpus(name, 2, "sim", 1 << 34),
         simulated_gpus: true,
-        port_first: 20_000,
-        port_count: 100,
-        ..NodeSpec::default()
+        ..berth_fixtures::node(name, 0, "")
     }
 }
 
 pub(crate) fn gang(workers: u32) -> JobSpec {
-    let group = GroupSpec {
-        name: "worker".into(),
-        command: vec!["true".into()],
-        min_workers: workers,
-        max_workers: workers,
-        gang: true,
-        resources: WorkerResources {
-            milligpu: 1_000,
-            ..WorkerResources::default()
-        },
-        node_labels: BTreeMap::new(),
-        ..GroupSpec::default()
-    };
-    JobSpec {
-        name: "train".into(),
-        user: "ada".into(),
-        groups: vec![group],
-        ..JobSpec::default()
-    }
+    let mut spec = berth_fixtures::job(workers, 1_000);
+    spec.name = "train".into();
+    spec.user = "ada".into();
+    spec.groups[0].command = vec!["true".into()];
+    spec
 }
 
 pub(crate) fn running() -> TaskInventory {
@@ -595,24 +566,10 @@ pub(crate) fn running() -> TaskInventory {
 }
 
 pub(crate) fn exit(code: i32) -> TaskInventory {
-    TaskInventory::Ended(TaskExit {
-        code,
-        at_ms: 2,
-        reason: String::new(),
-        node_fault: false,
-        usage: None,
-    })
+    TaskInventory::Ended(berth_fixtures::exit(code, 2))
 }
 
 /// The exit of a task that SIGTERM ended.
 pub(crate) fn terminated() -> TaskInventory {
     exit(143)
-}
-
-pub(crate) fn task_key(job: JobId, epoch: u32, rank: u32) -> TaskKey {
-    TaskKey {
-        job,
-        epoch: Epoch(epoch),
-        rank: Rank(rank),
-    }
 }

@@ -10,10 +10,7 @@ use berth_planner::{ClusterSnapshot, Plan};
 use berth_raft::RecoveredLog;
 use berth_replica::{Bootstrap, Effect, Input, PoolConfig, Replica, ReplicaConfig};
 use berth_state::{JobStart, PlanBundle, visit_count};
-use berth_types::{
-    Epoch, GpuShare, JobId, JobSpec, MasterId, MasterInfo, NodeId, Rank, TaskPlacement,
-    TaskProgress,
-};
+use berth_types::{Epoch, JobId, JobSpec, MasterId, MasterInfo, NodeId, TaskProgress};
 
 use crate::cluster::{TICK_MS, agent_report, exit, gang, node, running, task_key, uuid_v7};
 
@@ -177,16 +174,7 @@ impl BusyCluster {
 
     fn place(&mut self, job: u64, node: u64) {
         let node: NodeId = self.replica.state().node_ids[&format!("big-{node}")];
-        let placement = TaskPlacement {
-            rank: Rank(0),
-            group: 0,
-            node,
-            gpus: vec![GpuShare {
-                gpu: 0,
-                milligpu: 1_000,
-            }],
-            slice_milligpu: 0,
-        };
+        let placement = berth_fixtures::placement(node, &[0]);
         let start = JobStart {
             job: JobId(job),
             epoch: Epoch(1),

@@ -20,11 +20,8 @@ fn blamed_rank(code: i32, reason: &str) -> Rank {
     cluster.run(2_000);
     for (rank, code, reason, behind_ms) in [(1, 1, "", 0), (0, code, reason, 1_000)] {
         let exit = TaskExit {
-            code,
-            at_ms: cluster.now_ms - behind_ms,
             reason: reason.into(),
-            node_fault: false,
-            usage: None,
+            ..berth_fixtures::exit(code, cluster.now_ms - behind_ms)
         };
         cluster.report(1, task_key(job, 1, rank), TaskInventory::Ended(exit));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_agent_protocol::{LEGACY_MAX_TASKS, LaunchTask};
-use berth_types::{GpuInfo, JobSpec, JobState, NodeSpec};
+use berth_types::{JobSpec, JobState, NodeSpec};
 
 use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, node, running, task_key, terminated};
 
@@ -13,15 +13,8 @@ const GPUS: u16 = 256;
 const WORKERS: u32 = 2_048;
 
 fn large_node(name: &str) -> NodeSpec {
-    let gpu = |gpu: u16| GpuInfo {
-        uuid: format!("{name}-{gpu}"),
-        model: "sim".into(),
-        mem_bytes: 1 << 34,
-        nvlink_group: 0,
-        numa: 0,
-    };
     NodeSpec {
-        gpus: (0..GPUS).map(gpu).collect(),
+        gpus: berth_fixtures::linked_gpus(name, GPUS, "sim", 1 << 34),
         ..node(name)
     }
 }

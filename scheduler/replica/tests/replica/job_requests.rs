@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_state::{Command, LogEntry, codec, script_payload};
+use berth_state::{Command, codec, script_payload};
 use berth_types::{
     DependencyKind, JobAccounting, JobAmendment, JobChange, JobDependency, JobFilter, JobId,
     JobSpec, JobUpdate, NodeReservation, PendingJobUpdate, QueueChange, SecretValue, SlurmLayout,
@@ -401,11 +401,7 @@ fn job_from_earlier_release_follows_its_partition() {
         name: "lab".into(),
         change,
     }];
-    let entry = LogEntry {
-        tag: Default::default(),
-        stamp_ms: 0,
-        commands,
-    };
+    let entry = berth_fixtures::entry(0, commands);
     berth_state::apply::apply(&mut state, 0, &entry);
     let spec = &state.jobs[&job].spec;
     assert_eq!(spec.groups[0].nodes, names("n1"));

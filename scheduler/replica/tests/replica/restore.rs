@@ -330,11 +330,8 @@ fn end_after_restore(
     let session = if is_on_second { 2 } else { 1 };
     cluster.reconnect_node(session, vec![(key, running())]);
     let exit = TaskExit {
-        code,
-        at_ms: cluster.now_ms,
         reason: reason.into(),
-        node_fault: false,
-        usage: None,
+        ..berth_fixtures::exit(code, cluster.now_ms)
     };
     cluster.agent_sends(
         session,

@@ -8,11 +8,11 @@ use berth_state::{
     SpeculationChange, SpeculationCommand, State, StragglerDelay,
 };
 use berth_types::{
-    AccessRole, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey, CheckpointRecord,
-    Epoch, GpuOutage, GpuShare, GpuSharing, HealthEvidence, HealthFinding, HealthOrder,
-    HealthSymptom, JobId, JobProgress, JobSpec, JoinToken, LostNodePolicy, NodeChange, NodeDrain,
-    NodeId, PolicyArtifact, PolicyChange, PolicyMode, QueueChange, Rank, TaskExit, TaskInventory,
-    TaskKey, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
+    AccessRole, CanaryScope, CertIdentity, CertificateGrant, CheckpointKey, Epoch, GpuOutage,
+    GpuShare, GpuSharing, HealthEvidence, HealthFinding, HealthOrder, HealthSymptom, JobId,
+    JobProgress, JobSpec, JoinToken, LostNodePolicy, NodeChange, NodeDrain, NodeId, PolicyArtifact,
+    PolicyChange, PolicyMode, QueueChange, Rank, TaskExit, TaskInventory, TaskKey, TaskPhase,
+    TaskPlacement, TaskRecord, WorkerResources,
 };
 
 use crate::make::{self, GIB};
@@ -611,14 +611,7 @@ fn job_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
         },
         _ => Command::RecordCheckpoint {
             job,
-            record: CheckpointRecord {
-                epoch,
-                step,
-                path: "/ckpt".into(),
-                bytes: 1,
-                manifest_sha256: "ab".repeat(32),
-                save_ms: 1,
-            },
+            record: berth_fixtures::checkpoint(epoch, step, "/ckpt"),
             trains_on: false,
         },
     }

@@ -51,12 +51,8 @@ fn save_checkpoint(job: JobId, epoch: Epoch, step: u64) -> Command {
 
 fn checkpoint_record(epoch: Epoch, step: u64) -> CheckpointRecord {
     CheckpointRecord {
-        epoch,
-        step,
-        path: "/c".into(),
-        bytes: 1,
         manifest_sha256: String::new(),
-        save_ms: 1,
+        ..berth_fixtures::checkpoint(epoch, step, "/c")
     }
 }
 

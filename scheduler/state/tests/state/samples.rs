@@ -147,12 +147,7 @@ fn speculation_commands() -> [(&'static str, Command); 2] {
     let placement = TaskPlacement {
         rank: Rank(3),
         group: 1,
-        node: NodeId(300),
-        gpus: vec![GpuShare {
-            gpu: 2,
-            milligpu: 1_000,
-        }],
-        slice_milligpu: 0,
+        ..berth_fixtures::placement(NodeId(300), &[2])
     };
     [
         ("Speculate", command(SpeculationChange::JobStart(placement))),

@@ -228,12 +228,7 @@ impl LifecycleScript {
             Some((node, gpu)) => SpeculationChange::JobStart(TaskPlacement {
                 rank,
                 group: args.number("group", 0),
-                node: self.node_id(node),
-                gpus: vec![GpuShare {
-                    gpu: gpu.parse().expect("a GPU"),
-                    milligpu: 1000,
-                }],
-                slice_milligpu: 0,
+                ..berth_fixtures::placement(self.node_id(node), &[gpu.parse().expect("a GPU")])
             }),
         };
         Command::Speculate(SpeculationCommand {

@@ -6,7 +6,7 @@ use berth_state::apply::{CommandResult, MIN_VALID_TIME_MS, Rejection, apply};
 use berth_state::command::RELEASE_0_5;
 use berth_state::{Command, KEY_WINDOW_MS, State};
 use berth_types::unreleased::QUEUE_LIMITS_SINCE;
-use berth_types::{Epoch, JobId, NodeId, Rank, TaskExit, TaskInventory, TaskKey};
+use berth_types::{Epoch, JobId, NodeId, Rank, TaskInventory};
 
 use crate::make;
 
@@ -154,18 +154,8 @@ fn time_correction_preserves_remaining_backoff() {
     commit(&mut state, NOW, make::submit(make::key(NOW, 99), spec));
     for epoch in 1..=2 {
         commit(&mut state, NOW, make::start(epoch, &[0]));
-        let key = TaskKey {
-            job: JobId(1),
-            epoch: Epoch(epoch),
-            rank: Rank(0),
-        };
-        let exit = TaskExit {
-            code: 1,
-            at_ms: NOW,
-            reason: String::new(),
-            node_fault: false,
-            usage: None,
-        };
+        let key = berth_fixtures::task_key(JobId(1), epoch, 0);
+        let exit = make::exit(1, NOW);
         let tasks = vec![(key, TaskInventory::Ended(exit))];
         let node = NodeId(1);
         commit(&mut state, NOW, Command::RecordTasks { node, tasks });

@@ -4,8 +4,8 @@ use berth_state::apply::apply;
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::{Command, query};
 use berth_types::{
-    Epoch, GpuSharing, HostUsage, JobId, MeasuredUsage, NodeId, QueueChange, Rank, TaskExit,
-    TaskInventory, TaskKey, UsageReport,
+    Epoch, GpuSharing, HostUsage, JobId, MeasuredUsage, NodeId, QueueChange, TaskExit,
+    TaskInventory, UsageReport,
 };
 
 use crate::make::{self, GIB};
@@ -56,21 +56,14 @@ pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
 }
 
 pub(crate) fn exit_report(at_ms: u64) -> Command {
-    let key = TaskKey {
-        job: JobId(1),
-        epoch: Epoch(1),
-        rank: Rank(0),
-    };
+    let key = berth_fixtures::task_key(JobId(1), 1, 0);
     let usage = Some(HostUsage {
         cpu_ms: 5_000,
         mem_peak_bytes: GIB,
     });
     let exit = TaskExit {
-        code: 0,
-        at_ms,
-        reason: String::new(),
-        node_fault: false,
         usage,
+        ..make::exit(0, at_ms)
     };
     Command::RecordTasks {
         node: NodeId(1),

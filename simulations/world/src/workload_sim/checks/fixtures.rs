@@ -5,8 +5,8 @@ use std::sync::Arc;
 pub(super) use berth_state::State;
 use berth_state::{Job, Node};
 use berth_types::{
-    Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, NodeId, NodeSpec,
-    Rank, TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
+    Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, JobId, JobSpec, NodeId, NodeSpec, Rank,
+    TaskPhase, TaskPlacement, TaskRecord,
 };
 
 /// Two nodes with two GPUs and four CPUs each.
@@ -35,18 +35,9 @@ pub(super) fn state() -> State {
 
 /// A gang of `workers` workers with one CPU each.
 pub(super) fn job(id: u64, workers: u32) -> Job {
-    let group = GroupSpec {
-        name: "w".into(),
-        command: vec!["train".into()],
-        min_workers: workers,
-        max_workers: workers,
-        gang: true,
-        resources: WorkerResources {
-            millicpu: 1_000,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
-    };
+    let mut group = berth_fixtures::group(workers, 0);
+    group.name = "w".into();
+    group.resources.millicpu = 1_000;
     let spec = JobSpec {
         groups: vec![group],
         ..JobSpec::default()

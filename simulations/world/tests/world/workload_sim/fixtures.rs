@@ -5,7 +5,7 @@ use std::sync::Arc;
 use berth_planner::policy::{
     BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,
 };
-use berth_types::{GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, WorkerResources};
+use berth_types::{GroupSpec, JobId, JobSpec, NodeSpec};
 use berth_world::workload_sim::{
     JobTruth, RecordedEnd, RecordedRun, SimCluster, SimOutcome, SimSettings, TraceJob,
     WorkloadSimError, WorkloadTrace, ignore_progress, run,
@@ -14,18 +14,11 @@ use rand_chacha::ChaCha8Rng;
 
 /// A cluster with one node for each GPU count in `gpus`.
 pub(crate) fn cluster(gpus: &[usize]) -> SimCluster {
-    let gpu = |index: usize| GpuInfo {
-        uuid: format!("GPU-{index}"),
-        model: "a100".into(),
-        mem_bytes: 40 << 30,
-        nvlink_group: 0,
-        numa: 0,
-    };
     let node = |(index, &gpus): (usize, &usize)| NodeSpec {
         name: format!("n{index}"),
         millicpu: 64_000,
         mem_bytes: 256 << 30,
-        gpus: (0..gpus).map(gpu).collect(),
+        gpus: berth_fixtures::linked_gpus("GPU", gpus as u16, "a100", 40 << 30),
         ..NodeSpec::default()
     };
     SimCluster {
@@ -39,15 +32,7 @@ pub(crate) fn cluster(gpus: &[usize]) -> SimCluster {
 pub(crate) fn job(key: &str, submit_ms: u64, milligpu: u32, run_ms: u64) -> TraceJob {
     let group = GroupSpec {
         name: "w".into(),
-        command: vec!["train".into()],
-        min_workers: 1,
-        max_workers: 1,
-        gang: true,
-        resources: WorkerResources {
-            milligpu,
-            ..WorkerResources::default()
-        },
-        ..GroupSpec::default()
+        ..berth_fixtures::group(1, milligpu)
     };
     TraceJob {
         key: key.into(),

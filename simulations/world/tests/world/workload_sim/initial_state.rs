@@ -1,21 +1,12 @@
 //! Simulations that start with jobs already running.
 
-use berth_types::{GpuShare, MILLI, NodeId, Rank, TaskPlacement};
+use berth_types::{NodeId, TaskPlacement};
 use berth_world::workload_sim::{SimSettings, TraceJob, WarmStart};
 
 use super::fixtures::{cluster, job, run_fifo, sim_config, times};
 
 fn placement_on(node: u32) -> Vec<TaskPlacement> {
-    vec![TaskPlacement {
-        rank: Rank(0),
-        group: 0,
-        node: NodeId(node),
-        gpus: vec![GpuShare {
-            gpu: 0,
-            milligpu: MILLI,
-        }],
-        slice_milligpu: 0,
-    }]
+    vec![berth_fixtures::placement(NodeId(node), &[0])]
 }
 
 /// Starts at 100 ms with one pending job, and one running job on each of two nodes.
