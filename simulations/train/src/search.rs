@@ -142,20 +142,19 @@ impl<'o> Search<'o> {
     /// # Errors
     /// If files cannot be written, or a lesson breaks off.
     pub fn run<T: Task>(self, task: &T, command: &str) -> anyhow::Result<()> {
-        let options = self.options;
         let SearchOptions {
             out,
             seed,
             generations,
             jobs,
-        } = options;
+        } = self.options;
         let replayed = (self.known.len() / TRIED) as u64;
         let failed = Cell::new(None);
         let mut trials = self;
         let mut count = 0;
         let cost = |tried: &DVector<f64>| {
+            let cost = trials.try_out(task, count, tried.as_slice());
             count += 1;
-            let cost = trials.try_out(task, count - 1, tried.as_slice());
             cost.unwrap_or_else(|error| {
                 failed.set(Some(error));
                 f64::NAN
@@ -186,9 +185,8 @@ impl<'o> Search<'o> {
                 let found = search.mean().iter().zip(task.first());
                 let weights = found.map(|(found, first)| first + T::TRUST * (found - first));
                 let weights: Vec<f64> = weights.collect();
-                let costs = in_parallel(*jobs, choice.len(), &|turn| {
-                    task.cost(&choice[turn], &weights)
-                })?;
+                let cost_of = |index: usize| task.cost(&choice[index], &weights);
+                let costs = in_parallel(*jobs, choice.len(), &cost_of)?;
                 let cost = mean_or_zero(&costs);
                 events.scalar(generation, "choice/cost", cost)?;
                 bar.set_message(format!("(cost {cost:.4} relative to {})", T::HEURISTIC));
