@@ -9,7 +9,7 @@ use berth_types::{
     JobSpec, PendingJobUpdate, Qos, QueueState, SiteConfig, SlurmLayout, Team,
 };
 
-use crate::cluster::{ReplicaCluster, scale_request};
+use crate::cluster::{FIRST_BOOT, ReplicaCluster, gang, node, running, scale_request, task_key};
 use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
 fn with_account(kind: &str, account: &str, qos: &str) -> JobSpec {
@@ -418,4 +418,29 @@ fn only_a_client_that_knows_a_queue_setting_clears_it() {
 
     cluster.configure(|config| config.clone_from(&edited));
     assert_eq!(query::site_config(cluster.state()), edited);
+}
+
+#[test]
+fn returned_gpu_counts_against_its_models_limit_again() {
+    let mut cluster = ReplicaCluster::new(1);
+    cluster.add_node(1);
+    cluster.configure(|config| {
+        let vision = team(config, "vision");
+        vision.members = vec!["ada".into()];
+        vision.limits.total = [("gpus:sim".into(), 2_000)].into();
+    });
+    let job = cluster.submit(gang(2));
+    let tasks = [0, 1].map(|rank| (task_key(job, 1, rank), running()));
+    for (key, task) in tasks.clone() {
+        cluster.report(1, key, task);
+    }
+
+    // The job is evicted when a GPU disappears, and is still stopping when it returns.
+    for (session, gpus) in [(2, 1), (3, 2)] {
+        let mut spec = node("n1");
+        spec.gpus.truncate(gpus);
+        cluster.connect_as(session, spec, FIRST_BOOT, tasks.to_vec());
+        let charge = &cluster.state().teams.charges[&job];
+        assert_eq!(charge.allocated.models["sim"], 1_000 * gpus as u64);
+    }
 }

@@ -1,7 +1,7 @@
 //! Charges jobs to their teams and QOS, and maintains the totals.
 //!
-//! A charge is recomputed whenever its job's record changes, and the totals move by the difference. Charges are stored,
-//! so a job gives back exactly what it took, even if its node has other GPUs by then.
+//! A charge is recomputed whenever its job's record or a node's spec changes, and the totals move by the difference.
+//! Charges are stored, so a job gives back exactly what it took, even if its node has other GPUs by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::admission::PODS_ONLY_USER;
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::units::pluralise;
 use berth_types::{
     AttemptEnd, JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, TaskPlacement,
@@ -129,6 +130,12 @@ impl Transition<'_> {
         node.agent_spec = None;
         node.trim_gpus();
         let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
+        if self.state.cluster_version >= RELEASE_0_5 {
+            // Charges by model depend on the GPUs that the node reports.
+            for job in &jobs {
+                self.state.teams.mark_dirty(*job);
+            }
+        }
 
         let tracks_uuids = self.state.cluster_version >= REQUESTS_SINCE;
         self.remap_gpu_health(id, |gpu| {
