@@ -8,7 +8,7 @@ use berth_types::{
 
 use super::MAX_TASKS_PER_COMMAND;
 use super::session::NodeSession;
-use super::speculation::copies_on;
+use super::speculation::{copies_on, is_copy};
 use super::task_validity::{TaskValidity, classify_task, is_awaited};
 use crate::launch;
 use crate::leader::Leader;
@@ -48,9 +48,7 @@ impl Leader<'_> {
         self.process_events(id, inventory.events);
         for (node, key) in missing {
             // Missing tasks must not be launched while their end is being recorded.
-            if let Some(job) = self.state.job(key.job)
-                && job.epoch == key.epoch
-                && let Some((task, _)) = job.task_and_group(key.rank)
+            if let Some(task) = self.state.task_on(node, key)
                 && task.phase == TaskPhase::Assigned
                 && let Some(session) = self.agents.sessions.get_mut(&id)
             {
@@ -73,8 +71,8 @@ impl Leader<'_> {
 
     /// Tasks that the state has as running on this node, but that its agent does not list.
     ///
-    /// Includes tasks that were starting when a backup was taken: they may have run since, and the agent would never
-    /// launch them again.
+    /// Includes tasks and copies that were starting when a backup was taken: they may have run since, and the agent
+    /// would never launch them again.
     fn missing_tasks(&self, id: u64) -> Vec<(NodeId, TaskKey)> {
         let Some(session) = self.agents.sessions.get(&id) else {
             return Vec::new();
@@ -86,10 +84,12 @@ impl Leader<'_> {
             copies_on(self.state, node).map(|(job, attempt, copy)| (job, attempt, &copy.task));
         launch::tasks_on(self.state, node)
             .chain(copies)
-            .filter(|(_, attempt, task)| match task.phase {
+            .filter(|(job, attempt, task)| match task.phase {
                 TaskPhase::Assigned => {
-                    attempt.phase == AttemptPhase::Starting
-                        && attempt.epoch.0 <= self.state.epoch_floor
+                    let key = launch::task_key(job, attempt, task);
+                    let was_starting =
+                        attempt.phase == AttemptPhase::Starting || is_copy(self.state, key, task);
+                    was_starting && self.state.predates_restore(attempt.epoch)
                 }
                 _ => matches!(task.phase, TaskPhase::Running { .. }),
             })

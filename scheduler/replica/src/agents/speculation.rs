@@ -156,6 +156,12 @@ fn speculation_command(
     })
 }
 
+/// Whether an attempt may get new copies. After a restore, any agent may have run or stopped its tasks already, and
+/// would ignore the launch.
+fn may_copy(state: &State, attempt: &Attempt) -> bool {
+    !state.predates_restore(attempt.epoch)
+}
+
 /// Starts a copy of the first lost task that can be placed. Computes `free` on first use.
 fn copy_lost_task<'s>(
     state: &'s State,
@@ -163,6 +169,9 @@ fn copy_lost_task<'s>(
     free: &mut Option<SpareCapacity<'s>>,
 ) -> Option<Command> {
     let attempt = job.attempt.as_deref()?;
+    if !may_copy(state, attempt) {
+        return None;
+    }
     job.lost.iter().find_map(|&rank| {
         // A copy that is stopping still holds its resources.
         let copy = state.speculation(job.id, rank);
@@ -208,6 +217,9 @@ impl<'s> StragglerSearch<'s> {
     /// Starts a copy of the first late task without one, if that is worthwhile.
     fn copy_late_task(&mut self, job: &Job, attempt: &Attempt) -> Option<Command> {
         let state = self.state;
+        if !may_copy(state, attempt) {
+            return None;
+        }
         let ran_ms = self.now_ms.saturating_sub(attempt.started_ms);
         let groups = (0u16..).zip(&job.spec.groups);
         for (index, _) in groups.filter(|(_, group)| !group.gang) {

@@ -1,7 +1,7 @@
 //! Tests of speculative execution, in which the leader starts copies of a sweep's last tasks.
 
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent};
-use berth_types::{JobId, JobState, TaskKey, TaskProgress};
+use berth_types::{AttemptEnd, JobId, JobState, TaskKey, TaskProgress};
 
 use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, running, task_key, terminated};
 
@@ -102,6 +102,22 @@ impl SweepFixture {
         assert_eq!(self.take_launches(), [], "one copy is enough");
     }
 
+    /// Restores a backup of the current state. The straggler's node then reports `keys` as running, and the others
+    /// nothing.
+    fn restore(&mut self, keys: &[TaskKey]) {
+        let mut backup = self.cluster.state().clone();
+        backup.restore(1_000);
+        self.cluster.restart_from(&backup, 1, 1);
+        for node in 1..=3 {
+            let mut tasks = Vec::new();
+            if node == self.original {
+                tasks.extend(keys.iter().map(|key| (*key, running())));
+            }
+            self.cluster
+                .connect(node, &format!("n{node}"), FIRST_BOOT, tasks);
+        }
+    }
+
     fn assert_finished(&self) {
         assert_eq!(self.cluster.event_texts("job.finished").len(), 1);
         assert_eq!(self.cluster.event_texts("job.restarting"), [""; 0]);
@@ -183,4 +199,52 @@ fn lagging_task_is_not_reported_as_hung() {
         sweep.advance(1_000);
     }
     assert_eq!(sweep.cluster.event_texts("job.hangs"), [""; 0]);
+}
+
+#[test]
+fn restored_attempt_launches_no_copy_of_late_task() {
+    // The later backup has a copy that is still starting.
+    for (backup_ms, copies) in [(0, 0), (7_000, 1)] {
+        let mut sweep = SweepFixture::start();
+        sweep.advance(backup_ms);
+        assert_eq!(sweep.cluster.event_texts("job.copied").len(), copies);
+        let straggler = sweep.straggler();
+        sweep.restore(&[straggler]);
+        sweep.advance(10_000);
+        assert_eq!(sweep.take_launches(), []);
+        sweep.cluster.report(sweep.original, straggler, exit(0));
+        sweep.assert_finished();
+    }
+}
+
+#[test]
+fn restored_attempt_restarts_instead_of_replacing_lost_task() {
+    let mut cluster = ReplicaCluster::new(1);
+    cluster.add_node(1);
+    cluster.add_node(2);
+    let mut spec = gang(2);
+    spec.groups[0].gang = false;
+    spec.groups[0].resources.milligpu = 2_000;
+    let job = cluster.submit(spec);
+    let tasks = cluster.job(job).attempt.unwrap().tasks;
+    let [kept, lost] = [0, 1].map(|rank: usize| u64::from(tasks[rank].placement.node.0));
+    let survivor = task_key(job, 1, 0);
+    cluster.report(kept, survivor, running());
+    cluster.report(lost, task_key(job, 1, 1), running());
+    cluster.connect(lost, &format!("n{lost}"), FIRST_BOOT + 1, Vec::new());
+    assert_eq!(cluster.state().jobs[&job].lost.len(), 1);
+
+    // The restore adds a third node, which has room for a replacement.
+    let mut sweep = SweepFixture {
+        cluster,
+        job,
+        original: kept,
+        copy: 0,
+    };
+    sweep.restore(&[survivor]);
+    sweep.advance(10_000);
+    assert_eq!(sweep.take_launches(), []);
+    sweep.cluster.report(kept, survivor, exit(0));
+    let end = &sweep.cluster.state().jobs[&job].past[0].end;
+    assert!(matches!(end, AttemptEnd::NodeLost { .. }), "{end:?}");
 }

@@ -173,6 +173,11 @@ impl State {
         id.0 > 0 && id.0 < self.next_job && self.skipped_range(id).is_none()
     }
 
+    /// True if an attempt began before the last restore, so that agents may have had orders for it that the state lacks.
+    pub fn predates_restore(&self, epoch: Epoch) -> bool {
+        epoch.0 <= self.epoch_floor
+    }
+
     /// True if the lost cluster may have started this attempt after the backup, and it has not ended since.
     pub fn may_be_orphan(&self, id: JobId, epoch: Epoch) -> bool {
         let was_restored = self.restored.first_job > 0;

@@ -68,7 +68,7 @@ impl Transition<'_> {
     /// True if a leader stopped the task by a decision that a restore has lost. The exit code then says nothing about
     /// the job, even if it is 0.
     fn was_stopped_after_backup(&self, node: NodeId, key: TaskKey, exit: &TaskExit) -> bool {
-        if self.state.cluster_version < RELEASE_0_5 || key.epoch.0 > self.state.epoch_floor {
+        if self.state.cluster_version < RELEASE_0_5 || !self.state.predates_restore(key.epoch) {
             return false;
         }
         let (Some(job), Some(scope)) = (self.state.job(key.job), exit.flags().stop) else {
