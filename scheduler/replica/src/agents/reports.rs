@@ -331,11 +331,16 @@ impl Leader<'_> {
 
 fn stop_stale_task(state: &State, session: &mut NodeSession, key: TaskKey) {
     session.stale.insert(key);
-    let may_return = state.job(key.job).is_some_and(|job| {
-        job.epoch == key.epoch && job.generation().is_some() && job.state() != JobState::Stopping
+    let node = session.node.and_then(|node| state.nodes.get(&node));
+    // A copy that the backup lacks may run beside tasks that it has.
+    let has_siblings = state.predates_restore(key.epoch)
+        && node.is_some_and(|node| node.jobs.contains_key(&key.job));
+    let needs_node = state.job(key.job).is_some_and(|job| {
+        let continues = job.epoch == key.epoch && job.state() != JobState::Stopping;
+        continues && (has_siblings || job.generation().is_some())
     });
-    if may_return {
-        // A tombstone would block the tasks that its attempt starts here later.
+    if needs_node {
+        // A tombstone would also hit the tasks that its attempt runs here, or starts here later.
         session.outbox.stop_tasks.push(key);
     } else {
         session.queue_tombstone(key.job, key.epoch);

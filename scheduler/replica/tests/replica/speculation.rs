@@ -248,3 +248,18 @@ fn restored_attempt_restarts_instead_of_replacing_lost_task() {
     let end = &sweep.cluster.state().jobs[&job].past[0].end;
     assert!(matches!(end, AttemptEnd::NodeLost { .. }), "{end:?}");
 }
+
+#[test]
+fn copy_missing_from_backup_is_stopped_alone() {
+    let mut sweep = SweepFixture::start();
+    let tasks = sweep.cluster.job(sweep.job).attempt.unwrap().tasks;
+    let elsewhere = tasks
+        .iter()
+        .find(|task| u64::from(task.placement.node.0) != sweep.original);
+    let copy = task_key(sweep.job, 1, elsewhere.unwrap().placement.rank.0);
+    let straggler = sweep.straggler();
+    sweep.restore(&[straggler, copy]);
+    let directive = sweep.take_directive(sweep.original);
+    assert_eq!(directive.stop_tasks, [copy]);
+    assert!(directive.stop.is_empty());
+}
