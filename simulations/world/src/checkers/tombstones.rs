@@ -78,6 +78,11 @@ fn should_run(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
         }
     }
     let task = attempt.tasks.get(key.rank.0 as usize);
+    // A copy that the backup lacks must stop, since the state has its rank on another node and its GPUs as free.
+    let is_elsewhere = task.is_some_and(|task| Some(task.placement.node) != node);
+    if is_elsewhere && state.predates_restore(key.epoch) {
+        return false;
+    }
     let has_ended = task.is_none_or(|task| matches!(task.phase, TaskPhase::Ended { .. }));
     let is_member = job
         .generation()
