@@ -121,6 +121,8 @@ pub(crate) struct ChaosSim<'p> {
     pub(crate) drained: BTreeSet<String>,
     /// The change of masters that is in progress.
     member_change: Option<operations::MemberChange>,
+    /// When a call to change the masters was last seen in the operator's queue.
+    member_call_queued_ms: u64,
     /// The leader will be interrupted at one of the next steps of an operation.
     interruption_armed: bool,
     pool: pool::PoolModel,

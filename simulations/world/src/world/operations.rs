@@ -12,7 +12,7 @@ use crate::master_host::{ClusterKind, MasterHost};
 use crate::options::FaultKind;
 
 pub(super) const OPERATIONS_FINISH: &str = "any leader finishes an operation that another began";
-/// Counted from healing. Allows for the call being queued behind the operator's other calls.
+/// Counted from healing, or from when the call left the operator's queue if that is later.
 const FINISHED_WITHIN_MS: u64 = 55_000;
 /// Probability that a master is replaced because it lost its disk.
 const DISK_LOSS_PER_MILLE: u32 = 400;
@@ -112,8 +112,20 @@ impl ChaosSim<'_> {
         let Some(change) = self.member_change else {
             return;
         };
+        let is_queued = self.clients[self.operator()]
+            .operations
+            .iter()
+            .any(|operation| {
+                matches!(
+                    operation,
+                    AdminOperation::Add { .. } | AdminOperation::Remove { .. }
+                )
+            });
+        if is_queued {
+            self.member_call_queued_ms = self.now();
+        }
         if let Some(healing) = &self.healing
-            && self.now() >= healing.since_ms + FINISHED_WITHIN_MS
+            && self.now() >= healing.since_ms.max(self.member_call_queued_ms) + FINISHED_WITHIN_MS
         {
             self.record_violation(OPERATIONS_FINISH, format!("{change:?}"));
         }

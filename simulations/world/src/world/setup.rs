@@ -110,6 +110,7 @@ impl<'p> ChaosSim<'p> {
             },
             drained: BTreeSet::new(),
             member_change: None,
+            member_call_queued_ms: 0,
             interruption_armed: false,
             pool: Default::default(),
             restore: Default::default(),
