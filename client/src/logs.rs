@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_proto::from_status;
 use berth_proto::v1::{LogChunk, LogStream, LogsRequest};
 use berth_types::{ApiError, AttemptEnd, AttemptPhase, Epoch, ErrorKind, JobId, JobView};
+use futures_util::stream::{SelectAll, StreamExt};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -109,14 +110,16 @@ pub async fn copy(
     sink: &mut impl OutputSink,
 ) -> Result<(), Error> {
     let mut progress = CopyProgress::default();
-    let start = request.offset;
     let mut idle_breaks = 0;
     loop {
-        let mut stream = client.logs(&request).await?;
+        let mut streams = SelectAll::new();
+        for remaining in progress.remaining_requests(request) {
+            streams.push(client.logs(&remaining).await?);
+        }
         let mut got_data = false;
         let error = loop {
-            match stream.message().await {
-                Ok(Some(chunk)) => {
+            match streams.next().await {
+                Some(Ok(chunk)) => {
                     if let Some(source) = &chunk.source
                         && request.attempt.is_none()
                     {
@@ -129,8 +132,8 @@ pub async fn copy(
                         sink.write(is_stderr(&chunk), data)?;
                     }
                 }
-                Ok(None) => return Ok(()),
-                Err(status) => break from_status(&status),
+                None => return Ok(()),
+                Some(Err(status)) => break from_status(&status),
             }
         };
 
@@ -142,8 +145,6 @@ pub async fn copy(
             sink.notice(OutputNotice::Paused(error));
         }
         tokio::time::sleep(REOPEN_AFTER).await;
-        request.tail_bytes = None;
-        request.offset = progress.resume_offset().max(start);
     }
 }
 
@@ -246,6 +247,34 @@ impl CopyProgress {
         &chunk.data[skip..]
     }
 
+    /// Returns the requests for the part of `request` that was not copied yet.
+    fn remaining_requests(&self, request: LogsRequest) -> Vec<LogsRequest> {
+        let resume = |stream: LogStream, next: Option<u64>| {
+            let mut remaining = LogsRequest {
+                stream: stream.into(),
+                ..request
+            };
+            if let Some(offset) = next {
+                remaining.tail_bytes = None;
+                remaining.offset = offset.max(request.offset);
+            }
+            remaining
+        };
+        let stdout = resume(LogStream::Stdout, self.stdout);
+        let stderr = resume(LogStream::Stderr, self.stderr);
+        let has_silent_file = self.stdout.is_none() || self.stderr.is_none();
+        match LogStream::try_from(request.stream).unwrap_or_default() {
+            _ if self.stdout.is_none() && self.stderr.is_none() => vec![request],
+            LogStream::Stdout => vec![stdout],
+            LogStream::Stderr => vec![stderr],
+            // One request cannot ask for the tail of one file and an offset in the other.
+            LogStream::Unspecified if has_silent_file && request.tail_bytes.is_some() => {
+                vec![stdout, stderr]
+            }
+            stream => vec![resume(stream, Some(self.resume_offset()))],
+        }
+    }
+
     /// Returns the offset from which to resume both files.
     fn resume_offset(&self) -> u64 {
         // A file that has delivered nothing must be read from its start.
@@ -280,6 +309,37 @@ mod tests {
         take(&mut progress, &chunk(LogStream::Stderr, 4, "!"));
         take(&mut progress, &chunk(LogStream::Stdout, 0, "hello"));
         assert_eq!(text, "hello oopsworld!");
+    }
+
+    #[test]
+    fn silent_file_keeps_its_tail_after_a_break() {
+        use LogStream::{Stderr, Stdout, Unspecified};
+        let tail = |stream: LogStream| LogsRequest {
+            stream: stream.into(),
+            tail_bytes: Some(4),
+            ..LogsRequest::default()
+        };
+        let from = |stream, offset| LogsRequest {
+            tail_bytes: None,
+            offset,
+            ..tail(stream)
+        };
+        let both = tail(Unspecified);
+        let mut progress = CopyProgress::default();
+        assert_eq!(progress.remaining_requests(both), [both]);
+
+        progress.new_part(&chunk(Stdout, 100, "tail"));
+        assert_eq!(
+            progress.remaining_requests(both),
+            [from(Stdout, 104), tail(Stderr)]
+        );
+        assert_eq!(
+            progress.remaining_requests(tail(Stdout)),
+            [from(Stdout, 104)]
+        );
+
+        progress.new_part(&chunk(Stderr, 50, "oops"));
+        assert_eq!(progress.remaining_requests(both), [from(Unspecified, 54)]);
     }
 
     #[test]
