@@ -1,6 +1,7 @@
 //! The `fence` lost-node rule: a partitioned node kills its task when its lease expires, and only then does a new
 //! attempt start.
 
+use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
@@ -14,7 +15,7 @@ use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::ledger::TaskLedger;
 use crate::procfs;
-use crate::spec::JobSpecExt;
+use crate::spec::{self, JobSpecExt};
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -29,13 +30,26 @@ pub(super) fn cluster_options() -> ClusterOptions {
     }
 }
 
+/// An endless script that records an `overlap` if the previous attempt is alive at its start, which polling could miss.
+fn overlap_script(ledger: &TaskLedger, pid_file: &Path) -> String {
+    let file = pid_file.display();
+    let overlap = ledger.append_command("overlap");
+    let endless = ledger.endless_script();
+    format!(
+        "[ -s '{file}' ] && read pid < '{file}' && [ -e /proc/$pid/exe ] && {overlap}; echo $$ > '{file}' && {endless}"
+    )
+}
+
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let heal_deadline = options.deadline(HEAL_BOUND);
     let ledger = TaskLedger::new(cluster.dir(), "ledger");
-    let (job, old) = start_endless(cluster, &client, &ledger, |job| {
-        job.gpus(1).on_lost_node(LostNodeRule::Fence)
+    let script = overlap_script(&ledger, &cluster.dir().join("task.pid"));
+    let (job, old) = start_endless(cluster, &client, &ledger, |_| {
+        spec::shell("endless", &script)
+            .gpus(1)
+            .on_lost_node(LostNodeRule::Fence)
     })
     .await?;
     let name = cluster.agents[old.agent].name.clone();
@@ -61,8 +75,14 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let exit_time = exit_time.context("the old copy was never seen to end")?;
     metrics.record_time("old copy ended by its lease after the cut", exit_time);
     metrics.record_time("new copy runs after the cut", cut_at.elapsed());
+    poll("the new copy logs its start", TIMEOUT, async || {
+        let starts = ledger.entries_for(job, "start");
+        ensure!(starts.len() == 2, "{starts:?}");
+        Ok(())
+    })
+    .await?;
     ensure!(
-        exit_time < cut_at.elapsed(),
+        ledger.entries_for(job, "overlap").is_empty(),
         "the new copy started before the old one was gone"
     );
 

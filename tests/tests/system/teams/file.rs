@@ -162,6 +162,7 @@ fn all_errors_are_reported_with_their_lines() {
         let message = found
             .map(|found| found.error.to_string())
             .unwrap_or_default();
+        assert_eq!(found.is_none(), expected.is_empty(), "{line}: {errors}");
         assert!(message.contains(expected), "{line}: {errors}");
     }
 }
