@@ -5,7 +5,8 @@ use std::time::Duration;
 use berth_proto::from_status;
 use berth_proto::v1::{LogChunk, LogStream, LogsRequest};
 use berth_types::{ApiError, AttemptEnd, AttemptPhase, Epoch, ErrorKind, JobId, JobView};
-use futures_util::stream::{SelectAll, StreamExt};
+use futures_util::stream::{BoxStream, SelectAll, StreamExt};
+use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -114,7 +115,14 @@ pub async fn copy(
     loop {
         let mut streams = SelectAll::new();
         for remaining in progress.remaining_requests(request) {
-            streams.push(client.logs(&remaining).await?);
+            let stream = client.logs(&remaining).await?;
+            let is_silent_file =
+                remaining.stream != request.stream && remaining.tail_bytes.is_some();
+            if is_silent_file {
+                streams.push(ignore_missing(stream));
+            } else {
+                streams.push(stream.boxed());
+            }
         }
         let mut got_data = false;
         let error = loop {
@@ -146,6 +154,14 @@ pub async fn copy(
         }
         tokio::time::sleep(REOPEN_AFTER).await;
     }
+}
+
+/// Ends the stream without an error if its file is missing, as when a job sends it to `/dev/null`.
+fn ignore_missing(stream: Streaming<LogChunk>) -> BoxStream<'static, Result<LogChunk, Status>> {
+    Box::pin(stream.take_while(|message| {
+        let is_missing = matches!(message, Err(status) if status.code() == Code::NotFound);
+        std::future::ready(!is_missing)
+    }))
 }
 
 /// Copies the last lines of standard output and of standard error, or of the one that is asked for, and what follows.
