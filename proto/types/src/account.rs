@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A Unix account, with the attributes that a login would get.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// The codec identifies records by name, and `UnixAccount` is the name of a ledger record.
+// The codec identifies records by name, so this must not become `Account`, which is a ledger record.
 #[serde(rename = "UnixAccount")]
 pub struct UnixAccount {
     pub name: String,

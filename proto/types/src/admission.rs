@@ -28,10 +28,10 @@ pub struct NodeAdmission {
     /// Users whose jobs the node accepts; all users if empty.
     pub users: Vec<String>,
     pub abilities: AgentCapabilities,
-    /// See [`KubeletStatus::picks_gpus`](crate::pods::KubeletStatus::picks_gpus).
+    /// The node accepts only pods, because a Kubernetes device plugin hands out its GPUs.
     #[serde(default)]
     pub only_pods: bool,
-    /// See [`KubeletStatus::selectors`](crate::pods::KubeletStatus::selectors).
+    /// The [selectors](crate::pods::PodRef::selector) that the node matches, ascending.
     #[serde(default)]
     pub pod_selectors: Vec<u64>,
 }
@@ -69,6 +69,7 @@ impl NodeAdmission {
         if needs.outside_queue {
             Some("the requested nodes have left the job's queue or reservation")
         } else if needs.pod_selector != 0 {
+            // The kubelet starts pods, so the agent's users and capabilities do not matter.
             match self.pod_selectors.binary_search(&needs.pod_selector) {
                 Ok(_) => None,
                 Err(_) => Some("ruled out for its pods, as `kubectl describe pod` tells"),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::validation::ErrorList;
 use crate::{JobId, ValidationError};
 
-/// How many elements of an array are ready to start at a time. This is more than one round starts.
+/// How many elements of an array are ready to start at a time. A planning round starts fewer than this.
 pub const MAX_READY_ELEMENTS: u32 = 1_024;
 pub const MAX_ELEMENTS: u64 = 1_000_000;
 /// Maximum number of index ranges in one array.
@@ -80,11 +80,13 @@ impl fmt::Display for ArrayElement {
     }
 }
 
+// Ranges may not be validated yet, so these methods tolerate a step of 0 and reversed bounds.
 impl IndexRange {
     fn count(self) -> u64 {
         u64::from(self.last.saturating_sub(self.first) / self.step.max(1)) + 1
     }
 
+    /// How many of the range's numbers precede `index`; `None` if it is not one of them.
     fn position(self, index: u32) -> Option<u32> {
         let step = self.step.max(1);
         let offset = index.checked_sub(self.first)?;
@@ -164,6 +166,7 @@ impl IndexRanges {
         ranges.flat_map(|range| (range.first..=range.last).step_by(range.step.max(1) as usize))
     }
 
+    /// True if the ranges are well formed, ascending and do not overlap.
     fn is_valid(&self) -> bool {
         let is_well_formed = |r: &IndexRange| r.step > 0 && r.position(r.last).is_some();
         let ascends = |pair: &[IndexRange]| pair[0].last < pair[1].first;
@@ -282,7 +285,7 @@ impl ArraySpec {
         (!self.axes.is_empty()).then(|| rows.fold(1, u64::saturating_mul))
     }
 
-    /// Names and values of an element's parameters.
+    /// Names and values of an element's parameters, last axis first.
     pub fn parameters(&self, index: u32) -> Vec<(&str, &str)> {
         // The index is a mixed-radix number with one digit per axis.
         let mut remaining = u64::from(index);
@@ -312,7 +315,7 @@ impl ArraySpec {
             .sum()
     }
 
-    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, errors: &mut Vec<ValidationError>) {
         let count = self.indices.len();
         let ranges = self.indices.ranges().len();
         if count == 0 || count > MAX_ELEMENTS || ranges > MAX_RANGES || !self.indices.is_valid() {
@@ -369,6 +372,10 @@ mod tests {
             }
             assert_eq!(indices.index_at(numbers.len() as u32), None);
         }
+    }
+
+    #[test]
+    fn invalid_indices_are_rejected() {
         for text in ["", "a", "3-1", "0-5:0", "-1", "0-4000000000", "1,,2"] {
             assert!(text.parse::<IndexRanges>().is_err(), "{text}");
         }
@@ -391,13 +398,15 @@ mod tests {
         assert_eq!(array.parameters(0), [("b", "x"), ("a", "1")]);
         assert_eq!(array.parameters(5), [("b", "z"), ("a", "2")]);
         let mut errors = Vec::new();
-        array.errors(&mut errors);
+        array.collect_errors(&mut errors);
         assert!(errors.is_empty());
+
+        // Element 6 would need a seventh combination.
         let oversized = ArraySpec {
             indices: IndexRanges::below(7),
             ..array
         };
-        oversized.errors(&mut errors);
+        oversized.collect_errors(&mut errors);
         assert_eq!(errors.len(), 1);
     }
 }

@@ -49,7 +49,7 @@ pub struct TaskRecord {
 /// The lifecycle phase of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptPhase {
-    /// Directives have been sent, but not every task is running yet.
+    /// The agents have been told to start the tasks, but not every task is running yet.
     Starting,
     /// Every task is running or has succeeded.
     Running,
@@ -112,7 +112,7 @@ pub struct Attempt {
     pub phase: AttemptPhase,
     /// Indexed by rank.
     pub tasks: Vec<TaskRecord>,
-    /// Port on rank 0's node, leased for the gang's rendezvous.
+    /// Port on rank 0's node, leased for the gang's rendezvous; 0 if a single task runs without one.
     pub master_port: u16,
     /// When the attempt was placed.
     pub started_ms: u64,
@@ -129,7 +129,7 @@ pub struct Attempt {
     /// The most recent job that shared the attempt's GPUs.
     #[serde(default, rename = "beside")]
     pub shared_with: Option<JobId>,
-    /// The current set of workers; `None` until the tasks report that they can regroup.
+    /// The current set of workers; `None` until the tasks report that they can regroup (resize without a restart).
     #[serde(default)]
     pub generation: Option<Box<Generation>>,
 }
@@ -211,6 +211,7 @@ impl AttemptEnd {
             AttemptEnd::NotStarted { .. } | AttemptEnd::GpuFault { .. } => {
                 FinalOutcome::Failed { code: EXIT_UNKNOWN }
             }
+            // An eviction is final only for a job that cannot run again, and is not that job's failure.
             AttemptEnd::Evicted { .. } | AttemptEnd::Cancelled => FinalOutcome::Cancelled,
             AttemptEnd::TimedOut => FinalOutcome::TimedOut,
             AttemptEnd::Hung { .. } => FinalOutcome::Failed { code: EXIT_HUNG },

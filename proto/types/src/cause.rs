@@ -85,6 +85,7 @@ pub enum GpuFaultCause {
 }
 
 impl GpuFaultCause {
+    // The markers that `from_evidence` looks for.
     pub const OCCUPIED: &str = "is occupied";
     pub const MEMORY_HELD: &str = "has its memory held by process";
     pub const MEMORY_IN_USE: &str = "of its memory in use by an unknown process";
@@ -120,6 +121,7 @@ impl GpuFaultCause {
     }
 }
 
+/// Why an attempt was evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionCause {
     /// A user has requeued the job.
@@ -156,7 +158,7 @@ pub enum StopScope {
 pub struct ExitFlags {
     /// Set if the process was stopped on a leader's order.
     pub stop: Option<StopScope>,
-    /// The process was forked from a standby, and failed.
+    /// The process failed after a warm start: it was forked from a standby, which had already imported its libraries.
     pub was_warm: bool,
     /// A code above 128 stands for a signal, and is not the program's own.
     pub was_signalled: bool,
@@ -168,6 +170,7 @@ pub struct ExitFlags {
 
 impl ExitFlags {
     pub fn from_reason(reason: &str) -> Self {
+        // `STOPPED_ALONE` contains `STOPPED`, so it is checked first.
         let stop = if reason.contains(TaskExit::STOPPED_ALONE) {
             Some(StopScope::Task)
         } else if reason.contains(TaskExit::STOPPED) {
@@ -186,6 +189,7 @@ impl ExitFlags {
 }
 
 impl TaskExit {
+    // The markers that `ExitFlags::from_reason` looks for.
     pub const STOPPED: &str = "stopped by the scheduler";
     pub const STOPPED_ALONE: &str = "stopped by the scheduler: its attempt goes on without it";
     pub const WARM_START: &str = "it started from a standby";
@@ -199,6 +203,8 @@ impl TaskExit {
 
 #[cfg(test)]
 mod tests {
+    //! The strings are spelt out, because released versions have stored exactly these.
+
     use super::*;
 
     #[test]
@@ -228,8 +234,11 @@ mod tests {
         let flags = ExitFlags::from_reason(reason);
         assert_eq!(flags.stop, Some(StopScope::Attempt));
         assert!(flags.was_warm && flags.was_signalled && flags.exceeded_memory);
-        assert!(!ExitFlags::from_reason("out of memory: the node had none left").exceeded_memory);
         assert!(!flags.was_root_refused);
+
+        // The node ran out of memory, but the task stayed within its own limit.
+        assert!(!ExitFlags::from_reason("out of memory: the node had none left").exceeded_memory);
+
         let refusal = "the account `root` is root, which runs no tasks unless an admin names it";
         assert!(ExitFlags::from_reason(refusal).was_root_refused);
     }

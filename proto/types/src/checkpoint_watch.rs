@@ -34,7 +34,7 @@ pub struct CheckpointWatch {
 }
 
 impl CheckpointWatch {
-    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, errors: &mut Vec<ValidationError>) {
         if let Err(PatternError { problem, hint }) = check_pattern(&self.pattern) {
             errors.reject("checkpoint.watch", problem, hint);
         }
@@ -65,8 +65,8 @@ fn check_pattern(text: &str) -> Result<(), PatternError> {
         return reject(&format!("`{text}` names no checkpoint"), PATTERN_HINT);
     }
     let is_fixed = |part: &&str| !part.contains(['*', '?', '[']);
-    let mut varying = text.split('/').skip_while(is_fixed);
-    if varying.any(|part| part == "..") {
+    let mut from_first_wildcard = text.split('/').skip_while(is_fixed);
+    if from_first_wildcard.any(|part| part == "..") {
         return reject("has `..` behind a wildcard", PATTERN_HINT);
     }
     Ok(())
@@ -89,6 +89,7 @@ fn check_variables(text: &str) -> Result<(), PatternError> {
     Ok(())
 }
 
+/// Checks [`CheckpointWatch::complete`].
 fn check_marker(text: &str) -> Result<(), PatternError> {
     check_wildcards(text, MARKER_HINT)?;
     if text.split('/').any(|part| matches!(part, "" | "." | "..")) {
@@ -97,6 +98,7 @@ fn check_marker(text: &str) -> Result<(), PatternError> {
     Ok(())
 }
 
+/// The checks that patterns and markers share. `hint` is used for problems that have no specific one.
 fn check_wildcards(text: &str, hint: &'static str) -> Result<(), PatternError> {
     if text.trim().is_empty() {
         return reject("empty", hint);

@@ -1,4 +1,7 @@
 //! The cluster versions that gate settings, commands and rules of `apply`.
+//!
+//! Masters of different releases must apply the log identically, so new behaviour is enabled by a version in the
+//! replicated state, never by the binary.
 
 /// The cluster version that introduced start rules, task rules, placement rules and arrays.
 pub(crate) const RULES_SINCE: u32 = 6;

@@ -23,6 +23,7 @@ const MAX_AMOUNT: u64 = 1 << 50;
 #[serde(transparent)]
 pub struct ResourceCounts(BTreeMap<String, u64>);
 
+/// Empty counts, for callers that need a reference.
 pub static NO_COUNTS: ResourceCounts = ResourceCounts(BTreeMap::new());
 
 impl FromIterator<(String, u64)> for ResourceCounts {
@@ -48,6 +49,7 @@ impl ResourceCounts {
 
     /// Adds `other` multiplied by `times`.
     pub fn add(&mut self, other: &Self, times: u32) {
+        // Going on would store zero amounts.
         if times == 0 {
             return;
         }
@@ -103,7 +105,7 @@ impl ResourceCounts {
             .map(|(name, amount)| format_amount(name, *amount))
     }
 
-    pub(crate) fn errors(&self, field: &str, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, field: &str, errors: &mut Vec<ValidationError>) {
         if self.0.len() > MAX_NAMES {
             let problem = format!("{} resources", self.0.len());
             let hint = format!("at most {MAX_NAMES}");
@@ -127,7 +129,7 @@ impl ResourceCounts {
 
 /// Formats an amount, such as `100 GiB of scratch` or `2 fpga`.
 pub fn format_amount(name: &str, amount: u64) -> String {
-    // In `unit`s, to three decimal places.
+    // Converts to multiples of `unit`, rounded to three decimal places.
     let rounded = |unit: u64| (amount as f64 / unit as f64 * 1e3).round() / 1e3;
     match name {
         SCRATCH => format!("{} GiB of {name}", rounded(1 << 30)),

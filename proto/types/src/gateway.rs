@@ -55,7 +55,7 @@ pub struct ReplicaEndpoint {
     /// In a report: requests that failed since the previous report.
     #[serde(default)]
     pub failed: u32,
-    /// In a report: how often the gateway has ejected the replica without a recovery in between.
+    /// In a report: how often the gateway has taken the replica out of rotation without a recovery in between.
     #[serde(default)]
     pub ejections: u32,
     /// In a route: a rolling update is waiting for this replica to answer requests.
@@ -88,7 +88,7 @@ pub struct RequestCounts {
     /// The part of `requests` with negligible cost, such as a monitor's polls.
     #[serde(default)]
     pub light: u32,
-    /// For how long the oldest request has waited for `max_concurrency`.
+    /// How long the oldest request has been waiting because the replicas are at `max_concurrency`.
     #[serde(default)]
     pub waited_ms: u64,
 }
@@ -103,12 +103,12 @@ pub struct KeyUsage {
     pub tokens: TokenCounts,
 }
 
-/// Requests, and the tokens that their responses stated.
+/// Request counts, and the token usage that the responses reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenCounts {
     /// All requests that reached a replica.
     pub requests: u64,
-    /// Requests whose response stated its tokens.
+    /// Requests whose response reported its token usage.
     pub counted: u64,
     /// Prompt tokens of the `counted` requests.
     pub input: u64,

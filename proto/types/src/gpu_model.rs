@@ -7,6 +7,7 @@ const VARIANT_PREFIXES: [&str; 5] = ["sxm", "pcie", "hbm", "nvl", "oam"];
 const WORD_SEPARATORS: [char; 3] = [' ', '-', '_'];
 /// Joins a model and a MIG profile.
 const MIG_SEPARATOR: &str = "-mig-";
+/// The length of `-mig-1g.5gb`: the separator and the shortest profile.
 const MIN_MIG_MODEL_LEN: usize = 11;
 
 fn words(name: &str) -> impl Iterator<Item = &str> {
@@ -28,12 +29,13 @@ pub fn short_name(name: &str) -> String {
         .take_while(|word| !ends_model(word))
         .collect();
     match model.as_str() {
+        // The name has only brand words, as in `NVIDIA Graphics Device`.
         "" => lower.split_whitespace().collect(),
         _ => model,
     }
 }
 
-/// The model of a MIG instance: `h100-mig-1g.10gb`.
+/// The model of a MIG (Multi-Instance GPU) instance: `h100-mig-1g.10gb`.
 pub fn mig_model(parent: &str, profile: &str) -> String {
     format!("{}{MIG_SEPARATOR}{profile}", short_name(parent))
 }
@@ -47,7 +49,7 @@ pub fn split_mig_model(model: &str) -> Option<(&str, &str)> {
     model.split_once(MIG_SEPARATOR)
 }
 
-/// True if a name means this model of a MIG instance: `1g.10gb`, Kubernetes' `mig-1g.10gb`, or Slurm's
+/// True if `name` refers to this model of a MIG instance: `1g.10gb`, Kubernetes' `mig-1g.10gb`, or Slurm's
 /// `nvidia_h100_80gb_hbm3_1g.10gb`.
 pub fn matches_mig_model(name: &str, model: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -144,6 +146,10 @@ mod tests {
         ] {
             assert!(is_same(name, model), "{name}");
         }
+    }
+
+    #[test]
+    fn similar_names_of_different_models_do_not_match() {
         for (name, other) in [
             ("a100", "h100"),
             ("a10", "a100"),

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ValidationError;
 
+/// Maximum length of the text in a piece of evidence.
 pub const MAX_EVIDENCE_BYTES: usize = 200;
 
 /// A summary of one GPU's telemetry. Values that the driver does not report are `None`.
@@ -271,7 +272,7 @@ pub struct HealthView {
     /// The GPU's index; `None` for the whole node.
     pub gpu: Option<u16>,
     pub stage: HealthStage,
-    /// Accumulated weight of the evidence; the quarantine threshold is 1000.
+    /// Accumulated weight of the evidence, so higher is worse. The quarantine threshold is 1000.
     pub score: u32,
     /// The number of quarantines, reduced by time spent healthy.
     pub strikes: u32,

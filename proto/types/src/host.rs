@@ -1,4 +1,4 @@
-//! A node's report about its host: task isolation and health.
+//! A node's host: its task isolation, its health report, and the hooks that operators configure on it.
 
 use std::fmt;
 
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const MAX_HOST_TEXT_BYTES: usize = 400;
 /// The unhealthy reason of a node that is shutting down.
 pub const SHUTTING_DOWN: &str = "the node is shutting down";
+/// Maximum length of [`TaskIsolation::enforced`].
 pub const MAX_ENFORCED_LIMITS: usize = 8;
 
 /// The mechanism that groups a task's processes.
@@ -43,7 +44,7 @@ pub struct HostReport {
     /// A health check is configured, and has not finished since the agent started.
     #[serde(default)]
     pub is_checking: bool,
-    /// The machine shuts down, and its jobs must leave now.
+    /// The machine is shutting down, so its jobs must leave now.
     #[serde(default)]
     pub is_shutting_down: bool,
     /// The agent has a way to reboot the machine.

@@ -1,4 +1,6 @@
 //! Lists of node names as Slurm writes them: `n[1-3,7]`, `gpu[01-16]`.
+//!
+//! A family is a set of names that differ only in a trailing number, and so can share one pair of brackets.
 
 use std::collections::BTreeMap;
 
@@ -170,6 +172,7 @@ fn expand(pattern: &str, max_names: usize) -> Result<Option<Vec<String>>, Hostli
     let mut names = vec![String::new()];
     let mut rest = pattern;
     while !rest.is_empty() {
+        // Take the next literal text, and the bracket that follows it.
         let (fixed, runs, after) = match rest.split_once('[') {
             Some((fixed, open)) => {
                 let (inside, after) = open.split_once(']').ok_or(HostlistError::Brackets)?;
@@ -238,6 +241,9 @@ fn split_outside_brackets(
 mod tests {
     use super::*;
 
+    /// More names than the round-trip tests have.
+    const MAX_NAMES: usize = 9;
+
     #[test]
     fn fold_matches_slurm() {
         for (names, expected) in [
@@ -261,7 +267,7 @@ mod tests {
             vec!["n1", "n2", "n9", "n10", "n11", "n100"],
             vec!["login", "n7"],
         ] {
-            let mut unfolded = unfold(&fold(names.iter().copied()), 9).unwrap();
+            let mut unfolded = unfold(&fold(names.iter().copied()), MAX_NAMES).unwrap();
             unfolded.sort();
             let mut sorted = names.clone();
             sorted.sort_unstable();
@@ -277,13 +283,15 @@ mod tests {
             (&["gpu7"], "gpu7"),
             (&["gpu01", "gpu02", "gpu03", "gpu07"], "gpu[01-03,07]"),
             (&["a1", "a2", "b1", "b2"], "a[1-2],b[1-2]"),
+            // Numbers of different widths do not form a range.
             (&["n9", "n10"], "n[9,10]"),
             (&["n2", "n1"], "n[2,1]"),
             (&["x", "n1", "n2", "x"], "x,n[1-2],x"),
+            // Too large for a `u64`, so it counts as a name without a number.
             (&["n99999999999999999999999"], "n99999999999999999999999"),
         ] {
             assert_eq!(fold_in_order(names), expected);
-            assert_eq!(unfold(expected, 9).unwrap_or_default(), names);
+            assert_eq!(unfold(expected, MAX_NAMES).unwrap_or_default(), names);
         }
     }
 

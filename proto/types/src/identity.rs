@@ -1,4 +1,4 @@
-//! Identities in an authenticated cluster: the role and name that a certificate states.
+//! Identities in an authenticated cluster (a role and a name), their certificates, and the tokens that grant them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -122,6 +122,7 @@ impl CertIdentity {
                 "`{name}` cannot stand in a certificate: 1 to {MAX_IDENTITY_NAME} letters, digits, `-`, `_`, `.` and `@`"
             ));
         }
+        // Ids start at 1, and leading zeros would give one master several names.
         let is_id = || !name.starts_with('0') && name.parse::<u64>().is_ok();
         if self.role == AccessRole::Master && !is_id() {
             return Some(format!("`{name}` is no master: give its id, such as 4"));

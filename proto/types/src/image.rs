@@ -92,6 +92,7 @@ impl ImageReference {
         is_valid.then(|| Self {
             registry: registry.to_owned(),
             repository: if registry == DOCKER_HUB && !repository.contains('/') {
+                // Docker Hub keeps its official images under `library/`.
                 format!("library/{repository}")
             } else {
                 repository.to_owned()
@@ -103,7 +104,8 @@ impl ImageReference {
 
 impl fmt::Display for ImageReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.version.contains(':') { '@' } else { ':' };
+        let is_digest = self.version.contains(':');
+        let separator = if is_digest { '@' } else { ':' };
         write!(
             f,
             "docker://{}/{}{separator}{}",
@@ -120,7 +122,7 @@ impl fmt::Display for BindMount {
 }
 
 impl ContainerImage {
-    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, errors: &mut Vec<ValidationError>) {
         if ImageSource::parse(&self.source).is_none() {
             let problem = format!("`{}` names no image", self.source.escape_debug());
             let hint = "docker://REPOSITORY:TAG, the path of an image file or directory, or sha256: and 64 hexadecimal digits";
@@ -142,10 +144,12 @@ impl ContainerImage {
 mod tests {
     use super::*;
 
+    fn canonical(text: &str) -> Option<String> {
+        ImageReference::parse(text).map(|reference| reference.to_string())
+    }
+
     #[test]
     fn references_parse_like_docker() {
-        let canonical =
-            |text: &str| ImageReference::parse(text).map(|reference| reference.to_string());
         assert_eq!(
             canonical("python").unwrap(),
             "docker://docker.io/library/python:latest"
@@ -154,11 +158,16 @@ mod tests {
             canonical("team/train:2.1-cuda").unwrap(),
             "docker://docker.io/team/train:2.1-cuda"
         );
+        // A digest overrides the tag.
         let digest = format!("sha256:{}", "a".repeat(64));
         assert_eq!(
             canonical(&format!("localhost:5000/a:1@{digest}")),
             Some(format!("docker://localhost:5000/a@{digest}"))
         );
+    }
+
+    #[test]
+    fn malformed_references_are_rejected() {
         for bad in [
             "",
             "a b",

@@ -36,7 +36,8 @@ impl InheritedCheckpoint {
     pub fn from_job(job: &JobView) -> Vec<Self> {
         let mut inherited: Vec<Self> = Vec::new();
         for record in &job.checkpoints {
-            // Without epochs, only steps give the order, and an older attempt may have reached a later step.
+            // Inherited checkpoints are ordered by step alone, without epochs. So skip those in which an older attempt
+            // got at least as far as a newer one.
             let newer = inherited.last();
             if newer.is_none_or(|newer| record.step < newer.record.step) {
                 inherited.push(Self::from_record(job, record));
@@ -55,10 +56,12 @@ impl InheritedCheckpoint {
                 // Records of older releases have no locations. Rank 0 nearly always writes the checkpoint.
                 .or_else(|| attempt?.nodes.first().copied())
         } else {
+            // Every node can reach the job's own checkpoint directory.
             None
         };
         let workers = match (attempt, job.spec.inherited_checkpoints().first()) {
             (Some(attempt), _) => u32::try_from(attempt.size()).unwrap_or(0),
+            // No recorded attempt wrote the checkpoint, so assume that `job` inherited it too.
             (None, Some(inherited)) => inherited.workers,
             (None, None) => 0,
         };

@@ -42,12 +42,13 @@ pub const STEP_PLACEHOLDER: &str = "{step}";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LostNodePolicy {
-    /// A new epoch starts elsewhere once that is cheaper than waiting; an isolated older copy is stopped on contact.
+    /// The job restarts elsewhere once that is cheaper than waiting. If the old attempt still runs, it is stopped when
+    /// its node reconnects.
     #[default]
     Restart,
-    /// The node stops its tasks after its lease; a new epoch starts after lease plus margin.
+    /// The node stops its tasks when its lease expires. The job restarts after that, plus a safety margin.
     Fence,
-    /// Nothing restarts until the node returns or an operator fences it.
+    /// Nothing restarts until the node returns or an operator fences it, which declares that nothing runs there.
     Wait,
 }
 
@@ -85,7 +86,7 @@ pub struct GroupSpec {
     /// The only numbers of workers that the program supports, ascending; any if empty.
     #[serde(default)]
     pub sizes: Vec<u32>,
-    /// The group's own launcher, environment, world and checks.
+    /// The group's own launcher, environment, ranks and checks.
     #[serde(default)]
     pub role: Option<Arc<RoleSpec>>,
 }
@@ -219,7 +220,7 @@ pub struct JobSpec {
     pub restart: RestartSpec,
     /// Longest time an attempt may run; none if 0.
     pub time_limit_ms: u64,
-    /// How long the job is expected to run; 0 if unknown. Used by `srtf` and for backfill.
+    /// How long the job is expected to run; 0 if unknown. Used for backfill and shortest-remaining-time ordering.
     pub expected_ms: u64,
     /// Time between asking a task to stop and killing it.
     pub grace_ms: u64,
@@ -263,8 +264,8 @@ pub struct JobSpec {
     /// Notification settings. If `None`, the owner's subscription applies.
     #[serde(default)]
     pub notify: Option<Arc<NotifySettings>>,
-    /// Whether Berth may resize the job on its own, for example by lending it idle GPUs. If `None`, only a job that can
-    /// regroup is resized.
+    /// Whether Berth may resize the job on its own, for example by lending it idle GPUs. If `None`, it does so only if
+    /// that needs no restart.
     #[serde(default)]
     pub borrow: Option<bool>,
     #[serde(default)]
@@ -451,6 +452,7 @@ impl CheckpointSpec {
     fn text_bytes(&self) -> usize {
         let watch = self.watch.as_deref();
         self.dir.len()
+            // One extra byte per word, so that empty words count too.
             + self.resume.iter().map(|word| word.len() + 1).sum::<usize>()
             + watch.map_or(0, |watch| watch.pattern.len() + watch.complete.len())
     }

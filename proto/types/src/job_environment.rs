@@ -16,7 +16,7 @@ pub const MAX_SETUP_ITEMS: usize = 64;
 /// Everything that a node prepares before a task starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobEnvironment {
-    /// File for standard output, as a [pattern](crate::output_pattern); the agent's own if empty.
+    /// File for standard output, as a [pattern](crate::output_pattern). If empty, the agent chooses the file.
     pub output: String,
     /// File for standard error; `output` if empty.
     pub error: String,
@@ -24,13 +24,13 @@ pub struct JobEnvironment {
     pub append: bool,
     /// A directory that is uploaded with the job.
     pub upload: Option<DirectoryUpload>,
-    /// Files of the working directory that `berth fetch` brings back, as in `.gitignore`.
+    /// Patterns, as in `.gitignore`, of the files in the working directory that `berth fetch` downloads.
     pub download: Vec<String>,
     /// Paths or URLs by name.
     pub datasets: BTreeMap<String, String>,
-    /// Secrets that become variables.
+    /// Secrets that are passed as environment variables.
     pub secrets: Vec<String>,
-    /// Secrets that become files; the variable has the path.
+    /// Secrets that are written to files. The variable of the same name holds the path.
     pub secret_files: Vec<String>,
     pub image: Option<ContainerImage>,
     /// The user's Unix account, on clusters whose masters send it.
@@ -88,7 +88,8 @@ impl JobEnvironment {
         texts.into_iter().map(String::len).sum()
     }
 
-    pub(crate) fn errors(
+    /// `has_placeholders` is true if the cluster's version allows placeholders in paths.
+    pub(crate) fn collect_errors(
         &self,
         spec: &JobSpec,
         has_placeholders: bool,
@@ -109,6 +110,20 @@ impl JobEnvironment {
         }
         self.validate_files(spec, errors);
         self.validate_secrets(spec, errors);
+        self.validate_datasets(has_placeholders, errors);
+        if let Some(image) = &self.image {
+            image.collect_errors(errors);
+            if spec.start_now {
+                errors.reject(
+                    "start_now",
+                    "a job with an image waits for its import",
+                    "drop one of them",
+                );
+            }
+        }
+    }
+
+    fn validate_datasets(&self, has_placeholders: bool, errors: &mut Vec<ValidationError>) {
         for (name, source) in &self.datasets {
             validate_variable_name("datasets", name, errors);
             let is_url =
@@ -122,16 +137,6 @@ impl JobEnvironment {
                 let problem = format!("`{}` is no source", source.escape_debug());
                 let hint = format!("an absolute path or a URL of at most {MAX_SOURCE_BYTES} bytes");
                 errors.reject(format!("datasets.{name}"), problem, hint);
-            }
-        }
-        if let Some(image) = &self.image {
-            image.errors(errors);
-            if spec.start_now {
-                errors.reject(
-                    "start_now",
-                    "a job with an image waits for its import",
-                    "drop one of them",
-                );
             }
         }
     }

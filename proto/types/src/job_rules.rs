@@ -1,5 +1,4 @@
-//! Optional job settings (start conditions, task rules, topology), changes to jobs, and the cluster versions that they
-//! require.
+//! Optional job settings (start conditions, task rules, topology), and the cluster version that a spec requires.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,17 +8,14 @@ use crate::cluster_version::{
 use crate::job::STEP_PLACEHOLDER;
 use crate::pods::JobPods;
 use crate::validation::ErrorList;
-use crate::{
-    Epoch, GroupSpec, IndexRanges, JobAmendment, JobId, JobSpec, JobUpdate, PendingJobUpdate,
-    SignalTarget, StepExit, StepRecord, ValidationError,
-};
+use crate::{GroupSpec, JobId, JobSpec, ValidationError};
 
 /// Maximum number of dependencies per job.
 pub const MAX_DEPENDENCIES: usize = 1_024;
 
 impl JobSpec {
     /// True if the spec uses a setting of [`REQUESTS_SINCE`].
-    fn needs_requests(&self) -> bool {
+    fn needs_requests_version(&self) -> bool {
         let service = self.service.as_deref();
         let batch = self.batch.as_deref();
         let has_counted_resources = |group: &GroupSpec| !group.resources.counted.is_empty();
@@ -33,7 +29,7 @@ impl JobSpec {
     }
 
     /// True if the spec uses a setting of [`GUARANTEES_SINCE`].
-    fn needs_guarantees(&self) -> bool {
+    fn needs_guarantees_version(&self) -> bool {
         let mentions_step = |word: &String| word.contains(STEP_PLACEHOLDER);
         self.preemptible.is_some()
             || self.groups.iter().any(|group| !group.sizes.is_empty())
@@ -44,6 +40,7 @@ impl JobSpec {
     /// True if the spec uses a setting of [`RELEASE_0_3`] other than origin and dashboard, which older masters accept
     /// in another form.
     pub fn needs_release_0_3(&self) -> bool {
+        // A valid path that is not absolute starts with a placeholder.
         let is_templated = |path: &str| !path.is_empty() && !path.starts_with('/');
         let has_layout = |group: &GroupSpec| group.layout.is_some() || group.resources.per_node > 0;
         let array = self.array.as_deref();
@@ -71,7 +68,8 @@ impl JobSpec {
                 .any(|source| source.starts_with(['{', '$']))
     }
 
-    fn has_rules(&self) -> bool {
+    /// True if the spec uses a setting of [`RULES_SINCE`].
+    fn needs_rules_version(&self) -> bool {
         let has_placement_rules = |group: &GroupSpec| {
             let lists_nodes = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
             lists_nodes || group.within.is_some() || group.resources.ports > 0
@@ -88,15 +86,15 @@ impl JobSpec {
     pub fn min_cluster_version(&self) -> u32 {
         if self.has_slices() {
             RELEASE_0_5
-        } else if self.needs_requests() {
+        } else if self.needs_requests_version() {
             REQUESTS_SINCE
-        } else if self.needs_guarantees() {
+        } else if self.needs_guarantees_version() {
             GUARANTEES_SINCE
         } else if self.needs_release_0_3() || self.origin.is_some() || self.dashboard.is_some() {
             RELEASE_0_3
         } else if self.setup.is_some() {
             SETUP_SINCE
-        } else if self.has_rules() {
+        } else if self.needs_rules_version() {
             RULES_SINCE
         } else {
             1
@@ -112,13 +110,13 @@ pub struct StartRules {
     pub unmet: UnmetDependencyAction,
     /// Jobs of the same user and name run one at a time, in order.
     pub one_at_a_time: bool,
-    /// The earliest start time.
+    /// The earliest start time; 0 means immediately.
     pub begin_ms: u64,
     /// The job does not start until it is released.
     pub held: bool,
     /// The id shared by jobs that were submitted together.
     pub workflow: String,
-    /// One of `after` is enough.
+    /// The job may start once any one dependency is met, instead of all.
     #[serde(default)]
     pub one_of: bool,
     /// How long a job must have run to satisfy a dependency on its start.
@@ -178,92 +176,6 @@ impl DependencyKind {
     }
 }
 
-/// A requested change to an unfinished job.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobChange {
-    /// Keeps the job pending until it is released.
-    Hold,
-    /// Releases a hold.
-    Release,
-    /// Stops the job and returns it to the queue.
-    Requeue {
-        /// Also holds the job.
-        hold: bool,
-    },
-    /// Sets how many array elements may be placed at a time; 0 means unlimited.
-    Limit(u32),
-    /// Cancels these array elements.
-    CancelElements(IndexRanges),
-    /// Records a message about a step.
-    Step(String),
-    /// Sets the time limit, also for the current attempt; 0 means unlimited.
-    TimeLimit {
-        limit_ms: u64,
-        /// Set by masters if the caller is an admin, who may extend a running job and exceed its queue's limit.
-        by_admin: bool,
-    },
-    /// Records the start of a step. Its number and time are assigned when the change is applied.
-    BeginStep(Box<StepRecord>),
-    /// Records the end of the step with this key.
-    EndStep(String, StepExit),
-    /// Ends an allocation, because its interactive caller has finished.
-    Finish(Epoch, StepExit),
-    /// Signals the running attempt.
-    Signal(u8, SignalTarget),
-    /// Changes the name, comment or priority.
-    Amend(JobAmendment),
-    /// Changes a pending job's dependencies, queue or similar settings.
-    Revise(Box<PendingJobUpdate>),
-    /// Several settings at once. `Limit`, `TimeLimit`, `Amend` and `Revise` are updates with one part.
-    Update(Box<JobUpdate>),
-    /// A change whose caller the masters have verified to be an admin.
-    ByAdmin(AdminChange),
-}
-
-/// A hold or release by an admin. Stored in the log, so variants are append-only.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AdminChange {
-    /// A hold that only admins release, unless it is the admin's own job.
-    Hold,
-    /// Requeues the job, then applies `Hold`.
-    RequeueAndHold,
-    /// A hold that the owner can release. It replaces an admin hold.
-    HoldForOwner,
-    /// Ends any hold.
-    Release,
-}
-
-impl JobChange {
-    /// The equivalent change without admin rights.
-    pub fn unprivileged(&self) -> &Self {
-        match self {
-            Self::ByAdmin(AdminChange::Hold | AdminChange::HoldForOwner) => &Self::Hold,
-            Self::ByAdmin(AdminChange::RequeueAndHold) => &Self::Requeue { hold: true },
-            Self::ByAdmin(AdminChange::Release) => &Self::Release,
-            other => other,
-        }
-    }
-
-    /// The first cluster version that supports this change.
-    pub fn min_cluster_version(&self) -> u32 {
-        match self {
-            JobChange::Update(_) | JobChange::ByAdmin(_) => REQUESTS_SINCE,
-            JobChange::Revise(revision) if !revision.other_queues.is_empty() => REQUESTS_SINCE,
-            JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {
-                GUARANTEES_SINCE
-            }
-            JobChange::BeginStep(_)
-            | JobChange::EndStep(..)
-            | JobChange::Finish(..)
-            | JobChange::Signal(..)
-            | JobChange::Amend(_)
-            | JobChange::TimeLimit { .. }
-            | JobChange::Revise(_) => RELEASE_0_3,
-            _ => RULES_SINCE,
-        }
-    }
-}
-
 /// Determines which GPUs are visible to each task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -292,7 +204,7 @@ pub struct TaskRules {
     pub without_slurm: bool,
     /// Sent before the time limit.
     pub signal: Option<TimeLimitSignal>,
-    /// Rank 0 runs the command, and the others wait for steps. The job is over when rank 0 is.
+    /// Rank 0 runs the command, and the others wait to run steps, as with `srun`. The job ends when rank 0 does.
     #[serde(default)]
     pub allocation: bool,
 }
@@ -331,7 +243,7 @@ impl TopologyScope {
 }
 
 impl StartRules {
-    pub(crate) fn errors(&self, has_array: bool, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, has_array: bool, errors: &mut Vec<ValidationError>) {
         if self.after.len() > MAX_DEPENDENCIES {
             let problem = format!("{} jobs", self.after.len());
             errors.reject("after", problem, format!("at most {MAX_DEPENDENCIES}"));

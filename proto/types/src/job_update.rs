@@ -42,14 +42,15 @@ impl JobUpdate {
         if let Some(limit_ms) = self.time_limit_ms {
             spec.time_limit_ms = limit_ms;
             if let Some(requested) = &mut spec.requested {
+                // Otherwise the queue's default would replace this limit when the job is next resolved.
                 Arc::make_mut(requested).default_time = false;
             }
         }
     }
 }
 
-/// A time limit as users give it, in milliseconds. Clients work out the total, so that a repeated call adds nothing
-/// twice.
+/// A time limit as users give it, in milliseconds. Clients convert it to a total, so that a retried call does not
+/// apply an increase twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewTimeLimit {
     /// Replaces the limit; 0 means unlimited.
@@ -104,7 +105,7 @@ pub struct PendingJobUpdate {
     pub exclude_nodes: Option<Vec<String>>,
     /// The spec as the leader has readmitted it, if [`Self::needs_readmission`]. Never set by clients.
     pub admitted: Option<Arc<JobSpec>>,
-    /// With `queue`: [`JobAccounting::other_queues`](crate::JobAccounting::other_queues).
+    /// Further queues in which the job may start. Used only if `queue` is set.
     #[serde(default)]
     pub other_queues: Vec<String>,
     /// The owner's Unix groups, freshly looked up by a master. Never set by clients.
@@ -171,6 +172,7 @@ fn move_to_queue(spec: &mut JobSpec, queue: &str, other_queues: &[String]) {
     for component in spec.components_mut() {
         component.queue.clear();
     }
+    // The queue is resolved from the original request, so that has to move too.
     let Some(requested) = spec.requested.as_mut().map(Arc::make_mut) else {
         return;
     };
@@ -187,12 +189,14 @@ fn move_to_queue(spec: &mut JobSpec, queue: &str, other_queues: &[String]) {
 /// job.
 fn copy_admitted_fields(spec: &mut JobSpec, admitted: &JobSpec) {
     spec.queue.clone_from(&admitted.queue);
+    // Admission only supplies a default time limit.
     if spec.time_limit_ms == 0 {
         spec.time_limit_ms = admitted.time_limit_ms;
     }
     for (group, new) in spec.groups.iter_mut().zip(&admitted.groups) {
         group.nodes.clone_from(&new.nodes);
         group.node_labels.clone_from(&new.node_labels);
+        // The leader derives the workers and their resources from a layout.
         if group.layout.is_some() {
             group.layout = new.layout.clone();
             group.resources = new.resources.clone();

@@ -48,7 +48,7 @@ pub struct JobFilter {
     /// Omits jobs that finished before this time.
     #[serde(default)]
     pub ended_since_ms: u64,
-    /// Pending jobs may come as [`JobBrief`]s.
+    /// Allows the response to list pending jobs as the smaller [`JobBrief`]s.
     #[serde(default)]
     pub briefs: bool,
 }
@@ -192,10 +192,10 @@ pub struct JobView {
     /// The user who cancelled the job. Recorded only for batch jobs.
     #[serde(default)]
     pub cancelled_by: String,
-    /// The 1-based position in the planner's order. Set only for the first jobs that are waiting for resources.
+    /// The 1-based position in the planner's order. Set only for jobs near the front that are waiting for resources.
     #[serde(default)]
     pub position: Option<u32>,
-    /// When a hold or a dependency last stopped blocking the first start; 0 if none has.
+    /// When the last hold or dependency that delayed the first start was lifted; 0 if there was none.
     #[serde(default)]
     pub unblocked_ms: u64,
 }
@@ -252,7 +252,7 @@ pub struct ArrayView {
     pub timed_out: u32,
     /// Maximum number of elements that are placed at a time; 0 means unlimited.
     pub limit: u32,
-    /// Elements at positions below this have become jobs, each with the id `array + 1 + position`.
+    /// How many elements have been created as jobs. They are created in order, with the id `array + 1 + position`.
     pub jobs: u32,
     /// Positions of cancelled elements that have not become jobs.
     #[serde(default)]

@@ -26,7 +26,7 @@ pub struct LauncherSpec {
     pub each: String,
     /// Succeeds once the head service is usable. If empty, readiness means that something listens on `MASTER_PORT`.
     pub ready: String,
-    /// Wraps the job's command, for which `{command}` stands.
+    /// Wraps the job's command, which replaces `{command}`.
     pub command: String,
     /// Lets programs reach the other workers by calling `ssh`.
     pub ssh: bool,
@@ -55,9 +55,11 @@ impl LauncherSpec {
             .any(|script| script.contains(variable))
     }
 
+    /// Validates the launcher's name and scripts, independently of any job.
     pub(crate) fn validate_text(&self, errors: &mut Vec<ValidationError>) {
         validate_name("launcher.name", &self.name, errors);
         let texts = || self.scripts().into_iter().chain(&self.drops);
+        // One extra byte per text, so that empty ones count too.
         let bytes: usize = texts().map(|text| text.len() + 1).sum();
         if bytes > MAX_TEMPLATE_BYTES {
             let problem = format!("its texts take {bytes} bytes");
@@ -74,7 +76,7 @@ impl LauncherSpec {
     }
 
     /// Validates a job-level launcher against the job's groups.
-    pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         self.validate_text(errors);
         if !self.has_head() {
             return;
@@ -107,6 +109,7 @@ impl JobSpec {
         if !self.has_head() {
             return;
         }
+        // With several groups, the first is already the head. Invalid sizes are left for validation to report.
         if let [head] = self.groups.as_mut_slice()
             && (1..=head.max_workers).contains(&head.min_workers)
         {

@@ -123,6 +123,7 @@ impl SlurmLayout {
     pub fn gpus_by_node(&self, nodes: u32) -> Vec<u32> {
         let tasks = spread(self.tasks_on(nodes).unwrap_or(nodes), nodes);
         let mut by_node = Vec::from_iter(tasks.map(|tasks| self.gpus_for(tasks.max(1))));
+        // If the tasks need fewer GPUs than the requested total, raise each node to its even share of the total.
         if by_node.iter().copied().fold(0, u32::saturating_add) < self.gpus {
             for (gpus, even_share) in by_node.iter_mut().zip(spread(self.gpus, nodes)) {
                 *gpus = even_share.max(*gpus).max(1);
@@ -153,7 +154,7 @@ impl SlurmLayout {
         self.all_memory || self.with_memory(1, 1).mem_bytes > 0
     }
 
-    pub(crate) fn errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
         let mut reject = |key: &str, problem: String, hint: &str| {
             errors.reject(format!("{path}.layout.{key}"), problem, hint);
         };
@@ -185,6 +186,7 @@ impl SlurmLayout {
             }
             _ => {}
         }
+        // Whole nodes come with their GPUs, even if none is requested.
         if self.node_share(min_nodes).gpus == 0 && self.mem_per_gpu_bytes > 0 && !self.whole_nodes {
             let hint = "ask for GPUs, or for memory by node or CPU";
             reject("memory_per_gpu", "there is no GPU".to_owned(), hint);
@@ -205,7 +207,7 @@ pub fn spread(tasks: u32, nodes: u32) -> impl Iterator<Item = u32> {
     })
 }
 
-/// True if `any_of` is empty, or the node has all features of one alternative.
+/// True if `any_of` is empty, or the node has all features of one alternative. Its GPU models count as features.
 pub fn has_features(node: &impl NodeAttributes, any_of: &[String]) -> bool {
     let has = |feature: &str| {
         let listed = node.labels().get(FEATURES_LABEL);
@@ -228,6 +230,7 @@ mod tests {
         let rows: [(Change, _, _); 8] = [
             (|_| {}, 1..=1, (1, 0, 0)),
             (|l| (l.tasks, l.cpus_per_task) = (3, 2), 1..=3, (6, 0, 0)),
+            // Five tasks need three nodes, the fullest of which has two tasks.
             (|l| (l.tasks, l.tasks_per_node) = (5, 2), 3..=5, (2, 0, 0)),
             (
                 |l| (l.nodes, l.tasks, l.gpus_per_task) = (2, 3, 1),
@@ -239,11 +242,13 @@ mod tests {
                 1..=6,
                 (12, 6, 30),
             ),
+            // Four GPUs imply eight tasks, each with one CPU.
             (
                 |l| (l.gpus_per_node, l.tasks_per_gpu, l.mem_per_cpu_bytes) = (4, 2, 3),
                 1..=1,
                 (8, 4, 24),
             ),
+            // Four GPUs per node imply two tasks per node.
             (
                 |l| (l.nodes, l.gpus_per_node, l.gpus_per_task) = (2, 4, 2),
                 2..=2,

@@ -73,6 +73,7 @@ impl JobSpec {
     /// Moves settings from labels into fields, unless the field is already set. An invalid value stays a label, and
     /// fails [validation](JobSpec::validate).
     pub fn migrate_legacy_labels(&mut self) {
+        // This label is only a copy of the field, added by `labels_with_legacy`.
         if self.dashboard.is_some() {
             self.labels.remove(DASHBOARD_LABEL);
         }
@@ -131,6 +132,7 @@ impl JobSpec {
         Some(spec)
     }
 
+    /// Validates reserved labels, and the fields that have replaced them.
     pub(crate) fn validate_legacy_settings(&self, errors: &mut Vec<ValidationError>) {
         for (label, text) in &self.labels {
             if !label.starts_with(RESERVED_PREFIX) {
@@ -217,6 +219,7 @@ mod tests {
         assert!(invalid_fields(&spec).is_empty());
         assert_eq!(spec.to_legacy_labels(), Some(sent.clone()));
         assert_eq!(spec.labels_with_legacy().count(), 4);
+
         // A current client sends both forms, and the field wins.
         spec.labels = sent.labels;
         spec.checkpoint.copies = Some(1);
@@ -231,6 +234,8 @@ mod tests {
         spec.labels = labels.map(|(l, v)| (l.to_owned(), v.to_owned())).into();
         spec.migrate_legacy_labels();
         assert_eq!(invalid_fields(&spec), ["checkpoint.every", "labels"]);
+
+        // The same ranges apply to fields.
         spec.labels = Default::default();
         spec.restart.hang_timeout_ms = Some(1);
         assert_eq!(invalid_fields(&spec), ["restart.hang_timeout"]);

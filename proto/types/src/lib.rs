@@ -31,6 +31,7 @@ pub mod identity;
 pub mod image;
 pub mod inheritance;
 pub mod job;
+pub mod job_change;
 pub mod job_environment;
 pub mod job_inputs;
 pub mod job_rules;
@@ -106,11 +107,12 @@ pub use image::{BindMount, ContainerImage, ImageSource};
 pub use job::{
     CheckpointSpec, FinalOutcome, GroupSpec, JobSpec, JobState, LostNodePolicy, RestartSpec,
 };
+pub use job_change::{AdminChange, JobChange};
 pub use job_environment::{DirectoryUpload, JobEnvironment};
 pub use job_inputs::{ImageImport, InputUpdate};
 pub use job_rules::{
-    AdminChange, DependencyKind, GpuBinding, JobChange, JobDependency, StartRules, TaskRules,
-    TimeLimitSignal, TopologyScope, UnmetDependencyAction,
+    DependencyKind, GpuBinding, JobDependency, StartRules, TaskRules, TimeLimitSignal,
+    TopologyScope, UnmetDependencyAction,
 };
 pub use job_update::{DependencyUpdate, JobUpdate, NewTimeLimit, PendingJobUpdate};
 pub use job_view::{

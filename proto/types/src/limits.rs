@@ -72,9 +72,9 @@ impl<'a> TrackedResource<'a> {
     }
 }
 
-/// True if the model in a limit means the one that a node reports. Variants such as `h100-sxm` and `h100-pcie` stay
-/// apart.
+/// True if `name`, from a limit, refers to the `model` that a node reports.
 pub fn matches_model(name: &str, model: &str) -> bool {
+    // Only driver names and short names match loosely, so that a site's `h100-sxm` and `h100-pcie` stay apart.
     let is_generic =
         || gpu_model::has_brand(name) || gpu_model::short_name(name).eq_ignore_ascii_case(name);
     name.eq_ignore_ascii_case(model)
@@ -105,7 +105,7 @@ pub struct GpuBudget {
 }
 
 impl UsageLimits {
-    pub(crate) fn errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, path: &str, errors: &mut Vec<ValidationError>) {
         validate_limit(&format!("{path}.limit"), &self.total, errors);
         validate_limit(&format!("{path}.user_limit"), &self.per_user, errors);
         validate_job_limit(&format!("{path}.job_limit"), &self.per_job, errors);
@@ -121,6 +121,7 @@ pub(crate) fn validate_limit(
     validate_amounts(field, amounts, |_| true, errors);
 }
 
+/// Validates a limit on a single job, which cannot name a number of jobs.
 pub(crate) fn validate_job_limit(
     field: &str,
     amounts: &ResourceAmounts,

@@ -12,7 +12,7 @@ pub const MAX_METRICS: usize = 32;
 /// Maximum length of a metric's name.
 pub const MAX_NAME_BYTES: usize = 64;
 
-/// A reported `f64`, kept as its bits because the state only stores it.
+/// A reported `f64`, kept as its bits. The replicated state stores and compares values, but never computes with them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricValue(u64);
 
@@ -63,6 +63,7 @@ impl MetricSeries {
         {
             self.points.pop();
         }
+        // Double the width of the buckets until there is room.
         while self.points.len() >= MAX_POINTS {
             self.bucket_shift += 1;
             let shift = self.bucket_shift;
@@ -83,6 +84,7 @@ pub struct JobMetricSeries {
     pub gpu_utilisation: MetricSeries,
 }
 
+/// True if `name` is already in `metrics`, or is valid and there is room for it.
 fn accepts_metric<T>(metrics: &BTreeMap<String, T>, name: &str) -> bool {
     let is_valid_name =
         (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
@@ -124,6 +126,7 @@ pub struct MetricReport {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct BufferedSeries {
+    /// The lowest rank that has reported the metric.
     rank: u32,
     series: MetricSeries,
     /// The first step that has not been forwarded yet.
@@ -155,7 +158,8 @@ impl MetricBuffer {
         }
     }
 
-    /// Returns the unsent points, but at least the newest `min_points` of each series, and marks them as sent.
+    /// Returns the unsent points and marks them as sent. The newest `min_points` of each series are included even if
+    /// they were sent before, in case the receiver has lost them.
     pub fn take_reports(&mut self, min_points: usize) -> Vec<MetricReport> {
         let mut by_rank = BTreeMap::<u32, PointsByMetric>::new();
         for (name, buffered) in &mut self.0 {
@@ -206,8 +210,17 @@ mod tests {
         let long = retained_steps(1..=100_001);
         assert!((MAX_POINTS / 2..=MAX_POINTS).contains(&long.len()));
         assert_eq!((long[0], long[long.len() - 1]), (1, 100_001));
+        // 512 is the smallest power of two that divides this many steps into fewer than `MAX_POINTS` buckets.
         assert!(long[1..long.len() - 1].iter().all(|step| step % 512 == 0));
+    }
+
+    #[test]
+    fn repeated_step_discards_later_points() {
         assert_eq!(retained_steps([1, 2, 3, 4, 2, 3]), [1, 2, 3]);
+    }
+
+    #[test]
+    fn series_stays_bounded_with_huge_steps() {
         assert!(retained_steps((0..999).map(|i| u64::MAX / 999 * i)).len() <= MAX_POINTS);
     }
 
@@ -218,6 +231,7 @@ mod tests {
         buffer.record(0, "loss", &points(1..2));
         buffer.record(3, "loss", &points(3..9));
         buffer.record(3, "last stage", &points(1..3));
+        // An invalid name, which is dropped.
         buffer.record(0, "line\nbreak", &points(1..3));
         let mut metrics = JobMetricSeries::default();
         for report in buffer.take_reports(0) {
@@ -228,10 +242,14 @@ mod tests {
             .into_values()
             .map(MetricValue::value)
             .collect();
+        // In order of name: "last stage" from rank 3, and "loss" from rank 0.
         assert_eq!(newest, [2.0, 1.0]);
+
+        // Nothing is left to send, unless a point is to be repeated: then each of the two ranks has a report.
         assert!(buffer.take_reports(0).is_empty());
         assert_eq!(buffer.take_reports(1).len(), 2);
 
+        // Names beyond the limit are dropped.
         metrics.add(&(0..99).map(|i| (i.to_string(), points([1]))).collect());
         assert_eq!(metrics.series.len(), MAX_METRICS);
     }

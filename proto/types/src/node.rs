@@ -132,8 +132,8 @@ impl NodeSpec {
         name.map(String::as_str).filter(|name| !name.is_empty())
     }
 
-    /// The node's domains in `layer` and all layers above. Only the full path is unique, since racks in different pods
-    /// may share a name.
+    /// The node's domains by layer, with empty names below `layer`; `None` if it has none in `layer`. Only the full
+    /// path is unique, since racks in different pods may share a name.
     pub fn domain_path(&self, layer: TopologyLayer) -> Option<[&str; TopologyLayer::ALL.len()]> {
         self.domain(layer)?;
         Some(TopologyLayer::ALL.map(|other| {
@@ -154,7 +154,7 @@ impl NodeSpec {
             errors.reject("address", "empty", hint);
         }
         self.validate_limits(&mut errors);
-        self.counted.errors("resources", &mut errors);
+        self.counted.collect_errors("resources", &mut errors);
         for user in &self.admission.users {
             validate_name("users", user, &mut errors);
         }
@@ -247,7 +247,7 @@ pub struct NodeView {
     pub reason: String,
     /// When the node entered `state`.
     pub since_ms: u64,
-    /// Share used of each GPU in thousandths, by index.
+    /// Allocated thousandths of each GPU, by index.
     pub used_milligpu: Vec<u32>,
     /// CPUs in use, in thousandths.
     pub used_millicpu: u32,
@@ -267,7 +267,7 @@ pub struct NodeView {
     /// `requested`, `draining` or `rebooting`; empty if no reboot is requested.
     #[serde(default)]
     pub reboot: String,
-    /// Counted resources in use.
+    /// Scratch space, bandwidth and custom resources in use.
     #[serde(default)]
     pub used_counted: ResourceCounts,
 }

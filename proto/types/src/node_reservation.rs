@@ -21,6 +21,7 @@ pub struct NodeReservation {
     pub users: Vec<String>,
     /// Accounts that may use the reservation.
     pub accounts: Vec<String>,
+    /// The reservation is shown as maintenance, and others may select the same nodes.
     pub maintenance: bool,
     /// The interval between the starts of a repeating reservation; 0 if it does not repeat.
     #[serde(default)]
@@ -73,8 +74,8 @@ impl NodeReservation {
         })
     }
 
-    /// When a running job reaches its time limit (`u64::MAX` without one), if that is after the start of this
-    /// reservation. Replicas leave in time, and jobs that name the reservation belong there.
+    /// Until when a running job would overlap this reservation: its time limit, or `u64::MAX` without one. `None` if
+    /// it ends before the start, uses the reservation, or is a replica, since replicas are moved away in time.
     pub fn overlap_until_ms(&self, job: &JobView) -> Option<u64> {
         let started_ms = job.attempt.as_ref()?.started_ms;
         let end_ms = match job.spec.time_limit_ms {

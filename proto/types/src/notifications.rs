@@ -102,6 +102,7 @@ pub fn is_valid_address(address: &str) -> bool {
             has_only(host, "-._:[]") && address.bytes().all(|byte| byte.is_ascii_graphic())
         }
         None => {
+            // A mail program would read a leading `-` as an option. A local user's address has no `@`.
             has_only(address, "-._+@'=")
                 && !address.starts_with(['-', '@'])
                 && address.matches('@').count() < 2
@@ -152,7 +153,7 @@ pub struct Notification {
     pub job: Option<JobId>,
     /// Human-readable description.
     pub text: String,
-    /// The failed job or element whose error line the sender adds.
+    /// The failed job or array element. The sender appends the error line from its output.
     #[serde(default)]
     pub failed_job: Option<JobId>,
 }

@@ -10,10 +10,11 @@ pub const DEFAULT_UMASK: u32 = 0o022;
 const MAX_UMASK: u32 = 0o777;
 pub const STEP_ID_LENGTH: usize = 9;
 
-/// The submitter's directory, umask, standard input and terminal.
+/// The submitter's directory, umask, standard input and terminal. A "step" here is the handle by which the submitter
+/// attaches to a process on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubmitContext {
-    /// Absolute, or empty. Tasks without a `work_dir` start there if their node has it and they may write there.
+    /// Absolute, or empty. Tasks without a `work_dir` start in it, if it exists on their node and is writable.
     pub directory: String,
     /// The tasks' umask; [`DEFAULT_UMASK`] if `None`.
     pub umask: Option<u32>,
@@ -48,7 +49,7 @@ fn validate_step_id(field: &str, id: &str, errors: &mut Vec<ValidationError>) {
 }
 
 impl SubmitContext {
-    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, errors: &mut Vec<ValidationError>) {
         let directory = &self.directory;
         if !directory.is_empty() && (!directory.starts_with('/') || directory.contains('\0')) {
             let problem = format!("`{}` is no absolute path", directory.escape_debug());

@@ -14,13 +14,13 @@ pub struct OutputPlaceholders<'a> {
     pub name: &'a str,
     /// `%u`.
     pub user: &'a str,
-    /// `%A`.
+    /// `%A`: the array's job id.
     pub array: u64,
-    /// `%a`.
+    /// `%a`: the array index. `%b` is its last digit.
     pub index: u32,
     /// `%t`.
     pub rank: u32,
-    /// `%n`.
+    /// `%n`: the node's index within the job.
     pub node_rank: u32,
     /// `%N`.
     pub node: &'a str,
@@ -91,8 +91,10 @@ mod tests {
             ..OutputPlaceholders::default()
         };
         for (pattern, expected) in [
+            // The `%j` in the job's name is not expanded again.
             ("logs/%x-%j_%a-%t.txt", Ok("logs/50%j-12_4-3.txt")),
             ("%A_%4a.%N.100%%", Ok("7_0004.n1.100%")),
+            // The width is capped at `MAX_WIDTH`.
             ("%99t", Ok("0000000003")),
             ("ä%ö", Err("%ö")),
             ("out%", Err("%")),

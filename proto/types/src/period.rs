@@ -29,7 +29,7 @@ pub enum CalendarPeriod {
     Year,
 }
 
-/// The first day of a month. Both count from March of the year 0, so that leap days come last.
+/// The first day of a month. Days and months count from March of the year 0, so that a leap day ends its year.
 fn first_day(month: u64) -> u64 {
     let year = month / 12;
     let leap_days = year / 4 - year / 100 + year / 400;
@@ -95,15 +95,16 @@ mod tests {
         let leap_day = 19_782;
         for (period, days) in [
             (CalendarPeriod::Day, 19_782..19_783),
-            (CalendarPeriod::Week, 19_779..19_786),
-            (CalendarPeriod::Month, 19_754..19_783),
-            (CalendarPeriod::Quarter, 19_723..19_814),
-            (CalendarPeriod::Year, 19_723..20_089),
+            (CalendarPeriod::Week, 19_779..19_786), // 26 February to 3 March
+            (CalendarPeriod::Month, 19_754..19_783), // February
+            (CalendarPeriod::Quarter, 19_723..19_814), // January to March
+            (CalendarPeriod::Year, 19_723..20_089), // 2024
         ] {
             let range = days.start * DAY_MS..days.end * DAY_MS;
             for at_ms in [leap_day * DAY_MS, range.start, range.end - 1] {
                 assert_eq!(period.containing(at_ms), range, "{period:?}");
             }
+            // Periods saturate at both ends of the time range.
             assert_eq!(period.containing(0).start, 0);
             assert_eq!(period.containing(u64::MAX).end, u64::MAX);
         }

@@ -1,4 +1,6 @@
 //! Reports for operators on the learned policy's placement measurements.
+//!
+//! They are stored in the learned state: the entries that policies keep in the replicated state, by subject and key.
 
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +61,7 @@ pub struct RuntimePredictionError {
     pub day_ms: u64,
     /// Jobs that ended.
     pub jobs: u32,
-    /// Geometric mean of the factor between the predicted median and the runtime; 1 is exact.
+    /// Geometric mean of the factor by which the predicted median missed the runtime; 1 means no error.
     pub factor: f64,
 }
 
@@ -72,7 +74,7 @@ pub struct WeekReplay {
     pub jobs: u64,
     /// The actual mean completion time.
     pub recorded_ms: u64,
-    /// Simulated under the policy that decided at `at_ms`. Its distance from `recorded_ms` is the simulation's error.
+    /// Simulated under the policy in effect at `at_ms`. Its distance from `recorded_ms` is the simulation's error.
     pub replayed_ms: u64,
     /// Simulated under `fifo`.
     pub fifo_ms: u64,

@@ -9,6 +9,8 @@ use crate::JobSpec;
 use crate::host::truncate_utf8;
 
 const MAX_ENCODED_BYTES: usize = 1_000;
+/// One line each for the gang, the queue, the team and the QOS.
+const ENCODED_LINES: usize = 4;
 
 /// The queue, team and QOS that pods specify.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +36,7 @@ impl PodAccounting {
     }
 }
 
-/// The gang whose later pods may take over a job's placements; the default if none may.
+/// The gang whose later pods may take over a job's placements. Empty if no takeover is allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct PodWorkload {
@@ -49,6 +51,7 @@ impl PodWorkload {
         if gang.is_empty() {
             return Self::default();
         }
+        // Further lines would be decoded as the accounting fields.
         let gang = gang.lines().next().unwrap_or_default().to_owned();
         let mut text = Self { gang, accounting }.encode();
         truncate_utf8(&mut text, MAX_ENCODED_BYTES);
@@ -69,6 +72,7 @@ impl PodWorkload {
         text.trim_end_matches('\n').to_owned()
     }
 
+    /// The `API/RESOURCE/NAME` of the Kubernetes object that owns the pods.
     fn owner(&self) -> Option<&str> {
         let (end, _) = self.gang.match_indices('/').nth(2)?;
         Some(&self.gang[..end])
@@ -77,7 +81,7 @@ impl PodWorkload {
 
 impl From<&str> for PodWorkload {
     fn from(text: &str) -> Self {
-        let mut lines = text.trim_end_matches('\n').splitn(4, '\n');
+        let mut lines = text.trim_end_matches('\n').splitn(ENCODED_LINES, '\n');
         let mut next = || {
             lines
                 .next()
@@ -159,8 +163,10 @@ mod tests {
             }
         };
         let missing = spec("train", "batch/jobs/train//1/uid");
+        // The owner decides, whatever the job's name.
         assert!(missing.completes_workload_of(&spec("renamed", "batch/jobs/train//0/uid\nq")));
         assert!(!missing.completes_workload_of(&spec("train", "ray.io/rayclusters/train///")));
+        // Without a workload, the name decides.
         assert!(missing.completes_workload_of(&spec("train", "")));
         assert!(!missing.completes_workload_of(&spec("other", "")));
     }

@@ -1,7 +1,7 @@
 //! Jobs whose tasks are Kubernetes pods, and the messages that a bridge and the masters exchange about them.
 //!
-//! No agent starts such a task. It keeps its placement until a bridge sees its pod end, whatever happens to the node's
-//! agent.
+//! The bridge (`berth-kube`) connects a Kubernetes cluster to the masters. No agent starts a pod's task: it keeps its
+//! placement until a bridge sees the pod end, whatever happens to the node's agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,8 +36,8 @@ pub struct JobPods {
     pub members: Vec<PodRef>,
     /// No job is preempted for these pods.
     pub never_preempts: bool,
-    /// The rest of the gang holds GPUs and is waiting for these pods. The leader raises their priority by one, but
-    /// evicts no pod because of that.
+    /// The rest of the gang holds GPUs and is waiting for these pods. The leader raises their priority by one, though
+    /// that increase alone never evicts a pod.
     pub completes_gang: bool,
     /// Names the gang whose later pods may take over the job's placements; empty if none may.
     #[serde(default)]
@@ -48,7 +48,7 @@ pub struct JobPods {
     /// The result that a bridge last reported. If `None`, the job completes once one role has exited 0.
     #[serde(default)]
     pub owner_result: Option<OwnerResult>,
-    /// The job is being preempted for one that has started elsewhere, so a bridge may [resume](PodStopKind::Resume) it.
+    /// The job's preemptor has started elsewhere, so a bridge may [cancel the eviction](PodStopKind::Resume).
     #[serde(default)]
     pub may_resume: bool,
 }
@@ -108,7 +108,7 @@ pub struct KubeletStatus {
     pub millicpu: u32,
     /// Memory that remains after the pods that Berth has not placed.
     pub mem_bytes: u64,
-    /// A device plugin hands out the GPUs, so only their number is Berth's choice.
+    /// A device plugin hands out the GPUs, so Berth decides how many a pod gets, but not which.
     pub picks_gpus: bool,
     /// GPUs that Kubernetes withholds or has given to others.
     pub taken_gpus: Vec<u16>,
@@ -160,8 +160,8 @@ pub struct PodReport {
     pub owner_results: BTreeMap<JobId, OwnerResult>,
 }
 
-/// A task gets another pod, and keeps its placement. It does not run until that pod does; with the same UID, it waits
-/// for a replacement.
+/// Gives a task another pod, on the same placement. The task counts as running only once that pod does. If the UID is
+/// unchanged, the task waits for a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodTakeover {
     pub key: TaskKey,
@@ -386,6 +386,7 @@ impl PodReport {
 }
 
 impl JobPods {
+    /// True if the pods use a feature that needs [`PodSync::knows_workloads`].
     pub(crate) fn needs_workloads(&self) -> bool {
         let has_workload_fields =
             |pod: &PodRef| !pod.role.is_empty() || pod.is_vacant || pod.is_late;
@@ -418,7 +419,7 @@ impl JobPods {
         }
     }
 
-    pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         validate_name("pods.cluster", &self.cluster, errors);
         let count = self.members.len();
         if count > MAX_PODS {

@@ -16,7 +16,7 @@ pub const DEFAULT_QUEUE: &str = "default";
 /// The value of [`QueueQuota::limit_milligpu`] that means unlimited.
 pub const NO_LIMIT: u64 = u64::MAX;
 pub const MAX_WEIGHT: u32 = 1_000_000;
-/// Maximum number of users that a queue lists.
+/// Maximum length of each of a queue's access lists: users, groups, accounts and QOS.
 pub const MAX_QUEUE_USERS: usize = 1_000;
 /// Maximum number of nodes that a queue lists, since each of its jobs carries the names. Labels can select any number.
 pub const MAX_QUEUE_NODES: usize = 128;
@@ -184,7 +184,7 @@ pub struct QueueLimits {
     /// The default time limit; `time_limit_ms` if 0.
     #[serde(default)]
     pub default_time_ms: u64,
-    /// The default for layouts that request no memory; 0 means no limit.
+    /// The default for Slurm-style requests without memory; 0 means no limit.
     #[serde(default)]
     pub mem_per_cpu_bytes: u64,
     /// Allowed accounts; all if empty.
@@ -202,21 +202,22 @@ pub struct QueueLimits {
     /// Among equal priorities, the user with the lower GPU usage goes first.
     #[serde(default)]
     pub fair_share: bool,
-    /// An admin has switched fair share off since it became the default. Views show the result in `fair_share` alone.
+    /// An admin has explicitly disabled fair share. `fair_share` cannot express that, since it is also false in queues
+    /// stored before fair share became the default. Views report the effective setting in `fair_share` alone.
     #[serde(default)]
     pub fair_share_off: bool,
     /// How long an attempt runs before it can be preempted.
     #[serde(default)]
     pub min_run_ms: u64,
-    /// How long later submissions may delay a job past its FIFO start time.
+    /// How long later submissions may delay a job past its FIFO start time; [`DEFAULT_MAX_DELAY_MS`] if `None`.
     #[serde(default)]
     pub max_delay_ms: Option<u64>,
     #[serde(default)]
     pub state: QueueState,
-    /// The default for layouts that request no CPUs; 0 if there is none.
+    /// The default for Slurm-style requests without CPUs; 0 if there is none.
     #[serde(default)]
     pub cpus_per_gpu: u32,
-    /// The default for layouts that request GPUs but no memory; 0 if there is none.
+    /// The default for Slurm-style requests with GPUs but without memory; 0 if there is none.
     #[serde(default)]
     pub mem_per_gpu_bytes: u64,
     /// Unix groups that may submit, in addition to `users`.
@@ -239,14 +240,15 @@ pub struct QueueLimits {
     /// The default for jobs whose QOS does not set `preemptible`.
     #[serde(default)]
     pub preemptible: Option<bool>,
-    /// Only admins set a priority above 0.
+    /// Only admins may set a priority above 0.
     #[serde(default)]
     pub admins_raise: bool,
-    /// Only time limits let a job backfill ahead of other users' jobs. If unset, that holds on clusters that began
-    /// before 0.5.0.
+    /// Backfill ahead of other users' jobs relies only on time limits, not on predicted runtimes. Defaults to true on
+    /// clusters created before 0.5.0.
     #[serde(default)]
     pub strict_backfill: Option<bool>,
-    /// The user with the lowest usage always goes first. If unset, that holds on clusters that began before 0.5.0.
+    /// The user with the lowest usage goes first, even before short jobs. Defaults to true on clusters created before
+    /// 0.5.0.
     #[serde(default)]
     pub strict_fair_share: Option<bool>,
 }
@@ -357,6 +359,7 @@ impl QueueLimits {
         let mut errors = Vec::new();
         if matches!(self.state, QueueState::Draining | QueueState::Closed) {
             let problem = match name {
+                // Jobs that name no queue end up here, so closing it makes users choose one.
                 DEFAULT_QUEUE => "there is no default queue".to_owned(),
                 _ => format!("`{name}` is {}", self.state.name()),
             };

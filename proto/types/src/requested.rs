@@ -13,7 +13,7 @@ use crate::{JobSpec, TimeLimitSignal};
 pub struct OriginalRequest {
     /// The first queue that the job lists.
     pub queue: String,
-    /// The job specified no time limit.
+    /// The job specified no time limit, so it gets the default.
     pub default_time: bool,
     /// The signal before the time limit.
     pub signal: Option<TimeLimitSignal>,
@@ -27,15 +27,15 @@ pub struct OriginalRequest {
 /// The submitted values for one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestedGroup {
-    /// The queue of a script's component; the job's if empty.
+    /// The queue of this component of a heterogeneous Slurm job; the job's own if empty.
     pub queue: String,
     /// [`GroupSpec::nodes`](crate::GroupSpec::nodes).
     pub nodes: Vec<String>,
     /// [`GroupSpec::node_labels`](crate::GroupSpec::node_labels).
     pub node_labels: BTreeMap<String, String>,
-    /// The layout requests no memory.
+    /// The Slurm layout requested no memory, so it gets the queue's default.
     pub default_memory: bool,
-    /// The layout requests no CPUs per task or GPU.
+    /// The Slurm layout requested no CPUs per task or GPU, so it gets the queue's default.
     #[serde(default)]
     pub default_cpus: bool,
 }
@@ -84,6 +84,7 @@ impl JobSpec {
             let Some(layout) = &mut group.layout else {
                 continue;
             };
+            // Clear the fields that a queue's defaults may have filled in.
             if original.default_memory {
                 let layout = Arc::make_mut(layout);
                 layout.mem_per_cpu_bytes = 0;

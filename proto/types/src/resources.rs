@@ -61,7 +61,7 @@ impl WorkerResources {
         let node_milligpu = (node_gpus as u64).saturating_mul(MILLI.into());
         let share = u64::from(node_millicpu) * u64::from(self.milligpu) / node_milligpu;
         let share = u32::try_from(share).unwrap_or(node_millicpu);
-        // Programs count threads in whole CPUs.
+        // Round down, because programs size their thread pools in whole CPUs.
         self.millicpu.max(share - share % MILLI)
     }
 

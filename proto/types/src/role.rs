@@ -1,4 +1,7 @@
 //! Roles: groups that differ in more than their command, such as trainers beside a generation server.
+//!
+//! A world is a set of workers with common ranks and one rendezvous, as in `WORLD_SIZE`. Groups share the job's world
+//! unless they have their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,10 +49,12 @@ impl GroupSpec {
         self.role.as_ref()?.launcher.as_ref()
     }
 
+    /// The group's readiness check.
     pub fn ready(&self) -> Option<&ServiceProbe> {
         self.role.as_ref()?.ready.as_ref()
     }
 
+    /// The groups that must be ready before this one starts.
     pub fn after(&self) -> &[String] {
         self.role.as_ref().map_or(&[], |role| &role.after)
     }
@@ -96,7 +101,8 @@ impl GroupSpec {
         ports
     }
 
-    /// True if the last port of each worker is for a rendezvous. The attempt's own port may be on another role's node.
+    /// True if the last port of each worker is for a rendezvous. A role cannot rely on the attempt's rendezvous port,
+    /// which may be leased on another role's node.
     pub fn leases_rendezvous(&self) -> bool {
         self.role.is_some() && self.gang
     }
@@ -118,7 +124,7 @@ impl JobSpec {
         self.groups.iter().any(|group| group.role.is_some())
     }
 
-    /// The launcher that starts a group. The job's launcher starts the job's world.
+    /// The launcher that starts a group: the job's, unless the group has its own world.
     pub fn launcher_of<'a>(&'a self, group: &'a GroupSpec) -> Option<&'a LauncherSpec> {
         if group.has_own_world() {
             group.launcher()
@@ -161,6 +167,7 @@ impl JobSpec {
 
     /// Makes all groups roles if one is, and gives awaited groups their own worlds. Idempotent.
     pub fn normalise_roles(&mut self) {
+        // This takes quadratic time, and validation rejects a job with too many groups anyway.
         if !self.has_roles() || self.groups.len() > MAX_GROUPS {
             return;
         }
@@ -174,6 +181,7 @@ impl JobSpec {
     }
 
     pub(crate) fn validate_roles(&self, errors: &mut Vec<ValidationError>) {
+        // `validate_groups` has already reported too many groups.
         if !self.has_roles() || self.groups.len() > MAX_GROUPS {
             return;
         }
@@ -193,6 +201,7 @@ impl JobSpec {
             let problem = "other roles would not know the address of a copy";
             errors.reject("speculation", problem, "drop it");
         }
+        // The job's launcher starts only the job's world, which must include its head: the first group.
         let is_unused = self.groups.iter().all(GroupSpec::has_own_world)
             || (self.has_head() && self.groups[0].has_own_world());
         if self.launcher.is_some() && is_unused {
@@ -202,6 +211,7 @@ impl JobSpec {
 
         for (index, group) in self.groups.iter().enumerate() {
             let mut group_errors: Vec<ValidationError> = Vec::new();
+            // Different names, such as `a-b` and `a_b`, can map to the same variable.
             let variable = group.variable_name("HOST");
             if self.groups[..index]
                 .iter()
@@ -230,10 +240,10 @@ impl JobSpec {
             launcher.validate_text(errors);
         }
         if let Some(ready) = &role.ready {
-            ready.errors("ready", errors);
+            ready.collect_errors("ready", errors);
         }
         if let Some(live) = &role.live {
-            live.errors("live", errors);
+            live.collect_errors("live", errors);
         }
         if role.launcher.is_some() && !group.has_own_world() {
             let hint = "drop `world`, or give the launcher to the whole job";
@@ -259,6 +269,8 @@ impl JobSpec {
             let hint = "add `ready`, or name this group in another's `after`";
             errors.reject("start_timeout", "nothing waits for this group", hint);
         }
+        // Without a check, others wait for the group to complete. It cannot do so without a command, and with
+        // `ends_with` the job would end with it.
         let never_completes =
             group.command.is_empty() || self.ends_with.as_ref() == Some(&group.name);
         if is_awaited && !is_checked && never_completes {

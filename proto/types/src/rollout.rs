@@ -189,6 +189,7 @@ impl TrainingResult {
         if !self.wins {
             return vec![PolicyChange::Drop(version)];
         }
+        // Only the file is sent; the other fields are read from it when it is loaded.
         let artifact = PolicyArtifact {
             file,
             ..PolicyArtifact::default()
@@ -300,6 +301,7 @@ mod tests {
         };
         let few = covered(10);
         let many = covered(30);
+        // About 10 % and 30 % of the 10,000 jobs.
         assert!((900..1_100).contains(&few.len()), "{}", few.len());
         assert!((2_800..3_200).contains(&many.len()), "{}", many.len());
         assert!(few.iter().all(|job| many.contains(job)));

@@ -48,8 +48,8 @@ pub struct SecretChange {
     pub name: String,
     /// The new value; `None` deletes the secret.
     pub sealed: Option<SecretValue>,
-    /// For re-encryption: the same value under the older key. The change is dropped if the user has set another value
-    /// meanwhile.
+    /// For re-encryption: the stored value under the older key. The change is dropped if it does not match, because
+    /// the user has set another value meanwhile.
     pub replaces: Option<SecretValue>,
 }
 

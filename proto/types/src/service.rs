@@ -14,9 +14,11 @@ use crate::validation::ErrorList;
 use crate::{GroupSpec, JobId, JobSpec, TaskKey, ValidationError};
 
 pub const MAX_REPLICAS: u32 = 1_000;
+/// Maximum number of models that a replica lists.
 pub const MAX_MODELS: usize = 1_024;
 /// The value of `MAX_MODELS` before cluster version 17.
 pub const MAX_MODELS_BEFORE_17: usize = 64;
+/// Maximum length of a model's name.
 pub const MAX_MODEL_BYTES: usize = 256;
 const MAX_PROBE_BYTES: usize = 4_096;
 /// 100 % in the unit of [`ServiceSpec::share_ppm`].
@@ -216,7 +218,7 @@ impl fmt::Display for ServiceProbe {
 }
 
 impl ServiceProbe {
-    pub(crate) fn errors(&self, field: &str, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, field: &str, errors: &mut Vec<ValidationError>) {
         if self.to_string().len() > MAX_PROBE_BYTES {
             errors.reject(
                 field,
@@ -268,7 +270,7 @@ impl ServiceSpec {
         f64::from(MILLION.saturating_sub(self.share_ppm)) / f64::from(MILLION)
     }
 
-    pub(crate) fn errors(&self, job: &JobSpec, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, job: &JobSpec, errors: &mut Vec<ValidationError>) {
         if self.min_replicas > self.max_replicas || self.max_replicas > MAX_REPLICAS {
             let hint = format!("a number or a range such as \"0-8\", up to {MAX_REPLICAS}");
             errors.reject("replicas", self.replicas_text(), hint);
@@ -292,9 +294,9 @@ impl ServiceSpec {
             let hint = format!("at most {}", exact_duration(MAX_GRACE_MS));
             errors.reject("drain", "too long", hint);
         }
-        self.ready.errors("ready", errors);
+        self.ready.collect_errors("ready", errors);
         if let Some(live) = &self.live {
-            live.errors("live", errors);
+            live.collect_errors("live", errors);
         }
         validate_service_job(job, errors);
     }
@@ -303,6 +305,7 @@ impl ServiceSpec {
 /// Rejects the job settings that a service cannot have.
 fn validate_service_job(job: &JobSpec, errors: &mut Vec<ValidationError>) {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    // A name that is too long has already been reported.
     if job.name.len() <= MAX_NAME_LEN && !job.name.chars().all(is_allowed) {
         errors.reject(
             "name",

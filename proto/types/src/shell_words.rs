@@ -11,6 +11,7 @@ pub fn split(text: &str) -> Vec<(usize, &str)> {
         let rest = &text[offset..];
         offset += match first {
             ' ' | '\t' => 1,
+            // A line continuation.
             '\\' if rest.starts_with("\\\n") => 2,
             '#' => rest.find('\n').unwrap_or(rest.len()),
             _ => {
@@ -41,6 +42,7 @@ fn word_len(text: &str) -> usize {
             // `$(…)`, `$((…))` and `${…}`.
             (_, '(') if text[..offset].ends_with(['$', '(']) => closers.push(')'),
             (_, '{') if text[..offset].ends_with('$') => closers.push('}'),
+            // A single quote is literal within double quotes.
             (Some('"'), '\'') => {}
             (_, '\'' | '"' | '`') => closers.push(c),
             (None, _) if c == ' ' || c == '\t' || OPERATORS.contains(c) => return offset,

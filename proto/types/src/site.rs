@@ -71,7 +71,8 @@ impl SiteConfig {
     /// The newest cluster version that added a setting.
     pub const VERSION: u32 = crate::cluster_version::RELEASE_0_5;
 
-    /// A team and its ancestors, with their names. Bounded even if parents form a cycle.
+    /// A team and its ancestors, with their names. Stops one level beyond [`MAX_TEAM_DEPTH`], so that callers can
+    /// detect a cycle or a tree that is too deep.
     pub fn lineage(&self, name: &str) -> impl Iterator<Item = (&String, &Team)> + use<'_> {
         let parent = |(_, team): &(&String, &Team)| self.teams.get_key_value(&team.parent);
         iter::successors(self.teams.get_key_value(name), parent).take(MAX_TEAM_DEPTH + 1)
@@ -87,6 +88,7 @@ impl SiteConfig {
         let mut dedup = |table: &str, name: &str, key: &str, list: &mut Vec<String>| {
             let mut seen = BTreeSet::new();
             let first_occurrences = list.iter().filter(|entry| seen.insert(*entry));
+            // One name beyond the limit is enough to detect that the list is too long.
             let distinct = Vec::from_iter(first_occurrences.take(MAX_LIST_NAMES + 1).cloned());
             total += distinct.len();
             if distinct.len() > MAX_LIST_NAMES || total > MAX_NAMES {
@@ -154,7 +156,7 @@ impl SiteConfig {
         errors
     }
 
-    /// Reports each name that is not a configured QOS.
+    /// Reports each name that is not a configured QOS. An empty name means unset, and the default QOS always exists.
     pub fn validate_qos_names(
         &self,
         field: &str,
@@ -218,13 +220,13 @@ impl SiteConfig {
             }
         }
         validate_shares(&path, team, errors);
-        team.limits.errors(&path, errors);
+        team.limits.collect_errors(&path, errors);
         self.validate_qos_choice(&path, &team.qos, &team.default_qos, errors);
 
         for (user, member) in &team.overrides {
             validate_name(&format!("{path}.overrides"), user, errors);
             let path = format!("{path}.overrides.{user}");
-            member.limits.errors(&path, errors);
+            member.limits.collect_errors(&path, errors);
             if !member.limits.total.is_empty() {
                 let problem = "is for teams and QOS";
                 errors.reject(format!("{path}.limit"), problem, "use `user_limit`");
@@ -233,6 +235,7 @@ impl SiteConfig {
         }
     }
 
+    /// Validates the allowed QOS and the default QOS of a team or member.
     fn validate_qos_choice(
         &self,
         path: &str,
@@ -255,7 +258,7 @@ impl SiteConfig {
             let hint = format!("from -{MAX_QOS_PRIORITY} to {MAX_QOS_PRIORITY}");
             errors.reject(format!("{path}.priority"), "out of range", hint);
         }
-        qos.limits.errors(&path, errors);
+        qos.limits.collect_errors(&path, errors);
         validate_limit(&format!("{path}.team_limit"), &qos.per_team, errors);
         let field = format!("{path}.users");
         for user in &qos.users {

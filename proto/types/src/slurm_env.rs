@@ -50,7 +50,7 @@ impl AllocationComponent {
         components
     }
 
-    /// A group without a layout has a task for each worker.
+    /// Builds the component of a group on its own, with index 0 and the same GPUs on every node.
     pub fn for_group(group: &GroupSpec, first_rank: u32, hosts: Vec<String>) -> Self {
         Self {
             index: 0,
@@ -168,12 +168,14 @@ pub fn variables(
             if components.len() > 1 {
                 vars.insert(format!("{name}_HET_GROUP_{index}"), value.clone());
             }
+            // The plain names describe the first component.
             if index == 0 {
                 vars.insert(name.to_owned(), value);
             }
         }
     }
 
+    // Job-wide variables, including Slurm's older aliases.
     let mut set = |name: &str, value: &str| _ = vars.insert(name.to_owned(), value.to_owned());
     if let Some(first) = components.first() {
         set("SLURM_NODELIST", &first.host_list());
@@ -211,7 +213,7 @@ pub fn variables(
 }
 
 /// Adjusts `env` for a step that uses only some components of a heterogeneous job. Variables about the request then
-/// describe the first used component, and those about nodes cover all used components.
+/// describe the first used component, and those about nodes cover all used components. `used` indexes `components`.
 pub fn narrow_to_components(
     env: &mut BTreeMap<String, String>,
     id: JobId,
@@ -226,6 +228,7 @@ pub fn narrow_to_components(
         return;
     }
     let Some(first) = used.first() else { return };
+    // The plain names still describe component 0, and may include some that `first` does not set.
     for (name, _) in components[0].variables(id, spec) {
         env.remove(name);
     }
@@ -260,6 +263,7 @@ pub fn run_length_encode(numbers: impl Iterator<Item = u32>) -> String {
     let mut text = String::new();
     for (number, count) in runs {
         let comma = if text.is_empty() { "" } else { "," };
+        // Writing to a `String` cannot fail.
         let _ = match count {
             1 => write!(text, "{comma}{number}"),
             _ => write!(text, "{comma}{number}(x{count})"),

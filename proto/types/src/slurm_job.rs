@@ -53,6 +53,7 @@ pub enum AllocationKind {
 /// The settings of a Slurm-style job. The first group's command holds the script's name and arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchSpec {
+    /// What the nodes are allocated for.
     pub held_for: AllocationKind,
     /// The script and its environment: plaintext from the submitter, encrypted in the log, and empty once the job is
     /// accepted.
@@ -80,7 +81,7 @@ pub struct BatchSpec {
     /// Options that no other field records. They are only shown.
     #[serde(default)]
     pub options: Vec<RecordedOption>,
-    /// Where a layout's GPUs do not divide evenly, its later nodes hold fewer: see [`JobSpec::uneven_gpus`].
+    /// If the requested GPUs do not divide evenly, later nodes get fewer: see [`JobSpec::uneven_gpus`].
     #[serde(default)]
     pub exact_gpus: bool,
 }
@@ -259,6 +260,7 @@ impl JobAmendment {
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.name {
             spec.name.clone_from(name);
+            // Components without a name of their own take the job's.
             for component in spec.components_mut() {
                 component.name.clear();
             }
@@ -267,6 +269,7 @@ impl JobAmendment {
             spec.accounting_mut().comment.clone_from(comment);
         }
         if let Some(priority) = self.priority {
+            // The stored priority includes the QOS's part.
             spec.priority = priority.saturating_add(spec.qos_priority());
         }
     }
@@ -284,7 +287,7 @@ fn validate_text(field: &str, text: &str, errors: &mut Vec<ValidationError>) {
 }
 
 impl BatchSpec {
-    pub(crate) fn errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, spec: &JobSpec, errors: &mut Vec<ValidationError>) {
         if !spec.tasks.allocation || spec.launcher.is_some() || spec.service.is_some() {
             let problem = "a script has an allocation, and neither a launcher nor replicas";
             errors.reject("script", problem, "use `command` for those");
@@ -336,7 +339,7 @@ impl BatchSpec {
 }
 
 impl JobAccounting {
-    pub(crate) fn errors(&self, errors: &mut Vec<ValidationError>) {
+    pub(crate) fn collect_errors(&self, errors: &mut Vec<ValidationError>) {
         validate_text("account", &self.account, errors);
         validate_text("qos", &self.qos, errors);
         validate_text("comment", &self.comment, errors);
@@ -354,6 +357,7 @@ impl JobAccounting {
 }
 
 impl JobSpec {
+    /// True for a Slurm-style job whose allocation has this purpose.
     pub fn is_held_for(&self, kind: AllocationKind) -> bool {
         self.batch
             .as_ref()
@@ -362,7 +366,7 @@ impl JobSpec {
 
     /// GPUs by worker of `group`, fullest first, if some workers get fewer than the group's resources specify.
     ///
-    /// Plans place equal workers. The surplus is left free when the attempt starts.
+    /// The planner places identical workers, each sized like the fullest. The surplus is freed when the attempt starts.
     pub fn uneven_gpus(&self, group: &GroupSpec) -> Option<Vec<u32>> {
         let batch = self.batch.as_ref()?;
         let layout = group.layout.as_ref()?;
@@ -386,8 +390,8 @@ impl JobSpec {
     pub fn latest_start_ms(&self) -> Option<u64> {
         let batch = self.batch.as_ref().filter(|batch| batch.deadline_ms > 0)?;
         let limits = [batch.min_time_ms, self.time_limit_ms].into_iter();
-        let needs_ms = limits.filter(|ms| *ms > 0).min().unwrap_or(0);
-        Some(batch.deadline_ms.saturating_sub(needs_ms))
+        let min_run_ms = limits.filter(|ms| *ms > 0).min().unwrap_or(0);
+        Some(batch.deadline_ms.saturating_sub(min_run_ms))
     }
 
     /// True if the job is never restarted: requeueing is off, or no caller would be attached to a second attempt.
@@ -448,6 +452,7 @@ impl JobSpec {
     /// The components of a heterogeneous script; none for any other job.
     pub fn components_mut(&mut self) -> &mut [ComponentNames] {
         match self.batch.as_mut() {
+            // The guard avoids cloning a shared spec that has nothing to change.
             Some(batch) if !batch.components.is_empty() => &mut Arc::make_mut(batch).components,
             _ => &mut [],
         }

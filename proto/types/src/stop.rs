@@ -18,7 +18,7 @@ pub enum StopCause {
     NodeFailure,
 }
 
-/// Accompanies the tombstone of a script's attempt.
+/// Sent to agents with the order to stop a script's attempt, so that they can tell the user why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopNotice {
     pub job: JobId,
@@ -54,6 +54,7 @@ impl StopCause {
             Self::Preempted => " DUE TO PREEMPTION",
             Self::NodeFailure => " DUE TO NODE FAILURE",
         };
+        // A precision of 0 omits fractions of a second.
         format!(
             "slurmstepd: error: *** {subject} ON {node} CANCELLED AT {local_time:.0}{suffix} ***\n"
         )

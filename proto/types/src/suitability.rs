@@ -47,7 +47,7 @@ pub trait NodeAttributes {
     fn millicpu(&self) -> Option<u32> {
         None
     }
-    /// The counted resources of one node.
+    /// The scratch space, bandwidth and custom resources of one node.
     fn counted(&self) -> Option<&ResourceCounts> {
         None
     }
@@ -163,7 +163,7 @@ impl GroupSpec {
     /// True if the group distinguishes between nodes that have the same GPUs and admission rules.
     pub fn selects_nodes(&self) -> bool {
         let lists_nodes = !self.nodes.is_empty() || !self.exclude_nodes.is_empty();
-        let is_bound = self.within.is_some() || self.resources.per_node > 0;
+        let constrains_spread = self.within.is_some() || self.resources.per_node > 0;
         let by_layout = self
             .layout
             .as_ref()
@@ -172,13 +172,14 @@ impl GroupSpec {
             || by_layout
             || !self.resources.counted.is_empty()
             || !self.node_labels.is_empty()
-            || (is_bound && self.max_workers > 1)
+            || (constrains_spread && self.max_workers > 1)
     }
 
     /// How many workers fit on an empty node with the given CPUs and memory; `u64::MAX` if they need no resources.
     pub fn max_workers_on(&self, node: &impl NodeAttributes, millicpu: u32, mem_bytes: u64) -> u64 {
         let constraints = self.constraints();
         let resources = &self.resources;
+        // GPUs are counted below, but a whole-node job must also reject a node that has too many.
         if !constraints.accepts_host(node)
             || (constraints.whole_millicpu.is_some() && !constraints.accepts_node(node))
         {
@@ -324,6 +325,7 @@ mod tests {
             change(&mut group);
             let node = node("n1", "");
             assert_eq!(group.constraints().mismatch(&node), expected, "{group:?}");
+            // Three GPUs fit one worker, which needs no CPUs or memory.
             let workers = if expected.is_none() { 1 } else { 0 };
             assert_eq!(group.max_workers_on(&node, 0, 0), workers);
         }

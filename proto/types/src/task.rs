@@ -21,16 +21,16 @@ pub struct TaskExit {
     pub code: i32,
     /// Exit time by the node's clock.
     pub at_ms: u64,
-    /// Error details beyond the exit code; may be empty. Code branches only on [`TaskExit::flags`].
+    /// Error details beyond the exit code; may be empty. Use [`TaskExit::flags`] instead of matching on this text.
     pub reason: String,
-    /// True if the node and not the job is to blame (a leased port in use, no space, …): not charged to the job.
+    /// The node is to blame, for example for a port in use or a full disk, so the job's restart budget is not charged.
     pub node_fault: bool,
     /// Resource usage of the task's processes, if known.
     #[serde(default)]
     pub usage: Option<HostUsage>,
 }
 
-/// The state of one task in an agent's inventory.
+/// The state of one task in an inventory: an agent's list of all its tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskInventory {
     /// Accepted, not started yet.

@@ -29,7 +29,7 @@ pub struct Team {
     pub limits: UsageLimits,
     /// No GPU job starts once the budget is spent.
     pub budget: Option<GpuBudget>,
-    /// Allowed QOS. If empty, the parent's apply, or any is allowed.
+    /// Allowed QOS. If empty, the parent's list applies; if no ancestor has one, any QOS is allowed.
     pub qos: Vec<String>,
     /// The QOS of jobs that specify none. If empty, the parent's applies, or `normal`.
     pub default_qos: String,
@@ -79,8 +79,8 @@ pub struct Qos {
     pub per_team: ResourceAmounts,
     /// Users who may use this QOS; all if empty.
     pub users: Vec<String>,
-    /// True: jobs of a higher QOS priority or queue tier preempt its jobs, and no quota protects them. False: nothing
-    /// preempts them.
+    /// If true, jobs of a higher QOS priority or queue tier preempt this QOS's jobs, and no quota protects them. If
+    /// false, nothing preempts them. If `None`, the queue's setting applies.
     pub preemptible: Option<bool>,
     /// The QOS whose jobs may preempt this one's; all if empty.
     pub preempted_by: Vec<String>,
@@ -168,9 +168,9 @@ pub struct TeamView {
 /// Allocated time by team and user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TeamUsage {
-    /// The period that the rows cover: the requested one, widened to the hours, days or months that are kept.
+    /// The start of the covered period: the requested one, widened to the whole hours, days or months that are stored.
     pub from_ms: u64,
-    /// See `from_ms`. Not in the future.
+    /// The end of the covered period; never in the future.
     pub to_ms: u64,
     /// By team, then by user. A team's rows do not include the teams below it.
     pub rows: Vec<TeamUsageRow>,

@@ -2,7 +2,7 @@
 
 const MAX_FRACTION_DIGITS: u32 = 9;
 
-/// Parses a size such as `80GiB`, `80G`, `512 MiB` or a plain number.
+/// Parses a size such as `80GiB`, `80G`, `512 MiB` or a plain number. `G` and `GiB` are binary, and `GB` is decimal.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
@@ -77,7 +77,7 @@ mod tests {
             (1_500, "1500ms"),
             (90_000, "90s"),
             (3_600_000, "1h"),
-            (2_592_000_000, "30days"),
+            (30 * 86_400_000, "30days"),
         ] {
             assert_eq!(exact_duration(ms), text);
         }
@@ -87,7 +87,7 @@ mod tests {
     fn byte_sizes_parse_with_units() {
         for (text, expected) in [
             ("80GiB", Some(80 << 30)),
-            (" 1.5G ", Some(3 << 29)),
+            (" 1.5G ", Some(1_536 << 20)),
             ("1000 MB", Some(1_000_000_000)),
             ("12", Some(12)),
             ("", None),

@@ -67,7 +67,8 @@ impl<'a> JobNameIndex<'a> {
         Self { keys, names }
     }
 
-    /// Resolves a name for the job at index `dependent`. A job's own name refers to an earlier job of that name.
+    /// Resolves a key or name for the job at index `dependent`; `None` means a job outside the workflow. A job never
+    /// matches its own name, so that it can wait for an earlier job of the same name.
     fn find(&self, name: &str, dependent: usize) -> Result<Option<usize>, AmbiguousName> {
         if let Some(index) = self.keys.get(name) {
             return Ok(Some(*index));
@@ -153,6 +154,7 @@ impl WorkflowSpec {
         let key = self.jobs[index].key.as_str();
         let field = format!("jobs[{index}].key");
         let hint = "give each job a key of its own";
+        // The index holds the first job with each key.
         if names.keys.get(key) != Some(&index) {
             let problem = format!("another job has the key `{}`, too", key.escape_debug());
             errors.reject(field, problem, hint);

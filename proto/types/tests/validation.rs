@@ -83,6 +83,7 @@ fn each_error_names_its_field() {
         }),
         ("groups[0].min_workers", |s| s.groups[0].min_workers = 0),
         ("groups[0].max_workers", |s| s.groups[0].min_workers = 3),
+        // More than one GPU must be a whole number.
         ("groups[0].resources.gpus", |s| {
             s.groups[0].resources.milligpu = 1500
         }),
@@ -104,6 +105,7 @@ fn each_error_names_its_field() {
         ("work_dir", |s| s.work_dir = "here".into()),
         ("work_dir", |s| s.work_dir = "/\0".into()),
         ("grace", |s| s.grace_ms = MAX_GRACE_MS + 1),
+        // Speculation needs independent tasks, and permission to run a task twice.
         ("speculation", |s| s.speculation = Some(true)),
         ("speculation", |s| {
             s.groups[0].gang = false;
@@ -159,7 +161,9 @@ fn invalid_node_spec_is_rejected() {
         ("gpus[1].uuid", |s| s.gpus[1].uuid = "GPU-0".into()),
         ("millicpu", |s| s.millicpu = MAX_MILLICPU + 1),
         ("mem_bytes", |s| s.mem_bytes = u64::MAX),
+        // The limit on all of a node's text is reported under `labels`.
         ("labels", |s| s.rack = "x".repeat(1 << 20)),
+        // The node's 100 ports would go beyond 65,535.
         ("port_first", |s| s.port_first = 65_500),
         ("port_first", |s| s.port_first = 0),
     ];
@@ -188,6 +192,7 @@ proptest! {
             group.max_workers = max;
             group.resources.milligpu = milligpu;
         }
+        // The sum over the groups saturates instead of wrapping.
         prop_assert!(spec.min_workers() >= min.min(group_count));
         if spec.validate().is_empty() {
             prop_assert!(group_count > 0 && min > 0 && min <= max);

@@ -27,6 +27,8 @@ const PRIOR: AbsenceHistogram = AbsenceHistogram {
 };
 /// The cluster-wide histogram weighs as much as this many absences of the node itself.
 const CLUSTER_WEIGHT: u64 = 10;
+/// The weight of one absence of the node itself. Weights are in thousandths, so that integer division loses little.
+const ABSENCE_WEIGHT: u64 = 1_000;
 /// Counts are halved beyond this total, so that recent absences weigh more.
 const MAX_SAMPLES: u32 = 500;
 /// The minimum wait of a job without a checkpoint, which would have to start from scratch.
@@ -54,6 +56,7 @@ impl AbsenceHistogram {
     /// Records a return with all tasks intact. `was_gone` retracts an earlier `record_gone` for the same absence.
     fn record_return(&mut self, away_ms: u64, was_gone: bool) {
         let Some(bucket) = BUCKETS_MS.iter().position(|end_ms| away_ms <= *end_ms) else {
+            // An absence beyond `MAX_ABSENCE_MS` does not count as a return.
             return;
         };
         if was_gone {
@@ -75,8 +78,9 @@ impl AbsenceHistogram {
     fn blended_with(&self, cluster: &AbsenceHistogram) -> ([u64; BUCKETS_MS.len()], u64) {
         let total = u64::from(cluster.total()) + u64::from(PRIOR.total());
         let weigh = |node: u32, cluster_wide: u32, prior: u32| {
-            u64::from(node) * 1_000
-                + (u64::from(cluster_wide) + u64::from(prior)) * 1_000 * CLUSTER_WEIGHT / total
+            u64::from(node) * ABSENCE_WEIGHT
+                + (u64::from(cluster_wide) + u64::from(prior)) * ABSENCE_WEIGHT * CLUSTER_WEIGHT
+                    / total
         };
         let mut back = [0; BUCKETS_MS.len()];
         for (bucket, weight) in back.iter_mut().enumerate() {
@@ -112,6 +116,7 @@ pub struct LostNodeWait {
 impl LostNodeWait {
     /// Explains to users why the job waits for `nodes`, and until when.
     pub fn describe(&self, nodes: &str, now_ms: u64) -> String {
+        // The wait outlasts its deadline only if the job cannot restart elsewhere.
         if self.until_ms <= now_ms {
             return format!(
                 "{nodes} is lost: waits for its return, since there is no room elsewhere"
@@ -145,7 +150,7 @@ impl NodeAbsences {
         self.nodes.entry(node).or_default().record_gone();
     }
 
-    /// Records that a node has returned with all its tasks.
+    /// Records that a node has returned with all its tasks. `was_gone` retracts an earlier `record_gone`.
     pub(crate) fn record_return(&mut self, node: NodeId, away_ms: u64, was_gone: bool) {
         self.cluster.record_return(away_ms, was_gone);
         let history = self.nodes.entry(node).or_default();
@@ -188,6 +193,7 @@ impl State {
     pub fn restart_cost_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
         let attempt = job.attempt.as_ref()?;
         let checkpoint = reachable_checkpoints(self, job).next();
+        // The newest checkpoint, if any, is reachable, so only the current attempt's unsaved work is lost.
         if checkpoint == job.checkpoints.first() {
             return Some(match self.accounts.get(&job.id) {
                 Some(account) => account.restart_cost_ms(now_ms),
@@ -202,6 +208,7 @@ impl State {
             let steps = progress.step.saturating_sub(checkpoint.step);
             return Some(steps.saturating_mul(step_us) / 1_000);
         }
+        // Without a usable checkpoint or a step time, assume that all work is lost.
         let first_ms = job.first_started_ms.unwrap_or(attempt.started_ms);
         Some(now_ms.saturating_sub(first_ms))
     }
@@ -220,10 +227,12 @@ mod tests {
     #[test]
     fn wait_grows_with_restart_cost() {
         let absences = NodeAbsences::default();
+        // Under the prior, a tenth of the nodes return within 10 s, so waiting pays from a restart cost of over 100 s.
+        // None returns after 160 s, so no wait is longer.
         let waits = [5, 60, 90, 120, 300, 600, 1_000, 3_600, 864_000].map(|s| wait_s(&absences, s));
         assert_eq!(waits, [0, 0, 0, 10, 20, 40, 80, 160, 160]);
         let without_checkpoint = absences.optimal_wait_ms(NODE, 0, false);
-        assert_eq!(without_checkpoint, 10_000);
+        assert_eq!(without_checkpoint, NO_CHECKPOINT_WAIT_MS);
         let at_max_cost = absences.optimal_wait_ms(NODE, u64::MAX, true);
         assert_eq!(at_max_cost, 0, "costs saturate instead of overflowing");
     }
@@ -236,9 +245,10 @@ mod tests {
             flaps.record_return(NODE, 3_000, false);
             dies.record_gone(NODE);
         }
-        assert_eq!(wait_s(&flaps, 30), 10, "a flapping node is worth a wait");
-        assert_eq!(wait_s(&dies, 600), 0, "a dying node is worth no wait");
+        assert_eq!(wait_s(&flaps, 30), 10, "jobs wait for a flapping node");
+        assert_eq!(wait_s(&dies, 600), 0, "jobs do not wait for a dying node");
 
+        // Each absence first counts as gone, and ends after 600 s: in the bucket that ends at 640 s.
         let mut slow = NodeAbsences::default();
         for _ in 0..30 {
             slow.record_gone(NODE);
@@ -260,6 +270,7 @@ mod tests {
             absences.record_return(NODE, 1, false);
         }
         assert!(absences.cluster.total() <= MAX_SAMPLES);
+        // The recent returns outweigh ten times as many old losses.
         assert_eq!(wait_s(&absences, 60), 10);
     }
 }

@@ -1,8 +1,8 @@
 //! Applies committed commands to the replicated state.
 //!
 //! [`apply`] is total and deterministic: it uses only integers, reads no clock, and never panics. It trusts no command,
-//! whether from a leader, an agent or a client. A command (or one bundle of a plan) that fails its checks is rejected
-//! as a whole with a typed [`Rejection`], and leaves the state unchanged.
+//! whether from a leader, an agent or a client. A command that fails its checks is rejected as a whole with a typed
+//! [`Rejection`], and leaves the state unchanged. So is each bundle of a plan: evictions with the starts they enable.
 //!
 //! ```text
 //!             Start              every task runs             every task exited 0
@@ -20,9 +20,8 @@
 //! In addition, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see
 //! `attempts::fencing`.
 //!
-//! One file per family of commands, in `jobs`, `attempts`, `services`, `nodes` and `cluster`; all of them are methods
-//! of `Transition`. `plan` checks what a leader planned. `attempts::completion` alone decides what follows the end of
-//! an attempt.
+//! The handlers are methods of `Transition`, grouped into `jobs`, `attempts`, `services`, `nodes` and `cluster`. `plan`
+//! checks what a leader planned. Only `attempts::completion` decides what follows the end of an attempt.
 //!
 //! The rules here, those of [`JobSpec::validate_for_version`](berth_types::JobSpec::validate_for_version) included, are
 //! part of the log's meaning: masters of different versions must apply it identically, so a changed rule is enabled by
@@ -132,6 +131,7 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> ApplyOutput {
     for command in &entry.commands {
         results.push(transition.dispatch(command));
         if affects_node_availability(command) {
+            // Replicas may have to leave the node, so every service is reconciled.
             transition.mark_all_services_due();
         }
         transition.propagate_changes();

@@ -28,24 +28,15 @@ impl JobSpec {
     /// rule or limit may change only with a new version. A test pins what each version rejects.
     pub fn validate_for_version(&self, version: u32) -> Vec<ValidationError> {
         let mut errors = Vec::new();
-        match &self.batch {
-            // Slurm scripts name their jobs after models and directories, so `/` is allowed.
-            Some(batch) => {
-                let max_len = if version < RELEASE_0_3 {
-                    MAX_NAME_LEN
-                } else {
-                    MAX_COMMENT_BYTES
-                };
-                validate_name_up_to("name", &self.name.replace('/', "_"), max_len, &mut errors);
-                batch.errors(self, &mut errors);
-            }
-            None => validate_name("name", &self.name, &mut errors),
+        self.validate_job_name(version, &mut errors);
+        if let Some(batch) = &self.batch {
+            batch.collect_errors(self, &mut errors);
         }
         if let Some(accounting) = &self.accounting {
-            accounting.errors(&mut errors);
+            accounting.collect_errors(&mut errors);
         }
         if let Some(pods) = &self.pods {
-            pods.errors(self, &mut errors);
+            pods.collect_errors(self, &mut errors);
         } else if self.has_slices() {
             errors.reject(
                 "slice_milligpu",
@@ -56,6 +47,7 @@ impl JobSpec {
         validate_name("queue", &self.queue, &mut errors);
         validate_name("user", &self.user, &mut errors);
 
+        // Templates brought launchers, and placeholders in paths.
         let has_templates = version >= TEMPLATES_SINCE;
         self.validate_groups(has_templates && self.has_head(), &mut errors);
         self.validate_text(has_templates, &mut errors);
@@ -67,7 +59,7 @@ impl JobSpec {
         self.validate_time_limit(&mut errors);
         self.validate_roles(&mut errors);
         if let Some(service) = &self.service {
-            service.errors(self, &mut errors);
+            service.collect_errors(self, &mut errors);
         }
         if let Some(notify) = &self.notify {
             let for_job = true;
@@ -76,7 +68,7 @@ impl JobSpec {
             }
         }
         if let Some(setup) = &self.setup {
-            setup.errors(self, has_templates, &mut errors);
+            setup.collect_errors(self, has_templates, &mut errors);
         }
         if self.checkpoint.keep == 0 {
             errors.reject("checkpoint.keep", "0 checkpoints", "keep at least 1");
@@ -89,16 +81,30 @@ impl JobSpec {
         errors
     }
 
+    fn validate_job_name(&self, version: u32, errors: &mut Vec<ValidationError>) {
+        if self.batch.is_none() {
+            validate_name("name", &self.name, errors);
+            return;
+        }
+        // Slurm scripts name their jobs after models and directories, so long names and `/` are allowed.
+        let max_len = if version < RELEASE_0_3 {
+            MAX_NAME_LEN
+        } else {
+            MAX_COMMENT_BYTES
+        };
+        validate_name_up_to("name", &self.name.replace('/', "_"), max_len, errors);
+    }
+
     /// Validates the settings that determine how commands are launched.
     fn validate_launch(&self, errors: &mut Vec<ValidationError>) {
         if let Some(launcher) = &self.launcher {
-            launcher.errors(self, errors);
+            launcher.collect_errors(self, errors);
         }
         if let Some(origin) = &self.origin {
-            origin.errors(errors);
+            origin.collect_errors(errors);
         }
         if let Some(watch) = &self.checkpoint.watch {
-            watch.errors(errors);
+            watch.collect_errors(errors);
             // Tasks need the value `auto` to load the Python hook that checkpoints on request.
             if let Some(other) = self.env.get("BERTH_PROGRESS")
                 && other != "auto"
@@ -117,13 +123,13 @@ impl JobSpec {
     /// Validates arrays, dependencies, and the settings that determine how the job ends.
     fn validate_lifecycle(&self, errors: &mut Vec<ValidationError>) {
         if let Some(array) = &self.array {
-            array.errors(errors);
+            array.collect_errors(errors);
             if self.start_now {
                 let problem = "array elements start as resources become free";
                 errors.reject("start_now", problem, "drop one of them");
             }
         }
-        self.starts.errors(self.array.is_some(), errors);
+        self.starts.collect_errors(self.array.is_some(), errors);
         if let Some(name) = &self.ends_with
             && self.group_named(name).is_none()
         {
@@ -132,6 +138,7 @@ impl JobSpec {
             errors.reject("ends_with", problem, hint);
         }
         if self.tasks.allocation {
+            // A heterogeneous Slurm job has one group per component.
             let has_extra_groups = self.groups.len() > 1 && self.batch.is_none();
             let is_gang = self.groups.iter().all(|group| group.gang);
             if has_extra_groups || self.ends_with.is_some() || !is_gang {
@@ -188,8 +195,9 @@ impl JobSpec {
             return;
         }
         for (i, group) in self.groups.iter().enumerate() {
+            // Under a launcher with a head service, workers can serve the head without a command of their own.
             let command_optional = group.has_head() || (job_has_head && !group.has_own_world());
-            group.errors(format_args!("groups[{i}]"), command_optional, errors);
+            group.collect_errors(format_args!("groups[{i}]"), command_optional, errors);
             if self.groups[..i].iter().any(|g| g.name == group.name) {
                 let problem = format!(
                     "another group is named `{}`, too",
@@ -206,6 +214,7 @@ impl JobSpec {
         }
     }
 
+    /// Validates the total size of the spec's text, its environment and its directories.
     fn validate_text(&self, has_placeholders: bool, errors: &mut Vec<ValidationError>) {
         if self.text_bytes() > MAX_TEXT_BYTES {
             let problem = format!("commands, env and labels take {} bytes", self.text_bytes());
@@ -232,7 +241,8 @@ impl JobSpec {
 }
 
 impl GroupSpec {
-    fn errors(
+    /// `path` is the group's own field, such as `groups[0]`.
+    fn collect_errors(
         &self,
         path: impl Display + Copy,
         command_optional: bool,
@@ -279,11 +289,11 @@ impl GroupSpec {
         }
         if !self.resources.counted.is_empty() {
             let field = format!("{path}.resources.custom_resources");
-            self.resources.counted.errors(&field, errors);
+            self.resources.counted.collect_errors(&field, errors);
         }
         self.validate_sizes(path, errors);
         if let Some(layout) = &self.layout {
-            layout.errors(&path.to_string(), errors);
+            layout.collect_errors(&path.to_string(), errors);
         }
         self.validate_gpus(path, errors);
     }
@@ -299,6 +309,7 @@ impl GroupSpec {
             );
         }
         let layout = self.layout.as_deref();
+        // A layout's share of a single node has GPUs if it requests any at all.
         let has_gpus = milligpu > 0 || layout.is_some_and(|layout| layout.node_share(1).gpus > 0);
         let has_gpu_kind = !self.resources.gpu_types.is_empty() || self.resources.gpu_mem_bytes > 0;
         if has_gpu_kind && !has_gpus {

@@ -33,6 +33,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Sets the address at which a node serves checkpoints. An empty or overlong one means that it serves none.
     fn set_copy_store(&mut self, node: NodeId, address: &str) {
         if address.is_empty() || address.len() > MAX_ADDRESS_BYTES {
             self.state.copy_stores.remove(&node);
@@ -54,7 +55,8 @@ impl Transition<'_> {
         }
         let stored = self.state.checkpoint_copies.get(&checkpoint);
         let mut copies = stored.cloned().unwrap_or_default();
-        let mut is_new = false;
+        let mut is_new_copy = false;
+        // `origin` is the node that wrote the checkpoint, and `nodes` holds only the others.
         match update {
             CheckpointCopyUpdate::Written(_) => {
                 copies.origin = Some(node);
@@ -63,7 +65,7 @@ impl Transition<'_> {
             CheckpointCopyUpdate::Copied(_) => {
                 let has_room = copies.nodes.len() < MAX_CHECKPOINT_HOLDERS;
                 if has_room && copies.origin != Some(node) {
-                    is_new = copies.nodes.insert(node);
+                    is_new_copy = copies.nodes.insert(node);
                 }
             }
             CheckpointCopyUpdate::Lost(_) => {
@@ -72,6 +74,7 @@ impl Transition<'_> {
                 }
                 copies.nodes.remove(&node);
             }
+            // Handled by the caller.
             CheckpointCopyUpdate::Served(_) => {}
         }
 
@@ -80,7 +83,7 @@ impl Transition<'_> {
         } else {
             self.state.checkpoint_copies.remove(&checkpoint);
         }
-        if is_new {
+        if is_new_copy {
             let name = self.node_name(node);
             let text = format!("has a copy of its checkpoint at step {step} on node {name}");
             self.job_event("job.checkpoint_copied", job, &text);

@@ -5,7 +5,10 @@
 //!    |                   `--time is up: withdrawn--> running, known to save on its own schedule
 //!    `--plan, right after a checkpoint on its own schedule--> stopping
 //! ```
-//! No GPU stays reserved for a checkpoint that may be hours away, and a job that completes meanwhile is completed.
+//! So no GPU stays reserved for a checkpoint that may be hours away, and a job that finishes meanwhile counts as
+//! completed.
+//!
+//! Also records the failures that Berth itself may have caused, by a checkpoint request or a warm start.
 
 use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, LostNodePolicy, TaskExit};
 
@@ -15,6 +18,7 @@ use crate::CheckpointStatus;
 use crate::apply::{Rejection, transition::Transition};
 
 impl Transition<'_> {
+    /// The job's status, created on first use; `None` if the cluster's version is too old to store one.
     pub(super) fn checkpoint_status_mut(&mut self, id: JobId) -> Option<&mut CheckpointStatus> {
         if !self.state.has_guarantees() {
             return None;
@@ -23,6 +27,7 @@ impl Transition<'_> {
         Some(job.checkpointing.get_or_insert_default())
     }
 
+    /// Asks the job for a checkpoint, after which `on_checkpoint` stops it.
     pub(super) fn evict_at_checkpoint(&mut self, id: JobId, reason: String) {
         // Plan validation has ensured that such a job has just written a checkpoint.
         if let Some(job) = self.state.job(id)
@@ -43,7 +48,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Handles a completed checkpoint of the newest attempt, stopping it if an eviction is waiting.
+    /// Handles a completed checkpoint of the newest attempt, stopping it if an eviction is waiting. `trains_on` means
+    /// that the program wrote it unasked and is still training.
     pub(super) fn on_checkpoint(&mut self, id: JobId, trains_on: bool) {
         let now_ms = self.now();
         let is_running = self
@@ -74,6 +80,7 @@ impl Transition<'_> {
         self.evict_now(id, reason);
     }
 
+    /// Cancels an eviction whose checkpoint did not come in time. The job is not asked again.
     pub(in crate::apply) fn withdraw_eviction(
         &mut self,
         id: JobId,
@@ -87,8 +94,8 @@ impl Transition<'_> {
         if let Some(status) = self.checkpoint_status_mut(id) {
             status.is_requested = false;
             status.own_schedule = true;
-            // A program that reads the task socket already expects to be stopped. After a late checkpoint it may wait
-            // for that, or exit 0.
+            // A program whose files are only watched just runs on. One that reads the task socket already expects to be
+            // stopped: after a late checkpoint it may wait for that, or exit 0. So its stop stays pending.
             if is_watched {
                 status.stops_for = None;
             }
@@ -99,8 +106,8 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Records the first attempt in which a task started from a standby fails. That task's exit need not be the first
-    /// one reported.
+    /// Records the first attempt that fails after a warm start, in a process that imported its libraries in advance.
+    /// That task's exit need not be the first one reported.
     pub(super) fn record_warm_failure(&mut self, id: JobId, exit: &TaskExit) {
         if !exit.flags().was_warm || exit.node_fault || exit.code == EXIT_REQUEUE {
             return;
@@ -108,7 +115,7 @@ impl Transition<'_> {
         let Some(job) = self.state.job(id) else {
             return;
         };
-        let counts = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
+        let is_excusable = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
             Some(AttemptPhase::Stopping(AttemptEnd::Failed {
                 code: EXIT_REQUEUE, ..
             })) => false,
@@ -120,13 +127,13 @@ impl Transition<'_> {
             Some(AttemptPhase::Starting | AttemptPhase::Running) => true,
         };
         let epoch = job.epoch;
-        if counts && let Some(status) = self.checkpoint_status_mut(id) {
+        if is_excusable && let Some(status) = self.checkpoint_status_mut(id) {
             status.failed_warm.get_or_insert(epoch);
         }
     }
 
     /// Turns a failure during a checkpoint request into an eviction, since the request may have caused it. The job is
-    /// not charged, and not asked again.
+    /// not charged. It is not asked again either, unless it exited on purpose with [`EXIT_REQUEUE`].
     pub(super) fn excuse_checkpoint_failure(&mut self, id: JobId, end: AttemptEnd) -> AttemptEnd {
         let AttemptEnd::Failed { rank, code, .. } = end else {
             return end;

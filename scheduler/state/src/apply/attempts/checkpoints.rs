@@ -25,37 +25,41 @@ const EARLY_FAILURE_MS: u64 = 60_000;
 const MAX_FAILED_STARTS: usize = 2;
 
 impl Transition<'_> {
+    /// Registers a checkpoint. `trains_on` means that the program wrote it unasked and is still training.
     pub(in crate::apply) fn record_checkpoint(
         &mut self,
-        job: JobId,
+        id: JobId,
         record: &CheckpointRecord,
         trains_on: bool,
     ) -> Result<(), Rejection> {
-        let stored = self.require_job(job)?;
-        if record.epoch != stored.epoch {
+        let job = self.require_job(id)?;
+        if record.epoch != job.epoch {
             let epoch = record.epoch;
-            return Err(Rejection::StaleEpoch { job, epoch });
+            return Err(Rejection::StaleEpoch { job: id, epoch });
         }
         if let Some(problem) = checkpoint_error(record) {
-            return Err(Rejection::BadCheckpoint { job, what: problem });
+            return Err(Rejection::BadCheckpoint {
+                job: id,
+                what: problem,
+            });
         }
-        if stored.checkpoints.contains(record) {
+        if job.checkpoints.contains(record) {
             return Ok(());
         }
 
-        let progress = stored.progress.as_deref().copied();
-        if let Some(stored) = self.state.job_mut(job) {
-            insert_checkpoint(stored, record);
+        let progress = job.progress.as_deref().copied();
+        if let Some(job) = self.state.job_mut(id) {
+            insert_checkpoint(job, record);
         }
-        self.prune_checkpoint_copies(job);
+        self.prune_checkpoint_copies(id);
         let text = format!("saved a checkpoint at step {}", record.step);
-        self.job_event("job.checkpoint", job, &text);
-        self.update_account(job, |account, now| {
+        self.job_event("job.checkpoint", id, &text);
+        self.update_account(id, |account, now| {
             account.on_checkpoint(now, record, progress.as_ref())
         });
-        self.state.enable_borrowing(job);
-        self.on_checkpoint(job, trains_on);
-        self.move_at_checkpoint(job);
+        self.state.enable_borrowing(id);
+        self.on_checkpoint(id, trains_on);
+        self.move_at_checkpoint(id);
         Ok(())
     }
 
@@ -68,6 +72,7 @@ impl Transition<'_> {
         for checkpoint in inherited.iter().take(MAX_CHECKPOINTS) {
             let record = &checkpoint.record;
             let newer = job.checkpoints.last();
+            // The spec is not trusted: inherited checkpoints must have epoch 0 and descending steps.
             if record.epoch != Epoch(0) || newer.is_some_and(|newer| newer.step <= record.step) {
                 continue;
             }
@@ -81,24 +86,29 @@ impl Transition<'_> {
         }
     }
 
+    /// Removes a checkpoint that has turned out to be unusable.
     pub(in crate::apply) fn reject_checkpoint(
         &mut self,
-        job: JobId,
+        id: JobId,
         epoch: Epoch,
         step: u64,
         reason: &str,
     ) -> Result<(), Rejection> {
-        let stored = self.require_job(job)?;
+        let job = self.require_job(id)?;
         let is_target = |c: &CheckpointRecord| c.epoch == epoch && c.step == step;
-        let Some(index) = stored.checkpoints.iter().position(is_target) else {
-            return Err(Rejection::NoSuchCheckpoint { job, epoch, step });
+        let Some(index) = job.checkpoints.iter().position(is_target) else {
+            return Err(Rejection::NoSuchCheckpoint {
+                job: id,
+                epoch,
+                step,
+            });
         };
-        let fallback = stored.checkpoints.get(index + 1).map(|c| c.step);
+        let fallback = job.checkpoints.get(index + 1).map(|c| c.step);
         let mut falls_back = false;
-        if let Some(stored) = self.state.job_mut(job) {
-            stored.checkpoints.remove(index);
+        if let Some(job) = self.state.job_mut(id) {
+            job.checkpoints.remove(index);
             // The agent falls back to the next older one by itself; the record follows it.
-            if let Some(attempt) = &mut stored.attempt
+            if let Some(attempt) = &mut job.attempt
                 && attempt.epoch > epoch
                 && attempt.resumed_step == Some(step)
             {
@@ -106,9 +116,9 @@ impl Transition<'_> {
                 falls_back = true;
             }
         }
-        self.prune_checkpoint_copies(job);
+        self.prune_checkpoint_copies(id);
         if falls_back {
-            self.update_account(job, |account, _| account.on_fallback(fallback.unwrap_or(0)));
+            self.update_account(id, |account, _| account.on_fallback(fallback.unwrap_or(0)));
         }
 
         let fallback_text = match fallback {
@@ -117,10 +127,11 @@ impl Transition<'_> {
         };
         let reason = truncate_reason(reason);
         let text = format!("cannot use its checkpoint at step {step}: {reason}; {fallback_text}");
-        self.job_event("job.checkpoint_rejected", job, &text);
+        self.job_event("job.checkpoint_rejected", id, &text);
         Ok(())
     }
 
+    /// Records that an attempt's program ignored its checkpoint, and began at step 0.
     pub(in crate::apply) fn record_fresh_start(
         &mut self,
         id: JobId,
@@ -145,7 +156,7 @@ impl Transition<'_> {
     }
 
     /// Discards the checkpoint from which an attempt has just failed early, since intact files may still have useless
-    /// contents.
+    /// contents. A failure after a warm start is blamed on that instead.
     pub(in crate::apply) fn discard_bad_checkpoint(&mut self, id: JobId, end: &AttemptEnd) {
         let failed = matches!(end, AttemptEnd::Failed { code, .. } if *code != EXIT_REQUEUE);
         if failed
@@ -164,20 +175,20 @@ impl Transition<'_> {
         &mut self,
         reports: &[(JobId, Epoch, JobProgress)],
     ) -> CommandResult {
-        for (job, epoch, progress) in reports {
-            let Some(stored) = self.state.jobs.get(job) else {
+        for (id, epoch, progress) in reports {
+            let Some(job) = self.state.jobs.get(id) else {
                 continue;
             };
-            let is_current = stored.attempt.as_ref().is_some_and(|a| a.epoch == *epoch);
-            if !is_current || stored.progress.as_deref() == Some(progress) {
+            let is_current = job.attempt.as_ref().is_some_and(|a| a.epoch == *epoch);
+            if !is_current || job.progress.as_deref() == Some(progress) {
                 continue;
             }
-            if let Some(stored) = self.state.job_mut(*job) {
-                stored.progress = Some(Box::new(*progress));
+            if let Some(job) = self.state.job_mut(*id) {
+                job.progress = Some(Box::new(*progress));
             }
-            let account = self.state.accounts.get(job);
+            let account = self.state.accounts.get(id);
             if account.is_some_and(|account| account.shows_first_step(progress)) {
-                self.update_account(*job, |account, now| account.on_first_steps(now, progress));
+                self.update_account(*id, |account, now| account.on_first_steps(now, progress));
             }
         }
         CommandResult::Done

@@ -2,8 +2,9 @@
 //!
 //! - Completed, cancelled or timed out: the job is finished.
 //! - Failed with [`EXIT_REQUEUE`]: requeued after its back-off, at most [`MAX_REQUEUES`] times.
-//! - Failed after sharing its GPUs: requeued at once, and shares no more.
-//! - Failed or hung after a restart that Berth chose, before its next checkpoint: requeued at once, and left alone.
+//! - Failed after sharing its GPUs: requeued at once, and gets its own GPUs from then on.
+//! - Failed or hung after a restart that Berth chose, before its next checkpoint: requeued at once, and Berth no longer
+//!   restarts it unasked.
 //! - Failed or hung after a start from a standby: requeued at once, and starts cold from then on.
 //! - Failed or hung otherwise: restarts, the first time at once and then after a doubling back-off. Only this case is
 //!   charged to `max_restarts`, beyond which the job has failed.
@@ -19,21 +20,16 @@
 
 use std::sync::Arc;
 
-use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::unreleased::{METRICS_SINCE, QUEUE_LIMITS_SINCE};
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointLocations, FinalOutcome, JobId, JobSpec, MILLI,
-    NodeId, PastAttempt, Rank, TaskPhase,
+    Attempt, AttemptEnd, AttemptPhase, FinalOutcome, JobId, JobSpec, MILLI, NodeId, PastAttempt,
+    Rank, TaskPhase,
 };
 
 use super::tasks::end_of_group;
 use crate::apply::services;
 use crate::apply::transition::Transition;
-use crate::command::SETUP_SINCE;
-use crate::{
-    FinishedJob, HoldCause, Job, JobKind, MAX_PAST_ATTEMPTS, State, TaskCounts, outcome_class,
-    ports_of,
-};
+use crate::{HoldCause, Job, JobKind, MAX_PAST_ATTEMPTS, State, TaskCounts, ports_of};
 
 /// Exit code by which a task asks for its job to be queued again (`EX_TEMPFAIL`).
 pub const EXIT_REQUEUE: i32 = 75;
@@ -43,11 +39,6 @@ pub const MAX_REQUEUES: u32 = 1_000;
 pub const MAX_START_FAULTS: u32 = 20;
 /// Total node faults after which the job fails, since it may be causing them.
 pub const MAX_NODE_FAULTS: u32 = 100;
-
-/// A task that signal n has ended exits with this code plus n.
-const SIGNAL_EXIT_BASE: i32 = 128;
-/// The highest signal number on Linux.
-const MAX_SIGNAL: i32 = 64;
 
 /// The initial back-off after a node has failed to start an attempt.
 const START_FAULT_PAUSE_MS: u64 = 500;
@@ -77,10 +68,10 @@ enum NextAction {
     Hold(String),
 }
 
-fn restart_backoff_ms(restarts: u32, backoff_ms: u64, first_is_free: bool) -> u64 {
+fn restart_backoff_ms(restarts: u32, backoff_ms: u64, first_is_immediate: bool) -> u64 {
     match restarts {
-        0 if first_is_free => 0,
-        n if first_is_free => exponential_ms(backoff_ms, n - 1),
+        0 if first_is_immediate => 0,
+        n if first_is_immediate => exponential_ms(backoff_ms, n - 1),
         n => exponential_ms(backoff_ms, n),
     }
 }
@@ -136,6 +127,7 @@ fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
     let mut gpu_ms = attained_gpu_ms(attempt);
     job.attained_gpu_ms = before.saturating_add(gpu_ms).max(min_gpu_ms);
     if has_guarantees {
+        // From this cluster version on, the user's charge includes the ledger's minimum too.
         gpu_ms = job.attained_gpu_ms - before;
         job.delay.ran_ms = job.delay.ran_ms.saturating_add(ran_ms);
     }
@@ -204,6 +196,7 @@ impl Transition<'_> {
     pub(in crate::apply) fn complete_attempt(&mut self, id: JobId) {
         let now = self.now();
         let state = &mut *self.state;
+        // These read the attempt, so they must come before it is taken out.
         let own_end = state.job(id).and_then(|job| natural_end(state, job));
         let only_owner_failed = state.job(id).is_some_and(|job| job.has_only_owner_failed());
         let Some(attempt) = take_attempt(state, id) else {
@@ -243,6 +236,7 @@ impl Transition<'_> {
         self.update_parent_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
         });
+        // A replica's time was useful if it ever served, however it ended.
         let is_productive =
             has_served || matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
         self.update_account(id, |account, _| account.end(is_productive));
@@ -251,7 +245,8 @@ impl Transition<'_> {
         if end == AttemptEnd::Completed {
             let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
             self.clear_node_failures(&nodes);
-            self.exonerate_job(id, &nodes, false);
+            let only_started = false;
+            self.exonerate_job(id, &nodes, only_started);
         }
         if only_owner_failed && let AttemptEnd::Failed { reason, .. } = &end {
             // No task is to blame, and pods never restart.
@@ -261,6 +256,7 @@ impl Transition<'_> {
         }
     }
 
+    /// `was_signalled` means that the attempt exited 0 after the signal before its time limit.
     pub(super) fn requeue_or_finish(&mut self, id: JobId, end: &AttemptEnd, was_signalled: bool) {
         match self.next_action(id, end) {
             Some(NextAction::Finish(outcome, reason)) if was_signalled => {
@@ -279,6 +275,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Applies the rules in the module's header, and updates the job's counters. Keep [`may_run_again`] consistent.
     fn next_action(&mut self, id: JobId, end: &AttemptEnd) -> Option<NextAction> {
         let now = self.now();
         let reason = self.end_reason(id, end);
@@ -348,8 +345,9 @@ impl Transition<'_> {
         })
     }
 
+    /// Makes the job pending again, with any spec change that was waiting for its attempt to end.
     fn return_to_queue(&mut self, id: JobId, not_before_ms: u64, reason: &str) {
-        let floor = self.state.epoch_floor;
+        let epoch_floor = self.state.epoch_floor;
         let next_spec = self.state.next_specs.remove(&id);
         let Some(job) = self.state.job_mut(id) else {
             return;
@@ -358,164 +356,16 @@ impl Transition<'_> {
         if let Some(spec) = next_spec {
             job.spec = spec;
         }
-        let number = job.epoch.0.max(floor).saturating_add(1);
+        let next_epoch = job.epoch.0.max(epoch_floor).saturating_add(1);
         let from = match job.checkpoints.first().map(|checkpoint| checkpoint.step) {
             Some(step) => self.resume_text(id, step),
             None => "from the beginning".to_owned(),
         };
-        self.resolve_job(id, false);
+        let was_moved = false;
+        self.resolve_job(id, was_moved);
         self.update_eligibility(id);
-        let text = format!("restarts as attempt {number} {from}: {reason}");
+        let text = format!("restarts as attempt {next_epoch} {from}: {reason}");
         self.job_event("job.restarting", id, &text);
-    }
-
-    /// Moves a job without an attempt from the state into the history.
-    pub(in crate::apply) fn finish_job(
-        &mut self,
-        id: JobId,
-        outcome: FinalOutcome,
-        reason: String,
-    ) {
-        self.drop_nomination(id);
-        self.drop_orphan(id);
-        let (kind, verb) = outcome.event();
-        let text = format!("{verb}: {reason}");
-        self.job_event(kind, id, &text);
-        self.notify_finished(id, outcome, &text);
-
-        self.state.remove_pending(id);
-        let ledger = self.close_account(id);
-        self.state.next_specs.remove(&id);
-        let element = self.state.job(id).and_then(|job| job.element);
-        let records_failures = self.state.cluster_version >= QUEUE_LIMITS_SINCE;
-        self.update_parent_array(id, |progress| {
-            progress.live = progress.live.saturating_sub(1);
-            progress.count_ended(outcome, 1);
-            if records_failures && let Some(element) = element {
-                progress.record_failure(element.index, outcome);
-            }
-        });
-        self.leave_service(id, outcome, &reason);
-        self.state.unindex_job(id);
-        let Some(job) = self.state.jobs.remove(&id) else {
-            return;
-        };
-        self.state.record_outcome(id, id, outcome);
-        self.dependents_due.push(id);
-
-        // The history keeps only the node on which each checkpoint was written.
-        let mut locations = self.state.checkpoint_locations(id);
-        locations.retain(|location| self.state.has_guarantees() && location.written_on.is_some());
-        for location in &mut locations {
-            location.copied_to.clear();
-        }
-        self.prune_checkpoint_copies(id);
-        self.state.finished = self.state.finished.saturating_add(1);
-        if let Some(count) = self.state.finished_by_class.get_mut(outcome_class(outcome)) {
-            *count = count.saturating_add(1);
-        }
-        let node_names = self.collect_node_names(&job, &locations);
-        let mut job = Arc::unwrap_or_clone(job);
-        if let Some(batch) = &mut job.batch {
-            let payload = batch.payload.take();
-            self.state.script_chunks.release(payload.as_deref());
-            batch.signals = Vec::new();
-        }
-        self.finished.push(FinishedJob {
-            seq: self.state.finished,
-            job,
-            outcome,
-            reason,
-            ended_ms: self.state.time_ms,
-            node_names,
-            ledger,
-            checkpoint_locations: locations,
-        });
-    }
-
-    fn collect_node_names(
-        &self,
-        job: &Job,
-        locations: &[CheckpointLocations],
-    ) -> Vec<(NodeId, String)> {
-        let mut nodes: Vec<NodeId> = job.past.iter().flat_map(|p| p.nodes.clone()).collect();
-        nodes.extend(locations.iter().filter_map(|location| location.written_on));
-        nodes.sort_unstable();
-        nodes.dedup();
-        Vec::from_iter(nodes.into_iter().map(|node| (node, self.node_name(node))))
-    }
-
-    /// Describes why an attempt ended.
-    pub(super) fn end_reason(&self, id: JobId, end: &AttemptEnd) -> String {
-        let job = self.state.job(id);
-        if let Some(job) = job
-            && job.kind() == JobKind::Pods
-            && let Some(reason) = pods_end_reason(job, end)
-        {
-            return reason.to_owned();
-        }
-        match end {
-            AttemptEnd::Completed => match job.and_then(|job| job.spec.ends_with.as_ref()) {
-                Some(group) => format!("group {group} has ended"),
-                None if job.is_some_and(|job| job.ends_early()) => {
-                    "every task but its servers exited 0".to_owned()
-                }
-                None => "every task exited 0".to_owned(),
-            },
-            AttemptEnd::Failed { rank, code, reason } => {
-                let on = self.node_suffix(id, *rank);
-                let detail = reason_suffix(reason);
-                let signal = code.saturating_sub(SIGNAL_EXIT_BASE);
-                // Older masters write the reason as if there were no highest signal.
-                let is_older = self.state.cluster_version < SETUP_SINCE;
-                let is_signal = signal > 0 && (signal <= MAX_SIGNAL || is_older);
-                match *code {
-                    EXIT_UNKNOWN => format!("task {rank} could not start{on}{detail}"),
-                    EXIT_REQUEUE => format!("task {rank} asked to be queued again{on}{detail}"),
-                    _ if is_signal => {
-                        format!("task {rank} was ended by signal {signal}{on}{detail}")
-                    }
-                    _ => format!("task {rank} exited {code}{on}{detail}"),
-                }
-            }
-            AttemptEnd::NodeLost { node } => format!("node {} was lost", self.node_name(*node)),
-            AttemptEnd::NotStarted { reason } => {
-                format!("a node could not start it{}", reason_suffix(reason))
-            }
-            AttemptEnd::Evicted { reason } => format!("evicted{}", reason_suffix(reason)),
-            AttemptEnd::Cancelled => "cancelled".to_owned(),
-            AttemptEnd::GpuFault { node, gpu, reason } => {
-                let name = self.node_name(*node);
-                let detail = reason_suffix(reason);
-                format!("GPU {gpu} of node {name} is out of service{detail}")
-            }
-            AttemptEnd::TimedOut => "its time limit was reached".to_owned(),
-            AttemptEnd::Hung { reason } => format!("it hung{}", reason_suffix(reason)),
-        }
-    }
-
-    fn node_suffix(&self, id: JobId, rank: Rank) -> String {
-        let past = self.state.job(id).and_then(|job| job.past.last());
-        match past.and_then(|past| past.nodes.get(rank.0 as usize)) {
-            Some(node) => format!(" on node {}", self.node_name(*node)),
-            None => String::new(),
-        }
-    }
-}
-
-/// Describes the ends that mean something else for a job of pods.
-fn pods_end_reason(job: &Job, end: &AttemptEnd) -> Option<&'static str> {
-    if let Some(reason) = job.owner_reason(end) {
-        return Some(reason);
-    }
-    let is_workload = job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
-    match end {
-        AttemptEnd::Cancelled => Some("pods were deleted"),
-        AttemptEnd::Completed if is_workload => Some("its pods exited 0 or were no longer needed"),
-        AttemptEnd::Completed if job.spec.groups.len() > 1 => {
-            Some("a group of its pods exited 0, and none failed")
-        }
-        _ => None,
     }
 }
 
@@ -589,18 +439,12 @@ fn resumes_after_limit(job: &Job) -> bool {
     job.spec.restart.after_time_limit == Some(true) && has_checkpointed
 }
 
-fn reason_suffix(reason: &str) -> String {
-    if reason.is_empty() {
-        return String::new();
-    }
-    format!(": {reason}")
-}
-
 /// `first_ms` doubled `times` times, up to a factor of 32.
 fn exponential_ms(first_ms: u64, times: u32) -> u64 {
     first_ms.saturating_mul(1 << times.min(MAX_DOUBLINGS))
 }
 
+/// Appends an ended attempt to the job's record, dropping the oldest beyond `MAX_PAST_ATTEMPTS`.
 pub(super) fn push_past_attempt(
     job: &mut Job,
     attempt: &Attempt,

@@ -1,5 +1,6 @@
 //! Handles jobs that do not restart elsewhere while a lost node may still run part of them: because their policy
 //! forbids it (`fence`, `wait`), or because waiting is cheaper than a restart (`restart`).
+//! To fence a node is to declare that nothing runs there any more.
 //!
 //! Such a job keeps its attempt. Its tasks on the lost node stay on record, and the rest of the gang continues as far
 //! as it can. If the node returns in time, the outage costs no work. Otherwise the lost tasks are abandoned, the others
@@ -40,7 +41,8 @@ impl Transition<'_> {
             }
             return;
         }
-        // A pod runs on without the agent, so its GPUs are not free.
+        // A job that will not restart cannot run twice, so it need not wait. Pods must wait anyway: they keep running
+        // without the agent, so their GPUs are not free.
         if !will_run_again(job) && job.kind().is_run_by_agents() {
             self.lose_tasks(id, node);
             return;
@@ -94,6 +96,7 @@ impl Transition<'_> {
         let Some(epoch) = self.state.job(id).map(|job| job.epoch) else {
             return;
         };
+        // The attempt cannot vacate a lost node, so jobs that wait for its resources are planned again.
         self.drop_nominations_if(|nomination| nomination.waits_for.contains(&(id, epoch)));
         let Some(job) = self.state.job_mut(id) else {
             return;
@@ -133,7 +136,7 @@ impl Transition<'_> {
         self.advance_attempt(id);
     }
 
-    /// Ends the job's tasks on lost nodes without waiting for fencing.
+    /// Ends the job's tasks on lost nodes before they are fenced. Unlike `lose_tasks`, this does not fail the attempt.
     pub(in crate::apply) fn give_up_lost_tasks(&mut self, id: JobId) {
         let now = self.now();
         for node in lost_nodes(self.state.jobs.get(&id).map(AsRef::as_ref)) {
@@ -157,6 +160,7 @@ impl Transition<'_> {
         task.is_some_and(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
     }
 
+    /// Fences a lost node. An operator ends every job's wait for it, but the leader's timer only those of `fence` jobs.
     pub(in crate::apply) fn fence_node(
         &mut self,
         id: NodeId,
@@ -230,11 +234,12 @@ impl Transition<'_> {
 fn cost_based_wait(state: &State, job: &Job, node: NodeId) -> Option<LostNodeWait> {
     let attempt = job.attempt.as_ref()?;
     let is_running = attempt.phase == AttemptPhase::Running && job.failure.is_none();
+    // Speculative copies, or the remaining workers of an elastic job, can carry on without the node.
     let has_copies = state.speculations_of(job.id).next().is_some();
-    let survives = job
+    let survives_loss = job
         .generation()
         .is_some_and(|generation| generation.survives);
-    if state.cluster_version < COST_BASED_WAIT_SINCE || !is_running || has_copies || survives {
+    if state.cluster_version < COST_BASED_WAIT_SINCE || !is_running || has_copies || survives_loss {
         return None;
     }
     let now = state.time_ms;

@@ -1,4 +1,5 @@
-//! Maintains the goodput ledger. Every transition that changes an attempt also updates its job's account.
+//! Maintains the goodput ledger, which classifies allocated GPU time as productive, start-up, rework and so on. Every
+//! transition that changes an attempt also updates its job's account.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use crate::apply::transition::Transition;
 use crate::ledger::{JobAccount, SettledTime};
 
 impl Transition<'_> {
-    /// Applies `change` to a job's account, if it has one, and adds the settled time to the cluster's totals.
+    /// Calls `change` with the job's account, if any, and the current time. `change` returns the time whose class
+    /// is now final, which is added to the cluster's hourly totals.
     pub(in crate::apply) fn update_account(
         &mut self,
         id: JobId,
@@ -50,7 +52,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Closes a finished job's account, and returns its ledger.
+    /// Closes a finished job's account, and returns its ledger; `None` if the cluster's version keeps none.
     pub(in crate::apply) fn close_account(&mut self, id: JobId) -> Option<GoodputLedger> {
         self.update_account(id, |account, _| account.close());
         let account = self.state.accounts.remove(&id).unwrap_or_default();

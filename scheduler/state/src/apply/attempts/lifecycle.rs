@@ -42,7 +42,7 @@ impl Transition<'_> {
             }
         }
 
-        // Lease the rendezvous port, then each task's own ports.
+        // Lease the rendezvous port (0 if a single task does without one), then each task's own ports.
         let first_node = start.placements.first().map(|p| p.node);
         if let Some(node) = first_node.and_then(|id| state.nodes.get_mut(&id))
             && start.master_port != 0
@@ -70,7 +70,8 @@ impl Transition<'_> {
         job.attempt = Some(Box::new(attempt));
         job.task_counts = TaskCounts::from_job(job);
 
-        state.adjust_queue_usage(start.job, milligpu_of(&start.placements), 0);
+        let freed_milligpu = 0;
+        state.adjust_queue_usage(start.job, milligpu_of(&start.placements), freed_milligpu);
         self.emit_start_events(start, resumed_step, old_size);
         self.record_gpu_sharing(start);
         self.fit_to_deadline(start.job);
@@ -103,16 +104,16 @@ impl Transition<'_> {
     }
 
     fn record_gpu_sharing(&mut self, start: &JobStart) {
-        let Some(host) = start.shared_with else {
+        let Some(sharer) = start.shared_with else {
             return;
         };
-        if let Some(host_job) = self.state.job_mut(host)
-            && let Some(attempt) = &mut host_job.attempt
+        if let Some(job) = self.state.job_mut(sharer)
+            && let Some(attempt) = &mut job.attempt
         {
             attempt.shared_with = Some(start.job);
         }
-        self.state.update_borrowed(host);
-        for (job, other) in [(start.job, host), (host, start.job)] {
+        self.state.update_borrowed(sharer);
+        for (job, other) in [(start.job, sharer), (sharer, start.job)] {
             let text = format!("shares its GPUs with job {other}");
             self.job_event("job.shares", job, &text);
         }
@@ -177,6 +178,8 @@ impl Transition<'_> {
         self.stop_speculations(id);
         self.mark_service_due(id);
 
+        // Stop waiting for lost nodes if the wait was only to save this attempt, or if no later attempt could overlap
+        // with it. Pods keep running without their agent, so they are always awaited.
         let waits_by_cost = self.state.absences.waits.contains_key(&id);
         if let Some(job) = self.state.job(id)
             && job.fencing.is_some()
@@ -196,94 +199,98 @@ impl Transition<'_> {
         }
     }
 
-    pub(super) fn evict_now(&mut self, job: JobId, reason: String) {
+    pub(super) fn evict_now(&mut self, id: JobId, reason: String) {
+        // A preemption's reason already begins with "preempted".
         let text = if EvictionCause::from_reason(&reason) == EvictionCause::Preempted {
             format!("is {reason}")
         } else {
             format!("is evicted: {reason}")
         };
-        self.job_event("job.evicted", job, &text);
-        self.stop_attempt(job, AttemptEnd::Evicted { reason });
+        self.job_event("job.evicted", id, &text);
+        self.stop_attempt(id, AttemptEnd::Evicted { reason });
     }
 
     /// Cancels a job. A running job is stopped first, and a pending one finishes at once. Idempotent.
-    pub(in crate::apply) fn cancel_job(&mut self, job: JobId, user: &str) -> Result<(), Rejection> {
-        if let Some((array, position)) = self.state.array_of(job)
-            && self.state.is_uncreated_element(job)
+    pub(in crate::apply) fn cancel_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
+        // An array element that has not become a job yet only needs to be skipped.
+        if let Some((array, position)) = self.state.array_of(id)
+            && self.state.is_uncreated_element(id)
         {
             let array = array.id;
             self.skip_elements(array, vec![position]);
             self.arrays_due.insert(array);
             return Ok(());
         }
-        if self.require_job(job)?.kind().is_slurm()
-            && let Some(batch) = self.batch_mut(job)
+        if self.require_job(id)?.kind().is_slurm()
+            && let Some(batch) = self.batch_mut(id)
             && batch.cancelled_by.is_empty()
         {
             batch.cancelled_by = truncate_reason(user);
         }
 
-        let record = self.require_job(job)?;
+        let job = self.require_job(id)?;
         let reason = || format!("cancelled{}", by_user(user));
-        if record.is_orphaned() {
-            self.cancel_orphan(job, user);
-        } else if record.kind().is_array() {
-            self.cancel_array(job, user);
-        } else if record.kind() == JobKind::Service {
-            self.emit_cancelling_event(job, user);
-            self.stop_service(job, FinalOutcome::Cancelled, reason());
-        } else if let Some(attempt) = &record.attempt {
+        if job.is_orphaned() {
+            self.cancel_orphan(id, user);
+        } else if job.kind().is_array() {
+            self.cancel_array(id, user);
+        } else if job.kind() == JobKind::Service {
+            self.emit_cancelling_event(id, user);
+            self.stop_service(id, FinalOutcome::Cancelled, reason());
+        } else if let Some(attempt) = &job.attempt {
             let is_already_ending = match attempt.phase {
                 AttemptPhase::Stopping(AttemptEnd::Cancelled) => true,
-                AttemptPhase::Stopping(AttemptEnd::TimedOut) => record.kind().runs_to_completion(),
+                // A replica restarts after its time limit, so it still has to be cancelled.
+                AttemptPhase::Stopping(AttemptEnd::TimedOut) => job.kind().runs_to_completion(),
                 AttemptPhase::Starting | AttemptPhase::Running | AttemptPhase::Stopping(_) => false,
             };
             if !is_already_ending {
-                self.emit_cancelling_event(job, user);
-                self.drop_nomination(job);
-                self.stop_attempt(job, AttemptEnd::Cancelled);
-                self.advance_attempt(job);
+                self.emit_cancelling_event(id, user);
+                self.drop_nomination(id);
+                self.stop_attempt(id, AttemptEnd::Cancelled);
+                self.advance_attempt(id);
             }
         } else {
-            self.finish_job(job, FinalOutcome::Cancelled, reason());
+            self.finish_job(id, FinalOutcome::Cancelled, reason());
         }
         Ok(())
     }
 
-    pub(super) fn emit_cancelling_event(&mut self, job: JobId, user: &str) {
+    pub(super) fn emit_cancelling_event(&mut self, id: JobId, user: &str) {
         let text = format!("is being cancelled{}", by_user(user));
-        self.job_event("job.cancelling", job, &text);
+        self.job_event("job.cancelling", id, &text);
     }
 
     /// Handles the leader's timer for a time limit, a deadline or a wait for a lost node. Expiry is checked again
     /// against state time.
     pub(in crate::apply) fn expire_attempt(
         &mut self,
-        job: JobId,
+        id: JobId,
         epoch: Epoch,
     ) -> Result<(), Rejection> {
-        let record = self.require_job(job)?;
-        if record.misses_deadline_at_ms().is_some() {
-            return self.miss_deadline(job);
+        let job = self.require_job(id)?;
+        // A pending job has no attempt, so its timer is for its deadline.
+        if job.misses_deadline_at_ms().is_some() {
+            return self.miss_deadline(id);
         }
-        let attempt = match &record.attempt {
+        let attempt = match &job.attempt {
             Some(attempt) if attempt.epoch == epoch => attempt,
-            _ => return Err(Rejection::StaleEpoch { job, epoch }),
+            _ => return Err(Rejection::StaleEpoch { job: id, epoch }),
         };
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return Ok(());
         }
-        let is_expired = record.deadline_ms().is_some_and(|ms| self.now() >= ms);
+        let is_expired = job.deadline_ms().is_some_and(|ms| self.now() >= ms);
         // The limit applies to working time, so a job that was waiting for a node does not time out.
-        let has_ended_wait = self.end_cost_based_wait(job, is_expired);
+        let has_ended_wait = self.end_cost_based_wait(id, is_expired);
         if has_ended_wait {
             return Ok(());
         }
         if !is_expired {
-            return Err(Rejection::NotExpired(job));
+            return Err(Rejection::NotExpired(id));
         }
-        self.stop_attempt(job, AttemptEnd::TimedOut);
-        self.advance_attempt(job);
+        self.stop_attempt(id, AttemptEnd::TimedOut);
+        self.advance_attempt(id);
         Ok(())
     }
 }
@@ -302,6 +309,7 @@ pub(in crate::apply) fn will_run_again(job: &Job) -> bool {
     }
 }
 
+/// ` by USER` for an event's text; empty if the user is unknown.
 pub(in crate::apply) fn by_user(user: &str) -> String {
     if user.is_empty() {
         return String::new();

@@ -30,19 +30,20 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
+    /// Adds a point to the job's chart of GPU utilisation, over both exclusive and shared GPUs.
     pub(in crate::apply) fn record_gpu_utilisation(&mut self, id: JobId, usage: &MeasuredUsage) {
         let busy_ms = usage.busy_ms.saturating_add(usage.shared_busy_ms);
-        let read_ms = usage.read_ms.saturating_add(usage.shared_read_ms);
-        if read_ms == 0 || self.state.cluster_version < METRICS_SINCE {
+        let sampled_ms = usage.read_ms.saturating_add(usage.shared_read_ms);
+        if sampled_ms == 0 || self.state.cluster_version < METRICS_SINCE {
             return;
         }
         let Some(job) = self.state.job(id) else {
             return;
         };
-        let second = self.now().saturating_sub(job.submitted_ms) / 1_000;
-        let percent = (busy_ms.saturating_mul(100) / read_ms).min(100) as u8;
+        let since_submission_s = self.now().saturating_sub(job.submitted_ms) / 1_000;
+        let percent = (busy_ms.saturating_mul(100) / sampled_ms).min(100) as u8;
         if let Some(metrics) = self.metrics_mut(id) {
-            let point = (second, MetricValue::new(percent.into()));
+            let point = (since_submission_s, MetricValue::new(percent.into()));
             metrics.gpu_utilisation.push(point);
         }
     }

@@ -28,12 +28,13 @@ impl State {
 impl Transition<'_> {
     /// Reserves the placements of `start` until the evicted attempts have vacated them.
     pub(in crate::apply) fn nominate(&mut self, start: &JobStart, evictions: &[Eviction]) {
-        // A job that evicts itself may keep its first placements, which need no reservation.
+        // A job that is resized in place evicts itself, but keeps its first placements. Those need no reservation.
         let self_eviction = evictions.iter().find(|eviction| eviction.job == start.job);
         let kept = self_eviction.map_or(0, |eviction| eviction.keeps.len());
         if kept == start.placements.len() {
             return;
         }
+        // An attempt that keeps all its tasks frees nothing, so there is nothing to wait for.
         let vacates = |eviction: &&Eviction| {
             let job = self.state.job(eviction.job);
             eviction.keeps.is_empty() || job.is_some_and(|job| job.has_departing_tasks())
@@ -62,10 +63,12 @@ impl Transition<'_> {
             }
         }
         state.teams.mark_dirty(start.job);
-        state.adjust_queue_nominated(start.job, milligpu_of(&nomination.placements), 0);
+        let (reserved, released) = (milligpu_of(&nomination.placements), 0);
+        state.adjust_queue_nominated(start.job, reserved, released);
         state.nominations.insert(start.job, nomination);
 
         if kept > 0 {
+            // The new tasks join the running attempt, at once if there is no victim to wait for.
             self.join_nominated(start.job);
             return;
         }
@@ -92,7 +95,8 @@ impl Transition<'_> {
             }
         }
         state.teams.mark_dirty(id);
-        state.adjust_queue_nominated(id, 0, milligpu_of(&nomination.placements));
+        let (reserved, released) = (0, milligpu_of(&nomination.placements));
+        state.adjust_queue_nominated(id, reserved, released);
     }
 
     /// Drops a nomination whose size the job no longer requests. A job starts only on its nominated placement, so it

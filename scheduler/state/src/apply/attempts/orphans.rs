@@ -52,9 +52,11 @@ impl Transition<'_> {
         let id = task.key.job;
         let now = self.now();
         let started_ms = match task.since_ms {
+            // The task is not running yet.
             0 => now,
             since_ms => since_ms.min(now),
         };
+        // The backup may lack the job: it is an array element that had not been created, or was submitted later.
         if self.state.is_uncreated_element(id) {
             self.force_materialise(id).ok()?;
         } else if !self.state.was_issued(id) && self.state.jobs.len() < self.max_unfinished() {
@@ -62,6 +64,7 @@ impl Transition<'_> {
             let stub = Job::new(id, Arc::new(stub_spec(task)), started_ms);
             self.state.jobs.insert(id, Arc::new(stub));
         }
+        // Another task of this attempt has already been adopted.
         if self.state.job(id)?.epoch == task.key.epoch {
             return Some(());
         }
@@ -81,11 +84,13 @@ impl Transition<'_> {
             text: ORPHANED_REASON.to_owned(),
         };
         self.place_hold(id, hold);
+        // The job has started, so its dependencies must have been met.
         self.state.set_waits_for(id, Vec::new());
         let job = self.state.job_mut(id)?;
         job.epoch = task.key.epoch;
         job.first_started_ms.get_or_insert(started_ms);
         if task.allocation {
+            // Steps may have run since the backup, and scripts name files after their numbers.
             job.skip_step_numbers();
         }
         let end = if stays_cancelled {
@@ -136,6 +141,7 @@ impl Transition<'_> {
         } else {
             node_spec.gpus.len()
         };
+        // The description does not say how large a share is, so whole GPUs are reserved.
         let gpus = (0u16..)
             .take(gpu_count)
             .filter(|gpu| described.gpus.contains(gpu))
@@ -170,6 +176,7 @@ impl Transition<'_> {
             ports: described.ports.clone(),
         };
         orphan.tasks.insert(key.rank, task.clone());
+        // Plans made from the backup took the orphan's resources to be free.
         self.drop_nominations_on(node);
         self.stop_conflicting_starts(node, described);
         self.state.reserve_for_orphan(key, &task);
@@ -229,6 +236,7 @@ impl Transition<'_> {
         let failure = if exit.node_fault {
             Some(AttemptEnd::NodeLost { node })
         } else if was_stopped && self.state.cluster_version >= RELEASE_0_5 {
+            // A leader ordered this stop, so the exit code says nothing about the job.
             let reason = STOPPED_AFTER_BACKUP.to_owned();
             Some(AttemptEnd::Evicted { reason })
         } else if exit.code != 0 {
@@ -244,6 +252,7 @@ impl Transition<'_> {
         self.advance_orphan(key.job);
     }
 
+    /// Ends a task and frees its resources. The first `failure` becomes the orphan's end.
     fn end_orphan_task(&mut self, key: TaskKey, code: i32, failure: Option<AttemptEnd>) {
         let at_ms = self.now();
         let Some(orphan) = self.orphan_mut(key.job) else {
@@ -263,6 +272,7 @@ impl Transition<'_> {
             orphan.end = failure;
         }
         if orphan.stops {
+            // Settle the end now, so that the exits of the tasks being stopped do not count as failures.
             orphan.end.get_or_insert(AttemptEnd::Completed);
         }
 
@@ -284,6 +294,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Unlike `stop_orphan`, this also overrides the end of an orphan that is already stopping.
     pub(in crate::apply) fn cancel_orphan(&mut self, id: JobId, user: &str) {
         if let Some(orphan) = self.orphan_mut(id)
             && orphan.end != Some(AttemptEnd::Cancelled)
@@ -335,6 +346,7 @@ impl Transition<'_> {
             let reason = "every task that was found after the restore exited 0".to_owned();
             self.finish_job(id, end.outcome(), reason);
         } else if job.spec.is_orphan_stub() {
+            // A stub has no command, so it cannot run again.
             self.finish_job(id, end.outcome(), self.end_reason(id, &end));
         } else {
             let was_signalled = false;
