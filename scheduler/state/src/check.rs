@@ -127,7 +127,7 @@ fn is_live(task: &TaskRecord) -> bool {
     !matches!(task.phase, TaskPhase::Ended { .. })
 }
 
-/// The epoch of a job's attempt, or else of its orphan.
+/// The epoch of a job's running attempt. That includes an orphaned attempt, which started after a restored backup.
 fn current_epoch(job: &Job) -> Option<Epoch> {
     match &job.attempt {
         Some(attempt) => Some(attempt.epoch),

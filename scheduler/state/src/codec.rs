@@ -1,5 +1,5 @@
 //! Encodes log entries, snapshots and finished jobs: a version byte, then a [`berth_codec`] record with numbered
-//! fields.
+//! fields. Also hashes submissions by their encoding, to recognise retries.
 //!
 //! Stored bytes must decode the same for ever, so [`Command`] and every type inside it are append-only, which golden
 //! tests enforce. An unknown entry ([`CodecError::UnknownCommand`], [`CodecError::Version`]) stops a replica from
@@ -11,11 +11,12 @@
 //! Decoding never panics, and never allocates more than a small multiple of its input.
 
 mod fixed;
+mod spec_v7;
 
 use std::sync::Arc;
 
 pub use berth_codec::RecordLayout;
-use berth_types::{GroupSpec, JobSpec, StartRules, WorkflowSpec};
+use berth_types::{JobSpec, WorkflowSpec};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -168,6 +169,7 @@ pub fn encode_state(state: &State) -> Bytes {
     match layout(state.cluster_version) {
         RecordLayout::Fixed => fixed::encode_state(state),
         layout => {
+            // A queue's limits are not part of its record, so they are stored in a field of their own.
             let limits = state
                 .queues
                 .iter()
@@ -232,107 +234,16 @@ pub fn spec_hash(spec: &JobSpec) -> u128 {
     let spec = bare.as_ref().unwrap_or(spec);
     let legacy = spec.to_legacy_labels();
     let legacy = legacy.as_ref().unwrap_or(spec);
+    // Begin with the encoding of 0.1.0, and append a newer one only if the spec has fields that 0.1.0 lacked.
     let (mut bytes, is_complete) = berth_codec::to_fixed_layout(legacy);
     if !is_complete {
         bytes = if legacy.min_cluster_version() < RELEASE_0_3 {
-            encode_spec_v7(legacy, bytes)
+            spec_v7::encode_spec(legacy, bytes)
         } else {
             berth_codec::extend_for_hash(legacy, FIELDS_SINCE_0_5, bytes)
         };
     }
     short_hash(&bytes)
-}
-
-/// Encodes a tuple as a record with the tuple's elements as its fields.
-#[derive(Serialize)]
-struct AsRecord<T> {
-    all: T,
-}
-
-fn as_record<T>(fields: T) -> AsRecord<T> {
-    AsRecord { all: fields }
-}
-
-fn start_rules_v7(rules: &StartRules) -> impl Serialize {
-    as_record((
-        &rules.after,
-        rules.unmet,
-        rules.one_at_a_time,
-        rules.begin_ms,
-        rules.held,
-        &rules.workflow,
-    ))
-}
-
-fn group_v7(group: &GroupSpec) -> impl Serialize {
-    let resources = as_record((
-        group.resources.milligpu,
-        group.resources.millicpu,
-        group.resources.mem_bytes,
-        &group.resources.gpu_types,
-        group.resources.gpu_mem_bytes,
-        group.resources.ports,
-    ));
-    let abilities = group.needs.abilities;
-    let abilities = as_record((abilities.files, abilities.images, abilities.datasets));
-    let workers = (
-        &group.name,
-        &group.command,
-        group.min_workers,
-        group.max_workers,
-        group.gang,
-        resources,
-    );
-    let constraints = (
-        &group.node_labels,
-        &group.nodes,
-        &group.exclude_nodes,
-        group.within,
-        as_record((&group.needs.user, abilities)),
-    );
-    as_record((workers, constraints))
-}
-
-/// Encodes only the fields of cluster version 7, so that a submission that is retried across an upgrade keeps its hash.
-fn encode_spec_v7(spec: &JobSpec, bytes: Vec<u8>) -> Vec<u8> {
-    let checkpoint = as_record((
-        &spec.checkpoint.dir,
-        spec.checkpoint.keep,
-        spec.checkpoint.every_ms,
-        spec.checkpoint.grace_ms,
-        spec.checkpoint.copies,
-    ));
-    let rules = &spec.restart;
-    let restart = as_record((
-        (rules.max_restarts, rules.backoff_ms, rules.on_lost_node),
-        rules.hang_timeout_ms,
-        rules.cure_slow,
-        rules.after_time_limit,
-    ));
-    let groups: Vec<_> = spec.groups.iter().map(group_v7).collect();
-    let array = spec.array.as_deref();
-    let array = array.map(|array| as_record((&array.indices, array.limit, &array.axes)));
-    let starts = start_rules_v7(&spec.starts);
-    let fields = (
-        (
-            &spec.name,
-            &spec.user,
-            &spec.queue,
-            spec.priority,
-            groups,
-            &spec.env,
-        ),
-        (&spec.work_dir, checkpoint, restart, spec.time_limit_ms),
-        (
-            spec.expected_ms,
-            spec.grace_ms,
-            spec.start_now,
-            &spec.labels,
-        ),
-        (spec.speculation, array, starts, &spec.ends_with),
-        (spec.tasks, &spec.setup),
-    );
-    berth_codec::extend(RecordLayout::Growing, &as_record(fields), bytes)
 }
 
 /// Hashes a workflow, to tell whether a repeated key carries the same payload.
@@ -348,6 +259,7 @@ pub fn workflow_hash(workflow: &WorkflowSpec) -> u128 {
     short_hash(&bytes)
 }
 
+/// The first 16 bytes of the SHA-256.
 pub(crate) fn short_hash(bytes: &[u8]) -> u128 {
     let digest = Sha256::digest(bytes);
     let mut first = [0; 16];

@@ -1,4 +1,5 @@
-//! The commands in the replicated log. Only [`apply`](crate::apply) executes them.
+//! The commands in the replicated log, and the cluster version that each needs. Only [`apply`](crate::apply) executes
+//! them.
 //!
 //! The list is append-only, because old logs must decode the same: a variant keeps its position for ever, and its
 //! existing fields never change. The codec's golden tests enforce this.
@@ -52,7 +53,7 @@ pub struct LogEntry {
 /// - 8 to 14 were [never released](berth_types::unreleased).
 /// - 15 is [`RELEASE_0_3`], 16 is [`GUARANTEES_SINCE`], 17 is [`REQUESTS_SINCE`], and 18 is [`RELEASE_0_5`].
 ///
-/// Release `1d2f392` is 4, `539a154` is 7, `9fb97b12` is 15, and `499c9899` is 17.
+/// Release 0.1.0 has version 4, 0.2.0 has 7, 0.3.0 has 15, and 0.4.0 has 17.
 pub const CLUSTER_VERSION: u32 = 18;
 pub use berth_types::cluster_version::{
     GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE, SETUP_SINCE,
@@ -88,7 +89,8 @@ pub enum Command {
     /// Registers a new or returning node, which runs no task that it should not.
     RegisterNode {
         spec: Arc<NodeSpec>,
-        /// A number drawn at each start of the node's keeper. A new value means that no task has survived.
+        /// A number drawn at each start of the node's keeper, which supervises its tasks. A new value means that no
+        /// task has survived.
         incarnation: u64,
     },
     /// A node has been out of contact for too long.
@@ -286,6 +288,7 @@ pub enum Command {
     RecordOrphans(NodeId, Vec<TaskDescription>),
     /// Moves each of these pending jobs to another of the queues that it names.
     MoveJobs(Vec<(JobId, String)>),
+    /// Reboots, shuts down or removes a node.
     OrderNode(NodeId, NodeCommand),
     /// Replaces all queues, teams and QOS, if they still have this revision.
     ApplyConfig(Arc<SiteConfig>, Option<u64>),
@@ -378,7 +381,7 @@ pub enum ServiceCommand {
         #[serde(rename = "because")]
         reason: String,
     },
-    /// The first replica of a new version is, or is no longer, a canary: the old version stays whole meanwhile.
+    /// Sets whether a new version is a canary. While it is, the old version keeps all its replicas.
     SetCanary(JobId, bool),
     /// Rolls back a new version whose requests fail, for this reason. The previous version keeps serving.
     RollBack(JobId, String),
@@ -570,6 +573,7 @@ impl ServiceCommand {
     }
 }
 
+/// The first cluster version that can apply a finding; the numbers are listed at [`CLUSTER_VERSION`].
 fn finding_since(finding: &HealthFinding) -> u32 {
     match &finding.evidence {
         HealthEvidence::Warning { .. } | HealthEvidence::DriverError { .. } => REQUESTS_SINCE,

@@ -1,5 +1,6 @@
 //! Transitions of nodes: registration, loss, health and maintenance.
 
+mod blame;
 pub(super) mod health;
 mod kubelets;
 mod maintenance;

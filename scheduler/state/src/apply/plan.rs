@@ -1,4 +1,5 @@
-//! Applies plans. Each bundle is validated again, using only integers, and is applied or rejected as a whole.
+//! Applies plans. Each bundle (a set of evictions and the starts that they make room for) is validated again, using
+//! only integers, and is applied or rejected as a whole.
 //!
 //! Nothing in a plan is trusted: the leader plans on a snapshot that may be stale when the plan commits, and may have
 //! been deposed meanwhile.
@@ -9,6 +10,7 @@ mod error;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_types::cluster_version::GUARANTEES_SINCE;
 use berth_types::{JobId, JobSpec, TaskPlacement};
 
 use super::transition::{Transition, is_ended, is_stopping};
@@ -25,7 +27,8 @@ impl Transition<'_> {
         CommandResult::Bundles(bundles.iter().map(|b| self.apply_bundle(b)).collect())
     }
 
-    /// Marks pending jobs as overtaken, and records the current time as their FIFO start unless they have one.
+    /// Marks pending jobs as overtaken by later ones. The first such time is a job's FIFO start: when it would have
+    /// started in strict submission order.
     pub(super) fn record_fifo_starts(&mut self, jobs: &[JobId]) -> CommandResult {
         let now_ms = self.now();
         for id in jobs {
@@ -38,6 +41,7 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
+    /// Records that other jobs backfill ahead of these, based on predicted runtimes.
     pub(super) fn open_backfill_windows(&mut self, jobs: &[(JobId, u64)]) -> CommandResult {
         for (id, predicted_wait_ms) in jobs {
             self.state.open_backfill_window(*id, *predicted_wait_ms);
@@ -45,8 +49,8 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
-    /// Applies one bundle. If it has evictions, its starts become nominations, and the planner starts those jobs once
-    /// the victims are gone.
+    /// Applies one bundle. If it has evictions, its starts become nominations: their resources are set aside, and the
+    /// planner starts the jobs once the victims are gone.
     fn apply_bundle(&mut self, bundle: &PlanBundle) -> Result<(), Rejection> {
         self.state.update_charges();
         check_bundle(self.state, bundle)?;
@@ -67,6 +71,7 @@ impl Transition<'_> {
                 self.nominate(start, &bundle.evictions);
             }
         }
+        // This comes after the nominations, because a resize that has nothing to wait for starts its new tasks at once.
         for eviction in bundle.evictions.iter().filter(|e| !e.keeps.is_empty()) {
             self.advance_attempt(eviction.job);
         }
@@ -74,7 +79,7 @@ impl Transition<'_> {
     }
 }
 
-/// A start with only the GPUs that each worker holds, if [those differ](JobSpec::uneven_gpus).
+/// Trims each placement to its worker's GPU count, if [workers differ](JobSpec::uneven_gpus); otherwise `None`.
 fn trim_surplus_gpus(state: &State, start: &JobStart) -> Option<JobStart> {
     let spec = &state.job(start.job)?.spec;
     let mut trimmed = None;
@@ -107,8 +112,8 @@ fn check_bundle(state: &State, bundle: &PlanBundle) -> Result<(), PlanError> {
         }
     }
 
-    let nominates = !bundle.evictions.is_empty();
-    if nominates && state.nominations.len() + bundle.starts.len() > MAX_NOMINATIONS {
+    let creates_nominations = !bundle.evictions.is_empty();
+    if creates_nominations && state.nominations.len() + bundle.starts.len() > MAX_NOMINATIONS {
         return Err(PlanError::TooManyReservations(MAX_NOMINATIONS));
     }
     let mut started = BTreeSet::new();
@@ -132,14 +137,15 @@ fn check_start(
 ) -> Result<(), PlanError> {
     let spec = state.next_spec(job);
     check_shape(job.id, spec, &start.placements)?;
-    let nominates = !bundle.evictions.is_empty();
-    let source = capacity_source(state, job, start, nominates)?;
-    let is_nominated = source == CapacitySource::Nomination;
-    if !is_nominated {
+    let creates_nomination = !bundle.evictions.is_empty();
+    let source = capacity_source(state, job, start, creates_nomination)?;
+    let uses_nomination = source == CapacitySource::Nomination;
+    if !uses_nomination {
         capacity.free_nomination(job);
     }
     capacity.take_queue(job, milligpu_of(&start.placements), source)?;
-    if !is_nominated {
+    // A nomination is charged to its team already.
+    if !uses_nomination {
         capacity.take_team(job, &start.placements)?;
     }
 
@@ -147,19 +153,20 @@ fn check_start(
     capacity::check_spread(spec, start)?;
     if let Some(host) = start.shared_with {
         // GPU sharing cannot be nominated, since its preconditions might no longer hold at the start.
-        let is_plain = !nominates && !is_nominated && bundle.starts.len() == 1;
-        let host = if is_plain { state.job(host) } else { None };
+        let may_share = !creates_nomination && !uses_nomination && bundle.starts.len() == 1;
+        let host = if may_share { state.job(host) } else { None };
         capacity.share_gpus(job, host, start)?;
     }
     for placement in &start.placements {
         capacity.check_node(job, placement)?;
         capacity.take(job, placement, source)?;
         // Reservations do not apply to a running job that moves or shrinks, since it was there first.
-        if !is_nominated && job.attempt.is_none() {
+        if !uses_nomination && job.attempt.is_none() {
             check_node_reservations(state, job, placement)?;
         }
     }
-    if !nominates {
+    // Ports are leased only when the job really starts.
+    if !creates_nomination {
         capacity.take_port(start)?;
         capacity.check_ports(spec, start)?;
     }
@@ -262,9 +269,10 @@ fn check_eviction<'a>(state: &'a State, eviction: &Eviction) -> Result<&'a Arc<J
     if is_stopping(attempt) || state.has_result(record) || record.is_checkpoint_requested() {
         return Err(PlanError::AlreadyStopping(job));
     }
-    let is_late =
+    // A job that saves on its own schedule can be evicted without losing work only just after a checkpoint.
+    let has_unsaved_work =
         record.ignores_checkpoint_requests() && !record.has_fresh_checkpoint(state.time_ms);
-    if eviction.at_checkpoint && state.has_guarantees() && is_late {
+    if eviction.at_checkpoint && state.cluster_version >= GUARANTEES_SINCE && has_unsaved_work {
         return Err(PlanError::NotJustSaved(job));
     }
     if record.fencing.is_some() {
@@ -333,12 +341,12 @@ fn capacity_source(
     state: &State,
     job: &Job,
     start: &JobStart,
-    nominates: bool,
+    creates_nomination: bool,
 ) -> Result<CapacitySource, PlanError> {
     let Some(nomination) = state.nominations.get(&job.id) else {
         return Ok(CapacitySource::Free);
     };
-    if nominates {
+    if creates_nomination {
         return Err(PlanError::AlreadyReserved(job.id));
     }
     if state.may_bypass(nomination) {

@@ -38,6 +38,7 @@ pub enum Rejection {
     BadSpec(Vec<ValidationError>),
     #[error("{0}")]
     BadSecret(ValidationError),
+    /// The cluster as a whole has reached this limit of unfinished jobs.
     #[error("{0} unfinished jobs are the limit")]
     QueueFull(usize),
     /// A submission refers to a script chunk that the state no longer has.
@@ -190,6 +191,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
+    /// Returns the error that clients see, with a machine-readable reason and, where possible, a hint.
     pub fn to_api(&self) -> ApiError {
         match self {
             Self::BadSpec(errors) => invalid("JOB_INVALID", errors),

@@ -1,4 +1,6 @@
 //! Applies service commands. `reconcile` creates and cancels replicas, and `replicas` tracks the lifecycle of each.
+//!
+//! Each submission under a service's name is a new *version* with its own job id, and each replica is a job too.
 
 mod adoption;
 mod coverage;
@@ -62,6 +64,7 @@ impl Transition<'_> {
             ServiceCommand::SetCanary(job, is_canary) => {
                 self.require_job(*job)?;
                 let service = self.service_mut(*job).ok_or(Rejection::NotAService(*job))?;
+                // A version that has begun to take over cannot become a canary again.
                 let may_be_canary = service.is_canary || !service.has_been_ready();
                 service.is_canary = *is_canary && may_be_canary;
                 Ok(())
@@ -112,6 +115,7 @@ impl Transition<'_> {
             && old.id == id
             && let Some(next) = self.service_mut(new.id)
         {
+            // It needs a replica to prove itself, even if the service has scaled to zero.
             next.desired = coverage::inherited_count(&old.spec, desired.max(1), &new.spec);
         }
         Ok(())

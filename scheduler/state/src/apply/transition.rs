@@ -18,6 +18,7 @@ const MAX_REASON_BYTES: usize = 512;
 pub(super) struct Transition<'a> {
     pub(super) state: &'a mut State,
     pub(super) finished: Vec<FinishedJob>,
+    /// Nodes whose agents may need new directives.
     pub(super) touched_nodes: BTreeSet<NodeId>,
     /// Jobs that have started or ended, whose dependents must be checked.
     pub(super) dependents_due: Vec<JobId>,
@@ -96,6 +97,7 @@ impl<'a> Transition<'a> {
         self.event(kind, None, Some(node), text);
     }
 
+    /// Emits an event. If it is not about a job, operators who subscribe to its kind are notified too.
     pub(super) fn event(
         &mut self,
         kind: &str,

@@ -82,6 +82,7 @@ fn shared_gpus(state: &State) -> BTreeSet<(NodeId, usize)> {
     shared
 }
 
+/// Sums the resources that will stay in use on each node: those of nominations, and of tasks that are not leaving.
 fn committed_usage(state: &State) -> BTreeMap<NodeId, CommittedUsage> {
     let mut nodes: BTreeMap<NodeId, CommittedUsage> = BTreeMap::new();
     let mut add = |claim: ResourceClaim<'_>| {
@@ -93,6 +94,7 @@ fn committed_usage(state: &State) -> BTreeMap<NodeId, CommittedUsage> {
         }
     };
     for job in state.jobs.values() {
+        // A job that was asked for a checkpoint is about to be evicted.
         if let Some(attempt) = &job.attempt
             && !matches!(attempt.phase, AttemptPhase::Stopping(_))
             && !job.is_checkpoint_requested()

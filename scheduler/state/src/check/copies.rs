@@ -1,4 +1,4 @@
-//! Checks that only registered checkpoints have copies, and only on existing nodes.
+//! Checks that only registered checkpoints have copies, and only on existing nodes other than the one that wrote them.
 
 use super::ViolationReport;
 use crate::State;

@@ -3,15 +3,16 @@
 use super::ViolationReport;
 use crate::{Job, State};
 
-pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport) {
-    let indexes_match = derived.arrays == state.arrays
-        && derived.dependents == state.dependents
-        && derived.singletons == state.singletons;
+pub(super) fn check(state: &State, rebuilt: &State, report: &mut ViolationReport) {
+    let indexes_match = rebuilt.arrays == state.arrays
+        && rebuilt.dependents == state.dependents
+        && rebuilt.singletons == state.singletons;
     report.expect(indexes_match, "ORDER_INDEX", || {
         "the indexes of arrays and of jobs that wait for others are not what the jobs say"
             .to_owned()
     });
     for (id, job) in &state.jobs {
+        // An array never runs itself; only its elements do.
         let is_early =
             job.attempt.is_some() && (job.kind().is_array() || !job.waits_for.is_empty());
         report.expect(!is_early, "STARTED_EARLY", || {

@@ -1,5 +1,5 @@
-//! Checks that epochs only grow: the current attempt has the newest, past attempts are older and in order, and no
-//! checkpoint is newer.
+//! Checks that job ids were issued, and that epochs (attempt numbers) only grow: the current attempt has the newest,
+//! past attempts are older and in order, and no checkpoint is newer.
 
 use super::{ViolationReport, current_epoch};
 use crate::{MAX_PAST_ATTEMPTS, State};
@@ -25,6 +25,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         report.expect(ordered && are_older && bounded, "EPOCH_PAST", || {
             format!("past epochs of job {id} are out of order or too many")
         });
+        // Epoch 0 means that the job has never started.
         let is_accounted = current.is_some() || job.epoch.0 == 0 || !job.past.is_empty();
         report.expect(is_accounted, "EPOCH_LOST", || {
             format!("epoch {} of job {id} is nowhere", job.epoch)

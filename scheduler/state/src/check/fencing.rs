@@ -18,6 +18,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         });
 
         let rule = job.spec.restart.on_lost_node;
+        // A `restart` job waits only while that costs less than a restart, and only such waits are in this map.
         let by_cost = state.absences.waits.contains_key(id);
         let matches_rule = match (fencing, rule) {
             (None, _) => !by_cost,

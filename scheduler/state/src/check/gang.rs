@@ -26,6 +26,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         let has_unstarted = tasks.any(|task| task.phase == TaskPhase::Assigned);
         let phase_holds = match attempt.phase {
             AttemptPhase::Starting => has_unstarted || job.awaits_owner(),
+            // Workers that join in place, and replacement pods, start while the attempt is running.
             AttemptPhase::Running => {
                 !has_unstarted || attempt.generation.is_some() || job.kind() == JobKind::Pods
             }
@@ -52,6 +53,7 @@ fn check_groups(job: &Job, attempt: &Attempt, report: &mut ViolationReport) {
         });
 
         let per_node = group.resources.per_node;
+        // 0 means no limit.
         if per_node == 0 {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Checks that a task appears at most once in a generation, that some member holds the training state, and that a job's
-//! borrowed GPUs are those beyond its minimum size.
+//! Checks attempts that resize in place. A task appears at most once in a generation (the workers that train together),
+//! some member holds the training state, and a job's borrowed GPUs are those beyond its minimum size.
 
 use std::collections::BTreeSet;
 

@@ -17,11 +17,11 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
             });
             continue;
         };
-        let copies = state.speculative_milligpu(*id);
+        let copies_milligpu = state.speculative_milligpu(*id);
         let allocated = job
             .attempt
             .as_ref()
-            .map(|attempt| attempt.allocated_milligpu() + copies);
+            .map(|attempt| attempt.allocated_milligpu() + copies_milligpu);
         let recorded = account.allocation.map(|allocation| allocation.milligpu);
         report.expect(allocated == recorded, "LEDGER_HELD", || {
             format!("job {id} holds {allocated:?} milli-GPUs, its account says {recorded:?}")
@@ -56,6 +56,8 @@ fn gpu_time_by_task(state: &State, job: &Job, account: &JobAccount) -> u64 {
     let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
     let held_ms = allocation.until_ms.saturating_sub(allocation.since_ms);
+    // Every task counts from the attempt's start. For one that joined later, `JobAccount::join` has subtracted the
+    // excess from `released`, which may have wrapped around.
     tasks
         .chain(copies)
         .filter(|task| is_live(task))

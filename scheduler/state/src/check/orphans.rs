@@ -1,4 +1,6 @@
-//! Checks that a job is held as orphaned exactly while it has an orphan with a live task, and has no attempt meanwhile.
+//! Checks orphans: attempts that started after the backup from which the cluster was restored.
+//!
+//! A job is held as orphaned exactly while its orphan has a live task, and has no other attempt meanwhile.
 
 use super::ViolationReport;
 use crate::{OrphanTask, State};

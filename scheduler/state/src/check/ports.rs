@@ -16,7 +16,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         };
         let port = attempt.master_port;
         if port == 0 {
-            // Workers that regroup meet at a port of their own choice.
+            // 0 means no port. Workers that resize in place choose their own.
             let needs_port = attempt.tasks.len() > 1 && attempt.generation.is_none();
             report.expect(!needs_port, "PORT_MISSING", || {
                 format!("the gang of job {id} has no port")

@@ -1,4 +1,5 @@
-//! Checks that no queue exceeds its GPU limit, except by the allocation that it had when the limit was set.
+//! Checks that queues are valid and bounded in number. None may exceed its GPU limit, except by the allocation that it
+//! had when the limit was set.
 
 use berth_types::DEFAULT_QUEUE;
 

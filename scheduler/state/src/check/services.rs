@@ -45,6 +45,7 @@ fn check_membership(state: &State, report: &mut ViolationReport) {
 
 fn check_replica_counts(state: &State, report: &mut ViolationReport) {
     for name in state.services.keys() {
+        // During an update, several versions share the load.
         if let [(job, service)] = state.service_versions(name)[..] {
             let replicas = state.replicas_of(service);
             let live = replicas.filter(|job| !job.is_being_cancelled()).count();

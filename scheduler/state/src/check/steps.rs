@@ -7,6 +7,7 @@ use crate::State;
 
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     for (id, job) in state.jobs.iter().filter(|(_, job)| job.batch.is_some()) {
+        // The batch script has the same step number in every attempt.
         let numbers = job
             .steps()
             .map(|step| step.number)

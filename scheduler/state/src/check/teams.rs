@@ -7,11 +7,12 @@ use super::ViolationReport;
 use crate::State;
 use crate::teams::{JobCharge, TeamAccounting};
 
-pub(super) fn check(state: &State, derived: &State, report: &mut ViolationReport) {
+pub(super) fn check(state: &State, rebuilt: &State, report: &mut ViolationReport) {
     let teams = &state.teams;
-    report.expect(teams.tree == derived.teams.tree, "TEAM_TREE", || {
+    report.expect(teams.tree == rebuilt.teams.tree, "TEAM_TREE", || {
         "the tree of teams is not what the configuration says".to_owned()
     });
+    // The first loop finds jobs that lack a charge, and the second finds charges that outlive their jobs.
     if teams.is_active() {
         for id in state.jobs.keys() {
             check_charge(state, *id, report);
@@ -54,8 +55,11 @@ fn totals_match_charges(teams: &TeamAccounting) -> bool {
     let mut summed = teams.clone();
     summed.records = Default::default();
     summed.sums = Default::default();
+    let is_added = true;
+    // The time affects only past usage, which is not compared.
+    let now_ms = 0;
     for charge in teams.charges.values() {
-        summed.apply_charge(charge, true, 0);
+        summed.apply_charge(charge, is_added, now_ms);
     }
     let mut ids = teams.records.keys().chain(summed.records.keys());
     let records_match = ids.all(|id| {

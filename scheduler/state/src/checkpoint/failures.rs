@@ -103,6 +103,7 @@ mod tests {
     fn rate_moves_from_published_prior_to_observed() {
         let young = FailureRates::new([].iter(), 0);
         let days_between_failures = |rates: FailureRates| 1.0 / rates.cluster_per_s / 86_400.0;
+        // The published rate: 54 days × 2,048 nodes / 419 failures.
         assert!((days_between_failures(young) - 264.0).abs() < 0.5);
         // Each of 1000 nodes fails every 10 days.
         let nodes = vec![observed(100, 10); 1000];
@@ -118,6 +119,7 @@ mod tests {
         let good = rates.node_per_s(&nodes[0]);
         let bad = rates.node_per_s(&nodes[99]);
         assert!(bad > 4.0 * good, "{bad} should be far above {good}");
+        // A node without history gets the cluster's rate, which the failing node has raised.
         assert!(rates.node_per_s(&NodeReliability::default()) > good);
     }
 

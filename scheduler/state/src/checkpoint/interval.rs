@@ -43,8 +43,8 @@ impl CheckpointCosts {
         if rate <= 0.0 {
             return f64::INFINITY;
         }
-        // With x = rate · work and c = rate · save: -ln(1 - x) - x = c. The left side is convex and grows, and both
-        // bounds lie right of its root, so that Newton's steps come down to it.
+        // With x = rate · work and cost = rate · save, solve -ln(1 - x) - x = cost. The left side is convex and
+        // increasing, and both bounds lie above the root, so Newton's method converges on it from above.
         let cost = rate * self.save_s.max(0.0);
         let young_bound = (2.0 * cost).sqrt();
         let exponential_bound = -(-1.0 - cost).exp_m1();
@@ -52,6 +52,7 @@ impl CheckpointCosts {
         for _ in 0..MAX_ITERATIONS {
             let residual = -(-x).ln_1p() - x - cost;
             let step = residual * (1.0 - x) / x;
+            // The step is NaN at x = 0 (saving is free) and at x = 1, where the bound is the answer already.
             if step.is_nan() || step <= x * PRECISION {
                 break;
             }
@@ -111,6 +112,7 @@ mod tests {
             ..costs(1.0, 1.0)
         };
         assert_eq!(safe.optimal_interval_s(), f64::INFINITY);
+        // Only the 1 s of saving in every 100 s is wasted.
         assert!((safe.wasted_fraction(99.0) - 0.01).abs() < 1e-12);
     }
 }

@@ -105,6 +105,7 @@ pub(super) fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
         padded = extend(FIXED, &CertificateRegistry::default(), padded);
     }
     if *version < HEALTH_SINCE {
+        // An empty map is encoded as its length alone.
         padded = extend(FIXED, &0u32, padded);
     }
     let (mut state, rest) = decode_prefix::<State>(FIXED, &padded, RECORD)?;

@@ -9,7 +9,7 @@ use super::xid;
 use super::xid::XidClass::{Contained, Link, Unlisted};
 use crate::State;
 
-/// XIDs count towards a forecast for this long.
+/// XIDs (the NVIDIA driver's error reports) count towards a forecast for this long.
 const XID_WINDOW_MS: u64 = 24 * 3_600_000;
 
 /// The health records, models and jobs of a node's GPUs.

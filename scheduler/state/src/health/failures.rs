@@ -62,6 +62,7 @@ pub(crate) fn failures_blamed_on(state: &State, node: NodeId) -> Option<Vec<JobI
     let on_node = health.failures.iter().filter(is_recent);
     let counted: Vec<&TaskFailure> = on_node.clone().filter(is_counted).collect();
     let jobs: Vec<JobId> = counted.iter().map(|failure| failure.job).collect();
+    // Older cluster versions blame a node for failed starts without comparing it with the others.
     if !keeps_failures && on_node.filter(|f| f.not_started).count() >= MIN_FAILED_JOBS {
         return Some(jobs);
     }
@@ -75,8 +76,9 @@ pub(crate) fn failures_blamed_on(state: &State, node: NodeId) -> Option<Vec<JobI
         .flat_map(|(_, other)| &other.failures)
         .filter(is_recent);
     let factor = if keeps_failures { OUTLIER_FACTOR } else { 1 };
-    let too_many = jobs.len().div_ceil(factor);
-    let is_outlier = elsewhere.take(too_many).count() < too_many;
+    let limit_elsewhere = jobs.len().div_ceil(factor);
+    let is_outlier = elsewhere.take(limit_elsewhere).count() < limit_elsewhere;
+    // The last schedulable node is never blamed, since jobs would have nowhere else to run.
     let mut other_nodes = state.nodes.values().filter(|other| other.id != node);
     if !is_outlier || !other_nodes.any(|other| other.is_schedulable()) {
         return None;

@@ -76,8 +76,8 @@ impl GpuTrends {
 
     /// Returns the model's inputs for a GPU; `None` if it is not monitored.
     pub fn features(&self, gpu: u16, context: &GpuContext<'_>) -> Option<ForecastFeatures> {
-        let errors = context.recent_xids(gpu, self.newest.get(&gpu)?.at_ms);
-        Some(self.gpus.get(&gpu)?.features(errors))
+        let xid_count = context.recent_xids(gpu, self.newest.get(&gpu)?.at_ms);
+        Some(self.gpus.get(&gpu)?.features(xid_count))
     }
 
     /// Returns the findings for these GPUs. A finding resets its GPU's trend, so it is reported once.
@@ -210,8 +210,9 @@ mod tests {
     }
 
     #[test]
-    fn worsening_memory_is_forecast_but_harmless_errors_are_not() {
+    fn worsening_memory_is_forecast_to_fail() {
         let context = GpuContext::default();
+        // Errors come at a growing rate, and a row is replaced every two hours.
         let worse = |minute: u64| memory_readings(minute * minute / 60, minute / 120);
         let (_, finding) = first_finding(&context, 24, worse).expect("a failure is forecast");
         let HealthEvidence::Forecast { per_mille, text } = finding.evidence else {
@@ -221,7 +222,11 @@ mod tests {
             per_mille > 0 && text.contains("memory"),
             "{per_mille} {text}"
         );
+    }
 
+    #[test]
+    fn harmless_memory_errors_cause_no_finding() {
+        let context = GpuContext::default();
         let trickle = |minute: u64| memory_readings(minute / 10, 3);
         assert_eq!(first_finding(&context, 24 * 7, trickle), None);
         let burst = |minute: u64| memory_readings(if minute > 100 { 3_000 } else { 0 }, 0);
@@ -260,6 +265,7 @@ mod tests {
             }
         };
 
+        // 1,400 MHz is 29 % below the peers, so the hourly average reaches `SLOWER_PCT` after about 70 minutes.
         let one_job = with_jobs([1; 4]);
         let (minute, finding) = first_finding(&one_job, 6, read(1_400)).expect("GPU 2 is reported");
         assert_eq!(finding.gpu, Some(2));
@@ -269,7 +275,7 @@ mod tests {
         };
         assert_eq!(sign, HealthSymptom::SlowerThanPeers);
 
-        // A small deficit is normal variation.
+        // A deficit of 9 % is normal variation.
         assert_eq!(first_finding(&one_job, 24, read(1_800)), None);
         // A GPU that runs another job has no peers.
         let alone = with_jobs([1, 1, 2, 1]);

@@ -12,8 +12,8 @@
 //!
 //! A GPU that a foreign process occupies is quarantined for as long as that lasts, and healthy right after.
 //!
-//! A GPU is taken out of service alone, and the rest of its node keeps working. A whole node goes only for faults that
-//! are not a GPU's: tasks of several jobs that fail there, losses of contact, errors that concern the machine.
+//! A GPU is taken out of service alone, and the rest of its node keeps working. A whole node is taken out only for
+//! other faults: failing tasks of several jobs, losses of contact, or errors that concern the machine.
 //!
 //! - `xid`: what NVIDIA's error numbers mean for the GPU, the machine and the job;
 //! - `record`: the replicated record and its rules, in integers;
@@ -59,8 +59,8 @@ fn unhealthy_nodes(state: &State) -> impl Iterator<Item = (&NodeId, &Arc<NodeHea
     nodes.filter_map(|id| Some((id, state.health.get(id)?)))
 }
 
-/// Returns the records that are due to be tested or cleared. The caller proposes a
-/// [`ReviewHealth`](crate::Command::ReviewHealth) for each.
+/// Returns the records that are due to be tested or cleared, by node and GPU (`None` for the whole node). The caller
+/// proposes a [`ReviewHealth`](crate::Command::ReviewHealth) for each.
 pub fn due_reviews(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
     let mut due = Vec::new();
     for (id, health) in unhealthy_nodes(state) {
@@ -71,6 +71,7 @@ pub fn due_reviews(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
             due.push((*id, None));
         }
         for (gpu, record) in &health.gpus {
+            // A GPU is tested only once its tasks have left.
             let usage = node.gpus.get(usize::from(*gpu));
             let is_idle = usage.is_none_or(|used| used.milligpu == 0);
             if record.is_due(now_ms) && is_idle {

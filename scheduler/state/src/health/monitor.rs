@@ -50,7 +50,7 @@ const SLOW_POLL_US: u64 = 1_000_000;
 
 type DescribedSymptom = (HealthSymptom, String);
 
-/// The health points that one report of a symptom adds.
+/// The health points that one report of a symptom adds. Hardware is taken out of service at `OUT_OF_SERVICE_POINTS`.
 fn points(symptom: HealthSymptom) -> u32 {
     match symptom {
         HealthSymptom::RowsFailed | HealthSymptom::DrainAdvised => OUT_OF_SERVICE_POINTS,
@@ -69,8 +69,10 @@ pub struct HealthMonitor {
     trends: GpuTrends,
 }
 
+/// The recent signs of trouble of one GPU.
 #[derive(Clone, Debug, Default)]
 struct SignHistory {
+    /// The number of consecutive readings that have shown each sign.
     streaks: BTreeMap<HealthSymptom, u32>,
     reported_ms: BTreeMap<HealthSymptom, u64>,
     /// The time since which an occupied GPU has been seen free, by the node's clock.
@@ -183,6 +185,7 @@ impl SignHistory {
         let recorded = context.outage(reading.gpu);
         match (outage(reading), &reading.occupied) {
             (Some(observed), _) if recorded == Some(observed) => return None,
+            // For an unresponsive GPU, `occupied` carries the driver's error message.
             (Some(GpuOutage::Unresponsive), Some(text)) => {
                 return Some(HealthEvidence::DriverError { text: text.clone() });
             }

@@ -3,6 +3,8 @@
 //! Evidence adds points, which halve every [`HALF_LIFE_MS`]. Each removal from service is a strike that doubles the
 //! cooldown, and strikes expire one by one. This is the backoff that Borg describes for task restarts, applied to
 //! machines (Verma et al., "Large-scale cluster management at Google with Borg", EuroSys 2015, section 4).
+//!
+//! An XID is a numbered error report from NVIDIA's driver; see [`xid`].
 
 use std::collections::BTreeMap;
 
@@ -251,6 +253,7 @@ impl HealthRecord {
         cooldown: CooldownPolicy,
         now_ms: u64,
     ) -> HealthEffect {
+        // An XID that is older than all those kept may have been counted and dropped already.
         let is_duplicate = self.xids.contains(&(at_ms, xid));
         let is_full = self.xids.len() >= MAX_EVIDENCE;
         let is_oldest = self.xids.first().is_some_and(|(oldest, _)| at_ms < *oldest);
@@ -315,6 +318,7 @@ impl HealthRecord {
         self.log_evidence(text, now_ms);
         self.quarantine(text, cooldown, now_ms);
         self.outage = Some(outage);
+        // A hung driver may recover, so running tasks are not stopped at once.
         if outage == GpuOutage::Unresponsive {
             return HealthEffect::Changed(text.to_owned());
         }
@@ -337,7 +341,7 @@ impl HealthRecord {
         HealthEffect::Changed(text.to_owned())
     }
 
-    /// However many warnings come, and however often, they weigh as one.
+    /// Makes the hardware suspect. Warnings do not add up, so they alone never take it out of service.
     fn on_warning(&mut self, text: &str, now_ms: u64) -> HealthEffect {
         self.evidence.retain(|entry| entry.text != text);
         self.log_evidence(text, now_ms);
@@ -438,13 +442,13 @@ impl HealthRecord {
 
     fn on_test_result(
         &mut self,
-        number: u64,
+        test_number: u64,
         passed: bool,
         text: &str,
         cooldown: CooldownPolicy,
         now_ms: u64,
     ) -> HealthEffect {
-        if self.stage != HealthStage::Testing || number != self.tests {
+        if self.stage != HealthStage::Testing || test_number != self.tests {
             return HealthEffect::None;
         }
         if passed {
@@ -461,6 +465,7 @@ impl HealthRecord {
         HealthEffect::Changed(text)
     }
 
+    /// Takes the hardware out of service until an operator returns it.
     pub(crate) fn quarantine_by_hand(&mut self, reason: &str, now_ms: u64) {
         let text = format!("taken out of service by hand: {reason}");
         self.until_ms = UNTIL_RETURNED;
@@ -540,7 +545,7 @@ impl HealthRecord {
         }
     }
 
-    /// True if a failure now follows from an error of this GPU.
+    /// True if this GPU had an error recently enough to explain a task's failure.
     pub(crate) fn is_to_blame(&self, now_ms: u64) -> bool {
         self.blamed_ms > 0 && now_ms.saturating_sub(self.blamed_ms) <= BLAME_WINDOW_MS
     }
@@ -574,7 +579,7 @@ impl HealthRecord {
     }
 
     fn set_stage(&mut self, stage: HealthStage, text: &str, now_ms: u64) {
-        // The new stage has another cause than an occupying process.
+        // Any change of stage supersedes a quarantine for an occupying process.
         self.outage.take_if(|outage| *outage == GpuOutage::Occupied);
         self.stage = stage;
         self.since_ms = now_ms;

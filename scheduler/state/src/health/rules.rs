@@ -9,10 +9,11 @@ use berth_types::{HealthEvidence, HealthSymptom};
 
 use super::record::forecast_text;
 
-/// The name of the soft sign of InfiniBand ports that have gone down.
+/// The soft sign for InfiniBand ports that have gone down.
 pub const INFINIBAND: &str = "infiniband";
 const FORECAST: &str = "forecast";
 
+/// The symptoms that only warn by default, with their names in the configuration.
 const SOFT_SIGNS: [(HealthSymptom, &str); 11] = [
     (HealthSymptom::CorrectedErrors, "corrected_errors"),
     (HealthSymptom::RowsPending, "rows_pending"),
@@ -89,17 +90,20 @@ mod tests {
     }
 
     #[test]
-    fn soft_signs_only_warn_by_default() {
+    fn soft_signs_warn_unless_configured_otherwise() {
         let rules = HealthRules {
             quarantine_on: ["temperature"].into(),
             ignore: ["pcie_replays"].into(),
         };
+        // Not configured: a warning.
         let text = "seen".into();
         assert_eq!(
             rules.classify(sign(HealthSymptom::PcieWidth)),
             Some(HealthEvidence::Warning { text })
         );
+        // Ignored.
         assert_eq!(rules.classify(sign(HealthSymptom::PcieReplays)), None);
+        // Treated as hard evidence.
         let hot = sign(HealthSymptom::Hot);
         assert_eq!(rules.classify(hot.clone()), Some(hot));
     }
@@ -110,6 +114,7 @@ mod tests {
             ignore: HealthRules::names().collect(),
             ..HealthRules::default()
         };
+        // Xid 79: the GPU has fallen off the bus.
         let xid = HealthEvidence::Xid { xid: 79, at_ms: 1 };
         for evidence in [xid, sign(HealthSymptom::DrainAdvised)] {
             assert_eq!(ignore_all.classify(evidence.clone()), Some(evidence));

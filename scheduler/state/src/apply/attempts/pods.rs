@@ -1,4 +1,4 @@
-//! Applies a bridge's reports about pods. They cannot affect jobs without pods.
+//! Applies the reports about pods that a Kubernetes bridge sends. They cannot affect jobs without pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,13 +84,15 @@ impl Transition<'_> {
         }
     }
 
+    /// Moves a task's placement from the pod with UID `before` to `pod`. A vacant `pod` is a placeholder that keeps the
+    /// placement for a later one.
     fn take_over_task(&mut self, PodTakeover { key, before, pod }: &PodTakeover) {
         let is_same_pod = pod.uid == *before;
-        let is_free = is_same_pod || !self.state.pods.contains_key(&pod.uid);
+        let is_unclaimed = is_same_pod || !self.state.pods.contains_key(&pod.uid);
         let Some((node, old)) = self.live_pod(*key) else {
             return;
         };
-        if !pod.is_valid() || !is_free || old.uid != *before {
+        if !pod.is_valid() || !is_unclaimed || old.uid != *before {
             return;
         }
 
@@ -136,6 +138,7 @@ impl Transition<'_> {
                 self.stop_attempt(id, AttemptEnd::Evicted { reason });
             }
             (PodStopKind::Resume, _) => self.resume_pods(id),
+            // The job has moved on since the bridge saw it.
             _ => {}
         }
     }
@@ -203,6 +206,8 @@ impl Transition<'_> {
             // A deletion is not a failure of the program or the node.
             PodTransition::Left | PodTransition::Aborted => {
                 self.end_task(key.job, key.rank, EXIT_UNKNOWN, at_ms);
+                // Workloads delete their remaining pods once a role has completed. If the pods' owner reports a result,
+                // that decides instead.
                 let is_clean_up = || {
                     update.step == PodTransition::Left
                         && self.pod_job(key.job).is_some_and(has_completed_role)

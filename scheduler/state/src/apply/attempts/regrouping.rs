@@ -6,8 +6,9 @@
 //! a member is lost --------enough are left---------------------------------> forming
 //!                  --------too few: a plan places more--> joining --Admit--> forming
 //! ```
-//! A generation forms only after the one before has settled. Any failure while one forms ends the attempt, and the next
-//! one starts from the checkpoint. A newcomer that fails before it is a member costs nothing.
+//! A generation is the set of workers that train together, and forms only after the previous one has settled. Any
+//! failure while one forms ends the attempt, and the next attempt starts from the checkpoint. A newcomer that fails
+//! before it is a member costs nothing.
 
 use std::sync::Arc;
 
@@ -27,18 +28,18 @@ use crate::command::{Eviction, JobStart, RegroupCommand, RegroupStep};
 use crate::{Job, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
-    pub(in crate::apply) fn regroup(&mut self, order: &RegroupCommand) -> Result<(), Rejection> {
-        let id = order.job;
-        let epoch = order.epoch;
+    pub(in crate::apply) fn regroup(&mut self, command: &RegroupCommand) -> Result<(), Rejection> {
+        let id = command.job;
+        let epoch = command.epoch;
         let stale = Rejection::StaleEpoch { job: id, epoch };
         let job = self.require_job(id)?;
         let attempt = require_attempt(job, epoch)?;
         let current = job.generation();
         let number = current.map_or(0, |generation| generation.number);
-        if !is_running(attempt) || number != order.generation {
+        if !is_running(attempt) || number != command.generation {
             return Err(stale);
         }
-        match (&order.step, current) {
+        match (&command.step, current) {
             (RegroupStep::Open { survives }, None) if job.may_regroup() => {
                 self.open_generation(id, *survives)
             }
@@ -62,14 +63,15 @@ impl Transition<'_> {
         Some((job, job.generation()?))
     }
 
-    fn open_generation(&mut self, id: JobId, survives: bool) {
+    /// Makes all tasks members of the first generation.
+    fn open_generation(&mut self, id: JobId, survives_losses: bool) {
         let since_ms = self.now();
         if let Some(attempt) = self.attempt_of_mut(id) {
             let ranks = attempt.tasks.iter().map(|task| task.placement.rank);
             attempt.generation = Some(Box::new(Generation {
                 number: 1,
                 members: ranks.collect(),
-                survives,
+                survives: survives_losses,
                 since_ms,
                 ..Generation::default()
             }));
@@ -142,11 +144,11 @@ impl Transition<'_> {
         let Some(job) = state.jobs.get_mut(&id).map(Arc::make_mut) else {
             return;
         };
-        let first = job
+        let first_rank = job
             .attempt
             .as_ref()
             .map_or(0, |attempt| attempt.tasks.len());
-        let ranks = (u32::try_from(first).unwrap_or(u32::MAX)..).map(Rank);
+        let ranks = (u32::try_from(first_rank).unwrap_or(u32::MAX)..).map(Rank);
         let mut new_ranks = Vec::new();
         for (planned, rank) in placements.iter().zip(ranks) {
             let placement = TaskPlacement {
@@ -190,7 +192,9 @@ impl Transition<'_> {
         });
     }
 
+    /// Records that training has resumed with the new members, after a pause of `pause_ms`.
     fn settle_generation(&mut self, id: JobId, pause_ms: u64) {
+        // Once a worker has finished, the membership can no longer change.
         let is_final = self
             .attempt_of(id)
             .is_some_and(|attempt| attempt.workers().any(is_ended));
@@ -199,6 +203,7 @@ impl Transition<'_> {
         }
         let mut text = String::new();
         self.update_generation(id, |generation| {
+            // Only a planned change shows what the next resize will cost.
             if generation.loss.is_none() {
                 generation.pause_ms = Some(pause_ms);
             }
@@ -252,6 +257,7 @@ impl Transition<'_> {
                 job.restarts = job.restarts.saturating_sub(1)
             }
             Some(_) => job.node_faults = job.node_faults.saturating_sub(1),
+            // A lost node says nothing about the job's ability to regroup.
             None if matches!(end, AttemptEnd::NodeLost { .. }) => {}
             None => job.failed_regroups = job.failed_regroups.saturating_add(1),
         }
@@ -311,6 +317,7 @@ impl Transition<'_> {
             return is_changing;
         }
 
+        // Members that are lost before the others have regrouped count as one loss.
         if current.loss.is_none() {
             self.charge_member_loss(id, end);
         }
@@ -365,6 +372,7 @@ impl Transition<'_> {
         self.drop_join_nomination(id);
         self.update_generation(id, |generation| {
             generation.joining.clear();
+            // A member with the training state has finished, so training is over and the newcomers are not needed.
             if holds_state {
                 let established = generation.members.len() - generation.newcomers as usize;
                 generation.members.truncate(established);
@@ -403,19 +411,20 @@ fn begin_forming(generation: &mut Generation) {
 
 /// True if the other members can continue after one has ended with `end`.
 fn can_survive_loss(job: &Job, generation: &Generation, end: &AttemptEnd) -> bool {
-    let is_charged = generation.loss.is_some();
-    let is_affordable = match end {
+    let is_already_charged = generation.loss.is_some();
+    let is_within_budget = match end {
         AttemptEnd::Failed { code, .. } if is_job_failure(job, end) => {
-            *code != EXIT_REQUEUE && (is_charged || job.restarts < job.spec.restart.max_restarts)
+            *code != EXIT_REQUEUE
+                && (is_already_charged || job.restarts < job.spec.restart.max_restarts)
         }
         _ => job.node_faults < MAX_NODE_FAULTS,
     };
     let is_steady = !generation.is_forming && !generation.is_final && job.fencing.is_none();
-    is_affordable && is_steady && generation.survives && generation.members.len() > 1
+    is_within_budget && is_steady && generation.survives && generation.members.len() > 1
 }
 
-/// True if the loss of a member counts towards `max_restarts`. The failure of a member that started from a standby
-/// counts as a node fault.
+/// True if the loss of a member counts towards `max_restarts`. If the member was forked from a standby (a warm
+/// process), the standby may be to blame, so the failure counts as a node fault.
 fn is_job_failure(job: &Job, end: &AttemptEnd) -> bool {
     let AttemptEnd::Failed { code, reason, .. } = end else {
         return false;

@@ -1,4 +1,4 @@
-//! Records the readiness of roles, and starts the roles that waited for them.
+//! Records the readiness of roles (the named task groups of a job), and starts the roles that waited for them.
 
 use berth_types::{AttemptEnd, JobId, ProbeStatus, TaskKey, TaskPhase};
 
@@ -34,6 +34,7 @@ impl Transition<'_> {
                 self.advance_attempt(id);
                 return Ok(());
             }
+            // Readiness only gates the start of other roles, so it is never withdrawn.
             _ if job.was_ready(rank) || !job.is_probed(rank) => return Ok(()),
             ProbeStatus::Ready(_) => None,
             ProbeStatus::NotReady(reason) => Some(truncate_reason(reason)),
@@ -75,6 +76,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Marks the nodes of unstarted tasks for new directives, which start the roles that no longer have to wait.
     fn wake_waiting_roles(&mut self, id: JobId) {
         if let Some(attempt) = self.state.job(id).and_then(|job| job.attempt.as_ref()) {
             for task in &attempt.tasks {

@@ -31,25 +31,25 @@ use crate::{CopyRole, Job, ResourceClaim, SpeculativeCopy, State};
 impl Transition<'_> {
     pub(in crate::apply) fn speculate(
         &mut self,
-        order: &SpeculationCommand,
+        command: &SpeculationCommand,
     ) -> Result<(), Rejection> {
-        let job = order.job;
+        let job = command.job;
         let record = self.require_job(job)?;
-        let attempt = require_attempt(record, order.epoch)?;
+        let attempt = require_attempt(record, command.epoch)?;
         let reject = |rank, why| Rejection::NoSpeculation { job, rank, why };
-        match &order.change {
+        match &command.change {
             SpeculationChange::JobStart(placement) => {
                 let role = check_speculation(self.state, record, attempt, placement)
                     .map_err(|why| reject(placement.rank, why))?;
                 check_extra_task(self.state, record, placement)?;
-                self.start_speculation(job, placement, role, &order.reason);
+                self.start_speculation(job, placement, role, &command.reason);
             }
             SpeculationChange::Stop(rank) => {
                 let copy = self.state.speculation(job, *rank);
                 if !copy.is_some_and(|copy| copy.is_live() && copy.role == CopyRole::Race) {
                     return Err(reject(*rank, "it has no copy that could be stopped"));
                 }
-                self.cancel_speculation(job, *rank, &truncate_reason(&order.reason));
+                self.cancel_speculation(job, *rank, &truncate_reason(&command.reason));
             }
         }
         Ok(())
@@ -76,6 +76,7 @@ impl Transition<'_> {
             node.ports.extend(ports.iter().map(|port| (*port, job)));
         }
 
+        // The agents of earlier copies would mistake another copy for a repeated start, so remember their nodes.
         let mut nodes_before = Vec::new();
         if self.state.cluster_version >= USAGE_SINCE
             && let Some(previous) = self.state.speculation(job, rank)
@@ -101,8 +102,8 @@ impl Transition<'_> {
         let name = self.node_name(placement.node);
         let reason = truncate_reason(reason);
         if role == CopyRole::Alone {
-            if let Some(job) = self.state.job_mut(job) {
-                job.lost.remove(&rank);
+            if let Some(record) = self.state.job_mut(job) {
+                record.lost.remove(&rank);
             }
             let text = format!("runs task {rank} on node {name} now: {reason}");
             self.job_event("job.replaced", job, &text);
@@ -138,8 +139,14 @@ impl Transition<'_> {
         }
     }
 
-    /// Handles the exit of a copy. `lost` is set if the copy was lost with its node.
-    fn end_speculation(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
+    /// Handles the exit of a copy. `lost_node` is set if the copy was lost with its node.
+    fn end_speculation(
+        &mut self,
+        job: JobId,
+        rank: Rank,
+        exit: &TaskExit,
+        lost_node: Option<NodeId>,
+    ) {
         let now = self.now();
         // A copy that its node stopped may exit 0, which is not a success.
         let code = match exit.code {
@@ -174,6 +181,7 @@ impl Transition<'_> {
                     "has the result of task {rank} from its copy on node {name}, after {elapsed}{original}"
                 );
                 self.job_event("job.copy_won", job, &text);
+                // The original's node must be told to stop it.
                 if let Some(task) = self.original_task(job, rank) {
                     let node = task.placement.node;
                     self.touched_nodes.insert(node);
@@ -188,7 +196,7 @@ impl Transition<'_> {
             }
             (CopyRole::Alone, code) => {
                 let reason = truncate_reason(&exit.reason);
-                let end = match lost {
+                let end = match lost_node {
                     Some(node) => AttemptEnd::NodeLost { node },
                     None if exit.node_fault => AttemptEnd::NotStarted { reason },
                     None => AttemptEnd::Failed { rank, code, reason },
@@ -332,7 +340,7 @@ impl Transition<'_> {
             .map(Arc::make_mut)
     }
 
-    /// Accounts for the wasted work of whichever of original and copy lost.
+    /// Accounts for the work that the loser of a race has wasted.
     fn account_duplicate_work(&mut self, job: JobId, from_ms: u64, to_ms: u64, milligpu: u64) {
         self.update_account(job, |account, _| {
             account.on_duplicated_work(from_ms, to_ms, milligpu)
@@ -374,6 +382,7 @@ fn check_speculation(
     if !is_running || attempt.phase != AttemptPhase::Running {
         return Err("it does not run");
     }
+    // A slow task gets only one copy, but a lost one gets another whenever its last copy has ended.
     let copy = state.speculation(job.id, placement.rank);
     if copy.is_some_and(|copy| !is_lost || copy.is_live()) {
         return Err("it has had a copy");
@@ -382,14 +391,14 @@ fn check_speculation(
     if task.placement.node == placement.node {
         return Err("it is on that node itself");
     }
-    // An agent that has a tombstone for this attempt starts no more of its tasks.
+    // Once a task has failed on a node, the agent there starts no more tasks of that attempt.
     let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
-    let has_failed = |task: &TaskRecord| {
-        let is_bad = matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0);
-        is_bad && task.placement.node == placement.node
+    let has_failed_there = |task: &TaskRecord| {
+        let has_failed = matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0);
+        has_failed && task.placement.node == placement.node
     };
-    let was_there = copy.is_some_and(|copy| copy.nodes_before.contains(&placement.node));
-    if was_there || attempt.tasks.iter().chain(copies).any(has_failed) {
+    let had_copy_there = copy.is_some_and(|copy| copy.nodes_before.contains(&placement.node));
+    if had_copy_there || attempt.tasks.iter().chain(copies).any(has_failed_there) {
         return Err("a task of its attempt has failed on that node");
     }
     let ports = group.map_or(0, |group| group.leased_ports() as usize);

@@ -1,4 +1,4 @@
-//! Applies agents' reports about tasks.
+//! Applies agents' reports about tasks, and advances each attempt as its tasks start and end.
 //!
 //! A report counts only for a task of the current attempt, from the node where it was placed. An ended task stays
 //! ended, so repeated reports and those about abandoned tasks have no effect.
@@ -109,7 +109,7 @@ impl Transition<'_> {
                 self.set_task_phase(key.job, key.rank, |started_ms| TaskPhase::Running {
                     since_ms: (*since_ms).max(started_ms).min(now),
                 });
-                // The signal before the time limit is timed anew for a role that has waited.
+                // A role may start late, so its node needs a new time for the signal that precedes the time limit.
                 let job = self.state.job(key.job);
                 if job.is_some_and(|job| job.spec.has_roles()) {
                     self.touched_nodes.insert(node);
@@ -125,40 +125,42 @@ impl Transition<'_> {
 
     /// Ends an original task that was in `phase`, and handles its success or failure.
     fn record_task_exit(&mut self, node: NodeId, key: TaskKey, phase: TaskPhase, exit: &TaskExit) {
-        let TaskKey { job, rank, .. } = key;
-        let record = self.state.jobs.get(&job).map(AsRef::as_ref);
-        let mut lost = lost_nodes(record).first().copied();
-        if lost.is_none() && self.was_stopped_by_lease(node, phase, exit) {
-            lost = Some(node);
+        let TaskKey { job: id, rank, .. } = key;
+        // While the job waits for a lost node, a failure of any of its tasks is attributed to that loss.
+        let job = self.state.jobs.get(&id).map(AsRef::as_ref);
+        let mut lost_node = lost_nodes(job).first().copied();
+        if lost_node.is_none() && self.was_stopped_by_lease(node, phase, exit) {
+            lost_node = Some(node);
         }
         // Readers of the task's record treat code 0 as success.
         let code = match exit.code {
             0 if exit.node_fault && self.state.cluster_version >= RELEASE_0_5 => NO_EXIT_CODE,
             code => code,
         };
-        self.end_task(job, rank, code, exit.at_ms);
+        self.end_task(id, rank, code, exit.at_ms);
+        // A batch script runs as rank 0.
         if rank == Rank(0) {
-            self.end_script(job, exit);
+            self.end_script(id, exit);
         }
         if let Some(usage) = exit.usage {
             let since_ms = match phase {
                 TaskPhase::Running { since_ms } => Some(since_ms),
                 _ => None,
             };
-            self.record_host_usage(job, rank, since_ms, usage);
+            self.record_host_usage(id, rank, since_ms, usage);
         }
 
         // A task that its node stopped may exit 0, which is not a success.
         if exit.code == 0 && !exit.node_fault {
-            self.on_original_completed(job, rank);
-            self.on_member_completed(job, rank);
+            self.on_original_completed(id, rank);
+            self.on_member_completed(id, rank);
             self.on_role_task_completed(key);
             self.on_replica_task_done(key);
             return;
         }
-        let has_copy = self.defer_to_speculation(job, rank);
+        let has_copy = self.defer_to_speculation(id, rank);
         if !has_copy && !self.is_dismissed(key) {
-            self.on_task_failed(job, rank, exit, lost);
+            self.on_task_failed(id, rank, exit, lost_node);
         }
     }
 
@@ -178,13 +180,14 @@ impl Transition<'_> {
         let TaskPhase::Running { since_ms } = phase else {
             return false;
         };
-        let back_ms = self.state.nodes.get(&node).map_or(0, |node| node.since_ms);
+        let returned_ms = self.state.nodes.get(&node).map_or(0, |node| node.since_ms);
         exit.node_fault
             && self.state.cluster_version >= LEASE_STOP_SINCE
-            && since_ms < back_ms
-            && exit.at_ms <= back_ms.saturating_add(LEASE_STOP_WINDOW_MS)
+            && since_ms < returned_ms
+            && exit.at_ms <= returned_ms.saturating_add(LEASE_STOP_WINDOW_MS)
     }
 
+    /// Sets a task's phase to the result of `phase`, which receives the attempt's start time.
     pub(super) fn set_task_phase(
         &mut self,
         job: JobId,
@@ -218,25 +221,32 @@ impl Transition<'_> {
         self.touched_nodes.insert(claim.node);
         let node = claim.node;
         let milligpu = task.placement.milligpu();
-        let has_more_tasks = job.fencing.is_some() && state.tasks_on(job, node).next().is_some();
+        let may_await_node = job.fencing.is_some() && state.tasks_on(job, node).next().is_some();
         if let Some(node) = state.nodes.get_mut(&node) {
             Arc::make_mut(node).free_task(id, claim);
         }
         state.adjust_queue_usage(id, 0, milligpu);
         self.fit_to_kubelet(node);
         self.update_account(id, |account, now| account.release(now, ended_ms, milligpu));
-        if !has_more_tasks {
+        // A job waits for a lost node only while it has live tasks there.
+        if !may_await_node {
             self.remove_awaited_node(id, node);
         }
     }
 
-    /// Attributes a task's failure to a cause. If `lost` is set, the cause is the loss of that node.
-    fn on_task_failed(&mut self, job: JobId, rank: Rank, exit: &TaskExit, lost: Option<NodeId>) {
+    /// Attributes a task's failure to a cause. If `lost_node` is set, the cause is the loss of that node.
+    fn on_task_failed(
+        &mut self,
+        id: JobId,
+        rank: Rank,
+        exit: &TaskExit,
+        lost_node: Option<NodeId>,
+    ) {
         let reason = truncate_reason(&exit.reason);
         let code = exit.code;
-        let end = if let Some(node) = lost {
+        let end = if let Some(node) = lost_node {
             AttemptEnd::NodeLost { node }
-        } else if let Some(end) = self.blame_hardware(job, rank, exit) {
+        } else if let Some(end) = self.blame_hardware(id, rank, exit) {
             end
         } else if exit.node_fault {
             AttemptEnd::NotStarted { reason }
@@ -244,12 +254,12 @@ impl Transition<'_> {
             AttemptEnd::Failed { rank, code, reason }
         };
         if matches!(end, AttemptEnd::Failed { .. }) {
-            self.record_warm_failure(job, exit);
+            self.record_warm_failure(id, exit);
             if self.state.cluster_version >= QUEUE_LIMITS_SINCE {
-                self.prefer_earliest_failure(job, &end, exit.at_ms);
+                self.prefer_earliest_failure(id, &end, exit.at_ms);
             }
         }
-        self.fail_attempt(job, rank, end);
+        self.fail_attempt(id, rank, end);
     }
 
     /// Makes the earliest failure the attempt's cause. Other ranks fail moments after the first, and their reports may
@@ -281,29 +291,30 @@ impl Transition<'_> {
     ///
     /// An attempt that is already stopping keeps its cause, except for a node loss. Ranks fail long before a dead
     /// peer's node is marked lost, and the job is not to blame for that.
-    pub(in crate::apply) fn fail_attempt(&mut self, job: JobId, rank: Rank, end: AttemptEnd) {
-        let Some(record) = self.state.jobs.get(&job) else {
+    pub(in crate::apply) fn fail_attempt(&mut self, id: JobId, rank: Rank, end: AttemptEnd) {
+        let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        if record.attempt.as_deref().is_some_and(is_stopping) {
+        if job.attempt.as_deref().is_some_and(is_stopping) {
             if let AttemptEnd::NodeLost { .. } = end {
-                self.blame_node(job, end);
+                self.blame_node(id, end);
             }
             return;
         }
-        if is_essential_task(record, rank) {
-            let is_handled = self.regroup_without(job, rank, &end);
+        if is_essential_task(job, rank) {
+            let is_handled = self.regroup_without(id, rank, &end);
             if !is_handled {
-                match self.excuse_checkpoint_failure(job, end) {
-                    excused @ AttemptEnd::Evicted { .. } => self.stop_tasks(job, excused),
-                    end => self.stop_attempt(job, end),
+                match self.excuse_checkpoint_failure(id, end) {
+                    // `stop_attempt` would ignore an eviction if this was the last task.
+                    excused @ AttemptEnd::Evicted { .. } => self.stop_tasks(id, excused),
+                    end => self.stop_attempt(id, end),
                 }
             }
             return;
         }
-        let may_move = record.spec.restart.on_lost_node == LostNodePolicy::Restart
+        let may_move = job.spec.restart.on_lost_node == LostNodePolicy::Restart
             && self.state.cluster_version >= TASK_REPLACEMENT_SINCE;
-        let Some(job) = self.state.job_mut(job) else {
+        let Some(job) = self.state.job_mut(id) else {
             return;
         };
         if may_move && matches!(end, AttemptEnd::NodeLost { .. }) {
@@ -330,52 +341,54 @@ impl Transition<'_> {
     }
 
     /// Advances the attempt's phase according to its tasks' phases, and completes it once all have ended.
-    pub(in crate::apply) fn advance_attempt(&mut self, job: JobId) {
-        self.advance_generation(job);
-        self.state.update_borrowed(job);
-        let record = self.state.jobs.get(&job);
-        if let Some(end) = record.and_then(|job| early_end(self.state, job)) {
-            self.stop_attempt(job, end);
+    pub(in crate::apply) fn advance_attempt(&mut self, id: JobId) {
+        self.advance_generation(id);
+        self.state.update_borrowed(id);
+        let job = self.state.jobs.get(&id);
+        if let Some(end) = job.and_then(|job| early_end(self.state, job)) {
+            self.stop_attempt(id, end);
         }
-        let Some(record) = self.state.jobs.get(&job) else {
+        let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let Some(attempt) = &record.attempt else {
+        let Some(attempt) = &job.attempt else {
             return;
         };
-        if record.task_counts.live() == 0 {
+        if job.task_counts.live() == 0 {
+            // If only some pods have succeeded, their Kubernetes owner has until the time limit to decide the result.
             let awaits_owner =
-                record.awaits_owner() && record.deadline_ms().is_none_or(|ms| self.now() < ms);
-            if !self.state.has_live_copy(job) && !awaits_owner {
-                self.complete_attempt(job);
+                job.awaits_owner() && job.deadline_ms().is_none_or(|ms| self.now() < ms);
+            if !self.state.has_live_copy(id) && !awaits_owner {
+                self.complete_attempt(id);
             }
-        } else if attempt.phase == AttemptPhase::Starting && record.task_counts.assigned == 0 {
-            self.mark_running(job);
+        } else if attempt.phase == AttemptPhase::Starting && job.task_counts.assigned == 0 {
+            self.mark_running(id);
         }
     }
 
-    fn mark_running(&mut self, job: JobId) {
-        let Some(record) = self.state.job_mut(job) else {
+    fn mark_running(&mut self, id: JobId) {
+        let Some(job) = self.state.job_mut(id) else {
             return;
         };
-        let had_faults = record.start_faults > 0;
-        record.start_faults = 0;
-        if let Some(attempt) = &mut record.attempt {
+        let had_start_faults = job.start_faults > 0;
+        job.start_faults = 0;
+        if let Some(attempt) = &mut job.attempt {
             attempt.phase = AttemptPhase::Running;
         }
-        let epoch = record.epoch;
+        let epoch = job.epoch;
         let text = format!("runs: every task of attempt {epoch} has started");
-        self.job_event("job.running", job, &text);
-        if had_faults {
+        self.job_event("job.running", id, &text);
+        if had_start_faults {
             let tasks = self
-                .attempt_of(job)
+                .attempt_of(id)
                 .into_iter()
                 .flat_map(|attempt| &attempt.tasks);
             let nodes: Vec<NodeId> = tasks.map(|task| task.placement.node).collect();
-            self.exonerate_job(job, &nodes, true);
+            let only_started = true;
+            self.exonerate_job(id, &nodes, only_started);
         }
-        self.update_account(job, JobAccount::on_running);
-        self.mark_service_due(job);
+        self.update_account(id, JobAccount::on_running);
+        self.mark_service_due(id);
     }
 }
 

@@ -30,7 +30,8 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
-    /// Adds the CPU and memory usage of a task that has just ended.
+    /// Adds the CPU and memory usage of a task that has just ended. `since_ms` is `None` if it was never reported as
+    /// running.
     pub(in crate::apply) fn record_host_usage(
         &mut self,
         id: JobId,
@@ -84,7 +85,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Keeps an ended attempt's usage for policies, since its job may be gone before the next round.
+    /// Keeps an ended attempt's usage, if its GPUs were measured. Policies learn from it, and the job may be gone
+    /// before their next round.
     pub(in crate::apply) fn retain_ended_usage(
         &mut self,
         id: JobId,
@@ -118,7 +120,8 @@ impl Transition<'_> {
             return;
         }
 
-        let idle = exact_duration(idle_ms - idle_ms % 1_000);
+        let whole_seconds_ms = idle_ms - idle_ms % 1_000;
+        let idle = exact_duration(whole_seconds_ms);
         let limit = exact_duration(limit_ms);
         let reason =
             format!("one of its GPUs has been idle for {idle}, and queue {queue} allows {limit}");

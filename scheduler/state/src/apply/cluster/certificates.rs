@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::{AccessRole, CertIdentity, CertificateGrant, JoinToken};
 use imbl::OrdMap;
 
@@ -83,7 +84,7 @@ impl Transition<'_> {
         })
     }
 
-    /// The token's record with one more use, or why there is none left.
+    /// Returns the token's record with one more use, or the reason why it cannot be used.
     fn next_token_use(
         &self,
         identity: &CertIdentity,
@@ -103,6 +104,7 @@ impl Transition<'_> {
         if usage.used >= usage.uses {
             return Err(Rejection::TokenUsed);
         }
+        // A token for a pattern of names must not let its holder take over someone else's identity.
         let current = records.newest.get(identity);
         let is_valid =
             |c: &CertificateRecord| c.expires_ms > now && !records.is_revoked(identity, c.serial);
@@ -145,7 +147,8 @@ impl Transition<'_> {
         records
             .revoked
             .insert(Arc::new(identity.clone()), revocation);
-        if self.state.keeps_requests()
+        // A revoked user must not keep access to services through API keys.
+        if self.state.cluster_version >= REQUESTS_SINCE
             && matches!(identity.role, AccessRole::Admin | AccessRole::Submitter)
         {
             let keys = self.state.api_keys_of(&identity.name);
@@ -161,7 +164,7 @@ impl Transition<'_> {
     /// Drops expired certificates, tokens and revocations.
     fn prune_certificates(&mut self) {
         let now = self.now();
-        let keeps_nodes = self.state.keeps_requests();
+        let keeps_nodes = self.state.cluster_version >= REQUESTS_SINCE;
         let records = &mut self.state.certificates;
         let nodes = &self.state.node_ids;
         let is_at_limit = records.newest.len() >= MAX_CERTIFICATES
@@ -171,7 +174,7 @@ impl Transition<'_> {
             return;
         }
         records.pruned_ms = now;
-        // A registered node's expired certificate is kept, to explain why the node is lost.
+        // A registered node's expired certificate explains why the node is lost, so it is kept while there is room.
         let is_kept = |identity: &CertIdentity| {
             let is_registered =
                 identity.role == AccessRole::Node && nodes.contains_key(&identity.name);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::slurm_env::DEFAULT_QOS;
 use berth_types::units::pluralise;
 use berth_types::{
@@ -20,6 +21,7 @@ use crate::{Queue, State, query};
 const MAX_ERRORS: usize = 8;
 
 impl Transition<'_> {
+    /// Applies `config`. If `revision` is set, the configuration must not have changed since that revision.
     pub(in crate::apply) fn apply_config(
         &mut self,
         config: &SiteConfig,
@@ -27,6 +29,7 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         let before = query::site_config(self.state);
         let mut config = config.clone();
+        // An unmodified `default` queue is implicit, and must not count as a difference.
         config
             .queues
             .retain(|name, queue| name != DEFAULT_QUEUE || *queue != QueueConfig::default());
@@ -52,6 +55,8 @@ impl Transition<'_> {
             pluralise(config.teams.len(), "team"),
             config.qos.len()
         );
+        // Running jobs are charged to their teams. Remove those charges under the old tree of teams, and add them
+        // again under the new one below.
         self.state.update_charges();
         let unchanged = unchanged_teams(self.state, &before, &config);
         let old_tree = Arc::clone(&self.state.teams.tree);
@@ -100,6 +105,7 @@ impl Transition<'_> {
         let old = std::mem::take(&mut self.state.queues);
         let now_ms = self.now();
         for (name, QueueConfig { quota, mut limits }) in queues {
+            // Fair share is on by default now, so the state stores only the opt-out.
             limits.fair_share_off = !limits.fair_share;
             limits.fair_share = false;
             let existing = old.get(name.as_str()).cloned();
@@ -123,7 +129,7 @@ impl Transition<'_> {
 
     /// Updates the team tree and charges after one queue was added, changed or deleted.
     pub(super) fn on_queue_changed(&mut self) {
-        if self.state.keeps_requests() {
+        if self.state.cluster_version >= REQUESTS_SINCE {
             self.state.derive_tree();
             self.recharge_teams(|_| true);
         }
@@ -224,7 +230,7 @@ impl State {
     /// Installs the new teams. The caller must have discharged the jobs of every team that changes.
     fn replace_teams(&mut self, config: SiteConfig) {
         let teams = &mut self.teams;
-        let mut new = config
+        let mut added = config
             .teams
             .keys()
             .filter(|name| !teams.tree.ids.contains_key(*name))
@@ -235,10 +241,10 @@ impl State {
         for (name, id) in names.iter_mut().zip(0..).skip(1) {
             if !config.teams.contains_key(name) {
                 teams.records.remove(&TeamId(id));
-                *name = new.next().unwrap_or_default();
+                *name = added.next().unwrap_or_default();
             }
         }
-        names.extend(new);
+        names.extend(added);
         let before = std::mem::replace(&mut teams.config, Arc::new(config));
         self.derive_tree();
         self.begin_budgets(&before);
@@ -249,25 +255,27 @@ impl State {
     fn begin_budgets(&mut self, before: &SiteConfig) {
         let teams = &mut self.teams;
         let now_ms = self.time_ms;
-        let mut new: BTreeMap<CalendarPeriod, BTreeMap<TeamId, u64>> = BTreeMap::new();
+        let mut spent_by_period: BTreeMap<CalendarPeriod, BTreeMap<TeamId, u64>> = BTreeMap::new();
         for (name, id) in &teams.tree.ids {
             let period_in = |config: &SiteConfig| Some(config.teams.get(name)?.budget?.period);
             if let Some(period) = period_in(&teams.config)
                 && period_in(before) != Some(period)
             {
-                new.entry(period).or_default().insert(*id, 0);
+                spent_by_period.entry(period).or_default().insert(*id, 0);
             }
         }
-        for (period, mut spent) in new {
-            for (name, _, [gpu_time, _]) in teams.periods.rows(period.containing(now_ms)) {
+        for (period, mut spent_by_team) in spent_by_period {
+            for (name, _user, [gpu_time, _cpu_time]) in
+                teams.periods.rows(period.containing(now_ms))
+            {
                 let id = teams.tree.ids.get(name).copied().unwrap_or_default();
                 for team in teams.tree.lineage(id) {
-                    if let Some(sum) = spent.get_mut(&team.id) {
+                    if let Some(sum) = spent_by_team.get_mut(&team.id) {
                         *sum = sum.saturating_add(gpu_time);
                     }
                 }
             }
-            for (team, spent) in spent {
+            for (team, spent) in spent_by_team {
                 teams
                     .settled_record(team, now_ms)
                     .begin_budget(period, spent);

@@ -14,6 +14,7 @@ impl Transition<'_> {
         cluster_id: u64,
         masters: &[(MasterId, MasterInfo)],
     ) -> Result<(), Rejection> {
+        // An id of 0 stands for a cluster that is not bootstrapped yet.
         if self.state.cluster_id != 0 {
             return Err(Rejection::AlreadyBootstrapped);
         }
@@ -33,6 +34,7 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Adds a master or changes its address, or removes it if `info` is `None`.
     pub(in crate::apply) fn set_master(
         &mut self,
         id: MasterId,
@@ -57,6 +59,7 @@ impl Transition<'_> {
             None => {
                 self.state.masters.remove(&id);
                 self.state.operations.on_master_removed(id);
+                // The last master cannot retire.
                 if self.state.masters.len() == 1 {
                     self.state.operations.retiring.clear();
                 }
@@ -76,6 +79,8 @@ impl Transition<'_> {
         }
         let had_ledger = self.state.keeps_ledger();
         let had_dependencies = self.state.cluster_version >= DEPENDENCIES_SINCE;
+        // Defaults that could break a working site apply only to clusters that began with them. A cluster is new
+        // straight after its bootstrap, and until its first job.
         let is_new_cluster = self.state.cluster_version <= 1 || self.state.next_job <= 1;
         if is_new_cluster && version >= RELEASE_0_5 {
             self.state.initial_version = version;

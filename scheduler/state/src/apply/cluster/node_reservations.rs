@@ -54,6 +54,7 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Moves expired repeating reservations on to their next occurrence.
     pub(in crate::apply) fn renew_node_reservations(&mut self) -> CommandResult {
         let renewed = self
             .state

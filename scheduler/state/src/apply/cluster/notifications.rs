@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use berth_types::cluster_version::GUARANTEES_SINCE;
 use berth_types::job::MAX_NAME_LEN;
 use berth_types::notifications::{
     Notification, NotificationChange, NotifySettings, NotifyTrigger, SubscriptionView,
@@ -121,7 +122,8 @@ impl Transition<'_> {
         user: &str,
         notify: Option<&Arc<NotifySettings>>,
     ) -> Result<(), Rejection> {
-        let errors = notify.map(|notify| notify.validate(false));
+        let for_job = false;
+        let errors = notify.map(|notify| notify.validate(for_job));
         if let Some(errors) = errors.filter(|errors| !errors.is_empty()) {
             return Err(Rejection::BadNotify(errors));
         }
@@ -145,7 +147,7 @@ impl Transition<'_> {
         Some(users.entry(user.to_owned()).or_default())
     }
 
-    /// Takes a notification out of the outbox. An empty `error` means that it has arrived.
+    /// Takes a notification out of the outbox. An empty `error` means that it was delivered.
     fn record_delivery(&mut self, id: u64, error: &str) {
         let now = self.now();
         let Some(notification) = self.state.outbox.waiting.remove(&id) else {
@@ -166,6 +168,8 @@ impl Transition<'_> {
         }
     }
 
+    /// Queues one notification per address. If the outbox is full, the rest are dropped, and the user's subscription
+    /// records the failure.
     fn enqueue_notification(
         &mut self,
         user: &str,
@@ -175,11 +179,12 @@ impl Transition<'_> {
         text: &str,
     ) {
         let at_ms = self.now();
-        let failed_job = if kind == JobEvent::Failed.name() && self.state.has_guarantees() {
-            job.and_then(|job| first_failed(self.state.job(job)?))
-        } else {
-            None
-        };
+        let failed_job =
+            if kind == JobEvent::Failed.name() && self.state.cluster_version >= GUARANTEES_SINCE {
+                job.and_then(|job| first_failed(self.state.job(job)?))
+            } else {
+                None
+            };
         for address in addresses {
             let is_full = self.state.outbox.waiting.len() >= MAX_NOTIFICATIONS;
             let Some(subscription) = self.subscription_mut(user) else {
@@ -227,6 +232,7 @@ impl Transition<'_> {
         else {
             return;
         };
+        // A job that lists no addresses uses its owner's.
         let settings = if settings.to.is_empty() {
             state.outbox.settings_of(&job.spec.user)
         } else {
@@ -251,7 +257,9 @@ impl Transition<'_> {
             _ => &[NotifyTrigger::End, NotifyTrigger::Failure],
         };
         let array_text = match self.state.job(id) {
-            Some(job) if self.state.has_guarantees() => with_failed_elements(job, outcome),
+            Some(job) if self.state.cluster_version >= GUARANTEES_SINCE => {
+                with_failed_elements(job, outcome)
+            }
             _ => None,
         };
         let (kind, _) = outcome.event();
@@ -264,13 +272,14 @@ impl Transition<'_> {
             return;
         };
         let settings = self.state.notify_settings(job, NotifyTrigger::Idle);
+        // A queue's eviction warning is always passed on. A threshold of 0 still requires some idle time.
         let is_warned = job.idle_warned_ms.is_some();
-        let is_long =
+        let is_due =
             settings.is_some_and(|settings| is_warned || idle_ms >= settings.idle_ms.max(1));
         let parent = job.parent().unwrap_or(id);
         let epoch = job.epoch;
         let is_unsent = |job: &Arc<Job>| job.idle_sent < epoch;
-        if !is_long || !self.state.job(parent).is_some_and(is_unsent) {
+        if !is_due || !self.state.job(parent).is_some_and(is_unsent) {
             return;
         }
 

@@ -1,4 +1,5 @@
-//! Records the steps of [operations](crate::operations).
+//! Records the steps of [operations](crate::operations) that a new leader must be able to finish: retiring a master,
+//! changing a pool's instances, and rebalancing a job's batch.
 
 use berth_types::{JobId, MasterId};
 
@@ -31,6 +32,7 @@ impl Transition<'_> {
     fn split_batch(&mut self, job: JobId, split: &BatchSplit) {
         let by_job = &mut self.state.operations.splits;
         let splits = by_job.entry(job).or_default();
+        // The previous split stays in force until the job reaches the first step of the new one.
         splits.drain(..splits.len().saturating_sub(1));
         splits.push(split.clone());
 

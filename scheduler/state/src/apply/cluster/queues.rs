@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::cluster_version::GUARANTEES_SINCE;
 use berth_types::units::{exact_duration, pluralise};
 use berth_types::{
     DEFAULT_QUEUE, GpuSharing, JobId, JobSpec, MILLI, NO_LIMIT, QueueChange, QueueLimits,
@@ -32,8 +33,9 @@ impl Transition<'_> {
             .cloned()
             .unwrap_or_default();
         let mut limits = before.clone().with_change(change);
+        // Fair share is on by default from this version on, so switching it off must be recorded.
         if let Some(is_fair) = change.fair_share
-            && self.state.has_guarantees()
+            && self.state.cluster_version >= GUARANTEES_SINCE
         {
             limits.fair_share_off = !is_fair;
         }
@@ -72,7 +74,7 @@ impl Transition<'_> {
         let existing = existing.ok_or_else(|| Rejection::NoSuchQueue(name.to_owned()))?;
         self.clear_user_shares(name);
         if name != DEFAULT_QUEUE {
-            let jobs = self.jobs_of_queue(name);
+            let jobs = self.prepare_to_resolve_queue(name);
             self.state.queues.remove(name);
             self.state.reassign_queues();
             self.apply_queue_limits();
@@ -100,15 +102,17 @@ impl Transition<'_> {
         });
     }
 
-    /// Jobs with a group that this queue's settings govern, or are about to.
-    fn jobs_of_queue(&mut self, name: &str) -> Vec<JobId> {
+    /// Like [`Self::prepare_to_resolve`], for the jobs that this queue's settings govern or are about to govern.
+    fn prepare_to_resolve_queue(&mut self, name: &str) -> Vec<JobId> {
         let queues = self.state.queues.clone();
         let is_governed =
             |queue: &str| queue == name || (name == DEFAULT_QUEUE && !queues.contains_key(queue));
         self.prepare_to_resolve(|spec| group_queues(spec).any(is_governed))
     }
 
+    /// Forgets the past usage by which fair share orders a queue's users.
     pub(super) fn clear_user_shares(&mut self, name: &str) {
+        // Only the names are needed, so any time will do.
         let averages = self.state.user_averages(name, 0);
         let users = Vec::from_iter(averages.map(|(user, _)| user.to_owned()));
         for user in users {
@@ -116,22 +120,25 @@ impl Transition<'_> {
         }
     }
 
+    /// Stores a queue's settings, and applies them to its jobs.
     fn put_queue(&mut self, name: &str, quota: QueueQuota, limits: QueueLimits) {
         let defaults = QueueLimits::default();
         let before = self
             .state
             .queue_limits(name)
             .map_or(&defaults, |(_, limits)| limits);
-        let is_same = self.state.queues.contains_key(name) && resolves_alike(before, &limits);
-        let jobs = if is_same {
+        let leaves_specs_alone =
+            self.state.queues.contains_key(name) && resolves_alike(before, &limits);
+        let jobs = if leaves_specs_alone {
             Vec::new()
         } else {
-            self.jobs_of_queue(name)
+            self.prepare_to_resolve_queue(name)
         };
 
         let now = self.now();
         let queues = &mut self.state.queues;
         let is_new = !queues.contains_key(name);
+        // Once there is any queue, `default` must exist too, for the jobs of unconfigured queues.
         for missing in [DEFAULT_QUEUE, name] {
             if !queues.contains_key(missing) {
                 queues.insert(Arc::from(missing), Queue::new(now));
@@ -174,6 +181,7 @@ pub(super) fn group_queues(spec: &JobSpec) -> impl Iterator<Item = &str> {
         .map(|(_, queue)| queue)
 }
 
+/// Returns limits as a queue stores them: `None` if all have their default values.
 pub(super) fn unless_default(limits: QueueLimits) -> Option<Arc<QueueLimits>> {
     (limits != QueueLimits::default()).then(|| Arc::new(limits))
 }

@@ -1,4 +1,5 @@
-//! Changes the learned policy's mode and artifact, and handles rollbacks and demotions.
+//! Changes the learned policy's mode and artifact (its weights), handles rollbacks and demotions, and stores what the
+//! policy has learned.
 //!
 //! ```text
 //! off -> shadow -> canary -> live    by an operator, in any order; `RollBack` restores the previous stage
@@ -30,13 +31,13 @@ const MAX_CARD_BYTES: usize = 64 << 10;
 impl Transition<'_> {
     pub(in crate::apply) fn change_policy(
         &mut self,
-        order: &PolicyCommand,
+        command: &PolicyCommand,
     ) -> Result<(), Rejection> {
         let PolicyCommand {
             change,
             reason,
             user,
-        } = order;
+        } = command;
         let mut rollout = PolicyRollout::clone(&self.state.rollout);
         let mut stage = rollout.stage.clone();
         match change {
@@ -64,8 +65,9 @@ impl Transition<'_> {
                 stage.artifact.clone_from(version);
                 self.push_stage(rollout, stage, reason, user);
             }
-            PolicyChange::Try(version) => self.begin_trial(version, order)?,
+            PolicyChange::Try(version) => self.begin_trial(version, command)?,
             PolicyChange::Drop(version) => self.drop_candidate(version, reason, user),
+            // A trial is the latest change, so it is undone first.
             PolicyChange::RollBack if let Some(trial) = &rollout.trial => {
                 self.drop_candidate(&trial.stage.artifact, reason, user);
             }
@@ -77,7 +79,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Enters `stage`, and saves the current stage for rollback.
+    /// Enters `stage`, and saves the current stage for rollback. Choosing the current stage again only ends a trial.
     pub(super) fn push_stage(
         &mut self,
         mut rollout: PolicyRollout,
@@ -110,8 +112,8 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
-    /// Demotes the learned policy to shadow mode at the guard's request. Deciding stages are removed from the history,
-    /// so that a rollback cannot restore them.
+    /// Demotes the learned policy to shadow mode at the guard's request. Stages in which it makes decisions are removed
+    /// from the history, so that a rollback cannot restore them.
     pub(in crate::apply) fn demote_policy(
         &mut self,
         serial: u64,
@@ -126,6 +128,7 @@ impl Transition<'_> {
             mode: PolicyMode::Shadow,
             ..rollout.stage.clone()
         };
+        // A rollback to the same stage would do nothing.
         while rollout.before.last() == Some(&stage) {
             rollout.before.pop();
         }
@@ -133,11 +136,12 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Makes `stage` current, and ends any trial. `user` is empty if the change is automatic.
     fn enter_stage(
         &mut self,
         mut rollout: PolicyRollout,
         stage: PolicyStage,
-        kind: &str,
+        event_kind: &str,
         reason: &str,
         user: &str,
     ) {
@@ -157,7 +161,7 @@ impl Transition<'_> {
             attribution(user, reason)
         );
         self.state.rollout = Arc::new(rollout);
-        self.event(kind, None, None, text);
+        self.event(event_kind, None, None, text);
     }
 }
 

@@ -19,10 +19,11 @@ use crate::command::PolicyCommand;
 const CANARY_PERCENT: u8 = 25;
 
 impl Transition<'_> {
+    /// Puts a candidate on trial in shadow mode, in place of any other candidate.
     pub(super) fn begin_trial(
         &mut self,
         version: &str,
-        order: &PolicyCommand,
+        command: &PolicyCommand,
     ) -> Result<(), Rejection> {
         if !self.state.rollout.has_artifact(version) {
             return Err(Rejection::NoSuchArtifact(version.to_owned()));
@@ -32,7 +33,7 @@ impl Transition<'_> {
             Some(trial) => self.drop_candidate(&trial.stage.artifact, "there is a newer one", ""),
             None => {}
         }
-        let suffix = attribution(&order.user, &order.reason);
+        let suffix = attribution(&command.user, &command.reason);
         self.put_on_trial(version, PolicyMode::Shadow, &suffix);
         Ok(())
     }
@@ -85,6 +86,7 @@ impl Transition<'_> {
         self.event("policy.trial", None, None, text);
     }
 
+    /// Also raises the serial number, so that the leader's verdicts on the previous stage are rejected as stale.
     fn set_trial(&mut self, trial: Option<PolicyTrial>) {
         let rollout = Arc::make_mut(&mut self.state.rollout);
         rollout.trial = trial;

@@ -1,4 +1,5 @@
-//! Copies a job's node admission needs into each of its groups, so that the planner only has to look at groups.
+//! Records what a job needs from a node: the agent's capabilities, access for its user, and its pods' constraints.
+//! These needs are copied into each group, so that the planner only has to look at groups.
 
 use std::sync::Arc;
 
@@ -65,6 +66,7 @@ impl Transition<'_> {
 
     /// Applies `change` to a job's current spec and to that of its next attempt.
     pub(in crate::apply) fn amend_spec(&mut self, id: JobId, change: impl Fn(&mut JobSpec)) {
+        // The indexes of pending jobs are keyed by the spec, so the job must leave them while it changes.
         self.state.remove_pending(id);
         if let Some(next) = self.state.next_specs.get_mut(&id) {
             change(Arc::make_mut(next));

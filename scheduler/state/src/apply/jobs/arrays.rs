@@ -1,5 +1,8 @@
-//! Job arrays. Elements are materialised as jobs only shortly before they can start, so that waiting elements cost
-//! nothing.
+//! Expands and cancels job arrays. Elements are materialised as jobs only shortly before they can start, so that
+//! waiting elements cost nothing.
+//!
+//! An element's *index* is the number that the user gave it. Its *position* counts from 0 within the array, and
+//! determines its id.
 
 use std::sync::Arc;
 
@@ -20,8 +23,8 @@ use crate::{ArrayStatus, Job, State};
 const REFILL_THRESHOLD: u32 = MAX_READY_ELEMENTS / 2;
 
 impl Transition<'_> {
-    /// The initial progress record; `None` if the job is not an array.
-    pub(in crate::apply) fn new_array_progress(&self, job: &Job) -> Option<Box<ArrayStatus>> {
+    /// The initial status of an array; `None` if the job is not one.
+    pub(in crate::apply) fn new_array_status(&self, job: &Job) -> Option<Box<ArrayStatus>> {
         let array = job.spec.array.as_ref()?;
         let dependencies = job.spec.starts.after.iter();
         let per_element = dependencies.filter(|after| after.when == DependencyKind::Each);
@@ -43,27 +46,28 @@ impl Transition<'_> {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
         };
-        let Some(mut progress) = array.array.clone() else {
+        let Some(mut status) = array.array.clone() else {
             return;
         };
         let is_blocked = !array.waits_for.is_empty()
             || array.hold.is_some()
             || array.spec.unpinned_image().is_some();
-        if is_blocked || progress.left == 0 {
+        if is_blocked || status.left == 0 {
             return;
         }
-        let held = if progress.has_held {
+        // Held elements cannot start, so they do not count as ready. Counting them takes a scan, hence the flag.
+        let held = if status.has_held {
             count_held(self.state, &array)
         } else {
             0
         };
-        let ready = |progress: &ArrayStatus| {
-            progress
+        let ready_count = |status: &ArrayStatus| {
+            status
                 .live
-                .saturating_sub(progress.placed)
+                .saturating_sub(status.placed)
                 .saturating_sub(held)
         };
-        if ready(&progress) >= REFILL_THRESHOLD {
+        if ready_count(&status) >= REFILL_THRESHOLD {
             return;
         }
         let Some(spec) = &array.spec.array else {
@@ -72,28 +76,28 @@ impl Transition<'_> {
 
         let shared_spec = element_spec(&array.spec);
         let mut created = Vec::new();
-        let needs_more = |progress: &ArrayStatus| {
-            ready(progress) < MAX_READY_ELEMENTS && progress.is_below_limit()
+        let needs_more = |status: &ArrayStatus| {
+            ready_count(status) < MAX_READY_ELEMENTS && status.is_below_limit()
         };
-        while progress.left > 0 && needs_more(&progress) {
-            let position = progress.next;
-            progress.next = progress.next.saturating_add(1);
-            if progress.skipped.position(position).is_some() {
+        while status.left > 0 && needs_more(&status) {
+            let position = status.next;
+            status.next = status.next.saturating_add(1);
+            if status.skipped.position(position).is_some() {
                 continue;
             }
             let Some(index) = spec.indices.index_at(position) else {
                 break;
             };
             let element =
-                self.materialise_element(&array, &shared_spec, &mut progress, position, index);
-            created.push((element, element_dependencies(&progress, index)));
+                self.materialise_element(&array, &shared_spec, &mut status, position, index);
+            created.push((element, element_dependencies(&status, index)));
         }
-        if progress.next >= spec.len() {
-            progress.skipped = IndexRanges::default();
+        if status.next >= spec.len() {
+            status.skipped = IndexRanges::default();
         }
 
         if let Some(array) = self.state.job_mut(id) {
-            array.array = Some(progress);
+            array.array = Some(status);
         }
         for (element, waits_for) in created {
             self.state.set_waits_for(element, waits_for);
@@ -106,12 +110,12 @@ impl Transition<'_> {
         &mut self,
         array: &Job,
         spec: &Arc<JobSpec>,
-        progress: &mut ArrayStatus,
+        status: &mut ArrayStatus,
         position: u32,
         index: u32,
     ) -> JobId {
-        progress.left -= 1;
-        progress.live += 1;
+        status.left -= 1;
+        status.live += 1;
         let id = array.element_at(position);
         let mut job = Job::new(id, Arc::clone(spec), array.submitted_ms);
         job.element = Some(ArrayElement {
@@ -120,7 +124,7 @@ impl Transition<'_> {
         });
         job.not_before_ms = array.not_before_ms;
         job.unblocked_ms = array.unblocked_ms;
-        if progress.has_values
+        if status.has_values
             && let Some(array_spec) = &array.spec.array
             && !array_spec.axes.is_empty()
         {
@@ -143,8 +147,8 @@ impl Transition<'_> {
     pub(super) fn materialise_on_demand(&mut self, id: JobId) -> Result<(), Rejection> {
         let (array, _) = self.state.array_of(id).ok_or(Rejection::NoSuchJob(id))?;
         let is_blocked = !array.waits_for.is_empty() || array.spec.unpinned_image().is_some();
-        let progress = array.array.as_ref();
-        if is_blocked || progress.is_some_and(|progress| !progress.is_below_limit()) {
+        let status = array.array.as_ref();
+        if is_blocked || status.is_some_and(|status| !status.is_below_limit()) {
             return Err(Rejection::ElementNotEligible(self.state.label(id)));
         }
         self.force_materialise(id)
@@ -156,19 +160,20 @@ impl Transition<'_> {
             let index = array.spec.array.as_ref()?.indices.index_at(position)?;
             Some((Arc::clone(array), array.array.clone()?, position, index))
         });
-        let (array, mut progress, position, index) = found.ok_or(Rejection::NoSuchJob(id))?;
+        let (array, mut status, position, index) = found.ok_or(Rejection::NoSuchJob(id))?;
         if self.state.jobs.len() >= self.max_unfinished() {
             return Err(Rejection::QueueFull(self.max_unfinished()));
         }
 
         let spec = element_spec(&array.spec);
-        self.materialise_element(&array, &spec, &mut progress, position, index);
-        let waits_for = element_dependencies(&progress, index);
-        let mut skipped: Vec<_> = progress.skipped.iter().chain([position]).collect();
+        self.materialise_element(&array, &spec, &mut status, position, index);
+        let waits_for = element_dependencies(&status, index);
+        // `expand_array` must not create this element a second time.
+        let mut skipped: Vec<_> = status.skipped.iter().chain([position]).collect();
         skipped.sort_unstable();
-        progress.skipped = IndexRanges::from_sorted(skipped);
+        status.skipped = IndexRanges::from_sorted(skipped);
         if let Some(array) = self.state.job_mut(array.id) {
-            array.array = Some(progress);
+            array.array = Some(status);
         }
         self.state.set_waits_for(id, waits_for);
         if let Some(hold) = array.hold.clone() {
@@ -180,7 +185,7 @@ impl Transition<'_> {
     /// Updates the array of an element that was just placed.
     pub(in crate::apply) fn on_element_started(&mut self, element: JobId) {
         let now = self.now();
-        self.update_parent_array(element, |progress| progress.placed += 1);
+        self.update_parent_array(element, |status| status.placed += 1);
         let member = self.state.jobs.get(&element).and_then(|job| job.element);
         let Some(array) = member.and_then(|member| self.state.job_mut(member.array)) else {
             return;
@@ -192,7 +197,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Applies `change` to the progress of a job's array. Does nothing for a job that is not an element.
+    /// Applies `change` to the status of a job's array. Does nothing for a job that is not an element.
     pub(in crate::apply) fn update_parent_array(
         &mut self,
         job: JobId,
@@ -202,8 +207,8 @@ impl Transition<'_> {
             return;
         };
         let array = self.state.job_mut(element.array);
-        if let Some(progress) = array.and_then(|array| array.array.as_mut()) {
-            change(progress);
+        if let Some(status) = array.and_then(|array| array.array.as_mut()) {
+            change(status);
             self.arrays_due.insert(element.array);
         }
     }
@@ -218,12 +223,12 @@ impl Transition<'_> {
             return;
         };
         let max_failures = job.spec.array.as_ref().map_or(0, |spec| spec.max_failures);
-        let progress = job.array.as_ref();
-        let Some(progress) = progress.filter(|progress| progress.is_finished()) else {
+        let status = job.array.as_ref();
+        let Some(status) = status.filter(|status| status.is_finished()) else {
             return;
         };
-        let outcome = progress.outcome();
-        let reason = progress.final_reason(&progress.failed_indices(), max_failures);
+        let outcome = status.outcome();
+        let reason = status.final_reason(&status.failed_indices(), max_failures);
         self.finish_job(id, outcome, reason);
     }
 
@@ -232,7 +237,7 @@ impl Transition<'_> {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
         };
-        let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
+        let (Some(spec), Some(status)) = (&array.spec.array, &array.array) else {
             return;
         };
         if spec.max_failures == 0 {
@@ -244,7 +249,7 @@ impl Transition<'_> {
             )
         };
         let retrying = element_ids(self.state, &array, has_failed);
-        let may_reach = retrying.len() + progress.failures() as usize >= spec.max_failures as usize;
+        let may_reach = retrying.len() + status.failures() as usize >= spec.max_failures as usize;
         if retrying.is_empty() || !may_reach {
             return;
         }
@@ -253,7 +258,7 @@ impl Transition<'_> {
             job: retrying[0],
             when: DependencyKind::Any,
         };
-        let is_unstarted = |job: &Job| job.epoch.0 == 0 && job.is_pending();
+        let is_unstarted = |job: &Job| has_never_started(job) && job.is_pending();
         for element in element_ids(self.state, &array, is_unstarted) {
             self.drop_nomination(element);
             self.state.remove_pending(element);
@@ -266,28 +271,28 @@ impl Transition<'_> {
         let Some(array) = self.state.jobs.get(&id).cloned() else {
             return;
         };
-        let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
+        let (Some(spec), Some(status)) = (&array.spec.array, &array.array) else {
             return;
         };
-        let has_unplaced = progress.left > 0 || progress.live > progress.placed;
-        if spec.max_failures == 0 || progress.failures() < spec.max_failures || !has_unplaced {
+        let has_unplaced = status.left > 0 || status.live > status.placed;
+        if spec.max_failures == 0 || status.failures() < spec.max_failures || !has_unplaced {
             return;
         }
-        let unstarted = element_ids(self.state, &array, |job| job.epoch.0 == 0);
-        if unstarted.is_empty() && progress.left == 0 {
+        let unstarted = element_ids(self.state, &array, has_never_started);
+        if unstarted.is_empty() && status.left == 0 {
             return;
         }
 
         let text = format!(
             "starts no more elements: {} have failed, and `max_failures` is {}",
-            progress.failures(),
+            status.failures(),
             spec.max_failures
         );
         self.job_event("job.cancelling", id, &text);
         let mut positions = self.cancel_materialised(&array, "", |position| {
             unstarted.binary_search(&array.element_at(position)).is_ok()
         });
-        positions.extend(progress.next..spec.len());
+        positions.extend(status.next..spec.len());
         self.skip_elements(id, positions);
     }
 
@@ -297,12 +302,12 @@ impl Transition<'_> {
             return;
         };
         let count = array.spec.array.as_ref().map_or(0, |spec| spec.len());
-        let next = array.array.as_ref().map_or(0, |progress| progress.next);
+        let next = array.array.as_ref().map_or(0, |status| status.next);
         let text = format!("is being cancelled{}", by_user(user));
         self.job_event("job.cancelling", id, &text);
-        let progress = self.state.job_mut(id).and_then(|job| job.array.as_mut());
-        if let Some(progress) = progress {
-            progress.stops = true;
+        let status = self.state.job_mut(id).and_then(|job| job.array.as_mut());
+        if let Some(status) = status {
+            status.stops = true;
         }
         let mut positions = self.cancel_materialised(&array, user, |_| true);
         positions.extend(next..count);
@@ -318,7 +323,7 @@ impl Transition<'_> {
         user: &str,
     ) -> Result<(), Rejection> {
         let array = Arc::clone(self.require_job(id)?);
-        let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
+        let (Some(spec), Some(status)) = (&array.spec.array, &array.array) else {
             return Err(Rejection::NotAnArray(id));
         };
         let positions = indices
@@ -332,7 +337,7 @@ impl Transition<'_> {
 
         let text = format!("elements {indices} are being cancelled{}", by_user(user));
         self.job_event("job.cancelling", id, &text);
-        let is_unexpanded = |position: &u32| *position >= progress.next;
+        let is_unexpanded = |position: &u32| *position >= status.next;
         let is_selected = |position: u32| positions.binary_search(&position).is_ok();
         let mut waiting = self.cancel_materialised(&array, user, is_selected);
         waiting.extend(positions.iter().copied().filter(is_unexpanded));
@@ -355,8 +360,10 @@ impl Transition<'_> {
         let mut waiting = Vec::new();
         for element in selected {
             let job = self.state.job(element);
-            let is_unstarted = job.is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
-            let skipped = array.array.as_ref().map(|progress| &progress.skipped);
+            let is_unstarted =
+                job.is_some_and(|job| has_never_started(job) && job.attempt.is_none());
+            // An element materialised on demand is in `skipped` already, so `skip_elements` would not count it.
+            let skipped = array.array.as_ref().map(|status| &status.skipped);
             let was_on_demand =
                 skipped.is_some_and(|skipped| skipped.position(position(element)).is_some());
             if is_unstarted && !was_on_demand {
@@ -374,9 +381,9 @@ impl Transition<'_> {
     fn dematerialise(&mut self, element: JobId) {
         self.drop_nomination(element);
         self.state.remove_pending(element);
-        self.update_parent_array(element, |progress| {
-            progress.live = progress.live.saturating_sub(1);
-            progress.left = progress.left.saturating_add(1);
+        self.update_parent_array(element, |status| {
+            status.live = status.live.saturating_sub(1);
+            status.left = status.left.saturating_add(1);
         });
         self.state.unindex_job(element);
         self.state.jobs.remove(&element);
@@ -389,24 +396,24 @@ impl Transition<'_> {
             return;
         };
         let total = array.spec.array.as_ref().map(|spec| spec.len());
-        let Some(progress) = &mut array.array else {
+        let Some(status) = &mut array.array else {
             return;
         };
-        let is_new = |position: &u32| progress.skipped.position(*position).is_none();
+        let is_new = |position: &u32| status.skipped.position(*position).is_none();
         let new: Vec<u32> = positions.into_iter().filter(is_new).collect();
         let count = u32::try_from(new.len()).unwrap_or(u32::MAX);
         if count == 0 {
             return;
         }
-        let mut skipped: Vec<u32> = progress.skipped.iter().chain(new.iter().copied()).collect();
+        let mut skipped: Vec<u32> = status.skipped.iter().chain(new.iter().copied()).collect();
         skipped.sort_unstable();
-        progress.left = progress.left.saturating_sub(count);
-        progress.count_ended(FinalOutcome::Cancelled, count);
-        if progress.left == 0 {
-            progress.next = total.unwrap_or(progress.next);
-            progress.skipped = IndexRanges::default();
+        status.left = status.left.saturating_sub(count);
+        status.count_ended(FinalOutcome::Cancelled, count);
+        if status.left == 0 {
+            status.next = total.unwrap_or(status.next);
+            status.skipped = IndexRanges::default();
         } else {
-            progress.skipped = IndexRanges::from_sorted(skipped);
+            status.skipped = IndexRanges::from_sorted(skipped);
         }
 
         debug_assert!(new[0] <= new[new.len() - 1], "positions must be sorted");
@@ -426,6 +433,10 @@ impl Transition<'_> {
     }
 }
 
+fn has_never_started(job: &Job) -> bool {
+    job.epoch.0 == 0
+}
+
 /// The ids of an array's materialised elements that match `predicate`, in ascending order.
 fn element_ids(state: &State, array: &Job, predicate: impl Fn(&Job) -> bool) -> Vec<JobId> {
     let elements = state.jobs.range(array.element_at(0)..=array.last_element());
@@ -440,9 +451,10 @@ fn count_held(state: &State, array: &Job) -> u32 {
 }
 
 /// The elements of other arrays that element `index` depends on through `each`.
-fn element_dependencies(progress: &ArrayStatus, index: u32) -> Vec<JobDependency> {
-    let dependencies = progress.each.iter().filter_map(|(array, indices)| {
+fn element_dependencies(status: &ArrayStatus, index: u32) -> Vec<JobDependency> {
+    let dependencies = status.each.iter().filter_map(|(array, indices)| {
         let position = indices.position(index)?;
+        // Element ids follow their array's id, as in `Job::element_at`.
         Some(JobDependency {
             job: JobId(array.0.saturating_add(1).saturating_add(position.into())),
             when: DependencyKind::Ok,

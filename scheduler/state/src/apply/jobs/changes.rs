@@ -1,6 +1,6 @@
 //! Dispatches users' changes to submitted jobs, and implements requeueing and admin holds.
 
-use berth_types::cluster_version::RELEASE_0_3;
+use berth_types::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3};
 use berth_types::{AdminChange, AttemptEnd, EvictionCause, JobChange, JobId};
 
 use crate::apply::Rejection;
@@ -10,18 +10,19 @@ use crate::command::JobCommand;
 use crate::{HoldCause, JobHold, JobKind};
 
 impl Transition<'_> {
-    pub(in crate::apply) fn change_job(&mut self, order: &JobCommand) -> Result<(), Rejection> {
-        if self.state.cluster_version < RELEASE_0_3 || !self.state.is_uncreated_element(order.job) {
-            return self.change_existing_job(order);
+    pub(in crate::apply) fn change_job(&mut self, command: &JobCommand) -> Result<(), Rejection> {
+        if self.state.cluster_version < RELEASE_0_3 || !self.state.is_uncreated_element(command.job)
+        {
+            return self.change_existing_job(command);
         }
         // The element must be materialised first. Undo that if the change is rejected.
         let state_before = self.state.clone();
         let arrays_due_before = self.arrays_due.clone();
         let result = self
-            .materialise_on_demand(order.job)
-            .and_then(|()| self.change_existing_job(order));
+            .materialise_on_demand(command.job)
+            .and_then(|()| self.change_existing_job(command));
         if result.is_ok() {
-            self.update_eligibility(order.job);
+            self.update_eligibility(command.job);
         } else {
             *self.state = state_before;
             self.arrays_due = arrays_due_before;
@@ -29,11 +30,12 @@ impl Transition<'_> {
         result
     }
 
-    fn change_existing_job(&mut self, order: &JobCommand) -> Result<(), Rejection> {
-        let job = order.job;
-        let user = order.user.as_str();
+    fn change_existing_job(&mut self, command: &JobCommand) -> Result<(), Rejection> {
+        let job = command.job;
+        let user = command.user.as_str();
+        // An orphan's script still runs, and must be able to report its steps.
         let is_step_change = matches!(
-            order.change,
+            command.change,
             JobChange::Step(_)
                 | JobChange::BeginStep(_)
                 | JobChange::EndStep(..)
@@ -42,7 +44,7 @@ impl Transition<'_> {
         if !is_step_change {
             self.reject_if_orphan(job)?;
         }
-        match &order.change {
+        match &command.change {
             JobChange::Hold => self.hold_job(job, user),
             JobChange::Release => self.release_job(job, user),
             JobChange::Requeue { hold } => self.requeue_job(job, *hold, user),
@@ -73,7 +75,7 @@ impl Transition<'_> {
         change: AdminChange,
         user: &str,
     ) -> Result<(), Rejection> {
-        let is_for_owner =
+        let owner_may_release =
             self.require_job(id)?.spec.user == user || change == AdminChange::HoldForOwner;
         match change {
             AdminChange::Hold | AdminChange::HoldForOwner => self.hold_job(id, user)?,
@@ -84,7 +86,7 @@ impl Transition<'_> {
                 return self.release_job(id, user);
             }
         }
-        let cause = if is_for_owner {
+        let cause = if owner_may_release {
             HoldCause::User
         } else {
             HoldCause::Admin
@@ -93,7 +95,8 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Rejects changes to an orphan, of which too little is known.
+    /// Rejects changes to an orphan: a job that started after the backup from which the cluster was restored. The state
+    /// knows too little about its attempt.
     pub(super) fn reject_if_orphan(&self, id: JobId) -> Result<(), Rejection> {
         if self.state.restored.orphans.contains_key(&id) {
             Err(Rejection::Orphaned(id))
@@ -109,7 +112,7 @@ impl Transition<'_> {
             self.replace_all_replicas(id, user);
             return Ok(());
         }
-        if record.kind().is_array() && self.state.has_guarantees() {
+        if record.kind().is_array() && self.state.cluster_version >= GUARANTEES_SINCE {
             return self.requeue_array(id, hold, user);
         }
         let Some(attempt) = &record.attempt else {

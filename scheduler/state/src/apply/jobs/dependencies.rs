@@ -1,10 +1,11 @@
-//! Job dependencies.
+//! Job dependencies, and the propagation of each job's start and end to whatever waits for it.
 //!
 //! A job keeps a list of its unmet dependencies, which is checked again when one of those jobs starts or ends. If a
 //! dependency can never be met, the job is cancelled or held, as its spec says.
 
 use std::collections::BTreeSet;
 
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::{
     DependencyKind, FinalOutcome, JobDependency, JobId, JobSpec, UnmetDependencyAction,
 };
@@ -54,6 +55,7 @@ impl Transition<'_> {
         // `each` dependencies on arrays are attached to the elements instead.
         let mut dependencies = spec.starts.after.clone();
         dependencies.retain(|after| !is_per_element(after));
+        // Jobs that run one at a time form a chain, in which each waits for the previous one of its name.
         if spec.starts.one_at_a_time {
             let key = (spec.user.clone(), spec.name.clone());
             if let Some(namesakes) = self.state.singletons.get(&key)
@@ -106,11 +108,11 @@ impl Transition<'_> {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
-        let is_given_up = job
+        let is_held_as_unmet = job
             .hold
             .as_ref()
             .is_some_and(|hold| hold.cause == HoldCause::Unmet);
-        if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
+        if job.attempt.is_some() || job.fencing.is_some() || is_held_as_unmet {
             return;
         }
 
@@ -134,6 +136,7 @@ impl Transition<'_> {
                 }
             }
         }
+        // With `one_of`, one met dependency is enough, and the job fails only when none can be met any more.
         if one_of && !met.is_empty() {
             remaining.clear();
         } else if let Some(reason) = unmet
@@ -162,7 +165,7 @@ impl Transition<'_> {
     /// Accounting counts a job as eligible from the end of its last hold or dependency.
     pub(super) fn record_unblocked(&mut self, id: JobId) {
         let now_ms = self.now();
-        if self.state.keeps_requests()
+        if self.state.cluster_version >= REQUESTS_SINCE
             && let Some(job) = self.state.job_mut(id).filter(|job| job.epoch.0 == 0)
         {
             job.unblocked_ms = now_ms;
@@ -211,7 +214,7 @@ impl Transition<'_> {
     /// Propagates job starts and ends to dependents, arrays and services, until nothing is left to do.
     pub(in crate::apply) fn propagate_changes(&mut self) {
         loop {
-            if !self.dependents_due.is_empty() && self.state.keeps_requests() {
+            if !self.dependents_due.is_empty() && self.state.cluster_version >= REQUESTS_SINCE {
                 // Visit each dependent once, or a barrier between two stages of n jobs would take n³ lookups.
                 let changed: BTreeSet<_> = self.dependents_due.drain(..).collect();
                 let dependents = changed
@@ -221,6 +224,7 @@ impl Transition<'_> {
                     self.recheck_dependencies(dependent, Some(&changed));
                 }
             } else if let Some(id) = self.dependents_due.pop() {
+                // Older cluster versions handle one job at a time, and their logs must replay in that order.
                 let dependents = self.state.dependents.get(&id).cloned();
                 for dependent in dependents.into_iter().flatten() {
                     self.update_eligibility(dependent);

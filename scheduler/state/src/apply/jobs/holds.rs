@@ -116,6 +116,7 @@ impl Transition<'_> {
         let elements =
             self.elements_where(job, |element| hold_cause(element) == Some(HoldCause::User));
         if job.hold.is_none() && elements.is_empty() {
+            // Nothing can be released here, but some elements may have an admin hold.
             if self.elements_where(job, Job::is_held_by_admin).is_empty() {
                 return Err(Rejection::NotHeld(id));
             }
@@ -135,6 +136,7 @@ impl Transition<'_> {
             return;
         };
         let cause = job.hold.take().map(|hold| hold.cause);
+        // Reset the counts that detect a requeue loop, or the job would soon be held again.
         job.short_runs = 0;
         job.requeues = 0;
         if cause.is_some() {

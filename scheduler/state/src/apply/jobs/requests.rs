@@ -1,4 +1,5 @@
-//! Keeps the [resolved](crate::resolve) specs of jobs in step with queues, reservations and nodes.
+//! Keeps the [resolved](crate::resolve) specs of jobs in step with queues, reservations and nodes, and moves jobs
+//! between the queues that they name.
 
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ impl Transition<'_> {
         ids
     }
 
+    /// Stores what a job originally requested in its spec, unless the spec has that already.
     pub(super) fn record_request(&mut self, id: JobId) {
         if self.state.keeps_requests()
             && let Some(job) = self.state.job(id)
@@ -41,14 +43,15 @@ impl Transition<'_> {
         }
     }
 
-    /// Resolves the requests of jobs that have stayed in their queues again.
+    /// Resolves the requests of these jobs again, each in its current queue.
     pub(in crate::apply) fn resolve_jobs(&mut self, ids: impl IntoIterator<Item = JobId>) {
         for id in ids {
             self.resolve_job(id, false);
         }
     }
 
-    /// Resolves a job's request again. See [`resolve::renewed_spec`].
+    /// Resolves a job's request again. `was_moved` means that a user has just changed its queue; see
+    /// [`resolve::renewed_spec`].
     pub(in crate::apply) fn resolve_job(&mut self, id: JobId, was_moved: bool) {
         let Some(job) = self.state.job(id).cloned() else {
             return;
@@ -77,7 +80,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Resolves the layouts that fitted no nodes again, after a node has joined or changed.
+    /// After a change of nodes, resolves the jobs whose task layouts fit no nodes, since another size may fit now.
     pub(in crate::apply) fn resize_layouts(&mut self) {
         let groups = self.state.request_groups.iter().filter(|(request, _)| {
             request.has_layout() && can_ever_fit(self.state, request.spec()).is_err()

@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use berth_types::cluster_version::GUARANTEES_SINCE;
 use berth_types::{Attempt, JobId, JobSpec};
 
 use crate::apply::attempts::lifecycle::by_user;
@@ -27,7 +28,7 @@ impl Transition<'_> {
         let old_spec = self.state.next_spec(record);
         let new_spec = scaled_spec(old_spec, group, workers.clone(), self.state.cluster_version)?;
         let is_unchanged = new_spec == **old_spec;
-        if self.state.has_guarantees() {
+        if self.state.cluster_version >= GUARANTEES_SINCE {
             // The first id is the job's own.
             for element in self.state.with_children(record).into_iter().skip(1) {
                 // An orphan is refused, and keeps its size.

@@ -1,8 +1,8 @@
-//! Records the steps of an attempt, and queues signals for them.
+//! Records the Slurm steps of an attempt (its batch script and each `srun`), ends allocations, and queues signals.
 
 use std::sync::Arc;
 
-use berth_types::cluster_version::RELEASE_0_3;
+use berth_types::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::units::pluralise;
 use berth_types::{
@@ -41,7 +41,7 @@ impl Transition<'_> {
         if job.steps().any(|other| other.key == step.key) {
             return Ok(());
         }
-        // Nodes do not report the group of an orphan's task.
+        // An orphan's attempt is rebuilt from nodes' reports after a restore, and those lack each task's group.
         if job.spec.groups.len() > 1 {
             self.reject_if_orphan(id)?;
         }
@@ -65,13 +65,14 @@ impl Transition<'_> {
 
         let started_ms = self.now();
         // Older masters would drop these fields.
-        let (time_limit_ms, mem_bytes) = if self.state.keeps_requests() {
+        let (time_limit_ms, mem_bytes) = if self.state.cluster_version >= REQUESTS_SINCE {
             (step.time_limit_ms, step.mem_bytes)
         } else {
             (0, 0)
         };
         if let Some(batch) = self.batch_mut(id) {
             let number = batch.next_step;
+            // `SCRIPT_STEP` is reserved for the batch script.
             batch.next_step = number.saturating_add(1).min(SCRIPT_STEP - 1);
             batch.add_step(StepRecord {
                 number,
@@ -91,7 +92,7 @@ impl Transition<'_> {
     }
 
     fn step_event(&mut self, id: JobId, text: &str) {
-        if self.state.has_guarantees() {
+        if self.state.cluster_version >= GUARANTEES_SINCE {
             self.job_event("job.step", id, text);
         }
     }
@@ -104,7 +105,7 @@ impl Transition<'_> {
         exit: StepExit,
     ) -> Result<(), Rejection> {
         let job = self.require_job(id)?;
-        let ends_job = job.spec.is_held_for(AllocationKind::Step);
+        let is_single_step_job = job.spec.is_held_for(AllocationKind::Step);
         let is_target = |step: &StepRecord| {
             step.key == key && step.exit.is_none() && step.number != SCRIPT_STEP
         };
@@ -115,7 +116,7 @@ impl Transition<'_> {
         let number = step.number;
         self.close_step(id, index, exit);
         self.step_event(id, &format!("step {number} {}", exit.describe()));
-        if ends_job && number == 0 {
+        if is_single_step_job && number == 0 {
             self.end_attempt_with(id, epoch, exit);
         }
         Ok(())
@@ -161,6 +162,7 @@ impl Transition<'_> {
         let spec = &self.require_job(id)?.spec;
         let ends_with_caller =
             spec.is_held_for(AllocationKind::Caller) || spec.is_held_for(AllocationKind::Step);
+        // The spec of a job that the backup lacked is a placeholder, which does not say how the job ends.
         if !ends_with_caller && !spec.is_orphan_stub() {
             let problem = "the job ends with its own command";
             let error = ValidationError::new("finish", problem, "cancel it instead");
@@ -219,6 +221,7 @@ impl Transition<'_> {
 
     /// Closes the script's step when rank 0 has exited.
     pub(in crate::apply) fn end_script(&mut self, id: JobId, task_exit: &TaskExit) {
+        // After a node fault, the exit code says nothing about the script.
         if task_exit.node_fault {
             return;
         }
@@ -229,6 +232,7 @@ impl Transition<'_> {
         let Some(index) = job.steps().position(is_script) else {
             return;
         };
+        // A negative code stands for a failure without a code of its own.
         let code = u32::try_from(task_exit.code).unwrap_or(1);
         let signal = code.saturating_sub(SIGNAL_EXIT_BASE);
         let was_signalled =

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::{FinalOutcome, JobId, JobSpec, QueueLimits, ValidationError};
 
 use crate::apply::Rejection;
@@ -16,7 +17,7 @@ const RUNNING_HEADROOM: usize = 200_000;
 
 impl Transition<'_> {
     pub(in crate::apply) fn max_unfinished(&self) -> usize {
-        if self.state.keeps_requests() {
+        if self.state.cluster_version >= REQUESTS_SINCE {
             MAX_UNFINISHED + RUNNING_HEADROOM
         } else {
             MAX_UNFINISHED
@@ -46,7 +47,7 @@ impl Transition<'_> {
             return Err(Rejection::QueueFull(self.max_unfinished()));
         }
         self.check_submit_limits([spec])?;
-        self.check_payload_pieces(spec)?;
+        self.check_script_chunks(spec)?;
         self.check_dependencies(&spec.starts.after)?;
 
         let id = JobId(self.state.next_job.max(1));
@@ -66,9 +67,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Checks that the script pieces that the leader omitted as duplicates are still stored. The last job that used one
+    /// Checks that the script chunks that the leader omitted as duplicates are still stored. The last job that used one
     /// may have ended since.
-    pub(super) fn check_payload_pieces(&self, spec: &JobSpec) -> Result<(), Rejection> {
+    pub(super) fn check_script_chunks(&self, spec: &JobSpec) -> Result<(), Rejection> {
         if let Some(batch) = &spec.batch
             && !self.state.script_chunks.has_all(&batch.payload)
         {
@@ -87,6 +88,7 @@ impl Transition<'_> {
         if inherits_from_queue {
             is_resolved || self.state.keeps_requests()
         } else {
+            // The queue contributes nothing now, but it may have when the spec was resolved.
             is_resolved && !is_plain_and_current(self.state, spec)
         }
     }
@@ -95,8 +97,9 @@ impl Transition<'_> {
     pub(super) fn create_job(&mut self, id: JobId, spec: &Arc<JobSpec>) {
         self.state.next_job = spec.next_free_id(id).0;
         let mut job = Job::new(id, self.with_admission_needs(spec), self.now());
+        let was_moved = false;
         if self.may_be_outdated(spec)
-            && let Some(renewed) = renewed_spec(self.state, &job, &job.spec, false)
+            && let Some(renewed) = renewed_spec(self.state, &job, &job.spec, was_moved)
         {
             job.spec = Arc::new(renewed);
         }
@@ -108,7 +111,7 @@ impl Transition<'_> {
         }
         self.inherit_checkpoints(&mut job);
         self.state.share_spec(&mut job);
-        job.array = self.new_array_progress(&job);
+        job.array = self.new_array_status(&job);
         self.init_service(&mut job);
         job.not_before_ms = spec.starts.begin_ms;
 

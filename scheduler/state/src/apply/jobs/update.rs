@@ -1,8 +1,12 @@
 //! Applies updates to a job's settings atomically.
+//!
+//! An update's *amendment* (such as a new priority) applies at any time. Its *revision* (such as a new queue, start
+//! time or dependencies) applies only while the job is not running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::units::exact_duration;
 use berth_types::{
     DependencyKind, DependencyUpdate, JobId, JobSpec, JobUpdate, PendingJobUpdate, ValidationError,
@@ -33,7 +37,7 @@ impl Transition<'_> {
         let parent = self.require_job(id)?;
         self.check_update(parent, update)?;
         let ids = self.state.with_children(parent);
-        if self.state.keeps_requests() {
+        if self.state.cluster_version >= REQUESTS_SINCE {
             self.check_children(parent, &ids, update)?;
         }
 
@@ -41,7 +45,7 @@ impl Transition<'_> {
             for job in &ids {
                 self.amend_spec(*job, |spec| amendment.apply(spec));
             }
-            // The job could otherwise take its priority along to a queue that does not allow it.
+            // Record whether an admin set the priority, or the job could take it along to a queue that forbids it.
             let queues = self.state.queues.values();
             let mut limits = queues.filter_map(|queue| queue.limits.as_ref());
             if amendment.priority.is_some() && limits.any(|limits| limits.admins_raise) {
@@ -79,7 +83,7 @@ impl Transition<'_> {
         ids: &[JobId],
         update: &JobUpdate,
     ) -> Result<(), Rejection> {
-        let in_place = JobUpdate {
+        let child_update = JobUpdate {
             revision: None,
             array_limit: None,
             ..update.clone()
@@ -90,7 +94,7 @@ impl Transition<'_> {
             let is_elsewhere = job.spec.queue != parent.spec.queue || revision.is_some();
             let moves_along = is_move && is_unplaced(job);
             if job.id != parent.id && is_elsewhere && !moves_along {
-                self.check_update(job, &in_place)?;
+                self.check_update(job, &child_update)?;
             }
         }
         Ok(())
@@ -109,25 +113,7 @@ impl Transition<'_> {
         };
 
         if let Some(revision) = &update.revision {
-            if !is_unplaced(job) {
-                return Err(Rejection::AlreadyStarted(job.id));
-            }
-            match job.kind() {
-                JobKind::Command
-                | JobKind::CommandArray
-                | JobKind::Script
-                | JobKind::ScriptArray
-                | JobKind::Allocation => {}
-                JobKind::Service | JobKind::Replica | JobKind::Pods => {
-                    let problem =
-                        "the queue, start time and dependencies of services and pods are fixed";
-                    errors.push(ValidationError::new("job", problem, "submit it again"));
-                }
-            }
-            if let Some(after) = &revision.after {
-                self.check_dependencies(&after.jobs)?;
-                errors.extend(self.dependency_error(job, after));
-            }
+            errors.extend(self.check_revision(job, revision)?);
         }
 
         let limits = self.state.limits_for(&spec);
@@ -164,6 +150,35 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Rejects a revision that the job's state rules out, and otherwise returns its validation errors.
+    fn check_revision(
+        &self,
+        job: &Job,
+        revision: &PendingJobUpdate,
+    ) -> Result<Vec<ValidationError>, Rejection> {
+        if !is_unplaced(job) {
+            return Err(Rejection::AlreadyStarted(job.id));
+        }
+        let mut errors = Vec::new();
+        match job.kind() {
+            JobKind::Command
+            | JobKind::CommandArray
+            | JobKind::Script
+            | JobKind::ScriptArray
+            | JobKind::Allocation => {}
+            JobKind::Service | JobKind::Replica | JobKind::Pods => {
+                let problem =
+                    "the queue, start time and dependencies of services and pods are fixed";
+                errors.push(ValidationError::new("job", problem, "submit it again"));
+            }
+        }
+        if let Some(after) = &revision.after {
+            self.check_dependencies(&after.jobs)?;
+            errors.extend(self.dependency_error(job, after));
+        }
+        Ok(errors)
+    }
+
     /// Returns why a non-admin may not make this update. If it moves the job, the leader has done the remaining checks.
     fn privilege_error(
         &self,
@@ -171,7 +186,7 @@ impl Transition<'_> {
         spec: &JobSpec,
         update: &JobUpdate,
     ) -> Option<ValidationError> {
-        if update.by_admin || !self.state.keeps_requests() {
+        if update.by_admin || self.state.cluster_version < REQUESTS_SINCE {
             return None;
         }
         if spec.priority > job.spec.priority
@@ -190,6 +205,7 @@ impl Transition<'_> {
         None
     }
 
+    /// Sets the time limit of `ids`, which are job `id` and its children.
     fn set_time_limit(&mut self, id: JobId, ids: &[JobId], limit_ms: u64, user: &str) {
         let update = JobUpdate {
             time_limit_ms: Some(limit_ms),
@@ -210,7 +226,7 @@ impl Transition<'_> {
             };
             if is_limited {
                 self.amend_spec(job.id, |spec| update.apply(spec));
-                self.resolve_job(job.id, false);
+                self.resolve_jobs([job.id]);
                 let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
                 self.touched_nodes
                     .extend(tasks.map(|task| task.placement.node));
@@ -246,12 +262,14 @@ impl Transition<'_> {
         revision.apply(&mut spec);
         self.replace_spec(&before, Arc::new(spec));
         self.resolve_job(id, revision.queue.is_some());
+        // `update_eligibility` makes the job pending again, unless a new dependency blocks it.
         self.state.remove_pending(id);
         let Some(job) = self.state.job_mut(id) else {
             return;
         };
         job.not_before_ms = revision.begin_ms.unwrap_or(job.not_before_ms);
         if let Some(after) = &revision.after {
+            // The new dependencies replace all earlier ones, including unsatisfiable and element-wise ones.
             job.hold.take_if(|hold| hold.cause == HoldCause::Unmet);
             if let Some(progress) = &mut job.array {
                 progress.each.clear();

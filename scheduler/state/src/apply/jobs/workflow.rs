@@ -1,4 +1,5 @@
-//! Accepts workflows. All jobs are validated before the first one is created.
+//! Accepts workflows: sets of jobs that depend on each other by name. All jobs are validated before the first one is
+//! created.
 
 use std::sync::Arc;
 
@@ -14,12 +15,12 @@ impl Transition<'_> {
     /// Accepts all jobs or none. Returns the smallest id, and whether the submission is a duplicate.
     pub(in crate::apply) fn submit_workflow(
         &mut self,
-        order: &WorkflowSubmission,
+        submission: &WorkflowSubmission,
     ) -> Result<(JobId, bool), Rejection> {
-        if let Some(first) = self.look_up_key(order.key, order.hash)? {
+        if let Some(first) = self.look_up_key(submission.key, submission.hash)? {
             return Ok((first, true));
         }
-        let workflow = &order.workflow;
+        let workflow = &submission.workflow;
         let graph = workflow.graph().map_err(Rejection::BadSpec)?;
         if self.state.jobs.len().saturating_add(workflow.jobs.len()) > self.max_unfinished() {
             return Err(Rejection::QueueFull(self.max_unfinished()));
@@ -29,11 +30,11 @@ impl Transition<'_> {
         let linked = graph
             .order
             .iter()
-            .map(|index| self.link_workflow_job(order, &graph, &ids, *index));
+            .map(|index| self.link_workflow_job(submission, &graph, &ids, *index));
         let specs: Vec<Arc<JobSpec>> = linked.collect::<Result<_, _>>()?;
         self.check_submit_limits(&specs)?;
 
-        self.remember_key(order.key, order.hash, first);
+        self.remember_key(submission.key, submission.hash, first);
         for (index, spec) in graph.order.iter().zip(&specs) {
             self.create_job(ids[*index], spec);
             self.propagate_changes();
@@ -44,19 +45,19 @@ impl Transition<'_> {
     /// Returns the validated spec of one job, with named dependencies resolved to ids.
     fn link_workflow_job(
         &self,
-        order: &WorkflowSubmission,
+        submission: &WorkflowSubmission,
         graph: &WorkflowGraph,
         ids: &[JobId],
         index: usize,
     ) -> Result<Arc<JobSpec>, Rejection> {
-        let workflow = &order.workflow;
+        let workflow = &submission.workflow;
         let job = &workflow.jobs[index];
         let mut spec = JobSpec::clone(&job.spec);
-        self.check_payload_pieces(&spec)?;
+        self.check_script_chunks(&spec)?;
         // Dependencies by id must refer to existing jobs, not to those of this workflow.
         self.check_dependencies(&spec.starts.after)?;
 
-        let is_lenient =
+        let tolerates_unknown_ids =
             JobKind::from_spec(&spec).is_slurm() && self.state.cluster_version >= RELEASE_0_3;
         let mut is_one_met = false;
         for (after, target) in job.after.iter().zip(&graph.edges[index]) {
@@ -66,7 +67,8 @@ impl Transition<'_> {
                 spec.starts.after.push(JobDependency { job, when });
                 continue;
             }
-            let Some(&earlier) = order.earlier.get(&after.name) else {
+            // The name refers to a job outside the workflow.
+            let Some(&earlier) = submission.earlier.get(&after.name) else {
                 return Err(Rejection::NoSuchName(after.name.clone()));
             };
             let dependency = JobDependency { job: earlier, when };
@@ -74,14 +76,14 @@ impl Transition<'_> {
             let ignores_outcome = matches!(when, DependencyKind::Any | DependencyKind::Started);
             match self.check_dependencies(&[dependency]) {
                 Ok(()) => spec.starts.after.push(dependency),
-                Err(_) if is_lenient && ignores_outcome => is_one_met = true,
+                Err(_) if tolerates_unknown_ids && ignores_outcome => is_one_met = true,
                 Err(rejection) => return Err(rejection),
             }
         }
         if is_one_met && spec.starts.one_of {
             spec.starts.after.clear();
         }
-        spec.starts.workflow = workflow.id(order.key);
+        spec.starts.workflow = workflow.id(submission.key);
 
         let errors = spec.validate_for_version(self.state.cluster_version);
         if errors.is_empty() {

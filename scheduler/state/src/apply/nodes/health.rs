@@ -10,27 +10,24 @@
 //! | a node that was taken out by hand, or that needs an operator | move at their next checkpoint, not charged |
 //! | a node that cools down because tasks fail there | may finish |
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::{
     AttemptEnd, AttemptPhase, HealthEvidence, HealthFinding, HealthOrder, HealthStage, JobId,
-    NodeId, Rank, TaskExit, TaskPlacement,
+    NodeId, TaskPlacement,
 };
 
 use crate::Job;
+use crate::apply::Rejection;
 use crate::apply::attempts::completion::may_run_again;
 use crate::apply::attempts::lifecycle::will_run_again;
-use crate::apply::attempts::tasks::NO_EXIT_CODE;
-use crate::apply::transition::{Transition, is_ended, is_stopping, task_of, truncate_reason};
-use crate::apply::{EXIT_REQUEUE, Rejection};
-use crate::health::failures::{self, TaskFailure};
+use crate::apply::transition::{Transition, is_ended, is_stopping, truncate_reason};
 use crate::health::{HealthEffect, HealthRecord, cooldown_policy};
 
 /// Health points per loss of contact. The seventh within hours quarantines the node; fewer may be the network's fault.
 const LOSS_POINTS: u32 = 150;
-/// From this cluster version on, returning hardware that is being tested keeps the running test. Earlier versions
-/// restart it, so rapidly repeated orders keep the node out of service for ever.
+/// From this cluster version on, an order to return hardware leaves a running health test alone. Earlier versions
+/// restart the test, so rapidly repeated orders keep the node out of service for ever.
 const KEEP_RUNNING_TEST_SINCE: u32 = 5;
 
 impl Transition<'_> {
@@ -76,6 +73,7 @@ impl Transition<'_> {
                 }
             }
             HealthEffect::Machine(reason) => {
+                // This fault needs an operator, so the quarantine has no timer, like one that an operator orders.
                 let machine = self.health_mut(node, None);
                 machine.log_evidence(&reason, now);
                 machine.quarantine_by_hand(&reason, now);
@@ -84,13 +82,14 @@ impl Transition<'_> {
         }
     }
 
-    fn health_mut(&mut self, node: NodeId, gpu: Option<u16>) -> &mut HealthRecord {
+    /// Gets or creates the record of a GPU, or of the whole node if `gpu` is `None`.
+    pub(super) fn health_mut(&mut self, node: NodeId, gpu: Option<u16>) -> &mut HealthRecord {
         let health = self.state.health.get_or_default(node);
         Arc::make_mut(health).record_mut(gpu)
     }
 
     /// Emits an event for a new health stage, and updates derived state.
-    fn on_health_changed(&mut self, node: NodeId, gpu: Option<u16>, reason: &str) {
+    pub(super) fn on_health_changed(&mut self, node: NodeId, gpu: Option<u16>, reason: &str) {
         let stage = self.health_mut(node, gpu).stage;
         if !stage.is_usable() {
             self.drop_nominations_on(node);
@@ -130,6 +129,7 @@ impl Transition<'_> {
                 continue;
             };
             let is_affected = |p: &TaskPlacement| p.node == node && uses_gpu(p, gpu);
+            // If a Kubernetes device plugin picked the job's GPUs, it is unknown whether they include this one.
             if !has_live_task(job, is_affected) || !self.state.has_exact_gpus(job, node) {
                 self.cancel_speculations_if(id, "its GPU has failed", is_affected);
                 continue;
@@ -217,6 +217,7 @@ impl Transition<'_> {
             self.touched_nodes.insert(node);
             let health = self.health_mut(node, gpu);
             if health.stage != before {
+                // The stored reason begins with the stage, which the event names anyway.
                 let reason = health.reason().to_owned();
                 let reason = reason.split_once(": ").map_or("", |(_, reason)| reason);
                 self.on_health_changed(node, gpu, reason);
@@ -249,153 +250,6 @@ impl Transition<'_> {
         machine.add_points(LOSS_POINTS, reason, cooldown_policy(None), now);
         if machine.stage != before {
             self.on_health_changed(node, None, reason);
-        }
-    }
-
-    /// Returns the attempt's end if one of a failed task's GPUs is to blame. Otherwise counts the failure against the
-    /// node.
-    pub(in crate::apply) fn blame_hardware(
-        &mut self,
-        job: JobId,
-        rank: Rank,
-        exit: &TaskExit,
-    ) -> Option<AttemptEnd> {
-        let failed = self.state.jobs.get(&job)?;
-        if is_stopping(failed.attempt.as_deref()?) {
-            return None;
-        }
-        let placement = &task_of(failed, rank)?.placement;
-        let node = placement.node;
-        if self.state.has_exact_gpus(failed, node)
-            && let Some((gpu, reason)) = self.gpu_to_blame(placement, exit)
-        {
-            // A job that may run only once has not had its run.
-            let has_not_run = exit.node_fault && exit.code == NO_EXIT_CODE;
-            if has_not_run && failed.spec.runs_once() && self.state.keeps_requests() {
-                return Some(AttemptEnd::NotStarted { reason });
-            }
-            return Some(AttemptEnd::GpuFault { node, gpu, reason });
-        }
-        if exit.code != EXIT_REQUEUE {
-            self.record_task_failure(job, node, exit.node_fault);
-        }
-        None
-    }
-
-    /// The first of a task's GPUs that explains its failure, with the evidence against it.
-    fn gpu_to_blame(&self, placement: &TaskPlacement, exit: &TaskExit) -> Option<(u16, String)> {
-        let health = self.state.health.get(&placement.node)?;
-        placement.gpus.iter().find_map(|share| {
-            let record = health.gpus.get(&share.gpu)?;
-            // A task that found its GPU occupied is no evidence against the node.
-            let was_occupied = exit.node_fault && record.is_occupied();
-            let is_to_blame = record.is_to_blame(self.now()) || was_occupied;
-            is_to_blame.then(|| (share.gpu, record.latest_evidence().to_owned()))
-        })
-    }
-
-    /// The nodes of a job's past attempts, without those in `except`.
-    fn other_past_nodes(&self, job: JobId, except: &[NodeId]) -> BTreeSet<NodeId> {
-        let past = self.state.job(job).map(|job| job.past.as_slice());
-        let nodes = past.unwrap_or_default().iter().flat_map(|past| &past.nodes);
-        nodes.copied().filter(|id| !except.contains(id)).collect()
-    }
-
-    fn record_task_failure(&mut self, job: JobId, node: NodeId, not_started: bool) {
-        // A job that fails on several nodes is itself to blame, so its failures there are withdrawn. That does not
-        // apply to failed starts.
-        let mut failed_elsewhere = false;
-        for other in self.other_past_nodes(job, &[node]) {
-            let Some(health) = self.state.health.get_mut(&other) else {
-                continue;
-            };
-            let is_same_job = |f: &TaskFailure| f.job == job && !f.not_started;
-            if !not_started && health.failures.iter().any(is_same_job) {
-                failed_elsewhere = true;
-                Arc::make_mut(health).failures.retain(|f| !is_same_job(f));
-            }
-        }
-        if failed_elsewhere {
-            return;
-        }
-
-        let (user, program) = match self.state.job(job) {
-            Some(job) if self.state.cluster_version >= failures::SEVERAL_USERS_SINCE => {
-                (job.spec.user.clone(), failures::program_of(&job.spec))
-            }
-            _ => (String::new(), String::new()),
-        };
-        let failure = TaskFailure {
-            job,
-            at_ms: self.now(),
-            not_started,
-            user,
-            program,
-            succeeded_elsewhere: false,
-        };
-        let health = self.state.health.get_or_default(node);
-        failures::record_failure(&mut Arc::make_mut(health).failures, failure);
-        self.quarantine_if_to_blame(node);
-    }
-
-    /// Quarantines a node if the recorded task failures point to it.
-    fn quarantine_if_to_blame(&mut self, node: NodeId) {
-        let now = self.now();
-        let usable = self.health_mut(node, None).stage.is_usable();
-        if let Some(jobs) = failures::failures_blamed_on(self.state, node)
-            && usable
-        {
-            if self.state.cluster_version < failures::FAILURES_KEPT_SINCE {
-                let health = self.state.health.get_or_default(node);
-                Arc::make_mut(health).failures.clear();
-            }
-            let reason = failures::blame_reason(self.state, &jobs);
-            let machine = self.health_mut(node, None);
-            machine.log_evidence(&reason, now);
-            machine.quarantine(&reason, cooldown_policy(None), now);
-            self.on_health_changed(node, None, &reason);
-        }
-    }
-
-    /// Marks a job's earlier failures on other nodes as not its fault, because it has succeeded on `nodes`. With
-    /// `only_started` it has merely started there, which clears it only of failed starts.
-    pub(in crate::apply) fn exonerate_job(
-        &mut self,
-        job: JobId,
-        nodes: &[NodeId],
-        only_started: bool,
-    ) {
-        if self.state.cluster_version < failures::SEVERAL_USERS_SINCE {
-            return;
-        }
-        for node in self.other_past_nodes(job, nodes) {
-            let Some(health) = self.state.health.get_mut(&node) else {
-                continue;
-            };
-            let must_mark = |failure: &TaskFailure| {
-                let is_cleared = failure.job == job && (failure.not_started || !only_started);
-                is_cleared && !failure.succeeded_elsewhere
-            };
-            if !health.failures.iter().any(must_mark) {
-                continue;
-            }
-            for failure in &mut Arc::make_mut(health).failures {
-                if must_mark(failure) {
-                    failure.succeeded_elsewhere = true;
-                }
-            }
-            self.quarantine_if_to_blame(node);
-        }
-    }
-
-    /// Forgets the failures on nodes where an attempt has just succeeded, since the nodes were not their cause.
-    pub(in crate::apply) fn clear_node_failures(&mut self, nodes: &[NodeId]) {
-        for node in nodes {
-            if let Some(health) = self.state.health.get_mut(node)
-                && !health.failures.is_empty()
-            {
-                Arc::make_mut(health).failures.clear();
-            }
         }
     }
 

@@ -10,12 +10,14 @@ use berth_types::{JobId, NodeId, NodeSpec, TaskPlacement, TopologyLayer};
 use crate::apply::transition::Transition;
 
 impl Transition<'_> {
+    /// Stores a node's kubelet status, or clears it if the node has none any more.
     pub(in crate::apply) fn set_kubelet(&mut self, id: NodeId, kubelet: Option<&KubeletStatus>) {
         let Some(node) = self.state.node_mut(id) else {
             return;
         };
         let before = std::mem::replace(&mut node.kubelet, kubelet.cloned().map(Arc::new));
         let before = before.as_deref();
+        // An agent that runs in a pod registers with this placeholder as its only user.
         let is_in_pod = node.spec.admission.users == [PODS_ONLY_USER];
         self.fit_to_kubelet(id);
         self.state.refresh_health(id);
@@ -47,6 +49,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Drops the nominated placements on this node that its new status rules out.
     fn drop_excluded_nominations(&mut self, id: NodeId) {
         let state = &*self.state;
         let Some(node) = state.nodes.get(&id) else {
@@ -83,6 +86,7 @@ impl Transition<'_> {
         let agent_spec = Arc::clone(node.registered_spec());
         let mut spec = NodeSpec::clone(&agent_spec);
         if let Some(status) = &node.kubelet {
+            // The capacity never falls below what running tasks use, and never exceeds what the agent offers.
             let used_millicpu = node.used_millicpu.min(before.millicpu);
             let used_mem_bytes = node.used_mem_bytes.min(before.mem_bytes);
             spec.millicpu = spec.millicpu.min(status.millicpu.max(used_millicpu));
@@ -108,6 +112,7 @@ impl Transition<'_> {
         self.state.remove_shape(&before);
         self.state.add_shape(&spec);
         if let Some(node) = self.state.node_mut(id) {
+            // The agent's own spec is stored only while the effective one differs from it.
             node.agent_spec = (spec != *agent_spec).then_some(agent_spec);
             node.spec = Arc::new(spec);
         }

@@ -13,7 +13,7 @@ use crate::reboot::{self, NodeReboot, RebootStage};
 use crate::{Node, State};
 
 impl State {
-    /// The jobs that a shutdown of the node has yet to evict. Pods are the kubelet's to stop.
+    /// The jobs that a shutdown of the node has yet to evict. Pods are left to the kubelet.
     pub fn jobs_to_vacate<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = JobId> + 'a {
         let jobs = node.jobs.keys().filter_map(|id| self.job(*id));
         jobs.filter(|job| {
@@ -33,11 +33,11 @@ impl Transition<'_> {
         order: NodeCommand,
     ) -> Result<(), Rejection> {
         let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
-        let is_ready = node.is_idle() && !node.lost;
+        let can_reboot = node.is_idle() && !node.lost;
         let incarnation = node.incarnation;
         let reboot = self.state.reboots.get(&id).copied();
-        let is_below_limit = |current: &NodeReboot, is_counted| {
-            reboot::count_nodes(self.state, is_counted) < current.at_once as usize
+        let is_below_limit = |reboot: &NodeReboot, is_counted| {
+            reboot::count_nodes(self.state, is_counted) < reboot.at_once as usize
         };
         match (order, reboot) {
             (NodeCommand::Change(NodeChange::Remove), _) => return self.remove_node(id),
@@ -48,23 +48,23 @@ impl Transition<'_> {
                 self.end_reboot(id, "node.reboot_cancelled", "is no longer to reboot");
             }
             (NodeCommand::Vacate, _) => self.vacate_node(id),
-            (NodeCommand::DrainForReboot, Some(current))
-                if current.stage == RebootStage::Requested
-                    && is_below_limit(&current, |stage| stage != RebootStage::Requested) =>
+            (NodeCommand::DrainForReboot, Some(reboot))
+                if reboot.stage == RebootStage::Requested
+                    && is_below_limit(&reboot, |stage| stage != RebootStage::Requested) =>
             {
-                self.advance_reboot(id, current, RebootStage::Draining);
+                self.advance_reboot(id, reboot, RebootStage::Draining);
             }
-            (NodeCommand::BeginReboot, Some(current))
-                if !current.stage.is_rebooting()
-                    && is_ready
-                    && is_below_limit(&current, RebootStage::is_rebooting) =>
+            (NodeCommand::BeginReboot, Some(reboot))
+                if !reboot.stage.is_rebooting()
+                    && can_reboot
+                    && is_below_limit(&reboot, RebootStage::is_rebooting) =>
             {
-                self.advance_reboot(id, current, RebootStage::Rebooting(incarnation));
+                self.advance_reboot(id, reboot, RebootStage::Rebooting(incarnation));
                 self.node_event("node.rebooting", id, "is idle, and reboots");
             }
-            (NodeCommand::EndReboot, Some(current)) => {
+            (NodeCommand::EndReboot, Some(reboot)) => {
                 // Only a new incarnation shows that the node has restarted.
-                if let RebootStage::Rebooting(before) = current.stage
+                if let RebootStage::Rebooting(before) = reboot.stage
                     && before != incarnation
                 {
                     self.end_reboot(id, "node.rebooted", "has rebooted, and is healthy");
@@ -80,6 +80,7 @@ impl Transition<'_> {
             let error = ValidationError::new("at_once", "0", "at least 1");
             return Err(Rejection::BadNode(vec![error]));
         }
+        // A repeated request changes the settings, but keeps the reboot's progress.
         let before = self.state.reboots.get(&id).map(|reboot| reboot.stage);
         let stage = before.unwrap_or(RebootStage::Requested);
         let reboot = NodeReboot {
@@ -127,6 +128,7 @@ impl Transition<'_> {
         let jobs: Vec<_> = self.state.jobs_to_vacate(node).collect();
         let reason = format!("node {} is shutting down", self.node_name(id));
         for job in jobs {
+            // A job that has only a speculative copy here loses that copy, and keeps running.
             self.cancel_speculations_if(job, "its node is shutting down", |p| p.node == id);
             let record = self.state.job(job);
             if record.is_some_and(|record| self.state.tasks_on(record, id).next().is_some()) {

@@ -25,6 +25,8 @@ pub const MAX_NODES: usize = 100_000;
 const MODELS_SINCE: u32 = 5;
 
 impl Transition<'_> {
+    /// Registers a new or known node. `incarnation` changes with each start of its keeper, the process that supervises
+    /// its tasks.
     pub(in crate::apply) fn register_node(
         &mut self,
         spec: &Arc<NodeSpec>,
@@ -94,6 +96,7 @@ impl Transition<'_> {
             self.begin_uptime(id);
             self.node_event(NodeEvent::Returned.name(), id, "is back");
         } else if restarted && spec.admission.users != [PODS_ONLY_USER] {
+            // A node that runs only pods is exempt, since they survive the restart.
             self.record_node_failure(id);
             let text = "was restarted: its tasks are gone";
             self.node_event(NodeEvent::Restarted.name(), id, text);
@@ -137,6 +140,7 @@ impl Transition<'_> {
             }
         }
 
+        // A GPU keeps its health record if its index changes, as when an earlier GPU disappears.
         let tracks_uuids = self.state.cluster_version >= REQUESTS_SINCE;
         self.remap_gpu_health(id, |gpu| {
             if is_same_device(&old, spec, gpu) {
@@ -155,12 +159,12 @@ impl Transition<'_> {
         self.evict_unfitting(id, jobs, &old, spec);
     }
 
-    /// Evicts the attempts that use resources that a changed node no longer has, without charge. Earlier jobs keep
-    /// their CPUs and memory first.
+    /// Evicts the attempts that use resources that a changed node no longer has, without counting a restart. Older jobs
+    /// have the first claim on the remaining CPUs and memory.
     fn evict_unfitting(&mut self, id: NodeId, jobs: Vec<JobId>, old: &NodeSpec, spec: &NodeSpec) {
         let is_gone = |gpu: u16| !is_same_device(old, spec, gpu);
-        let mut millicpu = 0u64;
-        let mut mem_bytes = 0u64;
+        let mut kept_millicpu = 0u64;
+        let mut kept_mem_bytes = 0u64;
         let shrinks = spec.millicpu < old.millicpu || spec.mem_bytes < old.mem_bytes;
         for job in jobs {
             let is_affected = |placement: &TaskPlacement| {
@@ -173,14 +177,14 @@ impl Transition<'_> {
                 continue;
             };
             let gone = allocated.gpus.iter().find(|gpu| is_gone(**gpu));
-            let fits = millicpu.saturating_add(allocated.millicpu) <= u64::from(spec.millicpu)
-                && mem_bytes.saturating_add(allocated.mem_bytes) <= spec.mem_bytes;
+            let fits = kept_millicpu.saturating_add(allocated.millicpu) <= u64::from(spec.millicpu)
+                && kept_mem_bytes.saturating_add(allocated.mem_bytes) <= spec.mem_bytes;
             let missing = match gone {
                 Some(gpu) => format!("GPU {gpu}"),
                 None if !fits => "some of the CPUs or memory".to_owned(),
                 None => {
-                    millicpu = millicpu.saturating_add(allocated.millicpu);
-                    mem_bytes = mem_bytes.saturating_add(allocated.mem_bytes);
+                    kept_millicpu = kept_millicpu.saturating_add(allocated.millicpu);
+                    kept_mem_bytes = kept_mem_bytes.saturating_add(allocated.mem_bytes);
                     continue;
                 }
             };
@@ -227,6 +231,7 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Applies an operator's drain, or lifts it if `drain` is `None`. Lifting a reboot's own drain cancels the reboot.
     pub(in crate::apply) fn set_drain(
         &mut self,
         id: NodeId,
@@ -249,6 +254,7 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Replaces a node's drain, regardless of any reboot.
     pub(super) fn change_drain(&mut self, id: NodeId, drain: Option<NodeDrain>) {
         let now = self.now();
         let Some(node) = self.state.node_mut(id).filter(|node| node.drain != drain) else {

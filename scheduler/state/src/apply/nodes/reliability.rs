@@ -42,22 +42,22 @@ impl Transition<'_> {
         }
     }
 
-    /// Records the return of a node that was lost at `lost_ms`. `fenced` means that it was given up meanwhile, and
-    /// `survived` that its tasks still run.
+    /// Records the return of a node that was lost at `lost_ms`.
     pub(in crate::apply) fn record_node_return(
         &mut self,
         node: NodeId,
         lost_ms: u64,
-        fenced: bool,
-        survived: bool,
+        was_fenced: bool,
+        tasks_survived: bool,
     ) {
         if self.state.cluster_version < ABSENCES_SINCE {
             return;
         }
         let away_ms = self.now().saturating_sub(lost_ms);
-        if survived {
-            self.state.absences.record_return(node, away_ms, fenced);
-        } else if !fenced {
+        if tasks_survived {
+            self.state.absences.record_return(node, away_ms, was_fenced);
+        } else if !was_fenced {
+            // Waiting for the node would not have saved its tasks. A fenced node was counted as gone already.
             self.state.absences.record_gone(node);
         }
     }

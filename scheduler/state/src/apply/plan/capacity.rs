@@ -1,7 +1,8 @@
-//! Tracks free capacity while a plan bundle is validated: its evictions free resources, and each start takes some.
+//! Checks a plan bundle's placements against nodes and limits. It tracks free capacity along the way: evictions free
+//! resources, and each start takes some.
 //!
-//! Node suitability is deliberately checked without [`berth_types::suitability`], because these rules define the
-//! meaning of the log.
+//! Node suitability is deliberately checked here rather than by [`berth_types::suitability`]: a change to these rules
+//! would change how existing logs replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,10 +39,12 @@ struct NodeDelta {
     gpus: BTreeMap<u16, ResourceDelta>,
     millicpu: ResourceDelta,
     mem_bytes: ResourceDelta,
+    /// Scratch space, bandwidth and custom resources, by name.
     counted: BTreeMap<String, ResourceDelta>,
     ports: BTreeSet<u16>,
 }
 
+/// The state's capacity, adjusted by the part of a bundle that has been checked so far.
 pub(super) struct BundleCapacity<'a> {
     state: &'a State,
     nodes: BTreeMap<NodeId, NodeDelta>,
@@ -114,6 +117,7 @@ impl<'a> BundleCapacity<'a> {
         job: &Job,
         placements: &[TaskPlacement],
     ) -> Result<(), PlanError> {
+        // A suspension blocks new starts, but a running job may still move or resize.
         if let Some((code, ..)) = self.state.suspension_reason(&job.spec)
             && job.attempt.is_none()
         {
@@ -136,6 +140,7 @@ impl<'a> BundleCapacity<'a> {
         placement: &TaskPlacement,
     ) -> Result<(), PlanError> {
         let mut requested = ResourceTotals::placed(self.state, &job.spec, [placement]);
+        // The job itself is counted already.
         requested.jobs = 0;
         match self.teams.excess_if_added(&job.spec, &requested) {
             Some(excess) => Err(PlanError::TeamLimit(job.id, excess.code())),
@@ -164,6 +169,7 @@ impl<'a> BundleCapacity<'a> {
         host: Option<&Arc<Job>>,
         start: &JobStart,
     ) -> Result<(), PlanError> {
+        // Without an eligible host there are no tasks, so the comparison below fails.
         let host = host.filter(|host| self.state.may_share_gpus(guest, host));
         let tasks = host
             .iter()
@@ -203,6 +209,7 @@ impl<'a> BundleCapacity<'a> {
         let names_node = |name: &String| name == node.name();
         let is_named = group.nodes.is_empty() || group.nodes.iter().any(names_node);
         let is_excluded = !is_named || group.exclude_nodes.iter().any(names_node);
+        // A layout can also require node features, or whole nodes of a certain size.
         let is_mismatch =
             group.layout.is_some() && group.constraints().mismatch(&*node.spec).is_some();
         let is_refused = node.spec.admission.rejection_reason(&group.needs).is_some();
@@ -308,7 +315,7 @@ impl<'a> BundleCapacity<'a> {
         Ok(())
     }
 
-    /// Checks that all tasks are in one topology domain, if `within` requires that.
+    /// Checks that all tasks are in one topology domain, if any group sets `within`. The narrowest scope applies.
     pub(super) fn check_topology(&self, spec: &JobSpec, start: &JobStart) -> Result<(), PlanError> {
         let Some(within) = spec.groups.iter().filter_map(|group| group.within).min() else {
             return Ok(());

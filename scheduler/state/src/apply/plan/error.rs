@@ -40,10 +40,10 @@ pub enum PlanError {
     /// The job checkpoints on its own schedule, and has made progress since the last checkpoint.
     #[error("job {0} has worked on since its checkpoint")]
     NotJustSaved(JobId),
-    /// The attempt to evict waits for a lost node, so it would not leave.
+    /// The attempt to evict waits for a lost node, so evicting it would free nothing.
     #[error("job {0} waits for a lost node")]
     WaitsForNode(JobId),
-    /// Ranks with gaps, out of order, or of groups that do not exist.
+    /// The ranks have gaps, are out of order, or belong to groups that do not exist.
     #[error("the ranks of job {0} are not in order")]
     WrongRanks(JobId),
     /// More or fewer workers than the group allows.
@@ -62,6 +62,7 @@ pub enum PlanError {
     Quarantined { node: NodeId, gpu: u16 },
     #[error("node {0} has too few free ports")]
     PortsShort(NodeId),
+    /// The node does not admit the job, or breaks its rules on node names, topology or workers per node.
     #[error("node {node} is none of those that job {job} accepts")]
     WrongNode { job: JobId, node: NodeId },
     /// The node lacks a label that the job asks for.
@@ -71,7 +72,7 @@ pub enum PlanError {
         rank: Rank,
         node: NodeId,
     },
-    /// Not the number, order or size of GPU shares that the job asks for.
+    /// The GPU shares differ in number, order or size from what the job requests.
     #[error("task {rank} of job {job} does not get the GPU shares that it asks for")]
     WrongShares { job: JobId, rank: Rank },
     /// A GPU that does not exist, or of a kind that the job does not accept.

@@ -19,6 +19,7 @@ use crate::{Job, ServiceStatus, State, replica_spec};
 fn settings_hash(spec: &JobSpec) -> Option<u128> {
     let service = spec.service.as_ref()?;
     let submitted = spec.as_submitted();
+    // The order of these fields is part of the stored hash.
     let settings = (
         (
             service.min_replicas,
@@ -62,7 +63,8 @@ fn replica_template(service: &JobSpec) -> JobSpec {
     spec
 }
 
-/// True if `new` differs from `old` in service-level settings, and in nothing else.
+/// True if `new` may keep the replicas of `old`: only service-level settings differ, and a restart would load nothing
+/// new.
 pub(super) fn can_adopt(state: &State, old: &Job, new: &Job) -> bool {
     let (Some(before), Some(after), Some(spec)) = (&old.service, &new.service, &new.spec.service)
     else {
@@ -78,6 +80,7 @@ pub(super) fn can_adopt(state: &State, old: &Job, new: &Job) -> bool {
     let is_deferred = !starts.after.is_empty() || starts.held || starts.begin_ms > new.submitted_ms;
     let has_new_settings =
         before.settings_hash != after.settings_hash || old.spec.notify != new.spec.notify;
+    // Without a digest, there is no way to tell that the files are unchanged.
     spec.files_digest.is_some()
         && has_new_settings
         && before.failures == 0
@@ -152,6 +155,7 @@ impl Transition<'_> {
         if self.state.cluster_version < RELEASE_0_5 || !failed_status.can_take_over() {
             return;
         }
+        // Counts are rounded up, so they agree in both directions only for replicas of equal size.
         let is_same_size = equivalent_count(&failed.spec, 1, &old.spec)
             == equivalent_count(&old.spec, 1, &failed.spec);
         if spec.in_place || !is_same_size {

@@ -10,7 +10,7 @@ const ROUNDING_MARGIN: u64 = 1 << 16;
 /// The share of a service's load that no replica covers yet. One of a version's `n` replicas covers `1 / n`.
 pub(super) struct UncoveredLoad {
     share: u64,
-    /// An update in place must free GPUs, so an old replica goes even if a part of it is needed.
+    /// Set for an update in place, which must free GPUs: an old replica is stopped even if a part of it is needed.
     rounds_down: bool,
 }
 
@@ -25,6 +25,7 @@ impl UncoveredLoad {
     /// Subtracts `count` replicas of a version that needs `total` for the whole load.
     pub(super) fn cover(&mut self, count: usize, total: usize) {
         let covered = match total {
+            // A version that needs no replicas has no load left to cover.
             0 => FULL_LOAD,
             _ => (count as u64)
                 .saturating_mul(FULL_LOAD)

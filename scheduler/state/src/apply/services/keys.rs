@@ -1,4 +1,4 @@
-//! API keys, and their usage.
+//! Creates, changes and deletes the API keys of services, and records their usage.
 
 use std::sync::Arc;
 
@@ -62,6 +62,7 @@ impl Transition<'_> {
     pub(super) fn record_key_usage(&mut self, rows: &[KeyUsage]) {
         let now = self.now();
         for row in rows {
+            // These names come from a gateway and are stored in the ledger, so their length must be bounded.
             let names = [&row.service.user, &row.service.name, &row.key];
             if names.iter().any(|name| name.len() > MAX_NAME_LEN) {
                 continue;

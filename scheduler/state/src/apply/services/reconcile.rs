@@ -31,6 +31,7 @@ type ServiceVersion = (Arc<Job>, ServiceStatus);
 #[derive(Default)]
 struct ReplicaSet {
     staying: Vec<Arc<Job>>,
+    /// Replicas that must be replaced, for example because their node is draining.
     leaving: Vec<Arc<Job>>,
 }
 
@@ -75,19 +76,20 @@ impl ReplicaSet {
     }
 }
 
-/// How many replicas of each version the whole load needs. Only the count of `scaled` follows the load.
+/// How many replicas of each version the whole load needs. Only the count of `scaled` follows the load, so the others
+/// are derived from it.
 fn replicas_for_load(
     state: &State,
     versions: &[ServiceVersion],
-    (scaled, load): &ServiceVersion,
+    (scaled, scaled_status): &ServiceVersion,
     newest_desired: u32,
 ) -> BTreeMap<JobId, usize> {
     versions
         .iter()
         .map(|(version, status)| {
             let total = if state.cluster_version >= RELEASE_0_5 {
-                equivalent_count(&scaled.spec, load.desired, &version.spec)
-                    .min(load.desired)
+                equivalent_count(&scaled.spec, scaled_status.desired, &version.spec)
+                    .min(scaled_status.desired)
                     .max(status.desired)
             } else {
                 newest_desired
@@ -116,6 +118,7 @@ impl Transition<'_> {
             return self.change_desired(job.id, min_replicas, "the update has ended");
         }
         let previous = older.iter().rfind(|(_, status)| status.can_take_over());
+        // A version that has served before keeps trying, unless there is another to roll back to.
         let may_give_up = previous.is_some() || !service.has_been_ready();
         if may_give_up && service.failures > job.spec.restart.max_restarts {
             return self.fail_to_start(job, service, previous.map(|(old, _)| &**old));
@@ -141,21 +144,24 @@ impl Transition<'_> {
             .iter()
             .rev()
             .filter(|(old, _)| fallback.is_none_or(|(job, _)| job.id != old.id));
-        let mut spare = self.superseded_replicas(superseded, job.id);
+        let mut outgoing = self.superseded_replicas(superseded, job.id);
 
         let new = ReplicaSet::new(self.state, service);
         let desired = service.desired as usize;
         let new_ready = count_ready(&new.staying);
         let surge = desired.div_ceil(SURGE_DIVISOR);
         let target = if is_proven {
-            let missing = desired.saturating_sub(count_ready(&spare));
+            // Grow by one surge at a time, or faster if the old replicas no longer make up the difference.
+            let missing = desired.saturating_sub(count_ready(&outgoing));
             (new_ready + surge).max(missing).min(desired)
         } else if fallback.is_some() {
+            // One replica is enough to prove the new version.
             1
         } else {
             desired.max(1)
         };
 
+        // An update in place stops an old replica first, instead of starting its successor on spare GPUs.
         let in_place = job.spec.service.as_ref().is_some_and(|spec| spec.in_place);
         let is_update = previous.is_some() || new.leaving.iter().any(|job| !job.is_unresponsive());
         let frees_gpus = in_place && new_ready < target && is_update;
@@ -176,10 +182,10 @@ impl Transition<'_> {
             let total = totals[&old.id];
             self.scale_to(old.id, &replicas.staying, uncovered.replicas_needed(total));
             uncovered.cover(count_ready(&replicas.staying), total);
-            spare.extend(replicas.leaving);
+            outgoing.extend(replicas.leaving);
         }
-        spare.extend(new.leaving);
-        self.cancel_replicas(&surplus_replicas(spare, uncovered, &totals));
+        outgoing.extend(new.leaving);
+        self.cancel_replicas(&surplus_replicas(outgoing, uncovered, &totals));
     }
 
     /// Returns the remaining replicas of older versions, and retires the versions that have none.
@@ -199,6 +205,7 @@ impl Transition<'_> {
         replicas
     }
 
+    /// Begins a version that is no longer blocked, or winds down one that is ending.
     fn begin_or_end(&mut self, id: JobId, name: &ServiceName) {
         let Some(job) = self.state.job(id).cloned() else {
             return;
@@ -221,10 +228,10 @@ impl Transition<'_> {
     }
 
     fn begin_version(&mut self, job: &Job, spec: &ServiceSpec, name: &ServiceName) {
-        let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
-        if keeps_counts {
+        let has_count_per_version = self.state.cluster_version >= RELEASE_0_5;
+        if self.state.cluster_version >= RELEASE_0_5 {
             // The queue's maximum time may have changed while the service waited.
-            self.resolve_job(job.id, false);
+            self.resolve_jobs([job.id]);
         }
         let previous = self
             .state
@@ -232,12 +239,13 @@ impl Transition<'_> {
             .pop()
             .map(|(old, _)| Arc::clone(old));
         let desired = match self.state.scaled_version(name) {
-            Some((old, status)) if keeps_counts => {
+            Some((old, status)) if has_count_per_version => {
                 inherited_count(&old.spec, status.desired.max(1), &job.spec)
             }
             Some((_, status)) => status.desired.max(1),
             None => 1,
         };
+        // Event numbers order the versions, even those that begin at the same time.
         let begun = self.state.next_event;
         if let Some(service) = self.service_mut(job.id) {
             service.begun = Some(begun);
@@ -287,6 +295,7 @@ impl Transition<'_> {
                 .state
                 .job(previous)
                 .and_then(|job| job.spec.service.clone());
+            // Before release 0.5, only the newest version's count followed the load.
             let inherits_count = self.state.cluster_version < RELEASE_0_5;
             if let Some(status) = self.service_mut(previous)
                 && inherits_count

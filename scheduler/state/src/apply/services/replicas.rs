@@ -26,17 +26,17 @@ pub(in crate::apply) fn next_backoff_ms(job: &mut Job) -> u64 {
     let was_stable =
         last.is_some_and(|past| past.ended_ms.saturating_sub(past.started_ms) >= STABLE_RUN_MS);
     let was_ready = job.replica.as_ref().is_some_and(|status| status.was_ready);
-    let failures = if was_stable && was_ready {
+    let earlier_failures = if was_stable && was_ready {
         0
     } else {
         job.short_runs
     };
-    job.short_runs = failures.saturating_add(1);
+    job.short_runs = earlier_failures.saturating_add(1);
     job.restarts = job.restarts.saturating_add(1);
-    if failures == 0 {
+    if earlier_failures == 0 {
         return 0;
     }
-    let factor = 1 << (failures - 1).min(MAX_DOUBLINGS);
+    let factor = 1 << (earlier_failures - 1).min(MAX_DOUBLINGS);
     let backoff_ms = job.spec.restart.backoff_ms;
     backoff_ms
         .saturating_mul(factor)
@@ -124,12 +124,14 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Records a failed liveness probe. The replica runs on for its requests in flight, and gets a successor.
     pub(super) fn record_unresponsive(&mut self, id: JobId, epoch: Epoch) -> Result<(), Rejection> {
         let attempt = require_attempt(self.require_job(id)?, epoch)?;
         if !is_running(attempt) {
             return Err(Rejection::StaleEpoch { job: id, epoch });
         }
         let status = self.replica_mut(id).ok_or(Rejection::NotAService(id))?;
+        // A replica that is ready again has recovered in the meantime.
         status.is_unresponsive = status.unready.is_some();
         self.mark_service_due(id);
         Ok(())
@@ -170,6 +172,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Updates service `id`. `took_ms` is how long the replica took to start, or `None` if it was ready before.
     fn on_replica_ready(&mut self, id: JobId, took_ms: Option<u64>) {
         let Some(service) = self.service_mut(id) else {
             return;
@@ -197,6 +200,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Records the model names by which requests are routed. An empty list keeps the previous names.
     fn set_models(&mut self, replica: JobId, service: JobId, models: &[String]) {
         if models.is_empty() {
             return;
@@ -252,6 +256,7 @@ impl Transition<'_> {
         }
     }
 
+    /// Adds failed starts to a service. Marks it for reconciliation even if `failures` is 0.
     fn count_failures(&mut self, service: JobId, replica: JobId, failures: u32, reason: &str) {
         if let Some(service) = self.service_mut(service)
             && failures > 0
@@ -277,6 +282,7 @@ impl Transition<'_> {
             return;
         };
         let service = status.service;
+        // Replicas are restarted until they are cancelled, so any other outcome means that this one cannot run.
         if outcome != FinalOutcome::Cancelled {
             self.count_failures(service, id, FATAL_FAILURES, reason);
         }

@@ -20,10 +20,15 @@ pub type ForecastFeatures = [f64; FEATURE_COUNT];
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct GpuTrend {
+    /// The time of the latest reading; 0 before the first.
     at_ms: u64,
+    /// Corrected memory errors.
     corrected: CounterTrend,
+    /// Replaced rows of memory.
     rows: CounterTrend,
+    /// PCIe replays.
     replays: CounterTrend,
+    /// NVLink errors.
     links: CounterTrend,
     /// Degrees above the GPU's peers, averaged over an hour and over a day, since some slots are always hotter. `None`
     /// until it has had peers.
@@ -39,8 +44,11 @@ pub(super) struct GpuTrend {
 /// The recent increase of an error counter.
 #[derive(Clone, Copy, Debug, Default)]
 struct CounterTrend {
+    /// The counter's latest value.
     last: Option<u64>,
+    /// The increase within about an hour.
     hour: f64,
+    /// The increase within about a day.
     day: f64,
     /// The number of buckets with an increase within about a day.
     active_buckets: f64,
@@ -100,8 +108,9 @@ impl GpuTrend {
         }
     }
 
-    /// Returns the model's inputs. `errors` counts the last day's XIDs that no application caused.
-    pub(super) fn features(&self, errors: usize) -> ForecastFeatures {
+    /// Returns the model's inputs, in the order of `FEATURES`. `xid_count` is the number of driver errors in the last
+    /// day that no application caused.
+    pub(super) fn features(&self, xid_count: usize) -> ForecastFeatures {
         let corrected = &self.corrected;
         let features = [
             corrected.hour,
@@ -112,7 +121,7 @@ impl GpuTrend {
             self.replays.active_buckets,
             self.links.hour,
             self.links.active_buckets,
-            errors as f64,
+            xid_count as f64,
             self.temp_excess_c
                 .map_or(0.0, |(hourly, daily)| hourly - daily),
             self.throttled_pct,
@@ -149,6 +158,7 @@ impl CounterTrend {
     /// Returns the fraction of the last hour's increase that exceeds the day's hourly mean.
     fn rise(&self) -> f64 {
         let hourly_mean = self.day * (HOUR_MS / DAY_MS);
+        // Adding 1 avoids a division by zero.
         ((self.hour - hourly_mean) / (self.hour + 1.0)).max(0.0)
     }
 }
