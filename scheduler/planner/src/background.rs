@@ -38,8 +38,10 @@ pub(crate) struct SkippedWork {
 pub struct BackgroundPassResult {
     /// The jobs as the pass saw them, for detecting stale results.
     jobs: TrackedMap<JobId, Job>,
+    /// The [`BackgroundPassState::session`] in which the pass was requested.
     session: u64,
     resizes: Vec<ProposedBundle>,
+    /// The guard's decision on the learned policy, which rounds follow until the next pass.
     approval: Option<GuardApproval>,
     /// The pass's other results, as a plan without bundles.
     plan: Plan,
@@ -55,6 +57,7 @@ pub struct BackgroundPassRequest {
 /// The foreground planner's bookkeeping for background passes.
 #[derive(Debug, Default)]
 pub(crate) struct BackgroundPassState {
+    /// The number of nodes plus unfinished jobs from which passes run, or `None` if they never do.
     min_size: Option<usize>,
     is_active: bool,
     /// Incremented whenever background passes restart, which invalidates earlier results.
@@ -118,6 +121,7 @@ impl BackgroundPassResult {
 
     /// Adds the resizes that are still valid to a proposal. The planner checks them like any other bundle.
     pub(crate) fn add_resizes(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
+        // If the rollout has changed since the pass, the policy that chose these sizes may no longer be in charge.
         if let Some(approval) = self.approval
             && approval.serial != view.state.rollout.serial
         {
@@ -131,7 +135,7 @@ impl BackgroundPassResult {
         }
     }
 
-    /// Adds the pass's other results to a round's plan. The pass's learned state goes before the round's.
+    /// Adds the pass's other results to a round's plan. The pass's learned state is older, so it goes first.
     pub(crate) fn merge_into(self, view: &ClusterSnapshot, plan: &mut Plan) {
         let fifo_starts = self.plan.fifo_starts.iter();
         plan.fifo_starts
@@ -151,7 +155,7 @@ impl BackgroundPassResult {
 
 impl Planner {
     /// Creates a planner that leaves slow work to a [`BackgroundPlanner`] once nodes plus unfinished jobs reach
-    /// `min_size`.
+    /// `min_size`. With 0, it always does.
     pub fn with_background_passes(min_size: usize) -> Self {
         Self {
             background: BackgroundPassState {

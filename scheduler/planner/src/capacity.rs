@@ -13,6 +13,7 @@ mod free_index;
 pub(crate) mod memory;
 pub(crate) mod models;
 pub(crate) mod node;
+mod ports;
 mod request_cache;
 pub(crate) mod shape;
 pub(crate) mod what_if;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 
 use berth_state::{Node, State};
 use berth_types::custom_resources::NO_COUNTS;
-use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
+use berth_types::{GroupSpec, JobId, NodeId, TaskPlacement};
 
 use crate::capacity::class::{NodeClass, NodeClassKey, nvlink_groups};
 use crate::capacity::domains::TopologyDomains;
@@ -30,12 +31,9 @@ use crate::capacity::free::{
     CapacityChange, CapacityMode, FreeAmounts, FreeCapacity, TaskClaim, signed_bytes,
 };
 use crate::capacity::models::GpuModelTable;
-use crate::capacity::node::{NodeAccess, NodeCapacity, PortRange};
+use crate::capacity::node::{NodeAccess, NodeCapacity};
 use crate::capacity::request_cache::RequestCache;
 use crate::capacity::shape::RequestShape;
-
-/// How far a job's rendezvous port moves with each epoch, since the previous port may linger in the kernel.
-const PORT_STRIDE: u64 = 97;
 
 /// The backfill reservations whose resources a job may use because it ends before they start, one bit each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,12 +87,15 @@ impl ReservedCapacity {
 /// Free resources of the schedulable nodes during one round.
 #[derive(Clone, Debug)]
 pub struct ClusterCapacity {
+    /// Sorted by id. A "node index" is a position in this list, and a "class" is one in `classes`.
     pub(crate) nodes: Vec<NodeCapacity>,
     pub(crate) classes: Vec<NodeClass>,
     pub(crate) domains: Arc<TopologyDomains>,
     pub(crate) models: Arc<GpuModelTable>,
     pub(crate) free: FreeCapacity,
+    /// `None` until the first backfill reservation is made.
     reserved: Option<ReservedCapacity>,
+    /// The ports leased in this round, by node index and port.
     leased_ports: BTreeMap<(u32, u16), JobId>,
     /// Indexes of the [excluded](NodeCapacity::excluded) nodes.
     excluded: Vec<u32>,
@@ -122,6 +123,7 @@ impl ClusterCapacity {
         let mut first_gpu = 0;
         for record in records {
             let spec = &record.spec;
+            // A node that some job requests or excludes by name needs a class of its own.
             let name = record.is_named.then_some(&*spec.name);
             let class = *class_ids
                 .entry(NodeClassKey { spec, name })
@@ -167,7 +169,8 @@ impl ClusterCapacity {
         }
     }
 
-    /// Undoes a round's changes by reloading the touched nodes from their records.
+    /// Undoes a round's changes by reloading the touched nodes from their records. The number of `request_groups`
+    /// bounds the size of the request cache.
     fn reset(&mut self, request_groups: usize) {
         self.set_excluded(Vec::new());
         let mut touched = std::mem::take(&mut self.free.touched);
@@ -353,6 +356,7 @@ impl ClusterCapacity {
                 .at_start
                 .copy_node(claim.node_index, node, &self.free.amounts);
         } else if !mask.contains(reservation) {
+            // The job may still be running when the reservation starts.
             reserved.at_start.allocate(&self.nodes, claim);
         }
         reserved.refresh(claim.node_index, node, &self.free.amounts);
@@ -415,77 +419,5 @@ impl ClusterCapacity {
         self.reserved
             .as_ref()
             .is_some_and(|reserved| reserved.by_class[class as usize].is_some())
-    }
-
-    /// Leases and returns the rendezvous port on rank 0's node. If none is left, returns 0 for a single task and `None`
-    /// for a gang. Also withholds the tasks' own ports, which the state assigns, from later starts of this round.
-    pub(crate) fn lease_ports(
-        &mut self,
-        (groups, tasks): (&[GroupSpec], &[TaskPlacement]),
-        job: JobId,
-        epoch: Epoch,
-    ) -> Option<u16> {
-        let start = job.0.wrapping_add(u64::from(epoch.0) * PORT_STRIDE);
-        let port = match self.lease_port(tasks.first()?.node, job, |_| start) {
-            Some(port) => port,
-            None if tasks.len() == 1 => 0,
-            None => return None,
-        };
-        let after_master_port = |range: &PortRange| {
-            let offset = u32::from(port.saturating_sub(range.first));
-            u64::from(offset.min(range.count))
-        };
-        for task in tasks {
-            let group = groups.get(usize::from(task.group));
-            for _ in 0..group.map_or(0, GroupSpec::leased_ports) {
-                self.lease_port(task.node, job, after_master_port);
-            }
-        }
-        Some(port)
-    }
-
-    /// True if each node has enough free ports for the tasks' own requests.
-    pub(crate) fn has_ports(&self, groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
-        let mut requested: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for task in tasks {
-            let group = groups.get(usize::from(task.group));
-            let ports = group.map_or(0, GroupSpec::leased_ports);
-            if ports > 0 {
-                *requested.entry(task.node).or_default() += ports;
-            }
-        }
-        requested.into_iter().all(|(node, ports)| {
-            self.node_index(node)
-                .is_some_and(|index| self.nodes[index as usize].ports_left >= ports)
-        })
-    }
-
-    /// Releases the ports that a job leased in this round.
-    pub(crate) fn release_ports(&mut self, job: JobId) {
-        for ((index, _), _) in self.leased_ports.extract_if(.., |_, holder| *holder == job) {
-            self.nodes[index as usize].ports_left += 1;
-        }
-    }
-
-    /// Leases the first free port at or after offset `start` in the node's range, wrapping around.
-    fn lease_port(
-        &mut self,
-        node: NodeId,
-        job: JobId,
-        start: impl Fn(&PortRange) -> u64,
-    ) -> Option<u16> {
-        let index = self.node_index(node)?;
-        let entry = &mut self.nodes[index as usize];
-        let range = PortRange::for_node(&entry.record);
-        let start = start(&range);
-        let port = (0..u64::from(range.count))
-            .map(|step| range.nth_port(start.wrapping_add(step)))
-            .find(|port| {
-                !entry.record.is_port_leased(*port)
-                    && !self.leased_ports.contains_key(&(index, *port))
-            })?;
-        self.leased_ports.insert((index, port), job);
-        entry.ports_left = entry.ports_left.saturating_sub(1);
-        Some(port)
     }
 }

@@ -1,4 +1,8 @@
-//! Evictions. A job is evicted only as part of a bundle whose starts are proven to fit once the victims are gone.
+//! Plans the bundles that evict jobs: for a policy's proposal, a draining node or a scaling request.
+//!
+//! A job is evicted only as part of a bundle whose starts are proven to fit once the victims are gone. Each such start
+//! is *nominated*: its placement is set aside, and a later round starts it there. A move or a resize is a bundle that
+//! evicts and starts the same job.
 
 mod bypass;
 pub(crate) mod cost;
@@ -152,19 +156,15 @@ impl<'a> SchedulingRound<'a> {
             let Some(job) = self.evictable(*id) else {
                 continue;
             };
-            let reason = if job.can_regroup(true) {
+            let reason = if job.can_regroup(/* grows */ true) {
                 SCALED_REASON
             } else {
                 "restarts with the number of workers that was asked for"
             };
-            let request = StartRequest {
-                job: *id,
-                workers: None,
-                slots: None,
-                reason: "",
-            };
+            let request = StartRequest::any_size(*id);
             let grows =
                 self.view.state.next_spec(job).min_workers() as usize > live_placements(job).len();
+            // Growth must not delay the pending jobs that take precedence.
             if grows {
                 self.add_holds_ahead_of(job);
             }
@@ -249,6 +249,7 @@ impl<'a> SchedulingRound<'a> {
             self.has_overruled = true;
             return Err(RequestRefused);
         };
+        // The policy cannot see holds, so a refusal that one may have caused does not count against it.
         for (job, _) in &requests {
             self.add_holds_ahead_of(job);
             self.has_overruled |= !self.holds_against(job).is_empty();
@@ -266,9 +267,10 @@ impl<'a> SchedulingRound<'a> {
             return false;
         }
         let mut lost_by_queue: BTreeMap<_, u64> = BTreeMap::new();
-        // Largest first: if a queue no longer borrows without the large jobs, its quota covers the small ones.
         let mut evicted = evicted.to_vec();
+        // No quota protects the jobs of a preemptible QOS or queue.
         evicted.retain(|job| self.view.state.is_preemptible(&job.spec) != Some(true));
+        // Largest first: if a queue no longer borrows without the large jobs, its quota covers the small ones.
         evicted.sort_by_key(|job| Reverse(allocated_milligpu(job)));
         for job in evicted {
             let mut restarts = requests.iter().filter(|(other, _)| other.id == job.id);
@@ -307,16 +309,16 @@ impl<'a> SchedulingRound<'a> {
             return Err(RequestRefused);
         }
 
-        let current: Vec<(&Job, Vec<TaskPlacement>)> = evicted
+        let victim_tasks: Vec<(&Job, Vec<TaskPlacement>)> = evicted
             .iter()
             .map(|job| (*job, live_placements(job)))
             .collect();
-        for (job, tasks) in &current {
+        for (job, tasks) in &victim_tasks {
             self.release(job, tasks);
         }
         let planned = self.plan_starts(evicted, requests, lossless);
         // Until the victims have ended, both they and the starts occupy their resources.
-        for (job, tasks) in &current {
+        for (job, tasks) in &victim_tasks {
             self.allocate(job, tasks, BackfillMask::ALL);
         }
         let (placed, starts) = planned?;
@@ -339,6 +341,7 @@ impl<'a> SchedulingRound<'a> {
         let mut evictions = Vec::with_capacity(evicted.len());
         for job in evicted {
             let keeps = kept_by_job.remove(&job.id).unwrap_or_default();
+            // A job that keeps some tasks regroups in place: it does not stop, and needs no checkpoint.
             if keeps.is_empty() {
                 self.queues.record_eviction(job);
             }
@@ -417,7 +420,7 @@ impl<'a> SchedulingRound<'a> {
         request: &StartRequest<'_>,
         requests: &[(&'a Job, StartRequest<'_>)],
     ) -> Option<Vec<TaskPlacement>> {
-        if !job.can_regroup(false) {
+        if !job.can_regroup(/* grows */ false) {
             return None;
         }
         let Some(slots) = request.slots else {
@@ -444,7 +447,7 @@ impl<'a> SchedulingRound<'a> {
         evicted: &[&Job],
         requests: &[(&'a Job, StartRequest<'_>)],
     ) -> Result<Vec<PlacedRequest>, RequestRefused> {
-        self.set_team_charges(evicted, false);
+        self.set_team_charges(evicted, /* is_charged */ false);
         self.holds
             .exempt
             .extend(requests.iter().map(|(job, _)| job.id));
@@ -458,6 +461,7 @@ impl<'a> SchedulingRound<'a> {
             found.push(placed);
         }
 
+        // Undo the trial allocations.
         for ((job, _), placed) in requests.iter().zip(&found) {
             self.release(job, &placed.placement.tasks);
             self.charge_team(job, &placed.placement.tasks, false);
@@ -490,9 +494,9 @@ impl<'a> SchedulingRound<'a> {
                 .iter()
                 .any(|task| (task.node, &task.gpus) == (slot.node, &slot.gpus))
         };
-        let shrinks = job.borrowed_milligpu() > 0 || in_place.is_some();
+        let may_shrink = job.borrowed_milligpu() > 0 || in_place.is_some();
         let (mask, headroom) =
-            if shrinks && request.slots.is_some_and(|slots| slots.iter().all(stays)) {
+            if may_shrink && request.slots.is_some_and(|slots| slots.iter().all(stays)) {
                 self.prepare_search(job);
                 (BackfillMask::ALL, self.queues.headroom(&job.spec))
             } else {

@@ -42,6 +42,7 @@ impl SchedulingRound<'_> {
             .reservations
             .iter()
             .flat_map(|reservation| &reservation.details.nodes);
+        // The guest could outlast its host, and so delay a job that has reserved the node.
         let is_reserved = reserved.any(|node| tasks.iter().any(|task| task.node == *node));
         if is_reserved
             || self.is_head_blocking
@@ -61,6 +62,7 @@ impl SchedulingRound<'_> {
             return;
         };
         self.allocate(guest, &tasks, BackfillMask::ALL);
+        // Keep the rest of the round from evicting the host or giving it another guest.
         self.decided.insert(beside);
         self.push_bundle(PlanBundle {
             evictions: Vec::new(),
@@ -85,6 +87,7 @@ impl SchedulingRound<'_> {
             return;
         }
         self.queues.record_eviction(victim);
+        // Keep the rest of the round from evicting the other job too.
         self.decided.insert(neighbour.id);
         self.push_bundle(PlanBundle {
             evictions: vec![Eviction {

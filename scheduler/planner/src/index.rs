@@ -2,6 +2,9 @@
 //!
 //! Each index has at most one entry per job. An entry depends only on the job's record and the time, and has an expiry,
 //! so an updated index equals one built from scratch. Indexes are built on first use.
+//!
+//! A *request group* is one user's pending jobs with equal requests. It is *plain* if they have no begin time, back-off
+//! or `start_now`, so that their eligibility does not depend on the time.
 
 mod allocations;
 pub(crate) mod pending;
@@ -67,6 +70,7 @@ impl IndexStore<(RequestKey, PendingKey)> for RequestGroupMap {
 struct IncrementalIndex<E, S = BTreeSet<E>> {
     rule: EntryRule<E>,
     store: S,
+    /// When each job's entry must be recomputed, even if the job has not changed.
     expiries: BTreeSet<(u64, JobId)>,
 }
 
@@ -157,12 +161,13 @@ impl SnapshotDiff<'_> {
 /// the index was last synced to.
 #[derive(Clone, Debug, Default)]
 pub struct JobIndex {
+    /// The jobs as of the last sync, for diffing.
     jobs: TrackedMap<JobId, Job>,
     pub(crate) now_ms: u64,
     /// Entries also depend on the queue limits and the team tree, so a change to either resets all indexes.
     queues: Vec<(Arc<str>, Option<Arc<QueueLimits>>)>,
     team_tree: Option<Arc<TeamTree>>,
-    /// False until an index is read.
+    /// False until an index is read. Until then, a sync need not compute a diff.
     is_used: Cell<bool>,
     expected_ends: OnceCell<IncrementalIndex<(ReleaseTime, JobId)>>,
     enforced_ends: OnceCell<IncrementalIndex<(ReleaseTime, JobId)>>,
@@ -205,6 +210,7 @@ impl JobIndex {
 
     /// Updates the indexes to any other state and time.
     pub fn sync(&mut self, state: &State, now_ms: u64) {
+        // Expiries only work forwards, so a clock that was set back also forces a rebuild.
         if !self.is_used.get() || now_ms < self.now_ms || !self.has_same_queues_and_teams(state) {
             *self = Self::new(state, now_ms);
             return;
@@ -231,6 +237,7 @@ impl JobIndex {
         diff.apply_to(&mut self.preemptible);
         diff.apply_to(&mut self.borrowers);
         diff.apply_to(&mut self.missing_workers);
+        // The pending index is derived from `allocations` and `eligible`, so it needs to know their expiries.
         let mut expired = diff.apply_to(&mut self.allocations);
         diff.apply_to(&mut self.overdue);
         expired.extend(diff.apply_to(&mut self.eligible));
@@ -284,6 +291,7 @@ impl JobIndex {
             .get_or_init(|| PendingIndex::build(state, self.eligible_groups(state)))
     }
 
+    /// Returns an index over the running jobs, building it with `rule` on first use.
     fn running_index<'i, E: PartialEq, S: IndexStore<E>>(
         &self,
         index: &'i OnceCell<IncrementalIndex<E, S>>,
@@ -296,7 +304,7 @@ impl JobIndex {
             .store
     }
 
-    /// Running jobs, ordered by end time.
+    /// Running jobs, ordered by end time. Predictions are not indexed, so `Predicted` gives the expected ends.
     pub(crate) fn ends(
         &self,
         state: &State,
@@ -386,6 +394,7 @@ impl JobIndex {
         index.into_iter().flat_map(|index| &index.store)
     }
 
+    /// Returns the `eligible` index, or `None` if all request groups are plain.
     fn eligible(
         &self,
         state: &State,

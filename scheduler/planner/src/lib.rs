@@ -178,7 +178,7 @@ pub struct Plan {
     pub start_estimates: Option<StartEstimates>,
     /// The displayed order of pending jobs, if this round computed it.
     pub order: Option<QueueOrder>,
-    /// Pending jobs that reach their FIFO start with this plan.
+    /// Pending jobs that would be running after this plan, had later submissions not overtaken them.
     pub fifo_starts: Vec<JobId>,
     /// Waiting jobs whose backfill window opens with this plan, each with its predicted wait in milliseconds.
     pub backfill_windows: BTreeMap<JobId, u64>,
@@ -267,6 +267,7 @@ impl Planner {
         limits: &PlanLimits,
     ) -> Plan {
         let previous_round = self.round.replace(view.round);
+        // A round number that has not increased means that a new leadership has begun.
         if previous_round.is_none_or(|previous| view.round <= previous) {
             policy.restore_state(&view.state.learned_state);
             self.background.restart();
@@ -283,6 +284,7 @@ impl Planner {
         let (scope, skipped, mut background) = self.background.begin_round(view);
         self.skipped = skipped;
         policy.set_scope(scope);
+        // The policy must see each job in the queue that this plan moves it to.
         let moves = self.choose_queues(view, limits);
         let moved = (!moves.is_empty()).then(|| WhatIfCluster::with_moves(view, &moves));
         let view = moved.as_ref().map_or(view, WhatIfCluster::view);
@@ -350,15 +352,16 @@ impl Planner {
         } else {
             let is_due = view.now_ms.abs_diff(self.last_order_ms)
                 >= QUEUE_ORDER_INTERVAL_MS + view.state.jobs.len() as u64 / QUEUE_ORDER_JOBS_PER_MS;
-            let has_decided =
+            let implies_order =
                 proposal.remaining == RemainingJobs::InQueueOrder || !proposal.bundles.is_empty();
-            if !is_due || !has_decided {
+            if !is_due || !implies_order {
                 return None;
             }
             self.last_order_ms = view.now_ms;
             order_pending(view, queues::order::proposed_jobs(proposal))
         };
 
+        // A job that starts by evicting others stays pending until they have ended, so it keeps its place.
         let immediate = plan
             .bundles
             .iter()
@@ -389,6 +392,7 @@ impl Planner {
                 ..Self::default()
             };
             let mut fresh = uncached.plan(view, proposal, limits);
+            // Saving node checks is the one effect that the caches may have.
             fresh.stats.node_checks = plan.stats.node_checks;
             assert_eq!(plan, fresh, "the planner's caches changed the plan");
         }

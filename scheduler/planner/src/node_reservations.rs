@@ -1,4 +1,7 @@
-//! Enforces node reservations, which exclude jobs from nodes regardless of the policy.
+//! Enforces node reservations, with which an admin keeps jobs off nodes for a period, regardless of the policy. They
+//! are unrelated to backfill reservations.
+//!
+//! A set of reservations is passed as `bits`, in which bit *i* stands for entry *i* of `State::node_reservations`.
 
 use berth_state::{Job, JobKind, State};
 use berth_types::JobSpec;
@@ -9,6 +12,8 @@ use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::index::RuntimeMeasure;
 use crate::place::fits_at_min_size;
 use crate::round::SchedulingRound;
+
+const NO_RESERVATIONS: u64 = 0;
 
 /// Returns a bit for each node reservation that excludes the job from its nodes.
 pub fn excluding_reservations(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
@@ -90,7 +95,7 @@ pub(crate) fn reason_if_blocked(
     let reason = exclusion_reason(state, spec, now_ms)?;
     let bits = excluding_reservations(state, spec, now_ms);
     let is_blocked = !fits_outside(empty_cluster, state, shape, bits)
-        && fits_outside(empty_cluster, state, shape, 0);
+        && fits_outside(empty_cluster, state, shape, NO_RESERVATIONS);
     is_blocked.then_some(reason)
 }
 
@@ -113,6 +118,7 @@ pub(crate) fn exclusion_reason(state: &State, spec: &JobSpec, now_ms: u64) -> Op
         let ends = time_until(first.until_ms);
         format!("its nodes are reserved for {kind} {name}, which ends in {ends}")
     } else if JobKind::from_spec(spec).serves_requests() {
+        // A service is not meant to end, so advice on its time limit would not help.
         let begins = time_until(first.from_ms);
         format!("{kind} {name} begins on its nodes in {begins}")
     } else {
@@ -171,7 +177,7 @@ impl<'a> SchedulingRound<'a> {
     /// True if a job would fit the empty cluster only without the reservations.
     pub(crate) fn is_blocked_by_reservations(&mut self, job: &Job, shape: ShapeId) -> bool {
         let bits = self.exclusions_of(job);
-        if bits == 0 || !self.fits_when_empty(shape) {
+        if bits == NO_RESERVATIONS || !self.fits_when_empty(shape) {
             return false;
         }
         let memo = &mut self.memos[shape.index()];
@@ -181,12 +187,12 @@ impl<'a> SchedulingRound<'a> {
         })
     }
 
-    /// True if all jobs of this job's request group wait for a node reservation to begin or end.
+    /// True if all jobs of this job's request group are suspended, or wait for a node reservation to begin or end.
     pub(crate) fn group_awaits_reservation(&mut self, job: &'a Job) -> bool {
         if reservation_or_suspension_wait(&self.view.state, &job.spec, self.view.now_ms).is_some() {
             return true;
         }
-        if self.exclusions_of(job) == 0 {
+        if self.exclusions_of(job) == NO_RESERVATIONS {
             return false;
         }
         let shape = self.shape_of(job);

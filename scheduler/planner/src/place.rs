@@ -79,6 +79,7 @@ pub fn place(
     let (assigned, spread) = if let Some(assigned) = search.on_one_node(sizes) {
         (assigned, PlacementSpread::Node)
     } else if let Some(within) = shape.within() {
+        // A topology constraint allows no wider fallback. It has no layer if it demands a single node.
         let (assigned, layer) = search.below_one_switch(sizes, Some(within.layer()?))?;
         (assigned, PlacementSpread::Below(layer))
     } else if let Some((assigned, layer)) = search.below_one_switch(sizes, None) {
@@ -86,6 +87,7 @@ pub fn place(
     } else if let Some(assigned) = search.spread(sizes, None) {
         (assigned, PlacementSpread::Wide)
     } else if sizes.len() == 1 {
+        // For one group, the greedy search misses nothing.
         return None;
     } else {
         let order = search.scarcest_first(sizes)?;
@@ -196,6 +198,7 @@ pub(crate) fn place_largest_up_to(
     checks: &mut u64,
 ) -> Option<JobPlacement> {
     let placement = largest_in_range(capacity, shape, max_sizes, mask, checks)?;
+    // A group may support only some sizes in its range. If rounding down changes a size, place the job again.
     let sizes = || {
         shape
             .groups

@@ -19,6 +19,7 @@ use crate::{BackfillReservation, MAX_BACKFILL_RESERVATIONS};
 /// cluster. [`explain_job`](crate::explain_job()) has no such limit.
 const MAX_EXPLAINED_SHAPES: usize = 64;
 
+/// `start_now` applies only to a job's first attempt. A restart waits like any other job.
 fn must_start_now(job: &Job) -> bool {
     job.spec.start_now && job.epoch == Epoch(0)
 }
@@ -26,6 +27,7 @@ fn must_start_now(job: &Job) -> bool {
 impl<'a> SchedulingRound<'a> {
     /// Rejects a job that does not fit, gives it a backfill reservation, or leaves it waiting.
     pub(crate) fn on_blocked(&mut self, job: &'a Job, shape: ShapeId, backfill: BackfillMode) {
+        // These are an admin's node reservations. No job's end would help, so a backfill reservation is pointless.
         if self.is_blocked_by_reservations(job, shape) {
             if (self.wants_wait_reason() || must_start_now(job))
                 && let Some(reason) =
@@ -50,6 +52,7 @@ impl<'a> SchedulingRound<'a> {
                     return;
                 }
             }
+            // A job that can never fit must not block the queue.
             BackfillMode::Strict => self.is_head_blocking |= self.fits_when_empty(shape),
             BackfillMode::Greedy => {}
         }
@@ -86,7 +89,7 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
-    /// Returns a job's shape if it waits only for other jobs to release nodes or their part of a limit.
+    /// Returns a job's shape if it waits only for other jobs to free nodes or room under a limit.
     pub(crate) fn contending_shape(&mut self, job: &'a Job) -> Option<ShapeId> {
         let state = &self.view.state;
         let now_ms = self.view.now_ms;
@@ -173,7 +176,8 @@ impl<'a> SchedulingRound<'a> {
             details,
             source,
             phase,
-            // Baselines run as published, and assume no start.
+            // Without guarantees, baseline policies run as published: a wait of zero opens no gap before an unknown
+            // start.
             pending_since_ms: if state.has_guarantees() {
                 queued_since_ms(job)
             } else {

@@ -17,8 +17,8 @@ use crate::round::SchedulingRound;
 /// Safety factor on the runtimes of backfilled jobs once the blocked job has missed its predicted start. Without it,
 /// each job of a sweep would open a gap for the next.
 const LATE_MARGIN: u64 = 2;
-/// A job with an unknown start is assumed to start after its wait so far, divided by this.
-/// Its nodes would otherwise take no job, however short.
+/// If a blocked job's start is unknown, its remaining wait is taken to be its wait so far, divided by this. Its nodes
+/// would otherwise accept no job, however short.
 const ASSUMED_WAIT_DIVISOR: u64 = 4;
 
 /// A policy's runtime predictions. Without them, the planner uses `expected` and time limits.
@@ -68,9 +68,11 @@ pub(crate) fn runtime_source_for(phase: BackfillPhase) -> RuntimeSource {
 /// The time until a blocked job's start, which shorter jobs may use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BackfillGap {
+    /// The blocked job's start, if the runtimes tell.
     pub(crate) start_ms: Option<u64>,
     pub(crate) source: RuntimeSource,
     pub(crate) phase: BackfillPhase,
+    /// The beginning of the blocked job's wait, from which an unknown start is estimated.
     pub(crate) pending_since_ms: u64,
 }
 
@@ -83,6 +85,7 @@ impl BackfillGap {
         }
     }
 
+    /// `None` if the start has passed, or is unknown and may not be estimated.
     fn length_ms(self, now_ms: u64) -> Option<u64> {
         match self.start_ms {
             Some(start_ms) => start_ms.checked_sub(now_ms),
@@ -149,10 +152,12 @@ impl SchedulingRound<'_> {
         let fits = |source, max_ms| runtime_ms(source).is_some_and(|ms| ms <= max_ms);
         let fits_by_estimate =
             gap.source != RuntimeSource::Enforced && fits(gap.source, left_ms / margin);
+        // A time limit cannot be overrun, so it needs no margin.
         fits_by_estimate || fits(RuntimeSource::Enforced, left_ms)
     }
 
-    /// Opens a backfill window for each reservation that relies on predictions, now that `starts` overtake it.
+    /// Opens a backfill window for each reservation or hold that relies on predictions, now that `starts` overtake it.
+    /// Also records the starts that only a prediction allows.
     pub(crate) fn open_backfill_windows(&mut self, starts: &[JobStart]) {
         let reserved = self
             .reservations

@@ -128,6 +128,7 @@ fn running_ends<'r>(
         .into_iter()
         .flatten()
         .map(|&(at_ms, id)| match at_ms {
+            // Predictions carry no start times, so these jobs tie and are ordered by id.
             RuntimePredictions::UNKNOWN => (ReleaseTime::Unknown(0), id),
             _ => (ReleaseTime::At(at_ms.max(index.now_ms)), id),
         });
@@ -244,8 +245,10 @@ pub(crate) fn expected_end(
         return (None, NEVER);
     };
     let spec = &job.spec;
+    // Time that passed only because the cluster's clock was set forward is not runtime.
     let started_ms = attempt.started_ms.saturating_add(job.uncounted_ms);
     let limit = max_runtime_ms(spec).map(|limit| started_ms.saturating_add(limit));
+    // An end that is computed from `now_ms` moves with the clock, so it expires in the next millisecond.
     let (time, expires_ms) = if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
         let end_ms = now_ms.saturating_add(spec.grace_ms);
         (ReleaseTime::At(end_ms), now_ms.saturating_add(1))

@@ -65,7 +65,7 @@ impl ActiveReservation {
         }
     }
 
-    /// True if the reservation is on one of `classes`, which must be sorted.
+    /// True if the reservation's first node is in one of `classes`, which must be sorted.
     pub(crate) fn covers_any_class(&self, capacity: &ClusterCapacity, classes: &[u32]) -> bool {
         let first = self.details.nodes.first();
         let class = first.and_then(|node| capacity.class_of(*node));
@@ -95,6 +95,7 @@ pub(crate) fn find_earliest_start<'r>(
         let (count, placement) = release_until_placed(&mut search, min_count)?;
         let awaited = &search.relevant[..count];
         let reservation = build_reservation(search.capacity, job, shape.groups, placement, awaited);
+        // Undo the search's releases.
         search.adjust(0..count, CapacityChange::Allocate);
         search.relevant.truncate(count);
         Some((reservation, search.relevant))
@@ -153,6 +154,7 @@ impl ReleaseSequence for ReleaseSearch<'_, '_> {
         count.min(self.relevant.len())
     }
 
+    /// Rounds up, unlike the search for victims.
     fn midpoint(too_few: usize, enough: usize) -> usize {
         (too_few + enough).div_ceil(2)
     }
@@ -192,6 +194,7 @@ fn build_reservation(
     let start_ms = match releases.last().map(|release| release.time) {
         Some(ReleaseTime::At(at_ms)) => Some(at_ms),
         Some(ReleaseTime::Unknown(_) | ReleaseTime::LongRunning(_)) => None,
+        // The job waits for no release, so it can start at once.
         None => Some(0),
     };
     let claims: Vec<_> = placement
@@ -199,6 +202,7 @@ fn build_reservation(
         .iter()
         .filter_map(|task| capacity.claim(groups, task))
         .collect();
+    // Allocate the placement temporarily, to see which jobs conflict with it.
     for claim in &claims {
         capacity.free.amounts.allocate(&capacity.nodes, *claim);
     }

@@ -72,6 +72,7 @@ fn apply_node_change(
     capacity.nodes[node_index as usize].record = Arc::clone(new);
     capacity.free.touched.push(node_index);
 
+    // The node classes and the empty cluster are derived from these properties.
     let mut gpus = old.gpus.iter().zip(&new.gpus);
     new.is_schedulable()
         && old.spec == new.spec

@@ -21,7 +21,7 @@ pub(crate) struct FreeAmounts {
     pub(crate) cpu: Vec<i64>,
     /// Bytes of memory per node.
     pub(crate) mem: Vec<i64>,
-    /// Counted resources are stored as used rather than free, so that most nodes need no entry.
+    /// Counted resources, such as scratch space, are stored as used rather than free, so that most nodes need no entry.
     used_counted: BTreeMap<u32, ResourceCounts>,
 }
 
@@ -94,7 +94,8 @@ impl FreeAmounts {
         self.gpus.extend(free_gpus(node, mode));
         let (cpu, mem) = free_cpu_and_mem(node, mode);
         if mode == CapacityMode::Current {
-            self.set_used_counted(self.cpu.len() as u32, &node.used_counted);
+            let node_index = self.cpu.len() as u32;
+            self.set_used_counted(node_index, &node.used_counted);
         }
         self.cpu.push(cpu);
         self.mem.push(mem);
@@ -148,6 +149,7 @@ impl FreeAmounts {
     }
 }
 
+/// Returns the free milli-GPUs of each of a node's GPUs.
 fn free_gpus(node: &Node, mode: CapacityMode) -> impl Iterator<Item = i32> {
     (0..node.spec.gpus.len().min(usize::from(u16::MAX))).map(move |gpu| {
         let Some(usage) = node.gpus.get(gpu) else {
@@ -220,8 +222,8 @@ impl FreeCapacity {
         capacity
     }
 
-    /// Returns the nodes of a class with at least `whole` free GPUs, or `share` milli-GPUs free on one, fewest free
-    /// GPUs first.
+    /// Returns the nodes of a class with at least `whole` free GPUs, or `share` milli-GPUs free on one. Yields
+    /// (completely free GPUs, node index) in ascending order.
     pub(crate) fn nodes_with(
         &self,
         class: u32,
@@ -335,6 +337,7 @@ impl FreeCapacity {
         if a.used_counted.is_empty() && b.used_counted.is_empty() {
             self.amounts.set_used_counted(index, &NO_COUNTS);
         } else {
+            // These are stored as used amounts, so the maximum leaves the least free.
             let used = a.used_counted(index).elementwise_max(b.used_counted(index));
             self.amounts.set_used_counted(index, &used);
         }

@@ -45,6 +45,7 @@ impl NodesByFreeGpus {
     }
 }
 
+/// Returns the positions of the bits that are set, lowest first.
 fn set_bits(mut bitmap: u64) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         if bitmap == 0 {
@@ -72,6 +73,7 @@ mod tests {
         let mut expected = BTreeSet::new();
         for _ in 0..2_000 {
             let free_gpus = (rng.next_u32() % 3) as u16;
+            // Indexes 62 to 65 straddle the boundary between two bitmaps.
             let node_index = 62 + rng.next_u32() % 4;
             if expected.remove(&(free_gpus, node_index)) {
                 index.remove(free_gpus, node_index);

@@ -12,13 +12,16 @@ use super::free::signed_bytes;
 use super::shape::{GpuMatch, RequestShape};
 use crate::place::gpu_pick::worker_slots;
 
-/// The largest free memory on any node that fits a worker's GPUs and CPUs, or -1 if none does. Keyed by (milli-GPUs,
-/// milli-CPUs), then by class. Valid until resources are freed.
+/// The free memory of a class in which no node fits the worker. It is less than any request, even one for no memory.
+const NO_FITTING_NODE: i64 = -1;
+
+/// The largest free memory on any node that fits a worker's GPUs and CPUs. Keyed by (milli-GPUs, milli-CPUs), then by
+/// class. Valid until resources are freed.
 #[derive(Debug, Default)]
 pub(crate) struct MaxFreeMemory(BTreeMap<(u32, u32), Vec<i64>>);
 
 impl MaxFreeMemory {
-    /// True if no node fits even one worker of the first group.
+    /// True if no node fits even one worker of the first group. Adds the number of nodes examined to `checks`.
     pub(crate) fn rules_out(
         &mut self,
         capacity: &ClusterCapacity,
@@ -45,6 +48,7 @@ impl MaxFreeMemory {
     }
 }
 
+/// Ignores GPU constraints, so that the result is an upper bound for every request of this size.
 fn max_free_by_class(capacity: &ClusterCapacity, milligpu: u32, millicpu: u32) -> Vec<i64> {
     let worker = WorkerResources {
         milligpu,
@@ -52,7 +56,7 @@ fn max_free_by_class(capacity: &ClusterCapacity, milligpu: u32, millicpu: u32) -
         mem_bytes: 0,
         ..WorkerResources::default()
     };
-    let mut by_class = vec![-1; capacity.classes.len()];
+    let mut by_class = vec![NO_FITTING_NODE; capacity.classes.len()];
     let free = &capacity.free.amounts;
     for (index, node) in capacity.nodes.iter().enumerate() {
         let largest = &mut by_class[node.class as usize];

@@ -15,6 +15,7 @@ pub(crate) struct NodeCapacity {
     pub(crate) id: NodeId,
     pub(crate) record: Arc<Node>,
     pub(crate) class: u32,
+    /// The position of the node's GPU 0 in the cluster-wide array of GPUs.
     pub(crate) first_gpu: u32,
     pub(crate) gpu_count: u16,
     /// Ports not yet leased. A node without any accepts no more gangs, since any task may become rank 0.
@@ -82,6 +83,7 @@ pub(crate) struct PortRange {
 
 impl PortRange {
     pub(crate) fn for_node(node: &Node) -> Self {
+        // Port 0 stands for "no port", and cannot be leased.
         let first = node.spec.port_first.max(1);
         let max_count = u32::from(u16::MAX - first) + 1;
         Self {

@@ -119,6 +119,7 @@ impl ClusterCapacity {
         let Some(id) = shape.cache_id else {
             return false;
         };
+        // Taking the mark means that each early return below unblocks the request.
         let Some(blocked) = self.requests.entries[id].blocked.take() else {
             return false;
         };
@@ -139,7 +140,7 @@ impl ClusterCapacity {
         true
     }
 
-    /// True if a node has the free resources for one worker of the shape's first group.
+    /// True if a node has the free resources for one worker. Only shapes with a single group are ever blocked.
     fn fits_one_worker(&self, shape: &RequestShape<'_>, node_index: u32) -> bool {
         let i = node_index as usize;
         let node = &self.nodes[i];

@@ -167,7 +167,7 @@ impl RequestShape<'_> {
     }
 }
 
-/// The shapes interned during a round.
+/// The shapes interned during a round. Each `by_*` field memoises one of the methods that create or derive a shape.
 #[derive(Debug, Default)]
 pub struct ShapeTable<'a> {
     by_request: BTreeMap<PlacementKey<'a>, ShapeId>,
@@ -231,8 +231,8 @@ impl<'a> ShapeTable<'a> {
         })
     }
 
-    /// Derives a separate shape for jobs that the node reservations in `bits` exclude, since their results do not apply
-    /// to other jobs.
+    /// Derives an identical shape with its own id for jobs that the node reservations in `bits` exclude. Search results
+    /// are memoised by id, and theirs do not apply to other jobs.
     pub(crate) fn with_exclusions(&mut self, id: ShapeId, bits: u64) -> ShapeId {
         if bits == 0 {
             return id;

@@ -32,6 +32,8 @@ const DEFAULT_STARTUP_MS: u64 = 30_000;
 const MAX_STARTUP_MS: u64 = 600_000;
 /// An attempt that starts within this time of the previous one's end is taken not to have queued.
 const IMMEDIATE_RESTART_MS: u64 = 2_000;
+/// An inferred global batch size counts as changed only if it deviates by more than this fraction.
+const BATCH_TOLERANCE: f64 = 0.01;
 
 /// Maintains estimates for all jobs that report progress.
 #[derive(Debug, Default)]
@@ -48,7 +50,7 @@ pub struct JobEstimator {
 /// The measurement state of one job.
 #[derive(Debug, Default)]
 struct JobTracker {
-    /// The generation of the attempt in `epoch`.
+    /// The generation of the attempt in `epoch`. It increases whenever the workers regroup without a restart.
     generation: u32,
     /// Number of workers in that generation.
     size: usize,
@@ -64,11 +66,17 @@ struct JobTracker {
     /// The latest sample count. `progress` is the same count, weighted by statistical efficiency.
     samples: f64,
     progress: f64,
+    /// The time of the latest report.
     at_ms: u64,
+    /// The start of the measurement in progress. If `None`, the next report begins one.
     interval_start: Option<ProgressPoint>,
+    /// True once this generation's first measurement has been discarded.
     is_warm: bool,
+    /// The time from the latest attempt's start to its first report.
     startup_ms: Option<u64>,
+    /// Measurements by GPU model.
     profiles: BTreeMap<Arc<str>, ObservedThroughput>,
+    /// The cached speed model. Set to `None` when its inputs change, so that the next estimate rebuilds it.
     speed: Option<Arc<dyn JobSpeed>>,
     /// True if there are changes that the published estimate lacks.
     is_dirty: bool,
@@ -119,6 +127,7 @@ impl JobEstimator {
         }
         let tracker = self.jobs.entry(job.id).or_default();
         self.stale.insert(job.id);
+        // While the workers regroup, a report belongs to neither the old nor the new size.
         if let Some(generation) = job.generation()
             && generation.is_forming
         {
@@ -280,6 +289,7 @@ impl JobTracker {
             samples,
             times: report.times,
         };
+        // A pause, such as for a checkpoint, would distort the step time.
         if report.pause_ms.is_some() {
             self.interval_start = None;
             return None;
@@ -328,6 +338,8 @@ impl JobTracker {
         }
     }
 
+    /// Returns the mean step between two points, or `None` if the reported numbers are inconsistent. For a job that
+    /// reports no batch size, also updates `global_batch` from its sample counts.
     fn observation(
         &mut self,
         layout: &GpuLayout,
@@ -337,8 +349,8 @@ impl JobTracker {
         let steps = to.step.saturating_sub(from.step) as f64;
         if self.batch.is_none_or(|batch| batch.local == 0) {
             let global_batch = ((to.samples - from.samples) / steps).round();
-            // Ignore deviations of up to 1 %: work by only some of the workers is not a step of the gang.
-            let is_new = (global_batch / self.global_batch.max(1.0) - 1.0).abs() > 0.01;
+            // Small deviations come from work by only some of the workers, which is not a step of the gang.
+            let is_new = (global_batch / self.global_batch.max(1.0) - 1.0).abs() > BATCH_TOLERANCE;
             if is_new {
                 self.set_global_batch(global_batch);
             }
@@ -395,6 +407,7 @@ impl JobTracker {
     /// Returns the gradient statistics. Without a reported noise scale, larger batches gain nothing.
     fn noise(&self) -> GradientNoise {
         let scale = self.batch.map_or(0, |batch| batch.noise_scale);
+        // Only the ratio of the two fields matters.
         GradientNoise {
             squared_norm: 1.0,
             variance: scale as f64 / f64::from(self.batch_limits().initial),

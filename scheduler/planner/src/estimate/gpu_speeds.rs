@@ -34,6 +34,7 @@ pub(super) struct RelativeGpuSpeeds {
     models: BTreeMap<Arc<str>, GpuModelInfo>,
     /// For each pair of models: the sum over jobs of the second's log speed-up over the first, and the number of jobs.
     pairs: BTreeMap<(Arc<str>, Arc<str>), (f64, u32)>,
+    /// True if `pairs` may have changed since the speeds were computed.
     is_dirty: bool,
 }
 
@@ -47,6 +48,7 @@ impl RelativeGpuSpeeds {
         let Some(profile) = profiles.get(gpu_model) else {
             return;
         };
+        // Later observations are skipped, so that each job counts once per pair of models.
         let [first] = profile.observations.as_slice() else {
             return;
         };
@@ -157,6 +159,7 @@ mod tests {
         let speeds = speeds_from_ratios(&[("a", "b", 2.0), ("c", "b", 0.5)]);
         let speed = |name: &str| speeds.models[name].speed;
         assert!((speed("b") / speed("a") - 2.0).abs() < 1e-6);
+        // `b` is twice as fast as `a`, and half as fast as `c`.
         assert!((speed("c") / speed("a") - 4.0).abs() < 1e-6);
         assert_eq!(speed("d"), 1.0, "a model without comparisons has speed 1");
     }

@@ -47,6 +47,7 @@ impl<'a> SchedulingRound<'a> {
         if !is_due || !self.view.state.may_bypass(nomination) || self.is_budget_exhausted() {
             return false;
         }
+        // A trial round is expensive, so first check that the job fits anywhere at all.
         if self.place_preemptor(job, nomination, &[]).is_none() {
             return false;
         }
@@ -63,7 +64,7 @@ impl<'a> SchedulingRound<'a> {
             return false;
         };
         self.allocate(job, &placed.placement.tasks, placed.mask);
-        self.charge_team(job, &placed.placement.tasks, true);
+        self.charge_team(job, &placed.placement.tasks, /* is_charged */ true);
         self.push_bundle(PlanBundle {
             evictions: Vec::new(),
             starts: vec![start],
@@ -71,6 +72,7 @@ impl<'a> SchedulingRound<'a> {
         true
     }
 
+    /// Plans a throwaway round in which nothing bypasses its victims, and blocked jobs get backfill reservations.
     fn trial_round(&self, proposal: &Proposal) -> Plan {
         let proposal = Proposal {
             bundles: proposal.bundles.clone(),
@@ -106,7 +108,7 @@ impl<'a> SchedulingRound<'a> {
                 // A job that waits for the preemptor's end only gains by an earlier start.
                 !ends_before && !head.waits_for.contains(&job.id)
             });
-        // A larger job may start because its backfill reservation has just become free.
+        // A larger job never yields, since it may be starting on a backfill reservation that has just become free.
         let yields = |other: &Job| {
             other.spec.priority < job.spec.priority
                 && state.team_queue_of(&other.spec) == state.team_queue_of(&job.spec)
@@ -131,18 +133,14 @@ impl<'a> SchedulingRound<'a> {
         nomination: &NominatedPlacement,
         claims: &[(&Job, &[TaskPlacement])],
     ) -> Option<PlacedRequest> {
-        let request = StartRequest {
-            job: job.id,
-            workers: None,
-            slots: None,
-            reason: "",
-        };
+        let request = StartRequest::any_size(job.id);
         self.add_holds_ahead_of(job);
         self.release(job, &nomination.placements);
         for (other, tasks) in claims {
             self.capacity
                 .allocate(&other.spec.groups, tasks, BackfillMask::ALL);
         }
+        // The job is passed as evicted too, so that its nomination does not count against its team's limits.
         let found = self.place_all(&[job], &[(job, request)]);
         for (other, tasks) in claims {
             self.capacity.release(&other.spec.groups, tasks);

@@ -41,6 +41,7 @@ pub fn resize_cost_ms(job: &Job, view: &ClusterSnapshot) -> u64 {
         .get(&job.id)
         .and_then(|estimate| estimate.last_resize);
     match (job.generation(), last_resize) {
+        // A job with a generation regroups in place, so it only pauses.
         (Some(generation), _) => generation.pause_ms.unwrap_or(DEFAULT_PAUSE_MS),
         (None, Some(change)) => change.cost_ms,
         (None, None) => restart_cost_ms(job, view),
@@ -51,6 +52,7 @@ pub(crate) fn has_much_unsaved_work(job: &Job, view: &ClusterSnapshot) -> bool {
     let (Some(account), Some(attempt)) = (view.state.accounts.get(&job.id), &job.attempt) else {
         return false;
     };
+    // The ledger counts milli-GPU-milliseconds, so dividing by the allocation gives elapsed time.
     account.unsaved(view.now_ms) / attempt.allocated_milligpu().max(1) > MAX_LOST_WORK_MS
 }
 
@@ -64,14 +66,14 @@ pub fn would_lose_work(job: &Job, view: &ClusterSnapshot) -> bool {
         .estimates
         .get(&job.id)
         .is_some_and(|estimate| estimate.checkpoints_on_stop);
-    let checkpoints = if job.ignores_checkpoint_requests() {
+    let saves_its_work = if job.ignores_checkpoint_requests() {
         job.has_fresh_checkpoint(view.now_ms)
     } else {
         known_to_checkpoint
             || job.generation().is_some()
             || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
     };
-    let is_fragile = || match job.kind() {
+    let has_much_to_lose = || match job.kind() {
         JobKind::Command | JobKind::CommandArray | JobKind::Pods => {
             has_much_unsaved_work(job, view)
         }
@@ -79,5 +81,5 @@ pub fn would_lose_work(job: &Job, view: &ClusterSnapshot) -> bool {
         JobKind::Script | JobKind::ScriptArray | JobKind::Allocation => true,
         JobKind::Service | JobKind::Replica => false,
     };
-    job.spec.runs_once() || job.resumes_badly() || (!checkpoints && is_fragile())
+    job.spec.runs_once() || job.resumes_badly() || (!saves_its_work && has_much_to_lose())
 }

@@ -1,4 +1,4 @@
-//! Reclaims a queue's quota from the queues that have borrowed it.
+//! Preemptions that the planner makes itself, above all to reclaim a queue's quota from queues that exceed theirs.
 //!
 //! A job that does not fit, but is within its queue's quota, may preempt jobs of queues that exceed theirs. The
 //! cheapest victims are chosen, and only as many as needed. Like every eviction, this is part of a bundle that is
@@ -75,12 +75,13 @@ impl<'a> SchedulingRound<'a> {
         let mut candidates = self.borrowed_workers();
         let borrowed_count = candidates.len();
         if is_within_quota {
-            add_whole_jobs(&mut candidates, self.borrowers_for(shape));
+            add_whole_jobs(&mut candidates, self.over_quota_victims(shape));
         }
         let mut started = false;
         if (is_within_quota || borrowed_count > 0)
             && let Some((victims, placement)) = self.find_victims(job, shape, &candidates)
         {
+            // Borrowed workers come first among the candidates, so any later index is an over-quota job.
             let reason = if victims.iter().any(|index| *index >= borrowed_count) {
                 format!("queue {} needs its quota", self.queues.name_of(&job.spec))
             } else {
@@ -177,6 +178,7 @@ impl<'a> SchedulingRound<'a> {
         let Some((victims, placement)) = self.find_victims(job, shape, &candidates) else {
             return false;
         };
+        // A job that fits without victims is left to the ordinary start.
         if victims.is_empty() {
             return false;
         }
@@ -186,7 +188,7 @@ impl<'a> SchedulingRound<'a> {
     }
 
     /// Returns the indexes of the candidates to evict and the job's placement, respecting backfill reservations and
-    /// holds.
+    /// holds. Leaves the free capacity unchanged.
     pub(crate) fn find_victims(
         &mut self,
         job: &Job,
@@ -197,8 +199,9 @@ impl<'a> SchedulingRound<'a> {
         self.add_holds_ahead_of(job);
         self.prepare_search_with_holds(job);
         let mask = self.backfill_mask(job);
-        let current = live_placements(job);
-        self.capacity.release(&job.spec.groups, &current);
+        // A running job that grows can reuse its own resources.
+        let own_tasks = live_placements(job);
+        self.capacity.release(&job.spec.groups, &own_tasks);
         let search = VictimSearch {
             capacity: &mut self.capacity,
             shape: self.shapes.get(shape),
@@ -210,6 +213,7 @@ impl<'a> SchedulingRound<'a> {
         };
         let mut found = search.run();
         if let Some((victims, placement)) = &mut found {
+            // A successful search leaves its result applied, and lists the most expensive victim first.
             let groups = self.shapes.get(shape).groups;
             self.capacity.release(groups, &placement.tasks);
             for &index in victims.iter() {
@@ -218,7 +222,7 @@ impl<'a> SchedulingRound<'a> {
             victims.reverse();
         }
         self.capacity
-            .allocate(&job.spec.groups, &current, BackfillMask::ALL);
+            .allocate(&job.spec.groups, &own_tasks, BackfillMask::ALL);
         found
     }
 
@@ -291,7 +295,7 @@ impl<'a> SchedulingRound<'a> {
     }
 
     /// Plans a bundle that evicts `victims` and starts `job`. Jobs that lose only borrowed workers continue with the
-    /// rest.
+    /// rest. Returns false if `job` does not start, though borrowers may then still shrink for it.
     pub(crate) fn preempt_and_start(
         &mut self,
         job: &'a Job,
@@ -309,7 +313,7 @@ impl<'a> SchedulingRound<'a> {
                     .is_some_and(|first| worker_placements(job).first() == Some(first))
         });
         if survivors.iter().any(|(other, tasks)| {
-            !other.can_regroup(false) && self.restart_delays_hold(job, other, tasks)
+            !other.can_regroup(/* grows */ false) && self.restart_delays_hold(job, other, tasks)
         }) {
             return false;
         }
@@ -352,6 +356,7 @@ impl<'a> SchedulingRound<'a> {
             reason,
         };
         requests.push((job, request));
+        // A running job grows by being evicted and started in the same bundle.
         if job.attempt.is_some() {
             evicted.push(job);
         }
@@ -380,6 +385,7 @@ impl<'a> SchedulingRound<'a> {
         self.awaits_borrowed = true;
         for (job, request) in shrinks {
             if job.ignores_checkpoint_requests() {
+                // This is refused unless the job has just checkpointed. A later round tries again.
                 let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], reason);
             }
         }
@@ -387,12 +393,12 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns the over-quota jobs on nodes that match the shape, cheapest first. A job is included only if its queue
     /// still exceeds its quota without the earlier ones.
-    fn borrowers_for(&mut self, shape: ShapeId) -> Vec<&'a Job> {
+    fn over_quota_victims(&mut self, shape: ShapeId) -> Vec<&'a Job> {
         if self.borrowers.is_none() {
-            self.borrowers = Some(self.all_borrowers());
+            self.borrowers = Some(self.find_over_quota_jobs());
         }
         let classes: Vec<u32> = self.shapes.get(shape).classes().collect();
-        let mut borrowed = BTreeMap::new();
+        let mut excess_by_queue = BTreeMap::new();
         let mut chosen = Vec::new();
         for job in self.borrowers.iter().flatten() {
             let job_classes = self.capacity.classes_of(&live_placements(job));
@@ -404,7 +410,7 @@ impl<'a> SchedulingRound<'a> {
                 continue;
             }
             let queue = self.queues.index_of(&job.spec);
-            let excess = borrowed
+            let excess = excess_by_queue
                 .entry(queue)
                 .or_insert_with(|| self.queues.over_quota(&job.spec));
             if *excess > 0 {
@@ -415,19 +421,20 @@ impl<'a> SchedulingRound<'a> {
         chosen
     }
 
-    fn all_borrowers(&self) -> Vec<&'a Job> {
+    /// Returns the evictable jobs of all queues that exceed their quota, cheapest first.
+    fn find_over_quota_jobs(&self) -> Vec<&'a Job> {
         let state = &self.view.state;
         if !self.queues.any_over_quota() {
             return Vec::new();
         }
         let active = state.active.iter().filter_map(|id| state.jobs.get(id));
-        let mut borrowers: Vec<&Job> = active
+        let mut jobs: Vec<&Job> = active
             .map(|job| &**job)
             .filter(|job| self.queues.over_quota(&job.spec) > 0 && base_milligpu(job) > 0)
             .filter(|job| is_evictable(state, job) && !is_protected(self.view, job))
             .collect();
         // An eviction ends a job that runs once, so those go last.
-        borrowers.sort_by_cached_key(|job| {
+        jobs.sort_by_cached_key(|job| {
             (
                 job.spec.runs_once(),
                 job.spec.has_disruption_budget(),
@@ -435,7 +442,7 @@ impl<'a> SchedulingRound<'a> {
                 job.id,
             )
         });
-        borrowers
+        jobs
     }
 }
 

@@ -1,5 +1,5 @@
-//! The search for the jobs that must go before another fits. Preemption in the planner and in the policies uses all of
-//! it, and backfill reservations use [`release_until_placed`].
+//! Finds the jobs that must end before another fits. The planner and the policies preempt with [`VictimSearch`], and
+//! backfill reservations use [`release_until_placed`] directly.
 
 use std::ops::Range;
 
@@ -17,8 +17,10 @@ pub(crate) trait ReleaseSequence {
     /// Makes the first `count` allocations available, and returns how many of them exist.
     fn fetch(&mut self, count: usize) -> usize;
 
+    /// Releases the fetched allocations in `range`, or allocates them again.
     fn adjust(&mut self, range: Range<usize>, change: CapacityChange);
 
+    /// Places the job on what is free now, without allocating anything.
     fn try_place(&mut self) -> Option<JobPlacement>;
 
     /// The length to try next. Placement is greedy and may fail with more room, so the rounding affects the result.
@@ -56,6 +58,7 @@ pub(crate) fn release_until_placed<S: ReleaseSequence>(
         too_few = enough;
         enough = sequence.fetch((2 * too_few).max(1));
         if enough == too_few {
+            // Nothing is left to release.
             release_prefix(sequence, 0);
             return None;
         }
@@ -107,11 +110,13 @@ impl VictimCandidate for &Job {
 
 impl VictimCandidate for VictimTasks<'_> {
     fn task_groups(&self) -> &[GroupSpec] {
-        &self.0.spec.groups
+        let (job, _) = self;
+        &job.spec.groups
     }
 
     fn task_slices(&self) -> impl Iterator<Item = &[TaskPlacement]> {
-        std::iter::once(self.1.as_slice())
+        let (_, tasks) = self;
+        std::iter::once(tasks.as_slice())
     }
 }
 
@@ -123,6 +128,7 @@ pub struct VictimSearch<'s, V> {
     pub mask: BackfillMask,
     /// GPUs that two jobs share are overcommitted anyway. If set, such a job stays unless the placement conflicts too.
     pub spares_shared_gpus: bool,
+    /// Counts the nodes examined, for the round's work budget.
     pub checks: &'s mut u64,
     /// Counts the candidates that are released or restored in search of a placement.
     pub trial_moves: &'s mut usize,

@@ -30,10 +30,13 @@ enum NodeStatus {
 struct ClassTally {
     nodes: u32,
     gpus: u32,
-    free: u32,
-    max_free: u32,
+    free_gpus: u32,
+    max_free_per_node: u32,
+    /// How many of the job's workers fit now.
     workers: u32,
+    /// Nodes that have the GPUs for a worker, but not the CPUs, memory or counted resources.
     short_of_host_resources: u32,
+    /// GPUs that the health model has taken out of service.
     unhealthy: usize,
     /// GPUs that other schedulers' pods use.
     foreign: usize,
@@ -42,7 +45,7 @@ struct ClassTally {
 }
 
 /// Returns one line per node class and status, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one
-/// node`.
+/// node`. Of several groups, only the one with the most GPUs per worker is described.
 pub(crate) fn class_summaries(state: &State, groups: &[GroupSpec]) -> Vec<String> {
     let Some(group) = groups.iter().max_by_key(|group| group.resources.milligpu) else {
         return Vec::new();
@@ -111,13 +114,19 @@ impl ClassTally {
         }
     }
 
-    fn add(&mut self, class: &NodeClass, group: &GroupSpec, free: &NodeFreeResources, whole: u16) {
+    fn add(
+        &mut self,
+        class: &NodeClass,
+        group: &GroupSpec,
+        free: &NodeFreeResources,
+        free_gpus: u16,
+    ) {
         let gpu_match = GpuMatch::for_node(group, &class.spec);
         let resources = &group.resources;
         self.nodes += 1;
         self.gpus += u32::try_from(class.spec.gpus.len()).unwrap_or(0);
-        self.free += u32::from(whole);
-        self.max_free = self.max_free.max(u32::from(whole));
+        self.free_gpus += u32::from(free_gpus);
+        self.max_free_per_node = self.max_free_per_node.max(u32::from(free_gpus));
         let workers = free.worker_slots(resources, &gpu_match, group.max_workers);
         self.workers = self.workers.saturating_add(workers);
         let gpus_only = WorkerResources {
@@ -125,8 +134,8 @@ impl ClassTally {
             mem_bytes: 0,
             ..resources.clone()
         };
-        let without_host = worker_slots(&free.gpus, 0, 0, &gpus_only, &gpu_match, 1);
-        if workers == 0 && without_host > 0 {
+        let has_gpus_for_one = worker_slots(&free.gpus, 0, 0, &gpus_only, &gpu_match, 1) > 0;
+        if workers == 0 && has_gpus_for_one {
             self.short_of_host_resources += 1;
         }
     }
@@ -157,8 +166,8 @@ fn describe_class(
 /// Completes the line of a class in service with what is free there, and what the group needs.
 fn append_free_capacity(mut text: String, group: &GroupSpec, tally: &ClassTally) -> String {
     if tally.gpus > 0 {
-        let gpus = plural("GPU", tally.free);
-        text += &format!(": {} {gpus} free of {}", tally.free, tally.gpus);
+        let gpus = plural("GPU", tally.free_gpus);
+        text += &format!(": {} {gpus} free of {}", tally.free_gpus, tally.gpus);
     }
     for (count, label) in [
         (tally.foreign, "in use by another scheduler"),
@@ -171,7 +180,7 @@ fn append_free_capacity(mut text: String, group: &GroupSpec, tally: &ClassTally)
     }
     let devices = group.resources.devices();
     if devices > 1 {
-        let max_free = tally.max_free;
+        let max_free = tally.max_free_per_node;
         text += &format!(", at most {max_free} on one node, needs {devices} on one node");
     }
     if tally.short_of_host_resources > 0 {
@@ -226,6 +235,7 @@ fn unmet(problem: impl Into<String>, remedy: impl Into<String>) -> UnmetRequirem
     }
 }
 
+/// Explains a request that is known not to fit even if all nodes were empty and healthy.
 pub(crate) fn unmet_requirement(state: &State, groups: &[GroupSpec]) -> UnmetRequirement {
     if state.nodes.is_empty() {
         return unmet("no node has registered yet", "an agent that registers");
@@ -239,6 +249,7 @@ pub(crate) fn unmet_requirement(state: &State, groups: &[GroupSpec]) -> UnmetReq
             return unmet_by_worker(state, group);
         }
     }
+    // Each worker fits somewhere, so either the topology or the total is the problem.
     for group in groups {
         if let Some(within) = group.within {
             let level = within.name();
@@ -260,13 +271,13 @@ fn unmet_by_worker(state: &State, group: &GroupSpec) -> UnmetRequirement {
     let nodes = || state.nodes.values().map(|node| &**node);
     let constraints = group.constraints();
     let mismatches = || nodes().map(|node| constraints.mismatch(&*node.spec));
-    let named = || mismatches().filter(|mismatch| *mismatch != Some(NodeMismatch::Name));
-    let Some(first) = named().next() else {
+    let allowed_by_name = || mismatches().filter(|mismatch| *mismatch != Some(NodeMismatch::Name));
+    let Some(first) = allowed_by_name().next() else {
         let problem = "its queue, `nodes` and `exclude_nodes` leave no node";
         return unmet(problem, "a change to `nodes` or `exclude_nodes`");
     };
     if let Some(NodeMismatch::Admission(reason)) = first
-        && named().all(|mismatch| matches!(mismatch, Some(NodeMismatch::Admission(_))))
+        && allowed_by_name().all(|mismatch| matches!(mismatch, Some(NodeMismatch::Admission(_))))
     {
         let problem = format!("no node takes it: {reason}");
         return unmet(problem, "a node that takes it; ask an admin");

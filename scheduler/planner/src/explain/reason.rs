@@ -1,4 +1,4 @@
-//! Wait codes, and the text that explains waits and placements.
+//! Wait codes, the text that explains waits and placements, and the formatting of lists and amounts in that text.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -92,7 +92,7 @@ impl WaitReason {
     }
 }
 
-/// Describes one group's request, such as `4 workers of 2 GPUs (a100 or h100) and 8 CPUs`.
+/// Describes one group's request, such as `4 workers of 2 a100 or h100 GPUs, 8 CPUs`.
 pub(crate) fn describe_group(group: &GroupSpec) -> String {
     let resources = &group.resources;
     let mut parts = Vec::new();
@@ -160,7 +160,7 @@ pub(crate) fn explain_no_fit(capacity: &ClusterCapacity, shape: &RequestShape<'_
     if let [group] = shape.groups
         && group.min_workers > 1
     {
-        let fit = workers_that_fit(capacity, shape, 0, BackfillMask::ALL);
+        let fit = workers_that_fit(capacity, shape, /* group */ 0, BackfillMask::ALL);
         if fit > 0 {
             let _ = write!(text, "; {fit} of {} workers would fit", group.min_workers);
             let per_node = group.resources.per_node;
@@ -181,6 +181,7 @@ pub(crate) fn explain_no_fit(capacity: &ClusterCapacity, shape: &RequestShape<'_
         None
     };
     match best {
+        // The node has enough GPUs, so something else is missing.
         Some((node, free)) if u32::from(free) * MILLI >= max_milligpu => {
             let shortage = if node.ports_left > 0 {
                 describe_node_shortage(capacity, node, shape)
@@ -382,6 +383,7 @@ fn explain_single_node(
     } else if is_shared {
         format!("best fit: {amount} on {name}, sharing GPUs{gang}")
     } else {
+        // Keep only the number from `2 GPUs`, since the noun follows the free count.
         let amount = amount.split(' ').next().unwrap_or(amount);
         format!(
             "best fit: {amount} of {free} free {} on {name}{gang}",
@@ -455,6 +457,7 @@ pub(crate) fn format_about(ms: u64) -> String {
     format!("about {}", approx_duration(ms))
 }
 
+/// Returns `word` in the form that agrees with `count`, without the number.
 pub(crate) fn plural<N: Into<u64>>(word: &str, count: N) -> String {
     if count.into() == 1 {
         word.to_owned()

@@ -83,11 +83,13 @@ fn explain_placed(
         .filter_map(|task| state.nodes.get(&task.placement.node))
         .map(|node| node.spec.name.as_str())
         .collect();
+    // Remove duplicates, but keep the order of the ranks.
     let mut seen = BTreeSet::new();
     nodes.retain(|node| seen.insert(*node));
     let verb = match job_state {
         JobState::Starting => "starts on",
         JobState::Stopping => "is being stopped on",
+        // Every live task has a node, but none has got any further.
         _ if has_pods && job.task_counts.assigned == job.task_counts.live() => {
             "waits for new pods on"
         }
@@ -218,6 +220,7 @@ impl<'a> PendingJobExplainer<'a> {
     fn jobs_ahead(&self) -> usize {
         let before = ..self.job.pending_key();
         let queue = self.state.queue_of(&self.job.spec).map(AsRef::as_ref);
+        // If no queue is configured, all pending jobs share one.
         if queue.is_none() {
             return self.state.pending.range(before).count();
         }
@@ -226,6 +229,7 @@ impl<'a> PendingJobExplainer<'a> {
         in_queue.map(|(_, group)| group.range(before).count()).sum()
     }
 
+    /// Returns the first cause that applies. Free capacity comes last, since it helps only once nothing else blocks.
     fn wait_reason(&self) -> WaitDiagnosis {
         if let Some(alarm) = &self.state.alarm {
             let text = format!("scheduling is stopped: {alarm}");
@@ -439,6 +443,7 @@ impl<'a> PendingJobExplainer<'a> {
             }
             NodeState::Ready => {}
         }
+        // If the health model does not explain a GPU that is out of service, Kubernetes has withheld it.
         let withheld = || format!("{name} (Kubernetes does not offer all its GPUs)");
         let Some(health) = self.state.health.get(&node.id) else {
             return withheld();
@@ -459,6 +464,7 @@ impl<'a> PendingJobExplainer<'a> {
         }
     }
 
+    /// Explains a job that no limit blocks, and that would fit the empty cluster.
     fn capacity_reason(&self) -> WaitDiagnosis {
         let mut capacity = ClusterCapacity::from_state(self.state);
         let mut shapes = ShapeTable::new();

@@ -1,8 +1,7 @@
 //! Chooses the batch size that maximises a job's goodput.
 //!
 //! Source: Qiao et al., OSDI 2021, section 3.3 (goodput is throughput times efficiency, maximised over the batch), with
-//! the grid and the rules of gradient accumulation of the Sia artifact (SOSP 2023): 50 batches in geometric steps, and
-//! at least two micro-batches where a single worker would have no second one to estimate the noise from.
+//! the grid and the gradient accumulation rules of the Sia artifact (SOSP 2023).
 
 use super::noise::GradientNoise;
 use super::throughput::{LocalBatch, ThroughputModel};
@@ -43,6 +42,7 @@ pub struct BatchChoice {
 pub fn split_batch(global: f64, workers: u32, initial: u32, max_local: u32) -> LocalBatch {
     let local = global / f64::from(workers.max(1));
     let mut accumulated = (local / f64::from(max_local.max(1)) - CEIL_EPSILON).ceil() - 1.0;
+    // Estimating the gradient noise takes two gradients, so a single worker that scales up needs two micro-batches.
     if workers == 1 && local > f64::from(initial) + CEIL_EPSILON {
         accumulated = accumulated.max(1.0);
     }
@@ -70,6 +70,7 @@ fn candidate_batches(
     let mut candidates: Vec<(LocalBatch, f64)> = Vec::with_capacity(GRID_POINTS as usize);
     let mut global = min_global;
     for point in 0..GRID_POINTS {
+        // End exactly on the maximum, despite accumulated rounding errors.
         if point == GRID_POINTS - 1 {
             global = max_global;
         }
@@ -178,6 +179,7 @@ mod tests {
         assert_eq!(split_batch(256.0, 1, 128, 1024), local(128, 1));
         assert_eq!(split_batch(4096.0, 1, 128, 1024), local(1024, 3));
         assert_eq!(split_batch(256.0, 2, 128, 1024), local(128, 0));
+        // 2,048 samples per worker need three micro-batches of at most 1,000.
         assert_eq!(split_batch(4096.0, 2, 128, 1000), local(683, 2));
     }
 
@@ -220,6 +222,7 @@ mod tests {
             max_global: 128,
             ..LIMITS
         };
+        // Eight workers need at least 8 x 32 samples. Only an adaptive job may exceed its maximum for that.
         let first_only = best_batch(&model(0.05), NOISY, &limits, 2, 8);
         assert!(first_only.goodput > 0.0, "the first batch tried is 8 x 32");
         assert_eq!(first_only.batch, local(32, 0));

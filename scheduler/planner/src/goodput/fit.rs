@@ -69,12 +69,13 @@ pub fn fit_throughput(observations: &[StepObservation]) -> Option<ThroughputMode
     }
     let has_inter_node = observations.iter().any(|o| o.nodes > 1);
     let has_intra_node = observations.iter().any(|o| o.nodes == 1 && o.workers > 1);
-    let more_than_two = observations.iter().any(|o| o.workers > 2);
+    // The per-worker cost applies only from the third worker on.
+    let has_extra_workers = observations.iter().any(|o| o.workers > 2);
     for (fixed, is_observed) in [(INTER_NODE, has_inter_node), (INTRA_NODE, has_intra_node)] {
         if !is_observed {
             pin(fixed, EPSILON_S);
         }
-        if !is_observed || !more_than_two {
+        if !is_observed || !has_extra_workers {
             pin(fixed + 1, EPSILON_S);
         }
     }
@@ -109,6 +110,7 @@ struct FitPoint {
     samples: f64,
     /// Parameter index of the fixed synchronisation cost that applies, or `None` for a single worker.
     network: Option<usize>,
+    /// Workers beyond the second.
     extra_workers: f64,
     log_compute: f64,
     log_step: f64,
@@ -160,6 +162,7 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
         };
         let ratio = (overlap * (log_min - log_max)).exp();
         let log_sum = overlap * log_max + ratio.ln_1p();
+        // Each weight is the derivative of the log step time by the log of that part.
         let max_weight = 1.0 / (1.0 + ratio);
         let compute_weight = if log_network < log_compute {
             max_weight
@@ -179,6 +182,7 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
         step_grad[OVERLAP] += error * (mean - log_sum / overlap) / overlap;
     }
 
+    // Turn the sums into root mean squared errors. The root has no derivative at 0.
     let count = points.len() as f64;
     let compute_error = (squared_compute / count).sqrt();
     let step_error = (squared_step / count).sqrt();
@@ -190,8 +194,17 @@ fn loss(x: &[f64; PARAM_COUNT], points: &[FitPoint]) -> ValueAndGradient<PARAM_C
             }
         }
     }
+    regularised(x, compute_error + step_error, gradient)
+}
 
-    let mut value = compute_error + step_error + OVERLAP_PENALTY * (overlap - 1.0).powi(2);
+/// Adds the regularisation terms to an error and its gradient.
+fn regularised(
+    x: &[f64; PARAM_COUNT],
+    error: f64,
+    mut gradient: [f64; PARAM_COUNT],
+) -> ValueAndGradient<PARAM_COUNT> {
+    let overlap = x[OVERLAP];
+    let mut value = error + OVERLAP_PENALTY * (overlap - 1.0).powi(2);
     gradient[OVERLAP] += 2.0 * OVERLAP_PENALTY * (overlap - 1.0);
     for fixed in [INTER_NODE, INTRA_NODE] {
         let ratio = x[fixed + 1] / x[fixed];

@@ -106,6 +106,7 @@ struct AcceptedStep<const N: usize> {
 
 /// The recent correction pairs, and the dense BFGS matrix built from them.
 struct HessianApproximation<const N: usize> {
+    /// (step, gradient change), oldest first.
     pairs: VecDeque<([f64; N], [f64; N])>,
     matrix: [[f64; N]; N],
 }
@@ -124,6 +125,7 @@ impl<const N: usize> HessianApproximation<N> {
         let step: [f64; N] = std::array::from_fn(|i| accepted.x[i] - x[i]);
         let change: [f64; N] = std::array::from_fn(|i| accepted.at_x.gradient[i] - gradient[i]);
         let curvature = dot(&step, &change);
+        // A pair without clearly positive curvature would cost the matrix its positive definiteness.
         if curvature <= f64::EPSILON * -accepted.descent {
             return;
         }
@@ -171,6 +173,7 @@ fn subspace_minimum<const N: usize>(
     if !hits_bound || slope <= 0.0 {
         return Some(projected);
     }
+    // The projected point lies uphill, so shorten the step instead (Morales and Nocedal).
     Some(truncate_to_bounds(&cauchy, &step, &free, bounds))
 }
 
@@ -191,6 +194,7 @@ fn truncate_to_bounds<const N: usize>(
         }
     }
     let mut point: [f64; N] = std::array::from_fn(|i| from[i] + fraction * step[i]);
+    // Land exactly on the bound, despite rounding.
     if let Some(i) = limiting {
         point[i] = bounds.ahead(i, step[i]);
     }
@@ -277,7 +281,7 @@ fn step_to_minimum<const N: usize>(
     }
 }
 
-/// Runs a line search from `x` towards `target`.
+/// Runs a line search from `x` towards `target`. Returns `None` if that direction is not downhill or the search fails.
 fn search_towards<const N: usize>(
     f: &mut impl FnMut(&[f64; N]) -> ValueAndGradient<N>,
     x: &[f64; N],
@@ -291,6 +295,7 @@ fn search_towards<const N: usize>(
     if slope >= 0.0 || !slope.is_finite() {
         return None;
     }
+    // The first direction is not yet scaled by any curvature, so its first trial moves a distance of at most 1.
     let (mut step, max_step) = if is_first {
         ((1.0 / dot(&direction, &direction).sqrt()).min(1.0), 1.0)
     } else {
@@ -303,6 +308,7 @@ fn search_towards<const N: usize>(
 
     let mut search = LineSearch::new(current.value, slope, step, max_step);
     for _ in 0..MAX_LINE_SEARCH_STEPS {
+        // A full step uses `target` itself, since rounding could move it off a bound.
         let point: [f64; N] = if step == 1.0 {
             *target
         } else {
@@ -390,6 +396,7 @@ fn dot<const N: usize>(a: &[f64; N], b: &[f64; N]) -> f64 {
 mod tests {
     use super::*;
 
+    /// Has its minimum at (1, 1). For a given `x[0]`, it is lowest where `x[1]` is the square of that.
     fn rosenbrock(x: &[f64; 2]) -> ValueAndGradient<2> {
         let a = 1.0 - x[0];
         let b = x[1] - x[0] * x[0];

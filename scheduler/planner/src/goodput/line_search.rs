@@ -12,7 +12,7 @@ const MIN_RELATIVE_WIDTH: f64 = 0.1;
 /// Bounds on the extrapolation factor while no minimum is bracketed.
 const MIN_EXTRAPOLATION: f64 = 1.1;
 const MAX_EXTRAPOLATION: f64 = 4.0;
-/// The fraction to which a bracketing interval must shrink within two steps, and of it that one step may cover.
+/// A bracketing interval must shrink to this fraction within two steps. One step may cover at most this fraction of it.
 const SHRINK_FACTOR: f64 = 0.66;
 
 /// The function's value and slope at one step length.
@@ -35,7 +35,9 @@ pub(super) enum LineSearchAction {
 pub(super) struct LineSearch {
     start: LineSample,
     max_step: f64,
+    /// True once a minimum is known to lie between `best` and `other`.
     bracketed: bool,
+    /// True until a step has both sufficient decrease and a non-negative slope.
     is_first_stage: bool,
     /// The ends of the search interval. `best` has the lower value.
     best: LineSample,
@@ -99,6 +101,7 @@ impl LineSearch {
         self.bracketed && (step <= low || step >= high || high - low <= MIN_RELATIVE_WIDTH * high)
     }
 
+    /// Runs [`next_trial_step`] on the function minus a line of slope `slope_offset`.
     fn interpolate(&mut self, trial: LineSample, slope_offset: f64) -> f64 {
         let shift = |s: LineSample, offset: f64| LineSample {
             step: s.step,
@@ -120,6 +123,7 @@ impl LineSearch {
         step
     }
 
+    /// Updates the bounds and safeguards `step`, bisecting instead if the interval shrinks too slowly.
     fn narrow(&mut self, mut step: f64) -> LineSearchAction {
         let best = self.best.step;
         let other = self.other.step;
@@ -142,7 +146,8 @@ impl LineSearch {
     }
 }
 
-/// Chooses the next step from the interval's ends and the latest sample, and updates the ends.
+/// Chooses the next step from the interval's ends and the latest sample, and updates the ends. The cases are those of
+/// section 4 of the paper.
 fn next_trial_step(
     best: &mut LineSample,
     other: &mut LineSample,
@@ -152,6 +157,7 @@ fn next_trial_step(
 ) -> f64 {
     let slope_flips = trial.slope * (best.slope / best.slope.abs()) < 0.0;
     let next = if trial.value > best.value {
+        // Case 1: the value has risen.
         *bracketed = true;
         let cubic = cubic_from_best(*best, trial);
         let span = trial.step - best.step;
@@ -163,11 +169,14 @@ fn next_trial_step(
             cubic + (quadratic - cubic) / 2.0
         }
     } else if slope_flips {
+        // Case 2: the slope has changed its sign.
         *bracketed = true;
         farther_step(trial, cubic_from_trial(trial, *best), secant(trial, *best))
     } else if trial.slope.abs() < best.slope.abs() {
+        // Case 3: the slope has flattened.
         step_for_shrinking_slope(*best, *other, trial, *bracketed, (low, high))
     } else if *bracketed {
+        // Case 4, with the branches below: the slope is at least as steep as before.
         cubic_from_trial(trial, *other)
     } else if trial.step > best.step {
         high
@@ -295,7 +304,7 @@ mod tests {
             let (start_value, start_slope) = f(0.0);
             let (value, slope) = f(step);
             assert!(value < start_value);
-            assert!(slope.abs() <= 0.9 * start_slope.abs());
+            assert!(slope.abs() <= CURVATURE_TOLERANCE * start_slope.abs());
             assert!(evaluations < 12, "{evaluations} tries from {first_step}");
         }
     }

@@ -45,6 +45,7 @@ mod tests {
             variance: 1.0,
         };
         assert_eq!(mixed.gain(1.0), 1.0);
+        // (1 + 1) / (1/4 + 1)
         assert!((mixed.gain(4.0) - 1.6).abs() < 1e-12);
     }
 

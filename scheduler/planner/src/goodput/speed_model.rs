@@ -31,7 +31,7 @@ pub struct GpuSpeedModel {
     pub gpus_per_node: u32,
     /// The batch sizes that fit on this GPU model.
     pub limits: BatchLimits,
-    /// Samples per second of one GPU, measured before the job ran; 0 if unknown.
+    /// The speed of one GPU, or 0 if unknown. Only its ratio to that of other models matters.
     pub single_gpu: f64,
     /// The fitted throughput, or `None` if the job was never measured on this GPU model.
     pub fitted: Option<ThroughputModel>,

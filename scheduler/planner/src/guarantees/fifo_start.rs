@@ -66,6 +66,7 @@ impl<'a> ContentionKey<'a> {
                 jobs.push(job);
             }
         }
+        // A job that spans several classes is listed once for each.
         jobs.dedup_by_key(|job| job.id);
         jobs
     }
@@ -85,7 +86,8 @@ fn latest_overtakers<'a>(
     for &PlacedJob { job, class } in placed {
         let key = (state.team_queue_of(&job.spec), job.spec.priority);
         let (latest, classes) = overtakers.entry(key).or_default();
-        // If this job was the oldest pending one, a later job now is, and the running jobs may have overtaken that too.
+        // If this job was the oldest pending one, a later job takes that role, and running jobs may have overtaken
+        // that one too. So pending jobs of every id are checked.
         let was_overtaken = job.delay.fifo_start_ms.is_some() && job.delay.window.is_some();
         *latest = if was_overtaken {
             JobId(u64::MAX)
@@ -113,9 +115,13 @@ impl<'a> SchedulingRound<'a> {
 
     /// Finds the jobs that any running job has overtaken.
     pub(crate) fn find_all_fifo_starts(&mut self) {
-        self.find_overtaken_by(self.running_from(JobId(0)).collect(), false);
+        self.find_overtaken_by(
+            self.running_from(JobId(0)).collect(),
+            /* include_running */ false,
+        );
     }
 
+    /// Returns the running jobs from id `first` on that this round leaves alone, each with the class of its first node.
     fn running_from(&self, first: JobId) -> impl Iterator<Item = PlacedJob<'a>> {
         let state = &self.view.state;
         state
@@ -155,6 +161,7 @@ impl<'a> SchedulingRound<'a> {
             .collect()
     }
 
+    /// Adds the pending jobs that `placed` have overtaken to the plan's FIFO starts.
     fn find_overtaken_by(&mut self, mut placed: Vec<PlacedJob<'a>>, include_running: bool) {
         let state = &self.view.state;
         // Fast path: every job that stays pending already has a FIFO start.
@@ -170,6 +177,7 @@ impl<'a> SchedulingRound<'a> {
             for (request, jobs) in self.groups_to_check(&placed, team_queue, priority) {
                 let range = pending_key(priority, JobId(0))..pending_key(priority, latest);
                 let is_undecided = |key: &&PendingKey| !self.decided.contains(&key.job);
+                // The head usually qualifies, which saves the range lookup.
                 let oldest = jobs
                     .get_min()
                     .filter(|head| range.contains(head) && is_undecided(head))
@@ -231,6 +239,7 @@ impl<'a> SchedulingRound<'a> {
         let state = &self.view.state;
         let (queue, _) = contention.team_queue;
         let has_fair_share = state.has_fair_share(queue);
+        // Without fair share, all users share one budget.
         let user = |job: &'a Job| {
             if has_fair_share {
                 job.spec.user.as_str()
@@ -243,6 +252,7 @@ impl<'a> SchedulingRound<'a> {
         let is_contested = classes.any(|class| overload.classes.contains(class));
         let is_above_share =
             |job: &Job| is_contested && overload.above_share.contains(job.spec.user.as_str());
+        // A competitor that is still pending is one that starts in this round.
         let counts_as_later = |job: &Job| !is_above_share(job) || job.is_pending();
 
         // Per user: the allocation of later jobs, minus the demand of earlier pending ones.
@@ -263,6 +273,7 @@ impl<'a> SchedulingRound<'a> {
                     *budgets.entry(user(earlier)).or_default() -= contention.demand(earlier);
                 }
             }
+            // Once no later competitor is left, nothing has overtaken the remaining jobs.
             let (Some(job), Some(_)) = (state.job(key.job), later.peek()) else {
                 return;
             };
@@ -274,6 +285,7 @@ impl<'a> SchedulingRound<'a> {
             let qualifies = *budget > 0 || (is_oldest && !is_limited);
             if !qualifies || self.group_awaits_reservation(job) || self.is_group_at_team_limit(job)
             {
+                // Not advancing the cursor also skips the rest of the job's request group.
                 continue;
             }
             cursor.advance(group);

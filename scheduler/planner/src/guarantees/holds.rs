@@ -11,7 +11,10 @@
 //!
 //! A [backfill reservation](crate::backfill::reservation) is finer-grained, but there is only one per node class, and
 //! only if the policy enables it.
+//!
+//! This module creates and drops holds, and [`enforcement`] applies them to other jobs.
 
+mod enforcement;
 mod fair_share;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,15 +22,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_state::command::PlanBundle;
 use berth_state::teams::TeamQueueKey;
 use berth_state::{BackfillPhase, Job, PendingCursor};
-use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
+use berth_types::{JobId, MILLI, NodeId, TaskPlacement};
 
 use self::fair_share::{FairShareHolds, ShareDeficit};
 use super::overload::queued_since_ms;
 use crate::backfill::predicted::{BackfillGap, runtime_source_for};
 use crate::backfill::release::{self, RuntimeSource};
-use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
-use crate::explain::reason::{WaitCode, WaitReason};
 use crate::policy::ClusterSnapshot;
 use crate::round::SchedulingRound;
 
@@ -43,6 +44,7 @@ struct CapacityHold<'a> {
     nodes: Vec<NodeId>,
     /// The job's intended placement on the held nodes.
     placements: Vec<TaskPlacement>,
+    /// The GPUs held under the queue and user limits.
     milligpu: u64,
     /// When the job can start, if that is known.
     start_ms: Option<u64>,
@@ -119,7 +121,9 @@ struct HoldCandidates<'a> {
     /// `by_priority` contains the request groups whose head has a priority above this.
     loaded_above: i32,
     overdue: PendingCursor<'a>,
+    /// The jobs popped so far. A job can be in both cursors.
     seen: BTreeSet<JobId>,
+    /// The node searches requested so far. See [`MAX_SEARCHES`].
     searches: usize,
     /// Sets of node classes whose GPUs are all held.
     closed_classes: BTreeSet<Vec<u32>>,
@@ -178,6 +182,8 @@ impl<'a> HoldCandidates<'a> {
                 (&**overdue, Some(CursorGroup::Overdue(group)))
             } else if higher_priority.is_some() {
                 let (key, group) = self.by_priority.pop()?;
+                // Once whole classes are held, a request group's head stands for the rest. That is not so if its
+                // jobs have begin times or `start_now`, since the head may then get no hold.
                 let can_advance = self.closed_classes.is_empty()
                     || !self.by_priority.request_key(group).is_plain();
                 let group = can_advance.then_some(CursorGroup::ByPriority(group));
@@ -271,6 +277,7 @@ impl<'a> SchedulingRound<'a> {
         self.holds.queues.insert(team_queue, candidates);
     }
 
+    /// Like [`hold_for`](Self::hold_for), but outside strict backfill only the first overdue job per class gets one.
     fn hold_for_overdue(
         &mut self,
         job: &'a Job,
@@ -297,6 +304,7 @@ impl<'a> SchedulingRound<'a> {
         Some(hold)
     }
 
+    /// Builds a job's hold. Returns `None` if earlier holds already stand for the job, or it can start nowhere.
     fn hold_for(
         &mut self,
         job: &'a Job,
@@ -306,7 +314,9 @@ impl<'a> SchedulingRound<'a> {
     ) -> Option<CapacityHold<'a>> {
         let milligpu = self.shapes.get(shape).min_milligpu();
         let key = (shape.index(), job.spec.user.as_str());
-        if candidates.saturated.contains(&key) || self.is_saturated(job, shape, false) {
+        if candidates.saturated.contains(&key)
+            || self.is_saturated(job, shape, /* for_fair_share */ false)
+        {
             candidates.saturated.insert(key);
             return None;
         }
@@ -361,6 +371,7 @@ impl<'a> SchedulingRound<'a> {
         }
         let limit_wait = self.limit_wait(job, hold.milligpu, RuntimeSource::Enforced);
         hold.start_ms = limit_wait.ends_ms;
+        // Nodes are held only for a wait with a known end, and only if that end does not free suitable nodes anyway.
         if limit_wait.ends_ms.is_some()
             && !limit_wait.frees_same_shape
             && self.holds.all.len() < MAX_SEARCHES
@@ -402,6 +413,7 @@ impl<'a> SchedulingRound<'a> {
         let shape = hold.shape;
         let source = runtime_source_for(hold.phase);
         let queue = self.queues.team_queue_of(&hold.job.spec);
+        // Fair-share holds avoid each other. Other holds avoid those of their own team queue.
         let earlier = self.holds.all.iter().filter(|other| match other.deficit {
             Some(_) => hold.deficit.is_some(),
             None => hold.deficit.is_none() && self.queues.team_queue_of(&other.job.spec) == queue,
@@ -409,6 +421,7 @@ impl<'a> SchedulingRound<'a> {
         let taken: Vec<_> = earlier.flat_map(|other| &other.nodes).copied().collect();
         self.checks += taken.len() as u64;
 
+        // Reuse the job's backfill reservation if it rests on the same predictions and there is nothing to avoid.
         let reserved = self.reservations.iter().find(|reservation| {
             reservation.details.job == hold.job.id
                 && reservation.source == RuntimeSource::Predicted
@@ -443,6 +456,7 @@ impl<'a> SchedulingRound<'a> {
         }
         hold.placements = found.placements;
         hold.nodes = found.nodes;
+        // The job starts once both its limits and its nodes allow it.
         hold.start_ms = hold
             .start_ms
             .zip(found.start_ms)
@@ -472,177 +486,6 @@ impl<'a> SchedulingRound<'a> {
                         .placements()
                         .any(|task| nodes.binary_search(&task.node).is_ok())
             })
-    }
-
-    /// Returns the indexes of the existing holds that apply to `job`.
-    pub(crate) fn holds_against(&self, job: &Job) -> Vec<usize> {
-        let applies = |hold: &CapacityHold<'_>| {
-            let is_same_user = || hold.job.spec.user == job.spec.user;
-            let is_in_scope = match hold.scope {
-                HoldScope::Nodes => true,
-                HoldScope::Limits if !self.shares_queue(hold, job) => false,
-                HoldScope::Gpus | HoldScope::Limits => {
-                    job.spec.min_milligpu() > 0
-                        || (is_same_user() && self.queues.free_job_slots(&job.spec) < NO_LIMIT)
-                }
-                HoldScope::User => {
-                    is_same_user()
-                        || (!hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority)
-                }
-            };
-            is_in_scope
-                && !self.fits_gap(job, hold.gap())
-                && !self.holds.exempt.contains(&hold.job.id)
-                && self.must_yield_to(job, hold)
-        };
-        (0..self.holds.all.len())
-            .filter(|index| applies(&self.holds.all[*index]))
-            .collect()
-    }
-
-    /// True if `job` needs no GPUs, all held jobs do, and `tasks` leave them enough CPUs and memory.
-    pub(crate) fn fits_beside_holds(
-        &mut self,
-        holds: &[usize],
-        job: &Job,
-        tasks: &[TaskPlacement],
-    ) -> bool {
-        let holds = || holds.iter().map(|index| &self.holds.all[*index]);
-        if job.spec.min_milligpu() > 0 || holds().any(|hold| hold.milligpu == 0) {
-            return false;
-        }
-        let claims = || {
-            holds()
-                .map(|hold| (hold.job, &hold.placements[..]))
-                .chain([(job, tasks)])
-        };
-        for (job, tasks) in claims() {
-            self.capacity
-                .allocate(&job.spec.groups, tasks, BackfillMask::ALL);
-        }
-        let fits = self.capacity.is_within_capacity(&job.spec.groups, tasks);
-        for (job, tasks) in claims() {
-            self.capacity.release(&job.spec.groups, tasks);
-        }
-        fits
-    }
-
-    /// Returns the holds' placements if the rest of their nodes may be used. That is not so if several jobs wait for
-    /// nodes, since they could need the rest.
-    pub(crate) fn exact_hold_placements(
-        &self,
-        holds: &[usize],
-    ) -> Option<Vec<(&'a Job, Vec<TaskPlacement>)>> {
-        let is_exact = |hold: &CapacityHold<'_>| {
-            hold.scope == HoldScope::User || (holds.len() == 1 && !hold.placements.is_empty())
-        };
-        let holds = holds.iter().map(|index| &self.holds.all[*index]);
-        holds
-            .map(|hold| is_exact(hold).then(|| (hold.job, hold.placements.clone())))
-            .collect()
-    }
-
-    /// True if restarting `other` on these placements for the sake of `job` could delay a job that precedes `job`,
-    /// because the time limit of `other` restarts.
-    pub(crate) fn restart_delays_hold(
-        &self,
-        job: &Job,
-        other: &Job,
-        tasks: &[TaskPlacement],
-    ) -> bool {
-        let Some(limit_ms) = release::stated_runtime_ms(&other.spec, RuntimeSource::Enforced)
-        else {
-            return false;
-        };
-        let end_ms = limit_ms.saturating_add(self.view.now_ms);
-        self.holds.all.iter().any(|hold| {
-            hold.start_ms.is_some_and(|start_ms| end_ms > start_ms)
-                && self.must_yield_to(job, hold)
-                && hold.overlaps(tasks)
-        })
-    }
-
-    /// True if no job of `job`'s request group is short enough to backfill past any of these holds.
-    pub(crate) fn holds_block_request_group(&self, holds: &[usize], job: &Job) -> bool {
-        !holds
-            .iter()
-            .any(|index| self.request_group_fits_gap(job, self.holds.all[*index].gap()))
-    }
-
-    pub(crate) fn held_nodes(&self, holds: &[usize]) -> Vec<NodeId> {
-        let holds = holds.iter().map(|index| &self.holds.all[*index]);
-        holds
-            .filter(|hold| hold.scope != HoldScope::Limits)
-            .flat_map(|hold| &hold.nodes)
-            .copied()
-            .collect()
-    }
-
-    fn shares_queue(&self, hold: &CapacityHold<'_>, job: &Job) -> bool {
-        hold.deficit.is_none()
-            || self.queues.index_of(&hold.job.spec) == self.queues.index_of(&job.spec)
-    }
-
-    /// False if all of the user's remaining job slots are held for other jobs.
-    pub(crate) fn has_job_slot(&self, job: &Job) -> bool {
-        let free = self.queues.free_job_slots(&job.spec);
-        if free == NO_LIMIT || job.attempt.is_some() {
-            return true;
-        }
-        let is_same_user = |index: &usize| {
-            let hold = &self.holds.all[*index];
-            hold.job.spec.user == job.spec.user && self.shares_queue(hold, job)
-        };
-        let held = self.holds_against(job).into_iter().filter(is_same_user);
-        free.max(1) > held.count() as u64
-    }
-
-    /// Returns the milli-GPUs that a job may still take under its queue and user limits, after subtracting holds.
-    pub(crate) fn headroom(&self, job: &Job) -> u64 {
-        if self.queues.max_milligpu(&job.spec) == NO_LIMIT {
-            return NO_LIMIT;
-        }
-        let blocking = self.holds_against(job);
-        let remaining = |free: u64, counts: &dyn Fn(&CapacityHold<'_>) -> bool| {
-            let holds = blocking
-                .iter()
-                .map(|index| &self.holds.all[*index])
-                .filter(|hold| counts(hold) && self.shares_queue(hold, job));
-            let mut held: u64 = holds.clone().map(|hold| hold.milligpu).sum();
-            let conflicts = free
-                .checked_sub(job.spec.min_milligpu())
-                .is_some_and(|spare| spare < held);
-            // Jobs that are held on the same nodes run one after the other.
-            if conflicts && holds.clone().all(|hold| !hold.nodes.is_empty()) {
-                let nodes: BTreeSet<_> = holds.flat_map(|hold| &hold.nodes).collect();
-                let nodes = nodes
-                    .into_iter()
-                    .filter_map(|id| self.view.state.nodes.get(id));
-                let gpus: usize = nodes.map(|node| node.spec.gpus.len()).sum();
-                held = held.min(gpus as u64 * u64::from(MILLI));
-            }
-            free.saturating_sub(held)
-        };
-        let queue_headroom = remaining(self.queues.queue_headroom(&job.spec), &|hold| {
-            hold.scope != HoldScope::User
-        });
-        let user_headroom = remaining(self.queues.user_headroom(&job.spec), &|hold| {
-            hold.job.spec.user == job.spec.user
-        });
-        queue_headroom.min(user_headroom)
-    }
-
-    /// Returns the wait reason of a job that would fit without these holds.
-    pub(crate) fn hold_wait_reason(&self, job: &Job, holds: &[usize]) -> Option<WaitReason> {
-        let hold = &self.holds.all[*holds.first()?];
-        let reason = match hold.deficit {
-            Some(ShareDeficit::User(_)) => "whose user has had less than their fair share",
-            Some(ShareDeficit::Team(_)) => "whose team has used less of its fair share",
-            None if hold.job.spec.priority > job.spec.priority => "which has a higher priority",
-            None => "which is overdue",
-        };
-        let text = format!("it could delay job {}, {reason}", hold.job.label());
-        Some(WaitReason::new(WaitCode::Priority, text))
     }
 
     /// Drops all holds if a bundle starts a held job, or gives held nodes to a job that takes precedence.

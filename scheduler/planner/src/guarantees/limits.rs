@@ -14,6 +14,7 @@ pub(super) struct LimitWait {
 }
 
 impl SchedulingRound<'_> {
+    /// Replays the upcoming releases of the job's queue until its limits leave room for one more job of `milligpu`.
     pub(super) fn limit_wait(&self, job: &Job, milligpu: u64, source: RuntimeSource) -> LimitWait {
         let state = &self.view.state;
         let spec = &job.spec;

@@ -15,7 +15,7 @@ use crate::capacity::shape::ShapeId;
 use crate::index::pending::PendingTeamQueue;
 use crate::round::SchedulingRound;
 
-/// A user is backlogged once one of their jobs has waited this many maximum delays.
+/// A user is backlogged once one of their jobs has waited this many times its queue's maximum delay.
 const BACKLOG_DELAYS: u64 = 24;
 /// A user who has run nothing for this many maximum delays never counts as above their share, which bounds their wait.
 const IDLE_DELAYS: u64 = 36;
@@ -65,6 +65,7 @@ impl<'a> SchedulingRound<'a> {
         overload
     }
 
+    /// Returns `None` if no user is backlogged, or the queue's fair share is off or strict.
     fn find_overload(&mut self, team_queue: TeamQueueKey<'a>) -> Option<QueueOverload<'a>> {
         let state = &self.view.state;
         let now_ms = self.view.now_ms;
@@ -74,7 +75,9 @@ impl<'a> SchedulingRound<'a> {
             |count: u64| now_ms.checked_sub(count.saturating_mul(state.max_delay_ms(oldest)));
         let since_ms = delays_ago(BACKLOG_DELAYS)?;
         let (queue, _) = team_queue;
-        if !(oldest.submitted_ms..now_ms).contains(&since_ms)
+        // The range excludes `now_ms`, or a maximum delay of 0 would make every user backlogged.
+        let may_have_backlog = (oldest.submitted_ms..now_ms).contains(&since_ms);
+        if !may_have_backlog
             || !state.has_fair_share(queue)
             || state.has_strict_fair_share(&oldest.spec)
         {

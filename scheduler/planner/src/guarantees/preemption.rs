@@ -19,7 +19,7 @@ use crate::round::{SchedulingRound, StartRequest};
 /// A job is preempted for a later submission only if it could then wait this long before becoming overdue.
 const MIN_DELAY_LEFT_MS: u64 = 900_000;
 
-/// The justification for a preemption.
+/// The justification for a preemption, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PreemptionCause {
     /// The policy expects jobs to end sooner. The victim stops only at a checkpoint.
@@ -35,6 +35,7 @@ pub struct PreemptionRules<'a> {
     pub(crate) usage: UsageTracker<'a>,
     /// Queue usage, computed when a user limit is first checked.
     queues: Option<QueueAccounts<'a>>,
+    /// Room under the team limits, less the jobs that [`is_futile`](Self::is_futile) has let through.
     teams: Option<TeamCapacity<'a>>,
 }
 
@@ -80,9 +81,11 @@ impl<'a> PreemptionRules<'a> {
         if !is_eligible || !may_preempt(job) || is_protected(self.view, victim) {
             return None;
         }
+        // Priority entitles a job to start, but not to grow or move.
         if outranks && job.attempt.is_none() {
             return Some(PreemptionCause::Priority);
         }
+        // Ids follow the order of submission, and yielding to an earlier job does not count as being overtaken.
         let can_wait = job.id < victim.id || can_afford_wait(self.view, victim);
         let goes_first = outranks || job.kind().goes_before_equals();
         let is_allowed = can_restart_losslessly(self.view, victim)
@@ -91,13 +94,14 @@ impl<'a> PreemptionRules<'a> {
     }
 
     /// True if a job would still wait after these evictions, for its node reservation or a user, team or QOS limit.
-    /// Such a job must not preempt.
+    /// Such a job must not preempt. Otherwise the job is assumed to start, and counts against its team in later calls.
     pub fn is_futile(&mut self, job: &Job, evicted: &[&Job]) -> bool {
         let state = &self.view.state;
         let spec = &job.spec;
         let has_limit = state.limits_for(spec).is_some_and(|(_, limits)| {
             limits.user_limit_jobs > 0 || limits.user_limit_milligpu > 0
         });
+        // Evicting one of the user's own jobs may make room under their limit.
         if has_limit && evicted.iter().all(|victim| victim.spec.user != spec.user) {
             let queues = self
                 .queues
@@ -122,6 +126,7 @@ impl<'a> PreemptionRules<'a> {
             .teams
             .get_or_insert_with(|| TeamCapacity::new(state, self.view.now_ms));
         let requested = ResourceTotals::minimum(state, &job.spec);
+        // The victims are left out only for this check.
         for victim in evicted {
             headroom.adjust_charge(victim, false);
         }
@@ -176,7 +181,7 @@ pub fn can_restart_losslessly(view: &ClusterSnapshot, job: &Job) -> bool {
         .estimates
         .get(&job.id)
         .is_some_and(|estimate| estimate.checkpoints_on_stop);
-    // Only a single gang is held to its size when it starts again.
+    // Only a job with a single gang is made to resume at its previous size.
     let mut groups = job.spec.groups.iter();
     let keeps_size =
         job.sole_gang().is_some() || groups.all(|group| group.min_workers == group.max_workers);
@@ -194,9 +199,10 @@ pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_
         .attempt
         .as_ref()
         .is_some_and(|attempt| attempt.phase == AttemptPhase::Running);
-    let checkpoints = if job.ignores_checkpoint_requests() {
+    let can_checkpoint = if job.ignores_checkpoint_requests() {
         job.has_fresh_checkpoint(now_ms)
     } else {
+        // Weak evidence is enough, since the job keeps running if the requested checkpoint does not arrive.
         known_to_checkpoint
             || !job.checkpoints.is_empty()
             || job.progress.is_some()
@@ -204,7 +210,7 @@ pub(crate) fn can_move(state: &State, job: &Job, known_to_checkpoint: bool, now_
     };
     job.tolerates_restarts()
         && state.is_preemptible(&job.spec) != Some(false)
-        && (job.kind().is_stateless() || (is_running && checkpoints))
+        && (job.kind().is_stateless() || (is_running && can_checkpoint))
 }
 
 /// True if an eviction on Berth's own initiative must wait for this job's checkpoint. A replica is drained instead.

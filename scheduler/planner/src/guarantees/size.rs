@@ -15,10 +15,13 @@ pub fn may_resize(view: &ClusterSnapshot, job: &Job) -> bool {
                 .get(&job.id)
                 .is_some_and(|estimate| estimate.is_resize_safe)
     };
-    let is_trusted = !job.resumes_badly() || job.generation().is_some();
-    !view.state.has_guarantees() || (is_trusted && job.spec.borrow.unwrap_or_else(is_resize_safe))
+    // A job that regroups in place does not have to resume from a checkpoint.
+    let survives_resize = !job.resumes_badly() || job.generation().is_some();
+    !view.state.has_guarantees()
+        || (survives_resize && job.spec.borrow.unwrap_or_else(is_resize_safe))
 }
 
+/// True if the job's workers can regroup without a restart. A past attempt records `workers` only in that case.
 fn uses_regrouping(job: &Job) -> bool {
     job.generation().is_some()
         || (job.attempt.is_none() && job.past.last().is_some_and(|past| past.workers > 0))
@@ -42,7 +45,8 @@ pub(crate) fn checkpoint_size(state: &State, job: &Job) -> Option<u32> {
         .sole_gang()
         .filter(|group| group.min_workers < group.max_workers)?;
     let is_opted_in = job.spec.borrow == Some(true) && !job.resumes_badly();
-    if is_opted_in || uses_regrouping(job) || state.next_specs.contains_key(&job.id) {
+    let is_being_scaled = || state.next_specs.contains_key(&job.id);
+    if is_opted_in || uses_regrouping(job) || is_being_scaled() {
         return None;
     }
 
@@ -55,6 +59,7 @@ pub(crate) fn checkpoint_size(state: &State, job: &Job) -> Option<u32> {
         let writer = job.past.iter().find(|past| past.epoch == checkpoint.epoch);
         writer.unwrap_or(last).size()
     } else {
+        // The job has never run, so its checkpoint comes from another job.
         job.spec.inherited_checkpoints().first()?.workers as usize
     };
     u32::try_from(size)

@@ -25,6 +25,7 @@ pub(crate) struct AllocationTotals {
 }
 
 impl AllocationTotals {
+    /// Returns the usage that the running attempts have accrued, in milli-GPU-milliseconds.
     pub(crate) fn usage(&self, now_ms: u64) -> i128 {
         self.usage_at_zero + self.usage_per_ms * i128::from(now_ms)
     }
@@ -52,6 +53,7 @@ impl JobAllocation {
         } else {
             (rate * i128::from(USAGE_WINDOW_MS), 0, NEVER)
         };
+        // An eviction that waits for its checkpoint already counts as under way.
         let is_stopping =
             job.is_checkpoint_requested() || matches!(attempt.phase, AttemptPhase::Stopping(_));
         let counts_for_share = !job.is_checkpoint_requested() && job.state() != JobState::Stopping;

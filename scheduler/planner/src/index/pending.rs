@@ -21,7 +21,7 @@ pub(crate) type RequestGroupRef<'a> = (&'a RequestKey, &'a OrdSet<PendingKey>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingIndex {
     queues: BTreeMap<String, PendingQueue>,
-    /// The usage records that the cached values were read from.
+    /// The usage records by queue and user as of the last sync, for finding the cached values that are out of date.
     shares: OrdMap<(Arc<str>, String), Queue>,
 }
 
@@ -34,6 +34,7 @@ struct PendingQueue {
 /// The pending jobs of one queue and team.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingTeamQueue {
+    /// The request groups, keyed by their head: their first job in queue order.
     by_head: BTreeMap<PendingKey, (RequestKey, OrdSet<PendingKey>)>,
     pub(crate) users: BTreeMap<String, PendingUser>,
 }
@@ -44,6 +45,7 @@ pub(crate) struct PendingUser {
     /// The spec of any job that the user has had in this team queue.
     pub(crate) spec: Arc<JobSpec>,
     pub(crate) groups: BTreeMap<RequestKey, OrdSet<PendingKey>>,
+    /// This and `usage` are caches, which are emptied when their inputs change.
     first_job: OnceCell<Option<(PendingRank, Arc<Job>)>>,
     usage: OnceCell<RecordedUsage>,
 }
@@ -58,6 +60,7 @@ pub(crate) struct PendingRank {
 /// A user's usage of a queue before the round.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordedUsage {
+    /// The decayed usage of attempts that have ended.
     ended: u64,
     pub(crate) last_end_ms: Option<u64>,
     pub(crate) running: AllocationTotals,
@@ -73,6 +76,7 @@ impl PendingRank {
 }
 
 impl RecordedUsage {
+    /// Returns the usage accrued so far, by both ended and running attempts.
     pub(crate) fn past(&self, now_ms: u64) -> i128 {
         i128::from(self.ended) + self.running.usage(now_ms)
     }
@@ -122,6 +126,7 @@ impl PendingTeamQueue {
             priority: Reverse(*priority),
             job: JobId(job),
         };
+        // Keys sort by descending priority, so the range's ends swap.
         let groups = self
             .by_head
             .range(key(priorities.end(), 0)..=key(priorities.start(), u64::MAX));
@@ -247,6 +252,7 @@ impl PendingIndex {
     /// Drops the cached usage that has been charged, reset or decayed between two times.
     pub(super) fn sync_usage(&mut self, state: &State, from_ms: u64, to_ms: u64) {
         let previous = std::mem::replace(&mut self.shares, state.user_usage.clone());
+        // Usage decays in steps, and each step affects every user.
         if from_ms / USAGE_DECAY_STEP_MS != to_ms / USAGE_DECAY_STEP_MS {
             let team_queues = self
                 .queues

@@ -25,6 +25,7 @@ impl RuntimeMeasure {
         Self::TimeLimit,
     ];
 
+    /// The position in [`ALL`](Self::ALL). Predictions are not indexed, so `Predicted` uses the expected runtime.
     fn index(self) -> usize {
         match self {
             Self::Duration(RuntimeSource::Expected | RuntimeSource::Predicted) => 0,
@@ -41,17 +42,18 @@ impl RuntimeMeasure {
     }
 }
 
-/// A runtime and its job. Ties go to the latest job, which is likely to stay pending longest.
+/// A runtime, or [`NEVER`] if unknown, and its job. Ties go to the latest job, which is likely to stay pending longest.
 type ShortestJob = (u64, Reverse<JobId>);
+type ShortestByMeasure = [ShortestJob; RuntimeMeasure::ALL.len()];
 
 /// The shortest job by request group, then by [`RuntimeMeasure`]. A group is scanned on first use, and again after its
 /// shortest job leaves.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ShortestJobIndex {
-    groups: BTreeMap<RequestKey, [ShortestJob; 3]>,
+    groups: BTreeMap<RequestKey, ShortestByMeasure>,
 }
 
-fn update_shortest(shortest: &mut [ShortestJob; 3], job: &Job) {
+fn update_shortest(shortest: &mut ShortestByMeasure, job: &Job) {
     for measure in RuntimeMeasure::ALL {
         let candidate = (measure.runtime_ms(job).unwrap_or(NEVER), Reverse(job.id));
         shortest[measure.index()] = candidate.min(shortest[measure.index()]);
@@ -66,7 +68,7 @@ impl ShortestJobIndex {
         measure: RuntimeMeasure,
     ) -> Option<u64> {
         let shortest = self.groups.entry(request).or_insert_with_key(|request| {
-            let mut shortest = [(NEVER, Reverse(JobId(0))); 3];
+            let mut shortest = [(NEVER, Reverse(JobId(0))); RuntimeMeasure::ALL.len()];
             let keys = state.request_groups.get(request).into_iter().flatten();
             for job in keys.filter_map(|key| state.job(key.job)) {
                 update_shortest(&mut shortest, job);

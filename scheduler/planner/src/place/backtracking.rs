@@ -23,7 +23,7 @@ use crate::place::greedy::AssignedWorkers;
 const MAX_STEPS: u64 = 10_000;
 
 /// Maximum search depth: the workers of all groups but the last. Larger jobs skip the search.
-const MAX_WORKERS: u32 = 256;
+const MAX_DEPTH: u32 = 256;
 
 /// The cost of one step, in node checks.
 const CHECKS_PER_STEP: u64 = 16;
@@ -82,7 +82,7 @@ pub(crate) fn place_by_backtracking(
     let depth = all_but_last
         .iter()
         .fold(0u32, |sum, &group| sum.saturating_add(sizes[group]));
-    if depth > MAX_WORKERS || search.is_infeasible() || search.lacks_gpus() {
+    if depth > MAX_DEPTH || search.is_infeasible() || search.lacks_gpus() {
         return None;
     }
     let found = search.assign_from(0, SearchPosition::default());
@@ -157,18 +157,18 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
         free_milligpu < milligpu || i64::try_from(free_whole).unwrap_or(i64::MAX) < whole
     }
 
-    /// Assigns the remaining workers of the groups from `position` in `order` on. Returns false and changes nothing on
+    /// Assigns the remaining workers of the groups from `order[order_index]` on. Returns false and changes nothing on
     /// failure.
-    fn assign_from(&mut self, position: usize, start: SearchPosition) -> bool {
-        let Some(&group) = self.order.get(position) else {
+    fn assign_from(&mut self, order_index: usize, start: SearchPosition) -> bool {
+        let Some(&group) = self.order.get(order_index) else {
             return true;
         };
-        if position + 1 == self.order.len() {
+        if order_index + 1 == self.order.len() {
             self.assign_last_group(group);
             return true;
         }
         if self.unassigned[group] == 0 {
-            return self.assign_from(position + 1, SearchPosition::default());
+            return self.assign_from(order_index + 1, SearchPosition::default());
         }
 
         let mut tried_kinds = BTreeSet::new();
@@ -184,6 +184,7 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
                     return false;
                 }
                 self.steps += 1;
+                // Only fractional workers take GPUs in ascending order. Whole GPUs are chosen by kind instead.
                 let gpu = if self.is_fractional(group) {
                     gpus[0]
                 } else {
@@ -191,7 +192,7 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
                 };
                 let before = self.assign(index, group, &gpus);
                 if !self.is_infeasible()
-                    && self.assign_from(position, SearchPosition { node: index, gpu })
+                    && self.assign_from(order_index, SearchPosition { node: index, gpu })
                 {
                     return true;
                 }
@@ -205,7 +206,8 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
         (1..MILLI).contains(&self.shape.groups[group].resources.milligpu)
     }
 
-    /// Returns the non-equivalent GPU sets that a worker could get on a node, fullest or least versatile first.
+    /// Returns the non-equivalent GPU sets that a worker could get on a node. The fullest GPUs come first, or those
+    /// that the fewest groups can use.
     fn gpu_choices(&self, index: usize, group: usize, first_gpu: u16) -> Vec<Vec<u16>> {
         let node = &self.nodes[index];
         let resources = &self.shape.groups[group].resources;
@@ -216,6 +218,7 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
             gpu >= first_gpu && free >= need && gpu_match.accepts(usize::from(gpu))
         });
         if need == 0 {
+            // A worker without GPUs has exactly one choice: the empty set.
             return vec![Vec::new()];
         }
         if need < WHOLE_GPU {
@@ -328,8 +331,8 @@ impl<'s, 'a> BacktrackingSearch<'s, 'a> {
     }
 }
 
-/// Returns the nodes that fit some worker, least versatile first. Keeps no more equivalent nodes than there are
-/// workers.
+/// Returns the nodes that fit some worker, starting with those that fit the fewest groups. Keeps no more equivalent
+/// nodes than there are workers.
 fn candidate_nodes(
     capacity: &ClusterCapacity,
     shape: &RequestShape<'_>,
@@ -381,9 +384,9 @@ fn candidate_nodes(
         }
     }
     nodes.sort_by_cached_key(|node| {
-        let useful = node.slots.iter().filter(|&&slots| slots > 0).count();
+        let fitting_groups = node.slots.iter().filter(|&&slots| slots > 0).count();
         let whole = node.free.gpus.iter().filter(|&&free| free >= WHOLE_GPU);
-        (useful, whole.count(), node.node_index)
+        (fitting_groups, whole.count(), node.node_index)
     });
     nodes
 }

@@ -1,4 +1,5 @@
-//! Tests orphans after a restore, inherited checkpoints after a requeue, and resealed scripts.
+//! Tests restores from a backup, the orphans (tasks that the backup does not know) that nodes then report, and
+//! checkpoints that a job inherits from an earlier one.
 
 use std::sync::Arc;
 
@@ -15,6 +16,12 @@ use proptest::prelude::*;
 use crate::environments::{NOW, build_state, commit};
 use crate::make;
 
+/// The index of a GPU that the nodes of [`register_node`] lack.
+const MISSING_GPU: u16 = 9;
+/// A restore skips 1,000 epochs.
+const FIRST_EPOCH_AFTER_RESTORE: u32 = 1_001;
+
+/// Returns the samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     let script = SealedScript {
         job: JobId(1),
@@ -32,7 +39,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 3] {
 fn orphan(node: NodeId, key: TaskKey) -> Command {
     let task = TaskDescription {
         key,
-        gpus: vec![0, 9],
+        gpus: vec![0, MISSING_GPU],
         millicpu: 1_000,
         independent: key.job.0 % 3 == 1,
         allocation: key.job.0 % 3 == 2,
@@ -56,6 +63,7 @@ fn checkpoint_record(epoch: Epoch, step: u64) -> CheckpointRecord {
     }
 }
 
+/// Registers a node with two GPUs.
 fn register_node(id: u32, incarnation: u64) -> Command {
     make::register(make::node(&format!("n{id}"), 2), incarnation)
 }
@@ -83,6 +91,7 @@ fn submit_inheriting(index: Option<u32>) -> Command {
     }));
     spec.restart.max_restarts = 1;
     Command::SubmitJob {
+        // The keys differ, so that both variants can be submitted to one cluster.
         key: make::key(NOW, if index.is_some() { 1 } else { 0 }),
         hash: 0,
         spec: Arc::new(spec),
@@ -100,6 +109,7 @@ fn used_cluster_keeps_its_defaults_after_upgrade_or_restore() {
     commit(&mut new, Command::SetClusterVersion { version });
     restored.restore(10);
     new.restore(10);
+    // An `initial_version` of 0 selects the old defaults. Only the cluster that has had no job gets the new ones.
     assert_eq!(old.initial_version, 0);
     assert_eq!(restored.initial_version, 0);
     assert_eq!(new.initial_version, CLUSTER_VERSION);
@@ -111,10 +121,15 @@ fn orphan_holds_a_gpu_that_returns_after_the_restore() {
     state.restore(10);
     let key = make::first_task(JobId(3));
     commit(&mut state, orphan(NodeId(1), key));
-    commit(&mut state, make::register(make::node("n1", 10), 1));
-    assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 1_000);
+    // The node registers again, now with the missing GPU.
+    commit(
+        &mut state,
+        make::register(make::node("n1", MISSING_GPU + 1), 1),
+    );
+    let gpu = usize::from(MISSING_GPU);
+    assert_eq!(state.nodes[&NodeId(1)].gpus[gpu].reserved, 1_000);
     commit(&mut state, make::task_ended(NodeId(1), key, 0, NOW));
-    assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 0);
+    assert_eq!(state.nodes[&NodeId(1)].gpus[gpu].reserved, 0);
 }
 
 #[test]
@@ -142,6 +157,7 @@ fn inherited_checkpoint_is_resumed_but_not_credited_to_the_job() {
         Some(NodeId(1))
     );
 
+    // A failure counts as a restart, and the next attempt resumes from the inherited step again.
     let failure = make::task_ended(NodeId(1), make::first_task(job), 1, NOW);
     commit(&mut state, failure);
     commit(&mut state, make::start(2, &[0]));
@@ -149,6 +165,7 @@ fn inherited_checkpoint_is_resumed_but_not_credited_to_the_job() {
     assert_eq!(attempt.resumed_step, Some(1_000));
     assert_eq!(state.jobs[&job].restarts, 1);
 
+    // The job's own checkpoint takes precedence.
     commit(&mut state, save_checkpoint(job, Epoch(2), 1_010));
     let steps = state.jobs[&job].checkpoints.iter().map(|saved| saved.step);
     assert_eq!(Vec::from_iter(steps), [1_010, 1_000]);
@@ -180,6 +197,8 @@ fn restored_state() -> State {
     state
 }
 
+/// Generates commands for the two nodes, and for job ids both in and beyond the backup. `kind` selects the command,
+/// weighted by the width of its range. `flag` supplies its exit code, incarnation or `by_operator`.
 fn post_restore_command() -> impl Strategy<Value = Command> {
     (0..14, 1..3u32, 1..9u64, 1..3u32, 0..2u32, any::<bool>()).prop_map(
         |(kind, id, job, epoch, rank, flag)| {
@@ -205,7 +224,7 @@ fn post_restore_command() -> impl Strategy<Value = Command> {
                 },
                 11 => register_node(id, flag.into()),
                 12 => save_checkpoint(job, epoch, 5),
-                _ => make::start(1_001, &[1]),
+                _ => make::start(FIRST_EPOCH_AFTER_RESTORE, &[1]),
             }
         },
     )

@@ -1,4 +1,5 @@
-//! Tests changes to pending jobs: their dependencies, start time and queue, and single elements of arrays.
+//! Tests changes to pending jobs and array elements: dependencies, start time, queue and holds. Also tests how
+//! dependencies are resolved, and at what cost.
 
 use std::sync::Arc;
 
@@ -15,6 +16,10 @@ use berth_types::{
 use crate::environments::{NOW, accept, build_state, commit};
 use crate::make;
 
+/// The array limit that lets all elements run at once.
+const UNLIMITED: u32 = 0;
+
+/// Returns the samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 2] {
     let revision = PendingJobUpdate {
         begin_ms: Some(NOW),
@@ -32,9 +37,10 @@ pub(crate) fn commands() -> [(&'static str, Command); 2] {
     ]
 }
 
-fn submit(key: u64, set: impl Fn(&mut JobSpec)) -> Command {
+/// Tests number their idempotency keys from 1, so that `key` is also the job's id.
+fn submit(key: u64, edit: impl Fn(&mut JobSpec)) -> Command {
     let mut spec = make::job("j", 1);
-    set(&mut spec);
+    edit(&mut spec);
     Command::SubmitJob {
         key: make::key(NOW, key),
         hash: 0,
@@ -75,6 +81,7 @@ fn depends_on(jobs: &[u64], when: DependencyKind) -> Vec<JobDependency> {
         .collect()
 }
 
+/// Returns an update that replaces a job's dependencies.
 fn waits_for(jobs: &[u64], when: DependencyKind) -> PendingJobUpdate {
     let after = Some(DependencyUpdate {
         jobs: depends_on(jobs, when),
@@ -104,7 +111,7 @@ fn array(elements: u32, limit: u32) -> State {
     cluster([submit(1, |spec| set_array(spec, elements, limit))])
 }
 
-/// Cancels job 1, and returns how many records that has visited.
+/// Cancels job 1, and returns the number of records visited in doing so.
 fn visits_to_cancel_first(state: &mut State) -> u64 {
     let before = visit_count();
     apply(state, 1, &make::entry(NOW, vec![cancel(1)]));
@@ -146,12 +153,16 @@ fn one_of_needs_one_dependency_and_fails_with_the_last() {
         either(4, DependencyKind::Ok),
     ]);
     assert_eq!(eligible(&state), [1, 2]);
+
+    // A cancellation satisfies job 3, while job 4 still needs a success.
     accept(&mut state, cancel(1));
     assert_eq!(eligible(&state), [2, 3]);
     assert_eq!(
         state.jobs[&JobId(4)].waits_for,
         depends_on(&[2], DependencyKind::Ok)
     );
+
+    // Job 4 can no longer be satisfied, so it ends.
     accept(&mut state, cancel(2));
     assert!(state.job(JobId(4)).is_none());
 }
@@ -178,16 +189,21 @@ fn dependencies_can_change_unless_cyclic_or_started() {
         let revision = waits_for(&[invalid], DependencyKind::Any);
         assert_rejected(&mut state, revise(1, revision));
     }
+
+    // An empty list removes the dependencies.
     accept(&mut state, revise(3, waits_for(&[], DependencyKind::Any)));
     assert_eq!(eligible(&state), [1, 3]);
+
+    // A job that has started cannot get new ones.
     accept(&mut state, start(1));
     assert_rejected(&mut state, revise(1, waits_for(&[3], DependencyKind::Any)));
 }
 
 #[test]
 fn array_revision_reaches_pending_elements() {
-    let mut state = array(3, 0);
+    let mut state = array(3, UNLIMITED);
     accept(&mut state, start(2));
+    // An element cannot wait for its own array.
     assert_rejected(&mut state, revise(3, waits_for(&[1], DependencyKind::Any)));
     let elsewhere = PendingJobUpdate {
         queue: Some("other".into()),
@@ -206,30 +222,33 @@ fn array_revision_reaches_pending_elements() {
 
 #[test]
 fn no_element_of_a_held_array_starts_until_it_is_released() {
-    let mut state = array(3, 0);
+    let mut state = array(3, UNLIMITED);
     accept(&mut state, start(2));
     accept(&mut state, change_job(1, JobChange::Hold));
-    assert_eq!(eligible(&state), [0; 0]);
+    assert!(eligible(&state).is_empty());
     accept(&mut state, change_job(4, JobChange::Release));
     assert_eq!(eligible(&state), [4]);
     accept(&mut state, change_job(1, JobChange::Release));
     assert_eq!(eligible(&state), [3, 4]);
+    // Nothing is left to release.
     assert_rejected(&mut state, change_job(1, JobChange::Release));
 }
 
 #[test]
 fn element_released_early_runs_once() {
     let mut state = cluster([submit(1, |spec| {
-        set_array(spec, 4, 0);
+        set_array(spec, 4, UNLIMITED);
         spec.starts.held = true;
     })]);
     accept(&mut state, change_job(4, JobChange::Release));
     assert_eq!(eligible(&state), [4]);
 
+    // Cancelling the array also cancels the released element.
     let mut cancelled = state.clone();
     accept(&mut cancelled, cancel(1));
     assert!(cancelled.jobs.is_empty());
 
+    // Releasing the array does not bring back an element that has ended.
     accept(&mut state, cancel(4));
     accept(&mut state, change_job(1, JobChange::Release));
     assert_eq!(eligible(&state), [2, 3, 5]);
@@ -238,8 +257,9 @@ fn element_released_early_runs_once() {
 #[test]
 fn elements_respect_the_array_limit() {
     let mut state = array(4, 1);
+    // Holding an element makes it a job of its own, which a limit of 1 does not allow yet.
     assert_rejected(&mut state, change_job(4, JobChange::Hold));
-    accept(&mut state, change_job(1, JobChange::Limit(0)));
+    accept(&mut state, change_job(1, JobChange::Limit(UNLIMITED)));
     accept(&mut state, change_job(4, JobChange::Hold));
     assert_eq!(eligible(&state), [2, 3, 5]);
 }
@@ -248,7 +268,7 @@ fn elements_respect_the_array_limit() {
 fn ended_dependency_does_not_visit_the_others() {
     let visits = |jobs: u64| {
         let ids = Vec::from_iter(1..=jobs);
-        // Job 2 is named twice.
+        // Job 2 is named twice, and its start must satisfy only one of the two dependencies.
         let mut after = depends_on(&ids, DependencyKind::Any);
         after.extend(depends_on(&[2], DependencyKind::Started));
         let last = submit(jobs + 1, |spec| spec.starts.after.clone_from(&after));
@@ -286,6 +306,7 @@ fn barrier_visits_dependencies_once_when_a_stage_ends_together() {
         assert_eq!(state.pending.len() as u64, jobs);
         visits
     };
+    // Twice the jobs have four times the dependencies.
     assert!(visits(100) <= 4 * visits(50));
 }
 
@@ -294,12 +315,15 @@ mod full_size {
 
     #[test]
     fn held_elements_do_not_block_others() {
-        let mut state = array(MAX_READY_ELEMENTS + 2, 0);
+        // The last two elements are not yet jobs of their own.
+        let mut state = array(MAX_READY_ELEMENTS + 2, UNLIMITED);
         let last = u64::from(MAX_READY_ELEMENTS) + 3;
         assert_rejected(&mut state, change_job(last, JobChange::Release));
         accept(&mut state, change_job(last, JobChange::Hold));
         accept(&mut state, change_job(1, JobChange::Hold));
         accept(&mut state, change_job(1, JobChange::Release));
+
+        // More elements become ready once over half of the ready ones are held.
         for job in 2..3 + u64::from(MAX_READY_ELEMENTS / 2) + 1 {
             accept(&mut state, change_job(job, JobChange::Hold));
         }

@@ -1,4 +1,6 @@
 //! Sample commands of every kind, for the golden encoding tests.
+//!
+//! The values are arbitrary. They are recorded in the golden files along with the labels, so neither can change.
 
 use std::sync::Arc;
 
@@ -282,7 +284,7 @@ fn record_health<const N: usize>(evidence: [HealthEvidence; N]) -> Command {
     }
 }
 
-/// Returns one sample of each of the original kinds of evidence.
+/// Returns the evidence of the first `RecordHealth` sample. Kinds that were added later have samples of their own.
 fn original_evidence() -> [HealthEvidence; 6] {
     [
         HealthEvidence::Xid {

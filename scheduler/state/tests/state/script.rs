@@ -10,6 +10,7 @@
 //!        key=NUMBER key_at=MS also=GROUP:WORKERS
 //! start JOB[@EPOCH] NODE:GPU,GPU … beside=JOB   several with `then`;
 //!                                               `evict JOB[@EPOCH] WHY` before nominates the placement
+//!        first_group=N port=N                   ranks from N on are in the second group; the rendezvous port
 //! running JOB[@EPOCH] [RANK …]                  all ranks if none is named
 //! exit JOB[@EPOCH] CODE [RANK …] [why=TEXT]     node_fault=yes if the node failed to start it; node=NAME;
 //!                                               ago=MS backdates the exit
@@ -22,6 +23,7 @@
 //! queue NAME quota=0 weight=1 limit=N           sets the given options; `queue NAME deleted` deletes the queue
 //!        time_limit=MS max_priority=N users=ann,bob idle=MS share=user|all
 //! order JOB hold|release|requeue|requeue-held|limit N|cancel INDICES|time MS [admin=yes]
+//! scale JOB MIN-MAX | pace JOB[@EPOCH] slow|recovered|cured|hangs|hung TEXT
 //! fresh JOB[@EPOCH]                             the job did not load its checkpoint
 //! cancel JOB | expire JOB[@EPOCH] | reject JOB
 //! checkpoint JOB[@EPOCH] STEP save=MS bytes=N | damaged JOB@EPOCH STEP | progress JOB[@EPOCH] STEP step_us=N
@@ -37,13 +39,15 @@
 //! repeat N LINE ; LINE …                        runs the lines N times and prints the last output
 //! ```
 
+mod show;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, JobCommand, NodeCommand};
 use berth_state::{
-    CheckpointCopyUpdate, Command, Eviction, Job, JobStart, PlanBundle, SpeculationChange,
+    CheckpointCopyUpdate, Command, Eviction, JobStart, PlanBundle, SpeculationChange,
     SpeculationCommand, State, StragglerEvent,
 };
 use berth_types::{
@@ -58,7 +62,7 @@ use crate::make::{self, GIB};
 use crate::script_args::ScriptArgs;
 use crate::services::{service_command, service_spec, show_routes};
 
-/// The id that scripts get for a name that no node has.
+/// The id that an unknown node name resolves to, so that scripts can test its rejection.
 const UNKNOWN_NODE: NodeId = NodeId(99);
 
 pub(crate) struct LifecycleScript {
@@ -121,6 +125,8 @@ impl LifecycleScript {
         steps.into_iter().map(command).collect()
     }
 
+    /// Applies commands as one log entry, and returns their rejections and events. Panics, naming `line`, if an
+    /// invariant breaks.
     pub(crate) fn apply(&mut self, line: &str, commands: Vec<Command>) -> String {
         let entry = make::entry(self.now_ms, commands);
         let applied = apply(&mut self.state, 1, &entry);
@@ -158,8 +164,11 @@ impl LifecycleScript {
 
     fn repeat(&mut self, line: &str) -> String {
         let mut parts = line.splitn(3, ' ').skip(1);
-        let times: u32 = parts.next().and_then(|n| n.parse().ok()).expect("a number");
-        let lines = parts.next().expect("lines");
+        let times: u32 = parts
+            .next()
+            .and_then(|n| n.parse().ok())
+            .expect("a repeat count");
+        let lines = parts.next().expect("lines to repeat");
         let mut output = String::new();
         for _ in 0..times {
             output = lines.split(" ; ").map(|line| self.run_line(line)).collect();
@@ -174,7 +183,7 @@ impl LifecycleScript {
             "start" | "evict" => self.plan_command(line),
             "queue" => queue_command(args),
             "ready" | "unready" | "dead" | "want" => {
-                service_command(self.parse_attempt(args.words[1], 0), &args.words)
+                service_command(self.parse_attempt(args.words[1]), &args.words)
             }
             "running" | "exit" => self.task_report_command(args),
             "copy" | "store" => self.copy_command(args),
@@ -208,7 +217,7 @@ impl LifecycleScript {
             let node = self.node_id(args.words[1]);
             return Command::RecordCopy { node, note: update };
         }
-        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let (job, epoch) = self.parse_attempt(args.words[1]);
         let step = args.words[2].parse().expect("a step");
         let key = CheckpointKey { job, epoch, step };
         let node = self.node_id(args.words[3]);
@@ -221,7 +230,7 @@ impl LifecycleScript {
     }
 
     fn speculation_command(&self, args: &ScriptArgs<'_>) -> Command {
-        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let (job, epoch) = self.parse_attempt(args.words[1]);
         let rank = Rank(args.words[2].parse().expect("a rank"));
         let change = match args.words[3].split_once(':') {
             None => SpeculationChange::Stop(rank),
@@ -317,8 +326,8 @@ impl LifecycleScript {
         let group = &mut spec.groups[0];
         let workers = args.option("workers").unwrap_or("1");
         let (min, max) = workers.split_once("..").unwrap_or((workers, workers));
-        group.min_workers = min.parse().expect("workers");
-        group.max_workers = max.parse().expect("workers");
+        group.min_workers = min.parse().expect("a worker count");
+        group.max_workers = max.parse().expect("a worker count");
         group.gang = args.option("gang") != Some("no");
         group.resources.milligpu = args.milli("gpus", 1.0);
         group.resources.millicpu = args.milli("cpu", 1.0);
@@ -332,7 +341,7 @@ impl LifecycleScript {
         }
         if let Some((name, count)) = args.option("also").and_then(|text| text.split_once(':')) {
             spec.groups
-                .push(make::group(name, count.parse().expect("workers")));
+                .push(make::group(name, count.parse().expect("a worker count")));
         }
 
         spec.queue = args.option("queue").unwrap_or("default").to_owned();
@@ -362,12 +371,12 @@ impl LifecycleScript {
         make::submit(make::key(args.number("key_at", self.now_ms), number), spec)
     }
 
-    /// Parses `JOB` or `JOB@EPOCH`. The epoch defaults to the job's latest plus `epoch_offset`.
-    fn parse_attempt(&self, text: &str, epoch_offset: u32) -> (JobId, Epoch) {
+    /// Parses `JOB` or `JOB@EPOCH`. The epoch defaults to the job's latest.
+    fn parse_attempt(&self, text: &str) -> (JobId, Epoch) {
         let (job, epoch) = text.split_once('@').unwrap_or((text, ""));
         let job = JobId(job.parse().expect("a job"));
-        let newest = self.state.job(job).map_or(0, |j| j.epoch.0);
-        (job, Epoch(epoch.parse().unwrap_or(newest + epoch_offset)))
+        let latest = self.state.job(job).map_or(0, |j| j.epoch.0);
+        (job, Epoch(epoch.parse().unwrap_or(latest)))
     }
 
     fn node_id(&self, name: &str) -> NodeId {
@@ -375,7 +384,7 @@ impl LifecycleScript {
     }
 
     fn parse_eviction(&self, args: &ScriptArgs<'_>) -> Eviction {
-        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let (job, epoch) = self.parse_attempt(args.words[1]);
         Eviction {
             job,
             epoch,
@@ -386,7 +395,11 @@ impl LifecycleScript {
     }
 
     fn parse_start(&self, args: &ScriptArgs<'_>) -> JobStart {
-        let (job, epoch) = self.parse_attempt(args.words[1], 1);
+        let (job, mut epoch) = self.parse_attempt(args.words[1]);
+        // Unless the script names an epoch, a start begins the next one.
+        if !args.words[1].contains('@') {
+            epoch.0 += 1;
+        }
         let share = self
             .state
             .job(job)
@@ -412,6 +425,7 @@ impl LifecycleScript {
             job,
             epoch,
             placements: placements.collect(),
+            // The default differs by job, so that jobs on one node do not collide.
             master_port: args.number("port", 20_000 + (job.0 % 1000) as u16),
             reason: String::new(),
             shared_with: args.parsed("beside").map(JobId),
@@ -419,7 +433,7 @@ impl LifecycleScript {
     }
 
     fn task_report_command(&self, args: &ScriptArgs<'_>) -> Command {
-        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let (job, epoch) = self.parse_attempt(args.words[1]);
         let is_exit = args.words[0] == "exit";
         let first_rank_word = if is_exit { 3 } else { 2 };
         let mut ranks: Vec<u32> = args.words[first_rank_word..]
@@ -496,7 +510,7 @@ impl LifecycleScript {
     }
 
     fn job_command(&self, args: &ScriptArgs<'_>) -> Command {
-        let (job, epoch) = self.parse_attempt(args.words[1], 0);
+        let (job, epoch) = self.parse_attempt(args.words[1]);
         let step = || args.words[2].parse::<u64>().expect("a step");
         match args.words[0] {
             "cancel" => Command::CancelJob {
@@ -562,112 +576,6 @@ impl LifecycleScript {
             other => panic!("no command `{other}`"),
         }
     }
-
-    fn show_ledger(&self, job: JobId) -> String {
-        let account = self.state.accounts.get(&job).cloned().unwrap_or_default();
-        let (provisional, _) = account.provisional(self.now_ms);
-        let (ledger, unsaved) = match self.ledgers.get(&job) {
-            Some(ledger) => (*ledger, 0),
-            None if account.allocation.is_none() => (provisional, 0),
-            None => (provisional, account.unsaved(self.now_ms)),
-        };
-        let gpu_ms = |time: u64| time as f64 / 1000.0;
-        let mut out = format!("held {}:", gpu_ms(ledger.total()));
-        for (class, time) in ledger.classes().filter(|(_, time)| *time > 0) {
-            out += &format!(" {} {}", class.as_str(), gpu_ms(time));
-        }
-        if unsaved > 0 {
-            out += &format!("; unsaved {}", gpu_ms(unsaved));
-        }
-        out + "\n"
-    }
-
-    fn show_job(&self, job: &Job) -> String {
-        let mut out = format!("job {} {:?} epoch {}", job.id, job.state(), job.epoch);
-        if let Some(array) = &job.array {
-            out += &format!(
-                " array {} to come, {} live, {} placed",
-                array.left, array.live, array.placed
-            );
-        }
-        if let Some(hold) = &job.hold {
-            out += &format!(" held ({:?})", hold.cause);
-        }
-        for after in &job.waits_for {
-            out += &format!(" after {}:{}", after.job, after.when.name());
-        }
-        if job.not_before_ms > self.state.time_ms {
-            out += &format!(" not before {}", job.not_before_ms);
-        }
-        if job.restarts > 0 {
-            out += &format!(" restarts {}", job.restarts);
-        }
-        if let Some(attempt) = &job.attempt {
-            let ended = |p| matches!(p, TaskPhase::Ended { .. });
-            let live = attempt.tasks.iter().filter(|t| !ended(t.phase)).count();
-            out += &format!(" tasks {live}/{}", attempt.tasks.len());
-        }
-        if let Some(step) = job.checkpoints.first().map(|c| c.step) {
-            out += &format!(" newest checkpoint {step} of {}", job.checkpoints.len());
-        }
-        out.push('\n');
-        for (key, copies) in self.state.copies_of(job.id) {
-            let holders: Vec<&str> = copies
-                .holders()
-                .map(|n| self.state.nodes[&n].name())
-                .collect();
-            out += &format!("  {}@{} on {}\n", key.step, key.epoch, holders.join(" "));
-        }
-        out
-    }
-
-    fn show(&self) -> String {
-        let mut out = format!("time {}\n", self.state.time_ms);
-        for job in self.state.jobs.values() {
-            out += &self.show_job(job);
-        }
-        let queue: Vec<String> = self
-            .state
-            .pending
-            .iter()
-            .map(|k| k.job.to_string())
-            .collect();
-        if !queue.is_empty() {
-            out += &format!("queue {}\n", queue.join(" "));
-        }
-        for node in self.state.nodes.values() {
-            let gpus: Vec<String> = node
-                .gpus
-                .iter()
-                .map(|g| match g.reserved {
-                    0 => g.milligpu.to_string(),
-                    nominated => format!("{}+{nominated}", g.milligpu),
-                })
-                .collect();
-            out += &format!(
-                "node {} {:?} gpus {} cpu {} mem {} tasks {} ports {:?}\n",
-                node.name(),
-                node.state(),
-                gpus.join(","),
-                node.used_millicpu,
-                node.used_mem_bytes / GIB,
-                node.task_count(),
-                node.ports.keys().collect::<Vec<_>>(),
-            );
-        }
-        for (name, queue) in &self.state.queues {
-            out += &format!("queue {name} holds {}", queue.used_milligpu);
-            if queue.nominated_milligpu > 0 {
-                out += &format!("+{}", queue.nominated_milligpu);
-            }
-            out += &format!(", had {} on average\n", queue.average_milligpu(self.now_ms));
-        }
-        let [completed, failed, cancelled, timed_out] = self.state.finished_by_class;
-        out += &format!(
-            "finished {completed} completed, {failed} failed, {cancelled} cancelled, {timed_out} timed out\n"
-        );
-        out
-    }
 }
 
 fn parse_job_change(args: &ScriptArgs<'_>) -> JobChange {
@@ -724,7 +632,7 @@ fn apply_scheduling_options(args: &ScriptArgs<'_>, spec: &mut JobSpec) {
     spec.ends_with = args.option("ends_with").map(str::to_owned);
     spec.restart.after_time_limit = args.flag("again").then_some(true);
     spec.tasks.signal = args.parsed("signal").map(|before_ms| TimeLimitSignal {
-        signal: 10,
+        signal: 10, // SIGUSR1
         before_ms,
     });
     spec.checkpoint.watch = args.flag("watch").then(|| {

@@ -49,7 +49,7 @@ impl<'a> ScriptArgs<'a> {
         self.option(name) == Some("yes")
     }
 
-    /// Returns the words from position `start` on as one text.
+    /// Returns the words from position `start` on, joined by spaces.
     pub(crate) fn join_from(&self, start: usize) -> String {
         self.words.get(start..).unwrap_or_default().join(" ")
     }

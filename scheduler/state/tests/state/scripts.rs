@@ -42,6 +42,7 @@ fn scripts_match_golden_output() {
         .filter(|path| path.extension().is_some_and(|e| e == "txt"))
         .collect();
     files.sort();
+    // Without this check, the test would pass if the scripts were moved.
     assert!(files.len() >= 9, "scripts are missing: {files:?}");
 
     for file in files {

@@ -1,4 +1,5 @@
-//! Property test of services under random updates, failures and load changes. `services.txt` scripts their lifecycle.
+//! Services: sample commands for the golden encoding tests, their part of the [script](crate::script) language, and a
+//! property test under random updates, failures and load changes. `services.txt` scripts their lifecycle.
 
 mod updates;
 
@@ -71,7 +72,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 12] {
     [
         (
             "Serve replicas",
-            service_command((job, epoch), &["want", "", "7"]),
+            service_command((job, epoch), &["want", "300", "7"]),
         ),
         ("Serve readiness", service_command((job, epoch), &["ready"])),
         ("Serve expire", serve(Expire(job))),
@@ -113,6 +114,7 @@ pub(crate) fn version_18_commands() -> [(&'static str, Command); 2] {
     ]
 }
 
+/// `range` is a replica count, or `MIN-MAX`.
 pub(crate) fn service_spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
     let (min, max) = range.split_once('-').unwrap_or((range, range));
     Arc::new(ServiceSpec {
@@ -123,6 +125,7 @@ pub(crate) fn service_spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
     })
 }
 
+/// Builds the command for the script line `ready JOB`, `unready JOB`, `dead JOB` or `want JOB N`.
 pub(crate) fn service_command((job, epoch): (JobId, Epoch), words: &[&str]) -> Command {
     let readiness = match words[0] {
         "ready" => ProbeStatus::Ready(vec!["org/model".into()]),
@@ -143,6 +146,7 @@ pub(crate) fn service_command((job, epoch): (JobId, Epoch), words: &[&str]) -> C
     })
 }
 
+/// Returns the job ids of the replicas that receive requests.
 fn routed_replicas(state: &State) -> BTreeSet<u64> {
     let routes = query::routes(state).routes.into_iter();
     routes
@@ -162,7 +166,8 @@ enum ReplicaOutcome {
     Fails,
 }
 
-/// Returns the script line that advances one replica that is not serving, if there is one.
+/// Returns the script line that advances one replica that is not serving, if there is one. `pick` selects the replica
+/// and its node.
 fn next_replica_step(state: &State, pick: usize, outcome: ReplicaOutcome) -> Option<String> {
     let replicas: Vec<_> = state
         .jobs
@@ -172,6 +177,7 @@ fn next_replica_step(state: &State, pick: usize, outcome: ReplicaOutcome) -> Opt
     let job = replicas.get(pick % replicas.len().max(1))?;
     Some(match job.attempt.as_ref().map(|attempt| &attempt.phase) {
         None => format!("start {} n{}:", job.id, pick % 2),
+        // 143 is the exit code after SIGTERM.
         Some(AttemptPhase::Stopping(_)) => format!("exit {} 143", job.id),
         Some(AttemptPhase::Running) => match outcome {
             ReplicaOutcome::Ready => format!("ready {}", job.id),

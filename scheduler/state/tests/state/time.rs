@@ -13,6 +13,12 @@ use crate::make;
 const NOW: u64 = 1_800_000_000_000;
 const HOUR: u64 = 3_600_000;
 const DAY: u64 = 24 * HOUR;
+/// The first cluster version in which idempotency keys expire by their time of use, whatever the client's clock says.
+const SKEW_TOLERANT_VERSION: u32 = 5;
+/// An entry stamp in the past, which leaves state time as it is.
+const STALE_STAMP: u64 = 0;
+/// A key number that [`submit`] never reaches.
+const SPARE_KEY: u64 = 99;
 
 fn commit(state: &mut State, at_ms: u64, command: Command) -> CommandResult {
     let entry = make::entry(at_ms, vec![command]);
@@ -55,14 +61,18 @@ fn is_new(result: &CommandResult) -> bool {
 #[test]
 fn submissions_tolerate_clock_skew() {
     for skew_ms in [0, DAY, 3 * DAY] {
-        let mut state = state_at_version(5);
+        let mut state = state_at_version(SKEW_TOLERANT_VERSION);
         // The cluster's time is ahead of a client's, then behind it.
         assert!(is_new(&submit(&mut state, NOW + skew_ms, NOW)), "{skew_ms}");
         commit(&mut state, NOW, Command::SetTime { now_ms: NOW });
         assert!(is_new(&submit(&mut state, NOW, NOW + skew_ms)), "{skew_ms}");
         assert!(is_new(&submit(&mut state, NOW + 1, NOW + 1)), "{skew_ms}");
     }
-    let mut state = state_at_version(5);
+}
+
+#[test]
+fn key_from_the_far_future_is_rejected() {
+    let mut state = state_at_version(SKEW_TOLERANT_VERSION);
     let result = submit(&mut state, NOW, NOW + 30 * DAY);
     assert_eq!(
         result,
@@ -73,7 +83,7 @@ fn submissions_tolerate_clock_skew() {
 #[test]
 fn idempotency_window_is_independent_of_clock_skew() {
     for skew_ms in [0, DAY] {
-        let mut state = state_at_version(5);
+        let mut state = state_at_version(SKEW_TOLERANT_VERSION);
         let start_ms = NOW + skew_ms;
         let key = make::key(NOW, 1);
         let resubmit = make::submit(key, make::job("j", 1));
@@ -88,7 +98,7 @@ fn idempotency_window_is_independent_of_clock_skew() {
             let elapsed_ms = minute * 60_000;
             let at_ms = start_ms + elapsed_ms;
             assert!(is_new(&submit(&mut state, at_ms, NOW + elapsed_ms)));
-            if minute < 10 {
+            if elapsed_ms < KEY_WINDOW_MS {
                 assert_eq!(commit(&mut state, at_ms, resubmit.clone()), duplicate);
             }
         }
@@ -98,6 +108,7 @@ fn idempotency_window_is_independent_of_clock_skew() {
             matches!(late, CommandResult::Rejected(Rejection::KeyExpired(_))),
             "{late:?}"
         );
+        // Some of the 14 keys have been evicted.
         assert!(state.submissions.len() < 14);
     }
 }
@@ -105,16 +116,16 @@ fn idempotency_window_is_independent_of_clock_skew() {
 /// A leader of an older version with a fast clock can leave state time a day ahead.
 #[test]
 fn state_time_recovers_from_jump_of_one_day() {
-    let mut state = state_with_node(4);
+    let mut state = state_with_node(SKEW_TOLERANT_VERSION - 1);
     let mut spec = make::job("limited", 1);
     spec.time_limit_ms = 2 * DAY;
-    let submission = make::submit(make::key(NOW, 99), spec);
+    let submission = make::submit(make::key(NOW, SPARE_KEY), spec);
     assert!(is_new(&commit(&mut state, NOW, submission)));
     commit(&mut state, NOW, make::start(1, &[0]));
     let started = state.jobs[&JobId(1)].attempt.as_ref().unwrap().started_ms;
     assert_eq!(started, NOW);
 
-    // Three seconds with a leader that is a day ahead.
+    // After three seconds under a leader that is a day ahead, keys from correct clocks look expired.
     assert!(is_new(&submit(&mut state, NOW + DAY, NOW + DAY)));
     let refused = submit(&mut state, NOW + 3_000, NOW + 3_000);
     assert!(matches!(
@@ -122,7 +133,10 @@ fn state_time_recovers_from_jump_of_one_day() {
         CommandResult::Rejected(Rejection::KeyExpired(_))
     ));
 
-    let upgrade = Command::SetClusterVersion { version: 5 };
+    // An upgrade and a correction make them valid again.
+    let upgrade = Command::SetClusterVersion {
+        version: SKEW_TOLERANT_VERSION,
+    };
     commit(&mut state, NOW + 4_000, upgrade);
     let now_ms = NOW + 5_000;
     commit(&mut state, now_ms, Command::SetTime { now_ms });
@@ -147,11 +161,16 @@ fn state_time_recovers_from_jump_of_one_day() {
 
 #[test]
 fn time_correction_preserves_remaining_backoff() {
-    let mut state = state_with_node(5);
+    let mut state = state_with_node(SKEW_TOLERANT_VERSION);
     let mut spec = make::job("fails", 1);
     spec.restart.max_restarts = 3;
     spec.restart.backoff_ms = 20_000;
-    commit(&mut state, NOW, make::submit(make::key(NOW, 99), spec));
+    commit(
+        &mut state,
+        NOW,
+        make::submit(make::key(NOW, SPARE_KEY), spec),
+    );
+    // The first restart is immediate, so it takes two failures to get a back-off.
     for epoch in 1..=2 {
         commit(&mut state, NOW, make::start(epoch, &[0]));
         let key = berth_fixtures::task_key(JobId(1), epoch, 0);
@@ -164,12 +183,13 @@ fn time_correction_preserves_remaining_backoff() {
     let backoff_left_ms = |state: &State| state.jobs[&JobId(1)].not_before_ms - state.time_ms;
     assert_eq!(backoff_left_ms(&state), 20_000);
     for now_ms in [NOW + DAY, NOW + HOUR, NOW - DAY, NOW] {
-        commit(&mut state, 0, Command::SetTime { now_ms });
+        commit(&mut state, STALE_STAMP, Command::SetTime { now_ms });
         assert_eq!((backoff_left_ms(&state), state.time_ms), (20_000, now_ms));
     }
 
+    // A correction to an implausibly early time is rejected.
     let now_ms = MIN_VALID_TIME_MS - 1;
-    let result = commit(&mut state, 0, Command::SetTime { now_ms });
+    let result = commit(&mut state, STALE_STAMP, Command::SetTime { now_ms });
     assert_eq!(result, CommandResult::Rejected(Rejection::BadTime(now_ms)));
 }
 
@@ -178,21 +198,30 @@ fn recorded_times_survive_master_outage_of_one_day() {
     let mut state = state_with_node(QUEUE_LIMITS_SINCE);
     let mut spec = make::job("limited", 1);
     spec.time_limit_ms = HOUR;
-    commit(&mut state, NOW, make::submit(make::key(NOW, 99), spec));
+    commit(
+        &mut state,
+        NOW,
+        make::submit(make::key(NOW, SPARE_KEY), spec),
+    );
     commit(&mut state, NOW, make::start(1, &[0]));
     assert!(is_new(&submit(&mut state, NOW + 1, NOW + 1)));
 
     let now_ms = NOW + 1 + DAY;
-    commit(&mut state, 0, Command::SetTime { now_ms });
+    commit(&mut state, STALE_STAMP, Command::SetTime { now_ms });
     let running = &state.jobs[&JobId(1)];
     let waiting = &state.jobs[&JobId(2)];
     assert_eq!((running.submitted_ms, waiting.submitted_ms), (NOW, NOW + 1));
     assert_eq!(running.attempt.as_ref().unwrap().started_ms, NOW);
+    // The outage does not count towards the time limit.
     assert_eq!(running.deadline_ms(), Some(NOW + DAY + HOUR));
 
     // The jump turns out to be a clock error rather than an outage, and is reverted.
     assert!(is_new(&submit(&mut state, now_ms + 5, now_ms + 5)));
-    commit(&mut state, 0, Command::SetTime { now_ms: NOW + 6 });
+    commit(
+        &mut state,
+        STALE_STAMP,
+        Command::SetTime { now_ms: NOW + 6 },
+    );
     let submitted = state.jobs.values().map(|job| job.submitted_ms);
     assert_eq!(Vec::from_iter(submitted), [NOW, NOW + 1, NOW + 6]);
     assert_eq!(state.jobs[&JobId(1)].deadline_ms(), Some(NOW + HOUR));
@@ -203,6 +232,7 @@ fn correction_shifts_the_timers_of_regrouping_and_borrowing() {
     for (version, now_ms, expected_ms) in [
         (RELEASE_0_5, NOW + HOUR, NOW + HOUR),
         (RELEASE_0_5, NOW - HOUR, NOW - HOUR),
+        // Older versions leave these timers alone.
         (RELEASE_0_5 - 1, NOW + HOUR, NOW),
     ] {
         let mut state = state_with_node(version);
@@ -216,6 +246,7 @@ fn correction_shifts_the_timers_of_regrouping_and_borrowing() {
         generation.since_ms = NOW;
         generation.joining_ms = NOW;
 
+        // This bypasses `commit`, since a job that was edited by hand need not satisfy the invariants.
         let correction = make::entry(NOW, vec![Command::SetTime { now_ms }]);
         assert_eq!(
             apply(&mut state, 1, &correction).results,

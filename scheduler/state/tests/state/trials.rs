@@ -7,6 +7,7 @@ use berth_types::{PolicyArtifact, PolicyChange, PolicyMode, SHIPPED_ARTIFACT};
 use crate::make;
 use crate::script::LifecycleScript;
 
+/// Returns the samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
         (
@@ -72,9 +73,11 @@ fn candidate_goes_live_in_two_steps_and_can_be_rolled_back() {
         let serial = state.rollout.serial;
         commit(state, advance_trial(serial))
     };
+    // A decision about an earlier stage of the rollout is rejected.
     let stale_serial = state.rollout.serial - 1;
     assert_eq!(commit(&mut state, advance_trial(stale_serial)), None);
 
+    // From shadow to canary, then from canary to live, which ends the trial.
     for (kind, live_version) in [("policy.trial", SHIPPED_ARTIFACT), ("policy.changed", "a")] {
         assert_eq!(advance(&mut state), Some(vec![kind.to_owned()]));
         assert_eq!(&*state.rollout.stage.artifact, live_version);
@@ -108,6 +111,7 @@ fn mode_set_by_configuration_cannot_be_rolled_back() {
     let configured = PolicyCommand {
         change: PolicyChange::Mode(PolicyMode::Live),
         reason: String::new(),
+        // An empty user marks a change that comes from the configuration.
         user: String::new(),
     };
     commit(&mut state, Command::ChangePolicy(configured));

@@ -11,6 +11,7 @@ use berth_types::{
 use crate::make::{self, GIB};
 use crate::script::LifecycleScript;
 
+/// Returns the samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 5] {
     let change = QueueChange {
         idle_limit_ms: Some(600_000),
@@ -39,6 +40,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
     ]
 }
 
+/// Reports ten seconds of readings from a GPU that was busy for three, with a mean of 1 GiB of memory in use.
 pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
     let usage = MeasuredUsage {
         read_ms: 10_000,
@@ -55,6 +57,7 @@ pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
     Command::RecordUsage(vec![(job, epoch, UsageReport { usage, idle_ms })])
 }
 
+/// Reports that job 1 has succeeded, after five seconds of CPU time.
 pub(crate) fn exit_report(at_ms: u64) -> Command {
     let key = berth_fixtures::task_key(JobId(1), 1, 0);
     let usage = Some(HostUsage {
@@ -88,15 +91,18 @@ fn usage_is_stored_with_attempt_and_reported() {
     }
     let state = &mut script.state;
     let now_ms = state.time_ms;
+    // Included so that the snapshot check at the end also covers learned state.
     let learned_state = Command::RecordNotes(vec![("pairs/1".into(), vec![7])]);
     let entry = make::entry(now_ms, vec![learned_state, exit_report(now_ms)]);
     let finished = apply(state, 1, &entry).finished;
 
     let attempt = &finished[0].job.past[0];
     let usage = *attempt.usage.clone().expect("the attempt has usage");
+    // Two reports count.
     assert_eq!(usage.read_ms, 20_000);
     assert_eq!(usage.utilisation(), Some(0.3));
     assert_eq!(usage.gpu_mem_mean_bytes(), Some(GIB));
+    // Five seconds of CPU time in the 20 that the task ran.
     assert_eq!(usage.cpu_utilisation(), Some(0.25));
     assert_eq!(usage.mem_peak_bytes, GIB);
     assert_eq!(usage.energy_mj, 2_000_000);

@@ -1,4 +1,4 @@
-//! Tests of workflow submission, which accepts all jobs of a workflow or none.
+//! Tests of workflow submission, which accepts all jobs of a workflow or none, and of the parameters of array elements.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use berth_state::apply::{CommandResult, Rejection, apply};
 use berth_state::command::WorkflowSubmission;
 use berth_state::{Command, Job, State, codec, query};
+use berth_types::unreleased::TEMPLATES_SINCE;
 use berth_types::{
     ArraySpec, CheckpointWatch, DependencyKind, IndexRanges, JobId, LauncherSpec, NamedDependency,
     ParameterAxis, SubmitContext, TerminalSpec, WorkflowJob, WorkflowSpec,
@@ -13,6 +14,9 @@ use berth_types::{
 
 use crate::make;
 
+const NOW: u64 = 1_000;
+
+/// Returns a job named `the KEY`. `after` may refer to other jobs by key or by name.
 fn workflow_job(key: &str, after: &[&str]) -> WorkflowJob {
     let after = after.iter().map(|name| NamedDependency {
         name: (*name).to_owned(),
@@ -25,6 +29,7 @@ fn workflow_job(key: &str, after: &[&str]) -> WorkflowJob {
     }
 }
 
+/// `existing` gives the ids of the names that refer to jobs outside the workflow.
 fn submit_workflow(key: u64, jobs: Vec<WorkflowJob>, existing: &[(&str, u64)]) -> Command {
     let name = "night".to_owned();
     let workflow = Arc::new(WorkflowSpec { name, jobs });
@@ -32,7 +37,7 @@ fn submit_workflow(key: u64, jobs: Vec<WorkflowJob>, existing: &[(&str, u64)]) -
         .iter()
         .map(|(name, id)| ((*name).to_owned(), JobId(*id)));
     Command::SubmitWorkflow(WorkflowSubmission {
-        key: make::key(1_000, key),
+        key: make::key(NOW, key),
         hash: codec::workflow_hash(&workflow),
         workflow,
         earlier: existing.collect(),
@@ -70,13 +75,14 @@ pub(crate) fn sample_command() -> (&'static str, Command) {
     }));
     let mut command = submit_workflow(1, vec![workflow_job("a", &[]), last], &[("old", 3)]);
     if let Command::SubmitWorkflow(submission) = &mut command {
+        // A fixed value keeps the golden bytes independent of the hash function.
         submission.hash = 7;
     }
     ("SubmitWorkflow", command)
 }
 
 fn commit(state: &mut State, command: Command) -> CommandResult {
-    let entry = make::entry(1_000, vec![command]);
+    let entry = make::entry(NOW, vec![command]);
     let result = apply(state, 1, &entry).results.remove(0);
     assert_eq!(state.check(), Ok(()));
     result
@@ -84,8 +90,13 @@ fn commit(state: &mut State, command: Command) -> CommandResult {
 
 fn state_with_one_job() -> State {
     let mut state = State::new();
-    commit(&mut state, Command::SetClusterVersion { version: 8 });
-    let submission = make::submit(make::key(1_000, 99), make::job("old", 1));
+    commit(
+        &mut state,
+        Command::SetClusterVersion {
+            version: TEMPLATES_SINCE,
+        },
+    );
+    let submission = make::submit(make::key(NOW, 99), make::job("old", 1));
     commit(&mut state, submission);
     state
 }
@@ -118,6 +129,7 @@ fn job_ids_are_assigned_in_dependency_order() {
         (job.id.0, ids)
     };
     let dependencies: Vec<_> = state.jobs.values().map(dependencies_of).collect();
+    // `old` is 1, `prepare` is 2, and the sweep is 3. Its elements take 4 and 5, so `last` is 6.
     assert_eq!(
         dependencies,
         [(1, vec![]), (2, vec![]), (3, vec![2, 1]), (6, vec![3])]
@@ -133,6 +145,7 @@ fn job_ids_are_assigned_in_dependency_order() {
     };
     assert_eq!(commit(&mut state, retry), duplicate);
 
+    // The same key with different jobs is rejected, and uses up no ids.
     let different = submit_workflow(1, jobs[1..].to_vec(), &[("old", 1)]);
     assert_eq!(
         commit(&mut state, different),
@@ -145,6 +158,7 @@ fn job_ids_are_assigned_in_dependency_order() {
 fn rejected_workflow_changes_nothing() {
     let mut invalid = workflow_job("b", &["a"]);
     Arc::make_mut(&mut invalid.spec).checkpoint.keep = 0;
+    // An invalid spec, an unknown name, an id that does not exist yet, a cycle, and a duplicate key.
     for (last, existing, expected) in [
         (invalid, &[][..], "jobs.b.checkpoint.keep"),
         (workflow_job("b", &["nobody"]), &[], "`nobody`"),
@@ -166,11 +180,12 @@ fn rejected_workflow_changes_nothing() {
 
 #[test]
 fn largest_workflow_fits_in_one_log_entry() {
+    // Each job waits for the next, and the last one for the existing job 1.
     let chained_job = |n: usize| workflow_job(&n.to_string(), &[&(n + 1).to_string()]);
     let max_jobs = berth_types::workflow::MAX_WORKFLOW_JOBS;
     let mut jobs: Vec<_> = (0..max_jobs).map(chained_job).collect();
     let command = submit_workflow(1, jobs.clone(), &[(&max_jobs.to_string(), 1)]);
-    let entry = make::entry(1_000, vec![command.clone()]);
+    let entry = make::entry(NOW, vec![command.clone()]);
     let bytes = codec::encode_entry(&entry, codec::RecordLayout::Growing);
     assert_eq!(codec::decode_entry(&bytes).unwrap(), entry);
 
@@ -178,6 +193,7 @@ fn largest_workflow_fits_in_one_log_entry() {
     assert_eq!(commit(&mut state, command), submitted_as(2));
     assert_eq!(state.jobs.len(), max_jobs + 1);
 
+    // One more job exceeds the limit.
     jobs.push(workflow_job("more", &[]));
     let result = commit(&mut state, submit_workflow(2, jobs, &[]));
     assert!(matches!(
@@ -188,7 +204,7 @@ fn largest_workflow_fits_in_one_log_entry() {
 
 #[test]
 fn array_elements_store_parameters_from_version_8() {
-    for (version, expected) in [(7, None), (8, Some("0.2"))] {
+    for (version, expected) in [(TEMPLATES_SINCE - 1, None), (TEMPLATES_SINCE, Some("0.2"))] {
         let mut spec = make::job("sweep", 1);
         spec.array = Some(Box::new(ArraySpec {
             indices: IndexRanges::below(2),
@@ -202,12 +218,14 @@ fn array_elements_store_parameters_from_version_8() {
         }));
         let mut state = State::new();
         commit(&mut state, Command::SetClusterVersion { version });
-        commit(&mut state, make::submit(make::key(1_000, 1), spec));
+        commit(&mut state, make::submit(make::key(NOW, 1), spec));
+        // The array is job 1, so this is its second element.
         let element = &state.jobs[&JobId(3)];
         assert_eq!(
             element.parameters.as_ref().map(|p| p["LR"].as_str()),
             expected
         );
+        // Users see the parameters whether or not they are stored.
         let shown = query::job_view(&state, element, None).parameters;
         assert_eq!(shown, BTreeMap::from([("LR".into(), "0.2".into())]));
     }

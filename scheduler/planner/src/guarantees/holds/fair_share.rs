@@ -26,8 +26,8 @@ use crate::teams::{TeamAccounts, diverging_ancestors};
 const MAX_FAIR_SHARE_HOLDS: usize = 32;
 /// A team that lags another by more than this catches up before its users are balanced.
 const TEAM_LAG_PERCENT: u128 = 4;
-/// How long a job may wait, in maximum delays, before predictions stop applying to its hold. Over weeks, prediction
-/// errors would add up to several percent of a share.
+/// How long a job may wait, in multiples of its queue's maximum delay, before predictions stop applying to its hold.
+/// Over weeks, prediction errors would add up to several percent of a share.
 const TEAM_CUTOFF_DELAYS: u64 = 24;
 const USER_CUTOFF_DELAYS: u64 = 72;
 
@@ -36,6 +36,7 @@ const USER_CUTOFF_DELAYS: u64 = 72;
 pub(super) struct FairShareHolds<'a> {
     /// Team usage as if the jobs with a hold were running.
     teams: Option<TeamAccounts<'a>>,
+    /// Each team queue's jobs that have not yet been considered for a hold.
     cursors: BTreeMap<TeamQueueKey<'a>, PendingCursor<'a>>,
     team_jobs_examined: usize,
     /// Keyed by a user's longest-waiting job: their jobs without a hold, and their usage as if the held ones were
@@ -48,6 +49,7 @@ pub(super) struct FairShareHolds<'a> {
 pub(super) enum ShareDeficit<'a> {
     /// Team usage before the hold was added, and the GPU models that the held job can use.
     Team(Box<(TeamAccounts<'a>, UsableModels<'a>)>),
+    /// The hold applies to the users that this lists as above their share.
     User(Rc<QueueOverload<'a>>),
 }
 
@@ -56,19 +58,22 @@ impl<'a> SchedulingRound<'a> {
     pub(crate) fn record_if_skipped(&mut self, job: &'a Job) {
         let state = &self.view.state;
         let skipped = &self.queues.skipped;
-        if state.teams.tree.ids.is_empty()
+        let has_teams = !state.teams.tree.ids.is_empty();
+        let is_same_team_queue = |head: &SkippedHead<'_>| {
+            head.job.spec.team() == job.spec.team() && head.job.spec.queue == job.spec.queue
+        };
+        if !has_teams
             || skipped.len() >= MAX_FAIR_SHARE_HOLDS
             || !job.is_pending()
             || job.spec.min_milligpu() == 0
-            || skipped.iter().any(|SkippedHead { job: other, .. }| {
-                other.spec.team() == job.spec.team() && other.spec.queue == job.spec.queue
-            })
+            || skipped.iter().any(is_same_team_queue)
         {
             return;
         }
         if let Some(shape) = self.contending_shape(job) {
             let models = self.usable_models(shape);
             let group = state.request_groups.get(&request_key_of(state, job));
+            // The jobs with the same request wait too, so their demand is included.
             let milligpu = job.spec.min_milligpu() * group.map_or(1, |group| group.len() as u64);
             self.queues.skipped.push(SkippedHead {
                 job,
@@ -176,6 +181,8 @@ impl<'a> SchedulingRound<'a> {
         taken == 0 || free >= taken + user_holds.map(|hold| hold.milligpu).sum::<u64>()
     }
 
+    /// True if holds for other users can apply to `job`. Pods that complete a gang are exempt, since the gang cannot
+    /// free its GPUs without them.
     fn yields_to_users(&self, job: &Job) -> bool {
         let pods = job.spec.pods.as_ref();
         job.attempt.is_none()
@@ -188,6 +195,7 @@ impl<'a> SchedulingRound<'a> {
     /// Creates enough holds for each underserved user to bring their usage level with that of `job`'s user.
     pub(super) fn hold_for_underserved_users(&mut self, job: &Job) {
         let state = &self.view.state;
+        // Look the job up again, for a reference that lives as long as the round.
         let Some(job) = state.job(job.id) else {
             return;
         };
@@ -216,6 +224,7 @@ impl<'a> SchedulingRound<'a> {
                 && self.holds.fair_share.user_jobs_examined < MAX_FAIR_SHARE_HOLDS
                 && let Some((key, group)) = cursor.pop()
             {
+                // Where the cursor is not advanced, the rest of the job's request group is skipped too.
                 let waiting = &state.jobs[&key.job];
                 if self.decided.contains(&key.job) {
                     cursor.advance(group);
@@ -319,6 +328,7 @@ impl<'a> SchedulingRound<'a> {
             if teams.violation_at_min_size(waiting).is_some()
                 || self.holdable_shape(waiting).is_none()
             {
+                // Not advancing the cursor also skips the rest of the job's request group.
                 continue;
             }
 
@@ -345,7 +355,8 @@ impl<'a> SchedulingRound<'a> {
             return None;
         }
         self.contending_shape(waiting).filter(|shape| {
-            self.shapes.get(*shape).min_milligpu() > 0 && !self.is_saturated(waiting, *shape, true)
+            self.shapes.get(*shape).min_milligpu() > 0
+                && !self.is_saturated(waiting, *shape, /* for_fair_share */ true)
         })
     }
 
