@@ -38,6 +38,9 @@ const SIZES: [(u32, u32); 5] = [
 /// Runs per size, of which the median is reported.
 const REPETITIONS: usize = 5;
 const TICK_MS: u64 = 20;
+/// Ticks allowed for the nodes to register, and at most for the gang to launch.
+const REGISTRATION_TICKS: usize = 10;
+const MAX_LAUNCH_TICKS: usize = 100;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PhaseTimings {
@@ -100,7 +103,7 @@ impl BenchMaster {
                 machine: 0,
             });
         }
-        for _ in 0..10 {
+        for _ in 0..REGISTRATION_TICKS {
             master.tick();
         }
         master
@@ -221,20 +224,21 @@ fn gang_spec(workers: u32) -> JobSpec {
 /// Returns the timings of the launch, running and exit phases.
 fn measure(workers: u32, nodes: u32) -> [PhaseTimings; 3] {
     let mut master = BenchMaster::new(nodes);
+    // Discard the time spent on set-up.
     master.take_timings();
     // A UUIDv7: timestamp, version and variant.
     let key = (u128::from(master.now_ms) << 80) | (7 << 76) | (2 << 62);
     let spec = Arc::new(gang_spec(workers));
     let request = Request::Submit { key, spec };
     master.inputs.push_back(Input::Request { id: 1, request });
-    for _ in 0..100 {
+    for _ in 0..MAX_LAUNCH_TICKS {
         master.tick();
         if master.launched_count() > 0 {
             break;
         }
     }
     assert_eq!(master.launched_count(), workers as usize);
-    let placed = master.take_timings();
+    let launch = master.take_timings();
 
     master.report_all(&TaskInventory::Running {
         since_ms: master.now_ms,
@@ -249,7 +253,7 @@ fn measure(workers: u32, nodes: u32) -> [PhaseTimings; 3] {
         usage: None,
     }));
     assert_eq!(master.replica.state().finished, 1, "the job has completed");
-    [placed, running, master.take_timings()]
+    [launch, running, master.take_timings()]
 }
 
 fn median_ms(runs: &[PhaseTimings], time: fn(&PhaseTimings) -> Duration) -> f64 {

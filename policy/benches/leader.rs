@@ -130,6 +130,7 @@ fn measure(nodes: u64, pending: u64, seconds: u64) {
     print_results(&cluster, ends, latencies, &verdicts);
 }
 
+/// `verdicts` has one entry for each comparison by the guard, which is `None` if there was no fallback.
 fn print_results(
     cluster: &BusyLeader,
     ends: u32,

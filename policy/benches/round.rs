@@ -26,6 +26,8 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 use snapshot::{GPUS_PER_NODE, SnapshotBuilder};
 
 const NOW_MS: u64 = 10_000_000;
+/// The time between rounds of the policies that reallocate GPUs.
+const REALLOCATION_INTERVAL_MS: u64 = 60_000;
 
 /// The distribution of the pending jobs' requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -112,6 +114,7 @@ fn job_spec(case: BenchCase, index: u64, rng: &mut ChaCha8Rng) -> JobSpec {
     }
 }
 
+/// Adds a job that runs on one GPU. A third of these jobs have an expected runtime.
 fn add_running(builder: &mut SnapshotBuilder, node: u32, gpu: u16, max_workers: u32) {
     let JobId(id) = builder.next_job_id();
     let mut group = worker_group(1, 1_000, 1_000);
@@ -125,7 +128,8 @@ fn add_running(builder: &mut SnapshotBuilder, node: u32, gpu: u16, max_workers: 
         },
         ..JobSpec::default()
     };
-    builder.add_running(spec, NodeId(node), gpu, id);
+    let since_ms = id;
+    builder.add_running(spec, NodeId(node), gpu, since_ms);
 }
 
 fn build_view(case: BenchCase) -> ClusterSnapshot {
@@ -240,7 +244,7 @@ fn extremes(bench: &mut Criterion) {
         max_starts: usize::MAX,
         ..limits
     };
-    let name = "best-fit: empty, no limit of starts, 1,000 nodes, 10,000 pending";
+    let name = "best-fit: empty, no limit on starts, 1,000 nodes, 10,000 pending";
     measure(bench, name, "best-fit", empty(1_000, 10_000), &unlimited);
 }
 
@@ -311,11 +315,12 @@ fn reallocation(bench: &mut Criterion) {
                 second();
             });
         });
+        // A stopped clock and no deadline, so that a slow round causes no fallback.
         let mut live = PolicyGuard::new(by_name("flow"), Box::new(|| 0), join, u64::MAX);
         for name in ["flow", "learned"] {
             let mut policy = by_name(name);
             let mut decide_again = || {
-                view.now_ms += 60_000;
+                view.now_ms += REALLOCATION_INTERVAL_MS;
                 decide(&mut *policy, black_box(&view), &limits)
             };
             let changes = decide_again().bundles.len();
@@ -324,12 +329,13 @@ fn reallocation(bench: &mut Criterion) {
             bench.bench_function(&name, |b| b.iter(&mut decide_again));
         }
 
+        // Time `flow` with and without the live policy in pairs, so that changes in the machine's load affect both.
         let mut flow = by_name("flow");
         let pairs = 20_000 / nodes;
         let mut live_times_ms = Vec::new();
         let mut ratios = Vec::new();
         for _ in 0..pairs {
-            view.now_ms += 60_000;
+            view.now_ms += REALLOCATION_INTERVAL_MS;
             let time = |policy: &mut dyn Policy| {
                 let started = std::time::Instant::now();
                 black_box(decide(policy, black_box(&view), &limits));

@@ -2,7 +2,7 @@
 //!
 //! Source: best fit as Weng et al. compare it (USENIX ATC 2023, section 6.1), after Protean (Hadary et al., OSDI 2020,
 //! section 4): `100 * (1 - sum of w * (free - requested) / largest)` over CPUs and GPUs with equal weights, truncated
-//! to an integer; the highest score wins. A part of a GPU comes from the fullest GPU that still holds it.
+//! to an integer; the highest score wins. A fraction of a GPU comes from the fullest GPU that it fits on.
 //!
 //! Jobs start in the order of the queue. Those that start in one round are placed largest first (best fit
 //! decreasing; Johnson, Journal of Computer and System Sciences 8, 1974), so that small ones fill gaps instead of

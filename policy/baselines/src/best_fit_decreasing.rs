@@ -22,7 +22,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::proposals::pending_jobs;
 
-/// Limit on jobs placed per round, equal to the starts in one plan.
+/// Limit on jobs placed per round. A plan holds no more starts than this.
 const MAX_PLACED: usize = 512;
 
 /// The `best-fit-decreasing` policy.
@@ -75,6 +75,7 @@ fn admit<'a>(
     shapes: &mut ShapeTable<'a>,
 ) -> Vec<AdmittedJob<'a>> {
     let mut admitted = Vec::new();
+    // By shape. Capacity only shrinks, so a shape that did not fit need not be tried again.
     let mut failed: Vec<bool> = Vec::new();
     let mut checks = 0;
     for job in pending_jobs(view) {

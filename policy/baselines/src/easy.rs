@@ -1,5 +1,5 @@
-//! `easy`, `easy++` and `multifactor`: the backfilling schedulers of HPC centres. They are as published under
-//! `--no-guarantees`.
+//! `easy`, `easy++` and `multifactor`: the backfilling schedulers of HPC centres. With `--no-guarantees`, they behave
+//! as published.
 //!
 //! - `easy` orders by arrival, and plans with the times that users state (Lifka, "The ANL/IBM SP scheduling system",
 //!   1995).
@@ -46,7 +46,7 @@ pub struct EasyBackfill {
     changes: JobChangeTracker,
     /// Fixed at each job's submission.
     estimates_ms: BTreeMap<JobId, Option<u64>>,
-    /// Each user's last two runtimes.
+    /// Each user's last two runtimes, the latest first.
     last_runtimes_ms: BTreeMap<String, [Option<u64>; 2]>,
     /// By user: the decayed GPU time of their finished jobs, as of `decayed_ms`.
     usage: BTreeMap<String, f64>,
@@ -61,6 +61,7 @@ impl EasyBackfill {
         }
     }
 
+    /// Decays past usage, estimates the runtimes of new jobs, and learns from those that have ended.
     fn observe(&mut self, view: &ClusterSnapshot) {
         let elapsed_ms = view.now_ms.saturating_sub(self.decayed_ms);
         self.decayed_ms = view.now_ms;
@@ -121,6 +122,7 @@ impl EasyBackfill {
         }
         let mean_usage = usage.values().sum::<f64>().max(1.0) / usage.len().max(1) as f64;
         jobs.sort_by_cached_key(|job| {
+            // Slurm's classic formula, `2^(-usage / share)`.
             let fair_share = (-usage.get(&job.spec.user).unwrap_or(&0.0) / mean_usage).exp2();
             let age = (view.now_ms.saturating_sub(job.submitted_ms) as f64 / WEEK_MS).min(1.0);
             let size = job.spec.min_milligpu() as f64
@@ -130,7 +132,7 @@ impl EasyBackfill {
         });
     }
 
-    /// Sorts the jobs behind the first one for which too few GPUs are free.
+    /// Sorts the backfill candidates, shortest first: the jobs behind the first one for which too few GPUs are free.
     fn sort_backfill(&self, view: &ClusterSnapshot, jobs: &mut [&Job]) {
         let nodes = &view.state.index.nodes;
         let mut used_milligpu = nodes.used_milligpu;

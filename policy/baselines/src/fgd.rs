@@ -3,8 +3,8 @@
 //! Source: Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
 //! Descent", USENIX ATC 2023, sections 3 and 4 (algorithm 1). A worker goes where the cluster's fragmentation
 //! ([`fragment`]) grows least or falls most. As in the authors' simulator, the score of a placement is
-//! `100 * sigmoid((F before - F after) / 1000)`, truncated to an integer, and a part of a GPU goes to the GPU of the
-//! node with the best score, ties to the first.
+//! `100 * sigmoid((F before - F after) / 1000)`, truncated to an integer, where `F` is the fragmentation in milli-GPUs.
+//! A fraction of a GPU goes to the node's best-scoring GPU, or to the first of several.
 //!
 //! Deviations:
 //! - Typical workers are those of the newest 2,000 unfinished jobs, sampled again after every 100 submissions,
@@ -48,6 +48,7 @@ impl Fgd {
         node.best_gpus(request, |free| {
             let millicpu = node.free_millicpu - request.millicpu;
             let after = self.model.of_node(&node.gpu_groups, millicpu, free);
+            // The model scales `F` by its weight to keep it an integer.
             let unit = self.model.weight() as f64 * f64::from(MILLI);
             let reduction = (before as f64 - after as f64) / unit;
             (100.0 / (1.0 + (-reduction).exp())) as i32

@@ -6,6 +6,8 @@
 //! `objective=max-sum` maximises the total steps per second, and `objective=las` the smallest normalised throughput
 //! (least attained service, section 4.1).
 //!
+//! A *kind* is an index into the fleet's classes of equal GPUs. A *pinned* job must not change in this round.
+//!
 //! Deviations:
 //! - Identical jobs (same speeds, same GPU count) get equal shares. The program then has many optima: the paper's
 //!   interior-point solver finds a symmetric one, whereas a simplex method would favour some jobs.
@@ -64,6 +66,7 @@ pub struct Gavel {
 
 /// A job with its row of the program.
 struct ThroughputRow {
+    /// Index into [`GpuFleet::jobs`].
     index: usize,
     job: JobId,
     gpus: u32,
@@ -79,9 +82,12 @@ struct JobClass<'r> {
 
 /// A job's claim to one kind of GPU in this round.
 struct KindClaim {
+    /// Index into [`GpuFleet::jobs`].
     index: usize,
     kind: usize,
+    /// The fraction of its time that the job should run on this kind.
     share: f64,
+    /// `share`, divided by the fraction of the kind's time that the job has received.
     priority: f64,
 }
 
@@ -111,8 +117,8 @@ impl Gavel {
         })
     }
 
-    /// New jobs count as if they had received half a round of each kind.
-    fn admit(&mut self, fleet: &GpuFleet<'_>) {
+    /// Forgets the jobs that have ended. New jobs count as if they had received half a round of each kind.
+    fn sync_jobs(&mut self, fleet: &GpuFleet<'_>) {
         self.total_ms.resize(fleet.kinds.len(), 0.0);
         self.received_ms
             .retain(|job, _| fleet.position(*job).is_some());
@@ -169,7 +175,7 @@ impl Policy for Gavel {
             return proposal;
         }
         let fleet = GpuFleet::from_view(view).pin_unprofiled();
-        self.admit(&fleet);
+        self.sync_jobs(&fleet);
         let rows = throughput_rows(&fleet);
         let capacity: Vec<u32> = fleet.kinds.iter().map(|kind| kind.gpus()).collect();
         let shares = time_shares(&rows, &capacity, self.objective);
@@ -221,6 +227,7 @@ fn throughput_rows(fleet: &GpuFleet<'_>) -> Vec<ThroughputRow> {
             if gpus > kind.gpus() || !job.suits(kind) {
                 return INFEASIBLE_SPEED;
             }
+            // A job of unknown speed counts as equally fast on every kind.
             let Some(speed) = speed else { return 1.0 };
             speed
                 .steps_per_s(&configuration(kind, gpus))
@@ -278,6 +285,7 @@ fn solve(
     let mut problem = Problem::new(OptimizationDirection::Maximize);
     let coefficient = |speed: f64| match objective {
         GavelObjective::MaxSum => speed,
+        // Only `min_share`, which is added below, is maximised.
         GavelObjective::Las => 0.0,
     };
     let variables: Vec<Vec<Variable>> = classes

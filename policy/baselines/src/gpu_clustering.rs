@@ -1,8 +1,9 @@
 //! `gpu-clustering`: places workers of the same size on the same nodes.
 //!
 //! Source: the GPU clustering that Weng et al. compare (USENIX ATC 2023, section 6.1), after Gandiva (Xiao et al., OSDI
-//! 2018, section 3.3), which keeps jobs of one size on servers of their own. Sizes are: a part of a GPU, one GPU, two
-//! GPUs and so on. With `q = 25 * used / largest` (GPUs in use on the node, as part of the largest node), scores are:
+//! 2018, section 3.3), which keeps jobs of one size on servers of their own. Sizes are: a fraction of a GPU, one GPU,
+//! two GPUs and so on. With `q = 25 * (largest - free) / largest`, from the GPUs of the largest node and the free GPUs
+//! of this one, scores are:
 //! - only workers of this size run there: `75 + q`;
 //! - of this and other sizes: `50 + q`;
 //! - none: `25 + q`;

@@ -2,9 +2,9 @@
 //!
 //! Source: the GPU packing that Weng et al. compare (USENIX ATC 2023, section 6.1), after MLaaS in the wild (Weng et
 //! al., NSDI 2022, section 6). With `n` GPUs on a node, scores are:
-//! - all of them free: `33 - n`, at least `n`;
-//! - `k` free ones are needed beside those in use: `50 - k`, at least 33;
-//! - GPUs in use suffice: 100 less a tenth of the free percentage of the chosen GPUs, at least 50;
+//! - the node is empty: `33 - n`, at least `n`;
+//! - the worker takes `k` free GPUs of a partly used node: `50 - k`, at least 33;
+//! - it fits on partly used GPUs: 100 minus a tenth of their free percentage, at least 50;
 //! - a worker without GPUs: 0 everywhere.
 
 use berth_policy::packing::cluster::NodeScale;

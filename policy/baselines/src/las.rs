@@ -3,11 +3,11 @@
 //! Source: Gu et al., "Tiresias: A GPU cluster manager for distributed deep learning", NSDI 2019, section 3.3
 //! (discretised two-dimensional LAS). A job's service is the GPUs that it holds times the time for which it has held
 //! them. Jobs begin in the first queue and move to the next as their service passes a threshold (`queues`, in
-//! GPU-seconds, `/` between them). Within a queue, jobs that have started go first, in the order of their first starts,
+//! GPU-seconds, separated by `/`). Within a queue, jobs that have started go first, in the order of their first starts,
 //! then the others by arrival. No durations are needed.
 //!
-//! `starvation` is the paper's PROMOTEKNOB: a job that has waited, since it was last evicted, for this many times as
-//! long as it has run goes back to the first queue, and its service is counted anew; 0 is never.
+//! `starvation` is the paper's PROMOTEKNOB. A job whose wait since its last eviction reaches this multiple of its
+//! runtime goes back to the first queue, and its service is reset. 0 disables this.
 //!
 //! Defaults: two queues, as in the paper's evaluation, with the threshold of 18,000 GPU-seconds that later comparisons
 //! take from its artifact; no promotion.
@@ -15,8 +15,8 @@
 //! Deviations: priorities come before queues. Queues are reassigned only in rounds, so a cluster needs rounds at
 //! intervals (published comparisons use 60 s) to notice a job that passes a threshold while nothing else happens. The
 //! profile-based placement of section 3.4 is left to the planner, which always consolidates. Promotions are remembered
-//! by the leader only: after a change of leader, a promoted job counts its whole service again. Evictions as in
-//! [`preempt`].
+//! by the leader only: after a change of leader, a promoted job counts its whole service again. [`preempt`] describes
+//! how evictions deviate.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Research baselines: published policies that `learned` and `fifo` are measured against. Any cluster can run them.
 //!
-//! PURE, and bound by the same rules as `berth-policy`, whose building blocks they use. No production policy depends on
-//! them.
+//! PURE (deterministic, without I/O), like `berth-policy`, whose building blocks they use. No production policy depends
+//! on them.
 //!
 //! Start reading at [`sjf`]. Each baseline is one module that names its source and its deviations. [`soft`] limits the
 //! cost of their preemptions. [`registry`] finds every policy by name, the production ones included.

@@ -71,6 +71,7 @@ impl Policy for Qssf {
 
     fn propose(&mut self, view: &ClusterSnapshot, _rng: &mut ChaCha8Rng) -> Proposal {
         let jobs = &view.state.jobs;
+        // Forget the predictions of jobs that have ended.
         match &mut self.history {
             Some(history) => {
                 for job in history.observe(view) {

@@ -1,7 +1,7 @@
 //! `random`: any node and GPU that fits. The floor against which other policies are measured.
 //!
 //! Source: the random placement that Weng et al. compare (USENIX ATC 2023, section 6.1): uniform over the nodes where
-//! the worker fits; a part of a GPU comes from any GPU that holds it, also uniformly.
+//! the worker fits. A fraction of a GPU comes from any GPU that it fits on, also uniformly.
 
 use berth_policy::packing::cluster::NodeScale;
 use berth_policy::packing::node::PackingNode;

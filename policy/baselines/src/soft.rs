@@ -68,6 +68,7 @@ impl SoftPreemption {
                         return false;
                     }
                     lost_gpu_ms = lost_gpu_ms.saturating_add(price::lost_gpu_ms(victim, view));
+                    // A job that is resized or moved is also the one that the bundle starts.
                     if !matches!(action, PolicyAction::Stop(_)) {
                         gain_gpu_ms = gain_gpu_ms.saturating_add(benefit_gpu_ms(victim, view));
                     }

@@ -176,7 +176,8 @@ mod tests {
         });
         assert_eq!(remaining_ms(&job, 1_000), 1_000);
         job.checkpoints.push(checkpoint());
-        assert_eq!(remaining_ms(&job, 1_000), 400);
+        assert_eq!(remaining_ms(&job, 1_000), 1_000 - (700 - 100));
+        // A job that has outlived its estimate keeps `MIN_REMAINING_PERCENT` of it.
         job.past[0].ended_ms = 5_000;
         assert_eq!(remaining_ms(&job, 1_000), 50);
     }

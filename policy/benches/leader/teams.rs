@@ -1,5 +1,5 @@
-//! Measures the overhead of teams by alternating between two leaders with the same 10,000 users and the same jobs, one
-//! of which has 1,000 teams.
+//! Measures the overhead of teams by alternating between two leaders with the same users and the same jobs, only one of
+//! which has teams.
 
 use std::time::Duration;
 
@@ -12,6 +12,10 @@ use crate::busy::{BusyLeader, default_policy};
 
 const USERS_PER_TEAM: u64 = 10;
 const TEAMS_PER_DEPARTMENT: u64 = 25;
+const DEPARTMENT_QUOTA_MILLIGPU: u64 = 64_000;
+const TEAM_LIMIT_MILLIGPU: u64 = 128_000;
+const TEAM_BUDGET_GPU_HOURS: u64 = 10_000;
+const JOB_END_INTERVAL_MS: u64 = 25;
 const ROUNDS: u32 = 200;
 const BACKGROUND_PASSES: u32 = 5;
 const SUBMISSION_BATCHES: u32 = 200;
@@ -23,20 +27,22 @@ fn site_config(teams: u64) -> SiteConfig {
     for number in 0..teams {
         let parent = format!("department{}", number / TEAMS_PER_DEPARTMENT);
         let department = site.teams.entry(parent.clone()).or_default();
-        department.quota.insert("gpus".into(), 64_000);
+        department
+            .quota
+            .insert("gpus".into(), DEPARTMENT_QUOTA_MILLIGPU);
         let users = number * USERS_PER_TEAM..(number + 1) * USERS_PER_TEAM;
         let mut team = Team {
             parent,
             members: users.map(|user| format!("user{user}")).collect(),
             weight: 1 + (number % 3) as u32,
             budget: Some(GpuBudget {
-                gpu_ms: 10_000 * 3_600_000,
+                gpu_ms: TEAM_BUDGET_GPU_HOURS * 3_600_000,
                 period: CalendarPeriod::Month,
                 is_strict: false,
             }),
             ..Team::default()
         };
-        team.limits.total.insert("gpus".into(), 128_000);
+        team.limits.total.insert("gpus".into(), TEAM_LIMIT_MILLIGPU);
         site.teams.insert(format!("team{number}"), team);
     }
     site
@@ -83,12 +89,13 @@ impl BenchLeader {
         self.cluster.tick(20);
     }
 
+    /// Ends one job, submits another, and runs a round.
     fn replace_job(&mut self, pass: BackgroundPass) {
         let cluster = &mut self.cluster;
         let background = &mut self.background;
         cluster.end_random_job();
         cluster.submit();
-        cluster.tick(25);
+        cluster.tick(JOB_END_INTERVAL_MS);
         let limits = cluster.limits.clone();
         cluster.round(
             |planner, view| {

@@ -74,6 +74,7 @@ pub struct TickSummary {
 #[derive(Clone, Copy, Debug, Default)]
 struct TickCounters {
     requests: u64,
+    /// The part of `requests` with negligible cost, such as a monitor's polls. The others are heavy.
     light: u64,
     answered: u64,
     /// Requests that probably waited too long inside a replica, which gateways cannot see without a stream.
@@ -178,8 +179,8 @@ impl ServiceAutoscaler {
         self.capacity.record_in_flight(in_flight);
     }
 
-    /// Throughput counts once the queue has lasted as long as a request does, since responses lag behind arrivals by
-    /// that.
+    /// Records the throughput of replicas that have a queue. It counts only once the queue has lasted as long as a
+    /// request does, since responses lag that far behind arrivals.
     fn measure_saturation(&mut self, counters: &TickCounters, ready: u32, has_queue: bool) {
         let is_saturated = has_queue && ready == self.ready;
         self.ready = ready;
@@ -198,10 +199,11 @@ impl ServiceAutoscaler {
         };
     }
 
-    /// GPUs that idle between bursts say nothing of the headroom during one, so their peak utilisation counts.
+    /// Ages the measurements by one tick, and estimates a replica's capacity from them.
     fn estimate_capacity(&mut self, conditions: &ServiceConditions) -> Option<ReplicaCapacity> {
         self.latency_target_s = Some(conditions.latency_target_s);
         self.capacity.decay(DECAY_PER_TICK);
+        // GPUs that idle between bursts say nothing about the headroom during one, so their peak utilisation counts.
         self.peak_utilisation = decayed_peak(self.peak_utilisation, conditions.gpu_utilisation);
         let capacity = self
             .capacity
@@ -225,6 +227,7 @@ impl ServiceAutoscaler {
         let mut observed = self
             .observer
             .record_tick(tick, requests as f32, conditions.startup_s);
+        // The observer sees only heavy requests, but light ones also keep a service from being idle.
         self.idle_ticks = match counters.requests {
             0 => self.idle_ticks.saturating_add(1),
             _ => 0,
@@ -274,6 +277,7 @@ impl ServiceAutoscaler {
         let in_flight = counters.mean_in_flight();
         let ready = f64::from(conditions.ready);
         let busy = (requests * TICKS_PER_MINUTE as f64 / replica_rpm / ready.max(1.0)).min(1.0);
+        // Leave out the requests that would be late with any number of replicas.
         let missed = (counters.missed as f64 - base_late * requests).max(0.0);
         // In-flight requests may be idle streams, so they count as a queue only while requests miss the target.
         let hidden_queue = if missed > conditions.miss_budget.max(LATE_SHARE) * requests {
@@ -323,6 +327,7 @@ impl ServiceAutoscaler {
             return decision;
         }
 
+        // Until replicas are known to serve requests in parallel, keep one for each request in flight, but add none.
         if !self.capacity.has_seen_concurrency() {
             let busy = summary.in_flight.max(self.mean_in_flight);
             let serial = (busy / SERIAL_UTILISATION).ceil() as u32;

@@ -25,6 +25,10 @@ const MIN_SCALING_EXPONENT: f64 = 0.3;
 /// A bucket is overloaded if its late requests exceed the base rate by this share, and by `OVERLOAD_MIN_LATE`.
 const OVERLOAD_LATE_SHARE: f64 = 0.05;
 const OVERLOAD_MIN_LATE: f64 = 2.0;
+/// A few long prompts can be late in any bucket, so an overload must also show across this many consecutive buckets.
+const OVERLOAD_SPAN: usize = 3;
+/// Keeps the throughput finite if requests took no measurable time.
+const MIN_REQUEST_S: f64 = 1e-6;
 /// Factors on the observed capacity. Unmonitored GPUs count as idle.
 const IDLE_HEADROOM: f64 = 1.5;
 const BUSY_HEADROOM: f64 = 1.15;
@@ -58,9 +62,11 @@ const BURST_TAIL: f64 = 0.05;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct ConcurrencyBucket {
+    /// The concurrency that these requests met.
     size: u32,
     requests: f64,
     late: f64,
+    /// Their total duration.
     seconds: f64,
 }
 
@@ -114,6 +120,7 @@ pub struct CapacityEstimator {
 struct DriftDetector {
     requests: f64,
     seconds: f64,
+    /// The value of `seconds` that the buckets predict.
     expected: f64,
     /// Consecutive requests that took far longer than expected.
     slow_streak: f64,
@@ -139,6 +146,16 @@ impl DriftDetector {
         }
         has_changed
     }
+}
+
+/// The result of walking up the buckets until one is overloaded.
+struct ThroughputScan {
+    /// The highest throughput, in requests per second.
+    best_rate: f64,
+    /// The highest concurrency reached.
+    concurrency: f64,
+    /// True if no bucket was overloaded, and throughput was still growing.
+    has_headroom: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -240,6 +257,7 @@ impl CapacityEstimator {
     /// Returns the share that is late at any concurrency: the minimum over all prefixes of the buckets.
     fn base_late_share(&self) -> f64 {
         let mut late = 0.0;
+        // One imaginary punctual request keeps a nearly empty bucket from giving a high share.
         let mut requests = 1.0;
         let mut min_share: f64 = 1.0;
         for bucket in &self.buckets {
@@ -271,26 +289,17 @@ impl CapacityEstimator {
         self.estimate_with_limit(None, gpu_busy)
     }
 
-    /// Estimates the capacity of a replica that gets at most `limit` requests at once.
-    pub fn estimate_with_limit(
-        &self,
-        limit: Option<u32>,
-        gpu_busy: Option<f64>,
-    ) -> Option<ReplicaCapacity> {
+    /// Finds the best throughput below the first overloaded bucket. Returns `None` if there are no buckets.
+    fn scan_buckets(&self, base_late: f64) -> Option<ThroughputScan> {
         let (first, others) = self.buckets.split_first()?;
-        let base_late = self.base_late_share();
-
-        // Find the best throughput below the first overloaded bucket.
         let mut size = f64::from(first.size);
-        let mut rate = size * first.requests / first.seconds.max(1e-6 * first.requests);
+        let mut rate = size * first.requests / first.seconds.max(MIN_REQUEST_S * first.requests);
         let mut best = rate;
         let mut has_headroom = true;
         for (index, bucket) in others.iter().enumerate() {
             best = bucket.cap_rate(best);
-            // A few long prompts can be late in any bucket, so the next higher buckets must agree.
-            if is_overloaded(&others[index..=index], base_late)
-                && is_overloaded(&others[index..others.len().min(index + 3)], base_late)
-            {
+            let span = &others[index..others.len().min(index + OVERLOAD_SPAN)];
+            if is_overloaded(&span[..1], base_late) && is_overloaded(span, base_late) {
                 has_headroom = false;
                 break;
             }
@@ -305,9 +314,23 @@ impl CapacityEstimator {
                 has_headroom = rate / previous > growth.powf(MIN_SCALING_EXPONENT);
             }
         }
+        Some(ThroughputScan {
+            best_rate: best,
+            concurrency: size,
+            has_headroom,
+        })
+    }
 
+    /// Estimates the capacity of a replica that gets at most `limit` requests at once.
+    pub fn estimate_with_limit(
+        &self,
+        limit: Option<u32>,
+        gpu_busy: Option<f64>,
+    ) -> Option<ReplicaCapacity> {
+        let base_late = self.base_late_share();
+        let scan = self.scan_buckets(base_late)?;
         let slot_rate = self.slots.throughput();
-        let mut headroom = if !has_headroom || slot_rate.is_some() {
+        let mut headroom = if !scan.has_headroom || slot_rate.is_some() {
             1.0
         } else if gpu_busy.is_some_and(|busy| busy > BUSY_UTILISATION) {
             BUSY_HEADROOM
@@ -315,20 +338,21 @@ impl CapacityEstimator {
             IDLE_HEADROOM
         };
         if let Some(limit) = limit {
-            headroom = (f64::from(limit) / size).clamp(1.0, headroom);
+            headroom = (f64::from(limit) / scan.concurrency).clamp(1.0, headroom);
         }
 
         let (delivered, seconds) = self.saturated;
-        let (rate, assumed) = if delivered >= MIN_SATURATED_REQUESTS {
+        let (rate, rate_headroom) = if delivered >= MIN_SATURATED_REQUESTS {
             (delivered / seconds, 1.0)
         } else {
+            let best = scan.best_rate;
             (slot_rate.map_or(best, |max| best.min(max)), headroom)
         };
         let observed_rpm = 60.0 * rate;
         let estimate = ReplicaCapacity {
-            rpm: observed_rpm * assumed,
+            rpm: observed_rpm * rate_headroom,
             observed_rpm,
-            concurrency: size * headroom,
+            concurrency: scan.concurrency * headroom,
             base_late_share: base_late,
         };
         (estimate.rpm.is_finite() && estimate.rpm > 0.0).then_some(estimate)
@@ -353,6 +377,7 @@ mod tests {
     #[test]
     fn cheap_requests_do_not_inflate_capacity() {
         let rpm = |capacity: &CapacityEstimator| capacity.estimate(None).unwrap().rpm;
+        // Polls of 1 ms, then requests of 6 s. Four of those at once make 40 a minute, times `IDLE_HEADROOM`.
         let mut after_polls = CapacityEstimator::default();
         after_polls.record(1, 400, 0, 0.4);
         assert!(rpm(&after_polls) > 10_000.0);
@@ -361,6 +386,7 @@ mod tests {
         }
         assert!(rpm(&after_polls) <= 60.0, "{}", rpm(&after_polls));
 
+        // If cheap and expensive requests alternate, the bound is higher by `RATE_CAP_FACTOR`.
         let mut mixed = CapacityEstimator::default();
         for _ in 0..30 {
             mixed.record(1, 20, 0, 6.0);
@@ -370,8 +396,12 @@ mod tests {
     }
 
     #[test]
-    fn saturated_rate_is_measured_and_unsaturated_server_gets_headroom() {
+    fn there_is_no_estimate_before_first_response() {
         assert_eq!(CapacityEstimator::default().estimate(None), None);
+    }
+
+    #[test]
+    fn saturated_server_is_measured_at_rate_of_its_slots() {
         for (slots, max_in_flight) in [(1, 2), (1, 9), (8, 12), (8, 40)] {
             let ratio = estimate_for(slots, max_in_flight, None).rpm / f64::from(60 * slots);
             assert!(
@@ -379,7 +409,13 @@ mod tests {
                 "{slots} {max_in_flight}: {ratio}"
             );
         }
+        // 8 slots serve 20 requests within the target of 2.5 s.
         assert_eq!(estimate_for(8, 40, None).concurrency, 20.0);
+    }
+
+    #[test]
+    fn unsaturated_server_gets_more_headroom_if_its_gpus_are_idle() {
+        // 4 requests in flight show 240 a minute, and the 8 slots could serve 480.
         let [idle, busy] = [0.2, 0.9].map(|busy| estimate_for(8, 4, Some(busy)).rpm);
         assert!(240.0 < busy && busy < idle && idle < 480.0, "{busy} {idle}");
     }

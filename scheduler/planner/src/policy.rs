@@ -53,13 +53,13 @@ pub enum PolicyScope {
     #[default]
     All,
     /// Only starts and preemptions, given the latest background pass's approval. The policy resizes no job and
-    /// evaluates no network.
+    /// evaluates no neural network.
     Starts(Option<GuardApproval>),
     /// A background pass, which uses only [`Proposal::resizes`], the verdict, the approval and the start estimates.
     Background,
 }
 
-/// Which networks have passed the guard's latest comparison.
+/// Which neural networks have passed the guard's latest comparison with the configured policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuardApproval {
     /// The serial of the rollout that this applies to.

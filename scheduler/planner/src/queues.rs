@@ -38,9 +38,9 @@ struct QueueAccount<'a> {
     decayed_usage: u64,
     /// GPUs allocated or nominated when the round began.
     initial: u64,
-    /// GPUs that this round allocates. `released` is the counterpart, and includes temporary releases for trial
-    /// placements.
+    /// GPUs that this round allocates.
     added: u64,
+    /// GPUs that this round releases, including temporary releases for trial placements.
     released: u64,
     /// The part of `initial` that elastic jobs have borrowed.
     borrowed: u64,
@@ -69,6 +69,7 @@ pub(crate) struct QueueIndex(pub(crate) usize);
 /// A queue's position in fair-share order. The smallest goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FairShareRank {
+    /// True if the queue's next job would take it beyond its quota.
     borrows: bool,
     weighted_usage: u128,
     pub(crate) queue: QueueIndex,
@@ -117,6 +118,7 @@ impl<'a> QueueAccounts<'a> {
         self.index_by_name(&spec.queue)
     }
 
+    /// A queue that is not configured falls back to the default queue.
     fn index_by_name(&self, queue: &str) -> Option<QueueIndex> {
         let find = |name: &str| {
             self.accounts
@@ -189,6 +191,7 @@ impl<'a> QueueAccounts<'a> {
         })
     }
 
+    /// A quick test that also counts borrowed and stopping GPUs, unlike [`over_quota`](Self::over_quota).
     pub(crate) fn any_over_quota(&self) -> bool {
         self.accounts
             .iter()
@@ -214,6 +217,7 @@ impl<'a> QueueAccounts<'a> {
     /// Ranks a queue whose next job needs `milligpu`.
     pub(crate) fn fair_share_rank(&self, queue: QueueIndex, milligpu: u64) -> FairShareRank {
         let account = &self.accounts[queue.0];
+        // Past usage is GPU time, so the current allocation counts as if it had lasted for a whole window.
         let usage = u128::from(account.decayed_usage)
             + u128::from(account.committed()) * u128::from(USAGE_WINDOW_MS);
         FairShareRank {

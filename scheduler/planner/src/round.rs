@@ -76,11 +76,13 @@ pub(crate) struct SchedulingRound<'a> {
     /// The cache that `capacity` was taken from, and returns to when the round ends.
     pub(crate) cache: &'a mut CapacityCache,
     pub(crate) shapes: ShapeTable<'a>,
+    /// Indexed by [`ShapeId`].
     pub(crate) memos: Vec<ShapeMemo>,
     pub(crate) team_memo: TeamMemo<'a>,
     /// Overdue request groups by team queue. Computed on first use.
     overdue_groups: Option<BTreeMap<TeamQueueKey<'a>, Vec<RequestGroupRef<'a>>>>,
     pub(crate) max_free_memory: MaxFreeMemory,
+    /// The latest result of `requested_shape`.
     last_shape: Option<(JobId, ShapeId)>,
     pub(crate) reservations: Vec<ActiveReservation>,
     /// Blocked jobs, in order, whose backfill reservations are postponed until another job fits.
@@ -90,15 +92,16 @@ pub(crate) struct SchedulingRound<'a> {
     pub(crate) decided: BTreeSet<JobId>,
     /// True once a job that does not fit blocks all later ones, under `Strict` backfill.
     pub(crate) is_head_blocking: bool,
-    /// Number of shapes that have got a detailed wait reason.
+    /// Number of shapes that were given a detailed wait reason.
     pub(crate) explained_shapes: usize,
     pub(crate) explains_waits: bool,
     /// The queue-depth limit of a quick pass, or `None` in a full pass.
     pub(crate) quick_pass: Option<QuickPass>,
     /// Number of nominations after this plan, which [`apply`](berth_state::apply) limits.
     pub(crate) nomination_count: usize,
-    /// The current arguments of [`set_exclusions`](Self::set_exclusions).
+    /// The node reservations (one bit each) and holds that [`set_exclusions`](Self::set_exclusions) last applied.
     pub(crate) exclusions: (u64, Vec<usize>),
+    /// Capacity kept free for waiting jobs that later ones must not delay.
     pub(crate) holds: CapacityHolds<'a>,
     pub(crate) overloads: BTreeMap<TeamQueueKey<'a>, Rc<QueueOverload<'a>>>,
     pub(crate) preemptions: PreemptionRules<'a>,
@@ -115,6 +118,7 @@ pub(crate) struct SchedulingRound<'a> {
     pub(crate) has_overruled: bool,
     /// True once a job waits for borrowed GPUs that can be reclaimed only at a later checkpoint.
     pub(crate) awaits_borrowed: bool,
+    /// Number of nodes examined so far.
     pub(crate) checks: u64,
     /// The counts of examined jobs and node checks when the first bundle was planned.
     budget_baseline: Option<(usize, u64)>,
@@ -173,6 +177,7 @@ impl<'a> SchedulingRound<'a> {
 
     pub(crate) fn run(mut self, proposal: &'a Proposal, skipped: SkippedWork) -> Plan {
         self.explains_waits = self.limits.explain && skipped.full_pass_until_ms.is_none();
+        // A round that lends GPUs must see the whole queue first.
         if skipped.lending
             && let Some(next_full_ms) = skipped.full_pass_until_ms
         {
@@ -184,6 +189,7 @@ impl<'a> SchedulingRound<'a> {
         self.runtimes = proposal.runtimes.as_ref();
         self.plan.expedited.clone_from(&proposal.expedited);
 
+        // An alarm means that an invariant of the state is broken, so no job is started or stopped.
         if self.view.state.alarm.is_none() {
             self.start_nominated(Some(proposal));
             self.evict_drained();
@@ -196,6 +202,7 @@ impl<'a> SchedulingRound<'a> {
                 self.find_fifo_starts(!skipped.background);
                 self.avoided_models = avoided;
             }
+            // Free GPUs are not idle if the round was cut short, or if a job still waits for borrowed ones.
             if self.limits.lend_idle_gpus
                 && !skipped.lending
                 && !self.plan.stats.truncated
@@ -304,7 +311,7 @@ impl<'a> SchedulingRound<'a> {
             .filter_map(|action| state.job(action.job()))
             .collect();
         if jobs.iter().any(|job| job.spec.user != jobs[0].spec.user) {
-            // Each job is tried when fair share reaches its user.
+            // Each job is tried when fair share reaches its user. Counting the bundle again keeps the traversal going.
             self.proposed_starts_left += 1;
             return;
         }
@@ -365,6 +372,7 @@ impl<'a> SchedulingRound<'a> {
         self.check_startable(self.view.state.job(job)?)
     }
 
+    /// Like [`startable`](Self::startable), for a job that was already looked up.
     pub(crate) fn check_startable(&mut self, job: &'a Job) -> Option<&'a Job> {
         let state = &self.view.state;
         if !job.is_pending()
@@ -414,7 +422,8 @@ impl<'a> SchedulingRound<'a> {
         team_queues.get(&team_queue).into_iter().flatten().copied()
     }
 
-    /// Returns a job's shape, restricted to the GPU models that its limits and the policy currently allow.
+    /// Returns a job's shape, restricted to the GPU models that its limits and the policy currently allow. If the
+    /// policy restricts it, the plan lists the job as declined.
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
         let shape = self.requested_shape(job);
         let shape = self.within_model_limits(job, shape).unwrap_or(shape);
@@ -424,6 +433,7 @@ impl<'a> SchedulingRound<'a> {
         let narrowed = self.shapes.avoiding_models(shape, avoided, &self.capacity);
         self.memos
             .resize_with(self.shapes.len(), ShapeMemo::default);
+        // Waiting for the other models is pointless if the job could not run on them.
         if !self.fits_when_empty(narrowed) || self.is_blocked_by_reservations(job, narrowed) {
             return shape;
         }
@@ -529,6 +539,7 @@ impl<'a> SchedulingRound<'a> {
             && !choice.waits
             && !choice.reason.is_empty()
         {
+            // Only the first candidate is the best fit.
             if choice.index > 0 {
                 text = text.replacen("best fit: ", "", 1);
             }
@@ -549,6 +560,7 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
+    /// Records why a job waits, if the plan still collects wait reasons.
     pub(crate) fn record_wait(&mut self, job: JobId, mut reason: WaitReason) {
         if !self.wants_wait_reason() {
             return;
@@ -579,6 +591,7 @@ impl<'a> SchedulingRound<'a> {
             }
         }
         for start in &bundle.starts {
+            // A nominated job was already counted when the round began.
             if !state.nominations.contains_key(&start.job)
                 && let Some(job) = state.job(start.job)
             {

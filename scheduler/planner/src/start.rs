@@ -10,7 +10,6 @@ use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
 use crate::place::candidates::{CandidateSearch, PlacementChoice};
-use crate::place::locality::place_near_datasets;
 use crate::place::{JobPlacement, place, place_largest_up_to, slots};
 use crate::policy::BackfillMode;
 use crate::queues::max_sizes_within;
@@ -38,7 +37,7 @@ impl<'a> SchedulingRound<'a> {
             return self.wait_or_reject(job, reason);
         }
         let shape = self.shape_of(job);
-        if self.queues.teams.is_some() && self.handle_team_limit(job, shape) {
+        if self.queues.teams.is_some() && self.wait_or_reclaim_at_team_limit(job, shape) {
             return;
         }
         let requested = self.shapes.get(shape).min_milligpu();
@@ -49,8 +48,9 @@ impl<'a> SchedulingRound<'a> {
             }
             return;
         }
-        let is_over_limit = requested > self.headroom(job);
-        if is_over_limit
+        // Unlike the queue's headroom above, this excludes what is held for the jobs ahead.
+        let is_limit_held = requested > self.headroom(job);
+        if is_limit_held
             || self
                 .known_blocking_holds(job, shape, self.backfill_mask(job))
                 .is_some()
@@ -135,6 +135,7 @@ impl<'a> SchedulingRound<'a> {
         found.is_some_and(|placement| self.push_start(job, &placement, mask, ""))
     }
 
+    /// In a round with many shapes, marks this one as failed if no node has enough free memory for it.
     fn rule_out_by_memory(&mut self, shape: ShapeId) {
         let failed = &mut self.memos[shape.index()].failed_masks;
         if self.shapes.len() > MEMORY_CHECK_MIN_SHAPES
@@ -218,6 +219,7 @@ impl<'a> SchedulingRound<'a> {
         found.map(|(_, holds)| &holds[..])
     }
 
+    /// Handles a job that may not use the capacity held for jobs ahead of it: it reclaims other resources, or waits.
     fn on_held_back(&mut self, job: &'a Job, shape: ShapeId) {
         if self.reclaim(job, shape) {
             return;
@@ -331,22 +333,22 @@ impl<'a> SchedulingRound<'a> {
         let has_gpus = found.tasks.iter().any(|task| !task.gpus.is_empty());
         let can_choose = request.slots != Some(&found.tasks) && has_gpus;
         let scorer = if can_choose { self.scorer } else { None };
-        let Some(scorer) = scorer else {
-            let search = (&mut self.capacity, mask, &mut self.checks);
-            let near = place_near_datasets(search, &view.state, job, shape, &found);
-            return Ok(Some(near.unwrap_or(found)));
-        };
-
-        let search = CandidateSearch {
+        let mut search = CandidateSearch {
             capacity: &mut self.capacity,
             state: &view.state,
             job,
             mask,
             checks: &mut self.checks,
         };
+        let Some(scorer) = scorer else {
+            let near = search.place_near_datasets(shape, &found);
+            return Ok(Some(near.unwrap_or(found)));
+        };
+
         let mut candidates = search.run(shape, found, scorer.suspects());
         candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
         let mut choice = scorer.choose(view, job, &candidates, self.limits.explain);
+        // The scorer belongs to the policy, so its answer is validated.
         choice.waits &= candidates.waiting_ahead.is_some();
         if choice.index >= candidates.placements.len() {
             choice = PlacementChoice::default();
@@ -395,12 +397,12 @@ impl<'a> SchedulingRound<'a> {
         }
         let Some(workers) = request.workers else {
             let spec = self.view.state.next_spec(job);
-            // Workers beyond the minimum would be reclaimed at once.
-            let yields = self.limits.lend_idle_gpus
+            // While other jobs are pending, workers beyond the minimum would be reclaimed at once.
+            let stays_minimal = self.limits.lend_idle_gpus
                 && spec.borrow == Some(true)
                 && job.is_pending()
                 && self.view.state.pending.len() > 1;
-            let max_sizes = max_sizes_within(spec, if yields { 0 } else { headroom });
+            let max_sizes = max_sizes_within(spec, if stays_minimal { 0 } else { headroom });
             let max_sizes = self.max_sizes_for_team(job, id, max_sizes);
             let shape = self.shapes.get(id);
             let checks = &mut self.checks;

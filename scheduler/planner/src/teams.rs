@@ -21,8 +21,10 @@ const MS_PER_HOUR: f64 = 3.6e6;
 pub(crate) struct TeamAccounts<'a> {
     pub(crate) state: &'a State,
     now_ms: u64,
+    /// Usage that counts against the limits of teams and QOS.
     pub(crate) headroom: TeamCapacity<'a>,
-    /// Usage that counts against quotas, including this round's starts.
+    /// Usage that counts against quotas, including this round's starts. Here and in `surviving`, a team has an entry
+    /// only once the round has changed its usage.
     quota_usage: BTreeMap<TeamId, ResourceTotals>,
     /// Quota usage from before the round, minus its evictions. Starts are left out, since they must not cause older
     /// jobs to be preempted.
@@ -67,7 +69,7 @@ impl<'a> TeamAccounts<'a> {
         })
     }
 
-    /// Charges a starting job to its teams.
+    /// Charges a starting job to its teams. A preemptible job counts against their limits, but not their quotas.
     pub(crate) fn allocate(&mut self, spec: &JobSpec, amount: ResourceTotals) {
         let state = self.state;
         if state.teams.tree.has_quotas && state.is_preemptible(spec) != Some(true) {
@@ -94,7 +96,8 @@ impl<'a> TeamAccounts<'a> {
         }
     }
 
-    /// True if a team's quota covers `milligpu` more on some model that `is_usable` accepts.
+    /// True if a team's quota covers `milligpu` more on some model that `is_usable` accepts. Quotas are for GPUs, so
+    /// they never cover a job without any.
     pub(crate) fn quota_covers(
         &self,
         team: &TeamNode,

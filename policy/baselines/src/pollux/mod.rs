@@ -39,6 +39,7 @@ const WAIT_REASON: &str = "other jobs get more goodput from the GPUs";
 /// The `pollux` policy.
 #[derive(Debug)]
 pub struct Pollux {
+    /// The exponent of the mean of the jobs' speed-ups. The more negative it is, the more the slowest job counts.
     power: f64,
     timer: DecisionTimer,
     /// The last round's best solutions. Their rows belong to the jobs in `row_jobs`.
@@ -96,6 +97,7 @@ impl Pollux {
             }
             seed
         };
+        // Old solutions are useless if the number of virtual nodes has changed.
         let fits = |old: &&AllocationMatrix| old.len() == self.row_jobs.len() * nodes;
         let seeds: Vec<AllocationMatrix> = self.solutions.iter().filter(fits).map(seed).collect();
         if seeds.is_empty() {
@@ -189,9 +191,11 @@ impl Pollux {
         let kind_sizes = fleet.kinds.iter().map(|kind| kind.gpus());
         let smallest_kind = kind_sizes.min().unwrap_or(0);
         let max_gpus_of = |job: &ManagedJob<'_>| {
+            // An estimate of 0 workers means that the useful size is unknown.
             let limit = job.estimate.map_or(0, |estimate| estimate.max_workers);
             let limit = if limit == 0 { u32::MAX } else { limit };
             let (min, max) = job.gpu_range;
+            // The search ignores GPU models, so a size should fit on any one of them.
             limit.min(max).min(smallest_kind).max(min).min(gpus)
         };
         let stride = jobs.iter().map(|job| max_gpus_of(job)).max().unwrap_or(0) as usize + 1;
@@ -229,6 +233,7 @@ fn speedups(job: &ManagedJob<'_>, node_count: usize, stride: usize, fair_gpus: u
     let speed = job.estimate.and_then(|estimate| estimate.speed.as_ref());
     let goodput = |nodes: usize, gpus: u32| {
         speed?.goodput(&WorkerConfiguration {
+            // Pollux has one speed model for all GPUs.
             gpu_model: "",
             nodes: nodes as u32,
             workers: gpus,

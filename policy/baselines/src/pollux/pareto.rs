@@ -95,6 +95,7 @@ mod tests {
     fn crowding_distance_is_infinite_at_ends_and_zero_for_duplicates() {
         let values = [[0.0, 4.0], [1.0, 1.0], [1.0, 1.0], [4.0, 0.0]];
         let distance = crowding_distances(&values, &[0, 1, 2, 3]);
+        // The second point's neighbours span the whole range of both objectives, which adds 1 for each.
         assert_eq!(distance, [f64::INFINITY, 2.0, 0.0, f64::INFINITY]);
     }
 }

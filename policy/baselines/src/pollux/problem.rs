@@ -47,7 +47,7 @@ pub(super) struct AllocationProblem {
     pub(super) scale: f64,
     /// Row length of the speed-up tables.
     pub(super) stride: usize,
-    /// Fairness: power of the mean.
+    /// The exponent of the mean of the speed-ups. The more negative it is, the more the slowest job counts.
     pub(super) power: f64,
 }
 
@@ -129,6 +129,7 @@ impl AllocationProblem {
             for row in 0..self.jobs.len() {
                 let count = genes[cell(row)];
                 let p_holder = if count > 0 { p_per_holder } else { 0.0 };
+                // The probability that at least one of two independent draws picks the job.
                 if rng.chance(p_any + p_holder - p_any * p_holder) {
                     let max_gpus = self.capacity[node].max(count);
                     genes[cell(row)] = count + rng.below(u32::from(max_gpus - count) + 1) as u8;
@@ -186,7 +187,7 @@ impl AllocationProblem {
     }
 }
 
-/// A small, fast generator, seeded from the round's RNG.
+/// A small, fast random number generator, seeded from the round's.
 #[derive(Debug)]
 pub(super) struct SplitMix64(u64);
 
@@ -238,6 +239,7 @@ mod tests {
         }
     }
 
+    /// Two jobs on two nodes. The first two genes are the first job's GPUs on each node.
     fn problem() -> AllocationProblem {
         AllocationProblem {
             jobs: vec![search_job(6), search_job(8)],
@@ -256,8 +258,14 @@ mod tests {
         for _ in 0..500 {
             let mut genes: AllocationMatrix = (0..4).map(|_| rng.below(9) as u8).collect();
             problem.repair(&mut genes, &mut rng);
-            assert!(genes[0] + genes[1] <= 6 && genes[2] + genes[3] <= 8);
-            assert!(genes[0] + genes[2] <= 4 && genes[1] + genes[3] <= 4);
+            assert!(
+                genes[0] + genes[1] <= 6 && genes[2] + genes[3] <= 8,
+                "a job exceeds its maximum size"
+            );
+            assert!(
+                genes[0] + genes[2] <= 4 && genes[1] + genes[3] <= 4,
+                "a node exceeds its capacity"
+            );
             let spread = |row: &[u8]| row.iter().all(|count| *count > 0);
             assert!(!(spread(&genes[..2]) && spread(&genes[2..])));
             let mut again = genes.clone();
@@ -270,12 +278,13 @@ mod tests {
     fn fitness_penalises_restarts_and_imbalance() {
         let problem = problem();
         let fitness = |genes: [u8; 4]| -problem.evaluate(&genes)[0];
-        assert!((fitness([2, 0, 0, 2]) - 2.001).abs() < 1e-9);
+        assert!((fitness([2, 0, 0, 2]) - (2.0 + SPEEDUP_EPSILON)).abs() < 1e-9);
         assert!(
             fitness([3, 0, 0, 3]) < fitness([2, 0, 0, 2]),
             "restarting halves the speed-up of three GPUs"
         );
         assert!(fitness([2, 2, 0, 0]) < 0.01, "the second job has no GPUs");
+        // A speed-up of 4 on the one node in use, which has 4 GPUs.
         let [_, negated_efficiency] = problem.evaluate(&[4, 0, 0, 0]);
         assert!((negated_efficiency + 1.0).abs() < 1e-9);
     }

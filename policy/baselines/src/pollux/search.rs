@@ -13,18 +13,18 @@ const GENERATIONS: usize = 100;
 const CROSSOVER_PROBABILITY: f64 = 0.9;
 /// Attempts to fill a generation with new solutions, after which it stays smaller.
 const MAX_MATING_ROUNDS: usize = 100;
-/// After this many duplicate children in a row, the parents count as exhausted. Few jobs on few nodes have few
-/// solutions.
+/// Breeding stops after this many duplicate children in a row, since a small problem has few distinct solutions.
 const MAX_DUPLICATES: usize = 500;
 
 #[derive(Clone, Debug)]
 struct RankedSolution {
     genes: AllocationMatrix,
     values: ObjectiveValues,
+    /// The crowding distance, which `survivors` sets. Larger means further from other solutions.
     crowding: f64,
 }
 
-/// Returns the last generation's Pareto front, the best by the first objective first.
+/// Returns the last generation's Pareto front, by descending mean speed-up.
 pub(super) fn search(
     problem: &AllocationProblem,
     seeds: Vec<AllocationMatrix>,
@@ -37,6 +37,7 @@ pub(super) fn search(
         add_if_new(problem, genes, &mut seen, &mut population);
     }
     population = survivors(population, rng);
+    // The seeds are the first generation.
     for _ in 1..GENERATIONS {
         let mut offspring = new_offspring(problem, &population, rng);
         if offspring.is_empty() {
@@ -141,6 +142,7 @@ impl ParentSampler {
     fn new(count: usize) -> Self {
         Self {
             order: (0..count).collect(),
+            // Makes the first draw shuffle.
             next: count,
         }
     }

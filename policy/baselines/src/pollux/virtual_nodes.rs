@@ -11,6 +11,7 @@ use crate::proposals::min_gpus;
 
 #[derive(Clone, Copy, Debug)]
 struct VirtualNode {
+    /// Index into [`GpuFleet::kinds`].
     kind: usize,
     node: NodeId,
     gpus: u8,
@@ -71,7 +72,8 @@ impl VirtualNodes {
         self.vnodes.iter().map(|vnode| vnode.gpus).collect()
     }
 
-    /// Returns a job's current GPUs per virtual node, reusing its row in `allocations` if that still matches.
+    /// Returns a job's current GPUs per virtual node. Reuses its row in `allocations` if that still matches, since the
+    /// search would count another split of the same node as a restart.
     pub(super) fn current_row(
         &self,
         job: &ManagedJob<'_>,
@@ -134,17 +136,17 @@ impl VirtualNodes {
         fleet: &GpuFleet<'_>,
         allocations: &BTreeMap<JobId, AllocationMatrix>,
     ) -> BTreeMap<JobId, GpuPlacement> {
-        let nodes = fleet.kinds.iter().flat_map(|kind| &kind.nodes);
+        let nodes = || fleet.kinds.iter().flat_map(|kind| &kind.nodes);
         let mut free: BTreeMap<NodeId, Vec<u16>> =
-            nodes.map(|node| (node.node, node.gpus.clone())).collect();
+            nodes().map(|node| (node.node, node.gpus.clone())).collect();
         let mut take = |node: NodeId, gpu: u16| {
             let free = free.get_mut(&node)?;
             let index = free.iter().position(|other| *other == gpu)?;
             Some((node, free.remove(index)))
         };
-        let nodes = fleet.kinds.iter().flat_map(|kind| &kind.nodes);
         let mut host: BTreeMap<NodeId, HostResources> =
-            nodes.map(|node| (node.node, node.host)).collect();
+            nodes().map(|node| (node.node, node.host)).collect();
+        // Takes the CPUs and memory of up to `gpus` workers, and returns how many fit.
         let mut reserve_host = |node: NodeId, gpus: usize, needed: &HostResources| {
             let host = host.entry(node).or_default();
             let gpus = gpus.min(host.fit_count(needed));
@@ -173,9 +175,7 @@ impl VirtualNodes {
                     && *remaining > 0
                 {
                     *remaining -= 1;
-                    if let Some(kept) = take(*node, *gpu) {
-                        gpus.push(kept);
-                    }
+                    gpus.extend(take(*node, *gpu));
                     reserve_host(*node, 1, &job.worker_request());
                 }
             }

@@ -2,8 +2,8 @@
 //!
 //! Source: Jayaram Subramanya, Arfeen, Lin, Qiao, Jia and Ganger, "Sia: Heterogeneity-aware, goodput-optimized
 //! ML-cluster scheduling", SOSP 2023, sections 3.2 to 3.4. Each round, every job gets one configuration (a GPU model,
-//! and 1, 2, 4, .. GPUs of one node or whole nodes) or none, so that the sum of normalised goodputs to the power of p
-//! is best. Changing costs a factor that grows with the restarts that a job has had.
+//! and 1, 2, 4, .. GPUs of one node or whole nodes) or none, to minimise the sum of the normalised goodputs raised to a
+//! negative power. A change of configuration is discounted, the more so the more often the job has restarted.
 //!
 //! Deviations from the paper's simulator, whose rules it otherwise keeps:
 //! - The integer program is solved by an exact method of Berth's own (`fleet::assign`).
@@ -77,7 +77,8 @@ impl Sia {
         }
     }
 
-    /// Reads the options `power` (negative), `without` and `interval` (seconds; 0 for every round).
+    /// Reads the options `power` (negative), `without` (the cost of a job without GPUs) and `interval` (seconds; 0 for
+    /// every round).
     pub fn from_options(options: &mut PolicyOptions) -> Result<Self, PolicyNameError> {
         let defaults = SiaConfig::default();
         let interval_s: u64 =
@@ -125,7 +126,8 @@ impl Policy for Sia {
             .iter()
             .map(|&job| self.rows.candidates(&fleet, job, view.now_ms, &self.config))
             .collect();
-        let choices = assign(&candidates, &capacity, 0.0);
+        let optimality_gap = 0.0;
+        let choices = assign(&candidates, &capacity, optimality_gap);
         let mut infeasible = BTreeSet::new();
         for ((index, options), choice) in unpinned.iter().zip(&candidates).zip(&choices) {
             if let Some(choice) = choice {
@@ -140,6 +142,7 @@ impl Policy for Sia {
         proposal.bundles = transition_bundles(&fleet, &placements, |_| String::new());
         let chosen = targets.iter().map(|(job, _)| *job);
         let lacks_capacity = waits_for_capacity(&fleet, &placements, chosen);
+        // A job without any option is left to the planner, which places it or explains its wait.
         let waits = |index: usize| !infeasible.contains(&index) && lacks_capacity(index);
         proposal
             .bundles

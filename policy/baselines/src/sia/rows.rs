@@ -30,6 +30,7 @@ type KindSignature = (String, u32, Vec<u32>);
 #[derive(Debug)]
 struct CachedRow {
     speed: Arc<dyn JobSpeed>,
+    /// The estimate's largest size worth trying, or 0 if unknown.
     max_gpus: u32,
     /// GPUs of each kind that the job's workers could use, given the available CPUs and memory.
     usable_gpus: Vec<u32>,
@@ -39,6 +40,7 @@ struct CachedRow {
 /// A configuration, with its goodput relative to the job's lowest.
 #[derive(Clone, Copy, Debug)]
 struct GoodputOption {
+    /// Index into [`GpuFleet::kinds`].
     kind: usize,
     gpus: u32,
     relative_goodput: f64,
@@ -57,7 +59,8 @@ impl RowCache {
         self.by_job.retain(|job, _| fleet.position(*job).is_some());
     }
 
-    /// Returns the options that cost less than getting no GPUs: the current one first, then by kind and size.
+    /// Returns the options of the fleet's job at `index` that cost less than getting no GPUs. Costs are relative to
+    /// that. The order breaks ties: the current option first, then by kind and size.
     pub(super) fn candidates(
         &mut self,
         fleet: &GpuFleet<'_>,
@@ -77,8 +80,9 @@ impl RowCache {
             } else {
                 1.0
             };
-            let power = (option.relative_goodput * factor).powf(config.power);
-            let cost = (power * COST_SCALE).round_ties_even();
+            let unscaled_cost = (option.relative_goodput * factor).powf(config.power);
+            let cost = (unscaled_cost * COST_SCALE).round_ties_even();
+            // The power is negative, so a discount of 0 gives an infinite cost.
             let cost = cost.min(f64::from(u32::MAX)) as i64 - idle_cost;
             AssignmentOption {
                 kind: option.kind,
@@ -131,7 +135,8 @@ impl RowCache {
     }
 }
 
-/// Returns the factor that discounts a change, given the job's past restarts (Pollux, OSDI 2021, section 4.2.1).
+/// Returns the factor that discounts a change, given the job's past restarts (Pollux, OSDI 2021, section 4.2.1). A job
+/// that is younger than one restart changes for free.
 fn restart_discount(job: &ManagedJob<'_>, now_ms: u64) -> f64 {
     let age = now_ms.saturating_sub(job.job.submitted_ms) as f64;
     let Some(estimate) = job.estimate else {
@@ -145,6 +150,7 @@ fn restart_discount(job: &ManagedJob<'_>, now_ms: u64) -> f64 {
     (age - lost).max(0.0) / (age + cost).max(1.0)
 }
 
+/// Returns each configuration that the job can run in, up to `max_gpus` unless that is 0.
 fn compute_options(
     fleet: &GpuFleet<'_>,
     job: &ManagedJob<'_>,

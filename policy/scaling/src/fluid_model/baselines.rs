@@ -16,13 +16,14 @@ struct SlidingMean {
 }
 
 impl SlidingMean {
+    /// Adds a tick's value, and returns the mean of the window.
     fn push(&mut self, value: f64, window_s: u64) -> f64 {
         self.values.push_back(value);
         self.sum += value;
         if self.values.len() as u64 > (window_s / TICK_S).max(1) {
             self.sum -= self.values.pop_front().unwrap_or(0.0);
         }
-        // Subtract any rounding residue.
+        // Subtract any rounding residue, which callers would round up to a whole replica.
         (self.sum / self.values.len() as f64 - 1e-9).max(0.0)
     }
 }
@@ -32,6 +33,7 @@ impl SlidingMean {
 struct SlidingMax(VecDeque<(usize, u32)>);
 
 impl SlidingMax {
+    /// Adds a tick's value, and returns the maximum of the window.
     fn push(&mut self, tick: usize, value: u32, window_s: u64) -> u32 {
         let Self(queue) = self;
         while queue.back().is_some_and(|&(_, last)| last <= value) {
@@ -46,6 +48,7 @@ impl SlidingMax {
     }
 }
 
+/// Returns the replicas that would serve `requests` in one tick.
 fn in_replicas(load: &LoadTrace, requests: f64) -> f64 {
     requests * TICKS_PER_MINUTE as f64 / load.params.replica_rpm
 }
@@ -81,6 +84,7 @@ impl HpaBaseline {
     pub const DEFAULT_SETTINGS: (u64, u64) = (60, 300);
     const SYNC_PERIOD_S: u64 = 15;
     const TOLERANCE: f64 = 0.1;
+    const MAX_SCALE_UP_PODS: u32 = 4;
 
     pub fn new(target: f64, min_replicas: u32, (metric_s, window_s): (u64, u64)) -> Self {
         Self {
@@ -102,6 +106,7 @@ impl ScalingController for HpaBaseline {
             / self.target;
         let current = stats.desired.max(1);
         let now_s = tick as u64 * TICK_S;
+        // Decide only in ticks in which a sync period ends.
         if now_s / Self::SYNC_PERIOD_S == (now_s + TICK_S) / Self::SYNC_PERIOD_S {
             return current;
         }
@@ -111,9 +116,9 @@ impl ScalingController for HpaBaseline {
             needed.ceil() as u32
         };
         let stable = self.recommendations.push(tick, desired, self.window_s);
-        let max_step = (current + 4).max(2 * current);
+        let max_scaled_up = (current + Self::MAX_SCALE_UP_PODS).max(2 * current);
         let max_replicas = load.params.max_replicas;
-        let next = current.clamp(desired, stable).min(max_step);
+        let next = current.clamp(desired, stable).min(max_scaled_up);
         next.clamp(self.min_replicas.clamp(1, max_replicas), max_replicas)
     }
 }
@@ -127,8 +132,12 @@ pub struct KpaBaseline {
     pub target: f64,
     /// `min-scale`.
     pub min_replicas: u32,
-    /// `stable-window`, `scale-down-delay`, and `panic-threshold-percentage`.
-    pub settings: (u64, u64, u64),
+    /// `stable-window`.
+    pub window_s: u64,
+    /// `scale-down-delay`.
+    pub delay_s: u64,
+    /// `panic-threshold-percentage`.
+    pub panic_percent: u64,
     stable: SlidingMean,
     panic: SlidingMean,
     recommendations: SlidingMax,
@@ -137,14 +146,18 @@ pub struct KpaBaseline {
 }
 
 impl KpaBaseline {
+    /// The default `(window_s, delay_s, panic_percent)`.
     pub const DEFAULT_SETTINGS: (u64, u64, u64) = (60, 0, 200);
     const MAX_SCALE_UP_RATE: u32 = 1_000;
 
     pub fn new(target: f64, min_replicas: u32, settings: (u64, u64, u64)) -> Self {
+        let (window_s, delay_s, panic_percent) = settings;
         Self {
             target,
             min_replicas,
-            settings,
+            window_s,
+            delay_s,
+            panic_percent,
             stable: SlidingMean::default(),
             panic: SlidingMean::default(),
             recommendations: SlidingMax::default(),
@@ -155,12 +168,12 @@ impl KpaBaseline {
 
 impl ScalingController for KpaBaseline {
     fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32 {
-        let (window_s, delay_s, threshold) = self.settings;
+        let window_s = self.window_s;
         let concurrency = stats.in_flight + in_replicas(load, stats.queued);
         let ready = stats.ready.max(1);
         let stable = (self.stable.push(concurrency, window_s) / self.target).ceil() as u32;
         let panic = (self.panic.push(concurrency, window_s / 10) / self.target).ceil() as u32;
-        if u64::from(panic) * 100 >= u64::from(ready) * threshold {
+        if u64::from(panic) * 100 >= u64::from(ready) * self.panic_percent {
             self.panic_mode = Some((tick, self.panic_mode.map_or(0, |(_, peak)| peak)));
         }
         if let Some((last_tick, _)) = self.panic_mode
@@ -175,7 +188,7 @@ impl ScalingController for KpaBaseline {
             desired = *peak;
         }
         desired = desired.min(ready.saturating_mul(Self::MAX_SCALE_UP_RATE));
-        let delayed = self.recommendations.push(tick, desired, delay_s);
+        let delayed = self.recommendations.push(tick, desired, self.delay_s);
         delayed.max(self.min_replicas).min(load.params.max_replicas)
     }
 }
@@ -183,7 +196,9 @@ impl ScalingController for KpaBaseline {
 /// An autoscaler that knows the future load. It has replicas ready for each tick's requests, and keeps any that it
 /// would need again within one start-up time.
 #[derive(Clone, Debug)]
-pub struct OracleScaler(Vec<u32>);
+pub struct OracleScaler {
+    replicas_after_tick: Vec<u32>,
+}
 
 impl OracleScaler {
     /// `target` is the target utilisation of a replica.
@@ -202,12 +217,14 @@ impl OracleScaler {
         for (step, tick) in (1..needs.len()).rev().enumerate() {
             plan[tick - 1] = window.push(step, needs[tick], lookahead_s);
         }
-        Self(plan)
+        Self {
+            replicas_after_tick: plan,
+        }
     }
 }
 
 impl ScalingController for OracleScaler {
     fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, _: &ServiceTickStats) -> u32 {
-        self.0[tick].clamp(load.params.min_replicas, load.params.max_replicas)
+        self.replicas_after_tick[tick].clamp(load.params.min_replicas, load.params.max_replicas)
     }
 }

@@ -19,6 +19,7 @@ const LOG_HEADROOM_RANGE: (f64, f64) = (-1.0, 6.0);
 const MIN_REPLICA_FACTORS: [f64; 12] = [
     0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 8.0, 12.0, 18.0, 27.0, 60.0,
 ];
+/// The search range for Berth's safety margin, in units of the forecast's error.
 const MARGIN_RANGE: (f64, f64) = (-4.0, 20.0);
 
 /// Each scaler's name in the results, and its description.
@@ -51,7 +52,8 @@ pub const SCALERS: [(&str, &str); 11] = [
     ),
 ];
 
-/// Bisects for the cheapest parameter value that stays within the miss budget. A higher value must miss less.
+/// Bisects for the cheapest parameter value that stays within the miss budget, and returns it with its outcome. A
+/// higher value must miss less. If no value is within the budget, returns the highest.
 pub fn tune_to_budget(
     (mut low, mut high): (f64, f64),
     budget: f64,
@@ -159,6 +161,7 @@ fn tune_minimum<C: ScalingController>(
         .map(|factor| ((factor * mean).round() as u32).max(load.params.min_replicas));
     let mut best = try_minimum(lowest);
     for minimum in higher {
+        // Skip a minimum that alone costs more than the best outcome within the budget.
         let min_hours = f64::from(minimum) * (ticks.len() as u64 * TICK_S) as f64 / 3_600.0;
         let is_over_budget = best.outcome.miss_rate > load.params.miss_budget;
         if is_over_budget || min_hours < best.outcome.replica_hours {
@@ -166,7 +169,7 @@ fn tune_minimum<C: ScalingController>(
         }
     }
 
-    // The grid is coarse, and the minimum can be all of the cost.
+    // Refine the result downwards, since the grid is coarse and the minimum can account for the whole cost.
     let mut step = best.setting / 5;
     while step > 0 {
         let lower = best.setting.saturating_sub(step);
@@ -196,6 +199,7 @@ fn tune_windows<S: Copy, C: ScalingController>(
     build: impl Fn(f64, u32, S) -> C,
 ) -> Option<ScalingOutcome> {
     let [past, evaluated] = load.halves();
+    // Leave room for the warm-up.
     let past = past.start + WARM_UP_TICKS.min(past.len() / 4)..past.end;
     let with_defaults = |target, minimum| build(target, minimum, defaults);
     let minimum = tune_minimum(load, &past, with_defaults).setting;
@@ -210,8 +214,8 @@ fn tune_windows<S: Copy, C: ScalingController>(
     Some(tune_minimum(load, &evaluated, with_best).outcome)
 }
 
-/// Evaluates one of [`SCALERS`] on the second half. All but the last two are tuned in hindsight to the same miss
-/// budget.
+/// Evaluates one of [`SCALERS`] on the second half. All but `learned-untuned` and `reactive` are tuned in hindsight to
+/// the same miss budget. Returns `None` for an unknown name.
 pub fn evaluate_scaler(
     name: &str,
     load: &LoadTrace,
@@ -219,6 +223,7 @@ pub fn evaluate_scaler(
     seed: u64,
 ) -> Option<ScalingOutcome> {
     let [past, evaluated] = load.halves();
+    // A network of zeros leaves the forecast unchanged.
     let forecast = ScalerNetwork::zeros();
     let run_untuned = |network| {
         let mut controller = BerthController(network, ReplicaScaler::default());

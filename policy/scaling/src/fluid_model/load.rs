@@ -9,6 +9,7 @@ use crate::{TICK_S, TICKS_PER_MINUTE};
 
 /// From this many trials, a binomial draw uses the normal approximation.
 const NORMAL_MIN_TRIALS: f64 = 50.0;
+/// Keeps these draws independent of other uses of the same seed.
 const RNG_STREAM: u64 = 2;
 
 /// Request counts, with the load statistics and forecasts precomputed for each tick.
@@ -110,6 +111,7 @@ mod tests {
             .collect();
         assert_eq!(minutes[..3], [7.0, 0.0, 12_345.0]);
         assert!((minutes[3] - 2.5).abs() < 1e-5);
+        // Rows of one second are summed into ticks of ten.
         assert_eq!(spread_over_ticks(&[1.0; 25], 1.0, 1), [10.0, 10.0, 5.0]);
     }
 }

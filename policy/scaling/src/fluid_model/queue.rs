@@ -11,6 +11,11 @@ use crate::{TICK_S, TICKS_PER_MINUTE};
 
 /// A simulation begins with this multiple of the replicas that its first minute needs.
 const INITIAL_HEADROOM: f64 = 1.3;
+/// The modelled power draw, as shares of the maximum: a constant part, and parts that grow with utilisation and with
+/// load. These are assumptions of the model.
+const IDLE_POWER: f64 = 0.2;
+const UTILISATION_POWER: f64 = 0.4;
+const LOAD_POWER: f64 = 0.4;
 
 /// Waiting requests, indexed by their age in ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -28,9 +33,12 @@ impl FluidQueue {
             *waiting -= served;
             remaining -= served;
         }
+        // What is left of the previous tick's requests has just missed.
         (capacity - remaining, by_age[1])
     }
 
+    /// Returns the requests that will still wait in the next tick. The oldest are left out, since their clients give
+    /// up.
     pub fn waiting(&self) -> f64 {
         self.0[..TICKS_PER_MINUTE - 1].iter().sum()
     }
@@ -40,7 +48,8 @@ impl FluidQueue {
 /// any kernel runs, so it saturates early on a server that batches. Power keeps rising.
 pub fn gpu_readings(busy: f64) -> (f64, f64) {
     let utilisation = 1.0 - (1.0 - busy).powi(4);
-    (utilisation, 0.2 + 0.4 * utilisation + 0.4 * busy)
+    let power = IDLE_POWER + UTILISATION_POWER * utilisation + LOAD_POWER * busy;
+    (utilisation, power)
 }
 
 /// An autoscaler under simulation.
@@ -49,9 +58,14 @@ pub trait ScalingController {
     fn desired_replicas(&mut self, load: &LoadTrace, tick: usize, stats: &ServiceTickStats) -> u32;
 }
 
-/// Berth's scaler. Without a network, it uses the reactive rule.
+/// Berth's scaler.
 #[derive(Clone, Debug)]
-pub struct BerthController<'n>(pub Option<&'n ScalerNetwork>, pub ReplicaScaler);
+pub struct BerthController<'n>(
+    /// The network that adjusts the forecast, or `None` for the reactive rule.
+    pub Option<&'n ScalerNetwork>,
+    /// The scaler's state between ticks.
+    pub ReplicaScaler,
+);
 
 impl<'n> BerthController<'n> {
     pub(super) fn with_fixed_margin(network: &'n ScalerNetwork, margin: f64) -> Self {
@@ -75,7 +89,9 @@ impl ScalingController for BerthController<'_> {
 pub struct ScalingOutcome {
     /// Replica time, including start-up.
     pub replica_hours: f64,
+    /// The share of the requests that missed.
     pub miss_rate: f64,
+    /// Number of replicas started.
     pub starts: u64,
 }
 
@@ -100,8 +116,8 @@ fn cancel_starts(starting: &mut VecDeque<StartingReplicas>, mut surplus: u32) ->
     surplus
 }
 
-/// Simulates from tick `from`, beginning with enough replicas for the load there. A scale-down stops starting replicas
-/// before ready ones.
+/// Simulates from tick `from` to the end of `evaluated`. The ticks before `evaluated` only warm up the controller, and
+/// do not count towards the outcome. A scale-down cancels starting replicas before it stops ready ones.
 pub fn simulate(
     load: &LoadTrace,
     controller: &mut impl ScalingController,
@@ -137,6 +153,7 @@ pub fn simulate(
             desired,
             queued: queue.waiting(),
             in_flight: busy * f64::from(ready),
+            // This flags requests that outlast the tick. In a fluid queue, all of those are in `queued`.
             has_requests: false,
             requests,
             missed,
@@ -173,12 +190,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_misses_once_and_is_dropped_after_a_minute() {
+    fn late_request_misses_only_once() {
         let mut queue = FluidQueue::default();
+        // At 10 requests a tick, 5 of 25 are left after the second tick.
         assert_eq!(queue.tick(25.0, 10.0), (10.0, 0.0));
         assert_eq!(queue.tick(0.0, 10.0), (10.0, 5.0));
         assert_eq!(queue.tick(0.0, 10.0), (5.0, 0.0));
+    }
 
+    #[test]
+    fn unserved_request_is_dropped_after_a_minute() {
+        let mut queue = FluidQueue::default();
         let stalled = [9.0, 0.0, 0.0, 0.0, 0.0, 0.0].map(|requests| queue.tick(requests, 0.0));
         assert_eq!(stalled.iter().map(|(_, missed)| missed).sum::<f64>(), 9.0);
         assert_eq!(queue.waiting(), 0.0);

@@ -1,7 +1,7 @@
 //! Trains the scaling network by policy gradients with parameter-based exploration (Sehnke et al., 2010).
 //!
 //! Each episode runs twice, with opposite noise on the weights, so that the load's own randomness cancels out. Noise on
-//! single decisions would mislead, because the replica count follows every outlier of the band.
+//! single decisions would mislead, because the replica count follows every outlier among them.
 //!
 //! The cost is replica time, starts, and misses at the price that the miss budget implies.
 
@@ -31,6 +31,7 @@ const GRADIENT_STEPS: usize = 100;
 const PAIRS_PER_STEP: usize = 48;
 const LEARNING_RATE: f32 = 0.004;
 const STEPS_PER_CALIBRATION: usize = 10;
+/// Keeps these draws independent of other uses of the same seed.
 const RNG_STREAM: u64 = 3;
 /// The share of the cost that fine-tuned weights must save.
 const MIN_GAIN: f64 = 0.005;
@@ -106,17 +107,20 @@ impl<'l> ScalingEnv<'l> {
         let narrow = run_with_margin(load, network, self.margin - MARGIN_STEP, ticks);
         let wide = run_with_margin(load, network, self.margin + MARGIN_STEP, ticks);
 
-        // Interpolate to the margin at which the misses equal the budget.
+        // Interpolate to the margin at which the misses equal the budget. The floors keep the result finite if a run
+        // has no misses, or if both have the same.
         let log_misses = |outcome: &ScalingOutcome| (outcome.miss_rate / budget).max(0.01).ln();
         let log_drop = (log_misses(&narrow) - log_misses(&wide)).max(0.05);
-        let share = (log_misses(&narrow) / log_drop).clamp(-1.0, 2.0);
+        // 0 is the narrow margin and 1 the wide one. Extrapolate by at most their distance.
+        let position = (log_misses(&narrow) / log_drop).clamp(-1.0, 2.0);
         let extra_hours = cost(load, &wide) - cost(load, &narrow);
-        let hours = cost(load, &narrow) + share * extra_hours;
+        let hours = cost(load, &narrow) + position * extra_hours;
 
         let ticks_per_hour = 3_600.0 / TICK_S as f64;
         let requests: f32 = load.requests[ticks.clone()].iter().sum();
         let misses_avoided = log_drop * budget * f64::from(requests);
-        self.margin += MARGIN_STEP * (2.0 * share - 1.0);
+        self.margin += MARGIN_STEP * (2.0 * position - 1.0);
+        // A miss is worth what it costs to avoid one by widening the margin.
         self.miss_price =
             ticks_per_hour * extra_hours.max(0.0) / misses_avoided.max(f64::MIN_POSITIVE);
         self.mean_tick_cost = (ticks_per_hour * hours / ticks.len() as f64).max(0.01);
@@ -148,7 +152,7 @@ impl<'l> ScalingEnv<'l> {
     }
 }
 
-/// Adam (Kingma and Ba, 2015), for gradient ascent.
+/// Adam (Kingma and Ba, 2015) for gradient ascent, with β₁ = 0.9, β₂ = 0.99 and ε = 1e-9.
 #[derive(Clone, Debug, Default)]
 pub struct AdamAscent {
     /// Moving averages of each weight's gradient and of its square.
@@ -227,6 +231,7 @@ pub fn fine_tune(
     let current = current.cloned().unwrap_or_else(ScalerNetwork::zeros);
     let (_, before) = tune_margin(load, &current, &validation);
     let (_, after) = tune_margin(load, &network, &validation);
+    // Weights that miss more than both the budget and the current weights are rejected, however cheap they are.
     let cost_ratio = if after.miss_rate > before.miss_rate.max(load.params.miss_budget) {
         f64::INFINITY
     } else {

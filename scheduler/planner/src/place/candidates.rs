@@ -14,11 +14,11 @@ use berth_types::{GpuShare, JobId, MILLI, NodeId, Rank, TaskPlacement};
 use crate::capacity::models::GpuModel;
 use crate::capacity::shape::{GpuMatch, RequestShape};
 use crate::capacity::{BackfillMask, ClusterCapacity};
-use crate::place::locality::{has_datasets, place_near_datasets};
+use crate::place::locality::has_datasets;
 use crate::place::{JobPlacement, place, slots};
 use crate::policy::ClusterSnapshot;
 
-/// Maximum number of jobs per round that may wait although they fit. Beyond that, no GPU should stay idle.
+/// Maximum number of jobs per round that may wait although they fit. With a longer backlog, no GPU should stay idle.
 pub const MAX_DECLINED: usize = 64;
 
 /// Chooses among candidate placements. A policy passes one to the planner in its [proposal](crate::Proposal::scorer).
@@ -150,17 +150,19 @@ pub struct PlacementChoice {
 }
 
 /// True if a job may leave free GPUs of [some models](crate::Proposal::avoided_models) to others. It keeps its backfill
-/// reservation on the remaining models, so it may do so until its window closes.
+/// reservation on the remaining models, so even an overdue job may do so until its backfill window closes. It must not
+/// outrank any pending job, since those may overtake it.
 pub fn may_avoid_models(view: &ClusterSnapshot, job: &Job) -> bool {
     let state = &view.state;
     let now_ms = view.now_ms;
+    let has_lowest_priority = || {
+        let last = state.pending.get_max();
+        last.is_none_or(|key| key.priority.0 >= job.spec.priority)
+    };
     job.is_pending()
         && job.kind().can_wait_for_better_gpus()
         && !job.spec.start_now
-        && state
-            .pending
-            .get_max()
-            .is_none_or(|key| key.priority.0 >= job.spec.priority)
+        && has_lowest_priority()
         && (!state.is_overdue(job, now_ms)
             || state.backfill_phase(job, now_ms).trusts_predictions())
 }
@@ -227,8 +229,9 @@ impl CandidateSearch<'_> {
         }
 
         let is_mixed = first.models.len() > 1;
+        // A gang is as slow as its slowest GPU, and only the scorer knows which that is, so leave out each model in
+        // turn. With only two models, the loop above has already done that.
         if is_mixed && supply.len() > 2 {
-            // A gang is as slow as its slowest GPU, and only the scorer knows which that is.
             for excluded in &first.models {
                 let narrowed = self
                     .capacity
@@ -276,7 +279,8 @@ impl CandidateSearch<'_> {
         Some(self.to_candidate(placement))
     }
 
-    /// Adds a placement, its healthier variants, and the one that has the datasets.
+    /// Adds `base`, its variants that avoid suspects, and its variant on nodes that have the datasets. Skips
+    /// duplicates.
     fn add_variants(
         &mut self,
         shape: &RequestShape<'_>,
@@ -293,6 +297,7 @@ impl CandidateSearch<'_> {
                 placement.spread <= base.placement.spread
                     && nodes_of(placement).len() <= base.nodes.len()
             };
+            // Avoiding every suspect may spread the job out, so also offer a compromise that does not.
             if !is_as_close(&healthiest)
                 && let Some(close) = self.place_avoiding_worst(shape, sizes, suspects, &is_as_close)
             {
@@ -300,13 +305,10 @@ impl CandidateSearch<'_> {
             }
             variants.push(healthiest);
         }
-        if base.fetches_datasets {
-            let search = (&mut *self.capacity, self.mask, &mut *self.checks);
-            if let Some(near) =
-                place_near_datasets(search, self.state, self.job, shape, &base.placement)
-            {
-                variants.push(near);
-            }
+        if base.fetches_datasets
+            && let Some(near) = self.place_near_datasets(shape, &base.placement)
+        {
+            variants.push(near);
         }
 
         let variants = variants
@@ -332,24 +334,25 @@ impl CandidateSearch<'_> {
     ) -> Option<JobPlacement> {
         // Try to avoid all suspects first, then bisect their number.
         let ranked = &suspects.worst_first;
-        let mut fits = 0;
-        let mut fails = ranked.len() + 1;
+        let mut max_avoided = 0;
+        let mut min_failed = ranked.len() + 1;
         let mut count = ranked.len();
         let mut best = None;
-        while count > fits {
+        while count > max_avoided {
             match self
                 .place_excluding(shape, sizes, &ranked[..count])
                 .filter(accepts)
             {
-                Some(placement) => (fits, best) = (count, Some(placement)),
-                None => fails = count,
+                Some(placement) => (max_avoided, best) = (count, Some(placement)),
+                None => min_failed = count,
             }
-            count = usize::midpoint(fits, fails);
+            count = usize::midpoint(max_avoided, min_failed);
         }
         best
     }
 
-    /// Places a shape while the avoided nodes are closed, and the avoided GPUs are taken by placeholder tasks.
+    /// Places a shape while the avoided nodes are closed, and the avoided GPUs are taken by placeholder tasks. Where a
+    /// device plugin picks the GPUs, avoiding one means closing its node.
     fn place_excluding(
         &mut self,
         shape: &RequestShape<'_>,
@@ -358,7 +361,7 @@ impl CandidateSearch<'_> {
     ) -> Option<JobPlacement> {
         *self.checks += avoided.len() as u64;
         let mut nodes = Vec::new();
-        let mut gpus = Vec::new();
+        let mut placeholders = Vec::new();
         for &(node, gpu) in avoided {
             let Some(node_index) = self.capacity.node_index(node) else {
                 continue;
@@ -374,7 +377,7 @@ impl CandidateSearch<'_> {
                         gpu,
                         milligpu: MILLI,
                     }];
-                    gpus.push(TaskPlacement {
+                    placeholders.push(TaskPlacement {
                         rank: Rank(0),
                         group: 0,
                         node,
@@ -383,6 +386,7 @@ impl CandidateSearch<'_> {
                     });
                 }
             } else if !entry.closed {
+                // Nodes that are already closed must not be reopened below.
                 nodes.push(node);
             }
         }
@@ -391,9 +395,9 @@ impl CandidateSearch<'_> {
         let checks = &mut *self.checks;
         self.capacity.dry_run(|capacity| {
             capacity.set_closed(&nodes, true);
-            capacity.allocate(&[], &gpus, BackfillMask::ALL);
+            capacity.allocate(&[], &placeholders, BackfillMask::ALL);
             let placement = place(capacity, shape, sizes, mask, checks);
-            capacity.release(&[], &gpus);
+            capacity.release(&[], &placeholders);
             capacity.set_closed(&nodes, false);
             placement
         })
@@ -509,6 +513,7 @@ impl ClusterCapacity {
             let groups = shape.groups.iter().zip(shape.matches.iter());
             let with_gpus = groups.filter(|(group, _)| group.resources.milligpu > 0);
             // Free GPUs are not counted by model, so those of a class with several models are shared out evenly.
+            // Adding `gpu` before the division distributes the remainder.
             let free = self.free.whole_in_class[class] as usize;
             let count = gpus.len();
             for (gpu, model) in gpus.iter().enumerate() {

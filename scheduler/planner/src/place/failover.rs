@@ -46,6 +46,7 @@ impl<'a> FailoverPlanner<'a> {
             incoming: incoming.iter().map(|node| node.id).collect(),
         };
 
+        // Jobs that are already restarting take their capacity first.
         let queued = state.pending.iter().take(MAX_PENDING_JOBS);
         let ids = state.active.iter().chain(queued.map(|key| &key.job));
         let jobs = ids.filter_map(|id| state.jobs.get(id));
@@ -53,6 +54,7 @@ impl<'a> FailoverPlanner<'a> {
         let mut blocked = BTreeSet::new();
         for job in jobs.filter(|job| is_moving(state, job)) {
             let key = planner.demand_key(job);
+            // A job that is still stopping frees its own resources, so it may fit where an equal request did not.
             if job.is_pending() && blocked.contains(&key) {
                 continue;
             }
@@ -141,7 +143,7 @@ impl<'a> FailoverPlanner<'a> {
         leaving
     }
 
-    /// Returns a job's request shape and team queue.
+    /// Returns a job's request shape and team queue. If a pending job does not fit, others with its key are skipped.
     fn demand_key(&mut self, job: &'a Job) -> (ShapeId, (QueueIndex, TeamId)) {
         let spec = self.state.next_spec(job);
         let shape = self.shapes.intern(spec, &self.capacity);
@@ -160,10 +162,12 @@ impl<'a> FailoverPlanner<'a> {
         true
     }
 
+    /// Returns the largest placement that fits within the job's limits, without allocating it.
     fn find_placement(&mut self, job: &'a Job) -> Option<JobPlacement> {
         let spec = self.state.next_spec(job);
         let headroom = self.queues.headroom(&job.spec);
         let teams = self.queues.teams.as_ref();
+        // A job with an attempt is already charged to its team, so only pending jobs are checked.
         let is_blocked = job.attempt.is_none()
             && (self.state.suspension_reason(spec).is_some()
                 || teams.is_some_and(|teams| teams.violation_at_min_size(job).is_some()));

@@ -1,5 +1,5 @@
-//! Chooses GPUs within one node. Whole GPUs come from one NVLink group where possible, and fractions go to GPUs that
-//! are already in use.
+//! Fits workers into one node: counts how many fit, and chooses their GPUs. Whole GPUs come from one NVLink group where
+//! possible, and fractions go to GPUs that are already in use.
 
 use std::cmp::Reverse;
 
@@ -14,9 +14,13 @@ use crate::capacity::{BackfillMask, ClusterCapacity};
 /// A scratch copy of one node's free resources, used while placing a job.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeFreeResources {
+    /// Free milli-GPUs of each GPU.
     pub(crate) gpus: Vec<i32>,
+    /// In milli-CPUs.
     pub(crate) cpu: i64,
+    /// In bytes.
     pub(crate) mem: i64,
+    /// Custom resources, such as FPGAs. Left empty if the job requests none.
     pub(crate) counted: ResourceCounts,
 }
 

@@ -25,8 +25,17 @@ pub(crate) struct CandidateNode {
     pub(crate) slots: u32,
     /// True if the job already has workers on this node.
     touched: bool,
+    /// Number of entirely free GPUs.
     whole_gpus: u16,
     node_index: u32,
+}
+
+/// A topology domain with enough slots for a group. The smallest is tried first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CandidateDomain {
+    nodes_needed: usize,
+    slots: u64,
+    id: u32,
 }
 
 /// The resources that all workers of a job need together.
@@ -68,6 +77,7 @@ pub(crate) struct GreedySearch<'t, 'a> {
     capacity: &'t ClusterCapacity,
     shape: &'t RequestShape<'a>,
     mask: BackfillMask,
+    /// Counter of the nodes examined.
     checks: &'t mut u64,
     /// True for a gang, which needs a rendezvous port. A single task can do without one.
     needs_port: bool,
@@ -96,8 +106,8 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
     /// Orders groups by descending worker size, so that the hardest are placed while most capacity is free.
     fn largest_first(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.shape.groups.len()).collect();
-        order.sort_by_key(|&index| {
-            let resources = &self.shape.groups[index].resources;
+        order.sort_by_key(|&group| {
+            let resources = &self.shape.groups[group].resources;
             Reverse((resources.milligpu, resources.millicpu, resources.mem_bytes))
         });
         order
@@ -117,6 +127,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
 
         let needed_gpus = u16::try_from(demand.whole_gpus).ok()?;
         let order = self.largest_first();
+        // Each class lists its nodes in the order of this key, so the first fit in a class is its best.
         let mut best: Option<((u16, u32), Vec<AssignedWorkers>)> = None;
         for class in (0u32..).take(self.capacity.classes.len()) {
             if !self.shape.matches_class(class) {
@@ -142,7 +153,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         best.map(|(_, assigned)| assigned)
     }
 
-    /// Returns the node with the fullest partly used GPU that still fits `need` milli-GPUs.
+    /// For a job of one worker, returns the node with the fullest partly used GPU that still fits `need` milli-GPUs.
     fn fullest_shared_node(&mut self, need: i32, demand: &TotalDemand) -> Option<u32> {
         let mut best: Option<(i32, u32)> = None;
         for class in (0u32..).take(self.capacity.classes.len()) {
@@ -165,6 +176,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         best.map(|(_, node_index)| node_index)
     }
 
+    /// A quick test that ignores which of the node's GPUs are free.
     fn node_may_fit(&self, node_index: u32, demand: &TotalDemand) -> bool {
         let node = &self.capacity.nodes[node_index as usize];
         let amounts = &self.capacity.free_for(node.class, self.mask).amounts;
@@ -187,14 +199,14 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         let mut free =
             NodeFreeResources::for_node(self.capacity, self.shape.groups, node_index, self.mask);
         let mut assigned: Vec<AssignedWorkers> = vec![Vec::new(); sizes.len()];
-        for &index in order {
-            let resources = &self.shape.groups[index].resources;
-            let gpu_match = &self.shape.matches[index][class_id];
-            let mut shares = Vec::with_capacity(sizes[index] as usize);
-            if !free.assign(class, gpu_match, resources, sizes[index], &mut shares) {
+        for &group in order {
+            let resources = &self.shape.groups[group].resources;
+            let gpu_match = &self.shape.matches[group][class_id];
+            let mut shares = Vec::with_capacity(sizes[group] as usize);
+            if !free.assign(class, gpu_match, resources, sizes[group], &mut shares) {
                 return None;
             }
-            assigned[index] = shares.into_iter().map(|gpus| (node_index, gpus)).collect();
+            assigned[group] = shares.into_iter().map(|gpus| (node_index, gpus)).collect();
         }
         Some(assigned)
     }
@@ -233,23 +245,23 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                 by_domain.entry(domain).or_default().push(candidate.slots);
             }
         }
-        let mut domains: Vec<(usize, u64, u32)> = Vec::new();
+        let mut domains = Vec::new();
         for (domain, mut slots) in by_domain {
             let total: u64 = slots.iter().map(|&n| u64::from(n)).sum();
             if total < u64::from(sizes[largest_group]) {
                 continue;
             }
-            domains.push((
-                nodes_needed(&mut slots, sizes[largest_group]),
-                total,
-                domain,
-            ));
+            domains.push(CandidateDomain {
+                nodes_needed: nodes_needed(&mut slots, sizes[largest_group]),
+                slots: total,
+                id: domain,
+            });
         }
         domains.sort_unstable();
         domains
             .iter()
             .take(MAX_DOMAINS_TRIED)
-            .find_map(|&(_, _, domain)| self.spread(sizes, Some((layer, domain))))
+            .find_map(|domain| self.spread(sizes, Some((layer, domain.id))))
     }
 
     /// Places the job on as few nodes as possible.
@@ -267,14 +279,14 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         self.touched.clear();
         let mut order = self.largest_first();
         let mut node_counts = vec![0; sizes.len()];
-        for &index in &order {
-            let candidates = self.candidates(index, None, sizes[index]);
-            if total_slots(&candidates) < u64::from(sizes[index]) {
+        for &group in &order {
+            let candidates = self.candidates(group, None, sizes[group]);
+            if total_slots(&candidates) < u64::from(sizes[group]) {
                 return None;
             }
-            node_counts[index] = candidates.len();
+            node_counts[group] = candidates.len();
         }
-        order.sort_by_key(|&index| node_counts[index]);
+        order.sort_by_key(|&group| node_counts[group]);
         Some(order)
     }
 
@@ -287,19 +299,19 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
     ) -> Option<Vec<AssignedWorkers>> {
         self.touched.clear();
         let mut assigned: Vec<AssignedWorkers> = vec![Vec::new(); sizes.len()];
-        for &index in order {
-            assigned[index] = self.spread_group(index, sizes[index], within)?;
+        for &group in order {
+            assigned[group] = self.spread_group(group, sizes[group], within)?;
         }
         Some(assigned)
     }
 
     fn spread_group(
         &mut self,
-        index: usize,
+        group: usize,
         size: u32,
         within: DomainFilter,
     ) -> Option<AssignedWorkers> {
-        let mut candidates = self.candidates(index, within, size);
+        let mut candidates = self.candidates(group, within, size);
         if total_slots(&candidates) < u64::from(size) {
             return None;
         }
@@ -324,7 +336,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
                 .min_by_key(|node| (node.slots, !node.touched, node.whole_gpus, node.node_index));
             let candidate = tightest.or_else(|| largest.next())?;
             let count = candidate.slots.min(remaining);
-            self.assign_workers(candidate.node_index, index, count, &mut workers)?;
+            self.assign_workers(candidate.node_index, group, count, &mut workers)?;
             remaining -= count;
         }
         Some(workers)
@@ -333,7 +345,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
     fn assign_workers(
         &mut self,
         node_index: u32,
-        index: usize,
+        group: usize,
         count: u32,
         workers: &mut AssignedWorkers,
     ) -> Option<()> {
@@ -343,8 +355,8 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
             NodeFreeResources::for_node(self.capacity, self.shape.groups, node_index, self.mask)
         });
         let mut shares = Vec::with_capacity(count as usize);
-        let resources = &self.shape.groups[index].resources;
-        let gpu_match = &self.shape.matches[index][class_id];
+        let resources = &self.shape.groups[group].resources;
+        let gpu_match = &self.shape.matches[group][class_id];
         let fits = free.assign(class, gpu_match, resources, count, &mut shares);
         // A group visits each node once, so only other groups need what is left.
         if self.shape.groups.len() > 1 {
@@ -357,11 +369,11 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
     /// Returns the nodes that fit at least one worker of a group.
     pub(crate) fn candidates(
         &mut self,
-        index: usize,
+        group: usize,
         within: DomainFilter,
         max_workers: u32,
     ) -> Vec<CandidateNode> {
-        let resources = &self.shape.groups[index].resources;
+        let resources = &self.shape.groups[group].resources;
         let (needed_gpus, share) = if resources.milligpu >= MILLI {
             (resources.devices(), 0)
         } else {
@@ -372,7 +384,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         };
         let mut candidates = Vec::new();
         for class in (0u32..).take(self.capacity.classes.len()) {
-            let gpu_match = &self.shape.matches[index][class as usize];
+            let gpu_match = &self.shape.matches[group][class as usize];
             if *gpu_match == GpuMatch::No {
                 continue;
             }

@@ -4,7 +4,7 @@ use berth_state::{Job, State};
 use berth_types::{NodeId, TaskPlacement};
 
 use crate::capacity::shape::RequestShape;
-use crate::capacity::{BackfillMask, ClusterCapacity};
+use crate::place::candidates::CandidateSearch;
 use crate::place::{JobPlacement, place};
 
 /// True if a node has all of the job's datasets.
@@ -15,35 +15,36 @@ pub(crate) fn has_datasets(state: &State, job: &Job, node: NodeId) -> bool {
     })
 }
 
-/// Finds an alternative to `baseline` on nodes that have all of the job's datasets. It has the same sizes, no wider
-/// spread, and the same GPU models, which a policy may have chosen.
-pub(crate) fn place_near_datasets(
-    (capacity, mask, checks): (&mut ClusterCapacity, BackfillMask, &mut u64),
-    state: &State,
-    job: &Job,
-    shape: &RequestShape<'_>,
-    baseline: &JobPlacement,
-) -> Option<JobPlacement> {
-    let is_local = |task: &TaskPlacement| has_datasets(state, job, task.node);
-    if baseline.tasks.iter().all(is_local) {
-        return None;
-    }
-    let open = capacity.nodes.iter().filter(|node| !node.closed);
-    let uncached: Vec<NodeId> = open
-        .map(|node| node.id)
-        .filter(|node| !has_datasets(state, job, *node))
-        .collect();
-    *checks += uncached.len() as u64;
-    capacity.set_closed(&uncached, true);
-    let local = place(capacity, shape, &baseline.sizes, mask, checks);
-    capacity.set_closed(&uncached, false);
+impl CandidateSearch<'_> {
+    /// Finds an alternative to `baseline` on nodes that have all of the job's datasets. It has the same sizes, no wider
+    /// spread, and the same GPU models, which a policy may have chosen.
+    pub(crate) fn place_near_datasets(
+        &mut self,
+        shape: &RequestShape<'_>,
+        baseline: &JobPlacement,
+    ) -> Option<JobPlacement> {
+        let (state, job, mask) = (self.state, self.job, self.mask);
+        let is_local = |task: &TaskPlacement| has_datasets(state, job, task.node);
+        if baseline.tasks.iter().all(is_local) {
+            return None;
+        }
+        let open = self.capacity.nodes.iter().filter(|node| !node.closed);
+        let uncached: Vec<NodeId> = open
+            .map(|node| node.id)
+            .filter(|node| !has_datasets(state, job, *node))
+            .collect();
+        *self.checks += uncached.len() as u64;
+        self.capacity.set_closed(&uncached, true);
+        let local = place(self.capacity, shape, &baseline.sizes, mask, self.checks);
+        self.capacity.set_closed(&uncached, false);
 
-    let model = |task: &TaskPlacement| {
-        let gpus = &state.nodes.get(&task.node)?.spec.gpus;
-        Some(&gpus.get(usize::from(task.gpus.first()?.gpu))?.model)
-    };
-    let baseline_models = baseline.tasks.iter().map(model);
-    local.filter(|local| {
-        local.spread <= baseline.spread && local.tasks.iter().map(model).eq(baseline_models)
-    })
+        let model = |task: &TaskPlacement| {
+            let gpus = &state.nodes.get(&task.node)?.spec.gpus;
+            Some(&gpus.get(usize::from(task.gpus.first()?.gpu))?.model)
+        };
+        let baseline_models = baseline.tasks.iter().map(model);
+        local.filter(|local| {
+            local.spread <= baseline.spread && local.tasks.iter().map(model).eq(baseline_models)
+        })
+    }
 }

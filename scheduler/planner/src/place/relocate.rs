@@ -1,4 +1,4 @@
-//! Moves a running job away from given or lost nodes.
+//! Moves a running job away from given nodes.
 
 use berth_state::command::{Eviction, JobStart, PlanBundle};
 use berth_state::{Job, State};

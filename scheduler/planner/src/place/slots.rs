@@ -1,4 +1,4 @@
-//! Validates the slots that a policy proposes.
+//! Validates the slots, or task placements, that a policy proposes.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +23,7 @@ pub(crate) fn validate(
         return None;
     }
 
+    // Only a gang needs a rendezvous port.
     let needs_port = slots.len() > 1;
     let mut free_by_node: BTreeMap<u32, NodeFreeResources> = BTreeMap::new();
     let within = shape.within();
@@ -51,7 +52,7 @@ pub(crate) fn validate(
     } else {
         PlacementSpread::Wide
     };
-    // Policies place only GPUs.
+    // Policies place only GPUs, so each task's GPU slices are copied from its group.
     let with_slices = |task: &TaskPlacement| TaskPlacement {
         slice_milligpu: shape.groups[usize::from(task.group)]
             .resources
@@ -65,7 +66,7 @@ pub(crate) fn validate(
     })
 }
 
-/// True if no node has more workers of a group than the group's `per_node` allows.
+/// True if no node has more workers of a group than the group's `per_node` allows, where 0 means no limit.
 pub(crate) fn respects_per_node_limit(groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
     let mut counts = BTreeMap::new();
     for task in tasks {
@@ -121,6 +122,7 @@ fn allocate_task(
             return false;
         }
     }
+    // Strictly ascending indexes also rule out duplicates.
     let gpus_valid = task.gpus.len() == resources.devices() as usize
         && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu);
     gpus_valid && counted_fit && free.cpu >= 0 && free.mem >= 0

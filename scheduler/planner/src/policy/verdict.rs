@@ -1,4 +1,5 @@
-//! The guard's verdict on the learned policy, used for metrics, explanations and demotion.
+//! The verdict of the guard, which compares the learned policy's decisions with those of the configured policy. It is
+//! used for metrics, explanations and demotion.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ pub enum FallbackReason {
     Unfamiliar,
     /// The planner refused too much of the proposal.
     Refused,
-    /// The decision is too much worse than the heuristic's, by the heuristic's own estimate.
+    /// The decision is far worse than the heuristic's, by the heuristic's own estimate.
     Regret,
 }
 

@@ -11,10 +11,12 @@ use crate::round::SchedulingRound;
 pub(crate) const QUEUE_DEPTH: usize = 100;
 
 pub(crate) struct QuickPass {
+    /// When the next full pass is due.
     next_full_ms: u64,
     /// Number of proposed preemptions, resizes and moves not yet examined. The pass must reach them, since the policy
     /// might not propose them again.
     changes_left: usize,
+    /// The size of the plan at the previous item, for noticing that it has grown.
     bundles_planned: usize,
     /// Number of items examined since the plan last grew.
     depth: usize,

@@ -86,6 +86,7 @@ impl Planner {
 /// Returns the pending jobs that name several queues, in non-empty request groups.
 fn multi_queue_groups(view: &ClusterSnapshot) -> Vec<Vec<&Job>> {
     let state = &view.state;
+    // A move resolves the job's original request again, which older cluster versions do not store.
     if state.queues.len() < 2 || !state.keeps_requests() {
         return Vec::new();
     }
@@ -129,7 +130,8 @@ fn max_fitting_jobs(state: &State, spec: &JobSpec) -> usize {
     jobs.min(MAX_MOVES as u64) as usize
 }
 
-/// Returns an upper bound on the workers that fit on a node. A node where some job borrows GPUs counts as empty.
+/// Returns an upper bound on the workers that fit on a node. A node where some job borrows GPUs counts as empty, since
+/// borrowed workers can be evicted.
 fn workers_on(state: &State, node: &Node, group: &GroupSpec) -> u64 {
     if !node.is_schedulable() {
         return 0;

@@ -32,6 +32,7 @@ pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>
         .map(|team_queue| head_of(state, &queues, team_queue));
     let mut tournament = FairShareTournament::new(state, &queues, heads.collect());
 
+    // Nominated jobs go first: they already have a placement, and only wait for their victims to stop.
     let nominated = state
         .nominations
         .keys()
@@ -59,6 +60,7 @@ pub fn order_pending(view: &ClusterSnapshot, ranked: impl Iterator<Item = JobId>
             }
         }
         team_queue.advance(item, AdvancePast::Item, &mut usage);
+        // `advance` reranks no user after an overdue job.
         if let QueueItem::Overdue(_) = item {
             team_queue.rerank(&mut usage);
         }

@@ -36,7 +36,9 @@ pub(crate) enum AdvancePast {
 /// The jobs of one user, or of all users if the queue has no fair share.
 #[derive(Default)]
 struct UserQueue<'a> {
+    /// The user's name and pending jobs. `None` if all users share this queue, or if it holds only bundles.
     user: Option<(&'a str, &'a PendingUser)>,
+    /// Proposed bundles with their primary jobs.
     bundles: VecDeque<(&'a ProposedBundle, Option<&'a Job>)>,
     /// The user's pending jobs. Created lazily, since a round never reaches most users.
     cursor: Option<Box<PendingCursor<'a>>>,
@@ -44,10 +46,12 @@ struct UserQueue<'a> {
     first_job: JobId,
 }
 
+/// Orders users whose next jobs have the same priority. The smallest goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum UserPrecedence {
     /// Not subject to fair share between users, as for replicas.
     Exempt,
+    /// The next job's position in [`Proposal::expedited`].
     Expedited(usize),
     Usage(i128),
 }
@@ -58,6 +62,7 @@ struct UserRank {
     priority: Reverse<i32>,
     precedence: UserPrecedence,
     first_job: JobId,
+    /// Index into [`TeamQueue::user_queues`].
     index: usize,
 }
 
@@ -83,6 +88,7 @@ impl<'a> QueueItem<'a> {
     }
 }
 
+/// A bundle that names no known job goes first.
 fn priority(job: Option<&Job>) -> i32 {
     job.map_or(i32::MAX, |job| job.spec.priority)
 }
@@ -109,7 +115,9 @@ fn primary_job<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job>
 impl<'a> UserQueue<'a> {
     fn advance_cursor(&mut self, past: AdvancePast) {
         // Most users have a single request group, which need not be read to be skipped.
-        if past != AdvancePast::Item && self.user.is_some_and(|(_, user)| user.groups.len() == 1) {
+        if past == AdvancePast::RequestGroup
+            && self.user.is_some_and(|(_, user)| user.groups.len() == 1)
+        {
             self.cursor = Some(Box::default());
             return;
         }
@@ -117,6 +125,7 @@ impl<'a> UserQueue<'a> {
         let cursor = self
             .cursor
             .get_or_insert_with(|| PendingCursor::new(groups, None).into());
+        // `pop` removes the whole request group, and `advance` puts it back at its next job.
         if let Some((_, group)) = cursor.pop()
             && past == AdvancePast::Item
         {
@@ -168,6 +177,7 @@ impl<'a> TeamQueue<'a> {
             fair_share: None,
         };
         let mut team_queues = BTreeMap::new();
+        // Even jobs that the policy skips are needed if a guarantee may put them ahead of its bundles.
         if proposal.remaining == RemainingJobs::InQueueOrder
             || (state.has_guarantees() && !proposal.bundles.is_empty())
         {
@@ -235,7 +245,7 @@ impl<'a> TeamQueue<'a> {
         self.fair_share = self.equal_share(pending, index);
     }
 
-    /// Finds or appends a user's queue. Users with pending jobs come first, sorted by name.
+    /// Finds or appends a user's queue. The search relies on users with pending jobs coming first, sorted by name.
     fn user_queue_mut(&mut self, user: Option<&str>) -> &mut UserQueue<'a> {
         let name = |user_queue: &UserQueue<'a>| user_queue.user.map(|(name, _)| name);
         let mut index = self
@@ -248,7 +258,8 @@ impl<'a> TeamQueue<'a> {
         &mut self.user_queues[index]
     }
 
-    /// Returns the mean past usage of the waiting users, and an equal part of the cluster's GPUs.
+    /// Returns the mean past usage of the waiting users, and an equal part of the cluster's GPUs. Returns `None` if no
+    /// job can be expedited.
     fn equal_share(&self, pending: &PendingTeamQueue, index: &JobIndex) -> Option<UserUsage> {
         let state = self.state;
         let users = pending.users.values();
@@ -293,6 +304,7 @@ impl<'a> TeamQueue<'a> {
             index,
         };
         let (next, spec) = match user_queue.user {
+            // The index caches the rank of a user's first job.
             Some((_, user)) if user_queue.bundles.is_empty() && user_queue.cursor.is_none() => {
                 let (first, _) = user.first_job(self.state)?;
                 (first, &user.spec)
@@ -302,6 +314,7 @@ impl<'a> TeamQueue<'a> {
                 None => return Some(user_rank(Reverse(i32::MAX), UserPrecedence::Exempt)),
             },
         };
+        // A sole user competes with nobody, and replicas go first because requests are waiting for them.
         if self.user_queues.len() < 2 || next.is_replica {
             return Some(user_rank(next.key.priority, UserPrecedence::Exempt));
         }

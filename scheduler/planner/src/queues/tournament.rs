@@ -20,6 +20,7 @@ pub(crate) struct QueueHead<'a> {
     pub(crate) queue: QueueIndex,
     pub(crate) team: TeamId,
     pub(crate) job: Option<&'a Job>,
+    /// The job's minimum request.
     pub(crate) milligpu: u64,
     pub(crate) models: UsableModels<'a>,
 }
@@ -30,12 +31,16 @@ struct TournamentEntry {
     /// Shares of different GPU models are not comparable. So a job that can use no free GPU sorts first, which exposes
     /// the jobs behind it.
     may_fit: bool,
+    /// True if no quota covers the job: neither its queue's nor that of a team up to this level.
     borrows: bool,
+    /// The queue's tier and the QOS priority.
     class: Reverse<(i32, i32)>,
     weighted_usage: u128,
+    /// Orders the queues of one team, and is `None` in the heaps of its ancestors.
     queue_rank: Option<FairShareRank>,
     /// Among equals, the oldest job goes first.
     job: JobId,
+    /// Index of the team queue.
     index: usize,
 }
 
@@ -76,7 +81,7 @@ impl<'a> FairShareTournament<'a> {
         tournament
     }
 
-    /// Jobs of a preemptible class have no claim to a quota.
+    /// Returns the milli-GPUs that a head asks of a quota. Jobs of a preemptible class have no claim to one.
     fn claimed_milligpu(&self, head: &QueueHead<'_>) -> u64 {
         let is_preemptible = head
             .job
@@ -121,6 +126,7 @@ impl<'a> FairShareTournament<'a> {
         Some(team.parent)
     }
 
+    /// Returns a team's heap. The root is not a node of the tree, and has the first heap.
     fn heap(&mut self, team: TeamId) -> &mut BinaryHeap<Reverse<TournamentEntry>> {
         let team = self.state.teams.tree.get(team);
         &mut self.heaps[team.map_or(0, |team| team.id.index())]
@@ -129,6 +135,7 @@ impl<'a> FairShareTournament<'a> {
     /// Returns the index of the next team queue. The caller must then call [`put_back`](Self::put_back).
     pub(crate) fn pop(&mut self) -> Option<usize> {
         let Reverse(TournamentEntry { index, .. }) = self.heap(TeamId::ROOT).pop()?;
+        // The winner is also at the top of each heap that it has moved up from.
         for team in self.state.teams.tree.lineage(self.heads[index].team) {
             self.heap(team.id).pop();
         }
@@ -175,7 +182,8 @@ impl<'a> FairShareTournament<'a> {
             let heads = jobs
                 .iter()
                 .map(|job| Some(QueueHead::for_job(state, queues, job)));
-            Self::new(state, queues, heads.collect()).heaps[0]
+            Self::new(state, queues, heads.collect())
+                .heap(TeamId::ROOT)
                 .pop()
                 .map(|Reverse(entry)| entry)
         };

@@ -38,6 +38,7 @@ impl<'a> SchedulingRound<'a> {
             .iter()
             .filter(|bundle| bundle.actions.iter().any(is_start))
             .count();
+        // A single team queue needs no tournament.
         if let [team_queue] = team_queues.as_mut_slice() {
             while let Some(item) = team_queue.peek() {
                 if self.is_beyond_depth(item) || !self.examine_item(team_queue, item, proposal) {
@@ -67,7 +68,7 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
-    /// Returns a team queue's next job that may still start.
+    /// Returns a team queue's next job that may still start. The jobs before it are examined or skipped on the way.
     fn next_head(
         &mut self,
         team_queue: &mut TeamQueue<'a>,
@@ -92,6 +93,7 @@ impl<'a> SchedulingRound<'a> {
                 if let QueueItem::Pending(job) = item
                     && self.can_skip_blocked(job)
                 {
+                    // A shortcut with the same effects as `examine_item`.
                     self.plan.stats.examined += 1;
                     self.has_overruled |= self.proposed_starts_left > 0;
                     let usage = &mut self.preemptions.usage;
@@ -124,8 +126,8 @@ impl<'a> SchedulingRound<'a> {
         }
     }
 
-    /// True if a [blocked](Self::is_request_group_blocked) job gets neither a wait reason nor a reservation, and waits
-    /// for no limit.
+    /// True if examining a [blocked](Self::is_request_group_blocked) job would have no effect: it would get neither a
+    /// wait reason nor a reservation, and it is within all limits.
     fn can_skip_blocked(&mut self, job: &'a Job) -> bool {
         let shape = self.shape_of(job);
         !self.wants_wait_reason()
@@ -168,6 +170,7 @@ impl<'a> SchedulingRound<'a> {
                 self.plan_proposed_bundle(bundle, proposal);
             }
             QueueItem::Overdue(job) | QueueItem::Pending(job) => {
+                // This job goes ahead of the proposed starts that are left, and may take their resources.
                 self.has_overruled |= self.proposed_starts_left > 0;
                 self.start_unproposed(job, proposal);
                 if !self.wants_wait_reason() && self.is_request_group_blocked(job) {
@@ -222,6 +225,8 @@ impl<'a> SchedulingRound<'a> {
         {
             return true;
         }
+
+        // At the queue's limit, the group is skipped unless evicting borrowed workers could make room.
         let milligpu = self.view.state.next_spec(job).min_milligpu();
         let queue_headroom = self.queues.queue_headroom(&job.spec);
         if milligpu > queue_headroom {
@@ -229,6 +234,7 @@ impl<'a> SchedulingRound<'a> {
             return milligpu > queue_headroom.saturating_add(reclaimable);
         }
 
+        // Do not give up on the group before a search has failed, or while it could preempt.
         let shape = self.shape_of(job);
         let memo = &self.memos[shape.index()];
         let is_untried = memo.failed_masks.is_empty() && memo.held_back.is_empty();
@@ -241,6 +247,7 @@ impl<'a> SchedulingRound<'a> {
             return false;
         }
 
+        // A failure applies to the whole group unless a shorter job of it could backfill past the obstacle.
         let memo = &self.memos[shape.index()];
         if memo.failed_masks.contains(&BackfillMask::ALL) {
             return true;
@@ -264,6 +271,7 @@ impl<'a> SchedulingRound<'a> {
 
     /// Returns the reservations that any job of this job's request group may backfill into.
     fn widest_mask(&self, job: &Job) -> BackfillMask {
+        // `request_group_fits_gap` ignores predictions for single jobs, and the exemption of pods that complete a gang.
         let is_predicted = self
             .runtimes
             .is_some_and(|runtimes| runtimes.pending_ms.contains_key(&job.id));

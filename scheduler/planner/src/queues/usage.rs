@@ -89,6 +89,7 @@ fn usage_key<'a>(state: &'a State, spec: &'a JobSpec) -> UsageKey<'a> {
     (&spec.user, state.queue_name(spec))
 }
 
+/// Returns the usage of nominated starts. Those that join a running attempt are left out.
 fn nominated_usage(state: &State) -> UsageByUser<'_> {
     let mut usage = UsageByUser::new();
     for nomination in state.nominations.values() {

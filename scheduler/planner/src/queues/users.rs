@@ -1,4 +1,4 @@
-//! Enforces a queue's per-user limits on GPUs and jobs.
+//! Enforces a queue's per-user limits on GPUs and jobs. A limit of 0 means that there is none.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,7 @@ pub(super) struct UserAccount {
 }
 
 impl<'a> UserAccounts<'a> {
+    /// Returns `None` if the queue has no per-user limits.
     pub(super) fn for_queue(state: &'a State, index: &JobIndex, queue: &str) -> Option<Self> {
         let (_, limits) = state.queue_limits(queue)?;
         if limits.user_limit_jobs == 0 && limits.user_limit_milligpu == 0 {
@@ -57,6 +58,7 @@ impl QueueAccounts<'_> {
         Some(users.by_name.entry(spec.user.clone()).or_default())
     }
 
+    /// Charges nominated placements to their users. A running job is charged only for what it gains.
     pub(super) fn count_nominations(&mut self, state: &State) {
         if self.accounts.iter().all(|queue| queue.users.is_none()) {
             return;
@@ -74,7 +76,7 @@ impl QueueAccounts<'_> {
         }
     }
 
-    /// Counts a job that this round places towards its user's job limit.
+    /// Counts a job that this round places towards its user's job limit. Running and nominated jobs already count.
     pub(crate) fn count_start(&mut self, state: &State, job: &Job) {
         if job.attempt.is_none()
             && let Some(user) = self.user_mut(&job.spec)
@@ -95,6 +97,7 @@ impl QueueAccounts<'_> {
         }
     }
 
+    /// Returns how many more milli-GPUs the user may take, or `NO_LIMIT`.
     pub(crate) fn user_headroom(&self, spec: &JobSpec) -> u64 {
         let Some(users) = self.users(spec) else {
             return NO_LIMIT;

@@ -1,4 +1,5 @@
-//! In-place resizing: a job that can regroup keeps as many of its tasks running as its new size allows.
+//! In-place resizing. A job that can regroup, or change its workers without a restart, keeps as many of its tasks
+//! running as its new size allows. Lost workers are replaced in the same way.
 
 use berth_state::Job;
 use berth_types::{Rank, TaskPlacement};
@@ -54,16 +55,19 @@ pub(crate) fn keep_running_tasks(
     }
 
     let kept_ranks: Vec<Rank> = kept.iter().map(|task| task.rank).collect();
-    let members = generation
+    let kept_members = generation
         .members
         .iter()
         .filter(|rank| kept_ranks.contains(rank))
         .count();
     let grows = !added.is_empty();
     let is_changed = grows || kept.len() < workers.len();
+    // The first member hosts the rendezvous.
     let keeps_first_member = kept_ranks.first() == generation.members.first();
-    let has_valid_size = members == generation.members.len()
-        || (members >= min_workers as usize && supported_size(job, members) == members);
+    // The members that stay must be able to train until the new workers have joined.
+    let has_valid_size = kept_members == generation.members.len()
+        || (kept_members >= min_workers as usize
+            && supported_size(job, kept_members) == kept_members);
     if !(is_changed && keeps_first_member && has_valid_size && job.can_regroup(grows)) {
         return Vec::new();
     }
@@ -120,6 +124,7 @@ impl SchedulingRound<'_> {
         let mut placements = worker_placements(job);
         placements.truncate(max_workers as usize);
         if placements.len() < max_workers as usize {
+            // Occupy the kept workers' resources during the search.
             self.capacity
                 .allocate(&spec.groups, &placements, BackfillMask::ALL);
             let extra = self.place_extra_workers(job, shape, &placements, max_workers);
@@ -146,6 +151,7 @@ impl SchedulingRound<'_> {
         if extra == 0 || groups.is_empty() {
             return Vec::new();
         }
+        // The gang's size rules apply to the total, not to the additional workers.
         let group = &mut groups[0];
         group.min_workers = 1;
         group.max_workers = extra;
@@ -181,6 +187,7 @@ impl SchedulingRound<'_> {
             };
             let reason = "gets the workers that it lacks";
             let request = StartRequest::any_size(*id);
+            // A refusal changes nothing, and the next round tries again.
             let _ = self.try_bundle(&[job], &[(job, request)], &[], reason);
         }
     }

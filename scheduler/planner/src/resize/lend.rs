@@ -31,6 +31,7 @@ impl<'a> SchedulingRound<'a> {
         let mut jobs: Vec<&Job> = jobs
             .filter(|job| can_grow(job) && self.can_resize_losslessly(job))
             .collect();
+        // A job with a requested change of size is left to `resize_scaled`.
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
         let reports_speed = |job: &Job| {
             self.view
@@ -53,11 +54,13 @@ impl<'a> SchedulingRound<'a> {
             if self.is_budget_exhausted() || exhausted.contains(&shape) {
                 continue;
             }
+            // Pending jobs get their reservations and holds first, so that lending does not delay them.
             self.reserve_deferred();
             self.add_holds_ahead_of(job);
             let mut placements = worker_placements(job);
             let max_workers = self.max_workers_within_limits(job, shape);
             let extra = self.place_extra_workers(job, shape, &placements, max_workers);
+            // A failure due to this job's own holds or limits says nothing about other jobs of its shape.
             if extra.is_empty()
                 && self.holds_against(job).is_empty()
                 && max_workers as usize > placements.len()
@@ -94,6 +97,7 @@ impl<'a> SchedulingRound<'a> {
             slots: Some(placements),
             reason,
         };
+        // A refusal changes nothing, and the GPUs stay idle.
         let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], reason);
     }
 
@@ -102,6 +106,7 @@ impl<'a> SchedulingRound<'a> {
         job.can_regroup(false) || can_restart_losslessly(self.view, job)
     }
 
+    /// Returns when the job will have run for long enough since its last start or resize.
     fn earliest_growth_ms(&self, job: &Job) -> u64 {
         let started_ms = job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
         let (since_ms, min_run_ms) = match job.generation() {
@@ -117,6 +122,7 @@ impl<'a> SchedulingRound<'a> {
         let estimate = self.view.estimates.get(&job.id);
         let speed = estimate.and_then(|estimate| estimate.speed.as_ref());
         let goodput = |placements: &[TaskPlacement]| {
+            // Workers are added at the end, so the last one has the GPU model on offer.
             let last = placements.last()?;
             let gpus = &self.view.state.nodes.get(&last.node)?.spec.gpus;
             let nodes: BTreeSet<_> = placements.iter().map(|task| task.node).collect();

@@ -1,4 +1,5 @@
-//! Keeps a job waiting while it would exceed a team or QOS limit.
+//! Enforces team and QOS limits: restricts a job's size and GPU models to them, and keeps it waiting while even its
+//! minimum would exceed one.
 //!
 //! Smaller jobs could take each GPU that becomes free under such a limit. So the first job that waits for a limit
 //! claims it against later jobs: at once against lower priorities, and against all once it has waited for its queue's
@@ -40,7 +41,7 @@ pub(crate) struct TeamMemo<'a> {
     /// Jobs of preemptible classes, cheapest to evict first. Computed on first use.
     pub(super) preemptible: Option<Vec<&'a Job>>,
     /// Jobs beyond their team's quota, cheapest to evict first. Computed on first use.
-    pub(super) borrowers: Option<Vec<&'a Job>>,
+    pub(super) over_quota_jobs: Option<Vec<&'a Job>>,
 }
 
 pub(crate) fn limit_wait_reason(state: &State, violation: &LimitExcess<'_>) -> WaitReason {
@@ -120,7 +121,7 @@ impl<'a> SchedulingRound<'a> {
 
     /// If a limit blocks the job, makes it wait or frees enough of the limit to start it. Returns false if no limit
     /// applies.
-    pub(crate) fn handle_team_limit(&mut self, job: &'a Job, shape: ShapeId) -> bool {
+    pub(crate) fn wait_or_reclaim_at_team_limit(&mut self, job: &'a Job, shape: ShapeId) -> bool {
         let needs_reason = self.wants_wait_reason() || job.spec.start_now;
         let Some(violation) = self.team_violation(job, shape) else {
             let Some((claimant, scope)) = self.earlier_claimant(job, shape) else {
@@ -137,6 +138,7 @@ impl<'a> SchedulingRound<'a> {
             return true;
         };
 
+        // If this job must keep a fixed size, others of its request group may still fit with fewer workers.
         let mut blocks_group = self.shapes.get(shape).fixed_size.is_none();
         match &violation {
             LimitExcess::Shared {
@@ -161,6 +163,7 @@ impl<'a> SchedulingRound<'a> {
                 self.wake_for_budget_renewal(job, budget);
                 blocks_group &= left_gpu_ms.is_none_or(|left| self.group_exceeds_budget(job, left));
             }
+            // The job exceeds the limit on its own, so neither preempting nor claiming would help.
             LimitExcess::Shared { .. } | LimitExcess::Job { .. } => {}
         }
         self.team_memo.blocked_group_head = blocks_group.then_some(job.id);
@@ -172,6 +175,8 @@ impl<'a> SchedulingRound<'a> {
 
     /// Asks for a round when the budget renews, provided that a full budget would let the job start.
     fn wake_for_budget_renewal(&mut self, job: &Job, budget: &GpuBudget) {
+        // A strict budget must cover the job's whole time limit, so it never admits a job without one (0). Any other
+        // budget only needs to have something left.
         let min_gpu_ms = if budget.is_strict && job.kind().runs_to_completion() {
             job.spec
                 .min_milligpu()
@@ -194,9 +199,10 @@ impl<'a> SchedulingRound<'a> {
             .is_none_or(|ms| gpu_ms(ms) > left_gpu_ms)
     }
 
-    /// Tries to start a job that is at a node-count limit on the nodes that already count towards it.
+    /// Tries to start a job that is at a node-count limit, preferably on the nodes that already count towards it.
     fn start_on_counted_nodes(&mut self, job: &'a Job, shape: ShapeId, scope: &LimitScope) -> bool {
         let mut requested = self.min_allocation(job, shape);
+        // Check all other limits here. The node count is checked once the placement is known.
         requested.nodes = 0;
         let Some(teams) = &self.queues.teams else {
             return false;
@@ -215,6 +221,7 @@ impl<'a> SchedulingRound<'a> {
         self.start_avoiding(job, shape, &others) || self.start_avoiding(job, shape, &[])
     }
 
+    /// Claims a limit against later jobs, unless the job will not wait or could not start even below the limit.
     fn claim_limit(
         &mut self,
         job: &'a Job,

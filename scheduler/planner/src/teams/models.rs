@@ -24,6 +24,7 @@ pub(crate) struct UsableModels<'a> {
 }
 
 impl<'a> UsableModels<'a> {
+    /// Finds the names in team settings that match the given GPU `models`.
     fn matching(state: &'a State, models: &BTreeSet<&str>) -> Self {
         let tree = &state.teams.tree;
         let matches_any = |name: &&String| models.iter().any(|model| matches_model(name, model));
@@ -91,6 +92,7 @@ impl<'a> UsableModels<'a> {
                 }
             }
         }
+        // `free_in_class` counts only whole GPUs, so a fraction may fit even if it is 0.
         let needs_whole_gpus = shape
             .groups
             .iter()

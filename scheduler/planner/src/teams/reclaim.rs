@@ -64,9 +64,10 @@ impl<'a> SchedulingRound<'a> {
         if self.queues.teams.is_none() || job.spec.start_now || !may_preempt(job) {
             return false;
         }
-        let borrowers = self.team_memo.borrowers.as_ref();
-        let has_borrowers = borrowers.is_none_or(|jobs| !jobs.is_empty());
-        let has_quota = has_borrowers && self.is_within_team_quota(job, shape);
+        // Until the over-quota jobs have been listed, assume that there are some.
+        let over_quota = self.team_memo.over_quota_jobs.as_ref();
+        let may_have_victims = over_quota.is_none_or(|jobs| !jobs.is_empty());
+        let has_quota = may_have_victims && self.is_within_team_quota(job, shape);
         let has_failed = |team| {
             self.team_memo
                 .without_victims
@@ -98,6 +99,7 @@ impl<'a> SchedulingRound<'a> {
             return true;
         }
 
+        // Unless a quota or holds were involved, the same request would fail for every other team too.
         let is_team_specific =
             self.is_within_team_quota(job, shape) || !self.holds_against(job).is_empty();
         let team = is_team_specific.then_some(job.spec.team());
@@ -146,6 +148,7 @@ impl<'a> SchedulingRound<'a> {
             let mut victims = self.team_victims(job, shape, |_, victim| is_in_scope(victim));
             if self.priority_preemption != PriorityPreemption::Never {
                 let outranked = self.lower_priority_victims(job).into_iter();
+                // `team_victims` has already listed those that yield to the job's class.
                 victims
                     .extend(outranked.filter(|victim| !state.yields_to_class(&victim.spec, spec)));
             }
@@ -153,6 +156,7 @@ impl<'a> SchedulingRound<'a> {
         }
 
         let mut requested = self.min_allocation(job, shape);
+        // The job has no placement yet, so assume that all its GPUs are of the limited model.
         if let TrackedResource::Model(model) = resource {
             requested
                 .models
@@ -174,7 +178,8 @@ impl<'a> SchedulingRound<'a> {
             .is_some_and(|evicted| self.preempt_for_team(job, None, &pool, &evicted))
     }
 
-    /// Extends `evicted` with the earliest candidates needed to bring the job within all limits.
+    /// Extends `evicted`, which indexes the pool, with the earliest candidates needed to bring the job within all
+    /// limits. Returns `None` if no evictions would.
     fn victims_for_limits(
         &self,
         job: &Job,
@@ -233,6 +238,7 @@ impl<'a> SchedulingRound<'a> {
         Some(evicted)
     }
 
+    /// Evicts the pool's candidates with the given indexes, and starts the job. Returns false if that is refused.
     fn preempt_for_team(
         &mut self,
         job: &'a Job,
@@ -310,6 +316,7 @@ impl<'a> SchedulingRound<'a> {
             };
             let is_excess = diverging_ancestors(state, charge.team, job.spec.team())
                 .all(|team| is_over_quota(team, quota_usage(team.id), &charge.firm));
+            // A victim in another queue is also protected by that queue's quota.
             let is_unguaranteed = self.queues.index_of(&victim.spec)
                 == self.queues.index_of(&job.spec)
                 || self.queues.over_quota(&victim.spec) > 0;
@@ -320,13 +327,13 @@ impl<'a> SchedulingRound<'a> {
             true
         };
 
-        let borrowers = match &self.team_memo.borrowers {
+        let over_quota = match &self.team_memo.over_quota_jobs {
             Some(jobs) if has_quota => jobs.as_slice(),
             _ => &[],
         };
         let preemptible = self.team_memo.preemptible.iter().flatten();
         preemptible
-            .chain(borrowers)
+            .chain(over_quota)
             .copied()
             .filter(|victim| !self.decided.contains(&victim.id) && is_relevant(self, victim))
             .filter(|victim| {
@@ -336,7 +343,7 @@ impl<'a> SchedulingRound<'a> {
             .collect()
     }
 
-    fn cache_victim_candidates(&mut self, with_borrowers: bool) {
+    fn cache_victim_candidates(&mut self, with_over_quota: bool) {
         let view = self.view;
         let state = &self.view.state;
         let ranked = |ids: &mut dyn Iterator<Item = &JobId>| {
@@ -359,7 +366,7 @@ impl<'a> SchedulingRound<'a> {
         self.team_memo
             .preemptible
             .get_or_insert_with(|| ranked(&mut self.index.preemptible(state).iter()));
-        if with_borrowers && self.team_memo.borrowers.is_none() {
+        if with_over_quota && self.team_memo.over_quota_jobs.is_none() {
             // A parent team's own jobs can occupy the quotas of its children.
             let over_quota = state.teams.charges.iter().filter(|(_, charge)| {
                 charge.firm.milligpu > 0
@@ -368,7 +375,7 @@ impl<'a> SchedulingRound<'a> {
                             || is_over_quota(team, &state.teams.record(team.id).firm, &charge.firm)
                     })
             });
-            self.team_memo.borrowers = Some(ranked(&mut over_quota.map(|(id, _)| id)));
+            self.team_memo.over_quota_jobs = Some(ranked(&mut over_quota.map(|(id, _)| id)));
         }
     }
 }

@@ -8,7 +8,7 @@ use super::models::UsableModels;
 use super::{TeamAccounts, diverging_ancestors};
 
 /// Weight of past average usage relative to the current allocation. A team of large jobs falls below its share while it
-/// waits for nodes, and recovers this many parts of the deficit for each part that it loses.
+/// waits for nodes, and a high weight lets it make up most of that deficit afterwards.
 const PAST_WEIGHT: u128 = 8;
 /// Past usage counts as lower only if it is lower by more than one part in this many.
 const TOLERANCE_DIVISOR: u128 = 100;
@@ -57,7 +57,8 @@ fn team_weight(team: &TeamNode, models: &UsableModels<'_>) -> u128 {
 }
 
 impl TeamAccounts<'_> {
-    /// Returns a team's usage of one GPU model, or of all if `model` is `None`. Jobs without GPUs count slightly.
+    /// Returns a team's usage of one GPU model, or of all if `model` is `None`. In the latter case each job counts as
+    /// one more milli-GPU, so that teams without GPUs also alternate.
     fn model_usage(&self, team: TeamId, model: Option<&str>) -> FairShareUsage {
         let record = self.state.teams.record(team);
         let allocated = self.headroom.allocated(&LimitScope::Team(team));
@@ -101,6 +102,7 @@ impl TeamAccounts<'_> {
     pub(crate) fn direct_usage(&self, team: TeamId, models: &UsableModels<'_>) -> FairShareUsage {
         let tree = &self.state.teams.tree;
         let children = tree.get(team).map_or(&[][..], |team| &team.children);
+        // Without child teams, there is nothing to compete with.
         if tree.ids.is_empty() || (children.is_empty() && team != TeamId::ROOT) {
             return FairShareUsage::default();
         }
@@ -110,8 +112,8 @@ impl TeamAccounts<'_> {
             .fold(self.usage(team, models), FairShareUsage::saturating_sub)
     }
 
-    /// Returns the usage per weight of `level` for a job of `team`, which is `level` or a descendant. The unmet
-    /// entitlement of its other descendants is included, or `team` would use up their part of the level's share.
+    /// Returns the usage per weight of `level` for a job of `team`, which is `level` or a descendant. What its other
+    /// descendants are owed but could not start counts as used, or `team` would use up their part of the level's share.
     pub(crate) fn rank(
         &self,
         level: &TeamNode,

@@ -35,6 +35,7 @@ fn blocked_request_is_not_searched_until_node_frees_up() {
     assert_eq!(round(&mut cluster).stats.starts, 50);
 
     let waiting = cluster.submit(all_cpus).unwrap();
+    // The first round searches all nodes, and the second remembers the result.
     assert!(round(&mut cluster).stats.node_checks >= 50);
     assert_eq!(round(&mut cluster).stats.node_checks, 0);
 
@@ -58,13 +59,15 @@ fn backfill_skips_request_group_until_it_has_short_job() {
     }
     run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation);
     let stats = run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation).stats;
+    // Only the blocked gang and the first of the 200 long jobs are examined.
     assert_eq!((stats.starts, stats.examined), (0, 2));
+
     let short = cluster.submit(with_time_limit(10)).unwrap();
     let plan = run_round(&mut cluster, &mut planner, BackfillMode::BehindReservation);
     assert_eq!(started_jobs(&plan)[0], short);
 }
 
-/// Returns a cluster of two single-GPU nodes with 200 pending single-GPU jobs, each modified by `edit`.
+/// Returns a cluster of two single-GPU nodes with pending single-GPU jobs 1 to 200, each modified by `edit`.
 fn cluster_with_backlog(edit: impl Fn(&mut JobSpec, u64)) -> (TestCluster, Planner) {
     let mut cluster = TestCluster::new();
     cluster.add_node(node("n1", 1, "a100"));
@@ -77,6 +80,7 @@ fn cluster_with_backlog(edit: impl Fn(&mut JobSpec, u64)) -> (TestCluster, Plann
     (cluster, Planner::new().audited(true))
 }
 
+/// Reserves the nodes for one hour, beginning in an hour.
 fn reserve_nodes(cluster: &mut TestCluster, nodes: &[&str]) {
     cluster.commit(Command::SetWindow(Arc::new(NodeReservation {
         name: "course".into(),
@@ -107,6 +111,7 @@ fn delayed_jobs_are_ignored_until_begin_time_then_form_one_group() {
     let wake_ms = run_round(&mut cluster, &mut planner, BackfillMode::Greedy).wake_ms;
     cluster.now_ms += HOUR_MS;
     assert_eq!(wake_ms, Some(cluster.now_ms));
+    // Job 1 takes the other node. Job 2 does not fit, so the rest of the group is skipped.
     assert_eq!(
         started_and_examined(&mut cluster, &mut planner),
         (vec![1], 2)
@@ -138,6 +143,7 @@ fn jobs_awaiting_their_reservation_form_separate_group() {
     });
     reserve_nodes(&mut cluster, &["n1"]);
     cluster.submit(job(1, 1_000)).unwrap();
+    // One job of each group is examined.
     assert_eq!(
         started_and_examined(&mut cluster, &mut planner),
         (vec![201], 2)
@@ -164,6 +170,7 @@ fn job_starts_behind_any_number_of_requests_differing_in_memory() {
         }
 
         let proposal = in_queue_order(BackfillMode::Greedy);
+        // These limits count only from a round's first start, so they must not keep it from reaching the small job.
         let limits = PlanLimits {
             explain: false,
             max_examined: 10,
@@ -176,5 +183,6 @@ fn job_starts_behind_any_number_of_requests_differing_in_memory() {
         assert_eq!(started_jobs(&plan)[0], small);
         blocked.stats.node_checks
     };
+    // Beyond `MEMORY_CHECK_MIN_SHAPES` (256), one pass over the nodes rules out all further requests.
     assert_eq!(node_checks(300), node_checks(600));
 }

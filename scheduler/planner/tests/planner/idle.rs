@@ -23,10 +23,12 @@ struct NodeHeadroom {
 struct BruteForceSearch<'a> {
     nodes: &'a [NodeSpec],
     workers: Vec<&'a GroupSpec>,
+    /// The arguments for which `fits` has returned false.
     failed: BTreeSet<(usize, Vec<NodeHeadroom>)>,
 }
 
 impl BruteForceSearch<'_> {
+    /// True if the workers from index `worker` on fit into `free`.
     fn fits(&mut self, worker: usize, free: &[NodeHeadroom]) -> bool {
         let Some(group) = self.workers.get(worker).copied() else {
             return true;
@@ -125,6 +127,7 @@ fn arb_group() -> impl Strategy<Value = GroupSpec> {
     (1u32..5, milligpu, 0u32..4, 0usize..5).prop_map(|(workers, milligpu, cpus, model)| {
         let mut group = lab::group(workers, milligpu);
         group.resources.millicpu = 1_000 * cpus;
+        // An index beyond `MODELS` stands for any model.
         if milligpu > 0 && model < MODELS.len() {
             group.resources.gpu_types = vec![MODELS[model].to_owned()];
         }
@@ -146,6 +149,7 @@ proptest! {
         nodes.iter().for_each(|node| cluster.add_node(node.clone()));
         let fits = fits_idle(&nodes, &spec);
         let accepted = can_ever_fit(&cluster.state, &spec).is_ok();
+        // The check at submission may accept a job that does not fit, but not the reverse.
         prop_assert!(accepted || !fits, "a job that fits was rejected");
         let Ok(id) = cluster.submit(spec) else {
             return Ok(());

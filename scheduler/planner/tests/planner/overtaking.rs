@@ -15,6 +15,7 @@ fn refused_two_user_bundle_preserves_order_between_users() {
     });
     specs[0].starts.begin_ms = cluster.now_ms + 60_000;
     let [delayed, next, last] = specs.map(|spec| cluster.submit(spec).unwrap());
+    // The pair is refused, since Ann's job may not begin yet. Cy's job must not inherit its place ahead of Bob's.
     let mut pair = ProposedBundle::start(delayed);
     pair.actions.extend(ProposedBundle::start(last).actions);
     let proposal = Proposal {
@@ -40,6 +41,7 @@ fn borrower_is_not_restarted_if_new_time_limit_delays_higher_priority() {
     cluster.now_ms += 500_000;
     cluster.report_checkpoint(borrower);
 
+    // The borrower restarts with fewer workers to make room for a short job.
     let short_spec = JobSpec {
         time_limit_ms: 60_000,
         ..lab::job(1, 1_000)
@@ -47,7 +49,7 @@ fn borrower_is_not_restarted_if_new_time_limit_delays_higher_priority() {
     let short = cluster.submit(short_spec).unwrap();
     assert_eq!(started_jobs(&cluster.plan_all()), [borrower, short]);
 
-    // The short job itself would end long before the node is free for the urgent one.
+    // The short job itself would end in time for an urgent one, but the restart would renew the borrower's time limit.
     let urgent = JobSpec {
         priority: 1,
         ..lab::job(4, 1_000)
@@ -59,6 +61,7 @@ fn borrower_is_not_restarted_if_new_time_limit_delays_higher_priority() {
 /// Otherwise the queue would reclaim its GPU at once, and the two queues would preempt each other for ever.
 #[test]
 fn job_within_quota_is_not_evicted_along_with_borrower() {
+    // With a quota of one GPU, the smaller victim is protected, and so the whole bundle is refused.
     for (quota_milligpu, evictions) in [(0, 2), (1_000, 0)] {
         let mut cluster = TestCluster::new();
         cluster.add_node(lab::node("n1", 8, "a100"));

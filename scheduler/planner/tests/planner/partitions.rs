@@ -85,6 +85,7 @@ fn user_at_limit_does_not_block_other_users() {
         let mut cluster = cluster_with_queue(change);
         let [ada_1, ada_2, ada_3, bob] =
             ["ada", "ada", "ada", "bob"].map(|user| submit(&mut cluster, user, |_| {}));
+        // Fair share puts Bob's job between Ada's. Her third job waits, although a GPU is free.
         assert_eq!(start_jobs(&mut cluster), [ada_1, bob, ada_2]);
         assert_eq!(start_jobs(&mut cluster), []);
         cluster.report_exit(ada_1, 0);

@@ -25,8 +25,8 @@ const MAX_WORKERS: u32 = 64;
 enum TestEvent {
     Submit(SubmitParams),
     Round(BackfillMode),
-    /// Proposes one bundle of (kind, job, workers) actions.
-    Propose(Vec<(u8, u8, u8)>),
+    /// Proposes one bundle.
+    Propose(Vec<ActionParams>),
     EndJob {
         job: u8,
         code: i32,
@@ -34,6 +34,7 @@ enum TestEvent {
     FinishEvictions,
     SetDrain(u8, Option<NodeDrain>),
     LoseNode(u8),
+    /// `quota` and `limit` are in GPUs. A limit of 0 leaves it unchanged, or deletes the queue if the weight is 0 too.
     SetQueue {
         queue: u8,
         quota: u8,
@@ -41,6 +42,14 @@ enum TestEvent {
         limit: u8,
     },
     AdvanceClock(u16),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ActionParams {
+    /// Selects the action in [`propose`].
+    kind: u8,
+    job: u8,
+    workers: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,7 +69,9 @@ struct SubmitParams {
     cpus: u8,
     mem_gib: u8,
     constraint: JobConstraint,
+    /// The time limit, in units of 5 s, or 0 for none.
     limit: u8,
+    /// The expected runtime, in units of 4 s, or 0 for none.
     expected: u8,
     second_group: bool,
     start_now: bool,
@@ -102,7 +113,11 @@ fn evicting_drain() -> NodeDrain {
 }
 
 fn arb_event() -> impl Strategy<Value = TestEvent> {
-    let action = (0u8..5, any::<u8>(), 0u8..6);
+    let action = (0u8..5, any::<u8>(), 0u8..6).prop_map(|(kind, job, workers)| ActionParams {
+        kind,
+        job,
+        workers,
+    });
     let backfill = prop::sample::select(vec![
         BackfillMode::BehindReservation,
         BackfillMode::Greedy,
@@ -255,18 +270,19 @@ fn run_round(cluster: &mut TestCluster, backfill: BackfillMode) {
     cluster.assert_queue_order_matches(backfill, &plan);
     check_plan(&cluster.state, &plan);
     cluster.apply_and_run(&plan);
+    // The other modes leave jobs that fit pending on purpose.
     if backfill == BackfillMode::Greedy {
         assert_no_pending_job_fits(cluster);
     }
     assert_all_jobs_explained(cluster, &plan);
 }
 
-fn propose(cluster: &mut TestCluster, actions: &[(u8, u8, u8)]) {
+fn propose(cluster: &mut TestCluster, actions: &[ActionParams]) {
     let pending: Vec<JobId> = cluster.state.pending.iter().map(|key| key.job).collect();
     let active: Vec<JobId> = cluster.state.active.iter().copied().collect();
     let actions: Vec<PolicyAction> = actions
         .iter()
-        .filter_map(|&(kind, job, workers)| {
+        .filter_map(|&ActionParams { kind, job, workers }| {
             let workers = vec![u32::from(workers)];
             Some(match kind {
                 0 => PolicyAction::Stop(pick(&active, job)?),
@@ -295,6 +311,7 @@ fn propose(cluster: &mut TestCluster, actions: &[(u8, u8, u8)]) {
         .collect();
     let bundle = ProposedBundle {
         actions,
+        // The planner must not depend on the score.
         score: f64::NAN,
         reason: String::new(),
     };
@@ -379,6 +396,7 @@ fn assert_no_pending_job_fits(cluster: &TestCluster) {
     }
 }
 
+/// Returns how many of a single-group job's workers fit into a node's free resources.
 fn workers_on(node: &Node, job: &Job) -> u32 {
     let group = &job.spec.groups[0];
     let labels_match = group
@@ -441,6 +459,7 @@ fn nominated_start_takes_no_port_from_gang() {
             ..SubmitParams::default()
         })
     };
+    // Both nodes have a single port.
     let mut cluster = build_cluster(&[(0, 0), (2, 12)]);
     let job = cluster.submit(cpu_job(1)).unwrap();
     run_round(&mut cluster, BackfillMode::BehindReservation);
@@ -454,7 +473,7 @@ fn nominated_start_takes_no_port_from_gang() {
 }
 
 /// Regression test: a job stayed pending below its queue's limit because a trial placement had counted another job's
-/// GPUs twice.
+/// GPUs twice. The numbers are those of the failing random case.
 #[test]
 fn trial_placement_leaves_queue_usage_unchanged() {
     let submit = |workers, extra_workers, milligpu, cpus, constraint| {

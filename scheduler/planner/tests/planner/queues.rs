@@ -12,9 +12,9 @@ use proptest::prelude::*;
 
 use crate::lab::{self, HOUR_MS, TestCluster};
 
-fn set_queue(cluster: &mut TestCluster, name: &str, quota: u64, weight: u32) {
+fn set_queue(cluster: &mut TestCluster, name: &str, quota_gpus: u64, weight: u32) {
     let change = QueueChange {
-        quota_milligpu: Some(1_000 * quota),
+        quota_milligpu: Some(1_000 * quota_gpus),
         weight: Some(weight),
         ..Default::default()
     };
@@ -71,14 +71,16 @@ fn saturated_queues_share_gpu_time_by_weight() {
         for id in cluster.state.active.clone() {
             let running = &cluster.state.jobs[&id];
             *usage.entry(running.spec.queue.clone()).or_default() += allocated_milligpu(running);
+            // Jobs run for 2 to 10 hours.
             ends.entry(id).or_insert(hour + 2 + id.0 % 9);
         }
     }
 
     let total: u64 = usage.values().sum();
+    let total_weight: u32 = weights.iter().map(|(_, weight)| weight).sum();
     for (queue, weight) in weights {
         let share = usage[queue] as f64 / total as f64;
-        let expected = f64::from(weight) / 5.0;
+        let expected = f64::from(weight) / f64::from(total_weight);
         assert!(
             (share - expected).abs() < 0.02,
             "{queue} has {share}: {usage:?}"
@@ -115,6 +117,7 @@ fn large_gang_does_not_starve_behind_other_queues() {
             return;
         }
         for id in cluster.state.active.clone() {
+            // Jobs run for 5 to 24 minutes.
             ends.entry(id).or_insert(minute + 5 + id.0 % 20);
         }
     }
@@ -137,6 +140,7 @@ fn recently_checkpointed_job_is_evicted_first() {
 
     cluster.now_ms += HOUR_MS;
     let epoch = Epoch(1);
+    // 100 steps of 108 s make up the old job's three hours, so its checkpoint covers all of its work.
     let progress = JobProgress {
         step: 100,
         step_us: Some(108_000_000),
@@ -161,7 +165,7 @@ fn recently_checkpointed_job_is_evicted_first() {
 type JobRequests<'a> = &'a [(usize, u32)];
 
 /// Fills a cluster with `borrowers`, then submits `owners`. Asserts that each preemptor starts in the next round, and
-/// that all victims come from over-quota queues.
+/// that all victims come from over-quota queues. `nodes` and `quotas` give the GPUs of each node and queue.
 fn assert_no_needless_eviction(
     nodes: &[u16],
     quotas: &[u64],

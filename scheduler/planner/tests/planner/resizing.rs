@@ -32,6 +32,7 @@ fn start_elastic_job(
     (cluster, job)
 }
 
+/// Like [`start_elastic_job`], for a job that resizes in place and survives the loss of a worker.
 fn start_regrouping_job(min_workers: u32, max_workers: u32) -> (TestCluster, JobId) {
     let (mut cluster, job) = start_elastic_job(min_workers, max_workers, |_| ());
     regroup(&mut cluster, job, RegroupStep::Open { survives: true });
@@ -91,6 +92,7 @@ fn worker_count(cluster: &TestCluster, job: JobId) -> usize {
 #[test]
 fn borrowed_gpus_are_reclaimed_as_needed_and_lent_again() {
     let (mut cluster, job) = start_regrouping_job(2, 4);
+    // A pending job takes the GPU of the last of the four workers.
     let pending = cluster.submit(lab::job(1, 1_000)).unwrap();
     run_round(&mut cluster);
     assert_eq!(generation(&cluster, job).leaving, [Rank(3)]);
@@ -106,6 +108,7 @@ fn borrowed_gpus_are_reclaimed_as_needed_and_lent_again() {
     assert_eq!(worker_count(&cluster, job), 3);
     assert_eq!(worker_count(&cluster, large), 0);
 
+    // Once the GPU is idle and `IN_PLACE_MIN_RUN_MS` has passed, a worker with a new rank joins without a restart.
     cluster.commit(Command::CancelJob {
         job: large,
         user: String::new(),
@@ -128,6 +131,7 @@ fn only_borrowing_job_returns_gpus_at_checkpoint() {
         cluster.report_checkpoint(job);
         cluster.submit(lab::job(1, 1_000)).unwrap();
         run_round(&mut cluster);
+        // Even a borrower runs on until its next checkpoint.
         assert_eq!(cluster.state.jobs[&job].state(), JobState::Running);
         cluster.report_checkpoint(job);
         assert_eq!(cluster.state.jobs[&job].state(), state, "{borrow:?}");
@@ -143,7 +147,10 @@ fn borrowed_gpus_are_exempt_from_fair_share_and_yield_at_limit() {
     };
     cluster.set_queue("default", change);
     let queue = &cluster.state.queues["default"];
+    // Two of the job's three GPUs are borrowed.
     assert_eq!(queue.fair_share_milligpu(cluster.now_ms), 1_000);
+
+    // The cluster has a free GPU, but the queue is at its limit.
     let pending = cluster.submit(lab::job(1, 1_000)).unwrap();
     run_round(&mut cluster);
     assert_eq!(worker_count(&cluster, job), 2);
@@ -168,6 +175,7 @@ fn too_few_survivors_wait_for_a_replacement() {
 #[test]
 fn second_worker_failure_restarts_job_and_counts_once() {
     let (mut cluster, job) = start_regrouping_job(1, 3);
+    // The job survives the first failure but not the second, and its last worker is stopped. The first is reported.
     for (rank, code) in [(1, 7), (0, 1), (2, SIGTERM_EXIT)] {
         exit_task(&mut cluster, job, rank, code);
     }
@@ -194,6 +202,7 @@ fn failed_joining_worker_costs_no_restart_and_stops_growth() {
     cluster.now_ms += 60_000;
     run_round(&mut cluster);
     assert_eq!(worker_count(&cluster, job), 4);
+    // One of the two joining workers fails, and the other is stopped.
     exit_task(&mut cluster, job, 2, 1);
     exit_task(&mut cluster, job, 3, SIGTERM_EXIT);
     cluster.now_ms += 60_000;
@@ -215,7 +224,8 @@ fn only_consecutive_regroup_failures_are_counted() {
             cluster.report_running(job);
             regroup(&mut cluster, job, RegroupStep::Open { survives: true });
         } else {
-            exit_task(&mut cluster, job, workers, 0);
+            let leaving_rank = workers;
+            exit_task(&mut cluster, job, leaving_rank, 0);
             finish_regroup(&mut cluster, job);
         }
         assert_eq!(cluster.state.jobs[&job].failed_regroups, failure_count);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V]
-//!           [ports=100] [fpga=0]
+//!           [gpumem=40] [ports=100] [fpga=0]       `links` is the size of an NVLink group; memory is in GiB
 //! job NAME [workers=1|MIN..MAX] [gpus=1] [cpus=0] [mem=0] [types=a,b] [gpumem=0] [label.K=V] [prio=0] [fpga=0]
 //!          [limit=S] [expected=S] [now] [borrow] [queue=default] [+ workers=… for another group]
 //! policy NAME                 sets the policy of later rounds, if the crate has any; the default is queue order
@@ -10,15 +10,18 @@
 //! queue NAME [quota=0] [weight=1] [limit=N]     configures a queue; `queues` prints their usage
 //! plan [greedy|strict]        prints a plan without applying it
 //! round [greedy|strict]       prints a plan and applies it; the tasks run at once
-//! propose ACTION…             like `round`, for one bundle: start:JOB[:N] stop:JOB resize:JOB:N wait:JOB
+//! propose ACTION…             like `round`, for one bundle: start:JOB[:N] stop:JOB resize:JOB:N wait:JOB keep:JOB
 //! at S                        moves the clock to S seconds
 //! end JOB [CODE] | fault JOB   the tasks exit, or fail to start through the node's fault
 //! save JOB                    the job completes a checkpoint
 //! scale JOB WORKERS | cancel JOB
 //! stopped                     tasks that were asked to stop end
 //! drain NODE [evict] | undrain NODE | lose NODE
-//! why JOB | use
+//! why JOB                     explains the job's state, as `berth why` does
+//! use                         prints the usage of each GPU
 //! ```
+//!
+//! In a printed plan, `reserve` is a start that waits for its victims to stop, and `promise` is a backfill reservation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -12,9 +12,10 @@ fn single_worker_grows_in_place_without_breaking_invariants() {
     let mut cluster = TestCluster::new();
     cluster.add_node(lab::node("n1", 2, "a100"));
     let job = cluster.submit(lab::job(1, 1_000)).unwrap();
-    let mut start = cluster.plan_all();
-    start.bundles[0].starts[0].master_port = 0;
-    cluster.apply_and_run(&start);
+    let mut plan = cluster.plan_all();
+    // Port 0 means that none was leased.
+    plan.bundles[0].starts[0].master_port = 0;
+    cluster.apply_and_run(&plan);
     cluster.commit(Command::Regroup(RegroupCommand {
         job,
         epoch: Epoch(1),

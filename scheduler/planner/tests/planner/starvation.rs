@@ -1,4 +1,5 @@
-//! A large gang starts within the bound that the planner states, whatever small jobs stream past it.
+//! Tests of backfill reservations. Above all, a large gang starts within the bound that the planner states, whatever
+//! small jobs stream past it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,12 @@ use crate::lab::{self, TestCluster};
 
 const NODES: u32 = 4;
 const GPUS: u16 = 4;
+/// For how long small jobs may backfill on the strength of their expected runtimes.
 const PATIENCE_MS: u64 = 60_000;
+/// The first backfill window lasts for `WINDOW_WAIT_FACTOR` predicted waits, plus the queue's maximum delay divided by
+/// `FIRST_WINDOW_DIVISOR`. Both mirror the constants in `berth-state`.
+const WINDOW_WAIT_FACTOR: u64 = 4;
+const FIRST_WINDOW_DIVISOR: u64 = 12;
 /// Maximum actual runtime of a small job.
 const MAX_RUNTIME_MS: u64 = 40_000;
 const GRACE_MS: u64 = 1_000;
@@ -117,11 +123,11 @@ fn strict_cluster() -> TestCluster {
     cluster
 }
 
-/// Returns a cluster whose first delay window lasts `PATIENCE_MS` plus four predicted waits.
+/// Returns a cluster whose first backfill window lasts `PATIENCE_MS` plus four predicted waits.
 fn windowed_cluster() -> TestCluster {
     let mut cluster = new_cluster();
     let change = QueueChange {
-        max_delay_ms: Some(12 * PATIENCE_MS),
+        max_delay_ms: Some(FIRST_WINDOW_DIVISOR * PATIENCE_MS),
         ..QueueChange::default()
     };
     cluster.set_queue("default", change);
@@ -163,7 +169,7 @@ fn gang_excess_wait_ms(
         let job = &state.jobs[&gang];
         if job.attempt.is_some() {
             let waited_ms = now_ms - head_since.unwrap_or(now_ms);
-            return Some(waited_ms.saturating_sub(4 * predicted_ms));
+            return Some(waited_ms.saturating_sub(WINDOW_WAIT_FACTOR * predicted_ms));
         }
         let window = job.delay.window.as_ref();
         predicted_ms = window.map_or(0, |window| window.predicted_wait_ms);
@@ -186,6 +192,8 @@ proptest! {
         let gang = lab::job(workers, 1_000 * gpus);
         let waited = gang_excess_wait_ms(cluster, &small_jobs, gang, BackfillMode::BehindReservation)
             .expect("the gang starts");
+        // `D + L` from `backfill::reservation`, once estimates are no longer trusted, plus the granularity of the
+        // steps.
         let bound = PATIENCE_MS + MAX_RUNTIME_MS + (MAX_RUNTIME_MS + GRACE_MS) + 2 * STEP_MS;
         prop_assert!(waited <= bound, "waited {waited} ms of at most {bound}");
     }
@@ -240,5 +248,6 @@ fn backfill_reservation_blocks_preemption_only_on_its_nodes() {
         assert_eq!(plan.reservation.unwrap().waits_for, [victims[0]]);
         plan.stats.evictions
     });
+    // The head has reserved the first victim's node, so only the second victim may be preempted.
     assert_eq!(evictions, [0, 1]);
 }
