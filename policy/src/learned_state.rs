@@ -1,4 +1,6 @@
 //! Stores what policies learn in the replicated [`LearnedState`], so that it survives a change of leader.
+//!
+//! Entries are stored as `SUBJECT/KEY`, where the subject names the component that owns them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +34,7 @@ pub(crate) fn decode_entries<'n, V: DeserializeOwned>(
 
 /// FNV-1a, which is the same in every build.
 pub(crate) fn stable_hash(seed: u64, bytes: &[u8]) -> u64 {
+    // The terminator keeps the parts apart when one hash seeds the next.
     let terminated = bytes.iter().chain(&[0xff]);
     terminated.fold(seed ^ FNV_OFFSET_BASIS, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
@@ -43,6 +46,7 @@ pub(crate) fn stable_hash(seed: u64, bytes: &[u8]) -> u64 {
 pub(crate) struct LearnedMap<V, const CAPACITY: usize> {
     /// Each value, with the version of its last change.
     entries: BTreeMap<u64, (u64, V)>,
+    /// Keys that have changed since they were last exported.
     dirty: BTreeSet<u64>,
     last_version: u64,
 }
@@ -87,15 +91,7 @@ impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMa
     /// Returns the value for `key`, inserting the default if needed, and marks it for export.
     pub(crate) fn entry_mut(&mut self, key: u64) -> &mut V {
         if self.entries.len() >= CAPACITY {
-            let mut versions: Vec<_> = self
-                .entries
-                .iter()
-                .map(|(key, (version, _))| (*version, *key))
-                .collect();
-            let (_, &mut cutoff, _) = versions.select_nth_unstable(CAPACITY / 2);
-            self.entries
-                .retain(|key, (version, _)| (*version, *key) > cutoff);
-            self.dirty.retain(|key| self.entries.contains_key(key));
+            self.drop_older_half();
         }
         self.last_version += 1;
         self.dirty.insert(key);
@@ -104,6 +100,19 @@ impl<V: Default + Serialize + DeserializeOwned, const CAPACITY: usize> LearnedMa
         value
     }
 
+    fn drop_older_half(&mut self) {
+        let mut versions: Vec<_> = self
+            .entries
+            .iter()
+            .map(|(key, (version, _))| (*version, *key))
+            .collect();
+        let (_, &mut cutoff, _) = versions.select_nth_unstable(CAPACITY / 2);
+        self.entries
+            .retain(|key, (version, _)| (*version, *key) > cutoff);
+        self.dirty.retain(|key| self.entries.contains_key(key));
+    }
+
+    /// Appends a batch of changed entries to `updates`, and marks them as exported.
     pub(crate) fn export_state(&mut self, subject: &str, updates: &mut Vec<LearnedStateEntry>) {
         for _ in 0..MAX_EXPORT_BATCH {
             let Some(key) = self.dirty.pop_first() else {
@@ -138,6 +147,7 @@ mod tests {
             *map.entry_mut(0) += 1;
         }
         assert!(map.entries.len() <= 2_000);
+        // Key 0 kept changing, so it was never dropped.
         assert_eq!(map.get(0), Some(&9_999));
 
         let mut state = LearnedState::default();

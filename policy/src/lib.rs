@@ -4,8 +4,8 @@
 //! unseeded randomness.
 //!
 //! Must not know: the log, the network, agents, any baseline, time other than
-//! [`ClusterSnapshot::now_ms`](berth_planner::ClusterSnapshot), and how a plan is made or
-//! applied. A policy only proposes; the planner refuses anything that breaks a hard rule.
+//! [`ClusterSnapshot::now_ms`](berth_planner::ClusterSnapshot), and how a plan is made or applied. A policy only
+//! proposes; the planner refuses anything that breaks a hard rule.
 //!
 //! Start reading at [`fifo`], the shortest policy. Each policy's module names its source and its deviations. Shared
 //! parts:

@@ -104,6 +104,7 @@ impl<'v> RankPreemptionRound<'v> {
     fn try_start(&mut self, job: &'v Job, reason: &str) -> Option<ProposedBundle> {
         let shape = self.scratch.intern_shape(job);
         let key = self.scratch.prepare_search(self.view, job, shape);
+        // An equal request has failed, and no eviction has freed anything since.
         if self.failed.get(&key) == Some(&self.victims.len()) {
             return None;
         }
@@ -147,6 +148,7 @@ pub(crate) fn preemption_bundle(
     }
 }
 
+/// Proposes starting `job` with its minimum worker counts, and leaves the placement to the planner.
 pub(crate) fn start_at_min_size(job: &Job) -> ProposedBundle {
     let groups = job.spec.groups.iter();
     ProposedBundle {

@@ -126,16 +126,16 @@ pub fn propose(
         .filter_map(|key| state.jobs.get(&key.job))
         .filter(|job| job.not_before_ms <= view.now_ms && !state.nominations.contains_key(&job.id));
     let mut bundles = Vec::new();
-    let mut needed = 0;
+    let mut through_last_eviction = 0;
     for job in preemptors.take(MAX_PLACED) {
         let (bundle, evicts) = round.propose_start(job);
         bundles.push(bundle);
         if evicts {
-            needed = bundles.len();
+            through_last_eviction = bundles.len();
         }
     }
     // Jobs after the last eviction need no bundle, since the planner takes them in queue order.
-    bundles.truncate(needed);
+    bundles.truncate(through_last_eviction);
     Proposal {
         bundles,
         remaining: RemainingJobs::InQueueOrder,
@@ -164,6 +164,7 @@ impl<'v> PriorityRound<'v> {
     fn propose_start(&mut self, job: &'v Job) -> (ProposedBundle, bool) {
         let shape = self.scratch.intern_shape(job);
         let key = self.scratch.prepare_search(self.view, job, shape);
+        // An equal request with at least this priority has failed, and no eviction has freed anything since.
         if let Some(&(priority, victim_count)) = self.failed.get(&key)
             && job.spec.priority <= priority
             && self.victims.len() == victim_count
@@ -221,6 +222,7 @@ impl<'v> PriorityRound<'v> {
         };
         let mut victims: Vec<PricedVictim<'v>> =
             self.victims.iter().filter(is_outranked).copied().collect();
+        // Within a priority, pods under a Kubernetes disruption budget are evicted last.
         let level = |victim: &PricedVictim<'_>| {
             let spec = &victim.job.spec;
             (spec.priority, spec.has_disruption_budget())
@@ -238,6 +240,7 @@ impl<'v> PriorityRound<'v> {
         None
     }
 
+    /// Tries `victims` in each order, and returns the plan that loses the least work.
     fn cheapest_among(
         &mut self,
         job: &'v Job,
@@ -250,6 +253,7 @@ impl<'v> PriorityRound<'v> {
             victims.sort_by_key(|victim| (victim.job.spec.has_disruption_budget(), order(victim)));
             let jobs: Vec<&Job> = victims.iter().map(|victim| victim.job).collect();
             let Some(plan) = self.scratch.plan_preemption(shape, &jobs) else {
+                // The other orders have the same victims to choose from.
                 break;
             };
             let find_victim = |job: &&Job| victims.iter().find(|v| v.job.id == job.id);

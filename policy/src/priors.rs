@@ -53,12 +53,17 @@ const MAX_CACHED_MODELS: usize = 64;
 const MAX_NOISE_POINTS: usize = 256;
 /// Log standard deviation of a job's total work if no job of its family has finished.
 const UNKNOWN_LOG_SD: f64 = 1.5;
+/// Added to the log standard deviation after one finished job. It shrinks with the square root of their number.
+const SMALL_SAMPLE_LOG_SD: f64 = 0.1;
+/// A job's remaining work is at least this fraction of the work that it has done.
+const MIN_REMAINING_FRACTION: f64 = 0.05;
 
 /// The priors of all families, and the unfinished jobs that feed them.
 #[derive(Clone, Debug, Default)]
 pub struct FamilyPriors {
     families: BTreeMap<String, FamilyPrior>,
     tracked: BTreeMap<JobId, TrackedJob>,
+    /// A logical clock that ticks with each observation, by which the least recently seen families are found.
     clock: u64,
     /// The highest version of any family.
     version: u64,
@@ -66,6 +71,7 @@ pub struct FamilyPriors {
     dirty: BTreeSet<String>,
 }
 
+/// What has been learned about one family.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct FamilyPrior {
     models: Vec<GpuObservations>,
@@ -74,13 +80,17 @@ pub struct FamilyPrior {
     #[serde(rename = "most_batch")]
     max_batch: u32,
     /// Count, mean and sum of squared deviations of the log total work of finished jobs.
-    total: (u32, f64, f64),
+    #[serde(rename = "total")]
+    log_work_stats: (u32, f64, f64),
     /// Actual progress per second divided by the modelled goodput.
     #[serde(rename = "pace")]
     calibration: Option<f64>,
     /// Time from a start to the first progress.
     start_s: Option<f64>,
-    longest: f64,
+    /// The furthest progress of any job.
+    #[serde(rename = "longest")]
+    max_progress: f64,
+    /// The value of `FamilyPriors::clock` at the last observation.
     #[serde(rename = "met")]
     last_seen: u64,
     /// Changes whenever the family's speeds do. Unique across families.
@@ -131,7 +141,9 @@ impl JobSpeed for CachedSpeedModel {
 struct TrackedJob {
     family: String,
     record: Arc<TrainingHistory>,
+    /// Per GPU model, how many of the job's observations the family has already learned from.
     consumed: BTreeMap<Arc<str>, usize>,
+    /// Gradient noise by progress.
     noise: Vec<(f64, GradientNoise)>,
     /// Progress per second between the last two records.
     rate: f64,
@@ -186,7 +198,7 @@ pub struct WorkForecast {
     pub calibration: f64,
     /// Time from a start to the first progress. `None` if no start was observed in the family.
     pub start_s: Option<f64>,
-    /// Two forecasts for a job with equal versions have the same `speed`.
+    /// The family's version and the noise bucket. Two forecasts for a job with equal versions have the same `speed`.
     pub version: (u64, i64),
     /// Time that the running job loses when it shrinks, moves at the same size, or grows.
     pub change_s: [Option<f64>; 3],
@@ -253,6 +265,7 @@ impl FamilyPriors {
     }
 
     fn record_completion(&mut self, tracked: &TrackedJob, at_ms: u64) {
+        // The job kept working after its last record, so extrapolate to its end.
         let since_s = at_ms.saturating_sub(tracked.record.at_ms) as f64 / 1000.0;
         let total = tracked.record.progress + tracked.rate * since_s;
         if total <= 0.0 {
@@ -261,7 +274,7 @@ impl FamilyPriors {
         let family = self.families.entry(tracked.family.clone()).or_default();
         self.dirty.insert(tracked.family.clone());
         // Welford's online update of the mean and variance.
-        let (count, mean, squares) = &mut family.total;
+        let (count, mean, squares) = &mut family.log_work_stats;
         *count += 1;
         let delta = total.ln() - *mean;
         *mean += delta / f64::from(*count);
@@ -300,6 +313,7 @@ impl FamilyPriors {
         let gained = record.progress - tracked.record.progress;
         if elapsed_ms > 0 && gained > 0.0 {
             tracked.rate = gained / (elapsed_ms as f64 / 1000.0);
+            // The rate describes a configuration only if the job had it at both records.
             if running == tracked.running
                 && let Some(configuration) = &running
             {
@@ -311,12 +325,13 @@ impl FamilyPriors {
         }
         tracked.running = running;
 
-        family.longest = family.longest.max(record.progress);
+        family.max_progress = family.max_progress.max(record.progress);
         let mut has_changed = record.max_batch > family.max_batch;
         family.max_batch = family.max_batch.max(record.max_batch);
         family.learn_noise(&mut tracked.noise, record.progress, record.noise);
         for (model, observations) in &record.models {
             let consumed = tracked.consumed.entry(model.gpu_model.clone()).or_default();
+            // A GPU model without observations still contributes its batch limits.
             if observations.len() > *consumed || *consumed == 0 {
                 has_changed |= family.learn(model, &observations[*consumed..]);
                 *consumed = observations.len();
@@ -332,7 +347,8 @@ impl FamilyPriors {
         self.tracked.insert(job.id, tracked);
     }
 
-    /// Predicts from ground truth if there is any, then from the job's own observations, then from its family.
+    /// Predicts from the true total work if a simulation supplies it, then from the job's own observations, then from
+    /// its family.
     pub fn forecast(&mut self, job: &Job, estimate: Option<&JobEstimate>) -> WorkForecast {
         let record = estimate.and_then(|estimate| estimate.history.as_deref());
         let done = record.map_or(0.0, |record| record.progress);
@@ -345,12 +361,14 @@ impl FamilyPriors {
                 calibration: 1.0,
                 start_s: None,
                 change_s: [None; 3],
+                // No family has this version, and any progress counts as a change of speed.
                 version: (u64::MAX, done.to_bits() as i64),
             };
         }
         let Some(family) = self.families.get_mut(&family_of(job)) else {
             return WorkForecast {
                 speed: None,
+                // With nothing known, assume that the job is half done.
                 remaining_work: done,
                 log_sd: UNKNOWN_LOG_SD,
                 calibration: 1.0,
@@ -404,6 +422,7 @@ impl FamilyPriors {
 
 /// Buckets the ratio of gradient variance to squared norm, which alone determines the benefit of larger batches.
 fn noise_bucket(noise: GradientNoise) -> i64 {
+    // The bounds keep the logarithm finite.
     let ratio = noise.variance / noise.squared_norm.max(1e-300);
     (ratio.clamp(1e-9, 1e15).ln() * NOISE_BUCKETS_PER_E).round() as i64
 }
@@ -505,6 +524,7 @@ impl FamilyPrior {
         {
             curve.push((done, noise));
         }
+        // An empty curve ranks below one that ends at progress 0.
         let reach = |points: &[(f64, GradientNoise)]| points.last().map_or(-1.0, |&(done, _)| done);
         if reach(curve) > reach(&self.noise) {
             self.noise.clone_from(curve);
@@ -562,16 +582,18 @@ impl FamilyPrior {
 
     /// Returns the remaining work of a job that has `done` this much, and the log standard deviation of its total work.
     fn remaining_work(&self, done: f64) -> (f64, f64) {
-        let (count, mean, squares) = self.total;
+        let (count, mean, squares) = self.log_work_stats;
         if count == 0 {
             // No job of the family has finished, so assume as much work again as the longest run has done.
-            return (self.longest.max(done), UNKNOWN_LOG_SD);
+            return (self.max_progress.max(done), UNKNOWN_LOG_SD);
         }
-        let sd = (squares / f64::from(count)).sqrt() + 1.0 / f64::from(count).sqrt() * 0.1;
-        let total = mean.exp();
-        // Past the typical total, assume 5 % more. Far past it, this is a different kind of job, and the excess is
-        // assumed again.
-        let excess = done - total * (3.0 * sd).exp().max(2.0);
-        ((total - done).max(done * 0.05).max(excess).max(1e-9), sd)
+        let sd = (squares / f64::from(count)).sqrt()
+            + 1.0 / f64::from(count).sqrt() * SMALL_SAMPLE_LOG_SD;
+        let typical_total = mean.exp();
+        // A job beyond both three standard deviations and twice the typical total is unlike its family, and is assumed
+        // to need its excess once more.
+        let excess = done - typical_total * (3.0 * sd).exp().max(2.0);
+        let remaining = (typical_total - done).max(done * MIN_REMAINING_FRACTION);
+        (remaining.max(excess).max(1e-9), sd)
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct ScratchCapacity<'v> {
     /// Victims released or restored so far.
     trial_moves: usize,
     node_checks: u64,
-    /// The node reservations whose nodes are excluded from searches.
+    /// One bit for each node reservation whose nodes are excluded from searches.
     excluded_reservations: u64,
 }
 
@@ -42,7 +42,17 @@ impl PreemptionPlan<'_> {
 
 /// Equal for jobs that have the same request, are excluded from the same nodes and, priority aside, may preempt the
 /// same jobs.
-pub(crate) type PreemptorKey<'v> = (ShapeId, [&'v str; 3], &'v str, bool, (u64, &'v str));
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PreemptorKey<'v> {
+    shape: ShapeId,
+    queue: &'v str,
+    account: &'v str,
+    qos: &'v str,
+    user: &'v str,
+    may_preempt: bool,
+    excluded_reservations: u64,
+    reservation: &'v str,
+}
 
 impl<'v> ScratchCapacity<'v> {
     pub(crate) fn from_view(view: &'v ClusterSnapshot) -> Self {
@@ -63,19 +73,23 @@ impl<'v> ScratchCapacity<'v> {
         self.capacity
     }
 
+    /// Returns the id of the job's shape: its resource request and constraints, which equal jobs share.
     pub(crate) fn intern_shape(&mut self, job: &'v Job) -> ShapeId {
         self.shapes.intern_cached(&job.spec, &mut self.capacity)
     }
 
+    /// Returns the matching and free GPUs of each model.
     pub(crate) fn supply(&self, shape: ShapeId) -> Vec<GpuSupply> {
         self.capacity.gpu_supply(self.shapes.get(shape))
     }
 
+    /// Derives a shape that avoids these GPU models wherever it can use another.
     pub(crate) fn avoiding(&mut self, shape: ShapeId, models: &[GpuModel]) -> ShapeId {
         self.shapes.avoiding_models(shape, models, &self.capacity)
     }
 
-    /// Excludes the reserved nodes that `job` may not use from all searches until the next call.
+    /// Excludes the reserved nodes that `job` may not use from all searches until the next call. Returns the key under
+    /// which callers can remember a failed search.
     pub(crate) fn prepare_search(
         &mut self,
         view: &ClusterSnapshot,
@@ -85,18 +99,19 @@ impl<'v> ScratchCapacity<'v> {
         let spec = &job.spec;
         let excluded = berth_planner::excluding_reservations(&view.state, spec, view.now_ms);
         self.exclude_reserved(view, excluded);
-        let account = spec.account();
-        let reservation = spec.reservation();
-        (
+        PreemptorKey {
             shape,
-            [&spec.queue, account, spec.qos()],
-            &spec.user,
-            berth_planner::may_preempt(job),
-            (excluded, reservation),
-        )
+            queue: &spec.queue,
+            account: spec.account(),
+            qos: spec.qos(),
+            user: &spec.user,
+            may_preempt: berth_planner::may_preempt(job),
+            excluded_reservations: excluded,
+            reservation: spec.reservation(),
+        }
     }
 
-    /// Excludes the nodes of `reservations` from searches.
+    /// Excludes the nodes of `reservations`, a bit mask, from searches.
     pub(crate) fn exclude_reserved(&mut self, view: &ClusterSnapshot, reservations: u64) {
         if self.excluded_reservations != reservations {
             self.excluded_reservations = reservations;
@@ -235,6 +250,7 @@ impl<'v> ScratchCapacity<'v> {
         };
         let (indexes, placed) = search.run()?;
         let evicted: Vec<_> = indexes.iter().map(|&index| victims[index]).collect();
+        // A successful search leaves its result applied, so undo it.
         for victim in &evicted {
             victim.restore_to(&mut self.capacity);
         }

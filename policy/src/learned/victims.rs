@@ -1,4 +1,4 @@
-//! An index of preemptible running jobs, the least urgent first.
+//! Decides which running jobs may be preempted, and indexes them, the least urgent first.
 //!
 //! A job is re-ranked when its record changes, and as it ages. The rank only orders the search: the current snapshot
 //! decides whether a job may be preempted.
@@ -28,7 +28,7 @@ const BUDGET_URGENCY: f64 = 1e6;
 /// Priority, urgency in millionths, and job.
 type VictimRank = (i32, i64, JobId);
 
-/// An index into the queues, and a team.
+/// An index into `VictimIndex::queues`, and a team. A job may preempt only jobs with the same key.
 type TeamQueueIndex = (usize, TeamId);
 
 static NO_VICTIMS: RankedVictims = RankedVictims {
@@ -62,9 +62,11 @@ pub(super) struct VictimIndex {
     /// Empty before the first `refresh`.
     ranked: BTreeMap<TeamQueueIndex, RankedVictims>,
     ranks: BTreeMap<JobId, (TeamQueueIndex, VictimRank)>,
+    /// Jobs to re-rank at the next `refresh`.
     changed: BTreeSet<JobId>,
+    /// When each job's rank expires.
     timers: JobTimers,
-    now_ms: u64,
+    refreshed_ms: u64,
 }
 
 impl VictimIndex {
@@ -105,12 +107,14 @@ impl VictimIndex {
     /// Ranks the jobs that have changed or are due.
     pub(super) fn refresh(&mut self, view: &ClusterSnapshot, ranking: &mut PendingRanking<'_, '_>) {
         let state = &view.state;
+        // Preemption is confined to a queue only once all masters support the scheduling guarantees.
         let has_same_queues = if state.has_guarantees() {
             state.queues.keys().eq(&self.queues)
         } else {
             self.queues.is_empty()
         };
-        if self.ranked.is_empty() || view.now_ms < self.now_ms || !has_same_queues {
+        // Rebuild if the clock went back or the queues changed, since the timers or the keys are then wrong.
+        if self.ranked.is_empty() || view.now_ms < self.refreshed_ms || !has_same_queues {
             *self = Self {
                 // An empty entry marks the index as built.
                 ranked: BTreeMap::from([Default::default()]),
@@ -122,7 +126,7 @@ impl VictimIndex {
             }
         }
 
-        self.now_ms = view.now_ms;
+        self.refreshed_ms = view.now_ms;
         while let Some(id) = self.changed.pop_first() {
             self.rerank(id, view, ranking);
         }
@@ -140,14 +144,15 @@ impl VictimIndex {
 
         let age_ms = view.now_ms.saturating_sub(attempt.started_ms);
         let mut expires_ms = view.now_ms + RANK_TTL_MS.max(age_ms / RANK_TTL_AGE_DIVISOR);
-        let mut yields = false;
+        let mut yields_to_equals = false;
         match protected_until_ms(view, job) {
             Some(until_ms) if until_ms > view.now_ms => expires_ms = expires_ms.min(until_ms),
-            Some(_) => yields = can_restart_losslessly(view, job),
+            Some(_) => yields_to_equals = can_restart_losslessly(view, job),
             None => {}
         }
         self.timers.set(id, Some(expires_ms));
-        let is_preemptible = yields || yields_to_priority(view, job);
+        let is_preemptible = yields_to_equals || yields_to_priority(view, job);
+        // Resizable jobs are left to the sizing phase.
         if !is_preemptible || ranking.predictor.resizable.contains(&id) {
             return;
         }
@@ -161,11 +166,12 @@ impl VictimIndex {
         self.ranks.insert(id, (key, rank));
         let ranked = self.ranked.entry(key).or_default();
         ranked.all.insert(rank);
-        if yields {
+        if yields_to_equals {
             ranked.yielding.insert(rank);
         }
     }
 
+    /// The lowest priority of any preemptible job, or `i32::MAX` if there is none.
     pub(super) fn lowest_priority(&self) -> i32 {
         let lowest = self.ranked.values().filter_map(|ranked| ranked.all.first());
         lowest
@@ -198,10 +204,14 @@ impl VictimIndex {
         } else {
             &ranked.yielding
         };
-        let first = (threshold.priority, i64::MIN, JobId(0));
-        let max_urgency = millionths(threshold.max_urgency);
-        let end = (threshold.priority, max_urgency, JobId(0));
-        let ranks = ranked.all.range(..first).chain(equals.range(first..end));
+        let equals_start = (threshold.priority, i64::MIN, JobId(0));
+        let equals_end = (
+            threshold.priority,
+            millionths(threshold.max_urgency),
+            JobId(0),
+        );
+        let lower = ranked.all.range(..equals_start);
+        let ranks = lower.chain(equals.range(equals_start..equals_end));
         ranks.map(|(priority, _, id)| (*priority, *id))
     }
 }
@@ -211,16 +221,17 @@ pub(super) fn checkpoints_on_stop(view: &ClusterSnapshot, job: &Job) -> bool {
     estimate.is_some_and(|estimate| estimate.checkpoints_on_stop)
 }
 
+/// True if the job can be expected to save its work when it is stopped.
 pub(super) fn has_checkpointed(view: &ClusterSnapshot, job: &Job) -> bool {
-    // A job that reports its steps would also have reported a checkpoint.
     if job.checkpoints.is_empty() {
+        // A job that reports its steps would also have reported a checkpoint.
         job.progress.is_none() && checkpoints_on_stop(view, job)
     } else {
         job.spec.grace_ms > 0 || checkpoints_on_stop(view, job)
     }
 }
 
-/// Returns when the job's minimum runtime ends, which doubles with each eviction, or `None` if it has not checkpointed.
+/// Returns when the job's minimum runtime ends, or `None` if a stop would not save its work.
 fn protected_until_ms(view: &ClusterSnapshot, job: &Job) -> Option<u64> {
     let attempt = job.attempt.as_ref()?;
     if !has_checkpointed(view, job) {

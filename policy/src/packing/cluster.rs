@@ -22,7 +22,7 @@ pub struct NodeScale {
 #[derive(Debug, Default)]
 pub struct PackingCluster {
     nodes: Vec<PackingNode>,
-    /// Per node, a number that changes whenever the node does.
+    /// Per node, a number that changes whenever the node does. Never 0, so caches can use 0 for "not computed".
     versions: Vec<u64>,
     last_version: u64,
     /// The node's index and previous state for each of this round's allocations.
@@ -35,7 +35,7 @@ impl PackingCluster {
     /// Reads the changes since the last round. Returns true if node indices or the scale have changed, which
     /// invalidates all dependent caches.
     pub fn refresh(&mut self, state: &State) -> bool {
-        self.roll_back(0);
+        self.roll_back_all();
         let same_nodes = self.nodes.len() == state.nodes.len()
             && self
                 .nodes
@@ -122,6 +122,11 @@ impl PackingCluster {
     /// Returns a position in the undo log for `roll_back`.
     pub(super) fn savepoint(&self) -> usize {
         self.undo_log.len()
+    }
+
+    /// Undoes all allocations made since the last `refresh`.
+    pub(super) fn roll_back_all(&mut self) {
+        self.roll_back(0);
     }
 
     /// Undoes the allocations made since `savepoint`.

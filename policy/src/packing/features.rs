@@ -44,6 +44,10 @@ pub const FEATURES: [(&str, f64); 15] = [
 
 /// Quantiles of the CPUs requested per GPU, weighted by GPU demand.
 const CPU_QUANTILES: [f64; 3] = [0.1, 0.5, 0.9];
+/// GPUs on a typical node, which scales the features that grow with a node's size.
+const TYPICAL_NODE_GPUS: f32 = 8.0;
+/// Floor on the CPUs requested per GPU, which is used as a divisor.
+const MIN_CPUS_PER_GPU: f64 = 0.1;
 
 /// Computes node features for one workload and cluster.
 #[derive(Clone, Debug, Default)]
@@ -126,6 +130,7 @@ impl NodeFeatureExtractor {
 
         let count = group.gpus.len() as f32;
         let cpus = millicpu as f32 / unit;
+        // How many GPUs the free CPUs could serve, for workers with a low, median and high CPU request.
         let [modest, median, greedy] = model.cpus_per_gpu.map(|per_gpu| cpus / per_gpu);
         let all_whole = whole == count;
         let flag = |is_set: bool| -> f32 { if is_set { 1.0 } else { 0.0 } };
@@ -134,7 +139,7 @@ impl NodeFeatureExtractor {
             fragmented as f32,
             free,
             whole,
-            whole * whole / 8.0,
+            whole * whole / TYPICAL_NODE_GPUS,
             large_parts,
             leftover,
             (free - modest).max(0.0),
@@ -142,7 +147,7 @@ impl NodeFeatureExtractor {
             (free - greedy).max(0.0),
             median,
             flag(all_whole && millicpu == node.total_millicpu()),
-            flag(all_whole) * count / 8.0,
+            flag(all_whole) * count / TYPICAL_NODE_GPUS,
             flag(whole >= 2.0),
             free * model.excess_demand,
             whole * model.excess_demand,
@@ -184,7 +189,7 @@ fn expected_leftover(workload: &TypicalWorkload, model: &str) -> Vec<f32> {
     leftover
 }
 
-/// Returns the CPUs requested per GPU at [`CPU_QUANTILES`]: at least 0.1, and 1 if no worker requests the model.
+/// Returns the CPUs requested per GPU at [`CPU_QUANTILES`], or 1 if no worker requests the model.
 fn cpus_per_gpu(workload: &TypicalWorkload, model: &str) -> [f32; CPU_QUANTILES.len()] {
     let mut requests: Vec<(f64, f64)> = workload
         .tasks()
@@ -202,14 +207,14 @@ fn cpus_per_gpu(workload: &TypicalWorkload, model: &str) -> [f32; CPU_QUANTILES.
         for &(cpus, gpus) in &requests {
             cumulative += gpus;
             if cumulative >= quantile * total {
-                return cpus.max(0.1) as f32;
+                return cpus.max(MIN_CPUS_PER_GPU) as f32;
             }
         }
         1.0
     })
 }
 
-/// A request that accepts several models is spread evenly over all of their GPUs.
+/// Returns each model's `excess_demand`. A request that accepts several models is spread evenly over all their GPUs.
 fn excess_demand_by_model(
     workload: &TypicalWorkload,
     models: &[String],

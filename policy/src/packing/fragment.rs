@@ -60,6 +60,7 @@ impl FragmentationModel {
             .sum()
     }
 
+    /// Computes `F` as all free capacity less the part that each typical worker could use.
     fn of_group(&self, group: &GpuGroup, millicpu: u32, gpus: &[u32]) -> u64 {
         let free = || group.gpus.iter().map(|&gpu| gpus[usize::from(gpu)]);
         let total: u64 = free().map(u64::from).sum();
@@ -67,6 +68,7 @@ impl FragmentationModel {
             return 0;
         }
         let mut usable = 0;
+        // A request for nothing of each GPU fits everywhere and strands nothing.
         let mut milligpu_each = 0;
         let mut stranded = 0;
         let mut fitting = u32::MAX;
@@ -100,6 +102,7 @@ impl GpuDemand {
     }
 }
 
+/// Groups the typical GPU workers that accept `model` by their GPU request, in ascending order.
 fn demands(workload: &TypicalWorkload, model: &str) -> Vec<GpuDemand> {
     let mut tasks: Vec<(u32, u32, u32, u64)> = workload
         .tasks()

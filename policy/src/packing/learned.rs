@@ -5,7 +5,7 @@
 //! 1/25 of a GPU, and ties go to the first node, which keeps the rest of the cluster free.
 //!
 //! `berth-train packing` finds the weights by repeatedly filling a cluster with recorded workloads. With a weight of -1
-//! for `fragmented` and no others, this is `fgd` up to rounding.
+//! for `fragmented` and no others, this is Fragmentation Gradient Descent (`fgd`) up to rounding.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ impl PackingWeights {
             results,
             weights: names.zip(self.0).collect(),
         };
-        serde_json::to_string_pretty(&file).expect("strings and numbers are JSON") + "\n"
+        serde_json::to_string_pretty(&file).expect("strings and numbers always serialise") + "\n"
     }
 }
 
@@ -118,6 +118,7 @@ impl LearnedPacking {
         values.sum()
     }
 
+    /// Returns the best score for `request` on `node`, and the GPUs that achieve it.
     fn best_gpus(&self, node: &PackingNode, request: &PackingRequest) -> (i32, Vec<u16>) {
         if request.gpus == 0 && node.free_per_gpu.is_empty() {
             return (CPU_ONLY_NODE_SCORE, Vec::new());
@@ -173,7 +174,8 @@ mod tests {
         let renamed = file.replace("leftover", "remains");
         let error = PackingWeights::from_json(renamed.as_bytes()).unwrap_err();
         assert!(error.to_string().contains("remains"), "{error}");
-        assert!(PackingWeights::from_json(&file.as_bytes()[1..]).is_err());
+        let malformed = &file.as_bytes()[1..];
+        assert!(PackingWeights::from_json(malformed).is_err());
         let infinite = file.replace('-', "-1e99");
         assert!(PackingWeights::from_json(infinite.as_bytes()).is_err());
     }

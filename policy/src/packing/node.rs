@@ -33,6 +33,7 @@ pub struct PackingNode {
     /// The source record. Holding it prevents in-place changes, so a changed node always has a different pointer.
     pub(super) record: Arc<Node>,
     is_schedulable: bool,
+    /// Usage of the node's named, countable resources.
     used_counted: ResourceCounts,
 }
 
@@ -132,18 +133,18 @@ impl PackingNode {
                 .collect();
         }
 
-        let mut links: BTreeMap<u16, Vec<u16>> = BTreeMap::new();
+        let mut by_nvlink: BTreeMap<u16, Vec<u16>> = BTreeMap::new();
         for gpu in self.eligible_gpus(request) {
-            let link = self.record.spec.gpus[usize::from(gpu)].nvlink_group;
-            links.entry(link).or_default().push(gpu);
+            let group = self.record.spec.gpus[usize::from(gpu)].nvlink_group;
+            by_nvlink.entry(group).or_default().push(gpu);
         }
-        let mut links: Vec<Vec<u16>> = links.into_values().collect();
-        let large_enough = links.iter().filter(|link| link.len() >= count);
-        if let Some(link) = large_enough.min_by_key(|link| link.len()) {
-            return link[..count].to_vec();
+        let mut groups: Vec<Vec<u16>> = by_nvlink.into_values().collect();
+        let large_enough = groups.iter().filter(|group| group.len() >= count);
+        if let Some(group) = large_enough.min_by_key(|group| group.len()) {
+            return group[..count].to_vec();
         }
-        links.sort_by_key(|link| Reverse(link.len()));
-        let mut taken: Vec<u16> = links.into_iter().flatten().take(count).collect();
+        groups.sort_by_key(|group| Reverse(group.len()));
+        let mut taken: Vec<u16> = groups.into_iter().flatten().take(count).collect();
         taken.sort_unstable();
         taken
     }

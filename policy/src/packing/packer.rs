@@ -87,7 +87,7 @@ pub struct CachedScore {
     score: i32,
 }
 
-/// Sentinel score.
+/// The score of a node on which the request does not fit.
 const DOES_NOT_FIT: i32 = i32::MIN;
 
 impl CachedScore {
@@ -209,6 +209,7 @@ impl<R: PackingRule> BinPacker<R> {
         requests.iter().map(|request| place(request)).collect()
     }
 
+    /// Returns the row for `request`, adding one if needed.
     fn row_index(&mut self, request: &PackingRequest) -> usize {
         if let Some(&row) = self.row_by_request.get(request) {
             return row;
@@ -250,6 +251,7 @@ impl<R: PackingRule> BinPacker<R> {
         None
     }
 
+    /// Places all of a job's groups, or none.
     fn place_groups(
         &mut self,
         job: &Job,
@@ -271,6 +273,7 @@ impl<R: PackingRule> BinPacker<R> {
             let size = self.place_group(index, request, max_workers, filter, &mut packed, rng);
             if size < min_workers {
                 self.cluster.roll_back(savepoint);
+                // The failure applies to other jobs only if neither another group nor the filter caused it.
                 if groups.len() == 1 && self.allows_all(filter) {
                     let row = self.row_index(request);
                     self.rows[row].min_unplaceable = Some(size + 1);
@@ -350,7 +353,7 @@ impl<R: PackingRule> BinPacker<R> {
 
     /// Places this round's jobs again, largest first. If any no longer fits, the original placements stand.
     fn repack(&mut self, jobs: &mut [(&Job, PackedJob)], rng: &mut ChaCha8Rng) {
-        self.cluster.roll_back(0);
+        self.cluster.roll_back_all();
         for row in &mut self.rows {
             row.min_unplaceable = None;
         }
@@ -382,6 +385,7 @@ impl<R: PackingRule> BinPacker<R> {
         let allows_all = self.allows_all(filter);
         let row = &mut self.rows[row];
         let nodes = self.cluster.nodes();
+        // No node has version 0, so new entries are always scored.
         let stale = CachedScore {
             version: 0,
             score: 0,
@@ -463,6 +467,7 @@ impl<R: PackingRule> Policy for BinPacker<R> {
         let mut admitted = admitted.into_iter().peekable();
         let bundle = |job: &Arc<Job>| match admitted.next_if(|(next, _)| next.id == job.id) {
             Some((_, packed)) => start_at(job.id, packed, self.rule.name()),
+            // A job is rejected only if the search reached the end of the queue.
             None if is_complete && is_startable(job, view) => unplaced_bundle(job),
             None => ProposedBundle::start(job.id),
         };
@@ -526,6 +531,7 @@ fn start_at(job: JobId, packed: PackedJob, rule: &str) -> ProposedBundle {
     }
 }
 
+/// `start_now` applies only to a job's first attempt.
 fn is_now_or_never(job: &Job) -> bool {
     job.spec.start_now && job.epoch == Epoch(0)
 }
@@ -534,6 +540,7 @@ fn is_now_or_never(job: &Job) -> bool {
 fn unplaced_bundle(job: &Job) -> ProposedBundle {
     // With `within`, not every domain was tried, so the planner decides.
     if is_now_or_never(job) && job.spec.within().is_none() {
+        // The planner rejects a now-or-never job that is told to wait.
         return ProposedBundle {
             actions: vec![PolicyAction::Wait(job.id)],
             score: 0.0,

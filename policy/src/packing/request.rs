@@ -15,6 +15,7 @@ pub struct PackingRequest {
     pub millicpu: u32,
     /// Host memory.
     pub mem_bytes: u64,
+    /// Named, countable resources.
     pub counted: ResourceCounts,
     /// Number of GPU devices, used wholly or in part.
     pub gpus: u32,

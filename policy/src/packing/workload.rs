@@ -49,7 +49,7 @@ pub struct TypicalWorkload {
 }
 
 impl TypicalWorkload {
-    /// Collects the popular requests of `jobs`. Each group weighs its minimum worker count, up to 64.
+    /// Collects the popular requests of `jobs`. A group's weight is its minimum worker count, up to a cap.
     pub fn from_specs<'a>(jobs: impl Iterator<Item = &'a JobSpec>) -> Self {
         let mut counts: BTreeMap<TypicalTask, u64> = BTreeMap::new();
         for group in jobs.flat_map(|job| &job.groups) {
@@ -102,7 +102,7 @@ impl TypicalWorkload {
 #[derive(Clone, Debug, Default)]
 pub struct WorkloadSource {
     fixed: Option<TypicalWorkload>,
-    /// The next job id at the last refresh.
+    /// The next job id at the last refresh. Ids are sequential, so the difference counts submissions.
     refreshed_at_job: Option<u64>,
 }
 

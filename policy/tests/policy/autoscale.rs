@@ -16,6 +16,7 @@ struct AutoscaleFixture {
     policy: Box<dyn Policy>,
 }
 
+/// A node of the pool `p`, with one CPU and no GPUs.
 fn node(name: &str) -> NodeSpec {
     NodeSpec {
         millicpu: 1_000,
@@ -40,6 +41,7 @@ fn pool(nodes: u32) -> NodePool {
 }
 
 impl AutoscaleFixture {
+    /// The policy scans every 10 s, and removes nodes that have been idle for 30 s.
     fn new(nodes: u32) -> Self {
         let policy = crate::policy("autoscale:scan=10,idle=30+fifo");
         let mut cluster = TestCluster::new();
@@ -68,6 +70,7 @@ impl AutoscaleFixture {
     }
 }
 
+/// The size that the plan requests, or `None` if it has no decision for the pool.
 fn pool_size(plan: &Plan) -> Option<u32> {
     plan.pools.get("p").copied()
 }
@@ -86,6 +89,7 @@ fn pool_is_sized_at_scans_and_idle_node_removal_is_retried() {
     let expired = fixture.plan_at(135);
     assert_eq!(pool_size(&expired), Some(0));
     assert!(expired.keep_nodes.is_empty());
+    // The nodes still exist, so their removal is retried at the next scan.
     assert_eq!(expired.wake_ms, Some(145_000));
 }
 
@@ -140,11 +144,9 @@ fn consolidation_wakes_at_the_break_even_time() {
     cluster.report_checkpoint(jobs.into_iter().find(|job| *job != ended).unwrap());
     let early = round(&mut cluster);
     assert!(early.bundles.is_empty());
-    assert_eq!(
-        early.wake_ms,
-        Some(cluster.now_ms + 5_001),
-        "a start takes 5 s"
-    );
-    cluster.now_ms += 5_001;
+    // A move pays off just after the 5 s that a restart takes.
+    let break_even_ms = cluster.now_ms + 5_001;
+    assert_eq!(early.wake_ms, Some(break_even_ms));
+    cluster.now_ms = break_even_ms;
     assert_eq!(round(&mut cluster).bundles.len(), 1);
 }

@@ -20,7 +20,7 @@ use crate::lab;
 
 /// The limit on clusters per shard.
 const MAX_CLUSTERS: u32 = 10_000;
-/// The eviction count that each policy must exceed in each shard.
+/// Each policy must evict more jobs than this in each shard, or the test would prove little.
 const MIN_EVICTIONS: usize = 50;
 /// The policies that evict, used in rotation.
 const POLICIES: [&str; 9] = [
@@ -251,6 +251,7 @@ impl RandomCluster {
             self.end_job(*job, lab::SIGTERM_EXIT);
         }
 
+        // Only the preemptors may start, so that no other job takes the freed capacity.
         self.start_jobs(RemainingJobs::Skip);
         for start in evicting().flat_map(|bundle| &bundle.starts) {
             let job = &self.state.jobs[&start.job];

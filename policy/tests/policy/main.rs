@@ -16,7 +16,14 @@ mod script;
 mod scripts;
 
 use berth_fixtures as lab;
+use berth_planner::Planner;
 use berth_planner::policy::Policy;
+
+/// A planner that treats a cluster of any size as large, and so leaves slow work to background passes.
+fn large_cluster_planner() -> Planner {
+    let min_size = 0;
+    Planner::with_background_passes(min_size)
+}
 
 fn policy(name: &str) -> Box<dyn Policy> {
     berth_baselines::by_name(name).unwrap_or_else(|error| panic!("{error}"))

@@ -75,6 +75,7 @@ impl PackingFixture {
         let tasks = starts
             .filter(|start| start.job == job)
             .flat_map(|start| &start.placements);
+        // Node ids start at 1.
         tasks.map(|task| task.node.0 - 1).collect()
     }
 }
@@ -202,7 +203,7 @@ fn random_is_uniform_over_feasible_nodes_and_deterministic() {
         counts[start.placements[0].node.0 as usize - 1] += 1;
     }
     assert_eq!(counts[3], 0, "the last node is too small");
-    // Three equal shares of 400 draws; 9 standard deviations of 9.4.
+    // Each of three nodes expects 133 of the 400 draws. The bounds are about nine standard deviations (9.4) away.
     assert!(
         counts[..3].iter().all(|&n| (50..220).contains(&n)),
         "{counts:?}"
@@ -262,6 +263,7 @@ fn start_now_job_is_rejected_without_capacity() {
 fn whole_gpus_come_from_one_nvlink_group_if_that_holds_them() {
     let mut fixture = PackingFixture::new(&[(8, 64)]);
     let mut policy = packer(BestFit);
+    // GPUs 0 to 3 and 4 to 7 are linked. This job breaks up the first group.
     fixture.place(&mut *policy, job(1_000, 1));
     let id = fixture.submit(job(4_000, 1)).unwrap();
     fixture.run_round(&mut *policy);
@@ -271,10 +273,12 @@ fn whole_gpus_come_from_one_nvlink_group_if_that_holds_them() {
     assert_eq!(gpus, [4, 5, 6, 7]);
 }
 
+/// A random change to the cluster. `nth` picks a running job or a node, modulo their number.
 #[derive(Clone, Debug)]
 enum ClusterOp {
     Submit {
         workers: u32,
+        /// An index into the test's list of GPU requests.
         size: usize,
         cpus: u32,
         start_now: bool,
@@ -364,6 +368,7 @@ proptest! {
                     let milligpu = [0, 300, 500, 1_000, 1_000, 2_000, 4_000][size];
                     let mut spec = gang(workers, milligpu, cpus);
                     spec.start_now = start_now;
+                    // Give some jobs a GPU model, in a different case from the nodes'.
                     if milligpu > 0 && cpus == 0 {
                         spec.groups[0].resources.gpu_types = vec!["T4".to_owned()];
                     }
@@ -392,6 +397,7 @@ proptest! {
                     let placed = proposal.bundles.iter().filter(|bundle| {
                         matches!(&bundle.actions[..], [PolicyAction::Start { slots: Some(_), .. }])
                     });
+                    // A backfill reservation may hold back a job that the policy has placed.
                     if plan.reservation.is_none() {
                         prop_assert!(plan.stats.starts >= placed.count(), "a placed job did not start");
                     }

@@ -30,7 +30,7 @@ pub(crate) enum CallPurpose {
     Read(JobId, ObservedProgress),
     /// Lists jobs. None may appear twice.
     List,
-    /// Any other read.
+    /// Any other call, whose response needs no particular check.
     Look,
     /// A call that records a step.
     Step,

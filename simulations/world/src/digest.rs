@@ -56,6 +56,7 @@ impl Hasher for StableHasher {
         self.add_word(u64::from_le_bytes(rest) ^ ((tail.len() as u64) << 56));
     }
 
+    // The default methods for integers depend on the machine's byte order and word size.
     fn write_u8(&mut self, value: u8) {
         self.add_word(u64::from(value));
     }

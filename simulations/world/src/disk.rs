@@ -152,6 +152,7 @@ mod tests {
     use super::{DiskSpeed, SimDisk};
     use crate::rng::SimRng;
 
+    /// The batch's term equals its number, so that the recovered term shows which batches are durable.
     fn batch(number: u64) -> PersistBatch {
         let hard_state = HardState {
             term: number,
@@ -203,6 +204,6 @@ mod tests {
             assert_eq!(term as usize + lost, 3);
             kept.insert(term);
         }
-        assert_eq!(kept.len(), 4, "every prefix happens");
+        assert_eq!(kept.len(), 4, "every prefix of 0 to 3 batches occurs");
     }
 }

@@ -44,6 +44,7 @@ pub(crate) struct SimLogLine {
     pub(crate) actor: Actor,
     /// The message. Each `{}` is replaced by the next of `numbers`.
     pub(crate) template: &'static str,
+    /// Padded with zeros. The fixed size saves an allocation for each line.
     pub(crate) numbers: [u64; 4],
     /// Free-form detail. May be empty.
     pub(crate) text: Arc<str>,

@@ -1,4 +1,6 @@
 //! A policy that proposes random actions, to test that the planner and the replicated state reject the invalid ones.
+//!
+//! The bounds on ids and sizes are arbitrary, but small enough that some actions happen to be valid.
 
 use berth_planner::policy::{
     BackfillMode, ClusterSnapshot, Policy, PolicyAction, Proposal, ProposedBundle,

@@ -33,12 +33,14 @@ type GuaranteeResult = Result<(), String>;
 /// # Errors
 /// Describes the first guarantee that the plan violates.
 pub fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
+    // The guarantees apply only once all masters support them.
     if !view.state.has_guarantees() {
         return Ok(());
     }
     if plan.bundles.is_empty() {
         return check_progress(view, plan);
     }
+    // A plan's moves between queues take effect before its bundles.
     let moved;
     let view = if plan.queue_moves.is_empty() {
         view
@@ -60,6 +62,7 @@ fn check_progress(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
     let Some(wake_ms) = plan.wake_ms.filter(|ms| *ms < view.now_ms + MIN_IDLE_MS) else {
         return Ok(());
     };
+    // A back-off, a resize, a node reservation or the start of a new budget day may be due at any moment.
     let is_timer = state.jobs.values().any(|job| job.not_before_ms == wake_ms)
         || !state.resizable.is_empty()
         || !state.node_reservations.is_empty()
@@ -108,6 +111,7 @@ fn is_left_waiting(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> bool {
         && all_starts(plan).all(|start| start.job != job.id)
 }
 
+/// True if any limit, budget or suspension applies to the job, whether or not it is what holds the job back.
 fn may_wait_for_limit(view: &ClusterSnapshot, job: &Job) -> bool {
     let state = &view.state;
     let has_user_limits = state
@@ -154,5 +158,6 @@ fn fits(capacity: &ClusterCapacity, job: &Job) -> bool {
     let id = shapes.intern(&job.spec, capacity);
     let shape = shapes.get(id);
     let sizes = shape.min_sizes();
-    place(capacity, shape, &sizes, BackfillMask::ALL, &mut 0).is_some()
+    let mut node_checks = 0;
+    place(capacity, shape, &sizes, BackfillMask::ALL, &mut node_checks).is_some()
 }

@@ -1,5 +1,5 @@
 //! A fake of the parts of Kubernetes that a bridge can observe: versioned objects with a watch log, a gang controller,
-//! and kubelets that use DRA.
+//! and kubelets that use Dynamic Resource Allocation (DRA).
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,7 @@ pub(crate) struct SimPodGang {
     pub(crate) has_launcher: bool,
     pub(crate) created_ms: u64,
     pub(crate) work_left_ms: u64,
+    /// How long only part of the gang has been running.
     pub(crate) waited_ms: u64,
     pub(crate) is_done: bool,
 }
@@ -48,6 +49,7 @@ pub(crate) fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Merges objects recursively. Any other value in `patch` replaces the old one.
 fn merge(object: &mut Value, patch: &Value) {
     if let Some(fields) = patch.as_object() {
         for (key, value) in fields {
@@ -82,6 +84,7 @@ impl FakeKubernetes {
         }
     }
 
+    /// Adds a ready node, with the resource slice and device class that advertise its GPUs.
     pub(crate) fn add_node(&mut self, node: &NodeSpec) {
         let settings = BridgeSettings::default();
         let status = json!({
@@ -131,6 +134,7 @@ impl FakeKubernetes {
             self.patch(kind, name, &body);
             return CallOutcome::Done;
         };
+        // As in the real API server, a write that names an outdated version fails.
         let mut versions = ["metadata", "preconditions"]
             .iter()
             .filter_map(|key| body[key].get("resourceVersion"));
@@ -174,7 +178,7 @@ impl FakeKubernetes {
             .collect()
     }
 
-    /// Creates the next pod of a gang that already has `pods`.
+    /// Creates the next pod of a gang that already has `pods`. A launcher is created only once all workers run.
     fn add_pod(&mut self, index: usize, group: &str, pods: &[LivePod]) {
         let SimPodGang {
             namespace,
@@ -204,6 +208,7 @@ impl FakeKubernetes {
             self.patch(ObjectKind::JobSet, group, &job_set);
         }
         let pod = json!({ "metadata": { "namespace": namespace, "labels": labels }, "spec": spec });
+        // The log only grows, so its length makes the name unique.
         let name = format!("pod-{}", self.watch_log.len());
         self.patch(ObjectKind::Pod, &name, &pod);
     }
@@ -257,7 +262,10 @@ impl FakeKubernetes {
                 }
             }
         }
+        self.remove_orphaned_claims();
+    }
 
+    fn remove_orphaned_claims(&mut self) {
         let orphans = self.list(ObjectKind::Claim).filter(|(_, claim)| {
             let owner = str_or_empty(&claim["metadata"]["ownerReferences"][0]["uid"]);
             !self.objects.contains_key(&(ObjectKind::Pod, owner.into()))

@@ -181,7 +181,7 @@ pub struct SeedOptions {
     /// If not 0, adds two jobs with this many workers: one with a GPU per worker (and machines to run it), and one so
     /// light that a single machine may hold all its workers.
     pub gang: u32,
-    /// How long faults are injected.
+    /// How long faults are injected. The cluster is then healed, and must finish all jobs.
     pub safety_ms: u64,
     /// Length of a Raft tick.
     pub tick_ms: u64,
@@ -206,8 +206,10 @@ pub struct SeedOptions {
 }
 
 impl SeedOptions {
+    /// Draws a seed's options. Reordering the draws would change what every seed means.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, 1);
+        // Repeating a choice makes it more likely. Chances are in thousandths.
         let masters = one_of(&mut rng, &[1, 3, 3, 3, 5]);
         let fault_free = rng.chance(100);
         let mut options = Self {
@@ -258,7 +260,7 @@ impl SeedOptions {
     }
 }
 
-/// Few seeds have a large gang, since one takes as long as dozens of others.
+/// One arbitrary seed in 250 has a large gang, since such a run takes as long as dozens of others.
 fn large_gang_size(seed: u64) -> u32 {
     match seed % 250 {
         199 => 1_024,
@@ -328,6 +330,7 @@ fn draw_faults(rng: &mut SimRng, masters: usize) -> Vec<(FaultKind, u64)> {
     ];
     let mut chosen = Vec::new();
     for kind in FaultKind::ALL {
+        // `from_seed` draws the kinds from `WrongClock` on.
         let is_drawn_later = kind >= FaultKind::WrongClock;
         let needs_more_masters = masters == 1 && multi_master_only.contains(&kind);
         if is_drawn_later || needs_more_masters {
@@ -365,7 +368,12 @@ mod tests {
                 "{kind} is on in {enabled} of 200 seeds"
             );
         }
+    }
+
+    #[test]
+    fn same_seed_gives_the_same_options() {
+        let first = SeedOptions::from_seed(7);
         let again = SeedOptions::from_seed(7);
-        assert_eq!(format!("{again:?}"), format!("{:?}", drawn[7]));
+        assert_eq!(format!("{again:?}"), format!("{first:?}"));
     }
 }

@@ -51,9 +51,9 @@ pub struct ChaosJobCounts {
     pub spawned: u64,
     /// Attempts beyond each job's first.
     pub restarts: u64,
-    /// Generations beyond each attempt's first.
+    /// Changes of an attempt's workers without a restart.
     pub regroups: u64,
-    /// Steps that ran to their own end although a connection broke meanwhile.
+    /// `srun` steps that ran to their own end although a connection broke meanwhile.
     pub resumed_steps: u64,
 }
 

@@ -43,7 +43,7 @@ impl SimRng {
         usize::try_from(self.between(0, last)).expect("the index is at most `len`")
     }
 
-    /// True in `per_mille` of 1000 cases.
+    /// True in `per_mille` of 1000 cases. A chance of 0 draws nothing, and so leaves the stream unchanged.
     pub(crate) fn chance(&mut self, per_mille: u32) -> bool {
         per_mille > 0 && self.between(0, 999) < u64::from(per_mille)
     }
@@ -70,15 +70,24 @@ mod tests {
     use super::SimRng;
 
     #[test]
-    fn ranges_are_inclusive_and_streams_differ() {
+    fn ranges_are_inclusive() {
         let mut rng = SimRng::new(7, 1);
         let drawn: Vec<u64> = (0..200).map(|_| rng.between(3, 5)).collect();
         for value in 3..=5 {
             assert!(drawn.contains(&value));
         }
         assert!(drawn.iter().all(|d| (3..=5).contains(d)));
+    }
+
+    #[test]
+    fn streams_are_distinct_and_repeatable() {
         assert_ne!(SimRng::new(7, 1).bits(), SimRng::new(7, 2).bits());
         assert_eq!(SimRng::new(7, 1).bits(), SimRng::new(7, 1).bits());
+    }
+
+    #[test]
+    fn extreme_chances_are_certain() {
+        let mut rng = SimRng::new(7, 1);
         assert!(!rng.chance(0) && rng.chance(1000));
     }
 }

@@ -53,7 +53,7 @@ pub(crate) struct AgentStream {
     pub(crate) registered_since_ms: Option<u64>,
 }
 
-/// All streams that are open at one end at least.
+/// All streams with at least one open end.
 #[derive(Debug, Default)]
 pub(crate) struct AgentStreams {
     /// Streams by session number.

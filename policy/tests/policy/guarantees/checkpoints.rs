@@ -1,4 +1,6 @@
 //! Tests that automatic resizes and warm starts change no job's outcome and lose no work.
+//!
+//! A failure is "charged" if it counts against the job's `max_restarts`.
 
 use berth_state::apply::CommandResult;
 use berth_state::{Command, Node, outcome_class};
@@ -8,6 +10,10 @@ use berth_types::{
 
 use super::{HOUR, MINUTE, PolicyHarness, SETTLE_MS, policies};
 
+/// Short enough that a checkpoint just reported still counts as fresh.
+const MOMENT_MS: u64 = 100;
+
+/// Lets the job grow to four workers on idle GPUs, and watches for its checkpoint file.
 fn enable_borrowing(spec: &mut JobSpec) {
     spec.groups[0].max_workers = 4;
     spec.borrow = Some(true);
@@ -32,6 +38,7 @@ fn job_beside_idle_gpus(
     (harness, job)
 }
 
+/// Lets a checkpoint request time out. From then on, the job is known to checkpoint only on its own schedule.
 fn miss_checkpoint_request(harness: &mut PolicyHarness, job: JobId) {
     harness.round();
     let epoch = harness.cluster.state.jobs[&job].epoch;
@@ -49,6 +56,7 @@ fn worker_range_without_borrow_never_resizes() {
             job_beside_idle_gpus(policy, |spec| spec.groups[0].max_workers = 4);
         harness.advance(HOUR);
         assert!(harness.is_undisturbed(job));
+        // Even a restart keeps the size.
         harness.cluster.report_exit(job, 1);
         harness.advance(HOUR);
         assert_eq!(harness.worker_count(job), 1);
@@ -63,14 +71,15 @@ fn self_checkpointing_job_resizes_right_after_a_checkpoint() {
         harness.advance(HOUR);
         assert!(harness.is_undisturbed(job) && harness.cluster.state.nominations.is_empty());
         harness.cluster.report_checkpoint(job);
-        harness.advance(100);
+        harness.advance(MOMENT_MS);
         assert_eq!(harness.worker_count(job), 4);
 
+        // Shrinking for another job also waits for a checkpoint.
         let waiting = harness.submit(2, |_| {});
         harness.advance(HOUR);
         assert_eq!(harness.worker_count(job), 4);
         harness.cluster.report_checkpoint(job);
-        harness.advance(100);
+        harness.advance(MOMENT_MS);
         assert!(harness.is_running(waiting) && harness.is_running(job));
     }
 }
@@ -95,6 +104,7 @@ fn borrowers_return_gpus_at_their_own_checkpoints() {
     let borrowers = [(); 2].map(|()| {
         harness.start(1, |spec| {
             enable_borrowing(spec);
+            // Without a grace period, the job is never asked to checkpoint.
             spec.checkpoint.grace_ms = Some(0);
         })
     });
@@ -103,7 +113,7 @@ fn borrowers_return_gpus_at_their_own_checkpoints() {
         harness.advance(HOUR);
         assert_eq!(harness.worker_count(job), 4);
         harness.cluster.report_checkpoint(job);
-        harness.advance(100);
+        harness.advance(MOMENT_MS);
     }
     assert!(harness.is_running(waiting));
 }
@@ -113,7 +123,7 @@ fn job_that_finishes_during_a_checkpoint_request_completes() {
     let (mut harness, job) = job_beside_idle_gpus("learned", enable_borrowing);
     assert_eq!(harness.round().stats.evictions, 1);
     harness.cluster.report_exit(job, 0);
-    // Completed, failed, cancelled, timed out.
+    // Completed, failed, cancelled, timed out. The other completed job is the one that freed the GPUs.
     assert_eq!(harness.cluster.state.finished_by_class, [2, 0, 0, 0]);
 }
 
@@ -155,6 +165,7 @@ fn job_runs_only_at_its_listed_sizes() {
         });
         harness.advance(MINUTE);
         assert_eq!(harness.worker_count(job), 4);
+        // Three GPUs remain, but 3 is not a listed size.
         harness.start(1, |_| {});
         harness.advance(HOUR);
         assert_eq!(harness.worker_count(job), 2);
@@ -194,6 +205,7 @@ fn checkpoint_already_in_progress_does_not_satisfy_a_request() {
 #[test]
 fn standbys_are_opt_in_on_real_gpus_and_disabled_by_one_uncharged_failure() {
     let mut harness = PolicyHarness::new("fifo", &[4]);
+    // A standby is a process that imports a job's libraries in advance, for a warm start.
     let [plain, job] = [None, Some(true)].map(|standby| {
         harness.start(2, |spec| {
             spec.restart.standby = standby;
@@ -210,6 +222,7 @@ fn standbys_are_opt_in_on_real_gpus_and_disabled_by_one_uncharged_failure() {
         assert!(state.jobs[&job].may_start_warm(&node));
     }
 
+    // The first failed warm start disables standbys. Only the second fails the job.
     let failed = |_| {
         TaskInventory::Ended(TaskExit {
             reason: TaskExit::WARM_START.to_owned(),

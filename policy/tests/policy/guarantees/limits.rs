@@ -1,4 +1,5 @@
-//! Tests that a higher-priority job reserves all that it needs of nodes and limits, and no more.
+//! Tests of queue and user limits: a waiting job reserves all that it needs of nodes and limits, and no more. Also
+//! covers fair share between queues.
 
 use berth_types::{JobSpec, QueueChange};
 
@@ -24,6 +25,7 @@ fn last_job_slot_of_a_user_is_held_for_the_higher_priority() {
             spec.user = "other".into();
         });
         let urgent = harness.submit(1, on_node("n0", 9));
+        // This job fits on n1, but would take the user's only job slot.
         harness.submit(1, |_| {});
         harness.advance(MINUTE);
         harness.cluster.report_exit(first, 0);
@@ -45,6 +47,7 @@ fn only_short_jobs_backfill_past_a_job_blocked_by_a_limit() {
             harness.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
             harness.submit(4, |spec| spec.priority = 9);
             let long = harness.submit(1, |spec| spec.user = "other".into());
+            // These end long before the first job does, so they cannot delay the blocked one.
             for _ in 0..2 {
                 harness.start(1, |spec| spec.time_limit_ms = HOUR);
             }
@@ -65,6 +68,7 @@ fn sweep_reserves_no_more_than_can_run_at_once() {
         for _ in 0..50 {
             harness.submit(2, on_node("n0", 9));
         }
+        // Only one of the 50 can run at a time, so the limit still has room for these, which `start` asserts.
         harness.start(2, on_node("n1", 0));
         harness.start(1, |spec| spec.time_limit_ms = HOUR);
     }
@@ -96,6 +100,7 @@ fn later_jobs_consume_a_limit_only_until_the_maximum_delay() {
         let first = harness.start(1, on_node("n1", 0));
         let large = harness.submit(2, on_node("n0", 0));
         let second = harness.start(1, on_node("n1", 0));
+        // After the default maximum delay, no further job may overtake the large one.
         harness.advance(2 * HOUR);
         harness.submit(1, on_node("n1", 0));
         for job in [first, second] {
@@ -113,6 +118,7 @@ fn unreserved_part_of_a_node_stays_usable() {
         harness.set_queue("default", |queue| queue.user_limit_milligpu = Some(4_000));
         let first = harness.start(2, |spec| spec.time_limit_ms = 10 * HOUR);
         let urgent = harness.submit(4, |spec| spec.priority = 9);
+        // The urgent job waits for its user's limit. Two more GPUs can be spared, but not another three.
         harness.start(2, |spec| spec.user = "other".into());
         harness.submit(3, |spec| spec.user = "third".into());
         harness.advance(MINUTE);
@@ -134,7 +140,7 @@ fn fair_share_between_queues_counts_the_first_minutes_of_usage() {
         let next = harness.submit(1, |spec| spec.queue = "b".into());
         harness.cluster.now_ms += MINUTE;
         harness.cluster.report_exit(first, 0);
-        harness.advance(0);
+        harness.schedule_now();
         assert!(harness.is_running(next));
     }
 }

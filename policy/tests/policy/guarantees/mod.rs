@@ -93,11 +93,11 @@ impl PolicyHarness {
         self.cluster.submit(spec).expect("the job is valid")
     }
 
-    /// Submits a gang, and asserts that it starts.
+    /// Submits a gang, advances the clock by `SETTLE_MS`, and asserts that the gang has started.
     fn start(&mut self, workers: u32, configure: impl FnOnce(&mut JobSpec)) -> JobId {
         let job = self.submit(workers, configure);
         self.advance(SETTLE_MS);
-        assert!(self.is_running(job), "job {job} does not start");
+        assert!(self.is_running(job), "job {job} did not start");
         job
     }
 
@@ -120,6 +120,7 @@ impl PolicyHarness {
         }
     }
 
+    /// Plans and applies one round, and reports all placed jobs as running.
     fn round(&mut self) -> Plan {
         self.rounds += 1;
         let view = ClusterSnapshot {
@@ -136,9 +137,13 @@ impl PolicyHarness {
         plan
     }
 
-    /// Advances the clock, runs a round, lets evicted jobs checkpoint and exit, and runs another round.
     fn advance(&mut self, ms: u64) {
         self.cluster.now_ms += ms;
+        self.schedule_now();
+    }
+
+    /// Runs a round, lets evicted jobs checkpoint and exit, and runs another round.
+    fn schedule_now(&mut self) {
         self.round();
         self.cluster.finish_evictions();
         self.round();

@@ -104,14 +104,14 @@ fn unschedulable_job_blocks_no_others_and_is_explained() {
 #[test]
 fn strict_backfill_bounds_the_delay_from_a_stream_of_small_jobs() {
     for policy in policies() {
+        // The small jobs compete for GPUs as the same user, then as another user, and then for the queue's limit.
         for (gpus, limit, user) in [(2, None, "ann"), (2, None, "bo"), (8, Some(2_000), "ann")] {
             let mut harness = without_preemption(policy, &[gpus]);
             harness.set_queue("default", |queue| queue.limit_milligpu = limit);
             harness.set_limits(|limits| limits.strict_backfill = Some(true));
             harness.start(1, |_| {});
             let large = harness.submit(2, user_job("ann", 40 * HOUR));
-            // Allow two hours past the FIFO start time, plus the half hours that the two jobs running by then still
-            // take.
+            // Seven half hours cover the maximum delay of two hours, plus the time that the jobs running by then take.
             for _ in 0..7 {
                 if harness.is_running(large) {
                     break;
@@ -143,6 +143,7 @@ fn users_alternate_regardless_of_their_estimates() {
             harness.submit(1, user_job("cy", 10 * HOUR));
         }
         let mut users = Vec::new();
+        // The first job is half as long as the rest, so that the lead in usage changes after every job.
         for minutes in [10, 20, 20, 20, 20, 20] {
             harness.advance(SETTLE_MS);
             let running = harness.cluster.state.active_jobs().next();
@@ -166,6 +167,7 @@ fn estimates_are_trusted_by_past_accuracy_without_fair_share() {
             harness.cluster.report_exit(job, 0);
         }
         harness.submit(1, user_job("cy", 10 * MINUTE));
+        // The name is new, so only the user's record can speak for or against the estimate.
         let renamed = harness.submit(1, |spec| {
             user_job("bo", MINUTE)(spec);
             "other".clone_into(&mut spec.name);
@@ -187,6 +189,7 @@ fn jobs_start_in_the_displayed_order() {
         harness.cluster.now_ms += MINUTE;
         let order = harness.round().order.expect("the queue order is due");
         let shown = Vec::from_iter(order.pending_jobs(&harness.cluster.state));
+        // The order must differ from that of submission, or the test would prove nothing.
         assert!(shown.len() == 5 && !shown.is_sorted());
         for job in shown {
             let state = &harness.cluster.state;
@@ -200,7 +203,7 @@ fn jobs_start_in_the_displayed_order() {
     }
 }
 
-/// More jobs fit than one plan can start, but their GPUs are held for a gang.
+/// More jobs fit (520) than one plan can start (512), but their GPUs are held for a gang.
 #[test]
 fn round_without_starts_requests_no_immediate_rerun() {
     let mut harness = PolicyHarness::new("learned", &[8; 66]);

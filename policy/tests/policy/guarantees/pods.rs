@@ -1,4 +1,4 @@
-//! Tests of gangs of Kubernetes pods, whose ends are reported by a bridge.
+//! Tests of preemption and outcomes for gangs of Kubernetes pods. The tests report pod changes in place of the bridge.
 
 use berth_state::{Command, outcome_class};
 use berth_types::pods::{
@@ -41,6 +41,7 @@ impl PolicyHarness {
         self.submit_pods_with(names, |spec| spec.priority = priority)
     }
 
+    /// Submits a gang, runs a round, and reports its pods as running.
     pub(super) fn submit_pods_with(
         &mut self,
         names: &[&str],
@@ -90,6 +91,8 @@ impl PolicyHarness {
         });
     }
 
+    /// Submits a job of priority 5, and asserts that it has been promised a victim's GPU. `is_native` makes it a plain
+    /// Berth job instead of a pod.
     fn submit_preemptor(&mut self, is_native: bool) -> JobId {
         let job = if is_native {
             self.submit(1, |spec| {
@@ -104,6 +107,7 @@ impl PolicyHarness {
         job
     }
 
+    /// Asks to withdraw the job's eviction, and returns whether the job keeps running.
     fn try_resume(&mut self, job: JobId) -> bool {
         let stops = vec![PodStop {
             job,
@@ -162,6 +166,7 @@ fn preemptor_respects_a_backfill_reservation() {
         harness.submit_pods(&["victim"], 0);
         let gang = harness.submit_pods(&["c", "d"], 0);
         let urgent = harness.submit_preemptor(is_native);
+        // The victim never leaves, and the other nodes are reserved for the gang as they become free.
         harness.report_pod(first, 0, PodTransition::Exited(0));
         assert!(!harness.is_placed_soon(urgent));
         harness.report_pod(second, 0, PodTransition::Exited(0));
@@ -183,7 +188,7 @@ fn victim_resumes_once_its_preemptor_starts_elsewhere() {
 }
 
 #[test]
-fn workload_outcome_matches_its_owner() {
+fn job_outcome_follows_from_how_its_pods_ended() {
     use PodTransition::{Aborted, Dismissed, Exited, Left};
     for (steps, outcome) in [
         ([Exited(0), Aborted], FinalOutcome::Cancelled),
@@ -204,7 +209,7 @@ fn workload_outcome_matches_its_owner() {
 }
 
 #[test]
-fn why_names_only_the_nodes_that_still_have_pods() {
+fn explanation_names_only_the_nodes_that_still_have_pods() {
     let mut harness = PolicyHarness::with_kubelets(&[1, 1]);
     let job = harness.submit_pods(&["a", "b"], 0);
     harness.report_pod(job, 0, PodTransition::Dismissed);

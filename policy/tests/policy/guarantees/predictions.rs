@@ -9,6 +9,9 @@ use berth_types::cluster_version::RELEASE_0_5;
 use super::order::{user_job, without_preemption};
 use super::{HOUR, MINUTE, PolicyHarness, policies};
 
+/// The `expected_ms` of a job whose user gave no estimate.
+const NO_ESTIMATE: u64 = 0;
+
 impl PolicyHarness {
     fn run_to_completion(&mut self, user: &str, expected_ms: u64, ran_ms: u64) {
         let job = self.submit(1, user_job(user, expected_ms));
@@ -21,6 +24,7 @@ impl PolicyHarness {
     fn submit_blocked_gang(&mut self) -> JobId {
         self.start(1, user_job("ann", 5 * HOUR));
         let gang = self.submit(4, user_job("bo", HOUR));
+        // Record that FIFO would start the gang now. Its maximum delay counts from here.
         self.cluster.commit(Command::RecordTurns(vec![gang]));
         self.advance(3 * HOUR);
         gang
@@ -30,6 +34,7 @@ impl PolicyHarness {
 #[test]
 fn short_estimate_backfills_past_an_overdue_gang_unless_strict() {
     for policy in ["learned", "fifo", "fifo:backfill=greedy", "sjf"] {
+        // Strict backfill is the default only in clusters that were created before release 0.5.
         for (initial_version, strict, backfills) in [
             (RELEASE_0_5, None, true),
             (RELEASE_0_5, Some(true), false),
@@ -40,7 +45,8 @@ fn short_estimate_backfills_past_an_overdue_gang_unless_strict() {
             harness.cluster.state.initial_version = initial_version;
             harness.set_limits(|limits| limits.strict_backfill = strict);
             harness.submit_blocked_gang();
-            let jobs = [9 * HOUR, 0, 5_000, 5_000].map(|ms| harness.submit(1, user_job("cy", ms)));
+            let estimates_ms = [9 * HOUR, NO_ESTIMATE, 5_000, 5_000];
+            let jobs = estimates_ms.map(|ms| harness.submit(1, user_job("cy", ms)));
             harness.round();
             assert_eq!(
                 jobs.map(|job| harness.is_running(job)),
@@ -57,6 +63,7 @@ fn overrunning_users_estimates_stay_discounted_after_failover() {
         for _ in 0..3 {
             harness.run_to_completion("cy", MINUTE, 12 * HOUR);
         }
+        // A new leader starts with a fresh policy and planner.
         harness.policy = crate::policy(policy);
         harness.planner = Planner::new();
         harness.submit_blocked_gang();
@@ -70,11 +77,11 @@ fn overrunning_users_estimates_stay_discounted_after_failover() {
 fn past_runtimes_replace_a_missing_estimate() {
     let mut harness = without_preemption("learned", &[1; 4]);
     for _ in 0..5 {
-        harness.run_to_completion("cy", 0, MINUTE);
-        harness.run_to_completion("di", 0, 30 * HOUR);
+        harness.run_to_completion("cy", NO_ESTIMATE, MINUTE);
+        harness.run_to_completion("di", NO_ESTIMATE, 30 * HOUR);
     }
     harness.submit_blocked_gang();
-    let jobs = ["di", "cy"].map(|user| harness.submit(1, user_job(user, 0)));
+    let jobs = ["di", "cy"].map(|user| harness.submit(1, user_job(user, NO_ESTIMATE)));
     harness.round();
     assert_eq!(jobs.map(|job| harness.is_running(job)), [false, true]);
 }
@@ -102,8 +109,9 @@ fn backfill_window_closes_after_36_maximum_delays() {
     let mut harness = without_preemption("fifo", &[1; 4]);
     let gang = harness.submit_blocked_gang();
     for hour in 0..80 {
-        let job = harness.submit(1, user_job("cy", 0));
+        let job = harness.submit(1, user_job("cy", NO_ESTIMATE));
         let cluster = &mut harness.cluster;
+        // The predictions favour backfill as much as they can: running jobs take a year, and the new one 1 ms.
         let end_ms = cluster.now_ms + 9_000 * HOUR;
         let ends = cluster.state.active.iter().map(|id| (end_ms, *id));
         let proposal = Proposal {
@@ -133,15 +141,15 @@ fn backfill_window_closes_after_36_maximum_delays() {
 
 #[test]
 fn policy_can_expedite_only_users_within_their_share() {
-    // `expedited` and `first` are indices into `users`.
+    // `expedited` and `first` are indices into `users`. Ann has used the least, and only Cy more than an equal share.
     for (expedited, strict, first) in [(1, None, 1), (2, None, 0), (1, Some(true), 0)] {
         let mut harness = without_preemption("fifo", &[1]);
         harness.set_limits(|limits| limits.strict_fair_share = strict);
         let users = [("ann", 1), ("bo", 2), ("cy", 9)];
         for (user, hours) in users {
-            harness.run_to_completion(user, 0, hours * HOUR);
+            harness.run_to_completion(user, NO_ESTIMATE, hours * HOUR);
         }
-        let jobs = users.map(|(user, _)| harness.submit(1, user_job(user, 0)));
+        let jobs = users.map(|(user, _)| harness.submit(1, user_job(user, NO_ESTIMATE)));
         let proposal = Proposal {
             remaining: RemainingJobs::InQueueOrder,
             expedited: [(jobs[expedited], 0)].into(),
@@ -154,6 +162,8 @@ fn policy_can_expedite_only_users_within_their_share() {
 
 #[test]
 fn start_estimate_uses_similar_jobs_or_the_time_limit() {
+    // Short smoke tests say nothing about a job with another name, so only its own limit counts (0 is none). Just under
+    // 48 hours rounds down to 47.
     for (smoke_limit_ms, limit_ms, hours) in [
         (5 * MINUTE, 48 * HOUR, Some(47)),
         (0, 48 * HOUR, Some(47)),

@@ -10,7 +10,7 @@ use super::{HOUR, MINUTE, PolicyHarness, SETTLE_MS, policies};
 
 const PREEMPTING_POLICIES: [&str; 4] = ["learned", "fifo:preempt=yes,patience=0", "las", "flow"];
 
-/// Whether a long job with a checkpoint is preempted for a short one.
+/// Whether a long job is preempted for a short one, after six hours and a checkpoint. The functions edit their specs.
 fn is_preempted(
     harness: &mut PolicyHarness,
     long: fn(&mut JobSpec),
@@ -43,6 +43,7 @@ fn non_restartable_job_is_never_preempted_for_a_shorter_one() {
     let preempts = |policy: &str, long: fn(&mut JobSpec)| {
         is_preempted(&mut PolicyHarness::new(policy, &[1]), long, |_| {})
     };
+    // As a control, a restartable job is preempted.
     for policy in ["learned", "las", "srtf:preempt=yes", "flow"] {
         assert!(preempts(policy, |_| {}));
     }
@@ -53,7 +54,7 @@ fn non_restartable_job_is_never_preempted_for_a_shorter_one() {
 }
 
 #[test]
-fn priority_preempts_only_in_its_queue_after_the_minimum_run_time() {
+fn priority_preempts_only_after_the_minimum_run_time() {
     for policy in PREEMPTING_POLICIES {
         for (hours, is_stopped) in [(5, true), (7, false)] {
             let mut harness = PolicyHarness::new(policy, &[1]);
@@ -64,6 +65,10 @@ fn priority_preempts_only_in_its_queue_after_the_minimum_run_time() {
             );
         }
     }
+}
+
+#[test]
+fn priority_never_preempts_in_another_queue() {
     for policy in policies() {
         let mut harness = PolicyHarness::new(policy, &[1]);
         harness.set_queue("other", |queue| queue.weight = Some(1));
@@ -142,6 +147,7 @@ fn node_held_for_a_higher_priority_does_not_block_preemption_elsewhere() {
             panic!("{policy}: {plan:?}")
         };
         assert_eq!(bundle.starts[0].job, urgent);
+        // The first node is held for the job that does not preempt.
         assert_eq!(bundle.evictions[0].job, low[1]);
     }
 }

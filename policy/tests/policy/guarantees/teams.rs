@@ -1,4 +1,4 @@
-//! Tests of the guarantees in `docs/operate/teams.md`, under every policy.
+//! Tests of the guarantees in `docs/operate/teams.md`, under every policy. Reasons such as `AssocGrpGRES` are Slurm's.
 
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use berth_types::{
 use super::{HOUR, PolicyHarness, SETTLE_MS, policies};
 use crate::lab;
 
+/// `count` whole units of a resource that is measured in thousandths.
 fn amounts(resource: &str, count: u64) -> ResourceAmounts {
     ResourceAmounts::from([(resource.to_owned(), 1_000 * count)])
 }
@@ -28,7 +29,7 @@ fn in_team(names: &str) -> impl Fn(&mut JobSpec) {
 }
 
 impl PolicyHarness {
-    /// Creates the top-level teams `ads` and `research`, with `vision` and `speech` under `research`.
+    /// Creates the top-level teams `ads` and `research`, with `vision` and `speech` under `research`, and three QOS.
     fn with_teams(policy: &str, nodes: &[u16]) -> Self {
         let mut harness = Self::new(policy, nodes);
         harness.configure(|config| {
@@ -131,9 +132,11 @@ fn unused_quota_goes_to_siblings_first_and_is_reclaimed() {
         let mut harness = PolicyHarness::with_teams(policy, &[8]);
         harness.set_team("vision", |team| team.quota = amounts("gpus", 4));
         let borrowers = [(); 2].map(|()| harness.start(4, in_team("ads")));
+        // A sibling team may take vision's four unused GPUs from outsiders, but no more.
         let sibling = harness.start(4, in_team("speech"));
         assert_eq!(harness.count_undisturbed(&borrowers), 1);
         harness.submit_blocked(4, in_team("speech"), "Resources");
+        // The owner takes them back from the sibling.
         harness.start(4, in_team("vision"));
         harness.advance(HOUR);
         assert!(!harness.is_running(sibling));
@@ -144,6 +147,7 @@ fn unused_quota_goes_to_siblings_first_and_is_reclaimed() {
 #[test]
 fn parent_limit_blocks_neither_quota_reclaim_nor_a_higher_qos() {
     for policy in policies() {
+        // Vision displaces the first holder by its quota, and the second by its higher QOS.
         for holder in ["speech", "speech/spot"] {
             let mut harness = PolicyHarness::with_teams(policy, &[8, 8]);
             harness.set_team("research", |team| team.limits.total = amounts("gpus", 4));
@@ -172,6 +176,7 @@ fn qos_determines_order_and_preemptibility() {
         let reason = harness.pending_reason(normal);
         assert!(reason.contains("behind team ads, whose next job has a higher QOS"));
 
+        // Not even a quota preempts a job whose QOS forbids it.
         harness.set_team("speech", |team| team.quota = amounts("gpus", 4));
         harness.advance(HOUR);
         assert!(harness.is_undisturbed(safe));
@@ -222,6 +227,7 @@ fn small_jobs_do_not_starve_a_large_one_at_a_shared_limit() {
 fn spent_budget_blocks_starts_until_renewed() {
     for policy in policies() {
         let mut harness = PolicyHarness::with_teams(policy, &[8]);
+        // Begin at the start of a month, so that all 12 GPU-hours fall into one budget period.
         harness.cluster.now_ms = CalendarPeriod::Month.containing(harness.cluster.now_ms).end;
         let first = harness.start(4, in_team("vision"));
         harness.advance(3 * HOUR);
@@ -262,6 +268,7 @@ fn strict_budget_counts_time_limits_of_running_jobs() {
                 spec.time_limit_ms = hours * HOUR;
             }
         };
+        // The first job commits 6 of the 10 GPU-hours. A job without a time limit could use any amount.
         let first = harness.start(2, with_time_limit(3));
         let second = harness.submit_blocked(2, with_time_limit(3), "4 GPU-hours left");
         harness.submit_blocked(2, with_time_limit(0), "AssocGrpGRESMinutes");
@@ -321,9 +328,11 @@ fn nodes_are_held_for_a_team_below_its_share_but_not_against_a_quota() {
                 spec.groups[0].resources.milligpu = 2_000;
             })
         });
+        // The GPUs freed on two nodes are held for vision's jobs.
         harness.cluster.report_exit(small[0], 0);
         harness.cluster.report_exit(small[2], 0);
         let next = harness.submit_blocked(1, in_team("ads"), "Priority");
+        // Within its quota, ads may use a held GPU.
         harness.set_team("ads", |team| team.quota = amounts("gpus", 5));
         harness.cluster.report_exit(small[1], 0);
         harness.advance(SETTLE_MS);
@@ -350,6 +359,7 @@ fn scaled_up_job_reclaims_only_its_quota() {
 #[test]
 fn new_budget_counts_usage_of_a_deleted_subteam() {
     let mut harness = PolicyHarness::with_teams("fifo", &[8]);
+    // Begin at the start of a year, so that all 12 GPU-hours fall into it.
     harness.cluster.now_ms = CalendarPeriod::Year.containing(harness.cluster.now_ms).end;
     let first = harness.start(4, in_team("vision"));
     harness.advance(3 * HOUR);
@@ -363,6 +373,7 @@ fn new_budget_counts_usage_of_a_deleted_subteam() {
             is_strict: false,
         })
     };
+    // Yesterday's usage counts against a yearly budget, but not against a daily one.
     harness.set_team("research", |team| team.budget = budget(CalendarPeriod::Day));
     harness.start(1, in_team("speech"));
     harness.set_team("research", |team| {
@@ -373,13 +384,14 @@ fn new_budget_counts_usage_of_a_deleted_subteam() {
 
 #[test]
 fn usage_is_recorded_by_gpu_model_from_cluster_version_18() {
+    // Two A100s and one T4 are busy for two hours.
     let by_model = ResourceAmounts::from([("a100".into(), 4 * HOUR), ("t4".into(), 2 * HOUR)]);
     for (version, expected) in [(17, ResourceAmounts::default()), (18, by_model)] {
         let mut harness = PolicyHarness::with_teams("fifo", &[2]);
         harness.cluster.state.cluster_version = version;
         harness.cluster.add_node(lab::node("small", 1, "t4"));
         let jobs = [(); 3].map(|()| harness.submit(1, in_team("vision")));
-        harness.advance(0);
+        harness.schedule_now();
         harness.advance(2 * HOUR);
         harness.cluster.report_exit(jobs[0], 0);
         let usage = query::team_usage(&harness.cluster.state, 0, u64::MAX, harness.cluster.now_ms);

@@ -95,6 +95,7 @@ impl BusyLeader {
             last_request_id: 0,
         };
         cluster.apply_effects(effects);
+        // Give the master time to elect itself.
         for _ in 0..100 {
             cluster.tick(TICK_MS);
         }
@@ -125,10 +126,12 @@ impl BusyLeader {
         mut before_round: impl FnMut(&mut Planner, &ClusterSnapshot),
     ) {
         let nodes = self.replica.state().nodes.len();
-        for _ in 0..12 {
+        const STEPS: u64 = 12;
+        for _ in 0..STEPS {
             for _ in 0..nodes / 10 {
                 self.end_random_job();
             }
+            // Top up the queue until no more jobs start.
             loop {
                 for number in self.replica.state().pending.len()..waiting {
                     self.submit();
@@ -142,7 +145,7 @@ impl BusyLeader {
                     break;
                 }
             }
-            self.now_ms += HOUR_MS / 12;
+            self.now_ms += HOUR_MS / STEPS;
         }
         self.tick(0);
         self.round(before_round, |_| ());
@@ -178,11 +181,13 @@ impl BusyLeader {
             round: view.round,
             plan: Some(Box::new(plan)),
         });
+        // Release the snapshot first, or the replica would have to copy the records that it changes.
         drop(view);
         self.drain_inputs();
         Some(result)
     }
 
+    /// Queues a request for the next tick.
     pub(crate) fn call(&mut self, request: Request) {
         self.last_request_id += 1;
         self.inputs.push_back(Input::Request {
@@ -240,6 +245,7 @@ impl BusyLeader {
         }
     }
 
+    /// Acts as an agent whose tasks start, checkpoint and stop instantly.
     fn apply_directive(&mut self, session: u64, directive: &Directive) {
         for key in directive.launch.iter().map(|launch| launch.key) {
             let tasks = self.tasks.entry(key.job).or_default();
@@ -251,12 +257,14 @@ impl BusyLeader {
             self.report(session, TaskEvent::State(key, running));
             if key.rank == Rank(0) {
                 self.running.push(key.job);
+                // Half of the jobs save checkpoints.
                 if key.job.0.is_multiple_of(2) {
                     self.report(session, checkpoint_event(key.job, key.epoch, self.now_ms));
                 }
             }
         }
         for notice in &directive.notices {
+            // The time serves as the step. Adding 1 makes this newer than a checkpoint from a launch just now.
             let checkpoint = checkpoint_event(notice.job, notice.epoch, self.now_ms + 1);
             self.report(session, checkpoint);
         }
@@ -324,7 +332,7 @@ fn random_job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
     let mut group = berth_fixtures::group(min_workers, 1_000 * gpus);
     group.max_workers = max_workers;
     group.resources.millicpu = 8_000 * gpus;
-    group.resources.mem_bytes = u64::from(gpus) << 35;
+    group.resources.mem_bytes = u64::from(gpus) * (32 << 30);
     JobSpec {
         name: "train".into(),
         user: format!("user{}", draw(users)),

@@ -1,4 +1,4 @@
-//! Tests of the estimates that a leader derives from jobs' reports, and of how `flow` uses them.
+//! Tests of the estimates that a leader derives from jobs' reports, and of how `flow` and `learned` size jobs by them.
 
 use berth_planner::estimate::WorkerConfiguration;
 
@@ -9,7 +9,7 @@ fn master_with(policy: &str, nodes: &[u16]) -> TestMaster {
 }
 
 #[test]
-fn reporting_job_gets_the_same_estimate_as_in_the_simulator() {
+fn estimate_matches_the_speed_that_a_job_reports() {
     let mut master = master_with("fifo", &[2, 2]);
     let job = master.submit(gang("bert-1", 2, 2));
     master.advance(40_000);
@@ -25,7 +25,7 @@ fn reporting_job_gets_the_same_estimate_as_in_the_simulator() {
         nodes,
         workers,
     };
-    // 256 samples at 1 ms each and 10 ms to synchronise.
+    // In each step, both workers process 256 samples at 1 ms each, and then synchronise for 10 ms.
     let true_speed = 512.0 / 0.266;
     let goodput = speed.goodput(&configuration(1, 2)).unwrap();
     assert!((goodput / true_speed - 1.0).abs() < 0.05, "{goodput}");
@@ -34,7 +34,8 @@ fn reporting_job_gets_the_same_estimate_as_in_the_simulator() {
     assert!(speed.goodput(&configuration(2, 4)).unwrap() > goodput);
     assert!(!estimate.is_starting);
     let record = estimate.history.as_ref().expect("progress was reported");
-    assert!((record.progress / true_speed / 41.0 - 1.0).abs() < 0.05);
+    let elapsed_s = 41.0;
+    assert!((record.progress / true_speed / elapsed_s - 1.0).abs() < 0.05);
     assert_eq!(view.estimates.len(), 1, "a pending job has no estimate");
 }
 
@@ -110,6 +111,7 @@ fn running_job_count_is_limited_by_cpus() {
     }
 }
 
+/// Slow tests, which `.config/nextest.toml` selects by this module's name.
 mod full_size {
     use super::*;
 

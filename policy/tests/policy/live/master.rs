@@ -29,7 +29,7 @@ pub(crate) struct TestMaster {
     inputs: VecDeque<Input>,
     replies: BTreeMap<u64, Response>,
     last_request_id: u64,
-    /// Running tasks, by agent session.
+    /// Running tasks, by agent session. Sessions are numbered from 1, in the order of the nodes.
     running: BTreeMap<u64, BTreeMap<TaskKey, TaskTraining>>,
     pub(crate) reports_progress: bool,
     pub(crate) writes_checkpoints: bool,
@@ -113,6 +113,7 @@ impl TestMaster {
             hot_gpus: Vec::new(),
         };
         master.apply_effects(effects);
+        // Give the master time to elect itself.
         master.advance(2_000);
         for (session, gpus) in (1..).zip(nodes) {
             master.running.insert(session, BTreeMap::new());
@@ -136,7 +137,7 @@ impl TestMaster {
     /// Plans as on a large cluster: `policy`, a second instance, runs a background pass after every other round.
     pub(crate) fn with_background_passes(self, policy: Box<dyn Policy>) -> Self {
         Self {
-            planner: Planner::with_background_passes(0).audited(true),
+            planner: crate::large_cluster_planner().audited(true),
             background: Some(BackgroundPlanner::new(policy)),
             ..self
         }
@@ -265,6 +266,7 @@ impl TestMaster {
         }
     }
 
+    /// Sends a request, and advances the clock far enough for the reply.
     pub(crate) fn call(&mut self, request: Request) -> Response {
         self.last_request_id += 1;
         let id = self.last_request_id;

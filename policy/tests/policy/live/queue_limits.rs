@@ -106,6 +106,7 @@ fn small_job_of_higher_priority_preempts_a_large_one() {
             job
         });
         let workers = jobs.map(|job| master.workers(job));
+        // The last job evicts the large one, which makes room for the first again.
         assert_eq!(workers, [1, 0, 1], "{policy}");
     }
 }
@@ -156,14 +157,19 @@ fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
         let response = master.call(Request::Why { job });
         matches!(response, Response::Why(explanation) if explanation.expected.is_some())
     };
+    // A new weight does not block the job.
     assert!(is_predicted(|team| team.weight = 2));
-    assert!(!is_predicted(|team| team.budget = Some(GpuBudget {
-        gpu_ms: 1,
-        ..GpuBudget::default()
-    })));
-    assert!(!is_predicted(|team| team.members.clear()));
-    assert!(!is_predicted(
-        |team| team.limits.total = [("jobs".into(), 0)].into()
-    ));
+    let spent_budget: fn(&mut Team) = |team| {
+        team.budget = Some(GpuBudget {
+            gpu_ms: 1,
+            ..GpuBudget::default()
+        });
+    };
+    let no_members: fn(&mut Team) = |team| team.members.clear();
+    let no_jobs: fn(&mut Team) = |team| team.limits.total = [("jobs".into(), 0)].into();
+    assert!(!is_predicted(spent_budget));
+    assert!(!is_predicted(no_members));
+    assert!(!is_predicted(no_jobs));
+    // The prediction returns once the restrictions are lifted.
     assert!(is_predicted(|_| {}));
 }

@@ -77,7 +77,7 @@ fn shadow_mode_records_decisions_without_applying_them() {
     let Response::PolicyExplained(explanation) = master.call(Request::ExplainPolicy { job }) else {
         panic!("the policy has no decision for the job");
     };
-    assert!(!explanation.counted);
+    assert!(!explanation.counted, "the decision was not applied");
     assert_eq!(explanation.artifact, SHIPPED_ARTIFACT);
 }
 
@@ -131,7 +131,7 @@ fn every_change_emits_an_event_and_can_be_rolled_back() {
     };
     assert_eq!(error.reason, "NOTHING_BEFORE");
     let texts = event_texts(&master, "policy.changed");
-    assert_eq!(texts.len(), 4);
+    assert_eq!(texts.len(), 4, "two changes and two rollbacks");
     assert!(texts[0].contains("by ann: a test"), "{}", texts[0]);
 }
 
@@ -183,6 +183,7 @@ fn assert_demotes_nan_weights(mut master: TestMaster) {
     assert_eq!(master.workers(job), 4, "`fifo` decided in the same round");
     let status = policy_status(&mut master);
     assert_eq!(status.stage.mode, PolicyMode::Shadow);
+    // The guard demotes a policy after five fallbacks.
     assert!(status.tally.fallbacks["not_finite"] >= 5);
     let texts = event_texts(&master, "policy.demoted");
     assert!(
@@ -217,7 +218,9 @@ impl Policy for SlowPolicy {
 
 #[test]
 fn deadline_applies_only_to_the_learned_policys_own_time() {
-    // The clock advances by `step_ms` at each reading.
+    const DEADLINE_MS: u64 = 1_000;
+    // The configured policy always takes a minute. The clock also advances by `step_ms` at each reading, which counts
+    // as the learned policy's own time.
     for (step_ms, workers, misses_deadline) in [(0, 1, false), (600, 4, true)] {
         let now_ms = Arc::new(AtomicU64::new(0));
         let slow = SlowPolicy {
@@ -225,13 +228,14 @@ fn deadline_applies_only_to_the_learned_policys_own_time() {
             now_ms: Arc::clone(&now_ms),
         };
         let clock = Box::new(move || now_ms.fetch_add(step_ms, Ordering::Relaxed));
+        // Runs the two policies one after the other instead of in parallel.
         let join = Box::new(
             |first: &mut (dyn FnMut() + Send), second: &mut dyn FnMut()| {
                 second();
                 first();
             },
         );
-        let guard = PolicyGuard::new(Box::new(slow), clock, join, 1_000);
+        let guard = PolicyGuard::new(Box::new(slow), clock, join, DEADLINE_MS);
         let mut master = TestMaster::new(Box::new(guard), &[4]);
         set_mode(&mut master, PolicyMode::Live);
         let job = submit_elastic(&mut master, "bert", "default");
@@ -255,6 +259,7 @@ fn pending_reason_persists_between_decisions() {
             spec.queue = queue.into();
             master.submit(spec)
         });
+        // Poll for longer than one decision interval.
         for _ in 0..7 {
             master.advance(10_000);
             match master.call(Request::GetJob { job: pending }) {

@@ -1,4 +1,5 @@
-//! Tests that a leader's work scales with the amount of change, not with the size of the cluster.
+//! Tests that a leader's work scales with the amount of change, not with the size of the cluster, and that the caches
+//! behind this change no plan.
 
 use berth_planner::{BackgroundPlanner, ClusterSnapshot, Plan, PlanLimits, Planner};
 
@@ -17,10 +18,10 @@ fn run_background_pass(
 /// The mean number of records and nodes that replica, policy and planner visit when one job ends and another arrives.
 fn visits_per_job_end(nodes: u64, waiting: usize, users: u64) -> u64 {
     const ENDS: u64 = 100;
-    let mut cluster = BusyLeader::new(nodes, Planner::with_background_passes(0));
+    let mut cluster = BusyLeader::new(nodes, crate::large_cluster_planner());
     cluster.users = users;
     cluster.warm_up(waiting, |_, _| {});
-    // After a background pass, the network decides. Its first round reads all jobs.
+    // The learned policy takes over after a background pass. Its first round reads all jobs, so it is not measured.
     cluster.tick(1_000);
     let first_round = cluster.round(
         |planner, view| {
@@ -42,6 +43,7 @@ fn visits_per_job_end(nodes: u64, waiting: usize, users: u64) -> u64 {
             starts += stats.starts as u64;
         }
     }
+    // The measurement means something only if jobs kept starting and the queue stayed long.
     assert!(starts > ENDS / 2, "{starts}");
     assert!(cluster.replica.state().pending.len() > waiting * 9 / 10);
     let visits = berth_state::visit_count() - before;
@@ -49,6 +51,7 @@ fn visits_per_job_end(nodes: u64, waiting: usize, users: u64) -> u64 {
     (visits + checks) / ENDS
 }
 
+/// Slow tests, which `.config/nextest.toml` selects by this module's name.
 mod full_size {
     use super::*;
 
@@ -76,6 +79,7 @@ mod full_size {
     /// The audited planner does the comparison, and panics on a mismatch.
     #[test]
     fn incremental_planner_matches_a_fresh_one() {
+        // With background passes at every cluster size, and then at none.
         for background_threshold in [0, usize::MAX] {
             let planner = Planner::with_background_passes(background_threshold).audited(true);
             let mut cluster = BusyLeader::new(20, planner);

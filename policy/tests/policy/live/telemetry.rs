@@ -1,4 +1,6 @@
 //! Tests of how the learned policy reacts to thermally throttled GPUs.
+//!
+//! `hot_gpus` holds `(node, GPU index)`, with nodes numbered from 1. A hot GPU runs at 40 % of its clock.
 
 use berth_api::{Request, Response};
 use berth_types::{NodeId, PolicyMode};
@@ -21,7 +23,7 @@ fn jobs_start_and_grow_when_all_gpus_are_throttled() {
     master.advance(5_000);
     let job = master.submit(gang("bert", 1, 4));
     master.advance(5_000);
-    assert_eq!(master.workers(job), 1);
+    assert_eq!(master.workers(job), 1, "the job has not been measured yet");
     master.advance(300_000);
     assert_eq!(master.workers(job), 4);
 }

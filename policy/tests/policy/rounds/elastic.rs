@@ -1,4 +1,5 @@
-//! Tests of the policies that divide GPUs among elastic jobs.
+//! Tests of the policies that divide GPUs among elastic jobs, and of what they learn from a job's family: the earlier
+//! jobs with the same user and name.
 
 use super::*;
 
@@ -93,6 +94,7 @@ fn flow_does_not_starve_long_jobs() {
         .insert(short, job_estimate(100_000.0, 99_990.0));
     cluster.estimates.insert(long, job_estimate(100_000.0, 0.0));
     cluster.round(&mut *flow);
+    // Each job takes over the GPU exactly when it has waited for `flow`'s maximum.
     for (running, waiting) in [(short, long), (long, short)] {
         cluster.report_running(running);
         cluster.checkpoint(running);
@@ -172,6 +174,7 @@ fn start_proposed_during_restart_backoff_is_not_counted_as_refused() {
 fn history_ignores_jobs_whose_end_was_not_observed() {
     let mut cluster = RoundCluster::new(&[1]);
     let mut history = RuntimeHistory::default();
+    // Only the second job's end is observed, so the third must leave its prediction unchanged.
     for (is_seen, expected_ms) in [(false, None), (true, Some(5_000)), (false, Some(5_000))] {
         let id = cluster.start(job(1, 1_000));
         history.observe(&cluster.view());
@@ -197,6 +200,7 @@ fn history_ignores_jobs_whose_end_was_not_observed() {
 fn no_policy_proposes_an_out_of_service_gpu() {
     for policy in NAMES {
         let mut cluster = RoundCluster::new(&[4]);
+        // NVIDIA's Xid 79 means that the GPU has fallen off the bus.
         let evidence = HealthEvidence::Xid { xid: 79, at_ms: 1 };
         let findings = vec![HealthFinding {
             gpu: Some(0),
@@ -363,6 +367,7 @@ fn job_far_beyond_its_familys_work_is_not_expected_to_end_soon() {
     for _ in 0..4 {
         remaining_after(100.0);
     }
+    // The family's jobs total 100, so 40 remain after 60.
     assert!((remaining_after(60.0) - 40.0).abs() < 1.0);
     assert!(remaining_after(110.0) < 10.0, "just past the usual total");
     assert!(remaining_after(1_000.0) > 500.0, "far past the usual total");
@@ -377,6 +382,7 @@ fn flow_and_learned_plans(network: ScoringNetwork) -> (Plan, Plan) {
     }
     let mut learned = LearnedPolicy::new(FlowConfig::default(), network, FamilyPriors::default());
     let plan = Plan {
+        // Leave out the start estimates, so that the plan can be compared with that of `flow`.
         start_estimates: None,
         ..cluster.plan_with(&mut learned)
     };

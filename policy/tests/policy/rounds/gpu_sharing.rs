@@ -49,6 +49,8 @@ fn with_history(families: &[(&str, u64, u64)]) -> LearnedHarness {
 
 #[test]
 fn jobs_share_a_gpu_if_both_opt_in_and_were_measured_to_fit() {
+    // The host runs first, and the guest may join it. Two large jobs exceed the GPU's 40 GiB, and two busy ones its
+    // compute. The unknown family was never measured, and the last guest has not opted in.
     for (host, guest, shares) in [
         ("light", shareable_job("light"), true),
         ("light", shareable_job("large"), true),
@@ -84,6 +86,7 @@ fn slow_pair_is_separated_and_remembered_after_failover() {
         }
         assert_eq!(harness.advance_minutes(4), expected);
     }
+    // The new leader keeps that pair apart, but still tries a different one.
     harness.change_leader();
     assert_eq!(harness.advance_minutes(5), [host.0]);
     let other = harness.submit(shareable_job("first"));

@@ -84,6 +84,7 @@ prop_compose! {
         extra_workers in prop::sample::select(vec![0u32, 0, 1, 4]),
         milligpu in prop::sample::select(vec![0u32, 250, 500, 1_000, 1_000, 1_000, 1_000, 2_000]),
         cpus in prop::sample::select(vec![0u32, 1, 1, 4]),
+        // One job in eight is not a gang, one in eight needs an A100, and one in four has priority 1.
         is_gang in (0..8u8).prop_map(|draw| draw > 0),
         wants_a100 in (0..8u8).prop_map(|draw| draw == 0),
         priority in (0..4i32).prop_map(|draw| draw / 3),
@@ -94,6 +95,7 @@ prop_compose! {
     }
 }
 
+/// A node with only 16 CPUs.
 fn small_node(index: usize, gpus: u16, model: &str) -> NodeSpec {
     let mut spec = node(index, gpus);
     spec.millicpu = 16_000;
@@ -158,6 +160,7 @@ fn run_until_idle(
         let is_busy = has_changes || !cluster.state.active.is_empty() || arrivals.len() > 0;
         idle_rounds = if is_busy { 0 } else { idle_rounds + 1 };
         if idle_rounds == 5 {
+            // If `fifo` can start a job on the idle cluster, the policy has starved it.
             let startable = started_jobs(&cluster.decide("fifo"));
             return match startable.as_slice() {
                 [] => Ok(()),
@@ -206,7 +209,7 @@ fn no_schedulable_job_starves() {
 
 #[test]
 fn job_that_never_gets_enough_cpus_blocks_no_others() {
-    let workers = |workers, milligpu, cpus, priority| JobParams {
+    let gang = |workers, milligpu, cpus, priority| JobParams {
         workers,
         milligpu,
         cpus,
@@ -216,9 +219,10 @@ fn job_that_never_gets_enough_cpus_blocks_no_others() {
         ..JobParams::default()
     };
     for name in POLICIES {
-        for first in [workers(8, 250, 4, 1), workers(1, 2_000, 17, 1)] {
+        // These need 32 and 17 CPUs, and the node has 16.
+        for blocked in [gang(8, 250, 4, 1), gang(1, 2_000, 17, 1)] {
             let mut policy = crate::policy(name);
-            let jobs = [first, workers(3, 1_000, 0, 0)];
+            let jobs = [blocked, gang(3, 1_000, 0, 0)];
             let result = run_until_idle(&mut mixed_cluster(&[(4, "a100")]), &mut *policy, &jobs);
             assert_eq!(result, Ok(()), "{name}");
         }
@@ -264,6 +268,7 @@ fn worker_count_is_limited_by_cpus() {
         let plan = cluster.decide(name);
         let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
         let workers: Vec<usize> = starts.map(|start| start.placements.len()).collect();
+        // The node's 16 CPUs hold at most four workers.
         assert!(matches!(workers[..], [2..=4]), "{name}: {workers:?}");
     }
 }

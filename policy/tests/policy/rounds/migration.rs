@@ -59,6 +59,7 @@ fn checkpointed_job_moves_to_a_faster_model_after_failover() {
     };
     assert!(reason.contains("moving to h100 GPUs"), "{reason}");
 
+    // The job does not move again.
     harness.cluster.checkpoint(job);
     harness.advance_minutes(600);
     assert_eq!(harness.cluster.state.jobs[&job].past.len(), 1);
@@ -125,6 +126,7 @@ fn move_to_occupied_slots_restarts_nothing() {
     let job = start(&mut harness, user_job("ann", "a"));
     start(&mut harness, user_job("ann", "b"));
     harness.cluster.checkpoint(job);
+    // The other job holds GPU 1, and GPU 2 is free.
     for (gpu, evictions) in [(1, 0), (2, 1)] {
         let slots = vec![lab::placement(NodeId(1), &[gpu])];
         let bundle = ProposedBundle {
@@ -145,6 +147,7 @@ fn move_to_occupied_slots_restarts_nothing() {
 fn movable_job_starts_on_a_slow_gpu_without_waiting() {
     for (checkpoints, opts_in) in [(false, true), (true, false), (true, true)] {
         let mut harness = with_nodes(&[("t4", 80, 1), ("h100", 80, 1)]);
+        // Two earlier runs teach the policy the family's runtime, and whether it checkpoints.
         run_to_completion(&mut harness, job_of_hours(48, "train"), 48 * 60);
         let second = start(&mut harness, job_of_hours(48, "train"));
         if checkpoints {
@@ -153,6 +156,7 @@ fn movable_job_starts_on_a_slow_gpu_without_waiting() {
         harness.advance_minutes(48 * 60);
         harness.cluster.end(second);
         harness.change_leader();
+        // With the H100 taken, only a job that can move there later accepts the T4.
         start(&mut harness, job_of_hours(1, "holder"));
         let mut spec = movable_job();
         spec.restart.change_gpu_type = opts_in;
@@ -163,14 +167,14 @@ fn movable_job_starts_on_a_slow_gpu_without_waiting() {
 
 #[test]
 fn job_that_fails_after_a_move_returns_to_its_previous_model() {
-    for is_taken in [false, true] {
+    for is_t4_taken in [false, true] {
         let (mut harness, job) = start_movable_job();
         harness.cluster.checkpoint(job);
         harness.advance_minutes(10);
         assert_eq!(placement_of(&harness, job).node, FAST_NODE);
 
         let mut holder = None;
-        if is_taken {
+        if is_t4_taken {
             let spec = on_model("t4", job_of_hours(1, "holder"));
             holder = Some(start(&mut harness, spec));
         }
@@ -184,6 +188,7 @@ fn job_that_fails_after_a_move_returns_to_its_previous_model() {
             harness.advance_minutes(0);
         }
         assert_eq!(placement_of(&harness, job).node, SLOW_NODE);
+        // The failed move is not tried again.
         harness.cluster.checkpoint(job);
         harness.advance_minutes(600);
         assert_eq!(placement_of(&harness, job).node, SLOW_NODE);

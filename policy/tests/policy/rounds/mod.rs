@@ -1,5 +1,5 @@
 //! Tests of full scheduling rounds: every policy's proposals become plans that `apply` accepts, in the documented
-//! order.
+//! order. Jobs are numbered from 1 in order of submission.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -69,9 +69,10 @@ impl DerefMut for RoundCluster {
 }
 
 impl RoundCluster {
+    /// `nodes` holds each node's GPU count.
     fn new(nodes: &[u16]) -> Self {
         let mut base = TestCluster::new();
-        // An upgraded cluster backfills strictly, and does not probe GPU models.
+        // Act as a cluster upgraded from an old release, which backfills strictly and does not probe GPU models.
         base.state.initial_version = State::new().initial_version;
         for (index, gpus) in nodes.iter().enumerate() {
             base.add_node(node(index, *gpus));
@@ -91,6 +92,7 @@ impl RoundCluster {
         self.base.submit(spec).ok()
     }
 
+    /// Plans a round with a fresh instance of the named policy, without applying it.
     fn decide(&self, policy: &str) -> Plan {
         self.plan_with(&mut *crate::policy(policy))
     }
@@ -139,6 +141,7 @@ impl RoundCluster {
         self.state.active.iter().map(|job| job.0).collect()
     }
 
+    /// Commits a plan as a leader would, and asserts that every bundle is accepted.
     fn apply_plan(&mut self, plan: Plan) {
         self.commit(Command::RecordTurns(plan.fifo_starts));
         self.commit(Command::OpenBackfillWindows(
@@ -155,6 +158,7 @@ impl RoundCluster {
     }
 
     fn checkpoint(&mut self, job: JobId) {
+        // The event counter serves as a step number that never decreases.
         let record = lab::checkpoint(
             self.state.jobs[&job].epoch,
             self.state.next_event,
@@ -226,6 +230,7 @@ fn fifo_orders_by_priority_then_arrival() {
 #[test]
 fn srtf_takes_the_shortest_first() {
     let mut cluster = RoundCluster::new(&[1]);
+    // A runtime of 0 means that the job has no estimate.
     for seconds in [0, 9, 3] {
         cluster.submit(timed_job(1, seconds));
     }
@@ -424,6 +429,7 @@ proptest! {
             spec.groups[0].max_workers += extra_workers;
             spec.expected_ms = 1_000 * seconds;
             spec.priority = priority;
+            // Every fourth job is an array, and every third depends on the one before it.
             if number % 4 == 3 {
                 spec.array = Some(Box::new(ArraySpec {
                     indices: IndexRanges::from_sorted(0..1 + number as u32 % 5),

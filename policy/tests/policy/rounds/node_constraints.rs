@@ -148,12 +148,18 @@ fn only_jobs_on_eligible_nodes_are_evicted() {
             let mut cluster = busy_cluster([0; 4]);
             let job = cluster.submit(urgent_job(2, constrain));
             let evicted = run_evictions(&mut cluster, name);
+            // Other policies need not evict, but must choose the right victims if they do.
             if PREEMPTING_POLICIES.contains(&name) || !evicted.is_empty() {
                 assert_eq!(evicted, [3, 3], "{name}, case {case}");
                 assert_eq!(nodes_of(&cluster, job), [3], "{name}, case {case}");
             }
         }
+    }
+}
 
+#[test]
+fn evictions_for_a_gang_stay_within_one_rack() {
+    for name in policies() {
         let mut cluster = busy_cluster([1, 3, 0, 0]);
         let gang = cluster.submit(urgent_job(8, within_rack));
         let mut evicted = run_evictions(&mut cluster, name);
@@ -171,6 +177,7 @@ fn only_jobs_on_eligible_nodes_are_evicted() {
 
 #[test]
 fn no_job_is_evicted_for_an_unplaceable_job() {
+    // Each gang needs one GPU more than its node or rack has.
     let cases: [(u32, Constrain); 3] = [
         (5, LAST_NODE_CONSTRAINTS[0]),
         (5, LAST_NODE_CONSTRAINTS[1]),
@@ -227,6 +234,7 @@ fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
             constrain(&mut spec);
             spec.groups[0].max_workers = 12;
             spec.grace_ms = 30_000;
+            // Another job holds ten of the twelve GPUs, so that the elastic one starts at its minimum.
             let other = cluster.submit(job(10, 1_000));
             cluster.fifo_round();
             let elastic = cluster.start(spec);
@@ -235,10 +243,11 @@ fn constrained_job_grows_on_its_nodes_and_yields_to_priority() {
             cluster.estimates.insert(elastic, job_estimate(1e6, 0.0));
             cluster.now_ms += 3_600_000;
             cluster.checkpoint(elastic);
+            // The job grows by a restart, which appears as an eviction.
             assert!(!run_evictions(&mut cluster, name).is_empty(), "{name}");
             assert_eq!(nodes_of(&cluster, elastic), expected, "{name}");
             cluster.report_running(elastic);
-            if name != "sia" {
+            if PREEMPTING_POLICIES.contains(&name) {
                 let large = cluster.submit(urgent_job(12, |_| ()));
                 run_evictions(&mut cluster, name);
                 assert_eq!(nodes_of(&cluster, large), [0, 1, 2], "{name}");

@@ -1,4 +1,4 @@
-//! Tests of the order in which `learned` runs fixed-size jobs.
+//! Tests of how `learned` orders and preempts fixed-size jobs, and estimates their start times.
 
 use std::collections::VecDeque;
 
@@ -22,6 +22,7 @@ impl LearnedHarness {
         Self { cluster, policy }
     }
 
+    /// Adds a grace period, without which a job is not expected to checkpoint when it is stopped.
     pub(super) fn submit(&mut self, spec: JobSpec) -> JobId {
         let grace_ms = 30_000;
         self.cluster.submit(JobSpec { grace_ms, ..spec })
@@ -101,6 +102,7 @@ fn capacity_being_vacated_prevents_further_evictions() {
     harness.cluster.checkpoint(first);
     harness.cluster.checkpoint(second);
     harness.cluster.now_ms += 10 * MINUTE_MS;
+    // The first eviction frees two GPUs, which is enough for the second short job too.
     for evictions in [1, 0] {
         harness.submit(timed_job(1, 60));
         let plan = harness.plan();
@@ -189,6 +191,7 @@ fn gang_does_not_starve_behind_a_stream_of_small_jobs() {
         harness.advance_minutes(5);
         rounds += 1;
     }
+    // The gang is overdue after an hour, or 12 rounds, and then waits for the running jobs to end.
     assert!((12..=18).contains(&rounds), "waited for {rounds} rounds");
 }
 
@@ -209,7 +212,8 @@ fn evicted_job_resumes_despite_a_stream_of_short_jobs() {
 }
 
 #[test]
-fn start_estimate_without_history_uses_time_limits_or_is_unknown() {
+fn start_estimate_without_history_uses_time_limits() {
+    // Jobs with another name that ended at once must not count as history.
     for instant_jobs in [0, 3] {
         let mut harness = LearnedHarness::new(&[1]);
         for _ in 0..instant_jobs {
@@ -226,6 +230,10 @@ fn start_estimate_without_history_uses_time_limits_or_is_unknown() {
         harness.advance_minutes(0);
         assert_eq!(predicted_minutes(&mut harness, second), Some(50));
     }
+}
+
+#[test]
+fn start_estimate_without_history_or_time_limits_is_unknown() {
     let mut harness = LearnedHarness::new(&[1]);
     let [_, second] = [(); 2].map(|()| harness.submit(user_job("ann", "tune")));
     harness.advance_minutes(0);
@@ -253,6 +261,7 @@ fn start_estimate_follows_predicted_ends_of_jobs_ahead() {
     harness.advance_minutes(0);
     harness.cluster.now_ms += MINUTE_MS;
     let estimates = harness.plan().start_estimates.expect("estimates are due");
+    // Past jobs took an hour, so the waits are roughly one and two hours.
     for (job, ahead, minutes) in [(second, 0, 40..80), (third, 1, 85..150)] {
         let estimate = &estimates[&job];
         let expected = estimate.expected.expect("the job has an estimate");
@@ -288,7 +297,8 @@ fn priority_preempts_behind_any_number_of_blocked_request_groups() {
     let low = harness.submit(whole_node(0));
     assert_eq!(harness.advance_minutes(0), [high.0, low.0]);
 
-    // Each of these has a distinct request, and fits only the drained node.
+    // Each of these has a distinct request, and fits only the drained node. There are more of them than the policy
+    // examines in a round (`MAX_BLOCKED`, 256).
     for number in 0..400 {
         let mut blocked = JobSpec {
             priority: 10,
@@ -321,6 +331,7 @@ fn jobs_in_an_overflow_group_start_and_leave_it() {
         let entry = lab::entry(START_MS, commands);
         apply(&mut harness.cluster.state, 1, &entry);
     };
+    // Beyond `backlog::MAX_GROUPS` (2,048) distinct names, jobs share an overflow group. Only the last four remain.
     commit(&mut harness, (0..2_100).map(submit).collect::<Vec<_>>());
     harness.plan();
     commit(&mut harness, (1..=2_096).map(cancel).collect::<Vec<_>>());

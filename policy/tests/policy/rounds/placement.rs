@@ -1,4 +1,5 @@
-//! Tests of which GPUs jobs get under `learned`.
+//! Tests of which GPUs jobs get under `learned`. A job's family is the earlier jobs with the same user and name, and
+//! the data sheet gives a GPU model's nominal speed.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +13,8 @@ use super::order::{LearnedHarness, user_job};
 use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
+/// The node selector that the pods have and all kubelets match.
+const SELECTOR: u64 = 7;
 
 // NVML throttle reasons.
 const IDLE: u64 = 0x1;
@@ -101,6 +104,7 @@ pub(super) fn run_to_completion(harness: &mut LearnedHarness, spec: JobSpec, min
     harness.cluster.end(job);
 }
 
+/// Advances the clock by ten seconds, reports a reading for each of the node's GPUs, and runs a round.
 pub(super) fn report_telemetry(harness: &mut LearnedHarness, node: u32, gpus: &[GpuReading]) {
     harness.cluster.now_ms += 10_000;
     let digests = gpus
@@ -212,10 +216,12 @@ fn job_that_failed_twice_on_a_small_gpu_waits_for_memory() {
     let sibling = start(&mut harness, on_model("t4", user_job("ann", "train")));
     harness.advance_minutes(60);
     let job = start(&mut harness, user_job("ann", "train"));
+    // After one failure, the job is retried on the small GPU.
     harness.cluster.fail(job);
     harness.advance_minutes(2);
     assert_eq!(placement_of(&harness, job).node, 0);
 
+    // By the second, its family is known to need 30 GiB, and the large GPU is taken.
     report_peak_memory(&mut harness, sibling, 30);
     harness.advance_minutes(0);
     harness.cluster.end(sibling);
@@ -273,6 +279,7 @@ fn throttled_gpu_is_used_last_until_the_evidence_decays() {
     let second = probe(&mut harness, job_of_hours(1, "second"));
     assert_eq!(second.gpu, 0, "a slow GPU is better than a long wait");
 
+    // After 60 days, the throttling has been forgotten.
     harness.cluster.end(first);
     harness.advance_minutes(60 * 24 * 60);
     assert_eq!(probe(&mut harness, job_of_hours(72, "first")).gpu, 0);
@@ -310,13 +317,15 @@ fn failed_node_is_used_last_unless_it_was_drained() {
     }
 }
 
+/// Returns a cluster with a free T4, and the job that holds its H100 for an expected hour.
+fn with_fast_gpu_taken() -> (LearnedHarness, JobId) {
+    let mut harness = with_nodes(&[("h100", 80, 1), ("t4", 80, 1)]);
+    let holder = start(&mut harness, job_of_hours(1, "holder"));
+    (harness, holder)
+}
+
 #[test]
-fn long_job_waits_a_bounded_time_for_a_fast_gpu() {
-    let with_fast_gpu_taken = || {
-        let mut harness = with_nodes(&[("h100", 80, 1), ("t4", 80, 1)]);
-        let holder = start(&mut harness, job_of_hours(1, "holder"));
-        (harness, holder)
-    };
+fn long_job_waits_for_a_fast_gpu() {
     let (mut harness, holder) = with_fast_gpu_taken();
     let long = start(&mut harness, job_of_hours(48, "long"));
     assert!(!is_placed(&harness, long));
@@ -327,7 +336,10 @@ fn long_job_waits_a_bounded_time_for_a_fast_gpu() {
     harness.cluster.end(holder);
     assert_eq!(harness.advance_minutes(0), [long.0]);
     assert_eq!(placement_of(&harness, long).node, 0);
+}
 
+#[test]
+fn wait_for_a_fast_gpu_is_bounded() {
     let (mut harness, holder) = with_fast_gpu_taken();
     let long = start(&mut harness, job_of_hours(48, "long"));
     assert_eq!(
@@ -335,13 +347,19 @@ fn long_job_waits_a_bounded_time_for_a_fast_gpu() {
         [holder.0, long.0],
         "the holder has outlived its estimate"
     );
+}
 
+#[test]
+fn brief_job_does_not_wait_for_a_fast_gpu() {
     let (mut harness, _) = with_fast_gpu_taken();
     let mut spec = user_job("ann", "brief");
     spec.expected_ms = 60_000;
     let brief = start(&mut harness, spec);
     assert!(is_placed(&harness, brief));
+}
 
+#[test]
+fn job_does_not_wait_for_a_fast_gpu_ahead_of_a_lower_priority() {
     let (mut harness, _) = with_fast_gpu_taken();
     harness.submit(JobSpec {
         priority: -1,
@@ -373,6 +391,7 @@ fn network_decides_on_a_busy_cluster() {
     for (weight, node) in [(-9.0, 0), (9.0, 1)] {
         let mut harness = with_nodes(&[("a100", 80, 8), ("h100", 80, 8)]);
         let mut artifact = ModelArtifact::untrained();
+        // Feature 0 is the placement's speed.
         artifact.placement.linear[0] = weight;
         harness.policy = Box::new(LearnedPolicy::from_artifact(
             &artifact,
@@ -423,7 +442,7 @@ fn job_of_kind(kind: &str) -> JobSpec {
             let members = vec![PodRef {
                 name: "p".into(),
                 uid: "u".into(),
-                selector: 7,
+                selector: SELECTOR,
                 ..PodRef::default()
             }];
             let pods = JobPods {
@@ -459,7 +478,7 @@ fn every_kind_of_work_gets_the_fast_model_and_only_batch_work_waits_for_it() {
                 cluster: "c".into(),
                 millicpu: 8_000,
                 mem_bytes: u64::MAX,
-                selectors: vec![7],
+                selectors: vec![SELECTOR],
                 ..KubeletStatus::default()
             };
             let kubelets = ["n0", "n1"].map(|name| (name.into(), Some(kubelet.clone())));
@@ -503,6 +522,7 @@ fn immediate_round_follows_only_an_accepted_start() {
     assert_eq!(plan.stats.starts, 1);
     assert_eq!(plan.wake_ms, Some(now_ms + 1));
 
+    // The plan was not applied. Now the free GPUs are held for this gang, so the small job cannot start.
     harness.submit(JobSpec {
         priority: 1,
         ..job(4, 1_000)

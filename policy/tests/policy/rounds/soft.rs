@@ -1,4 +1,4 @@
-//! Tests of `soft+` in background passes.
+//! Tests that the `soft+` wrapper, which limits a policy's preemptions, also applies in background passes.
 
 use berth_baselines::SoftPreemption;
 use berth_planner::policy::{
@@ -43,6 +43,7 @@ fn background_resizes_respect_the_minimum_run() {
     let inner = Box::new(BackgroundEvictor(PolicyScope::All));
     let mut soft = SoftPreemption::from_options(inner, name, &mut options).unwrap();
     soft.set_scope(PolicyScope::Background);
+    // The stop is dropped after 40 s of the minimum run of 60 s, and allowed after 80 s.
     for expected in [0, 1] {
         cluster.now_ms += 40_000;
         let proposal = soft.propose(&cluster.view(), &mut ChaCha8Rng::seed_from_u64(1));

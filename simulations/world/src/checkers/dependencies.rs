@@ -44,13 +44,15 @@ fn may_start(state: &State, starts: &StartRules) -> bool {
 }
 
 fn is_met(state: &State, dependency: JobDependency) -> bool {
-    let live = state.jobs.get(&dependency.job);
+    // Jobs leave `state.jobs` when they end.
+    let unfinished = state.jobs.get(&dependency.job);
+    let has_ended = unfinished.is_none();
     let bad_outcome = state.unsuccessful_outcome(dependency.job);
     match dependency.when {
-        DependencyKind::Started => live.is_none_or(|job| job.first_started_ms.is_some()),
-        DependencyKind::Any => live.is_none(),
-        DependencyKind::Ok | DependencyKind::Each => live.is_none() && bad_outcome.is_none(),
-        DependencyKind::Failed => live.is_none() && bad_outcome.is_some_and(has_failed),
+        DependencyKind::Started => unfinished.is_none_or(|job| job.first_started_ms.is_some()),
+        DependencyKind::Any => has_ended,
+        DependencyKind::Ok | DependencyKind::Each => has_ended && bad_outcome.is_none(),
+        DependencyKind::Failed => has_ended && bad_outcome.is_some_and(has_failed),
     }
 }
 

@@ -15,6 +15,11 @@ pub(crate) fn check(machines: &[SimMachine], number: usize, key: TaskKey) -> Che
     let Some(machine) = machines.get(number) else {
         return Ok(());
     };
+    check_gpus(machine, number, key)?;
+    check_port(machine, number, key)
+}
+
+fn check_gpus(machine: &SimMachine, number: usize, key: TaskKey) -> CheckResult {
     let processes = &machine.keeper.processes;
     let launches = || processes.values().map(|process| &process.launch);
 
@@ -28,6 +33,7 @@ pub(crate) fn check(machines: &[SimMachine], number: usize, key: TaskKey) -> Che
         let exists = usize::from(gpu) < machine.full_spec.gpus.len();
         let mut tenants =
             launches().filter(|launch| launch.gpus.iter().any(|share| share.gpu == gpu));
+        // Two jobs that share a GPU are each given all of it.
         let is_pair = milligpu == 2 * MILLI && tenants.all(|launch| may_share_gpus(launch));
         let is_valid = exists && (milligpu <= MILLI || is_pair);
         ChaosViolation::ensure(is_valid, "no GPU is used twice", || {
@@ -37,7 +43,11 @@ pub(crate) fn check(machines: &[SimMachine], number: usize, key: TaskKey) -> Che
             )
         })?;
     }
+    Ok(())
+}
 
+fn check_port(machine: &SimMachine, number: usize, key: TaskKey) -> CheckResult {
+    let processes = &machine.keeper.processes;
     let port = processes
         .get(&key)
         .and_then(|process| leased_port(&process.launch));

@@ -1,5 +1,6 @@
 //! Checks for duplicate execution. Each task of an attempt starts once, except that a late or lost one may be copied to
-//! another node. Two epochs of a job may overlap only while a node is isolated, and never for `fence` and `wait` jobs.
+//! another node. Two epochs of a job may overlap only while a node is isolated, and never if the job's
+//! [`LostNodePolicy`] is `fence` or `wait`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +26,7 @@ pub(crate) struct LeaderContact {
 
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateTaskChecker {
+    /// When each process was first seen running although the state no longer allows it to.
     stale_since_ms: BTreeMap<TaskKey, u64>,
 }
 
@@ -85,7 +87,7 @@ impl DuplicateTaskChecker {
         let mut stale = BTreeMap::new();
         for (machine, contact) in machines.iter().zip(contacts) {
             for (key, process) in &machine.keeper.processes {
-                if is_current(state, *key) {
+                if may_still_run(state, *key) {
                     continue;
                 }
                 let since = self.stale_since_ms.get(key).copied().unwrap_or(now_ms);
@@ -130,7 +132,8 @@ impl DuplicateTaskChecker {
 /// Whether the state wants this task to run, or is still waiting for it to end. An evicted task may run until it has
 /// checkpointed, for as long as the leaders allow. An eviction that never ends shows up as a healed cluster making no
 /// progress.
-fn is_current(state: &State, key: TaskKey) -> bool {
+fn may_still_run(state: &State, key: TaskKey) -> bool {
+    // A state that has never heard of the job cannot have decided to stop it.
     if key.job.0 >= state.next_job || is_running_orphan(state, key) {
         return true;
     }

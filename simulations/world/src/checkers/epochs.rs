@@ -17,9 +17,11 @@ pub(crate) struct EpochChecker {
     ended: BTreeSet<JobId>,
     /// Number of epochs that a restore has skipped.
     epoch_floor: u32,
+    /// This and the next two fields are the state's values at the previous check.
     time_ms: u64,
     next_event: u64,
     finished_count: u64,
+    /// Each cancelled job's epoch when the cancellation was acknowledged.
     cancelled: BTreeMap<JobId, Epoch>,
 }
 
@@ -88,6 +90,7 @@ impl EpochChecker {
     /// Total number of attempts after each job's first.
     pub(crate) fn restarts(&self) -> u64 {
         let restarts = self.newest.values().map(|&Epoch(epoch)| {
+            // The epochs that a restore skipped were not attempts.
             if epoch > self.epoch_floor {
                 epoch - self.epoch_floor - 1
             } else {

@@ -23,6 +23,7 @@ impl ExitChecker {
     /// Checks a state that is more advanced than any seen before.
     pub(crate) fn on_new_state(&mut self, state: &State) -> CheckResult {
         for id in &state.active {
+            // Pods have no process on a simulated machine to compare with.
             let job = state.job(*id).filter(|job| job.spec.pods.is_none());
             let Some(attempt) = job.and_then(|job| job.attempt.as_ref()) else {
                 continue;

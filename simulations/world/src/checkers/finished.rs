@@ -8,7 +8,7 @@ use berth_types::{AttemptEnd, FinalOutcome, JobId, Rank, TaskKey};
 
 use super::CheckResult;
 use super::dependencies::{array_matches_elements, has_unsatisfiable_dependency};
-use crate::machine::SimMachine;
+use crate::machine::{NO_EXIT_CODE, SimMachine};
 use crate::report::ChaosViolation;
 use crate::workload::{ExitPattern, PlannedJob, REQUEUE_CODE};
 
@@ -16,6 +16,7 @@ const INVARIANT: &str = "a job's end is what its processes did, counted once";
 
 #[derive(Debug, Default)]
 pub(crate) struct FinishedJobChecker {
+    /// The first entry that any master wrote under each history sequence number.
     by_seq: BTreeMap<u64, (JobId, FinalOutcome)>,
     by_job: BTreeMap<JobId, FinishedJob>,
     /// Jobs whose outcome derives from the tasks found after a restore, which may be only some of them.
@@ -41,6 +42,7 @@ impl FinishedJobChecker {
                 format!("job {id} ended twice, as {} and {seq}", previous.seq)
             });
         }
+        // Arrays, services and pods have no processes of their own on the machines.
         if record.outcome == FinalOutcome::Completed
             && !self.orphaned.contains(&id)
             && record.job.array.is_none()
@@ -117,6 +119,7 @@ fn check_completed(record: &FinishedJob, machines: &[SimMachine]) -> CheckResult
     };
     let epoch = last.epoch;
     let workers = last.workers;
+    // `workers` is set only if the attempt was resized in place. Its ranks then changed, so only count the successes.
     if workers > 0 {
         let ends = machines.iter().flat_map(|machine| &machine.exits);
         let attempt_ends = ends.filter(|(key, _)| key.job == job && key.epoch == epoch);
@@ -133,6 +136,7 @@ fn check_completed(record: &FinishedJob, machines: &[SimMachine]) -> CheckResult
         // In simulations, `ends_with` always names the first group.
         spec.groups[0].min_workers as usize
     } else if spec.tasks.allocation {
+        // An allocation ends with rank 0.
         1
     } else if spec.has_roles() {
         // The last task is the server.
@@ -164,8 +168,9 @@ fn is_possible_outcome(plan: &PlannedJob, record: &FinishedJob, cancel_requested
         }
         FinalOutcome::Failed { code } => match plan.behaviour.ending {
             ExitPattern::AlwaysFails(planned_code) => code == planned_code,
-            ExitPattern::NoProgram => code == -1,
+            ExitPattern::NoProgram => code == NO_EXIT_CODE,
             ExitPattern::FailsUntil(epochs, planned_code) => {
+                // The job fails only if its failures count as restarts, and outnumber those allowed.
                 let requeues = planned_code == REQUEUE_CODE && plan.spec.batch.is_none();
                 !requeues && planned_code == code && epochs > max_restarts
             }
@@ -175,6 +180,7 @@ fn is_possible_outcome(plan: &PlannedJob, record: &FinishedJob, cancel_requested
         FinalOutcome::TimedOut => {
             plan.behaviour.ending == ExitPattern::NeverExits && plan.spec.time_limit_ms > 0
         }
+        // No planned job may end merely because its node was lost.
         FinalOutcome::NodeLost => false,
         FinalOutcome::Rejected => plan.spec.start_now,
     }

@@ -1,5 +1,6 @@
-//! Checks the generations of elastic jobs: each has a single member list, its rank 0 carries the previous generation's
-//! state, and none is entered after a later one.
+//! Checks the generations of elastic jobs. A generation is an attempt's set of workers between two in-place resizes.
+//! Each has a single member list, its first member carries the previous generation's state, and none is entered after a
+//! later one.
 
 use std::collections::BTreeMap;
 

@@ -73,7 +73,7 @@ impl Checkers {
         gangs::check(state)
     }
 
-    /// Forgets what happened after this backup.
+    /// Forgets what happened after `backup` was taken, when the cluster is restored from it.
     pub(crate) fn rewind(&mut self, backup: &State) {
         self.submissions.rewind(backup);
         self.finished.rewind(backup.finished);

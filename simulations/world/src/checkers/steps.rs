@@ -1,5 +1,5 @@
-//! Checks that a step ends only with its tasks, caller, time limit or attempt, and that its input, output and signals
-//! are delivered once.
+//! Checks steps, the commands that `srun` runs inside a job. A step ends only with its tasks, caller, time limit or
+//! attempt, and its input, output and signals are delivered once.
 
 use berth_step::engine::StepStartError;
 use berth_types::StepExit;
@@ -14,12 +14,17 @@ const SURVIVES_OUTAGES: &str = "no outage ends a step";
 #[derive(Debug, Default)]
 pub(crate) struct StepTaskTrace {
     pub(crate) starts: u32,
+    /// The output that the task wrote.
     pub(crate) printed: Vec<u8>,
+    /// The output that reached the caller.
     pub(crate) delivered: Vec<u8>,
+    /// The input that the caller sent.
     pub(crate) typed: Vec<u8>,
+    /// The input that reached the task.
     pub(crate) read: Vec<u8>,
     pub(crate) signals_sent: u32,
     pub(crate) signals_got: u32,
+    /// The exit code, once the task has ended.
     pub(crate) code: Option<i32>,
     pub(crate) was_stopped: bool,
     pub(crate) is_out_of_time: bool,
@@ -49,13 +54,15 @@ pub(crate) fn check(tasks: &[&StepTaskTrace], is_dismissed: bool) -> CheckResult
     Ok(())
 }
 
-/// Checks what must hold when the caller exits. `recorded` is the exit in the log, if the log still has the step.
+/// Checks what must hold when the caller exits. `recorded` is `None` if the log no longer has the step, and
+/// `Some(None)` if it has the step but no exit.
 pub(crate) fn check_end(
     tasks: &[&StepTaskTrace],
     outcome: &Result<StepExit, StepStartError>,
     recorded: Option<Option<StepExit>>,
 ) -> CheckResult {
     let detail = || format!("{outcome:?}, recorded as {recorded:?}: {tasks:?}");
+    // Nothing is promised once the step has lost its host.
     if tasks.iter().any(|task| task.is_lost) {
         return Ok(());
     }

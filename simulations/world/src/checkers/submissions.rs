@@ -141,6 +141,7 @@ mod tests {
         assert!(checker.on_acknowledged(1, 0, JobId(1)).is_ok());
         assert!(checker.on_acknowledged(1, 0, JobId(1)).is_ok());
         assert!(checker.on_acknowledged(2, 1, JobId(2)).is_ok());
+        // One key for two jobs, and then one job for two keys.
         assert!(checker.on_acknowledged(1, 0, JobId(3)).is_err());
         assert!(checker.on_acknowledged(3, 2, JobId(2)).is_err());
     }

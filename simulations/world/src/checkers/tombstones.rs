@@ -1,5 +1,8 @@
 //! Checks that a task is stopped only by a committed decision, a `fence` job's lease or a shutdown, and never by an
 //! empty, restored or foreign master.
+//!
+//! A `fence` job's tasks must stop when their node loses contact for longer than its lease, so that the job can safely
+//! restart elsewhere.
 
 use berth_state::State;
 use berth_types::{AttemptPhase, LostNodePolicy, NodeId, TaskKey, TaskPhase};
@@ -28,13 +31,13 @@ impl StopChecker {
         let Some(process) = machine.keeper.processes.get(&key) else {
             return Ok(());
         };
-        let is_fenced = process.launch.lost_node == LostNodePolicy::Fence;
+        let is_fence_job = process.launch.lost_node == LostNodePolicy::Fence;
         let silence_ms = now_ms.saturating_sub(machine.last_directive_ms);
         let had_recent_contact = silence_ms < KEEPER_DELAY_BOUND_MS;
         // The agent checks the lease before it handles the directive that ends a silence.
         let lease_lapsing = silence_ms >= LEASE_HALF_MS
             || (had_recent_contact && machine.silence_ms >= LEASE_HALF_MS);
-        if process.dying || machine.is_shutting_down || (is_fenced && lease_lapsing) {
+        if process.dying || machine.is_shutting_down || (is_fence_job && lease_lapsing) {
             return Ok(());
         }
         let node = state.node_ids.get(&machine.full_spec.name).copied();
@@ -67,8 +70,10 @@ fn should_run(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
     };
     let attempt = job.attempt.as_ref().filter(|a| a.epoch == key.epoch);
     let Some(attempt) = attempt else {
+        // An older attempt is over, but the state cannot have stopped one that it does not know yet.
         return key.epoch > job.epoch;
     };
+    // A late task may have a speculative copy on another node. Whichever loses the race is stopped.
     if let Some(copy) = state.speculation(key.job, key.rank) {
         if Some(copy.task.placement.node) == node {
             return copy.is_needed();

@@ -4,8 +4,9 @@
 //! Judging by time limits, the first such job must fit no later than it would without the start. If the started job has
 //! no time limit, every such job must still fit, on the nodes and within the queue's limit.
 //!
-//! With prediction-based backfill, only the first overdue job is protected, and not during its backfill window. That
-//! window must be in the log.
+//! A job is overdue once later jobs have delayed it by its queue's maximum delay. With prediction-based backfill, only
+//! the first overdue job is protected, and not during its backfill window: a period, recorded in the log, in which jobs
+//! that are predicted to be short may still overtake it.
 
 use berth_planner::{
     BackfillMask, ClusterCapacity, ClusterSnapshot, Plan, live_placements, required_size,
@@ -40,6 +41,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
             {
                 continue;
             }
+            // `fits` tries the minimum size, so it cannot judge a job that must resume at a particular one.
             if !is_left_waiting(view, plan, waiting)
                 || required_size(view, waiting).is_some()
                 || completes_awaited_gang(view, plan, job, waiting)
@@ -47,6 +49,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
                 continue;
             }
             let (without, with) = worst_case_starts(view, plan, job, start, waiting);
+            // A job that would never fit anyway cannot be delayed.
             let Some(without_ms) = without else { continue };
 
             let delays_first = index == 0
@@ -111,6 +114,7 @@ fn protected_jobs<'a>(view: &'a ClusterSnapshot, job: &Job) -> Vec<&'a Job> {
         .pending
         .iter()
         .take_while(|key| key.priority.0 > job.spec.priority);
+    // Service replicas go before all jobs of their priority, even overdue ones.
     let equal = state.overtaken.iter().filter(|key| {
         key.priority.0 == job.spec.priority && key.job < job.id && job.replica.is_none()
     });
@@ -139,7 +143,7 @@ fn worst_case_starts<'a>(
     let state = &view.state;
     let now_ms = view.now_ms;
     let starting_now = |job: &'a Job, placements: &[TaskPlacement]| TimedAllocation {
-        end_ms: end_from(job, now_ms),
+        end_ms: latest_end_ms(job, now_ms),
         job,
         placements: placements.to_vec(),
     };
@@ -148,7 +152,7 @@ fn worst_case_starts<'a>(
     for id in &state.active {
         let running = &*state.jobs[id];
         allocations.push(TimedAllocation {
-            end_ms: end_ms(running, now_ms),
+            end_ms: running_job_end_ms(running, now_ms),
             job: running,
             placements: live_placements(running),
         });
@@ -174,6 +178,7 @@ fn worst_case_starts<'a>(
     (without, with)
 }
 
+/// Releases `allocations` in the order of their ends, and returns when `job` first fits.
 fn first_fit_ms(
     mut capacity: ClusterCapacity,
     allocations: &mut [TimedAllocation<'_>],
@@ -195,7 +200,7 @@ fn first_fit_ms(
     None
 }
 
-fn end_from(job: &Job, start_ms: u64) -> u64 {
+fn latest_end_ms(job: &Job, start_ms: u64) -> u64 {
     match job.spec.time_limit_ms {
         0 => NEVER,
         limit_ms => start_ms
@@ -204,10 +209,11 @@ fn end_from(job: &Job, start_ms: u64) -> u64 {
     }
 }
 
-fn end_ms(job: &Job, now_ms: u64) -> u64 {
+/// The latest end of a placed job. One that is already stopping has only its grace period left.
+fn running_job_end_ms(job: &Job, now_ms: u64) -> u64 {
     match &job.attempt {
         Some(attempt) if !matches!(attempt.phase, AttemptPhase::Stopping(_)) => {
-            end_from(job, attempt.started_ms + job.uncounted_ms).max(now_ms)
+            latest_end_ms(job, attempt.started_ms + job.uncounted_ms).max(now_ms)
         }
         _ => now_ms + job.spec.grace_ms,
     }

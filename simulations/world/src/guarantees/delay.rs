@@ -1,5 +1,7 @@
 //! Checks that when a job overtakes an equal earlier one, the oldest job that wants those nodes has a FIFO start time,
 //! so that its delay is counted. Under sustained overload, other users may overtake a user who is above their share.
+//!
+//! A job's FIFO start time, or turn, is when it would have started but for later submissions.
 
 use berth_planner::{ClusterSnapshot, Plan};
 

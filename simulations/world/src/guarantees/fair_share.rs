@@ -1,7 +1,8 @@
 //! Checks that no job starts while an equal one waits whose user has less usage, even counting everything that the plan
 //! gives that user.
 //!
-//! The exceptions are backfill, and an expedited job whose user's usage is at most the average of the waiting users.
+//! The main exceptions are backfill, overdue jobs, service replicas, and an expedited job whose user's usage is at most
+//! the average of the waiting users.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +42,7 @@ pub(super) fn check(view: &ClusterSnapshot, plan: &Plan) -> GuaranteeResult {
             .request_groups
             .iter()
             .filter(|(request, _)| request.spec().user != job.spec.user);
+        // The jobs of a request group are alike, so its first stands for all.
         for other in groups.filter_map(|(_, group)| state.job(group.get_min()?.job)) {
             if should_start_first(view, plan, other, job) {
                 return Err(format!(
@@ -91,7 +93,7 @@ pub(super) fn may_be_above_share(view: &ClusterSnapshot, job: &Job) -> bool {
         })
 }
 
-/// The usage of each user with a pending job in `job`'s team queue.
+/// The usage, in milli-GPU milliseconds, of each user with a pending job in `job`'s team queue.
 fn past_usage_of_waiting_users<'v>(
     view: &'v ClusterSnapshot,
     job: &Job,
@@ -122,6 +124,7 @@ fn past_usage_of_waiting_users<'v>(
     past
 }
 
+/// True if the user's usage is at most the mean of all waiting users. Never true under strict fair share.
 fn is_within_share(view: &ClusterSnapshot, job: &Job) -> bool {
     let past = past_usage_of_waiting_users(view, job);
     !view.state.has_strict_fair_share(&job.spec)
@@ -147,6 +150,7 @@ fn usage_bounds(view: &ClusterSnapshot, plan: &Plan, job: &Job) -> UsageBounds {
             .map_or(0, |attempt| view.now_ms.saturating_sub(attempt.started_ms));
         let allocated = allocated_milligpu(other);
         max += allocated + allocated * ran_ms / USAGE_WINDOW_MS + 2;
+        // The lower bound counts only the GPUs that the user is sure to keep.
         if other.state() == JobState::Running && !other.is_checkpoint_requested() {
             min += allocated - other.borrowed_milligpu();
         }

@@ -21,6 +21,7 @@ pub(super) fn check(view: &ClusterSnapshot, bundle: &PlanBundle) -> GuaranteeRes
     Ok(())
 }
 
+/// Returns what is wrong with an eviction, as the rest of a sentence about the victim, or `None` if it is valid.
 fn eviction_violation(
     view: &ClusterSnapshot,
     bundle: &PlanBundle,
@@ -64,6 +65,7 @@ fn restart_violation(
         .iter()
         .filter_map(|task| state.nodes.get(&task.placement.node))
         .any(|node| node.drain.is_some());
+    // A drain, a changed spec or the loss of workers forces the restart.
     if is_draining || state.next_specs.contains_key(&victim.id) || victim.lacks_workers() {
         return None;
     }
@@ -85,7 +87,8 @@ fn restart_violation(
     let is_recalled =
         victim.borrowed_milligpu() > 0 && preemptors.iter().copied().any(reclaims_quota);
     let is_outranked = !is_resized && preemptors.iter().copied().any(outranks);
-    if is_recalled || is_outranked || !eviction.keeps.is_empty() {
+    let is_in_place = !eviction.keeps.is_empty();
+    if is_recalled || is_outranked || is_in_place {
         return None;
     }
     optimisation_violation(view, eviction, victim)
@@ -109,6 +112,7 @@ fn stop_violation(
     if state.is_preemptible(&victim.spec) == Some(false) {
         return Some("is stopped although it is not preemptible");
     }
+    // A higher priority class may preempt across queues and teams.
     if preemptors
         .iter()
         .any(|job| state.yields_to_class(&victim.spec, &job.spec))
@@ -142,11 +146,12 @@ fn optimisation_violation(
     victim: &Job,
 ) -> Option<&'static str> {
     let spec = &victim.spec;
-    let is_stale =
+    let lacks_checkpoint =
         victim.ignores_checkpoint_requests() && !victim.has_fresh_checkpoint(view.now_ms);
     if spec.runs_once() || spec.pods.is_some() || spec.preemptible == Some(false) {
         Some("is stopped for speed although it must not be")
-    } else if victim.replica.is_none() && (!eviction.at_checkpoint || is_stale) {
+    } else if victim.replica.is_none() && (!eviction.at_checkpoint || lacks_checkpoint) {
+        // Service replicas are exempt, since they have no state to lose.
         Some("is stopped for speed away from a checkpoint")
     } else {
         None

@@ -17,6 +17,7 @@ pub(super) fn lineage<'a>(
     state: &'a State,
     job: &Job,
 ) -> impl Iterator<Item = (&'a String, &'a Team)> {
+    // A job without a team may still name a Slurm account, which must not be looked up.
     let name = if job.spec.team() == TeamId::ROOT {
         ""
     } else {
@@ -25,6 +26,7 @@ pub(super) fn lineage<'a>(
     state.teams.config.lineage(name)
 }
 
+/// How much of `resource` the job uses with these `tasks`.
 fn amount(state: &State, job: &Job, tasks: &[TaskPlacement], resource: TrackedResource<'_>) -> u64 {
     let task_amount = |task: &TaskPlacement| {
         let per_worker = &job.spec.groups[usize::from(task.group)].resources;
@@ -41,6 +43,7 @@ fn amount(state: &State, job: &Job, tasks: &[TaskPlacement], resource: TrackedRe
             TrackedResource::Cpus => per_worker.millicpu.into(),
             TrackedResource::Memory => per_worker.mem_bytes,
             TrackedResource::Nodes | TrackedResource::Jobs => 1,
+            // Starting a job does not change how many are submitted.
             TrackedResource::Submitted => 0,
         }
     };

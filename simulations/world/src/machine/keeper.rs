@@ -11,6 +11,9 @@ use super::process::SimProcess;
 use crate::rng::SimRng;
 use crate::workload::ChaosWorkload;
 
+/// The code recorded for a task whose process never started or was lost.
+pub(crate) const NO_EXIT_CODE: i32 = -1;
+
 #[derive(Debug)]
 pub(crate) enum SimSpawnResult {
     /// The task is running, possibly from an earlier request. Holds its pid and start time.
@@ -27,7 +30,7 @@ pub(crate) struct SimKeeper {
     pub(crate) records: BTreeMap<TaskKey, AdoptedTask>,
     /// Live processes.
     pub(crate) processes: BTreeMap<TaskKey, SimProcess>,
-    /// The virtual time at which the keeper kills `fence` tasks, unless the lease is renewed.
+    /// The virtual time at which the keeper kills tasks with `on_lost_node = fence`, unless the lease is renewed.
     pub(crate) lease_ends_ms: Option<u64>,
     next_pid: u32,
 }
@@ -51,7 +54,7 @@ impl SimKeeper {
         for record in records.values_mut() {
             if matches!(record.phase, AdoptedPhase::Running { .. }) {
                 record.phase = AdoptedPhase::Ended(TaskExit {
-                    code: -1,
+                    code: NO_EXIT_CODE,
                     at_ms: now.local_ms,
                     reason: "lost with its keeper".into(),
                     node_fault: true,
@@ -97,7 +100,7 @@ impl SimKeeper {
         });
         let Some(process) = process else {
             let exit = TaskExit {
-                code: -1,
+                code: NO_EXIT_CODE,
                 at_ms: now.local_ms,
                 reason: "command not found: simulated".into(),
                 node_fault: false,
@@ -152,7 +155,8 @@ impl SimKeeper {
         Some((process, exit))
     }
 
-    /// Records the end of a task that has no process; the first record counts.
+    /// Records the end of a task that has no process. Returns the first exit recorded for it, or `None` if it is still
+    /// running.
     pub(crate) fn persist_exit(&mut self, key: TaskKey, exit: TaskExit) -> Option<TaskExit> {
         if let Some(record) = self.records.get(&key) {
             return match &record.phase {
@@ -180,8 +184,8 @@ impl SimKeeper {
         if self.lease_ends_ms.is_none_or(|ends| now_ms < ends) {
             return Vec::new();
         }
-        let fenced = |key: &&TaskKey| self.records.get(*key).is_some_and(|r| r.meta.fence);
-        self.processes.keys().filter(fenced).copied().collect()
+        let needs_lease = |key: &&TaskKey| self.records.get(*key).is_some_and(|r| r.meta.fence);
+        self.processes.keys().filter(needs_lease).copied().collect()
     }
 }
 

@@ -13,7 +13,7 @@ use berth_agent_core::{AgentCore, Fence, KnownMasters, MasterSelector};
 use berth_types::{CheckpointCopyStore, CheckpointKey, MasterInfo, NodeSpec, TaskKey};
 
 use crate::master_host::MasterHost;
-pub(crate) use keeper::{MachineTime, SimKeeper, SimSpawnResult};
+pub(crate) use keeper::{MachineTime, NO_EXIT_CODE, SimKeeper, SimSpawnResult};
 pub(crate) use process::{COPY_VARIABLE, SimProcess};
 
 pub(crate) struct SimMachine {
@@ -32,7 +32,7 @@ pub(crate) struct SimMachine {
     /// Counts agent starts.
     pub(crate) agent_boot: u64,
     pub(crate) keeper: SimKeeper,
-    /// The fence file.
+    /// The fence file, which identifies the newest accepted directive so that older leaders are refused.
     pub(crate) fence: Fence,
     /// The known-masters file, with the addresses learned from leaders.
     pub(crate) masters: KnownMasters,
@@ -96,6 +96,7 @@ impl SimMachine {
             keeper_delivery_ms: 0,
             session: None,
             configured_hosts: (0..hosts).collect(),
+            // A placeholder until `load_masters`.
             route: MasterSelector::new(Vec::new(), &KnownMasters::default(), 0),
             stranded_since_ms: None,
             last_directive_ms: 0,

@@ -54,9 +54,11 @@ impl SimProcess {
         let key = launch.key;
         // Masters of version 0.1.0 send only the world size.
         let tasks = launch.group.attempt_tasks.max(launch.world_size).max(1);
+        // The last rank is the straggler, but its speculative copy runs at normal speed.
         let is_late = key.rank.0 + 1 == tasks && !launch.env.contains_key(COPY_VARIABLE);
         let late_ms = if is_late { behaviour.straggle_ms } else { 0 };
         let remaining_ms = behaviour.run_ms.saturating_sub(first_step * STEP_MS).max(1) + late_ms;
+        // A worker that joins a running job has no end of its own yet.
         let is_endless = launch.joins || behaviour.ending == ExitPattern::NeverExits;
 
         // The failing rank rotates with the epoch.
@@ -69,6 +71,7 @@ impl SimProcess {
             _ => 0,
         };
         let membership = GenerationState {
+            // An attempt begins in generation 1, and a joining worker has not entered any.
             entered: if launch.joins { 0 } else { 1 },
             announced: None,
         };

@@ -10,6 +10,8 @@ use crate::rng::SimRng;
 
 /// Samples that each rank processes per step.
 const SAMPLES_PER_STEP: f64 = 64.0;
+/// Thousandths of CPU time that a contended host loses to other guests.
+const CONTENDED_STEAL: u16 = 300;
 
 #[derive(Clone, Debug)]
 pub struct LockstepGang {
@@ -21,12 +23,14 @@ pub struct LockstepGang {
     network_us: f64,
     /// Standard deviation of the logarithm of a step's compute time.
     noise: f64,
+    /// Each rank's share of a batch, where 1.0 is an equal share.
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
 
 impl LockstepGang {
-    /// Creates a gang whose step times are drawn from `seed`.
+    /// Creates a gang whose step times are drawn from `seed`: 0.2 to 1 s of compute with 1 to 5 % noise, plus up to
+    /// 10 % for input and 5 to 30 % for the network.
     pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
         let mut rng = SimRng::new(seed, 1);
         let compute_us = 200_000.0 + 800_000.0 * uniform(&mut rng);
@@ -65,6 +69,7 @@ impl TrainingModel for LockstepGang {
                     SlowdownCause::Input => input += extra_us,
                     SlowdownCause::Network => network_us = self.network_us + extra_us,
                     SlowdownCause::Data => {
+                        // The rank has more samples to process, at its usual speed.
                         samples *= 1.0 + extra_us / compute;
                         compute += extra_us;
                     }
@@ -96,7 +101,7 @@ impl TrainingModel for LockstepGang {
             .slowdown
             .is_some_and(|slowdown| slowdown.affects(self.step) && slowdown.loads_host_of(rank));
         HostLoad {
-            steal: if is_affected { 300 } else { 0 },
+            steal: if is_affected { CONTENDED_STEAL } else { 0 },
             ..HostLoad::default()
         }
     }
@@ -106,6 +111,7 @@ impl TrainingModel for LockstepGang {
     }
 
     fn relocate(&mut self) {
+        // Uneven data moves with the rank.
         self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }
