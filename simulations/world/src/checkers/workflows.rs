@@ -10,7 +10,7 @@ use crate::report::ChaosViolation;
 const INVARIANT: &str = "a workflow is accepted whole or not at all";
 
 #[derive(Debug)]
-struct WorkflowSubmission {
+struct TrackedWorkflow {
     jobs: usize,
     /// `None` if the client got no response.
     is_accepted: Option<bool>,
@@ -19,21 +19,21 @@ struct WorkflowSubmission {
 #[derive(Debug, Default)]
 pub(crate) struct WorkflowChecker {
     /// By workflow id.
-    sent: BTreeMap<String, WorkflowSubmission>,
+    sent: BTreeMap<String, TrackedWorkflow>,
 }
 
 impl WorkflowChecker {
     pub(crate) fn on_sent(&mut self, id: String, jobs: usize) {
-        let submission = WorkflowSubmission {
+        let workflow = TrackedWorkflow {
             jobs,
             is_accepted: None,
         };
-        self.sent.insert(id, submission);
+        self.sent.insert(id, workflow);
     }
 
     pub(crate) fn on_answered(&mut self, id: &str, is_accepted: bool) {
-        if let Some(submission) = self.sent.get_mut(id) {
-            submission.is_accepted = Some(is_accepted);
+        if let Some(workflow) = self.sent.get_mut(id) {
+            workflow.is_accepted = Some(is_accepted);
         }
     }
 
@@ -50,7 +50,7 @@ impl WorkflowChecker {
         for id in workflow_ids {
             *counts.entry(id).or_default() += 1;
         }
-        for (id, WorkflowSubmission { jobs, is_accepted }) in &self.sent {
+        for (id, TrackedWorkflow { jobs, is_accepted }) in &self.sent {
             let count = counts.get(id.as_str()).copied().unwrap_or(0);
             // Even if the call was refused, an earlier try may have succeeded.
             let is_atomic = count == *jobs || (count == 0 && *is_accepted != Some(true));
