@@ -1,4 +1,7 @@
-//! The random jobs and nodes of a chaos run, and the behaviour of the jobs' processes.
+//! The random jobs, nodes and queue settings of a chaos run, and the behaviour of the jobs' processes.
+//!
+//! Optional features go by a job's number, with different moduli so that they occur in many combinations. In a list to
+//! pick from, a value is repeated to make it more likely.
 
 use std::sync::Arc;
 
@@ -13,6 +16,9 @@ use crate::rng::SimRng;
 const GIB: u64 = 1 << 30;
 /// GPUs of each node that is added for a large gang.
 const GANG_NODE_GPUS: usize = 8;
+const GANG_NODE_PORTS: u16 = 20;
+/// Each node's amount of a generic counted resource.
+const NODE_FPGAS: u64 = 16;
 /// Milliseconds of work behind one reported step.
 pub(crate) const STEP_MS: u64 = 100;
 /// A straggler's extra run time: long enough to justify a speculative copy, and short enough for either to finish
@@ -33,7 +39,7 @@ pub(crate) enum ExitPattern {
     Succeeds,
     /// One rank exits with this code, in every attempt.
     AlwaysFails(i32),
-    /// One rank exits with this code up to this epoch. Later attempts succeed.
+    /// `(epoch, code)`: one rank exits with this code up to this epoch. Later attempts succeed.
     FailsUntil(u32, i32),
     /// Runs until it is stopped.
     NeverExits,
@@ -58,7 +64,8 @@ pub(crate) struct ProcessBehaviour {
     pub(crate) damaged_per_mille: u32,
     /// Extra run time of the last rank. Its speculative copy is not slowed.
     pub(crate) straggle_ms: u64,
-    /// The process reports its imports to the agent.
+    /// The process reports its imports, so that the agent can preload them in a standby process. Only set for the jobs
+    /// that clients resize.
     pub(crate) has_imports: bool,
     /// Whether the job survives the loss of a member; `None` if it cannot regroup at all.
     pub(crate) regroups: Option<bool>,
@@ -122,7 +129,8 @@ impl ChaosWorkload {
             .unwrap_or(0)
             .div_ceil(GANG_NODE_GPUS);
         nodes.extend(
-            (first..first + node_count).map(|number| node_spec(number, GANG_NODE_GPUS, "a100", 20)),
+            (first..first + node_count)
+                .map(|number| node_spec(number, GANG_NODE_GPUS, "a100", GANG_NODE_PORTS)),
         );
         for milligpu in [MILLI, 0] {
             let number = self.jobs.len();
@@ -132,6 +140,7 @@ impl ChaosWorkload {
 
     /// Looks up a task's behaviour. The first argument of its command is the index of the planned job.
     pub(crate) fn behaviour(&self, task: &LaunchTask) -> Option<&ProcessBehaviour> {
+        // In an allocation, only rank 0 runs the job's command.
         let awaits_steps = task.rules.allocation && task.key.rank.0 > 0;
         if awaits_steps || task.group.name == SERVER_ROLE {
             return Some(&IDLE_WORKER);
@@ -146,7 +155,7 @@ pub(crate) fn draw_queue_quota(name: &str, jobs: &[PlannedJob], rng: &mut SimRng
     // Any queue may be deleted, and its jobs then fall under the limits of `default`.
     let is_in_queue = |job: &&PlannedJob| name == QUEUES[0] || job.spec.queue == name;
     let needs = jobs.iter().filter(is_in_queue).map(|job| {
-        // Clients scale jobs that have standbys to one worker more.
+        // A client may raise such a job's minimum size by one worker.
         let extra_milligpu = match job.spec.groups.first() {
             Some(group) if job.behaviour.has_imports => group.resources.milligpu,
             _ => 0,
@@ -159,13 +168,13 @@ pub(crate) fn draw_queue_quota(name: &str, jobs: &[PlannedJob], rng: &mut SimRng
     } else {
         NO_LIMIT
     };
-    let quota = rng.between(0, 8);
+    let quota_gpus = rng.between(0, 8);
     QueueChange {
-        quota_milligpu: Some((1_000 * quota).min(limit_milligpu)),
-        // Short enough for a run to reach them.
-        max_delay_ms: Some([0, 2_000, 3_600_000][quota as usize % 3]),
-        min_run_ms: Some(quota % 2 * 1_500),
-        fair_share: Some(quota != 4),
+        quota_milligpu: Some((1_000 * quota_gpus).min(limit_milligpu)),
+        // The same draw varies the next three settings. Delays of a few seconds are short enough to expire in a run.
+        max_delay_ms: Some([0, 2_000, 3_600_000][quota_gpus as usize % 3]),
+        min_run_ms: Some(quota_gpus % 2 * 1_500),
+        fair_share: Some(quota_gpus != 4),
         weight: rng.pick(&[1, 1, 2, 10]),
         limit_milligpu: Some(limit_milligpu),
         ..QueueChange::default()
@@ -199,7 +208,7 @@ pub(crate) fn node_spec(number: usize, gpus: usize, model: &str, ports: u16) -> 
         port_first: 20_000,
         port_count: ports,
         agent_version: "simulated".into(),
-        counted: [("fpga".to_owned(), 16)].into_iter().collect(),
+        counted: [("fpga".to_owned(), NODE_FPGAS)].into_iter().collect(),
         ..NodeSpec::default()
     }
 }
@@ -245,6 +254,7 @@ fn draw_job(number: usize, nodes: &[NodeSpec], rng: &mut SimRng) -> PlannedJob {
         groups.push(draw_group(number, 1, rng));
     }
     let mut fits = groups_fit(&groups, nodes);
+    // Keep a few oversized jobs, to cover jobs that can never start.
     if !fits && !rng.chance(150) {
         shrink(&mut groups);
         fits = groups_fit(&groups, nodes);
@@ -298,6 +308,7 @@ fn draw_job(number: usize, nodes: &[NodeSpec], rng: &mut SimRng) -> PlannedJob {
     }
 }
 
+/// Returns 0 for no limit.
 fn draw_time_limit_ms(ending: ExitPattern, rng: &mut SimRng) -> u64 {
     if ending != ExitPattern::NeverExits {
         // Never reached, unless the masters measure run time with a wrong clock.
@@ -321,6 +332,7 @@ fn vary_spec(number: usize, spec: &mut JobSpec) {
         if number % 2 == 1 {
             group.resources.cpus_by_gpus = group.resources.milligpu > 0;
         } else if group.max_workers == group.min_workers + 4 {
+            // The widest elastic groups accept only every second size.
             group.sizes = (group.min_workers..=group.max_workers).step_by(2).collect();
         }
     }
@@ -338,7 +350,10 @@ fn vary_spec(number: usize, spec: &mut JobSpec) {
         && group.max_workers == 1
         && number % 5 == 3
     {
-        group.resources.counted = [("fpga".to_owned(), 9)].into_iter().collect();
+        // More than half, so that two such jobs cannot share a node.
+        group.resources.counted = [("fpga".to_owned(), NODE_FPGAS / 2 + 1)]
+            .into_iter()
+            .collect();
     }
 }
 

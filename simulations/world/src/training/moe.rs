@@ -12,6 +12,7 @@ use super::{InjectedSlowdown, RankCost, TrainingModel, record_step};
 use crate::math::{exp, exponential, normal, sqrt, uniform};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 5;
 /// A rank's tokens per step at an even load, before batches grow.
 const TOKENS_PER_STEP: f64 = 1e5;
 /// Standard deviation of the popularity of a rank's experts.
@@ -36,6 +37,7 @@ pub struct MoeGang {
     network_us: f64,
     /// The logarithm of each rank's relative share of the tokens.
     popularity: Vec<f64>,
+    /// Each rank's share of the batch, where 1.0 is an equal share.
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
@@ -43,7 +45,7 @@ pub struct MoeGang {
 impl MoeGang {
     /// Creates a gang whose characteristics are drawn from `seed`.
     pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
-        let mut rng = SimRng::new(seed, 5);
+        let mut rng = SimRng::new(seed, RNG_STREAM);
         let step_us = 200_000.0 * (1.0 + 9.0 * uniform(&mut rng));
         let expert_fraction = 0.2 + 0.3 * uniform(&mut rng);
         Self {
@@ -61,7 +63,7 @@ impl MoeGang {
     }
 
     fn draw_cost(&mut self, rank: usize, batch_scale: f64) -> RankCost {
-        // Popularity follows an AR(1) process.
+        // Popularity follows an AR(1) process. This scaling keeps its standard deviation at `POPULARITY_SIGMA`.
         let innovation = sqrt(1.0 - AUTOCORRELATION * AUTOCORRELATION)
             * POPULARITY_SIGMA
             * normal(&mut self.rng);
@@ -103,6 +105,7 @@ impl TrainingModel for MoeGang {
                     SlowdownCause::Input => cost.input_us += extra_us,
                     SlowdownCause::Network => cost.network_us += extra_us,
                     SlowdownCause::Data => {
+                        // The rank is slow because it has more tokens, so they grow in step with its compute time.
                         cost.compute_us += extra_us * self.shares[rank];
                         cost.tokens *= 1.0 + extra_us / compute_us / batch_scale;
                     }
@@ -111,7 +114,8 @@ impl TrainingModel for MoeGang {
             rank_costs.push(cost);
         }
         self.step += 1;
-        record_step(&mut self.times, &rank_costs, 0.0)
+        let pause_us = 0.0;
+        record_step(&mut self.times, &rank_costs, pause_us)
     }
 
     fn times(&self) -> &[StepTimes] {
@@ -123,7 +127,7 @@ impl TrainingModel for MoeGang {
         let slowdown = self.slowdown.filter(|slowdown| slowdown.affects(last_step));
         let is_affected = slowdown.is_some_and(|slowdown| slowdown.loads_host_of(rank));
         HostLoad {
-            // Other virtual machines on the same hardware steal CPU time.
+            // Other virtual machines on the same hardware steal CPU time. Loads are in thousandths of wall time.
             steal: if is_affected { 200 } else { 3 },
             cpu: if is_affected { 60 } else { 10 },
             ..HostLoad::default()
@@ -135,6 +139,7 @@ impl TrainingModel for MoeGang {
     }
 
     fn relocate(&mut self) {
+        // Skewed data follows a rank to its new node. Every other cause stays behind.
         self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }

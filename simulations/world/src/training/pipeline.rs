@@ -13,18 +13,19 @@ use super::{InjectedSlowdown, RankCost, TrainingModel, record_step};
 use crate::math::{exp, normal, uniform};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 4;
 /// Ranks that hold copies of the same stage.
 const REPLICAS: usize = 16;
 /// Sequences that a replica works on in one step.
 const SEQUENCES: u32 = 32;
 /// Standard deviation of the logarithm of a sequence's length.
 const LENGTH_SIGMA: f64 = 0.4;
-/// The mean squared length divided by the mean length, for that distribution.
+/// The mean squared length divided by the mean length, for that distribution: `exp(1.5 * LENGTH_SIGMA^2)`.
 const MEAN_SQUARE: f64 = 1.271;
 /// A rank's tokens per step, at an equal share of the batch.
 const TOKENS_PER_STEP: f64 = 1e5;
 const GC_PAUSE_US: f64 = 150_000.0;
-/// The load on an uncontended host.
+/// The load on an uncontended host, in thousandths of wall time.
 const BASELINE_LOAD: u16 = 15;
 
 #[derive(Clone, Debug)]
@@ -45,6 +46,7 @@ pub struct PipelineGang {
     next_gc_step: Vec<u64>,
     /// The slowdown's current strength, where 1.0 is nominal.
     intensity: f64,
+    /// Each rank's share of the batch, where 1.0 is an equal share.
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
@@ -52,7 +54,7 @@ pub struct PipelineGang {
 impl PipelineGang {
     /// Creates a gang whose characteristics are drawn from `seed`.
     pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
-        let mut rng = SimRng::new(seed, 4);
+        let mut rng = SimRng::new(seed, RNG_STREAM);
         let step_us = 1_000_000.0 * exp(0.7 * normal(&mut rng));
         let gc_interval = rng.between(200, 1_000);
         let last = ranks.div_ceil(REPLICAS) - 1;
@@ -103,11 +105,12 @@ impl TrainingModel for PipelineGang {
         self.intensity =
             (self.intensity + 0.3 * (1.0 - self.intensity) + 0.1 * normal(&mut self.rng))
                 .clamp(0.6, 1.6);
+        // All stages of a replica process the same sequences, so they share one draw.
         let factors: Vec<f64> = (0..REPLICAS).map(|_| self.attention_factor()).collect();
 
         let mut rank_costs = Vec::with_capacity(self.times.len());
         for rank in 0..self.times.len() {
-            let mut tokens = 1.0;
+            let mut token_factor = 1.0;
             let share = self.shares[rank];
             let work = 1.0 - self.attention + self.attention * factors[rank % REPLICAS];
             let noise = exp(0.01 * normal(&mut self.rng));
@@ -123,7 +126,7 @@ impl TrainingModel for PipelineGang {
                     SlowdownCause::Input => input += extra_us,
                     SlowdownCause::Network => network += extra_us,
                     SlowdownCause::Data => {
-                        tokens += extra_us / self.step_us;
+                        token_factor += extra_us / self.step_us;
                         compute += extra_us;
                     }
                 }
@@ -137,11 +140,12 @@ impl TrainingModel for PipelineGang {
                 compute_us: compute,
                 input_us: input * share,
                 network_us: network,
-                tokens: tokens * share * TOKENS_PER_STEP,
+                tokens: token_factor * share * TOKENS_PER_STEP,
             });
         }
         self.step += 1;
-        record_step(&mut self.times, &rank_costs, 0.0)
+        let pause_us = 0.0;
+        record_step(&mut self.times, &rank_costs, pause_us)
     }
 
     fn times(&self) -> &[StepTimes] {
@@ -168,6 +172,7 @@ impl TrainingModel for PipelineGang {
     }
 
     fn relocate(&mut self) {
+        // Skewed data follows a rank to its new node. Every other cause stays behind.
         self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }

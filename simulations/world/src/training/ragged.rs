@@ -1,5 +1,5 @@
 //! A training model with uneven ranks and batches, hiccups, pauses, busy hosts and intermittent slowdowns. A rank's
-//! network time covers only its own transfers, not waiting for others.
+//! network time covers only its own transfers, not waiting for others. The magnitudes are assumptions.
 
 use berth_replica::stragglers::SlowdownCause;
 use berth_types::{HostLoad, StepTimes};
@@ -8,6 +8,7 @@ use super::{InjectedSlowdown, RankCost, TrainingModel, record_step};
 use crate::math::{exponential, normal, uniform};
 use crate::rng::SimRng;
 
+const RNG_STREAM: u64 = 2;
 const RANKS_PER_NODE: usize = 8;
 /// Steps between the pauses in which rank 0 writes a checkpoint.
 const CHECKPOINT_STEPS: u64 = 250;
@@ -37,6 +38,7 @@ pub struct RaggedGang {
     active_per_mille: u32,
     /// Whether the slowdown affects the current step.
     is_slowed: bool,
+    /// Each rank's share of the batch, where 1.0 is an equal share.
     shares: Vec<f64>,
     times: Vec<StepTimes>,
 }
@@ -44,7 +46,7 @@ pub struct RaggedGang {
 impl RaggedGang {
     /// Creates a gang whose characteristics are drawn from `seed`.
     pub fn new(seed: u64, ranks: usize, slowdown: Option<InjectedSlowdown>) -> Self {
-        let mut rng = SimRng::new(seed, 2);
+        let mut rng = SimRng::new(seed, RNG_STREAM);
         let gpu_factors = (0..ranks).map(|_| 1.0 + 0.03 * uniform(&mut rng)).collect();
         let step_us = 50_000.0 * (1.0 + 4.0 * exponential(&mut rng));
         Self {
@@ -57,6 +59,7 @@ impl RaggedGang {
             spread: 0.06 * uniform(&mut rng),
             gpu_factors,
             node_load: vec![0.0; ranks.div_ceil(RANKS_PER_NODE)],
+            // The slowdown is constant in half of the gangs, and intermittent in the rest.
             active_per_mille: if rng.chance(500) { 1_000 } else { 850 },
             is_slowed: false,
             shares: vec![1.0; ranks],
@@ -102,7 +105,7 @@ impl RaggedGang {
 
 impl TrainingModel for RaggedGang {
     fn step(&mut self) -> u64 {
-        // Sequences of like length are batched together, so steps differ for all ranks alike.
+        // Sequences of similar length are batched together, so one factor applies to all ranks.
         let length_factor = 0.8 + 0.4 * uniform(&mut self.rng);
         for busy in &mut self.node_load {
             *busy = (0.9 * *busy + 0.004 * normal(&mut self.rng)).clamp(0.0, 0.1);
@@ -128,6 +131,7 @@ impl TrainingModel for RaggedGang {
 
     fn host_load(&self, rank: usize) -> HostLoad {
         let is_affected = self.is_slowed && self.slowdown.is_some_and(|s| s.loads_host_of(rank));
+        // Host loads are in thousandths of wall time.
         let busy = (self.node_load[rank / RANKS_PER_NODE] * 1000.0) as u16;
         HostLoad {
             steal: 0,
@@ -143,6 +147,7 @@ impl TrainingModel for RaggedGang {
     }
 
     fn relocate(&mut self) {
+        // Skewed data follows a rank to its new node. Every other cause stays behind.
         self.slowdown = self.slowdown.filter(|s| s.cause == SlowdownCause::Data);
     }
 }

@@ -30,13 +30,18 @@ const REBALANCE_STEPS: u64 = 5;
 /// The possible causes of whole-gang slowdowns.
 const GANG_CAUSES: &[SlowdownCause] = &[SlowdownCause::Network, SlowdownCause::Input];
 const HOUR_US: u64 = 3_600_000_000;
+/// Random streams for drawing slowdowns. They differ from those of the models, which get the same seed.
+const DETECTION_STREAM: u64 = 0;
+const MITIGATION_STREAM: u64 = 3;
 
 /// A family of trials on one training model, one per seed.
 #[derive(Clone, Copy, Debug)]
 pub struct StragglerTrials {
+    /// Builds the gang for a seed.
     new_model: fn(u64, Option<InjectedSlowdown>) -> Box<dyn TrainingModel>,
     /// The possible causes of single-rank slowdowns.
     rank_causes: &'static [SlowdownCause],
+    /// The mildest slowdown, as a multiplier on step time.
     min_factor: f64,
     /// The mean of the exponential term that is added to `min_factor`.
     mean_extra_factor: f64,
@@ -152,7 +157,7 @@ impl StragglerTrials {
     ) -> DetectionScore {
         let mut score = DetectionScore::default();
         for seed in seeds {
-            let mut rng = SimRng::new(seed, 0);
+            let mut rng = SimRng::new(seed, DETECTION_STREAM);
             let from = rng.between(TRIAL_STEPS / 3, TRIAL_STEPS * 2 / 3);
             let slowdown = self.draw_slowdown(&mut rng, from, TRIAL_STEPS);
             let mut model = (self.new_model)(seed, Some(slowdown));
@@ -221,7 +226,7 @@ impl StragglerTrials {
     ) -> MitigationGain {
         let mut gain = MitigationGain::default();
         for seed in seeds {
-            let mut rng = SimRng::new(seed, 3);
+            let mut rng = SimRng::new(seed, MITIGATION_STREAM);
             let from = rng.between(100, steps / 4);
             let is_transient = rng.chance(250);
             let duration = (steps as f64 * 0.1 * uniform(&mut rng)) as u64;
@@ -264,6 +269,7 @@ fn train_with_mitigation(
     let mut detector = StragglerDetector::new(RANKS, thresholds);
     let mut total_us = 0;
     let mut since_checkpoint_us = 0;
+    // New batch shares, with the step at which they take effect.
     let mut pending_shares: Option<(u64, Vec<f64>)> = None;
     for step in 1..=steps {
         let step_us = model.step();
@@ -322,6 +328,7 @@ mod tests {
     fn stragglers_are_detected_in_time_and_diagnosed() {
         for trials in [StragglerTrials::ragged(), StragglerTrials::pipeline()] {
             let score = trials.score_detection(1_000..1_030, SlowdownThresholds::default());
+            // At least 90 % are detected, 90 % of those are diagnosed, and at most 5 % of the alarms are false.
             assert!(score.detected * 10 >= score.injected * 9, "{score:?}");
             assert!(score.diagnosed * 10 >= score.detected * 9, "{score:?}");
             assert!(score.false_alarms * 20 <= score.alarms, "{score:?}");

@@ -17,8 +17,8 @@
 //!   the end of each round, and in between only if its GPUs change speed or fail; `due_ms` is ignored. A job that ends
 //!   inside the round reports when ([`SimJobExit::at_ms`]), and holds its GPUs until the round's end.
 //!
-//! Behaviours never read a clock. All their randomness comes from a seed that their
-//! [`JobModel`] was given. They tell the scheduler about the job only through a [`JobEstimate`].
+//! Behaviours never read a clock. All their randomness comes from a seed that their [`JobModel`] was given. They tell
+//! the scheduler about the job only through a [`JobEstimate`].
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -20,13 +20,14 @@ use super::{GuaranteeMode, SimSettings, WorkloadSimError};
 /// First port and port count for nodes that specify none. Every gang needs a port.
 const DEFAULT_FIRST_PORT: u16 = 20_000;
 const DEFAULT_PORT_COUNT: u16 = 40_000;
-/// Exit code of a task that was asked to stop.
+/// Exit code of a task that was asked to stop: 128 + SIGTERM.
 pub(super) const EXIT_STOPPED: i32 = 143;
 
 /// The replicated state, with a log that commits instantly.
 #[derive(Debug, Default)]
 pub(super) struct DirectLog {
     pub(super) state: State,
+    /// The index of the last applied entry.
     index: u64,
     plan_number: u64,
     run_digest: RunDigest,
@@ -132,6 +133,7 @@ impl DirectLog {
         let Some(attempt) = self.attempt(job) else {
             return;
         };
+        // Merge only into the reports that this call adds.
         let first = commands.len();
         for task in &attempt.tasks {
             if matches!(task.phase, TaskPhase::Ended { .. }) {

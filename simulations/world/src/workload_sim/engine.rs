@@ -5,15 +5,18 @@
 //! same instant.
 
 mod checkpoints;
+mod configuration;
 mod datasets;
 mod faults;
 mod gpu_health;
 mod handover;
 mod instant;
 mod meter;
+mod nodes;
 mod pools;
 mod reports;
 mod round;
+mod slowdowns;
 mod telemetry;
 mod usage;
 mod warm_start;
@@ -35,7 +38,8 @@ use super::settings::{GuaranteeMode, RoundSchedule, SimSettings};
 use crate::event_queue::EventQueue;
 use faults::{FaultEvent, FaultState};
 use gpu_health::SimGpuHealth;
-use meter::{NodeDirectory, OccupancyMeter};
+use meter::OccupancyMeter;
+use nodes::NodeDirectory;
 use pools::SimPools;
 use telemetry::GpuSensors;
 
@@ -53,7 +57,7 @@ pub struct SimProgress {
     pub submitted: usize,
     /// Jobs that are over.
     pub finished: usize,
-    /// Jobs that wait now.
+    /// Jobs that are currently pending.
     pub waiting: usize,
     /// Rounds so far.
     pub rounds: u64,
@@ -74,7 +78,7 @@ pub enum WorkloadSimError {
     },
     /// The trace is not in the order of submission.
     #[error(
-        "job `{key}` is submitted before the job in front of it in the trace; sort the trace by submission"
+        "job `{key}` is submitted before the job that precedes it in the trace; sort the trace by submission"
     )]
     UnsortedTrace {
         /// The name of the first job that is out of order.
@@ -101,7 +105,7 @@ pub enum WorkloadSimError {
         key: String,
         detail: String,
     },
-    /// The settings use a feature that the simulator's full mode lacks.
+    /// The settings use a feature that the full mode, which also simulates masters and agents, lacks.
     #[error(
         "the simulator's full mode runs rigid jobs on whole nodes, planned on events at once, without costs and faults; {0}"
     )]
@@ -250,12 +254,11 @@ struct SimEngine<'a> {
     training_jobs: BTreeSet<usize>,
     /// The running jobs whose GPU usage is reported.
     gauges: BTreeMap<usize, usage::UsageGauge>,
-    /// Set if families have per-model speeds. Memory needs then refer to the smallest GPU, so that every job fits on
+    /// Set if [`SimSettings::speeds`] is in use. Memory needs then refer to the smallest GPU, so that every job fits on
     /// every model.
     smallest_gpu_bytes: Option<u64>,
     has_warm_started: bool,
-    /// When the next round is due.
-    round_ms: Option<u64>,
+    next_round_ms: Option<u64>,
     /// When the policy wants another round even if no job is pending, to adjust running jobs.
     wake_ms: Option<u64>,
     /// Rounds in a row that changed nothing, with nothing due.
@@ -264,6 +267,7 @@ struct SimEngine<'a> {
     checks: Option<InvariantCheckers>,
     /// The summed ledgers of all ended attempts.
     ledger: GoodputLedger,
+    /// Total requested by the jobs submitted so far.
     arrived_milligpu: u64,
     instants: u64,
     outcome: SimOutcome,
@@ -323,7 +327,7 @@ impl<'a> SimEngine<'a> {
             gauges: BTreeMap::new(),
             smallest_gpu_bytes,
             has_warm_started: false,
-            round_ms: None,
+            next_round_ms: None,
             wake_ms: None,
             idle_rounds: 0,
             meter: OccupancyMeter::new(&settings.trace),
@@ -358,7 +362,7 @@ impl<'a> SimEngine<'a> {
         let times = [
             next_arrival.map(|job| job.submit_ms),
             self.events.next_ms(),
-            self.round_ms,
+            self.next_round_ms,
             self.pending_warm_start().map(|start| start.at_ms),
             self.next_health_review_ms(),
         ];
@@ -366,7 +370,7 @@ impl<'a> SimEngine<'a> {
         (next_ms <= self.settings.until_ms.unwrap_or(u64::MAX)).then_some(next_ms)
     }
 
-    /// True if some job that runs will end, or change, by itself.
+    /// True if some running job will end, or change, by itself.
     fn has_due_job(&self) -> bool {
         self.running
             .iter()
@@ -394,6 +398,7 @@ impl<'a> SimEngine<'a> {
             }
         }
         self.outcome.end_ms = now_ms;
+        // If all jobs have ended, node usage was already recorded with the last one.
         if has_unfinished {
             self.pools.on_time(now_ms);
             self.outcome.nodes = self.pools.usage(&self.settings.cluster);
@@ -401,7 +406,8 @@ impl<'a> SimEngine<'a> {
         Ok(())
     }
 
-    /// Ends a job's attempt, and adds it to the ledger and the timeline.
+    /// Ends a job's attempt, and adds it to the ledger and the timeline. The work stopped at `ended_ms`, which with
+    /// fixed rounds may be before the GPUs are released at `now_ms`.
     fn end_attempt(
         &mut self,
         index: usize,
@@ -419,7 +425,7 @@ impl<'a> SimEngine<'a> {
         self.running.remove(&index);
         self.next_report_ms.remove(&index);
         self.training_jobs.remove(&index);
-        self.faults.idle_faults = 0;
+        self.faults.events_since_progress = 0;
         let reason = entry
             .previous
             .as_mut()

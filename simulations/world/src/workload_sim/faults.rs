@@ -143,6 +143,7 @@ impl FaultConfig {
         if stragglers.per_mille == 0 {
             return 1.0;
         }
+        // The job selects the stream and the attempt varies the seed, so repeated calls agree.
         let mut rng = SimRng::new(
             seed ^ u64::from(attempt).rotate_left(32),
             stream_id(FaultStream::Straggler, job),
@@ -181,7 +182,7 @@ pub(super) struct NodeFaultSchedule {
     lifecycle_rng: SimRng,
     slowdown_rng: SimRng,
     gpu_failure_rng: SimRng,
-    /// Recorded outages that have not begun, latest first.
+    /// Recorded `(start, end)` outages that have not begun, latest first. `None` if failures are drawn instead.
     recorded: Option<Vec<(u64, u64)>>,
 }
 
@@ -229,7 +230,7 @@ impl NodeFaultSchedule {
         in_ms + self.faults.boot_ms
     }
 
-    /// Time that a repair takes.
+    /// The time to repair a node that fails at `now_ms`. Consumes the recorded outages that this covers.
     pub(super) fn repair_ms(&mut self, now_ms: u64) -> u64 {
         if let Some(outages) = &mut self.recorded {
             // Overlapping outages merge into one.
@@ -302,6 +303,7 @@ mod tests {
         let samples: Vec<u64> = (0..20_000).map(|_| exponential(&mut rng, 10_000)).collect();
         let mean = samples.iter().sum::<u64>() / samples.len() as u64;
         assert!((9_800..10_200).contains(&mean), "mean {mean}");
+        // A share of e^-3 lies beyond three means.
         let beyond = samples.iter().filter(|&&ms| ms > 30_000).count();
         assert!(
             (900..1_100).contains(&beyond),
@@ -320,6 +322,7 @@ mod tests {
         let boots: Vec<u64> = (0..200)
             .map(|node| NodeFaultSchedule::new(faults, 3, node).boots_in_ms(7))
             .collect();
+        // The pause (7) and the boot (100), plus 10 for each denial. About half of the nodes are never denied.
         assert!(boots.iter().all(|ms| *ms >= 107 && (ms - 107) % 10 == 0));
         let at_once = boots.iter().filter(|&&ms| ms == 107).count();
         assert!((70..130).contains(&at_once), "{at_once} of 200");

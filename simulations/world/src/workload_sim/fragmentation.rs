@@ -1,9 +1,9 @@
 //! GPU fragmentation: how much free capacity a random job of the trace could not use.
 //!
-//! FGD (Weng et al., ATC'23, section 3) defines a node's fragmentation as the expected amount of its free GPUs that
-//! cannot be allocated to a job drawn at random from the workload. Here each job counts by its per-worker request,
-//! weighted by its number of workers. CPUs, memory and GPU models are ignored, so this is a lower bound on the paper's
-//! measure.
+//! Fragmentation Gradient Descent (Weng et al., ATC'23, section 3) defines a node's fragmentation as the expected
+//! amount of its free GPUs that cannot be allocated to a job drawn at random from the workload. Here each job counts by
+//! its per-worker request, weighted by its number of workers. CPUs, memory and GPU models are ignored, so this is a
+//! lower bound on the paper's measure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

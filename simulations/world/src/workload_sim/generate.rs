@@ -35,7 +35,7 @@ const MIN_RUN_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const WEEK_HOURS: u64 = 168;
-/// Mean number of jobs per session.
+/// Mean number of jobs per session, which is a burst of similar submissions by one user.
 const SESSION_JOBS: f64 = 5.0;
 /// Mean time between two jobs of a session.
 const SESSION_GAP_MS: f64 = 30_000.0;
@@ -55,6 +55,11 @@ const ESTIMATE_MINUTES: [u64; 14] = [
 const ELASTIC_FACTOR: u32 = 4;
 /// Probability that a job has no runtime estimate.
 const NO_ESTIMATE_PER_MILLE: u32 = 300;
+
+const ARRIVAL_STREAM: u64 = 0x20;
+const USER_STREAM: u64 = 0x21;
+const JOB_STREAM: u64 = 0x22;
+const ELASTIC_STREAM: u64 = 0x23;
 
 /// Sessions between calls of the progress callback.
 const PROGRESS_INTERVAL: u64 = 1_024;
@@ -161,10 +166,10 @@ impl JobGenerator {
             max_run_ms: config.max_run_ms,
             max_milligpu: config.max_milligpu,
             elastic_per_mille: config.elastic_per_mille,
-            arrival_rng: SimRng::new(config.seed, 0x20),
-            user_rng: SimRng::new(config.seed, 0x21),
-            job_rng: SimRng::new(config.seed, 0x22),
-            elastic_rng: SimRng::new(config.seed, 0x23),
+            arrival_rng: SimRng::new(config.seed, ARRIVAL_STREAM),
+            user_rng: SimRng::new(config.seed, USER_STREAM),
+            job_rng: SimRng::new(config.seed, JOB_STREAM),
+            elastic_rng: SimRng::new(config.seed, ELASTIC_STREAM),
             users: vec![GeneratedUser::default(); usize::try_from(users).unwrap_or(usize::MAX)],
             next_family: 0,
         }
@@ -174,6 +179,7 @@ impl JobGenerator {
     fn add_session(&mut self, mut at_ms: f64, max_jobs: u64, jobs: &mut Vec<GeneratedJob>) {
         let user = self.draw_user();
         let family = self.draw_family(user);
+        // This makes the session's length geometric, with mean `SESSION_JOBS`.
         let continue_per_mille = (1_000.0 - 1_000.0 / SESSION_JOBS) as u32;
         for _ in 0..max_jobs {
             jobs.push(self.draw_job(at_ms.round() as u64, user as u64, &family));
@@ -232,6 +238,7 @@ impl JobGenerator {
 
     fn draw_job(&mut self, submit_ms: u64, user: u64, family: &GeneratedFamily) -> GeneratedJob {
         let end = self.calibration.draw_end(&mut self.job_rng);
+        // Mix the variation within and between families so that the sum has unit variance.
         let within = normal(&mut self.job_rng);
         let between = math::sqrt(FAMILY_VARIANCE_SHARE) * family.duration_bias;
         let deviation = between + math::sqrt(1.0 - FAMILY_VARIANCE_SHARE) * within;
@@ -313,33 +320,38 @@ mod tests {
         })
     }
 
+    fn small_workload(seed: u64, elastic_per_mille: u32) -> Vec<GeneratedJob> {
+        generate(&GeneratorConfig {
+            jobs: 500,
+            seed,
+            days: 3.0,
+            like: PublishedTrace::Helios,
+            max_milligpu: 64_000,
+            max_run_ms: 86_400_000,
+            elastic_per_mille,
+        })
+    }
+
     #[test]
     fn generation_is_determined_by_the_seed() {
-        let short = |seed, elastic_per_mille| {
-            generate(&GeneratorConfig {
-                jobs: 500,
-                seed,
-                days: 3.0,
-                like: PublishedTrace::Helios,
-                max_milligpu: 64_000,
-                max_run_ms: 86_400_000,
-                elastic_per_mille,
-            })
-        };
-        let jobs = short(7, 0);
-        assert_eq!(jobs, short(7, 0));
-        assert_ne!(jobs, short(8, 0));
+        let jobs = small_workload(7, 0);
+        assert_eq!(jobs, small_workload(7, 0));
+        assert_ne!(jobs, small_workload(8, 0));
         assert_eq!(jobs.len(), 500);
         assert!(jobs.is_sorted_by_key(|job| job.submit_ms));
+    }
 
-        let mut elastic = short(7, 500);
+    #[test]
+    fn elasticity_changes_only_maximum_sizes() {
+        let rigid = small_workload(7, 0);
+        let mut elastic = small_workload(7, 500);
         let is_elastic = |job: &&GeneratedJob| job.max_milligpu > job.milligpu;
         let count = elastic.iter().filter(is_elastic).count();
         assert!((100..400).contains(&count), "{count} of 500");
         for job in &mut elastic {
             job.max_milligpu = job.milligpu;
         }
-        assert_eq!(elastic, jobs, "elasticity must affect only `max_milligpu`");
+        assert_eq!(elastic, rigid);
     }
 
     #[test]
@@ -378,9 +390,11 @@ mod tests {
                 *count += 1.0;
             }
         }
+        // The busiest and the quietest hour differ tenfold in `ARRIVALS_BY_HOUR`.
         assert!(by_hour[16] > 5 * by_hour[6], "{by_hour:?}");
         let mean = hourly.iter().sum::<f64>() / hourly.len() as f64;
         let variance = hourly.iter().map(|n| (n - mean).powi(2)).sum::<f64>() / hourly.len() as f64;
+        // For uniform Poisson arrivals, the variance would equal the mean.
         assert!(
             variance > 10.0 * mean,
             "variance {variance:.0}, mean {mean:.1}"

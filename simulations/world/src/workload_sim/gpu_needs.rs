@@ -38,6 +38,7 @@ impl GpuNeeds {
         if let Some(&need) = self.0.get(family) {
             return need;
         }
+        // Ignoring digits gives `train-1` and `train-2` the same usage.
         let letters = family.bytes().filter(u8::is_ascii_alphabetic);
         let mut seed = 0u64;
         for byte in spec.user.bytes().chain(letters) {

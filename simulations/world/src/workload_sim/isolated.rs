@@ -79,7 +79,7 @@ fn solo_outcome(job: &TraceJob, settings: &SimSettings, kinds: &[NodeKind<'_>]) 
     outcome
 }
 
-/// Runs a job to its end on one fixed allocation.
+/// Runs a job to its end on one fixed allocation. `None` if it never ends.
 fn run_on(job: &TraceJob, settings: &SimSettings, allocation: &SimAllocation) -> Option<SoloRun> {
     let mut behaviour = job.instantiate(settings);
     behaviour.on_start(allocation, 0);
@@ -117,6 +117,7 @@ struct NodeKind<'c> {
 fn node_kinds(settings: &SimSettings) -> Vec<NodeKind<'_>> {
     let mut kinds: Vec<NodeKind<'_>> = Vec::new();
     for (id, node) in (1u32..).zip(&settings.cluster.nodes) {
+        // On a node with mixed GPUs, only those of the first model count.
         let model = node.gpus.first().map_or("", |gpu| gpu.model.as_str());
         let gpus = node.gpus.iter().filter(|gpu| gpu.model == model).count() as u32;
         let is_same_kind =
@@ -164,12 +165,17 @@ fn candidate_sizes(spec: &JobSpec, kind: &NodeKind<'_>) -> Vec<Vec<u32>> {
         [group] if group.max_workers > group.min_workers => group,
         groups => return vec![groups.iter().map(|group| group.min_workers).collect()],
     };
-    let gpus = group.resources.milligpu / MILLI;
-    let per_node = kind.gpus_per_node.checked_div(gpus).unwrap_or(1).max(1);
+    let gpus_per_worker = group.resources.milligpu / MILLI;
+    let workers_per_node = kind
+        .gpus_per_node
+        .checked_div(gpus_per_worker)
+        .unwrap_or(1)
+        .max(1);
     let powers_of_two = (0..31).map(|power| 1u32 << power);
-    let whole_nodes = (1..=kind.nodes.len() as u32).map(|nodes| nodes.saturating_mul(per_node));
+    let whole_nodes =
+        (1..=kind.nodes.len() as u32).map(|nodes| nodes.saturating_mul(workers_per_node));
     powers_of_two
-        .take_while(|size| *size < per_node)
+        .take_while(|size| *size < workers_per_node)
         .chain(whole_nodes)
         .chain([group.min_workers, group.max_workers])
         .filter(|size| (group.min_workers.max(1)..=group.max_workers).contains(size))
@@ -188,19 +194,19 @@ fn packed_allocation(
     let milligpu: u64 = groups
         .map(|(group, count)| u64::from(group.resources.milligpu) * u64::from(*count))
         .sum();
-    let per_node = u64::from(kind.gpus_per_node) * u64::from(MILLI);
-    let needed = match per_node {
+    let milligpu_per_node = u64::from(kind.gpus_per_node) * u64::from(MILLI);
+    let node_count = match milligpu_per_node {
         0 => 1,
-        _ => usize::try_from(milligpu.div_ceil(per_node).max(1)).ok()?,
+        _ => usize::try_from(milligpu.div_ceil(milligpu_per_node).max(1)).ok()?,
     };
 
     let mut workers_left: u32 = workers.iter().sum();
     let mut gpus_left = milligpu.div_ceil(u64::from(MILLI)) as u32;
     let mut allocated = Vec::new();
-    for (index, node) in nodes.get(..needed)?.iter().enumerate() {
+    for (index, node) in nodes.get(..node_count)?.iter().enumerate() {
         let gpus = gpus_left.min(kind.gpus_per_node);
         gpus_left -= gpus;
-        let node_workers = workers_left.div_ceil((needed - index) as u32);
+        let node_workers = workers_left.div_ceil((node_count - index) as u32);
         workers_left -= node_workers;
         allocated.push(AllocatedNode {
             node: *node,

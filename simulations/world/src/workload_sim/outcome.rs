@@ -75,7 +75,7 @@ pub struct PackingSample {
 /// The node usage of one pool over a run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PoolUsage {
-    /// The pool's name; empty for nodes of no pool.
+    /// The pool's name. Empty for the nodes outside any pool.
     pub pool: String,
     /// Total node time from grant to release, including boots and repairs.
     pub node_ms: u64,
@@ -148,7 +148,8 @@ impl SimOutcome {
     }
 
     /// The mean GPU allocation, in percent of `capacity_milligpu`, over the samples whose offered load rounds to
-    /// `percent` of it. `None` if there are none. This follows the evaluation of FGD (ATC'23).
+    /// `percent` of it. `None` if there are none. This follows the evaluation of Fragmentation Gradient Descent
+    /// (Weng et al., ATC'23).
     pub fn gpu_allocation_at(&self, percent: u64, capacity_milligpu: u64) -> Option<f64> {
         let share = |milligpu: u64| 100.0 * milligpu as f64 / capacity_milligpu as f64;
         let shares: Vec<f64> = self

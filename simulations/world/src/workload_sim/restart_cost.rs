@@ -52,14 +52,15 @@ impl AttemptHandover {
         let idle_ms = |start_ms: u64| (new_share * start_ms as f64) as u64;
         let has_standbys = self.can_overlap || !self.adds_nodes;
         let cost_ms = match self.mechanism {
+            // When shrinking, the remaining workers already have the state.
             RestartMechanism::InPlace if self.keeps_nodes && after < before => REGROUP_MS,
             RestartMechanism::InPlace if self.keeps_nodes && after > before => {
                 let start_ms = if self.adds_nodes { cold_ms } else { warm_ms };
                 REGROUP_MS + state_bytes / DIRECT_BYTES_PER_MS + idle_ms(start_ms)
             }
             RestartMechanism::Standby | RestartMechanism::InPlace if has_standbys => {
-                let fetch_ms = if self.adds_nodes { idle_ms(cold_ms) } else { 0 };
-                warm_ms.max(state_bytes / CHECKPOINT_BYTES_PER_MS) + fetch_ms
+                let preload_ms = if self.adds_nodes { idle_ms(cold_ms) } else { 0 };
+                warm_ms.max(state_bytes / CHECKPOINT_BYTES_PER_MS) + preload_ms
             }
             _ => cold_ms,
         };
@@ -82,13 +83,16 @@ mod tests {
         // (mechanism, workers before and after, adds nodes, can overlap, state bytes, expected cost)
         let cases = [
             (InPlace, (4, 2), false, false, 0, 200),
+            // Half of the workers are new, and idle for a standby start of 6,000.
             (InPlace, (2, 4), false, true, 0, 200 + 3_000),
             // 200 to regroup, 1,000 for the transfer, and half a cold start.
             (InPlace, (2, 4), true, true, 300_000_000, 16_200),
+            // The longer of a standby start and the checkpoint's transfer.
             (Standby, (4, 2), false, false, 0, 6_000),
             (Standby, (4, 2), false, false, 2_000_000_000, 10_000),
             // Without overlap, the new nodes have no time for imports.
             (Standby, (2, 2), true, false, 0, COLD_MS),
+            // The cost never exceeds that of a cold start.
             (Standby, (2, 2), true, true, u64::MAX / 2, COLD_MS),
         ];
         for (mechanism, workers, adds_nodes, can_overlap, bytes, expected_ms) in cases {

@@ -20,15 +20,17 @@ pub(super) struct RigidJob {
     speed_model: Option<Arc<RigidSpeedModel>>,
     /// An estimate that the engine has not taken yet.
     estimate: Option<Arc<JobEstimate>>,
+    /// Kept so that it can be published again with the cost of each resize.
     initial_estimate: Option<Arc<JobEstimate>>,
-    /// Set if the job scales as [`ScalingModel::Doubling`] describes.
-    min_workers: Option<u32>,
+    /// The job's minimum number of workers, if it scales as [`ScalingModel::Doubling`] describes.
+    doubling_base: Option<u32>,
 }
 
 impl RigidJob {
     pub(super) fn new(rigid: RecordedRun, job: &TraceJob, settings: &SimSettings) -> Self {
         let overhead = settings.overheads.for_job(&job.spec);
         let duration = match settings.runtime_visibility {
+            // `u64::MAX` marks a job that never ends.
             RuntimeVisibility::Oracle if rigid.run_ms < u64::MAX => Some(RuntimeEstimate {
                 median_ms: rigid.run_ms,
                 log_sd: 0.0,
@@ -42,6 +44,7 @@ impl RigidJob {
             })
         });
         let speed = speed_model.clone().map(|model| model as Arc<dyn JobSpeed>);
+        // Checkpoints are only requested under the scheduling guarantees.
         let saves_on_request =
             settings.guarantees != GuaranteeMode::Off && !overhead.eviction_loses_work;
         let has_estimate =
@@ -60,7 +63,7 @@ impl RigidJob {
             work_progress: WorkTracker::new(rigid.run_ms, rigid.end, overhead),
             initial_estimate: estimate.clone(),
             estimate,
-            min_workers: (settings.scaling == ScalingModel::Doubling)
+            doubling_base: (settings.scaling == ScalingModel::Doubling)
                 .then(|| job.spec.min_workers()),
             speed_model,
         }
@@ -70,7 +73,7 @@ impl RigidJob {
 impl JobBehaviour for RigidJob {
     fn on_start(&mut self, allocation: &SimAllocation, now_ms: u64) {
         let workers = allocation.workers.iter().sum();
-        let speedup = if let Some(min_workers) = self.min_workers {
+        let speedup = if let Some(min_workers) = self.doubling_base {
             doubling_speedup(min_workers, workers)
         } else if let Some(model) = &self.speed_model {
             speedup_with_slowdown(&model.spec, workers, allocation.network_slowdown)

@@ -134,7 +134,7 @@ impl RunDigest {
             self.evicted.insert((eviction.job, eviction.epoch));
             self.record(&[EVICT, eviction.job.0, u64::from(eviction.epoch.0)]);
         }
-        // In a bundle with evictions, starts are only nominations and happen later.
+        // In a bundle with evictions, starts only reserve their places. A later plan carries them out.
         if !bundle.evictions.is_empty() {
             return;
         }
@@ -156,6 +156,7 @@ impl RunDigest {
         let (seen, transition) = match status {
             TaskInventory::Preparing => return,
             TaskInventory::Running { .. } => (&mut self.started, TaskTransition::Started),
+            // An evicted task has not failed, whatever its exit code.
             TaskInventory::Ended(exit) if exit.code != 0 && !was_evicted() => {
                 (&mut self.ended, TaskTransition::Failed)
             }

@@ -32,22 +32,32 @@ pub(super) struct OccupancyLevel {
     pub(super) stranded: u64,
 }
 
-/// The fields of a level, in order, integrated over milliseconds.
+/// An [`OccupancyLevel`] integrated over milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct OccupancyIntegral([u128; 5]);
+struct OccupancyIntegral {
+    waiting: u128,
+    running: u128,
+    used: u128,
+    free: u128,
+    stranded: u128,
+}
 
 impl OccupancyIntegral {
     fn add(&mut self, level: &OccupancyLevel, time_ms: u64) {
-        let levels = [
-            level.waiting,
-            level.running,
-            level.used_milligpu,
-            level.free_milligpu,
-            level.stranded,
-        ];
-        for (sum, level) in self.0.iter_mut().zip(levels) {
-            *sum += u128::from(level) * u128::from(time_ms);
-        }
+        let integral = |value: u64| u128::from(value) * u128::from(time_ms);
+        self.waiting += integral(level.waiting);
+        self.running += integral(level.running);
+        self.used += integral(level.used_milligpu);
+        self.free += integral(level.free_milligpu);
+        self.stranded += integral(level.stranded);
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.waiting += other.waiting;
+        self.running += other.running;
+        self.used += other.used;
+        self.free += other.free;
+        self.stranded += other.stranded;
     }
 }
 
@@ -110,9 +120,7 @@ impl OccupancySeries {
         let merged = self.buckets.chunks(2).map(|pair| {
             let mut sum = OccupancyIntegral::default();
             for bucket in pair {
-                for (total, part) in sum.0.iter_mut().zip(bucket.0) {
-                    *total += part;
-                }
+                sum.merge(bucket);
             }
             sum
         });
@@ -121,13 +129,12 @@ impl OccupancySeries {
 
     /// Allocated plus free capacity, in thousandths of GPUs times milliseconds.
     pub(super) fn capacity(&self) -> u128 {
-        let OccupancyIntegral([_, _, used, free, _]) = self.total;
-        used + free
+        self.total.used + self.total.free
     }
 
     /// Share of the free GPU time that was stranded.
     pub(super) fn fragmentation(&self) -> f64 {
-        let OccupancyIntegral([.., free, stranded]) = self.total;
+        let OccupancyIntegral { free, stranded, .. } = self.total;
         if free == 0 {
             return 0.0;
         }
@@ -145,14 +152,14 @@ impl OccupancySeries {
         let points = (0u64..).zip(&self.buckets).map(|(index, bucket)| {
             let at_ms = begin_ms + index * self.width_ms;
             let time_ms = self.width_ms.min(self.now_ms.saturating_sub(at_ms)).max(1) as f64;
-            let [waiting, running, used, free, stranded] = bucket.0.map(|sum| sum as f64 / time_ms);
+            let mean = |integral: u128| integral as f64 / time_ms;
             OccupancyPoint {
                 at_ms,
-                waiting,
-                running,
-                used_milligpu: used,
-                free_milligpu: free,
-                stranded_milligpu: stranded / self.scale as f64,
+                waiting: mean(bucket.waiting),
+                running: mean(bucket.running),
+                used_milligpu: mean(bucket.used),
+                free_milligpu: mean(bucket.free),
+                stranded_milligpu: mean(bucket.stranded) / self.scale as f64,
             }
         });
         points.collect()
@@ -170,6 +177,7 @@ mod tests {
             waiting,
             ..OccupancyLevel::default()
         };
+        // The first call's level is ignored. 4,000 one-second buckets exceed `MAX_POINTS`, so they merge once.
         series.on_time(500, &level(9));
         series.on_time(500 + 1_000, &level(4));
         series.on_time(500 + 4_000_000, &level(2));

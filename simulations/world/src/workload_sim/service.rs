@@ -150,6 +150,7 @@ impl ServiceJob {
     fn count_requests(&mut self, now_ms: u64) {
         let now_ms = now_ms.min(self.end_ms()).max(self.at_ms);
         let load_before = self.current_load();
+        // Requests go unserved while the service is pending or warming up.
         let cold_until_ms = if self.is_running {
             self.ready_ms.clamp(self.at_ms, now_ms)
         } else {
@@ -192,6 +193,7 @@ impl JobBehaviour for ServiceJob {
 
     fn advance(&mut self, now_ms: u64) -> Option<SimJobExit> {
         self.count_requests(now_ms);
+        // A service that only starts after its lifetime has passed ends at once.
         let end_ms = self.end_ms().max(self.started_ms);
         let until_ms = end_ms.min(now_ms);
         let ready_ms = self.ready_ms.min(until_ms);

@@ -1,5 +1,5 @@
-//! Adapts teams and QOS for a replay. Recorded jobs have already been admitted, so only the rules that decide when they
-//! start are kept.
+//! Adapts teams, QOS (quality-of-service classes) and queues for a replay. Recorded jobs have already been admitted, so
+//! only the rules that decide when they start are kept.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
         team.groups = vec![name.clone()];
         team.qos = Vec::new();
         remove_admission_limits(&mut team.limits);
+        // Under a strict budget, a job without a time limit would never start.
         if !has_time_limits && let Some(budget) = &mut team.budget {
             budget.is_strict = false;
         }
@@ -38,6 +39,7 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &WorkloadTrace) -> SiteConfig
         qos.per_team.remove("submitted");
         qos.users.clear();
     }
+    // The trace may name a QOS that the site does not define. It gets no limits.
     for name in trace.jobs.iter().map(|job| job.spec.qos()) {
         if !site.qos.is_empty() && !site.qos.contains_key(name) {
             site.qos.insert(name.to_owned(), Default::default());
@@ -78,6 +80,7 @@ pub(super) fn as_replayed(spec: &Arc<JobSpec>, has_site: bool) -> Arc<JobSpec> {
         ..JobSpec::clone(spec)
     };
     if has_site {
+        // The recorded priority includes that of the QOS, which submission will add again.
         replayed.priority = spec.base_priority();
     }
     if has_team {

@@ -9,6 +9,7 @@ use super::job_family;
 use crate::math::{exp, normal};
 use crate::rng::SimRng;
 
+/// The low bits of the stream id hold the job's index.
 const RNG_STREAM: u64 = 0x15 << 40;
 
 /// True speeds, which policies can only learn by measuring. Unlisted families run at the speed of the

@@ -77,6 +77,7 @@ impl WorkTracker {
             return None;
         }
         let work_ms = self.work_ms.saturating_sub(attempt.segment_base_ms);
+        // Avoid floating-point rounding at the recorded speed.
         let total_ms = if attempt.speed == 1.0 {
             work_ms
         } else {
@@ -88,6 +89,7 @@ impl WorkTracker {
     /// Spends `time_ms` on work and checkpoints. That must not extend past the job's end.
     fn work(&mut self, mut time_ms: u64) {
         let every_ms = self.overhead.checkpoint_every_ms;
+        // An interval of 0 means continuous, free checkpointing.
         if every_ms == 0 {
             self.attempt.segment_ms += time_ms;
             self.attempt.spent[TimeClass::Productive] += time_ms;
@@ -193,6 +195,7 @@ impl WorkTracker {
         let attempt = &self.attempt;
         let every_ms = self.overhead.checkpoint_every_ms;
         let remaining_ms = match (every_ms, attempt.save_left_ms) {
+            // With continuous checkpointing, all work is already saved.
             (0, _) => return Some(attempt.at_ms),
             (u64::MAX, _) => return None,
             (_, 0) => every_ms - attempt.since_save_ms + self.overhead.save_ms,
@@ -322,6 +325,7 @@ mod tests {
         assert_eq!(job.due_ms(), Some(2_000 + 50 + 100));
         assert_eq!(job.advance(2_060), None);
         job.set_speed_factor(0.25);
+        // The remaining 180 ms of work take 360 ms at speed 0.5, with three checkpoints in between.
         assert_eq!(job.due_ms(), Some(2_060 + 360 + 3 * 5));
     }
 

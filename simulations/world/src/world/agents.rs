@@ -1,4 +1,8 @@
 //! Simulated agents: starts and crashes of agents and machines, and execution of the agent core's effects.
+//!
+//! Each machine also runs a keeper: the process that owns the tasks, so that they survive an agent's crash.
+
+use std::ops::RangeInclusive;
 
 use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, DamagedCheckpoint, PrepareError, PreparedTask,
@@ -19,6 +23,12 @@ const AGENT_TICK_MS: u64 = 100;
 /// Time from power-on until the agent and the keeper run.
 const BOOT_MS: u64 = 100;
 const FENCED_RETRY_MS: u64 = 500;
+const MACHINE_DOWNTIME_MS: RangeInclusive<u64> = 1_000..=30_000;
+const DIAL_DELAY_MS: RangeInclusive<u64> = 0..=100;
+const CHECKPOINT_COPY_MS: RangeInclusive<u64> = 10..=500;
+const CHECKPOINT_VERIFY_MS: RangeInclusive<u64> = 5..=50;
+/// The duration of local work whose latency is not modelled.
+const LOCAL_WORK_MS: u64 = 1;
 /// Probability that a power failure also destroys the disk.
 const DISK_LOSS_PER_MILLE: u32 = 500;
 
@@ -50,6 +60,7 @@ impl ChaosSim<'_> {
         let machine = &mut self.machines[index];
         machine.has_power = true;
         machine.boot += 1;
+        // Setting the lowest bit keeps the incarnation non-zero.
         machine.keeper.incarnation = self.rng.machine.bits() | 1;
         let boot = machine.boot;
         self.log_event(
@@ -63,7 +74,8 @@ impl ChaosSim<'_> {
         self.calendar.schedule_in(BOOT_MS, lease_check);
     }
 
-    /// Starts a graceful shutdown: the machine powers off once its agent has vacated it.
+    /// Starts a graceful shutdown: the machine powers off once its agent has vacated it. Returns false if it is already
+    /// off.
     pub(crate) fn shut_down(&mut self, index: usize) -> bool {
         let machine = &mut self.machines[index];
         machine.is_shutting_down = machine.has_power;
@@ -87,7 +99,7 @@ impl ChaosSim<'_> {
     /// Powers the machine off and schedules its restart.
     pub(crate) fn switch_off(&mut self, index: usize) {
         self.lose_machine(index);
-        let pause = self.rng.fault.between(1_000, 30_000);
+        let pause = self.rng.fault.in_range(MACHINE_DOWNTIME_MS);
         self.calendar
             .schedule_in(pause, ChaosEvent::MachineStarts(index));
     }
@@ -109,7 +121,9 @@ impl ChaosSim<'_> {
             self.machines[index].copies.clear();
         }
         if let Some(session) = session {
-            self.agent_end_lost(session, true);
+            // Nothing closes the connection, so the master only notices when its keepalive fails.
+            let is_silent = true;
+            self.agent_end_lost(session, is_silent);
         }
     }
 
@@ -191,6 +205,7 @@ impl ChaosSim<'_> {
         let refused = effects
             .iter()
             .any(|effect| matches!(effect, AgentEffect::Rejected { .. }));
+        // Track the gaps between directives, so that the checkers can tell whether a lease may have expired.
         if is_directive && !refused {
             let silence_ms = now - machine.last_directive_ms;
             // The effects of a long silence may still be in flight when two directives arrive back to back.
@@ -205,6 +220,7 @@ impl ChaosSim<'_> {
         let dial = agent.wants_connection() && !machine.dialing;
         machine.dialing |= dial;
         let agent_id = self.current_agent(index);
+        // Hashing a summary of every step exposes any non-determinism in the agent.
         self.log.record_hash_only(
             now,
             Actor::Machine(index),
@@ -212,7 +228,7 @@ impl ChaosSim<'_> {
             (tasks << 1) | u64::from(is_directive),
         );
         if dial {
-            let pause = self.rng.machine.between(0, 100);
+            let pause = self.rng.machine.in_range(DIAL_DELAY_MS);
             self.calendar.schedule_in(pause, ChaosEvent::Dial(agent_id));
         }
         for effect in effects {
@@ -266,6 +282,7 @@ impl ChaosSim<'_> {
             | AgentEffect::RunHook(_)
             | AgentEffect::CheckDriver { .. }
             | AgentEffect::Reboot => {}
+            // These have no effect on simulated processes.
             AgentEffect::ShowStacks { .. }
             | AgentEffect::SendLimitSignal { .. }
             | AgentEffect::Revoke(_)
@@ -310,7 +327,7 @@ impl ChaosSim<'_> {
     /// Copies a checkpoint, which succeeds if any of its holders has power.
     fn copy_checkpoint(&mut self, agent: AgentInstance, order: CheckpointCopyOrder) {
         let checkpoint = order.key();
-        let delay = self.rng.machine.between(10, 500);
+        let delay = self.rng.machine.in_range(CHECKPOINT_COPY_MS);
         let can_serve = |machine: &SimMachine| {
             let mut holders = order.holders.iter();
             machine.has_power && holders.any(|holder| holder.node == machine.spec.name)
@@ -330,7 +347,7 @@ impl ChaosSim<'_> {
         let machine = &mut self.machines[agent.machine];
         machine.copies.retain(|copy| !keys.contains(copy));
         let remaining = machine.copy_store();
-        self.schedule_agent_input(agent, 1, AgentInput::CopyStore(remaining));
+        self.schedule_agent_input(agent, LOCAL_WORK_MS, AgentInput::CopyStore(remaining));
     }
 
     /// Health checks always pass on simulated machines.
@@ -340,7 +357,7 @@ impl ChaosSim<'_> {
             passed: true,
             text: "sound".to_owned(),
         };
-        self.schedule_agent_input(agent, 1, input);
+        self.schedule_agent_input(agent, LOCAL_WORK_MS, input);
     }
 
     /// Verification always succeeds, because no file corruption is simulated here.
@@ -361,7 +378,7 @@ impl ChaosSim<'_> {
             manifest_sha256: format!("{job}-{epoch}-{step}"),
             save_ms,
         };
-        let delay = self.rng.machine.between(5, 50);
+        let delay = self.rng.machine.in_range(CHECKPOINT_VERIFY_MS);
         let input = AgentInput::CheckpointVerified {
             job,
             epoch,
@@ -377,7 +394,7 @@ impl ChaosSim<'_> {
         let machine = &mut self.machines[agent.machine];
         machine.keeper_delivery_ms = arrival_ms.max(machine.keeper_delivery_ms);
         let event = ChaosEvent::KeeperReceives {
-            machine: agent,
+            agent,
             socket: machine.agent_socket,
             order: Box::new(effect),
         };
@@ -387,16 +404,18 @@ impl ChaosSim<'_> {
     /// Delivers `input` after the delay, unless the agent has stopped or restarted.
     pub(crate) fn schedule_agent_input(
         &mut self,
-        machine: AgentInstance,
+        agent: AgentInstance,
         delay_ms: u64,
         input: AgentInput,
     ) {
         let input = Box::new(input);
         self.calendar
-            .schedule_in(delay_ms, ChaosEvent::AgentReceives { machine, input });
+            .schedule_in(delay_ms, ChaosEvent::AgentReceives { agent, input });
     }
 
+    /// Prepares a launch: may inject a port conflict, and picks the newest undamaged checkpoint to resume from.
     fn prepare(&mut self, launch: &LaunchTask) -> Result<PreparedTask, PrepareError> {
+        // Only rank 0 listens on the gang's port.
         let may_fail = self.healing.is_none() && launch.key.rank == Rank(0);
         if may_fail && self.rng.machine.chance(self.options.spawn_fault_per_mille) {
             let port = launch.master_port;

@@ -16,9 +16,12 @@ use crate::rng::SimRng;
 use crate::workload::{ChaosWorkload, QUEUES};
 
 const RNG_STREAM: u64 = 33;
+const SIGUSR1: u8 = 10;
+const MAINTENANCE_MS: u64 = 2_000;
 
 /// For a fifth of the seeds, turns some jobs into batch scripts and gives others several queues.
 pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec], seed: u64) {
+    // The layouts and reservations below use up to two nodes.
     if seed % 5 != 2 || nodes.len() < 2 {
         return;
     }
@@ -36,6 +39,7 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
     let mut rng = SimRng::new(seed, RNG_STREAM);
     for (number, job) in workload.jobs.iter_mut().enumerate().skip(3).step_by(4) {
         let layout = SlurmLayout {
+            // 0 leaves the number of nodes to the leader.
             nodes: rng.pick(&[0, 1, 2]).unwrap_or(0),
             tasks: rng.pick(&[2, 3]).unwrap_or(2),
             ..SlurmLayout::default()
@@ -45,7 +49,7 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
             layout: Some(Arc::new(layout)),
             ..GroupSpec::default()
         };
-        // All scripts share their first piece, and some their second.
+        // To exercise deduplication, all scripts share their first piece, and some their second.
         let piece = |id: usize| SecretValue(format!("\0piece {id}").into());
         let mut spec = JobSpec {
             name: job.spec.name.clone(),
@@ -61,6 +65,7 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
         };
         spec.tasks.allocation = true;
         job.spec = Arc::new(spec);
+        // The job that this replaces may have been elastic.
         job.behaviour.has_imports = false;
         job.behaviour.regroups = None;
         job.fits = true;
@@ -73,7 +78,7 @@ fn draw_maintenance(name: String, now_ms: u64, rng: &mut SimRng) -> Request {
     Request::SetWindow(Arc::new(NodeReservation {
         name,
         from_ms,
-        until_ms: from_ms + 2_000,
+        until_ms: from_ms + MAINTENANCE_MS,
         nodes,
         maintenance: true,
         ..NodeReservation::default()
@@ -114,8 +119,9 @@ impl ChaosSim<'_> {
 
         let now_ms = EPOCH_MS + self.now();
         let rng = &mut self.rng.client;
+        // There are only a few names, so that requests often refer to an existing step or reservation.
         let key = format!("step{}", rng.between(0, 3));
-        let name = format!("window{}", rng.between(0, 1));
+        let reservation = format!("window{}", rng.between(0, 1));
         let change = match rng.between(0, 11) {
             0..=2 => JobChange::BeginStep(Box::new(StepRecord {
                 key,
@@ -124,7 +130,10 @@ impl ChaosSim<'_> {
                 ..StepRecord::default()
             })),
             3 => JobChange::EndStep(key, StepExit::default()),
-            4 | 5 => JobChange::Signal(10, rng.pick(&[SignalTarget::Steps, SignalTarget::Script])?),
+            4 | 5 => JobChange::Signal(
+                SIGUSR1,
+                rng.pick(&[SignalTarget::Steps, SignalTarget::Script])?,
+            ),
             6 => JobChange::Update(Box::new(JobUpdate::new(
                 JobAmendment {
                     comment: Some(key),
@@ -135,8 +144,8 @@ impl ChaosSim<'_> {
                     ..PendingJobUpdate::default()
                 },
             ))),
-            7 => return Some(Request::DeleteWindow(name)),
-            8 | 9 => return Some(draw_maintenance(name, now_ms, rng)),
+            7 => return Some(Request::DeleteWindow(reservation)),
+            8 | 9 => return Some(draw_maintenance(reservation, now_ms, rng)),
             _ => JobChange::Revise(Box::new(draw_revision(earlier, now_ms, rng)?)),
         };
         Some(Request::ChangeJob {

@@ -2,6 +2,7 @@
 //! which is then checked.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
@@ -22,6 +23,8 @@ pub(super) const NO_JOB_LOST: &str = "an acknowledged job is never lost";
 
 /// Time after which a client retries on another master.
 const CALL_TIMEOUT_MS: u64 = 2_500;
+const RETRY_PAUSE_MS: RangeInclusive<u64> = 50..=500;
+/// Cap on the mean pause between calls once all faults are healed, so that the run ends sooner.
 const MAX_HEALED_THINK_MS: u64 = 200;
 /// An id that no run reaches.
 const UNKNOWN_JOB: JobId = JobId(1_000_000);
@@ -39,6 +42,7 @@ impl ChaosSim<'_> {
 
     /// Schedules the client's next action after a random think time.
     fn schedule_next_action(&mut self, client: usize) {
+        // Such a client does not pace itself: its actions are scheduled for it.
         if self.clients[client].submits_only {
             return;
         }
@@ -71,6 +75,7 @@ impl ChaosSim<'_> {
             return Some(self.submission(client, planned));
         }
 
+        // After healing, clients only submit their remaining jobs, so that the run can end.
         let healed = self.healing.is_some();
         let submit = healed || self.rng.client.chance(500);
         if submit && let Some(workflow) = self.next_workflow(client) {
@@ -110,12 +115,14 @@ impl ChaosSim<'_> {
         (at_ms << 80) | (7 << 76) | (high << 64) | (0b10 << 62) | low
     }
 
+    /// Draws a read, a change, or a deliberately invalid request.
     fn draw_other_call(&mut self, client: usize) -> (CallPurpose, Request) {
         let rng = &mut self.rng.client;
         let job = rng.pick(&self.clients[client].jobs);
         let roll = rng.between(0, 99);
         match (roll, job) {
             (0..=49, Some(job)) => {
+                // A read must not show less progress than has already been observed.
                 let floor = self.checkers.submissions.observed(job);
                 (CallPurpose::Read(job, floor), Request::GetJob { job })
             }
@@ -160,6 +167,7 @@ impl ChaosSim<'_> {
         }
     }
 
+    /// Submits a different job under an acknowledged key, which must be refused. Without one, reads the status.
     fn submission_with_reused_key(&mut self, client: usize) -> (CallPurpose, Request) {
         let acknowledged = |key: &u128| {
             let mut jobs = self.checkers.submissions.jobs.values();
@@ -178,6 +186,7 @@ impl ChaosSim<'_> {
     pub(super) fn start_call(&mut self, client: usize, purpose: CallPurpose, request: Request) {
         let dies = matches!(purpose, CallPurpose::SubmitWorkflow(ref sent) if sent.dies);
         self.clients[client].call = Some(SimClientCall {
+            // `send_call` sets the number and the host.
             number: 0,
             purpose,
             request,
@@ -185,6 +194,7 @@ impl ChaosSim<'_> {
         });
         self.send_call(client);
         if dies {
+            // The client dies right after sending, so it neither retries nor sees the response.
             self.clients[client].call = None;
             // A new client replaces the dead one after the call's timeout.
             self.calendar
@@ -208,6 +218,7 @@ impl ChaosSim<'_> {
             client,
             call: call_number,
         };
+        // Calls may be lost or delayed, but any duplicates that the network draws are ignored.
         let [arrival, ..] = self
             .network
             .send(Client(client), Master(host), &mut self.rng.network);
@@ -297,11 +308,12 @@ impl ChaosSim<'_> {
         if let Some(pending) = &mut self.clients[client].call {
             pending.number = call;
         }
-        let pause = self.rng.client.between(50, 500);
+        let pause = self.rng.client.in_range(RETRY_PAUSE_MS);
         let timeout = ChaosEvent::CallTimesOut(WaitingClient { client, call });
         self.calendar.schedule_in(pause, timeout);
     }
 
+    /// Whether the client's pending submission is known to fit the full cluster.
     fn should_fit(&self, client: usize) -> bool {
         match self.clients[client].call.as_ref().map(|call| &call.purpose) {
             Some(CallPurpose::Submit { planned, .. }) => self.workload.jobs[*planned].fits,

@@ -48,6 +48,7 @@ impl ChaosSim<'_> {
             })
         };
         let hosts_master = |host: &usize| is_master(&MasterHost::address(*host).address);
+        // Until the cluster is bootstrapped, there is no master to know.
         masters.is_empty()
             || machine.masters.addresses.iter().any(is_master)
             || machine.configured_hosts.iter().any(hosts_master)

@@ -29,7 +29,8 @@ pub(crate) struct PowerCycle {
     pub(crate) boot: u64,
 }
 
-/// An event scheduled in virtual time. A `usize` is the index of a host, machine or client.
+/// An event scheduled in virtual time. A `usize` is the index of a host (which runs a master), a machine (which runs an
+/// agent) or a client.
 #[derive(Debug)]
 pub(crate) enum ChaosEvent {
     MasterTick(HostBoot),
@@ -56,28 +57,28 @@ pub(crate) enum ChaosEvent {
     DiskFlushed(HostBoot),
     /// A scheduling round ends.
     PolicyAnswers {
-        host: HostBoot,
+        master: HostBoot,
         round: u64,
         /// `None` if the policy timed out.
         plan: Option<Box<Plan>>,
     },
     /// A master has finished encoding its state.
     SnapshotTaken {
-        host: HostBoot,
+        master: HostBoot,
         /// The last log index that the snapshot covers.
         index: u64,
         data: Bytes,
     },
     /// A job history lookup completes.
     HistoryAnswers {
-        host: HostBoot,
+        master: HostBoot,
         read: Box<PreparedRead>,
         jobs: Vec<FinishedJob>,
     },
     /// A master fetches history that it lacks.
     HistoryFetch(HostBoot),
     MasterDies {
-        host: HostBoot,
+        master: HostBoot,
         /// Downtime before the restart.
         pause_ms: u64,
     },
@@ -106,18 +107,19 @@ pub(crate) enum ChaosEvent {
     AgentTick(AgentInstance),
     AgentStarts(usize),
     AgentReceives {
-        machine: AgentInstance,
+        agent: AgentInstance,
         input: Box<AgentInput>,
     },
-    /// An agent's request reaches the keeper.
+    /// An agent's request reaches the keeper, the process that owns the machine's tasks.
     KeeperReceives {
-        machine: AgentInstance,
+        agent: AgentInstance,
+        /// The keeper socket that the request was sent on. Each new keeper has a new one.
         socket: u64,
         order: Box<AgentEffect>,
     },
     /// An agent has connected to a new keeper and receives its state.
     KeeperConnected {
-        machine: AgentInstance,
+        agent: AgentInstance,
         socket: u64,
     },
     /// A machine gets its power back.
@@ -156,9 +158,9 @@ pub(crate) enum ChaosEvent {
 /// An action of a task's process.
 #[derive(Debug)]
 pub(crate) enum ProcessEvent {
-    /// The process exits, if it still has this version.
+    /// The process exits, unless its version has changed because the exit was rescheduled.
     Ends { version: u64 },
-    /// A process of an elastic job polls for a new generation.
+    /// A process of an elastic job polls for a new generation, that is, a changed set of workers.
     Polls,
     /// The process sends a periodic report.
     Reports(ProcessReport),

@@ -35,7 +35,7 @@ const CUT_CLIENTS_PER_MILLE: u32 = 500;
 const MAX_LOST_GPUS: usize = 2;
 /// Added to the seed, so that an impostor's cluster id differs from the real one.
 const IMPOSTOR_ID_OFFSET: u64 = 77;
-/// One in this many slow disks hangs altogether, and one in this many lost machines shuts down in order.
+/// One in this many slow disks hangs altogether, and one in this many lost machines shuts down gracefully.
 const RARE_VARIANT_ONE_IN: u64 = 3;
 
 impl ChaosSim<'_> {
@@ -94,8 +94,8 @@ impl ChaosSim<'_> {
                 self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(host));
             }
             (FaultKind::MastersSplit, Some(host)) => self.split_masters(host, duration_ms),
-            (FaultKind::MachineIsolated, _) => self.cut_fully(machine, &members),
-            (FaultKind::MachineCutPartly, _) => self.cut_partly(machine, &members, duration_ms),
+            (FaultKind::MachineIsolated, _) => self.isolate_machine(machine, &members),
+            (FaultKind::MachineCutPartly, _) => self.cut_some_links(machine, &members, duration_ms),
             (FaultKind::Storm, _) => self.begin_storm(duration_ms),
             (FaultKind::QueueRules, _) => self.change_queue_quota(),
             (FaultKind::WrongClock, Some(host)) => self.shift_clocks(host, &members, duration_ms),
@@ -151,10 +151,14 @@ impl ChaosSim<'_> {
         }
     }
 
+    /// Has the operator reconfigure the teams, and then change or delete a queue.
     fn change_queue_quota(&mut self) {
-        self.change_teams(true);
+        let has_budgets = true;
+        self.change_teams(has_budgets);
         let rng = &mut self.rng.fault;
-        let name = rng.pick(&workload::QUEUES[..3]).unwrap_or("default");
+        // The last queue is deliberately never configured.
+        let [configurable @ .., _] = workload::QUEUES;
+        let name = rng.pick(&configurable).unwrap_or("default");
         let keeps_queue = !rng.chance(DELETE_QUEUE_PER_MILLE);
         let change =
             keeps_queue.then(|| workload::draw_queue_quota(name, &self.workload.jobs, rng).into());
@@ -176,6 +180,7 @@ impl ChaosSim<'_> {
         let Some(session) = self.machines[machine].session else {
             return false;
         };
+        // The agent's end and the master's end each notice after their own delay.
         for agent in [true, false] {
             let delay = self.network.delay(&mut self.rng.network);
             let event = ChaosEvent::StreamBroken { session, agent };
@@ -211,7 +216,7 @@ impl ChaosSim<'_> {
 
     /// Restarts a master gracefully. A leader hands over first.
     pub(super) fn upgrade_master(&mut self, index: usize) -> bool {
-        let host = self.current_boot(index);
+        let master = self.current_boot(index);
         let Some(replica) = self.hosts[index].replica.as_mut() else {
             return false;
         };
@@ -221,7 +226,7 @@ impl ChaosSim<'_> {
         let delay = self.rng.fault.in_range(UPGRADE_HANDOVER_MS);
         let pause_ms = self.rng.fault.in_range(UPGRADE_DOWNTIME_MS);
         self.calendar
-            .schedule_in(delay, ChaosEvent::MasterDies { host, pause_ms });
+            .schedule_in(delay, ChaosEvent::MasterDies { master, pause_ms });
         true
     }
 
@@ -272,7 +277,7 @@ impl ChaosSim<'_> {
         }
     }
 
-    fn cut_fully(&mut self, machine: usize, members: &[usize]) {
+    fn isolate_machine(&mut self, machine: usize, members: &[usize]) {
         for host in members {
             self.cut_both(Machine(machine), Master(*host));
         }
@@ -280,7 +285,7 @@ impl ChaosSim<'_> {
         self.recover_after(duration_ms, FaultRecovery::ReconnectMachine(machine));
     }
 
-    fn cut_partly(&mut self, machine: usize, members: &[usize], duration_ms: u64) {
+    fn cut_some_links(&mut self, machine: usize, members: &[usize], duration_ms: u64) {
         let endpoint = Machine(machine);
         for host in members {
             match self.rng.fault.between(0, 3) {
@@ -295,6 +300,7 @@ impl ChaosSim<'_> {
 
     fn inject_drain(&mut self, machine: usize, duration_ms: u64) -> bool {
         let name = self.machines[machine].spec.name.clone();
+        // The leader drains a pool's nodes itself, so they are left alone.
         if self.latest.state.node_named(&name).is_none()
             || self.drained.contains(&name)
             || super::pool::is_member(&name)
@@ -319,6 +325,7 @@ impl ChaosSim<'_> {
 
     /// Starts a master of a foreign cluster, and points the registered agents at it.
     fn add_impostor(&mut self, duration_ms: u64) -> bool {
+        // An agent that has no cluster id yet could rightly join the impostor.
         let registered = self
             .machines
             .iter()
@@ -341,6 +348,7 @@ impl ChaosSim<'_> {
             let machine = &mut self.machines[victim];
             machine.configured_hosts.push(host);
             machine.load_masters();
+            // Half of the connected agents are sent there at once. The rest meet it only if they reconnect.
             if let Some(session) = self.machines[victim].session
                 && victim % 2 == 0
             {
@@ -373,6 +381,7 @@ impl ChaosSim<'_> {
             FaultRecovery::DiskRecovers(host) => self.hosts[host].disk.is_slow = false,
             FaultRecovery::GpusReturn(machine) => {
                 self.machines[machine].spec = Arc::clone(&self.machines[machine].full_spec);
+                // The restarted agent registers the restored GPUs.
                 self.inject_agent_crash(machine, GPU_CHANGE_DOWNTIME_MS);
             }
             FaultRecovery::Undrain(machine) => {

@@ -1,6 +1,7 @@
 //! Simulated keepers and task processes: agents' requests, exits, progress, checkpoints, and the lease of a node
-//! without an agent.
+//! without an agent. A keeper owns its machine's tasks, so that they survive an agent's crash.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use berth_agent_core::{AgentEffect, AgentInput, StopSignal, TaskMessage};
@@ -15,6 +16,10 @@ use crate::workload::STEP_MS;
 
 const LEASE_CHECK_MS: u64 = 250;
 const SAMPLES_PER_STEP: u64 = 32;
+/// Time until the agent has connected to a new keeper.
+const RECONNECT_MS: RangeInclusive<u64> = 4..=50;
+/// The exit code of a task that died with its keeper.
+const LOST_EXIT_CODE: i32 = -1;
 
 impl ChaosSim<'_> {
     fn clock(&self, machine: usize) -> MachineTime {
@@ -98,6 +103,7 @@ impl ChaosSim<'_> {
             AgentEffect::RenewLease { lease_ms } => {
                 machine.keeper.lease_ends_ms = Some(now.virtual_ms + lease_ms);
             }
+            // No other effect is sent to the keeper.
             _ => {}
         }
     }
@@ -123,6 +129,7 @@ impl ChaosSim<'_> {
         self.schedule_agent_input(agent, delay, input);
     }
 
+    /// Runs the checkers on a new process, and schedules its exit and periodic actions.
     fn on_spawned(&mut self, index: usize, key: TaskKey) {
         self.counts.spawned += 1;
         self.log_event(
@@ -149,9 +156,11 @@ impl ChaosSim<'_> {
             let version = process.version;
             schedule(ends_ms, ProcessEvent::Ends { version });
         }
+        // These are the elastic jobs, which poll for changes to their set of workers.
         if process.behaviour.has_imports {
             schedule(now + POLL_INTERVAL_MS, ProcessEvent::Polls);
         }
+        // Only rank 0 reports checkpoints and progress.
         if key.rank != Rank(0) {
             return;
         }
@@ -163,6 +172,7 @@ impl ChaosSim<'_> {
         }
     }
 
+    /// Signals a process. `by_lease` means that the node acts on its own, rather than on the leader's order.
     fn signal(&mut self, index: usize, key: TaskKey, signal: StopSignal, by_lease: bool) {
         let now = self.clock(index);
         let machine = &mut self.machines[index];
@@ -170,7 +180,7 @@ impl ChaosSim<'_> {
             return;
         };
         process.by_lease |= by_lease;
-        let changed = machine
+        let rescheduled_exit = machine
             .keeper
             .signal(key, signal, now, &mut self.rng.machine);
         let kill = u64::from(signal == StopSignal::Kill);
@@ -191,7 +201,7 @@ impl ChaosSim<'_> {
         if !by_lease {
             self.record_verdict(self.check_drained(key));
         }
-        if let Some((version, ends_ms)) = changed {
+        if let Some((version, ends_ms)) = rescheduled_exit {
             let boot = self.power_cycle(index);
             let event = ChaosEvent::Process(boot, key, ProcessEvent::Ends { version });
             self.calendar.schedule_at(ends_ms, event);
@@ -260,7 +270,7 @@ impl ChaosSim<'_> {
         }
     }
 
-    /// Delivers a message to a task. The task responds only to a checkpoint request, if it supports them.
+    /// Delivers a message to a task, which notes a new generation and may answer a checkpoint request.
     pub(crate) fn send_to_task(&mut self, index: usize, key: TaskKey, message: &TaskMessage) {
         let Some(process) = self.machines[index].keeper.processes.get_mut(&key) else {
             return;
@@ -285,11 +295,11 @@ impl ChaosSim<'_> {
         }
         self.log_event(Actor::Machine(index), "loses its keeper", [0; 4]);
         self.replace_keeper(index);
-        let machine = self.current_agent(index);
+        let agent = self.current_agent(index);
         let socket = self.machines[index].socket;
-        let delay = self.rng.machine.between(4, 50);
+        let delay = self.rng.machine.in_range(RECONNECT_MS);
         self.calendar
-            .schedule_in(delay, ChaosEvent::KeeperConnected { machine, socket });
+            .schedule_in(delay, ChaosEvent::KeeperConnected { agent, socket });
         true
     }
 
@@ -310,6 +320,7 @@ impl ChaosSim<'_> {
     /// Starts a new keeper from the old keeper's records.
     pub(crate) fn replace_keeper(&mut self, index: usize) {
         let now = self.clock(index);
+        // Setting the lowest bit keeps the incarnation non-zero.
         let incarnation = self.rng.machine.bits() | 1;
         let machine = &mut self.machines[index];
         let old_keeper = std::mem::take(&mut machine.keeper);
@@ -317,7 +328,9 @@ impl ChaosSim<'_> {
         machine.keeper = keeper;
         machine.socket += 1;
         for key in lost_tasks {
-            machine.exits.insert(key, exit_without_process(-1));
+            machine
+                .exits
+                .insert(key, exit_without_process(LOST_EXIT_CODE));
         }
     }
 
@@ -328,8 +341,9 @@ impl ChaosSim<'_> {
         self.calendar
             .schedule_in(LEASE_CHECK_MS, ChaosEvent::KeeperLease(boot));
         let now = self.now();
+        let by_lease = true;
         for key in self.machines[boot.machine].keeper.lease_expired_tasks(now) {
-            self.signal(boot.machine, key, StopSignal::Kill, true);
+            self.signal(boot.machine, key, StopSignal::Kill, by_lease);
         }
     }
 }

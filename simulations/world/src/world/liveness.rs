@@ -1,4 +1,5 @@
-//! The liveness phase: all faults are healed, and the cluster must then make progress.
+//! The periodic checks of a run, and its final liveness phase: all faults are healed, and the cluster must then make
+//! progress.
 //!
 //! A run ends when every client has its responses, every job has ended as expected, all masters have the same state at
 //! the same index, and no resource is allocated.
@@ -35,6 +36,11 @@ const CANCEL_AFTER_MS: u64 = 10_000;
 const END_WITHIN_MS: u64 = 900_000;
 /// Interval between comparisons of the masters' states.
 const COMPARE_EVERY_MS: u64 = 3_000;
+/// Time after healing at which masters and machines restart, and then agents.
+const RESTART_AFTER_MS: u64 = 10;
+const AGENT_RESTART_AFTER_MS: u64 = 20;
+/// Marks the count of duplicated jobs in the run's hash.
+const DUPLICATES_HASH_TAG: u64 = 1;
 
 /// Counters whose change counts as progress.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -56,6 +62,7 @@ pub(crate) struct LivenessPhase {
     leader_seen_ms: u64,
     /// When all agents were last connected.
     connected_ms: u64,
+    /// The endless jobs that the operator has already been told to cancel.
     cancelled: Vec<JobId>,
 }
 
@@ -98,6 +105,7 @@ impl ChaosSim<'_> {
         };
         let contacts: Vec<LeaderContact> = self.machines.iter().map(contact).collect();
         let now = self.now();
+        // The tighter deadline for stopping stale tasks applies once the healed cluster must have a leader.
         let bound = match &self.healing {
             Some(healing) if now > healing.since_ms + LEADER_WITHIN_MS => RECONCILE_MS,
             _ => RECONCILE_UNDER_FAULTS_MS,
@@ -108,7 +116,8 @@ impl ChaosSim<'_> {
                 .duplicates
                 .check_stale(&self.machines, &contacts, state, now, bound);
         let duplicates = DuplicateTaskChecker::jobs_with_multiple_epochs(&self.machines) as u64;
-        self.log.record_hash_only(now, Actor::World, 1, duplicates);
+        self.log
+            .record_hash_only(now, Actor::World, DUPLICATES_HASH_TAG, duplicates);
         self.record_verdict(verdict);
     }
 
@@ -119,6 +128,7 @@ impl ChaosSim<'_> {
             let Some(replica) = host.replica.as_ref() else {
                 continue;
             };
+            // An impostor belongs to another cluster, so its state is unrelated.
             if host.cluster == ClusterKind::Impostor {
                 continue;
             }
@@ -139,7 +149,9 @@ impl ChaosSim<'_> {
     fn heal(&mut self) {
         let now = self.now();
         self.log_event(Actor::World, "HEALS", [0; 4]);
-        self.change_teams(false);
+        // An exhausted budget would keep jobs from finishing.
+        let has_budgets = false;
+        self.change_teams(has_budgets);
         self.network.heal_all();
         self.network.rates.loss_per_mille = 0;
         self.network.rates.duplicate_per_mille = 0;
@@ -159,15 +171,15 @@ impl ChaosSim<'_> {
                 self.recover(FaultRecovery::ImpostorLeaves(index));
             } else {
                 self.calendar
-                    .schedule_in(10, ChaosEvent::MasterStarts(index));
+                    .schedule_in(RESTART_AFTER_MS, ChaosEvent::MasterStarts(index));
             }
         }
 
         for index in 0..self.machines.len() {
             self.calendar
-                .schedule_in(10, ChaosEvent::MachineStarts(index));
+                .schedule_in(RESTART_AFTER_MS, ChaosEvent::MachineStarts(index));
             self.calendar
-                .schedule_in(20, ChaosEvent::AgentStarts(index));
+                .schedule_in(AGENT_RESTART_AFTER_MS, ChaosEvent::AgentStarts(index));
             self.recover(FaultRecovery::Undrain(index));
             if self.machines[index].spec != self.machines[index].full_spec {
                 self.recover(FaultRecovery::GpusReturn(index));
@@ -206,7 +218,7 @@ impl ChaosSim<'_> {
 
         self.check_agents_connected(elapsed_ms);
         self.repeat_undrains();
-        self.lift_quarantines();
+        self.lift_quarantines_and_budgets();
         self.check_progress();
         self.cancel_endless_jobs(elapsed_ms);
 
@@ -225,6 +237,7 @@ impl ChaosSim<'_> {
     }
 
     fn check_agents_connected(&mut self, elapsed_ms: u64) {
+        // A pool's nodes are exempt, because they may have been released.
         let away: Vec<usize> = self
             .machines
             .iter()
@@ -237,6 +250,7 @@ impl ChaosSim<'_> {
             .filter(|node| node.lost && !pool::is_member(node.name()))
             .map(|node| node.spec.name.clone())
             .collect();
+        // The deadline is suspended while a pending fence keeps a machine off.
         let is_kept_off =
             |index: &usize| !self.machines[*index].has_power && self.is_being_fenced(*index);
         let is_connected = (away.is_empty() && lost.is_empty()) || away.iter().any(is_kept_off);
@@ -314,7 +328,8 @@ impl ChaosSim<'_> {
     }
 
     /// Has the operator return quarantined nodes and GPUs, because the cool-down after job failures outlasts a run.
-    fn lift_quarantines(&mut self) {
+    /// After that, removes any remaining team budgets.
+    fn lift_quarantines_and_budgets(&mut self) {
         if !self.clients[self.operator()].is_idle() {
             return;
         }
@@ -334,7 +349,8 @@ impl ChaosSim<'_> {
             self.enqueue_operation(AdminOperation::Return { name, gpu });
         } else if teams.values().any(|team| team.budget.is_some()) {
             // Unlike `berth`, this operator names no revision, so a delayed call can restore an earlier configuration.
-            self.change_teams(false);
+            let has_budgets = false;
+            self.change_teams(has_budgets);
         }
     }
 
@@ -402,6 +418,7 @@ impl ChaosSim<'_> {
                 continue;
             }
             healing.cancelled.push(job);
+            // First check that the masters can explain why the job is stuck.
             if state == JobState::Pending {
                 self.enqueue_operation(AdminOperation::Why { job });
             }

@@ -1,4 +1,9 @@
-//! Simulated masters: starts, crashes, and execution of the replica's effects.
+//! Simulated masters: starts, crashes, and execution of the replica's effects, including planning and history reads.
+//!
+//! A `host` ([`MasterHost`]) survives crashes, whereas a `master` ([`HostBoot`]) is one run of the process on it.
+//! An impostor is a master of another cluster, so the checkers ignore its log, events and jobs.
+
+use std::ops::RangeInclusive;
 
 use berth_planner::Plan;
 use berth_planner::policy::ClusterSnapshot;
@@ -18,11 +23,23 @@ use crate::stream::StreamFrame;
 
 /// The background planner gets to run in one of this many rounds.
 const BACKGROUND_PASS_ROUNDS: u64 = 3;
+/// Time until missing job history is fetched: after a start, and after the replica reports a gap.
+const FETCH_AFTER_START_MS: u64 = 100;
+const FETCH_AFTER_GAP_MS: u64 = 20;
+/// A crash that was scheduled before the faults were healed keeps its master down only this long.
+const HEALED_DOWNTIME_MS: u64 = 50;
+const DISK_ERROR_DOWNTIME_MS: RangeInclusive<u64> = 500..=3_000;
+const SNAPSHOT_ENCODE_MS: RangeInclusive<u64> = 1..=40;
+const HISTORY_READ_MS: RangeInclusive<u64> = 0..=5;
+/// A policy times out this long after the slowest regular answer.
+const POLICY_TIMEOUT_MARGIN_MS: u64 = 100;
+/// A trace replay records only this host's log and history, so that nothing is counted twice.
+const RECORDED_HOST: usize = 0;
 
 impl ChaosSim<'_> {
-    pub(crate) fn current_boot(&self, host: usize) -> HostBoot {
-        let boot = self.hosts.get(host).map_or(0, |host| host.boot);
-        HostBoot { host, boot }
+    pub(crate) fn current_boot(&self, index: usize) -> HostBoot {
+        let boot = self.hosts.get(index).map_or(0, |host| host.boot);
+        HostBoot { host: index, boot }
     }
 
     /// True if the master is up and has not restarted since this boot.
@@ -72,7 +89,7 @@ impl ChaosSim<'_> {
         self.calendar.schedule_in(0, ChaosEvent::MasterTick(master));
         if host.history_gap.is_some() {
             self.calendar
-                .schedule_in(100, ChaosEvent::HistoryFetch(master));
+                .schedule_in(FETCH_AFTER_START_MS, ChaosEvent::HistoryFetch(master));
         }
         self.check_applied(index);
         self.execute_effects(index, effects);
@@ -129,6 +146,7 @@ impl ChaosSim<'_> {
     pub(crate) fn step_master(&mut self, index: usize, input: Input) {
         let now = self.now();
         let host = &mut self.hosts[index];
+        // The process keeps monotonic time, so only the clock error at its start applies.
         let clock = (EPOCH_MS + now + host.skew_ms).saturating_add_signed(host.boot_clock_error_ms);
         let Some(replica) = host.replica.as_mut() else {
             return;
@@ -151,7 +169,7 @@ impl ChaosSim<'_> {
                     host.log_digests.insert(entry.index, entry_digest(entry));
                 }
                 if let Some(replay) = self.replay.as_mut()
-                    && index == 0
+                    && index == RECORDED_HOST
                 {
                     replay.on_entries(&batch.entries);
                 }
@@ -213,9 +231,22 @@ impl ChaosSim<'_> {
     pub(crate) fn on_master_dies(&mut self, master: HostBoot, pause_ms: u64) {
         if self.is_master_running(master) {
             self.crash_master(master.host);
-            let pause_ms = if self.healing.is_some() { 50 } else { pause_ms };
+            let pause_ms = if self.healing.is_some() {
+                HEALED_DOWNTIME_MS
+            } else {
+                pause_ms
+            };
             self.calendar
                 .schedule_in(pause_ms, ChaosEvent::MasterStarts(master.host));
+        }
+    }
+
+    /// Schedules the crash that is armed for the middle of a flush, if there is one.
+    fn maybe_crash_during_flush(&mut self, master: HostBoot, flush_ms: u64) {
+        if let Some((CrashPoint::MidFlush, pause_ms)) = self.hosts[master.host].pending_crash {
+            let delay = self.rng.disk.between(0, flush_ms);
+            self.calendar
+                .schedule_in(delay, ChaosEvent::MasterDies { master, pause_ms });
         }
     }
 
@@ -225,15 +256,8 @@ impl ChaosSim<'_> {
             Effect::Persist(batch) => {
                 let host = &mut self.hosts[host_index];
                 let flush = host.disk.persist(batch, &mut self.rng.disk);
-                if let Some(flush_ms) = flush
-                    && let Some((CrashPoint::MidFlush, pause_ms)) = host.pending_crash
-                {
-                    let delay = self.rng.disk.between(0, flush_ms);
-                    let crash = ChaosEvent::MasterDies {
-                        host: master,
-                        pause_ms,
-                    };
-                    self.calendar.schedule_in(delay, crash);
+                if let Some(flush_ms) = flush {
+                    self.maybe_crash_during_flush(master, flush_ms);
                 }
                 self.schedule_flush(master, flush);
             }
@@ -255,7 +279,7 @@ impl ChaosSim<'_> {
                 let host = &mut self.hosts[host_index];
                 host.history_gap = missing_history(host, through);
                 self.calendar
-                    .schedule_in(20, ChaosEvent::HistoryFetch(master));
+                    .schedule_in(FETCH_AFTER_GAP_MS, ChaosEvent::HistoryFetch(master));
             }
             Effect::Provide { node, request, .. } => self.call_provider(master, node, request),
             Effect::Publish(_) if self.hosts[host_index].cluster == ClusterKind::Impostor => {}
@@ -274,10 +298,13 @@ impl ChaosSim<'_> {
             Effect::TakeSnapshot { index, state } => {
                 self.counts.snapshots += 1;
                 let data = encode_state(&state);
-                let delay = self.rng.master.between(1, 40);
-                let host = master;
-                self.calendar
-                    .schedule_in(delay, ChaosEvent::SnapshotTaken { host, index, data });
+                let delay = self.rng.master.in_range(SNAPSHOT_ENCODE_MS);
+                let event = ChaosEvent::SnapshotTaken {
+                    master,
+                    index,
+                    data,
+                };
+                self.calendar.schedule_in(delay, event);
             }
             // The checkers test the invariants far more often.
             Effect::CheckState(_) => {}
@@ -312,6 +339,7 @@ impl ChaosSim<'_> {
         }
     }
 
+    /// Handles a replica that has halted itself, which only an injected disk error or its removal may cause.
     fn on_stopped(&mut self, index: usize, reason: &str) {
         self.log_text(Actor::Master(index), "stopped for good", [0; 4], reason);
         let expected = reason.contains("injected") || self.hosts[index].removed;
@@ -319,36 +347,38 @@ impl ChaosSim<'_> {
             format!("master on host {index} stopped: {reason}")
         });
         self.crash_master(index);
-        let pause = self.rng.master.between(500, 3_000);
+        let pause = self.rng.master.in_range(DISK_ERROR_DOWNTIME_MS);
         self.calendar
             .schedule_in(pause, ChaosEvent::MasterStarts(index));
     }
 
-    fn run_policy(&mut self, host: HostBoot, round: u64, view: &ClusterSnapshot) {
+    /// Plans a round and schedules the answer. Until the faults are healed, the policy may time out or propose garbage.
+    fn run_policy(&mut self, master: HostBoot, round: u64, view: &ClusterSnapshot) {
         let rates = self.options.policy;
         let is_healed = self.healing.is_some();
         let limits = self.replica_config.plan_limits.clone();
         let rng = &mut self.rng.master;
         if !is_healed && rng.chance(rates.late_per_mille) {
             let event = ChaosEvent::PolicyAnswers {
-                host,
+                master,
                 round,
                 plan: None,
             };
-            self.calendar.schedule_in(rates.latency_max_ms + 100, event);
+            self.calendar
+                .schedule_in(rates.latency_max_ms + POLICY_TIMEOUT_MARGIN_MS, event);
             return;
         }
 
         let mut plan = if !is_healed && rng.chance(rates.garbage_per_mille) {
             berth_planner::decide(&mut GarbagePolicy, view, &limits)
         } else {
-            let master = &mut self.hosts[host.host];
-            let planner = &mut master.planner;
-            let plan = planner.decide(&mut PairingPolicy(master.policy.as_mut()), view, &limits);
+            let host = &mut self.hosts[master.host];
+            let planner = &mut host.planner;
+            let plan = planner.decide(&mut PairingPolicy(host.policy.as_mut()), view, &limits);
             if round.is_multiple_of(BACKGROUND_PASS_ROUNDS)
                 && let Some(request) = planner.background_request(view)
             {
-                let result = master.background_planner.run_pass(request, &limits);
+                let result = host.background_planner.run_pass(request, &limits);
                 planner.accept_background_result(result);
             }
             plan
@@ -360,30 +390,34 @@ impl ChaosSim<'_> {
         let delay = self.rng.master.between(0, rates.latency_max_ms);
         self.set_pool_target(&mut plan);
         let plan = Some(Box::new(plan));
-        self.calendar
-            .schedule_in(delay, ChaosEvent::PolicyAnswers { host, round, plan });
+        let event = ChaosEvent::PolicyAnswers {
+            master,
+            round,
+            plan,
+        };
+        self.calendar.schedule_in(delay, event);
     }
 
     pub(crate) fn on_policy_answers(
         &mut self,
-        host: HostBoot,
+        master: HostBoot,
         round: u64,
         plan: Option<Box<Plan>>,
     ) {
-        if self.is_master_running(host) {
-            self.step_master(host.host, Input::PolicyAnswer { round, plan });
+        if self.is_master_running(master) {
+            self.step_master(master.host, Input::PolicyAnswer { round, plan });
         }
     }
 
-    pub(crate) fn on_snapshot_taken(&mut self, host: HostBoot, index: u64, data: Bytes) {
-        if self.is_master_running(host) {
-            self.step_master(host.host, Input::SnapshotTaken { index, data });
+    pub(crate) fn on_snapshot_taken(&mut self, master: HostBoot, index: u64, data: Bytes) {
+        if self.is_master_running(master) {
+            self.step_master(master.host, Input::SnapshotTaken { index, data });
         }
     }
 
     fn append_history(&mut self, master: HostBoot, jobs: Vec<FinishedJob>) {
         if let Some(replay) = self.replay.as_mut()
-            && master.host == 0
+            && master.host == RECORDED_HOST
         {
             replay.on_finished(&jobs);
         }
@@ -399,6 +433,7 @@ impl ChaosSim<'_> {
         self.schedule_flush(master, flush);
     }
 
+    /// `flush` is the duration of the flush that the disk has just begun, if it has begun one.
     pub(crate) fn schedule_flush(&mut self, master: HostBoot, flush: Option<u64>) {
         if let Some(delay) = flush {
             self.calendar
@@ -419,14 +454,15 @@ impl ChaosSim<'_> {
         }
     }
 
-    fn serve_read(&mut self, host: HostBoot, read: Box<PreparedRead>) {
+    /// Answers a read at once if the state suffices, and otherwise after a lookup in the job history.
+    fn serve_read(&mut self, master: HostBoot, read: Box<PreparedRead>) {
         let jobs = match read.answer() {
-            Ok(response) => return self.on_master_effect(host.host, read.origin.reply(response)),
-            Err(lookup) => query_history(&self.hosts[host.host], &lookup),
+            Ok(response) => return self.on_master_effect(master.host, read.origin.reply(response)),
+            Err(lookup) => query_history(&self.hosts[master.host], &lookup),
         };
-        let delay = self.rng.disk.between(0, 5);
+        let delay = self.rng.disk.in_range(HISTORY_READ_MS);
         self.calendar
-            .schedule_in(delay, ChaosEvent::HistoryAnswers { host, read, jobs });
+            .schedule_in(delay, ChaosEvent::HistoryAnswers { master, read, jobs });
     }
 }
 
@@ -473,7 +509,8 @@ fn query_history(host: &MasterHost, lookup: &HistoryLookup) -> Vec<FinishedJob> 
     }
 }
 
-/// Groups the effects whose relative order must be preserved.
+/// Groups the effects whose relative order must be preserved. The numbers are arbitrary but must be below 16, and
+/// changing one changes the run of every seed.
 fn effect_class(effect: &Effect) -> u64 {
     match effect {
         Effect::Persist(_) => 0,

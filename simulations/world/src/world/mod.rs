@@ -5,7 +5,8 @@
 //! | masters | `masters` (replicas), `peers` (messages, history), `operations` (membership), `restore` (backups) |
 //! | nodes | `agents`, `keepers` (processes), `streams` (connections), `discovery` (of masters), `pool` (a provider) |
 //! | clients | `clients` (calls and their checks), `workflows`, `services`, `notifications`, `pods`, `steps` |
-//! | phases | `faults` (injection), then `liveness` (healing and final checks) |
+//! | workloads | `batch` (scripts), `resizing` (elastic jobs), `roles`, `teams`, `replay` (recorded traces) |
+//! | phases | `setup`, then `faults` (injection), then `liveness` (healing and final checks) |
 
 pub(crate) mod agents;
 mod batch;
@@ -83,25 +84,32 @@ pub(crate) struct AppliedState {
 /// Counters for the report.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RunCounters {
+    /// Inputs fed to replicas.
     pub(crate) inputs: u64,
     pub(crate) elections: u64,
     pub(crate) snapshots: u64,
+    /// Task processes started.
     pub(crate) spawned: u64,
+    /// Submissions acknowledged to clients.
     pub(crate) acknowledged: u64,
     pub(crate) lost_writes: u64,
+    /// Also the source of unique call numbers.
     pub(crate) calls: u64,
+    /// Submissions that were rightly refused.
     pub(crate) refused: u64,
-    /// Generations that were entered.
+    /// Times that an elastic job regrouped with a new set of workers.
     pub(crate) regroups: u64,
 }
 
 /// A whole cluster in virtual time, with its clients, network and invariant checkers.
 pub(crate) struct ChaosSim<'p> {
     pub(crate) options: SeedOptions,
+    /// The scheduled events, and the virtual clock.
     pub(crate) calendar: EventQueue<ChaosEvent>,
     pub(crate) log: SimEventLog,
     pub(crate) rng: RngStreams,
     pub(crate) network: SimNetwork,
+    /// Hosts run masters, whereas `machines` run agents. A removed host stays listed, so that indices remain valid.
     pub(crate) hosts: Vec<MasterHost>,
     pub(crate) host_by_id: BTreeMap<(ClusterKind, MasterId), usize>,
     pub(crate) machines: Vec<SimMachine>,
@@ -148,7 +156,8 @@ impl ChaosSim<'_> {
         self.calendar.now_ms()
     }
 
-    /// Adds a line to the log.
+    /// Adds a line to the log. Each `{}` takes the next of `numbers`, and unused ones are 0. The template is part of
+    /// the run's hash, so it cannot be reworded freely.
     pub(crate) fn log_event(&mut self, actor: Actor, template: &'static str, numbers: [u64; 4]) {
         self.log.record(self.now(), actor, template, numbers);
     }
@@ -198,7 +207,7 @@ impl ChaosSim<'_> {
 
     fn on_event(&mut self, event: ChaosEvent) {
         match event {
-            ChaosEvent::MasterTick(host) => self.on_master_tick(host),
+            ChaosEvent::MasterTick(master) => self.on_master_tick(master),
             ChaosEvent::PeerArrives {
                 host,
                 from,
@@ -207,20 +216,24 @@ impl ChaosSim<'_> {
             } => self.on_peer_arrives(host, from, report_to, *message),
             ChaosEvent::SnapshotSent { sender, to, ok } => self.on_snapshot_sent(sender, to, ok),
             ChaosEvent::PeerUnreachable { sender, to } => self.on_peer_unreachable(sender, to),
-            ChaosEvent::DiskFlushed(host) => self.on_disk_flushed(host),
-            ChaosEvent::PolicyAnswers { host, round, plan } => {
-                self.on_policy_answers(host, round, plan)
+            ChaosEvent::DiskFlushed(master) => self.on_disk_flushed(master),
+            ChaosEvent::PolicyAnswers {
+                master,
+                round,
+                plan,
+            } => self.on_policy_answers(master, round, plan),
+            ChaosEvent::SnapshotTaken {
+                master,
+                index,
+                data,
+            } => self.on_snapshot_taken(master, index, data),
+            ChaosEvent::HistoryAnswers { master, read, jobs } => {
+                self.on_history_answers(master, &read, &jobs);
             }
-            ChaosEvent::SnapshotTaken { host, index, data } => {
-                self.on_snapshot_taken(host, index, data);
-            }
-            ChaosEvent::HistoryAnswers { host, read, jobs } => {
-                self.on_history_answers(host, &read, &jobs);
-            }
-            ChaosEvent::HistoryFetch(host) => self.on_history_fetch(host),
-            ChaosEvent::MasterDies { host, pause_ms } => self.on_master_dies(host, pause_ms),
+            ChaosEvent::HistoryFetch(master) => self.on_history_fetch(master),
+            ChaosEvent::MasterDies { master, pause_ms } => self.on_master_dies(master, pause_ms),
             ChaosEvent::MasterStarts(host) => self.on_master_starts(host),
-            ChaosEvent::Dial(machine) => self.on_dial(machine),
+            ChaosEvent::Dial(agent) => self.on_dial(agent),
             ChaosEvent::Dialed { machine, host, ok } => self.on_dialed(machine, host, ok),
             ChaosEvent::FrameArrives { session, up, frame } => {
                 self.on_frame_arrives(session, up, *frame);
@@ -230,20 +243,20 @@ impl ChaosSim<'_> {
                 agent: true,
             } => self.on_agent_stream_broken(session),
             ChaosEvent::StreamBroken { session, .. } => self.on_stream_broken(session, false),
-            ChaosEvent::AgentTick(machine) => self.on_agent_tick(machine),
+            ChaosEvent::AgentTick(agent) => self.on_agent_tick(agent),
             ChaosEvent::AgentStarts(machine) => self.on_agent_starts(machine),
-            ChaosEvent::AgentReceives { machine, input } => self.on_agent_input(machine, *input),
+            ChaosEvent::AgentReceives { agent, input } => self.on_agent_input(agent, *input),
             ChaosEvent::KeeperReceives {
-                machine,
+                agent,
                 socket,
                 order,
-            } => self.on_keeper_request(machine, socket, *order),
-            ChaosEvent::KeeperConnected { machine, socket } => {
-                self.on_keeper_connected(machine, socket)
+            } => self.on_keeper_request(agent, socket, *order),
+            ChaosEvent::KeeperConnected { agent, socket } => {
+                self.on_keeper_connected(agent, socket)
             }
             ChaosEvent::MachineStarts(machine) => self.on_machine_starts(machine),
             ChaosEvent::Process(boot, key, event) => self.on_process_event(boot, key, event),
-            ChaosEvent::KeeperLease(machine) => self.on_keeper_lease(machine),
+            ChaosEvent::KeeperLease(boot) => self.on_keeper_lease(boot),
             ChaosEvent::ClientActs(client) => self.on_client_acts(client),
             ChaosEvent::CallArrives {
                 host,

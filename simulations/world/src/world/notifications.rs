@@ -17,18 +17,21 @@ use crate::client::{CallPurpose, SimClient};
 use crate::report::ChaosViolation;
 
 const USER: &str = "user-1";
+const SENDER_START_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct NotificationSender {
     /// The sender's client index; `None` if the run has no sender.
     client: Option<usize>,
-    /// The first id of the jobs submitted after the user subscribed.
+    /// The first id of the jobs submitted after the user subscribed. `None` until the subscription is confirmed.
     first_job: Option<u64>,
+    /// Every notification fetched so far, by id.
     seen: BTreeMap<u64, Notification>,
     /// Notifications sent but not yet acknowledged to the masters.
     sent: Vec<u64>,
 }
 
+/// The value that tasks report at `step`, which lets the final check recompute it.
 fn metric_value(step: u64) -> MetricValue {
     MetricValue::new(step as f64 / 3.0)
 }
@@ -39,7 +42,7 @@ impl ChaosSim<'_> {
         if self.options.seed % 8 == 5 {
             self.sender.client = Some(self.clients.len());
             self.calendar
-                .schedule_at(1_000, ChaosEvent::ClientActs(self.clients.len()));
+                .schedule_at(SENDER_START_MS, ChaosEvent::ClientActs(self.clients.len()));
             self.clients.push(SimClient {
                 think_ms: 300,
                 ..SimClient::default()
@@ -57,9 +60,11 @@ impl ChaosSim<'_> {
         }
         let unacknowledged = self.sender.sent.pop();
         if self.healing.is_some() && self.latest.state.jobs.is_empty() {
+            // Go idle, so that the run can end.
             return Some(None);
         }
         let request = match unacknowledged {
+            // An empty error means that the notification was delivered.
             Some(id) => Request::OrderMessages(NotificationChange::Settle {
                 id,
                 error: String::new(),
@@ -80,8 +85,10 @@ impl ChaosSim<'_> {
         let sender = &mut self.sender;
         match response {
             Response::Done(_) => {
+                // The first success is that of the subscription.
                 sender.first_job.get_or_insert(self.latest.state.next_job);
             }
+            // The next call tries again.
             Response::Error(error) if error.reason == "CLUSTER_NOT_UPGRADED" => {}
             Response::Messages(messages) => {
                 for message in messages {
@@ -119,6 +126,7 @@ impl ChaosSim<'_> {
                 .iter()
                 .filter(|message| message.job == Some(job.id))
                 .count();
+            // Array elements and replicas get no notification. For jobs older than the subscription, it is optional.
             let is_allowed = job.spec.user == USER && job.parent().is_none();
             let is_required =
                 is_allowed && self.sender.first_job.is_some_and(|first| first <= job.id.0);

@@ -1,6 +1,8 @@
 //! Multi-step operations: the operator adds and removes masters, the leader changes midway, and each operation must
 //! still finish.
 
+use std::ops::RangeInclusive;
+
 use berth_state::State;
 use berth_state::command::RELEASE_0_5;
 
@@ -21,6 +23,8 @@ const INTERRUPT_PER_MILLE: u32 = 500;
 /// Probability that an interrupted leader crashes, rather than steps down.
 const CRASH_PER_MILLE: u32 = 500;
 const CRASH_DOWNTIME_MS: u64 = 2_000;
+const INTERRUPT_DELAY_MS: RangeInclusive<u64> = 0..=500;
+const NEW_MASTER_START_MS: u64 = 100;
 
 /// The leaving and the joining host of a membership change.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +44,7 @@ impl ChaosSim<'_> {
             .map(|host| host.number)
     }
 
+    /// Begins replacing the master on host `old`. Returns false if it is not a member, or another change is under way.
     pub(super) fn replace_master(&mut self, old: usize) -> bool {
         if self.member_change.is_some()
             || !self.latest.state.masters.contains_key(&self.hosts[old].id)
@@ -53,6 +58,7 @@ impl ChaosSim<'_> {
         true
     }
 
+    /// Alternates between adding an extra master and removing the leader. Returns false if neither is possible now.
     pub(super) fn resize_masters(&mut self) -> bool {
         if self.member_change.is_some() {
             return false;
@@ -75,6 +81,7 @@ impl ChaosSim<'_> {
         true
     }
 
+    /// Starts a new master and has the operator add it, as a replacement for `old` if that is given.
     fn join_master(&mut self, old: Option<usize>) {
         let new = self.add_host(ClusterKind::Real, None);
         self.hosts[new].peers = self.latest.state.masters.clone().into_iter().collect();
@@ -87,7 +94,7 @@ impl ChaosSim<'_> {
         self.log_text(Actor::World, "changes hosts", [0; 4], &text);
         self.member_change = Some(change);
         self.calendar
-            .schedule_in(100, ChaosEvent::MasterStarts(new));
+            .schedule_in(NEW_MASTER_START_MS, ChaosEvent::MasterStarts(new));
         self.enqueue_operation(AdminOperation::Add {
             id: master_id(new),
             info: MasterHost::address(new),
@@ -107,11 +114,8 @@ impl ChaosSim<'_> {
         others.all(|host| host.disk.durable_commit() >= self.member_change_index)
     }
 
-    /// Retires the old host once the change is complete, which a healed cluster must achieve by itself.
-    pub(super) fn poll_member_change(&mut self) {
-        let Some(change) = self.member_change else {
-            return;
-        };
+    /// Checks that a healed cluster completes `change` in time.
+    fn check_member_change_deadline(&mut self, change: MemberChange) {
         let is_queued = self.clients[self.operator()]
             .operations
             .iter()
@@ -129,6 +133,14 @@ impl ChaosSim<'_> {
         {
             self.record_violation(OPERATIONS_FINISH, format!("{change:?}"));
         }
+    }
+
+    /// Retires the old host once the change is complete, which a healed cluster must achieve by itself.
+    pub(super) fn poll_member_change(&mut self) {
+        let Some(change) = self.member_change else {
+            return;
+        };
+        self.check_member_change_deadline(change);
 
         let Some(leader) = self.leader() else { return };
         let Some(replica) = &self.hosts[leader].replica else {
@@ -161,6 +173,7 @@ impl ChaosSim<'_> {
     /// May schedule an interruption if an operation has taken a step since `before`.
     pub(super) fn maybe_interrupt_operation(&mut self, before: &State) {
         let after = &self.latest.state;
+        // A new nomination counts too: it is the first step of a preemption.
         let has_stepped = || {
             before.operations != after.operations
                 || before.masters != after.masters
@@ -169,7 +182,7 @@ impl ChaosSim<'_> {
         if self.interruption_armed && has_stepped() && self.rng.fault.chance(INTERRUPT_PER_MILLE) {
             self.interruption_armed = false;
             self.calendar.schedule_in(
-                self.rng.fault.between(0, 500),
+                self.rng.fault.in_range(INTERRUPT_DELAY_MS),
                 ChaosEvent::LeaderInterrupted,
             );
         }

@@ -1,5 +1,7 @@
 //! Messages between masters, and the fetching of missing job history from peers.
 
+use std::ops::RangeInclusive;
+
 use berth_replica::{Input, PeerMessage, PreparedRead};
 use berth_state::FinishedJob;
 use berth_types::MasterId;
@@ -14,6 +16,10 @@ use crate::network::NetworkEndpoint::Master;
 const SNAPSHOT_TIMEOUT_MS: u64 = 500;
 /// Probability that the sender notices the loss of any other message.
 const LOSS_NOTICED_PER_MILLE: u32 = 300;
+const LOSS_NOTICED_AFTER_MS: u64 = 50;
+/// Time until the sender notices that the receiver is unknown or down.
+const REFUSED_AFTER_MS: u64 = 1;
+const SNAPSHOT_TRANSFER_MS: RangeInclusive<u64> = 10..=300;
 const HISTORY_RETRY_MS: u64 = 200;
 
 impl ChaosSim<'_> {
@@ -22,9 +28,10 @@ impl ChaosSim<'_> {
         let sender = self.current_boot(from);
         let Some(host) = self.resolve_peer(from, to) else {
             self.calendar
-                .schedule_in(1, ChaosEvent::PeerUnreachable { sender, to });
+                .schedule_in(REFUSED_AFTER_MS, ChaosEvent::PeerUnreachable { sender, to });
             return;
         };
+        // An impostor is the only master of a foreign cluster, so it has no peers.
         if self.hosts[from].cluster == ClusterKind::Impostor {
             return;
         }
@@ -34,20 +41,23 @@ impl ChaosSim<'_> {
             _ => false,
         };
 
+        // The network may lose the message, or deliver it more than once.
         let arrivals = self
             .network
             .send(Master(from), Master(host), &mut self.rng.network);
         let [first_arrival, ..] = arrivals;
         let mut transfer_ms = 0;
         if is_snapshot {
-            transfer_ms = self.rng.network.between(10, 300);
+            transfer_ms = self.rng.network.in_range(SNAPSHOT_TRANSFER_MS);
             let ok = first_arrival.is_some();
             let delay = first_arrival.unwrap_or(SNAPSHOT_TIMEOUT_MS) + transfer_ms;
             self.calendar
                 .schedule_in(delay, ChaosEvent::SnapshotSent { sender, to, ok });
         } else if first_arrival.is_none() && self.rng.network.chance(LOSS_NOTICED_PER_MILLE) {
-            self.calendar
-                .schedule_in(50, ChaosEvent::PeerUnreachable { sender, to });
+            self.calendar.schedule_in(
+                LOSS_NOTICED_AFTER_MS,
+                ChaosEvent::PeerUnreachable { sender, to },
+            );
         }
         for delay in arrivals.into_iter().flatten() {
             let event = ChaosEvent::PeerArrives {
@@ -91,6 +101,7 @@ impl ChaosSim<'_> {
         message
     }
 
+    /// `report_to` is set only for a snapshot, whose sender must learn of a failed delivery.
     pub(crate) fn on_peer_arrives(
         &mut self,
         host: usize,
@@ -105,7 +116,7 @@ impl ChaosSim<'_> {
                     to: self.hosts[host].id,
                     ok: false,
                 };
-                self.calendar.schedule_in(1, failure);
+                self.calendar.schedule_in(REFUSED_AFTER_MS, failure);
             }
             return;
         }
@@ -143,19 +154,19 @@ impl ChaosSim<'_> {
 
     pub(crate) fn on_history_answers(
         &mut self,
-        host: HostBoot,
+        master: HostBoot,
         read: &PreparedRead,
         jobs: &[FinishedJob],
     ) {
-        if !self.is_master_running(host) {
+        if !self.is_master_running(master) {
             return;
         }
-        if jobs.is_empty() && self.hosts[host.host].history_gap.is_some() {
-            // The requested jobs may be in the part that is still being fetched; the caller's deadline bounds this.
+        if jobs.is_empty() && self.hosts[master.host].history_gap.is_some() {
+            // The jobs may be in the part that is still being fetched, so let the caller time out and retry.
             return;
         }
         let reply = read.origin.reply(read.answer_from_history(jobs));
-        self.execute_effects(host.host, vec![reply]);
+        self.execute_effects(master.host, vec![reply]);
     }
 
     /// The finished jobs up to sequence number `through` that the host lacks and a reachable peer has.

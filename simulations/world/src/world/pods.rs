@@ -1,6 +1,8 @@
 //! Kubernetes pods alongside native jobs. Two bridges run concurrently without a lease: their watches lag and expire,
 //! their writes are delayed or unanswered, and they are killed. Pods appear late and fail, and kubelets reject them,
 //! never start them or never stop them.
+//!
+//! A bridge is the process that submits pods to the masters as jobs, and binds them to the nodes that they are given.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,6 +30,26 @@ const START_TIMEOUT_MS: u64 = 8_000;
 const MAX_GANG_SIZE: usize = 3;
 const WRITE_DELAY_MS: u64 = 4_000;
 const RNG_STREAM: u64 = 34;
+const BRIDGE_START_MS: u64 = 1_000;
+/// Each bridge's mean pause between calls. The slower one often acts on stale information.
+const BRIDGE_THINK_MS: [u64; 2] = [100, 1_000];
+
+// Probabilities of a bridge's faults, per call or write.
+const BRIDGE_KILLED_PER_MILLE: u32 = 15;
+const WATCH_EXPIRES_PER_MILLE: u32 = 20;
+const WATCH_LAGS_PER_MILLE: u32 = 600;
+const WRITE_DELAYED_PER_MILLE: u32 = 200;
+const OUTCOME_LOST_PER_MILLE: u32 = 100;
+
+// Probabilities of what users and kubelets do, per periodic check.
+const DELETE_PER_MILLE: u32 = 30;
+const CORDON_PER_MILLE: u32 = 30;
+const UNCORDON_PER_MILLE: u32 = 150;
+const STOPS_PER_MILLE: u32 = 200;
+const NEVER_STOPS_PER_MILLE: u32 = 20;
+const NEVER_STARTS_PER_MILLE: u32 = 30;
+const REJECTED_PER_MILLE: u32 = 40;
+const FAILS_PER_MILLE: u32 = 10;
 
 #[derive(Default)]
 struct BridgeProcess {
@@ -93,6 +115,7 @@ impl BridgeProcess {
         }
     }
 
+    /// Feeds the bridge up to `max_events` changes, or a full listing if it has no watch.
     fn watch(&mut self, kubernetes: &FakeKubernetes, max_events: usize) {
         let Some(watch_position) = &mut self.watch_position else {
             for kind in ObjectKind::ALL {
@@ -153,10 +176,10 @@ impl ChaosSim<'_> {
             });
         }
 
-        for think_ms in [100, 1_000] {
+        for think_ms in BRIDGE_THINK_MS {
             let client = self.clients.len();
             self.calendar
-                .schedule_at(1_000, ChaosEvent::ClientActs(client));
+                .schedule_at(BRIDGE_START_MS, ChaosEvent::ClientActs(client));
             self.clients.push(SimClient {
                 think_ms,
                 ..SimClient::default()
@@ -178,6 +201,7 @@ impl ChaosSim<'_> {
         let now = self.now();
         let is_healed = self.healing.is_some();
         let is_over = self.pods.are_done() && self.latest.state.jobs.is_empty();
+        // After healing, only the first bridge carries on, until nothing is left to do.
         if is_healed && (index > 0 || is_over) {
             return Some(None);
         }
@@ -185,13 +209,14 @@ impl ChaosSim<'_> {
         let process = &mut self.pods.bridges[index];
         let rng = &mut self.rng.client;
         let mut draw_fault = |per_mille| !is_healed && rng.chance(per_mille);
-        let is_killed = draw_fault(15);
+        let is_killed = draw_fault(BRIDGE_KILLED_PER_MILLE);
         if is_killed {
             *process = BridgeProcess::new(client, process.incarnation + 1);
         }
         if !matches!(process.calls.front(), Some(Request::ReportPods(_))) {
             for call in process.writes.drain(..) {
-                let delay_ms = if draw_fault(200) { WRITE_DELAY_MS } else { 0 };
+                let is_delayed = draw_fault(WRITE_DELAYED_PER_MILLE);
+                let delay_ms = if is_delayed { WRITE_DELAY_MS } else { 0 };
                 self.pods.writes.push(PendingWrite {
                     arrives_ms: now + delay_ms,
                     bridge: index,
@@ -204,11 +229,12 @@ impl ChaosSim<'_> {
             return Some(Some((CallPurpose::Bridge(index), request)));
         }
 
-        let watch_expires = process.watch_position.is_some() && draw_fault(20);
+        let watch_expires = process.watch_position.is_some() && draw_fault(WATCH_EXPIRES_PER_MILLE);
         if watch_expires {
             process.watch_position = None;
         }
-        let max_events = if draw_fault(600) { 1 } else { usize::MAX };
+        let watch_lags = draw_fault(WATCH_LAGS_PER_MILLE);
+        let max_events = if watch_lags { 1 } else { usize::MAX };
         process.watch(&self.pods.kubernetes, max_events);
         let request = Request::ListPods(process.bridge.query());
         Some(Some((CallPurpose::Bridge(index), request)))
@@ -304,7 +330,7 @@ impl ChaosSim<'_> {
             _ => {}
         }
 
-        let is_lost = self.healing.is_none() && self.rng.client.chance(100);
+        let is_lost = self.healing.is_none() && self.rng.client.chance(OUTCOME_LOST_PER_MILLE);
         let reported = if is_lost { CallOutcome::Lost } else { outcome };
         let process = &mut self.pods.bridges[write.bridge];
         if process.incarnation == write.incarnation {
@@ -332,6 +358,7 @@ impl ChaosSim<'_> {
         Ok(())
     }
 
+    /// Checks that a pod is only bound to the node on which the masters placed it.
     fn check_binding(&self, write: &ApiCall) -> CheckResult {
         let state = &self.latest.state;
         let node = str_or_empty(&write.body["target"]["name"]);
@@ -351,6 +378,7 @@ impl ChaosSim<'_> {
         )
     }
 
+    /// Checks that a gang whose pods are all bound is not being rolled back as never started.
     fn check_deletion(&self, uid: &String) -> CheckResult {
         let state = &self.latest.state;
         let objects = &self.pods.kubernetes.objects;
@@ -387,7 +415,7 @@ impl ChaosSim<'_> {
             .collect();
         if let Some(name) = rng.pick(&pods)
             && !is_healed
-            && rng.chance(30)
+            && rng.chance(DELETE_PER_MILLE)
         {
             kubernetes.delete(ObjectKind::Pod, &name);
         }
@@ -396,7 +424,11 @@ impl ChaosSim<'_> {
             .list(ObjectKind::Node)
             .map(|(name, node)| (name.clone(), node["spec"]["unschedulable"] == true));
         for (name, is_cordoned) in Vec::from_iter(nodes) {
-            let toggle_per_mille = if is_cordoned { 150 } else { 30 };
+            let toggle_per_mille = if is_cordoned {
+                UNCORDON_PER_MILLE
+            } else {
+                CORDON_PER_MILLE
+            };
             let toggles = if is_healed {
                 is_cordoned
             } else {
@@ -427,7 +459,7 @@ impl ChaosSim<'_> {
             let grace_ends = match pod["metadata"]["deletionTimestamp"].as_str() {
                 Some(OVERDUE_DELETION_TIME) if is_seen_by_all(pod) => STUCK_DELETION_TIME,
                 Some(OVERDUE_DELETION_TIME | STUCK_DELETION_TIME) | None => continue,
-                Some(_) if self.rng.client.chance(20) => OVERDUE_DELETION_TIME,
+                Some(_) if self.rng.client.chance(NEVER_STOPS_PER_MILLE) => OVERDUE_DELETION_TIME,
                 Some(_) => continue,
             };
             stalled.push((name.clone(), grace_ends));
@@ -458,7 +490,7 @@ impl ChaosSim<'_> {
             let is_stalled = self.healing.is_none()
                 && matches!(grace_ends, OVERDUE_DELETION_TIME | STUCK_DELETION_TIME);
             let may_stop = !grace_ends.is_empty() && !is_stalled;
-            if !machine.has_power || (may_stop && self.rng.client.chance(200)) {
+            if !machine.has_power || (may_stop && self.rng.client.chance(STOPS_PER_MILLE)) {
                 kubernetes.remove(ObjectKind::Pod, &name);
                 continue;
             }
@@ -468,6 +500,7 @@ impl ChaosSim<'_> {
                 Some((gpu_node, gpu)) if gpu_node == node => Some(gpu),
                 _ => None,
             };
+            // A pod waits for a GPU on its node. One that already runs without it fails the check below.
             if gpu.is_none() && phase != "Running" {
                 continue;
             }
@@ -494,11 +527,13 @@ impl ChaosSim<'_> {
 /// The status that a kubelet gives a pod in this phase, if it changes.
 fn next_status(phase: &str, mut draw_fault: impl FnMut(u32) -> bool) -> Option<Value> {
     let status = match phase {
-        "Running" if draw_fault(10) => json!({ "phase": "Failed" }),
+        "Running" if draw_fault(FAILS_PER_MILLE) => json!({ "phase": "Failed" }),
         // A pending pod stays pending, as if its image pull never finished.
         "Running" | "Pending" => return None,
-        _ if draw_fault(30) => json!({ "phase": "Pending" }),
-        _ if draw_fault(40) => json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" }),
+        _ if draw_fault(NEVER_STARTS_PER_MILLE) => json!({ "phase": "Pending" }),
+        _ if draw_fault(REJECTED_PER_MILLE) => {
+            json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" })
+        }
         _ => json!({ "phase": "Running" }),
     };
     Some(status)

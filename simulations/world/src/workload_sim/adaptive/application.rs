@@ -45,7 +45,7 @@ impl TrainingApplication {
             .position(|profile| *profile.gpu_model == *gpu_model)
     }
 
-    /// Progress at which an epoch (from 0) begins.
+    /// Progress at which an epoch (from 0) begins. One past the last epoch, this is the job's total.
     pub fn epoch_start(&self, epoch: usize) -> f64 {
         if epoch == 0 {
             return 0.0;
@@ -116,8 +116,10 @@ mod tests {
     #[test]
     fn noise_is_interpolated_between_batch_sizes() {
         let application = application();
+        // Between two measured sizes, and exactly on one.
         assert_eq!(application.noise_at(150.0, 0), Some(noise(2.0)));
         assert_eq!(application.noise_at(100.0, 1), Some(noise(2.0)));
+        // Outside the measured sizes and epochs, the nearest value applies.
         assert_eq!(application.noise_at(50.0, 0), Some(noise(1.0)));
         assert_eq!(application.noise_at(500.0, 7), Some(noise(4.0)));
     }

@@ -1,4 +1,5 @@
-//! An adaptive job's choice of batch size, and the speed estimates that the scheduler gets for it.
+//! An adaptive job's choice of batch size, the speed estimates that the scheduler gets for it, and its best possible
+//! run. A `placement` here is the number of workers on each node, with one GPU per worker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +60,7 @@ impl AdaptiveSpeedEstimate {
             .iter()
             .zip(by_model)
             .map(|(profile, observed)| learned_model(job, profile, observed));
+        // The pooled model ignores GPU types, so the first profile stands in for all of them.
         let pooled_limits = profiles.first().map(|profile| BatchLimits {
             max_global: job.application.max_batch(),
             ..scheduler_limits(job, profile)
@@ -205,6 +207,7 @@ pub(super) fn tuned_batch(
     let batch = match fitted {
         Some((model, noise)) => best_batch(&model, noise, &limits, nodes.max(1), workers).batch,
         None => {
+            // Until there is a model to optimise, use the smallest batch allowed.
             let global = limits
                 .initial
                 .max(profile.min_local_batch.saturating_mul(workers));
@@ -222,8 +225,8 @@ fn clamp_batch(
     batch: LocalBatch,
 ) -> LocalBatch {
     let by_memory = profile.max_batch_for_workers(workers).unwrap_or(u32::MAX);
-    let count = workers.saturating_mul(batch.accumulated + 1);
-    let by_statistics = application.max_batch() / count.max(1);
+    let micro_batches = workers.saturating_mul(batch.accumulated + 1);
+    let by_statistics = application.max_batch() / micro_batches.max(1);
     LocalBatch {
         samples: batch.samples.min(by_memory).min(by_statistics),
         ..batch
@@ -278,7 +281,7 @@ fn spread_evenly(nodes: u32, workers: u32) -> Vec<u32> {
         .collect()
 }
 
-/// Workers on as few nodes as hold them.
+/// Workers packed onto as few nodes as possible.
 fn packed(gpus_per_node: u32, workers: u32) -> Vec<u32> {
     let per_node = gpus_per_node.max(1);
     (0..workers.div_ceil(per_node))

@@ -39,9 +39,11 @@ struct ProfiledPlacement {
 #[derive(Debug)]
 pub(super) struct AdaptiveJob {
     spec: AdaptiveModel,
+    /// In equivalent updates at the initial batch size.
     progress: f64,
     epoch: usize,
-    current: Option<ProfiledPlacement>,
+    /// Kept after an eviction, so that the next start can tell whether the shape has changed.
+    placement: Option<ProfiledPlacement>,
     batch: LocalBatch,
     /// Fraction of full speed at which the GPUs run.
     speed_factor: f64,
@@ -58,9 +60,12 @@ pub(super) struct AdaptiveJob {
     restarts: Option<u32>,
     /// The largest global batch size used so far.
     max_batch: u32,
+    /// Observations by GPU model, in the order of the application's profiles.
     by_model: Vec<ObservedThroughput>,
+    /// Observations from all GPU models together, for [`BatchTuning::Pooled`].
     pooled: ObservedThroughput,
     noise: Option<GradientNoise>,
+    /// The published speed model. Cleared when a new observation makes it stale.
     speed: Option<Arc<dyn JobSpeed>>,
     estimate_changed: bool,
     last_resize: Option<ResizeCost>,
@@ -78,7 +83,7 @@ impl AdaptiveJob {
         Self {
             progress: 0.0,
             epoch: 0,
-            current: None,
+            placement: None,
             batch: LocalBatch {
                 samples: 1,
                 accumulated: 0,
@@ -104,20 +109,20 @@ impl AdaptiveJob {
 
     /// Chooses the batch size for the current placement.
     fn tune_batch(&mut self) {
-        let Some(current) = &self.current else {
+        let Some(placement) = &self.placement else {
             return;
         };
-        let profile = &self.spec.application.profiles[current.model];
+        let profile = &self.spec.application.profiles[placement.model];
         let observed = match self.spec.tuning {
             BatchTuning::Pooled => &self.pooled,
-            BatchTuning::PerModel | BatchTuning::Fixed => &self.by_model[current.model],
+            BatchTuning::PerModel | BatchTuning::Fixed => &self.by_model[placement.model],
         };
         let batch = match self.spec.tuning {
-            BatchTuning::Fixed => requested_batch(&self.spec, profile, &current.gpus_per_node),
+            BatchTuning::Fixed => requested_batch(&self.spec, profile, &placement.gpus_per_node),
             BatchTuning::PerModel | BatchTuning::Pooled => tuned_batch(
                 &self.spec,
                 profile,
-                &current.gpus_per_node,
+                &placement.gpus_per_node,
                 observed.fitted.zip(self.noise),
             ),
         };
@@ -128,17 +133,17 @@ impl AdaptiveJob {
 
     /// The current progress per second, with what the job would observe. `None` if it makes no progress.
     fn goodput(&self) -> Option<(f64, StepObservation, GradientNoise)> {
-        let current = self.current.as_ref()?;
-        let mut time = current.curve.as_ref()?.at(self.batch.samples)?;
-        time.step_s += time.synchronise_s * (current.network_slowdown - 1.0);
-        time.synchronise_s *= current.network_slowdown;
-        let workers = current.gpus_per_node.iter().sum();
+        let placement = self.placement.as_ref()?;
+        let mut time = placement.curve.as_ref()?.at(self.batch.samples)?;
+        time.step_s += time.synchronise_s * (placement.network_slowdown - 1.0);
+        time.synchronise_s *= placement.network_slowdown;
+        let workers = placement.gpus_per_node.iter().sum();
         let iteration_s = time.iteration_s(self.batch);
         let application = &self.spec.application;
         let noise = application.noise_at(self.batch.global(workers), self.epoch)?;
         let goodput = application.goodput(iteration_s, workers, self.batch, self.epoch);
         let observation = StepObservation {
-            nodes: current.gpus_per_node.len() as u32,
+            nodes: placement.gpus_per_node.len() as u32,
             workers,
             samples: self.batch.samples,
             step_s: time.step_s,
@@ -153,10 +158,10 @@ impl AdaptiveJob {
         self.max_batch = self.max_batch.max(global);
         let mut changed = self.noise != Some(noise);
         self.noise = Some(noise);
-        if let Some(current) = &self.current {
+        if let Some(placement) = &self.placement {
             let observed = match self.spec.tuning {
                 BatchTuning::Pooled => &mut self.pooled,
-                BatchTuning::PerModel | BatchTuning::Fixed => &mut self.by_model[current.model],
+                BatchTuning::PerModel | BatchTuning::Fixed => &mut self.by_model[placement.model],
             };
             let fits = &self.spec.application.fit_cache;
             changed |= observed.record(observation, |observed| fits.fit(observed));
@@ -183,18 +188,19 @@ impl AdaptiveJob {
                 return false;
             };
             self.observe(observation, noise);
-            let epoch_ms = self.epoch_left_ms(goodput);
-            if left_ms < epoch_ms {
+            let epoch_left_ms = self.epoch_left_ms(goodput);
+            if left_ms < epoch_left_ms {
                 self.progress += goodput * left_ms as f64 / 1000.0;
                 self.add_productive_time(left_ms);
                 left_ms = 0;
             } else {
-                self.add_productive_time(epoch_ms);
-                left_ms -= epoch_ms;
+                self.add_productive_time(epoch_left_ms);
+                left_ms -= epoch_left_ms;
                 self.epoch += 1;
                 self.epoch_ms = 0;
                 self.progress = self.spec.application.epoch_start(self.epoch);
                 if self.epoch >= self.spec.application.epochs.len() {
+                    // With fixed rounds, a finished job holds its GPUs until the round ends.
                     self.spent[TimeClass::Idle] += left_ms;
                     return true;
                 }
@@ -270,7 +276,7 @@ impl JobBehaviour for AdaptiveJob {
         });
 
         let keeps_shape = self
-            .current
+            .placement
             .as_ref()
             .zip(next.as_ref())
             .is_some_and(|(old, new)| {
@@ -278,10 +284,11 @@ impl JobBehaviour for AdaptiveJob {
                     && old.gpus_per_node == new.gpus_per_node
                     && old.network_slowdown == new.network_slowdown
             });
+        // A job that had to wait between attempts pays for a restart, even in the same shape.
         let is_free_move =
             self.spec.free_moves && keeps_shape && self.at_ms == now_ms && !self.ended;
         if !is_free_move || self.restarts.is_none() {
-            self.current = next;
+            self.placement = next;
             self.loading_ms = application.restart_ms;
             self.restarts = Some(self.restarts.map_or(0, |restarts| restarts + 1));
             self.tune_batch();
@@ -294,6 +301,7 @@ impl JobBehaviour for AdaptiveJob {
     }
 
     fn on_handover(&mut self, handover: AttemptHandover, now_ms: u64) {
+        // A free move has no start-up time to shorten.
         if self.loading_ms > 0 {
             let resize = handover.cost(self.loading_ms, self.spec.application.state_bytes, now_ms);
             self.loading_ms = resize.cost_ms;
@@ -336,7 +344,7 @@ impl JobBehaviour for AdaptiveJob {
     fn on_stop(&mut self, now_ms: u64, reason: SimStopReason) -> GoodputLedger {
         self.running = false;
         if reason == SimStopReason::NodeLost {
-            self.current = None;
+            self.placement = None;
             self.progress = self.spec.application.epoch_start(self.epoch);
             self.spent
                 .move_time(TimeClass::Productive, TimeClass::Rework, self.epoch_ms);

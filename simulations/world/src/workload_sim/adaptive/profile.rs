@@ -29,7 +29,7 @@ pub struct ThroughputProfile {
     /// The GPU model's name, as nodes report it.
     pub gpu_model: Arc<str>,
     pub gpus_per_node: u32,
-    /// The most nodes with known speed. Wider placements are folded onto this many.
+    /// The most nodes with known speed. Wider placements are folded onto this many, unless it is 0.
     pub max_nodes: u32,
     /// Smallest micro-batch of a worker.
     pub min_local_batch: u32,
@@ -170,6 +170,7 @@ impl ThroughputProfile {
         if let Some(curve) = self.placements.get(&smallest_rotation(&folded)) {
             return curve.max_batch();
         }
+        // For an unmeasured placement, assume that a batch fits if it did on one at least as large.
         let min_nodes = folded.len() as u32;
         let min_gpus = total_gpus(&folded);
         self.max_batch_by_size
@@ -189,7 +190,8 @@ impl ThroughputProfile {
             .max()
     }
 
-    /// Samples per second of one GPU: the largest micro-batch over the longest step, as Sia's bootstrap takes it.
+    /// Samples per second of one GPU: the largest micro-batch over the longest step, as in Sia's bootstrap. 0 if
+    /// unmeasured.
     pub fn single_gpu_throughput(&self) -> f64 {
         let Some(curve) = self.placements.get([1].as_slice()) else {
             return 0.0;
@@ -280,7 +282,9 @@ mod tests {
         // With 16 GPUs, the factor is 3 on four nodes and 5 (interpolated) on six, so it is 4 on five.
         let five_nodes = profile.curve(&[4, 3, 3, 3, 3]).unwrap();
         assert!((five_nodes.at(32).unwrap().step_s - 3.0 * 4.0).abs() < 1e-9);
+        // Only the measurement with 20 GPUs on six nodes is at least this large.
         assert_eq!(profile.max_batch_on(&[4, 3, 3, 3, 3]), Some(48));
+        // 120 GPUs are beyond all measurements.
         assert_eq!(profile.curve(&[4; 30]), None);
     }
 

@@ -134,6 +134,7 @@ fn event_driven_job_finishes_at_the_same_time() {
         }
     };
     assert_eq!(ended.at_ms, 390_000);
+    // The ends of loading (30 s), the first epoch (100 s) and the second (200 s).
     assert_eq!(due, [90_000, 190_000, 390_000]);
 }
 
@@ -178,6 +179,7 @@ fn node_loss_rolls_back_to_epoch_start() {
         job.on_stop(180_000, SimStopReason::NodeLost),
         GoodputLedger::from([(Productive, 100_000), (Startup, 30_000), (Rework, 50_000)])
     );
+    // The next attempt loads for 30 s, and repeats all 200 s of the second epoch.
     job.on_start(&gpus_on(NodeId(1), 1), 180_000);
     assert_eq!(job.due_ms(), Some(210_000));
     job.advance(210_000);
@@ -194,6 +196,7 @@ fn observed_speed_is_published() {
     job.on_start(&gpus_on(NodeId(1), 1), 0);
     job.advance(60_000);
     let observed = job.take_estimate().unwrap();
+    // The job may grow to twice its observed size.
     assert_eq!(observed.max_workers, 2);
     // Sixteen samples in half a second, and no batch is better; the slowdown is not part of the profile.
     assert!((goodput(&observed, 1, 1).unwrap() / 32.0 - 1.0).abs() < 0.03);
@@ -208,6 +211,7 @@ fn oracle_speed_is_known_before_the_start() {
     let estimate = new_job(oracle).take_estimate().unwrap();
     let speedup = goodput(&estimate, 1, 2).unwrap() / goodput(&estimate, 1, 1).unwrap();
     assert!((speedup - 2.0).abs() < 1e-9);
+    // Across two nodes, a step takes as long as on one GPU. Three workers were never measured.
     assert_eq!(goodput(&estimate, 1, 1), goodput(&estimate, 2, 2));
     assert_eq!(goodput(&estimate, 1, 3), None);
     assert_eq!(estimate.max_workers, 16);

@@ -10,6 +10,7 @@ use super::InvariantResult;
 /// The resources allocated to tasks on one node.
 #[derive(Default)]
 struct AllocatedTotals {
+    /// Thousandths allocated, by GPU index.
     gpus: BTreeMap<u16, u64>,
     millicpu: u64,
     mem_bytes: u64,
@@ -41,19 +42,21 @@ fn totals_by_node(state: &State) -> BTreeMap<NodeId, AllocatedTotals> {
 pub(super) fn check(state: &State) -> InvariantResult {
     for (id, totals) in totals_by_node(state) {
         let Some(node) = state.nodes.get(&id) else {
-            return Err(format!("ROOM: tasks sit on node {id}, which there is not"));
+            return Err(format!(
+                "ROOM: tasks are placed on node {id}, which does not exist"
+            ));
         };
         let spec = &node.spec;
         for (&gpu, &milli) in &totals.gpus {
             if milli > u64::from(MILLI) || usize::from(gpu) >= spec.gpus.len() {
                 return Err(format!(
-                    "ROOM: {milli} thousandths of GPU {gpu} of node {id} are given"
+                    "ROOM: {milli} thousandths of GPU {gpu} of node {id} are allocated"
                 ));
             }
         }
         if totals.millicpu > u64::from(spec.millicpu) || totals.mem_bytes > spec.mem_bytes {
             return Err(format!(
-                "ROOM: {} milli-CPUs and {} bytes of node {id} are given",
+                "ROOM: {} milli-CPUs and {} bytes of node {id} are allocated",
                 totals.millicpu, totals.mem_bytes
             ));
         }
@@ -91,6 +94,7 @@ mod tests {
 
     #[test]
     fn cpu_oversubscription_is_detected() {
+        // Node 2 has four CPUs and already runs one task. Add five more, with one CPU each.
         let tasks: Vec<(u32, &[(u16, u32)])> = (0..5).map(|_| (2, &[][..])).collect();
         let cpu = check_after(|state| add_running_job(state, 3, &tasks));
         assert!(cpu.unwrap_err().contains("6000 milli-CPUs"));

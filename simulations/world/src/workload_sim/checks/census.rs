@@ -17,7 +17,7 @@ impl JobCensus {
         for finished in &applied.finished {
             let id = finished.job.id;
             if !self.ended.insert(id) {
-                return Err(format!("CENSUS: job {id} is over for the second time"));
+                return Err(format!("CENSUS: job {id} has ended for the second time"));
             }
         }
         Ok(())
@@ -29,19 +29,21 @@ impl JobCensus {
         let ended = self.ended.len();
         if unfinished + ended != arrived {
             return Err(format!(
-                "CENSUS: {arrived} jobs arrived, {unfinished} are unfinished, {ended} are over"
+                "CENSUS: {arrived} jobs arrived, {unfinished} are unfinished, {ended} have ended"
             ));
         }
         if ended != engine.finished {
             let counted = engine.finished;
             return Err(format!(
-                "CENSUS: {ended} jobs are over, {counted} were counted"
+                "CENSUS: {ended} jobs have ended, but {counted} were counted"
             ));
         }
         let active = engine.state.active.iter().copied();
         let waiting = engine.state.pending.iter().map(|key| key.job);
         if let Some(job) = active.chain(waiting).find(|job| self.ended.contains(job)) {
-            return Err(format!("CENSUS: job {job} is over and still there"));
+            return Err(format!(
+                "CENSUS: job {job} has ended but is still active or pending"
+            ));
         }
         Ok(())
     }
@@ -87,22 +89,29 @@ mod tests {
         add_running_job(&mut state, 1, &[(1, &[])]);
         let mut census = JobCensus::default();
         census.on_applied(&finishing(2)).unwrap();
+        // Two jobs have arrived: job 1 is running, and job 2 has finished.
         assert_eq!(census.check(&snapshot(&state, 2, 1)), Ok(()));
         let lost = census.check(&snapshot(&state, 3, 1)).unwrap_err();
-        assert!(lost.contains("3 jobs arrived, 1 are unfinished, 1 are over"));
+        assert!(lost.contains("3 jobs arrived, 1 are unfinished, 1 have ended"));
         let miscounted = census.check(&snapshot(&state, 2, 2)).unwrap_err();
         assert!(miscounted.contains("2 were counted"));
     }
 
     #[test]
-    fn job_that_ends_twice_or_returns_is_detected() {
+    fn job_that_ends_twice_is_detected() {
         let mut census = JobCensus::default();
         census.on_applied(&finishing(1)).unwrap();
         let twice = census.on_applied(&finishing(1)).unwrap_err();
         assert!(twice.contains("second time"));
+    }
+
+    #[test]
+    fn job_that_runs_after_its_end_is_detected() {
+        let mut census = JobCensus::default();
+        census.on_applied(&finishing(1)).unwrap();
         let mut state = state();
         add_running_job(&mut state, 1, &[(1, &[])]);
         let revived = census.check(&snapshot(&state, 2, 1)).unwrap_err();
-        assert!(revived.contains("job 1 is over and still there"));
+        assert!(revived.contains("job 1 has ended but is still active"));
     }
 }

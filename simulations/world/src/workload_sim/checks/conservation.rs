@@ -22,8 +22,9 @@ impl GpuTimeChecker {
         self.now_ms = now_ms;
     }
 
+    /// Compares the two totals, and records the allocation that holds until the next instant.
     pub(super) fn check(&mut self, engine: &EngineSnapshot<'_>) -> InvariantResult {
-        self.milligpu = in_use(engine.state);
+        self.milligpu = allocated_milligpu(engine.state);
         let running: u128 = engine
             .running
             .iter()
@@ -42,7 +43,7 @@ impl GpuTimeChecker {
     }
 }
 
-fn in_use(state: &State) -> u64 {
+fn allocated_milligpu(state: &State) -> u64 {
     let gpus = state.nodes.values().flat_map(|node| &node.gpus);
     gpus.map(|gpu| u64::from(gpu.milligpu)).sum()
 }
@@ -61,7 +62,7 @@ mod tests {
     }
 
     /// Allocates 600 thousandths of a GPU from time 10 to 20, and 200 from 20 to 25. Then checks that against `ledger`
-    /// and the `running` attempts, each given as `(start, thousandths)`.
+    /// and the `running` attempts, each given as `(start, thousandths)`. The true total is 6,000 + 1,000.
     fn check_scenario(ledger: GoodputLedger, running: &[(u64, u64)]) -> InvariantResult {
         let mut state = State::new();
         let mut node = Node::new(NodeId(1), Arc::new(NodeSpec::default()), 1, 0);
@@ -70,6 +71,7 @@ mod tests {
             checker.on_time(now_ms);
             node.gpus = vec![GpuUse {
                 milligpu,
+                // A reservation must not count as use.
                 reserved: 500,
                 ..GpuUse::default()
             }];
@@ -105,6 +107,7 @@ mod tests {
             let result = check_scenario(productive(useful), &[]);
             assert!(result.unwrap_err().starts_with("CONSERVATION"));
         }
+        // A running attempt whose start is recorded 1 ms late accounts for only 4 * 200.
         let late = check_scenario(productive(6_000), &[(21, 200)]);
         assert!(late.unwrap_err().contains("800 still open"));
     }

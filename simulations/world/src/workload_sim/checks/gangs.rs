@@ -24,7 +24,7 @@ pub(super) fn check(state: &State, running: usize) -> InvariantResult {
                 let name = &group.name;
                 let min = group.min_workers;
                 return Err(format!(
-                    "GANG: job {id} has {workers} workers in group `{name}`, which takes at least {min}"
+                    "GANG: job {id} has {workers} workers in group `{name}`, which needs at least {min}"
                 ));
             }
             let ended = tasks

@@ -20,6 +20,7 @@ impl SimEngine<'_> {
     ) -> bool {
         let job = match self.log.state.job(id) {
             Some(job) if job.is_checkpoint_requested() => job,
+            // The eviction does not wait for a checkpoint.
             _ => return true,
         };
         let index = job_index(id);
@@ -40,6 +41,7 @@ impl SimEngine<'_> {
         let report = entry.progress_report(now_ms);
         let record = CheckpointRecord {
             epoch: job.epoch,
+            // For a job that reports no steps, the time serves as an increasing step number.
             step: report.map_or(now_ms, |report| report.step),
             path: "/requested".to_owned(),
             bytes: 0,

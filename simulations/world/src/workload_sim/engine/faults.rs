@@ -1,25 +1,23 @@
-//! Boots the cluster and applies faults: node failures and repairs, GPU slowdowns and failures, and interference
-//! between co-located jobs.
+//! Applies faults: node boots, failures and repairs, and GPU slowdowns and failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::command::{Command, PolicyCommand};
-use berth_types::{JobId, MILLI, NodeId, PolicyChange, QueueChange};
+use berth_state::command::Command;
+use berth_types::NodeId;
 
 use super::pools::PowerState;
 use super::{SimEngine, WorkloadEvent, WorkloadSimError, job_id};
 use crate::workload_sim::behaviour::SimStopReason;
 use crate::workload_sim::direct_log::{self, EXIT_STOPPED};
 use crate::workload_sim::faults::NodeFaultSchedule;
-use crate::workload_sim::job_family;
-use crate::workload_sim::site::for_replay;
 use crate::workload_sim::warnings::GpuIncident;
 
 /// After this many consecutive fault events without a job starting or ending, and with nothing else scheduled, the run
 /// ends: the pending jobs would wait for ever.
-const MAX_IDLE_FAULTS: u32 = 1_000;
+const MAX_STALLED_EVENTS: u32 = 1_000;
 
-/// A change in a node's or GPU's condition. `node` is an index into the cluster.
+/// A change in a node's or GPU's condition. `node` is an index into the cluster, and `version` detects that the node's
+/// pool has released it since.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FaultEvent {
     /// A node enters or returns to service.
@@ -58,13 +56,13 @@ pub(super) struct FaultState {
     /// Each node's number of registrations, which serves as its incarnation.
     incarnations: Vec<u64>,
     /// The speed factor of each degraded GPU.
-    slow_gpus: BTreeMap<(NodeId, u16), f64>,
+    pub(super) slow_gpus: BTreeMap<(NodeId, u16), f64>,
     /// Jobs whose speed must be recomputed.
-    stale_speeds: BTreeSet<usize>,
+    pub(super) stale_speeds: BTreeSet<usize>,
     /// Whether anything in this run can change a job's speed.
     pub(super) speeds_vary: bool,
-    /// Fault events since a job last started or ended.
-    pub(super) idle_faults: u32,
+    /// Fault and telemetry events since a job last arrived, started or ended.
+    pub(super) events_since_progress: u32,
 }
 
 impl FaultState {
@@ -75,7 +73,7 @@ impl FaultState {
 
     /// Whether nothing but faults has happened for a long time.
     pub(super) fn is_stalled(&self) -> bool {
-        self.idle_faults > MAX_IDLE_FAULTS
+        self.events_since_progress > MAX_STALLED_EVENTS
     }
 }
 
@@ -92,6 +90,7 @@ impl SimEngine<'_> {
             let boots_ms = if is_cold { schedule.boots_in_ms(0) } else { 0 };
             self.faults.schedules.push(schedule);
             self.faults.incarnations.push(0);
+            // Spare nodes stay off until a policy grows their pool.
             if index >= settings.cluster.nodes.len() {
                 continue;
             }
@@ -105,72 +104,7 @@ impl SimEngine<'_> {
         if self.has_full_telemetry() {
             self.events.schedule_at(0, WorkloadEvent::ReadTelemetry);
         }
-        self.set_queues()?;
-        // A warm start defers the site's limits, because its running jobs may exceed them.
-        if self.pending_warm_start().is_none() {
-            self.set_site(0)?;
-        }
-        self.set_rollout()
-    }
-
-    pub(super) fn has_site(&self) -> bool {
-        self.settings.cluster.site.is_some() && self.log.state.keeps_requests()
-    }
-
-    /// Applies the site configuration. Existing queues keep their quota and GPU sharing mode.
-    pub(super) fn set_site(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
-        let mut site = match &self.settings.cluster.site {
-            Some(site) if self.has_site() => for_replay(site, &self.settings.trace),
-            _ => return Ok(()),
-        };
-        for (name, existing) in berth_state::query::site_config(&self.log.state).queues {
-            let queue = site.queues.entry(name).or_insert_with(|| existing.clone());
-            queue.quota = existing.quota;
-            queue.limits.share_gpus = existing.limits.share_gpus;
-        }
-        self.log
-            .commit(now_ms, vec![Command::ApplyConfig(site.into(), None)])
-            .map(drop)
-    }
-
-    fn set_rollout(&mut self) -> Result<(), WorkloadSimError> {
-        let command = |change: &PolicyChange| {
-            Command::ChangePolicy(PolicyCommand {
-                change: change.clone(),
-                reason: String::new(),
-                user: String::new(),
-            })
-        };
-        let commands: Vec<Command> = self.settings.rollout.iter().map(command).collect();
-        if !commands.is_empty() {
-            self.log.commit(0, commands)?;
-        }
-        Ok(())
-    }
-
-    fn set_queues(&mut self) -> Result<(), WorkloadSimError> {
-        let set_queue = |name: &str, change| Command::SetQueue {
-            name: name.to_owned(),
-            change,
-        };
-        let mut commands = Vec::new();
-        for (name, quota) in &self.settings.cluster.queues {
-            commands.push(set_queue(name, QueueChange::from(*quota)));
-        }
-        for (name, change) in &self.settings.queue_settings {
-            commands.push(set_queue(name, change.clone()));
-        }
-        for (name, mode) in &self.settings.share_gpus {
-            let change = QueueChange {
-                share_gpus: Some(*mode),
-                ..QueueChange::default()
-            };
-            commands.push(set_queue(name, change));
-        }
-        if !commands.is_empty() {
-            self.log.commit(0, commands)?;
-        }
-        Ok(())
+        self.apply_configuration()
     }
 
     pub(super) fn on_fault(
@@ -178,7 +112,7 @@ impl SimEngine<'_> {
         event: FaultEvent,
         now_ms: u64,
     ) -> Result<(), WorkloadSimError> {
-        self.faults.idle_faults += 1;
+        self.faults.events_since_progress += 1;
         match event {
             // The node has been released since this event was scheduled.
             FaultEvent::NodeBoots { node, version } | FaultEvent::NodeFails { node, version }
@@ -258,6 +192,7 @@ impl SimEngine<'_> {
             };
             self.schedule_fault(now_ms.saturating_add(in_ms), failure);
         }
+        // Each GPU fault schedules the next, even across reboots, so only the first boot starts the chain.
         if incarnation == 1 {
             let gpus = cluster.node(index).map_or(0, |node| node.gpus.len());
             for gpu in 0..u16::try_from(gpus).unwrap_or(u16::MAX) {
@@ -304,6 +239,7 @@ impl SimEngine<'_> {
             return Ok(());
         };
 
+        // A job that has finished its work by now is not a victim.
         for job in self.jobs_on(node) {
             if let Some(ended) = self.jobs[job].advance(now_ms) {
                 self.end_job(job, ended, now_ms)?;
@@ -330,6 +266,7 @@ impl SimEngine<'_> {
         };
         let fence = Command::FenceNode {
             node,
+            // This also releases the jobs that would wait for the node to return.
             by_operator: true,
         };
         self.commit(now_ms, vec![lost, fence])
@@ -378,114 +315,5 @@ impl SimEngine<'_> {
         let jobs = self.jobs_on(node);
         self.faults.stale_speeds.extend(jobs);
         self.report_gpu_speed(node, gpu, factor, now_ms)
-    }
-
-    /// Marks the jobs on `nodes`, whose co-located jobs may have changed, for a speed update.
-    pub(super) fn invalidate_speeds(&mut self, nodes: &BTreeSet<NodeId>) {
-        let can_interfere = self.faults.speeds_vary && !self.settings.faults.interference.is_off();
-        if self.gauges.is_empty() && !can_interfere {
-            return;
-        }
-        for &node in nodes {
-            let jobs = self.jobs_on(node);
-            self.faults.stale_speeds.extend(jobs);
-        }
-    }
-
-    /// Resets the stall counter and marks the new attempt for a speed update.
-    pub(super) fn on_attempt_start(&mut self, index: usize) {
-        self.faults.idle_faults = 0;
-        if self.faults.speeds_vary {
-            self.faults.stale_speeds.insert(index);
-        }
-    }
-
-    /// Recomputes the speed of the marked jobs, and reschedules those whose speed changed.
-    pub(super) fn update_speeds(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
-        while let Some(index) = self.faults.stale_speeds.pop_first() {
-            self.update_gauge(index, now_ms)?;
-            let factor = self.speed_factor(index);
-            let entry = &mut self.jobs[index];
-            let (Some(attempt), Some(behaviour)) = (&mut entry.attempt, &mut entry.behaviour)
-            else {
-                continue;
-            };
-            if attempt.speed_factor == factor {
-                continue;
-            }
-            attempt.speed_factor = factor;
-            if let Some(ended) = behaviour.advance(now_ms) {
-                self.end_job(index, ended, now_ms)?;
-                continue;
-            }
-            behaviour.on_speed(factor, now_ms);
-            entry.version += 1;
-            self.update_estimate(index);
-            self.schedule_due(index, now_ms)?;
-        }
-        Ok(())
-    }
-
-    /// The fraction of full speed at which a job runs, given stragglers, degraded GPUs and interference.
-    fn speed_factor(&self, index: usize) -> f64 {
-        let faults = &self.settings.faults;
-        let starts = self.jobs[index].starts;
-        let mut factor = faults.straggler_factor(self.settings.seed, index, starts);
-        let Some(job) = self.log.state.job(job_id(index)) else {
-            return factor;
-        };
-        let tasks = self.log.tasks(job.id);
-
-        // Each co-located job, with the model of the first GPU that is shared with it.
-        let mut neighbours: BTreeMap<JobId, &str> = BTreeMap::new();
-        for task in tasks {
-            let node = task.placement.node;
-            for share in &task.placement.gpus {
-                if let Some(gpu_speed) = self.faults.slow_gpus.get(&(node, share.gpu)) {
-                    factor = factor.min(*gpu_speed);
-                }
-                if share.milligpu < MILLI && !faults.interference.is_off() {
-                    let model = self.nodes.model(node, share.gpu);
-                    let model = model.map_or("", |(model, _)| model);
-                    for other in self.other_jobs_on_gpu(node, share.gpu, job.id) {
-                        neighbours.entry(other).or_insert(model);
-                    }
-                }
-            }
-        }
-        if let Some(other) = self.log.state.sharing_partner(job) {
-            let first_model = tasks.first().and_then(|task| {
-                self.nodes
-                    .model(task.placement.node, task.placement.gpus.first()?.gpu)
-            });
-            neighbours.insert(other.id, first_model.map_or("", |(model, _)| model));
-            if faults.interference.is_off() {
-                let needs = &self.settings.gpu_needs;
-                factor *= needs
-                    .for_job(&job.spec)
-                    .speed_beside(needs.for_job(&other.spec));
-            }
-        }
-
-        let family = job_family(&job.spec);
-        for (id, gpu_model) in neighbours {
-            if let Some(neighbour) = self.log.state.job(id) {
-                let other = job_family(&neighbour.spec);
-                factor *= faults.interference.speed_factor(gpu_model, family, other);
-            }
-        }
-        factor
-    }
-
-    fn other_jobs_on_gpu(&self, node: NodeId, gpu: u16, except: JobId) -> Vec<JobId> {
-        let record = self.log.state.nodes.get(&node);
-        let jobs = record.iter().flat_map(|record| record.jobs.keys().copied());
-        let uses_gpu = |job: &JobId| {
-            self.log.tasks(*job).iter().any(|task| {
-                task.placement.node == node
-                    && task.placement.gpus.iter().any(|share| share.gpu == gpu)
-            })
-        };
-        jobs.filter(|job| *job != except && uses_gpu(job)).collect()
     }
 }

@@ -38,6 +38,7 @@ pub(super) struct SimGpuHealth {
     pub(super) telemetry: GpuTelemetry,
     /// The health records that `due_ms` was computed from.
     scanned_records: HealthRecords,
+    /// When the next health review is due.
     due_ms: Option<u64>,
 }
 
@@ -58,15 +59,18 @@ impl SimEngine<'_> {
                 self.request_round(now_ms);
             }
         } else if self.log.state.health.ptr_eq(&self.health.scanned_records) {
+            // No record has changed, so `due_ms` is still right.
             return Ok(());
         }
         self.health.scanned_records = self.log.state.health.clone();
         let next_ms = health::next_due_ms(&self.log.state);
+        // The minimum interval keeps an overdue record that cannot be reviewed yet from stopping the clock.
         self.health.due_ms =
             next_ms.map(|at_ms| at_ms.max(now_ms.saturating_add(MIN_REVIEW_INTERVAL_MS)));
         Ok(())
     }
 
+    /// Reports the result of a pending test. `gpu` is `None` for a test of the node itself, which always passes.
     fn run_health_test(
         &mut self,
         node: NodeId,
@@ -141,6 +145,7 @@ impl SimEngine<'_> {
             }
         }
         for &index in &victims {
+            // To the job, this is the same as a node failure: it gets no notice.
             self.end_attempt(index, now_ms, now_ms, SimStopReason::NodeLost)?;
         }
 
@@ -170,6 +175,7 @@ impl SimEngine<'_> {
         let slow = speed < 1.0;
         let monitor = self.health.monitors.entry(node).or_default();
         let mut findings = Vec::new();
+        // The monitor only reacts to a sustained symptom, so send several readings 1 ms apart.
         for reading in 0..SUSTAINED_READINGS {
             let digest = GpuDigest {
                 gpu,

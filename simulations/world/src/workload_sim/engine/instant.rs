@@ -28,14 +28,14 @@ impl SimEngine<'_> {
         if let Some(checks) = &mut self.checks {
             checks.on_time(at_ms);
         }
-        let is_round = self.round_ms.is_some_and(|round_ms| round_ms <= at_ms);
+        let is_round = self.next_round_ms.is_some_and(|round_ms| round_ms <= at_ms);
         if is_round && self.has_fixed_rounds() {
             self.advance_all(at_ms)?;
         }
         while let Some(event) = self.events.pop(at_ms) {
             self.on_event(event, at_ms)?;
         }
-        let wants_packing = self.submit_arrivals(at_ms)?;
+        let has_start_now_jobs = self.submit_arrivals(at_ms)?;
         if let Some(start) = self.pending_warm_start()
             && start.at_ms <= at_ms
         {
@@ -43,10 +43,11 @@ impl SimEngine<'_> {
         }
         self.update_speeds(at_ms)?;
         self.review_health(at_ms)?;
-        if self.round_ms.is_some_and(|round_ms| round_ms <= at_ms) {
+        // Check again: the steps above may have requested a round.
+        if self.next_round_ms.is_some_and(|round_ms| round_ms <= at_ms) {
             self.run_rounds(at_ms, policy)?;
         }
-        if wants_packing {
+        if has_start_now_jobs {
             self.sample_packing();
         }
         self.check_invariants(at_ms)
@@ -60,8 +61,9 @@ impl SimEngine<'_> {
                 }
                 self.advance(job, now_ms)
             }
-            WorkloadEvent::Expires { job, starts } if self.is_current(job, starts) => {
-                match self.round_ms {
+            WorkloadEvent::Expires { job, starts } if self.is_running(job, starts) => {
+                match self.next_round_ms {
+                    // With fixed rounds, time limits are only enforced at the end of a round.
                     Some(round_ms) if self.has_fixed_rounds() && round_ms > now_ms => {
                         self.events.schedule_at(round_ms, event);
                         Ok(())
@@ -69,15 +71,16 @@ impl SimEngine<'_> {
                     _ => self.expire(job, now_ms),
                 }
             }
-            WorkloadEvent::EvacuationCheckpoint { job, starts } if self.is_current(job, starts) => {
+            WorkloadEvent::EvacuationCheckpoint { job, starts } if self.is_running(job, starts) => {
                 self.on_evacuation_checkpoint(job, now_ms)
             }
-            WorkloadEvent::PeriodicCheckpoint { job, starts } if self.is_current(job, starts) => {
+            WorkloadEvent::PeriodicCheckpoint { job, starts } if self.is_running(job, starts) => {
                 self.on_periodic_checkpoint(job, now_ms)
             }
-            WorkloadEvent::CheckpointTimeout { job, starts } if self.is_current(job, starts) => {
+            WorkloadEvent::CheckpointTimeout { job, starts } if self.is_running(job, starts) => {
                 self.withdraw_eviction(job, now_ms)
             }
+            // Stale: the job was rescheduled, or its attempt has ended.
             WorkloadEvent::Due { .. }
             | WorkloadEvent::Expires { .. }
             | WorkloadEvent::EvacuationCheckpoint { .. }
@@ -89,7 +92,7 @@ impl SimEngine<'_> {
     }
 
     /// Whether the job's attempt number `starts` is still running.
-    fn is_current(&self, job: usize, starts: u32) -> bool {
+    fn is_running(&self, job: usize, starts: u32) -> bool {
         self.jobs[job].attempt.is_some() && self.jobs[job].starts == starts
     }
 
@@ -107,6 +110,7 @@ impl SimEngine<'_> {
         Ok(())
     }
 
+    /// Simulates a job up to `now_ms`, and then either ends it or schedules its next event.
     pub(super) fn advance(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
         let Some(behaviour) = &mut self.jobs[index].behaviour else {
             return Ok(());
@@ -135,7 +139,7 @@ impl SimEngine<'_> {
                 return Err(WorkloadSimError::InconsistentModel {
                     at_ms: now_ms,
                     key: entry.outcome.key.clone(),
-                    detail: format!("is due at {due_ms} ms, which is over"),
+                    detail: format!("is due at {due_ms} ms, which is in the past"),
                 });
             }
             let event = WorkloadEvent::Due {
@@ -180,6 +184,7 @@ impl SimEngine<'_> {
 
     /// Stops a job that has reached its time limit.
     fn expire(&mut self, index: usize, now_ms: u64) -> Result<(), WorkloadSimError> {
+        // A job that finishes exactly at its limit has not timed out.
         if let Some(ended) = self.jobs[index].advance(now_ms) {
             return self.end_job(index, ended, now_ms);
         }
@@ -218,6 +223,7 @@ impl SimEngine<'_> {
     }
 
     /// Updates the engine after a log entry: records finished jobs, and re-measures the nodes that it touched.
+    /// `ended_ms` overrides `now_ms` as the end time of the finished jobs.
     pub(super) fn on_applied(
         &mut self,
         applied: &ApplyOutput,
@@ -237,8 +243,9 @@ impl SimEngine<'_> {
             entry.outcome.outcome = Some(finished.outcome);
             entry.outcome.end_ms = Some(ended_ms.unwrap_or(now_ms));
             self.estimates.remove(&finished.job.id);
-            self.faults.idle_faults = 0;
+            self.faults.events_since_progress = 0;
             self.finished += 1;
+            // Capacity and node usage count up to the last job's end, so each end overwrites them.
             self.outcome.capacity = self.meter.capacity();
         }
         if !applied.finished.is_empty() {
@@ -268,7 +275,7 @@ impl SimEngine<'_> {
         }
 
         self.arrived += commands.len();
-        self.faults.idle_faults = 0;
+        self.faults.events_since_progress = 0;
         let applied = match self.log.commit(now_ms, commands) {
             Ok(applied) => applied,
             Err(WorkloadSimError::Refused {
@@ -284,22 +291,23 @@ impl SimEngine<'_> {
             Err(other) => return Err(other),
         };
 
-        let mut wants_packing = false;
+        let mut has_start_now_jobs = false;
         for index in from..self.arrived {
             let job = &trace.jobs[index];
             self.jobs[index].behaviour = Some(job.instantiate(self.settings));
-            wants_packing |= job.spec.start_now;
+            has_start_now_jobs |= job.spec.start_now;
             self.arrived_milligpu += requested_milligpu(&job.spec.groups);
             self.update_estimate(index);
         }
         self.on_applied(&applied, now_ms, None)?;
         self.request_round(now_ms);
-        Ok(wants_packing)
+        Ok(has_start_now_jobs)
     }
 
     /// Schedules a round in response to a change.
     pub(super) fn request_round(&mut self, now_ms: u64) {
         self.idle_rounds = 0;
+        // Nothing is scheduled before a warm start, which requests the first round itself.
         if self.pending_warm_start().is_some() {
             return;
         }
@@ -307,10 +315,11 @@ impl SimEngine<'_> {
             RoundSchedule::OnEvent { coalesce_ms } => now_ms.saturating_add(coalesce_ms),
             RoundSchedule::Every { ms } => now_ms.div_ceil(ms).max(1).saturating_mul(ms),
         };
-        let round_ms = self.round_ms.get_or_insert(at_ms);
+        let round_ms = self.next_round_ms.get_or_insert(at_ms);
         *round_ms = at_ms.min(*round_ms);
     }
 
+    /// Starts a placed job's behaviour, and schedules its time limit, reports and next event.
     pub(super) fn start_attempt(
         &mut self,
         job: JobId,

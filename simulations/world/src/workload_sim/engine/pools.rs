@@ -30,7 +30,9 @@ pub(super) enum PowerState {
 struct SimPool {
     /// Indices of the pool's nodes, ascending.
     members: Vec<usize>,
+    /// What policies expect a new node to look like: the first member, without its name.
     template: Arc<NodeSpec>,
+    /// The size that the policy last asked for, unless that was a reduction.
     target: Option<u32>,
     denied_until_ms: u64,
     rng: SimRng,
@@ -113,6 +115,7 @@ impl SimPools {
                 state.usage.peak_nodes = state.usage.peak_nodes.max(state.provisioned);
             }
             Some(pool) => self.states[pool].provisioned -= 1,
+            // Unpooled nodes are never released, so their peak is also their current count.
             None if is_provisioned => self.unpooled.peak_nodes += 1,
             None => {}
         }
@@ -237,6 +240,7 @@ impl SimEngine<'_> {
                 state.usage.denied += 1;
                 state.denied_until_ms = now_ms.saturating_add(config.retry_ms.max(1));
                 self.pools.cached = None;
+                // The next iteration schedules the retry.
                 continue;
             }
             let mut members = self.pools.states[pool].members.iter().copied();
@@ -277,14 +281,14 @@ impl SimEngine<'_> {
             let members = members.iter().rev().copied();
             members.filter(move |&node| power_of[node] == power)
         };
-        let spare: Vec<usize> = in_state(PowerState::On)
+        let released: Vec<usize> = in_state(PowerState::On)
             .filter(|&node| is_idle(node))
             .chain(in_state(PowerState::Booting))
             .chain(in_state(PowerState::Broken))
             .take(count as usize)
             .collect();
 
-        for &node in &spare {
+        for &node in &released {
             let was_on = self.pools.power[node] == PowerState::On;
             self.pools.set_power(node, PowerState::Off);
             self.pools.bump_version(node);
@@ -292,6 +296,6 @@ impl SimEngine<'_> {
                 self.fence_node(id, "its pool got smaller", now_ms)?;
             }
         }
-        Ok(!spare.is_empty())
+        Ok(!released.is_empty())
     }
 }

@@ -45,6 +45,7 @@ impl SimEngine<'_> {
             };
             progress.push((job.id, job.epoch, newest));
 
+            // A job's checkpoints are listed newest first.
             let recorded_step = job.checkpoints.first().map_or(0, |record| record.step);
             if report.checkpoint_step > recorded_step {
                 checkpointed.push(job.id);

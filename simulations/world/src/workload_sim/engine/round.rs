@@ -1,4 +1,7 @@
 //! Runs scheduling rounds and applies their plans.
+//!
+//! A job that needs an eviction starts in two rounds: the first evicts and *nominates* the job for the freed resources,
+//! and the second starts it.
 
 use berth_planner::Plan;
 use berth_planner::policy::{ClusterSnapshot, GuardVerdict, Policy, Proposal};
@@ -25,10 +28,11 @@ impl SimEngine<'_> {
         policy: &mut dyn Policy,
     ) -> Result<(), WorkloadSimError> {
         self.refresh_training_records(now_ms)?;
-        self.round_ms = None;
+        self.next_round_ms = None;
         let mut evicting_rounds = 0;
         loop {
             if !self.has_work(now_ms) {
+                // Keep the wake-up that the policy requested in order to adjust running jobs.
                 if !self.log.state.active.is_empty() {
                     self.wake_at(self.wake_ms);
                 }
@@ -61,6 +65,7 @@ impl SimEngine<'_> {
                 }
                 break;
             }
+            // Plan again if evictions have freed resources, or if the plan hit its size limit.
             let has_more_to_start = truncated && use_policy && changed;
             if evictions > 0 {
                 evicting_rounds += 1;
@@ -95,8 +100,8 @@ impl SimEngine<'_> {
         let state = &self.log.state;
         let is_woken = self.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms);
         match self.settings.rounds {
-            // An idle cluster may have to shrink.
             RoundSchedule::OnEvent { .. } => {
+                // An idle cluster may have to shrink.
                 self.pools.is_elastic
                     || !state.pending.is_empty()
                     || !state.nominations.is_empty()
@@ -116,7 +121,7 @@ impl SimEngine<'_> {
             self.idle_rounds += 1;
         }
         if self.idle_rounds <= MAX_IDLE_ROUNDS {
-            self.round_ms = Some(self.round_ms.unwrap_or(wake_ms).min(wake_ms));
+            self.next_round_ms = Some(self.next_round_ms.unwrap_or(wake_ms).min(wake_ms));
         }
     }
 
@@ -141,7 +146,7 @@ impl SimEngine<'_> {
                 return;
             }
         }
-        self.round_ms = Some(now_ms.saturating_add(ms));
+        self.next_round_ms = Some(now_ms.saturating_add(ms));
     }
 
     /// Plans one round. Without a policy, only nominated placements are started.
@@ -243,6 +248,7 @@ impl SimEngine<'_> {
     ) -> Result<(), WorkloadSimError> {
         let evictions = &bundle.evictions;
         let is_restart = |start: &JobStart| evictions.iter().any(|victim| victim.job == start.job);
+        // If no other job is waiting for their GPUs, the victims can train until their new nodes are ready.
         let can_overlap = bundle.starts.iter().all(is_restart);
         for eviction in evictions {
             if let Some(previous) = &mut self.jobs[job_index(eviction.job)].previous {

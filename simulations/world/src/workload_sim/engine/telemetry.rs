@@ -41,8 +41,9 @@ impl SimEngine<'_> {
     pub(super) fn read_nodes(&mut self, now_ms: u64) -> Result<(), WorkloadSimError> {
         self.events
             .schedule_at(now_ms + READ_INTERVAL_MS, WorkloadEvent::ReadTelemetry);
+        // Sampling recurs for ever, so it must count towards the limit that ends a stalled run.
         if self.running.is_empty() {
-            self.faults.idle_faults += 1;
+            self.faults.events_since_progress += 1;
         }
         for index in 0..self.settings.cluster.all_nodes().count() {
             if let Some(id) = self.nodes.id(index)
@@ -98,6 +99,7 @@ impl SimEngine<'_> {
                     node: index,
                     gpu,
                     at_ms: now_ms,
+                    // The only trend that is a `Sign` is a GPU being slower than its peers.
                     is_slow: matches!(finding.evidence, HealthEvidence::Sign { .. }),
                 });
             }
@@ -162,6 +164,7 @@ impl SimEngine<'_> {
         };
         let record = CheckpointRecord {
             epoch,
+            // The time serves as an increasing step number.
             step: now_ms,
             path: "/checkpoint".to_owned(),
             bytes: 0,

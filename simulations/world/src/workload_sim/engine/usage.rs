@@ -15,7 +15,9 @@ const MAX_REPORT_INTERVAL_MS: u64 = 1_800_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UsageGauge {
     need: GpuNeed,
+    /// The need of the job that shares these GPUs, if any.
     colocated: Option<GpuNeed>,
+    /// When the attempt started, or `colocated` last changed.
     changed_ms: u64,
     reported_ms: u64,
 }
@@ -129,7 +131,8 @@ impl UsageGauge {
         self.reported_ms + stable_ms.clamp(MIN_REPORT_INTERVAL_MS, MAX_REPORT_INTERVAL_MS)
     }
 
-    /// The usage over `read_ms`. The job needs its fraction of `reference_bytes`, on GPUs that have `total_bytes`.
+    /// The usage over `read_ms` of observation, summed over GPUs. The job needs its fraction of `reference_bytes`, on
+    /// GPUs that have `total_bytes`.
     fn usage(&self, read_ms: u64, reference_bytes: u64, total_bytes: u64) -> MeasuredUsage {
         let busy = (self.need.utilisation + self.colocated.map_or(0.0, |other| other.utilisation))
             .min(1.0);
@@ -149,6 +152,7 @@ impl UsageGauge {
                 peak_pct: (100.0 * busy) as u32,
                 ..memory
             },
+            // On a shared GPU, utilisation covers both jobs, so it is reported separately.
             Some(_) => MeasuredUsage {
                 shared_read_ms: read_ms,
                 shared_busy_ms: busy_ms,

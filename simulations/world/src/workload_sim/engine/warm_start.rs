@@ -31,6 +31,7 @@ impl<'a> SimEngine<'a> {
         self.has_warm_started = true;
         let plan = self.plan_warm_start(start, now_ms);
         self.apply_plan(plan, now_ms)?;
+        // The site's limits come second, because the running jobs may exceed them.
         self.set_site(now_ms)?;
         self.drain_nodes(&start.drained, now_ms)?;
         self.request_round(now_ms);
@@ -62,6 +63,7 @@ impl<'a> SimEngine<'a> {
             telemetry: Default::default(),
         };
         let limits = PlanLimits {
+            // All the jobs must be placed in this one round.
             max_starts: usize::MAX,
             ..self.settings.limits.clone()
         };

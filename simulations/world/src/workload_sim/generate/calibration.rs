@@ -6,7 +6,7 @@ use crate::workload_sim::RecordedEnd;
 
 /// More than enough to exhaust an `f64`'s precision.
 const BISECTION_STEPS: u32 = 80;
-/// Share of jobs of the median size, which is the smallest or second-smallest there is.
+/// Share of jobs that have the median size. Being over half, it makes that size the median whatever the other shares.
 const MEDIAN_SIZE_SHARE: f64 = 0.55;
 /// The outcomes, in the order of `count_shares` and `time_shares`.
 const ENDS: [RecordedEnd; 3] = [
@@ -121,6 +121,7 @@ impl CalibratedDistributions {
         }
         let deviation = fit_deviation(&stats, &factors);
         Self {
+            // The second term converts seconds to milliseconds.
             location: log_mean(&stats, deviation) + ln(1_000.0),
             deviation,
             factors,
@@ -180,6 +181,7 @@ fn fit_deviation(stats: &PublishedStats, factors: &[f64; 3]) -> f64 {
 /// match the published mean.
 fn fit_sizes(stats: &PublishedStats, max_milligpu: u32) -> Vec<(u32, f64)> {
     let median = (stats.median_gpus * 1_000.0).round() as u32;
+    // Only a trace with a fractional median gets fractional sizes, from a quarter of a GPU.
     let smallest = if median < 1_000 { 250 } else { 1_000 };
     let doubled = |size: &u32| size.checked_mul(2).filter(|size| *size <= max_milligpu);
     let sizes: Vec<u32> = std::iter::successors(Some(smallest), doubled).collect();

@@ -10,6 +10,7 @@ use super::{
 use crate::math::{exp, exponential, ln, normal, uniform};
 use crate::rng::SimRng;
 
+/// The low bits of the stream id hold the node's index.
 const RNG_STREAM: u64 = 0x31 << 40;
 /// Probability that a failure has no precursors.
 const SUDDEN_PER_MILLE: u32 = 500;
@@ -30,7 +31,9 @@ const WEAK_PER_MILLE: u32 = 50;
 /// Probability that a GPU has a noisy but harmless PCIe riser.
 const NOISY_PER_MILLE: u32 = 50;
 /// Probability that a new job starts with a burst of corrected errors.
-const BURST_PER_MILLE: u32 = 2;
+const JOB_BURST_PER_MILLE: u32 = 2;
+/// The median number of errors in such a burst.
+const JOB_BURST_ERRORS: f64 = 1_000.0;
 /// Mean hours between driver reloads.
 const DRIVER_RELOAD_H: f64 = 1_440.0;
 /// Mean error counts in a burst of severity 1.
@@ -39,6 +42,12 @@ const BURST_REMAPPED_ROWS: f64 = 0.3;
 const BURST_NVLINK_ERRORS: f64 = 60_000.0;
 const BURST_PCIE_REPLAYS: f64 = 2_000.0;
 const BURST_XIDS: f64 = 0.05;
+/// The rise in temperature and in the driver's response time, in a burst of severity 1.
+const BURST_HEAT_C: f64 = 12.0;
+const BURST_POLL_MS: f64 = 300.0;
+/// An idle GPU's temperature, and the rise under load.
+const IDLE_C: f64 = 36.0;
+const LOAD_C: f64 = 28.0;
 
 /// Generates bursty telemetry for one node's GPUs.
 #[derive(Debug)]
@@ -56,6 +65,7 @@ struct BurstyGpu {
     benign_replay_rate: f64,
     /// Extra temperature due to the GPU's position in the chassis.
     slot_offset_c: f64,
+    /// The job and the failure time at the previous reading, for detecting changes.
     job: Option<u64>,
     fails_ms: Option<u64>,
     defects: Vec<GpuDefect>,
@@ -187,8 +197,8 @@ impl BurstyGpu {
         counters.pcie_replays += round(benign_replays + BURST_PCIE_REPLAYS * level(GpuDefect::Bus));
         let is_new_job = truth.job.is_some() && truth.job != self.job;
         self.job = truth.job;
-        if is_new_job && rng.chance(BURST_PER_MILLE) {
-            counters.ecc_corrected += round(1_000.0 * exp(normal(rng)));
+        if is_new_job && rng.chance(JOB_BURST_PER_MILLE) {
+            counters.ecc_corrected += round(JOB_BURST_ERRORS * exp(normal(rng)));
         }
 
         let raises_xid = uniform(rng) < BURST_XIDS * severity;
@@ -200,14 +210,18 @@ impl BurstyGpu {
             None
         };
 
-        let load_c = if_busy(28.0 + self.slot_offset_c);
-        // The hall is warmer in the afternoon.
+        let load_c = if_busy(LOAD_C + self.slot_offset_c);
+        // The data centre is warmest at 15:00.
         let hour = (now_ms as f64 / HOUR_MS) % 24.0;
         let ambient_c = 3.0 - 0.5 * (hour - 15.0).abs();
         let gauges = SimGpuGauges {
-            temp_c: 36.0 + load_c + ambient_c + normal(rng) + 12.0 * level(GpuDefect::Heat),
+            temp_c: IDLE_C
+                + load_c
+                + ambient_c
+                + normal(rng)
+                + BURST_HEAT_C * level(GpuDefect::Heat),
             mhz: FULL_MHZ * truth.speed * (1.0 + 0.015 * normal(rng)),
-            poll_ms: 3.0 * exp(0.3 * normal(rng)) + 300.0 * level(GpuDefect::Firmware),
+            poll_ms: 3.0 * exp(0.3 * normal(rng)) + BURST_POLL_MS * level(GpuDefect::Firmware),
         };
         (gauges, xid)
     }

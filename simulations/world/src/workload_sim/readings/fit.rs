@@ -14,6 +14,7 @@ use super::{GpuTruth, GradualDegradation, HOUR_MS, READ_INTERVAL_MS, TelemetryMo
 use crate::math::{exp, exponential, ln};
 use crate::rng::SimRng;
 
+/// The low bits of the stream id hold the node's index.
 const RNG_STREAM: u64 = 0x32 << 40;
 const TRAINING_SEED: u64 = 1;
 /// Seed of the set that the threshold is chosen on.
@@ -104,6 +105,7 @@ fn fit_weights(rows: &[RegressionRow]) -> ForecastWeights {
                 let moved: f64 = (0..PARAMS)
                     .map(|j| hessian[i][j] * (params[j] - start[j]))
                     .sum();
+                // The bias is neither penalised nor constrained.
                 let (ridge, lower_bound) = if i == BIAS {
                     (0.0, f64::MIN)
                 } else {
@@ -145,6 +147,7 @@ fn gradient_and_hessian(
 /// The lowest score that achieves [`PRECISION`] at the field's failure rate. At most one forecast is counted per
 /// failure, and one per healthy GPU-day.
 fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) -> f64 {
+    // The peak score for each failure and for each healthy GPU-day.
     let mut highest: BTreeMap<(u64, bool, u64), f64> = BTreeMap::new();
     simulate_fleet(VALIDATION_SEED, on_progress, &mut |reading| {
         let left_ms = reading.fails_ms - reading.now_ms;
@@ -173,6 +176,7 @@ fn fit_threshold(weights: &ForecastWeights, on_progress: &mut dyn FnMut(u64)) ->
     let mut threshold = f64::MAX;
     for (score, fails) in ranked {
         if fails {
+            // Weighted down, because failures are more frequent here than in the field.
             true_alarms += FIELD_FAILURE_RATE / SIM_FAILURE_RATE;
         } else {
             false_alarms += 1.0;
@@ -200,10 +204,12 @@ fn simulate_fleet(
 struct AgeingNode {
     rng: SimRng,
     gpus: Vec<GpuInfo>,
+    /// When each GPU fails next.
     fails_ms: Vec<u64>,
     record: NodeHealth,
     job: u64,
     is_busy: bool,
+    /// When the current busy or idle period ends.
     until_ms: u64,
 }
 

@@ -7,6 +7,7 @@ use super::{
 use crate::math::{poisson, uniform};
 use crate::rng::SimRng;
 
+/// The low bits of the stream id hold the node's index.
 const RNG_STREAM: u64 = 0x30 << 40;
 /// Probability that a failure has no precursors.
 const SUDDEN_PER_MILLE: u32 = 400;
@@ -33,12 +34,20 @@ const PEAK_ECC_RATE: f64 = 600.0;
 const PEAK_REMAP_RATE: f64 = 0.3;
 const PEAK_NVLINK_RATE: f64 = 200_000.0;
 const PEAK_REPLAY_RATE: f64 = 5_000.0;
+/// Also at severity 1: XIDs per reading, and the rise in temperature and in the driver's response time.
+const PEAK_XIDS: f64 = 0.05;
+const PEAK_HEAT_C: f64 = 25.0;
+const PEAK_POLL_MS: f64 = 500.0;
+/// An idle GPU's temperature, and the rise under load.
+const IDLE_C: f64 = 34.0;
+const LOAD_C: f64 = 30.0;
 
 /// Generates gradually degrading telemetry for one node's GPUs.
 #[derive(Debug)]
 pub(in crate::workload_sim) struct GradualDegradation {
     rng: SimRng,
     gpus: Vec<GradualGpu>,
+    /// Readings left in the current warm spell.
     warm_readings: u64,
 }
 
@@ -98,7 +107,7 @@ impl TelemetryModel for GradualDegradation {
                 (GpuDefect::Memory, XID_CONTAINED_ECC),
                 (GpuDefect::Link, XID_NVLINK),
             ] {
-                let count = poisson(rng, 0.05 * severity(defect));
+                let count = poisson(rng, PEAK_XIDS * severity(defect));
                 readings.xids.extend((0..count).map(|_| (index, xid)));
             }
             let digest = gpu
@@ -133,6 +142,7 @@ impl GradualGpu {
         }
         let is_over = self.episode.is_none_or(|episode| now_ms > episode.until_ms);
         if is_over && uniform(rng) < TRANSIENTS_PER_HOUR * READ_INTERVAL_MS as f64 / HOUR_MS {
+            // A transient defect is shorter and milder than a fatal one.
             self.episode = Some(DefectEpisode {
                 defect: GpuDefect::draw(rng),
                 since_ms: now_ms,
@@ -155,6 +165,7 @@ impl GradualGpu {
         }
     }
 
+    /// Adds one interval's errors to the counters, and returns the gauges.
     fn advance(
         &mut self,
         rng: &mut SimRng,
@@ -181,16 +192,16 @@ impl GradualGpu {
         }
 
         let load_c = if is_busy {
-            30.0 + self.slot_offset_c
+            LOAD_C + self.slot_offset_c
         } else {
             0.0
         };
         let noise = 2.0 * uniform(rng) - 1.0;
         let jitter = 1.0 + 0.02 * (uniform(rng) - 0.5);
         SimGpuGauges {
-            temp_c: 34.0 + load_c + warm_c + noise + 25.0 * severity(GpuDefect::Heat),
+            temp_c: IDLE_C + load_c + warm_c + noise + PEAK_HEAT_C * severity(GpuDefect::Heat),
             mhz: FULL_MHZ * truth.speed * jitter,
-            poll_ms: 4.0 + noise + 500.0 * severity(GpuDefect::Firmware),
+            poll_ms: 4.0 + noise + PEAK_POLL_MS * severity(GpuDefect::Firmware),
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) const FULL_MHZ: f64 = 1_980.0;
 const SLOWDOWN_C: f64 = 87.0;
 /// `nvmlClocksEventReasonHwThermalSlowdown`.
 const THERMAL_SLOWDOWN: u64 = 0x40;
-/// XIDs that can precede a failure: a contained memory error, and an NVLink error.
+/// XIDs (NVIDIA driver error codes) that can precede a failure: a contained memory error, and an NVLink error.
 const XID_CONTAINED_ECC: u32 = 94;
 const XID_NVLINK: u32 = 74;
 
@@ -110,6 +110,7 @@ struct ErrorCounters {
 struct SimGpuGauges {
     temp_c: f64,
     mhz: f64,
+    /// How long the driver took to answer.
     poll_ms: f64,
 }
 
