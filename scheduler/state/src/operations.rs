@@ -10,7 +10,7 @@ use crate::records::persistent;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingOperations {
-    /// Masters to remove, each with the successor that must vote first, if it has one.
+    /// Masters to remove, each with the successor that must become a voter first, if it has one.
     #[serde(with = "persistent::map")]
     pub retiring: OrdMap<MasterId, Option<MasterId>>,
     /// Instances that are entering or leaving their pool, by node name. A node in service has no record.
@@ -59,7 +59,7 @@ pub enum OperationStep {
     /// A master is to be removed. The record ends with its removal.
     RetireMaster {
         id: MasterId,
-        /// The master that must vote first.
+        /// The master that must become a voter first.
         successor: Option<MasterId>,
     },
     /// Sets or deletes the record of the instance with this node name.
@@ -86,8 +86,8 @@ impl PendingOperations {
 }
 
 impl State {
-    /// Resets operations after a restore. The new cluster has its own masters, and decides terminations again, since a
-    /// name may have a new instance by now.
+    /// Resets operations after a restore. The new cluster has its own masters. Terminations are undone and decided
+    /// again, since the name may belong to a new instance by now.
     pub(crate) fn restore_operations(&mut self) {
         self.operations.retiring.clear();
         // Ranks may have newer splits than the backup.

@@ -23,8 +23,8 @@ use berth_types::{
 };
 
 use crate::health::{self, GpuTelemetry};
-use crate::records::eligibility::element_spec;
-use crate::{FinishedJob, Job, Node, State};
+use crate::records::OutcomeCounts;
+use crate::{FinishedJob, Job, Node, State, element_spec};
 
 pub use fit::can_ever_fit;
 pub use ledger::{finished_ledger, goodput_report, job_ledger};
@@ -120,8 +120,8 @@ fn node_names(state: &State, job: &Job, orphan: Option<&Attempt>) -> BTreeMap<No
         .collect()
 }
 
-/// Returns the brief of a plain pending job, without its position; `None` for other jobs. `reason` is as for
-/// [`job_view`].
+/// Returns a compact list entry, without its queue position, for a pending job that has one group and one queue, and is
+/// not part of an array or service. `reason` is as for [`job_view`].
 pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Option<JobBrief> {
     let spec = &*job.spec;
     let [group] = &spec.groups[..] else {
@@ -148,18 +148,18 @@ pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Opti
 }
 
 fn array_view(job: &Job) -> Option<ArrayView> {
-    let progress = job.array.as_ref()?;
-    let [completed, failed, cancelled, timed_out] = progress.ended;
+    let status = job.array.as_ref()?;
+    let ended = status.ended_counts();
     Some(ArrayView {
-        pending: progress.left + progress.live.saturating_sub(progress.placed),
-        running: progress.placed,
-        completed,
-        failed,
-        cancelled,
-        timed_out,
-        limit: progress.limit,
-        jobs: progress.next,
-        skipped: progress.skipped.clone(),
+        pending: status.waiting_count(),
+        running: status.placed,
+        completed: ended.completed,
+        failed: ended.failed,
+        cancelled: ended.cancelled,
+        timed_out: ended.timed_out,
+        limit: status.limit,
+        jobs: status.next,
+        skipped: status.skipped.clone(),
     })
 }
 
@@ -188,6 +188,7 @@ pub fn uncreated_element_view(state: &State, id: JobId) -> Option<JobView> {
     }
     let elements = array.spec.array.as_ref()?;
     let index = elements.indices.index_at(position)?;
+    // The array's own reason applies only if no earlier element is waiting.
     let (code, reason) = match blocked_reason(state, array) {
         Some(blocked) if next_element(state, array).is_none() => blocked,
         _ => ("Priority", "earlier elements of its array go first".into()),
@@ -266,6 +267,7 @@ pub fn node_view(
     telemetry: &GpuTelemetry,
 ) -> NodeView {
     let mut used_milligpu: Vec<_> = node.gpus.iter().map(crate::GpuUse::in_use).collect();
+    // Tasks that a restored backup lacks only reserve their GPUs, but are shown as using them.
     let orphans = node
         .orphans
         .iter()
@@ -304,6 +306,7 @@ pub fn node_view(
 pub fn pending_count(state: &State) -> u64 {
     let services: usize = state.services.values().map(|ids| ids.len()).sum();
     let running = state.active.len() + state.restored.orphans.len();
+    // Arrays and services are never placed themselves, so they do not count.
     (state.jobs.len() - running - state.arrays.len() - services) as u64 + state.index.elements_left
 }
 
@@ -320,10 +323,10 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
     for (active, count) in &state.index.active_by_state {
         add(*active, *count);
     }
-    let [completed, failed, cancelled, timed_out] = state.finished_by_class;
-    add(JobState::Completed, completed);
-    add(JobState::Failed, failed);
-    add(JobState::Cancelled, cancelled);
-    add(JobState::TimedOut, timed_out);
+    let finished = OutcomeCounts::from_classes(state.finished_by_class);
+    add(JobState::Completed, finished.completed);
+    add(JobState::Failed, finished.failed);
+    add(JobState::Cancelled, finished.cancelled);
+    add(JobState::TimedOut, finished.timed_out);
     counts
 }

@@ -28,7 +28,7 @@ pub enum RebootStage {
     Requested,
     /// The node waits for its jobs to leave.
     Draining,
-    /// The agent with this incarnation is told to reboot.
+    /// The node is told to reboot. This is its incarnation at that time, so a different one shows that it is back.
     Rebooting(u64),
 }
 
@@ -48,6 +48,7 @@ impl RebootStage {
 }
 
 impl NodeReboot {
+    /// Returns the drain that empties the node for this reboot.
     pub(crate) fn drain(&self) -> NodeDrain {
         NodeDrain {
             reason: NodeDrain::REBOOT.to_owned(),

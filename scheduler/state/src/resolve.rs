@@ -2,8 +2,11 @@
 //! works with.
 //!
 //! The result is kept in the job's spec beside the [`OriginalRequest`], and `apply` renews it in the same command that
-//! changes a queue or a reservation. So planning always sees current values at no cost, and the rules in this module
-//! are part of the log's meaning.
+//! changes a queue or a reservation. So planning always sees current values at no cost. Since replaying the log runs
+//! these rules, a change to them needs a new cluster version.
+//!
+//! A **component** is one group of a heterogeneous Slurm job, and may name its own queue. A **layout** is a Slurm-style
+//! request in tasks and nodes, which `layout` converts into workers.
 
 mod layout;
 
@@ -65,12 +68,12 @@ pub fn in_queue(
     queue: &str,
 ) -> Result<Arc<JobSpec>, Vec<ValidationError>> {
     let queue = lookup_queue(state, spec, queue)?;
-    let is_plain = !JobKind::from_spec(spec).is_slurm()
+    let needs_no_settings = !JobKind::from_spec(spec).is_slurm()
         && spec.accounting.is_none()
         && spec.requested.is_none()
         && spec.queue == queue
         && state.queue_limits(queue).is_none();
-    if is_plain && !state.teams.is_active() {
+    if needs_no_settings && !state.teams.is_active() {
         return Ok(Arc::clone(spec));
     }
 
@@ -92,7 +95,7 @@ pub fn in_queue(
     }
 
     // A job that has gained only its team needs no record of its request, and older masters would drop the field.
-    let has_only_gained_team = is_plain
+    let has_only_gained_team = needs_no_settings
         && resolved.time_limit_ms == spec.time_limit_ms
         && resolved.priority == spec.priority;
     if has_only_gained_team || !state.keeps_requests() {
@@ -169,6 +172,7 @@ pub fn with_request(state: &State, spec: &JobSpec) -> JobSpec {
             group
                 .node_labels
                 .retain(|label, value| limits.node_labels.get(label) != Some(value));
+            // If the queue has a default and the job still has no limit, it must not get one now.
             requested.default_time &= default_time_ms(limits) == 0;
         }
     }
@@ -250,6 +254,7 @@ fn keep_current_nodes(state: &State, job: &Job, spec: &mut JobSpec) {
             group.node_labels.clear();
             group.needs.outside_queue = false;
         } else if group.nodes.is_empty() {
+            // An empty list already allows every node.
             continue;
         }
         for node in nodes() {
@@ -348,6 +353,7 @@ fn apply_settings(
         }
     }
 
+    // The time limit is known only now, so the warning signal is fitted into it here.
     if let Some(signal) = spec.tasks.signal
         && JobKind::from_spec(&spec).is_slurm()
     {
@@ -434,6 +440,7 @@ pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
         && is_current(state, spec)
 }
 
+/// A queue's default time limit, or else its maximum; 0 if it has neither.
 fn default_time_ms(limits: &QueueLimits) -> u64 {
     match limits.default_time_ms {
         0 => limits.time_limit_ms,
@@ -451,6 +458,7 @@ pub(crate) fn resolves_alike(left: &QueueLimits, right: &QueueLimits) -> bool {
         && default_time_ms(left) == default_time_ms(right)
 }
 
+/// Gives a group its queue's default CPUs and memory, labels and nodes. Returns an error if they conflict with its own.
 fn apply_queue_settings(
     group: &mut GroupSpec,
     name: &str,

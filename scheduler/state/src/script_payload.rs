@@ -1,8 +1,8 @@
 //! Deduplicated storage for batch scripts and their environments.
 //!
-//! A payload is a list of sealed chunks: the script, and groups of variables. Equal chunks of one user are sealed to
-//! equal bytes. A job keeps only their hashes, and so does the log once many jobs share them. Payloads of releases up
-//! to 0.3.0 are one opaque value.
+//! A payload is a list of sealed (encrypted) chunks: the script, and groups of variables. Equal chunks of one user are
+//! sealed to equal bytes. A job keeps only their hashes, and so does the log once many jobs share them. Payloads of
+//! releases up to 0.3.0 are one opaque value.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ const MIN_JOBS_FOR_HASH: u32 = 32;
 #[derive(Serialize, Deserialize)]
 enum PayloadChunk {
     Whole(Arc<SecretValue>),
+    /// The hash of a chunk in [`ScriptChunks`].
     Stored(u128),
 }
 
@@ -107,6 +108,7 @@ impl ScriptChunks {
         })
     }
 
+    /// True if every chunk that the payload refers to by hash is stored.
     pub(crate) fn has_all(&self, payload: &SecretValue) -> bool {
         hashes(payload).all(|hash| self.by_hash.contains_key(&hash))
     }
@@ -116,6 +118,7 @@ impl ScriptChunks {
         Arc::new(map_chunks(payload, |chunk| {
             let (hash, bytes) = match chunk {
                 PayloadChunk::Whole(bytes) => (short_hash(&bytes.0), bytes),
+                // The caller has checked `has_all`, so this empty placeholder is never inserted.
                 PayloadChunk::Stored(hash) => (hash, Arc::default()),
             };
             let (jobs, _) = self.by_hash.entry(hash).or_insert((0, bytes));

@@ -1,4 +1,4 @@
-//! Teams and QOS: membership, allocations and limits.
+//! Teams and QOS (Slurm's quality-of-service classes): membership, allocations and limits.
 //!
 //! `admission` assigns a job its team. `charges` maintains the totals, `limits` checks them against the configuration,
 //! and `tree` is that configuration with inheritance resolved. Nothing is counted unless some of this is configured.

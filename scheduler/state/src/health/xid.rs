@@ -24,14 +24,14 @@ pub enum XidClass {
     Harmless,
     /// The program is to blame: its failure is charged to the job.
     Application,
-    /// The program ends through no fault of its own, and the GPU goes on. Evidence against the GPU.
+    /// The program ends through no fault of its own. The GPU stays usable, but the error counts against its health.
     Contained,
-    /// A link to another GPU has trouble. Evidence against the GPU.
+    /// A link to another GPU is faulty. The error counts against the GPU's health.
     Link,
     /// The GPU has to be reset: it is quarantined, and what runs there restarts elsewhere.
     ResetGpu,
-    /// The GPU comes back with a restart of the machine only: it is quarantined like one that has to be reset, and the
-    /// rest of the machine goes on.
+    /// Only a reboot recovers the GPU. It is quarantined as for `ResetGpu`, and the machine's other GPUs stay in
+    /// service.
     RestartMachine,
     /// The machine needs an operator's attention, and takes no new work.
     DrainMachine,

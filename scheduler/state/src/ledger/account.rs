@@ -17,6 +17,9 @@
 //! Nothing here needs an entry of its own in the log: the account only changes when something happens to the job, and
 //! what lies between follows from time. A job that never reports progress counts as working from the moment that every
 //! rank runs.
+//!
+//! GPU time is in thousandths of GPUs times milliseconds. Sums wrap rather than saturate, so that they always balance.
+//! Each event handler returns the time that it has settled, which the caller adds to the hourly ledger.
 
 use berth_types::{CheckpointRecord, GoodputLedger, JobProgress, TimeClass};
 use serde::{Deserialize, Serialize};
@@ -41,8 +44,9 @@ pub struct JobAccount {
     /// Work whose class is not known yet.
     open: SpanList,
     stage: AttemptStage,
-    /// The latest checkpointed step. Open work began there, at `safe_ms`.
+    /// The latest checkpointed step.
     safe_step: u64,
+    /// The time at which the work after that step began.
     safe_ms: u64,
     /// The last measured time from placement to the first step.
     start_ms: u64,
@@ -97,7 +101,7 @@ impl JobAccount {
         settled
     }
 
-    /// True if this progress tells when the first step began.
+    /// True if this is the attempt's first report of a completed step.
     pub fn shows_first_step(&self, progress: &JobProgress) -> bool {
         self.stage == AttemptStage::Silent && progress.step > self.safe_step
     }
@@ -105,6 +109,7 @@ impl JobAccount {
     /// Records the first completed steps, and settles the time before them as startup.
     pub fn on_first_steps(&mut self, now_ms: u64, progress: &JobProgress) -> Vec<SettledTime> {
         let mut settled = self.accrue(now_ms);
+        // The report comes after some steps, so work back from it to when the first one began.
         let steps = progress.step.saturating_sub(self.safe_step);
         let took_ms = progress.step_us.unwrap_or(0).saturating_mul(steps) / 1_000;
         let done_ms = progress.at_ms.min(now_ms);
@@ -134,6 +139,7 @@ impl JobAccount {
         };
         // Progress from an earlier attempt says nothing about this one.
         let later = progress.filter(|p| p.step > record.step && p.at_ms > self.safe_ms);
+        // Estimate when the saved step was done: from later progress, or else as just before the save.
         let done_ms = match later {
             Some(progress) => self.step_time_ms(record.step, progress),
             None => end_ms.saturating_sub(record.save_ms),
@@ -181,6 +187,7 @@ impl JobAccount {
             && time_ms > 0
         {
             let part = u128::from(allocation.milligpu) * u128::from(lost_ms.min(time_ms));
+            // The lost fraction of the time is taken as the same fraction of the GPUs.
             let milligpu = u64::try_from(part / u128::from(time_ms)).unwrap_or(allocation.milligpu);
             let waited = self.open.take(since_ms, now_ms, milligpu);
             settled.extend(self.settle(waited, TimeClass::Straggling));
@@ -188,6 +195,7 @@ impl JobAccount {
         settled
     }
 
+    /// Settles the open work of all GPUs between two times.
     fn settle_range(&mut self, from_ms: u64, to_ms: u64, class: TimeClass) -> Vec<SettledTime> {
         let work = self.open.take(from_ms, to_ms, u64::MAX);
         self.settle(work, class)
@@ -207,8 +215,8 @@ impl JobAccount {
         settled
     }
 
-    /// Adds the GPUs of a task that joins late. It is counted from the attempt's start, and the excess is subtracted
-    /// from `released`.
+    /// Adds the GPUs of a task that joins late. `release` counts every task from the attempt's start, so the time
+    /// before the join is subtracted in advance.
     pub fn join(&mut self, now_ms: u64, milligpu: u64) -> Vec<SettledTime> {
         let settled = self.accrue(now_ms);
         if let Some(allocation) = &mut self.allocation {
@@ -333,6 +341,7 @@ impl JobAccount {
 }
 
 impl CurrentAllocation {
+    /// Advances `until_ms`, and returns the GPU time that has passed.
     fn accrue(&mut self, now_ms: u64) -> Option<GpuTimeSpan> {
         let work = GpuTimeSpan::new(self.until_ms, now_ms, self.milligpu);
         self.until_ms = self.until_ms.max(now_ms);

@@ -1,4 +1,4 @@
-//! The cluster's GPU time by hour, queue and user, for reports.
+//! The cluster's GPU time, measured usage and service requests by hour, for reports.
 //!
 //! Time belongs to the hour in which it was allocated, however much later its class is settled.
 
@@ -15,7 +15,7 @@ use crate::records::persistent;
 pub const HOUR_MS: u64 = 3_600_000;
 /// Hours kept: 31 days.
 pub const MAX_HOURS: u64 = 31 * 24;
-/// The row limit, beyond which the oldest rows go. It suffices for 134 active pairs of queue and user in every hour.
+/// The oldest rows are dropped beyond this many. It allows 134 active pairs of queue and user in every hour.
 pub const MAX_ROWS: usize = 100_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct HourlyLedger {
     pub rows: OrdMap<HourKey, GoodputLedger>,
     /// The sum of all dropped rows.
     pub before: GoodputLedger,
-    /// The total of finished jobs. With the accounts of unfinished jobs, it equals `rows` plus `before`.
+    /// The total of finished jobs. With the accounts of unfinished jobs, it equals the kept plus the dropped rows.
     pub finished: GoodputLedger,
     /// Measured usage, by the hour in which it was recorded.
     #[serde(default, with = "persistent::map")]
@@ -59,11 +59,12 @@ pub struct HourlyLedger {
 impl HourlyLedger {
     /// Adds settled time, and drops the rows that have expired at `now_ms`.
     pub fn record(&mut self, now_ms: u64, queue: &str, user: &str, settled: &[SettledTime]) {
-        let first = first_hour(now_ms);
+        let oldest_hour = first_hour(now_ms);
         for &(class, work) in settled {
-            let (old, mut rest) = work.split(first * HOUR_MS);
-            if let Some(old) = old {
-                self.before.add(&GoodputLedger::from([(class, old.amount)]));
+            let (expired, mut rest) = work.split(oldest_hour * HOUR_MS);
+            if let Some(expired) = expired {
+                self.before
+                    .add(&GoodputLedger::from([(class, expired.amount)]));
             }
             while let Some(work) = rest {
                 let hour = work.from_ms / HOUR_MS;
@@ -78,7 +79,7 @@ impl HourlyLedger {
         }
 
         while let Some((row, ledger)) = self.rows.get_min()
-            && (self.rows.len() > MAX_ROWS || row.hour < first)
+            && (self.rows.len() > MAX_ROWS || row.hour < oldest_hour)
         {
             self.before.add(ledger);
             self.rows.remove(&row.clone());

@@ -17,6 +17,7 @@ type GpusByModel = BTreeMap<String, u64>;
 /// The start of an hour, a day or a month, then the team and the user.
 type RowKey = (u64, String, String);
 
+// Indexes into `UsageHistory::levels`. Months are the last level.
 const HOUR_LEVEL: usize = 0;
 const DAY_LEVEL: usize = 1;
 
@@ -164,6 +165,7 @@ mod tests {
     #[test]
     fn aligned_spans_sum_to_their_exact_time() {
         let mut periods = UsageHistory::default();
+        // With 50 rows per level, 2,000 days overflow even the months. Each hour adds one unit of GPU time.
         let hours = 24 * 2_000;
         let max_rows = 50;
         for hour in 0..hours {
@@ -172,16 +174,21 @@ mod tests {
             periods.add(HOUR_LEVEL, key, [1, 2], by_model, max_rows);
         }
         assert!(periods.kept_from_ms > 0);
+        // Sample spans of an hour, over a day and over a month, throughout the history.
         for (from, length) in (0..hours - 900)
             .step_by(331)
             .zip([1, 30, 900].into_iter().cycle())
         {
             let span = periods.align_to_rows(from * HOUR_MS..(from + length) * HOUR_MS);
-            let sum: u64 = periods.rows(span.clone()).map(|(.., time)| time[0]).sum();
+            let sum: u64 = periods
+                .rows(span.clone())
+                .map(|(.., [gpu_time, _])| gpu_time)
+                .sum();
             let by_model = periods.model_rows(span.clone()).map(|(.., time)| time);
             assert_eq!(by_model.sum::<u64>(), sum);
             assert_eq!(sum, span.end.saturating_sub(span.start) / HOUR_MS, "{from}");
         }
+        // The newest hours have not been merged.
         let last = (hours - 3) * HOUR_MS..hours * HOUR_MS;
         assert_eq!(periods.align_to_rows(last.clone()), last);
     }

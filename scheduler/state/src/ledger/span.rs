@@ -185,6 +185,7 @@ mod tests {
         let idle = spans.take(150, 1_000, 1_000);
         assert_eq!(idle, [GpuTimeSpan::new(150, 200, 1_000).unwrap()]);
         let left: Vec<u64> = spans.0.iter().map(|span| span.amount).collect();
+        // Four GPUs for 150 ms, then three for 50 ms.
         assert_eq!(left, [600_000, 150_000]);
     }
 }

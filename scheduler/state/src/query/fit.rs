@@ -17,7 +17,8 @@ use crate::{NodeShape, State};
 /// fit the cluster's totals and the queue's limit.
 pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<ValidationError>> {
     fits_capacity(state, spec).or_else(|errors| {
-        // A job for whole nodes is sized by what they offer now.
+        // Other schedulers' pods may end, so try again without them. That does not apply to a job for whole nodes,
+        // which is sized by what they offer now.
         let mut layouts = spec.groups.iter().flat_map(|group| &group.layout);
         match without_foreign_load(state) {
             Some(state) if !layouts.any(|layout| layout.whole_nodes) => fits_capacity(&state, spec),
@@ -139,6 +140,7 @@ fn per_node_error(
     capacity: u64,
 ) -> Option<ValidationError> {
     let per_node = group.resources.per_node;
+    // 0 means no limit per node.
     if per_node == 0 {
         return None;
     }
@@ -157,8 +159,12 @@ fn per_node_error(
 
 /// Reports a group that must run on one node, and fits on none.
 fn single_node_error(state: &State, index: usize, group: &GroupSpec) -> Option<ValidationError> {
-    let on_each = state.shapes.keys().map(|shape| workers_on(shape, group));
-    let capacity = on_each.max().unwrap_or(0);
+    let capacity = state
+        .shapes
+        .keys()
+        .map(|shape| workers_on(shape, group))
+        .max()
+        .unwrap_or(0);
     if group.within != Some(TopologyScope::Node) || capacity >= u64::from(group.min_workers) {
         return None;
     }
@@ -197,7 +203,7 @@ pub(crate) fn exclusion_error(
     })
 }
 
-/// Workers of a group that fit on empty nodes, counted up to `enough`.
+/// Counts the workers of a group that fit on empty nodes. Counting may stop once it reaches `enough`.
 pub(crate) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) -> u64 {
     if !group.nodes.is_empty() {
         let nodes = group.nodes.iter().filter_map(|name| state.node_named(name));

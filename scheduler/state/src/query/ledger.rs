@@ -45,19 +45,19 @@ pub fn finished_ledger(finished: &FinishedJob) -> Option<JobLedger> {
 
 /// Reports the cluster's GPU time by class over the last `last_ms`, in whole hours and as far back as rows are kept.
 pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport {
-    let oldest = (now_ms / HOUR_MS).saturating_sub(MAX_HOURS - 1);
-    let first = (now_ms.saturating_sub(last_ms) / HOUR_MS).max(oldest);
-    let from_ms = first * HOUR_MS;
-    let from = HourKey::new(first, "", "");
+    let oldest_kept_hour = (now_ms / HOUR_MS).saturating_sub(MAX_HOURS - 1);
+    let first_hour = (now_ms.saturating_sub(last_ms) / HOUR_MS).max(oldest_kept_hour);
+    let from_ms = first_hour * HOUR_MS;
+    let first_key = HourKey::new(first_hour, "", "");
 
     let mut sums: BTreeMap<(&str, &str), GoodputLedger> = BTreeMap::new();
     let mut used: BTreeMap<(&str, &str), MeasuredUsage> = BTreeMap::new();
-    for (row, usage) in state.hours.usage.range(from.clone()..) {
+    for (row, usage) in state.hours.usage.range(first_key.clone()..) {
         used.entry((&row.queue, &row.user)).or_default().add(usage);
         // Jobs without GPUs have a row, too.
         sums.entry((&row.queue, &row.user)).or_default();
     }
-    for (row, classes) in state.hours.rows.range(from..) {
+    for (row, classes) in state.hours.rows.range(first_key..) {
         let sum = sums.entry((&row.queue, &row.user)).or_default();
         sum.add(classes);
     }
@@ -87,6 +87,7 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
         })
         .collect();
     rows.sort_by_key(|row| Reverse(row.classes.total()));
+    // Rows beyond one page are reported as a single sum.
     let mut others = GoodputLedger::default();
     for row in rows.drain(rows.len().min(MAX_PAGE_SIZE as usize)..) {
         others.add(&row.classes);
@@ -96,7 +97,7 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
         to_ms: now_ms,
         rows,
         others,
-        keys: key_usage(state, first),
+        keys: key_usage(state, first_hour),
     }
 }
 

@@ -40,6 +40,7 @@ impl<'s> CandidateSet<'s> {
             let jobs = state.index.by_user.get(user);
             jobs.map_or_else(none, |jobs| (Self::User(jobs), jobs.len()))
         });
+        // `filter.array` may also name a service.
         let by_parent = filter.array.map(|id| match state.job(id) {
             Some(job) if let Some(array) = &job.array => (Self::Elements(job), array.live as usize),
             Some(job) if let Some(service) = &job.service => (
@@ -193,7 +194,8 @@ pub fn list_in_queue_order<'s>(
     }
 
     if lists_waiting && found.len() < needed {
-        // Sorting costs the size of the source. Walking the queue costs the gaps between its jobs.
+        // Sorting the candidates visits `size` jobs. Walking the queue visits about `pending / size` jobs for each of
+        // the `needed` matches. Choose the cheaper.
         let should_sort = size.saturating_mul(size) <= needed.saturating_mul(state.pending.len());
         let (jobs, max_jobs) = if should_sort {
             (candidates_from(JobId(0)), usize::MAX)
@@ -272,7 +274,10 @@ fn matches_job(filter: &JobFilter, job: &Job) -> bool {
     let name = filter.name_prefix.as_ref();
     let id = filter.id_prefix.as_ref();
     let workflow = filter.workflow.as_ref();
-    (job.parent() == filter.array || (filter.elements && filter.array.is_none()))
+    // Elements and replicas are listed only under their parent, unless the filter asks for all of them.
+    let matches_parent =
+        job.parent() == filter.array || (filter.elements && filter.array.is_none());
+    matches_parent
         && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
         && user.is_none_or(|user| *user == job.spec.user)
         && queue.is_none_or(|queue| matches_queue(queue, job))

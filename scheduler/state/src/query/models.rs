@@ -62,15 +62,16 @@ fn resolve_names(resources: &mut WorkerResources, available: &AvailableGpus) {
         }
     };
     let models = || available.iter().map(|(model, _)| *model);
-    let mut memory = Some(u64::MAX);
+    // The smallest memory size that the names imply; `None` once a name implies none.
+    let mut min_implied_bytes = Some(u64::MAX);
     for requested in &resources.gpu_types {
         let instances: Vec<_> = models()
             .filter(|model| gpu_model::matches_mig_model(requested, model))
             .collect();
         if !instances.is_empty() {
             instances.into_iter().for_each(&mut add);
-            // The memory in such a name is the whole GPU's.
-            memory = None;
+            // The memory size in a MIG name is that of the whole GPU, not of the instance.
+            min_implied_bytes = None;
             continue;
         }
 
@@ -88,6 +89,7 @@ fn resolve_names(resources: &mut WorkerResources, available: &AvailableGpus) {
         } else if !same_model.is_empty() {
             same_model.iter().for_each(|(model, _)| add(model));
         } else if gpu_model::has_brand(requested) {
+            // No node has this model, so only the spelling is normalised.
             add(&gpu_model::short_name(requested));
         } else {
             add(requested);
@@ -95,12 +97,13 @@ fn resolve_names(resources: &mut WorkerResources, available: &AvailableGpus) {
 
         // A memory requirement would exclude every GPU whose driver reports no memory.
         let may_require = same_model.is_empty() || same_model.iter().any(|(_, mem)| *mem > 0);
-        memory = match (memory, gpu_model::memory_bytes(requested)) {
+        min_implied_bytes = match (min_implied_bytes, gpu_model::memory_bytes(requested)) {
             (Some(min_bytes), Some(implied)) if may_require => Some(min_bytes.min(implied)),
             _ => None,
         };
     }
-    if let Some(min_bytes) = memory
+    // An explicit memory request takes precedence.
+    if let Some(min_bytes) = min_implied_bytes
         && !types.is_empty()
         && resources.gpu_mem_bytes == 0
     {
@@ -109,8 +112,8 @@ fn resolve_names(resources: &mut WorkerResources, available: &AvailableGpus) {
     resources.gpu_types = types;
 }
 
-/// Whether a name that nodes declare also means another declared name of its model. The short name means all of them,
-/// and the driver's name means the short one. Names of variants, such as `h100-sxm` and `h100-pcie`, stay apart.
+/// True if a request for one name of a model also accepts its `other` name. The short name (`a100`) accepts all names,
+/// and the driver's name accepts the short one. Variants, such as `h100-sxm` and `h100-pcie`, stay distinct.
 fn is_alias_of(requested: &str, other: &str) -> bool {
     let is_short = |name: &str| {
         gpu_model::short_name(name).eq_ignore_ascii_case(name)

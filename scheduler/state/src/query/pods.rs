@@ -1,4 +1,4 @@
-//! Builds a bridge's view of pod jobs and nodes, at a cost proportional to the changes.
+//! Builds the Kubernetes bridge's view of pod jobs and nodes, at a cost proportional to the changes.
 
 use berth_types::pods::{PodGpu, PodJob, PodNode, PodSync, PodTask};
 use berth_types::{AttemptEnd, AttemptPhase, TaskPhase};
@@ -34,7 +34,7 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
             work.nodes.push(pod_node(state, node));
         }
     }
-    // A GPU that Kubernetes withholds looks the same in its node's record, whatever its health.
+    // Health is compared separately: if Kubernetes already blocks a GPU, a fault does not change the node's record.
     for item in before.health.diff(&state.health) {
         let (DiffItem::Add(id, _)
         | DiffItem::Update { new: (id, _), .. }
@@ -46,9 +46,11 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
     work
 }
 
+/// Returns `None` for a job without pods.
 fn pod_job(state: &State, job: &Job) -> Option<PodJob> {
     use AttemptEnd::{Evicted, GpuFault, NodeLost, NotStarted};
     let pods = job.spec.pods.as_deref()?;
+    // Pods, workers and tasks are all in rank order.
     let groups = job.spec.groups.iter();
     let requests = groups.flat_map(|group| (0..group.min_workers).map(|_| &group.resources));
     let mut tasks: Vec<_> = pods

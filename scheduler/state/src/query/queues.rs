@@ -7,6 +7,7 @@ use crate::{Queue, State};
 /// `served_per_mille` of a queue that has received exactly its share.
 const FULL_SHARE: u64 = 1_000;
 
+/// Returns a queue's limits for display, with the two stored fair-share flags combined into `fair_share`.
 pub(super) fn effective_limits(state: &State, name: &str) -> QueueLimits {
     QueueLimits {
         fair_share: state.has_fair_share(name),
@@ -55,6 +56,7 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
     }
 
     let views = state.queues.iter().map(|(name, queue)| {
+        // The queue's fraction of the usage over its fraction of the weights, cross-multiplied to stay in integers.
         let entitled = u128::from(total_usage) * u128::from(weight(queue));
         let received = u128::from(usage(queue)) * u128::from(total_weight) * u128::from(FULL_SHARE);
         let served = received.checked_div(entitled).unwrap_or(FULL_SHARE.into());
@@ -75,6 +77,7 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
 fn total_used_milligpu(state: &State) -> u64 {
     let gpus = state.nodes.values().flat_map(|node| &node.gpus);
     let on_nodes: u64 = gpus.map(|gpu| u64::from(gpu.milligpu)).sum();
+    // Only pods have slices, so the scan of all tasks can be skipped.
     if state.pods.is_empty() {
         return on_nodes;
     }

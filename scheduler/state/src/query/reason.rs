@@ -1,5 +1,6 @@
 //! Chooses the reason that a job list shows, with Slurm's names where the meaning is the same.
 
+use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::units::{approx_duration, exact_duration};
 use berth_types::{AttemptEnd, AttemptPhase, DependencyKind, FinalOutcome, JobDependency};
 
@@ -7,7 +8,7 @@ use crate::{FinishedJob, HoldCause, Job, State};
 
 const MAX_NAMED_JOBS: usize = 4;
 
-/// Describes the wait of a job with the rule `restart` for a lost node.
+/// Describes a job's wait for a lost node, if it will restart elsewhere when that wait expires.
 pub fn lost_node_reason(state: &State, job: &Job, now_ms: u64) -> Option<String> {
     let wait = state.absences.waits.get(&job.id)?;
     Some(wait.describe(&lost_node_names(state, job), now_ms))
@@ -57,6 +58,7 @@ pub(super) fn job_reason(
     }
     if job.not_before_ms > state.time_ms {
         let left = approx_duration(job.not_before_ms - state.time_ms);
+        // The epoch is 0 before the first attempt.
         let text = match job.epoch.0 {
             0 => format!("starts in {left} at the earliest"),
             _ => format!("pauses for {left} more before its next attempt"),
@@ -144,7 +146,7 @@ pub fn blocked_reason(state: &State, job: &Job) -> Option<(&'static str, String)
         return Some(("Dependency", dependency_text(state, job)));
     }
     let array = job.array.as_ref()?;
-    let waiting = array.left + array.live.saturating_sub(array.placed);
+    let waiting = array.waiting_count();
     let mut text = format!("{waiting} elements wait");
     if !array.is_below_limit() {
         text += &format!("; at most {} may run at a time", array.limit);
@@ -171,6 +173,7 @@ fn dependency_text(state: &State, job: &Job) -> String {
     format!("waits for {}{more}", shown.join(separator))
 }
 
+/// Returns the reason code and text of an attempt that is stopping.
 pub(super) fn stop_reason(state: &State, end: &AttemptEnd) -> (&'static str, String) {
     match end {
         AttemptEnd::Completed => ("Completed", "every task exited 0".to_owned()),
@@ -198,7 +201,7 @@ pub(super) fn stop_reason(state: &State, end: &AttemptEnd) -> (&'static str, Str
 pub(super) fn final_reason(finished: &FinishedJob) -> &'static str {
     match finished.outcome {
         FinalOutcome::Completed => "",
-        FinalOutcome::Failed { code: -1 } => "JobLaunchFailure",
+        FinalOutcome::Failed { code: EXIT_UNKNOWN } => "JobLaunchFailure",
         FinalOutcome::Failed { .. } => "NonZeroExitCode",
         FinalOutcome::Cancelled => "Cancelled",
         FinalOutcome::TimedOut => "TimeLimit",

@@ -63,6 +63,7 @@ fn replica_view(state: &State, job: &Job) -> ReplicaView {
         address: state.address_of(job).unwrap_or_default(),
         node: node.map(|node| node.name().to_owned()).unwrap_or_default(),
         text,
+        // The leader fills in the open requests from the gateways' reports.
         open: 0,
     }
 }
@@ -79,6 +80,7 @@ pub(super) fn reason(state: &State, job: &Job, service: &ServiceStatus) -> (&'st
         .count();
     let versions = state.service_versions(&ServiceName::from_spec(&job.spec));
     let mut text = format!("{ready} of {} replicas are ready", service.desired);
+    // During an update, the versions are listed oldest first.
     match versions[..] {
         [.., (last, _)] if last.id != job.id => {
             text = format!("job {} is taking over; {ready} replicas are left", last.id)
@@ -155,6 +157,7 @@ fn route(state: &State, name: &ServiceName) -> Option<ServiceRoute> {
             epoch: job.epoch,
             address: state.address_of(job)?,
             is_canary: service.is_canary,
+            // An empty list stands for the route's models.
             models: if listed == models {
                 Vec::new()
             } else {
@@ -174,8 +177,10 @@ fn route(state: &State, name: &ServiceName) -> Option<ServiceRoute> {
         endpoints: endpoints.collect(),
         models,
         within_ms: spec.map_or(0, |spec| spec.within_ms),
+        // A paused service starts no replica, so requests have nothing to wait for.
         hold_ms: if is_paused { 0 } else { hold_ms },
         max_concurrency: spec.and_then(|spec| spec.max_concurrency),
+        // The leader fills this in from the gateways' reports.
         waited_ms: 0,
     })
 }

@@ -98,6 +98,7 @@ impl ResourceKind {
 fn rounding_steps(kind: ResourceKind) -> &'static [u64] {
     match kind {
         ResourceKind::Memory => &[GIB, 256 * MIB],
+        // In thousandths: a half, a quarter and a tenth.
         ResourceKind::Gpus | ResourceKind::Cpus => &[500, 250, 100],
     }
 }
@@ -143,6 +144,7 @@ pub(super) fn shortage_error(
     let needed = group.min_workers;
     let field = format!("groups[{index}].min_workers");
     let workers = if capacity == 1 { "worker" } else { "workers" };
+    // Counted resources, such as scratch space, are the cause if everything fits without them.
     let mut without_counted = group.clone();
     without_counted.resources.counted = ResourceCounts::default();
     if all_workers_fit(state, &without_counted) {
@@ -185,12 +187,30 @@ pub(super) fn worker_size_error(state: &State, index: usize, group: &GroupSpec) 
     } else {
         gpu_shortage(&labelled, group).or_else(|| host_shortage(&labelled, group))
     };
-    let (field, message, hint) = shortage.unwrap_or_else(|| combined_shortage(&labelled, group));
+    let Shortage {
+        field,
+        message,
+        hint,
+    } = shortage.unwrap_or_else(|| combined_shortage(&labelled, group));
     ValidationError::new(format!("groups[{index}].{field}"), message, hint)
 }
 
-/// The field, message and hint of a validation error.
-type Shortage = (&'static str, String, String);
+/// A validation error whose field is relative to its group.
+struct Shortage {
+    field: &'static str,
+    message: String,
+    hint: String,
+}
+
+impl Shortage {
+    fn new(field: &'static str, message: String, hint: impl Into<String>) -> Self {
+        Self {
+            field,
+            message,
+            hint: hint.into(),
+        }
+    }
+}
 
 fn label_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
     let exists = |(key, value): &(&String, &String)| {
@@ -201,7 +221,7 @@ fn label_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
     if !features.is_empty() && !shapes.iter().any(|shape| has_features(*shape, features)) {
         let message = format!("no node has `{}`", features.join("|").escape_debug());
         let hint = "`sinfo -o '%N %f'` shows the features of nodes";
-        return ("layout.features", message, hint.to_owned());
+        return Shortage::new("layout.features", message, hint);
     }
     let describe =
         |(key, value): (&String, &String)| format!("`{key}={value}`").escape_debug().to_string();
@@ -211,7 +231,7 @@ fn label_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
         None => "no node has all of these labels together".to_owned(),
     };
     let hint = "`berth node NAME` shows the labels of a node";
-    ("node_labels", message, hint.to_owned())
+    Shortage::new("node_labels", message, hint)
 }
 
 fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
@@ -224,7 +244,7 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
             0 => "no node of this cluster offers GPUs; `berth nodes` lists them",
             _ => "use more workers with fewer GPUs each",
         };
-        return Some(("resources.gpus", message, hint.to_owned()));
+        return Some(Shortage::new("resources.gpus", message, hint));
     }
 
     let suitable = |shape: &&NodeShape| group.constraints().acceptable_gpus(*shape);
@@ -237,6 +257,7 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
     let gpus = || shapes.iter().flat_map(|shape| shape.gpus.keys());
     let accepted = gpus().filter(|(model, _)| accepts_model(&request.gpu_types, model));
     let Some(memory) = accepted.map(|(_, mem_bytes)| *mem_bytes).max() else {
+        // A request without a type accepts every GPU except MIG instances.
         let message = if types.is_empty() {
             "the nodes have only MIG instances, which a job requests by profile".to_owned()
         } else {
@@ -245,7 +266,7 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
         let models: BTreeSet<&str> = gpus().map(|(model, _)| model.as_str()).collect();
         let shown: Vec<&str> = models.iter().copied().take(MAX_NAMED_MODELS).collect();
         let hint = format!("this cluster has {}", shown.join(", "));
-        return Some(("resources.gpu_types", message, hint));
+        return Some(Shortage::new("resources.gpu_types", message, hint));
     };
     let kind: &str = if types.is_empty() { "GPU" } else { &types };
     if memory < request.gpu_mem_bytes {
@@ -254,7 +275,11 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
             format_bytes(request.gpu_mem_bytes),
             format_bytes(memory)
         );
-        return Some(("resources.gpu_memory", message, "ask for less".to_owned()));
+        return Some(Shortage::new(
+            "resources.gpu_memory",
+            message,
+            "ask for less",
+        ));
     }
 
     // Suitable GPUs exist, but no node has enough of them.
@@ -274,7 +299,7 @@ fn gpu_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
     let message =
         format!("{devices} {description} for one worker, but no node has more than {max_suitable}");
     let hint = "use more workers with fewer GPUs each, or accept other GPUs";
-    Some((field, message, hint.to_owned()))
+    Some(Shortage::new(field, message, hint))
 }
 
 fn host_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
@@ -286,7 +311,7 @@ fn host_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
             ResourceKind::Cpus.describe(group),
             f64::from(cpus) / f64::from(MILLI)
         );
-        return Some(("resources.cpus", message, "ask for fewer".to_owned()));
+        return Some(Shortage::new("resources.cpus", message, "ask for fewer"));
     }
     let declared = shapes.iter().map(|shape| &shape.counted);
     if let Some((name, max)) = request.counted.first_unsatisfiable(declared) {
@@ -299,7 +324,7 @@ fn host_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Shortage> {
             ResourceKind::Memory.describe(group),
             format_bytes(memory)
         );
-        ("resources.memory", message, "ask for less".to_owned())
+        Shortage::new("resources.memory", message, "ask for less")
     })
 }
 
@@ -323,14 +348,14 @@ fn counted_shortage(name: &str, requested: u64, max: u64) -> Shortage {
         "{} for one worker, but no node has {available}",
         custom_resources::format_amount(name, requested)
     );
-    (field, message, hint.to_owned())
+    Shortage::new(field, message, hint)
 }
 
 /// Explains the case in which some node meets each request, but none meets all.
 fn combined_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
     let helps = |kind: &ResourceKind| {
-        let less = kind.with_amount(group, 0);
-        shapes.iter().any(|shape| workers_on(shape, &less) > 0)
+        let without = kind.with_amount(group, 0);
+        shapes.iter().any(|shape| workers_on(shape, &without) > 0)
     };
     let requests: Vec<String> = ResourceKind::ALL
         .into_iter()
@@ -342,17 +367,17 @@ fn combined_shortage(shapes: &[&NodeShape], group: &GroupSpec) -> Shortage {
         "no single node has {} for one worker",
         requests.join(" and ")
     );
-    let less: Vec<&str> = ResourceKind::ALL
+    let keys_to_lower: Vec<&str> = ResourceKind::ALL
         .into_iter()
         .filter(helps)
         .map(ResourceKind::key)
         .collect();
-    let hint = if less.is_empty() {
+    let hint = if keys_to_lower.is_empty() {
         "ask for less".to_owned()
     } else {
-        format!("lower {}", less.join(" or "))
+        format!("lower {}", keys_to_lower.join(" or "))
     };
-    ("resources", message, hint)
+    Shortage::new("resources", message, hint)
 }
 
 /// Formats an amount as `1 GPU` or `0.5 GPUs`.

@@ -16,6 +16,7 @@ pub fn site_config(state: &State) -> SiteConfig {
         let limits = super::queues::effective_limits(state, name);
         (name.to_string(), QueueConfig { quota, limits })
     });
+    // `default` exists implicitly, so it is listed only if it has settings.
     let queues =
         queues.filter(|(name, queue)| name != DEFAULT_QUEUE || *queue != QueueConfig::default());
     SiteConfig {
@@ -54,6 +55,7 @@ pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
             spent_gpu_ms: period.map_or(0, |period| {
                 record.spent_at(period, now_ms) / u64::from(MILLI)
             }),
+            // A budget that never renews has a period that ends at `u64::MAX`, and is shown with 0.
             renews_ms: renews_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0),
         }
     });
@@ -66,6 +68,7 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
     let span = teams.periods.align_to_rows(from_ms..to_ms);
     let to_ms = span.end.min(now_ms);
 
+    // The history has each job only up to its last change. The time since then follows from its current charge.
     let ongoing = teams.charges.values().map(|charge| {
         let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
         let time =

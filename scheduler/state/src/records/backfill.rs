@@ -1,5 +1,8 @@
 //! Limits how long jobs may backfill ahead of a blocked job by predicted runtimes, and corrects users' runtime
 //! estimates.
+//!
+//! A job backfills when it starts ahead of a blocked job, because it should end before that job can start. A blocked
+//! job is overdue once later submissions have used up its allowance of delay (see `delay`).
 
 use berth_types::{JobId, JobSpec};
 use serde::{Deserialize, Serialize};
@@ -13,8 +16,8 @@ const WINDOW_WAIT_FACTOR: u64 = 4;
 /// Until a job is overdue, the maximum delay is divided by this, so that a gang behind short jobs starts within
 /// minutes.
 const FIRST_WINDOW_DIVISOR: u64 = 12;
-/// The longest window, in maximum delays. Other users' estimates are part of the predicted wait, and must not decide
-/// the bound.
+/// The longest window, as a multiple of the maximum delay. The predicted wait depends on other users' estimates, which
+/// must not be able to extend the window without bound.
 const MAX_WINDOW_DELAYS: u64 = 36;
 /// The approximate number of attempts in a user's moving average of overruns.
 const OVERRUN_MEMORY: u64 = 8;
@@ -77,6 +80,7 @@ impl State {
             return BackfillPhase::Unopened;
         };
         let is_overdue = self.is_overdue(job, now_ms);
+        // A job gets a second window when it becomes overdue.
         if is_overdue && !self.is_overdue(job, window.opened_ms) {
             return BackfillPhase::Unopened;
         }
@@ -126,6 +130,7 @@ impl State {
         let users = &mut self.overrun_percent;
         let before = users.remove(&spec.user).unwrap_or(100);
         let mean = (before * (OVERRUN_MEMORY - 1) + newest) / OVERRUN_MEMORY;
+        // Users without an entry count as 100%, which is no overrun.
         if mean > 100 {
             users.insert(spec.user.clone(), mean);
         }

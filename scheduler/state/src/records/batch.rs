@@ -1,4 +1,4 @@
-//! The script, steps and signals of a job.
+//! The Slurm-style parts of a job: its script, steps (`srun` calls), signals and deadline.
 
 use std::sync::Arc;
 
@@ -33,6 +33,7 @@ pub struct BatchStatus {
 }
 
 impl BatchStatus {
+    /// Appends a step. At the limit, the oldest ended step makes room, or else the oldest of all.
     pub(crate) fn add_step(&mut self, step: StepRecord) {
         if self.steps.len() >= MAX_STEPS {
             let has_ended = |record: &Arc<StepRecord>| {
@@ -75,7 +76,7 @@ impl Job {
             .map(|(delivery, _)| *delivery)
     }
 
-    /// The time from which a waiting job cannot meet its deadline. The elements of an array miss it one by one.
+    /// The time from which a waiting job cannot meet its deadline. `None` for an array, since each element has its own.
     pub(crate) fn misses_deadline_at_ms(&self) -> Option<u64> {
         let latest_ms = self.spec.latest_start_ms()?;
         let is_waiting = !self.kind().is_array() && self.state() == JobState::Pending;
@@ -104,6 +105,7 @@ impl Job {
         if !is_unused {
             return None;
         }
+        // The timeout begins once the last task is running.
         let starts_ms = attempt.tasks.iter().filter_map(|task| match task.phase {
             TaskPhase::Running { since_ms } => Some(since_ms),
             _ => None,

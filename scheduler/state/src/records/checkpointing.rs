@@ -13,7 +13,7 @@ pub const CHECKPOINT_FRESH_MS: u64 = 3_000;
 pub struct CheckpointStatus {
     /// When the current attempt's newest checkpoint was recorded.
     pub saved_ms: Option<u64>,
-    /// The reason for which the current attempt stops at its next checkpoint.
+    /// If set, the current attempt stops at its next checkpoint, for this reason.
     pub stops_for: Option<String>,
     /// True while a checkpoint request is open. The attempt's GPUs may then be nominated for other jobs.
     pub is_requested: bool,
@@ -22,7 +22,7 @@ pub struct CheckpointStatus {
     /// The last attempt that was stopped at a checkpoint.
     pub stopped: Option<Epoch>,
     /// True if the job has failed after a stop at a checkpoint, or has ignored a checkpoint. Berth then no longer
-    /// restarts it unasked.
+    /// restarts it on its own initiative.
     pub resumes_badly: bool,
     /// The attempt in which a task that started from a standby has failed. The job starts cold from then on.
     #[serde(default)]
@@ -62,7 +62,8 @@ impl Job {
         self.checkpointing_matches(|status| status.failed_warm == Some(self.epoch))
     }
 
-    /// True if a standby on this node may import the job's libraries. On real GPUs the job has to opt in.
+    /// True if the job may start on this node from a standby: a process that has imported its libraries in advance. On
+    /// real GPUs the job has to opt in.
     pub fn may_start_warm(&self, node: &Node) -> bool {
         let spec = &self.spec;
         let has_failed = self.checkpointing_matches(|status| status.failed_warm.is_some());
@@ -76,7 +77,7 @@ impl Job {
         self.checkpointing_matches(|status| status.resumes_badly)
     }
 
-    /// False if Berth must never restart the job unasked. Evicted pods come back as a new job.
+    /// False if Berth must never restart the job on its own initiative.
     pub fn tolerates_restarts(&self) -> bool {
         let spec = &self.spec;
         let can_resume = match self.kind() {
@@ -85,6 +86,7 @@ impl Job {
                 spec.groups.iter().any(|group| group.gang)
             }
             JobKind::Service | JobKind::Replica => true,
+            // An allocation is tied to its caller, and evicted pods come back as a new job.
             JobKind::Allocation | JobKind::Pods => false,
         };
         can_resume && !spec.runs_once() && spec.preemptible != Some(false) && !self.resumes_badly()

@@ -22,7 +22,7 @@ pub struct JobDelay {
 }
 
 impl State {
-    /// True once all masters know the scheduling guarantees.
+    /// True once the cluster version enforces the scheduling guarantees, such as the maximum delay.
     pub fn has_guarantees(&self) -> bool {
         self.cluster_version >= GUARANTEES_SINCE
     }

@@ -4,17 +4,18 @@
 use std::sync::Arc;
 
 use berth_types::unreleased::RESIZE_SINCE;
-use berth_types::{ResourceCounts, ServiceName, TaskPhase};
+use berth_types::{ResourceCounts, TaskPhase};
 
 use super::usage::ResourceClaim;
-use super::{GpuUse, Job, JobKind, NominatedPlacement, State, StateIndexes, TaskCounts};
+use super::{GpuUse, Job, NominatedPlacement, State, StateIndexes, TaskCounts};
 
 impl State {
     /// Rebuilds every derived field from jobs, nodes and nominations.
     pub fn rebuild_derived(&mut self) {
         self.clear_derived();
+        self.reset_nodes();
         self.derive_tree();
-        self.count_tasks();
+        self.recount_tasks();
         let jobs: Vec<Arc<Job>> = self.jobs.values().cloned().collect();
         for job in &jobs {
             self.derive_job(job);
@@ -26,6 +27,7 @@ impl State {
         self.derive_orphans();
         self.derive_queues();
 
+        // Only a health record or a kubelet can block a node or its GPUs.
         let kubelets = self.nodes.values().filter(|node| node.kubelet.is_some());
         let mut to_refresh: Vec<_> = self.health.keys().copied().collect();
         to_refresh.extend(kubelets.map(|node| node.id));
@@ -51,7 +53,10 @@ impl State {
         self.node_ids.clear();
         self.shapes.clear();
         self.clear_queues();
+    }
 
+    /// Clears the allocations on each node, and indexes it by name and shape.
+    fn reset_nodes(&mut self) {
         let ids: Vec<_> = self.nodes.keys().copied().collect();
         for id in ids {
             let Some(node) = self.node_mut(id) else {
@@ -77,7 +82,8 @@ impl State {
         }
     }
 
-    fn count_tasks(&mut self) {
+    /// Updates only the jobs whose counts differ, since a write copies a shared record.
+    fn recount_tasks(&mut self) {
         let counted = self
             .jobs
             .values()
@@ -90,6 +96,7 @@ impl State {
         }
     }
 
+    /// Indexes a job, and allocates the resources and ports of its attempt on their nodes.
     fn derive_job(&mut self, job: &Job) {
         self.index_job(job);
         if job.is_pending() {
@@ -123,6 +130,7 @@ impl State {
             }
         }
 
+        // The gang's rendezvous port is on the node of rank 0. Port 0 means that it has none.
         if let Some(first) = attempt.tasks.first()
             && let Some(node) = self.node_mut(first.placement.node)
             && attempt.master_port != 0
@@ -136,38 +144,14 @@ impl State {
         }
     }
 
+    /// True if the job has an attempt that resizes in place, or that may be restarted to borrow or return GPUs.
     pub(crate) fn is_resizable(&self, job: &Job) -> bool {
+        // Before the scheduling guarantees, jobs were restarted for borrowing without having opted in.
         let is_opted_in = job.spec.borrow == Some(true) && job.tolerates_restarts();
         let may_borrow = job.may_borrow() && (is_opted_in || !self.has_guarantees());
         job.attempt.is_some()
             && self.cluster_version >= RESIZE_SINCE
             && (may_borrow || job.generation().is_some())
-    }
-
-    /// Adds a job to the indexes of imports, arrays, services, dependents, named nodes, pods and singletons.
-    pub(crate) fn index_job(&mut self, job: &Job) {
-        if job.spec.unpinned_image().is_some() {
-            self.importing.insert(job.id);
-        }
-        if job.kind().is_array() {
-            self.arrays.insert(job.id);
-        }
-        if job.kind() == JobKind::Service {
-            let name = ServiceName::from_spec(&job.spec);
-            self.services.entry(name).or_default().insert(job.id);
-        }
-        for dependency in &job.waits_for {
-            let dependents = self.dependents.entry(dependency.job).or_default();
-            dependents.insert(job.id);
-        }
-        self.count_node_references(job, true);
-        for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
-            self.pods.insert(pod.uid.clone(), job.id);
-        }
-        if job.spec.starts.one_at_a_time {
-            let key = (job.spec.user.clone(), job.spec.name.clone());
-            self.singletons.entry(key).or_default().insert(job.id);
-        }
     }
 
     fn derive_nomination(&mut self, nomination: &NominatedPlacement) {

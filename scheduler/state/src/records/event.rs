@@ -1,5 +1,4 @@
-//! Typed kinds of the events that policies and masters act on. An event has its kind as a string, which is stored and
-//! shown.
+//! Enums for the kinds of event that policies and masters act on. A [`ClusterEvent`] stores its kind as a string.
 
 use berth_types::{ClusterEvent, FinalOutcome};
 

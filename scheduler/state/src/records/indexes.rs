@@ -77,6 +77,7 @@ impl StateIndexes {
             ("deadlines", self.deadlines == other.deadlines),
             ("concerns", self.concerns == other.concerns),
             ("unhealthy nodes", self.unhealthy == other.unhealthy),
+            // This covers all remaining fields.
             ("counts", self == other),
         ];
         let (name, _) = parts.into_iter().find(|(_, is_equal)| !is_equal)?;
@@ -86,6 +87,7 @@ impl StateIndexes {
     fn on_job(&mut self, change: &RecordChange<JobId, JobSummary>) {
         let id = change.id;
         for (user, sign) in key_changes(change, |job| Some(&*job.spec.user)) {
+            // A user's entry is created with their first job, and removed with their last.
             match self.by_user.get_mut(user) {
                 Some(jobs) if sign > 0 || jobs.len() > 1 => update_set(jobs, id, sign),
                 _ if sign > 0 => _ = self.by_user.insert(user.into(), OrdSet::unit(id)),
@@ -178,7 +180,7 @@ fn update_sum(sum: &mut u64, amount: u64, sign: i32) {
     *sum = sum.saturating_add_signed(amount.cast_signed() * i64::from(sign));
 }
 
-/// Changes a count. Keys with a count of 0 are absent.
+/// Changes a count. Keys with a count of 0 are absent, and `owned` allocates the key only if it is new.
 fn update_count<K: Ord + Clone + Borrow<Q>, Q: Ord + ?Sized>(
     counts: &mut OrdMap<K, u64>,
     key: &Q,
@@ -206,7 +208,8 @@ impl State {
         self.health.track();
     }
 
-    /// Brings the indexes up to date with what has changed since [`track_changes`](Self::track_changes).
+    /// Brings the indexes and the teams' charges up to date with what has changed since
+    /// [`track_changes`](Self::track_changes).
     pub(crate) fn index_changes(&mut self) -> EntryChanges {
         let jobs = self.jobs.take_changes();
         let nodes = self.nodes.take_changes();

@@ -27,13 +27,13 @@ pub struct Job {
     pub submitted_ms: u64,
     /// The time at which the first attempt was placed.
     pub first_started_ms: Option<u64>,
-    /// The latest epoch issued; 0 before the first attempt.
+    /// The latest attempt's number, which only grows; 0 before the first attempt.
     pub epoch: Epoch,
     /// The current attempt.
     pub attempt: Option<Box<Attempt>>,
     /// The latest [`MAX_PAST_ATTEMPTS`] ended attempts, oldest first.
     pub past: Vec<PastAttempt>,
-    /// Restarts charged to the budget.
+    /// Restarts that count against the spec's `max_restarts`.
     pub restarts: u32,
     /// Attempts that ended through a node's fault (lost, or unable to start it); not charged, but bounded.
     pub node_faults: u32,
@@ -48,11 +48,11 @@ pub struct Job {
     pub not_before_ms: u64,
     /// The lost nodes that the current attempt waits for.
     pub fencing: Option<FencingWait>,
-    /// Registered checkpoints, newest first; at most `spec.checkpoint.keep` (and 16).
+    /// Registered checkpoints, newest first; at most `spec.checkpoint.keep`, and never more than 16.
     pub checkpoints: Vec<CheckpointRecord>,
     /// The latest reported progress.
     pub progress: Option<Box<JobProgress>>,
-    /// GPU-milliseconds attained by ended attempts (thousandths of GPUs times milliseconds / 1000).
+    /// The GPU time of ended attempts, in whole GPUs times milliseconds.
     pub attained_gpu_ms: u64,
     /// The status of the elements, if the job is an array.
     #[serde(default)]
@@ -102,7 +102,7 @@ pub struct Job {
     /// The GPUs borrowed beyond the job's minimum size.
     #[serde(default, rename = "loan")]
     pub borrowed: Option<Box<BorrowedGpus>>,
-    /// Planned changes in a row that have ended in a restart.
+    /// Consecutive attempts to resize in place that have ended in a restart.
     #[serde(default)]
     pub failed_regroups: u32,
     /// The job's script, steps and signals.
@@ -270,6 +270,7 @@ impl Job {
 
     /// Returns how long after their start the tasks get the signal that precedes the time limit, if there is one.
     pub fn signal_after_ms(&self) -> Option<u64> {
+        // Without a time limit, the signal is never due.
         let limit_ms = match self.spec.time_limit_ms {
             0 => u64::MAX,
             limit_ms => limit_ms.saturating_add(self.uncounted_ms),
@@ -321,7 +322,8 @@ impl Job {
             .any(|group| group.needs.outside_queue)
     }
 
-    /// An orphan counts as running until it ends, since its attempt is not in this record. See [`crate::State::job_state`].
+    /// Returns the state that follows from this record alone. An attempt that a restored backup lacks is recorded
+    /// elsewhere, so it counts as running even while it stops. See [`crate::State::job_state`].
     pub fn state(&self) -> JobState {
         match &self.array {
             Some(array) if array.stops => return JobState::Stopping,

@@ -32,8 +32,8 @@ pub enum JobKind {
 }
 
 impl JobKind {
-    /// The kind of a submission, so never `Replica`. Expects a validated spec, which has only one kind. Earlier code
-    /// must test `pods` itself.
+    /// The kind of a submission, so never `Replica`. The spec must be validated: until then it may set `pods` together
+    /// with another kind, which would hide it here.
     #[inline]
     pub fn from_spec(spec: &JobSpec) -> Self {
         if spec.service.is_some() {
@@ -184,6 +184,7 @@ impl State {
     pub fn with_children(&self, job: &Job) -> Vec<JobId> {
         let with_elements = self.jobs.range(job.id..=job.last_element());
         let mut ids: Vec<JobId> = with_elements.map(|(id, _)| *id).collect();
+        // At older cluster versions, operations on a service did not extend to its replicas.
         if let Some(service) = &job.service
             && self.has_guarantees()
         {
@@ -199,6 +200,7 @@ impl State {
         spec: &JobSpec,
         now_ms: u64,
     ) -> bool {
+        // Replicas have no time limit, but are moved away before the reservation begins.
         let can_leave_in_time = match JobKind::from_spec(spec) {
             Service | Replica => {
                 self.has_guarantees()

@@ -21,7 +21,9 @@ pub struct LearnedState {
     /// Each value with the sequence number of its last write.
     #[serde(with = "persistent::map", rename = "all")]
     entries: OrdMap<Arc<str>, Arc<(u64, Vec<u8>)>>,
+    /// The sequence number of the latest write.
     written: u64,
+    /// The sum of `entry_size` over all entries.
     bytes: u64,
 }
 
@@ -101,11 +103,13 @@ mod tests {
     #[test]
     fn least_recently_written_entries_are_evicted() {
         let mut learned = LearnedState::default();
+        // 60 MB in all, which is several times `MAX_BYTES`.
         for number in 0..1_000 {
             learned.write(&format!("large/{number}"), &[7; 60_000]);
             learned.write("small/often", &[1]);
             assert!(learned.is_valid());
         }
+        // With its key, this entry is too large to be stored.
         learned.write("huge/one", &vec![0; MAX_LEARNED_ENTRY_BYTES]);
         let small = Vec::from_iter(learned.entries_for("small"));
         assert_eq!(small, [("often", &[1][..])]);

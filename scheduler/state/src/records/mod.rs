@@ -5,6 +5,7 @@
 //!
 //! [`check`](crate::check) verifies the invariants. Finished jobs leave the state for the history.
 
+mod array;
 mod backfill;
 mod batch;
 mod certificates;
@@ -16,6 +17,7 @@ pub(crate) mod eligibility;
 mod event;
 mod indexes;
 mod job;
+mod job_indexes;
 mod kind;
 mod learned_state;
 mod node;
@@ -59,15 +61,14 @@ use crate::operations::PendingOperations;
 use crate::reboot::NodeReboot;
 use crate::script_payload::ScriptChunks;
 use crate::teams::TeamAccounting;
+pub use array::{ArrayStatus, element_spec};
 pub use backfill::{BackfillPhase, BackfillWindow};
 pub use batch::{BatchStatus, MAX_STEPS, SIGNAL_TTL_MS};
 pub use certificates::{CertificateRecord, CertificateRegistry, Revocation, Revocations, TokenUse};
 pub use checkpointing::{CHECKPOINT_FRESH_MS, CheckpointStatus};
 pub use copies::CheckpointCopies;
 pub use delay::JobDelay;
-pub use eligibility::{
-    ArrayStatus, HoldCause, JobHold, MAX_UNSUCCESSFUL, UnsuccessfulRange, element_spec,
-};
+pub use eligibility::{HoldCause, JobHold, MAX_UNSUCCESSFUL, UnsuccessfulRange};
 pub use event::{JobEvent, NodeEvent};
 pub use indexes::{EntryChanges, NodeTotals, StateIndexes};
 pub use job::{
@@ -94,8 +95,8 @@ pub use table::{CountingIter, RecordChange, Summarise, TrackedMap, visit_count};
 pub(crate) use time_shift::TimeShift;
 pub(crate) use usage::ResourceClaim;
 
-/// The cluster version from which on GPU time is accounted for.
-const LEDGER_VERSION: u32 = 3;
+/// The first cluster version that accounts for GPU time.
+const LEDGER_SINCE: u32 = 3;
 /// The number of recent events kept in the state.
 pub const MAX_EVENTS: usize = 10_000;
 /// The maximum length of [`State::ended_usage`].
@@ -125,8 +126,8 @@ pub struct State {
     /// The masters and their addresses.
     #[serde(with = "persistent::map")]
     pub masters: OrdMap<MasterId, MasterInfo>,
-    /// State time. Only [`Command::SetTime`](crate::Command::SetTime) can move it back, and that shifts all timers with
-    /// it.
+    /// State time: the cluster's clock, which advances with the leader's timestamps on log entries. Only
+    /// [`Command::SetTime`](crate::Command::SetTime) can move it back, and that shifts all timers with it.
     pub time_ms: u64,
     /// Id of the next job.
     pub next_job: u64,
@@ -147,7 +148,7 @@ pub struct State {
     pub keys_from_ms: u64,
     /// Finished jobs so far; the newest one's sequence number in the history.
     pub finished: u64,
-    /// Finished jobs by outcome class: completed, failed, cancelled, timed out.
+    /// Finished jobs, indexed by [`outcome_class`].
     pub finished_by_class: [u64; 4],
     /// Newest events, oldest first.
     #[serde(with = "persistent::vector")]
@@ -227,7 +228,7 @@ pub struct State {
     /// Node reservations by name; some may have expired.
     #[serde(default, with = "persistent::map", rename = "windows")]
     pub node_reservations: OrdMap<String, Arc<NodeReservation>>,
-    /// The decayed usage of ended attempts by queue and user, for queues with fair share.
+    /// The decayed usage of ended attempts by queue and user, for fair share. Only the usage fields of `Queue` are set.
     #[serde(default, with = "persistent::map", rename = "shares")]
     pub user_usage: OrdMap<(Arc<str>, String), Queue>,
     /// Orphans and skipped job ids, if the cluster was restored from a backup.
@@ -239,7 +240,7 @@ pub struct State {
     /// Reboots that are requested or in progress.
     #[serde(default, with = "persistent::map")]
     pub reboots: OrdMap<NodeId, NodeReboot>,
-    /// Names of removed nodes, which earlier attempts refer to. Their ids are not given again.
+    /// Names of removed nodes, which earlier attempts refer to. Their ids are never reused.
     #[serde(default, with = "persistent::map")]
     pub removed_nodes: OrdMap<NodeId, Arc<str>>,
     /// Teams and QOS.
@@ -260,7 +261,7 @@ pub struct State {
     /// Jobs that wait for resources, in queue order.
     #[serde(skip)]
     pub pending: OrdSet<PendingKey>,
-    /// Pending jobs that are past their FIFO start.
+    /// Pending jobs that would be running by now if later submissions had not gone first.
     #[serde(skip)]
     pub overtaken: OrdSet<PendingKey>,
     /// Pending jobs, grouped by user and request.
@@ -293,7 +294,7 @@ pub struct State {
     /// The unfinished versions of each service.
     #[serde(skip)]
     pub services: OrdMap<ServiceName, OrdSet<JobId>>,
-    /// Jobs with an attempt that regroups, or that may borrow GPUs.
+    /// Jobs with an attempt that resizes in place, or that may borrow GPUs.
     #[serde(skip)]
     pub resizable: OrdSet<JobId>,
     /// The jobs of pods, by UID.
@@ -310,13 +311,32 @@ pub struct State {
     pub alarm: Option<String>,
 }
 
-/// Index into [`State::finished_by_class`].
+/// Returns the index of an outcome's counter in [`State::finished_by_class`] and [`ArrayStatus::ended`].
 pub fn outcome_class(outcome: FinalOutcome) -> usize {
     match outcome {
         FinalOutcome::Completed => 0,
         FinalOutcome::Failed { .. } | FinalOutcome::NodeLost | FinalOutcome::Rejected => 1,
         FinalOutcome::Cancelled => 2,
         FinalOutcome::TimedOut => 3,
+    }
+}
+
+/// Names the counters of an array that is indexed by [`outcome_class`]. Snapshots store the bare array.
+pub(crate) struct OutcomeCounts<T> {
+    pub(crate) completed: T,
+    pub(crate) failed: T,
+    pub(crate) cancelled: T,
+    pub(crate) timed_out: T,
+}
+
+impl<T> OutcomeCounts<T> {
+    pub(crate) fn from_classes([completed, failed, cancelled, timed_out]: [T; 4]) -> Self {
+        Self {
+            completed,
+            failed,
+            cancelled,
+            timed_out,
+        }
     }
 }
 
@@ -380,6 +400,7 @@ impl State {
             let index = usize::try_from(rank.0).ok()?;
             attempt?.tasks.get(index)
         });
+        // The node also lists the ranks of speculative copies, whose originals are elsewhere.
         tasks.filter(move |task| {
             let has_ended = matches!(task.phase, TaskPhase::Ended { .. });
             task.placement.node == node && !has_ended
@@ -398,10 +419,10 @@ impl State {
 
     /// True once every master keeps a ledger.
     pub(crate) fn keeps_ledger(&self) -> bool {
-        self.cluster_version >= LEDGER_VERSION
+        self.cluster_version >= LEDGER_SINCE
     }
 
-    /// The name of a node, also of a removed one.
+    /// The name of a node, even if it has been removed.
     pub fn name_of_node(&self, node: NodeId) -> Option<&str> {
         let current = self.nodes.get(&node).map(|current| current.name());
         current.or_else(|| self.removed_nodes.get(&node).map(AsRef::as_ref))

@@ -47,11 +47,11 @@ pub struct Node {
     pub id: NodeId,
     /// The node's schedulable resources and labels.
     pub spec: Arc<NodeSpec>,
-    /// The newest registration's incarnation.
+    /// The incarnation that the node last registered with. A new one means that its earlier tasks are gone.
     pub incarnation: u64,
     /// True from when the node is marked lost until it registers again.
     pub lost: bool,
-    /// True once a lost node has been fenced.
+    /// True once a lost node's tasks are known to have stopped.
     pub fenced: bool,
     /// `Some` while the node is drained.
     pub drain: Option<NodeDrain>,
@@ -131,7 +131,7 @@ impl State {
 
     /// Gives all nodes extra time to reconnect after a restore from a backup.
     pub(super) fn start_restore_grace(&mut self) {
-        // State time, which the first leader moves to the present.
+        // This is still the backup's time. The first leader shifts it to the present, along with `since_ms`.
         let now_ms = self.time_ms;
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
@@ -231,6 +231,7 @@ impl Node {
         };
         let millicpu = kubelet.millicpu.saturating_add(kubelet.foreign.millicpu);
         let mem_bytes = kubelet.mem_bytes.saturating_add(kubelet.foreign.mem_bytes);
+        // The result is capped by what the agent registered, and is never less than what is schedulable now.
         (
             millicpu.min(registered.millicpu).max(spec.millicpu),
             mem_bytes.min(registered.mem_bytes).max(spec.mem_bytes),

@@ -33,19 +33,19 @@ impl NotificationOutbox {
 }
 
 impl State {
-    /// Returns the settings by which a job's owner is notified of an occasion, if they are. Array elements and replicas
-    /// notify only of idle GPUs, since their parent reports for them.
+    /// Returns the settings for notifying a job's owner; `None` if they have not subscribed to this trigger. Array
+    /// elements and replicas notify only of idle GPUs, since their parent reports everything else.
     pub fn notify_settings<'s>(
         &'s self,
         job: &'s Job,
-        occasion: NotifyTrigger,
+        trigger: NotifyTrigger,
     ) -> Option<&'s Arc<NotifySettings>> {
         let settings = match &job.spec.notify {
             Some(settings) => settings,
             None => self.outbox.settings_of(&job.spec.user)?,
         };
-        let applies = job.parent().is_none() || occasion == NotifyTrigger::Idle;
-        let is_subscribed = settings.on.contains(&occasion);
+        let applies = job.parent().is_none() || trigger == NotifyTrigger::Idle;
+        let is_subscribed = settings.on.contains(&trigger);
         (applies && is_subscribed).then_some(settings)
     }
 

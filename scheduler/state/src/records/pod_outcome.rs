@@ -1,4 +1,5 @@
-//! The outcome of a job of pods. Unless every pod has exited 0, it completes only if the pods' owner has succeeded.
+//! The outcome of a job of pods. Unless every pod has exited 0, it completes only if the pods' owner, the Kubernetes
+//! workload that created them, has succeeded.
 
 use berth_types::pods::OwnerResult;
 use berth_types::{AttemptEnd, AttemptPhase, Rank, TaskPhase};
@@ -27,6 +28,7 @@ impl Job {
             && !self.successes().all(|is_success| is_success)
     }
 
+    /// The first failure of a pod. A deletion is recorded as `Cancelled`, and does not count.
     fn pod_failure(&self) -> Option<AttemptEnd> {
         self.failure().filter(|end| *end != AttemptEnd::Cancelled)
     }
@@ -45,6 +47,7 @@ impl Job {
         Some(match (result, self.pod_failure()) {
             (OwnerResult::Succeeded, _) => AttemptEnd::Completed,
             (_, Some(failure)) => failure,
+            // No pod has failed, so the rank and the code are placeholders.
             (OwnerResult::Failed, None) => AttemptEnd::Failed {
                 rank: Rank(0),
                 code: 1,

@@ -1,11 +1,11 @@
-//! The ports that tasks request. They are leased together with the gang's port, and for as long.
+//! The ports that tasks request. Like the gang's rendezvous port, they are leased for the whole attempt.
 
 use berth_types::{Attempt, JobSpec, NodeId};
 
 use super::Node;
 use crate::command::RELEASE_0_5;
 
-/// The ports of each task, by rank.
+/// Splits an attempt's flat list of ports into the node and ports of each task, by rank.
 pub fn ports_of<'a>(
     spec: &'a JobSpec,
     attempt: &'a Attempt,
@@ -73,6 +73,7 @@ mod tests {
         let expected = (65_000..=u16::MAX).chain(1_024..65_000);
         assert!(node.free_ports_from(65_000, RELEASE_0_5).eq(expected));
 
+        // Older cluster versions keep the overflow.
         let old_ports = node.free_ports_from(65_000, RELEASE_0_5 - 1);
         assert_eq!(old_ports.filter(|port| *port == 1_024).count(), 2);
     }

@@ -1,4 +1,4 @@
-//! Configured queues: their quotas, current allocation and past usage.
+//! Configured queues: their quotas, their allocated and borrowed GPUs, and the past usage of queues and their users.
 //!
 //! A job belongs to the queue that it names if that is configured, and otherwise to `default`. As soon as any queue is
 //! configured, `default` has a record too; before that there are no records, and nothing is counted.
@@ -9,21 +9,22 @@
 use std::sync::Arc;
 
 use berth_types::{
-    DEFAULT_QUEUE, JobId, JobSpec, QueueLimits, QueueQuota, TaskPhase, TaskPlacement,
+    DEFAULT_QUEUE, JobId, JobSpec, MILLI, QueueLimits, QueueQuota, TaskPhase, TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
 
 const HOUR_MS: u64 = 3_600_000;
+const HALF_LIFE_HOURS: u64 = 7 * 24;
 /// Past usage decays whenever the time passes a multiple of this.
 pub const USAGE_DECAY_STEP_MS: u64 = HOUR_MS;
 /// The maximum number of pairs of queue and user with recorded usage. The longest idle pair is dropped.
 const MAX_USAGE_RECORDS: usize = 20_000;
-/// The fraction of usage that remains after an hour, in units of 2^-32: the 168th root of one half.
+/// The fraction of usage that remains after an hour, in units of 2^-32: 0.5^(1 / `HALF_LIFE_HOURS`).
 const DECAY_PER_HOUR: u64 = 4_277_283_299;
 /// After this many hours less than a thousandth remains.
-const DECAY_HORIZON_HOURS: u64 = 10 * 168;
+const DECAY_HORIZON_HOURS: u64 = 10 * HALF_LIFE_HOURS;
 /// The effective length of the decaying window: one hour, plus the decayed weight of all earlier hours.
 pub const USAGE_WINDOW_MS: u64 = HOUR_MS * (1 << 32) / ((1 << 32) - DECAY_PER_HOUR);
 
@@ -100,6 +101,7 @@ impl Queue {
 /// Advances `usage` from `at_ms` to `now_ms`, with `milligpu` allocated meanwhile.
 pub(crate) fn decayed_usage(mut usage: u64, milligpu: u64, mut at_ms: u64, now_ms: u64) -> u64 {
     let hours = (now_ms / HOUR_MS).saturating_sub(at_ms / HOUR_MS);
+    // Skipping what has all but decayed bounds the loop below.
     if hours > DECAY_HORIZON_HOURS {
         usage = 0;
         at_ms = (now_ms / HOUR_MS - DECAY_HORIZON_HOURS) * HOUR_MS;
@@ -166,6 +168,7 @@ impl State {
             .queues
             .get(queue)
             .and_then(|queue| queue.limits.as_ref());
+        // Fair share was opt-in before the scheduling guarantees, and is opt-out since.
         if self.has_guarantees() {
             limits.is_none_or(|limits| !limits.fair_share_off)
         } else {
@@ -197,7 +200,9 @@ impl State {
         }
         let record = records.entry(key).or_insert_with(|| Queue::new(now_ms));
         record.settle(now_ms);
-        record.usage = record.usage.saturating_add(gpu_ms.saturating_mul(1_000));
+        record.usage = record
+            .usage
+            .saturating_add(gpu_ms.saturating_mul(u64::from(MILLI)));
     }
 
     /// Returns each user of a fair-share queue with their average allocation, in thousandths of GPUs.
@@ -325,6 +330,7 @@ mod tests {
         queue.used_milligpu = 64_000;
         queue.settle(8 * WEEK_MS);
         let before = queue.average_milligpu(8 * WEEK_MS);
+        // After eight half-lives, the average is within 1% of the allocation.
         assert!((63_400..=64_000).contains(&before), "{before}");
         queue.used_milligpu = 0;
         let after = queue.average_milligpu(9 * WEEK_MS);

@@ -1,4 +1,6 @@
 //! Groups pending jobs by their requests, so that a planner can skip a whole group that does not fit.
+//!
+//! The groups also help to find jobs with equal specs, which then share one copy in memory.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -55,7 +57,7 @@ impl RequestKey {
         has_layout(&self.spec)
     }
 
-    /// Returns the spec of some job that has been in the group. Masters may differ in which.
+    /// Returns the spec of some job that has been in the group. Which one may differ between masters.
     pub fn spec(&self) -> &Arc<JobSpec> {
         &self.spec
     }
@@ -79,6 +81,7 @@ fn limits_key(spec: &JobSpec) -> impl Ord {
     (authorization.unwrap_or_default(), spec.qos(), queues)
 }
 
+/// True if the job has a Slurm layout, and the original request from which to size it again.
 fn has_layout(spec: &JobSpec) -> bool {
     spec.requested.is_some() && spec.groups.iter().any(|group| group.layout.is_some())
 }
@@ -237,8 +240,8 @@ impl State {
         }
     }
 
-    /// Lets a new job share an equal spec, or else the equal parts of the newest job's. Loops and sweeps submit much
-    /// the same many times, and the spec is most of a job's memory.
+    /// Lets a new job share an equal spec, or else the equal parts of the newest job's spec. Loops and sweeps submit
+    /// many similar jobs, and the spec is most of a job's memory.
     pub(crate) fn share_spec(&self, job: &mut Job) {
         if let Some(equal) = self.equal_spec(job) {
             job.spec = equal;
@@ -280,12 +283,13 @@ impl State {
 
 /// Replaces the parts of `spec` that equal those of `other` with pointers to them.
 fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
+    // The parts are `Arc`s, so cloning an equal one shares it.
     fn share<T: Clone + PartialEq>(part: &mut T, other: &T) {
         if part == other {
             part.clone_from(other);
         }
     }
-    // A bare spec is not worth a copy.
+    // `make_mut` may copy the spec, which is not worthwhile if it has little to share.
     if spec.origin.is_none() && spec.requested.is_none() && spec.launcher.is_none() {
         return;
     }

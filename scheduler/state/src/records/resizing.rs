@@ -1,4 +1,7 @@
 //! Decides which jobs can be resized while they run, and how many GPUs they have borrowed.
+//!
+//! A job **borrows** the GPUs of its workers beyond its minimum size. It **regroups** if it changes its workers without
+//! a restart, and each set of workers that trains together is a **generation**.
 
 use berth_types::generation::MAX_FORMER_TASKS;
 use berth_types::{AttemptPhase, Generation, GroupSpec, TaskPhase, TaskRecord};
@@ -9,7 +12,7 @@ use super::{Job, JobKind, allocated_milligpu};
 const MAX_FAILED_REGROUPS: u32 = 2;
 
 impl Job {
-    /// Returns the job's group, if the job consists of one plain gang.
+    /// Returns the job's only group, if that is a gang and the job is neither a service nor a Slurm-style allocation.
     pub fn sole_gang(&self) -> Option<&GroupSpec> {
         let is_plain = match self.kind() {
             JobKind::Command | JobKind::CommandArray | JobKind::Pods => !self.spec.tasks.allocation,
@@ -89,6 +92,7 @@ impl Job {
         let (Some(attempt), Some(generation)) = (&self.attempt, self.generation()) else {
             return false;
         };
+        // Former workers keep their task records, so their number is bounded.
         let can_grow =
             !generation.is_full && attempt.tasks.len() - attempt.size() < MAX_FORMER_TASKS;
         attempt.phase == AttemptPhase::Running
@@ -106,6 +110,7 @@ impl Job {
         self.task_counts.live() as usize > attempt.workers().filter(is_live).count()
     }
 
+    /// True if the job's spec allows this number of workers.
     pub fn can_train_with(&self, workers: usize) -> bool {
         let workers = u32::try_from(workers).unwrap_or(u32::MAX);
         let is_allowed_size = |group: &GroupSpec| group.round_down(workers) == workers;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::custom_resources::NO_COUNTS;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
@@ -92,6 +93,7 @@ impl Job {
     pub(crate) fn skip_step_numbers(&mut self) {
         let batch = self.batch.get_or_insert_default();
         let bumped = batch.next_step.saturating_add(STEP_BUMP);
+        // `SCRIPT_STEP` is reserved for the batch script.
         batch.next_step = bumped.min(SCRIPT_STEP - 1);
     }
 
@@ -115,7 +117,7 @@ impl State {
     /// Turns a backup's state into the initial state of a new cluster, skipping `bump` job ids. Every master gets the
     /// same result.
     pub fn restore(&mut self, bump: u64) {
-        // All masters of the new cluster are made by this binary.
+        // Every master of the new cluster starts with this binary, so all support its version.
         let commands = vec![Command::SetClusterVersion {
             version: CLUSTER_VERSION,
         }];
@@ -192,7 +194,9 @@ impl State {
                 let started_since_restore = job.epoch.0 > self.epoch_floor;
                 predates_restore && has_tasks && !started_since_restore && epoch > job.epoch
             }
+            // The job has finished, unless it is an array element that had not been created at the time of the backup.
             None if self.was_issued(id) => predates_restore && self.is_uncreated_element(id),
+            // An unknown id is plausible only within the range that a restore could skip.
             None => id.0 < self.next_job.saturating_add(MAX_ID_BUMP),
         }
     }
@@ -203,7 +207,8 @@ impl State {
         (task.node() == node && self.job(key.job)?.epoch == key.epoch).then_some(task)
     }
 
-    /// A job's orphan as callers see it. A rank that no agent has reported counts as lost, on node 0.
+    /// Presents a job's orphan as an attempt. A rank that no agent has reported is shown as ended, on the unused node
+    /// id 0.
     pub fn orphan_attempt(&self, job: &Job) -> Option<Attempt> {
         let orphan = self.restored.orphans.get(&job.id)?;
         let record = |rank: Rank| match orphan.tasks.get(&rank) {
@@ -217,7 +222,7 @@ impl State {
                     slice_milligpu: 0,
                 },
                 phase: TaskPhase::Ended {
-                    code: -1,
+                    code: EXIT_UNKNOWN,
                     at_ms: orphan.started_ms,
                 },
             },

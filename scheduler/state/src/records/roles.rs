@@ -1,4 +1,6 @@
 //! Start order and completion of a job's roles: which tasks wait, which are awaited, and which end the job.
+//!
+//! A role is a group of workers that may have a readiness check and its own launcher, and may start after other groups.
 
 use berth_types::{GroupSpec, Rank, TaskPhase, TaskRecord};
 
@@ -19,7 +21,8 @@ impl Job {
         Some((task, group))
     }
 
-    /// The head that a task serves under its role's launcher. Such a task never ends by itself.
+    /// Returns the first task of this task's group, if the launcher makes that the head and this task only serves it.
+    /// Such a task never ends by itself.
     pub(crate) fn head_of(&self, rank: Rank) -> Option<&TaskRecord> {
         let (task, group) = self.task_and_group(rank)?;
         if !group.has_head() {
@@ -39,6 +42,7 @@ impl Job {
 
     /// True once a task has passed its check in this attempt.
     pub fn was_ready(&self, rank: Rank) -> bool {
+        // An entry holds the reason for not being ready, so `None` means ready.
         self.readiness.get(&rank) == Some(&None)
     }
 
@@ -57,7 +61,7 @@ impl Job {
         })
     }
 
-    /// The tasks whose start timeout runs or has yet to, with their groups.
+    /// The unready tasks that are subject to a start timeout, with their groups.
     pub fn starting_roles(&self) -> impl Iterator<Item = (&TaskRecord, &GroupSpec)> {
         let groups = (0u16..).zip(&self.spec.groups);
         let timed =
@@ -102,7 +106,7 @@ impl Job {
         })
     }
 
-    /// True if the end of a group is part of the job's end.
+    /// True if the job must wait for this group to end before it can complete.
     fn ends_with_group(&self, group: &GroupSpec) -> bool {
         match &self.spec.ends_with {
             Some(name) => *name == group.name,

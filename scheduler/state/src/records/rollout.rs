@@ -5,7 +5,8 @@ use std::sync::Arc;
 use berth_types::{PolicyArtifact, PolicyStage, PolicyTrial, SHIPPED_ARTIFACT};
 use serde::{Deserialize, Serialize};
 
-/// The learned policy's mode and artifact. Every master has the artifacts, so a new leader decides with the same one.
+/// The learned policy's mode and artifacts (its model files). Every master has them, so a new leader uses the same
+/// model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Rollout")]
 pub struct PolicyRollout {

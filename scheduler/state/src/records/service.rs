@@ -32,7 +32,7 @@ pub struct ServiceStatus {
     pub start_ms: Option<u64>,
     /// The models that the replicas list.
     pub models: Vec<String>,
-    /// The outcome and reason with which the service ends once its replicas have.
+    /// Set while the service is ending: the outcome and reason that it gets once its last replica has ended.
     pub end: Option<(FinalOutcome, String)>,
     /// True while the version may not take over, because its first replica has yet to answer real requests.
     #[serde(default)]
@@ -83,6 +83,7 @@ pub(crate) fn replica_spec(service: &JobSpec) -> Arc<JobSpec> {
     spec.time_limit_ms = 0;
     spec.expected_ms = 0;
     spec.restart.after_time_limit = None;
+    // Replicas share GPUs only if the service opts in, whatever the queue's default.
     spec.share_gpus = Some(spec.share_gpus == Some(true));
     if let Some(first) = spec.groups.first_mut() {
         first.resources.ports = first.resources.ports.max(1);
@@ -190,6 +191,7 @@ impl State {
             return Some("its node is out of contact".to_owned());
         }
         replica.attempt.as_ref()?.tasks.iter().find_map(|task| {
+            // A problem with any one task's node affects the whole replica.
             let node = self.nodes.get(&task.placement.node)?;
             match node.drain {
                 Some(_) => Some(format!("node {} drains", node.name())),
@@ -210,6 +212,7 @@ impl State {
             }
         }
         let machine = &health.machine;
+        // A quarantine with an end time only keeps new work away.
         let is_out_indefinitely = !machine.stage.is_usable() && machine.until_ms == u64::MAX;
         is_out_indefinitely.then(|| format!("node {name} is {}", machine.reason()))
     }

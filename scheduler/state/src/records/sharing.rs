@@ -22,7 +22,7 @@ impl State {
             None => queue_mode,
         };
         let is_enabled = allowed != GpuSharing::Off && self.cluster_version >= USAGE_SINCE;
-        if is_enabled && has_whole_gpus(spec) && !has_failed_sharing(job) {
+        if is_enabled && has_shareable_shape(spec) && !has_failed_sharing(job) {
             allowed
         } else {
             GpuSharing::Off
@@ -70,14 +70,15 @@ impl State {
     }
 }
 
+/// True if an earlier attempt failed while it shared its GPUs.
 fn has_failed_sharing(job: &Job) -> bool {
     use AttemptEnd::{Failed, NotStarted};
     let mut shared = job.past.iter().filter(|past| past.shared_with.is_some());
     shared.any(|past| matches!(past.end, Failed { .. } | NotStarted { .. }))
 }
 
-/// True for one gang of a fixed size, with equal workers.
-fn has_whole_gpus(spec: &JobSpec) -> bool {
+/// True for a single worker or one gang of a fixed size, where all workers have the same number of whole GPUs.
+fn has_shareable_shape(spec: &JobSpec) -> bool {
     let [group] = spec.groups.as_slice() else {
         return false;
     };

@@ -21,14 +21,15 @@ impl SubmissionMarks {
             self.0.push((now_ms, job));
         }
         // The newest expired mark stays first in the list, where `is_expired` reads it.
-        while self.0.get(1).is_some_and(|mark| is_expired(mark, now_ms)) {
+        while self.0.get(1).is_some_and(|mark| is_too_old(mark, now_ms)) {
             self.0.remove(0);
         }
     }
 
     /// True if this job was accepted longer ago than keys are remembered.
     pub(crate) fn is_expired(&self, now_ms: u64, job: JobId) -> bool {
-        let mark = self.0.first().filter(|mark| is_expired(mark, now_ms));
+        // Job ids grow with time, so a job with a lower id than an expired mark is older still.
+        let mark = self.0.first().filter(|mark| is_too_old(mark, now_ms));
         mark.is_some_and(|(_, newest)| job < *newest)
     }
 
@@ -37,6 +38,6 @@ impl SubmissionMarks {
     }
 }
 
-fn is_expired((at_ms, _): &(u64, JobId), now_ms: u64) -> bool {
+fn is_too_old((at_ms, _): &(u64, JobId), now_ms: u64) -> bool {
     at_ms.saturating_add(KEY_WINDOW_MS) <= now_ms
 }

@@ -88,7 +88,7 @@ fn may_notify_of_wait(job: &Job) -> bool {
     is_requested && job.first_started_ms.is_none() && !job.wait_sent
 }
 
-/// A job before or after an entry.
+/// The indexed fields of a job, before or after a log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSummary {
     pub spec: Arc<JobSpec>,
@@ -132,7 +132,7 @@ impl Summarise for Job {
     }
 }
 
-/// A node before or after an entry.
+/// The indexed fields of a node, before or after a log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeSummary {
     pub spec: Arc<NodeSpec>,
@@ -154,6 +154,7 @@ impl Summarise for Node {
         let usable = if self.lost {
             0
         } else {
+            // GPUs of other schedulers' pods are blocked for Berth, but are in service.
             self.usable_gpus() + self.foreign_gpus()
         };
         NodeSummary {

@@ -137,6 +137,7 @@ impl<K: Ord + Copy, V: Summarise> TrackedMap<K, V> {
         })
     }
 
+    /// Starts collecting changes.
     pub(super) fn track(&mut self) {
         self.changes = Some(Vec::new());
     }
@@ -251,7 +252,7 @@ impl<'de, K: Ord + Copy + Deserialize<'de>, V: Summarise + Deserialize<'de>> Des
     }
 }
 
-/// An iterator over a [`TrackedMap`] whose steps count as [`visit_count`].
+/// An iterator over a [`TrackedMap`] whose steps add to [`visit_count`].
 #[derive(Clone, Debug)]
 pub struct CountingIter<I>(I);
 

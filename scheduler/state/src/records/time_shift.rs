@@ -1,9 +1,11 @@
-//! Shifts timestamps when state time is corrected.
+//! Shifts timestamps when state time, the cluster's replicated clock, is corrected.
 //!
 //! Timers shift, so that time limits, backoffs and cooldowns last as long as they would have.
 //!
 //! The history of jobs stays, so their waiting and running times include any time in which no master ran. Only
-//! timestamps that would lie in the future after a step back are shifted. Before cluster version 9, all are.
+//! timestamps that would lie in the future after a step back are shifted.
+//!
+//! Older cluster versions shifted other sets of timestamps. Their rules remain, so that old logs replay as they did.
 
 use std::sync::Arc;
 
@@ -18,6 +20,7 @@ use crate::command::RELEASE_0_5;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimeShift {
     by_ms: i64,
+    /// The time after the correction.
     now_ms: u64,
 }
 
@@ -58,7 +61,7 @@ fn phase_timestamp(phase: &mut TaskPhase) -> Option<&mut u64> {
     }
 }
 
-fn job_timestamps(job: &mut Job) -> Vec<&mut u64> {
+fn history_timestamps(job: &mut Job) -> Vec<&mut u64> {
     let mut times = vec![&mut job.submitted_ms, &mut job.unblocked_ms];
     if let Some(started_ms) = &mut job.first_started_ms {
         times.push(started_ms);
@@ -86,7 +89,7 @@ fn shift_job_timers(job: &mut Job, shift: TimeShift) {
     let before_ms = shift.now_ms.saturating_sub_signed(shift.by_ms);
     let counted_ms = age_ms(job, before_ms).saturating_sub(job.uncounted_ms);
 
-    let (future, past): (Vec<_>, Vec<_>) = job_timestamps(job)
+    let (future, past): (Vec<_>, Vec<_>) = history_timestamps(job)
         .into_iter()
         .partition(|ms| shift.by_ms < 0 && **ms > shift.now_ms);
     // Shifted timestamps must not precede those that stay.
@@ -96,7 +99,7 @@ fn shift_job_timers(job: &mut Job, shift: TimeShift) {
         *ms = (*ms).max(latest_ms);
     }
 
-    // A gap may just mean that clocks were set, so it brings no time limit nearer.
+    // The jump may be a mere clock correction, so it does not count against the time limit.
     if job.attempt.is_some() {
         job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
     }
@@ -128,6 +131,7 @@ impl State {
     /// the clocks said.
     pub(crate) fn set_time(&mut self, now_ms: u64) {
         let shift = TimeShift::new(self.time_ms, now_ms);
+        // Teams' usage is settled by the old clock, so that they are not charged for the jump.
         self.update_charges();
         self.teams.discharge_all(self.time_ms);
         self.time_ms = now_ms;
@@ -142,7 +146,7 @@ impl State {
                 }
             })
         } else {
-            self.shift_job_history(shift)
+            self.shift_jobs_legacy(shift)
         }
         self.shift_timers(shift);
         self.shift_nodes(shift);
@@ -152,6 +156,7 @@ impl State {
                 shift.apply(&mut record.usage_until_ms)
             });
         }
+        // The rollout's last change is history, whereas the start of a trial is a timer.
         if !self.has_guarantees() || self.rollout.since_ms > now_ms {
             shift.apply(&mut Arc::make_mut(&mut self.rollout).since_ms);
         }
@@ -163,7 +168,8 @@ impl State {
         self.keys_from_ms = self.keys_from_ms.min(now_ms);
     }
 
-    fn shift_job_history(&mut self, shift: TimeShift) {
+    /// Shifts the history of jobs along with their timers, as cluster versions before 9 did.
+    fn shift_jobs_legacy(&mut self, shift: TimeShift) {
         self.jobs.update_each(|job| {
             let job = Arc::make_mut(job);
             shift.apply(&mut job.submitted_ms);

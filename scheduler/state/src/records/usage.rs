@@ -102,6 +102,7 @@ impl Node {
         self.used_counted.remove(claim.counted);
     }
 
+    /// Extends the list if necessary, since a task may hold a GPU that the node's spec no longer has.
     fn gpu_mut(&mut self, index: u16) -> &mut GpuUse {
         let index = usize::from(index);
         if self.gpus.len() <= index {
@@ -160,7 +161,7 @@ impl State {
         }
     }
 
-    /// Counts one node less of this shape.
+    /// Counts one node fewer of this shape.
     pub(crate) fn remove_shape(&mut self, spec: &NodeSpec) {
         let shape = NodeShape::from_spec(spec);
         let Some(count) = self.shapes.get_mut(&shape) else {

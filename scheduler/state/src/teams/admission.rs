@@ -1,4 +1,5 @@
-//! Assigns a job's team and QOS, and checks that its user may use them.
+//! Assigns a job's team and QOS, and checks at submission that its user may use them and that it is within their
+//! limits.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -31,7 +32,7 @@ fn join_names<'n>(names: impl Iterator<Item = &'n str>) -> String {
     Vec::from_iter(names.take(MAX_HINT_NAMES)).join(", ")
 }
 
-/// Slurm takes names in any case, and keeps them in lower case.
+/// Converts a name to lower case, as Slurm does, unless it exists as written.
 fn normalise_case(name: &str, exists: impl Fn(&str) -> bool) -> Cow<'_, str> {
     if name.chars().any(char::is_uppercase) && !exists(name) {
         name.to_lowercase().into()
@@ -83,6 +84,7 @@ fn choose_team(state: &State, spec: &JobSpec) -> Result<TeamId, ValidationError>
     {
         return Ok(team);
     }
+    // A team may appear several times, by name and through groups. Teams open to everybody count only as a fallback.
     match (member_of.clone().next(), open_teams().next()) {
         (Some(first), _) if member_of.clone().all(|team| team == first) => Ok(first),
         (None, Some(first)) if open_teams().all(|team| team == first) => Ok(first),
@@ -136,6 +138,7 @@ impl<'a> TeamAssignment<'a> {
         assignment
     }
 
+    /// Sets the QOS fields from the member's `allowed` list, which permits any QOS if it is empty, and their `default`.
     fn choose_qos(
         &mut self,
         state: &'a State,
@@ -226,6 +229,7 @@ impl<'a> TeamAssignment<'a> {
 /// Reports a time limit that the job's QOS or team does not allow.
 pub(crate) fn time_limit_error(state: &State, spec: &JobSpec) -> Option<ValidationError> {
     let (source, max_ms) = state.max_time_limit(spec)?;
+    // A limit of 0 means unlimited.
     let is_too_long = spec.time_limit_ms == 0 || spec.time_limit_ms > max_ms;
     is_too_long.then(|| {
         let hint = format!("at most {}", exact_duration(max_ms));
@@ -304,6 +308,7 @@ impl State {
                 && job.attempt.is_none()
             {
                 capacity.adjust_charge(job, false);
+                // An array counts for the elements that are not jobs yet. The others are visited individually.
                 requested.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
             }
         }

@@ -33,6 +33,7 @@ pub struct JobCharge {
     pub running: ResourceTotals,
     #[serde(rename = "lent_milligpu")]
     borrowed_milligpu: u64,
+    /// True if the job is stopping, or is saving a checkpoint before an eviction.
     is_leaving: bool,
     /// Time before this is in [`TeamAccounting::periods`].
     pub(crate) since_ms: u64,
@@ -65,8 +66,8 @@ pub struct TeamRecord {
     spent: u64,
     /// All GPU times are as of this time.
     until_ms: u64,
-    /// GPU time in the current period of each length, for a budget that is set later. Descendants may have moved or
-    /// gone by then.
+    /// GPU time in the current period of each [`CalendarPeriod`], in case a budget is set later. It cannot be summed
+    /// from the descendants then, since they may have been moved or deleted.
     #[serde(default)]
     by_period: [u64; CalendarPeriod::ALL.len()],
 }
@@ -113,6 +114,7 @@ impl TeamRecord {
     /// Brings the GPU time of a period up to now.
     fn period_total(&self, gpu_time: u64, period: CalendarPeriod, now_ms: u64) -> u64 {
         let start_ms = period.containing(now_ms).start;
+        // The count starts again with each new period.
         let settled = if self.until_ms >= start_ms {
             gpu_time
         } else {
@@ -122,6 +124,7 @@ impl TeamRecord {
         settled.saturating_add(self.running.milligpu.saturating_mul(open_ms))
     }
 
+    /// Brings all GPU times up to now. This must precede any change of `running`.
     fn settle(&mut self, period: Option<CalendarPeriod>, now_ms: u64) {
         if now_ms == self.until_ms {
             return;
@@ -167,6 +170,7 @@ impl TeamAccounting {
         }
     }
 
+    /// Returns a team's record for modification, with its GPU times brought up to now.
     pub(crate) fn settled_record(&mut self, team: TeamId, now_ms: u64) -> &mut TeamRecord {
         let period = self
             .tree
@@ -177,6 +181,7 @@ impl TeamAccounting {
         record
     }
 
+    /// Adds a charge to the totals of its teams and scopes, or subtracts it.
     pub(crate) fn apply_charge(&mut self, charge: &JobCharge, is_added: bool, now_ms: u64) {
         for team in Arc::clone(&self.tree).charged_teams(charge.team) {
             let record = self.settled_record(team, now_ms);
@@ -202,6 +207,7 @@ impl TeamAccounting {
         }
     }
 
+    /// Removes a job's charge from the totals, and records the time that it covered in the usage history.
     fn discharge(&mut self, job: JobId, now_ms: u64) {
         if let Some(charge) = self.charges.remove(&job) {
             self.apply_charge(&charge, false, now_ms);
@@ -243,6 +249,7 @@ impl State {
         let nomination = self.nominations.get(&job.id);
         let is_placed = job.attempt.is_some() || nomination.is_some();
         let submitted = if job.kind().counts_as_submission() && self.limits_submissions(spec) {
+            // An array counts for the elements that are not jobs yet. The others have their own charges.
             job.array.as_ref().map_or(1, |array| u64::from(array.left))
         } else {
             0
@@ -259,6 +266,7 @@ impl State {
             .map(|task| &task.placement)
             .collect();
         let nominated = nomination.map_or(&[][..], |nomination| &nomination.placements);
+        // Sums the first `live_tasks` tasks and the job's nomination.
         let with_nominated = |live_tasks: usize| {
             let placements = live.iter().copied().take(live_tasks).chain(nominated);
             ResourceTotals::placed(self, spec, placements)
@@ -338,6 +346,7 @@ impl State {
         if self.teams.is_active() {
             for change in &changes.jobs {
                 let is_dirty = match self.teams.charges.get(&change.id) {
+                    // The summaries do not show a checkpoint request, so `is_leaving` is compared as well.
                     Some(charge) => {
                         change.before != change.after
                             || self

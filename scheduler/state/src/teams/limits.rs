@@ -126,6 +126,7 @@ impl State {
             .chain(teams.map(|team| (LimitScope::Team(team.id), &team.limit)))
     }
 
+    /// True if a limit on unfinished jobs applies to this job.
     pub(super) fn limits_submissions(&self, spec: &JobSpec) -> bool {
         self.teams.tree.counts_submitted && self.has_limit_of(spec, TrackedResource::Submitted)
     }
@@ -371,13 +372,14 @@ impl<'a> TeamCapacity<'a> {
         if left == 0 {
             return Some(excess(None));
         }
-        // Replicas have no time limits.
+        // A strict budget must also cover the job's whole time limit. Services are exempt, since replicas have none.
         if !budget.is_strict || !JobKind::from_spec(spec).runs_to_completion() {
             return None;
         }
         let allocated = self.allocated(&LimitScope::Team(team.id));
         let uncommitted = left.saturating_sub(allocated.committed(self.now_ms));
         let needed = u128::from(milligpu) * u128::from(spec.time_limit_ms);
+        // A job without a time limit could overspend, so it never passes.
         if spec.time_limit_ms > 0 && needed <= uncommitted {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Describes exceeded limits in words, and with Slurm's pending reason codes.
+//! Describes exceeded limits, revoked access and paused queues in words, and with Slurm's pending reason codes.
 
 use std::fmt;
 
@@ -20,17 +20,42 @@ impl fmt::Display for LimitSource<'_> {
     }
 }
 
+/// Slurm's reason codes for one kind of limit, by resource.
+#[derive(Default)]
+struct ReasonCodes {
+    gpus: &'static str,
+    cpus: &'static str,
+    memory: &'static str,
+    nodes: &'static str,
+    jobs: &'static str,
+    submitted: &'static str,
+}
+
 impl LimitSource<'_> {
-    /// Returns Slurm's reason codes, separated by spaces, for GPUs, CPUs, memory and nodes.
-    fn codes(self) -> &'static str {
+    /// Per-job limits do not count jobs, so those codes are empty.
+    fn codes(self) -> ReasonCodes {
         match self {
-            Self::Queue(_) => "PartitionConfig PartitionConfig MaxMemPerLimit PartitionNodeLimit",
-            Self::Qos(_) => {
-                "QOSMaxGRESPerJob QOSMaxCpuPerJobLimit QOSMaxMemoryPerJob QOSMaxNodePerJobLimit"
-            }
-            Self::Team(_) => {
-                "AssocMaxGRESPerJob AssocMaxCpuPerJobLimit AssocMaxMemPerJob AssocMaxNodePerJobLimit"
-            }
+            Self::Queue(_) => ReasonCodes {
+                gpus: "PartitionConfig",
+                cpus: "PartitionConfig",
+                memory: "MaxMemPerLimit",
+                nodes: "PartitionNodeLimit",
+                ..ReasonCodes::default()
+            },
+            Self::Qos(_) => ReasonCodes {
+                gpus: "QOSMaxGRESPerJob",
+                cpus: "QOSMaxCpuPerJobLimit",
+                memory: "QOSMaxMemoryPerJob",
+                nodes: "QOSMaxNodePerJobLimit",
+                ..ReasonCodes::default()
+            },
+            Self::Team(_) => ReasonCodes {
+                gpus: "AssocMaxGRESPerJob",
+                cpus: "AssocMaxCpuPerJobLimit",
+                memory: "AssocMaxMemPerJob",
+                nodes: "AssocMaxNodePerJobLimit",
+                ..ReasonCodes::default()
+            },
         }
     }
 }
@@ -48,25 +73,48 @@ impl LimitScope {
         }
     }
 
-    /// Returns Slurm's reason codes, separated by spaces, for GPUs, CPUs, memory, nodes, running jobs and unfinished
-    /// jobs.
-    fn codes(&self) -> &'static str {
+    fn codes(&self) -> ReasonCodes {
         match self {
-            Self::Team(_) => {
-                "AssocGrpGRES AssocGrpCpuLimit AssocGrpMemLimit AssocGrpNodeLimit AssocGrpJobsLimit AssocGrpSubmitJobsLimit"
-            }
-            Self::Member(..) => {
-                "AssocGrpGRES AssocGrpCpuLimit AssocGrpMemLimit AssocGrpNodeLimit AssocMaxJobsLimit AssocMaxSubmitJobLimit"
-            }
-            Self::Qos(_) => {
-                "QOSGrpGRES QOSGrpCpuLimit QOSGrpMemLimit QOSGrpNodeLimit QOSGrpJobsLimit QOSGrpSubmitJobsLimit"
-            }
-            Self::QosUser(..) => {
-                "QOSMaxGRESPerUser QOSMaxCpuPerUserLimit QOSMaxMemoryPerUser QOSMaxNodePerUserLimit QOSMaxJobsPerUserLimit QOSMaxSubmitJobPerUserLimit"
-            }
-            Self::QosTeam(..) => {
-                "MaxGRESPerAccount MaxCpuPerAccount MaxMemoryPerAccount MaxNodePerAccount MaxJobsPerAccount MaxSubmitJobsPerAccount"
-            }
+            Self::Team(_) => ReasonCodes {
+                gpus: "AssocGrpGRES",
+                cpus: "AssocGrpCpuLimit",
+                memory: "AssocGrpMemLimit",
+                nodes: "AssocGrpNodeLimit",
+                jobs: "AssocGrpJobsLimit",
+                submitted: "AssocGrpSubmitJobsLimit",
+            },
+            Self::Member(..) => ReasonCodes {
+                gpus: "AssocGrpGRES",
+                cpus: "AssocGrpCpuLimit",
+                memory: "AssocGrpMemLimit",
+                nodes: "AssocGrpNodeLimit",
+                jobs: "AssocMaxJobsLimit",
+                submitted: "AssocMaxSubmitJobLimit",
+            },
+            Self::Qos(_) => ReasonCodes {
+                gpus: "QOSGrpGRES",
+                cpus: "QOSGrpCpuLimit",
+                memory: "QOSGrpMemLimit",
+                nodes: "QOSGrpNodeLimit",
+                jobs: "QOSGrpJobsLimit",
+                submitted: "QOSGrpSubmitJobsLimit",
+            },
+            Self::QosUser(..) => ReasonCodes {
+                gpus: "QOSMaxGRESPerUser",
+                cpus: "QOSMaxCpuPerUserLimit",
+                memory: "QOSMaxMemoryPerUser",
+                nodes: "QOSMaxNodePerUserLimit",
+                jobs: "QOSMaxJobsPerUserLimit",
+                submitted: "QOSMaxSubmitJobPerUserLimit",
+            },
+            Self::QosTeam(..) => ReasonCodes {
+                gpus: "MaxGRESPerAccount",
+                cpus: "MaxCpuPerAccount",
+                memory: "MaxMemoryPerAccount",
+                nodes: "MaxNodePerAccount",
+                jobs: "MaxJobsPerAccount",
+                submitted: "MaxSubmitJobsPerAccount",
+            },
         }
     }
 }
@@ -88,15 +136,14 @@ impl LimitExcess<'_> {
                 source, resource, ..
             } => (source.codes(), resource),
         };
-        let column = match resource {
-            TrackedResource::Gpus | TrackedResource::Model(_) => 0,
-            TrackedResource::Cpus => 1,
-            TrackedResource::Memory => 2,
-            TrackedResource::Nodes => 3,
-            TrackedResource::Jobs => 4,
-            TrackedResource::Submitted => 5,
-        };
-        codes.split(' ').nth(column).unwrap_or_default()
+        match resource {
+            TrackedResource::Gpus | TrackedResource::Model(_) => codes.gpus,
+            TrackedResource::Cpus => codes.cpus,
+            TrackedResource::Memory => codes.memory,
+            TrackedResource::Nodes => codes.nodes,
+            TrackedResource::Jobs => codes.jobs,
+            TrackedResource::Submitted => codes.submitted,
+        }
     }
 
     /// Describes the limit, and names the queue, team or QOS that sets it.
@@ -199,6 +246,7 @@ impl State {
         &self,
         spec: &JobSpec,
     ) -> Option<(&'static str, String, &'static str)> {
+        // Nothing can be suspended before the first change of queues, teams or QOS.
         if self.teams.revision == 0 {
             return None;
         }

@@ -17,13 +17,14 @@ pub struct ResourceTotals {
     pub models: BTreeMap<String, u64>,
     pub millicpu: u64,
     pub mem_bytes: u64,
-    /// Workers that count as a node each, since they are not in `hosts`.
+    /// Workers that count as one node each, because the nodes that they are on are unknown or not tracked.
     pub nodes: u64,
     /// Jobs with a placement.
     pub jobs: u64,
     /// Unfinished jobs.
     pub submitted: u64,
-    /// The GPUs of jobs with a time limit, and the sum of those GPUs times their deadlines.
+    /// The GPUs of jobs with a time limit, and the sum of those GPUs times their deadlines. Neither changes as time
+    /// passes, yet `committed` can derive the remaining GPU time from them.
     timed: (u64, u128),
     /// Under a limit of nodes, the workers on each node. A node counts once, however many jobs share it.
     pub hosts: BTreeMap<NodeId, u64>,
@@ -51,6 +52,7 @@ impl ResourceTotals {
         for (group, workers) in spec.groups.iter().zip(workers.map(u64::from)) {
             let milligpu = sum.add_workers(group, workers);
             let types = &group.resources.gpu_types;
+            // Before placement, a request counts against a model only if it accepts no other.
             if !types.is_empty() {
                 sum.add_models(state, milligpu, |name| {
                     types.iter().all(|model| matches_model(name, model))
@@ -81,10 +83,10 @@ impl ResourceTotals {
             if let Some(group) = spec.groups.get(usize::from(placement.group)) {
                 let before = sum.milligpu;
                 sum.add_workers(group, 1);
-                // The spec of an orphan does not say how many GPUs each task has.
+                // The placement's GPUs replace the spec's, which are unknown for a job that a restored backup lacks.
                 sum.milligpu = before + placement.milligpu();
                 if counts_nodes {
-                    // The worker counts in `hosts` instead.
+                    // The worker is counted under its node instead.
                     sum.nodes -= 1;
                     *sum.hosts.entry(placement.node).or_default() += 1;
                 }
@@ -127,6 +129,7 @@ impl ResourceTotals {
         milligpu
     }
 
+    /// Adds GPUs to each configured model name that `matches` accepts.
     fn add_models(&mut self, state: &State, milligpu: u64, matches: impl Fn(&str) -> bool) {
         for name in &state.teams.tree.models {
             if milligpu > 0 && matches(name) {

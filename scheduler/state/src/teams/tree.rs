@@ -40,8 +40,8 @@ impl TeamNode {
     }
 }
 
-/// Teams by the name of a user or a group. Keyed by the name's hash, since a search among thousands of strings misses
-/// the cache at each one.
+/// Teams by the name of a user or a group. Keyed by the name's hash, since comparing strings costs a CPU cache miss at
+/// each step of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MembershipIndex(BTreeMap<u64, Vec<(String, TeamId)>>);
 
@@ -88,6 +88,7 @@ pub struct TeamTree {
     pub(super) counts_submitted: bool,
     /// True if some limit is on nodes.
     pub(super) counts_nodes: bool,
+    /// See [`TeamAccounting::is_active`](super::TeamAccounting::is_active).
     pub(super) is_active: bool,
 }
 
@@ -131,7 +132,7 @@ impl TeamTree {
             is_active: !config.teams.is_empty() || !config.qos.is_empty(),
             ..Self::default()
         };
-        // Children come before their parents.
+        // Children are added first, since a parent's quota depends on theirs.
         let mut teams = Vec::from_iter(&config.teams);
         teams.sort_by_cached_key(|(name, _)| Reverse(config.lineage(name).count()));
         let mut children: BTreeMap<&str, Vec<TeamId>> = BTreeMap::new();
@@ -250,6 +251,7 @@ impl TeamTree {
         }
     }
 
+    /// Notes which GPU models and optional resources a setting names, since only those are counted.
     fn index_amounts(&mut self, amounts: &ResourceAmounts) {
         self.models.extend(models(amounts));
         for (resource, _) in TrackedResource::entries(amounts) {
@@ -263,7 +265,7 @@ impl TeamTree {
         self.models == other.models && self.has_quotas == other.has_quotas
     }
 
-    /// Returns one more than the highest team id.
+    /// Returns one more than the highest team id. The root's id, 0, always exists.
     pub fn id_count(&self) -> usize {
         self.nodes.len().max(1)
     }
@@ -283,7 +285,8 @@ impl TeamTree {
         std::iter::successors(self.get(id), |team| self.get(team.parent))
     }
 
-    /// Returns the teams whose records count a job of this team.
+    /// Returns the teams whose records count a job of this team: its lineage, or only the root for a job without a
+    /// team.
     pub fn charged_teams(&self, id: TeamId) -> impl Iterator<Item = TeamId> {
         std::iter::once(id).chain(self.lineage(id).skip(1).map(|team| team.id))
     }

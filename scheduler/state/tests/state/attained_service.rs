@@ -26,7 +26,8 @@ fn attained_after_ten_seconds(cluster_version: u32, lag_ms: u64) -> u64 {
 
     // The task fails, so that the job restarts and stays in the state.
     let task = make::first_task(JobId(1));
-    let failure = make::task_ended(NodeId(1), task, 1, 60_000 - lag_ms);
+    let exit_code = 1;
+    let failure = make::task_ended(NodeId(1), task, exit_code, 60_000 - lag_ms);
     commit(60_000, failure);
     state.jobs[&JobId(1)].attained_gpu_ms
 }
@@ -35,8 +36,8 @@ fn attained_after_ten_seconds(cluster_version: u32, lag_ms: u64) -> u64 {
 fn attained_service_ignores_node_clock_skew() {
     for lag_ms in [0, 30_000] {
         let attained = attained_after_ten_seconds(CLUSTER_VERSION, lag_ms);
-        assert_eq!(attained, 20_000, "{lag_ms} ms behind");
+        assert_eq!(attained, 2 * 10_000, "{lag_ms} ms behind");
     }
-    // Masters of cluster version 4 count by the node's clock.
+    // Masters of cluster version 4 count by the node's clock, by which the task ended before it started.
     assert_eq!(attained_after_ten_seconds(4, 30_000), 0);
 }

@@ -1,4 +1,4 @@
-//! Tests batch scripts, steps, signals and node reservations.
+//! Tests batch scripts, steps, signals, deadlines and node reservations.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use crate::make;
 
 const JOB: JobId = JobId(1);
 
+/// Named samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 9] {
     let amendment = JobAmendment {
         name: Some("other".into()),
@@ -142,12 +143,15 @@ fn repeated_step_commands_are_idempotent() {
     accept(&mut state, begin_step("two", 1));
     accept(&mut state, end_step("one", 3));
     accept(&mut state, end_step("one", 4));
+    // The job is in epoch 1, so a step of epoch 2 is rejected.
     assert!(!commit(&mut state, begin_step("of another attempt", 2)));
+    // Step "one" exists once, and keeps its first exit code.
     assert_eq!(
         steps(&state),
         [(SCRIPT_STEP, None), (0, Some(3)), (1, None)]
     );
     assert!(!is_stopping(&state), "a failed step stopped the script");
+    // Only the script's own exit ends a batch job.
     assert!(!commit(&mut state, finish()));
 }
 
@@ -157,9 +161,10 @@ fn step_allocation_ends_with_its_step_and_is_never_requeued() {
     let requeue = change_job(JobChange::Requeue { hold: false });
     assert!(!commit(&mut state, requeue));
 
+    // The allocation belongs to its first step, so the end of another one does not stop it.
     accept(&mut state, begin_step("own", 1));
-    accept(&mut state, begin_step("beside", 1));
-    accept(&mut state, end_step("beside", 0));
+    accept(&mut state, begin_step("other", 1));
+    accept(&mut state, end_step("other", 0));
     assert!(!is_stopping(&state));
 
     accept(&mut state, end_step("own", 0));
@@ -172,6 +177,11 @@ fn reservation_must_end_after_its_start() {
     let mut state = build_state(CLUSTER_VERSION, []);
     assert!(!commit(&mut state, set_reservation(NOW)));
     accept(&mut state, set_reservation(NOW + 1));
+}
+
+#[test]
+fn reservation_can_be_deleted_only_once() {
+    let mut state = build_state(CLUSTER_VERSION, [set_reservation(NOW + 1)]);
     let delete = || Command::DeleteWindow("course".into());
     accept(&mut state, delete());
     assert!(!commit(&mut state, delete()));
@@ -207,6 +217,7 @@ fn job_starts_only_if_it_can_meet_its_deadline() {
         assert_eq!(submission.since(), REQUESTS_SINCE);
 
         let mut state = build_state(CLUSTER_VERSION, [register_node(), submission]);
+        // The pending job (epoch 0) can be expired exactly if it cannot start.
         let expire = Command::ExpireAttempt {
             job: JOB,
             epoch: Epoch(0),

@@ -1,8 +1,9 @@
-//! Tests certificate serial numbers, join token limits and revocation.
+//! Tests certificate serial numbers, join token limits, revocation and API keys.
 
 use berth_state::apply::{CommandResult, MAX_LIFETIME_MS, REVOCATION_TTL_MS, Rejection, apply};
 use berth_state::command::ServiceCommand;
 use berth_state::{Command, State};
+use berth_types::cluster_version::{RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::{AccessKey, AccessRole, CertIdentity, CertificateGrant, JoinToken};
 
 use crate::make;
@@ -30,7 +31,7 @@ impl CertificateFixture {
         applied.results.remove(0)
     }
 
-    /// Issues a certificate, and returns its serial number.
+    /// Issues a certificate, checks that its lifetime is capped, and returns its serial number.
     fn issue(
         &mut self,
         identity: &CertIdentity,
@@ -121,6 +122,8 @@ fn pattern_token_cannot_replace_an_identity() {
     );
     let used = fixture.state.certificates.tokens[&1].used;
     assert_eq!(used, 1, "a rejected join must not count as a use");
+
+    // A token for the exact name may replace the identity, and a revocation frees the name for any token.
     assert_eq!(fixture.issue(&a, exact_token(2)), Ok(2));
     fixture.revoke(&a);
     assert_eq!(fixture.issue(&a, pattern_token(1, 9)), Ok(3));
@@ -134,6 +137,7 @@ fn revocation_covers_only_earlier_certificates() {
     assert_eq!(fixture.issue(&a, exact_token(1)), Ok(1));
     assert_eq!(fixture.issue(&b, exact_token(2)), Ok(2));
     assert_eq!(fixture.revoke(&a), CommandResult::Done);
+    // Serial 0 stands for certificates that were issued outside the log.
     assert!(fixture.is_revoked(&a, 0) && fixture.is_revoked(&a, 1));
     assert!(!fixture.is_revoked(&b, 2));
     assert_eq!(
@@ -141,6 +145,8 @@ fn revocation_covers_only_earlier_certificates() {
         Err(Rejection::CertificateRevoked(a.clone()))
     );
     assert_eq!(fixture.issue(&b, renewal(2)), Ok(3));
+
+    // Joining again gives a valid certificate, and the old one stays revoked.
     assert_eq!(fixture.issue(&a, exact_token(3)), Ok(4));
     assert!(fixture.is_revoked(&a, 1) && !fixture.is_revoked(&a, 4));
     assert_eq!(fixture.issue(&a, renewal(4)), Ok(5));
@@ -155,6 +161,7 @@ fn expired_records_are_pruned() {
     fixture.issue(&a, exact_token(1)).unwrap();
     fixture.revoke(&b);
     fixture.now_ms += MAX_LIFETIME_MS;
+    // Issuing triggers the pruning. Only c's certificate and b's revocation, which lasts longer, remain.
     fixture.issue(&c, renewal(0)).unwrap();
     let remaining = &fixture.state.certificates;
     assert_eq!(remaining.newest.len(), 1);
@@ -167,7 +174,7 @@ fn expired_records_are_pruned() {
 }
 
 #[test]
-fn invalid_identity_and_master_revocation_are_rejected() {
+fn invalid_identity_is_rejected() {
     let mut fixture = CertificateFixture::new();
     let invalid = CertIdentity {
         role: AccessRole::Node,
@@ -175,6 +182,12 @@ fn invalid_identity_and_master_revocation_are_rejected() {
     };
     let refused = fixture.issue(&invalid, exact_token(1));
     assert!(matches!(refused, Err(Rejection::BadIdentity(_))));
+    assert_eq!(fixture.state.certificates, Default::default());
+}
+
+#[test]
+fn master_cannot_be_revoked() {
+    let mut fixture = CertificateFixture::new();
     let master = CertIdentity::new(AccessRole::Master, "1").unwrap();
     assert_eq!(
         fixture.revoke(&master),
@@ -187,11 +200,12 @@ fn invalid_identity_and_master_revocation_are_rejected() {
 fn revoking_a_user_deletes_their_api_keys_and_no_others() {
     // Cluster version, the revoked role, and how many of ann's two keys remain.
     for (version, role, remaining) in [
-        (17, AccessRole::Submitter, 0),
-        (17, AccessRole::Admin, 0),
-        (17, AccessRole::Viewer, 2),
-        (17, AccessRole::Node, 2),
-        (16, AccessRole::Submitter, 2),
+        (REQUESTS_SINCE, AccessRole::Submitter, 0),
+        (REQUESTS_SINCE, AccessRole::Admin, 0),
+        (REQUESTS_SINCE, AccessRole::Viewer, 2),
+        (REQUESTS_SINCE, AccessRole::Node, 2),
+        // Older cluster versions keep the keys.
+        (REQUESTS_SINCE - 1, AccessRole::Submitter, 2),
     ] {
         let mut fixture = CertificateFixture::new();
         fixture.state.cluster_version = version;
@@ -231,14 +245,14 @@ fn adding_an_api_key_again_with_other_restrictions_is_refused() {
         ..key.clone()
     };
     let add = |key: &AccessKey| Command::Serve(ServiceCommand::ChangeKey(key.clone()));
-    for version in [17, 18] {
+    for version in [RELEASE_0_5 - 1, RELEASE_0_5] {
         let mut fixture = CertificateFixture::new();
         fixture.state.cluster_version = version;
         assert_eq!(fixture.execute(add(&key)), CommandResult::Done);
         for changed in [&scoped, &expiring] {
             let result = fixture.execute(add(changed));
             let is_refused = matches!(result, CommandResult::Rejected(Rejection::BadApiKey(_)));
-            assert_eq!(is_refused, version == 18, "{result:?}");
+            assert_eq!(is_refused, version == RELEASE_0_5, "{result:?}");
         }
         assert_eq!(fixture.execute(add(&key)), CommandResult::Done, "a retry");
     }

@@ -8,7 +8,7 @@ use berth_types::{CheckpointKey, Epoch, JobId, NodeId};
 
 use crate::script::LifecycleScript;
 
-/// Three nodes in rack a, two in rack b; job 1 has a checkpoint on n1.
+/// Three nodes in rack a, two in rack b; job 1 has a checkpoint of step 100 on n1.
 fn cluster() -> LifecycleScript {
     let mut script = LifecycleScript::new();
     let nodes = ["n1", "n2", "n3", "n4", "n5"];
@@ -48,11 +48,13 @@ fn copy_prefers_another_rack() {
     script.run_line(&format!("drain {first}"));
     let second = copy_node(&script.state).unwrap();
     assert!(["n4", "n5"].contains(&second.as_str()) && first != second);
+
+    // With all of rack b out of service, the copy stays in rack a.
     script.run_line(&format!("lost {second}"));
     let third = copy_node(&script.state).unwrap();
     assert!(["n2", "n3"].contains(&third.as_str()), "{third}");
 
-    // A node that has a copy, or no store, is not chosen.
+    // A node that has a copy, or no store, is not chosen. `store` without an address removes the store.
     script.run_line("copy 1 100 n2 copied");
     assert_eq!(copy_node(&script.state).as_deref(), Some("n3"));
     script.run_line("store n3");

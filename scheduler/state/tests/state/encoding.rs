@@ -52,17 +52,31 @@ fn unhex(digits: &str) -> Vec<u8> {
     pairs.map(byte).collect()
 }
 
-/// Each layout with its golden file, and the offset of the first command's variant number in an entry.
-const GOLDEN: [(RecordLayout, &str, usize); 2] = [
-    // After the version, tag (3 + 1 bytes), stamp (6) and count (1).
-    (RecordLayout::Fixed, "entries.txt", 12),
-    // After the same header and two lengths.
-    (RecordLayout::Growing, "growing.txt", 14),
+struct GoldenFile {
+    layout: RecordLayout,
+    file: &'static str,
+    /// The offset of the first command's variant number in an entry.
+    variant_offset: usize,
+}
+
+const GOLDEN_FILES: [GoldenFile; 2] = [
+    GoldenFile {
+        layout: RecordLayout::Fixed,
+        file: "entries.txt",
+        // The command count follows the header.
+        variant_offset: HEADER_BYTES + 1,
+    },
+    GoldenFile {
+        layout: RecordLayout::Growing,
+        file: "growing.txt",
+        // This layout adds two lengths.
+        variant_offset: HEADER_BYTES + 3,
+    },
 ];
 
 #[test]
 fn golden_entries_round_trip() {
-    for golden in GOLDEN {
+    for golden in GOLDEN_FILES {
         check_golden(golden);
     }
 }
@@ -72,10 +86,12 @@ fn newest_line<'a>(lines: &'a [(&str, String)], name: &str) -> Option<&'a String
     Some(hex)
 }
 
-fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
+/// Checks each sample command against its golden lines, and that the samples cover every variant.
+fn check_golden(golden: GoldenFile) {
+    let layout = golden.layout;
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
-        .join(file);
+        .join(golden.file);
     let text = fs::read_to_string(&path).unwrap_or_default();
     let mut lines: Vec<(&str, String)> = text
         .lines()
@@ -105,7 +121,7 @@ fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
         let expected = newest_line(&lines, name);
         assert_eq!(Some(&actual), expected, "{name} is written differently");
         assert_eq!(decode_entry(&bytes).expect(name), entry, "{name}");
-        variants.push(bytes[tag_offset]);
+        variants.push(bytes[golden.variant_offset]);
     }
 
     variants.sort_unstable();
@@ -121,13 +137,15 @@ fn check_golden((layout, file, tag_offset): (RecordLayout, &str, usize)) {
 
 #[test]
 fn unknown_commands_and_formats_are_reported() {
-    for (layout, _, tag_offset) in GOLDEN {
-        let mut bytes = encode_entry(&golden_entry(apply_plan()), layout).to_vec();
-        bytes[tag_offset] = VARIANT_COUNT;
+    for golden in GOLDEN_FILES {
+        let mut bytes = encode_entry(&golden_entry(apply_plan()), golden.layout).to_vec();
+        // Variants count from 0, so this is the first unknown one.
+        bytes[golden.variant_offset] = VARIANT_COUNT;
         assert!(matches!(
             decode_entry(&bytes),
             Err(CodecError::UnknownCommand(56))
         ));
+        // The first byte is the format version.
         bytes[0] = 3;
         assert!(matches!(
             decode_entry(&bytes),
@@ -240,7 +258,8 @@ fn older_state_formats_decode() {
     let (mut script, _) = busy_cluster();
     clear_newer_fields(&mut script.state);
     let mut bytes = encode_state(&script.state).to_vec();
-    // The last byte is an empty list of parts, or in format 3 an empty health map.
+    // Each older format is a prefix of the next, apart from its number in the first byte. The last byte is an empty
+    // list of parts, or in format 3 an empty health map.
     assert_eq!(bytes.last(), Some(&0));
     bytes[0] = 3;
     assert_eq!(decode_state(&bytes).unwrap(), script.state);
@@ -252,6 +271,7 @@ fn older_state_formats_decode() {
     bytes.truncate(bytes.len() - 5);
     bytes[0] = 1;
     assert_eq!(decode_state(&bytes).unwrap(), script.state);
+    // The bytes of format 1 are too short for format 3.
     bytes[0] = 3;
     assert!(decode_state(&bytes).is_err());
 }
@@ -286,7 +306,8 @@ proptest! {
         let _ = decode_entry(&bytes);
         let _ = decode_state(&bytes);
         let _ = decode_finished(&bytes);
-        for format in 1..=5 {
+        // A random first byte is rarely a known format, so try each of those.
+        for format in 1..=berth_state::codec::STATE_VERSION {
             if let Some(version) = bytes.first_mut() {
                 *version = format;
             }

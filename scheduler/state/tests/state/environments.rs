@@ -1,4 +1,4 @@
-//! Tests of secrets, image imports and node admission rules.
+//! Tests of secrets, image imports and node admission rules, and helpers that commit commands for other tests too.
 
 use std::sync::Arc;
 
@@ -15,7 +15,9 @@ use crate::make;
 pub(crate) const NOW: u64 = 1_800_000_000_000;
 /// The first cluster version with secrets, images and datasets.
 const VERSION: u32 = 7;
+const MAX_SECRETS_PER_USER: usize = 100;
 
+/// Named samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
         ("ChangeSecret", change_secret("KEY", Some(2), Some(1))),
@@ -49,13 +51,13 @@ fn report_datasets() -> Command {
     })
 }
 
-fn register_node(users: &[&str], images: bool) -> Command {
+fn register_node(users: &[&str], has_runtime: bool) -> Command {
     let mut spec = make::node("n1", 4);
     spec.admission = NodeAdmission {
         users: users.iter().map(ToString::to_string).collect(),
         abilities: AgentCapabilities {
             files: true,
-            images,
+            images: has_runtime,
             datasets: true,
             services: true,
             scripts: false,
@@ -127,7 +129,8 @@ fn environment_commands_require_cluster_version_7() {
 
 #[test]
 fn resealing_does_not_overwrite_concurrent_change() {
-    // The value that is set while 1 is resealed as 9, and the value that remains.
+    // Resealing encrypts a secret again, and here replaces the value 1 with 9. Each case has the value that the user
+    // sets meanwhile, and the value that remains.
     for (concurrent, expected) in [(Some(1), Some(9)), (Some(2), Some(2)), (None, None)] {
         let mut state = build_state(VERSION, [change_secret("KEY", Some(1), None)]);
         accept(&mut state, change_secret("KEY", concurrent, None));
@@ -139,7 +142,7 @@ fn resealing_does_not_overwrite_concurrent_change() {
 
 #[test]
 fn user_at_secret_limit_can_update_existing_secrets() {
-    let secrets = (0..100).map(|n| change_secret(&format!("K{n}"), Some(1), None));
+    let secrets = (0..MAX_SECRETS_PER_USER).map(|n| change_secret(&format!("K{n}"), Some(1), None));
     let mut state = build_state(VERSION, secrets);
     assert!(!commit(&mut state, change_secret("MORE", Some(1), None)));
     accept(&mut state, change_secret("K0", Some(2), None));
@@ -153,10 +156,12 @@ fn first_image_import_result_wins() {
         let mut state = build_state(VERSION, [node, report_datasets(), job]);
         assert!(state.importing.contains(&JobId(1)));
 
+        // A failure that arrives first ends the job.
         let mut failed = state.clone();
         commit(&mut failed, image_imported(Err("no such tag")));
         assert!(failed.jobs.is_empty() && failed.importing.is_empty());
 
+        // A failure after a success is ignored. The job still needs a node with a container runtime.
         commit(&mut state, image_imported(Ok("/image")));
         commit(&mut state, image_imported(Err("no such tag")));
         assert_eq!(try_start(&mut state), has_runtime);

@@ -1,4 +1,7 @@
 //! Tests that a task which its node stops or loses neither counts as done nor runs twice at once.
+//!
+//! `script` documents the syntax, such as `exit JOB CODE RANK` and `speculate JOB RANK NODE:GPU`. `node NAME inc=2`
+//! registers a new incarnation of a node, which has lost its tasks. Exit code 143 means death by SIGTERM.
 
 use berth_state::command::RELEASE_0_5;
 use berth_types::{JobId, JobState};
@@ -45,7 +48,7 @@ fn group_stopped_by_its_node_does_not_complete_the_job() {
     for (version, node_fault, expected) in [
         (RELEASE_0_5, "yes", Some((JobState::Pending, 0))),
         (RELEASE_0_5, "no", None),
-        // In a cluster with older masters, the entry must lead to the state that they reach.
+        // Older masters complete the job, and newer ones must agree with them while they share a cluster.
         (RELEASE_0_5 - 1, "yes", None),
     ] {
         let mut script = four_nodes();
@@ -87,6 +90,7 @@ fn lost_task_is_replaced_only_after_its_stopping_copy_ends() {
         "node n2 inc=2",
     ];
     run(&mut script, &lines);
+    // The original was lost with n2, but its copy on n3 is still stopping.
     let output = script.run_line("speculate 1 1 n4:0");
     assert!(output.contains("it has had a copy"), "{output}");
     run(&mut script, &["exit 1 143 1 node=n3", "speculate 1 1 n4:0"]);
@@ -95,6 +99,7 @@ fn lost_task_is_replaced_only_after_its_stopping_copy_ends() {
 #[test]
 fn replacement_on_the_node_of_an_earlier_copy_is_rejected() {
     let mut script = sweep();
+    // Rank 1 is lost on n2, and then its replacements are lost on n3 and n4.
     let lines = [
         "node n2 inc=2",
         "speculate 1 1 n3:0",

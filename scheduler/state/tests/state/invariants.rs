@@ -146,6 +146,7 @@ const CASES: &[CorruptionCase] = &[
         fencing.operator_only = false;
     }),
     ("PORT_MISSING", |s| attempt(s, 1).master_port = 0),
+    // Job 1 already leases this port on the same node.
     ("PORT_TWICE", |s| attempt(s, 2).master_port = 20_001),
     ("RESERVATION_JOB", |s| _ = s.jobs.remove(&JobId(3))),
     ("RESERVATION_WAITS", |s| {

@@ -28,9 +28,11 @@ fn oldest_keys_expire_beyond_the_limit() {
 
     let result = submit(&mut state, make::key(1_000_000, 1));
     assert!(matches!(result, CommandResult::Submitted { duplicate, .. } if !duplicate));
+    // One key was added, and the three of the oldest millisecond were dropped.
     assert_eq!(state.submissions.len(), MAX_KEYS - 2);
     assert_eq!(state.keys_from_ms, 900_001);
 
+    // The rejection says by how many milliseconds a key is too old.
     for n in 0..3 {
         let result = submit(&mut state, key(n));
         assert_eq!(result, CommandResult::Rejected(Rejection::KeyExpired(1)));
@@ -38,6 +40,7 @@ fn oldest_keys_expire_beyond_the_limit() {
     // An unused key from that millisecond is indistinguishable from the expired ones.
     let unseen = submit(&mut state, make::key(900_000, 77));
     assert_eq!(unseen, CommandResult::Rejected(Rejection::KeyExpired(1)));
+    // The next millisecond is still remembered.
     let next = submit(&mut state, key(3));
     let duplicate = CommandResult::Submitted {
         job: JobId(1),
@@ -49,6 +52,7 @@ fn oldest_keys_expire_beyond_the_limit() {
 proptest! {
     #[test]
     fn only_version_7_keys_have_a_time(key in any::<u128>()) {
+        // The bit positions are those of a UUID (RFC 9562).
         let version = (key >> 76) & 0xf;
         let variant = (key >> 62) & 0b11;
         prop_assert_eq!(key_time_ms(key).is_some(), version == 7 && variant == 0b10);
@@ -64,6 +68,7 @@ proptest! {
     }
 }
 
+/// A retry after an upgrade must have the same hash as the original submission.
 #[test]
 fn spec_hashes_match_release_0_4_0() {
     let mut spec = JobSpec {

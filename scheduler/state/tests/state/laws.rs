@@ -14,7 +14,7 @@ use crate::make;
 use crate::random::{CommandSeed, KIND_COUNT, command, end_all_jobs};
 
 const HOUR_MS: i64 = 3_600_000;
-/// Before each command, time advances by its seed's `c` modulo this.
+/// Before each command, time advances by a random step below this, which is taken from the seed's field `c`.
 const MAX_STEP_MS: u16 = 400;
 
 /// The results and event kinds that random commands must reach.
@@ -142,6 +142,7 @@ impl RandomRun {
         assert_changes(&before.nodes, &self.state.nodes, &applied.changes.nodes);
 
         if applied.results.iter().all(is_refusal) {
+            // Even a refused entry advances the time.
             before.time_ms = self.state.time_ms;
             assert_eq!(before, self.state, "a refusal changed the state: {entry:?}");
             assert_eq!(applied.events, []);
@@ -157,6 +158,7 @@ impl RandomRun {
             assert_eq!(finished.seq, self.finished.len() as u64);
             assert!(finished.job.attempt.is_none());
         }
+        // An entry starts at most one attempt of each job.
         for (id, job) in &self.state.jobs {
             let previous = self.epochs.insert(*id, job.epoch).unwrap_or_default();
             assert!(previous <= job.epoch && job.epoch.0 <= previous.0 + 1);
@@ -279,6 +281,7 @@ proptest! {
     }
 }
 
+/// Slow tests.
 mod full_size {
     use super::*;
 

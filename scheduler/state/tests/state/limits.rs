@@ -6,6 +6,7 @@ use std::sync::Arc;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State};
+use berth_types::cluster_version::{RELEASE_0_3, SETUP_SINCE};
 use berth_types::{
     ArraySpec, DependencyKind, IndexRanges, JobDependency, JobEnvironment, JobId, JobSpec,
     LauncherSpec, SubmitContext,
@@ -56,6 +57,7 @@ fn set_downloads(spec: &mut JobSpec, count: usize) {
     }));
 }
 
+/// True if a cluster of this version accepts the changed spec. Job 1 is submitted first, for dependencies to refer to.
 fn accepts(version: u32, change: impl Fn(&mut JobSpec)) -> bool {
     let mut spec = make::job("j", 1);
     change(&mut spec);
@@ -65,12 +67,16 @@ fn accepts(version: u32, change: impl Fn(&mut JobSpec)) -> bool {
         make::submit(make::key(1_000, 2), spec),
     ];
     let applied = apply(&mut State::new(), 1, &make::entry(1_000, commands));
-    matches!(applied.results[2], CommandResult::Submitted { .. })
+    matches!(
+        applied.results.last(),
+        Some(CommandResult::Submitted { .. })
+    )
 }
 
 #[test]
 fn spec_limits_match_released_values() {
-    for version in 7..=CLUSTER_VERSION {
+    // Downloads, the newest of these settings, need this version.
+    for version in SETUP_SINCE..=CLUSTER_VERSION {
         for (row, (set, max)) in LIMITS.into_iter().enumerate() {
             assert!(accepts(version, |spec| set(spec, max)), "row {row}");
             assert!(!accepts(version, |spec| set(spec, max + 1)), "row {row}");
@@ -79,7 +85,7 @@ fn spec_limits_match_released_values() {
 }
 
 #[test]
-fn version_8_rules_apply_from_version_8() {
+fn placeholders_and_launchers_without_a_command_require_version_8() {
     let placeholder: fn(&mut JobSpec) = |spec| spec.work_dir = "{DIR}/run".into();
     let serving: fn(&mut JobSpec) = |spec| {
         spec.groups[0].command.clear();
@@ -93,10 +99,13 @@ fn version_8_rules_apply_from_version_8() {
         assert!(!accepts(7, change) && accepts(8, change));
         let mut spec = make::job("j", 1);
         change(&mut spec);
-        // Masters before version 15 are never sent such a spec.
-        assert_eq!(spec.min_cluster_version(), 15);
+        // Version 8 was never released, so such a spec waits for the first release that includes it.
+        assert_eq!(spec.min_cluster_version(), RELEASE_0_3);
     }
+}
 
+#[test]
+fn umask_is_limited_to_permission_bits() {
     let accepts_umask = |umask| {
         let origin = SubmitContext {
             umask: Some(umask),

@@ -5,6 +5,7 @@ use berth_state::Command;
 use berth_state::command::{JobStart, PlanBundle};
 use berth_types::{Epoch, GroupSpec, JobId, JobSpec, NodeId, NodeSpec, TaskInventory, TaskKey};
 
+/// Returns a group whose workers each need one GPU, one CPU and 1 GiB.
 pub(crate) fn group(name: &str, workers: u32) -> GroupSpec {
     let mut group = berth_fixtures::group(workers, 1000);
     group.name = name.into();

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use berth_state::Command;
 use berth_state::apply::{ApplyOutput, apply};
 use berth_state::codec::{decode_state, encode_state};
+use berth_state::{Command, MAX_USER_NOTIFICATIONS};
 use berth_types::metric_series::MetricValue;
 use berth_types::notifications::{NotificationChange, NotifySettings, NotifyTrigger};
 use berth_types::{Epoch, JobId};
@@ -34,6 +34,7 @@ fn record_wait(job: u64) -> Command {
     Command::OrderMessages(NotificationChange::RecordWait { job, reason })
 }
 
+/// Reports the delivery of a notification. An empty `error` means success.
 fn settle(id: u64, error: &str) -> Command {
     let error = error.into();
     Command::OrderMessages(NotificationChange::Settle { id, error })
@@ -44,6 +45,7 @@ fn record_metrics(epoch: u32, step: u64) -> Command {
     Command::RecordFigures(vec![(JobId(1), Epoch(epoch), points)])
 }
 
+/// Named samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 6] {
     let mut spec = make::job("told", 1);
     spec.notify = notify_on(&[NotifyTrigger::Failure]);
@@ -85,8 +87,9 @@ fn queued(script: &LifecycleScript) -> Vec<String> {
 
 #[test]
 fn long_wait_idle_gpu_and_end_each_notify_once() {
+    use NotifyTrigger::{End, Failure, Idle, Wait};
     let mut script = LifecycleScript::new();
-    apply_all(&mut script, vec![subscribe(&NotifyTrigger::ALL[..4])]);
+    apply_all(&mut script, vec![subscribe(&[End, Failure, Wait, Idle])]);
     run_lines(&mut script, "node n1; submit a; submit b");
     run_lines(&mut script, "start 1 n1:0; running 1");
 
@@ -95,7 +98,8 @@ fn long_wait_idle_gpu_and_end_each_notify_once() {
     apply_all(&mut script, vec![record_wait(2), idle(29_000)]);
     assert_eq!(queued(&script), [""; 0]);
 
-    // Beyond them, a repeated report still sends only one notification.
+    // Beyond them, a repeated report still sends only one notification. Only job 2 has waited a minute: job 1 runs, and
+    // job 3 is new.
     run_lines(&mut script, "+60000; submit c");
     let reports = [record_wait(1), record_wait(2), record_wait(3), idle(60_000)];
     apply_all(&mut script, [reports.clone(), reports].concat());
@@ -107,6 +111,7 @@ fn long_wait_idle_gpu_and_end_each_notify_once() {
     let decoded = decode_state(&encode_state(&script.state)).unwrap();
     assert_eq!(decoded, script.state);
 
+    // The first result of a delivery is final. Notification 2 stays in the outbox.
     let deliveries = vec![settle(1, ""), settle(3, "404"), settle(3, "")];
     apply_all(&mut script, deliveries);
     let subscription = &script.state.outbox.users["ann"];
@@ -120,9 +125,9 @@ fn outbox_is_bounded_and_reports_overflow() {
     let mut script = LifecycleScript::new();
     apply_all(&mut script, vec![subscribe(&[NotifyTrigger::End])]);
     let test = Command::OrderMessages(NotificationChange::Test { user: "ann".into() });
-    apply_all(&mut script, vec![test; 1_001]);
+    apply_all(&mut script, vec![test; MAX_USER_NOTIFICATIONS as usize + 1]);
     let subscription = &script.state.outbox.users["ann"];
-    assert_eq!(subscription.waiting, 1_000);
+    assert_eq!(subscription.waiting, MAX_USER_NOTIFICATIONS);
     assert!(subscription.failed.is_some(), "{subscription:?}");
 }
 
@@ -130,6 +135,7 @@ fn outbox_is_bounded_and_reports_overflow() {
 fn metrics_of_the_latest_attempt_reach_the_history() {
     let mut script = LifecycleScript::new();
     run_lines(&mut script, "node n1; submit a; start 1 n1:0; running 1");
+    // The job is in epoch 1, so step 6, which is reported for epoch 2, is ignored.
     let commands = vec![record_metrics(1, 5), record_metrics(2, 6), exit_report(0)];
     let finished = apply_all(&mut script, commands).finished;
     let metrics = finished[0].job.metrics.as_ref().expect("job has metrics");

@@ -9,6 +9,7 @@ use berth_types::{Epoch, JobId, MasterId, MasterInfo};
 
 use crate::make;
 
+/// Named samples for the golden encoding tests.
 pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     let split = BatchSplit {
         epoch: Epoch(2),
@@ -72,14 +73,18 @@ fn retirement_is_updated_when_either_master_is_removed() {
     // The commands after master 1 begins to retire in favour of 2, and its successor if it is still retiring.
     for (later, successor) in [
         (vec![], Some(2)),
+        // Unknown masters, and a master as its own successor, are rejected.
         (
             vec![retire(9, None), retire(1, Some(9)), retire(1, Some(1))],
             Some(2),
         ),
+        // Removing either master ends the retirement.
         (vec![remove(1)], None),
         (vec![remove(2)], None),
+        // The successor's own successor takes over, unless that is master 1 itself.
         (vec![retire(2, Some(3)), remove(2)], Some(3)),
         (vec![retire(2, Some(1)), remove(2)], None),
+        // The last master cannot retire.
         (vec![retire(1, None), remove(2), remove(3)], None),
     ] {
         let state = state_after(&[vec![retire(1, Some(2))], later.clone()].concat());
@@ -97,6 +102,7 @@ fn restore_cancels_retirements_and_terminations() {
     let mut state = state_after(&[retire(1, Some(2)), terminate()]);
     state.restore(1_000);
     assert!(state.operations.retiring.is_empty());
+    // The instance has no registered node, so it counts as booting again.
     let instance = &state.operations.instances["burst-0"];
     assert_eq!(instance.phase, InstancePhase::Booting);
 }

@@ -12,7 +12,11 @@ use crate::make;
 
 const JOB: JobId = JobId(1);
 const NODE: NodeId = NodeId(1);
+/// The id of the pod's node constraints. A kubelet's status lists those that its node satisfies.
+const SELECTOR: u64 = 7;
+const EXIT_REQUEUE: i32 = 75;
 
+/// Named samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 9] {
     let taken = kubelet(|status| status.taken_gpus = vec![2]);
     let sliced = submit(1, |spec| spec.groups[0].resources.slice_milligpu = 250);
@@ -31,11 +35,12 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
     ]
 }
 
+/// Submits a job of one pod with the UID "u", which needs one GPU and one CPU.
 fn submit(key: u64, change: fn(&mut JobSpec)) -> Command {
     let members = vec![PodRef {
         name: "p".into(),
         uid: "u".into(),
-        selector: 7,
+        selector: SELECTOR,
         ..PodRef::default()
     }];
     let pods = JobPods {
@@ -68,7 +73,7 @@ fn kubelet(change: fn(&mut KubeletStatus)) -> Command {
         cluster: "c".into(),
         millicpu: 15_000,
         mem_bytes: u64::MAX,
-        selectors: vec![7],
+        selectors: vec![SELECTOR],
         ..KubeletStatus::default()
     };
     change(&mut status);
@@ -128,10 +133,16 @@ fn placed_then(commands: impl IntoIterator<Item = Command>) -> State {
 
 #[test]
 fn pod_commands_require_their_cluster_version() {
-    let versions = commands().map(|(_, command)| command.since());
-    assert_eq!(versions[..4], [RELEASE_0_3; 4]);
-    assert_eq!(versions[4], REQUESTS_SINCE);
-    assert_eq!(versions[5..], [RELEASE_0_5; 4]);
+    for (name, command) in commands() {
+        let since = match name {
+            "SubmitJob.Pods" | "RecordPods.Kubelet" | "RecordPods.Stop" | "RecordPods.News" => {
+                RELEASE_0_3
+            }
+            "RecordPods.Takeover" => REQUESTS_SINCE,
+            _ => RELEASE_0_5,
+        };
+        assert_eq!(command.since(), since, "{name}");
+    }
 }
 
 #[test]
@@ -146,6 +157,7 @@ fn placement_is_freed_only_when_its_pod_ends() {
     let cancel = || make::cancel(JOB);
     // The commands after the placement, and the job's state; `None` once it has finished.
     for (commands, expected) in [
+        // A pod outlives the agent, so only an operator's fence or the pod's deletion frees a lost node's placement.
         (
             vec![pod_update(Runs), lose_node(), register(2)],
             Some(Running),
@@ -154,12 +166,16 @@ fn placement_is_freed_only_when_its_pod_ends() {
         (vec![cancel(), lose_node()], Some(Fencing)),
         (vec![lose_node(), fence(true)], None),
         (vec![lose_node(), pod_update(Left)], None),
+        // A withdrawal after the placement, and an eviction for an old epoch, are ignored.
         (vec![stop(Withdraw, 1), stop(Evict, 0)], Some(Starting)),
+        // A valid stop waits for the pod to leave.
         (vec![stop(Evict, 1)], Some(Stopping)),
         (vec![stop(Evict, 1), pod_update(Left)], None),
         (vec![stop(Retry, 1), pod_update(Left)], Some(Pending)),
+        // A retry is stale once another pod has taken over.
         (vec![takeover("u", "v"), stop(Retry, 1)], Some(Starting)),
-        (vec![pod_update(Exited(75))], None),
+        // Pods cannot ask to be requeued.
+        (vec![pod_update(Exited(EXIT_REQUEUE))], None),
     ] {
         let state = placed_then(commands.clone());
         let actual = state.job(JOB).map(|job| job.state());
@@ -168,13 +184,21 @@ fn placement_is_freed_only_when_its_pod_ends() {
 }
 
 #[test]
-fn pod_belongs_to_one_job_and_reports_affect_only_pod_jobs() {
+fn pod_belongs_to_one_job_at_a_time() {
+    // Only an accepted submission uses up a job id.
     assert_eq!(placed_then([submit(2, |_| {})]).next_job, 2);
     let resubmitted = placed_then([pod_update(PodTransition::Left), submit(2, |_| {})]);
     assert_eq!(resubmitted.next_job, 3);
+}
+
+#[test]
+fn pod_job_cannot_belong_to_root() {
     let as_root = state_after([submit(1, |spec| spec.user = "root".into())]);
     assert!(as_root.jobs.is_empty());
+}
 
+#[test]
+fn pod_reports_do_not_affect_other_jobs() {
     let plain = [
         submit(1, |spec| spec.pods = None),
         make::start(1, &[0]),
@@ -192,8 +216,10 @@ fn placement_respects_the_kubelet() {
         let state = state_after([kubelet(change), submission.clone(), make::start(1, &[0])]);
         state.jobs[&JOB].attempt.is_some()
     };
+    // A node whose device plugin picks the GPUs takes only pods.
     assert!(starts(&pods, |status| status.picks_gpus = true));
     assert!(!starts(&plain, |status| status.picks_gpus = true));
+    // The node must match the pod's selector, and have the GPU and a whole CPU to spare.
     assert!(!starts(&pods, |status| status.selectors.clear()));
     assert!(!starts(&plain, |status| status.taken_gpus = vec![0]));
     assert!(!starts(&pods, |status| status.millicpu = 999));
@@ -211,6 +237,8 @@ fn capacity_shrinks_as_tasks_end_and_returns_without_the_kubelet() {
         let state = placed_then(steps[..count].to_vec());
         state.nodes[&NODE].spec.millicpu
     });
+    // The kubelet's first offer; the running pod's one CPU, even after a registration; the reduced offer; and what the
+    // agent registered.
     assert_eq!(capacities, [15_000, 1_000, 1_000, 300, 16_000]);
 }
 
@@ -260,10 +288,11 @@ fn replacement_pod_ignores_stale_reports() {
         report.tasks[0].uid = uid.into();
         Command::RecordPods(report)
     };
+    // Once "v" has replaced "u", further reports about "u" are stale.
     let state = placed_then([takeover("u", "v"), takeover("u", "w"), end_of("u")]);
     let task = query::pod_work(&state, None).jobs[0].tasks[0].clone();
     assert_eq!(task.pod.uid, "v");
-    assert_eq!(task.pod.selector, 7);
+    assert_eq!(task.pod.selector, SELECTOR);
     assert!(!task.has_ended);
 
     let ended = placed_then([takeover("u", "v"), end_of("v")]);
@@ -294,6 +323,7 @@ fn cordon_and_topology_survive_registration_until_removed() {
 fn task_runs_only_while_its_pod_does() {
     let steps = [
         pod_update(PodTransition::Runs),
+        // A takeover by the same UID reports that the pod is gone, and keeps its placement.
         takeover("u", "u"),
         takeover("u", "v"),
         pod_update(PodTransition::Runs),

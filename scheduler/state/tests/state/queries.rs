@@ -1,4 +1,4 @@
-//! Tests views, lists, counts, and the check whether a job can ever start.
+//! Tests views, lists, counts, GPU model names, and the check whether a job can ever start.
 
 use berth_state::apply::apply;
 use berth_state::health::GpuTelemetry;
@@ -36,6 +36,7 @@ fn reason_from_the_state_overrides_the_planner() {
         "submit evicted",
         "submit reserved",
         "start 1 n1:0",
+        // The first restart is immediate, so it takes a second failure to cause a backoff.
         "start 3 n1:1",
         "exit 3 1",
         "start 3 n1:1",
@@ -125,6 +126,8 @@ fn lists_are_filtered_newest_first_in_pages() {
     assert_eq!(listed_ids(state, &all, None, 10), (vec![4, 3, 2, 1], false));
     assert_eq!(listed_ids(state, &all, None, 3), (vec![4, 3, 2], true));
     assert_eq!(listed_ids(state, &all, Some(2), 3), (vec![1], false));
+
+    // By state.
     let states = |states: &[JobState]| JobFilter {
         states: states.to_vec(),
         ..JobFilter::default()
@@ -134,6 +137,8 @@ fn lists_are_filtered_newest_first_in_pages() {
     assert_eq!(listed_ids(state, &active, Some(4), 10), (vec![2], false));
     let pending = states(&[JobState::Pending]);
     assert_eq!(listed_ids(state, &pending, None, 1), (vec![3], true));
+
+    // By name, id, user and queue.
     let named = JobFilter {
         name_prefix: Some("alpha".into()),
         ..JobFilter::default()
@@ -173,6 +178,7 @@ fn finished_jobs_match_only_if_asked_for() {
     assert!(matches_finished(&filter, &finished));
     filter.states = vec![JobState::Pending];
     assert!(!matches_finished(&filter, &finished));
+    // Naming a final state also asks for finished jobs.
     filter.finished = false;
     filter.states = vec![JobState::Cancelled];
     assert!(matches_finished(&filter, &finished));
@@ -222,8 +228,6 @@ fn counts_cover_every_job_and_node() {
     );
 }
 
-/// Returns the rejected fields of a job on two nodes with 4 a100 of 40 GiB each (16 CPUs, 64 GiB) and one with 8 h100
-/// of 80 GiB.
 fn error_fields(change: impl FnOnce(&mut JobSpec)) -> Vec<String> {
     fit_errors(change).into_iter().map(|f| f.field).collect()
 }
@@ -233,6 +237,8 @@ fn assert_fits(change: impl FnOnce(&mut JobSpec)) {
     assert_eq!(error_fields(change), [""; 0]);
 }
 
+/// Checks a job whose workers need 1 GPU and 1 CPU each, unless changed. Nodes n1 and n2 have 4 a100 of 40 GiB and 16
+/// CPUs, and n3 has 8 h100 of 80 GiB but only 4 CPUs. So each has room for 4 such workers. All have 64 GiB of memory.
 fn fit_errors(change: impl FnOnce(&mut JobSpec)) -> Vec<ValidationError> {
     let script = run_script(&[
         "node n1 gpus=4 label=disk:fast",
@@ -269,7 +275,7 @@ fn excluded_nodes_add_no_capacity() {
 fn job_that_fits_the_empty_cluster_is_accepted() {
     // Lost and draining nodes count: they may come back.
     assert_fits(|_| {});
-    assert_fits(|s| s.groups[0].min_workers = 8 + 4);
+    assert_fits(|s| s.groups[0].min_workers = 3 * 4);
     assert_fits(|s| s.groups[0].resources.gpu_types = vec!["A100".into()]);
     assert_fits(|s| s.groups[0].resources.milligpu = 8000);
     assert_fits(|s| s.groups[0].resources.gpu_mem_bytes = 80 * GIB);
@@ -277,6 +283,7 @@ fn job_that_fits_the_empty_cluster_is_accepted() {
     assert_fits(|s| {
         s.groups[0].resources.milligpu = 250;
         s.groups[0].resources.millicpu = 0;
+        // Four workers on each of the 16 GPUs.
         s.groups[0].min_workers = 64;
     });
 }
@@ -313,8 +320,9 @@ fn fit_error_names_its_field() {
         ("groups[0].node_labels", |s| {
             s.groups[0].node_labels.insert("disk".into(), "slow".into());
         }),
-        // 4 + 4 a100 and, by its 4 CPUs, 4 of the h100.
+        // One more than the three nodes have room for.
         ("groups[0].min_workers", |s| s.groups[0].min_workers = 13),
+        // Each group fits, but together they need 17 of the 16 GPUs.
         ("groups", |s| {
             s.groups[0].min_workers = 9;
             s.groups.push(make::group("more", 8));

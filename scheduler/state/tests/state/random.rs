@@ -1,4 +1,7 @@
 //! Generates random commands for a given state. Most are what a leader would propose, and some are stale or invalid.
+//!
+//! Details are chosen by remainders of a seed's numbers. The moduli only set frequencies: `b % 11 == 0` means "about
+//! one in eleven".
 
 use std::sync::Arc;
 
@@ -15,9 +18,10 @@ use berth_types::{
     TaskPlacement, TaskRecord, WorkerResources,
 };
 
+use self::CommandKind::*;
 use crate::make::{self, GIB};
 
-/// A kind of command, and three random numbers that choose its details.
+/// A number that selects a [`CommandKind`], and three random numbers that choose the command's details.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommandSeed {
     pub(crate) kind: u8,
@@ -26,35 +30,107 @@ pub(crate) struct CommandSeed {
     pub(crate) c: u16,
 }
 
-/// The number of kinds that [`command`] generates.
+/// The exclusive upper bound of [`CommandSeed::kind`].
 pub(crate) const KIND_COUNT: u8 = 49;
 
-// Kinds that share a generator with their neighbours, and select a variant of its command.
-const REPEATED_SUBMIT: u8 = 3;
-const INVALID_PLAN: u8 = 7;
-const EVICTING_PLAN: u8 = 8;
-const JOIN_BY_TOKEN: u8 = 32;
+const EXIT_NOT_STARTED: i32 = -1;
+const EXIT_REQUEUE: i32 = 75;
+const EXIT_SIGSEGV: i32 = 139;
+const EXIT_SIGTERM: i32 = 143;
+const FAILURE_CODES: [i32; 4] = [1, EXIT_REQUEUE, EXIT_SIGSEGV, EXIT_NOT_STARTED];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommandKind {
+    Submit,
+    RepeatedSubmit,
+    Plan,
+    InvalidPlan,
+    EvictingPlan,
+    TaskRuns,
+    TaskSucceeds,
+    TaskFails,
+    LoseNode,
+    FenceNode,
+    DrainNode,
+    RegisterNode,
+    Cancel,
+    Expire,
+    RejectJob,
+    RejectCheckpoint,
+    Progress,
+    Checkpoint,
+    JoinByToken,
+    RenewOrRevoke,
+    Health,
+    Queue,
+    Scale,
+    CheckpointCopy,
+    Straggling,
+    Policy,
+    Speculate,
+    SharingPlan,
+    Usage,
+    NodeLifecycle,
+}
+
+impl CommandSeed {
+    /// The width of each range is the kind's relative frequency.
+    fn command_kind(self) -> CommandKind {
+        match self.kind {
+            0..=2 => Submit,
+            3 => RepeatedSubmit,
+            4..=6 => Plan,
+            7 => InvalidPlan,
+            8 => EvictingPlan,
+            9..=12 => TaskRuns,
+            13..=16 => TaskSucceeds,
+            17..=18 => TaskFails,
+            19 => LoseNode,
+            20 => FenceNode,
+            21 => DrainNode,
+            22..=23 => RegisterNode,
+            24 => Cancel,
+            25 => Expire,
+            26 => RejectJob,
+            27 => RejectCheckpoint,
+            28 => Progress,
+            29..=31 => Checkpoint,
+            32 => JoinByToken,
+            33 => RenewOrRevoke,
+            34..=35 => Health,
+            36 => Queue,
+            37 => Scale,
+            38..=39 => CheckpointCopy,
+            40 => Straggling,
+            41 => Policy,
+            42..=43 => Speculate,
+            44..=45 => SharingPlan,
+            46 => Usage,
+            _ => NodeLifecycle,
+        }
+    }
+}
 
 pub(crate) fn command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
-    match seed.kind {
-        0..=3 => submit(seed),
-        4..=8 => plan(state, seed),
-        9..=12 => task_report(state, seed, TaskInventory::Running { since_ms: now_ms }),
-        13..=16 => task_report(state, seed, ended(0, now_ms)),
-        17 | 18 => task_report(state, seed, ended(one_of([1, 75, 139, -1], seed.c), now_ms)),
-        19..=23 => membership_command(state, seed),
-        32 | 33 => certificate_command(state, now_ms, seed),
-        34 | 35 => health_command(state, now_ms, seed),
-        36 => queue_command(seed),
-        37 => Command::ScaleJob {
+    match seed.command_kind() {
+        Submit | RepeatedSubmit => submit(seed),
+        Plan | InvalidPlan | EvictingPlan => plan(state, seed),
+        TaskRuns => task_report(state, seed, TaskInventory::Running { since_ms: now_ms }),
+        TaskSucceeds => task_report(state, seed, ended(0, now_ms)),
+        TaskFails => task_report(state, seed, ended(one_of(FAILURE_CODES, seed.c), now_ms)),
+        LoseNode | FenceNode | DrainNode | RegisterNode => membership_command(state, seed),
+        JoinByToken | RenewOrRevoke => certificate_command(state, now_ms, seed),
+        Health => health_command(state, now_ms, seed),
+        Queue => queue_command(seed),
+        Scale => Command::ScaleJob {
             job: pick_job(state, seed.a),
             group: one_of([0, 0, 0, 0, 1], seed.b),
             min_workers: u32::from(seed.b % 4),
             max_workers: u32::from(seed.b % 4 + seed.c % 3),
             user: "bob".into(),
         },
-        38 | 39 => copy_command(state, seed),
-        40 => {
+        CheckpointCopy => copy_command(state, seed),
+        Straggling => {
             let job = pick_job(state, seed.a);
             let waited = StragglerDelay {
                 epoch: epoch_of(state, job),
@@ -63,16 +139,18 @@ pub(crate) fn command(state: &State, now_ms: u64, seed: CommandSeed) -> Command 
             };
             Command::RecordStraggling { job, waited }
         }
-        41 => policy_command(state, seed),
-        42 | 43 => speculate(state, seed),
-        44 | 45 => sharing_plan(state, seed),
-        46 => {
+        Policy => policy_command(state, seed),
+        Speculate => speculate(state, seed),
+        SharingPlan => sharing_plan(state, seed),
+        Usage => {
             let job = pick_job(state, seed.a);
             let epoch = epoch_of(state, job);
             crate::usage::usage_report(job, epoch, u64::from(seed.b % 4) * 1_000)
         }
-        47 | 48 => Command::OrderNode(pick_node(state, seed.a), lifecycle_command(seed)),
-        _ => job_command(state, now_ms, seed),
+        NodeLifecycle => Command::OrderNode(pick_node(state, seed.a), lifecycle_command(seed)),
+        Cancel | Expire | RejectJob | RejectCheckpoint | Progress | Checkpoint => {
+            job_command(state, now_ms, seed)
+        }
     }
 }
 
@@ -185,7 +263,8 @@ fn policy_command(state: &State, seed: CommandSeed) -> Command {
 /// Uses few keys, so that some are repeated, with the same or another payload.
 fn submit(mut seed: CommandSeed) -> Command {
     seed.a %= 100;
-    if seed.kind == REPEATED_SUBMIT {
+    if seed.command_kind() == RepeatedSubmit {
+        // The payload then depends only on the key, which makes true duplicates likely.
         seed.b = seed.a;
     }
     let number = u64::from(seed.a);
@@ -221,6 +300,7 @@ fn spec(seed: CommandSeed) -> JobSpec {
     spec.share_gpus = (a % 5 != 1).then_some(true);
     spec.start_now = a.is_multiple_of(13);
     if a.is_multiple_of(29) {
+        // An empty name makes the spec invalid.
         spec.name.clear();
     }
     spec
@@ -266,6 +346,7 @@ fn health_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
         }
         2 | 3 => return Command::ReviewHealth { node, gpu },
         4 | 5 => HealthEvidence::Xid {
+            // XIDs of various classes, and one that is not in the catalogue.
             xid: one_of([13, 31, 48, 74, 79, 94, 151, 999], b),
             at_ms: now_ms,
         },
@@ -347,11 +428,11 @@ fn plan(state: &State, seed: CommandSeed) -> Command {
         }
     }
     if let Some(job) = pick(state.pending.iter(), seed.a).and_then(|key| state.job(key.job)) {
-        if seed.kind == EVICTING_PLAN {
+        if seed.command_kind() == EvictingPlan {
             bundles.push(eviction_bundle(state, job, seed));
         } else {
             let mut start = start(state, job, first_fit(state, job, seed.b));
-            if seed.kind == INVALID_PLAN {
+            if seed.command_kind() == InvalidPlan {
                 invalidate(&mut start, seed);
             }
             bundles.push(start_bundle(start));
@@ -513,11 +594,11 @@ fn certificate_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command
         role: one_of([AccessRole::Node, Submitter, Admin, Master], seed.a),
         name: one_of(["n1", "ada", "7", "no name"], seed.b).into(),
     };
-    if seed.kind != JOIN_BY_TOKEN && seed.c.is_multiple_of(3) {
+    if seed.command_kind() == RenewOrRevoke && seed.c.is_multiple_of(3) {
         return Command::RevokeCertificates { identity };
     }
-    let grant = match seed.kind {
-        JOIN_BY_TOKEN => CertificateGrant::Token(JoinToken {
+    let grant = match seed.command_kind() {
+        JoinByToken => CertificateGrant::Token(JoinToken {
             id: u64::from(seed.c % 5),
             uses: u32::from(seed.c % 4),
             expires_ms: now_ms + u64::from(seed.b % 3) * 60_000,
@@ -550,16 +631,16 @@ fn lifecycle_command(seed: CommandSeed) -> NodeCommand {
 
 fn membership_command(state: &State, seed: CommandSeed) -> Command {
     let node = pick_node(state, seed.a);
-    match seed.kind {
-        19 => Command::MarkNodeLost {
+    match seed.command_kind() {
+        LoseNode => Command::MarkNodeLost {
             node,
             reason: "silent".into(),
         },
-        20 => Command::FenceNode {
+        FenceNode => Command::FenceNode {
             node,
             by_operator: seed.b.is_multiple_of(2),
         },
-        21 => Command::SetDrain {
+        DrainNode => Command::SetDrain {
             node,
             drain: seed.b.is_multiple_of(3).then(|| NodeDrain {
                 reason: "maintenance".into(),
@@ -585,20 +666,20 @@ fn job_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command {
     let epochs_behind = if seed.b.is_multiple_of(5) { 1 } else { 0 };
     let epoch = Epoch(epoch_of(state, job).0.saturating_sub(epochs_behind));
     let step = u64::from(seed.c % 10);
-    match seed.kind {
-        24 => make::cancel(job),
-        25 => Command::ExpireAttempt { job, epoch },
-        26 => Command::RejectJob {
+    match seed.command_kind() {
+        Cancel => make::cancel(job),
+        Expire => Command::ExpireAttempt { job, epoch },
+        RejectJob => Command::RejectJob {
             job,
             reason: "full".into(),
         },
-        27 => Command::RejectCheckpoint {
+        RejectCheckpoint => Command::RejectCheckpoint {
             job,
             epoch,
             step,
             reason: "damaged".into(),
         },
-        28 => Command::RecordProgress {
+        Progress => Command::RecordProgress {
             progress: vec![(
                 job,
                 epoch,
@@ -628,7 +709,12 @@ pub(crate) fn end_all_jobs(state: &State, now_ms: u64) -> Vec<Command> {
                     epoch: job.epoch,
                     rank: task.placement.rank,
                 };
-                commands.push(make::task_ended(task.placement.node, key, 143, now_ms));
+                commands.push(make::task_ended(
+                    task.placement.node,
+                    key,
+                    EXIT_SIGTERM,
+                    now_ms,
+                ));
             }
         }
     }
