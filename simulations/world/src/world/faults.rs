@@ -94,7 +94,7 @@ impl ChaosSim<'_> {
                 self.recover_after(duration_ms, FaultRecovery::ReconnectMaster(host));
             }
             (FaultKind::MastersSplit, Some(host)) => self.split_masters(host, duration_ms),
-            (FaultKind::MachineIsolated, _) => self.isolate_machine(machine, &members),
+            (FaultKind::MachineIsolated, _) => self.cut_all_links(machine, &members),
             (FaultKind::MachineCutPartly, _) => self.cut_some_links(machine, &members, duration_ms),
             (FaultKind::Storm, _) => self.begin_storm(duration_ms),
             (FaultKind::QueueRules, _) => self.change_queue_quota(),
@@ -277,7 +277,7 @@ impl ChaosSim<'_> {
         }
     }
 
-    fn isolate_machine(&mut self, machine: usize, members: &[usize]) {
+    fn cut_all_links(&mut self, machine: usize, members: &[usize]) {
         for host in members {
             self.cut_both(Machine(machine), Master(*host));
         }
