@@ -26,7 +26,7 @@ pub enum JobDelta<'a> {
     Updated(&'a Job),
     /// The job is still running, and has only reported progress or a checkpoint.
     Progressed(&'a Job),
-    /// The job is gone. Carries its runtime in milliseconds, which is unknown if it ended under another leader.
+    /// The job is gone. Carries its runtime in milliseconds, or `None` if it never ran or ended under another leader.
     Ended(&'a Job, Option<u64>),
     /// Precedes `Ended` if the job completed in the attempt that this record holds. Carries the runtime in
     /// milliseconds.
@@ -58,6 +58,7 @@ impl JobChangeTracker {
                 DiffItem::Remove(id, job) => {
                     let lifecycle = lifecycles.get(id).copied().unwrap_or_default();
                     let runtime_ms = runtime_ms(job, &lifecycle).filter(|&ms| ms > 0);
+                    // A start between the snapshots means that the record lacks the attempt that completed.
                     if let Some(runtime_ms) = runtime_ms
                         && lifecycle.has_completed
                         && lifecycle.started_ms.is_none()

@@ -1,4 +1,4 @@
-//! Runtime estimates and attained service, for policies that order jobs by time.
+//! A job's estimated runtime, GPU demand and attained service (GPU time used so far), for policies that order jobs.
 
 use berth_planner::Job;
 use berth_planner::policy::ClusterSnapshot;
@@ -17,7 +17,7 @@ pub fn total_ms(job: &Job, view: &ClusterSnapshot) -> Option<u64> {
         .or_else(|| declared_ms(job))
 }
 
-/// Returns the runtime that the submitter expects, or else the time limit.
+/// Returns the runtime that the submitter expects, or else the time limit. In the spec, 0 means unset.
 pub fn declared_ms(job: &Job) -> Option<u64> {
     match (job.spec.expected_ms, job.spec.time_limit_ms) {
         (0, 0) => None,
@@ -56,8 +56,10 @@ pub fn attained_gpu_ms(job: &Job, now_ms: u64) -> u64 {
     job.attained_gpu_ms.saturating_add(current)
 }
 
-/// Returns the time spent in attempts whose work is kept: the current one, and evicted ones, which had notice to
-/// checkpoint. For a GPU job, this is its attained service divided by its requested GPUs.
+/// Returns the time spent in attempts whose work is kept. After a failure without any checkpoint, that is only the
+/// current attempt. Evictions lose nothing, since the job had notice to checkpoint.
+///
+/// For a GPU job, the time is normalised to its requested size: its attained service divided by its requested GPUs.
 pub fn worked_ms(job: &Job, now_ms: u64) -> u64 {
     let is_failure = |end: &AttemptEnd| !matches!(end, AttemptEnd::Evicted { .. });
     let has_lost_work =

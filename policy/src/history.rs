@@ -25,7 +25,7 @@ const EWMA_WEIGHT: f64 = 0.1;
 /// Beyond this many keys, the least recently updated half is dropped.
 const MAX_KEYS: usize = 65_536;
 
-/// Attributes that jobs can share, the most predictive first.
+/// Attributes that jobs can share, the most predictive first. Names are [`family_name`]s, and sizes are in milligpu.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SimilarityKey {
     UserNameSize(String, String, u64),
@@ -56,6 +56,7 @@ pub struct RuntimeHistory {
 impl RuntimeHistory {
     /// Learns from the jobs that have ended since the previous snapshot, and returns their ids.
     pub fn observe(&mut self, view: &ClusterSnapshot) -> Vec<JobId> {
+        // Taken out so that the closure can borrow `self`.
         let mut changes = std::mem::take(&mut self.changes);
         let mut ended = Vec::new();
         changes.observe(view, |change| {
@@ -76,6 +77,7 @@ impl RuntimeHistory {
         for key in similarity_keys(job) {
             let mean = self.means.entry(key).or_default();
             mean.count = mean.count.saturating_add(1);
+            // The first samples form a plain mean, so that the initial 0 does not bias it.
             let weight = EWMA_WEIGHT.max(1.0 / f64::from(mean.count));
             mean.ms += weight * (runtime_ms as f64 - mean.ms);
             mean.last_update = self.ended_jobs;

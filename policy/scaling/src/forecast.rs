@@ -9,6 +9,8 @@ use crate::ridge::{RidgeSolver, dot, expectile};
 pub const MIN_HISTORY_MINUTES: usize = 360;
 /// Only this many of the newest minutes are fitted.
 const MAX_FIT_MINUTES: usize = 14 * MINUTES_PER_DAY;
+/// The oldest minutes are not fitted, because their features would have too little history behind them.
+const WARM_UP_MINUTES: usize = 60;
 const RIDGE_PENALTY: f64 = 3e-4;
 const BOUND_PENALTY: f64 = 10.0 * RIDGE_PENALTY;
 /// The period assumed if the history is too short to detect one.
@@ -25,12 +27,17 @@ const MEAN_WINDOWS: [usize; 6] = [1, 2, 5, 15, 60, 240];
 const PEAK_WINDOWS: [usize; 3] = [5, 15, 60];
 /// Number of seasonal feature sets, which cover the hour, the service's own period, the day and the week.
 const CYCLES: usize = 6;
-/// Features for the means: a constant, the current level, the windows, and four values per cycle.
+/// Features for the means: a constant, the current load, the windows, and four values per cycle.
 const COLUMNS: usize = 2 + MEAN_WINDOWS.len() + PEAK_WINDOWS.len() + 4 * CYCLES;
+const CURRENT_LOAD_COLUMN: usize = 1;
+/// The column for the last of the `PEAK_WINDOWS`.
+const HOUR_PEAK_COLUMN: usize = CURRENT_LOAD_COLUMN + MEAN_WINDOWS.len() + PEAK_WINDOWS.len();
+/// Number of confidence levels in a `LoadEstimate`. Level 0 is the mean.
+pub const LEVELS: usize = 6;
 /// For each level, how much more an underestimate weighs than an overestimate.
 const EXPECTILE_ODDS: [f32; LEVELS] = [1.0, 4.0, 16.0, 64.0, 300.0, 2_000.0];
-/// Number of values in a `LoadEstimate`.
-pub const LEVELS: usize = 6;
+/// With normally distributed errors, this level's bound is about one standard deviation above the mean.
+const ONE_SIGMA_LEVEL: usize = 2;
 /// The relative change of a bound for each level beyond the fitted ones.
 const EXTRAPOLATION_RATE: f32 = 0.06;
 /// Features for the bounds: a constant, the forecast, recent errors, and the load's past and expected volatility.
@@ -49,7 +56,7 @@ impl LoadEstimate {
 
     /// Approximates the forecast's standard deviation.
     pub fn std_error(&self) -> f32 {
-        self.0[2] - self.0[0]
+        self.0[ONE_SIGMA_LEVEL] - self.mean()
     }
 
     /// Returns the bound at `level`, interpolating between levels and extrapolating beyond them.
@@ -77,10 +84,10 @@ pub struct LoadForecast {
 #[derive(Clone, Debug)]
 pub struct LoadForecaster {
     layout: FeatureLayout,
-    mean_weights: [[f32; COLUMNS]; 3],
+    mean_weights: [[f32; COLUMNS]; TARGETS.len()],
     /// Weights for the bounds' distance above the means of `at_ready` and `horizon_peak`.
     bound_weights: [[[f32; ERROR_COLUMNS]; LEVELS]; 2],
-    recent_errors: [f32; 3],
+    recent_errors: [f32; ERROR_SMOOTHING.len()],
     /// Weights of a one-minute-ahead forecast, whose errors feed `recent_errors`.
     next_weights: [f32; COLUMNS],
 }
@@ -89,6 +96,7 @@ pub struct LoadForecaster {
 struct FeatureLayout {
     /// A replica's start-up time in minutes.
     lead: usize,
+    /// The service's own load cycle in minutes, from [`dominant_period`].
     period: usize,
 }
 
@@ -128,7 +136,8 @@ impl FeatureLayout {
         [future[self.lead], startup_peak, startup_peak.max(later)]
     }
 
-    /// Averages the preceding level and the targets over earlier cycles. Without any, returns the current level.
+    /// Averages the preceding two minutes' load and the targets over earlier cycles. Without any, all four
+    /// values are the recent load.
     fn seasonal(self, past: &[f32], period: usize, cycles: usize) -> [f32; 4] {
         // Go back by enough whole periods that all targets lie in the past.
         let step = period * (self.lead + HORIZON_MINUTES + 1).div_ceil(period);
@@ -137,8 +146,8 @@ impl FeatureLayout {
         let mut count = 0.0;
         for from in starts {
             let [at_ready, startup_peak, horizon_peak] = self.targets(&past[from + 2..]);
-            let level = mean(&past[from..from + 2]);
-            let values = [level, at_ready, startup_peak, horizon_peak];
+            let preceding = mean(&past[from..from + 2]);
+            let values = [preceding, at_ready, startup_peak, horizon_peak];
             for (sum, value) in sums.iter_mut().zip(values) {
                 *sum += value;
             }
@@ -151,6 +160,7 @@ impl FeatureLayout {
         }
     }
 
+    /// Returns the features for a forecast made at the end of `past`.
     fn row(self, past: &[f32]) -> [f32; COLUMNS] {
         // The period in minutes, and the number of cycles averaged.
         let cycles: [_; CYCLES] = [
@@ -162,25 +172,26 @@ impl FeatureLayout {
             (7 * MINUTES_PER_DAY, 2),
         ];
         let seasonal = cycles.map(|(period, cycles)| self.seasonal(past, period, cycles));
-        // Features are relative to the current level, so that the penalty pulls towards no change.
-        let level = mean(tail(past, 5));
+        // Features are relative to the current load, so that the penalty pulls towards no change.
+        let current_load = mean(tail(past, 5));
         let means = MEAN_WINDOWS.map(|minutes| mean(tail(past, minutes)));
         let peaks = PEAK_WINDOWS.map(|minutes| peak(tail(past, minutes)));
         let values = means.iter().chain(&peaks).chain(seasonal.as_flattened());
         let mut row = [1.0; COLUMNS];
-        row[1] = level;
-        for (column, value) in row[2..].iter_mut().zip(values) {
-            *column = value - level;
+        row[CURRENT_LOAD_COLUMN] = current_load;
+        for (column, value) in row[CURRENT_LOAD_COLUMN + 1..].iter_mut().zip(values) {
+            *column = value - current_load;
         }
         row
     }
 }
 
+/// Returns the features from which the bounds are predicted.
 fn error_row(row: &[f32; COLUMNS], means: [f32; 3], recent: [f32; 3]) -> [f32; ERROR_COLUMNS] {
     let [at_ready, _, horizon_peak] = means;
     let [fast, middle, slow] = recent;
-    let hour_peak = row[1 + MEAN_WINDOWS.len() + PEAK_WINDOWS.len()];
-    let rise = (at_ready - row[1]).abs();
+    let hour_peak = row[HOUR_PEAK_COLUMN];
+    let expected_change = (at_ready - row[CURRENT_LOAD_COLUMN]).abs();
     [
         1.0,
         at_ready,
@@ -188,7 +199,7 @@ fn error_row(row: &[f32; COLUMNS], means: [f32; 3], recent: [f32; 3]) -> [f32; E
         middle,
         slow,
         horizon_peak - at_ready,
-        rise,
+        expected_change,
         hour_peak,
     ]
 }
@@ -203,7 +214,7 @@ fn track_error(recent: &mut [f32; 3], error: f32) {
 fn fit_bounds(rows: &[[f32; ERROR_COLUMNS]], residuals: &[f32]) -> [[f32; ERROR_COLUMNS]; LEVELS] {
     let mut weights = [[0.0; ERROR_COLUMNS]; LEVELS];
     for (level, odds) in EXPECTILE_ODDS.into_iter().enumerate().skip(1) {
-        weights[level] = expectile(rows, residuals, (odds, BOUND_PENALTY), weights[level - 1]);
+        weights[level] = expectile(rows, residuals, odds, BOUND_PENALTY, weights[level - 1]);
     }
     weights
 }
@@ -211,8 +222,10 @@ fn fit_bounds(rows: &[[f32; ERROR_COLUMNS]], residuals: &[f32]) -> [[f32; ERROR_
 impl LoadForecaster {
     /// Fits for a start-up time of `lead` minutes. Returns `None` if the history is too short.
     pub fn fit(past: &[f32], lead: usize) -> Option<Self> {
-        let minutes = past.len().saturating_sub(MAX_FIT_MINUTES).max(60)
-            ..past.len().checked_sub(lead + HORIZON_MINUTES)?;
+        // The newest minutes cannot be fitted, because their targets still lie in the future.
+        let end = past.len().checked_sub(lead + HORIZON_MINUTES)?;
+        let oldest = past.len().saturating_sub(MAX_FIT_MINUTES);
+        let minutes = oldest.max(WARM_UP_MINUTES)..end;
         if past.len() < MIN_HISTORY_MINUTES || minutes.len() < MIN_HISTORY_MINUTES / 2 {
             return None;
         }
@@ -289,15 +302,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn short_history_is_not_fitted() {
+        assert!(LoadForecaster::fit(&[2.0; MIN_HISTORY_MINUTES - 1], 2).is_none());
+    }
+
+    #[test]
     fn periodic_spike_is_forecast_in_advance() {
-        let load = |minute: usize| if minute.is_multiple_of(47) { 30.0 } else { 2.0 };
-        let past: Vec<_> = (0..47 * 60).map(load).collect();
-        assert!(LoadForecaster::fit(&past[..MIN_HISTORY_MINUTES - 1], 2).is_none());
-        let mut forecaster = LoadForecaster::fit(&past[..47 * 50], 2).unwrap();
-        for now in 47 * 55..47 * 56 {
+        // The period divides neither an hour nor a day, so it has to be detected.
+        let period: usize = 47;
+        let lead = 2;
+        let load = |minute: usize| {
+            if minute.is_multiple_of(period) {
+                30.0
+            } else {
+                2.0
+            }
+        };
+        let past: Vec<_> = (0..period * 60).map(load).collect();
+        let mut forecaster = LoadForecaster::fit(&past[..period * 50], lead).unwrap();
+        for now in period * 55..period * 56 {
             let at_ready = forecaster.predict(&past[..now]).at_ready;
             assert!(
-                (at_ready.mean() - load(now + 2)).abs() < 1.5,
+                (at_ready.mean() - load(now + lead)).abs() < 1.5,
                 "{now}: {at_ready:?}"
             );
         }

@@ -22,7 +22,7 @@ impl RequestHistory {
         &self.counts
     }
 
-    /// Returns the square roots of the counts.
+    /// Returns the square roots of the counts, which are the forecast's input.
     pub fn roots(&self) -> &[f32] {
         &self.roots
     }
@@ -97,16 +97,33 @@ impl RequestHistory {
 mod tests {
     use super::*;
 
-    #[test]
-    fn history_round_trips_and_fills_gaps_from_previous_day() {
+    /// Has minutes 700 to 3,009, pushed with a gap from 3,000 to 3,004. Each count is its minute of the day.
+    fn history_with_gap() -> RequestHistory {
         let mut history = RequestHistory::default();
         for minute in (700..3_000).chain(3_005..3_010) {
             history.push(minute, (minute % 1_440) as f32);
         }
-        history.push(2_000, 1e6);
-        assert_eq!(history.end_minute(), 3_010);
-        assert_eq!(history.counts()[3_002 - 700], 122.0);
+        history
+    }
 
+    #[test]
+    fn gap_is_filled_from_previous_day() {
+        let history = history_with_gap();
+        assert_eq!(history.end_minute(), 3_010);
+        // Minute 3,002 is minute 122 of its day.
+        assert_eq!(history.counts()[3_002 - 700], 122.0);
+    }
+
+    #[test]
+    fn count_for_earlier_minute_is_ignored() {
+        let mut history = history_with_gap();
+        history.push(2_000, 1e6);
+        assert_eq!(history, history_with_gap());
+    }
+
+    #[test]
+    fn history_round_trips_despite_unordered_and_malformed_records() {
+        let history = history_with_gap();
         let days = [2, 0, 1].map(|day| history.encode_day(day));
         let malformed: &[u8] = &[1, 2];
         let decoded = RequestHistory::decode(days.iter().map(Vec::as_slice).chain([malformed]));

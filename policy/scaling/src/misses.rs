@@ -10,19 +10,22 @@ const MIN_BAD_TICKS: u32 = 3;
 const MIN_EXCESS: f64 = 3.0;
 /// Below this utilisation, more replicas are unlikely to help.
 const MIN_UTILISATION: f64 = 0.2;
+/// Raising the floor adds one replica for this many ready ones.
 const READY_PER_ADDED_REPLICA: u32 = 8;
 /// How long a raised floor holds before fewer replicas are tried again.
 const HOLD_TICKS: u32 = 60 * TICKS_PER_MINUTE as u32;
 /// The weight of the newest tick in the mean arrivals.
 const SMOOTHING: f64 = 0.15;
-/// A load down to this share of the one that missed counts as the same.
+/// The floor holds in full until the load falls below this share of the load at which it was set.
 const SAME_LOAD_RATIO: f64 = 0.8;
 
 /// A lower bound on the replicas of one service, from a cumulative sum (CUSUM) of its late requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MissFloor {
+    /// The cumulative sum of late requests beyond the tolerance.
     excess: f64,
     bad_ticks: u32,
+    /// Moving average of the requests per tick. `None` before the first tick.
     mean_arrivals: Option<f64>,
     /// The floor. It was set at a mean load of `arrivals`, and expires after `ticks_left`.
     replicas: u32,
@@ -67,6 +70,7 @@ impl MissFloor {
         // The floor falls in proportion to the load.
         let share = (mean / (SAME_LOAD_RATIO * self.arrivals)).min(1.0);
         let floor = (share * f64::from(self.replicas)).ceil() as u32;
+        // Once set, the floor only prevents scaling down. It adds no further replicas.
         floor.min(stats.desired)
     }
 }

@@ -10,6 +10,7 @@ use crate::ridge::dot;
 pub const INPUTS: usize = 26;
 /// Input count of older weights, which lack the last two inputs: GPU utilisation and power.
 const LEGACY_INPUTS: usize = 24;
+/// Number of hidden units.
 pub const HIDDEN: usize = 16;
 /// The outputs correct the band's lower and upper bound.
 pub const OUTPUTS: usize = 2;
@@ -22,6 +23,8 @@ pub const TENSOR_PREFIX: &str = "scaler.";
 /// Name of the tensor in the built-in weights file.
 pub const SHIPPED_TENSOR: &str = "scaler";
 const SIMD_LANES: usize = 8;
+/// The random stream from which initial weights are drawn.
+const INITIAL_WEIGHTS_STREAM: u64 = 1;
 
 /// The first input is always 1, and serves as the bias.
 pub type ScalerInputs = [f32; INPUTS];
@@ -43,7 +46,7 @@ impl ScalerNetwork {
     /// Returns a network that makes no corrections, but has random hidden weights, so that it can be trained.
     pub fn untrained(seed: u64) -> Self {
         let mut network = Self::zeros();
-        let mut rng = ScalingRng::new(seed, 1);
+        let mut rng = ScalingRng::new(seed, INITIAL_WEIGHTS_STREAM);
         network.0[..HIDDEN_WEIGHTS].fill_with(|| (rng.normal() / (INPUTS as f64).sqrt()) as f32);
         network
     }
@@ -83,7 +86,7 @@ impl ScalerNetwork {
         padded.try_into().ok().map(Self)
     }
 
-    fn hidden(&self, row: &ScalerInputs) -> [f32; HIDDEN] {
+    fn hidden_activations(&self, row: &ScalerInputs) -> [f32; HIDDEN] {
         let (units, _) = self.0.as_chunks::<INPUTS>();
         let (row_chunks, row_rest) = row.as_chunks::<SIMD_LANES>();
         std::array::from_fn(|unit| {
@@ -106,7 +109,7 @@ impl ScalerNetwork {
 
     /// Returns the corrections, in units of the forecast's error.
     pub fn outputs(&self, row: &ScalerInputs) -> [f32; OUTPUTS] {
-        let hidden = self.hidden(row);
+        let hidden = self.hidden_activations(row);
         std::array::from_fn(|output| {
             let (hidden_weights, skip_weights) = self.output_weights(output);
             dot(hidden_weights, &hidden) + dot(skip_weights, row)

@@ -8,7 +8,8 @@ use crate::{MINUTES_PER_DAY, TICKS_PER_MINUTE};
 
 /// Windows, in ticks, for the mean and the peak load.
 const MEAN_WINDOWS: [usize; 3] = [1, 3, TICKS_PER_MINUTE];
-const PEAK_WINDOWS: [usize; 2] = [3 * TICKS_PER_MINUTE, 10 * TICKS_PER_MINUTE];
+const PEAK_WINDOWS: [usize; 2] = [3 * TICKS_PER_MINUTE, RETAINED_TICKS];
+const RETAINED_TICKS: usize = 10 * TICKS_PER_MINUTE;
 /// Windows, in minutes, for the busiest minute.
 const BUSIEST_WINDOWS: [usize; 4] = [30, 120, 360, MINUTES_PER_DAY];
 /// Cap on the start-up time that the forecast assumes.
@@ -63,9 +64,11 @@ impl LoadObserver {
         &self.history
     }
 
-    /// Records the requests of `tick`, which counts from the Unix epoch.
+    /// Records the requests of `tick`, which counts from the Unix epoch. A replica's `startup_s` sets how far the
+    /// forecast looks ahead.
     pub fn record_tick(&mut self, tick: u64, requests: f32, startup_s: f64) -> LoadObservation {
         let minute = tick / TICKS_PER_MINUTE as u64;
+        // The previous minute is still open if its last tick was skipped.
         if minute != self.current.minute {
             self.close_minute(startup_s);
         }
@@ -77,7 +80,7 @@ impl LoadObserver {
         }
 
         self.ticks.push_front(requests * TICKS_PER_MINUTE as f32);
-        self.ticks.truncate(PEAK_WINDOWS[1]);
+        self.ticks.truncate(RETAINED_TICKS);
         let newest = |count: usize| self.ticks.iter().copied().take(count);
         let mean = |count: usize| newest(count).sum::<f32>() / count.min(self.ticks.len()) as f32;
         self.observed.means = MEAN_WINDOWS.map(|count| mean(count).sqrt());
@@ -96,6 +99,7 @@ impl LoadObserver {
         if closed.ticks == 0 {
             return;
         }
+        // A minute with skipped ticks is scaled up to a full one.
         let rate = closed.requests * TICKS_PER_MINUTE as f32 / closed.ticks as f32;
         self.history.push(closed.minute, rate);
 

@@ -7,10 +7,10 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 pub struct ScalingRng(ChaCha8Rng);
 
 impl ScalingRng {
-    /// Stream `label` of `seed`; streams of one seed are independent.
-    pub fn new(seed: u64, label: u64) -> Self {
+    /// Different streams of one seed are independent.
+    pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        rng.set_stream(label);
+        rng.set_stream(stream);
         Self(rng)
     }
 

@@ -1,4 +1,5 @@
-//! Ridge regression (Hoerl and Kennard, 1970), for several targets over the same rows.
+//! Ridge regression (Hoerl and Kennard, 1970) for several targets over the same rows, and expectile regression on top
+//! of it.
 
 /// Added to the diagonal, so that a column of zeros does not make the matrix singular.
 const JITTER: f64 = 1e-9;
@@ -68,12 +69,14 @@ impl<const N: usize> RidgeSolver<N> {
 pub(crate) fn expectile<const N: usize>(
     rows: &[[f32; N]],
     targets: &[f32],
-    (odds, penalty): (f32, f64),
+    odds: f32,
+    penalty: f64,
     mut weights: [f32; N],
 ) -> [f32; N] {
     for _ in 0..EXPECTILE_ITERATIONS {
         let scaled = rows.iter().zip(targets).map(|(row, target)| {
             let is_underestimate = *target > dot(&weights, row);
+            // Errors are squared, so scaling a row by the root gives it a weight of `odds`.
             let scale = if is_underestimate { odds.sqrt() } else { 1.0 };
             (row.map(|value| scale * value), scale * target)
         });

@@ -2,7 +2,8 @@
 //!
 //! The count is clamped to a band. The band comes from the forecast plus a safety margin, in units of the forecast's
 //! error, and the network corrects both bounds. The margin adapts to the miss budget, so it needs no tuning. Without a
-//! forecast, or while the guard is tripped, a reactive rule decides.
+//! forecast, a reactive rule decides. If misses persist, a guard trips, and keeps the band at least as high as that
+//! rule's for an hour.
 //!
 //! In every mode, the work in flight is a lower bound, and a persistent backlog adds replicas.
 
@@ -24,7 +25,10 @@ const MAX_MARGIN_RISE: f64 = 0.05;
 const MIN_MARGIN: f64 = -3.0;
 const MAX_MARGIN: f64 = 16.0;
 const INITIAL_MARGIN: f64 = 3.0;
-/// The guard trips when bad ticks, which miss at least a tenth of their requests, outnumber the others by this many.
+/// A tick is bad if its misses exceed this multiple of the miss budget, or of `MIN_GUARD_BUDGET` if that is higher.
+const BAD_TICK_FACTOR: f64 = 5.0;
+const MIN_GUARD_BUDGET: f64 = 0.02;
+/// The guard trips when bad ticks outnumber the others by this many.
 const GUARD_THRESHOLD_TICKS: u32 = 20 * TICKS_PER_MINUTE as u32;
 const GUARD_DURATION_TICKS: u32 = 60 * TICKS_PER_MINUTE as u32;
 /// The reactive rule's ratio of capacity to load.
@@ -49,6 +53,9 @@ const MAX_IDLE_SQRT_RATE: f32 = 0.7;
 const BACKLOG_TICKS: u32 = 3;
 /// A queue counts as shrinking if less than this share of it is left after a tick.
 const SHRINK_RATIO: f64 = 0.9;
+/// Limits on the magnitude of the network's inputs and outputs.
+const MAX_FEATURE: f32 = 4.0;
+const MAX_CORRECTION: f32 = 20.0;
 
 /// A duration that is a multiple of the replicas' start-up time, within bounds.
 struct StartupWindow {
@@ -119,7 +126,7 @@ pub enum ScalingReason {
     Idle,
     /// Requests have queued and missed the target for a while.
     BacklogState,
-    /// With fewer replicas, requests kept missing the target, though no queue lasted.
+    /// With fewer replicas, requests kept missing the target even without a lasting queue.
     Misses,
 }
 
@@ -157,12 +164,12 @@ pub struct ReplicaScaler {
     tick: u64,
     last_scale_up_tick: u64,
     bad_ticks: u32,
-    guarded_until: u64,
-    backlog: BacklogState,
+    guarded_until_tick: u64,
+    backlog: BacklogTracker,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct BacklogState {
+struct BacklogTracker {
     /// Consecutive ticks in which the queue has not shrunk.
     ticks: u32,
     queued: f64,
@@ -170,7 +177,7 @@ struct BacklogState {
     is_late: bool,
 }
 
-/// The replicas needed to drain the queue within one start-up time.
+/// The replicas needed to drain the queue within one start-up time, or a minute if that is longer.
 fn replicas_to_drain(params: &ScalingParams, stats: &ServiceTickStats) -> f64 {
     stats.queued / params.replica_rpm * 60.0 / params.startup_s.max(60.0)
 }
@@ -180,6 +187,7 @@ fn squash(value: f32) -> f32 {
     2.0 * value / (1.0 + (1.0 + 2.0 * value.abs()).sqrt()) / 1.5
 }
 
+/// Converts a load on the forecast's scale, the square root of requests per minute, to replicas.
 fn replicas_for(sqrt_rate: f32, params: &ScalingParams) -> u32 {
     (f64::from(sqrt_rate.max(0.0)).powi(2) / params.replica_rpm).ceil() as u32
 }
@@ -206,7 +214,7 @@ impl ReplicaScaler {
             let (lower, upper) = self.learned_band(network, params, observed, &forecast, stats);
             expects_requests =
                 forecast.horizon_peak.bound_at(self.margin.0 as f32) > MAX_IDLE_SQRT_RATE;
-            if self.tick < self.guarded_until {
+            if self.tick < self.guarded_until_tick {
                 let (rule_lower, rule_upper) = decision.band;
                 decision.reason = ScalingReason::Guard;
                 decision.band = (rule_lower.max(lower), rule_upper.max(upper));
@@ -236,6 +244,7 @@ impl ReplicaScaler {
             decision.reason = ScalingReason::BacklogState;
         }
 
+        // A service that is already at zero stays there until a request arrives, without waiting for the timeout.
         let is_idle = u64::from(observed.idle_ticks) >= IDLE_TIMEOUT.ticks(params.startup_s)
             || (stats.desired == 0 && observed.idle_ticks > 0);
         if is_idle && !expects_requests && stats.queued == 0.0 && !stats.has_requests {
@@ -334,7 +343,8 @@ impl ReplicaScaler {
         let rise = (MARGIN_GAIN * excess).min(MAX_MARGIN_RISE);
         self.margin.0 = (self.margin.0 + rise).clamp(MIN_MARGIN, MAX_MARGIN);
 
-        let is_bad_tick = stats.missed > stats.requests * params.miss_budget.max(0.02) * 5.0;
+        let is_bad_tick = stats.missed
+            > stats.requests * params.miss_budget.max(MIN_GUARD_BUDGET) * BAD_TICK_FACTOR;
         self.bad_ticks = if is_bad_tick {
             self.bad_ticks + 1
         } else {
@@ -342,7 +352,7 @@ impl ReplicaScaler {
         };
         if self.bad_ticks >= GUARD_THRESHOLD_TICKS {
             self.bad_ticks = 0;
-            self.guarded_until = self.tick + u64::from(GUARD_DURATION_TICKS);
+            self.guarded_until_tick = self.tick + u64::from(GUARD_DURATION_TICKS);
         }
     }
 
@@ -355,16 +365,16 @@ impl ReplicaScaler {
         forecast: &LoadForecast,
         stats: &ServiceTickStats,
     ) -> (u32, u32) {
-        let ahead = forecast.at_ready.mean();
+        let expected = forecast.at_ready.mean();
         let error = error_scale(forecast.at_ready, observed);
         let margin = self.margin.0 as f32;
         let lower = forecast.at_ready.bound_at(margin);
         let upper = forecast.horizon_peak.bound_at(margin);
 
-        let deviation = |sqrt_rate: f32| squash((sqrt_rate - ahead) / error);
+        let deviation = |sqrt_rate: f32| squash((sqrt_rate - expected) / error);
         let sqrt_capacity =
             |replicas: u32| (f64::from(replicas) * params.replica_rpm).sqrt() as f32;
-        let minutes =
+        let log_minutes =
             |ticks: u64| (ticks as f32 / TICKS_PER_MINUTE as f32).min(120.0).ln_1p() / 2.0 - 1.0;
         let centred = |share: f64| 2.0 * share as f32 - 1.0;
         // Trained weights depend on the order and the scaling of these features.
@@ -383,24 +393,24 @@ impl ReplicaScaler {
             deviation(forecast.startup_peak),
             deviation(forecast.horizon_peak.mean()),
             (error_scale(forecast.horizon_peak, observed) / error).ln(),
-            (error / (ahead + error)).ln() / 1.5 + 1.5,
+            (error / (expected + error)).ln() / 1.5 + 1.5,
             (error / (observed.day_mean + error)).ln() / 1.5 + 1.5,
             squash(sqrt_capacity(1) / error) / 2.0 - 1.0,
             deviation(forecast.at_ready.0[LEVELS - 1]) - 1.0,
             squash((sqrt_capacity(stats.desired) - lower) / error),
             squash((stats.queued as f32).sqrt() / error),
             centred(stats.busy),
-            minutes(self.tick - self.last_scale_up_tick),
+            log_minutes(self.tick - self.last_scale_up_tick),
             (params.startup_s as f32 / 120.0).ln() / 1.5,
             stats.gpu_price as f32 - 1.0,
             stats.gpu_utilisation.map_or(0.0, centred),
             stats.gpu_power.map_or(0.0, centred),
         ]
-        .map(|value| value.clamp(-4.0, 4.0));
+        .map(|value| value.clamp(-MAX_FEATURE, MAX_FEATURE));
 
         let [lower_shift, upper_shift] = network
             .outputs(&features)
-            .map(|output| output.clamp(-20.0, 20.0));
+            .map(|output| output.clamp(-MAX_CORRECTION, MAX_CORRECTION));
         let lower = lower + error * lower_shift;
         let upper = upper + error * upper_shift;
         (

@@ -1,9 +1,11 @@
 //! Detects a server that works on only a few requests at a time, and queues the others.
 //!
-//! Concurrency at arrival over duration overestimates such a server, because the requests in service are already partly
-//! done. But with `c` slots, all the time that requests spend beyond a concurrency of `c` is waiting, and shows as the
-//! delay of those that found the slots taken. If these two agree, the capacity is `c` times the completions per busy
-//! slot-second.
+//! Dividing the concurrency at arrival by the duration overestimates such a server's throughput, because the requests
+//! in service are already partly done.
+//!
+//! If the server has `c` slots, the waiting time can be measured in two ways: as the time that requests spend beyond a
+//! concurrency of `c`, and as the extra duration of those that found all slots taken. If the two agree, the capacity is
+//! `c` divided by the mean duration of a request that did not wait.
 
 use std::ops::Range;
 
@@ -19,9 +21,9 @@ const MIN_REQUESTS: f64 = 8.0;
 const CONFIDENCE: f64 = 2.5;
 /// The minimum share of direct requests, per slot. With deep queues, any server can fit the model by chance.
 const MIN_DIRECT_SHARE: f64 = 0.06;
-/// The measured delay, as a multiple of the waiting time that the slots imply.
+/// The accepted range of the measured delay, as a multiple of the waiting time that the slots imply.
 const DELAY_RATIO: Range<f64> = 0.6..1.7;
-/// The slot time per request, as a multiple of the duration of a request that has not waited.
+/// The accepted range of the slot time per request, as a multiple of the duration of a request that has not waited.
 const SERVICE_RATIO: Range<f64> = 0.85..1.25;
 
 /// Sums over gateways' reports, each of which has only the mean duration of its requests.
@@ -68,6 +70,7 @@ pub(crate) struct SlotEstimator {
     durations: [DurationSums; MAX_SLOTS + 1],
     /// How often a replica was seen with a first request, a second, and so on. The last counts all further requests.
     occupancy: [f64; MAX_SLOTS + 1],
+    /// `None` if no slot count up to [`MAX_SLOTS`] explains the samples.
     slots: Option<u32>,
 }
 
@@ -93,9 +96,9 @@ impl SlotEstimator {
         self.occupancy[MAX_SLOTS] += f64::from(in_flight) - counted as f64;
     }
 
-    /// Updates the slot count, then scales the samples by `decay` or less.
+    /// Updates the slot count, then scales the samples by `decay`, or further down to [`WINDOW`] requests.
     pub(crate) fn update(&mut self, decay: f64) {
-        // A load without queueing is no evidence against an earlier estimate.
+        // An earlier estimate is kept without a confidence margin, and a load without queueing does not refute it.
         let still_fits = self.slots.is_some_and(|slots| {
             let (_, queued) = self.split(slots);
             queued.requests < MIN_REQUESTS || self.fits(slots, 0.0)
@@ -142,7 +145,7 @@ impl SlotEstimator {
     }
 
     /// Estimates how much of `duration_s` a request spent queued inside the replica, given the concurrency at its
-    /// arrival.
+    /// arrival. The result can be negative for a request that did not wait.
     pub(crate) fn queueing_s(&self, concurrency: u32, duration_s: f64) -> f64 {
         let Some(slots) = self.slots else { return 0.0 };
         let (direct, _) = self.split(slots);
@@ -163,6 +166,7 @@ mod tests {
         let mut now = 0.0;
         let mut ends = Vec::<f64>::new();
         for request in 1..=1_000 {
+            // Poisson arrivals have exponentially distributed gaps.
             now -= (1.0 - rng.uniform()).ln() / load;
             ends.retain(|end| *end > now);
             estimator.sample(ends.len() as u32);
@@ -182,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn only_small_slot_counts_are_detected() {
+    fn small_slot_counts_are_detected() {
         for slots in 1..=MAX_SLOTS {
             for utilisation in [0.5, 0.65, 0.8] {
                 let estimator = simulate(slots, utilisation * slots as f64);
@@ -192,9 +196,14 @@ mod tests {
                     "{slots} slots at utilisation {utilisation}: {ratio} of the true throughput"
                 );
                 assert!(estimator.queueing_s(slots as u32, 5.0) <= 0.0);
+                // Two thirds of the requests in flight are queued, so this one waited for 2 of its 3 seconds.
                 assert!((estimator.queueing_s(3 * slots as u32, 3.0) - 2.0).abs() < 0.1);
             }
         }
+    }
+
+    #[test]
+    fn large_slot_counts_are_not_detected() {
         for (slots, load) in [(8, 0.5), (8, 4.0), (8, 7.5), (64, 30.0)] {
             assert_eq!(simulate(slots, load).slots, None, "{slots} {load}");
         }

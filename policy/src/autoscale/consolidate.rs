@@ -126,6 +126,7 @@ fn is_emptying(node: &Node, view: &ClusterSnapshot) -> bool {
         && jobs.all(|job| view.state.nominations.contains_key(job))
 }
 
+/// True if any of the node's GPUs is reserved, typically for a job that has been nominated to start there.
 fn has_nomination(node: &Node) -> bool {
     node.gpus.iter().any(|gpu| gpu.reserved > 0)
 }
@@ -151,7 +152,7 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
     for id in node.jobs.keys() {
         let job = view.state.jobs.get(id)?;
         let attempt = job.attempt.as_ref()?;
-        // The job may have been moved off its earlier nodes for a reason.
+        // Earlier nodes are avoided too, since whatever made the job leave them may still apply.
         let past_nodes = job.past.iter().flat_map(|past| &past.nodes);
         let avoided: Vec<NodeId> = excluded.iter().chain(past_nodes).copied().collect();
         let bundle = relocate(cluster.state(), job, &avoided, REASON, view.now_ms)?;
@@ -164,6 +165,7 @@ fn plan_evacuation(node: &Node, view: &ClusterSnapshot) -> Option<NodeEvacuation
             *workers.get_mut(usize::from(task.group))? += 1;
         }
 
+        // The node's remaining jobs must fit around this move.
         cluster.what_if.apply_bundles(vec![bundle]);
         actions.push(PolicyAction::Resize {
             job: *id,

@@ -22,9 +22,11 @@ const BOOT_COST: u64 = 2;
 /// Recent intervals between a pool's node becoming idle and the pool needing a node again.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct IdleGaps {
-    seen_ms: VecDeque<u64>,
+    #[serde(rename = "seen_ms")]
+    gaps_ms: VecDeque<u64>,
     /// When each released node had become idle. A scale-up consumes the newest entry.
-    gone_since_ms: VecDeque<u64>,
+    #[serde(rename = "gone_since_ms")]
+    released_idle_since_ms: VecDeque<u64>,
     #[serde(skip)]
     is_dirty: bool,
 }
@@ -32,13 +34,13 @@ pub(super) struct IdleGaps {
 impl IdleGaps {
     /// Records that a node that was idle since `since_ms` is needed again.
     pub(super) fn record_reuse(&mut self, since_ms: u64, now_ms: u64) {
-        push_bounded(&mut self.seen_ms, now_ms.saturating_sub(since_ms));
+        push_bounded(&mut self.gaps_ms, now_ms.saturating_sub(since_ms));
         self.is_dirty = true;
     }
 
     /// Records the release of a node that was idle since `since_ms`.
     pub(super) fn record_scale_down(&mut self, since_ms: u64) {
-        push_bounded(&mut self.gone_since_ms, since_ms);
+        push_bounded(&mut self.released_idle_since_ms, since_ms);
         self.is_dirty = true;
     }
 
@@ -49,17 +51,17 @@ impl IdleGaps {
 
     /// Records a request for one more node, which the most recently released node could have served.
     pub(super) fn record_scale_up(&mut self, now_ms: u64) {
-        if let Some(since_ms) = self.gone_since_ms.pop_back() {
+        if let Some(since_ms) = self.released_idle_since_ms.pop_back() {
             self.record_reuse(since_ms, now_ms);
         }
     }
 
     /// Returns the cheapest timeout, or `None` if there are too few samples.
     pub(super) fn idle_timeout_ms(&self, boot_ms: u64) -> Option<u64> {
-        if self.seen_ms.len() < MIN_SAMPLES {
+        if self.gaps_ms.len() < MIN_SAMPLES {
             return None;
         }
-        let mut gaps: Vec<u64> = self.seen_ms.iter().copied().collect();
+        let mut gaps: Vec<u64> = self.gaps_ms.iter().copied().collect();
         gaps.sort_unstable();
 
         // With a timeout of 0, every gap costs a boot.
@@ -118,7 +120,8 @@ mod tests {
         gaps.record_scale_down(300);
         gaps.record_scale_up(1_000);
         gaps.record_scale_up(1_000);
+        // No released node is left to match this request.
         gaps.record_scale_up(1_000);
-        assert_eq!(gaps.seen_ms, [700, 900]);
+        assert_eq!(gaps.gaps_ms, [1_000 - 300, 1_000 - 100]);
     }
 }

@@ -143,7 +143,7 @@ impl Autoscale {
             .map(IdleNode::expires_ms)
     }
 
-    /// Proposes a target size for each pool for which the inner policy has not set one.
+    /// Proposes consolidation, the idle nodes to keep, and pool sizes, and schedules the next scan.
     fn scan(&mut self, view: &ClusterSnapshot, proposal: &mut Proposal) {
         let demand = node_demand(view, proposal);
         // Consolidation must not take capacity that pending jobs need, or interfere with the inner policy's own moves.
@@ -177,7 +177,17 @@ impl Autoscale {
             }
         }
         self.is_scaling_up = !demand.extra_nodes.is_empty();
+        self.propose_pool_sizes(view, &demand, proposal);
+        self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
+    }
 
+    /// Proposes a target size for each pool for which the inner policy has not set one.
+    fn propose_pool_sizes(
+        &self,
+        view: &ClusterSnapshot,
+        demand: &NodeDemand,
+        proposal: &mut Proposal,
+    ) {
         for pool in view.pools.iter() {
             let size = pool.nodes + pool.provisioning;
             let target = match demand.extra_nodes.get(&pool.name) {
@@ -193,7 +203,6 @@ impl Autoscale {
             };
             proposal.pools.entry(pool.name.clone()).or_insert(target);
         }
-        self.next_scan_ms = view.now_ms.saturating_add(self.scan_interval_ms);
     }
 
     /// Returns when a round is needed even without an event, such as for a due scan or an idle timeout.
@@ -201,8 +210,8 @@ impl Autoscale {
         // The jobs behind a scale-up may be gone, which only the next scan can detect.
         let needs_scan = self.is_scaling_up || (!has_scanned && !view.state.pending.is_empty());
         let scan = needs_scan.then_some(self.next_scan_ms);
-        let shrinking = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
-        let idle = shrinking.flat_map(|pool| self.idle_expiries_ms(pool));
+        let shrinkable = view.pools.iter().filter(|pool| pool.nodes > pool.min_nodes);
+        let idle = shrinkable.flat_map(|pool| self.idle_expiries_ms(pool));
         let consolidation = match &self.consolidator {
             Some(consolidator) if has_scanned => consolidator.next_scan_ms,
             // The event behind this round may have freed capacity.
@@ -213,9 +222,9 @@ impl Autoscale {
         let scale_down = idle
             .chain(consolidation)
             .map(|expires_ms| expires_ms.max(self.next_scan_ms));
-        let denied = view.pools.iter().map(|pool| pool.denied_until_ms);
-        let denied = denied.filter(|&at_ms| at_ms > view.now_ms).min();
-        scan.into_iter().chain(scale_down).chain(denied).min()
+        let backoff_ends = view.pools.iter().map(|pool| pool.denied_until_ms);
+        let retry = backoff_ends.filter(|&at_ms| at_ms > view.now_ms).min();
+        scan.into_iter().chain(scale_down).chain(retry).min()
     }
 }
 

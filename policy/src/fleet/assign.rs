@@ -22,6 +22,7 @@ pub struct AssignmentOption {
 }
 
 impl AssignmentOption {
+    /// Returns the cost including the price of the option's GPUs.
     fn reduced_cost(&self, prices: &[f64]) -> f64 {
         self.cost as f64 + prices[self.kind] * f64::from(self.gpus)
     }
@@ -45,6 +46,10 @@ const MAX_EXACT_OPTIONS: usize = 4_000;
 /// Limit on the market heuristic's steps. It stops early once demand is within `MARKET_TOLERANCE` of capacity.
 const MARKET_STEPS: u32 = 60;
 const MARKET_TOLERANCE: f64 = 0.005;
+/// The market heuristic's step size has fallen to half after this many steps.
+const MARKET_HALF_SIZE_STEP: f64 = 6.0;
+/// The largest factor by which one market step raises or lowers a price.
+const MAX_PRICE_FACTOR: f64 = 4.0;
 
 /// Returns the cheapest assignment within `capacity`.
 ///
@@ -62,7 +67,7 @@ pub fn assign_warm(
     capacity: &[u32],
     tolerance: f64,
 ) -> JobAssignment {
-    let greedy = cheapest_each(jobs);
+    let greedy = cheapest_per_job(jobs);
     if fits(jobs, &greedy, capacity) {
         return greedy;
     }
@@ -113,7 +118,7 @@ fn total_cost(jobs: &[Vec<AssignmentOption>], choice: &JobAssignment) -> i64 {
         .sum()
 }
 
-fn cheapest_each(jobs: &[Vec<AssignmentOption>]) -> JobAssignment {
+fn cheapest_per_job(jobs: &[Vec<AssignmentOption>]) -> JobAssignment {
     let cheapest = |options: &Vec<AssignmentOption>| {
         (0..options.len())
             .filter(|&index| options[index].cost < 0)
@@ -143,10 +148,22 @@ struct AssignmentSolver<'a> {
     tolerance: f64,
     /// False if there are so many options that the market heuristic is used.
     is_exact: bool,
+    /// The best Lagrange multipliers so far: the price of one GPU of each kind.
     prices: Vec<f64>,
+    /// The cheapest feasible assignment so far.
     best: JobAssignment,
     best_cost: i64,
     visits: u64,
+}
+
+/// The solution when the capacity limits are replaced by prices.
+struct RelaxedSolution {
+    /// Each job's best option at those prices.
+    choice: JobAssignment,
+    /// The Lagrangian lower bound on the cost of any feasible assignment.
+    bound: f64,
+    /// GPUs chosen of each kind, which may exceed its capacity.
+    demand: Vec<f64>,
 }
 
 /// A switch of one job to another option or to none, with its change in cost.
@@ -159,7 +176,7 @@ struct Reassignment {
 /// A job's options that may still be part of a better solution, by reduced cost.
 struct BranchLevel {
     job: usize,
-    /// Reduced cost and option index. `None` stands for no GPUs.
+    /// Reduced cost above that of the job's best option, and option index. `None` stands for no GPUs.
     options: Vec<(f64, Option<usize>)>,
 }
 
@@ -177,8 +194,7 @@ impl<'a> AssignmentSolver<'a> {
         }
     }
 
-    /// Returns each job's best option at `prices`, the Lagrangian lower bound, and the demand per kind.
-    fn solve_relaxation(&self, prices: &[f64]) -> (JobAssignment, f64, Vec<f64>) {
+    fn solve_relaxation(&self, prices: &[f64]) -> RelaxedSolution {
         let mut demand: Vec<f64> = vec![0.0; self.capacity.len()];
         let mut bound = 0.0;
         let mut choice = Vec::with_capacity(self.jobs.len());
@@ -199,7 +215,12 @@ impl<'a> AssignmentSolver<'a> {
             choice.push(best);
         }
         let paid = zip(prices, self.capacity).map(|(price, gpus)| price * f64::from(*gpus));
-        (choice, bound - paid.sum::<f64>(), demand)
+        bound -= paid.sum::<f64>();
+        RelaxedSolution {
+            choice,
+            bound,
+            demand,
+        }
     }
 
     /// Raises the lower bound by subgradient ascent, keeping the best feasible solution found on the way.
@@ -209,9 +230,14 @@ impl<'a> AssignmentSolver<'a> {
         let mut scale = 1.0;
         let mut stalled = 0;
         for _ in 0..PRICE_STEPS {
-            let (choice, bound, demand) = self.solve_relaxation(&prices);
+            let RelaxedSolution {
+                choice,
+                bound,
+                demand,
+            } = self.solve_relaxation(&prices);
             self.repair(choice, &prices);
             if bound > best_bound {
+                // A gain within rounding error already counts as the first stalled step.
                 stalled = if bound - best_bound < EPSILON { 1 } else { 0 };
                 best_bound = bound;
                 self.prices.clone_from(&prices);
@@ -238,6 +264,7 @@ impl<'a> AssignmentSolver<'a> {
             if norm == 0.0 || scale < MIN_STEP_SCALE {
                 break;
             }
+            // The best cost so far stands in for the unknown optimum. The offset and the floor keep the step positive.
             let step = scale * (self.best_cost as f64 + 0.5 - bound).max(0.1) / norm;
             for (price, excess) in prices.iter_mut().zip(&excess) {
                 *price = (*price + step * excess).max(0.0);
@@ -264,7 +291,7 @@ impl<'a> AssignmentSolver<'a> {
         let mut closest = JobAssignment::new();
         let mut min_distance = f64::INFINITY;
         for step in first_step..MARKET_STEPS {
-            let (choice, _, demand) = self.solve_relaxation(&prices);
+            let RelaxedSolution { choice, demand, .. } = self.solve_relaxation(&prices);
             let pressure: Vec<f64> = zip(&demand, self.capacity)
                 .map(|(demand, &gpus)| demand / f64::from(gpus.max(1)))
                 .collect();
@@ -282,9 +309,10 @@ impl<'a> AssignmentSolver<'a> {
             if distance < MARKET_TOLERANCE {
                 break;
             }
-            let step_size = 1.0 / (1.0 + f64::from(step) / 6.0);
+            let step_size = 1.0 / (1.0 + f64::from(step) / MARKET_HALF_SIZE_STEP);
             for (price, pressure) in prices.iter_mut().zip(&pressure) {
-                *price *= pressure.clamp(0.25, 4.0).powf(step_size);
+                let factor = pressure.clamp(1.0 / MAX_PRICE_FACTOR, MAX_PRICE_FACTOR);
+                *price *= factor.powf(step_size);
             }
         }
         let prices = self.prices.clone();
@@ -393,6 +421,7 @@ impl<'a> AssignmentSolver<'a> {
                     }
                     Some(_) => continue,
                 };
+                // GPUs freed beyond the excess do not help.
                 let needed = f64::from(freed.min(used[full_kind] - self.capacity[full_kind]));
                 let cost = (cost - current.cost as f64) / needed;
                 if best.as_ref().is_none_or(|best| cost < best.cost) {
@@ -429,10 +458,11 @@ impl<'a> AssignmentSolver<'a> {
 
     /// Searches depth-first over the options that survive reduced-cost pruning.
     fn branch_and_bound(&mut self) {
-        let (_, bound, _) = self.solve_relaxation(&self.prices);
+        let bound = self.solve_relaxation(&self.prices).bound;
         if self.is_proven(bound) {
             return;
         }
+        // An option that raises the bound by more than this cannot be part of a better solution.
         let slack = self.best_cost as f64 - 1.0 - bound + EPSILON;
         let mut levels: Vec<BranchLevel> = Vec::with_capacity(self.jobs.len());
         for (job, candidates) in self.jobs.iter().enumerate() {
@@ -548,9 +578,12 @@ mod tests {
             candidate(1, 8, 0),
         ];
         let prune_with = |first: AssignmentOption| undominated(&[&[first], &others[..]].concat());
+        // As the current allocation, `larger` survives its tie with 2 GPUs. The option that costs 0 is always dropped.
         assert_eq!(prune_with(larger), [&[larger], &others[..3]].concat());
+        // A current allocation that is strictly worse is dropped.
         let worse = candidate(0, 4, -9);
         assert_eq!(prune_with(worse), others[..3]);
+        // In any other position, `larger` loses the tie.
         assert_eq!(undominated(&[others[0], larger]), others[..1]);
     }
 
@@ -578,7 +611,7 @@ mod tests {
         let capacity = [800; 10];
         let mut search = AssignmentSolver::new(&jobs, &capacity, 0.0);
         search.solve_by_market();
-        let (_, bound, _) = search.solve_relaxation(&search.prices);
+        let bound = search.solve_relaxation(&search.prices).bound;
         assert!(fits(&jobs, &search.best, &capacity));
         let share = search.best_cost as f64 / bound;
         assert!(share > 0.97, "reached only {share} of the bound");

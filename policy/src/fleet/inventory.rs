@@ -1,4 +1,4 @@
-//! The cluster's GPUs grouped by kind, and the jobs that a policy may resize and move among them.
+//! The cluster's GPUs grouped by kind, and the managed jobs: those that a policy may resize and move among them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,11 +8,9 @@ use berth_planner::estimate::JobEstimate;
 use berth_planner::health;
 use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{Job, Node};
-use berth_types::{
-    AttemptPhase, GpuShare, GroupSpec, JobId, MILLI, NodeAdmission, NodeAttributes, NodeId,
-    TaskPlacement,
-};
+use berth_types::{JobId, NodeAdmission, NodeAttributes, NodeId};
 
+use super::classify::{managed_job, occupied_gpus, placements};
 use super::host::HostResources;
 
 const GIB: u64 = 1 << 30;
@@ -28,9 +26,17 @@ pub struct GpuKind {
     /// Labels common to all of the nodes.
     pub labels: BTreeMap<String, String>,
     pub admission: NodeAdmission,
-    /// Highest millicpu, and highest bytes of host memory, per GPU among the nodes.
-    pub host_per_gpu: (f64, f64),
+    /// The highest amounts among the nodes.
+    pub host_per_gpu: HostPerGpu,
+    /// Sorted by node id.
     pub nodes: Vec<FleetNode>,
+}
+
+/// A node's available CPUs and host memory, divided by its available GPUs.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct HostPerGpu {
+    millicpu: f64,
+    mem_bytes: f64,
 }
 
 /// The part of a node that is available to managed jobs.
@@ -39,7 +45,7 @@ pub struct FleetNode {
     pub node: NodeId,
     /// Indices of the GPUs that no unmanaged job holds.
     pub gpus: Vec<u16>,
-    /// Number of further GPUs, which are withheld from new allocations.
+    /// Number of further GPUs, which [`GpuFleet::avoiding`] withholds from new allocations.
     pub avoided_gpus: u32,
     /// CPUs and memory that no unmanaged job holds.
     pub host: HostResources,
@@ -179,10 +185,9 @@ impl<'a> GpuFleet<'a> {
                     continue;
                 }
                 let per_gpu = |amount: i64| amount.max(0) as f64 / node.gpus.len() as f64;
-                let (cpu, mem) = kind.host_per_gpu;
-                let node_cpu = per_gpu(node.host.millicpu);
-                let node_mem = per_gpu(node.host.mem_bytes);
-                kind.host_per_gpu = (cpu.max(node_cpu), mem.max(node_mem));
+                let highest = &mut kind.host_per_gpu;
+                highest.millicpu = highest.millicpu.max(per_gpu(node.host.millicpu));
+                highest.mem_bytes = highest.mem_bytes.max(per_gpu(node.host.mem_bytes));
             }
         }
     }
@@ -220,6 +225,7 @@ impl<'a> GpuFleet<'a> {
     pub fn avoiding(mut self, gpus: impl Iterator<Item = (NodeId, u16)>) -> Self {
         for (node, gpu) in gpus {
             match self.holder_mut(node, gpu) {
+                // A pinned job is placed on its current GPUs, so they must stay in the fleet.
                 Some(job) if job.pinned => continue,
                 Some(job) => job.avoided_gpus += 1,
                 None => {}
@@ -271,6 +277,7 @@ impl<'a> GpuFleet<'a> {
         movable
     }
 
+    /// Returns the job's index in `jobs`, or `None` if it is not managed.
     pub fn position(&self, job: JobId) -> Option<usize> {
         self.jobs
             .binary_search_by_key(&job, |managed| managed.job.id)
@@ -399,12 +406,15 @@ impl ManagedJob<'_> {
     /// Returns the larger of the CPU and the memory demand of `gpus` workers, in units of one GPU's share of a node.
     fn dominant_share(&self, kind: &GpuKind, gpus: u32) -> f64 {
         let needed = self.worker_request();
-        let (cpu, mem) = kind.host_per_gpu;
+        let HostPerGpu {
+            millicpu,
+            mem_bytes,
+        } = kind.host_per_gpu;
         let share = |needed: i64, per_gpu: f64| match needed {
             0 => 0.0,
             _ => f64::from(gpus) * needed as f64 / per_gpu,
         };
-        share(needed.millicpu, cpu).max(share(needed.mem_bytes, mem))
+        share(needed.millicpu, millicpu).max(share(needed.mem_bytes, mem_bytes))
     }
 
     /// Counts the GPUs that other jobs lose if this one gets `gpus`, including those stranded by its CPU or memory
@@ -473,7 +483,7 @@ fn group_by_kind(view: &ClusterSnapshot) -> (Vec<GpuKind>, BTreeMap<NodeId, usiz
                 gpus_per_node,
                 labels: node.spec.labels.clone(),
                 admission: node.spec.admission.clone(),
-                host_per_gpu: (0.0, 0.0),
+                host_per_gpu: HostPerGpu::default(),
                 nodes: Vec::new(),
             });
             kinds.len() - 1
@@ -547,153 +557,6 @@ fn uniform_gpus(node: &Node) -> Option<(&str, u64)> {
     is_uniform.then_some((&*first.model, mem_bytes))
 }
 
-/// Returns `None` unless the job is a single gang with one whole GPU per worker, on at most one kind. A job that
-/// selects nodes qualifies only while it runs, because a GPU count does not show where it can start.
-fn managed_job<'a>(
-    job: &'a Arc<Job>,
-    view: &'a ClusterSnapshot,
-    kind_of: &BTreeMap<NodeId, usize>,
-) -> Option<ManagedJob<'a>> {
-    let [group] = job.spec.groups.as_slice() else {
-        return None;
-    };
-    let is_plain_gang = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
-    let fixed = fixed_size(job, view);
-    // Such a job keeps its initial size, so the planner gives it the largest that fits.
-    let takes_largest = fixed.is_none()
-        && group.min_workers < group.max_workers
-        && !berth_planner::may_resize(view, job);
-    if !is_plain_gang
-        || takes_largest
-        || job.fencing.is_some()
-        || job.spec.start_now
-        || !job.kind().yields_for_speed()
-    {
-        return None;
-    }
-
-    let mut gpus: Vec<(NodeId, u16)> = occupied_gpus(job, view).collect();
-    let mut allocation = None;
-    if let Some((first_node, _)) = gpus.first() {
-        let kind = *kind_of.get(first_node)?;
-        // A job that spans several kinds is left unmanaged.
-        if gpus.iter().any(|(id, _)| kind_of.get(id) != Some(&kind)) {
-            return None;
-        }
-        gpus.sort_unstable();
-        allocation = Some(GpuAllocation { kind, gpus });
-    }
-
-    let mut allowed_nodes = None;
-    let mut max_gpus = group.max_workers;
-    if group.selects_nodes() {
-        // Sizes assume packed workers, so a job that spreads its workers keeps its size.
-        if group.resources.per_node != 0 {
-            return None;
-        }
-        let nodes = reachable_nodes(group, allocation.as_ref()?, view, kind_of);
-        max_gpus = max_gpus.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
-        allowed_nodes = Some(nodes.iter().map(|node| node.id).collect());
-    }
-    let (min_gpus, max_gpus) =
-        fixed.map_or((group.min_workers.max(1), max_gpus), |size| (size, size));
-    let is_immovable = must_stay(job, view);
-    let in_transition = is_in_transition(job, view);
-    Some(ManagedJob {
-        job,
-        estimate: view.estimates.get(&job.id),
-        gpu_range: (min_gpus, max_gpus.max(min_gpus)),
-        allocation,
-        pinned: in_transition || is_immovable,
-        avoided_gpus: 0,
-        is_irregular: false,
-        eligible_kinds: Vec::new(),
-        allowed_nodes,
-        is_immovable: is_immovable && !in_transition,
-    })
-}
-
-/// True if a job waits for a start, stop, resize or checkpoint, or for its begin time.
-fn is_in_transition(job: &Job, view: &ClusterSnapshot) -> bool {
-    view.state.nominations.contains_key(&job.id)
-        || view.state.next_specs.contains_key(&job.id)
-        || job.not_before_ms > view.now_ms
-        || job.is_checkpoint_requested()
-        || job
-            .attempt
-            .as_ref()
-            .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Running))
-}
-
-/// The only size that the planner gives a job which may not be resized.
-fn fixed_size(job: &Job, view: &ClusterSnapshot) -> Option<u32> {
-    match &job.attempt {
-        Some(_) if berth_planner::may_resize(view, job) => None,
-        Some(attempt) => Some(attempt.size() as u32),
-        None => berth_planner::required_size(view, job),
-    }
-}
-
-/// True if the planner would refuse to stop or move a running job.
-fn must_stay(job: &Job, view: &ClusterSnapshot) -> bool {
-    let is_outranked = || {
-        view.state
-            .pending
-            .get_min()
-            .is_some_and(|key| key.priority.0 > job.spec.priority)
-    };
-    job.attempt.is_some()
-        && !berth_planner::can_restart_losslessly(view, job)
-        && !job.can_regroup(false)
-        && !is_outranked()
-}
-
-/// The nodes to which a running group can spread.
-fn reachable_nodes<'a>(
-    group: &GroupSpec,
-    allocation: &GpuAllocation,
-    view: &'a ClusterSnapshot,
-    kind_of: &BTreeMap<NodeId, usize>,
-) -> Vec<&'a Node> {
-    let node = |id: &NodeId| view.state.nodes.get(id).map(|node| &**node);
-    let first = allocation.gpus.first().and_then(|(id, _)| node(id));
-    let in_domain = |other: &Node| {
-        let domain = group.within.zip(first);
-        domain.is_none_or(|(within, first)| within.is_same_domain(&first.spec, &other.spec))
-    };
-    let of_kind = kind_of.iter().filter(|(_, kind)| **kind == allocation.kind);
-    let nodes = of_kind.filter_map(|(id, _)| node(id));
-    nodes
-        .filter(|node| group.constraints().accepts_node(&*node.spec) && in_domain(node))
-        .collect()
-}
-
-/// Returns the GPUs that are allocated to or nominated for a job.
-fn occupied_gpus<'a>(
-    job: &'a Job,
-    view: &'a ClusterSnapshot,
-) -> impl Iterator<Item = (NodeId, u16)> + 'a {
-    placements(job, view).flat_map(|placement| {
-        let gpu = |share: &GpuShare| (placement.node, share.gpu);
-        placement.gpus.iter().map(gpu)
-    })
-}
-
-/// Returns a job's current and nominated task placements.
-fn placements<'a>(
-    job: &'a Job,
-    view: &'a ClusterSnapshot,
-) -> impl Iterator<Item = &'a TaskPlacement> + 'a {
-    let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
-    let allocated = tasks.map(|task| &task.placement);
-    let nominated = view.state.nominations.get(&job.id);
-    // A moving job holds both placements until it has left the old one.
-    let nominated = nominated
-        .into_iter()
-        .flat_map(|nomination| &nomination.placements);
-    allocated.chain(nominated)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -712,10 +575,11 @@ mod tests {
             gpus_per_node: 8,
             labels: BTreeMap::new(),
             admission: NodeAdmission::default(),
-            host_per_gpu: (0.0, 0.0),
+            host_per_gpu: HostPerGpu::default(),
             // An unmanaged job holds part of the last node.
             nodes: vec![node(1, 7, 1), node(2, 8, 0), node(3, 5, 0)],
         };
+        // Powers of two below a node, then each of the two whole nodes, then both.
         assert_eq!(kind.candidate_sizes(), [1, 2, 4, 7, 8, 15]);
         assert_eq!(
             [7, 8, 9, 16, 20].map(|gpus| kind.nodes_spanned(gpus)),

@@ -1,5 +1,5 @@
 //! Frees capacity for irregular pending jobs: those with fractional GPUs, several GPUs per worker, several groups or
-//! node selectors.
+//! node selectors. All other jobs are plain gangs, with one whole GPU per worker.
 //!
 //! A GPU count does not show whether such a job fits, and capacity that it cannot use would be taken from other jobs
 //! for nothing. The planner's own search therefore determines the kinds on which it can start, and which jobs must
@@ -119,6 +119,7 @@ impl<'a> GpuFleet<'a> {
             let priority = self.jobs[*job].job.spec.priority;
             (target.kind, Reverse(priority), Reverse(target.gpus))
         });
+        // Two copies of the free capacity, kept in step: one searches a single kind at a time, the other all nodes.
         let mut on_kind = self.scratch_excluding_all();
         let mut anywhere = ScratchCapacity::from_view(self.view);
         for jobs in irregular.chunk_by(|(_, a), (_, b)| a.kind == b.kind) {
@@ -178,6 +179,7 @@ impl<'a> GpuFleet<'a> {
         }
         let evicted = plan.evicted.iter().filter_map(|job| self.position(job.id));
         let evicted: Vec<usize> = evicted.collect();
+        // Changes are bundled by the GPUs that they hand over, so a victim leaves only if one of its GPUs is taken.
         for &index in &evicted {
             let held = self.jobs[index].held_gpus();
             let overlaps = held.iter().any(|gpu| gpus.contains(gpu));
@@ -212,7 +214,7 @@ impl<'a> GpuFleet<'a> {
             return targets;
         }
 
-        let current = |job: usize| {
+        let current_target = |job: usize| {
             self.jobs[job]
                 .kind_and_gpus()
                 .map(|(kind, gpus)| (job, TargetAllocation { kind, gpus }))
@@ -222,10 +224,10 @@ impl<'a> GpuFleet<'a> {
         let unallocated =
             (0..self.jobs.len()).filter(|job| !chosen.contains(job) && !evicted.contains(job));
         let mut unallocated: Vec<(usize, TargetAllocation)> =
-            unallocated.filter_map(current).collect();
+            unallocated.filter_map(current_target).collect();
         for target in &mut targets {
             let (job, allocation) = *target;
-            let is_displaced = evicted.contains(&job) && current(job) == Some(*target);
+            let is_displaced = evicted.contains(&job) && current_target(job) == Some(*target);
             let is_equal = |&(other, held): &(usize, TargetAllocation)| {
                 held == allocation && priority(other) >= priority(job)
             };
@@ -238,7 +240,8 @@ impl<'a> GpuFleet<'a> {
 }
 
 /// Places `job` on the kind that `on_kind` searches, and updates both scratch copies. No higher-priority job loses an
-/// allocation that it was to keep.
+/// allocation that it was to keep. If the job fits elsewhere without evictions, that capacity is set aside for the
+/// planner to use, and the result is `None`.
 fn claim_placement<'a>(
     job: &'a Job,
     movable: &[EvictionCandidate<'a>],

@@ -6,6 +6,7 @@
 
 mod assign;
 mod cadence;
+mod classify;
 mod host;
 mod inventory;
 mod irregular;
@@ -15,6 +16,6 @@ mod transition;
 pub use assign::{AssignmentOption, JobAssignment, assign, assign_warm, undominated};
 pub use cadence::DecisionTimer;
 pub use host::HostResources;
-pub use inventory::{GpuFleet, GpuKind, ManagedJob, SharedGpuLimit};
+pub use inventory::{GpuFleet, GpuKind, HostPerGpu, ManagedJob, SharedGpuLimit};
 pub use placement::{GpuPlacement, PlacementStrategy, TargetAllocation, place_jobs};
 pub use transition::{transition_bundles, unplaced_bundles, waits_for_capacity};

@@ -77,11 +77,16 @@ pub fn place_jobs(
         }
 
         // Pinned jobs go first, as they cannot move, then jobs that select nodes, then larger jobs. Among equals, jobs
-        // that can stay go first.
+        // that can stay go first. Those that select nodes and can stay also precede larger ones that change.
         order.sort_by_key(|(job, gpus)| {
             let flexibility = (!job.pinned, job.allowed_nodes.is_none());
-            let may_grow = job.allowed_nodes.is_some() && !keeps(job, *gpus);
-            (flexibility, may_grow, Reverse(*gpus), !keeps(job, *gpus))
+            let changes_on_selected_nodes = job.allowed_nodes.is_some() && !keeps(job, *gpus);
+            (
+                flexibility,
+                changes_on_selected_nodes,
+                Reverse(*gpus),
+                !keeps(job, *gpus),
+            )
         });
         for (job, gpus) in order {
             let stays = keeps(job, gpus) && capacity.can_stay(job);
@@ -113,6 +118,7 @@ pub fn place_jobs(
 
 /// The remaining capacity of one GPU kind during placement.
 struct KindCapacity {
+    /// GPUs that no job has been placed on yet, including claimed ones.
     free: BTreeMap<NodeId, BTreeSet<u16>>,
     /// GPUs that their jobs would prefer to keep, with the CPUs and memory of the worker on each.
     claimed: BTreeMap<(NodeId, u16), (JobId, HostResources)>,
@@ -120,6 +126,7 @@ struct KindCapacity {
     host: BTreeMap<NodeId, HostResources>,
     /// Nodes with free GPUs, ordered by their count in `unclaimed`.
     by_unclaimed: BTreeSet<(usize, NodeId)>,
+    /// The number of each node's free GPUs that no job has claimed.
     unclaimed: BTreeMap<NodeId, usize>,
     /// Nodes whose entries in `by_unclaimed` and `unclaimed` are stale.
     dirty: Vec<NodeId>,
@@ -140,6 +147,7 @@ impl KindCapacity {
         }
     }
 
+    /// Marks the job's current GPUs, so that other jobs take them only as a last resort.
     fn claim(&mut self, job: &ManagedJob<'_>) {
         let needed = job.worker_request();
         for &(node, gpu) in job.held_gpus() {
@@ -222,6 +230,7 @@ impl KindCapacity {
         usable
     }
 
+    /// Counts the `usable_gpus`, without listing them unless CPUs or memory are short.
     fn usable_count(&self, node: NodeId, free: &BTreeSet<u16>, needed: &HostResources) -> usize {
         let host = self.host.get(&node).copied().unwrap_or_default();
         if host.fit_count(needed) >= free.len() {
@@ -241,12 +250,14 @@ impl KindCapacity {
     }
 
     fn take_irregular(&mut self, placement: &IrregularPlacement) {
+        // An irregular job needs its CPUs and memory per task, not per GPU.
         self.take(&placement.gpus, HostResources::default());
         for (node, needed) in &placement.hosts {
             self.update_host(*node, |host| host.minus(*needed));
         }
     }
 
+    /// Places `gpus` workers in chunks of up to one node each.
     fn best_fit(
         &mut self,
         kind: &GpuKind,

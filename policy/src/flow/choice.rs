@@ -1,4 +1,4 @@
-//! Chooses each job's configuration so as to maximise the total utility.
+//! Chooses each job's configuration (a GPU kind and count) so as to maximise the total utility.
 
 use crate::fleet::{
     AssignmentOption, GpuFleet, SharedGpuLimit, TargetAllocation, assign_warm, undominated,
@@ -9,6 +9,7 @@ use super::utility::{JobOptionSet, ScoredOption};
 
 /// Converts utilities to the integers that the exact solver needs.
 const UTILITY_SCALE: f64 = 1e4;
+/// Keeps the solver's sums far from overflowing.
 const MAX_SCALED_UTILITY: f64 = 1e12;
 /// Accepted optimality gap. Utilities are estimates, so more precision would gain nothing.
 const TOLERANCE: f64 = 1e-3;
@@ -24,6 +25,7 @@ pub fn choose_warm(
     fleet: &GpuFleet<'_>,
     job_options: &[JobOptionSet],
 ) -> Vec<Option<usize>> {
+    // The solver knows nothing of shared limits. If its choice exceeds one, it runs again with a cap on each job.
     let mut max_gpus = vec![u32::MAX; job_options.len()];
     let chosen = choose_within(prices, fleet, job_options, &max_gpus);
     let mut is_limited = false;
@@ -102,6 +104,7 @@ fn choose_within(
             // from other jobs.
             effective.min(capacity).saturating_sub(job.avoided_gpus)
         } else {
+            // One GPU beyond the capacity is enough to rule the option out.
             effective.min(capacity + 1)
         };
         let utility = entry.total_utility(job.min_gpus(), option) * UTILITY_SCALE;

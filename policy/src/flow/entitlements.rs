@@ -21,17 +21,21 @@ fn is_starving(job: &Job, now_ms: u64) -> bool {
         .iter()
         .map(|attempt| (attempt.started_ms, now_ms));
     // Only recent attempts are recorded, so the time before them does not count as waiting.
-    let oldest = job.past.first().filter(|past| past.epoch > Epoch(1));
-    let mut since_ms = oldest.map_or(job.submitted_ms, |past| past.started_ms);
-    let mut credit_ms = 0;
+    let has_dropped_attempts = job.past.first().is_some_and(|past| past.epoch > Epoch(1));
+    let mut waiting_since_ms = if has_dropped_attempts {
+        job.past[0].started_ms
+    } else {
+        job.submitted_ms
+    };
+    let mut owed_runtime_ms = 0;
     for (started_ms, ended_ms) in past.chain(current) {
-        if started_ms.saturating_sub(since_ms) >= STARVATION_AGE_MS {
-            credit_ms = STARVATION_AGE_MS;
+        if started_ms.saturating_sub(waiting_since_ms) >= STARVATION_AGE_MS {
+            owed_runtime_ms = STARVATION_AGE_MS;
         }
-        credit_ms = credit_ms.saturating_sub(ended_ms.saturating_sub(started_ms));
-        since_ms = ended_ms;
+        owed_runtime_ms = owed_runtime_ms.saturating_sub(ended_ms.saturating_sub(started_ms));
+        waiting_since_ms = ended_ms;
     }
-    credit_ms > 0 || now_ms.saturating_sub(since_ms) >= STARVATION_AGE_MS
+    owed_runtime_ms > 0 || now_ms.saturating_sub(waiting_since_ms) >= STARVATION_AGE_MS
 }
 
 /// A queue's quota and its unpinned jobs.
@@ -91,7 +95,7 @@ pub(super) struct JobEntitlement {
     pub(super) is_within_quota: bool,
     /// GPUs that the job holds beyond its minimum size and within the quota.
     pub(super) extra_quota_gpus: u32,
-    /// Effective GPUs of the job's minimum size if it is served before other jobs, otherwise 0.
+    /// [Effective GPUs](ManagedJob::effective_gpus) of the job's minimum size if it is served first, otherwise 0.
     pub(super) guaranteed_gpus: u32,
 }
 
@@ -111,6 +115,7 @@ pub(super) fn entitlements(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<
         let priority = job.job.spec.priority;
         let starving = is_starving(job.job, view.now_ms);
         let outranks_others = lowest_priority.is_some_and(|lowest| priority > lowest);
+        // A job with none of these claims competes on utility alone.
         if is_within_quota || outranks_others || starving {
             let rank = (is_within_quota, priority, starving);
             ranked.push((Reverse(rank), job.allocation.is_none(), index));
@@ -135,6 +140,7 @@ pub(super) fn entitlements(fleet: &GpuFleet<'_>, view: &ClusterSnapshot) -> Vec<
         }
         if let Some((kind, taken)) = best_kind(fleet, job, &free_gpus) {
             free_gpus[kind] -= taken;
+            // A job on avoided GPUs may take no capacity, but 0 would mean no guarantee.
             entitlements[index].guaranteed_gpus = taken.max(1);
             if let Some(limit) = limit_of[index] {
                 headroom[limit] -= job.min_gpus();

@@ -96,8 +96,8 @@ pub struct Flow {
     utility: UtilityModel,
     throttling: ThrottleTracker,
     timer: DecisionTimer,
-    /// The result of `job_counts` at the last decision.
-    last_job_counts: (u64, usize),
+    /// The job counts at the last decision.
+    last_job_counts: JobCounts,
     /// Sequence number of the first event after the last decision.
     next_event: u64,
 }
@@ -109,7 +109,7 @@ impl Flow {
             utility: UtilityModel::new(priors),
             throttling: ThrottleTracker::default(),
             timer: DecisionTimer::new(config.interval_ms),
-            last_job_counts: (0, 0),
+            last_job_counts: JobCounts::default(),
             next_event: 0,
         }
     }
@@ -169,6 +169,7 @@ impl Flow {
             job.is_immovable |= job.allocation.is_some() && would_lose_work(job.job, view);
             job.pinned |= job.is_immovable || !may_change(job.job);
         }
+        // Irregular jobs are added only now, because where they fit depends on which jobs are pinned.
         let mut fleet = fleet.with_irregular_jobs();
         for job in fleet.jobs.iter_mut().filter(|job| job.is_irregular) {
             job.pinned |= !may_change(job.job);
@@ -211,9 +212,18 @@ impl Flow {
     }
 }
 
-/// Returns the next job id and the number of jobs. Any arrival or end changes this pair.
-fn job_counts(view: &ClusterSnapshot) -> (u64, usize) {
-    (view.state.next_job, view.state.jobs.len())
+/// Changes whenever a job arrives or ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct JobCounts {
+    next_id: u64,
+    unfinished: usize,
+}
+
+fn job_counts(view: &ClusterSnapshot) -> JobCounts {
+    JobCounts {
+        next_id: view.state.next_job,
+        unfinished: view.state.jobs.len(),
+    }
 }
 
 impl Policy for Flow {
@@ -258,8 +268,9 @@ pub fn bundles_for_choice(
 
 /// The placements that result from a choice of configurations.
 struct PlacedChoice<'f, 'a> {
-    /// The fleet, with jobs pinned that keep their avoided GPUs.
+    /// The fleet, in which the jobs that keep their avoided (throttled) GPUs are pinned.
     fleet: Cow<'f, GpuFleet<'a>>,
+    /// Pairs of an index into `GpuFleet::jobs` and that job's target.
     targets: Vec<(usize, TargetAllocation)>,
     placements: BTreeMap<JobId, GpuPlacement>,
 }
@@ -270,10 +281,10 @@ impl<'f, 'a> PlacedChoice<'f, 'a> {
         job_options: &[JobOptionSet],
         chosen: &[Option<usize>],
     ) -> Self {
-        let keeps = job_options.iter().zip(chosen).filter(|(entry, chosen)| {
+        let staying = job_options.iter().zip(chosen).filter(|(entry, chosen)| {
             chosen.is_some_and(|chosen| entry.options[chosen].is_current)
         });
-        let fleet = fleet.keeping_avoided(keeps.map(|(entry, _)| entry.job));
+        let fleet = fleet.keeping_avoided(staying.map(|(entry, _)| entry.job));
         let mut targets: Vec<_> = pinned_allocations(&fleet).collect();
         for (entry, &chosen) in job_options.iter().zip(chosen) {
             if let Some(option) = chosen
@@ -296,8 +307,9 @@ impl<'f, 'a> PlacedChoice<'f, 'a> {
     }
 }
 
+/// Returns the bundles that move jobs to their placements, followed by those for pending jobs without one.
 fn build_bundles(
-    full_fleet: &GpuFleet<'_>,
+    original_fleet: &GpuFleet<'_>,
     job_options: &[JobOptionSet],
     placed: &PlacedChoice<'_, '_>,
 ) -> Vec<ProposedBundle> {
@@ -313,17 +325,18 @@ fn build_bundles(
     // move.
     let within_quota = job_options.iter().filter(|entry| entry.is_within_quota);
     let within_quota: BTreeSet<usize> = within_quota.map(|entry| entry.job).collect();
-    let movable = full_fleet.movable_gpus();
+    let movable = original_fleet.movable_gpus();
     let waits = |index: usize| {
         if !all_placed || within_quota.contains(&index) {
             return false;
         }
         let Ok(position) = job_options.binary_search_by_key(&index, |entry| entry.job) else {
+            // Only pinned jobs have no option set, and they must not start.
             return true;
         };
         // A job that fits only with avoided GPUs, or across several kinds, is left to the planner.
         job_options[position].options.iter().any(|option| {
-            let kind = &full_fleet.kinds[option.kind];
+            let kind = &original_fleet.kinds[option.kind];
             fleet.jobs[index].effective_gpus(kind, option.gpus) <= movable[option.kind]
         })
     };

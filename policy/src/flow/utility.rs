@@ -1,4 +1,6 @@
-//! Computes the utility of each configuration of each job.
+//! Computes the utility of each configuration (a GPU kind and count) of each job.
+//!
+//! Speeds are goodputs: training throughput that counts only useful progress.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,7 +12,7 @@ use berth_types::JobId;
 use super::FlowConfig;
 use super::entitlements::{JobEntitlement, entitlements};
 use crate::duration;
-use crate::fleet::{GpuFleet, ManagedJob};
+use crate::fleet::{GpuFleet, HostPerGpu, ManagedJob};
 use crate::history::RuntimeHistory;
 use crate::priors::{FamilyPriors, WorkForecast};
 
@@ -20,6 +22,7 @@ const MIN_GOODPUT: f64 = 1e-4;
 const DEFAULT_REMAINING_S: f64 = 1800.0;
 /// Added to remaining times, so that a job's last seconds do not outweigh everything else.
 const REMAINING_OFFSET_S: f64 = 30.0;
+/// A job with about this much time left has a weight of 1.
 const REMAINING_UNIT_S: f64 = 1000.0;
 /// GPUs per job at a load of 1.
 const NOMINAL_GPUS_PER_JOB: f64 = 8.0;
@@ -108,8 +111,9 @@ struct ConfigurationGoodput {
 
 #[derive(Clone, Debug)]
 struct CachedGoodputs {
-    /// Cache key: the family's version and the gradient noise, and the job's GPU range.
-    key: ((u64, i64), (u32, u32)),
+    /// The entry is valid while [`WorkForecast::version`] and [`ManagedJob::gpu_range`] have these values.
+    forecast_version: (u64, i64),
+    gpu_range: (u32, u32),
     options: Vec<ConfigurationGoodput>,
 }
 
@@ -119,14 +123,16 @@ struct KindFingerprint {
     gpu_model: String,
     gpus: u32,
     sizes: Vec<u32>,
-    host_per_gpu: (f64, f64),
+    host_per_gpu: HostPerGpu,
 }
 
+/// Scores configurations from what has been learned about each job and its family.
 #[derive(Clone, Debug, Default)]
 pub struct UtilityModel {
     pub(super) priors: FamilyPriors,
     history: RuntimeHistory,
     goodput_cache: BTreeMap<JobId, CachedGoodputs>,
+    /// The kinds for which `goodput_cache` is valid.
     kinds: Vec<KindFingerprint>,
 }
 
@@ -197,6 +203,7 @@ impl UtilityModel {
             self.kinds = kinds;
         }
 
+        // The higher the load, the more strongly short jobs are favoured.
         let exponent = config.brevity + config.crowding * cluster_load(fleet).max(1.0).ln();
         let exponent = exponent.min(1.0);
         let entitlements = entitlements(fleet, view);
@@ -206,6 +213,7 @@ impl UtilityModel {
             .collect()
     }
 
+    /// Scores the job at `index`. Its weight is its remaining time to the power of `-exponent`.
     fn score_job(
         &mut self,
         fleet: &GpuFleet<'_>,
@@ -219,7 +227,10 @@ impl UtilityModel {
         let estimate = job.estimate.map(|estimate| &**estimate);
         let prediction = self.priors.forecast(job.job, estimate);
         let goodputs = self.goodputs(fleet, job, &prediction);
-        let fastest = goodputs.iter().map(|each| each.rate).fold(0.0, f64::max);
+        let fastest = goodputs
+            .iter()
+            .map(|goodput| goodput.rate)
+            .fold(0.0, f64::max);
         let has_model = prediction.speed.is_some() && fastest > 0.0;
         let remaining_s = if has_model {
             prediction.remaining_work / (fastest * prediction.calibration)
@@ -250,6 +261,7 @@ impl UtilityModel {
             let mut option = ScoredOption::starting(kind, gpus, speed, start_s);
             if let Some((_, current_gpus)) = current {
                 let direction = gpus.cmp(&current_gpus);
+                // A change is discounted by the share of the horizon for which it stalls the job.
                 let horizon_s = config.horizon_s.min(remaining_s / speed).max(1.0);
                 option.switch_cost_s = prediction.switch_cost_s(direction).unwrap_or(start_s);
                 option.utility *= horizon_s / (horizon_s + option.switch_cost_s);
@@ -288,7 +300,6 @@ impl UtilityModel {
         prediction: &WorkForecast,
     ) -> Vec<ConfigurationGoodput> {
         let estimated = job.estimate.and_then(|estimate| estimate.speed.as_deref());
-        let key = (prediction.version, job.gpu_range);
         let speed: &dyn JobSpeed = match (&prediction.speed, estimated) {
             (Some(speed), _) => &**speed,
             (None, Some(estimated)) => estimated,
@@ -306,14 +317,18 @@ impl UtilityModel {
         // Irregular jobs and jobs that select nodes bypass the cache: where they fit changes from round to round.
         let is_plain = !job.is_irregular && job.allowed_nodes.is_none();
         let is_cacheable = is_plain && prediction.speed.is_some();
+        let is_valid = |cached: &CachedGoodputs| {
+            cached.forecast_version == prediction.version && cached.gpu_range == job.gpu_range
+        };
         let mut options = match self.goodput_cache.get(&job.job.id) {
-            Some(cached) if is_cacheable && cached.key == key => cached.options.clone(),
+            Some(cached) if is_cacheable && is_valid(cached) => cached.options.clone(),
             _ => {
                 let options: Vec<_> = candidate_configurations(fleet, job)
                     .filter_map(|(index, gpus)| goodput(index, gpus))
                     .collect();
                 let entry = CachedGoodputs {
-                    key,
+                    forecast_version: prediction.version,
+                    gpu_range: job.gpu_range,
                     options: options.clone(),
                 };
                 self.goodput_cache.insert(job.job.id, entry);

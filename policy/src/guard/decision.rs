@@ -1,4 +1,5 @@
-//! Runs the learned policy for one round, and checks whether the guard must fall back.
+//! Runs the learned policy for one round, checks whether the guard must fall back to the configured policy, and
+//! explains what each of the two would do with a job.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +43,7 @@ pub(super) struct GuardContext<'a> {
     pub(super) mode: &'a PolicyMode,
     pub(super) clock: &'a ClockFn,
     pub(super) join: &'a JoinFn,
+    /// How long a decision and its checks may take together.
     pub(super) deadline_ms: u64,
 }
 
@@ -65,7 +67,9 @@ impl GuardContext<'_> {
 pub(super) struct CheckedDecision {
     /// Bundles that set job sizes and GPU models.
     pub(super) sizes: Vec<ProposedBundle>,
+    /// `None` if the decision passed every check.
     pub(super) fallback: Option<FallbackReason>,
+    /// How much worse the rules rate the decision than their own: the larger of `sizing_regret` and `inversion_rate`.
     pub(super) regret: f64,
     pub(super) compared_jobs: u64,
     pub(super) differing_jobs: u64,
@@ -83,8 +87,8 @@ impl CheckedDecision {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlannedAction {
-    Start(usize),
-    Restart(usize),
+    Start { workers: usize },
+    Restart { workers: usize },
     Stop,
 }
 
@@ -113,12 +117,13 @@ pub(super) struct UncheckedDecision<'v> {
     proposal: Proposal,
 }
 
-/// Runs the learned policy and updates `order`. Returns `None` if no check is due.
+/// Runs the learned policy and updates `order`. Returns `None` if no check is due. `card` is `None` if the artifact
+/// could not be loaded.
 pub(super) fn run_learned<'v>(
     learned: &mut LearnedPolicy,
     order: &mut OrderDecision,
     card: Option<&ModelCard>,
-    is_due: bool,
+    is_order_check_due: bool,
     context: &GuardContext<'v>,
 ) -> Option<Result<UncheckedDecision<'v>, FallbackReason>> {
     let start_ms = (context.clock)();
@@ -126,7 +131,8 @@ pub(super) fn run_learned<'v>(
     let may_change = |job: &Job| !context.mode.decides() || context.covers(job);
     let mut rng = ChaCha8Rng::seed_from_u64(context.view.seed);
     *order = learned.decide_order(context.view, may_change, &mut rng);
-    if !is_due && !learned.has_resizable() {
+    // Every sizing decision is checked, but the order alone only at intervals.
+    if !is_order_check_due && !learned.has_resizable() {
         return None;
     }
     let sizing = learned.score_sizes(context.view, order, may_change)?;
@@ -290,6 +296,7 @@ fn inversion_rate(ranked: &[RankedJob]) -> f64 {
         // Among the later jobs, the most urgent one by the rules alone.
         let mut best: Option<&RankedJob> = None;
         for job in same_rank.iter().rev() {
+            // The rules (`base`) strongly favour `best`, and the network (`score`) strongly favours `job`.
             let is_overtaken = |best: &RankedJob| {
                 (best.urgency.base - job.urgency.base).min(job.urgency.score - best.urgency.score)
                     > MAX_LOG_INVERSION
@@ -315,8 +322,8 @@ fn planned_actions(plan: &Plan) -> BTreeMap<JobId, PlannedAction> {
         for start in &bundle.starts {
             let workers = start.placements.len();
             let action = match actions.get(&start.job) {
-                Some(PlannedAction::Stop) => PlannedAction::Restart(workers),
-                _ => PlannedAction::Start(workers),
+                Some(PlannedAction::Stop) => PlannedAction::Restart { workers },
+                _ => PlannedAction::Start { workers },
             };
             actions.insert(start.job, action);
         }
@@ -326,10 +333,10 @@ fn planned_actions(plan: &Plan) -> BTreeMap<JobId, PlannedAction> {
 
 fn describe_action(action: Option<&PlannedAction>, job: &Job) -> String {
     match action {
-        Some(PlannedAction::Start(1)) => "starts with 1 worker".to_owned(),
-        Some(PlannedAction::Start(workers)) => format!("starts with {workers} workers"),
-        Some(PlannedAction::Restart(1)) => "restarts with 1 worker".to_owned(),
-        Some(PlannedAction::Restart(workers)) => format!("restarts with {workers} workers"),
+        Some(PlannedAction::Start { workers: 1 }) => "starts with 1 worker".to_owned(),
+        Some(PlannedAction::Start { workers }) => format!("starts with {workers} workers"),
+        Some(PlannedAction::Restart { workers: 1 }) => "restarts with 1 worker".to_owned(),
+        Some(PlannedAction::Restart { workers }) => format!("restarts with {workers} workers"),
         Some(PlannedAction::Stop) => "is preempted".to_owned(),
         None if job.is_pending() => "waits".to_owned(),
         None => "keeps its allocation".to_owned(),
@@ -365,6 +372,7 @@ fn explain_order(
     (1..).zip(ranked).filter_map(explanation).collect()
 }
 
+/// Explains the configuration chosen for each job that the policy sizes.
 fn explain_sizes(
     learned: &LearnedPolicy,
     card: Option<&ModelCard>,

@@ -21,6 +21,7 @@ pub(super) fn merge_proposals(
         let job = view.state.jobs.get(id);
         job.is_some_and(|job| canary.covers(*id, &job.spec.queue))
     };
+    // A bundle is atomic, so one with jobs on both sides is dropped.
     let is_inside = |bundle: &ProposedBundle| jobs_of(bundle).all(|id| covers(&id));
     let is_outside = |bundle: &ProposedBundle| !jobs_of(bundle).any(|id| covers(&id));
 

@@ -1,11 +1,9 @@
 //! The guard lets the [learned policy](crate::learned) decide as far as the replicated rollout allows, and otherwise
 //! falls back to the configured policy.
 //!
-//! ```text
-//! view --> configured policy ------------------------------------------+--> proposal
-//!     '--> learned policy --in time, finite, familiar, legal, useful---'    (which one: the rollout's mode)
-//!                 '--otherwise: a fallback, counted--> too many, or too much regret: a demotion to `shadow`
-//! ```
+//! A learned decision falls back unless it is on time, its scores are finite, its inputs resemble the training data,
+//! the planner accepts it, and its regret (the loss against the rules alone) is small. Too many fallbacks, or too much
+//! regret, demote the policy to `shadow` mode, in which its decisions are only compared.
 //!
 //! The configured policy runs whenever the learned one is checked, so that it can take over in the same round. Nothing
 //! here weakens the planner: it checks every hard rule for either policy. The guard is pure, so simulations run it too;
@@ -57,7 +55,7 @@ pub struct PolicyGuard {
     scope: PolicyScope,
     /// True while the configured policy tracks jobs, which keeps their records in memory.
     is_configured_warm: bool,
-    /// `None` while the learned policy is off.
+    /// The learned policy with the rolled-out weights. `None` while it is off.
     current: Option<GuardedPolicy>,
     /// The learned policy with the weights that are on trial. It overrides the other two policies.
     candidate: Option<GuardedPolicy>,
@@ -65,7 +63,9 @@ pub struct PolicyGuard {
 
 /// An instance of the learned policy, with the guard's state for it.
 struct GuardedPolicy {
+    /// The serial number of the rollout to which `stats` and `accepted_ms` belong.
     serial: u64,
+    /// The version of the weights. Empty until the first `sync_with_rollout`.
     artifact: String,
     /// `None` if this binary cannot read the artifact.
     loaded: Option<ModelArtifact>,
@@ -106,6 +106,7 @@ impl PolicyGuard {
     fn apply_scope(&mut self, view: &ClusterSnapshot) {
         let approval = match self.scope {
             PolicyScope::Starts(approval) => {
+                // An approval from before the rollout last changed no longer applies.
                 approval.filter(|approval| approval.serial == view.state.rollout.serial)
             }
             PolicyScope::All | PolicyScope::Background => None,
@@ -170,6 +171,7 @@ impl Policy for PolicyGuard {
                 let mut unchecked = None;
                 if policy.decides_alone(view) {
                     unchecked = policy.run_learned(&context);
+                    // A check is due, and needs the configured proposal for comparison and as the fallback.
                     if unchecked.is_some() {
                         configured = self.configured.propose(view, rng);
                     }
@@ -215,6 +217,7 @@ impl Policy for PolicyGuard {
 
     fn restore_state(&mut self, state: &LearnedState) {
         self.configured.restore_state(state);
+        // The next round recreates both from the restored state.
         self.current = None;
         self.candidate = None;
     }
@@ -237,6 +240,7 @@ impl Policy for PolicyGuard {
                 .catch_panic(|policy| policy.learned.estimate_starts(view))
                 .unwrap_or(None);
         }
+        // `None` leaves the previous estimates in place, whereas an empty set clears them.
         let estimates = self.configured.estimate_starts(view);
         if estimates.is_none() && !self.configured.name().ends_with(RULES_ONLY) {
             // The learned policy's start estimates are no longer valid.
@@ -246,8 +250,8 @@ impl Policy for PolicyGuard {
     }
 }
 
-/// If `configured` names the learned policy itself, returns the name of its rules-only variant, to which the guard
-/// falls back.
+/// If `configured` names the learned policy itself, alone or as in `autoscale:idle=60+learned`, returns the name of its
+/// rules-only variant, to which the guard falls back.
 pub fn fallback_for(configured: &str) -> Option<String> {
     let wrappers = configured.strip_suffix("learned")?;
     let only_autoscale = wrappers
@@ -275,11 +279,12 @@ impl GuardedPolicy {
         }
     }
 
+    /// Adopts the outcome of a background pass's check, unless this instance is suspended.
     fn set_approved(&mut self, is_approved: bool, now_ms: u64) {
         self.accepted_ms = (is_approved && self.suspended_until_ms <= now_ms).then_some(now_ms);
     }
 
-    /// True if the configured policy is needed only for comparisons.
+    /// True if the configured policy is needed only for comparisons. With node pools, it also sets their sizes.
     fn decides_alone(&self, view: &ClusterSnapshot) -> bool {
         view.state.rollout.stage.mode == PolicyMode::Live
             && self.accepted_ms.is_some()
@@ -335,6 +340,7 @@ impl GuardedPolicy {
         };
         let sizes = match decision {
             Some(decision) => decision.sizes,
+            // A failed job would otherwise wait for the next sizing decision.
             None if self.learned.starts_jobs_in_sizing() => self.restart_failed_jobs(view),
             None => Vec::new(),
         };
@@ -450,6 +456,7 @@ impl GuardedPolicy {
 
     /// Restarts the jobs that have failed since the last sizing decision, at their minimum size.
     fn restart_failed_jobs(&self, view: &ClusterSnapshot) -> Vec<ProposedBundle> {
+        // Without an accepted decision, no job qualifies.
         let since_ms = self.accepted_ms.unwrap_or(u64::MAX);
         let has_failed = |job: &&Arc<Job>| {
             job.past.last().is_some_and(|past| {

@@ -10,7 +10,7 @@ const WINDOW: usize = 20;
 const MAX_FALLBACKS: usize = 5;
 /// Decisions needed before the mean regret is meaningful.
 const MIN_DECISIONS: usize = 10;
-/// A higher mean regret causes a demotion.
+/// A higher mean regret, as a fraction of the total utility, causes a demotion.
 const MAX_MEAN_REGRET: f64 = 0.03;
 
 /// The fallback, if any, and the regret of each recent decision.

@@ -14,12 +14,13 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use super::feature_stats::FeatureStats;
-use super::features::{COUNT, SCHEMA};
+use super::features::{COUNT as SIZING_FEATURES, SCHEMA};
 use super::network::ScoringNetwork;
 
 const MAX_FILE_BYTES: usize = 2 << 20;
 const CARD_KEY: &str = "card";
-/// Prefixes of the tensor names of the order and the placement network.
+/// Prefixes of each network's tensor names.
+const SIZING_PREFIX: &str = "";
 const ORDER_PREFIX: &str = "order.";
 const PLACEMENT_PREFIX: &str = "placement.";
 
@@ -122,7 +123,7 @@ impl ModelArtifact {
                 schema: SCHEMA,
                 ..ModelCard::default()
             },
-            sizing: ScoringNetwork::zeros(COUNT),
+            sizing: ScoringNetwork::zeros(SIZING_FEATURES),
             order: ScoringNetwork::zeros(super::urgency::COUNT),
             placement: ScoringNetwork::zeros(super::placement::features::COUNT),
             scalers: BTreeMap::new(),
@@ -132,7 +133,7 @@ impl ModelArtifact {
     /// Returns each tensor's name, shape and values. An all-zero order or placement network is omitted, so that files
     /// without one keep their bytes and hash.
     fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
-        let mut networks = vec![("", &self.sizing)];
+        let mut networks = vec![(SIZING_PREFIX, &self.sizing)];
         if !self.order.is_zero() {
             networks.push((ORDER_PREFIX, &self.order));
         }
@@ -216,7 +217,7 @@ impl ModelArtifact {
             && !stats.is_valid()
         {
             return Err(unreadable(format!(
-                "its model card does not have {COUNT} means and deviations"
+                "its model card does not have {SIZING_FEATURES} means and deviations"
             )));
         }
 
@@ -224,7 +225,7 @@ impl ModelArtifact {
             card,
             ..Self::untrained()
         };
-        load_network(&mut artifact.sizing, "", &tensors).map_err(unreadable)?;
+        load_network(&mut artifact.sizing, SIZING_PREFIX, &tensors).map_err(unreadable)?;
         for (prefix, network) in [
             (ORDER_PREFIX, &mut artifact.order),
             (PLACEMENT_PREFIX, &mut artifact.placement),
@@ -306,13 +307,17 @@ mod tests {
     }
 
     #[test]
-    fn changed_weight_and_wrong_schema_are_rejected() {
+    fn changed_weight_is_rejected() {
         let mut file = sample_artifact().to_bytes();
         *file.last_mut().unwrap() ^= 1;
         assert!(matches!(
             ModelArtifact::from_bytes(&file),
             Err(ArtifactError::HashMismatch { .. })
         ));
+    }
+
+    #[test]
+    fn wrong_schema_is_rejected() {
         let mut older = sample_artifact();
         older.card.schema = 0;
         let error = ModelArtifact::from_bytes(&older.to_bytes()).unwrap_err();
@@ -325,6 +330,7 @@ mod tests {
         for length in (0..file.len()).step_by(97) {
             assert!(ModelArtifact::from_bytes(&file[..length]).is_err());
         }
+        // The start of the file is its header, which is the part that is parsed.
         for index in 0..600.min(file.len()) {
             let mut corrupted = file.clone();
             corrupted[index] ^= 0x15;

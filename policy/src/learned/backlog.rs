@@ -1,5 +1,7 @@
 //! The learned policy's index of unfinished jobs. Equivalent pending jobs form groups, so that a round's cost grows
 //! with the number of groups, not of jobs.
+//!
+//! The backlog also feeds each change of a job to the learned models, whose predictions [`JobPredictor`] serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +27,7 @@ use super::victims::{VictimIndex, checkpoints_on_stop};
 use crate::changes::{JobChangeTracker, JobDelta};
 use crate::duration;
 
-/// Interval at which the ages of running jobs are added to the life tables.
+/// Interval at which the ages of running jobs are added to the [life tables](super::durations).
 const RECOUNT_INTERVAL_MS: u64 = 120_000;
 /// Beyond this many groups, jobs of a new runtime class share one group with their user's other such jobs that have the
 /// same request. Otherwise, a queue of uniquely named jobs would be read in full in every round.
@@ -35,6 +37,7 @@ const MAX_GROUPS: usize = 2_048;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PendingGroupKey {
     class: RuntimeClass,
+    /// The runtime bucket that the job has reached in earlier attempts.
     bucket: u8,
     priority: i32,
     request: RequestKey,
@@ -49,6 +52,7 @@ impl PendingGroupKey {
         &self.request.spec().queue
     }
 
+    /// Returns the key of the shared group that is used beyond [`MAX_GROUPS`].
     fn without_class(&self) -> Self {
         Self {
             class: RuntimeClass::default(),
@@ -63,6 +67,7 @@ struct BacklogEntry {
     /// The job's current or last group. The job may be filed under [this key without its
     /// class](PendingGroupKey::without_class) instead.
     group: Arc<PendingGroupKey>,
+    /// True while the job is in a group: it is pending, and may begin now.
     is_queued: bool,
     /// The job's survival of all earlier runtime buckets has been recorded.
     counted_until: u8,
@@ -86,7 +91,7 @@ pub(super) struct JobBacklog {
     rank_cache: RankCache,
     pub(super) scope: PolicyScope,
     pub(super) victims: VictimIndex,
-    /// When a round last looked for preemptions that only gain speed.
+    /// When a round last looked for preemptions in favour of more urgent jobs of the same priority.
     pub(super) last_speed_search_ms: u64,
     /// GPUs freed per second, by model, as of `last_speed_search_ms`. Large clusters reuse it between searches.
     pub(super) release_rates: Vec<f64>,
@@ -102,6 +107,7 @@ pub(super) struct JobBacklog {
     estimates: JobEstimates,
     /// Milli-GPUs that each resizable job holds beyond its minimum size.
     surplus: BTreeMap<JobId, u64>,
+    /// The sum of `surplus`.
     pub(super) surplus_milligpu: u64,
     /// Jobs whose size or GPU model the sizing phase chooses.
     resizable: BTreeSet<JobId>,
@@ -158,6 +164,7 @@ impl JobBacklog {
         self.placement.observe(view);
         let mut changes = std::mem::take(&mut self.changes);
         changes.observe(view, |change| match change {
+            // An array or a service does not run itself. Its children are tracked instead.
             JobDelta::Updated(job) | JobDelta::Progressed(job) if job.kind().is_parent() => {}
             // This is the most frequent change, so the remaining updates are left to timers.
             JobDelta::Progressed(job) => {
@@ -227,6 +234,7 @@ impl JobBacklog {
         };
     }
 
+    /// Re-files a new or changed job in every index, and adds its runtime so far to the life tables.
     fn update(&mut self, job: &Job, view: &ClusterSnapshot) {
         let worked_ms = duration::worked_ms(job, view.now_ms);
         let bucket = runtime_bucket(worked_ms);
@@ -290,7 +298,7 @@ impl JobBacklog {
         self.update_sets(job, view);
     }
 
-    /// Records the beginning or the end of a job's wait for its first start.
+    /// Records the beginning or the end of a job's wait for its first start. `released_ms` is 0 if it was never held.
     fn track_first_wait(&mut self, entry: &mut BacklogEntry, job: &Job, released_ms: u64) {
         let is_new = job.is_pending() && job.first_started_ms.is_none();
         if is_new == entry.is_new {
@@ -398,6 +406,7 @@ impl JobBacklog {
         set_membership(&mut self.sharing, job.id, is_sharing);
     }
 
+    /// Drops an ended job from every index, and learns from its runtime if that is known.
     fn remove(&mut self, job: &Job, runtime_ms: Option<u64>, now_ms: u64) {
         let id = job.id;
         self.resizable.remove(&id);
@@ -424,21 +433,27 @@ impl JobBacklog {
         if let Some(runtime_ms) = runtime_ms
             && job.kind().runs_to_completion()
         {
-            let predicted_s = if entry.counted_until == 0 {
-                self.median_runtime_s(&entry.group.class)
-            } else {
-                entry.predicted_s
-            };
-            if predicted_s > 0.0 {
-                self.runtimes
-                    .record_error(predicted_s.into(), runtime_ms, now_ms);
-            }
-            let last_bucket = runtime_bucket(runtime_ms);
-            self.runtimes
-                .record_survival(&entry.group.class, entry.counted_until..last_bucket);
-            self.runtimes
-                .record_end(&entry.group.class, last_bucket.max(entry.counted_until));
+            self.learn_runtime(&entry, runtime_ms, now_ms);
         }
+    }
+
+    fn learn_runtime(&mut self, entry: &BacklogEntry, runtime_ms: u64, now_ms: u64) {
+        let class = &entry.group.class;
+        // The error must be that of a prediction which the job's own runtime has not influenced.
+        let predicted_s = if entry.counted_until == 0 {
+            self.median_runtime_s(class)
+        } else {
+            entry.predicted_s
+        };
+        if predicted_s > 0.0 {
+            self.runtimes
+                .record_error(predicted_s.into(), runtime_ms, now_ms);
+        }
+        let last_bucket = runtime_bucket(runtime_ms);
+        self.runtimes
+            .record_survival(class, entry.counted_until..last_bucket);
+        self.runtimes
+            .record_end(class, last_bucket.max(entry.counted_until));
     }
 
     fn dequeue(&mut self, entry: &BacklogEntry, id: JobId) {
@@ -469,8 +484,8 @@ impl JobBacklog {
         &self.resizable
     }
 
-    /// False if each running job keeps its GPUs, unless a higher priority needs them. Quotas may wait for a minimum
-    /// runtime.
+    /// True if a running job may give up GPUs without a higher priority needing them: it checkpoints, is resizable, or
+    /// may be reclaimed for a quota once its queue's minimum runtime has passed.
     pub(super) fn has_movable_jobs(&self, view: &ClusterSnapshot) -> bool {
         let mut limits = view.state.queues.values().flat_map(|queue| &queue.limits);
         !self.checkpointing.is_empty()

@@ -62,7 +62,8 @@ pub(super) struct RuntimeClass {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct LifeTable {
     /// For each bucket up to the last one reached: the jobs that reached it, and the jobs that ended in it.
-    spans: Vec<(f32, f32)>,
+    #[serde(rename = "spans")]
+    buckets: Vec<(f32, f32)>,
 }
 
 /// The runtime distribution of one class.
@@ -116,6 +117,7 @@ pub(super) struct RuntimeModel {
     ended_jobs: u64,
 }
 
+/// Bucket 0 ends at `FIRST_BUCKET_END_S`. After it, there are two buckets for each doubling of the runtime.
 pub(super) fn runtime_bucket(ms: u64) -> u8 {
     if ms == 0 {
         return 0;
@@ -145,12 +147,14 @@ impl RuntimeClass {
         let expected = predicted
             .or(declared)
             .map(|(ms, log_sd)| (runtime_bucket(ms), (100.0 * log_sd) as u16));
-        let is_final = spec.time_limit_ms > 0 && spec.restart.after_time_limit != Some(true);
-        let limit = is_final.then(|| runtime_bucket(spec.time_limit_ms));
+        // A job that restarts after its time limit can run for longer in total.
+        let limit_ends_job = spec.time_limit_ms > 0 && spec.restart.after_time_limit != Some(true);
+        let limit = limit_ends_job.then(|| runtime_bucket(spec.time_limit_ms));
 
         let family = spec.labels.get("family").cloned();
         let family = family.unwrap_or_else(|| history::family_name(&spec.name));
         let size = duration::requested_milligpu(job).to_le_bytes();
+        // These hashes are keys in the learned state, so changing them discards what has been learned.
         let with_user = |wider| stable_hash(stable_hash(wider, b"user"), spec.user.as_bytes());
         let limit_band = limit.map(|bucket| bucket / BUCKETS_PER_LIMIT_BAND);
         let any = stable_hash(0, limit_band.as_slice());
@@ -158,14 +162,12 @@ impl RuntimeClass {
         let name = stable_hash(user, family.as_bytes());
         let expected_bucket = expected.map_or(u8::MAX, |(bucket, _)| bucket);
         let declared_buckets = [expected_bucket, limit.unwrap_or(u8::MAX)];
+        let same_size = stable_hash(any, &size);
+        let same_user = with_user(any);
+        let same_name = limit.map_or(name, |bucket| stable_hash(name, &[bucket]));
+        let identical = stable_hash(stable_hash(name, &size), &declared_buckets);
         Self {
-            levels: [
-                any,
-                stable_hash(any, &size),
-                with_user(any),
-                limit.map_or(name, |bucket| stable_hash(name, &[bucket])),
-                stable_hash(stable_hash(name, &size), &declared_buckets),
-            ],
+            levels: [any, same_size, same_user, same_name, identical],
             user,
             expected,
             limit,
@@ -181,6 +183,7 @@ impl RuntimeModel {
         }
     }
 
+    /// Records that a job has ended in `bucket`, and by how much it overran its `expected`.
     pub(super) fn record_end(&mut self, class: &RuntimeClass, bucket: u8) {
         self.ended_jobs += 1;
         self.add_counts(class, bucket..bucket + 1, 1.0);
@@ -195,6 +198,7 @@ impl RuntimeModel {
             }
         }
         self.forecasts.remove(class);
+        // While there are few samples, each one shifts the forecasts of all classes.
         if self.ended_jobs.is_multiple_of(STALE_AFTER_ENDS) || self.ended_jobs < STALE_AFTER_ENDS {
             self.forecasts.clear();
         }
@@ -232,15 +236,17 @@ impl RuntimeModel {
     /// Returns by how many buckets the user's jobs outlast their `expected`. Early ends earn no credit, since many are
     /// crashes.
     fn overrun_buckets(&self, class: &RuntimeClass) -> u8 {
+        // The extra half job pulls the mean of a few jobs towards 0. The cast turns a negative mean into 0.
         self.overruns
             .get(class.user)
             .map_or(0, |(jobs, buckets)| (buckets / (jobs + 0.5)).round() as u8)
     }
 
+    /// Counts one job as having reached `buckets`, at every level. `ends` is 1 if it ended there, and otherwise 0.
     fn add_counts(&mut self, class: &RuntimeClass, buckets: Range<u8>, ends: f32) {
         let buckets = usize::from(buckets.start)..usize::from(buckets.end);
         for level in class.levels {
-            let table = &mut self.tables.entry_mut(level).spans;
+            let table = &mut self.tables.entry_mut(level).buckets;
             table.resize(table.len().max(buckets.end), (0.0, 0.0));
             for (reached, ended) in &mut table[buckets.clone()] {
                 let decay = BUCKET_WINDOW / reached.max(BUCKET_WINDOW);
@@ -265,6 +271,7 @@ impl RuntimeModel {
 
     /// Describes the jobs on which the forecast for `class` mostly rests, and returns their approximate number.
     pub(super) fn basis(&self, class: &RuntimeClass) -> Option<(&'static str, u32)> {
+        // The narrowest level has no name, since the one before it includes its jobs.
         let names = [
             "across the cluster",
             "of this size",
@@ -274,7 +281,7 @@ impl RuntimeModel {
         let mut narrowest_first = names.into_iter().zip(class.levels).rev();
         narrowest_first.find_map(|(name, level)| {
             let table = self.tables.get(level)?;
-            let ended: f32 = table.spans.iter().map(|(_, ended)| ended).sum();
+            let ended: f32 = table.buckets.iter().map(|(_, ended)| ended).sum();
             (ended >= MIN_EVIDENCE_JOBS).then_some((name, ended.round() as u32))
         })
     }
@@ -310,6 +317,7 @@ impl RuntimeModel {
 /// Returns a class's hazards. Each level, from the widest on, is the prior of the next.
 fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) -> [f32; BUCKETS] {
     // The prior: half of all jobs end within five minutes, and a few run for days, as in published traces.
+    // Bucket 9 starts at 16 seconds, and bucket 32 at 13 hours.
     let mut hazard: [f32; BUCKETS] = std::array::from_fn(|bucket| match bucket {
         ..9 => 0.01,
         9..32 => 0.08,
@@ -325,10 +333,11 @@ fn hazards(tables: &LearnedMap<LifeTable, MAX_CLASSES>, class: &RuntimeClass) ->
         let Some(table) = tables.get(*level) else {
             continue;
         };
-        for (hazard, (reached, ended)) in hazard.iter_mut().zip(&table.spans) {
+        for (hazard, (reached, ended)) in hazard.iter_mut().zip(&table.buckets) {
             *hazard = (ended + PRIOR_WEIGHT * *hazard) / (reached + PRIOR_WEIGHT);
         }
     }
+    // No job outlives its time limit, or the last bucket.
     hazard[class.limit.map_or(BUCKETS - 1, usize::from)..].fill(1.0);
     hazard
 }
@@ -352,7 +361,7 @@ fn log_logistic_hazards(median: u8, log_sd: f32) -> [f32; BUCKETS] {
 impl LifeTable {
     fn evidence_until(&self) -> Option<u8> {
         let mut ended_later = 0.0_f32;
-        for (bucket, (_, ended)) in self.spans.iter().enumerate().rev() {
+        for (bucket, (_, ended)) in self.buckets.iter().enumerate().rev() {
             ended_later += ended;
             if ended_later >= MIN_EVIDENCE_JOBS {
                 return Some(bucket as u8);
@@ -392,18 +401,18 @@ impl RuntimeForecast {
         *self.remaining[usize::from(bucket)].get_or_init(|| {
             let mut alive = 1.0;
             let mut time_s = 0.0;
-            let mut rate = 0.0_f64;
+            let mut gittins_index = 0.0_f64;
             for bucket in usize::from(bucket)..BUCKETS {
                 let hazard = f64::from(self.hazard[bucket]);
                 let width_s = bucket_start_s(bucket + 1) - bucket_start_s(bucket);
                 // A job that ends in the bucket spends half of its width there, on average.
                 time_s += alive * (width_s * (1.0 - hazard / 2.0));
                 alive *= 1.0 - hazard;
-                rate = rate.max((1.0 - alive) / time_s);
+                gittins_index = gittins_index.max((1.0 - alive) / time_s);
             }
             RemainingRuntime {
                 log_mean: f64::ln(time_s),
-                log_per_completion: (1.0 / rate).max(MIN_COMPLETION_S).ln(),
+                log_per_completion: (1.0 / gittins_index).max(MIN_COMPLETION_S).ln(),
             }
         })
     }
@@ -442,8 +451,10 @@ mod tests {
         let mut model = RuntimeModel::default();
         learn(&mut model, &class(1, 1), 10 * MINUTE_MS, 100);
         learn(&mut model, &class(2, 1), 600 * MINUTE_MS, 100);
+        // Known names are predicted to within the width of a bucket.
         assert!((8.0..13.0).contains(&mean_minutes(&mut model, &class(1, 1), 0)));
         assert!((480.0..780.0).contains(&mean_minutes(&mut model, &class(2, 1), 0)));
+        // Name 2 is new for both users.
         let [short, long] = [1, 2].map(|user| mean_minutes(&mut model, &class(user, 2), 0));
         assert!(10.0 * short < long, "{short} {long}");
     }
@@ -469,7 +480,7 @@ mod tests {
     fn history_overrides_expected_runtime_but_not_time_limit() {
         let mut model = RuntimeModel::default();
         let declared = RuntimeClass {
-            expected: Some((runtime_bucket(5 * MINUTE_MS), 70)),
+            expected: Some((runtime_bucket(5 * MINUTE_MS), 70)), // `EXPECTED_LOG_SD` in hundredths
             ..class(1, 1)
         };
         assert!(mean_minutes(&mut model, &declared, 0) < 10.0);

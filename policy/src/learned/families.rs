@@ -1,5 +1,5 @@
 //! Profiles job families: GPU utilisation and memory, step counts and rates, and the interference between two families
-//! on one GPU.
+//! on one GPU. A family is the jobs with the same `family` label, or else the same user and name, ignoring digits.
 //!
 //! Source: Hu et al., "Lucid", ASPLOS 2023, section 3.3: the sum of two jobs' utilisations best predicts their slowdown
 //! when sharing.
@@ -32,6 +32,8 @@ const MAX_FILL: f64 = 0.9;
 const MAX_SHARED_SPEED: f64 = 0.95;
 /// Utilisation above which a GPU may be overloaded.
 const SATURATED: f64 = 0.95;
+/// A pair whose solo utilisations add up to less than this is not expected to saturate its GPU.
+const CLEARLY_UNSATURATED: f64 = 0.9 * SATURATED;
 /// Relative speed assumed for a pair that unexpectedly saturates its GPU.
 const SATURATED_SPEED: f64 = 0.5;
 /// A family's step count predicts remaining runtime given this many finished jobs, within `STEADY_MAX_LOG_SD`.
@@ -56,16 +58,18 @@ struct FamilyProfile {
 struct JobMonitor {
     family: u64,
     /// Hash of the family and the job size.
-    key: u64,
+    profile_key: u64,
     /// The attempt and its GPU neighbour. A change restarts the measurement.
-    setting: (Epoch, Option<JobId>),
+    attempt_and_neighbour: (Epoch, Option<JobId>),
     last_progress: Option<JobProgress>,
+    /// Progress and usage at the start of the measurement.
     first_progress: Option<JobProgress>,
     first_usage: MeasuredUsage,
+    /// The job's latest step rate on unshared GPUs.
     steps_per_s: Option<f64>,
     /// True once the job's usage has been added to its family's profile.
     is_usage_recorded: bool,
-    /// True once `update` has returned the step rate for this `setting`.
+    /// True once `update` has returned the step rate of this measurement.
     is_rate_reported: bool,
     /// The job's measured speed beside its neighbour, relative to running alone.
     shared_speed: Option<f64>,
@@ -134,26 +138,27 @@ impl FamilyProfile {
 }
 
 impl FamilyProfiles {
-    /// Returns the job's steps per second, when those are first measured in an attempt that has its GPUs to itself.
+    /// Learns from a running job's progress and telemetry. Returns its steps per second, when those are first measured
+    /// in an attempt that has its GPUs to itself.
     pub(super) fn update(&mut self, job: &Job, view: &ClusterSnapshot) -> Option<f64> {
         let attempt = job.attempt.as_ref()?;
         if attempt.usage.is_none() && job.progress.is_none() {
             return None;
         }
         let mut monitor = self.monitors.remove(&job.id).unwrap_or_else(|| {
-            let (family, key) = family_keys(job);
+            let (family, profile_key) = family_keys(job);
             JobMonitor {
                 family,
-                key,
+                profile_key,
                 ..JobMonitor::default()
             }
         });
 
         let usage = attempt.usage.as_deref().copied().unwrap_or_default();
         let neighbour = view.state.sharing_partner(job);
-        let setting = (attempt.epoch, neighbour.map(|other| other.id));
-        if monitor.setting != setting {
-            monitor.setting = setting;
+        let attempt_and_neighbour = (attempt.epoch, neighbour.map(|other| other.id));
+        if monitor.attempt_and_neighbour != attempt_and_neighbour {
+            monitor.attempt_and_neighbour = attempt_and_neighbour;
             monitor.first_progress = None;
             monitor.first_usage = usage;
             monitor.shared_speed = None;
@@ -162,7 +167,7 @@ impl FamilyProfiles {
         }
         if !monitor.is_usage_recorded && is_warmed_up(usage.read_ms, job) {
             monitor.is_usage_recorded = true;
-            self.profiles.entry_mut(monitor.key).learn(&usage);
+            self.profiles.entry_mut(monitor.profile_key).learn(&usage);
         }
 
         let progress = job.progress.as_deref();
@@ -171,7 +176,7 @@ impl FamilyProfiles {
         if let Some(other) = neighbour {
             let solo_rate = monitor
                 .steps_per_s
-                .or_else(|| self.profiles.get(monitor.key)?.steps_per_s);
+                .or_else(|| self.profiles.get(monitor.profile_key)?.steps_per_s);
             let speed = match solo_rate {
                 Some(solo) if progress.is_some() => rate.map(|rate| (rate / solo).min(1.0)),
                 _ => self.speed_from_utilisation(job, other, &usage, &monitor.first_usage),
@@ -184,7 +189,7 @@ impl FamilyProfiles {
             }
         } else if rate.is_some() {
             if monitor.steps_per_s.is_none() {
-                self.profiles.entry_mut(monitor.key).steps_per_s = rate;
+                self.profiles.entry_mut(monitor.profile_key).steps_per_s = rate;
             }
             monitor.steps_per_s = rate;
             if !monitor.is_rate_reported {
@@ -211,7 +216,7 @@ impl FamilyProfiles {
         let busy = now.shared_busy_ms.saturating_sub(first.shared_busy_ms) as f64 / read_ms as f64;
         let alone = self.footprint(job)?.utilisation + self.footprint(other)?.utilisation;
         // One job's demand has grown, and saturation hides by how much.
-        if busy >= SATURATED && alone < MAX_FILL * SATURATED {
+        if busy >= SATURATED && alone < CLEARLY_UNSATURATED {
             return Some(SATURATED_SPEED);
         }
         Some((busy / alone.max(0.01)).min(1.0))
@@ -236,7 +241,7 @@ impl FamilyProfiles {
             // Extrapolate from the last report to the job's end.
             let unseen_ms = runtime_ms.saturating_sub(duration::worked_ms(job, progress.at_ms));
             let steps = progress.step as f64 + steps_per_s * unseen_ms as f64 / 1000.0;
-            let (count, mean, variance) = &mut self.profiles.entry_mut(monitor.key).steps;
+            let (count, mean, variance) = &mut self.profiles.entry_mut(monitor.profile_key).steps;
             *count = (*count + 1.0).min(STEPS_WINDOW);
             let delta = steps.ln() - *mean;
             *mean += delta / *count;
@@ -249,27 +254,29 @@ impl FamilyProfiles {
     pub(super) fn remaining_s(&self, job: &Job) -> Option<f64> {
         let done = job.progress.as_ref()?.step as f64;
         let monitor = self.monitors.get(&job.id)?;
-        let (count, mean, variance) = self.profiles.get(monitor.key)?.steps;
+        let (count, mean, variance) = self.profiles.get(monitor.profile_key)?.steps;
         let steps_per_s = monitor.steps_per_s?;
         let total = mean.exp();
         let log_sd = variance.sqrt();
         let is_steady = count >= STEADY_MIN_JOBS && log_sd <= STEADY_MAX_LOG_SD;
+        // Near the predicted end, the uncertainty of the total is the better estimate.
         let remaining_steps = (total - done).max(log_sd * total);
         (is_steady && done < total).then_some(remaining_steps / steps_per_s)
     }
 
     /// Returns `None` if there is no telemetry for the job or its family.
     pub(super) fn footprint(&self, job: &Job) -> Option<GpuFootprint> {
-        let (family, key) = self
-            .monitors
-            .get(&job.id)
-            .map_or_else(|| family_keys(job), |monitor| (monitor.family, monitor.key));
+        let (family, key) = self.monitors.get(&job.id).map_or_else(
+            || family_keys(job),
+            |monitor| (monitor.family, monitor.profile_key),
+        );
         let typical = self.profiles.get(key).and_then(|profile| profile.gpu);
         let (family_busy, family_peak) = typical.unzip();
         // The newest attempt that had its GPUs to itself for a while.
         let solo = usages(job).find(|usage| usage.read_ms > 0);
         let utilisation = match solo.and_then(|usage| usage.utilisation()) {
             Some(busy) if solo.is_some_and(|usage| is_warmed_up(usage.read_ms, job)) => busy,
+            // A job that is still starting up may yet become as busy as its family.
             Some(busy) => family_busy?.max(busy),
             None => family_busy?,
         };
@@ -327,7 +334,7 @@ impl FamilyProfiles {
 }
 
 impl JobMonitor {
-    /// Returns the steps per second since the job first advanced in this `setting`, once that window is long enough.
+    /// Returns the steps per second since the job first advanced in this measurement, once that window is long enough.
     fn step_rate(&mut self, progress: JobProgress) -> Option<f64> {
         let previous = self.last_progress.replace(progress);
         if previous.is_some_and(|previous| previous.step < progress.step) {

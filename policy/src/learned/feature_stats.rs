@@ -44,10 +44,12 @@ impl FeatureStats {
 pub struct FeatureAccumulator {
     rows: f64,
     mean: [f64; COUNT],
+    /// Sums of squared deviations from the mean.
     squares: [f64; COUNT],
 }
 
 impl FeatureAccumulator {
+    /// Adds `rows`, a flat array with [`COUNT`] values per row.
     pub fn add(&mut self, rows: &[f32]) {
         for row in rows.chunks_exact(COUNT) {
             self.rows += 1.0;

@@ -12,22 +12,22 @@ const EPSILON: f64 = 1e-9;
 const MIN_LOAD: f64 = 1e-3;
 const TIME_UNIT_S: f64 = 1000.0;
 
-/// Feature names in row order. docs/design/learned.md defines each one, with its unit.
+/// Feature names in row order, as explanations show them. docs/design/learned.md gives the exact definitions.
 pub const NAMES: [&str; 17] = [
     "speed",
-    "left",
+    "left", // remaining runtime
     "gpus",
-    "share",
-    "thrift",
-    "keeps",
-    "begins",
-    "toil",
-    "change",
-    "doubt",
+    "share",  // of all GPUs of the kind
+    "thrift", // speed per GPU
+    "keeps",  // is the current configuration
+    "begins", // the job has no GPUs yet
+    "toil",   // restart cost
+    "change", // speed relative to the current one
+    "doubt",  // uncertainty of the job's work
     "age",
     "restarts",
-    "slowed",
-    "crowd",
+    "slowed", // throttling
+    "crowd",  // cluster load
     "crowd_speed",
     "crowd_left",
     "crowd_thrift",
@@ -73,10 +73,10 @@ fn efficiency(option: &ScoredOption) -> f64 {
     option.speed / f64::from(option.gpus.max(1))
 }
 
-/// The features that all rows of a job share.
+/// The features that all rows of a job share. All but `max_efficiency` are logarithms.
 struct JobFeatures {
     remaining: f64,
-    /// Logarithm of the job's current speed. `None` without a current configuration.
+    /// `None` without a current configuration.
     current_speed: Option<f64>,
     age: f64,
     restarts: f64,

@@ -69,7 +69,9 @@ mod tests {
         // The two small jobs overtake. Under FIFO, the large one would have had their GPUs.
         fifo.on_departure(4);
         fifo.on_departure(4);
+        // FIFO's head is now the job that arrived after 1 s.
         assert_eq!(fifo.max_wait_s(100_000), 99.0);
+        // Once the queue is empty, that wait fades only over days.
         fifo.on_departure(8);
         assert!(fifo.max_wait_s(200_000) > 98.0);
         assert!(!fifo.is_idle(200_000));

@@ -9,6 +9,8 @@
 //!
 //! Where GPUs differ, [`placement`] chooses the GPUs for each start.
 //!
+//! On a large cluster, a second instance of the policy does the sizing in background passes; see [`PolicyScope`].
+//!
 //! Three [`network`]s, trained in the simulator by `berth-train`, score jobs ([`urgency`]), configurations
 //! ([`features`]) and placements. The urgency, utility or speed is multiplied by `exp(score)`. The last layers start at
 //! zero, so without training the rules alone decide. [`artifact`] defines the file format.
@@ -31,6 +33,7 @@ mod start_estimates;
 mod timers;
 pub mod urgency;
 mod victims;
+mod wait_reasons;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -78,7 +81,7 @@ pub struct LearnedPolicy {
     /// True if the previous round had jobs for `flow`.
     had_resizable: bool,
     /// True if background passes have been learning instead of this instance's `flow` and `start_estimator`.
-    has_stale_sizes: bool,
+    needs_sizing_restore: bool,
     sizing_network: ScoringNetwork,
     order_network: ScoringNetwork,
     placement_network: ScoringNetwork,
@@ -107,6 +110,7 @@ pub struct TrainingHook {
 }
 
 impl TrainingHook {
+    /// Returns the network's feature weights plus `offset`, and records the input.
     fn weights(
         &mut self,
         network: &ScoringNetwork,
@@ -145,7 +149,7 @@ impl LearnedPolicy {
             backlog: JobBacklog::default(),
             cache: CapacityCache::default(),
             index: JobIndex::default(),
-            has_stale_sizes: false,
+            needs_sizing_restore: false,
             packer: BinPacker::new(LearnedPacking::new(
                 PackingWeights::shipped(),
                 WorkloadSource::default(),
@@ -217,7 +221,7 @@ impl LearnedPolicy {
         &self.placement_weights
     }
 
-    /// Builds the placer for this round's starts.
+    /// Builds the placer for this round's starts, after refreshing stale weights. `None` means the tightest fit.
     fn placer(&mut self, view: &ClusterSnapshot) -> Option<placement::LearnedPlacer> {
         if are_weights_stale(self.placement_weights_at_ms, view.now_ms) {
             let (rows, row_counts) = self.backlog.placement.recent_rows();
@@ -298,12 +302,12 @@ impl LearnedPolicy {
         self.backlog.observe(view);
         self.index.sync(&view.state, view.now_ms);
         let is_starts_only = self.backlog.is_starts_only();
-        if self.has_stale_sizes && !is_starts_only {
+        if self.needs_sizing_restore && !is_starts_only {
             self.start_estimator
                 .restore_state(&view.state.learned_state);
             self.flow.restore_state(&view.state.learned_state);
         }
-        self.has_stale_sizes = is_starts_only;
+        self.needs_sizing_restore = is_starts_only;
 
         self.refresh_order_weights(view);
         let placer = self.placer(view);
@@ -359,9 +363,10 @@ impl LearnedPolicy {
         }
         let resizable = self.backlog.resizable();
         let may_change = |job: &Job| {
-            // Placements are computed from the snapshot, which lacks this round's starts.
+            // A blocked job may displace resizable ones only if this round starts nothing, because placements are
+            // computed from the snapshot, which lacks those starts.
             let may_displace = order.started.is_empty() && order.blocked.contains(&job.id);
-            // Rounds start the pending jobs, so a background pass needs only those that are next and do not fit.
+            // Regular rounds start pending jobs, so a background pass needs only those that are next and do not fit.
             let is_in_reach = self.backlog.scope == PolicyScope::All
                 || !job.is_pending()
                 || order.blocked.contains(&job.id);
@@ -424,6 +429,7 @@ impl LearnedPolicy {
         Proposal {
             resizes,
             bundles: [&order.leading[..], &sizes, &order.trailing, &order.moves].concat(),
+            // In queue order, the planner would start pending resizable jobs itself, at the largest size that fits.
             remaining: if !self.backlog.is_starts_only() && resizable.iter().rev().any(is_pending) {
                 RemainingJobs::Skip
             } else {

@@ -140,10 +140,12 @@ mod tests {
     fn feature_weights_depend_on_jobs_but_not_their_order() {
         let mut network = ScoringNetwork::zeros(2);
         network.linear = vec![1.0, 0.0];
+        // Hidden unit 0 copies feature 0, and its pooled value becomes the weight of feature 1.
         network.embed[0] = 1.0;
         network.head[HIDDEN] = 1.0;
         // The first job has two rows, the second has one; a job without any does not count.
         let weights = network.feature_weights(&[1.0, 0.0, 3.0, 0.0, 6.0, 0.0], &[2, 1, 0]);
+        // The jobs' means of feature 0 are 2 and 6, which pool to 4.
         assert_eq!(weights, [1.0, 4.0]);
         let other = network.feature_weights(&[6.0, 0.0, 3.0, 0.0, 1.0, 0.0], &[0, 1, 2]);
         assert_eq!(weights, other);

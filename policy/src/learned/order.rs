@@ -3,17 +3,21 @@
 //! Jobs are taken by priority, then by urgency. A job that does not fit may preempt running jobs that have a lower
 //! priority, or that are far less urgent and have checkpointed. Failing that, it gets a backfill reservation from the
 //! planner once it has waited long.
+//!
+//! Equivalent jobs form a group, of which only the first, the head, is ranked. A preemption "for speed" is one within a
+//! priority, which only lowers the mean completion time.
 
 mod gpu_sharing;
 mod moves;
 mod placing;
+mod preemption;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::{ClusterSnapshot, ProposedBundle};
 use berth_planner::{
     CapacityCache, DeclinedJobs, GpuModel, Job, JobIndex, PreemptionRules, RuntimePredictions,
-    ShapeId, can_afford_wait, is_evictable, may_preempt, would_lose_work,
+    ShapeId,
 };
 use berth_types::{GpuSharing, JobId, NodeId, TaskPlacement};
 
@@ -21,22 +25,19 @@ use super::backlog::{JobBacklog, MoveSearch};
 use super::placement::LearnedPlacer;
 use super::ranking::{GroupHead, PendingRanking, RESERVE_AFTER_S, RankTier, is_short};
 use super::urgency::{JobUrgency, UrgencyParams};
-use super::victims::{self, PreemptionThreshold, VictimIndex};
+use super::victims::VictimIndex;
 use crate::duration;
 use crate::preempt::{MAX_PLACED, preemption_bundle, start_at_min_size};
 use crate::scratch_capacity::{PreemptionPlan, PreemptorKey, ScratchCapacity};
 
 /// Limit on group heads per round that are found not to fit. The planner takes the remaining groups in queue order.
 const MAX_BLOCKED: usize = 256;
-/// Limit, in each queue, on further groups that are tried because they may preempt by priority.
+/// Limits on further groups that are tried because they may preempt by priority: per queue and priority, and in all.
 const MAX_OUTRANKING_PER_PRIORITY: usize = 64;
 const MAX_OUTRANKING_PER_ROUND: usize = 512;
-/// Numbers of victims with which a start is tried, in turn. The first few are usually enough.
-const VICTIM_BATCHES: [usize; 3] = [8, 128, 4_096];
-/// Limits on the running jobs examined for preemptions that only gain speed: per start, and per round.
-const MAX_SPEED_CHECKS_PER_START: usize = 512;
+/// Limit on the running jobs that a round examines for preemptions for speed.
 const MAX_SPEED_CHECKS: usize = 2_048;
-/// Interval at which a large cluster searches for preemptions that only gain speed.
+/// Interval at which a large cluster searches for preemptions for speed.
 const SPEED_SEARCH_INTERVAL_MS: u64 = 1_000;
 /// Interval between searches for jobs to move. Each search walks all running jobs.
 pub(super) const MOVE_SEARCH_INTERVAL_MS: u64 = 300_000;
@@ -44,10 +45,8 @@ pub(super) const MOVE_SEARCH_INTERVAL_MS: u64 = 300_000;
 const RECHECK_MS: u64 = 120_000;
 /// Replaces `RECHECK_MS` if no running job could be preempted, resized or shared, so that time alone changes little.
 const RIGID_RECHECK_MS: u64 = 3_600_000;
-/// How long a job waits for elastic jobs to shrink before it evicts others.
-const SHRINK_WAIT_S: f64 = 120.0;
-/// A job evicts only jobs that are less than half as urgent.
-const LOG_URGENCY_MARGIN: f64 = std::f64::consts::LN_2;
+/// The empty set of reservation bits.
+const NO_RESERVATIONS: u64 = 0;
 
 /// The result of the ordering phase.
 #[derive(Clone, Debug, Default)]
@@ -65,10 +64,11 @@ pub struct OrderDecision {
     pub(super) blocked: BTreeSet<JobId>,
     /// The jobs that were considered, in order.
     pub(crate) ranked: Vec<RankedJob>,
-    /// Jobs that stop, move or get a neighbour.
+    /// Running jobs that stop, move or start to share their GPUs, and so must not be changed again in this round.
     pub(super) touched: BTreeSet<JobId>,
     pub(super) wake_ms: Option<u64>,
     pub(super) runtimes: RuntimePredictions,
+    /// For each job that waits for faster GPUs, the models that it does not accept.
     pub(super) avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
     /// Short jobs that start, each with its position in the order.
     pub(super) expedited: BTreeMap<JobId, usize>,
@@ -97,27 +97,20 @@ pub(crate) struct RankedJob {
     pub(crate) rank: (i32, RankTier),
 }
 
-/// A running job that can be stopped now.
-#[derive(Clone, Copy)]
-struct CheckedVictim<'v> {
-    job: &'v Job,
-    /// Computed lazily.
-    urgency: Option<f64>,
-    /// True if the job may be evicted for a more urgent one.
-    yields: bool,
-}
-
+/// The working state of one ordering phase.
 struct OrderingRound<'v, 'r> {
     view: &'v ClusterSnapshot,
     ranking: PendingRanking<'v, 'r>,
     /// Running jobs that could share their GPUs. Computed lazily.
     hosts: Option<gpu_sharing::HostsByLayout<'v>>,
     may_change: &'r dyn Fn(&Job) -> bool,
+    /// The free capacity, less what this round has allocated so far.
     scratch: ScratchCapacity<'v>,
     victims: VictimIndex,
     has_ranked_victims: bool,
     /// The running jobs examined so far. `None` marks one that cannot be evicted.
-    checked_victims: BTreeMap<JobId, Option<CheckedVictim<'v>>>,
+    checked_victims: BTreeMap<JobId, Option<preemption::CheckedVictim<'v>>>,
+    /// How much of [`MAX_SPEED_CHECKS`] is used up. A round without a search for speed starts at the limit.
     speed_checks: usize,
     /// See [`JobBacklog::is_starts_only`].
     is_starts_only: bool,
@@ -129,13 +122,14 @@ struct OrderingRound<'v, 'r> {
     /// Requests that did not fit.
     failed_requests: BTreeSet<PreemptorKey<'v>>,
     preemptions: PreemptionRules<'v>,
+    /// Jobs that fit, but wait for a better placement.
     declined: DeclinedJobs,
     /// Total GPUs requested by the jobs that avoid slow models.
-    avoiding_gpus: f64,
+    gpus_awaiting_fast_models: f64,
     /// GPUs that running jobs free per second, by model. Computed lazily.
-    running_rates: Vec<f64>,
+    running_release_rates: Vec<f64>,
     /// Model index and GPUs freed per second, for each of this round's starts.
-    started_rates: Vec<(usize, f64)>,
+    started_release_rates: Vec<(usize, f64)>,
     order: OrderDecision,
 }
 
@@ -175,7 +169,8 @@ pub(super) fn decide(
 
     let mut round = OrderingRound::new(backlog, scratch, index, view, params, may_change, order);
     round.schedule_heads();
-    round.scratch.exclude_reserved(view, 0);
+    // Lift the exclusions that were set for the last pending job.
+    round.scratch.exclude_reserved(view, NO_RESERVATIONS);
     for job in sharing {
         round.check_pair(job);
     }
@@ -188,16 +183,16 @@ pub(super) fn decide(
         scratch,
         victims,
         order,
-        running_rates,
+        running_release_rates,
         ..
     } = { round };
     cache.put_back(scratch.into_capacity());
     backlog.victims = victims;
-    backlog.release_rates = running_rates;
+    backlog.release_rates = running_release_rates;
     order
 }
 
-/// True if this round searches for preemptions that only gain speed. Records the time if it does.
+/// True if this round searches for preemptions for speed. Records the time if it does.
 fn poll_speed_search(backlog: &mut JobBacklog, now_ms: u64) -> bool {
     let is_due = !backlog.is_starts_only()
         || now_ms.abs_diff(backlog.last_speed_search_ms) >= SPEED_SEARCH_INTERVAL_MS;
@@ -219,10 +214,10 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         order: OrderDecision,
     ) -> Self {
         let searches_speed = poll_speed_search(backlog, view.now_ms);
-        let mut running_rates = std::mem::take(&mut backlog.release_rates);
+        let mut running_release_rates = std::mem::take(&mut backlog.release_rates);
         let model_count = order.placer.as_ref().map(LearnedPlacer::model_count);
-        if searches_speed || model_count != Some(running_rates.len()) {
-            running_rates.clear();
+        if searches_speed || model_count != Some(running_release_rates.len()) {
+            running_release_rates.clear();
         }
         Self {
             view,
@@ -241,9 +236,9 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             failed_requests: BTreeSet::new(),
             preemptions: PreemptionRules::with_index(view, index),
             declined: DeclinedJobs::default(),
-            avoiding_gpus: 0.0,
-            running_rates,
-            started_rates: Vec::new(),
+            gpus_awaiting_fast_models: 0.0,
+            running_release_rates,
+            started_release_rates: Vec::new(),
             order,
         }
     }
@@ -252,6 +247,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         self.ranking.predictor.resizable.contains(&job.id)
     }
 
+    /// Tries to start the pending jobs, best first, until none is left or a limit is reached.
     fn schedule_heads(&mut self) {
         let mut blocked = 0;
         while let Some(head) = self.ranking.pop() {
@@ -444,14 +440,15 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         }
     }
 
+    /// Records that `head` does not fit, proposes it anyway, and schedules a recheck.
     fn mark_blocked(&mut self, head: &GroupHead<'v>) {
         let job = head.job;
-        let may_gain = self.has_movable_jobs
+        let may_unblock_with_time = self.has_movable_jobs
             || (self.order.avoided_models.contains_key(&job.id) && head.waited_s < RESERVE_AFTER_S)
             || job.kind().goes_before_equals()
             || self.view.state.sharing_mode(job) != GpuSharing::Off
             || self.victims.has_lower_priority(self.view, job);
-        if may_gain {
+        if may_unblock_with_time {
             self.wake_after(RECHECK_MS);
         } else {
             self.wake_after(RIGID_RECHECK_MS);
@@ -466,6 +463,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         let job_milligpu = duration::requested_milligpu(head.job);
         let fitting = taken_milligpu.checked_div(job_milligpu).unwrap_or(0) as usize;
         let room = MAX_PLACED.saturating_sub(self.order.trailing.len());
+        // The head itself has already been proposed.
         let max_jobs = fitting.saturating_sub(1).min(room);
         for id in self.ranking.equal_jobs_behind(head).take(max_jobs) {
             self.order.runtimes.pending_ms.insert(id, backfill_ms);
@@ -473,6 +471,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         }
     }
 
+    /// Passes a blocked job to the planner: among the leading starts if it is due a backfill reservation.
     fn propose_blocked(&mut self, head: &GroupHead<'v>) {
         let start = ProposedBundle::start(head.job.id);
         let needs_reservation = match head.tier {
@@ -484,124 +483,5 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         } else if self.is_starts_only || !self.is_resizable(head.job) {
             self.order.trailing.push(start);
         }
-    }
-
-    /// Finds running jobs whose eviction lets `head` start.
-    fn plan_preemption(
-        &mut self,
-        head: &GroupHead<'v>,
-        shape: ShapeId,
-    ) -> Option<PreemptionPlan<'v>> {
-        let job = head.job;
-        let needed = duration::requested_milligpu(job);
-        let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINK_WAIT_S;
-        if job.spec.start_now || may_shrink || !may_preempt(job) {
-            return None;
-        }
-
-        self.rank_victims();
-        let is_replica = head.tier == RankTier::Replica;
-        // All later jobs queue behind an overdue one, so it may preempt any job that can afford to wait.
-        let is_overdue = self.view.state.is_overdue(job, self.view.now_ms);
-        let max_urgency = if is_replica || is_overdue {
-            f64::INFINITY
-        } else {
-            head.urgency.total() - LOG_URGENCY_MARGIN
-        };
-        // The leader raises the priority of pods that complete a gang by one, which must not cause evictions.
-        let priority = match &job.spec.pods {
-            Some(pods) if pods.completes_gang => job.spec.priority.saturating_sub(1),
-            _ => job.spec.priority,
-        };
-        let threshold = PreemptionThreshold {
-            priority,
-            max_urgency,
-        };
-
-        let ranked = std::mem::take(&mut self.victims);
-        let candidates = ranked.ranked_below(self.view, job, threshold);
-        let found = self.preempt_among(candidates, job, shape, threshold);
-        self.victims = ranked;
-        found
-    }
-
-    /// Tries the `candidates`, each a priority and a job, in growing batches.
-    fn preempt_among(
-        &mut self,
-        mut candidates: impl Iterator<Item = (i32, JobId)>,
-        job: &'v Job,
-        shape: ShapeId,
-        threshold: PreemptionThreshold,
-    ) -> Option<PreemptionPlan<'v>> {
-        let max_checks = (self.speed_checks + MAX_SPEED_CHECKS_PER_START).min(MAX_SPEED_CHECKS);
-        let mut victims = Vec::new();
-        for batch in VICTIM_BATCHES {
-            let tried = victims.len();
-            while victims.len() < batch
-                && let Some((priority, id)) = candidates.next()
-            {
-                if priority == threshold.priority && !job.kind().goes_before_equals() {
-                    if self.speed_checks >= max_checks {
-                        break;
-                    }
-                    self.speed_checks += 1;
-                }
-                if let Some(victim) = self.eligible_victim(id, job, shape, threshold) {
-                    victims.push(victim);
-                }
-            }
-            if victims.len() == tried {
-                break;
-            }
-            if let Some(found) = self.scratch.plan_preemption(shape, &victims) {
-                return Some(found);
-            }
-        }
-        None
-    }
-
-    /// Returns the running job `id` if it may be preempted for `job` and holds a node that `job` could use.
-    fn eligible_victim(
-        &mut self,
-        id: JobId,
-        job: &'v Job,
-        shape: ShapeId,
-        threshold: PreemptionThreshold,
-    ) -> Option<&'v Job> {
-        let view = self.view;
-        let checked = self.checked_victims.entry(id).or_insert_with(|| {
-            let other = view.state.job(id)?;
-            let is_candidate = is_evictable(&view.state, other) && (self.may_change)(other);
-            is_candidate.then(|| CheckedVictim {
-                job: other,
-                urgency: None,
-                yields: victims::yields_to_urgency(view, other),
-            })
-        });
-        let victim = checked.as_mut()?;
-        let other = victim.job;
-
-        let is_outranked = other.spec.priority < threshold.priority;
-        let may_evict = if is_outranked {
-            victim.yields || victims::yields_to_priority(view, other)
-        } else if job.kind().goes_before_equals() {
-            victim.yields || (!other.kind().goes_before_equals() && !would_lose_work(other, view))
-        } else {
-            victim.yields && can_afford_wait(view, other)
-        };
-        let is_eligible = may_evict
-            && !self.order.touched.contains(&id)
-            && self.scratch.holds_usable_node(shape, other)
-            && self.preemptions.cause(other, job).is_some();
-        if !is_eligible {
-            return None;
-        }
-        if is_outranked || threshold.max_urgency.is_infinite() {
-            return Some(other);
-        }
-        let urgency = victim
-            .urgency
-            .get_or_insert_with(|| self.ranking.urgency(other).total());
-        (*urgency < threshold.max_urgency).then_some(other)
     }
 }

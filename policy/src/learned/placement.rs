@@ -40,6 +40,8 @@ const MAX_LOG_REGRET: f64 = 1.5;
 /// from a worse choice.
 const IDLE_LOG_REGRET: f64 = 0.05;
 const IDLE_FREE_SHARE: f64 = 0.5;
+/// A running job's first candidate is the placement that it has now.
+pub(super) const CURRENT_PLACEMENT: usize = 0;
 
 /// How `learned` places whole GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,7 +63,8 @@ pub(super) struct LearnedPlacer {
     conditions: Arc<ConditionSummary>,
     weights: [f32; COUNT],
     load: ClusterLoad,
-    /// False on clusters from before 0.5.0, whose jobs may never have run on the slow models.
+    /// True if a job may be sent to an untried model to measure it. False on clusters created before 0.5.0, whose jobs
+    /// may never have run on the slow models.
     may_probe: bool,
     /// Predictions for the jobs that the policy has considered in this round.
     pub(super) predictions: BTreeMap<JobId, JobPrediction>,
@@ -72,6 +75,14 @@ pub(super) struct ScoredPlacement {
     pub(super) choice: PlacementChoice,
     /// A row of features for each candidate.
     pub(super) rows: Vec<f32>,
+}
+
+/// The factors by which a move could speed up a running job.
+pub(super) struct MoveSpeedups {
+    /// On the best GPUs that it may use, free or not.
+    pub(super) potential: f64,
+    /// On GPUs that are free now.
+    pub(super) immediate: f64,
 }
 
 impl LearnedPlacer {
@@ -95,6 +106,7 @@ impl LearnedPlacer {
         };
         let mut supply = available.supply.iter().enumerate();
         self.mode == PlacementMode::Learned
+            // `None` means that the job may not wait.
             && available.waiting_ahead.is_some()
             && (!self.conditions.suspects.is_empty()
                 || supply.any(|(model, supply)| supply.gpus > 0 && !is_available(model)))
@@ -105,17 +117,18 @@ impl LearnedPlacer {
         self.mode == PlacementMode::Learned
     }
 
-    /// Returns a running job's best possible speed-up: on any GPUs, and on those that are `free`.
+    /// `free` has the number of free GPUs of each model. Returns `None` unless the job runs on a known model.
     pub(super) fn speedups(
         &self,
         view: &ClusterSnapshot,
         job: &Job,
         free: &[(GpuModel, u32)],
-    ) -> Option<(f64, f64)> {
+    ) -> Option<MoveSpeedups> {
         let mut gpus = job.attempt.as_ref()?.gpus();
         gpus.sort_unstable();
         let speed_factor = self.conditions.speed_factor(&gpus);
         let speeds = self.speeds.for_family(speeds::family_key_of(job));
+        // A job on several models runs at the speed of the slowest.
         let current = gpus
             .iter()
             .filter_map(|&(node, gpu)| self.model_index(&gpu_info(&view.state, node, gpu)?.model))
@@ -139,9 +152,13 @@ impl LearnedPlacer {
                 immediate = speedup.max(immediate);
             }
         }
-        Some((potential, immediate))
+        Some(MoveSpeedups {
+            potential,
+            immediate,
+        })
     }
 
+    /// Chooses the best of the `available` placements, and whether the job should wait instead.
     pub(super) fn score(
         &self,
         view: &ClusterSnapshot,
@@ -172,10 +189,11 @@ impl LearnedPlacer {
                 best_candidate(&evaluation, &corrections, waiting)
             }
         };
+        // If no candidate is eligible, the planner's first one is used.
         let placement = best(WaitOption::Excluded).unwrap_or(0);
         let overall = best(WaitOption::Included).unwrap_or(0);
 
-        let stays_in_place = prediction.restart_s.is_some() && overall == 0;
+        let stays_in_place = prediction.is_running() && overall == CURRENT_PLACEMENT;
         let reason = if explain && !stays_in_place {
             explain::placement_reason(view, &self.conditions, &evaluation, overall, placement)
         } else {

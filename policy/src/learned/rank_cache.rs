@@ -74,6 +74,7 @@ impl RankCache {
 
         let previous_ms = self.refreshed_ms.replace(now_ms);
         let elapsed_ms = previous_ms.map_or(REFRESH_MS, |ms| now_ms.abs_diff(ms).min(REFRESH_MS));
+        // Each round refreshes a share of the groups in proportion to the time that has passed.
         let count = (groups.len() as u64 * elapsed_ms).div_ceil(REFRESH_MS) as usize;
         // The rotation resumes at the cursor, and wraps around to the first group.
         let from_cursor = self.cursor.take().map(|cursor| groups.range(cursor..));

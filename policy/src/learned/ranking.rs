@@ -18,6 +18,8 @@ use crate::duration;
 pub(super) const RESERVE_AFTER_S: f64 = 900.0;
 /// A job is overdue once it has waited this multiple of its queue's longest wait under FIFO.
 const OVERDUE_FACTOR: f64 = 1.5;
+/// A new single-node job is starving after this multiple of the wait that makes it overdue. Others starve at once.
+const STARVING_FACTOR: f64 = 2.0;
 /// Minimum waits before a job is overdue: for its first start, and for a restart.
 const MIN_OVERDUE_S: f64 = 3_600.0;
 const MIN_OVERDUE_RESTART_S: f64 = 86_400.0;
@@ -35,7 +37,8 @@ pub(super) fn is_short(job: &Job, runtime_s: f64) -> bool {
 pub(crate) enum RankTier {
     /// A job that could take the nodes that are being gathered for a gang.
     BehindGang,
-    /// A multi-node gang that has waited for a while. It does not block single-node jobs, which are many and small.
+    /// A multi-node gang that has waited `RESERVE_AFTER_S`, so that nodes are reserved for it as they become free. It
+    /// does not block single-node jobs, which are many and small.
     Gathering,
     Normal,
     /// A job that has waited far longer than it would have under FIFO.
@@ -65,16 +68,18 @@ pub(super) struct GroupHead<'v> {
     pub(super) urgency: JobUrgency,
     pub(super) remaining_s: f64,
     pub(super) waited_s: f64,
+    /// Index into `PendingRanking::groups`.
     pub(super) group: usize,
 }
 
 impl GroupHead<'_> {
+    /// Subtracts the clock's contribution, so that ranks cached at different times remain comparable.
     fn stable_rank(&self, now_ms: u64) -> StableRank {
         let now_s = now_ms as f64 / 1000.0;
         let value = if self.tier.orders_by_wait() {
             (self.waited_s - now_s) * 1000.0
         } else {
-            (self.urgency.total() - now_s / urgency::AGING_S) * URGENCY_SCALE
+            (self.urgency.total() - now_s / urgency::AGEING_S) * URGENCY_SCALE
         };
         StableRank {
             priority: self.job.spec.priority,
@@ -123,6 +128,7 @@ pub(super) struct PendingRanking<'v, 'r> {
     pub(super) node_milligpu: u64,
     /// Queues in which a gang [gathers](RankTier::Gathering) nodes.
     gathering: BTreeSet<String>,
+    /// For each group that has been read, the jobs behind its head.
     groups: Vec<btree_set::Iter<'r, JobId>>,
     heads: BinaryHeap<GroupHead<'v>>,
     all_groups: &'r PendingGroups,
@@ -154,6 +160,7 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         };
 
         let rank = |id| {
+            // The group index is not part of a stable rank, so any value will do.
             let head = ranking.rank_job(view.state.job(id)?, 0);
             Some(head.stable_rank(view.now_ms))
         };
@@ -220,6 +227,7 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         self.heads.retain(keep);
     }
 
+    /// Makes the job behind `head` the new head of its group.
     pub(super) fn advance(&mut self, head: &GroupHead<'v>) {
         self.push_next_head(head.group);
     }
@@ -277,6 +285,7 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
     /// Returns a job's tier, and records its queue if the job is a gathering gang.
     fn tier(&mut self, job: &'v Job, remaining: RemainingRuntime, waited_s: f64) -> RankTier {
         let now_ms = self.view.now_ms;
+        // For a job that has run before, only the wait since its last attempt counts.
         let (waited_s, min_s) = match job.past.last() {
             None => (waited_s, MIN_OVERDUE_S),
             Some(last) => (
@@ -288,7 +297,7 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         let is_new = job.past.is_empty();
         let is_gang = duration::requested_milligpu(job) > self.node_milligpu;
         let is_new_single = is_new && !is_gang;
-        let starving_factor = if is_new_single { 2.0 } else { 1.0 };
+        let starving_factor = if is_new_single { STARVING_FACTOR } else { 1.0 };
 
         if job.kind().goes_before_equals() {
             RankTier::Replica

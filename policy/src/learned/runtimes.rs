@@ -25,6 +25,7 @@ pub(super) struct PredictedEnds {
 }
 
 impl PredictedEnds {
+    /// Replaces the job's predicted end. `None` removes it.
     pub(super) fn set(&mut self, job: JobId, at_ms: Option<u64>) {
         if let Some(previous) = self.by_job.remove(&job) {
             self.by_time.remove(&(previous, job));
@@ -44,7 +45,7 @@ impl PredictedEnds {
 }
 
 impl JobPredictor<'_> {
-    /// Returns `None` unless finished jobs provide evidence for this one.
+    /// Returns `None` if no finished jobs provide evidence for this one, or it runs until it is stopped.
     fn predicted_remaining_ms(&mut self, job: &Job, now_ms: u64) -> Option<f64> {
         let worked_ms = duration::worked_ms(job, now_ms);
         let remaining_s = match self.families.remaining_s(job) {

@@ -11,11 +11,11 @@ use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, StartEstimate, S
 use berth_planner::{
     ClusterCapacity, Job, JobEvent, LearnedState, MAX_WAIT_REASONS, Node, RequestShape, ShapeTable,
 };
-use berth_types::units::approx_duration;
-use berth_types::{ExpectedStart, GpuSharing, JobId, MILLI, NO_LIMIT};
+use berth_types::{ExpectedStart, JobId, MILLI, NO_LIMIT};
 
 use super::durations::ForecastBasis;
-use super::ranking::{GroupHead, PendingRanking, RankTier};
+use super::ranking::{GroupHead, PendingRanking};
+use super::wait_reasons::{explain_rank, explain_sharing};
 use crate::duration;
 use crate::learned_state::{LearnedMap, stable_hash};
 
@@ -34,6 +34,7 @@ const SAMPLE_WINDOW: f64 = 500.0;
 /// Estimates up to 1, 10, 100 minutes and so on have separate histograms, because short ones err differently from long
 /// ones.
 const MAGNITUDE_UNIT_S: f64 = 6.0;
+const MAX_MAGNITUDE: f64 = 4.0;
 /// The runtime of a job whose end is unknown. A start that depends on such a job gets no estimate.
 const UNKNOWN_S: f64 = 1e12;
 /// Pause between estimations if no event has occurred.
@@ -46,11 +47,17 @@ const JOBS_PER_PAUSE_MS: u64 = 10;
 pub(super) struct StartEstimator {
     /// A histogram of log errors for each `magnitude` of estimate.
     errors: LearnedMap<Vec<f32>, 64>,
-    /// For each pending job, the time of its first estimate and the estimated wait in seconds.
-    outstanding: BTreeMap<JobId, (u64, f64)>,
+    /// Each pending job's first estimate, which is compared with its actual start.
+    first_estimates: BTreeMap<JobId, FirstEstimate>,
     last_run_ms: u64,
     /// Sequence number of the first event after the last estimation.
     next_event: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct FirstEstimate {
+    at_ms: u64,
+    wait_s: f64,
 }
 
 /// Identifies the capacity for which a set of jobs competes.
@@ -138,6 +145,7 @@ fn sample_remaining_s(
     if let Some(remaining_s) = ranking.predictor.families.remaining_s(job) {
         return [remaining_s; SCENARIOS];
     }
+    // The top 48 bits of the hash, as a fraction in `[0, 1)`.
     let offset = (stable_hash(0, &job.id.0.to_le_bytes()) >> 16) as f64 / (1u64 << 48) as f64;
     let worked_ms = duration::worked_ms(job, now_ms);
     let forecast = ranking
@@ -162,6 +170,7 @@ fn sample_remaining_s(
     })
 }
 
+/// Returns each scenario's pool for `key`, with the capacity that is free now and the ends of the running jobs.
 fn build_pools(
     view: &ClusterSnapshot,
     ranking: &mut PendingRanking<'_, '_>,
@@ -190,6 +199,7 @@ fn build_pools(
             .attempt
             .as_ref()
             .and_then(|attempt| attempt.tasks.first());
+        // If the queue's limit is the bottleneck, only the ends of its own jobs make room.
         let is_relevant = !is_limited || state.queue_of(&job.spec).map(|name| &**name) == key.queue;
         if is_relevant && first.is_some_and(|task| capacity.can_host(shape, task.placement.node)) {
             let samples = sample_remaining_s(ranking, job, view.now_ms);
@@ -229,75 +239,11 @@ fn in_planner_order<'v>(
         .collect()
 }
 
-fn explain_rank(
-    view: &ClusterSnapshot,
-    ranking: &mut PendingRanking<'_, '_>,
-    head: &GroupHead<'_>,
-) -> String {
-    let state = &view.state;
-    let rule = match head.tier {
-        RankTier::Normal | RankTier::Short
-            if state.has_fair_share(state.queue_name(&head.job.spec)) =>
-        {
-            "ordered by fair share between users, then by least remaining GPU time, with ageing"
-        }
-        RankTier::Overdue => {
-            "it has waited far longer than it would under FIFO, so only short jobs may overtake it"
-        }
-        RankTier::Starving => {
-            "it has waited far longer than it would under FIFO, so it goes first within its priority"
-        }
-        RankTier::Replica => return "a replica goes first within its priority".to_owned(),
-        RankTier::Gathering => {
-            "nodes are being reserved for it, and only new single-node jobs may overtake it"
-        }
-        RankTier::BehindGang => "nodes are first reserved for a gang that has waited long",
-        RankTier::Normal | RankTier::Short => {
-            "ordered by priority, then by least remaining GPU time, with ageing"
-        }
-    };
-
-    let worked_ms = duration::worked_ms(head.job, view.now_ms);
-    let basis = ranking.predictor.basis(head.job);
-    let Some((forecast, (population, count))) = ranking.predictor.forecast(head.job).zip(basis)
-    else {
-        return format!("{rule}; no runtime prediction yet: too few jobs have finished");
-    };
-    let [low, median, high] = [0.1, 0.5, 0.9].map(|quantile| {
-        approx_duration((1000.0 * forecast.quantile_s(worked_ms, quantile).max(1.0)) as u64)
-    });
-    let source = match (head.job.spec.expected_ms, count) {
-        (0, 1) => format!("1 job {population}"),
-        (0, _) => format!("{count} jobs {population}"),
-        _ => "its `expected` and the accuracy of its user's past estimates".to_owned(),
-    };
-    let remaining = if worked_ms > 0 { "remaining " } else { "" };
-    let text = format!("{rule}; predicted {remaining}runtime: {median}");
-    if low == high {
-        format!("{text} (from {source})")
-    } else {
-        format!("{text} (80 % interval {low} to {high}, from {source})")
-    }
-}
-
-fn explain_sharing(
-    view: &ClusterSnapshot,
-    ranking: &PendingRanking<'_, '_>,
-    job: &Job,
-) -> &'static str {
-    match view.state.sharing_mode(job) {
-        GpuSharing::Off => "",
-        _ if ranking.predictor.families.footprint(job).is_some() => {
-            "; it may share GPUs, but no running job of its shape has a low enough measured utilisation"
-        }
-        _ => {
-            "; it may share GPUs once a job of its family and size has finished, or was measured for three minutes"
-        }
-    }
-}
-
+/// Returns the key of the error histogram for estimates of this size.
 fn magnitude(estimate_s: f64) -> u64 {
-    (estimate_s / MAGNITUDE_UNIT_S).log10().clamp(0.0, 4.0) as u64
+    (estimate_s / MAGNITUDE_UNIT_S)
+        .log10()
+        .clamp(0.0, MAX_MAGNITUDE) as u64
 }
 
 impl StartEstimator {
@@ -319,19 +265,20 @@ impl StartEstimator {
 
     /// Records the estimation errors of the jobs that have started.
     pub(super) fn record_errors(&mut self, view: &ClusterSnapshot) {
-        let has_left = |id: &JobId, _: &mut (u64, f64)| {
+        let has_left = |id: &JobId, _: &mut FirstEstimate| {
             !view.state.jobs.get(id).is_some_and(|job| job.is_pending())
         };
-        for (id, (at_ms, estimate_s)) in Vec::from_iter(self.outstanding.extract_if(.., has_left)) {
+        for (id, estimate) in Vec::from_iter(self.first_estimates.extract_if(.., has_left)) {
+            let FirstEstimate { at_ms, wait_s } = estimate;
             let newest_first = view.state.events.iter().rev();
             let started = newest_first
                 .take_while(|event| event.at_ms >= at_ms)
                 .find(|event| event.job == Some(id) && JobEvent::Started.matches(event));
             let Some(started) = started else { continue };
             let actual_s = ((started.at_ms - at_ms) as f64 / 1000.0).max(1.0);
-            let bin = (actual_s / estimate_s).ln() * BINS_PER_E + BINS as f64 / 2.0;
+            let bin = (actual_s / wait_s).ln() * BINS_PER_E + BINS as f64 / 2.0;
 
-            let counts = self.errors.entry_mut(magnitude(estimate_s));
+            let counts = self.errors.entry_mut(magnitude(wait_s));
             counts.resize(BINS, 0.0);
             let decay = SAMPLE_WINDOW / f64::from(counts.iter().sum::<f32>()).max(SAMPLE_WINDOW);
             for count in counts.iter_mut() {
@@ -341,6 +288,7 @@ impl StartEstimator {
         }
     }
 
+    /// Corrects an estimate by the median of past errors and adds an 80 % interval, once there are enough errors.
     fn calibrate(&self, estimate_s: f64, now_ms: u64) -> ExpectedStart {
         let counts = self
             .errors
@@ -412,9 +360,10 @@ impl StartEstimator {
             let predictor = &mut ranking.predictor;
             let forecast = predictor.informed_forecast(job, 0, ForecastBasis::Comparable);
             if forecast.is_some() {
-                self.outstanding
-                    .entry(job.id)
-                    .or_insert((view.now_ms, estimate_s));
+                self.first_estimates.entry(job.id).or_insert(FirstEstimate {
+                    at_ms: view.now_ms,
+                    wait_s: estimate_s,
+                });
             }
             position.expected = Some(self.calibrate(estimate_s, view.now_ms));
         }
@@ -437,6 +386,7 @@ fn median_start_s(
     remaining_s: &[f64],
 ) -> Option<f64> {
     // A job that needs unavailable nodes blocks no other job, and gets no estimate.
+    // The total capacity is the same in every scenario.
     let held: i64 = pools[0].ends.iter().map(|&Reverse((_, held))| held).sum();
     if needed > pools[0].free + held {
         return None;

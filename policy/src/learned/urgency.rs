@@ -15,7 +15,7 @@ const MEAN_WEIGHT: f64 = 0.3;
 /// Exponent of the GPU count. Above 1, since a large job also leaves GPUs idle while they are gathered.
 const SIZE_EXPONENT: f64 = 1.2;
 /// Waiting this long makes a job e times as urgent. With faster ageing, long jobs would keep displacing each other.
-pub(super) const AGING_S: f64 = 200_000.0;
+pub(super) const AGEING_S: f64 = 200_000.0;
 /// Floor on a job's size: a job without GPUs still takes CPUs that GPU jobs need.
 const MIN_GPUS: f64 = 0.125;
 
@@ -42,6 +42,7 @@ pub(crate) struct JobUrgency {
     pub(crate) base: f64,
     /// The network's correction.
     pub(crate) score: f64,
+    /// The network's input, in the order of [`NAMES`].
     pub(crate) row: [f32; COUNT],
 }
 
@@ -62,6 +63,7 @@ impl JobUrgency {
         now_ms: u64,
     ) -> Self {
         let log_gpus = duration::requested_gpus(job).max(MIN_GPUS).ln();
+        // Trained weights depend on these offsets and scales.
         let time_feature = |log_s: f64| (log_s - TIME_UNIT_S.ln()) / 2.0;
         let mean = time_feature(remaining.log_mean);
         let size = log_gpus - 1.0;
@@ -84,7 +86,7 @@ impl JobUrgency {
         ]
         .map(clamp_feature);
         Self {
-            base: waited_s / AGING_S - effective_log_runtime(remaining) - SIZE_EXPONENT * log_gpus,
+            base: waited_s / AGEING_S - effective_log_runtime(remaining) - SIZE_EXPONENT * log_gpus,
             score: clamped_score(&params.weights, &row),
             row,
         }

@@ -15,12 +15,15 @@ use crate::learned::{gpu_info, victims};
 /// The sum of both jobs' relative speeds that is needed to form a pair, and to keep it.
 const MIN_THROUGHPUT_TO_PAIR: f64 = 1.3;
 const MIN_THROUGHPUT_TO_KEEP: f64 = 1.15;
-/// Lowest relative speed that sharing may impose on either job.
-const MIN_SPEED: f64 = 0.4;
+/// The lowest relative speed of either job with which a pair is formed, and kept.
+const MIN_SPEED_TO_PAIR: f64 = 0.4;
+const MIN_SPEED_TO_KEEP: f64 = MIN_SPEED_TO_PAIR * 0.9;
 /// Below this relative speed, a job moves to free GPUs that no pending job needs.
 const MOVE_BELOW_SPEED: f64 = 0.9;
 /// For this long after its start, a guest may be asked to checkpoint and leave even if it has never checkpointed.
 const TRIAL_PERIOD_MS: u64 = 600_000;
+/// Interval at which the measured speeds of a pair are checked.
+const PAIR_RECHECK_MS: u64 = RECHECK_MS / 2;
 /// Limit on the hosts compared for one guest.
 const MAX_HOSTS: usize = 512;
 
@@ -100,7 +103,7 @@ impl<'v> OrderingRound<'v, '_> {
             let speeds = families.predict_shared_speeds(footprint, host.footprint, host.mem_bytes);
             if let Some([speed, host_speed]) = speeds
                 && speed + host_speed >= MIN_THROUGHPUT_TO_PAIR
-                && speed.min(host_speed) >= MIN_SPEED
+                && speed.min(host_speed) >= MIN_SPEED_TO_PAIR
                 && self.view.state.may_share_gpus(job, host.job)
             {
                 ranked.push((speed + host_speed, *host));
@@ -158,7 +161,8 @@ impl<'v> OrderingRound<'v, '_> {
             can_restart_losslessly(view, guest)
                 && (victims::has_checkpointed(view, guest) || is_on_trial)
         };
-        if started_ms(job) > started_ms(other) {
+        let is_guest = started_ms(job) > started_ms(other);
+        if is_guest {
             return guest_can_stop(job);
         }
         can_restart_losslessly(view, job)
@@ -178,7 +182,7 @@ impl<'v> OrderingRound<'v, '_> {
         else {
             return;
         };
-        self.wake_after(RECHECK_MS / 2);
+        self.wake_after(PAIR_RECHECK_MS);
         let Some((speed, other_speed)) = families
             .shared_speed(job.id)
             .zip(families.shared_speed(other.id))
@@ -187,7 +191,7 @@ impl<'v> OrderingRound<'v, '_> {
         };
 
         let is_too_slow = speed + other_speed < MIN_THROUGHPUT_TO_KEEP
-            || speed.min(other_speed) < MIN_SPEED * MOVE_BELOW_SPEED;
+            || speed.min(other_speed) < MIN_SPEED_TO_KEEP;
         let reason = format!(
             "while sharing GPUs with job {}, it ran at {:.0} % of its speed, and that job at {:.0} %",
             other.id,

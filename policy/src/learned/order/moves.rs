@@ -6,7 +6,9 @@ use berth_types::MILLI;
 
 use super::{MOVE_SEARCH_INTERVAL_MS, OrderingRound};
 use crate::duration;
-use crate::learned::placement::{JobPrediction, LearnedPlacer, MIN_MOVE_SPEEDUP};
+use crate::learned::placement::{
+    CURRENT_PLACEMENT, JobPrediction, LearnedPlacer, MIN_MOVE_SPEEDUP,
+};
 use crate::learned::victims;
 use crate::scratch_capacity::PreemptionPlan;
 
@@ -29,7 +31,7 @@ impl<'v> OrderingRound<'v, '_> {
                 continue;
             }
             let speedup = match placer.speedups(view, job, &free) {
-                Some((potential, immediate)) if potential >= MIN_MOVE_SPEEDUP => immediate,
+                Some(speedups) if speedups.potential >= MIN_MOVE_SPEEDUP => speedups.immediate,
                 _ => continue,
             };
             // A checkpoint or another job's end can enable the move without triggering a round. The longer a job has
@@ -58,10 +60,11 @@ impl<'v> OrderingRound<'v, '_> {
         let state = &self.view.state;
         let mut groups = job.spec.groups.iter();
         let has_whole_gpus = groups.all(|group| group.resources.milligpu % MILLI == 0);
+        let regroups_in_place = job.generation().is_some();
         has_whole_gpus
             && (job.progress.is_some() || victims::has_checkpointed(self.view, job))
             && job.kind().runs_to_completion()
-            && job.generation().is_none()
+            && !regroups_in_place
             && job.borrowed_milligpu() == 0
             && job.tolerates_restarts()
             && !self.is_resizable(job)
@@ -86,8 +89,7 @@ impl<'v> OrderingRound<'v, '_> {
         placer.predictions.insert(job.id, prediction);
         let explain = true;
         let scored = placer.score(self.view, job, &candidates, explain);
-        // The first candidate is the current placement.
-        if scored.choice.index == 0 {
+        if scored.choice.index == CURRENT_PLACEMENT {
             return;
         }
 

@@ -15,7 +15,8 @@ use crate::scratch_capacity::PreemptionPlan;
 const MAX_SAMPLED_JOBS: usize = 256;
 
 impl<'v> OrderingRound<'v, '_> {
-    /// Gives the placer a job's prediction. The planner may start the job even if it does not fit here.
+    /// Gives the placer a job's prediction, and decides which GPU models the job avoids. This is done for every job,
+    /// since the planner may start one that does not fit here.
     pub(super) fn record_prediction(&mut self, head: &GroupHead<'v>) {
         if let Some(mut placer) = self.order.placer.take() {
             let prediction = self.predict(head.job);
@@ -25,6 +26,7 @@ impl<'v> OrderingRound<'v, '_> {
         }
     }
 
+    /// Records the models that are so slow for `job` that it should wait for others.
     fn avoid_slow_models(
         &mut self,
         placer: &LearnedPlacer,
@@ -38,8 +40,8 @@ impl<'v> OrderingRound<'v, '_> {
         {
             return;
         }
-        if self.running_rates.is_empty() {
-            self.running_rates = self.release_rates(placer);
+        if self.running_release_rates.is_empty() {
+            self.running_release_rates = self.release_rates(placer);
         }
         let shape = self.scratch.intern_shape(job);
         let spans_nodes = duration::requested_milligpu(job) > self.ranking.node_milligpu;
@@ -47,12 +49,12 @@ impl<'v> OrderingRound<'v, '_> {
             job,
             prediction,
             &self.scratch.supply(shape),
-            &self.running_rates,
-            self.avoiding_gpus,
+            &self.running_release_rates,
+            self.gpus_awaiting_fast_models,
             spans_nodes,
         );
         if !avoided.is_empty() {
-            self.avoiding_gpus += duration::requested_gpus(job);
+            self.gpus_awaiting_fast_models += duration::requested_gpus(job);
             self.order.avoided_models.insert(job.id, avoided);
         }
     }
@@ -90,12 +92,13 @@ impl<'v> OrderingRound<'v, '_> {
             self.scratch
                 .candidates(self.view, job, shape, tightest.placed, placer.suspects());
         candidates.waiting_ahead = self.declined.milligpu_ahead_of(self.view, job);
+        // The wait for better GPUs depends on how fast running jobs, and this round's starts, will free theirs.
         if placer.could_wait(&candidates) {
-            if self.running_rates.is_empty() {
-                self.running_rates = self.release_rates(&placer);
+            if self.running_release_rates.is_empty() {
+                self.running_release_rates = self.release_rates(&placer);
             }
-            let mut rates = self.running_rates.clone();
-            for &(model, rate) in &self.started_rates {
+            let mut rates = self.running_release_rates.clone();
+            for &(model, rate) in &self.started_release_rates {
                 rates[model] += rate;
             }
             placer.predictions.entry(job.id).or_default().release_rates = rates;
@@ -114,7 +117,7 @@ impl<'v> OrderingRound<'v, '_> {
                 .predictions
                 .get(&job.id)
                 .map_or(f64::INFINITY, |prediction| prediction.mean_remaining_s);
-            self.started_rates
+            self.started_release_rates
                 .push((model, chosen.gpus.len() as f64 / remaining_s));
         }
         self.order.placer = Some(placer);
@@ -142,6 +145,7 @@ impl<'v> OrderingRound<'v, '_> {
                 let predictor = &mut self.ranking.predictor;
                 let (remaining, _) = predictor.remaining_and_waited(job, self.view.now_ms);
                 let gpus = duration::allocated_milligpu(job) as f64 / f64::from(MILLI);
+                // Each sampled job stands for `step` jobs.
                 rates[model] += step as f64 * gpus / remaining.log_mean.exp();
             }
         }

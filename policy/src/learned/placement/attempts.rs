@@ -19,6 +19,7 @@ pub(super) enum ModelCompatibility {
 }
 
 impl ModelCompatibility {
+    /// Returns `None` unless the job is pending after a failure that points to a model.
     pub(super) fn infer(state: &State, job: &Job, supply: &[GpuSupply]) -> Option<Self> {
         let has_failed = |past: &PastAttempt| {
             matches!(
@@ -75,6 +76,7 @@ pub(super) fn can_change_nodes(job: &Job) -> bool {
         .filter(|past| past.ended_ms >= past.started_ms + EARLY_EXIT_MS)
         .filter_map(|past| Some((*past.nodes.first()?, past.resumed_step)));
     let attempts: Vec<_> = past.chain(current).collect();
+    // Resuming from a later step on another node shows that this node could read what the previous one wrote.
     attempts.windows(2).any(|pair| {
         let (old_node, old_step) = pair[0];
         let (new_node, new_step) = pair[1];

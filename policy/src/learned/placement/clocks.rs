@@ -1,13 +1,14 @@
-//! How fast a GPU's clock is under load, against its peers.
+//! Compares a GPU's clock under load with its peers': the other GPUs of its model, and of its job.
 //!
 //! For a compute-bound kernel, clock and runtime correlate at -0.94 (Sinha et al., "Not All GPUs Are Created Equal", SC
-//! 2022). The highest clock is no reference, since many models never hold it under load.
+//! 2022). The maximum clock is a poor reference, since many models never sustain it under load.
 
 use std::collections::BTreeMap;
 
 use berth_types::{GpuDigest, NodeId};
 
-/// Bits of NVML's clock throttle reasons.
+/// Bits of NVML's clock throttle reasons: `SwPowerCap`; `SwThermalSlowdown` and `HwThermalSlowdown`; `HwSlowdown` and
+/// `HwPowerBrakeSlowdown`.
 pub(super) const POWER_CAP: u64 = 0x4;
 pub(super) const THERMAL: u64 = 0x20 | 0x40;
 pub(super) const HW_SLOWDOWN: u64 = 0x8 | 0x80;
@@ -20,13 +21,22 @@ const HEAVY_KERNEL_RATIO: f64 = 0.75;
 /// A GPU that is capped below this share of what others of its model have drawn has a lower power limit than they do.
 const LOW_CAP_RATIO: f64 = 0.7;
 
-/// Percent of the highest clock.
+/// Percent of the GPU's maximum clock.
 type ClockPercent = u8;
+
+/// The upper median of a model's clocks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MedianClock {
+    clock: ClockPercent,
+    /// The number of GPUs behind the median.
+    gpus: u32,
+}
 
 /// Returns the GPU's clock, or `None` if the GPU is idle or does not report it.
 pub(super) fn under_load(digest: &GpuDigest) -> Option<ClockPercent> {
     let is_loaded = match digest.util_pct {
         Some(pct) => pct >= MIN_LOAD_PCT,
+        // Without a utilisation reading, throttling is the only sign of load.
         None => is_throttled(digest),
     };
     let (mhz, max_mhz) = digest.sm_mhz.zip(digest.max_sm_mhz)?;
@@ -105,15 +115,17 @@ impl PeerClocks {
         digest.throttle.unwrap_or(0) & POWER_CAP != 0 && !digest.power_mw.is_some_and(is_low)
     }
 
-    /// The upper median of a model's clocks, and how many GPUs that rests on.
-    pub(super) fn median(&self, model: &str) -> Option<(ClockPercent, u32)> {
+    pub(super) fn median(&self, model: &str) -> Option<MedianClock> {
         let histogram = &self.models[self.index_of(model)?].histogram;
         let total: u32 = histogram.iter().sum();
         let mut cumulative = 0;
         for (clock, &count) in histogram.iter().enumerate() {
             cumulative += count;
             if 2 * cumulative > total {
-                return Some((clock as ClockPercent, total));
+                return Some(MedianClock {
+                    clock: clock as ClockPercent,
+                    gpus: total,
+                });
             }
         }
         None
@@ -125,17 +137,20 @@ impl PeerClocks {
 /// [`PeerClocks::is_at_normal_cap`].
 pub(super) fn deficit(
     digest: &GpuDigest,
-    median: Option<(ClockPercent, u32)>,
+    median: Option<MedianClock>,
     job_median: Option<ClockPercent>,
     is_capped: bool,
 ) -> Option<f64> {
     let clock = f64::from(under_load(digest)?);
+    // A throttled GPU is not part of the median. Any other GPU is, so it has a peer only if there are two.
     let model_reference = match median {
         None if is_throttled(digest) => Some(100.0),
-        Some((median, _)) if is_throttled(digest) => Some(f64::from(median)),
-        Some((median, 2..)) if is_capped => Some(f64::from(median) * HEAVY_KERNEL_RATIO),
-        Some((median, 2..)) => Some(f64::from(median)),
-        // The GPU has no peers.
+        Some(median) if is_throttled(digest) => Some(f64::from(median.clock)),
+        Some(median) if median.gpus >= 2 && is_capped => {
+            Some(f64::from(median.clock) * HEAVY_KERNEL_RATIO)
+        }
+        Some(median) if median.gpus >= 2 => Some(f64::from(median.clock)),
+        // Without peers, only a clock near the maximum is conclusive.
         _ => (clock >= 100.0 * (1.0 - TOLERANCE)).then_some(clock),
     };
     let reference = model_reference
@@ -152,15 +167,22 @@ mod tests {
 
     #[test]
     fn low_clock_counts_only_under_load_and_against_peers() {
+        let [idle, clock_setting, sw_thermal] = [0x1, 0x2, 0x20];
+        let peers = |clock, gpus| Some(MedianClock { clock, gpus });
+        // Utilisation, clock, throttle reasons, the model's median, the job's median, and the deficit in percent.
         let cases = [
-            // Utilisation, clock, reasons, the model's median, the job's median, and the deficit in percent.
-            (0, 10, 0x1, Some((100, 9)), None, None),
-            (97, 60, 0x20, None, None, Some(40)),
-            (97, 60, 0x2, Some((100, 9)), None, Some(40)),
-            (97, 60, POWER_CAP, Some((60, 1)), None, None),
-            (97, 80, POWER_CAP, Some((100, 9)), None, Some(0)),
-            (97, 80, POWER_CAP, Some((100, 9)), Some(100), Some(20)),
-            (97, 70, 0, Some((72, 9)), Some(71), Some(0)),
+            // An idle GPU shows nothing.
+            (0, 10, idle, peers(100, 9), None, None),
+            // Thermal throttling counts even without peers.
+            (97, 60, sw_thermal, None, None, Some(40)),
+            // Other causes need peers.
+            (97, 60, clock_setting, peers(100, 9), None, Some(40)),
+            (97, 60, POWER_CAP, peers(60, 1), None, None),
+            // A power cap may be due to a heavy kernel, unless the job's other GPUs are faster.
+            (97, 80, POWER_CAP, peers(100, 9), None, Some(0)),
+            (97, 80, POWER_CAP, peers(100, 9), Some(100), Some(20)),
+            // A small difference is noise.
+            (97, 70, 0, peers(72, 9), Some(71), Some(0)),
         ];
         for (util_pct, clock, throttle, median, job_median, expected) in cases {
             let digest = GpuDigest {

@@ -31,7 +31,10 @@ const SAME_FAULT_MS: u64 = 600_000;
 /// Weight of a warning sign, in faults. Signs are a remapped memory row, a health warning, or a day of work near the
 /// slowdown temperature.
 const WARNING_WEIGHT: f32 = 0.3;
+/// A GPU counts as hot within this many degrees of its slowdown temperature.
 const HOT_MARGIN_C: i16 = 3;
+/// Readings are capped at this, so that they fit into an `i16`.
+const MAX_TEMP_C: u64 = 999;
 /// A node's clocks count as even if they differ by fewer percentage points than this.
 const EVEN_CLOCK_SPREAD: u8 = 3;
 /// Half-lives with which a GPU's recorded deficit follows its readings: while it gets slower, gets faster, or is idle.
@@ -55,7 +58,8 @@ struct ConditionRecord {
     faults: [f32; 2],
     faulted_ms: u64,
     /// The number of the last outage's event, or the time of the last Xid, so that a new leader does not recount it.
-    counted: u64,
+    #[serde(rename = "counted")]
+    last_counted_failure: u64,
     /// Fraction of its speed that the GPU lacked under load, as of `read_ms`.
     deficit: f32,
     read_ms: u64,
@@ -68,6 +72,7 @@ struct ConditionRecord {
 
 #[derive(Clone, Copy)]
 enum FaultEvidence {
+    /// An outage of a node, or an Xid (an error report from NVIDIA's driver) of a GPU.
     Failure,
     Ecc,
     Warning,
@@ -76,6 +81,7 @@ enum FaultEvidence {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct NodeConditionRecords {
     name: String,
+    /// Keyed by GPU index. `None` is the node itself.
     records: BTreeMap<Option<u16>, ConditionRecord>,
 }
 
@@ -106,8 +112,9 @@ impl ConditionRecord {
             FaultEvidence::Failure | FaultEvidence::Ecc => (1.0, SAME_FAULT_MS),
             FaultEvidence::Warning => (WARNING_WEIGHT, DAY_MS as u64),
         };
-        let is_repeated =
-            self.faults[0] >= weight && now_ms.abs_diff(self.faulted_ms) < debounce_ms;
+        // The weight check keeps a recent warning from hiding a real failure.
+        let [recent_faults, _] = self.faults;
+        let is_repeated = recent_faults >= weight && now_ms.abs_diff(self.faulted_ms) < debounce_ms;
         if !is_repeated {
             self.faults = self
                 .decayed_faults(now_ms)
@@ -179,8 +186,10 @@ pub(super) struct HardwareCondition {
 /// All degraded hardware, precomputed for scheduling rounds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConditionSummary {
+    /// The hardware that candidate placements try to avoid.
     pub(super) suspects: SuspectHardware,
     pub(super) degraded: BTreeMap<HardwareId, HardwareCondition>,
+    /// The most degraded hardware, for the report.
     worst: Vec<DegradedHardware>,
 }
 
@@ -196,6 +205,7 @@ pub(super) struct ConditionTracker {
     next_event: u64,
     summary: Arc<ConditionSummary>,
     summarised_ms: u64,
+    /// True if a record has changed since `summary` was built.
     is_stale: bool,
 }
 
@@ -248,6 +258,7 @@ impl ConditionTracker {
     /// An outage counts when it ends, since the risk is highest right after. A drained node may be rebooted at will,
     /// and one that is back before it counts as lost has only had its agent restarted.
     fn count_outages(&mut self, state: &State) {
+        // Events are read newest first, so a node in this set was undrained after the event at hand.
         let mut undrained = BTreeSet::new();
         let mut outages = Vec::new();
         let newest_first = state.events.iter().rev();
@@ -271,9 +282,9 @@ impl ConditionTracker {
 
         for (node, seq, at_ms) in outages.into_iter().rev() {
             let stored = self.record(node, None);
-            if stored.is_none_or(|record| record.counted < seq) {
+            if stored.is_none_or(|record| record.last_counted_failure < seq) {
                 let record = self.record_mut(node, None);
-                record.counted = seq;
+                record.last_counted_failure = seq;
                 record.add_fault(FaultEvidence::Failure, at_ms);
             }
         }
@@ -303,13 +314,14 @@ impl ConditionTracker {
                 if status.blamed_ms == 0 {
                     continue;
                 }
+                // Unlike `record`, this also finds a replaced GPU's record, so its Xid is not blamed on the new GPU.
                 let stored = self
                     .nodes
                     .get(node_key(node))
                     .and_then(|stored| stored.records.get(&Some(*gpu)));
-                if stored.is_none_or(|record| record.counted != status.blamed_ms) {
+                if stored.is_none_or(|record| record.last_counted_failure != status.blamed_ms) {
                     let record = self.record_mut(node, Some(*gpu));
-                    record.counted = status.blamed_ms;
+                    record.last_counted_failure = status.blamed_ms;
                     record.add_fault(FaultEvidence::Failure, status.blamed_ms);
                 }
             }
@@ -328,10 +340,11 @@ impl ConditionTracker {
             .max()
             .zip(loaded().min())
             .is_none_or(|(max, min)| max - min < EVEN_CLOCK_SPREAD);
+        // With even clocks, comparing the GPUs of each job would find nothing, so the jobs are not looked up.
         let context = (!is_even).then(|| GpuContext::for_node(&view.state, node.id));
         // The median is computed once for consecutive GPUs of one model.
         let mut median_model = "";
-        let mut median: Option<(u8, u32)> = None;
+        let mut median = None;
         for digest in digests {
             let last = previous.iter().find(|last| last.gpu == digest.gpu);
             if last.is_some_and(|last| last.at_ms == digest.at_ms) {
@@ -370,6 +383,8 @@ impl ConditionTracker {
         }
     }
 
+    /// Moves a loaded GPU's recorded deficit towards the measured `deficit`, and counts heat as a warning.
+    /// `interval_ms` is the time since its previous reading, if any.
     fn observe_gpu(
         &mut self,
         node: &Node,
@@ -379,13 +394,14 @@ impl ConditionTracker {
         now_ms: u64,
     ) {
         let temperatures = digest.slowdown_temp_c.zip(digest.temp_c);
-        let margin_c =
-            temperatures.map(|(limit, temp)| limit.min(999) as i16 - temp.min(999) as i16);
+        let margin_c = temperatures
+            .map(|(limit, temp)| limit.min(MAX_TEMP_C) as i16 - temp.min(MAX_TEMP_C) as i16);
         let is_hot = margin_c.is_some_and(|margin| margin <= HOT_MARGIN_C);
         let previous = self
             .record(node, Some(digest.gpu))
             .map_or(0.0, |record| record.deficit(now_ms));
         let deficit = deficit.unwrap_or(previous);
+        // A healthy GPU needs no record, which keeps it out of the learned state.
         if !is_hot && deficit.max(previous) < NOTABLE_DEFICIT / 2.0 {
             return;
         }
@@ -409,11 +425,13 @@ impl ConditionTracker {
         }
     }
 
+    /// Returns `None` if there is no record, or it belongs to a GPU that has been replaced.
     fn record(&self, node: &Node, gpu: Option<u16>) -> Option<&ConditionRecord> {
         let record = self.nodes.get(node_key(node))?.records.get(&gpu)?;
         (record.uuid == uuid_hash(node, gpu)).then_some(record)
     }
 
+    /// Creates the record, or resets it if the GPU has been replaced, and marks the summary as stale.
     fn record_mut(&mut self, node: &Node, gpu: Option<u16>) -> &mut ConditionRecord {
         self.is_stale = true;
         let stored = self.nodes.entry_mut(node_key(node));
@@ -423,7 +441,7 @@ impl ConditionTracker {
         if record.uuid != uuid {
             *record = ConditionRecord {
                 uuid,
-                counted: record.counted,
+                last_counted_failure: record.last_counted_failure,
                 ..ConditionRecord::default()
             };
         }

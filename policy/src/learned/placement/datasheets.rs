@@ -91,7 +91,10 @@ mod tests {
         }
         let speeds = slowest_first.map(|[driver_name, _]| log_speed(driver_name));
         assert!(speeds.is_sorted(), "{speeds:?}");
+    }
 
+    #[test]
+    fn mig_slices_and_unlisted_models_have_no_speed() {
         for unlisted in ["NVIDIA A100-SXM4-40GB MIG 1g.5gb", "a1000", ""] {
             assert_eq!(log_speed(unlisted), None, "{unlisted}");
         }

@@ -4,6 +4,7 @@ use berth_planner::policy::ClusterSnapshot;
 use berth_types::NodeId;
 use berth_types::units::{approx_duration, pluralise};
 
+use super::CURRENT_PLACEMENT;
 use super::attempts::ModelCompatibility;
 use super::conditions::ConditionSummary;
 use super::rule::{CostedCandidate, ModelFit, PlacementEvaluation};
@@ -17,23 +18,23 @@ const TIME_TOLERANCE: f64 = 0.05;
 /// An alternative is clearly faster if it takes less than this share of the time.
 const CLEARLY_FASTER_RATIO: f64 = 0.9;
 
-/// Explains the candidate `chosen`. `placement` is the best candidate that is free now. The result is empty if there
-/// was no alternative and no degraded hardware.
+/// Explains the candidate `chosen`, which may be to wait. `best_free` is the best candidate that is free now. The
+/// result is empty if there was no alternative and no degraded hardware.
 pub(super) fn placement_reason(
     view: &ClusterSnapshot,
     conditions: &ConditionSummary,
     evaluation: &PlacementEvaluation<'_>,
     chosen: usize,
-    placement: usize,
+    best_free: usize,
 ) -> String {
     let candidates = &evaluation.candidates;
     let winner = &candidates[chosen];
     if winner.waits() {
-        return wait_reason(evaluation, winner, &candidates[placement]);
+        return wait_reason(evaluation, winner, &candidates[best_free]);
     }
     let evidence = |candidate: &CostedCandidate| evidence(view, conditions, evaluation, candidate);
-    if evaluation.prediction.restart_s.is_some() {
-        let current = &candidates[0];
+    if evaluation.prediction.is_running() {
+        let current = &candidates[CURRENT_PLACEMENT];
         let factor = (winner.log_speed - current.log_speed).exp() * winner.speed_factor
             / current.speed_factor;
         return format!(
@@ -122,6 +123,7 @@ fn evidence(
     if let Some(index) = candidate.placement {
         let placement = &evaluation.available.placements[index];
         let degraded = conditions.affecting(&placement.nodes, &placement.gpus);
+        // Only the slowest or most failure-prone piece of hardware is named.
         let worst = degraded.min_by(|(_, a), (_, b)| {
             (a.speed_factor - a.hazard).total_cmp(&(b.speed_factor - b.hazard))
         });
@@ -202,7 +204,7 @@ fn wait_reason(
     let free = model_names(evaluation, now);
     let obstacle = match evaluation.compatibility {
         Some(ModelCompatibility::WorksOn(_)) => exclusion_reason(evaluation, now),
-        // Early failures alone make no job wait.
+        // Early failures alone never make a job wait.
         Some(ModelCompatibility::FailsOn(_)) | None => memory_shortfall(evaluation, now)
             .map(|memory| format!("the free {free} GPUs have {memory}")),
     };

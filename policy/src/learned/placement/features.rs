@@ -9,7 +9,8 @@ use super::conditions::BASE_HAZARD;
 use super::rule::{CostedCandidate, PlacementEvaluation};
 use crate::learned::network::clamp_feature;
 
-/// Feature names in row order. docs/design/placement.md defines each one.
+/// Feature names in row order. `_size` refers to the job's GPU count, and `_left` to its remaining runtime.
+/// docs/design/placement.md defines each feature.
 pub const NAMES: [&str; 19] = [
     "speed",
     "speed_size",
@@ -83,15 +84,16 @@ pub(super) fn row(
         ]);
     } else {
         let speed = candidate.log_speed;
-        let model = candidate.average_log_speed;
-        let scarce = (model - 8.0 * candidate.free_share).exp();
+        let average_speed = candidate.average_log_speed;
+        // Near 1 if the job takes the last GPUs of the fastest model, and otherwise near 0.
+        let scarce = (average_speed - 8.0 * candidate.free_share).exp();
         let features = [
             speed,
             speed * size,
             speed * remaining,
-            model,
-            model * size,
-            model * remaining,
+            average_speed,
+            average_speed * size,
+            average_speed * remaining,
             candidate.slack,
             candidate.free_share,
             scarce,

@@ -40,7 +40,8 @@ pub(in crate::learned) struct PlacementMeasurements {
     last_report: Vec<u8>,
     /// When the next report may be written.
     next_report_ms: u64,
-    recent: VecDeque<Vec<f32>>,
+    /// The network's input rows for each recent decision, oldest first.
+    recent_decisions: VecDeque<Vec<f32>>,
 }
 
 impl PlacementMeasurements {
@@ -118,6 +119,7 @@ impl PlacementMeasurements {
             return;
         }
 
+        // Step rates are comparable at the same GPU count. Runtimes also need a similar `expected`.
         let expected = match source {
             RateSource::Steps => 0,
             RateSource::Runtime => runtime_bucket(job.spec.expected_ms),
@@ -128,6 +130,7 @@ impl PlacementMeasurements {
             model,
             setup: stable_hash(gpus.len() as u64, &[expected]),
             source,
+            // The rate is scaled up to what healthy GPUs would have reached.
             log_rate: (rate / self.conditions.summary().speed_factor(&gpus)).ln(),
         };
         Arc::make_mut(&mut self.speeds).learn(&run);
@@ -159,16 +162,16 @@ impl PlacementMeasurements {
 
     /// Records the network's input for one decision.
     pub(in crate::learned) fn on_decision(&mut self, rows: Vec<f32>) {
-        if self.recent.len() >= MAX_RECENT_DECISIONS {
-            self.recent.pop_front();
+        if self.recent_decisions.len() >= MAX_RECENT_DECISIONS {
+            self.recent_decisions.pop_front();
         }
-        self.recent.push_back(rows);
+        self.recent_decisions.push_back(rows);
     }
 
     /// The rows of the newest decisions, and how many each had.
     pub(in crate::learned) fn recent_rows(&self) -> (Vec<f32>, Vec<usize>) {
-        let counts = self.recent.iter().map(|rows| rows.len() / COUNT);
-        let rows = self.recent.iter().flatten().copied();
+        let counts = self.recent_decisions.iter().map(|rows| rows.len() / COUNT);
+        let rows = self.recent_decisions.iter().flatten().copied();
         (rows.collect(), counts.collect())
     }
 
@@ -181,7 +184,15 @@ impl PlacementMeasurements {
             Arc::make_mut(&mut self.speeds).export_state(updates);
         }
         self.conditions.export_state(updates);
+        self.export_report(runtime_errors, updates);
+    }
 
+    /// Writes the report that `berth policy` shows, if it is due and has changed.
+    fn export_report(
+        &mut self,
+        runtime_errors: Vec<RuntimePredictionError>,
+        updates: &mut Vec<LearnedStateEntry>,
+    ) {
         let pause_ms = REPORT_MS_PER_BYTE * self.last_report.len() as u64;
         let was_clock_set_back = self.next_report_ms > self.now_ms + pause_ms;
         if self.now_ms < self.next_report_ms && !was_clock_set_back {

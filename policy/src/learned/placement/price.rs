@@ -1,4 +1,4 @@
-//! The cost of a placement to other jobs: its GPU time, valued at the average job's speed on those GPUs.
+//! Prices GPU models: what a job's GPU time costs other jobs, and which models are so slow that the job should wait.
 
 use berth_planner::{GpuModel, GpuSupply, Job};
 use berth_types::AttemptEnd;
@@ -16,7 +16,8 @@ const SPEEDUP_MARGIN_SD: f64 = 0.5;
 /// multiple of its own loss.
 const GANG_WASTE: f64 = 30.0;
 
-/// The seconds by which others are delayed for each second that a job holds one GPU of a model.
+/// The seconds by which others are delayed for each second that a job holds one GPU of a model. The GPU is valued at
+/// the average job's speed on it.
 pub(super) fn gpu_price(placer: &LearnedPlacer, supply: &GpuSupply, speed: SpeedEstimate) -> f64 {
     let busy = 1.0 - f64::from(supply.free) / f64::from(supply.gpus.max(1));
     FULL_PRICE * placer.load.allocated * busy * speed.average_log.exp()
@@ -24,6 +25,7 @@ pub(super) fn gpu_price(placer: &LearnedPlacer, supply: &GpuSupply, speed: Speed
 
 impl LearnedPlacer {
     /// Returns the models to avoid: those on which the job would lose more time than it would wait for faster ones.
+    /// `release_rates` are the GPUs freed per second by model, and `ahead_gpus` those that earlier jobs wait for.
     pub(in crate::learned) fn slow_models(
         &self,
         job: &Job,
@@ -33,6 +35,7 @@ impl LearnedPlacer {
         ahead_gpus: f64,
         spans_nodes: bool,
     ) -> Vec<GpuModel> {
+        // A job that has failed may not work on the faster models.
         let has_failed = job
             .past
             .iter()
@@ -55,15 +58,16 @@ impl LearnedPlacer {
             .collect();
         models.sort_by(|(_, a), (_, b)| speeds[*b].log.total_cmp(&speeds[*a].log));
         let gpus = duration::requested_gpus(job);
-        let mut weight = 1.0;
+        let mut loss_weight = 1.0;
         if spans_nodes {
-            weight += GANG_WASTE * self.load.allocated.powi(2);
+            loss_weight += GANG_WASTE * self.load.allocated.powi(2);
         }
 
         // Find the smallest set of fastest models that is worth waiting for, and avoid the rest.
         for fast_count in 1..models.len() {
             let (fast, slow) = models.split_at(fast_count);
             let fast_gpus: f64 = fast.iter().map(|(supply, _)| f64::from(supply.gpus)).sum();
+            // The fast models must have about as much memory as the slow ones, or enough for the measured peak.
             let has_memory = max_bytes(fast) >= MAX_FILL * max_bytes(slow)
                 || prediction
                     .peak_bytes
@@ -77,11 +81,12 @@ impl LearnedPlacer {
             let slower = speed_at(fast_count);
             let log_speedup =
                 faster.log - slower.log - SPEEDUP_MARGIN_SD * faster.log_sd.hypot(slower.log_sd);
+            // The runtime on the faster model, times the fraction by which the slower one would extend it.
             let loss_s = prediction.mean_remaining_s * (-faster.log).exp() * log_speedup.exp_m1();
             let release_rate: f64 = fast.iter().map(|&(_, index)| release_rates[index]).sum();
             let wait_s = prediction.wait_s(gpus, ahead_gpus, release_rate);
             let pays_off = log_speedup >= MIN_WAIT_SPEEDUP.ln()
-                && weight * loss_s > wait_s
+                && loss_weight * loss_s > wait_s
                 && loss_s >= MIN_WAIT_GAIN_S;
             if has_memory && fast_gpus >= gpus && pays_off {
                 return slow.iter().map(|(slow, _)| slow.model.clone()).collect();

@@ -5,18 +5,21 @@ use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{CandidatePlacement, GpuSupply, Job, PlacementCandidates};
 use berth_types::MILLI;
 
-use super::LearnedPlacer;
 use super::attempts::{self, ModelCompatibility};
 use super::conditions::BASE_HAZARD;
 use super::price::gpu_price;
 use super::speeds::{self, SpeedEstimate};
+use super::{CURRENT_PLACEMENT, LearnedPlacer};
 use crate::duration;
 use crate::learned::victims::has_checkpointed;
 
 const DAY_S: f64 = 86_400.0;
 /// Assumed runtime of a job without any estimate.
 const DEFAULT_RUNTIME_S: f64 = 3_600.0;
+/// Assumed runtime of a service replica, which never completes.
 const REPLICA_RUNTIME_S: f64 = 7.0 * DAY_S;
+/// A job risks reaching its time limit if that is less than this multiple of its mean runtime.
+const TIME_LIMIT_MARGIN: f64 = 2.0;
 /// Cost of a fault beyond the lost work.
 const RESTART_S: f64 = 600.0;
 /// Work that a checkpointing job loses in a fault.
@@ -72,11 +75,16 @@ pub(in crate::learned) struct JobPrediction {
     pub(in crate::learned) has_evidence: bool,
     /// GPUs that running jobs are expected to free per second, by model. Empty if the job may not wait.
     pub(in crate::learned) release_rates: Vec<f64>,
-    /// Start-up time of a running job, whose first candidate is its current placement. `None` for a pending job.
+    /// Start-up time of a running job. `None` for a pending job.
     pub(in crate::learned) restart_s: Option<f64>,
 }
 
 impl JobPrediction {
+    /// True if the candidates are for a move, so that they include the [`CURRENT_PLACEMENT`].
+    pub(super) fn is_running(&self) -> bool {
+        self.restart_s.is_some()
+    }
+
     /// Estimates the wait for GPUs that are freed at `rate`. A gang needs all of its GPUs at once, and a long wait so
     /// far predicts a long one ahead.
     pub(super) fn wait_s(&self, gpus: f64, ahead_gpus: f64, rate: f64) -> f64 {
@@ -118,6 +126,7 @@ pub(super) struct CostedCandidate {
     pub(super) speed_factor: f64,
     /// Faults per day and node beyond those of healthy hardware.
     pub(super) hazard: f64,
+    /// The share of the chosen nodes' GPUs that stays free.
     pub(super) slack: f64,
     /// The share of the model's GPUs that stays free.
     pub(super) free_share: f64,
@@ -159,6 +168,7 @@ pub(super) struct PlacementEvaluation<'e> {
     pub(super) max_wait_s: f64,
     /// The family's speeds, indexed like the supply.
     speeds: Vec<SpeedEstimate>,
+    /// True if a job of the family has checkpointed on request.
     family_checkpoints: bool,
     pub(super) compatibility: Option<ModelCompatibility>,
 }
@@ -192,9 +202,9 @@ impl<'e> PlacementEvaluation<'e> {
             speeds: available.supply.iter().map(speed).collect(),
         };
 
-        let checkpoints = has_checkpointed(view, job) || job.kind().is_stateless();
+        let keeps_work = has_checkpointed(view, job) || job.kind().is_stateless();
         for (index, placement) in available.placements.iter().enumerate() {
-            let candidate = evaluation.cost_placement(placer, index, placement, checkpoints);
+            let candidate = evaluation.cost_placement(placer, index, placement, keeps_work);
             evaluation.candidates.push(candidate);
         }
         let max_free_bytes = evaluation.mark_eligible();
@@ -280,7 +290,7 @@ impl<'e> PlacementEvaluation<'e> {
                 Some(ModelCompatibility::WorksOn(model)) if models == [model] => ModelFit::Yes,
                 Some(ModelCompatibility::WorksOn(_)) => ModelFit::No,
                 Some(ModelCompatibility::FailsOn(_)) | None => {
-                    smallest.map_or(ModelFit::Yes, |model| self.fit(model))
+                    smallest.map_or(ModelFit::Yes, |model| self.memory_fit(model))
                 }
             },
             mem_bytes: smallest.map_or(0, |model| supply[model].model.mem_bytes),
@@ -300,7 +310,7 @@ impl<'e> PlacementEvaluation<'e> {
         (self.gpus * prices.sum::<f64>() / models.len().max(1) as f64).ln_1p()
     }
 
-    fn fit(&self, model: usize) -> ModelFit {
+    fn memory_fit(&self, model: usize) -> ModelFit {
         let mem_bytes = self.available.supply[model].model.mem_bytes as f64;
         let has_run = self.speeds[model].runs > 0.0;
         // A declared GPU type or memory is already enforced as a constraint.
@@ -321,12 +331,13 @@ impl<'e> PlacementEvaluation<'e> {
         }
     }
 
+    /// `keeps_work` is true if a fault would lose only the work since the last checkpoint.
     fn cost_placement(
         &self,
         placer: &LearnedPlacer,
         index: usize,
         placement: &CandidatePlacement,
-        checkpoints: bool,
+        keeps_work: bool,
     ) -> CostedCandidate {
         let mut candidate = self.ideal_candidate(&placement.models);
         let mut hazard = 0.0;
@@ -342,9 +353,10 @@ impl<'e> PlacementEvaluation<'e> {
         let mean_run_s = self.prediction.mean_remaining_s.max(self.remaining_s()) * stretch;
         // A fault strikes halfway through the run, on average.
         let mut lost_s = mean_run_s / 2.0;
-        if checkpoints {
+        if keeps_work {
             lost_s = lost_s.min(SINCE_CHECKPOINT_S);
         }
+        // Faults per second times the cost of each: the fraction by which faults extend the run.
         let rework = (hazard + BASE_HAZARD * nodes) * (RESTART_S + lost_s) / DAY_S;
         let mut expected_s = self.remaining_s() * stretch * (1.0 + rework);
         if placement.fetches_datasets {
@@ -352,13 +364,13 @@ impl<'e> PlacementEvaluation<'e> {
         }
 
         let limit_s = self.job.spec.time_limit_ms as f64 / 1000.0;
-        let risks_time_limit = limit_s > 0.0 && 2.0 * mean_run_s > limit_s;
+        let risks_time_limit = limit_s > 0.0 && TIME_LIMIT_MARGIN * mean_run_s > limit_s;
         let is_probe = !risks_time_limit && self.is_probe(placer, &candidate, mean_run_s);
         let mut optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs);
         if is_probe {
             optimism -= candidate.log_speed;
         }
-        // A model on which the job might reach its time limit gets no discount.
+        // A model that risks the job's time limit must not win by being cheap, so it gets the highest price.
         let externality = if risks_time_limit {
             (0..self.speeds.len())
                 .map(|model| self.cost_to_others(placer, &[model]))
@@ -387,13 +399,14 @@ impl<'e> PlacementEvaluation<'e> {
             && job.kind().can_wait_for_better_gpus()
             && self.prediction.has_evidence;
         let is_untried_model = candidate.models.len() == 1 && candidate.speed.runs == 0.0;
+        let extra_gpu_s = || -self.gpus * run_s * candidate.log_speed.exp_m1();
         placer.may_probe
             && placer.load.allocated >= PROBE_MIN_LOAD
             && is_probing_job
             && is_untried_model
             && PROBE_RUNS.contains(&self.speeds.iter().map(|speed| speed.runs).sum())
             && run_s >= PROBE_MIN_S
-            && -self.gpus * run_s * candidate.log_speed.exp_m1() <= PROBE_MAX_COST_S
+            && extra_gpu_s() <= PROBE_MAX_COST_S
     }
 
     /// Adds the cost of moving. A running job moves only to clearly faster GPUs, and to another model only if it has
@@ -415,11 +428,13 @@ impl<'e> PlacementEvaluation<'e> {
                 || (other.fit == ModelFit::Yes && self.prediction.peak_bytes.is_some());
             let speedup = (other.speed.log - current.speed.log).exp() * other.speed_factor
                 / current.speed_factor;
+            // `expected_s` is based on the runtime used for ordering, so the gain is scaled up to the mean runtime.
             let gain_s = (current.expected_s - other.expected_s)
                 * (self.prediction.mean_remaining_s / self.prediction.remaining_s).max(1.0);
             let has_allowed_models = other.models.iter().all(is_allowed)
                 && (may_change || other.models.len() == current.models.len());
-            let keeps_nodes = |index: usize| placements[index].nodes == placements[0].nodes;
+            let keeps_nodes =
+                |index: usize| placements[index].nodes == placements[CURRENT_PLACEMENT].nodes;
             let finds_checkpoint = can_leave || other.placement.is_some_and(keeps_nodes);
             let pays_off = speedup >= MIN_MOVE_SPEEDUP && gain_s >= MIN_MOVE_PAYOFF * move_s;
 
@@ -444,8 +459,9 @@ impl<'e> PlacementEvaluation<'e> {
             let index = placer.model_index(&supply.model.name)?;
             let rate = *self.prediction.release_rates.get(index)?;
             let mut awaited = self.ideal_candidate(&[model]);
-            let is_other = !best_free.models.contains(&model);
-            let margin = if is_other {
+            // On the same model, the job waits for healthier GPUs, so the uncertainty of the model's speed cancels out.
+            let is_other_model = !best_free.models.contains(&model);
+            let margin = if is_other_model {
                 WAIT_MARGIN_SD * awaited.speed.log_sd.hypot(best_free.speed.log_sd)
             } else {
                 0.0
@@ -459,7 +475,7 @@ impl<'e> PlacementEvaluation<'e> {
             let could_move = self.family_checkpoints
                 && awaited.speed.runs > 0.0
                 && self.job.tolerates_restarts()
-                && (!is_other || self.job.spec.restart.change_gpu_type);
+                && (!is_other_model || self.job.spec.restart.change_gpu_type);
             let pays_off = self.prediction.has_evidence
                 && !could_move
                 && speedup >= MIN_WAIT_SPEEDUP

@@ -19,7 +19,7 @@ use crate::priors;
 /// Subjects under which the model is stored in the learned state.
 const SPEEDS_SUBJECT: &str = "speeds";
 const MODELS_SUBJECT: &str = "models";
-/// Limit on cells per family. The least recently used cell is dropped.
+/// Limit on [`RateCell`]s per family. The least recently used cell is dropped.
 const MAX_CELLS: usize = 24;
 /// Effective number of runs per cell. Older ones decay.
 const MAX_RUNS: f32 = 20.0;
@@ -90,8 +90,8 @@ struct FamilyRates {
     /// Ordered from least to most recently used.
     cells: Vec<RateCell>,
     /// True once a job of the family has checkpointed on request.
-    #[serde(default)]
-    saves: bool,
+    #[serde(default, rename = "saves")]
+    has_checkpointed: bool,
 }
 
 /// One of the cluster's GPU models, with its prior log speed.
@@ -99,8 +99,10 @@ struct FamilyRates {
 pub(super) struct ModelPrior {
     /// The lower-case model name.
     pub(super) name: String,
+    /// The model's key in `FamilySpeedModel::corrections`.
     key: u64,
     prior: f64,
+    /// True if the model has a data sheet.
     is_listed: bool,
 }
 
@@ -126,11 +128,11 @@ pub(super) struct FamilySpeedModel {
 }
 
 pub(super) fn family_key_of(job: &Job) -> u64 {
-    family_key(&priors::family_of(job))
+    name_key(&priors::family_of(job))
 }
 
-fn family_key(family: &str) -> u64 {
-    stable_hash(0, family.as_bytes())
+fn name_key(name: &str) -> u64 {
+    stable_hash(0, name.as_bytes())
 }
 
 impl FamilySpeedModel {
@@ -172,13 +174,14 @@ impl FamilySpeedModel {
             };
             self.models.push(ModelPrior {
                 name: name.to_owned(),
-                key: family_key(name),
+                key: name_key(name),
                 prior,
                 is_listed: log_speed.is_some(),
             });
         }
     }
 
+    /// Adds a run to its family's cell. A cell's first runs also update the corrections that all families share.
     pub(super) fn learn(&mut self, run: &SpeedMeasurement<'_>) {
         if !run.log_rate.is_finite() {
             return;
@@ -187,7 +190,7 @@ impl FamilySpeedModel {
             return;
         };
         let model = &self.models[index].name;
-        let family = self.families.entry_mut(family_key(run.family));
+        let family = self.families.entry_mut(name_key(run.family));
         run.family[..run.family.floor_char_boundary(MAX_NAME_BYTES)].clone_into(&mut family.name);
         run.user.clone_into(&mut family.user);
 
@@ -215,23 +218,25 @@ impl FamilySpeedModel {
         }
         family.cells.push(cell);
         if corrects {
-            self.update_corrections(family_key(run.family));
+            self.update_corrections(name_key(run.family));
         }
     }
 
     pub(super) fn is_checkpointing(&self, family: u64) -> bool {
-        self.families.get(family).is_some_and(|family| family.saves)
+        self.families
+            .get(family)
+            .is_some_and(|family| family.has_checkpointed)
     }
 
     /// True if the family has measurements, but has not been seen to checkpoint.
     pub(super) fn is_checkpointing_unknown(&self, family: u64) -> bool {
         self.families
             .get(family)
-            .is_some_and(|family| !family.saves)
+            .is_some_and(|family| !family.has_checkpointed)
     }
 
     pub(super) fn mark_checkpointing(&mut self, family: u64) {
-        self.families.entry_mut(family).saves = true;
+        self.families.entry_mut(family).has_checkpointed = true;
     }
 
     /// Moves the cluster's average towards what a family has shown.
@@ -334,13 +339,14 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
     let Some((_, first)) = cells.first() else {
         return;
     };
+    // The variance of one run, pooled over all cells.
     let mut squares = 0.0_f64;
-    let mut freedom = 0.0_f64;
+    let mut degrees_of_freedom = 0.0_f64;
     for (_, cell) in cells {
         squares += f64::from(cell.variance * cell.runs);
-        freedom += f64::from(cell.runs) - 1.0;
+        degrees_of_freedom += f64::from(cell.runs) - 1.0;
     }
-    let variance = (first.source.prior_variance() + squares) / (1.0 + freedom);
+    let variance = (first.source.prior_variance() + squares) / (1.0 + degrees_of_freedom);
     let precision = |cell: &RateCell| f64::from(cell.runs) / variance;
     let setups = || {
         cells
@@ -348,6 +354,7 @@ fn fit_deviations(cells: &[(usize, &RateCell)], speeds: &mut [SpeedEstimate]) {
             .filter(|setup| setup.len() > 1)
     };
 
+    // Both are precisions (inverse variances): of each model's prior, and of its prior and runs together.
     let priors: Vec<_> = speeds.iter().map(|speed| speed.log_sd.powi(-2)).collect();
     let mut weights = priors.clone();
     for setup in setups() {
@@ -426,7 +433,7 @@ mod tests {
 
     /// Returns the family's speed on the second model, relative to the first.
     fn ratio(speeds: &FamilySpeedModel, family: &str) -> f64 {
-        let estimates = speeds.for_family(family_key(family));
+        let estimates = speeds.for_family(name_key(family));
         (estimates[1].log - estimates[0].log).exp()
     }
 
@@ -434,14 +441,15 @@ mod tests {
     fn step_rates_override_data_sheet_and_shift_other_families() {
         let mut speeds = cluster(&["a10", "h100"]);
         let listed = ratio(&speeds, "new");
-        let prior_sd = speeds.for_family(family_key("loader"))[1].log_sd;
+        let prior_sd = speeds.for_family(name_key("loader"))[1].log_sd;
         assert!(listed > 5.0, "{listed}");
+        // This family turns out to be equally fast on both models.
         for model in ["a10", "h100"].repeat(3) {
             record_run(&mut speeds, "loader", 1, Steps, model, 10.0);
         }
         assert!((0.95..1.1).contains(&ratio(&speeds, "loader")));
         assert!((2.0..listed).contains(&ratio(&speeds, "new")));
-        assert!(speeds.for_family(family_key("loader"))[1].log_sd < prior_sd / 3.0);
+        assert!(speeds.for_family(name_key("loader"))[1].log_sd < prior_sd / 3.0);
     }
 
     #[test]
@@ -457,6 +465,7 @@ mod tests {
     fn steady_runtimes_weigh_more_than_scattered_ones() {
         let mut steady = cluster(&["h100", "t4"]);
         let mut scattered = cluster(&["h100", "t4"]);
+        // Both measure the T4 as four times as fast, against the data sheets. Only the steady runs overturn those.
         for factor in [1.0, 60.0, 0.02] {
             for (model, rate) in [("h100", 1.0), ("t4", 4.0)] {
                 record_run(&mut steady, "a", 1, Runtime, model, rate);
