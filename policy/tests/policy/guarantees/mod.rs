@@ -49,7 +49,9 @@ impl PolicyHarness {
         eprintln!("under {policy}");
         let mut cluster = TestCluster::new();
         for (number, gpus) in nodes.iter().enumerate() {
-            cluster.add_node(lab::node(&format!("n{number}"), *gpus, "a100"));
+            let mut node = lab::node(&format!("n{number}"), *gpus, "a100");
+            node.admission.abilities.scripts = true;
+            cluster.add_node(node);
         }
         Self {
             cluster,

@@ -42,13 +42,24 @@ impl<'a> SchedulingRound<'a> {
             .collect()
     }
 
-    /// True if `job` needs no GPUs, all held jobs do, and `tasks` leave them enough CPUs and memory.
+    /// True if `job` requests nothing, like a best-effort pod. Also true if it needs no GPUs, all held jobs do, and
+    /// `tasks` leave them enough CPUs and memory.
     pub(crate) fn fits_beside_holds(
         &mut self,
         holds: &[usize],
         job: &Job,
         tasks: &[TaskPlacement],
     ) -> bool {
+        let requests_nothing = job.spec.groups.iter().all(|group| {
+            let worker = &group.resources;
+            worker.charged_milligpu() == 0
+                && worker.millicpu == 0
+                && worker.mem_bytes == 0
+                && worker.counted.is_empty()
+        });
+        if requests_nothing {
+            return true;
+        }
         let holds = || holds.iter().map(|index| &self.holds.all[*index]);
         if job.spec.min_milligpu() > 0 || holds().any(|hold| hold.milligpu == 0) {
             return false;
