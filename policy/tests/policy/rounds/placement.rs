@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport};
 use berth_types::{
     AllocationKind, BatchSpec, GpuCondition, GpuDigest, JobProgress, MeasuredUsage, NodeDrain,
@@ -173,6 +174,32 @@ fn each_family_gets_its_fastest_model_after_failover() {
     assert_eq!((vision.node, graph.node), (1, 0));
     let expected = "beta at speed 1.00, from 3 runs";
     assert!(vision.reason.contains(expected), "{}", vision.reason);
+}
+
+#[test]
+fn every_fourth_short_job_tries_an_unmeasured_model_on_new_clusters() {
+    // The cluster's first version, the jobs' expected minutes, and how many of four run on the slower model.
+    for (version, minutes, expected) in [
+        (RELEASE_0_5, 10, 1),
+        (RELEASE_0_5, 600, 0),
+        (RELEASE_0_5 - 1, 10, 0),
+    ] {
+        let mut harness = with_nodes(&[("h100", 80, 6), ("a100", 80, 2)]);
+        harness.cluster.state.initial_version = version;
+        // An idle cluster has no need for its slower GPUs.
+        for _ in 0..3 {
+            start(&mut harness, on_model("h100", job_of_hours(72, "load")));
+        }
+        let spec = JobSpec {
+            expected_ms: minutes * 60_000,
+            ..user_job("ann", "train")
+        };
+        for _ in 0..3 {
+            run_to_completion(&mut harness, on_model("h100", spec.clone()), minutes);
+        }
+        let nodes = (0..4).map(|_| probe(&mut harness, spec.clone()).node);
+        assert_eq!(nodes.filter(|node| *node == 1).count(), expected);
+    }
 }
 
 #[test]
