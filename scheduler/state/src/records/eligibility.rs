@@ -6,7 +6,6 @@
 use berth_types::{FinalOutcome, JobId};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use super::array::element_spec;
 use super::{Job, State};
 
 /// The maximum number of unsuccessful outcomes that are remembered for future dependents.

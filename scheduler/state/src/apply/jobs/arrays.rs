@@ -16,7 +16,7 @@ use berth_types::{
 use crate::apply::attempts::completion::EXIT_REQUEUE;
 use crate::apply::attempts::lifecycle::by_user;
 use crate::apply::{Rejection, transition::Transition};
-use crate::records::eligibility::element_spec;
+use crate::element_spec;
 use crate::{ArrayStatus, Job, State};
 
 /// More elements are materialised when fewer than this many are ready.
