@@ -89,10 +89,13 @@ pub(super) struct AgentTracker {
     pending_reports: BTreeMap<NodeId, Vec<(TaskKey, TaskInventory)>>,
     /// Nodes whose loss or fencing is being proposed.
     marking_lost: BTreeSet<NodeId>,
+    /// The newest progress of each job, with the attempt that reported it.
     progress: OrdMap<JobId, (Epoch, JobProgress)>,
+    /// Jobs whose newest progress has yet to be proposed.
     progress_changed: BTreeSet<JobId>,
     /// The nodes that run the epilog of a job's current attempt.
     epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
+    /// The resource usage of each job's current attempt.
     meters: OrdMap<JobId, Arc<usage::AttemptMeter>>,
     pods_on_gpus: BTreeMap<NodeId, BTreeMap<u16, pod_usage::PodOnGpu>>,
     metrics: metrics::MetricBuffers,
@@ -207,6 +210,7 @@ impl AgentTracker {
                 session.ended.remove(key);
                 session.probes.remove(key);
                 session.outbox.forget.push(*key);
+                // What was sent about an attempt is remembered until its last task on this node has ended.
                 if !has_other_tasks(key) {
                     let attempt = (key.job, key.epoch);
                     session.sent_intervals.remove(&attempt);
@@ -293,6 +297,7 @@ impl AgentTracker {
                     .is_some_and(|job| job.is_checkpoint_requested())
                 {
                     self.on_checkpoint(state, *job, record.epoch, now_ms);
+                    // A checkpoint that the job wrote unasked, while it trains on, does not answer the notice.
                     if !trains_on {
                         self.end_notice(state, *job, record.epoch);
                     }

@@ -64,6 +64,7 @@ impl CallOrigin {
 
 struct ForwardedCall {
     request: Request,
+    /// The id under which the shell expects the reply.
     client: u64,
     to: MasterId,
     /// When to resend, or [`ONLY_AFTER_LOSS`].
@@ -78,6 +79,7 @@ type ReadBatch = Vec<PendingCall>;
 
 #[derive(Default)]
 pub(super) struct CallRouter {
+    /// Calls that wait for a leader, for a leadership transfer or for a newer cluster version.
     parked: VecDeque<PendingCall>,
     forwarded: BTreeMap<u64, ForwardedCall>,
     /// Forwarded bulk calls that this leader has accepted, with their deadlines, so that it ignores duplicates.
@@ -232,6 +234,7 @@ impl Replica {
             leader.serve(call, out);
             return;
         }
+        // A forwarded call is not passed on. The master that sent it will retry with the new leader.
         let CallOrigin::Local(client) = call.origin else {
             return;
         };
@@ -257,7 +260,7 @@ impl Replica {
                 ErrorKind::Unavailable,
                 "NOT_LEADER",
                 "only the leader copies the state",
-                "ask it",
+                "ask the leader",
             );
             call.origin.respond(Response::Error(error), out);
             return;
@@ -467,6 +470,8 @@ impl Replica {
         }
         let is_expired = |call: &mut PendingCall| call.deadline_ms <= now_ms;
         while let Some(call) = self.calls.parked.pop_front_if(is_expired) {
+            // The reason for parking is not stored. With a leader at hand, it was either the leader's own removal or
+            // the cluster version.
             let is_too_new = self.raft.leader().is_some() && !self.can_forward(&call.request);
             let response = if self.leader_memory.is_none() && !is_too_new {
                 unavailable("NO_LEADER", "no leader could be reached in time")

@@ -62,7 +62,9 @@ pub(super) struct MasterClock {
     applied_ms: u64,
     /// Whether this master has seen the log's time advance since it started, so that its wall clock has no gap to fill.
     is_live: bool,
+    /// When the wall-clock time was last sent to the peers.
     broadcast_ms: u64,
+    /// When an empty entry was last proposed to advance state time.
     stamped_ms: u64,
     /// When this master was elected; `None` unless it leads.
     elected_ms: Option<u64>,
@@ -105,10 +107,10 @@ impl MasterClock {
         ms.wrapping_sub(self.steady_ms).cast_signed()
     }
 
-    /// Records that an entry was applied. `is_live` is true if another master leads.
-    pub(super) fn on_applied(&mut self, is_live: bool) {
+    /// Records that an entry was applied. Under another leader, that shows the log's time advancing.
+    pub(super) fn on_applied(&mut self, is_follower: bool) {
         self.applied_ms = self.steady_ms;
-        self.is_live |= is_live;
+        self.is_live |= is_follower;
     }
 
     /// True unless that master's clock is known to differ from this one's.
@@ -205,6 +207,7 @@ impl Replica {
         self.update_now();
     }
 
+    /// Recomputes `now_ms`: state time on a serving leader, and the wall clock on any other master.
     pub(super) fn update_now(&mut self) {
         if self.leader_memory.is_none() {
             self.clock.state_offset = self.clock.wall_offset;
@@ -264,6 +267,7 @@ impl Replica {
         let elapsed_ms = steady_ms.saturating_sub(self.clock.applied_ms);
         let log_time_ms = self.state.time_ms.saturating_add(elapsed_ms);
         let wall_ms = self.clock.wall_ms();
+        // How a gap is closed depends on the peers' versions. The common one is 0 until all have reported.
         let waits_for_versions = waited_ms < 2 * PEER_CLOCK_WAIT_MS
             && !self.state.has_guarantees()
             && self.versions.common_version(&self.raft) == 0;
@@ -290,9 +294,9 @@ impl Replica {
         TakeoverStatus::Ready
     }
 
-    /// True if data of an older release was just opened, and some masters have not said yet that they are upgraded.
-    /// `SetTime` would rewrite recorded times then, so the gap counts as time that has passed, unless that would end a
-    /// job at its limit.
+    /// Whether to count a long gap as elapsed time instead of proposing `SetTime`. That is so when an older release's
+    /// data was just opened and not all masters are known to be upgraded, since `SetTime` would then rewrite recorded
+    /// times. The exception is a gap that would end a job at its time limit.
     fn must_stamp_gap(&self, wall_ms: u64) -> bool {
         let mut deadlines = self.state.active_jobs().filter_map(|job| job.deadline_ms());
         !self.clock.is_live

@@ -90,6 +90,7 @@ fn api_keys_text(state: &State, request: &Request) -> &'static str {
         Request::RevokeCertificates { identity }
             if matches!(identity.role, AccessRole::Admin | AccessRole::Submitter) =>
         {
+            // Older cluster versions do not delete keys on a revocation.
             if state.keeps_requests() {
                 "; the API keys to their services are deleted"
             } else {
@@ -186,6 +187,7 @@ fn keep_strict_settings(state: &State, config: &mut SiteConfig) {
     }
 }
 
+/// The command for a request about certificates, the configuration or reservations; `None` for any other.
 fn admin_command(state: &State, request: &Request) -> Option<Command> {
     match request {
         Request::IssueCertificate {
@@ -284,6 +286,7 @@ impl Leader<'_> {
         })
     }
 
+    /// Fails unless the id was ever issued. The job may have finished since.
     fn require_job(&self, job: JobId) -> Result<JobId, ApiError> {
         if self.state.was_issued(job) {
             Ok(job)

@@ -19,6 +19,7 @@ impl Replica {
             self.stop(error.to_string(), out);
             return;
         }
+        // Raft's own entries, such as a new leader's first, carry no commands.
         if !entry.data.is_empty() {
             match codec::decode_entry(&entry.data) {
                 Ok(log_entry) => self.apply_entry(entry.index, &log_entry, out),
@@ -97,6 +98,7 @@ impl Replica {
             Command::Bootstrap { .. }
             | Command::SetMaster { .. }
             | Command::RevokeCertificates { .. } => self.announce_peers(out),
+            // Calls may have been parked until the version was raised.
             Command::SetClusterVersion { .. } if self.leader_memory.is_some() => self.reroute(out),
             Command::SetTime { .. } => self.clock.on_time_set(),
             _ => {}
@@ -176,6 +178,7 @@ impl Leader<'_> {
         let Some(job) = self.state.job(job) else {
             return;
         };
+        // Checkpoints are ordered newest first.
         let previous = job.checkpoints.get(1);
         let is_first = previous.is_none_or(|previous| previous.epoch != job.epoch);
         if job.ignores_checkpoint_requests() {

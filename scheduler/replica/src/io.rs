@@ -1,7 +1,7 @@
 //! A replica's inputs and effects.
 //!
 //! A shell (the master daemon or the simulator) feeds the inputs and executes the effects. Effects of different kinds
-//! may be executed in any order.
+//! may be executed in any order, except that a `Read` must see every earlier `AppendHistory`.
 
 use std::sync::Arc;
 

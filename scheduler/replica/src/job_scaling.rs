@@ -36,6 +36,7 @@ impl Leader<'_> {
             user: user.to_owned(),
         };
         if record.kind() == JobKind::Service {
+            // For a service the range counts replicas. Their size stays the same, so there is no fit to check.
             return Ok(command(0));
         }
 
@@ -60,7 +61,7 @@ impl Leader<'_> {
 
 fn job_finished_error(job: JobId) -> ApiError {
     let message = format!("job {job} is over");
-    let hint = "submit it again with another number of workers";
+    let hint = "submit it again with a different number of workers";
     ApiError::new(ErrorKind::FailedPrecondition, "JOB_FINISHED", message, hint)
 }
 

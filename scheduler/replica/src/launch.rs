@@ -51,12 +51,13 @@ pub(super) fn tasks_on<'a>(
     })
 }
 
-/// The launch settings and rank layout that all tasks of one world share.
+/// The launch settings and rank layout that all tasks of one [`world`] share.
 struct WorldLayout {
     nodes: BTreeMap<NodeId, NodeLayout>,
     /// Indexed by rank.
     local_ranks: Vec<u32>,
     node_names: Arc<[String]>,
+    /// The address of the tasks' rendezvous: PyTorch's `MASTER_ADDR`, not a Berth master.
     master_addr: String,
     master_port: u16,
     /// The job's rendered templates. The environment has been moved to `envs`.
@@ -204,8 +205,8 @@ fn batch_launch(state: &State, job: &Job, groups: &[TaskGroupInfo]) -> Arc<Batch
 }
 
 /// Substitutes the replica's port into a probe.
-pub(super) fn check_with_port(check: &ServiceProbe, port: u16) -> ServiceProbe {
-    match check {
+pub(super) fn probe_with_port(probe: &ServiceProbe, port: u16) -> ServiceProbe {
+    match probe {
         ServiceProbe::Command(words) => ServiceProbe::Command(
             words
                 .iter()
@@ -242,9 +243,10 @@ fn render_spec(
         element: job.element,
         parameters: job.parameters.as_deref().unwrap_or(&empty),
     };
-    let Some((mut element, array, progress)) = array else {
+    let Some((mut element, array, status)) = array else {
         return (berth_template::expand_job(spec, instance), None);
     };
+    // A rerun of some elements presents itself as the original array.
     let whole = array.identity(element.array);
     element.array = whole.id;
     instance.element = Some(element);
@@ -254,7 +256,8 @@ fn render_spec(
         min_index: whole.min_index,
         max_index: whole.max_index,
     };
-    let rendered = if progress.has_values {
+    // Arrays from before cluster version 8 paste their parameters into commands as text.
+    let rendered = if status.has_values {
         berth_template::expand_job(spec, instance)
     } else {
         berth_template::expand_legacy(&job.spec, &array.parameters(element.index))
@@ -395,12 +398,13 @@ impl<'a> LaunchBuilder<'a> {
         launch.group.rank_offset = rank.0 - launch.key.rank.0;
         launch.key.rank = rank;
         launch.joins = true;
+        // It gets its rendezvous from the next generation, and its training state from the running members.
         launch.master_port = 0;
         launch.resume_from = Arc::default();
         launch
     }
 
-    /// The order to run a task that a job has on this node, or will have.
+    /// The order for any one task that a job has on this node, or is nominated for. A standby is prepared from it.
     pub(super) fn any_task(&self, job: &Job, node: NodeId) -> Option<LaunchTask> {
         let nomination = self.state.nominations.get(&job.id);
         let nominated = nomination.and_then(|nomination| {
@@ -462,7 +466,8 @@ impl<'a> LaunchBuilder<'a> {
         let layout = RankScope::for_task(&job.spec, task).layout(self.state, job, &projected);
         let holders = nearest_holders(self.state, job.id, &layout.resume_from, task.placement.node);
         let mut launch = build_launch(self.state, &layout, job, &projected, task, holders.into());
-        // The port is leased on the first task's node.
+        // The port is leased on the first task's node, where the copy may not be. Beside a gang it is the gang's port,
+        // and stays valid.
         if !has_mixed_groups(&job.spec) {
             launch.master_port = 0;
         }
@@ -476,12 +481,14 @@ impl<'a> LaunchBuilder<'a> {
     }
 }
 
+/// Whether a task only holds resources for steps. In an allocation, only rank 0 runs the job's command, if it has one.
 fn waits_for_steps(spec: &JobSpec, task: &TaskRecord) -> bool {
     let has_command = JobKind::from_spec(spec) != JobKind::Allocation;
     spec.tasks.allocation && (task.placement.rank.0 > 0 || !has_command)
 }
 
-/// Above 0 for a requeued job that inherits checkpoints, as under Slurm: programs resume only then.
+/// The number of earlier attempts. Inherited checkpoints count as one more, since programs written for Slurm resume
+/// only if this is above 0.
 fn restart_count(spec: &JobSpec, attempt: &Attempt) -> u32 {
     if spec.inherited_checkpoints().is_empty() {
         attempt.epoch.0.saturating_sub(1)
@@ -500,6 +507,7 @@ fn build_launch(
 ) -> LaunchTask {
     let spec = &job.spec;
     let group = usize::from(task.placement.group);
+    // The layout numbers only the tasks of this world.
     let outsiders = RankScope::for_task(spec, task).outside_tasks(spec, attempt, group);
     let rank = task.placement.rank.0 as usize - outsiders;
     let local = layout.nodes.get(&task.placement.node);

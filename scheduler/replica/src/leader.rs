@@ -39,11 +39,14 @@ pub(super) struct LeaderMemory {
     long_wait_cursor: JobId,
     /// New master -> the one it replaces, while the cluster version is too low to log that.
     replacing: BTreeMap<MasterId, MasterId>,
+    /// When the work that is due every [`SLOW_TICK_MS`] last ran.
     last_slow_ms: u64,
+    /// When progress, metrics and usage were last proposed.
     last_progress_ms: u64,
 }
 
 impl LeaderMemory {
+    /// `tenure` tells apart the periods in which this master serves within one term.
     pub(super) fn new(
         config: &ReplicaConfig,
         state: &State,
@@ -71,6 +74,7 @@ pub(super) struct Leader<'r> {
     pub(super) config: &'r ReplicaConfig,
     pub(super) raft: &'r mut RaftNode,
     pub(super) state: &'r State,
+    /// The newest log index that `state` includes.
     pub(super) applied: u64,
     pub(super) clock: &'r mut MasterClock,
     pub(super) now_ms: u64,
@@ -78,6 +82,7 @@ pub(super) struct Leader<'r> {
     pub(super) calls: &'r mut CallRouter,
     pub(super) versions: &'r mut MasterVersions,
     pub(super) announced: &'r AnnouncedPeers,
+    /// The broken invariant that has stopped planning, if any.
     pub(super) alarm: Option<&'r str>,
     pub(super) agents: &'r mut AgentTracker,
     pub(super) rounds: &'r mut RoundScheduler,
@@ -164,6 +169,7 @@ impl Leader<'_> {
         self.reconcile_services();
         self.expire_role_starts();
 
+        // After a restore, nodes that look idle may run unknown tasks, so nothing is placed on them or terminated yet.
         let knows_all_tasks = !self.awaits_inventories();
         if knows_all_tasks {
             self.poll_speculation();

@@ -44,14 +44,16 @@ impl Replica {
     /// Starts or stops serving to match the Raft role. Returns whether anything changed.
     pub(super) fn sync_leadership(&mut self, out: &mut Vec<Effect>) -> bool {
         let caught_up = self.raft.is_ready_to_lead() && self.applied >= self.raft.commit_index();
+        let is_bootstrapped = self.state.cluster_id != 0;
         let mut changed = false;
         if !self.raft.is_ready_to_lead() {
             self.bootstrapping = false;
             self.clock.on_deposed();
             self.stop_serving("leadership has moved", out);
         } else if self.leader_memory.is_some() && self.must_set_time() {
+            // Time is set only during a takeover, which the next call begins.
             self.stop_serving("the cluster's time is being set", out);
-        } else if self.leader_memory.is_none() && caught_up && self.state.cluster_id != 0 {
+        } else if self.leader_memory.is_none() && caught_up && is_bootstrapped {
             let takeover = self.try_take_over();
             changed = !matches!(takeover, TakeoverStatus::Waiting);
             if let TakeoverStatus::Ready = takeover {
@@ -61,7 +63,7 @@ impl Replica {
         changed |= self.announce_leader(out);
 
         // Queue the bootstrap last, so that nothing above drops it.
-        let needs_bootstrap = self.state.cluster_id == 0 && !self.bootstrapping;
+        let needs_bootstrap = !is_bootstrapped && !self.bootstrapping;
         if caught_up
             && needs_bootstrap
             && self.raft.is_ready_to_lead()
@@ -130,6 +132,7 @@ impl Replica {
             _ => known.iter().map(|(id, info)| (*id, info.clone())).collect(),
         };
         let revoked = &self.state.certificates.revoked;
+        // The map is persistent, so an unchanged one still shares its root with the announced copy.
         let mut has_changed = !revoked.ptr_eq(&self.announced.revoked);
         if has_changed {
             self.announced.revoked = revoked.clone();

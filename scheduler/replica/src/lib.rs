@@ -122,6 +122,7 @@ pub struct Replica {
     announced: AnnouncedPeers,
     /// Index at which a snapshot is being encoded.
     snapshot_index: Option<u64>,
+    /// Whether this master has queued or proposed the command that founds the cluster.
     bootstrapping: bool,
     /// A broken invariant found here stops this master's planning.
     alarm: alarm::InvariantAlarm,

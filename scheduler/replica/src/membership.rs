@@ -116,6 +116,7 @@ impl Leader<'_> {
         self.logs_operations() && new != old && are_members && !is_repeat
     }
 
+    /// Whether the cluster version lets the log record retiring masters.
     fn logs_operations(&self) -> bool {
         self.state.cluster_version >= RELEASE_0_5
     }
@@ -154,6 +155,7 @@ impl Leader<'_> {
         2 * others.clone().filter(is_active).count() > others.count()
     }
 
+    /// Builds the proposal that adds a learner. `Err` is the immediate response: a success if the call is a repeat.
     #[expect(clippy::result_large_err, reason = "masters change rarely")]
     fn add_master(
         &self,
@@ -251,6 +253,7 @@ impl Leader<'_> {
                 }
                 self.proposals.await_entry(entry.tag.seq, vec![call]);
             }
+            // A promotion has no commands, and no caller to answer.
             Ok(()) => {}
             Err(error) => {
                 let Some(call) = call else { return };
@@ -279,6 +282,7 @@ impl Leader<'_> {
         let is_caught_up = |id: &&u64| {
             let peer = status.peers.iter().find(|peer| peer.id == **id);
             peer.is_some_and(|peer| {
+                // In a short log, even a learner that has received nothing would be within the lag limit.
                 peer.recent_active && peer.matched > 0 && peer.lag <= MAX_PROMOTION_LAG
             })
         };

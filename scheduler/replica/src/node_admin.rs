@@ -7,6 +7,7 @@ use super::leader::Leader;
 use berth_state::command::{Command, NodeCommand};
 
 impl Leader<'_> {
+    /// `None` undrains the node.
     pub(super) fn drain_command(
         &self,
         name: &str,
@@ -15,8 +16,9 @@ impl Leader<'_> {
         self.check_not_terminating(name)?;
         let node = self.node_id(name)?;
         if drain.is_none() {
-            return Ok(self.undrain(node));
+            return Ok(self.undrain_command(node));
         }
+        // An operator's reason must not read like that of an automatic drain, which would end by itself.
         let drain = drain.map(NodeDrain::to_manual);
         Ok(Command::SetDrain { node, drain })
     }
@@ -76,7 +78,7 @@ impl Leader<'_> {
         let message = match found.as_slice() {
             [index] => return Ok(*index),
             [] => format!("node {name} has no GPU `{gpu}`"),
-            several => format!("`{gpu}` means {} GPUs of node {name}", several.len()),
+            several => format!("`{gpu}` matches {} GPUs of node {name}", several.len()),
         };
         let hint = "give its number or UUID, as `berth node NAME` shows them";
         Err(not_found("GPU_NOT_FOUND", message, hint))

@@ -107,7 +107,7 @@ pub(super) struct PoolManager {
 enum LaunchStage {
     /// The provider is to be called, no earlier than this.
     Due(u64),
-    /// The provider's command runs.
+    /// The provider's command is running.
     Requested,
     /// The node has until then to register.
     Booting(u64),
@@ -223,7 +223,7 @@ impl PoolManager {
 
     /// Records the spec of the node with the most GPUs, since one that has lost a GPU is not representative.
     fn observe_spec(&mut self, pool: &PoolConfig, state: &State) {
-        let largest = self.rosters[&pool.name].by_size.last();
+        let largest = self.rosters[&pool.name].by_gpu_count.last();
         if let Some(best) = largest.and_then(|(_, id)| state.nodes.get(id)) {
             self.observed_specs
                 .insert(pool.name.clone(), Arc::clone(&best.spec));
@@ -243,12 +243,14 @@ impl PoolManager {
             std::iter::repeat_n(spec, count)
         });
         let unused_ids = state.max_node_id().saturating_add(1)..u32::MAX;
+        let incarnation = 0;
         unused_ids
             .zip(specs)
-            .map(|(id, spec)| Node::new(NodeId(id), spec, 0, now_ms))
+            .map(|(id, spec)| Node::new(NodeId(id), spec, incarnation, now_ms))
             .collect()
     }
 
+    /// How many nodes the pool could add now. While its provider is backed off, it can only reuse released nodes.
     fn max_growth(&self, pool: &PoolConfig, state: &State, now_ms: u64) -> u32 {
         let members = self.members(pool, state, now_ms);
         match self.backoff_until_ms(pool, now_ms) {
@@ -346,6 +348,7 @@ impl PoolManager {
                 }
             } else if self.launching.contains_key(node.name()) {
                 if is_released(node) {
+                    // The record still has the drain from when a node of this name was last released.
                     actions.push(PoolAction::Drain(node.id, None));
                 } else {
                     self.launching.remove(node.name());
@@ -397,6 +400,7 @@ impl PoolManager {
         let terminating = names.filter_map(|name| Some(state.node_named(name)?.id));
         let mut checkpoints = LocalCheckpoints::new(state, terminating.collect());
         for node in unneeded {
+            // A node with the last copy of a needed checkpoint stays.
             if checkpoints.try_release(node) {
                 self.terminating.add(&pool.name, node.name(), now_ms);
             }

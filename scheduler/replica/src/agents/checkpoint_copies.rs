@@ -140,11 +140,12 @@ impl Leader<'_> {
 
         for key in &store.copies {
             let logged = state.checkpoint_copies.get(key);
-            let is_logged = logged.is_some_and(|copies| {
+            // A full list takes no more holders, so proposing this one would repeat for ever.
+            let is_listed_or_full = logged.is_some_and(|copies| {
                 copies.nodes.len() >= MAX_CHECKPOINT_HOLDERS
                     || copies.holders().any(|holder| holder == node)
             });
-            if !is_logged && is_registered(state, key) {
+            if !is_listed_or_full && is_registered(state, key) {
                 let note = CheckpointCopyUpdate::Copied(*key);
                 proposals.push(Command::RecordCopy { node, note }, None);
             }
@@ -247,6 +248,7 @@ fn is_obsolete(state: &State, key: &CheckpointKey) -> bool {
     is_known && !is_registered(state, key)
 }
 
+/// Whether the checkpoint is among those that its job can resume from.
 fn is_registered(state: &State, key: &CheckpointKey) -> bool {
     let is_match = |record: &CheckpointRecord| record.key(key.job) == *key;
     state

@@ -56,6 +56,7 @@ impl CheckpointIntervals {
                 rates
             }
         };
+        // The agent protocol does not allow an interval of 0.
         interval_ms(state, &rates, job, attempt).max(1)
     }
 }

@@ -1,4 +1,6 @@
 //! Builds each agent's directives from the replicated state and from what its session was sent before.
+//!
+//! Each `queue_*` function adds to the session's next directive, and returns whether it added anything.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +26,9 @@ use crate::leader::Leader;
 use crate::services::GatewayTracker;
 use berth_state::reboot::RebootStage;
 use berth_state::{Job, Node, State};
+
+/// The exit code recorded for a task whose process never started, or has vanished.
+pub(super) const NO_EXIT_CODE: i32 = -1;
 
 impl Leader<'_> {
     /// Recomputes the pending directives of all dirty nodes.
@@ -97,6 +102,7 @@ impl Leader<'_> {
                 lease_ms: self.config.lease_ms,
                 wants_usage: true,
                 knows_epilogs: true,
+                // 0 orders no reboot.
                 reboot: rebooting_incarnation(self.state, session).unwrap_or(0),
                 knows_resizing: self.state.cluster_version >= RELEASE_0_3,
                 masters,
@@ -120,6 +126,7 @@ fn rebooting_incarnation(state: &State, session: &NodeSession) -> Option<u64> {
     }
 }
 
+/// Whether the directive has no orders that are worth a message of their own.
 fn is_empty(directive: &Directive) -> bool {
     directive.launch.is_empty()
         && directive.stop.is_empty()
@@ -150,7 +157,9 @@ struct DirectiveContext<'a> {
     generations: &'a RegroupTracker,
     standbys: &'a mut StandbyTracker,
     gateways: &'a mut GatewayTracker,
+    /// State time, which the log uses too.
     now_ms: u64,
+    /// This master's monotonic time.
     steady_ms: u64,
 }
 
@@ -193,6 +202,7 @@ fn fail_unlaunched_tasks(
         let generation = job.generation();
         let is_launched = session.launched.contains(&(job.id, attempt.epoch));
         let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
+        // An attempt that regroups gains tasks after its launch, so `is_launched` says nothing about those.
         let may_have_unsent = generation.is_some() || (is_stopping && !is_launched);
         if job.task_counts.assigned == 0 || !may_have_unsent {
             continue;
@@ -223,7 +233,7 @@ fn fail_excess_tasks(session: &mut NodeSession, now_ms: u64) -> Vec<(TaskKey, Ta
 
 fn never_started_exit(key: TaskKey, reason: &str, now_ms: u64) -> (TaskKey, TaskInventory) {
     let exit = TaskExit {
-        code: -1,
+        code: NO_EXIT_CODE,
         at_ms: now_ms,
         reason: format!("never started: {reason}"),
         node_fault: true,
@@ -261,6 +271,7 @@ fn refresh_node(
         added |= queue_signals(job, attempt, session, now_ms);
         match attempt.phase {
             AttemptPhase::Stopping(_) => {
+                // The tasks run on while the job's new nodes prepare, or while a replica finishes its requests.
                 let is_withheld = context.standbys.defers_eviction(job)
                     || context.gateways.keep_draining(job, context.steady_ms);
                 if !is_withheld {
@@ -305,6 +316,7 @@ fn queue_stop(
         return queue_notice(notice, session);
     }
     let is_new = session.queue_tombstone(job.id, attempt.epoch);
+    // A batch script is also told why it is stopped.
     if is_new
         && let AttemptPhase::Stopping(end) = &attempt.phase
         && let Some(cause) = StopCause::from_end(end)
@@ -347,6 +359,7 @@ fn queue_launches(
         }
         let group = &job.spec.groups[usize::from(task.placement.group)];
         if job.awaited_by(group).is_some() {
+            // The role waits for another, so a later call has to look at this attempt again.
             session.launched.remove(&attempt_id);
             continue;
         }

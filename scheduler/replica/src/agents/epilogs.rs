@@ -15,6 +15,7 @@ impl Leader<'_> {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
+        // An unknown or outdated attempt is acknowledged too, but without an exit.
         let mut completion = EpilogAck {
             job: key.job,
             epoch: key.epoch,
@@ -56,7 +57,8 @@ fn exit_of(job: &Job) -> Option<StepExit> {
     Some(recorded.unwrap_or_else(|| StepExit::from_code(code.unsigned_abs())))
 }
 
-/// True if a job's work is over, given the nodes that have begun its epilog.
+/// True if a job's work is over although the log still shows it as running, given the nodes that have begun its
+/// epilog.
 pub(super) fn is_completing(job: &Job, nodes: &OrdSet<NodeId>) -> bool {
     let Some(attempt) = &job.attempt else {
         return false;

@@ -80,6 +80,7 @@ impl EvictionNotices {
 }
 
 impl AgentTracker {
+    /// Notes the time of a recorded checkpoint, and sends the attempt's checkpoint interval again if that has changed.
     pub(super) fn on_checkpoint(&mut self, state: &State, job: JobId, epoch: Epoch, now_ms: u64) {
         let Some(job) = state.job(job) else { return };
         self.notices.checkpoint_ms.insert(job.id, now_ms);
@@ -120,6 +121,7 @@ impl AgentTracker {
                 && job.is_checkpoint_requested()
                 && !self.standbys.defers_eviction(job)
             {
+                // Called only to start the period.
                 self.notices
                     .notice_for(job, attempt, &self.progress, now_ms);
             }
@@ -192,7 +194,7 @@ fn has_reported(job: &Job, attempt: &Attempt) -> bool {
         || progress.is_some_and(|progress| progress.at_ms >= attempt.started_ms)
 }
 
-/// True if a job that runs would be asked for a checkpoint before it is moved.
+/// True if a running job would be asked for a checkpoint before it is moved.
 pub(crate) fn checkpoints_before_eviction(job: &Job) -> bool {
     let attempt = job.attempt.as_ref();
     attempt.is_some_and(|attempt| has_reported(job, attempt) && !has_lost_tasks(attempt))

@@ -1,6 +1,8 @@
 //! Regroups running attempts: collects tasks' membership reports, proposes the next step, and sends each generation to
 //! its nodes.
 //!
+//! A generation is the set of tasks that train together. A regroup replaces it without restarting the attempt.
+//!
 //! The log has every step of a regroup, and agents repeat the reports, so a new leader continues where the old one
 //! stopped.
 
@@ -79,6 +81,7 @@ impl RegroupTracker {
     /// The regroup step that follows from the membership reports; `None` while one that it needs is missing.
     fn next_step(&self, job: &Job, attempt: &Attempt) -> Option<RegroupStep> {
         let Some(generation) = &attempt.generation else {
+            // The first generation opens once every task has reported. It survives a loss only if all of them can.
             let mut survives = true;
             for task in &attempt.tasks {
                 survives &= self.membership(job, task.placement.rank)?.survives;
@@ -102,6 +105,7 @@ impl RegroupTracker {
             .joining
             .iter()
             .all(|rank| self.membership(job, *rank).is_some());
+        // After a loss, replacements are admitted only once there are enough of them to train.
         let are_enough = !job.lacks_workers() || generation.loss.is_none();
         if generation.joining.is_empty() || !are_ready || !are_enough {
             return None;
@@ -254,6 +258,7 @@ impl Leader<'_> {
                 self.proposals
                     .push(regroup_command(job, RegroupStep::GiveUp(reason)), None);
             } else if job.lacks_workers() {
+                // The policy may be able to place the missing workers now.
                 self.rounds.request_for_policy();
             }
         }
@@ -264,6 +269,7 @@ fn regroup_command(job: &Job, step: RegroupStep) -> Command {
     Command::Regroup(RegroupCommand {
         job: job.id,
         epoch: job.epoch,
+        // Generations count from 1, so 0 means that none is open yet.
         generation: job.generation().map_or(0, |generation| generation.number),
         step,
     })

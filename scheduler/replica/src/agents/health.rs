@@ -1,4 +1,4 @@
-//! Keeps agents' GPU readings in the leader's memory, and turns them into health findings.
+//! Keeps agents' GPU readings in the leader's memory, turns them into health findings, and orders health tests.
 
 use std::sync::Arc;
 
@@ -91,6 +91,7 @@ impl Leader<'_> {
         }
     }
 
+    /// Stores a node's periodic GPU readings, and returns the findings that follow from them.
     fn on_digests(&mut self, node: NodeId, mut digests: Vec<GpuDigest>) -> Vec<HealthFinding> {
         digests.truncate(MAX_GPUS);
         let record = self.state.nodes.get(&node);
@@ -204,6 +205,7 @@ pub(super) fn queue_health_tests(state: &State, node: NodeId, session: &mut Node
         let check = HealthCheck { gpu, number };
         let sent = &mut session.sent_health_tests;
         if record.stage == HealthStage::Testing && !sent.contains(&check) {
+            // Only the latest test of each GPU has to be remembered.
             sent.retain(|earlier| earlier.gpu != gpu);
             sent.insert(check);
             session.outbox.checks.push(check);

@@ -59,8 +59,8 @@ impl Leader<'_> {
         }
     }
 
-    /// Drains a node whose health check fails, and undrains it on recovery. Runs on every report, so that a lost
-    /// proposal is retried; the commands are idempotent.
+    /// Drains a node whose health check fails, undrains it on recovery, and vacates it if it is shutting down. Runs on
+    /// every report, so that a lost proposal is retried; the commands are idempotent.
     pub(super) fn sync_health_drain(&mut self, id: u64) {
         let Some(session) = self.agents.sessions.get(&id) else {
             return;
@@ -84,6 +84,7 @@ impl Leader<'_> {
         let mut set_drain = |drain| self.proposals.push(Command::SetDrain { node, drain }, None);
         match drain_update(record.drain.as_ref(), failure) {
             DrainUpdate::Set(drain) => set_drain(Some(drain)),
+            // A restarted agent reports no failure until its first check has finished.
             DrainUpdate::Clear if !host.is_checking => set_drain(None),
             DrainUpdate::Clear | DrainUpdate::Keep => {}
         }
@@ -102,7 +103,7 @@ impl Leader<'_> {
 
     /// The command for an operator's undrain. An unhealthy node stays drained, since a round would fill it before its
     /// next report.
-    pub(crate) fn undrain(&self, node: NodeId) -> Command {
+    pub(crate) fn undrain_command(&self, node: NodeId) -> Command {
         let host = self.agents.host_report(node);
         let failure = host.and_then(|host| host.unhealthy_reason.as_deref());
         let drain = failure.map(NodeDrain::for_health_check);
@@ -158,12 +159,15 @@ impl Leader<'_> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_health_check_drains_end_automatically() {
-        let drain = |reason: &str| NodeDrain {
+    fn drain(reason: &str) -> NodeDrain {
+        NodeDrain {
             reason: reason.into(),
             evict: false,
-        };
+        }
+    }
+
+    #[test]
+    fn only_health_check_drains_end_automatically() {
         let check_drain = drain("health check: no link");
         let manual = drain("new fan");
         for (current, failure, expected) in [
@@ -178,7 +182,14 @@ mod tests {
             let update = drain_update(current, failure);
             assert_eq!(update, expected, "{current:?} {failure:?}");
         }
-        assert_eq!(check_drain.to_manual(), drain("operator: no link"));
-        assert_eq!(manual.to_manual(), manual);
+    }
+
+    #[test]
+    fn manual_drain_cannot_pose_as_a_health_check() {
+        assert_eq!(
+            drain("health check: no link").to_manual(),
+            drain("operator: no link")
+        );
+        assert_eq!(drain("new fan").to_manual(), drain("new fan"));
     }
 }

@@ -45,6 +45,7 @@ impl Leader<'_> {
     pub(super) fn record_heartbeat(&mut self, node: NodeId) {
         let fence_ms = self.config.lease_ms + self.config.fence_margin_ms;
         self.agents.last_seen_ms.insert(node, self.now_ms);
+        // Wake at the earlier of the two possible deadlines. `check_liveness` works out which one applies.
         let check_ms = self.now_ms + fence_ms.min(self.config.node_timeout_ms);
         self.agents.liveness_timers.set(node, check_ms);
     }
@@ -76,6 +77,7 @@ impl Leader<'_> {
 
         let last_seen_ms = *agents.last_seen_ms.entry(id).or_insert(now_ms);
         let due_ms = if node.lost {
+            // The node may have received directives, which renew its lease, after it was last heard from.
             let renewed_ms = agents.lease_renewed_ms.get(&id).copied().unwrap_or(0);
             last_seen_ms.max(renewed_ms) + self.config.lease_ms + self.config.fence_margin_ms
         } else {
@@ -155,7 +157,7 @@ fn should_yield(state: &State, job: &Job, queued: &Job, now_ms: u64) -> bool {
     has_waited || queued.spec.priority > job.spec.priority
 }
 
-/// The GPU time that a job loses if it gives up its wait.
+/// The GPU time that a job loses if it gives up its wait, in milli-GPU milliseconds.
 fn gpu_time_at_risk(state: &State, job: &Job) -> u128 {
     let wait = state.absences.waits.get(&job.id);
     let loss_ms = wait.map_or(0, |wait| wait.loss_ms);

@@ -35,6 +35,7 @@ pub(super) fn buffered_series<'a>(
 }
 
 impl Leader<'_> {
+    /// The buffer of the task's attempt. Discards the points of any other attempt of the job.
     fn metric_buffer(&mut self, key: TaskKey) -> &mut MetricBuffer {
         let (epoch, buffer) = self.agents.metrics.entry(key.job).or_default();
         if *epoch != key.epoch {
@@ -54,7 +55,8 @@ impl Leader<'_> {
         }
     }
 
-    pub(super) fn on_loss(&mut self, key: TaskKey, progress: &TaskProgress) {
+    /// Records the training loss in a progress report as the metric `loss`.
+    pub(super) fn on_training_loss(&mut self, key: TaskKey, progress: &TaskProgress) {
         if let Some(micros) = progress.loss_micros {
             let point = (progress.step, MetricValue::new(micros as f64 / 1e6));
             self.metric_buffer(key)
@@ -85,7 +87,10 @@ impl Leader<'_> {
             let Some((epoch, buffer)) = self.agents.metrics.get_mut(&job) else {
                 continue;
             };
-            let reports = Arc::make_mut(buffer).take_reports(0).into_iter();
+            let points_to_resend = 0;
+            let reports = Arc::make_mut(buffer)
+                .take_reports(points_to_resend)
+                .into_iter();
             let points: PointsByMetric = reports.flat_map(|report| report.points).collect();
             if points.is_empty() {
                 continue;

@@ -33,7 +33,8 @@ impl NameConflicts {
 }
 
 impl Leader<'_> {
-    /// The reason to refuse an agent, if another machine has its node name.
+    /// The reason to refuse an agent, if another machine has its node name. Also remembers the refusal, and proposes a
+    /// warning once the duplicate is confirmed.
     pub(super) fn name_conflict(&mut self, id: NodeId, hello: &SessionHello) -> Option<String> {
         let node = self.state.nodes.get(&id)?;
         let last_seen_ms = *self.agents.last_seen_ms.get(&id)?;

@@ -25,7 +25,7 @@ use crate::leader::Leader;
 const DESCRIBE_TIMEOUT_MS: u64 = 5_000;
 /// The wait for nodes that joined after the backup. Their agents try to connect several times within it.
 const NEW_NODE_WAIT_MS: u64 = 2_000;
-/// Keeps a command below the size of an entry, also with the longest names.
+/// Keeps a command below the size limit of a log entry, even with the longest names.
 const TASKS_PER_COMMAND: usize = 100;
 const MAX_LISTED_NODES: usize = 4;
 
@@ -34,7 +34,9 @@ const MAX_LISTED_NODES: usize = 4;
 pub(super) struct OrphanCensus {
     /// Nodes of the backup that have not reported to this leader.
     pub(super) unreported: BTreeSet<NodeId>,
+    /// When this leader began the census.
     since_ms: u64,
+    /// True for the first [`NEW_NODE_WAIT_MS`] of a census.
     awaits_new_nodes: bool,
     /// Orphans that are not in the log yet, by session.
     unrecorded: BTreeMap<u64, UnrecordedOrphans>,
@@ -43,6 +45,7 @@ pub(super) struct OrphanCensus {
 }
 
 struct UnrecordedOrphans {
+    /// `None` until the agent has described the task.
     tasks: BTreeMap<TaskKey, Option<TaskDescription>>,
     requested_ms: u64,
     is_proposed: bool,
@@ -115,11 +118,13 @@ impl Leader<'_> {
     pub(super) fn on_described(&mut self, id: u64, mut task: TaskDescription) {
         let pending = self.agents.census.unrecorded.get_mut(&id);
         if let Some(slot) = pending.and_then(|pending| pending.tasks.get_mut(&task.key)) {
+            // Bound what the agent sent, since it goes into the log.
             for name in [&mut task.job_name, &mut task.user] {
                 name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
             }
             task.gpus.truncate(MAX_ITEMS);
             task.ports.truncate(MAX_ITEMS);
+            // Older masters do not know about orphans' ports.
             if self.state.cluster_version < RELEASE_0_5 {
                 task.ports.clear();
             }
@@ -153,6 +158,7 @@ impl Leader<'_> {
         let sessions = &self.agents.sessions;
         census.awaits_new_nodes &= self.now_ms < census.since_ms + NEW_NODE_WAIT_MS;
         let is_in_grace = self.now_ms < census.since_ms + RESTORE_GRACE_MS;
+        // A lost or drained node is not waited for.
         census.unreported.retain(|id| {
             let node = self.state.nodes.get(id);
             is_in_grace && node.is_some_and(|node| node.drain.is_none() && !node.lost)
@@ -227,6 +233,7 @@ impl Leader<'_> {
         session.has_unrecorded_orphans = false;
         let mut live = session.tasks.difference(&session.ended);
         if live.any(|key| !session.stale.contains(key) && is_abandoned(self.state, node, *key)) {
+            // The agent reconnects, and those tasks are then found stale in its inventory and stopped.
             let name = session.spec.name.clone();
             let reason = "later attempts have superseded tasks of this node";
             self.close_session_of(&name, reason, out);

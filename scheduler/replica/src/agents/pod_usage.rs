@@ -22,7 +22,9 @@ pub(super) struct PodOnGpu {
     seen_ms: u64,
     /// The time of the last reading, by the node's clock; 0 before the pod runs.
     sampled_ms: u64,
+    /// How long the GPU has been idle without a break.
     idle_ms: u64,
+    /// Whether the pod has ever used the GPU.
     was_busy: bool,
 }
 
@@ -67,6 +69,7 @@ fn sample_pods(
 ) -> BTreeMap<TaskKey, UsageReport> {
     let mut reports: BTreeMap<TaskKey, UsageReport> = BTreeMap::new();
     for job in node.jobs.keys().filter_map(|id| state.job(*id)) {
+        // If a device plugin has picked the GPUs, the readings cannot be matched to a pod.
         if job.kind() != JobKind::Pods || !state.has_exact_gpus(job, node.id) {
             continue;
         }
@@ -115,12 +118,14 @@ impl Leader<'_> {
         };
         let pods = self.agents.pods_on_gpus.entry(node).or_default();
         let mut reports = sample_pods(self.state, record, pods, digests, now_ms);
+        // The GPUs of pods that another scheduler placed.
         for gpu in &kubelet.foreign.gpus {
             pods.entry(*gpu).or_default().seen_ms = now_ms;
         }
         pods.retain(|_, pod| now_ms < pod.seen_ms + LINGER_MS);
 
         for digest in digests {
+            // On a node for pods only, a pod may be on any GPU, whatever its placement says.
             if record.spec.admission.only_pods || pods.contains_key(&digest.gpu) {
                 digest.occupied = None;
             }

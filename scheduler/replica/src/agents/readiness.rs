@@ -7,7 +7,7 @@ use berth_types::units::exact_duration;
 use berth_types::{NodeId, ProbeOrder, ProbeStatus, Rank, ServiceProbe, TaskKey, TaskPhase};
 
 use super::session::NodeSession;
-use crate::launch::check_with_port;
+use crate::launch::probe_with_port;
 use crate::leader::Leader;
 
 /// Keeps log entries small.
@@ -39,8 +39,8 @@ pub(super) fn queue_probes(job: &Job, node: NodeId, session: &mut NodeSession) -
             session.outbox.check_orders.push(ProbeOrder {
                 key,
                 port,
-                ready: check_with_port(ready, port),
-                live: live.map(|live| check_with_port(live, port)),
+                ready: probe_with_port(ready, port),
+                live: live.map(|live| probe_with_port(live, port)),
                 was_ready,
             });
         }
@@ -94,6 +94,7 @@ impl Leader<'_> {
             // The task may have become ready during an outage, so only results reported to this leader count.
             let session = self.agents.node_session(task.placement.node)?;
             let has_failed_probe = session.probes.get(&key) == Some(&ProbeOutcome::Failed);
+            // A role without a probe is waited for until its task ends.
             let is_unready =
                 !session.ended.contains(&key) && (group.ready().is_none() || has_failed_probe);
             let elapsed_ms = self.now_ms.saturating_sub(since_ms);
@@ -119,13 +120,15 @@ impl Leader<'_> {
             ProbeStatus::NotReady(_) | ProbeStatus::Dead(_) => ProbeOutcome::Failed,
         };
         let should_record = match &mut readiness {
-            // A generation server may be too busy to answer for minutes, so `ready` is no liveness probe by default.
+            // An inference server may be too busy to answer for minutes, so a role counts as dead only if it has an
+            // explicit liveness probe.
             ProbeStatus::Dead(_) => job
                 .task_and_group(key.rank)
                 .and_then(|(_, group)| group.role.as_ref())
                 .is_some_and(|role| role.live.is_some()),
             ProbeStatus::NotReady(_) => !job.was_ready(key.rank),
             ProbeStatus::Ready(models) => {
+                // Only services are routed by model name.
                 models.clear();
                 !job.was_ready(key.rank)
             }
@@ -163,6 +166,7 @@ impl Leader<'_> {
             self.begin_canary(job);
         }
         let is_dead = matches!(readiness, ProbeStatus::Dead(_));
+        // A replica with requests in flight may just be busy, so it is recorded as not ready instead of dead.
         let readiness = self
             .services
             .defer_death(job, readiness, self.clock.steady_ms);

@@ -7,6 +7,7 @@ use berth_types::{
 };
 
 use super::MAX_TASKS_PER_COMMAND;
+use super::directives::NO_EXIT_CODE;
 use super::session::NodeSession;
 use super::speculation::{copies_on, is_copy};
 use super::task_validity::{TaskValidity, classify_task, is_awaited};
@@ -25,7 +26,7 @@ const EXIT_SIGTERM: i32 = 143;
 const REPLY_INTERVAL_MS: u64 = 500;
 
 impl Leader<'_> {
-    /// Classifies a newly connected agent's tasks as current, stale or unknown.
+    /// Processes a newly connected agent's tasks: stops the stale ones, looks for orphans, and fails the missing ones.
     pub(super) fn process_inventory(&mut self, id: u64, inventory: AgentReport) {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
@@ -55,7 +56,7 @@ impl Leader<'_> {
                 session.tasks.insert(key);
             }
             let exit = TaskExit {
-                code: -1,
+                code: NO_EXIT_CODE,
                 at_ms: self.now_ms,
                 reason: "the node has no trace of it any more".to_owned(),
                 node_fault: true,
@@ -227,6 +228,7 @@ impl Leader<'_> {
                     // Other tasks may be waiting for its resources.
                     self.agents.dirty_nodes.insert(node);
                 }
+                // This end will not be logged, so the agent may forget it at once. Tasks of unknown jobs are kept.
                 if !awaited && self.state.was_issued(key.job) {
                     session.tasks.remove(&key);
                     session.ended.remove(&key);
@@ -260,7 +262,7 @@ impl Leader<'_> {
         }
         let estimator = &mut self.agents.estimator;
         estimator.record_progress(self.now_ms, self.state, job, key.rank, report);
-        self.on_loss(key, report);
+        self.on_training_loss(key, report);
 
         let progress = JobProgress {
             step: report.step,
@@ -329,6 +331,7 @@ impl Leader<'_> {
     }
 }
 
+/// Orders a stale task to stop: by a tombstone for its whole attempt, or on its own if the attempt needs the node.
 fn stop_stale_task(state: &State, session: &mut NodeSession, key: TaskKey) {
     session.stale.insert(key);
     let node = session.node.and_then(|node| state.nodes.get(&node));

@@ -24,8 +24,9 @@ use crate::{Effect, Replica};
 #[derive(Default)]
 pub(super) struct NodeSession {
     pub(super) spec: Arc<NodeSpec>,
+    /// Changes whenever the node's keeper restarts.
     pub(super) incarnation: u64,
-    /// See [`Input::AgentConnected`](crate::Input::AgentConnected).
+    /// Identifies this boot of the machine; 0 if unknown.
     machine: u64,
     /// `None` until the node is registered.
     pub(super) node: Option<NodeId>,
@@ -61,9 +62,13 @@ pub(super) struct NodeSession {
     pub(super) peers_due: bool,
     /// The next directive, while it is being built.
     pub(super) outbox: Directive,
+    /// Whether to send a directive even if it has no orders.
     pub(super) reply_due: bool,
+    /// When the last directive was sent.
     pub(super) sent_ms: u64,
+    /// Whether a `RegisterNode` command is in flight.
     pub(super) registering: bool,
+    /// Whether the node runs tasks that a restored log lacks. Nothing is launched there until they are recorded.
     pub(super) has_unrecorded_orphans: bool,
     pub(super) host: Option<HostReport>,
     /// The node's store of checkpoint copies, once reported.
@@ -82,6 +87,7 @@ impl NodeSession {
             max_tasks: hello.max_tasks,
             peers_due: true,
             reply_due: true,
+            // Real GPUs count as unresponsive until their first readings.
             gpus_responsive: hello.spec.simulated_gpus || hello.spec.gpus.is_empty(),
             ..NodeSession::default()
         }
@@ -201,6 +207,7 @@ impl Leader<'_> {
     fn on_agent_connected(&mut self, id: u64, hello: SessionHello, out: &mut Vec<Effect>) {
         let cluster_id = self.state.cluster_id;
         let agent_cluster_id = hello.cluster_id;
+        // An agent that has never served a cluster sends 0.
         if agent_cluster_id != 0 && agent_cluster_id != cluster_id {
             out.push(Effect::CloseAgent {
                 session: id,
@@ -326,6 +333,7 @@ impl Leader<'_> {
         self.agents.dirty_sessions.remove(&id);
         let Some(node) = session.node else { return };
         if session.has_unrecorded_orphans {
+            // Its orphans never reached the log, so planning has to wait for the node again.
             self.agents.census.unreported.insert(node);
         }
         if self.agents.session_by_node.get(&node) == Some(&id) {

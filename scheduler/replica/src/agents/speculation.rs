@@ -119,6 +119,7 @@ impl Leader<'_> {
             self.agents.search_backoff.stragglers_ms = 0;
             self.proposals.push(command, None);
         } else if search.spare.is_some() {
+            // Only a search that had to compute the spare capacity is costly enough for a pause.
             self.agents.search_backoff.stragglers_ms = next_search_ms(state, now_ms);
         }
     }
@@ -188,6 +189,7 @@ fn copy_lost_task<'s>(
     })
 }
 
+/// One pass over the jobs that may have late tasks.
 struct StragglerSearch<'s> {
     state: &'s State,
     now_ms: u64,

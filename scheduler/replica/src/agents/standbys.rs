@@ -1,6 +1,8 @@
 //! Decides which nodes prepare a standby for a job: the nodes of its nominated placement, and those where it runs once
 //! it has reported its imports.
 //!
+//! A standby is a process that has imported the job's Python libraries in advance, so that a task starts faster.
+//!
 //! A job that moves or is resized keeps training until its new nodes are ready, unless a pending job waits for its
 //! GPUs. None of this is replicated, since losing it costs only time.
 
@@ -44,6 +46,7 @@ pub(super) struct StandbyTracker {
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct SentStandby {
     imports: Option<Arc<PythonImports>>,
+    /// True if the job is nominated for the node, and false if it only runs there.
     is_planned: bool,
 }
 
@@ -107,6 +110,7 @@ impl StandbyTracker {
         now_ms: u64,
     ) -> bool {
         let state = launcher.state();
+        // Nothing is sent to an agent that does not support standbys.
         let Some(ready) = &mut session.ready_standbys else {
             return false;
         };
@@ -159,6 +163,7 @@ impl AgentTracker {
     /// Defers the evictions of the jobs that an applied plan moves.
     pub(super) fn on_plan(&mut self, state: &State, bundles: &[PlanBundle], now_ms: u64) {
         let evictions = bundles.iter().flat_map(|bundle| &bundle.evictions);
+        // An eviction that keeps some tasks resizes the job in place, so there is nothing to defer.
         let mut evictions = evictions
             .filter(|eviction| eviction.keeps.is_empty())
             .peekable();
@@ -168,7 +173,8 @@ impl AgentTracker {
             return;
         }
         for eviction in evictions {
-            // If the bundle was rejected as a duplicate, the job may already have had its notice.
+            // Only a nomination from this very entry counts. If the bundle was rejected as a duplicate, the job may
+            // already have had its notice.
             let nomination = state.nominations.get(&eviction.job);
             if nomination.is_some_and(|nomination| nomination.since_ms == state.time_ms) {
                 let until_ms = now_ms + MAX_DEFERRAL_MS;
@@ -205,6 +211,7 @@ impl AgentTracker {
         }
     }
 
+    /// Whether to keep deferring an eviction: the job trains, blocks no pending job, and a new node is not ready yet.
     fn is_worth_waiting(&self, state: &State, id: JobId) -> bool {
         let (Some(job), Some(nomination)) = (state.job(id), state.nominations.get(&id)) else {
             return false;
@@ -294,6 +301,7 @@ impl Leader<'_> {
         let now_ms = self.now_ms;
         let agents = &mut *self.agents;
         let standbys = &mut agents.standbys;
+        // `refresh` removes an entry after `LINGER_MS`, but never runs for a disconnected node.
         standbys
             .lingering
             .retain(|_, since_ms| now_ms < *since_ms + 2 * LINGER_MS);

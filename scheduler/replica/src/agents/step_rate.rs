@@ -62,8 +62,7 @@ struct AttemptMonitor {
     generation: u32,
     stragglers: StragglerDetector,
     hang_detector: HangDetector,
-    /// Each rank's newest step, and how long that took.
-    steps: BTreeMap<Rank, (u64, Option<u64>)>,
+    steps: BTreeMap<Rank, NewestStep>,
     first_report_ms: u64,
     /// The last event emitted for the current hang.
     hang: Option<StragglerEvent>,
@@ -72,10 +71,23 @@ struct AttemptMonitor {
     /// A batch split that has not taken effect yet.
     pending_split: Option<PendingSplit>,
     splits: BatchSplitProgress,
-    /// `(step, time)` at which a slowdown was last detected.
-    slow_since: (u64, u64),
+    /// Where training stood when a slowdown was last detected.
+    slow_since: TimedStep,
     /// The time up to which straggler losses have been logged.
     accounted_ms: u64,
+}
+
+/// The last step that a rank has reported, and how long it took.
+struct NewestStep {
+    step: u64,
+    step_us: Option<u64>,
+}
+
+/// A step number, and when it was reported.
+#[derive(Clone, Copy)]
+struct TimedStep {
+    step: u64,
+    at_ms: u64,
 }
 
 /// An event's kind, and its text for users.
@@ -90,7 +102,8 @@ impl StepRateTracker {
         progress: &TaskProgress,
     ) {
         let Some(attempt) = &job.attempt else { return };
-        let Some(rank) = attempt.member_rank(key.rank) else {
+        // After a regroup, the rank that the program sees differs from the task's.
+        let Some(member_rank) = attempt.member_rank(key.rank) else {
             return;
         };
         let (generation, ranks) = attempt.generation_and_size();
@@ -107,7 +120,10 @@ impl StepRateTracker {
             balancing_ranks: BTreeSet::new(),
             pending_split: None,
             splits: BatchSplitProgress::default(),
-            slow_since: (0, now_ms),
+            slow_since: TimedStep {
+                step: 0,
+                at_ms: now_ms,
+            },
             accounted_ms: now_ms,
         };
         let monitor = self.attempts.entry(key.job).or_insert_with(new_monitor);
@@ -119,14 +135,16 @@ impl StepRateTracker {
             .hang_detector
             .on_progress(now_ms, key.rank, progress);
         self.timers.wake(key.job);
-        monitor
-            .steps
-            .insert(key.rank, (progress.step, progress.step_us));
+        let newest = NewestStep {
+            step: progress.step,
+            step_us: progress.step_us,
+        };
+        monitor.steps.insert(key.rank, newest);
         if progress.balances {
             monitor.balancing_ranks.insert(key.rank);
         }
         if let Some(times) = progress.times {
-            monitor.stragglers.report(rank, progress.step, times);
+            monitor.stragglers.report(member_rank, progress.step, times);
         }
     }
 
@@ -185,7 +203,7 @@ impl Leader<'_> {
         let views = monitor
             .steps
             .iter()
-            .map(|(&rank, &(step, step_us))| RankProgress {
+            .map(|(&rank, &NewestStep { step, step_us })| RankProgress {
                 rank: rank.0,
                 step,
                 step_us,
@@ -198,6 +216,7 @@ impl Leader<'_> {
     pub(crate) fn poll_step_rates(&mut self) {
         let state = self.state;
         let now_ms = self.now_ms;
+        // Taken out until the end, so that its monitors can be borrowed alongside `self`.
         let mut tracker = std::mem::take(&mut self.agents.step_rates);
         let due = tracker.timers.take_due(now_ms);
         for id in &due {
@@ -254,7 +273,7 @@ impl Leader<'_> {
         let load_of = |rank| host_loads.get(&node_of(job, rank)?).copied();
         for change in monitor.stragglers.observe(load_of) {
             if matches!(change, SlowdownChange::Began(_)) {
-                monitor.slow_since = monitor.hang_detector.last_step();
+                monitor.slow_since = monitor.last_step();
             }
             let event =
                 event_text::slowdown_event(self.state, &self.agents.telemetry, job, &change);
@@ -273,6 +292,11 @@ impl Leader<'_> {
 }
 
 impl AttemptMonitor {
+    fn last_step(&self) -> TimedStep {
+        let (step, at_ms) = self.hang_detector.last_step();
+        TimedStep { step, at_ms }
+    }
+
     /// When the next timeout may expire. An attempt that is slow, hanging or being mitigated is polled on every tick.
     fn next_poll_ms(&self, history: &MitigationHistory) -> u64 {
         if self.hang.is_some()
@@ -322,6 +346,7 @@ impl AttemptMonitor {
             Some(timeout_ms) => silent_ms >= timeout_ms,
             None => self.stragglers.is_reporting() && silent_ms >= DEFAULT_HANG_TIMEOUT_MS,
         };
+        // `Hangs` only warns, while `Hung` ends the attempt.
         let kind = if has_timed_out {
             StragglerEvent::Hung
         } else {

@@ -21,7 +21,9 @@ pub(super) fn current_attempt(state: &State, job: JobId, epoch: Epoch) -> Option
     attempt.filter(|attempt| attempt.epoch == epoch)
 }
 
+/// `node` is `None` if the agent's node is not registered yet.
 pub(super) fn classify_task(state: &State, node: Option<NodeId>, key: TaskKey) -> TaskValidity {
+    // Orphans, the tasks that a restored backup lacks, are recorded apart from their jobs' attempts.
     match node.and_then(|node| state.orphan_task(node, key)) {
         Some(task) if task.is_live() => return TaskValidity::Current,
         Some(_) => return TaskValidity::Stale,
@@ -30,6 +32,7 @@ pub(super) fn classify_task(state: &State, node: Option<NodeId>, key: TaskKey) -
     }
 
     let Some(job) = state.job(key.job) else {
+        // A job whose id was issued, but which has no record, has finished.
         return if state.was_issued(key.job) {
             TaskValidity::Stale
         } else {

@@ -46,6 +46,7 @@ impl AttemptMeter {
     /// The pending usage, with the busy GPUs of all tasks and the longest recent idle time.
     fn report(&self, now_ms: u64) -> Option<UsageReport> {
         let mut usage = self.pending?;
+        // A GPU count does not add up over time, so it comes from each task's last report.
         usage.busy_gpus = 0;
         let mut idle_ms = 0;
         for task in self.tasks.values() {
@@ -57,7 +58,8 @@ impl AttemptMeter {
         Some(UsageReport { usage, idle_ms })
     }
 
-    /// Whether to log the usage now. An attempt near its queue's idle limit is always due.
+    /// Whether to log the usage now. An attempt is always due from half its queue's idle limit, where its owner is
+    /// warned, until the warning is lifted.
     fn is_due(&self, state: &State, job: &Job, now_ms: u64) -> bool {
         let limits = state.limits_for(&job.spec);
         let limit_ms = limits.map_or(0, |(_, limits)| limits.idle_limit_ms);

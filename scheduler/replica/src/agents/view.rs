@@ -36,7 +36,7 @@ impl AgentTracker {
 }
 
 impl AgentsView {
-    /// Adds the newest metrics, progress and usage to the view of a job.
+    /// Adds the newest metrics, progress and usage to the view of a job, and shows whether its epilog is running.
     pub(crate) fn add_live_data(&self, job: &Job, now_ms: u64, view: &mut JobView) {
         if let Some(nodes) = self.epilogs.get(&job.id)
             && is_completing(job, nodes)

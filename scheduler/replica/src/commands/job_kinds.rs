@@ -47,14 +47,14 @@ fn scale_error(job: &Job) -> Option<ApiError> {
                 "the size of job {} is fixed by its Slurm options",
                 job.label()
             ),
-            "submit it again with other --nodes or --ntasks",
+            "submit it again with different --nodes or --ntasks",
         )),
         JobKind::Replica => {
             let service = job.replica.as_ref()?.service;
             Some(precondition_error(
                 "IS_REPLICA",
                 format!("job {} is a replica of service {service}", job.id),
-                "scale the service for another number of replicas, or submit its file with other `workers`",
+                "scale the service to change the number of replicas, or submit its file with different `workers`",
             ))
         }
         JobKind::Pods => use_kubectl_error(job, "scale their owner"),
@@ -70,9 +70,9 @@ fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
         | JobKind::Allocation
         | JobKind::Replica => None,
         JobKind::Service => {
-            let holds = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
+            let is_hold = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
             let is_active = job.service.as_ref()?.begun.is_some();
-            if !holds || !is_active {
+            if !is_hold || !is_active {
                 return None;
             }
             Some(precondition_error(

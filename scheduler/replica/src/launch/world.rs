@@ -128,6 +128,7 @@ impl RankScope {
             }
         });
         if has_peers {
+            // The variable is set already, so the agent must not build its own list.
             layout.peers = Arc::default();
         }
 
@@ -182,11 +183,13 @@ pub(super) fn apply_role(
     spec: &JobSpec,
     group: &GroupSpec,
 ) -> LaunchTask {
-    // Each world has a rank 0, and only one may register checkpoints. A server would die of the signal.
+    // Each world has a rank 0, but only the main world's may register checkpoints. The warning signal before the time
+    // limit would kill a server.
     if !spec.is_in_main_world(group) {
         launch.watch = None;
         launch.rules.signal = None;
     }
+    // A gang serves on the port of its first task, while each independent task serves on its own.
     let probed_rank = if group.gang {
         launch.group.first_rank
     } else {

@@ -1,4 +1,4 @@
-//! Classifies the nodes of a pool by their lifecycle state.
+//! Classifies the nodes of a pool by their lifecycle state. A released node is one that is drained for scaling down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ pub(super) struct PoolRoster {
     /// Nodes that are either lost or released. A node that is both has left the pool.
     out_of_service: BTreeSet<NodeId>,
     /// Nodes that are not lost, ordered by GPU count.
-    pub(super) by_size: BTreeSet<(usize, NodeId)>,
+    pub(super) by_gpu_count: BTreeSet<(usize, NodeId)>,
 }
 
 /// The nodes of one pool.
@@ -74,7 +74,7 @@ impl PoolManager {
         state: &State,
         change: &RecordChange<NodeId, NodeSummary>,
     ) {
-        // Most changes are tasks that come and go.
+        // Most changes are tasks that come and go, which do not affect a roster.
         if let (Some(before), Some(after)) = (&change.before, &change.after)
             && before.state == NodeState::Ready
             && after.state == NodeState::Ready
@@ -90,7 +90,7 @@ impl PoolManager {
             if let Some(before) = &change.before {
                 roster.serving.remove(&id);
                 roster.out_of_service.remove(&id);
-                roster.by_size.remove(&(before.spec.gpus.len(), id));
+                roster.by_gpu_count.remove(&(before.spec.gpus.len(), id));
             }
             let Some(node) = state.nodes.get(&id).filter(|node| pool.owns(node)) else {
                 continue;
@@ -105,7 +105,7 @@ impl PoolManager {
                 roster.serving.insert(id);
             }
             if !node.lost {
-                roster.by_size.insert((node.spec.gpus.len(), id));
+                roster.by_gpu_count.insert((node.spec.gpus.len(), id));
             }
         }
     }
@@ -138,9 +138,9 @@ impl PoolManager {
         let launching = self.launching.keys().filter(|name| pool.owns_name(name));
         let roster = &self.rosters[&pool.name];
         let in_transit = self.in_transit(state);
-        let moving = in_transit.keys().filter(|id| roster.serving.contains(id));
+        let serving_in_transit = in_transit.keys().filter(|id| roster.serving.contains(id));
         let mut members = PoolMembers {
-            serving: saturating_u32(roster.serving.len() - moving.count()),
+            serving: saturating_u32(roster.serving.len() - serving_in_transit.count()),
             launching: saturating_u32(launching.count()),
             terminating: self.terminating.count(&pool.name),
             ..PoolMembers::default()

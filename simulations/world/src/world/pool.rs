@@ -26,11 +26,18 @@ const SETTLED_WITHIN_MS: u64 = 300_000;
 
 #[derive(Default)]
 pub(super) struct PoolModel {
+    /// The pool size that plans ask for until the faults stop.
     target: u32,
     /// The instances that exist, by machine, and whether they can boot.
     instances: BTreeMap<usize, bool>,
-    /// Provider commands in progress, as `(end time, caller, result)`.
-    results: Vec<(u64, HostBoot, Input)>,
+    pending_calls: Vec<ProviderCall>,
+}
+
+/// A provider command in progress. It has taken effect, but its caller gets the result only at `ends_ms`.
+struct ProviderCall {
+    ends_ms: u64,
+    caller: HostBoot,
+    result: Input,
 }
 
 pub(super) fn is_member(node: &str) -> bool {
@@ -53,7 +60,10 @@ impl ChaosSim<'_> {
             for gpu in &mut spec.gpus {
                 gpu.uuid.push_str(&spec.name);
             }
-            let mut machine = SimMachine::new(number, spec, self.options.masters, 0, 1);
+            let skew_ms = 0;
+            let incarnation = 1;
+            let mut machine =
+                SimMachine::new(number, spec, self.options.masters, skew_ms, incarnation);
             machine.has_power = false;
             self.machines.push(machine);
         }
@@ -95,6 +105,7 @@ impl ChaosSim<'_> {
         node: String,
         request: ProviderRequest,
     ) {
+        // An impostor belongs to another cluster, so these instances are not its own.
         if self.hosts[caller.host].cluster == ClusterKind::Impostor {
             return;
         }
@@ -125,9 +136,12 @@ impl ChaosSim<'_> {
             &format!("{request:?} {node}: {ok}"),
         );
         let ends_ms = self.now() + self.rng.fault.between(0, MAX_CALL_MS);
-        self.pool
-            .results
-            .push((ends_ms, caller, Input::Provided { node, request, ok }));
+        let result = Input::Provided { node, request, ok };
+        self.pool.pending_calls.push(ProviderCall {
+            ends_ms,
+            caller,
+            result,
+        });
     }
 
     fn delete_instance(&mut self, machine: usize, name: &str) {
@@ -160,9 +174,9 @@ impl ChaosSim<'_> {
         let now = self.now();
         let ended = self
             .pool
-            .results
-            .extract_if(.., |(ends_ms, ..)| *ends_ms <= now);
-        for (_, caller, result) in Vec::from_iter(ended) {
+            .pending_calls
+            .extract_if(.., |call| call.ends_ms <= now);
+        for ProviderCall { caller, result, .. } in Vec::from_iter(ended) {
             if self.is_master_running(caller) {
                 self.step_master(caller.host, result);
             }

@@ -1,5 +1,7 @@
-//! Recovery times with the daemons' default timeouts, in virtual time. The scenarios of `berth-tests` with the same
-//! names check the outcomes on real processes, where a busy machine could miss any bound.
+//! Tests that the cluster recovers from faults in time, and finishes operations that a leader change interrupts.
+//!
+//! Recovery is timed in virtual time, with the daemons' default timeouts. The scenarios of `berth-tests` check the
+//! same outcomes on real processes, where a busy machine could miss any bound.
 
 use std::sync::Arc;
 
@@ -10,6 +12,7 @@ use berth_types::{JobId, JobState, LostNodePolicy, QueueChange};
 use rand_chacha::ChaCha8Rng;
 
 use super::replay::fault_free_options;
+use super::setup::SETUP_RNG_STREAM;
 use super::{CHECK_INTERVAL_MS, ChaosEvent, ChaosSim};
 use crate::client::{CallPurpose, SimClient};
 use crate::network::NetworkEndpoint::{Machine, Master};
@@ -19,6 +22,11 @@ use crate::{FaultKind, MaxLatencies, SeedOptions};
 
 const MASTERS: usize = 3;
 const MACHINES: usize = 2;
+const GPUS_PER_NODE: usize = 2;
+const PORTS_PER_NODE: u16 = 20;
+/// The index of the only client.
+const CLIENT: usize = 0;
+const SHORT_RUN_MS: u64 = 1_000;
 /// Maximum time from a leader failure to the next accepted write.
 const FAILOVER_BOUND_MS: u64 = 2_000;
 /// Maximum time from a fault, or its end, to the expected state.
@@ -52,7 +60,7 @@ fn fifo_policy(_: u64) -> Box<dyn Policy> {
     Box::new(FifoPolicy)
 }
 
-/// One idle cluster per seed. Each node has two GPUs.
+/// One idle cluster per seed, with a leader elected and all nodes registered.
 fn clusters() -> impl Iterator<Item = ChaosSim<'static>> {
     (1..=4).map(|seed| {
         let mut options = fault_free_options(seed, MASTERS, &MaxLatencies::default());
@@ -60,11 +68,13 @@ fn clusters() -> impl Iterator<Item = ChaosSim<'static>> {
         options.network.delay_max_ms = 2;
         options.disk.flush_max_ms = 5;
         let workload = ChaosWorkload { jobs: Vec::new() };
-        let mut sim = ChaosSim::empty(options, workload, &fifo_policy, false);
+        let verbose = false;
+        let mut sim = ChaosSim::empty(options, workload, &fifo_policy, verbose);
         sim.replica_config = ReplicaConfig::default();
         sim.add_masters();
-        let nodes = (0..MACHINES).map(|number| node_spec(number, 2, "a100", 20));
-        sim.add_machines(nodes.collect(), &mut SimRng::new(seed, 2));
+        let nodes =
+            (0..MACHINES).map(|number| node_spec(number, GPUS_PER_NODE, "a100", PORTS_PER_NODE));
+        sim.add_machines(nodes.collect(), &mut SimRng::new(seed, SETUP_RNG_STREAM));
         sim.clients.push(SimClient {
             submits_only: true,
             ..SimClient::default()
@@ -92,10 +102,11 @@ impl ChaosSim<'_> {
 
     fn run_for(&mut self, ms: u64) {
         let until_ms = self.now() + ms;
+        // Time advances only with events, and the periodic check guarantees one.
         self.expect_within(ms + CHECK_INTERVAL_MS, |sim| sim.now() >= until_ms);
     }
 
-    /// Submits a job, by default an endless one with one GPU.
+    /// Submits a job, by default an endless one with one GPU. It must be accepted within [`FAILOVER_BOUND_MS`].
     #[track_caller]
     fn submit(&mut self, customise: impl FnOnce(&mut PlannedJob)) -> JobId {
         let number = self.workload.jobs.len();
@@ -103,10 +114,10 @@ impl ChaosSim<'_> {
         job.behaviour.ending = ExitPattern::NeverExits;
         customise(&mut job);
         self.workload.jobs.push(job);
-        self.clients[0].unsubmitted.push_back(number);
-        self.on_client_acts(0);
-        self.expect_within(FAILOVER_BOUND_MS, |sim| sim.clients[0].is_idle());
-        self.clients[0].jobs[number]
+        self.clients[CLIENT].unsubmitted.push_back(number);
+        self.on_client_acts(CLIENT);
+        self.expect_within(FAILOVER_BOUND_MS, |sim| sim.clients[CLIENT].is_idle());
+        self.clients[CLIENT].jobs[number]
     }
 
     /// Returns the running job and its machine.
@@ -118,6 +129,7 @@ impl ChaosSim<'_> {
         (job, machine.expect("a running job has a task"))
     }
 
+    /// Whether the job runs its attempt number `epoch`, counted from 1.
     fn is_running(&self, job: JobId, epoch: u32) -> bool {
         self.latest
             .state
@@ -145,15 +157,16 @@ impl ChaosSim<'_> {
     }
 }
 
+/// Makes the job succeed after [`SHORT_RUN_MS`], and wait for a lost node instead of restarting.
 fn make_short(job: &mut PlannedJob) {
     job.behaviour.ending = ExitPattern::Succeeds;
-    job.behaviour.run_ms = 1_000;
+    job.behaviour.run_ms = SHORT_RUN_MS;
     Arc::make_mut(&mut job.spec).restart.on_lost_node = LostNodePolicy::Wait;
 }
 
 /// The daemon holds back writes to a full disk, so the replica cannot tell it from a hanging disk.
 #[test]
-fn disk_hangs_and_disk_full() {
+fn leader_with_hung_or_full_disk_hands_over() {
     for mut sim in clusters() {
         let old = sim.leader().expect("a leader");
         sim.hosts[old].disk.stall_ms = 60_000;
@@ -163,7 +176,7 @@ fn disk_hangs_and_disk_full() {
 }
 
 #[test]
-fn cut_leader() {
+fn isolated_leader_is_replaced_and_later_catches_up() {
     for mut sim in clusters() {
         let old = sim.leader().expect("a leader");
         sim.isolate_master(old);
@@ -178,20 +191,21 @@ fn cut_leader() {
 }
 
 #[test]
-fn around_failover() {
+fn job_that_ends_during_failover_completes() {
     for mut sim in clusters() {
         sim.start(make_short);
-        sim.run_for(900);
+        sim.run_for(SHORT_RUN_MS - 100);
         sim.crash_master(sim.leader().expect("a leader"));
         sim.expect_within(RECOVERY_BOUND_MS, ChaosSim::has_completed);
     }
 }
 
 #[test]
-fn away_and_back() {
+fn job_leaves_isolated_node_and_its_old_task_stops_on_contact() {
     for mut sim in clusters() {
         let (job, machine) = sim.start(|_| ());
         sim.isolate_machine(machine);
+        // The bound is long, because the job first waits for its node to return.
         sim.expect_within(60_000, |sim| sim.is_running(job, 2));
         sim.network.heal_all();
         sim.expect_within(RECOVERY_BOUND_MS, |sim| {
@@ -201,7 +215,7 @@ fn away_and_back() {
 }
 
 #[test]
-fn ends_alone() {
+fn job_that_ends_on_isolated_node_completes_on_contact() {
     for mut sim in clusters() {
         let (_, machine) = sim.start(make_short);
         sim.isolate_machine(machine);
@@ -211,18 +225,18 @@ fn ends_alone() {
 }
 
 #[test]
-fn adopted() {
+fn job_that_ends_while_its_agent_is_down_completes() {
     for mut sim in clusters() {
         let (_, machine) = sim.start(make_short);
         sim.crash_agent(machine);
-        sim.run_for(2_000);
+        sim.run_for(2 * SHORT_RUN_MS);
         sim.on_agent_starts(machine);
         sim.expect_within(RECOVERY_BOUND_MS, ChaosSim::has_completed);
     }
 }
 
 #[test]
-fn power_cut() {
+fn job_restarts_after_whole_cluster_loses_power() {
     for mut sim in clusters() {
         let (job, _) = sim.start(|_| ());
         (0..MASTERS).for_each(|host| sim.crash_master(host));
@@ -235,7 +249,7 @@ fn power_cut() {
 }
 
 #[test]
-fn elastic() {
+fn scaled_job_restarts_promptly() {
     for mut sim in clusters() {
         let (job, _) = sim.start(|_| ());
         for (epoch, workers) in [(2, 4), (3, 2)] {
@@ -246,14 +260,14 @@ fn elastic() {
                 max_workers: workers,
                 user: "user-0".into(),
             };
-            sim.start_call(0, CallPurpose::Look, scale);
+            sim.start_call(CLIENT, CallPurpose::Look, scale);
             sim.expect_within(RECOVERY_BOUND_MS, |sim| sim.is_running(job, epoch));
         }
     }
 }
 
 #[test]
-fn quota() {
+fn queue_reclaims_its_quota_from_a_borrower() {
     let in_queue = |queue: &'static str| {
         move |job: &mut PlannedJob| {
             let spec = Arc::make_mut(&mut job.spec);
@@ -267,9 +281,14 @@ fn quota() {
                 quota_milligpu: Some(2_000),
                 ..QueueChange::default()
             };
-            sim.start_call(0, CallPurpose::Look, Request::SetQueue { name, change });
+            sim.start_call(
+                CLIENT,
+                CallPurpose::Look,
+                Request::SetQueue { name, change },
+            );
             sim.run_for(200);
         }
+        // Each job fills a node, so the second one borrows the owner's quota.
         sim.start(in_queue("guest"));
         sim.start(in_queue("guest"));
         let owner = sim.submit(in_queue("owner"));

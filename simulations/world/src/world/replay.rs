@@ -69,9 +69,11 @@ impl FullModeResult {
 
 #[derive(Debug)]
 pub(crate) struct ReplayRecorder {
+    /// The virtual time at which the trace begins.
     begin_ms: u64,
+    /// The virtual time at which the run is cut off.
     until_ms: u64,
-    jobs: usize,
+    job_count: usize,
     digest: RunDigest,
     /// First start and end of each finished job, counted from `begin_ms`.
     finished: BTreeMap<JobId, (u64, u64)>,
@@ -84,6 +86,7 @@ impl ReplayRecorder {
             let Ok(entry) = decode_entry(&entry.data) else {
                 continue;
             };
+            // Entries from before the trace began are skipped.
             let Some(now_ms) = entry.stamp_ms.checked_sub(EPOCH_MS + self.begin_ms) else {
                 continue;
             };
@@ -105,7 +108,7 @@ impl ReplayRecorder {
 
     /// True if every job has ended, or the run has timed out.
     pub(crate) fn is_over(&self, now_ms: u64, state: &State) -> bool {
-        state.finished >= self.jobs as u64 || now_ms > self.until_ms
+        state.finished >= self.job_count as u64 || now_ms > self.until_ms
     }
 }
 
@@ -136,6 +139,7 @@ pub fn run_full_mode(
     let mut replay = sim.run_replay()?;
 
     let mut jobs = Vec::new();
+    // Ids count from 1 in submission order, which is the trace's order.
     for (id, job) in (1..).map(JobId).zip(&config.trace.jobs) {
         let Some(&(start_ms, end_ms)) = replay.finished.get(&id) else {
             return Err(WorkloadSimError::InconsistentModel {
@@ -155,7 +159,7 @@ pub fn run_full_mode(
 fn check_supported(config: &SimSettings) -> Result<(), WorkloadSimError> {
     let unsupported = |reason: &str| Err(WorkloadSimError::UnsupportedInFullMode(reason.into()));
     if config.rounds != (RoundSchedule::OnEvent { coalesce_ms: 0 }) {
-        return unsupported("its rounds are others");
+        return unsupported("its rounds do not follow each event at once");
     }
     let free_overheads = [JobOverhead::default(), JobOverhead::NO_CHECKPOINTS];
     if !free_overheads.contains(&config.overheads.default)
@@ -167,7 +171,7 @@ fn check_supported(config: &SimSettings) -> Result<(), WorkloadSimError> {
         || config.scaling != ScalingModel::None
     {
         return unsupported(
-            "it has costs, faults, speeds, queue settings, an outset or jobs that scale",
+            "it has costs, faults, speeds, queue settings, a warm start or jobs that scale",
         );
     }
     Ok(())
@@ -292,7 +296,7 @@ impl ChaosSim<'_> {
         self.replay = Some(ReplayRecorder {
             begin_ms,
             until_ms: begin_ms.saturating_add(until_ms),
-            jobs: jobs.len(),
+            job_count: jobs.len(),
             digest: RunDigest::default(),
             finished: BTreeMap::new(),
         });
@@ -302,8 +306,9 @@ impl ChaosSim<'_> {
 
     fn add_machine(&mut self, index: usize, spec: &NodeSpec) {
         let spec = (*direct_log::with_defaults(spec)).clone();
-        let incarnation = self.rng.machine.bits() | 1;
-        let machine = SimMachine::new(index, spec, self.options.masters, 0, incarnation);
+        let incarnation = self.draw_incarnation();
+        let skew_ms = 0;
+        let machine = SimMachine::new(index, spec, self.options.masters, skew_ms, incarnation);
         let start_ms = FIRST_AGENT_MS + index as u64 * BETWEEN_AGENTS_MS;
         self.start_machine(machine, start_ms);
     }
@@ -345,10 +350,11 @@ mod tests {
         sim.replay = Some(ReplayRecorder {
             begin_ms: 7_000,
             until_ms: u64::MAX,
-            jobs: 0,
+            job_count: 0,
             digest: RunDigest::default(),
             finished: BTreeMap::new(),
         });
+        // Popping from an empty calendar only advances the time.
         assert!(sim.calendar.pop(7_250).is_none());
         sim.record_verdict(Err(ChaosViolation::new("EXAMPLE", "is violated")));
         let error = sim.run_replay().unwrap_err().to_string();

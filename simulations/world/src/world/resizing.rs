@@ -1,4 +1,6 @@
 //! Elastic jobs, which resize while running: processes that regroup or die, and standbys.
+//!
+//! A generation is the set of processes that train together. To regroup is to enter a new one without restarting.
 
 use std::sync::Arc;
 
@@ -21,7 +23,12 @@ pub(super) const POLL_INTERVAL_MS: u64 = 150;
 /// Probability that a process is killed at a poll: normally, and while a generation is forming.
 const STEADY_KILLS_PER_MILLE: u32 = 4;
 const FORMING_KILLS_PER_MILLE: u32 = 40;
+/// The exit code after SIGKILL.
 const KILLED_CODE: i32 = 137;
+const CAN_REGROUP_PER_MILLE: u32 = 800;
+/// Probability that a job that can regroup also survives the loss of a member.
+const SURVIVES_LOSS_PER_MILLE: u32 = 800;
+const STANDBY_FAILS_PER_MILLE: u32 = 100;
 const RNG_STREAM: u64 = 32;
 
 enum ProcessExit {
@@ -35,6 +42,7 @@ enum ProcessExit {
 pub(crate) struct GenerationState {
     /// The generation that the process has entered; 0 before the first.
     pub(crate) entered: u32,
+    /// The newest generation that the agent has told the process about.
     pub(crate) announced: Option<Arc<GenerationOrder>>,
 }
 
@@ -68,6 +76,7 @@ fn elastic_job(number: usize, original: &PlannedJob, rng: &mut SimRng) -> Planne
         queue: QUEUES[number % QUEUES.len()].to_owned(),
         groups: vec![group],
         restart: RestartSpec {
+            // High enough for the job to outlast the random kills.
             max_restarts: 100,
             backoff_ms: 0,
             ..original.spec.restart.clone()
@@ -82,7 +91,9 @@ fn elastic_job(number: usize, original: &PlannedJob, rng: &mut SimRng) -> Planne
         progress_ms: Some(500),
         damaged_per_mille: 0,
         straggle_ms: 0,
-        regroups: rng.chance(800).then(|| rng.chance(800)),
+        regroups: rng
+            .chance(CAN_REGROUP_PER_MILLE)
+            .then(|| rng.chance(SURVIVES_LOSS_PER_MILLE)),
         has_imports: true,
         ..original.behaviour
     };
@@ -105,6 +116,7 @@ impl ChaosSim<'_> {
         let elastic: Vec<_> = elastic.collect();
         let rng = &mut self.rng.client;
         let (job, min, max) = rng.pick(&elastic)?;
+        // The limits of queues and teams leave room for only one worker above the original minimum.
         let min_workers = rng.between(1, u64::from(min) + 1) as u32;
         Some(Request::Scale {
             job,
@@ -115,9 +127,10 @@ impl ChaosSim<'_> {
         })
     }
 
+    /// Schedules the result of preparing a standby process: its memory use in bytes, or a failure.
     pub(super) fn start_standby(&mut self, agent: AgentInstance, key: TaskKey) {
         let rng = &mut self.rng.machine;
-        let result = if rng.chance(100) {
+        let result = if rng.chance(STANDBY_FAILS_PER_MILLE) {
             Err("simulated failure".to_owned())
         } else {
             Ok(rng.between(100, 900) << 20)
@@ -194,6 +207,7 @@ impl ChaosSim<'_> {
             let is_informed = process.membership.announced.as_ref()?.number >= order.number;
             (is_informed && !process.dying).then_some(process)
         });
+        // All members finish together with the first one.
         members.collect::<Option<Vec<_>>>()?.first()?.ends_ms
     }
 

@@ -28,10 +28,12 @@ pub(super) struct RestoreProgress {
 impl ChaosSim<'_> {
     /// Takes a backup on the first call, and destroys the masters on the second. Returns whether it destroyed them.
     pub(super) fn back_up_or_lose_masters(&mut self) -> bool {
+        // The models that cannot be rewound add either clients after the operator, or a pool.
         let has_other_models =
             self.clients.len() > self.operator() + 1 || !self.replica_config.pools.is_empty();
         let due_ms = self.now() + OUTAGE_MS;
-        if has_other_models || self.restore.due_ms.is_some() || due_ms >= self.options.safety_ms {
+        let outlasts_faults = due_ms >= self.options.safety_ms;
+        if has_other_models || self.restore.due_ms.is_some() || outlasts_faults {
             return false;
         }
         if self.restore.backup.is_none() {
@@ -99,6 +101,7 @@ impl ChaosSim<'_> {
         for (number, client) in self.clients.iter_mut().enumerate() {
             client.jobs.retain(|job| backup.was_issued(*job));
             client.operations.clear();
+            // A dropped call gets no response, so nothing else would wake its client.
             if client.call.take().is_some() {
                 self.calendar.schedule_in(1, ChaosEvent::ClientActs(number));
             }

@@ -14,6 +14,7 @@ pub(super) fn add_server_roles(workload: &mut ChaosWorkload, nodes: &mut [NodeSp
     if seed % 5 != 3 {
         return;
     }
+    // Each server leases a port.
     for node in nodes {
         node.port_count = node.port_count.max(100);
     }
@@ -30,6 +31,7 @@ pub(super) fn add_server_roles(workload: &mut ChaosWorkload, nodes: &mut [NodeSp
         spec.groups.push(GroupSpec {
             name: SERVER_ROLE.into(),
             command: vec!["simulated".into(), number.to_string()],
+            // Half of the servers are gangs, and half are independent tasks.
             gang: number % 4 == 0,
             role: Some(Arc::new(RoleSpec {
                 ready: Some(ServiceProbe::Port),

@@ -37,6 +37,7 @@ const RNG_STREAM: u64 = 9;
 pub(crate) struct GatewayModel {
     /// The gateway's client index. The services' owner is the preceding client.
     client: Option<usize>,
+    /// The number of reports sent.
     serial: u64,
     routes: GatewayRoutes,
     /// When the report in flight was sent.
@@ -76,6 +77,7 @@ impl GatewayModel {
                 answered: vec![BucketStats {
                     requests,
                     late: 0,
+                    // Each request keeps a replica busy for one second.
                     busy_us: u64::from(requests) * 1_000_000,
                 }],
                 light: 0,
@@ -108,9 +110,13 @@ impl GatewayModel {
 
 fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
     let (ending, run_ms, path) = match rng.between(0, 9) {
+        // Crashes before it is ready.
         0 => (ExitPattern::AlwaysFails(1), READY_AFTER_MS / 2, "/"),
+        // Never becomes ready.
         1 => (ExitPattern::NeverExits, 0, FAILING_PATH),
+        // Serves for a while, and then exits.
         2 => (ExitPattern::Succeeds, 8_000, "/"),
+        // Healthy.
         _ => (ExitPattern::NeverExits, 0, "/"),
     };
     let workers = if rng.chance(200) { 2 } else { 1 };
@@ -137,8 +143,10 @@ fn draw_version(number: usize, rng: &mut SimRng) -> PlannedJob {
             max_replicas: min_replicas + rng.between(1, 3) as u32,
             ready: ServiceProbe::Http(path.to_owned()),
             start_timeout_ms: 5_000,
+            // Long enough that no drain times out while a request is open.
             drain_ms: 2 * (CONTACT_TIMEOUT_MS + MAX_STREAM_MS),
             in_place: rng.chance(200),
+            // Only versions with equal digests can share replicas.
             files_digest: Some(0),
             ..ServiceSpec::default()
         })),
@@ -168,6 +176,7 @@ fn endpoint_stats(job: JobId, now_ms: u64) -> ReplicaEndpoint {
     let mut stats = ReplicaEndpoint::default();
     if job.0.is_multiple_of(5) {
         stats.failed = 1;
+        // Cycles from 0 to 3, which crosses the leader's thresholds for a rollback and for a restart.
         stats.ejections = (now_ms / 2_000 % 4) as u32;
     } else {
         stats.succeeded = 1;
@@ -233,6 +242,7 @@ impl ChaosSim<'_> {
         if client != gateway {
             return None;
         }
+        // The gateway falls silent once the faults have stopped and no service is left.
         if self.healing.is_some() && self.latest.state.services.is_empty() {
             return Some(None);
         }
@@ -248,6 +258,7 @@ impl ChaosSim<'_> {
         Some((CallPurpose::Submit { planned, key }, request))
     }
 
+    /// Six calls in ten act on the latest version. The others, and all after healing, submit the next one.
     fn next_owner_call(&mut self, client: usize) -> Option<(CallPurpose, Request)> {
         let roll = self.rng.client.between(0, 9);
         let job = match self.clients[client].jobs.last() {
@@ -326,12 +337,13 @@ impl ChaosSim<'_> {
             .open_requests
             .iter()
             .any(|(attempt, end_ms)| *attempt == (key.job, key.epoch) && now < *end_ms);
-        let drains = self.latest.state.job(key.job).is_some_and(|job| {
+        let is_draining_intact = self.latest.state.job(key.job).is_some_and(|job| {
             job.epoch == key.epoch
                 && job.is_draining()
                 && job.task_counts.live() == job.spec.min_workers()
         });
-        let is_cut = is_open && drains && gateway.is_in_contact(now);
+        // Nothing is promised for a replica that has lost a task, or to a gateway that is out of contact.
+        let is_cut = is_open && is_draining_intact && gateway.is_in_contact(now);
         ChaosViolation::ensure(
             !is_cut,
             "a replica is stopped only once its requests are answered",

@@ -23,7 +23,10 @@ use crate::rng::SimRng;
 use crate::stream::AgentStreams;
 use crate::workload::{self, ChaosWorkload};
 
-/// By host. Some are low, so that leaders plan with background passes, without them, and switch between the two.
+/// The random stream from which nodes and jobs are drawn.
+pub(super) const SETUP_RNG_STREAM: u64 = 2;
+/// For each host in turn, the number of nodes plus jobs from which it plans with background passes. Leaders thus plan
+/// without them, switch between the two modes, or always use them.
 const BACKGROUND_THRESHOLDS: [usize; 3] = [usize::MAX, 12, 0];
 const FIRST_LEASE_CHECK_MS: u64 = 100;
 /// Added to the time of the first fault of each kind.
@@ -37,7 +40,7 @@ impl<'p> ChaosSim<'p> {
         verbose: bool,
     ) -> Self {
         let seed = options.seed;
-        let mut rng = SimRng::new(seed, 2);
+        let mut rng = SimRng::new(seed, SETUP_RNG_STREAM);
         let mut nodes: Vec<NodeSpec> = (0..options.machines)
             .map(|index| workload::draw_node(index, &mut rng))
             .collect();
@@ -85,6 +88,7 @@ impl<'p> ChaosSim<'p> {
         ChaosSim {
             calendar: EventQueue::default(),
             log: SimEventLog::new(verbose),
+            // Separate streams, so that a draw in one part does not shift those in the others.
             rng: RngStreams {
                 network: SimRng::new(seed, 3),
                 disk: SimRng::new(seed, 4),
@@ -135,6 +139,7 @@ impl<'p> ChaosSim<'p> {
             .map(|host| (master_id(host), MasterHost::address(host)))
             .collect();
         let bootstrap = Bootstrap {
+            // Never 0, which means that the cluster has no id yet.
             cluster_id: self.options.seed | 1,
             masters,
         };
@@ -183,10 +188,15 @@ impl<'p> ChaosSim<'p> {
         index
     }
 
+    /// Draws the id of a keeper's run. It is never 0, which stands for none.
+    pub(super) fn draw_incarnation(&mut self) -> u64 {
+        self.rng.machine.bits() | 1
+    }
+
     pub(super) fn add_machines(&mut self, nodes: Vec<NodeSpec>, rng: &mut SimRng) {
         for (index, spec) in nodes.into_iter().enumerate() {
             let skew = rng.between(0, self.options.skew_ms);
-            let incarnation = self.rng.machine.bits() | 1;
+            let incarnation = self.draw_incarnation();
             let machine = SimMachine::new(index, spec, self.options.masters, skew, incarnation);
             let start_ms = self.rng.machine.between(0, 2_000);
             self.start_machine(machine, start_ms);
@@ -208,6 +218,7 @@ impl<'p> ChaosSim<'p> {
         let count = self.options.clients;
         let jobs = self.workload.jobs.len();
         let jobs_per_client = (jobs / count + 1) as u64;
+        // Paces a client at about two calls per job while faults are injected.
         let think_ms = self.options.safety_ms / (2 * jobs_per_client);
         for first_job in 0..count {
             self.clients.push(SimClient {
@@ -240,6 +251,7 @@ pub(crate) fn master_id(host: usize) -> MasterId {
 }
 
 fn replica_config(options: &SeedOptions) -> ReplicaConfig {
+    // Short ticks get the daemons' default counts. Longer ones need fewer ticks per timeout.
     let (election_ticks, heartbeat_ticks) = if options.tick_ms < 50 {
         (14, 3)
     } else {

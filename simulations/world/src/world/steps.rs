@@ -1,5 +1,7 @@
-//! Callers that run steps in running jobs, with the real engine, links and hosts. Records go through the masters, and a
-//! connection lasts as long as the agent's stream to a leader that the caller reaches.
+//! Simulated callers that run steps inside running jobs, as `srun` does, with the real code of `berth-step`.
+//!
+//! A step's record goes through the masters. Its connection to a task works while the task's agent and the caller
+//! both reach the same leader.
 
 mod connection;
 
@@ -27,25 +29,38 @@ const TICK_MS: u64 = 50;
 /// A step must end within this time, counted while all its nodes are reachable and no call is pending.
 const ENDS_WITHIN_MS: u64 = 15_000;
 
+// Probabilities per tick.
+const STEP_STARTS_PER_MILLE: u32 = 200;
+const SIGNAL_PER_MILLE: u32 = 300;
+const CALLER_DIES_PER_MILLE: u32 = 3;
+const PROXY_BREAKS_PER_MILLE: u32 = 30;
+
 #[derive(Default)]
 pub(crate) struct StepModel {
+    /// `None` for seeds without steps.
     rng: Option<SimRng>,
     /// Callers by client index; `None` between steps.
     callers: BTreeMap<usize, Option<StepCaller>>,
+    /// The number of steps that succeeded although a connection broke.
     pub(super) resumed: u64,
 }
 
 struct StepCaller {
     engine: StepEngine,
+    /// Identifies the step's record in the log.
     key: String,
     connections: Vec<TaskConnection>,
     inputs: Vec<EngineInput>,
     /// The change that the caller's client submits next.
     change: Option<JobChange>,
     has_begun: bool,
+    /// The masters refused to record the step's start.
     is_refused: bool,
+    /// The caller was killed, so its engine gets no more inputs.
     is_dead: bool,
+    /// Nothing is left to simulate or check.
     is_over: bool,
+    /// The time that counts towards [`ENDS_WITHIN_MS`].
     undisturbed_ms: u64,
 }
 
@@ -68,10 +83,10 @@ impl StepCaller {
         for conn in &mut self.connections {
             conn.write_stdin(rng);
         }
-        if self.connections[0].trace.signals_sent == 0 && rng.chance(300) {
+        if self.connections[0].trace.signals_sent == 0 && rng.chance(SIGNAL_PER_MILLE) {
             self.inputs.push(EngineInput::Signal(SIGUSR1, None));
         }
-        if rng.chance(3) {
+        if rng.chance(CALLER_DIES_PER_MILLE) {
             self.is_dead = true;
             for conn in &mut self.connections {
                 conn.abandon(now_ms);
@@ -105,7 +120,7 @@ impl ChaosSim<'_> {
             if let Some(caller) = &mut caller {
                 let verdict = self.advance_step(client, caller, &mut rng);
                 self.record_verdict(verdict);
-            } else if self.healing.is_none() && rng.chance(200) {
+            } else if self.healing.is_none() && rng.chance(STEP_STARTS_PER_MILLE) {
                 caller = self.draw_step(&mut rng);
             }
             self.steps
@@ -138,6 +153,7 @@ impl ChaosSim<'_> {
         }
         processes.retain(|(key, _)| key.job == job && key.epoch == epoch);
 
+        // A quarter of the steps have a time limit, and a quarter of the tasks fail.
         let time_limit_ms = rng.pick(&[0, 0, 0, 700])?;
         let mut connections = Vec::new();
         for (key, machine) in processes.into_iter().take(MAX_TASKS_PER_STEP) {
@@ -190,9 +206,11 @@ impl ChaosSim<'_> {
         });
         let job = self.latest.state.job(conn.key.job);
         let attempt = job.and_then(|job| job.attempt.as_ref());
-        let is_over = attempt.is_none_or(|attempt| attempt.epoch != conn.key.epoch);
+        let has_attempt_ended = attempt.is_none_or(|attempt| attempt.epoch != conn.key.epoch);
         let route = match stream {
-            _ if is_over && (0..self.hosts.len()).any(is_reachable) => NodeRoute::AttemptEnded,
+            _ if has_attempt_ended && (0..self.hosts.len()).any(is_reachable) => {
+                NodeRoute::AttemptEnded
+            }
             Some((session, stream)) if is_reachable(stream.host) => NodeRoute::Up(*session),
             _ => NodeRoute::Down,
         };
@@ -221,7 +239,7 @@ impl ChaosSim<'_> {
                 conn.trace.is_lost = true;
             }
             // A follower that proxies the connection may break it, too.
-            if self.healing.is_none() && rng.chance(30) {
+            if self.healing.is_none() && rng.chance(PROXY_BREAKS_PER_MILLE) {
                 route = NodeRoute::Down;
             }
             is_undisturbed &= route != NodeRoute::Down;

@@ -17,6 +17,7 @@ const KEEPALIVE_MS: u64 = 3_000;
 const CONNECT_TIMEOUT_MS: u64 = 1_000;
 /// Extra delay of a frame whose TCP segment was lost.
 const RETRANSMIT_MS: u64 = 200;
+const UNKNOWN_MACHINE_ID: u64 = 0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FrameDirection {
@@ -66,6 +67,7 @@ impl ChaosSim<'_> {
             .are_connected(NetworkEndpoint::Machine(agent.machine), endpoint);
         let delay = self.network.delay(&mut self.rng.network);
         let ok = reachable && self.is_master_running(host);
+        // A reachable host accepts or refuses after one round trip.
         let wait = if reachable {
             2 * delay
         } else {
@@ -133,7 +135,7 @@ impl ChaosSim<'_> {
             .schedule_at(arrival_ms, ChaosEvent::FrameArrives { session, up, frame });
     }
 
-    pub(crate) fn on_frame_arrives(&mut self, session: u64, up: bool, frame: StreamFrame) {
+    pub(crate) fn on_frame_arrives(&mut self, session: u64, to_master: bool, frame: StreamFrame) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
@@ -143,7 +145,8 @@ impl ChaosSim<'_> {
             host,
             boot: stream.host_boot,
         };
-        if up {
+        if to_master {
+            // The master's end opens with the first frame, unless the agent has hung up in the meantime.
             if matches!(frame, StreamFrame::Register { .. }) && stream.agent_open {
                 stream.master_open = true;
             }
@@ -183,7 +186,7 @@ impl ChaosSim<'_> {
                     cluster_id,
                     inventory,
                     max_tasks: MAX_TASKS,
-                    machine: 0,
+                    machine: UNKNOWN_MACHINE_ID,
                 }
             }
             StreamFrame::Report(report) => Input::AgentReport { session, report },

@@ -13,7 +13,7 @@ use crate::workload::{QUEUES, draw_queue_quota};
 
 const RNG_STREAM: u64 = 53;
 const GPU_RESOURCES: [&str; 2] = ["gpus", "gpus:a100"];
-/// Name, parent and member.
+/// Name, parent (empty for a root) and only member. The member `*` opens a team to everyone.
 const TEAMS: [(&str, &str, &str); 5] = [
     ("research", "", "nobody"),
     ("speech", "research", "user-0"),
@@ -54,6 +54,7 @@ impl ChaosSim<'_> {
                 preemptible,
                 ..Qos::default()
             };
+            // `normal` has no limits.
             if preemptible.is_some() {
                 qos.limits.total = self.draw_limits(&mut rng);
             }
@@ -93,6 +94,7 @@ impl ChaosSim<'_> {
     fn draw_limits(&self, rng: &mut SimRng) -> ResourceAmounts {
         let jobs = &self.workload.jobs;
         let mut limits = ResourceAmounts::new();
+        // The limit drawn for the default queue fits the jobs of every queue.
         let milligpu = draw_queue_quota(QUEUES[0], jobs, rng).limit_milligpu;
         let resource = rng.pick(&GPU_RESOURCES).unwrap_or_default();
         if let Some(milligpu) = milligpu
@@ -106,7 +108,7 @@ impl ChaosSim<'_> {
         if rng.chance(300)
             && let Some(workers) = jobs.iter().map(|job| job.spec.min_workers()).max()
         {
-            // Clients scale some jobs to one worker more.
+            // Clients may raise a job's minimum by one worker.
             limits.insert("nodes".to_owned(), u64::from(workers) + 1);
         }
         limits

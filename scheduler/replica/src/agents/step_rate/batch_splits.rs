@@ -1,5 +1,7 @@
 //! Distributes a batch split to every rank through the log, so that no leader change or broken connection leaves ranks
 //! disagreeing.
+//!
+//! A batch split gives each rank its share of every training batch, so that slow ranks get less work.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +17,7 @@ use crate::leader::Leader;
 /// The distribution state of an attempt's newest batch split.
 #[derive(Default)]
 pub(super) struct BatchSplitProgress {
+    /// A split that this leader has chosen, until it is proposed.
     pub(super) unproposed: Option<BatchSplit>,
     /// Identifies the split that `sessions` have been sent.
     from_step: u64,
@@ -47,14 +50,15 @@ impl Leader<'_> {
         if monitor.splits.from_step != newest.from_step {
             monitor.splits.from_step = newest.from_step;
             monitor.splits.sessions.clear();
+            // A split that an earlier leader chose is not pending here yet.
             let parts = newest.parts.iter();
             monitor.pending_split.get_or_insert_with(|| PendingSplit {
                 from_step: newest.from_step,
                 parts: parts.map(|part| f64::from(*part) / SHARE_SCALE).collect(),
             });
         }
-        // A task keeps its last two messages, so repeating only the newest would displace the split that is still in
-        // force.
+        // A task keeps only its last two splits. Until the newest takes effect, the earlier ones are sent with it, or a
+        // repeat would displace the one that is still in force.
         if monitor.hang_detector.step() >= newest.from_step {
             splits = vec![newest];
         }

@@ -13,6 +13,7 @@ use berth_state::{Job, State};
 
 /// The time for a new batch split to reach every rank.
 const SPLIT_PROPAGATION_MS: u64 = 2_000;
+/// The least start-up time assumed for a new attempt.
 const MIN_RESTART_MS: u64 = 5_000;
 /// Each move doubles the price of the job's next one, up to this many times, since the job itself may be the cause.
 const MAX_DOUBLINGS: u32 = 6;
@@ -66,8 +67,8 @@ impl AttemptMonitor {
             return None;
         }
 
-        let backoff = 1 << history.moves.min(MAX_DOUBLINGS);
-        let restart_ms = self.restart_ms(now_ms, job).saturating_mul(backoff);
+        let price_factor = 1 << history.moves.min(MAX_DOUBLINGS);
+        let restart_ms = self.restart_ms(now_ms, job).saturating_mul(price_factor);
         let option = |mitigation, cost_ms| MitigationOption {
             mitigation,
             cost_ms,
@@ -79,6 +80,7 @@ impl AttemptMonitor {
         if shares.is_some() {
             options.push(option(Mitigation::Rebalance, SPLIT_PROPAGATION_MS));
         }
+        // Read first, because choosing a mitigation resets it.
         let lost_ms = self.stragglers.lost_ms();
         let chosen = self.stragglers.due_mitigation(&options)?;
         let slow: Vec<DetectedSlowdown> = self.stragglers.slowdowns().copied().collect();
@@ -128,6 +130,7 @@ impl AttemptMonitor {
         start_up_ms.max(MIN_RESTART_MS).saturating_add(redo_ms)
     }
 
+    /// Schedules a split for a step so far ahead that every rank learns of it in time.
     fn schedule_split(&mut self, parts: Vec<f64>) {
         let steps = SPLIT_PROPAGATION_MS / self.hang_detector.step_ms().max(1) + SPLIT_MARGIN_STEPS;
         let from_step = self.hang_detector.step().saturating_add(steps);

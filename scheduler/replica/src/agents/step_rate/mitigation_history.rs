@@ -2,7 +2,7 @@
 
 use berth_types::Epoch;
 
-use super::{AttemptMonitor, StepRateEvent};
+use super::{AttemptMonitor, StepRateEvent, TimedStep};
 use crate::stragglers::Mitigation;
 use berth_state::command::StragglerEvent;
 
@@ -12,6 +12,7 @@ const MEASURED_STEPS: u64 = 20;
 /// A job's mitigations, across all its attempts.
 #[derive(Default)]
 pub(super) struct MitigationHistory {
+    /// How often the job was moved or restarted because it was slow.
     pub(super) moves: u32,
     /// The latest mitigation, until its gain has been measured.
     latest: Option<AppliedMitigation>,
@@ -23,8 +24,8 @@ struct AppliedMitigation {
     is_move: bool,
     /// The mean step time before the mitigation.
     before_ms: f64,
-    /// The attempt and `(step, time)` at which the mitigation took effect.
-    measured_from: Option<(Epoch, (u64, u64))>,
+    /// The attempt and the step at which the mitigation took effect.
+    measured_from: Option<(Epoch, TimedStep)>,
 }
 
 impl MitigationHistory {
@@ -38,7 +39,7 @@ impl MitigationHistory {
         if is_move {
             self.moves += 1;
         }
-        let before_ms = mean_step_ms(monitor.slow_since, monitor.hang_detector.last_step());
+        let before_ms = mean_step_ms(monitor.slow_since, monitor.last_step());
         self.latest = before_ms.map(|before_ms| AppliedMitigation {
             epoch: monitor.epoch,
             is_move,
@@ -68,10 +69,9 @@ impl MitigationHistory {
             return None;
         }
 
-        let last = monitor.hang_detector.last_step();
+        let last = monitor.last_step();
         let (_, from) = *latest.measured_from.get_or_insert((monitor.epoch, last));
-        let (from_step, _) = from;
-        if monitor.hang_detector.step() < from_step.saturating_add(MEASURED_STEPS) {
+        if last.step < from.step.saturating_add(MEASURED_STEPS) {
             return None;
         }
         let after_ms = mean_step_ms(from, last)?;
@@ -85,9 +85,9 @@ impl MitigationHistory {
 }
 
 /// The mean step time between two points; `None` if no step lies between them.
-fn mean_step_ms((from_step, from_ms): (u64, u64), (to_step, to_ms): (u64, u64)) -> Option<f64> {
-    if to_step <= from_step {
+fn mean_step_ms(from: TimedStep, to: TimedStep) -> Option<f64> {
+    if to.step <= from.step {
         return None;
     }
-    Some(to_ms.saturating_sub(from_ms) as f64 / (to_step - from_step) as f64)
+    Some(to.at_ms.saturating_sub(from.at_ms) as f64 / (to.step - from.step) as f64)
 }

@@ -17,6 +17,8 @@ pub(super) const SIGUSR1: u32 = 10;
 const INPUT_BYTES: usize = 4;
 /// The exit code after SIGTERM.
 const TERMINATED_CODE: i32 = 143;
+/// Probability that one more queued message arrives in this tick.
+const DELIVERY_PER_MILLE: u32 = 800;
 
 /// Whether a caller can reach a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,18 +32,24 @@ pub(super) enum NodeRoute {
 
 #[derive(Default)]
 pub(super) struct TaskConnection {
+    /// The task's position in its step.
     pub(super) index: usize,
     pub(super) machine: usize,
     pub(super) key: TaskKey,
+    /// What has happened to the task, for the checkers.
     pub(super) trace: StepTaskTrace,
     /// How long the task prints. It then exits with `code`, once it has received its input and its signal.
     pub(super) run_ms: u64,
     pub(super) code: i32,
+    /// The step's time limit; 0 if it has none.
     pub(super) limit_ms: u64,
     pub(super) is_closed: bool,
+    /// Whether the connection has broken while the task ran.
     pub(super) has_resumed: bool,
+    /// The process that runs the task on its node; `None` before it starts and once it is gone.
     pub(super) host: Option<StepHost>,
     link: HostLink<()>,
+    /// Whether the caller has died, and its guard process holds the link. A guard prints nothing and starts no host.
     is_guard: bool,
     started_ms: Option<u64>,
     has_all_input: bool,
@@ -149,17 +157,18 @@ impl TaskConnection {
                 self.connect(now_ms, route);
             }
         }
-        while rng.chance(800)
+        while rng.chance(DELIVERY_PER_MILLE)
             && let Some(message) = self.to_host.pop_front()
         {
             self.step_host(now_ms, HostInput::Message(message));
         }
-        while rng.chance(800)
+        while rng.chance(DELIVERY_PER_MILLE)
             && let Some(message) = self.from_host.pop_front()
         {
             if matches!(message, FromStepHost::Ready { .. }) {
+                let enforces_time_limit = true;
                 self.engine_inputs
-                    .push(EngineInput::Ready(self.index, true));
+                    .push(EngineInput::Ready(self.index, enforces_time_limit));
             }
             let effects = self.link.on_message(message);
             self.execute_effects(effects);
@@ -180,7 +189,8 @@ impl TaskConnection {
             if now_ms < started_ms + self.run_ms && !self.trace.was_stopped {
                 let data = rng.bits().to_le_bytes()[..2].to_vec();
                 self.trace.printed.extend(&data);
-                self.step_host(now_ms, HostInput::Printed(data, rng.chance(100)));
+                let is_stderr = rng.chance(100);
+                self.step_host(now_ms, HostInput::Printed(data, is_stderr));
             } else if can_exit || self.trace.was_stopped {
                 let code = if self.trace.was_stopped {
                     TERMINATED_CODE

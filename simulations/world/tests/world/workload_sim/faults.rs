@@ -1,4 +1,4 @@
-//! The cost of node failures, degraded GPUs, interference and stragglers.
+//! The effects of node and GPU failures, boot delays, degraded GPUs, interference and stragglers.
 
 use berth_types::{LostNodePolicy, TimeClass};
 use berth_world::workload_sim::{
@@ -37,9 +37,11 @@ fn node_failure_loses_work_since_last_checkpoint() {
     ] {
         let outcome = run_fifo(&flaky_node_config(20_000, rule, overhead));
         let job = &outcome.jobs[0];
+        // The ledger counts milli-GPU milliseconds, and the job has 1,000 milli-GPUs.
         let lost_ms = job.ledger[TimeClass::Rework] / 1_000;
         let restarts = u64::from(job.restarts);
         assert!(restarts > 0, "{rule:?}");
+        // Each restart loses less than one checkpoint interval.
         assert!(
             lost_ms > 0 && lost_ms < 100 * restarts,
             "{lost_ms} ms in {restarts} restarts"
@@ -85,6 +87,7 @@ fn jobs_wait_for_booting_nodes() {
     config.faults.by_node.insert("n0".into(), slow);
     config.timeline = true;
     let outcome = run_fifo(&config);
+    // Both jobs run on n1, one after the other, before n0 is up.
     assert_eq!(
         times(&outcome),
         [(Some(500), Some(510)), (Some(510), Some(520))]
@@ -106,9 +109,10 @@ fn degraded_gpu_slows_whole_gang_until_it_recovers() {
     config.faults.by_node.insert("n1".into(), faults);
     let outcome = run_fifo(&config);
     let end_ms = outcome.jobs[0].end_ms.unwrap();
+    // Half speed for half of the time averages 75%, so about 13,300 ms are expected.
     assert!(
         (11_000..19_000).contains(&end_ms),
-        "about two thirds of full speed: {end_ms} ms"
+        "the gang should be slowed for part of its run: {end_ms} ms"
     );
     assert_eq!(outcome.jobs[0].restarts, 0);
 }
@@ -140,11 +144,13 @@ fn colocated_jobs_slow_each_other_while_they_overlap() {
         ..GpuInterference::default()
     };
     let together = run_fifo(&config);
+    // Each job does 40 ms of work alone. Its other 60 ms take 120 ms at half speed.
     assert_eq!(
         times(&together),
         [(Some(0), Some(160)), (Some(40), Some(200))]
     );
 
+    // Speeds for one pair of jobs apply only on the GPU model that they are given for.
     let pair = ("a".to_owned(), "b".to_owned());
     let mut uneven = half;
     uneven.by_pair.insert(pair, 0.25);

@@ -9,7 +9,8 @@ fn placement_on(node: u32) -> Vec<TaskPlacement> {
     vec![berth_fixtures::placement(NodeId(node), &[0])]
 }
 
-/// Starts at 100 ms with one pending job, and one running job on each of two nodes.
+/// Starts at 100 ms with one pending job, and one running job on each of two nodes. These have 70 and 50 ms of work
+/// left, so n0 is free at 170 ms and n1 at 150 ms.
 fn warm_config(later_jobs: Vec<TraceJob>, drained: Vec<String>) -> SimSettings {
     let mut jobs = vec![
         job("waits", 10, 1_000, 5),
@@ -20,6 +21,7 @@ fn warm_config(later_jobs: Vec<TraceJob>, drained: Vec<String>) -> SimSettings {
     let mut config = sim_config(cluster(&[1, 1]), jobs);
     config.warm_start = Some(WarmStart {
         at_ms: 100,
+        // Jobs are given by trace index, from 0, and nodes by id, from 1.
         running: vec![(1, placement_on(1)), (2, placement_on(2))],
         drained,
     });
@@ -51,6 +53,7 @@ fn running_jobs_keep_their_placement_and_pending_jobs_follow() {
 fn drained_node_finishes_its_jobs_and_takes_no_new_ones() {
     let config = warm_config(Vec::new(), vec!["n1".to_owned()]);
     let result = run_fifo(&config);
+    // The pending job passes over n1, and waits for n0.
     assert_eq!(
         times(&result),
         [

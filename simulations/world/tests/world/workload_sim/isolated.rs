@@ -31,6 +31,7 @@ fn jobs_do_not_wait_for_each_other_and_get_the_fastest_gpus() {
     ];
 
     let outcome = run_solo(&sim_config(cluster, jobs));
+    // 100 ms of work take 50 ms on the h100s. The last two jobs can never finish.
     assert_eq!(
         times(&outcome),
         [

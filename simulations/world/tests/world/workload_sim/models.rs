@@ -50,6 +50,7 @@ fn throughput_follows_workers_and_nodes() {
         let jobs = vec![elastic_job("e", 0, 1_600, workers..=workers)];
         run_fifo(&sim_config(cluster(nodes), jobs)).jobs[0].end_ms
     };
+    // 1,600 ms of work at 1, 1.6 and 1.25 times the speed.
     assert_eq!(run(&[2], 1), Some(1_600));
     assert_eq!(run(&[2], 2), Some(1_000));
     assert_eq!(run(&[1, 1], 2), Some(1_280));
@@ -72,7 +73,8 @@ fn gang_pays_for_each_oversubscribed_layer_it_spans() {
         let jobs = vec![elastic_job("e", 0, 1_600, 2..=2)];
         run_fifo(&sim_config(cluster, jobs)).jobs[0].end_ms
     };
-    // Steps of 1.6 s, 1 + 2 x 0.6 s and 1 + 3 x 0.6 s do two steps' work of one worker.
+    // The two workers halve the work to 800 ms. Synchronisation adds 60% to that within a rack, 2 x 60% across racks,
+    // and 2 x 1.5 x 60% across pods.
     assert_eq!(run([0, 1]), Some(1_280));
     assert_eq!(run([0, 2]), Some(1_760));
     assert_eq!(run([0, 3]), Some(2_240));
@@ -135,8 +137,9 @@ fn resized_job_restarts_and_keeps_its_progress() {
     assert_eq!(
         times(&outcome)[..2],
         [(Some(200), Some(300)), (Some(200), Some(910))],
-        "200 alone, then 10 to restart and 800 at 1.6 times the speed"
+        "200 ms with one worker, 10 ms to restart, then 800 ms of work at 1.6 times the speed"
     );
+    // The ledger counts milli-GPU milliseconds.
     assert_eq!(outcome.jobs[1].ledger[TimeClass::Startup], 2_000 * 10);
 }
 

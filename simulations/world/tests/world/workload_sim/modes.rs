@@ -36,6 +36,11 @@ fn workload(count: u64, pause_ms: u64, stretch: u64, salt: u64) -> SimSettings {
     sim_config(cluster(&[4, 4, 2]), (0..count).map(make_job).collect())
 }
 
+/// Jobs that last seconds, and arrive about once a second.
+fn short_workload(count: u64, salt: u64) -> SimSettings {
+    workload(count, 1_009, 1, salt)
+}
+
 /// Reduces each gang to one worker. Masters learn of a gang's end task by task, and may plan in between, within the
 /// same millisecond.
 fn shrink_gangs(config: &mut SimSettings) {
@@ -65,8 +70,9 @@ fn fast_and_full_mode_agree_without_latency() {
         (|_| Box::new(PriorityPreemption), "urgent"),
     ];
     for (policy, name) in policies {
+        // The modes may order simultaneous events differently, so search for a workload that has none.
         let mut runs = (0..1_000).map(|salt| {
-            let mut config = workload(60, 1_009, 1, salt);
+            let mut config = short_workload(60, salt);
             shrink_gangs(&mut config);
             config.overheads.default = JobOverhead::NO_CHECKPOINTS;
             let fast = run_sim(&config, policy(0).as_mut()).unwrap();
@@ -95,10 +101,10 @@ fn fast_and_full_mode_agree_without_latency() {
 #[test]
 fn different_decisions_give_different_hashes() {
     let hash = |config: &SimSettings| run_fifo(config).hash;
-    let first = hash(&workload(12, 1_009, 1, 0));
-    assert_eq!(first, hash(&workload(12, 1_009, 1, 0)));
-    assert_ne!(first, hash(&workload(12, 1_009, 1, 1)), "end times differ");
-    let mut other = workload(12, 1_009, 1, 0);
+    let first = hash(&short_workload(12, 0));
+    assert_eq!(first, hash(&short_workload(12, 0)));
+    assert_ne!(first, hash(&short_workload(12, 1)), "end times differ");
+    let mut other = short_workload(12, 0);
     Arc::make_mut(&mut other.cluster).nodes.swap(0, 2);
     assert_ne!(first, hash(&other), "placements differ");
 }
@@ -106,7 +112,7 @@ fn different_decisions_give_different_hashes() {
 #[test]
 fn full_mode_rejects_unsupported_configs() {
     let assert_rejected = |change: fn(&mut SimSettings)| {
-        let mut config = workload(2, 1_009, 1, 0);
+        let mut config = short_workload(2, 0);
         change(&mut config);
         let run = run_full_mode(&config, 1, &MaxLatencies::default(), &|_| {
             Box::new(StrictFifo)

@@ -39,7 +39,7 @@ fn run_with_sizes(config: &SimSettings, sizes: &[(u64, u32)]) -> SimOutcome {
     run_sim(config, &mut ScriptedPool(sizes.to_vec())).expect("the simulation should succeed")
 }
 
-/// A pool of one-GPU nodes that can grow from one to three.
+/// A pool of one-GPU nodes that can grow from one to three. A node boots in 100 ms, and costs 1 per second.
 fn pool_config(limits: SimPoolConfig, jobs: Vec<TraceJob>) -> SimSettings {
     let mut cluster = cluster(&[1, 1, 1]);
     for node in &mut cluster.nodes {
@@ -68,17 +68,20 @@ fn three_jobs() -> Vec<TraceJob> {
 #[test]
 fn nodes_join_after_boot_delay_and_are_billed_from_grant() {
     let config = pool_config(SimPoolConfig::default(), three_jobs());
+    // Without a target, the one node runs the jobs in sequence.
     let fixed = run_with_sizes(&config, &[]);
     assert_eq!(fixed.jobs[2].end_ms, Some(3_000), "the pool must not grow");
     assert_eq!((fixed.nodes[0].node_ms, fixed.nodes[0].granted), (3_000, 0));
 
+    // With a target of two, both nodes are billed until the last job ends at 2,000 ms.
     let grown = run_with_sizes(&config, &[(0, 2)]);
     assert_eq!(times(&grown), [start(0), start(100), start(1_000)]);
     let usage = &grown.nodes[0];
-    assert_eq!(usage.node_ms, 4_000);
+    assert_eq!(usage.node_ms, 2 * 2_000);
     assert_eq!((usage.peak_nodes, usage.granted), (2, 1));
     assert_eq!(usage.cost, 4.0, "at 3600 per hour");
 
+    // A larger target is capped at three nodes.
     let capped = run_with_sizes(&config, &[(0, 99)]);
     assert_eq!(times(&capped), [start(0), start(100), start(100)]);
 }
@@ -92,8 +95,10 @@ fn pool_releases_only_idle_nodes() {
     assert_eq!(shrunk.evictions, 0);
     let usage = &shrunk.nodes[0];
     assert_eq!((usage.node_ms, usage.granted), (1_000 + 2 * 1_100, 2));
+}
 
-    // The pool keeps its minimum size, and released nodes can be requested again.
+#[test]
+fn pool_keeps_its_minimum_size_and_grows_again() {
     let min_one = SimPoolConfig {
         min_nodes: 1,
         ..SimPoolConfig::default()
@@ -105,7 +110,8 @@ fn pool_releases_only_idle_nodes() {
     assert_eq!(times(&regrown)[3..], [start(5_000), start(5_100)]);
     let usage = &regrown.nodes[0];
     assert_eq!((usage.peak_nodes, usage.granted), (3, 3));
-    // The first node became idle first, so it was released first.
+    // The first node is released at 1,000 ms. One stays until the end at 6,100 ms, and two last for one boot and
+    // one job each.
     assert_eq!(usage.node_ms, 1_000 + 6_100 + 1_100 + 1_100);
 }
 
@@ -118,7 +124,7 @@ fn booting_node_can_be_released() {
 }
 
 #[test]
-fn denied_node_requests_are_retried() {
+fn node_requests_beyond_the_quota_are_denied_and_retried() {
     let quota = SimPoolConfig {
         quota_nodes: Some(2),
         ..SimPoolConfig::default()
@@ -128,7 +134,10 @@ fn denied_node_requests_are_retried() {
     assert_eq!((usage.peak_nodes, usage.granted), (2, 1));
     // The request is repeated every 40 ms.
     assert!(usage.denied > 10, "only {} denials", usage.denied);
+}
 
+#[test]
+fn randomly_denied_node_requests_are_retried() {
     let often_denied = SimPoolConfig {
         denied_per_mille: 700,
         ..SimPoolConfig::default()

@@ -29,6 +29,7 @@ fn jobs_that_do_not_fit_together_run_in_sequence() {
     let metrics = outcome.metrics("queue", "small");
     assert_eq!((metrics.jobs, metrics.completed), (4, 4));
     assert_eq!(metrics.makespan_s, 0.505);
+    // b waits 90 ms and c 80 ms, averaged over four jobs.
     assert_eq!(metrics.avg_queue_s, 0.0425);
     let allocated = 2_000 * 100 + 1_000 * 50 + 1_000 * 30 + 2_000 * 5;
     assert_eq!(outcome.ledger().total(), allocated);
@@ -103,11 +104,13 @@ fn start_now_job_is_rejected_when_full_and_every_arrival_is_sampled() {
         .iter()
         .map(|sample| (sample.arrived_milligpu, sample.allocated_milligpu))
         .collect();
+    // Each of the two GPUs holds one job of 0.8 GPUs.
     assert_eq!(
         samples,
         [(800, 800), (1_600, 1_600), (2_400, 1_600), (3_200, 1_600)]
     );
     assert_eq!(outcome.jobs[2].outcome, Some(FinalOutcome::Rejected));
+    // The third arrival brings demand to 120% of capacity, with 80% allocated. Demand is never 90%.
     assert_eq!(outcome.gpu_allocation_at(120, 2_000), Some(80.0));
     assert_eq!(outcome.gpu_allocation_at(90, 2_000), None);
 }
@@ -131,6 +134,7 @@ fn input_errors_name_the_job_or_node() {
     let error = run(cluster(&[1]), unsorted);
     assert_eq!(error, WorkloadSimError::UnsortedTrace { key: "a".into() });
 
+    // An invalid job is named, whether or not it comes first.
     let bad = with_spec(job("bad", 0, 1_000, 1), |spec| spec.groups.clear());
     let good = job("good", 0, 1_000, 1);
     for jobs in [vec![good.clone(), bad.clone()], vec![bad, good]] {

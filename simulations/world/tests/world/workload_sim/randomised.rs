@@ -73,7 +73,9 @@ fn random_bundle(
     };
     let mut actions = Vec::new();
     match below(rng, 4) {
+        // Start a job.
         0 => actions.extend(start(rng)),
+        // Stop one or two jobs, and start two in their place.
         1 if !active.is_empty() => {
             for _ in 0..=below(rng, 2) {
                 actions.push(PolicyAction::Stop(pick(rng, active)));
@@ -194,6 +196,7 @@ fn same_seed_gives_same_run_under_faults() {
         let first = run();
         let second = run();
         assert_eq!(first, second, "seed {seed}");
+        // `Debug` output also tells 0.0 from -0.0, which compare equal.
         assert_eq!(format!("{first:?}"), format!("{second:?}"), "seed {seed}");
     }
 }
@@ -222,6 +225,7 @@ mod full_size {
                 assert!(order.is_sorted(), "seed {seed}, job {}: {order:?}", job.key);
             }
 
+            // Stop early once the runs have exercised evictions, lost work and idle GPUs.
             evictions += outcome.evictions;
             lost += outcome.ledger()[TimeClass::Rework];
             idle += outcome.ledger()[TimeClass::Idle];

@@ -1,4 +1,4 @@
-//! The timing of scheduling rounds.
+//! The timing of scheduling rounds, the progress that policies see in them, and the end and determinism of a run.
 
 use std::sync::Arc;
 
@@ -28,6 +28,7 @@ fn fixed_rounds_start_jobs_and_free_gpus_only_at_boundaries() {
     );
     let ledger = outcome.ledger();
     assert_eq!(ledger[TimeClass::Productive], 1_000 * 100);
+    // The jobs hold their GPU until the next boundary: from 150 to 180 ms, and from 190 to 240 ms.
     assert_eq!(ledger[TimeClass::Idle], 1_000 * (30 + 50));
     assert_eq!(outcome.decisions, 3, "only at 60, 120 and 180 ms");
 }
@@ -38,6 +39,7 @@ fn fixed_rounds_start_nominated_jobs_at_the_same_boundary() {
     let mut config = sim_config(cluster(&[1]), jobs);
     config.rounds = RoundSchedule::Every { ms: 60 };
     let outcome = run_sim(&config, &mut NewestFirst).unwrap();
+    // The old job is evicted at 120 ms, and does its remaining 40 ms of work from 180 ms.
     assert_eq!(
         times(&outcome),
         [(Some(60), Some(220)), (Some(120), Some(150))]
@@ -54,7 +56,11 @@ fn fixed_rounds_end_when_nothing_can_happen_any_more() {
     config.rounds = RoundSchedule::Every { ms: 60 };
     let outcome = run_sim(&config, &mut NewestFirst).unwrap();
     assert_eq!(outcome.unfinished, 2);
+}
 
+#[test]
+fn zero_round_length_is_rejected() {
+    let mut config = sim_config(cluster(&[1]), vec![job("a", 0, 1_000, 10)]);
     config.rounds = RoundSchedule::Every { ms: 0 };
     let rejected = run_sim(&config, &mut StrictFifo);
     assert_eq!(rejected, Err(WorkloadSimError::ZeroRoundLength));
@@ -70,6 +76,7 @@ fn events_within_coalescing_delay_share_a_round() {
     let mut config = sim_config(cluster(&[3]), jobs);
     config.rounds = RoundSchedule::OnEvent { coalesce_ms: 10 };
     let outcome = run_fifo(&config);
+    // b joins the round that a triggers for 10 ms. c just misses it, and triggers the next.
     assert_eq!(
         times(&outcome),
         [
