@@ -26,10 +26,11 @@ pub(crate) enum KnownLeader {
 /// Tracks the multiplier of the election timeout. Times are in ticks.
 #[derive(Debug)]
 pub(crate) struct ElectionBackoff {
-    timeout: u64,
+    base_timeout: u64,
     term: u64,
     /// The tick at which the term last rose or the factor last fell.
     changed_at: u64,
+    /// Elections in quick succession; see `STREAK_TIMEOUTS`.
     streak: u32,
     factor: u64,
     is_leader: bool,
@@ -42,7 +43,7 @@ pub(crate) struct ElectionBackoff {
 impl ElectionBackoff {
     pub(crate) fn new(election_ticks: u32, term: u64) -> Self {
         Self {
-            timeout: election_ticks.into(),
+            base_timeout: election_ticks.into(),
             term,
             changed_at: 0,
             streak: 0,
@@ -55,8 +56,8 @@ impl ElectionBackoff {
 
     /// Updates the factor, and returns whether this tick counts towards the election timeout.
     pub(crate) fn on_tick(&mut self, tick: u64, term: u64, leader: KnownLeader) -> bool {
-        let timeouts = (tick - self.changed_at) / (self.timeout * self.factor);
-        if timeouts >= STREAK_TIMEOUTS {
+        let elapsed_timeouts = (tick - self.changed_at) / (self.base_timeout * self.factor);
+        if elapsed_timeouts >= STREAK_TIMEOUTS {
             self.streak = 0;
             self.is_thrashing = false;
         }
@@ -80,7 +81,7 @@ impl ElectionBackoff {
             if self.streak > GRACE_ELECTIONS && self.is_thrashing {
                 self.factor = (self.factor * 2).min(MAX_FACTOR);
             }
-        } else if timeouts >= DECAY_TIMEOUTS && self.factor > 1 {
+        } else if elapsed_timeouts >= DECAY_TIMEOUTS && self.factor > 1 {
             self.changed_at = tick;
             self.factor /= 2;
         }
@@ -123,10 +124,12 @@ mod tests {
     #[test]
     fn backoff_grows_with_consecutive_elections_and_decays() {
         let mut backoff = ElectionBackoff::new(10, 0);
+        // Elections 20 timeouts apart form no streak, but those 3 timeouts apart do.
         assert_eq!(factors(&mut backoff, 200, 6), [1; 6]);
         assert_eq!(factors(&mut backoff, 30, 6), [1, 2, 4, 8, 8, 8]);
         let start = backoff.changed_at;
         let term = backoff.term;
+        // At a factor of 8, every eighth tick counts.
         let counted = (1..=80).filter(|n| backoff.on_tick(start + n, term, Peer));
         assert_eq!(counted.count(), 10);
         // Each halving takes `DECAY_TIMEOUTS` timeouts at the current factor.

@@ -5,7 +5,7 @@ use crate::{PeerId, RaftError};
 /// Raft settings. Times are in ticks, whose length the caller chooses (20 ms by default).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// This member's id. Never 0.
+    /// This member's id. Must be set, since the default of 0 is invalid.
     pub id: PeerId,
     /// Seed of the jitter in election timeouts.
     pub seed: u64,
@@ -77,6 +77,7 @@ impl RaftConfig {
         Ok(())
     }
 
+    /// Converts to the configuration of raft-rs, for a member that has applied the log up to `applied`.
     pub(crate) fn to_eraft(&self, applied: u64) -> raft::Config {
         let election_tick = self.election_ticks as usize;
         raft::Config {

@@ -18,6 +18,7 @@ pub(crate) struct ElectionContext<'a> {
     pub(crate) seed: u64,
     pub(crate) election_ticks: u32,
     pub(crate) term: u64,
+    /// 0 if no leader is known.
     pub(crate) leader: PeerId,
     pub(crate) voters: &'a [PeerId],
 }
@@ -91,7 +92,9 @@ mod tests {
                 let voters: Vec<u64> = (1..=n).collect();
                 for term in 0..50 {
                     for id in 1..=n {
-                        let actual = timeout(id, term, term % (n + 1), &voters, ticks);
+                        // Cycle through every voter as the leader, and 0 for none.
+                        let leader = term % (n + 1);
+                        let actual = timeout(id, term, leader, &voters, ticks);
                         assert!(range.contains(&actual), "{actual} is not in {range:?}");
                     }
                 }
@@ -119,7 +122,7 @@ mod tests {
     fn first_candidate_changes_with_the_term() {
         let first = |term| {
             (1..=3)
-                .min_by_key(|id| timeout(*id, term, 0, &[1, 2, 3], 12))
+                .min_by_key(|id| timeout(*id, term, raft::INVALID_ID, &[1, 2, 3], 12))
                 .unwrap()
         };
         let first_candidates: BTreeSet<u64> = (1..100).map(first).collect();

@@ -33,11 +33,12 @@ pub struct RaftNode {
     pub(crate) next_batch: PendingBatch,
     /// Batches passed to the caller that are not durable yet.
     pub(crate) in_flight: VecDeque<InFlightBatch>,
-    pub(crate) next_number: u64,
+    pub(crate) next_batch_number: u64,
     /// Messages whose batch has become durable. They go out with the next `RaftReady`.
-    pub(crate) released: Vec<RaftMessage>,
+    pub(crate) released_messages: Vec<RaftMessage>,
     /// A snapshot from the leader that is durable and waits to be installed.
-    pub(crate) install: Option<RaftSnapshot>,
+    pub(crate) snapshot_to_install: Option<RaftSnapshot>,
+    /// The hard state that is on disk, or on its way there.
     pub(crate) emitted_hard_state: HardState,
     /// The role, term and leader that the caller last learned of.
     pub(crate) reported_role: (RaftRole, u64, Option<PeerId>),
@@ -70,6 +71,7 @@ impl RaftNode {
     pub fn new(config: RaftConfig, mut recovered: RecoveredLog) -> Result<RaftNode, RaftError> {
         config.validate()?;
         recovered.validate().map_err(RaftError::Recovered)?;
+        // Copy it first, so that the next batch persists a commit index that is repaired here.
         let stored_hard_state = recovered.hard_state;
         crate::member_change::commit_last_peer_removal(config.id, &mut recovered);
         let tail = LogTail::new(&recovered);
@@ -84,6 +86,7 @@ impl RaftNode {
         .map_err(|panic| RaftError::Recovered(panic_text(panic.as_ref())))?
         .map_err(|e| RaftError::Recovered(e.to_string()))?;
 
+        // No log entry holds the initial voters, so the first batch must persist them.
         let first_start = recovered.is_blank() && !membership.is_empty();
         let mut raft = RaftNode {
             emitted_hard_state: stored_hard_state,
@@ -98,9 +101,9 @@ impl RaftNode {
             membership,
             failure: None,
             in_flight: VecDeque::new(),
-            next_number: 1,
-            released: Vec::new(),
-            install: None,
+            next_batch_number: 1,
+            released_messages: Vec::new(),
+            snapshot_to_install: None,
             applied,
             snapshot_waits: BTreeMap::new(),
             ticks: 0,
@@ -112,7 +115,8 @@ impl RaftNode {
         Ok(raft)
     }
 
-    /// Whether `peer` sent a message within the last election timeout. raft-rs resets its own flag once per timeout.
+    /// Whether `peer` sent a message within the last election timeout. The flag of raft-rs cannot tell, because it is
+    /// cleared once per timeout.
     pub(crate) fn is_recently_active(&self, peer: PeerId) -> bool {
         let timeout = u64::from(self.config.election_ticks) * self.backoff.factor();
         let last_heard = self.last_heard.get(&peer);
@@ -129,18 +133,18 @@ impl RaftNode {
         // A sole voter campaigns and wins at once, and raft-rs then expects its whole log to be durable.
         let defer_election =
             self.node.raft.state != StateRole::Leader && self.has_unpersisted_entries();
-        let stalled = self.stalled_snapshots();
+        let stalled = self.tick_snapshot_waits();
         let raft = &self.node.raft;
         let leader = match (raft.state, raft.leader_id) {
             (StateRole::Leader, _) => KnownLeader::Local,
             (_, raft::INVALID_ID) => KnownLeader::Nobody,
             _ => KnownLeader::Peer,
         };
-        let tick_counts = self.backoff.on_tick(self.ticks, raft.term, leader);
+        let counts_for_election = self.backoff.on_tick(self.ticks, raft.term, leader);
 
         let _ = self.catch_panic(|node| {
             // Backoff slows the election timer and the leader's quorum check, but not the heartbeats.
-            if !tick_counts {
+            if !counts_for_election {
                 node.raft.election_elapsed = node.raft.election_elapsed.saturating_sub(1);
             }
             if defer_election
@@ -277,6 +281,7 @@ impl RaftNode {
     /// Reports that the caller has applied every entry up to `index`. Stale reports are ignored.
     pub fn on_applied(&mut self, index: u64) {
         let log = &self.node.raft.raft_log;
+        // raft-rs panics on an index that is not both committed and durable.
         let index = index.min(log.committed).min(log.persisted);
         if index <= self.applied {
             return;
@@ -290,14 +295,15 @@ impl RaftNode {
     /// Keeps a new local snapshot for lagging peers, drops the log up to `keep_entries` before its index, and adds both
     /// changes to the next batch. Term and membership come from the log, not from `snapshot.meta`.
     ///
-    /// Returns false, and does nothing, if the snapshot is no newer than the current one or is not applied yet.
+    /// Returns false, and does nothing, if the snapshot is no newer than the current one or is not applied yet, or if
+    /// one from the leader is about to replace the state.
     pub fn compact(&mut self, snapshot: RaftSnapshot, keep_entries: u64) -> bool {
         let index = snapshot.meta.index;
         let Some(meta) = self.snapshot_meta(index) else {
             return false;
         };
         let is_stale = index <= self.node.store().snapshot_index();
-        if is_stale || self.failure.is_some() || self.install.is_some() {
+        if is_stale || self.failure.is_some() || self.snapshot_to_install.is_some() {
             return false;
         }
         let snapshot = RaftSnapshot {
@@ -340,7 +346,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Calls into raft-rs. A panic there stops the replica instead of the process.
+    /// Calls into raft-rs. A panic there stops the replica instead of the process. Callers may ignore the error, since
+    /// `failure` keeps it.
     pub(crate) fn catch_panic<T>(
         &mut self,
         f: impl FnOnce(&mut RawNode<LogTail>) -> T,
@@ -351,7 +358,8 @@ impl RaftNode {
             .map_err(|panic| self.stop(panic_text(panic.as_ref())))
     }
 
-    /// Replaces the random election timeout of raft-rs with the deterministic one.
+    /// Replaces the random election timeout of raft-rs with the deterministic one. raft-rs draws a new one whenever its
+    /// role or term changes, so this follows every input.
     pub(crate) fn override_election_timeout(&mut self) {
         let raft = &self.node.raft;
         let ticks = ElectionContext {
@@ -403,7 +411,7 @@ impl RaftNode {
     }
 
     /// Counts a tick for every peer that waits for a snapshot and returns those that waited too long.
-    fn stalled_snapshots(&mut self) -> Vec<PeerId> {
+    fn tick_snapshot_waits(&mut self) -> Vec<PeerId> {
         let raft = &self.node.raft;
         if raft.state != StateRole::Leader {
             self.snapshot_waits.clear();

@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_zero_or_unsorted_ids_are_invalid() {
+    fn malformed_memberships_are_invalid() {
         assert!(Membership::new([1, 2], [3]).is_valid());
         assert!(Membership::default().is_valid());
         for (voters, learners) in [
-            (vec![2, 1], vec![]),
-            (vec![0, 1], vec![]),
-            (vec![1], vec![1]),
-            (vec![], vec![1]),
+            (vec![2, 1], vec![]), // unsorted
+            (vec![0, 1], vec![]), // id 0
+            (vec![1], vec![1]),   // both voter and learner
+            (vec![], vec![1]),    // no voter
         ] {
             assert!(!Membership { voters, learners }.is_valid());
         }

@@ -1,11 +1,11 @@
 //! The outputs of a Raft member, and the ordering between disk writes, peer messages and applied entries.
 //!
 //! ```text
-//! raft-rs ready --+-- leader's messages ------------------------------> Ready.messages, at once
-//!                 +-- other messages --- wait for their batch --------> Ready.messages, after persisted(n)
-//!                 +-- entries, vote ---- Persist(n) ------------------> disk ... persisted(n)
-//!                 +-- snapshot --------- Persist(n) --- persisted(n) -> Ready.install
-//!                 +-- committed, reads -------------------------------> Ready
+//! raft-rs ready --+-- leader's messages --------------------------------> RaftReady.messages, at once
+//!                 +-- other messages --- wait for on_persisted(n) ------> RaftReady.messages
+//!                 +-- entries, vote ---- batch n -----------------------> RaftReady.persist
+//!                 +-- snapshot --------- batch n --- on_persisted(n) ---> RaftReady.install
+//!                 +-- committed, reads ---------------------------------> RaftReady, at once
 //! ```
 
 use raft::StateRole;
@@ -24,7 +24,7 @@ pub(crate) struct PendingBatch {
     pub(crate) membership: Option<Membership>,
     pub(crate) snapshot: Option<RaftSnapshot>,
     /// The snapshot came from the leader and is to be installed once durable.
-    pub(crate) install: bool,
+    pub(crate) needs_install: bool,
     pub(crate) compact_to: Option<u64>,
     /// Whether the term or the vote changed.
     pub(crate) vote_changed: bool,
@@ -46,9 +46,10 @@ impl PendingBatch {
             || !self.entries.is_empty()
             || self.membership.is_some()
             || self.vote_changed
-            || self.install
+            || self.needs_install
     }
 
+    /// Appends `entries`, replacing any staged ones that they overlap.
     fn append(&mut self, entries: &[raft::eraftpb::Entry]) {
         if let Some(first) = entries.first() {
             self.entries.retain(|entry| entry.index < first.index);
@@ -62,7 +63,7 @@ impl PendingBatch {
             reset_log: true,
             membership: Some(snapshot.meta.membership.clone()),
             snapshot: Some(snapshot),
-            install: true,
+            needs_install: true,
             vote_changed: self.vote_changed,
             ..PendingBatch::default()
         };
@@ -73,11 +74,11 @@ impl PendingBatch {
 #[derive(Debug)]
 pub(crate) struct InFlightBatch {
     number: u64,
-    /// Number of the last raft-rs ready that becomes durable with this batch.
-    eraft_number: u64,
+    /// Number of the last raft-rs ready that becomes durable with this batch; 0 if there is none.
+    ready_number: u64,
     /// Whether the batch changes the term or vote. If so, the leader's messages also wait until it is durable.
     vote_changed: bool,
-    install: Option<RaftSnapshot>,
+    snapshot_to_install: Option<RaftSnapshot>,
     held_messages: Vec<RaftMessage>,
 }
 
@@ -85,13 +86,14 @@ impl RaftNode {
     /// Takes all pending outputs. One call after a batch of inputs is enough.
     pub fn ready(&mut self) -> RaftReady {
         let mut out = RaftReady {
-            messages: std::mem::take(&mut self.released),
+            messages: std::mem::take(&mut self.released_messages),
             ..RaftReady::default()
         };
         if self.drain(&mut out).is_err() {
+            // The replica has stopped, so nothing may leave it.
             return RaftReady::default();
         }
-        out.install = self.install.take();
+        out.install = self.snapshot_to_install.take();
         let role = (self.role(), self.term(), self.leader());
         if role != self.reported_role {
             self.reported_role = role;
@@ -107,14 +109,14 @@ impl RaftNode {
     /// stopped.
     pub fn on_persisted(&mut self, number: u64) -> Result<(), RaftError> {
         self.ensure_running()?;
-        if number >= self.next_number {
+        if number >= self.next_batch_number {
             return Err(RaftError::UnknownBatch(number));
         }
         while let Some(batch) = self.in_flight.pop_front_if(|batch| batch.number <= number) {
-            self.catch_panic(|node| node.on_persist_ready(batch.eraft_number))?;
-            self.released.extend(batch.held_messages);
-            if batch.install.is_some() {
-                self.install = batch.install;
+            self.catch_panic(|node| node.on_persist_ready(batch.ready_number))?;
+            self.released_messages.extend(batch.held_messages);
+            if batch.snapshot_to_install.is_some() {
+                self.snapshot_to_install = batch.snapshot_to_install;
             }
         }
         self.override_election_timeout();
@@ -126,13 +128,16 @@ impl RaftNode {
         self.next_batch.vote_changed || self.in_flight.iter().any(|batch| batch.vote_changed)
     }
 
+    /// Merges all pending raft-rs readies into `out`.
     fn drain(&mut self, out: &mut RaftReady) -> Result<(), RaftError> {
         let mut immediate = Vec::new();
         let mut deferred = Vec::new();
-        let mut eraft_number = 0;
+        // raft-rs numbers its readies from 1, so 0 means that there was none.
+        let mut ready_number = 0;
         while self.node.has_ready() {
             let mut ready = self.catch_panic(raft::RawNode::ready)?;
-            eraft_number = ready.number();
+            ready_number = ready.number();
+            // A leader may replicate while it writes. Other members may acknowledge or vote only once that is durable.
             let (queue, messages) = match self.node.raft.state {
                 StateRole::Leader => (&mut immediate, ready.take_messages()),
                 _ => (&mut deferred, ready.take_persisted_messages()),
@@ -149,7 +154,7 @@ impl RaftNode {
         for message in &mut immediate {
             self.resends.on_send(message);
         }
-        self.emit(out, immediate, deferred, eraft_number)
+        self.emit(out, immediate, deferred, ready_number)
     }
 
     /// Moves the writes in `ready` into the in-memory log and the next batch.
@@ -182,19 +187,21 @@ impl RaftNode {
         out: &mut RaftReady,
         immediate: Vec<RaftMessage>,
         deferred: Vec<RaftMessage>,
-        eraft_number: u64,
+        ready_number: u64,
     ) -> Result<(), RaftError> {
         if self.next_batch.has_changes() {
-            out.persist = Some(self.seal_batch(eraft_number));
+            out.persist = Some(self.seal_batch(ready_number));
         }
         match self.in_flight.back_mut() {
+            // Even a ready without writes of its own may depend on those still in flight.
             Some(batch) => {
-                batch.eraft_number = batch.eraft_number.max(eraft_number);
+                batch.ready_number = batch.ready_number.max(ready_number);
                 batch.held_messages.extend(deferred);
             }
+            // Everything is durable already.
             None => {
-                if eraft_number != 0 {
-                    self.catch_panic(|node| node.on_persist_ready(eraft_number))?;
+                if ready_number != 0 {
+                    self.catch_panic(|node| node.on_persist_ready(ready_number))?;
                 }
                 out.messages.extend(deferred);
             }
@@ -207,16 +214,17 @@ impl RaftNode {
         Ok(())
     }
 
-    fn seal_batch(&mut self, eraft_number: u64) -> PersistBatch {
+    /// Turns the staged writes into a numbered batch, and records it as in flight.
+    fn seal_batch(&mut self, ready_number: u64) -> PersistBatch {
         let draft = std::mem::take(&mut self.next_batch);
-        let number = self.next_number;
-        self.next_number += 1;
+        let number = self.next_batch_number;
+        self.next_batch_number += 1;
         let must_sync = draft.must_sync();
         self.in_flight.push_back(InFlightBatch {
             number,
-            eraft_number,
+            ready_number,
             vote_changed: draft.vote_changed,
-            install: if draft.install {
+            snapshot_to_install: if draft.needs_install {
                 draft.snapshot.clone()
             } else {
                 None

@@ -7,6 +7,7 @@ use crate::status::{LogSize, PeerProgress, ProgressKind, RaftRole, RaftStatus};
 use crate::{Membership, PeerId, SnapshotMeta};
 
 impl RaftNode {
+    /// Only a leader tracks its peers' progress, so `peers` is empty on other members.
     pub fn status(&self) -> RaftStatus {
         let raft = &self.node.raft;
         let last_index = raft.raft_log.last_index();
@@ -73,6 +74,7 @@ impl RaftNode {
     pub fn leader(&self) -> Option<PeerId> {
         match self.node.raft.leader_id {
             raft::INVALID_ID => None,
+            // This member still counts as a candidate; see `role`.
             _ if self.node.raft.state == StateRole::Leader && self.is_vote_in_flight() => None,
             id => Some(id),
         }

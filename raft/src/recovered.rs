@@ -111,7 +111,7 @@ impl RecoveredLog {
             && entry.term != snapshot_term
         {
             return Err(format!(
-                "entry {base} is of term {} but the snapshot of term {snapshot_term}",
+                "entry {base} has term {} but the snapshot has term {snapshot_term}",
                 entry.term
             ));
         }

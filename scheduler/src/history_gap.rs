@@ -21,11 +21,12 @@ const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fills gaps whenever `through` grows or `gap_signal` fires. Returns when the sender of `through` is dropped.
+/// Fills gaps up to the sequence number in `expected_seq`, whenever that grows or `gap_signal` fires. Returns when its
+/// sender is dropped.
 pub(crate) async fn fill(
     local_id: MasterId,
     dialler: MasterDialler,
-    mut through: watch::Receiver<u64>,
+    mut expected_seq: watch::Receiver<u64>,
     masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
     tasks: HistorySender,
     gap_signal: Arc<Notify>,
@@ -35,7 +36,7 @@ pub(crate) async fn fill(
     let mut lost_through = 0;
     let mut backoff = MIN_BACKOFF;
     loop {
-        let target = *through.borrow_and_update();
+        let target = *expected_seq.borrow_and_update();
         let mut empty_replies = 0;
         while let Some((from, to)) = find_gap(&tasks, lost_through, target).await {
             let others: Vec<_> = masters
@@ -74,7 +75,7 @@ pub(crate) async fn fill(
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
         tokio::select! {
-            changed = through.changed() => if changed.is_err() {
+            changed = expected_seq.changed() => if changed.is_err() {
                 return;
             },
             () = gap_signal.notified() => {}
@@ -121,6 +122,7 @@ async fn fetch(
         .await
         .map_err(|_| Status::deadline_exceeded("no answer in time"))??;
     let mut records = response.into_inner().records;
+    // If the peer has gaps too, its reply runs past the requested range.
     records.retain(|record| record.seq <= to_seq);
     Ok(records)
 }

@@ -39,6 +39,7 @@ pub(crate) async fn run(shared: &MasterContext) {
             }
             Some((key, is_recorded)) = in_flight.next() => {
                 active_keys.remove(&key);
+                // A failed attempt waits for the next poll, so that it is not retried in a busy loop.
                 is_recorded
             }
         };
@@ -106,6 +107,7 @@ async fn import_on_any_node(
             return Some(Ok(response.pinned));
         }
         failure = Some(Err(format!("node {node}: {}", response.error)));
+        // Another node is worth trying only if the failure was specific to this one.
         if !response.node_fault {
             break;
         }

@@ -61,10 +61,12 @@ pub(crate) enum CallReply {
 #[derive(Debug)]
 pub(crate) struct AgentHello {
     pub(crate) spec: Arc<NodeSpec>,
+    /// A random id that changes whenever the node's keeper process restarts.
     pub(crate) incarnation: u64,
     pub(crate) cluster_id: u64,
     pub(crate) inventory: AgentReport,
     pub(crate) max_tasks: u32,
+    /// Identifies the machine's current boot and data directory; 0 if unknown.
     pub(crate) machine: u64,
 }
 

@@ -204,6 +204,7 @@ fn run(config: &MasterConfig) -> anyhow::Result<()> {
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(serve(config));
+    // Dropping the runtime would wait for blocking tasks, which may be stuck on a stalled disk.
     runtime.shutdown_background();
     result
 }

@@ -148,7 +148,7 @@ pub struct Master {
     address: SocketAddr,
     inbox: InboxSender,
     threads: MasterThreads,
-    close: oneshot::Sender<()>,
+    close_server: oneshot::Sender<()>,
     server: task::JoinHandle<Result<(), tonic::transport::Error>>,
     health: HealthReporter,
 }
@@ -171,6 +171,7 @@ impl Master {
             None => None,
         };
         let acceptor = tls_acceptor(config)?;
+        // The keys are reloaded on every use. Loading them here only reports a bad file early.
         SealingKeys::load(config.people.secret_keys.as_deref(), None).map_err(|error| {
             let reason = berth_tls::describe_failure(&error);
             StartError::Setting(format!("`secret_keys`: {reason}"))
@@ -199,9 +200,10 @@ impl Master {
         }
         let routes = metrics::add_to_routes(routes, config, &shared);
 
-        let (close, closed) = oneshot::channel();
+        let (close_server, closed) = oneshot::channel();
         let incoming = berth_tls::incoming(listener, acceptor).merge(unix_socket);
         let server = Server::builder()
+            // For `/metrics` and `/targets`.
             .accept_http1(true)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -213,7 +215,7 @@ impl Master {
             address,
             inbox,
             threads,
-            close,
+            close_server,
             server: tokio::spawn(server),
             health,
         })
@@ -241,10 +243,11 @@ impl Master {
             }
         };
 
-        let _ = self.close.send(());
+        let _ = self.close_server.send(());
         // Streams of agents, watchers and other masters never close by themselves.
         let closed = tokio::time::timeout(CLOSE_TIMEOUT, &mut self.server).await;
         self.server.abort();
+        // The gap filler holds a sender to the history thread, so it must end before that thread can be joined.
         self.threads.gap_filler.abort();
         let _ = self.threads.gap_filler.await;
         let handles = self.threads.handles;
@@ -302,7 +305,9 @@ fn open_store(config: &MasterConfig) -> Result<OpenedStore, StartError> {
         finished = history.last_seq().unwrap_or(0),
         "opened the store"
     );
-    let replica_config = config.replica_config(random_id()?, random_id()?);
+    let proposer_id = random_id()?;
+    let new_cluster_id = random_id()?;
+    let replica_config = config.replica_config(proposer_id, new_cluster_id);
     let limits = replica_config.plan_limits.clone();
     let id = config.id.0;
     let (replica, initial_effects) = Replica::new(replica_config, recovered)
@@ -323,6 +328,7 @@ fn start_threads(
     inbox: InboxSender,
     messages: Receiver<InboxMessage>,
 ) -> Result<(MasterContext, MasterThreads), StartError> {
+    // The guard runs the learned policy itself. If that one is configured, the guard wraps its rules-only variant.
     let configured = fallback_for(&config.policy).unwrap_or_else(|| config.policy.clone());
     let background_policy = PolicyGuard::without_deadline(policy_by_name(&configured)?);
     let background = BackgroundPlanner::new(Box::new(background_policy));
@@ -385,7 +391,7 @@ fn start_history(
     config: &MasterConfig,
     store: Arc<dyn HistoryStore>,
     shared: &MasterContext,
-    through: watch::Receiver<u64>,
+    expected_seq: watch::Receiver<u64>,
 ) -> Result<(HistorySender, JoinHandle<()>, task::JoinHandle<()>), StartError> {
     let index = HistoryIndex::open(&config.data_dir);
     let gap_signal = Arc::new(Notify::new());
@@ -393,7 +399,7 @@ fn start_history(
     let fill = history_gap::fill(
         config.id,
         shared.dialler.clone(),
-        through,
+        expected_seq,
         shared.masters.clone(),
         tasks.clone(),
         gap_signal,
@@ -484,7 +490,7 @@ fn connect_peers(
 ) -> PeerLinks {
     let local = peers::LocalMaster {
         id: config.id,
-        local_address: advertised_address(config, listen_addr),
+        address: advertised_address(config, listen_addr),
         cluster_id: Arc::clone(&shared.cluster_id),
         dialler: shared.dialler.clone(),
     };

@@ -64,8 +64,9 @@ pub(crate) async fn serve(listener: TcpListener, shared: MasterContext) {
 /// Adds the endpoints to the gRPC routes, whose own guard restricts them to HTTP/2.
 pub(crate) fn add_to_routes(grpc: Routes, config: &MasterConfig, shared: &MasterContext) -> Routes {
     let tls_dir = config.tls_dir.as_deref();
-    let lists_users = shared.user_config.users.is_some();
-    let owner = lists_users.then(|| rustix::process::geteuid().as_raw());
+    // If the cluster is open only to listed users, local scrapes are limited to root and the master's own account.
+    let is_invite_only = shared.user_config.users.is_some();
+    let owner = is_invite_only.then(|| rustix::process::geteuid().as_raw());
     let auth = MonitoringAuth::for_master(shared.acceptor.as_deref(), tls_dir, AccessRole::READERS)
         .restrict_to_owner(owner);
     Routes::from(grpc.into_axum_router().merge(auth.guard(router(shared))))

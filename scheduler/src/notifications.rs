@@ -24,7 +24,7 @@ use crate::shared::MasterContext;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of one delivery attempt.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
-/// A notification goes without its error line if the node takes longer.
+/// If reading a failed job's output takes longer, the notification is sent without its error line.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
@@ -61,8 +61,9 @@ pub(crate) async fn run(shared: &MasterContext) {
     }
 }
 
+/// Polls the log for new notifications, and delivers them. Never returns.
 async fn send_all(shared: &MasterContext) {
-    let mut after = 0;
+    let mut last_seen_id = 0;
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // A recipient has an entry here while a notification to it is in flight.
@@ -72,11 +73,12 @@ async fn send_all(shared: &MasterContext) {
     loop {
         tokio::select! {
             _ = polls.tick() => {
-                let Ok(Response::Messages(new)) = shared.call(Request::ListMessages { after }).await else {
+                let request = Request::ListMessages { after: last_seen_id };
+                let Ok(Response::Messages(new)) = shared.call(request).await else {
                     continue;
                 };
                 for message in new {
-                    after = message.id;
+                    last_seen_id = message.id;
                     if let Some(backlog) = backlogs.get_mut(&message.to) {
                         backlog.push_back(message);
                     } else {
@@ -113,6 +115,7 @@ async fn deliver(shared: &MasterContext, permits: &Semaphore, mut message: Notif
 
     let request = Request::OrderMessages(NotificationChange::Settle {
         id: message.id,
+        // An empty error records a successful delivery.
         error: sent.err().unwrap_or_default(),
     });
     while !matches!(shared.call(request.clone()).await, Ok(Response::Done(_))) {
@@ -128,6 +131,7 @@ async fn send_with_retries(
 ) -> Result<(), String> {
     let Notification { id, to, at_ms, .. } = notification.message;
     let mut backoff = FIRST_BACKOFF;
+    // Logs and errors name only a webhook's origin, since the rest of its URL is often a secret.
     let receiver = webhook_origin(to).unwrap_or("mail");
     loop {
         let permit = permits.acquire().await;
@@ -154,6 +158,7 @@ async fn try_once(
 ) -> Result<(), DeliveryError> {
     let to = &notification.message.to;
     let config = &shared.notifications;
+    // Check again, since the configuration may have changed after the recipient was accepted.
     if let Some((reason, _)) = config.rejection_reason(to) {
         return Err(DeliveryError::Permanent(reason));
     }

@@ -41,14 +41,15 @@ impl MasterContext {
         ApiError::new(ErrorKind::Unavailable, "DISK_FULL", message, hint)
     }
 
-    /// Refuses a call at once if this master knows why it would get no answer. Callers give up before a master's own
-    /// deadline.
+    /// Refuses a call at once if this master knows why it would get no answer. A later error would never be seen,
+    /// because callers time out before the master does.
     pub(crate) fn refuse_in_outage(&self, request: &Request) -> Result<(), ApiError> {
         let (leader, is_serving) = {
             let leader = self.leader.borrow();
             (leader.current.as_ref().map(|(id, _)| *id), leader.is_self)
         };
-        // A leader would keep a submission, and run it long after its caller was told of a failure.
+        // A leader with a full disk still takes other calls. But it would queue a submission, and run the job long
+        // after its caller was told of a failure.
         let is_submission = matches!(
             request,
             Request::Submit { .. } | Request::SubmitWorkflow { .. }

@@ -1,7 +1,7 @@
 //! Connections to the other masters: one long-lived stream each.
 //!
 //! ```text
-//! Dialling --connected--> Streaming --broken--> (told unreachable, short pause) --> Dialling
+//! Dialling --connected--> Streaming --broken--> (report the peer unreachable, pause briefly) --> Dialling
 //! ```
 //! A message that finds no connection or a full queue is lost; the replica and Raft repeat what matters. They repeat a
 //! large message only once its loss is reported, as [`Input::PeerUnreachable`].
@@ -49,7 +49,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// Timeout for sending a chunked message.
 const LARGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a link that is no longer needed waits until what it sent has been read.
+/// How long a closing link waits for the peer to read what was already sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[expect(
@@ -58,6 +58,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 )]
 pub(crate) enum OutgoingMessage {
     Message(PeerMessage),
+    /// A response that a reader thread has already encoded.
     Encoded(Bytes),
 }
 
@@ -82,7 +83,7 @@ struct PeerLink {
 pub(crate) struct LocalMaster {
     pub(crate) id: MasterId,
     /// The address at which peers reach this master.
-    pub(crate) local_address: String,
+    pub(crate) address: String,
     pub(crate) cluster_id: Arc<AtomicU64>,
     pub(crate) dialler: MasterDialler,
 }
@@ -103,7 +104,7 @@ impl PeerLinks {
     pub(crate) fn new(local: LocalMaster, inbox: InboxSender, runtime: Handle) -> Self {
         Self {
             local_id: local.id,
-            local_address: watch::Sender::new(local.local_address),
+            local_address: watch::Sender::new(local.address),
             cluster_id: local.cluster_id,
             dialler: local.dialler,
             inbox,
@@ -120,6 +121,7 @@ impl PeerLinks {
             .filter(|(id, info)| *id != self.local_id && !info.address.is_empty())
             .map(|(id, info)| (*id, info.address.as_str()))
             .collect();
+        // Keep a member's link while its address is unchanged, and an announced link until its peer becomes a member.
         let is_current = |id: &MasterId, link: &mut PeerLink| match members.get(id) {
             Some(address) => link.is_member && *address == link.address,
             None => !link.is_member,
@@ -197,6 +199,7 @@ impl PeerLinks {
     }
 }
 
+/// Dials one peer, and streams its queued messages to it.
 struct LinkTask {
     local_id: MasterId,
     local_address: watch::Receiver<String>,
@@ -220,6 +223,7 @@ impl LinkTask {
                     let connected = tokio::time::Instant::now();
                     let error = self.stream(channel).await;
                     info!(master = %self.to, error = %error, "the connection to a master is gone");
+                    // A connection that breaks at once counts as another failure.
                     if connected.elapsed() > MAX_BACKOFF {
                         backoff = MIN_BACKOFF;
                     }
@@ -250,6 +254,7 @@ impl LinkTask {
         let to = self.to;
         let mut discarded = false;
         while let Ok(message) = self.messages.try_recv() {
+            // Raft sends the peer nothing else until it learns what became of the snapshot.
             if is_snapshot(&message) {
                 let input = Input::SnapshotSent { to, ok: false };
                 self.inbox.try_send(InboxMessage::Input(input));
@@ -279,6 +284,7 @@ impl LinkTask {
                     Err(status) => return log_if_refused(&status, self.to),
                 },
                 count = self.messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {
+                    // An empty batch means that the `PeerLink` was dropped.
                     if count == 0 {
                         drop(frames);
                         // The other side closes once it has read everything.
@@ -338,6 +344,7 @@ impl LinkTask {
         frames
     }
 
+    /// Sends one message in chunks. Reports a snapshot's outcome to the replica, and otherwise only a failure.
     fn send_large(
         &self,
         mut client: PeersClient<Channel>,
@@ -364,6 +371,7 @@ impl LinkTask {
                     address: address.clone(),
                 })
             });
+            // Despite its name, this call carries any large message.
             let sent = client.snapshot_install(tokio_stream::iter(chunks));
             let ok = match tokio::time::timeout(LARGE_TIMEOUT, sent).await {
                 Ok(Ok(_)) => true,

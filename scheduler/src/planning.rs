@@ -22,6 +22,7 @@ struct RoundRequest {
 
 /// The event loop's handle to the thread. Runs one round at a time, each with a deadline.
 pub(crate) struct PolicyThread {
+    /// `None` once stopped.
     sender: Option<SyncSender<RoundRequest>>,
     thread: Option<JoinHandle<()>>,
     deadline: Duration,
@@ -131,6 +132,7 @@ impl PolicyWorker {
         }
     }
 
+    /// Returns `None` if both the policy and the fallback panic.
     fn plan(&mut self, view: &ClusterSnapshot) -> Option<Plan> {
         let name = self.policy.name().to_owned();
         let planner = &mut self.planner;

@@ -117,9 +117,14 @@ mod tests {
             timeout: Duration::from_secs(20),
         };
 
+        // A process left in the background does not delay the result.
         assert_eq!(run(&pool, "big-0", ProviderRequest::Bring).await, Ok(()));
+
+        // A failure is reported with the last line of standard error.
         let refused = run(&pool, "big-1", ProviderRequest::Bring).await;
         assert_eq!(refused, Err("exit status: 3: no capacity".to_owned()));
+
+        // A program that hangs times out.
         pool.timeout = Duration::from_millis(200);
         let late = run(&pool, "big-2", ProviderRequest::TakeAway).await;
         assert_eq!(late, Err("took longer than 200ms".to_owned()));
@@ -129,6 +134,7 @@ mod tests {
             "up big-0 big big-0\nup big-1 big big-1\ndown big-2 big big-2\n"
         );
 
+        // A missing program is named in the error.
         pool.scale_up = "/does/not/exist".into();
         let missing = run(&pool, "big-0", ProviderRequest::Bring).await;
         assert!(missing.is_err_and(|reason| reason.contains("/does/not/exist")));

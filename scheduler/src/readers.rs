@@ -63,12 +63,14 @@ impl ReaderPool {
         Ok(Self { queue: sender })
     }
 
+    /// Fails if the queue is full, or `work` panics.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let (sender, result) = oneshot::channel();
         let work = move || {
+            // Skip the work if the caller gave up while it was queued.
             if !sender.is_closed() {
                 let _ = sender.send(work());
             }
@@ -117,7 +119,7 @@ pub(crate) struct ReaderPools {
     pub(crate) is_bursting: Arc<AtomicBool>,
     timeout: Duration,
     runtime: Handle,
-    /// Forwarded calls in progress. Used to ignore duplicates, since peers repeat a slow call.
+    /// Forwarded calls in progress, by sender and call id. Used to ignore duplicates, since peers repeat a slow call.
     forwarded: Mutex<HashSet<(MasterId, u64)>>,
 }
 
@@ -180,7 +182,7 @@ impl ReaderPools {
             .map_err(|_| crate::shared::timed_out())?
     }
 
-    /// Answers call `id` of another master.
+    /// Answers call `id` of master `to` in the background, in the record layout that this peer can decode.
     pub(crate) fn answer_peer(
         self: Arc<Self>,
         confirmed: ConfirmedRead,
@@ -254,6 +256,7 @@ mod tests {
         assert!(panicked.is_err());
         assert_eq!(readers.run(ReadCost::Small, || 7).await, Ok(7));
 
+        // Once unblocked, the large pool runs at its lower priority. Linux caps niceness at 19.
         drop(gates);
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         assert_eq!(

@@ -71,6 +71,8 @@ pub fn restore(options: &RestoreOptions) -> Result<RestoreSummary, RestoreError>
             path: options.data_dir.clone(),
         })?;
     }
+
+    // Build under another name, and rename at the end. An interrupted restore may have left that directory behind.
     let mut staging = options.data_dir.clone().into_os_string();
     staging.push(".restoring");
     let staging = PathBuf::from(staging);
@@ -104,7 +106,8 @@ fn check_masters(options: &RestoreOptions) -> Result<(), RestoreError> {
             )));
         }
         // Allow other hosts here. Only the daemon knows whether TLS is configured.
-        if let Err((message, hint)) = crate::config::check_master_address(&info.address, true) {
+        let has_tls = true;
+        if let Err((message, hint)) = crate::config::check_master_address(&info.address, has_tls) {
             return Err(RestoreError::Masters(format!("{message}; {hint}")));
         }
     }

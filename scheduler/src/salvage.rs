@@ -1,7 +1,7 @@
 //! Makes a backup from the data directory of a stopped master, for a cluster that cannot elect a leader any more.
 //!
-//! The whole log counts, not only what this master knew to be committed: a follower learns of a commit after the caller
-//! does.
+//! The whole log is replayed, not only what this master knew to be committed: a client may have been told of a commit
+//! that this follower had not yet heard of.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ pub enum SalvageError {
     /// The directory has no store, or one that never had a leader.
     #[error("{0} holds no cluster's data; name a master's `data_dir`")]
     Empty(PathBuf),
-    /// Opening a store writes to it, and the master could not read the new files.
+    /// Opening a store writes to it, and files created by another user would be unreadable to the master.
     #[error("{dir} belongs to uid {uid}; run this as that user, for example with `sudo -u berth`")]
     OtherOwner { dir: PathBuf, uid: u32 },
     /// The store is damaged or in use, or the file cannot be written.
@@ -52,6 +52,7 @@ pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
     };
     let mut finished = Vec::new();
     let entries = recovered.entries.iter();
+    // Empty entries, such as the one that opens a leader's term, carry no commands.
     for entry in entries.filter(|entry| entry.index > snapshot_index && !entry.data.is_empty()) {
         let applied = apply(&mut state, entry.index, &codec::decode_entry(&entry.data)?);
         let layout = codec::layout(state.cluster_version);
@@ -59,6 +60,7 @@ pub fn salvage(dir: &Path, file: &Path) -> Result<BackupInfo, SalvageError> {
             finished.push(history::encode_record(job, layout));
         }
     }
+    // A cluster gets its id from its first leader.
     if state.cluster_id == 0 {
         return Err(SalvageError::Empty(dir.to_owned()));
     }

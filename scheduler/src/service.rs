@@ -95,7 +95,7 @@ pub(crate) fn routes(shared: &MasterContext) -> Routes {
 
     // `SubmitWorkflow` has a route of its own, with a higher size limit.
     let large_jobs = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
-    // Within `Routes` it gets the same body type as the other `jobs`, and is compiled once.
+    // Wrapping it in `Routes` gives both `Jobs` services the same body type, so their code is compiled only once.
     let workflows =
         post_service(Routes::new(large_jobs)).layer(from_fn(workflow_size::enforce_limits));
     let router = Routes::default().into_axum_router();
@@ -162,16 +162,18 @@ impl MasterContext {
             .map_err(|e| to_status(&e))
     }
 
-    /// Rejects a submitter who does not own `job`, and the certificate of any other job.
+    /// Rejects a submitter who does not own `job`, and the certificate of any other job. Also names the job in the
+    /// audit record. `action` completes "may not ..." in the error.
     async fn check_owner(
         &self,
         caller: Option<&LeafCert>,
         job: JobId,
-        verb: &str,
+        action: &str,
     ) -> Result<(), Status> {
         crate::audit::set_object(|| Some(format!("job {job}")));
         job_certificates::check(caller, |caller_job| caller_job == job)
             .map_err(|e| to_status(&e))?;
+        // The access rules admit only two other roles here: admins, and masters that have already made this check.
         let Some(leaf) = caller.filter(|leaf| leaf.identity.role == AccessRole::Submitter) else {
             return Ok(());
         };
@@ -180,7 +182,7 @@ impl MasterContext {
             Ok(ApiResponse::Job(view)) if view.spec.user == *name => Ok(()),
             Ok(ApiResponse::Job(view)) => {
                 let owner = &view.spec.user;
-                let message = format!("job {job} is {owner}'s: {name} may not {verb}");
+                let message = format!("job {job} is {owner}'s: {name} may not {action}");
                 let hint = format!("ask {owner} or an admin");
                 Err(to_status(&access::denied("NOT_OWNER", message, hint)))
             }
@@ -207,6 +209,9 @@ impl MasterContext {
         }
     }
 }
+
+/// For `serve_large`, where a response holds nothing private.
+fn no_redaction(_: &mut ApiResponse) {}
 
 fn record_count(response: &ApiResponse) -> usize {
     match response {

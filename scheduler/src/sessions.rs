@@ -22,14 +22,15 @@ pub(crate) enum ToAgent {
         reason: String,
         leader: Option<MasterInfo>,
     },
+    /// A message that is already in wire format.
     Raw(Kind),
 }
 
 impl ToAgent {
-    /// Converts to wire messages, lazily while they are sent.
+    /// Converts to wire messages, lazily while they are sent. Without launch groups, each task is listed separately.
     pub(crate) fn into_messages(
         self,
-        reads_groups: bool,
+        supports_launch_groups: bool,
     ) -> impl Iterator<Item = v1::MasterMessage> + Send {
         let (directive, other) = match self {
             ToAgent::Directive(directive) => (Some(directive), None),
@@ -49,7 +50,8 @@ impl ToAgent {
             ToAgent::Raw(kind) => (None, Some(kind)),
         };
         // A directive may be split into several messages. Anything else is exactly one.
-        let parts = directive.map(|directive| DirectiveParts::new(directive, reads_groups));
+        let parts =
+            directive.map(|directive| DirectiveParts::new(directive, supports_launch_groups));
         let directives = parts.into_iter().flatten().map(Kind::Directive);
         let kinds = directives.chain(other);
         kinds.map(|kind| v1::MasterMessage { kind: Some(kind) })
@@ -103,13 +105,13 @@ pub(crate) type LogSink = mpsc::UnboundedSender<v1::LogData>;
 
 #[derive(Debug)]
 struct AgentSession {
-    session: u64,
+    id: u64,
     outbox: WeakOutbox,
     /// Open log requests. Unbounded queues: the agent may send only what it was given credit for.
     logs: BTreeMap<u64, LogSink>,
     /// Open pipes, which are also limited by credit.
     pipes: BTreeMap<u64, mpsc::UnboundedSender<PipeEvent>>,
-    opens_pipes: bool,
+    supports_pipes: bool,
     /// Imports under way, by job.
     imports: BTreeMap<u64, oneshot::Sender<v1::ImageImported>>,
 }
@@ -122,9 +124,9 @@ struct SessionTable {
 
 impl SessionTable {
     /// Returns a node's session, unless a newer one has replaced it.
-    fn current(&mut self, node: &str, session: u64) -> Option<&mut AgentSession> {
+    fn live_session(&mut self, node: &str, session: u64) -> Option<&mut AgentSession> {
         let agent = self.agents.get_mut(node);
-        agent.filter(|agent| agent.session == session)
+        agent.filter(|agent| agent.id == session)
     }
 }
 
@@ -138,7 +140,7 @@ impl AgentSessions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a new id for a session, log request or pipe.
+    /// Returns an id that is unique within this process, such as for a session, log request or pipe.
     pub(crate) fn next_id(&self) -> u64 {
         let mut table = self.lock();
         table.last_id += 1;
@@ -146,14 +148,14 @@ impl AgentSessions {
     }
 
     /// Registers a node's session, replacing any earlier one.
-    pub(crate) fn add(&self, node: &str, session: u64, outbox: WeakOutbox, opens_pipes: bool) {
+    pub(crate) fn add(&self, node: &str, session: u64, outbox: WeakOutbox, supports_pipes: bool) {
         let agent = AgentSession {
-            session,
+            id: session,
             outbox,
             logs: BTreeMap::new(),
             pipes: BTreeMap::new(),
             imports: BTreeMap::new(),
-            opens_pipes,
+            supports_pipes,
         };
         self.lock().agents.insert(node.to_owned(), agent);
     }
@@ -161,7 +163,7 @@ impl AgentSessions {
     /// Removes a session unless a newer one has replaced it. This ends its log requests.
     pub(crate) fn remove(&self, node: &str, session: u64) {
         let mut table = self.lock();
-        if table.current(node, session).is_some() {
+        if table.live_session(node, session).is_some() {
             table.agents.remove(node);
         }
     }
@@ -191,7 +193,7 @@ impl AgentSessions {
         let Some(agent) = table.agents.get_mut(node) else {
             return Err(OpenPipeError::NotConnected);
         };
-        if !agent.opens_pipes {
+        if !agent.supports_pipes {
             return Err(OpenPipeError::Unsupported);
         }
         let (sink, events) = mpsc::unbounded_channel();
@@ -206,7 +208,7 @@ impl AgentSessions {
     }
 
     pub(crate) fn on_pipe(&self, node: &str, session: u64, id: u64, event: PipeEvent) {
-        if let Some(agent) = self.lock().current(node, session)
+        if let Some(agent) = self.lock().live_session(node, session)
             && let Some(sink) = agent.pipes.get(&id)
         {
             // The caller may be disconnecting.
@@ -244,7 +246,7 @@ impl AgentSessions {
     pub(crate) fn on_log_data(&self, node: &str, session: u64, data: v1::LogData) {
         let request = data.request_id;
         let eof = data.eof;
-        if let Some(agent) = self.lock().current(node, session)
+        if let Some(agent) = self.lock().live_session(node, session)
             && let Some(sink) = agent.logs.get(&request)
         {
             let is_closed = sink.send(data).is_err();

@@ -32,7 +32,7 @@ pub(crate) const CALL_SLACK: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LeaderStatus {
     pub(crate) current: Option<(MasterId, MasterInfo)>,
-    /// This master leads and serves.
+    /// True if this master leads and is ready to serve. `current` may name it before that.
     pub(crate) is_self: bool,
 }
 
@@ -46,6 +46,7 @@ pub(crate) struct MasterContext {
     /// Owned by the history thread; a connection that lingers must not keep the store open.
     pub(crate) history: Weak<dyn HistoryStore>,
     pub(crate) leader: watch::Receiver<LeaderStatus>,
+    /// Batches of events, as this master applies them.
     pub(crate) events: broadcast::Sender<Arc<Vec<Arc<ClusterEvent>>>>,
     /// 0 until this master has learned the cluster's id.
     pub(crate) cluster_id: Arc<AtomicU64>,
@@ -68,6 +69,7 @@ pub(crate) struct MasterContext {
     pub(crate) user_config: Arc<UsersConfig>,
     pub(crate) notifications: Arc<NotificationConfig>,
     pub(crate) hook: Option<Arc<SubmitHookRunner>>,
+    /// Looks up users' Unix groups.
     pub(crate) groups: Arc<GroupResolver>,
     /// A leader has answered since this master started.
     pub(crate) has_caught_up: Arc<AtomicBool>,
@@ -96,7 +98,7 @@ impl MasterContext {
         }
     }
 
-    /// Like `call`, but returns a confirmed read uncomputed.
+    /// Like `call`, but leaves it to the caller to compute the response to a read.
     pub(crate) async fn call_deferred(&self, request: Request) -> Result<CallReply, ApiError> {
         crate::audit::describe_request(&request);
         self.refuse_in_outage(&request)?;
@@ -133,7 +135,7 @@ impl MasterContext {
         self.cluster_id.load(Ordering::Relaxed)
     }
 
-    /// Refuses messages of another cluster or for another master.
+    /// Returns the sender's id. Refuses a message from another cluster, for another master, or under a false id.
     pub(crate) fn check_peer(
         &self,
         caller: Option<&LeafCert>,

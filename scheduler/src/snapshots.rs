@@ -49,6 +49,7 @@ fn run(tasks: &Receiver<SnapshotTask>, history: &HistorySender, inbox: &InboxSen
 fn take_snapshot(index: u64, state: State, history: &HistorySender) -> Input {
     let started = Instant::now();
     let data = codec::encode_state(&state);
+    // The copy shares records with the live state, which must clone them on every change while it exists.
     drop(state);
     let took_ms = started.elapsed().as_millis();
     info!(index, bytes = data.len(), took_ms, "took a snapshot");

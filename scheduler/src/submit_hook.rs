@@ -21,8 +21,8 @@ pub(crate) use verdict::HookVerdict;
 /// Bounds on the number of hooks that run at once, which is otherwise two per core.
 const MIN_PERMITS: usize = 4;
 const MAX_PERMITS: usize = 16;
-/// The wait for a permit plus the run must end before the client times out. Otherwise a burst would only start and kill
-/// hooks.
+/// Short, because the wait and the hook's run must together end before the client times out. Otherwise every hook in a
+/// burst would be started only to be killed.
 const MAX_PERMIT_WAIT: Duration = Duration::from_millis(500);
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 /// Errors travel in headers, twice and escaped, and clients limit headers to 8 KiB.
@@ -59,8 +59,9 @@ impl SubmitHookRunner {
         self.amend(spec, is_admin).await
     }
 
+    /// Runs the hook for one job, and applies its verdict. The caller must hold a permit.
     async fn amend(&self, spec: &mut JobSpec, is_admin: bool) -> Result<(), ApiError> {
-        // The leader ignores what a caller sends here.
+        // The leader ignores this field if a caller sets it, so the hook must not see it either.
         spec.requested = None;
         let input = json!({ "action": "submit", "user": spec.user, "admin": is_admin, "job": redacted_json(spec) });
         self.run(&input).await?.apply(spec);
@@ -156,7 +157,7 @@ fn refused(reason: &str) -> ApiError {
     hook_error("HOOK_REFUSES", message, hint)
 }
 
-/// The program's standard error may have the operator's secrets, so only the log gets it.
+/// The hook's standard error may contain the operator's secrets, so it is logged but not returned to the user.
 fn failed(reason: &str, stderr: &[u8]) -> ApiError {
     tracing::warn!(why = reason, stderr = ?String::from_utf8_lossy(stderr), "the submit hook failed");
     let hint = "try again; an admin finds the hook's error output in the master's log";
@@ -187,18 +188,25 @@ fn redacted_json(spec: &JobSpec) -> Value {
     if let Some(batch) = job["batch"].as_object_mut() {
         batch.remove("submit_line");
     }
+    // Hooks can rely on these two keys being present.
     job["booking"] = json!(spec.accounting.clone().unwrap_or_default());
     job["gpus"] = spec.groups.iter().map(max_gpus).sum::<f64>().into();
     job
 }
 
-/// The GPUs that a group asks for, at the top of its range. The leader has yet to turn a layout into workers.
+/// The GPUs that a group requests at its largest size. A Slurm job has only a layout of nodes and tasks, which the
+/// leader turns into workers later.
 fn max_gpus(group: &GroupSpec) -> f64 {
     let Some(layout) = &group.layout else {
         return f64::from(group.max_workers) * f64::from(group.resources.milligpu) / 1000.0;
     };
     let (min_nodes, max_nodes) = layout.node_counts().into_inner();
-    let grows = layout.nodes > 0 && (layout.gpus_per_node > 0 || layout.is_per_node());
-    let nodes = if grows { max_nodes } else { min_nodes };
+    // More nodes mean more GPUs only if GPUs are requested per node. An open node count (0) is taken at its minimum.
+    let grows_with_nodes = layout.nodes > 0 && (layout.gpus_per_node > 0 || layout.is_per_node());
+    let nodes = if grows_with_nodes {
+        max_nodes
+    } else {
+        min_nodes
+    };
     f64::from(nodes) * f64::from(layout.node_share(nodes).gpus)
 }

@@ -38,7 +38,7 @@ fn next_run(now: &ZonedDateTime, time: Time) -> Option<ZonedDateTime> {
     candidates.find(|due| due > now)
 }
 
-/// Trains daily at `time` if this master leads. Never returns.
+/// Trains daily at `time` if this master leads, or never if `time` is `None`. Never returns.
 pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy: &str) {
     while let Some(due) = time.and_then(|time| next_run(&ZonedDateTime::now(), time)) {
         while ZonedDateTime::now() < due {
@@ -51,6 +51,7 @@ pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy
         let _ = fs::remove_dir_all(&folder);
         if let Err(reason) = train(shared, &folder, policy).await {
             warn!(why = reason, "there is no candidate for the learned policy");
+            // Record the failure as a dropped candidate. It has no version, so the date stands in for one.
             let change = PolicyChange::Drop(format!("of {}", due.date()));
             let _ = change_policy(shared, change, &reason).await;
         }
@@ -89,6 +90,7 @@ async fn save_history(shared: &MasterContext, folder: &Path) -> Result<PathBuf, 
     Ok(history)
 }
 
+/// Runs the trainer from beside this binary, or else from `PATH`. If it fails, returns its last error message.
 async fn run_trainer(history: &Path, folder: &Path, policy: &str) -> Result<(), String> {
     let mut command = match std::env::current_exe().map(|exe| exe.with_file_name(TRAINER)) {
         Ok(sibling) if sibling.is_file() => Command::new(sibling),
@@ -129,7 +131,7 @@ async fn run_trainer(history: &Path, folder: &Path, policy: &str) -> Result<(), 
     }
 }
 
-/// Submits the policy changes and the replay that the trainer wrote to `folder`.
+/// Submits what the trainer wrote to `folder`: policy changes, and the results of replaying the last week's jobs.
 async fn publish_results(shared: &MasterContext, folder: &Path) -> Result<(), String> {
     let read = |name: &str| fs::read(folder.join(name)).map_err(io_error(folder));
     let training: TrainingResult = serde_json::from_slice(&read(TrainingResult::FILE)?)
@@ -159,6 +161,7 @@ async fn change_policy(
     let request = Request::ChangePolicy {
         change,
         reason: reason.to_owned(),
+        // No user requested this change.
         user: String::new(),
     };
     match shared.call(request).await {
@@ -177,6 +180,7 @@ mod tests {
         let noon = jiff::civil::date(2026, 1, 1).at(12, 0, 0, 0);
         let mut now = noon.to_zoned_datetime(zone).unwrap();
         for _ in 0..365 {
+            // In this zone, 02:30 is skipped once in March and occurs twice in October.
             let due = next_run(&now, jiff::civil::time(2, 30, 0, 0)).unwrap();
             assert_eq!(due.date(), now.date().tomorrow().unwrap());
             now = due;

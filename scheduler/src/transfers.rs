@@ -71,6 +71,7 @@ impl TransferTracker {
             .transfers
             .retain(|(name, _), transfer| transfer.to != node || !items.contains_key(name));
 
+        // A node without an address serves nothing to its peers.
         if stored.address.is_empty() {
             items.clear();
         } else if is_personal {
@@ -106,6 +107,7 @@ impl TransferTracker {
         let mut sending: BTreeMap<&String, usize> = BTreeMap::new();
         let mut is_origin_busy = false;
         let transfers = table.transfers.range(key(0)..=key(u64::MAX));
+        // Ignore the node's own earlier transfers, so that a retry does not wait for them.
         for (_, transfer) in transfers.filter(|(_, transfer)| transfer.to != request.node) {
             match &transfer.from {
                 Some(node) => *sending.entry(node).or_default() += 1,
@@ -178,12 +180,19 @@ mod tests {
             };
             tracker.on_stored(node, 1, stored, is_personal);
         };
+        // A user-run agent's copy cannot be verified, so n1 goes to the origin.
         report_cached("of-a-user", true);
         assert_eq!([locate(1), locate(2)], ["origin", "wait"]);
+
+        // n1 gives up, and n2 takes its place.
         tracker.end("sif:x".into(), 1);
         assert_eq!([locate(2), locate(3)], ["origin", "wait"]);
+
+        // n2 serves `FAN_OUT` nodes at a time.
         report_cached("n2", false);
         assert_eq!([locate(3), locate(4), locate(5)], ["n2", "n2", "wait"]);
+
+        // When n3 has the item, it becomes a source and frees one of n2's slots.
         report_cached("n3", false);
         assert_eq!([locate(5), locate(6)], ["n3", "n2"]);
     }

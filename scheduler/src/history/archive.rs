@@ -29,11 +29,12 @@ impl HistoryArchive {
         Arc::new(Self { store, index })
     }
 
-    /// Loads one more block of the index. Missing rows are rebuilt from their records.
+    /// Loads the newest block of the index that is not in memory yet. Missing rows are rebuilt from their records.
     pub(super) fn load_index_block(&self) {
         let newest = self.index.unloaded_through();
         let oldest = newest.saturating_sub(BLOCK_ROWS) + 1;
-        if !self.index.load(oldest, newest) {
+        let is_complete = self.index.load(oldest, newest);
+        if !is_complete {
             self.index.put(&self.read_range(oldest, newest));
         }
         let is_done = oldest - 1 <= self.store.purged_through();
@@ -50,6 +51,7 @@ impl HistoryArchive {
     pub(crate) fn look_up(&self, lookup: &HistoryLookup) -> Vec<FinishedJob> {
         match *lookup {
             HistoryLookup::Job(job) => self.job(job).into_iter().collect(),
+            // Sequence numbers start at 1, so nothing comes before that.
             HistoryLookup::Newest { before, limit } if before > 1 && limit > 0 => {
                 self.read_range(before.saturating_sub(limit.into()).max(1), before - 1)
             }
@@ -72,6 +74,7 @@ impl HistoryArchive {
         }
     }
 
+    /// Scans the store. A read error is logged, and yields no records.
     pub(super) fn scan(
         &self,
         from_seq: u64,
@@ -94,6 +97,7 @@ impl HistoryArchive {
         let last_seq = self.store.last_seq().unwrap_or(0);
         let mut next = before.saturating_sub(1).min(last_seq);
         let purged = self.store.purged_through();
+        // Narrow down in order of cost: by the posting lists, then by the index rows, then by the decoded records.
         while next > purged
             && let candidates @ [.., last] = &self.index.candidates(&row_filter, next)[..]
         {
@@ -128,10 +132,12 @@ impl HistoryArchive {
     /// Returns the jobs with sequence numbers `oldest..=newest`, newest first.
     fn read_range(&self, oldest: u64, newest: u64) -> Vec<FinishedJob> {
         let count = usize::try_from(newest - oldest + 1).unwrap_or(usize::MAX);
-        let records = self.store.scan(newest, count, true).unwrap_or_else(|_| {
+        let newest_first = true;
+        let scanned = self.store.scan(newest, count, newest_first);
+        let records = scanned.unwrap_or_else(|_| {
             // A damaged record must not hide its neighbours.
             let read_one = |seq| {
-                self.scan(seq, 1, true)
+                self.scan(seq, 1, newest_first)
                     .pop()
                     .filter(|(found, ..)| *found == seq)
             };

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,6 +20,17 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tracing::warn;
 
 const ROW_BYTES: usize = 48;
+// The layout of a row. Numbers are little-endian, and bytes 34 and 35 are padding.
+const JOB_FIELD: Range<usize> = 0..8;
+const USER_FIELD: Range<usize> = 8..12;
+const QUEUE_FIELD: Range<usize> = 12..16;
+const NAME_FIELD: Range<usize> = 16..32;
+const NAME_LEN_BYTE: usize = 32;
+const STATE_BYTE: usize = 33;
+const PARENT_FIELD: Range<usize> = 36..40;
+const ENDED_FIELD: Range<usize> = 40..44;
+const CHECKSUM_FIELD: Range<usize> = 44..ROW_BYTES;
+
 /// Rows that are read at once.
 pub(super) const BLOCK_ROWS: u64 = 1_024;
 /// Queue hash of a job that lists several queues.
@@ -99,8 +111,8 @@ pub(crate) struct HistoryIndex {
 pub(crate) struct RowFilter<'a> {
     user: Option<u32>,
     queue: Option<u32>,
-    name: Option<&'a [u8]>,
-    id: Option<&'a str>,
+    name_prefix: Option<&'a [u8]>,
+    id_prefix: Option<&'a str>,
     /// A bit for each state.
     states: u16,
     /// Whether to match only jobs with a parent, or only those without. `None` matches both.
@@ -233,6 +245,7 @@ impl HistoryIndex {
     }
 }
 
+/// Returns `None` beyond the largest file offset, which is signed.
 fn row_offset(seq: u64) -> Option<u64> {
     seq.checked_mul(ROW_BYTES as u64)
         .filter(|offset| i64::try_from(*offset).is_ok())
@@ -263,37 +276,34 @@ impl IndexRow {
 
     fn encode(&self, seq: u64) -> [u8; ROW_BYTES] {
         let mut row = [0; ROW_BYTES];
-        row[..8].copy_from_slice(&self.job.to_le_bytes());
-        row[8..12].copy_from_slice(&self.user.to_le_bytes());
-        row[12..16].copy_from_slice(&self.queue.to_le_bytes());
-        row[16..32].copy_from_slice(&self.name);
-        row[32] = self.name_len;
-        row[33] = self.state;
-        row[36..40].copy_from_slice(&self.parent.to_le_bytes());
-        row[40..44].copy_from_slice(&self.ended_s.to_le_bytes());
+        row[JOB_FIELD].copy_from_slice(&self.job.to_le_bytes());
+        row[USER_FIELD].copy_from_slice(&self.user.to_le_bytes());
+        row[QUEUE_FIELD].copy_from_slice(&self.queue.to_le_bytes());
+        row[NAME_FIELD].copy_from_slice(&self.name);
+        row[NAME_LEN_BYTE] = self.name_len;
+        row[STATE_BYTE] = self.state;
+        row[PARENT_FIELD].copy_from_slice(&self.parent.to_le_bytes());
+        row[ENDED_FIELD].copy_from_slice(&self.ended_s.to_le_bytes());
         let checksum = checksum(seq, &row);
-        row[44..].copy_from_slice(&checksum.to_le_bytes());
+        row[CHECKSUM_FIELD].copy_from_slice(&checksum.to_le_bytes());
         row
     }
 
     fn decode(seq: u64, row: &[u8]) -> Option<Self> {
-        let u32_at = |offset: usize| {
-            Some(u32::from_le_bytes(
-                row.get(offset..offset + 4)?.try_into().ok()?,
-            ))
-        };
-        if u32_at(44)? != checksum(seq, row) {
+        let u32_at =
+            |field: Range<usize>| Some(u32::from_le_bytes(row.get(field)?.try_into().ok()?));
+        if u32_at(CHECKSUM_FIELD)? != checksum(seq, row) {
             return None;
         }
         Some(Self {
-            job: u64::from_le_bytes(row.get(..8)?.try_into().ok()?),
-            user: u32_at(8)?,
-            queue: u32_at(12)?,
-            name: row.get(16..32)?.try_into().ok()?,
-            name_len: row[32],
-            state: row[33],
-            parent: u32_at(36)?,
-            ended_s: u32_at(40)?,
+            job: u64::from_le_bytes(row.get(JOB_FIELD)?.try_into().ok()?),
+            user: u32_at(USER_FIELD)?,
+            queue: u32_at(QUEUE_FIELD)?,
+            name: row.get(NAME_FIELD)?.try_into().ok()?,
+            name_len: row[NAME_LEN_BYTE],
+            state: row[STATE_BYTE],
+            parent: u32_at(PARENT_FIELD)?,
+            ended_s: u32_at(ENDED_FIELD)?,
         })
     }
 }
@@ -308,8 +318,8 @@ impl<'a> RowFilter<'a> {
         Self {
             user: filter.user.as_ref().map(|user| hash(user.as_bytes())),
             queue: filter.queue.as_ref().map(|queue| hash(queue.as_bytes())),
-            name: filter.name_prefix.as_deref().map(str::as_bytes),
-            id: filter.id_prefix.as_deref(),
+            name_prefix: filter.name_prefix.as_deref().map(str::as_bytes),
+            id_prefix: filter.id_prefix.as_deref(),
             states: match filter.states.as_slice() {
                 [] => u16::MAX,
                 states => mask(states),
@@ -328,7 +338,7 @@ impl<'a> RowFilter<'a> {
     pub(crate) fn may_match(&self, row: &IndexRow) -> bool {
         let accepts =
             |expected: Option<u32>, hash: u32| expected.is_none_or(|expected| expected == hash);
-        let name_matches = self.name.is_none_or(|prefix| {
+        let name_matches = self.name_prefix.is_none_or(|prefix| {
             let stored = &prefix[..prefix.len().min(NAME_PREFIX_BYTES)];
             row.name.starts_with(stored) && prefix.len().min(u8::MAX.into()) <= row.name_len.into()
         });
@@ -342,7 +352,7 @@ impl<'a> RowFilter<'a> {
             && (accepts(self.queue, row.queue) || row.queue == ANY_QUEUE)
             && name_matches
             && self
-                .id
+                .id_prefix
                 .is_none_or(|prefix| row.job.to_string().starts_with(prefix))
     }
 }
@@ -384,10 +394,14 @@ fn checksum(seq: u64, row: &[u8]) -> u32 {
         let sum = (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         sum ^ (sum >> 32)
     };
-    let words = row.get(..40).unwrap_or_default().chunks_exact(8);
+    let words = row
+        .get(..ENDED_FIELD.start)
+        .unwrap_or_default()
+        .chunks_exact(8);
     let sum = words.fold(seq, |sum, word| {
         mix(sum, word.try_into().map_or(0, u64::from_le_bytes))
     });
-    let rest = row.get(40..44).and_then(|rest| rest.try_into().ok());
+    // The last field before the checksum is only half a word.
+    let rest = row.get(ENDED_FIELD).and_then(|rest| rest.try_into().ok());
     (mix(sum, rest.map_or(0, u32::from_le_bytes).into()) as u32) | 1
 }

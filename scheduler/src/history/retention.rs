@@ -45,7 +45,8 @@ impl HistoryRetention {
     ///
     /// Ages count from the newest record, not from the clock: a wrong clock then deletes nothing.
     pub(super) fn purge(&self, archive: &HistoryArchive) -> anyhow::Result<usize> {
-        let last_record = archive.store.scan(u64::MAX, 1, true)?.pop();
+        let newest_first = true;
+        let last_record = archive.store.scan(u64::MAX, 1, newest_first)?.pop();
         let newest = last_record.and_then(|(.., data)| decode(&data));
         let (Some(keep), Some(newest)) = (self.keep, newest) else {
             return Ok(0);
@@ -53,8 +54,9 @@ impl HistoryRetention {
         let now_ms = newest.ended_ms.min(berth_tls::now_ms());
         let cutoff_ms = now_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
 
-        let records = archive.store.scan(0, PURGE_BATCH, false)?;
-        let jobs = records.iter().map_while(|(.., data)| decode(data));
+        // Only a prefix of the history is purged, so stop at the first record that is unreadable or too young.
+        let oldest = archive.store.scan(0, PURGE_BATCH, !newest_first)?;
+        let jobs = oldest.iter().map_while(|(.., data)| decode(data));
         let expired: Vec<_> = jobs.take_while(|job| job.ended_ms < cutoff_ms).collect();
         let Some(last) = expired.last() else {
             return Ok(0);
@@ -63,7 +65,7 @@ impl HistoryRetention {
         if let Some(dir) = &self.export {
             export(dir, &expired).with_context(|| format!("cannot export to {}", dir.display()))?;
         }
-        archive.store.purge(&records[..expired.len()])?;
+        archive.store.purge(&oldest[..expired.len()])?;
         archive.index.forget_through(last.seq);
         Ok(expired.len())
     }

@@ -46,6 +46,7 @@ pub(super) async fn render(
     };
     let teams = read_teams(shared, &status).await?;
 
+    // The series grow with the number of nodes, so a reader thread builds and encodes them.
     let encode = move || {
         let registry = &mut registry;
         register_status(registry, &status);
@@ -95,6 +96,7 @@ fn register_masters(registry: &mut Registry, status: &StatusView) {
 
 /// The node's state as `berth nodes` shows it.
 fn state_label(node: &NodeView) -> &'static str {
+    // A health record without a GPU applies to the whole node.
     let node_health = node.health.iter().find(|health| health.gpu.is_none());
     match node.state {
         NodeState::Ready if node_health.is_some_and(|health| !health.stage.is_usable()) => {
@@ -161,6 +163,7 @@ fn register_queues(registry: &mut Registry, queues: &[QueueView]) {
     });
 }
 
+/// Returns each team's settings and usage, or nothing while the cluster's version predates teams.
 async fn read_teams(
     shared: &MasterContext,
     status: &StatusView,
@@ -208,6 +211,7 @@ fn register_teams(registry: &mut Registry, teams: &[(Team, TeamView)]) {
 }
 
 fn register_gpu_time(registry: &mut Registry, report: GoodputReport) {
+    // The rows are sorted by usage, largest first.
     let mut rows = report.rows;
     let mut others = report.others;
     for row in rows.drain(rows.len().min(MAX_USER_SERIES)..) {
@@ -231,6 +235,7 @@ fn register_gpu_time(registry: &mut Registry, report: GoodputReport) {
     for row in &rows {
         add_samples(&row.queue, &row.user, &row.classes);
     }
+    // Empty labels stand for all remaining users.
     add_samples("", "", &others);
     gauge_family(registry, &table::GPU_TIME_SECONDS, samples);
 }

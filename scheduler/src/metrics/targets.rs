@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::{MetricsSource, cluster, read, unavailable, unexpected_response};
 use crate::shared::MasterContext;
 
-/// Addresses with the same labels.
+/// An entry of the list. Prometheus allows several addresses per group, but here each has its own labels.
 #[derive(Serialize)]
 struct TargetGroup {
     targets: [String; 1],

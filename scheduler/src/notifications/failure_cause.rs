@@ -51,6 +51,7 @@ pub(super) async fn error_line(shared: &MasterContext, job: JobId) -> Option<Str
     fallback
 }
 
+/// Returns the last lines of a task's output, or none if it cannot be read.
 async fn tail(shared: &MasterContext, job: JobId, rank: u32, stream: LogStream) -> Vec<String> {
     let request = LogsRequest {
         job: job.0,

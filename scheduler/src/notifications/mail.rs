@@ -25,6 +25,7 @@ fn subject(text: &str) -> String {
     let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     let mut plain = String::from("Berth: ");
     plain.extend(printable.take(MAX_SUBJECT_CHARS));
+    // A mail client would take a literal `=?` for the start of an encoded word.
     if plain.is_ascii() && !plain.contains("=?") {
         return plain;
     }
@@ -102,8 +103,9 @@ fn host_name() -> String {
 
 async fn run_sendmail(program: &Path, to: &str, text: &str) -> Result<(), DeliveryError> {
     let mut command = Command::new(program);
+    // With `-i`, a line with a single dot does not end the mail.
     command.args(["-i", "--", to]);
-    // sendmail may deliver in the background.
+    // sendmail may deliver in the background, so its process group must outlive it.
     let subprocess = Subprocess {
         timeout: super::SEND_TIMEOUT,
         input: text.as_bytes(),

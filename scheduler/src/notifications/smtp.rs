@@ -17,6 +17,7 @@ pub(super) async fn send(
     to: &str,
     text: &str,
 ) -> Result<(), DeliveryError> {
+    // These characters would let an address break out of the `RCPT TO` command.
     if to.contains(|c: char| c.is_control() || "<> ".contains(c)) {
         return Err(DeliveryError::Permanent("the address is not valid".into()));
     }
@@ -47,6 +48,7 @@ pub(super) async fn send(
                 break line;
             }
         };
+        // 2xx means done, 3xx continue, 4xx try again later, and 5xx rejected.
         match reply.as_bytes().first() {
             Some(b'2' | b'3') => {}
             Some(b'5') => return Err(DeliveryError::Permanent(format!("{relay}: {reply}"))),

@@ -56,6 +56,7 @@ async fn post(
 ) -> hyper::Result<Response<()>> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    // hyper makes progress only while the connection is polled.
     let connection = async {
         // A connection error also surfaces in the response.
         let _ = connection.await;
@@ -67,14 +68,16 @@ async fn post(
     }
 }
 
+/// Posts the notification, signed if there is a `key`. `extra_ca_certs` are trusted in addition to the system's.
 pub(super) async fn send(
     notification: &OutgoingNotification<'_>,
     key: Option<WebhookSigningKey>,
-    authorities: Option<&Path>,
+    extra_ca_certs: Option<&Path>,
 ) -> Result<(), DeliveryError> {
     let invalid_url = || DeliveryError::Permanent("invalid address".to_owned());
     let uri: Uri = notification.message.to.parse().map_err(|_| invalid_url())?;
     let authority = uri.authority().ok_or_else(invalid_url)?;
+    // A URL puts an IPv6 address in brackets.
     let host = authority.host().trim_matches(['[', ']']);
 
     let body = payload(notification, host).to_string();
@@ -96,7 +99,7 @@ pub(super) async fn send(
     let port = authority.port_u16().unwrap_or(default_port);
     let stream = TcpStream::connect((host, port)).await.map_err(transient)?;
     let response = if is_tls {
-        let secured = connect_public(stream, host, authorities).await;
+        let secured = connect_public(stream, host, extra_ca_certs).await;
         post(secured.map_err(transient)?, request).await
     } else {
         post(stream, request).await

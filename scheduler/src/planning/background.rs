@@ -16,7 +16,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_FACTOR: u32 = 3;
 /// Cached state is dropped after this long without a request, when the cluster is small again or another master leads.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Rounds and Raft go first where cores are scarce.
+/// A lower priority, so that scheduling rounds and Raft take precedence when cores are scarce.
 const NICENESS: i32 = 10;
 
 /// The policy thread's handle. The background thread ends once this is dropped.

@@ -144,6 +144,7 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRule)] = &[
 
 type AccessResult = Result<(), ApiError>;
 
+/// Checks that the holder of `leaf` may call the method at `path`. Here `None` is a caller without a certificate.
 pub(super) fn check(path: &str, leaf: Option<&LeafCert>) -> AccessResult {
     let row = ACCESS_RULES.iter().find(|(method, _)| *method == path);
     let rule = row.map(|(_, rule)| *rule);
@@ -234,7 +235,7 @@ mod tests {
         let mut calls = BTreeSet::new();
         for set in sets {
             for file in FileDescriptorSet::decode(set).unwrap().file {
-                // Agents serve copies of checkpoints, to each other; the simulator serves policies.
+                // Masters serve neither: `Copies` runs between agents, and `Policy` belongs to the simulator.
                 let not_served = ["Copies", "Policy"];
                 let services = file.service.iter();
                 for service in services.filter(|s| !not_served.contains(&s.name())) {

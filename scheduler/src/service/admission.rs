@@ -16,10 +16,11 @@ use super::response_error;
 use crate::inbox::InboxMessage;
 use crate::shared::MasterContext;
 
-/// Errors that a retry can get although its first try has created the job.
+/// Errors that a retry can get even though the first attempt created the job.
 const RETRY_AMBIGUOUS_ERRORS: [&str; 4] =
     ["KEY_REUSED", "HOOK_REFUSES", "HOOK_FAILED", "NO_DIRECTORY"];
 
+/// A caller of `None` is a local admin.
 pub(super) fn is_admin(caller: Option<&LeafCert>) -> bool {
     caller.is_none_or(|leaf| leaf.identity.role == AccessRole::Admin)
 }
@@ -37,6 +38,7 @@ pub(super) async fn submit(
         return Box::pin(submit_idempotent(shared, call, is_admin)).await;
     }
     match &call {
+        // Fast path: with no hook and no groups, only a priority raised by a non-admin needs authorisation.
         ApiRequest::Submit { spec, .. } if is_admin || spec.priority <= 0 => {
             shared.call(call).await
         }
@@ -97,6 +99,7 @@ async fn authorize_and_submit(
         _ => {}
     }
 
+    // All jobs of a workflow have the same user.
     let groups = match specs.first() {
         Some(spec) => shared.groups.for_user(&spec.user).await?,
         None => Vec::new(),
@@ -149,6 +152,7 @@ async fn original_response(shared: &MasterContext, call: &ApiRequest) -> Option<
             .await
             .then_some(ApiResponse::Submitted { job, duplicate }),
         ApiRequest::SubmitWorkflow { workflow, .. } => {
+            // The key leads to one job, from whose id those of the others follow.
             let jobs = workflow.ids(&workflow.graph().ok()?, job);
             for (id, sent) in jobs.iter().zip(&workflow.jobs) {
                 if !is_same_job(shared, *id, &sent.spec).await {
@@ -184,17 +188,18 @@ async fn submitted_spec(shared: &MasterContext, job: JobId) -> Result<JobSpec, A
     }
 }
 
-/// Applies the submit hook, admin privilege and Unix groups to a `Jobs.Change` request.
+/// Applies the submit hook, admin privilege and Unix groups to a `Jobs.Change` request. With `owner_may_release`, the
+/// job's owner can lift an admin's hold.
 pub(super) async fn prepare_change(
     shared: &MasterContext,
     job: JobId,
     change: &mut JobChange,
     is_admin: bool,
-    for_owner: bool,
+    owner_may_release: bool,
 ) -> Result<(), ApiError> {
     if !is_admin {
         run_update_hook(shared, job, change).await?;
-    } else if let Some(privileged) = as_admin_change(change, for_owner)
+    } else if let Some(privileged) = as_admin_change(change, owner_may_release)
         && supports_privileges(shared).await?
     {
         *change = privileged;
@@ -211,6 +216,7 @@ pub(super) async fn prepare_change(
         JobChange::Revise(revision) => Some(&mut **revision),
         _ => None,
     };
+    // The leader admits the job again after such a change, and needs the owner's current groups for that.
     if let Some(revision) = revision
         && revision.needs_readmission()
         && shared.groups.has_configured()
@@ -224,9 +230,9 @@ pub(super) async fn prepare_change(
 }
 
 /// Converts a change to the variant that can record that an admin requested it.
-fn as_admin_change(change: &JobChange, for_owner: bool) -> Option<JobChange> {
+fn as_admin_change(change: &JobChange, owner_may_release: bool) -> Option<JobChange> {
     Some(match change {
-        JobChange::Hold if for_owner => JobChange::ByAdmin(AdminChange::HoldForOwner),
+        JobChange::Hold if owner_may_release => JobChange::ByAdmin(AdminChange::HoldForOwner),
         JobChange::Hold => JobChange::ByAdmin(AdminChange::Hold),
         JobChange::Requeue { hold: true } => JobChange::ByAdmin(AdminChange::RequeueAndHold),
         JobChange::Release => JobChange::ByAdmin(AdminChange::Release),
@@ -237,6 +243,7 @@ fn as_admin_change(change: &JobChange, for_owner: bool) -> Option<JobChange> {
     })
 }
 
+/// Shows the hook the job before and after `change`, and merges the hook's amendments into `change`.
 async fn run_update_hook(
     shared: &MasterContext,
     job: JobId,
@@ -248,6 +255,7 @@ async fn run_update_hook(
     let before = submitted_spec(shared, job).await?;
     let mut after = before.clone();
     requested.apply(&mut after);
+    // `apply` neither resolves queues nor sets the array limit, but the hook must see both as requested.
     if let Some(revision) = &requested.revision
         && revision.queue.is_some()
     {

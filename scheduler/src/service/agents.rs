@@ -39,11 +39,13 @@ impl v1::agents_server::Agents for AgentsService {
         let caller = caller(&request);
         let mut messages = request.into_inner();
         let register = read_registration(&mut messages).await?;
-        let reads_groups = register.reads_launch_groups;
-        let reads_origin = register.reads_origin;
-        let opens_pipes = register.opens_pipes;
+        // Protocol features that an older agent may lack.
+        let supports_launch_groups = register.reads_launch_groups;
+        let supports_origin = register.reads_origin;
+        let supports_pipes = register.opens_pipes;
         let hello = decode_hello(register)?;
         let node = hello.spec.name.clone();
+        // A node that accepts only certain users' jobs is treated as run by a user.
         let is_personal = !hello.spec.admission.users.is_empty();
         let (datasets, updates) = watch::channel(None);
         if hello.spec.admission.abilities.datasets {
@@ -55,7 +57,7 @@ impl v1::agents_server::Agents for AgentsService {
         let (sender, outgoing) = outbox();
         // Route log and terminal requests to the agent only once the leader has accepted it, as its first directive
         // shows.
-        let mut unregistered = Some((node.clone(), sender.downgrade()));
+        let mut pending_route = Some((node.clone(), sender.downgrade()));
         let connected = InboxMessage::AgentConnected {
             session,
             outbox: sender,
@@ -77,16 +79,16 @@ impl v1::agents_server::Agents for AgentsService {
         let shared = self.0.clone();
         let outgoing = ReceiverStream::new(outgoing).flat_map(move |mut message| {
             if let ToAgent::Directive(directive) = &mut message {
-                if let Some((node, outbox)) = unregistered.take() {
-                    shared.sessions.add(&node, session, outbox, opens_pipes);
+                if let Some((node, outbox)) = pending_route.take() {
+                    shared.sessions.add(&node, session, outbox, supports_pipes);
                 }
                 secrets::unseal_for_launches(&shared, directive);
                 job_certificates::add_to_launches(&shared, directive);
-                if !reads_origin {
+                if !supports_origin {
                     berth_proto::convert::legacy_launch::downgrade_tasks(&mut directive.launch);
                 }
             }
-            stream::iter(message.into_messages(reads_groups).map(Ok))
+            stream::iter(message.into_messages(supports_launch_groups).map(Ok))
         });
         Ok(Response::new(Box::pin(outgoing)))
     }
@@ -119,6 +121,7 @@ fn decode_hello(register: v1::Register) -> Result<AgentHello, DecodeError> {
         cluster_id: register.cluster_id,
         machine: register.machine,
         max_tasks: match register.most_tasks {
+            // Older agents send no limit.
             0 => LEGACY_MAX_TASKS,
             limit => limit,
         },
@@ -140,6 +143,7 @@ async fn record_datasets(
         };
         let response = shared.call(ApiRequest::RecordSupply(record)).await;
         let is_recorded = matches!(response, Ok(ApiResponse::Done(_)));
+        // `has_changed` fails once the session has dropped the sender.
         let is_connected = updates.has_changed().is_ok();
         if !is_recorded && is_connected {
             tokio::time::sleep(RECORD_RETRY_DELAY).await;
@@ -155,6 +159,7 @@ struct SessionReader {
     session: u64,
     /// True if a user runs this agent.
     is_personal: bool,
+    /// The node's latest dataset list; `None` before its first report, so that an empty list is recorded too.
     datasets: watch::Sender<Option<Vec<String>>>,
 }
 
@@ -164,6 +169,7 @@ impl SessionReader {
         sessions.on_pipe(&self.node, self.session, id, event);
     }
 
+    /// Handles the agent's report of everything in its cache.
     fn on_stored(&self, mut stored: v1::Stored) {
         stored.datasets.truncate(MAX_STORED_DATASETS);
         let datasets = Some(std::mem::take(&mut stored.datasets));

@@ -37,7 +37,7 @@ pub(super) async fn attach(
     let forward_to = shared.forward_target(&request)?;
     let mut messages = request.into_inner();
     let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, messages.message()).await;
-    let first = first.map_err(|_| no_target("nothing was asked for"))??;
+    let first = first.map_err(|_| no_target("no target was requested in time"))??;
     let Some(AttachKind::To(to)) = first.and_then(|first| first.kind) else {
         return Err(no_target("the first message names no target"));
     };
@@ -136,15 +136,18 @@ async fn relay_to_agent(
             Ok(Some(v1::AttachRequest {
                 kind: Some(AttachKind::Data(data)),
             })) => data,
+            // Only the first message may name a target.
             Ok(Some(_)) => continue,
             Ok(None) => Bytes::new(),
             Err(_) => return,
         };
+        // An empty frame tells the agent that the caller's input has ended.
         let end = data.is_empty();
         let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
         let Ok(permits) = credit.acquire_many(bytes).await else {
             return;
         };
+        // The permits come back only when the agent grants new credit.
         permits.forget();
         let frame = Kind::PipeData(v1::PipeData {
             pipe_id,
@@ -168,8 +171,10 @@ struct PipeRelay {
     events: mpsc::UnboundedReceiver<PipeEvent>,
     /// Bytes that may still be sent to the agent.
     credit: Arc<Semaphore>,
+    /// Bytes passed to the caller since credit was last returned to the agent.
     consumed_bytes: u64,
     is_established: bool,
+    /// The agent has ended its side of the pipe.
     done: bool,
 }
 
@@ -191,7 +196,7 @@ impl PipeRelay {
             OpenPipeError::NotConnected => node_unreachable(&node),
             OpenPipeError::Unsupported => {
                 let message = format!("the agent of node {node} is of an older version");
-                let hint = "upgrade it: its tasks run on meanwhile";
+                let hint = "upgrade it: its tasks keep running meanwhile";
                 api_status(ErrorKind::FailedPrecondition, "OLD_AGENT", message, hint)
             }
         })?;
@@ -219,6 +224,7 @@ impl PipeRelay {
         }
     }
 
+    /// Returns the next data from the task, or `None` at its end. Also applies the credit that the agent grants.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.done {
             let data = match self.events.recv().await {
@@ -258,7 +264,7 @@ impl PipeRelay {
             PipeError::Node | PipeError::Unspecified => (
                 ErrorKind::Unavailable,
                 "NODE_FAILED",
-                format!("the log of the agent on {} may tell more", self.node),
+                format!("see the log of the agent on {} for details", self.node),
             ),
         };
         api_status(kind, reason, data.error.clone(), hint)

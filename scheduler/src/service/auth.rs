@@ -34,8 +34,10 @@ type AuthDecision = (Option<Arc<LeafCert>>, Result<(), ApiError>);
 
 struct Authorizer {
     acceptor: Option<Arc<MasterAcceptor>>,
+    /// Local accounts with admin rights; `*` stands for all.
     admins: Vec<String>,
-    users: Option<Vec<String>>,
+    /// The other local accounts that may call; all of them if `None`.
+    invited_users: Option<Vec<String>>,
     master_uid: u32,
     audit: Option<AuditLog>,
     shared: MasterContext,
@@ -46,7 +48,7 @@ pub(crate) fn with_auth(routes: Routes, shared: &MasterContext, audit: Option<Au
     let authorizer = Arc::new(Authorizer {
         acceptor: shared.acceptor.clone(),
         admins: shared.user_config.admins.clone(),
-        users: shared.user_config.users.clone(),
+        invited_users: shared.user_config.users.clone(),
         master_uid: rustix::process::geteuid().as_raw(),
         audit,
         shared: shared.clone(),
@@ -172,12 +174,14 @@ impl Authorizer {
         (Some(leaf), allowed)
     }
 
+    /// Authorises a call that a proxy, such as the web UI, makes for user `name`.
     async fn authorize_on_behalf(
         &self,
         remote: &ConnectionInfo,
         name: &str,
         path: &str,
     ) -> AuthDecision {
+        // The proxy only has to be a valid reader. Access to `path` depends on the user's role.
         let (proxy, allowed) = self.authorize(remote, GET_CALLER).await;
         if allowed.is_err() {
             return (proxy, allowed);
@@ -208,7 +212,7 @@ impl Authorizer {
         if self.is_admin(&name) {
             return Ok(None);
         }
-        if let Some(invited) = &self.users
+        if let Some(invited) = &self.invited_users
             && !invited.contains(&name)
         {
             let message = format!("this cluster is not open to {name}");

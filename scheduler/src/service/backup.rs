@@ -132,7 +132,9 @@ fn stream_file(file: &File, index: u64, sender: &mpsc::Sender<ChunkResult>) -> s
 /// reuses their sequence numbers.
 pub(crate) struct HistoryPrefix {
     inner: Arc<dyn HistoryStore>,
+    /// The highest sequence number that is visible.
     last: u64,
+    /// The number of visible records.
     count: u64,
     /// Records after the last one of `inner`, ascending.
     unwritten: Vec<HistoryRecord>,
@@ -157,14 +159,16 @@ impl HistoryPrefix {
     /// Covers `inner` up to `last`, while other records are still appended to it.
     fn new(inner: Arc<dyn HistoryStore>, last: u64) -> Result<Self, StoreError> {
         wait_for_history(&*inner, last);
+        // The store knows only its total, so count the records after `last` and subtract them.
         let mut hidden = 0;
         let mut from = last + 1;
+        let newest_first = false;
         loop {
             // Jobs keep finishing, so the count is valid only if the next scan finds no new record.
             let count = inner.count();
             let hidden_before = hidden;
             loop {
-                let page = inner.scan(from, SCAN_PAGE, false)?;
+                let page = inner.scan(from, SCAN_PAGE, newest_first)?;
                 let Some((newest, _, _)) = page.last() else {
                     break;
                 };

@@ -46,6 +46,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         request: Request<v1::AddMasterRequest>,
     ) -> Result<Response<v1::Done>, Status> {
         let address = &request.get_ref().address;
+        // Without TLS, masters cannot authenticate each other across hosts.
         if !self.0.dialler.is_tls() && !channel::is_loopback(address) {
             let message = format!("`{address}` is not a loopback address");
             let invalid = ValidationError::new("address", message, channel::NEEDS_TLS_HINT);
@@ -72,6 +73,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         if let Some(leader) = self.0.forward_target(&request)? {
             let channel = self.0.dialler.connect_lazy(&leader.address);
             let channel = channel.map_err(|_| no_leader())?;
+            // Leave room for a full chunk plus the message's other fields.
             let mut client = ClusterClient::new(channel).max_decoding_message_size(2 * CHUNK_BYTES);
             let stream = client.snapshot(forwarded(v1::SnapshotRequest {})).await?;
             return Ok(Response::new(Box::pin(stream.into_inner())));

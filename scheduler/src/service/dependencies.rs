@@ -154,6 +154,7 @@ async fn search_by_name(
                 prefix_match = Some(job);
             }
         }
+        // Unfinished jobs are listed first, so a match is known to be unique only once the history is reached.
         let is_found = |matches: &NameMatches| !matches.candidates().is_empty();
         if next.is_none() || (reached_history && named.values().all(is_found)) {
             return Ok(prefix_match);
@@ -173,6 +174,7 @@ fn select_match(
     match jobs.candidates() {
         [only] => match jobs.partial_reruns.get(only) {
             None => Ok(*only),
+            // Depending on a partial rerun would silently ignore the array's other elements.
             Some(whole) => Err(not_found(
                 format!(
                     "`after` names `{name}`, whose newest run {only} has only a part of array {whole}"

@@ -46,6 +46,7 @@ fn check_call(proxy: Option<&LeafCert>, path: &str) -> Result<(), ApiError> {
     if proxy.is_some_and(is_admin) && ADMIN_METHODS.contains(&call) {
         return Ok(());
     }
+    // `Page` is the web UI's role. A local admin (`None`) may call the same methods.
     if let Some(leaf) = proxy
         && leaf.identity.role != AccessRole::Page
     {
@@ -90,6 +91,7 @@ pub(super) async fn impersonate(
         return Ok(synthetic_leaf(identity));
     }
 
+    // A user has the role of the certificate that was issued under that name.
     let lookup = Request::FindPerson {
         name: identity.name,
     };

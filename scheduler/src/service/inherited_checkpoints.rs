@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 
 use crate::shared::MasterContext;
 
+/// Source jobs that are looked up concurrently.
 const LOOKUP_BATCH: usize = 64;
 
 fn invalid(message: String, hint: &str) -> ApiError {
@@ -30,7 +31,7 @@ pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Resul
         return Err(invalid(message, hint));
     }
 
-    // Older checkpoints are only a fallback, which a large array cannot afford.
+    // The sources share one limit. In a large array, each loses its older checkpoints, which are only a fallback.
     let max_per_job = MAX_SOURCES / count.max(1);
     let mut seen_indices = BTreeSet::new();
     for jobs in inherits.from_jobs.chunks(LOOKUP_BATCH) {
@@ -50,6 +51,8 @@ pub(super) async fn resolve(shared: &MasterContext, spec: &mut JobSpec) -> Resul
     Ok(())
 }
 
+/// A source must be a finished job of the same user, and correspond to the new job or to one of its elements.
+/// `is_duplicate` means that an earlier source already does.
 fn check_source(spec: &JobSpec, source: &JobView, is_duplicate: bool) -> Result<(), ApiError> {
     let reject =
         |reason: &str, hint: &str| Err(invalid(format!("job {} {reason}", source.id), hint));

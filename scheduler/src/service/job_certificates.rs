@@ -25,7 +25,7 @@ const ALLOWED_METHODS: [&str; 10] = [
     "/berth.v1.Queues/GetTeamUsage",
 ];
 
-/// True if a job may make this change to itself.
+/// True if a job may make this change to itself. It may not change its priority, queue or array limit.
 pub(super) fn is_allowed_change(change: Option<&Change>) -> bool {
     use Change::{Amend, BeginStep, EndStep, Requeue, Signal, Step, TimeLimitMs, Update};
     match change {
@@ -41,7 +41,8 @@ pub(super) fn is_allowed_change(change: Option<&Change>) -> bool {
     }
 }
 
-/// With TLS, adds a certificate to each task of an allocation, or of a job that is signalled before its time limit.
+/// With TLS, adds a certificate to the tasks that may need one: those of an allocation, which start steps, and those
+/// that are signalled before their time limit, which may requeue their job.
 pub(super) fn add_to_launches(shared: &MasterContext, directive: &mut Directive) {
     let Some(acceptor) = &shared.acceptor else {
         return;

@@ -66,6 +66,7 @@ impl v1::jobs_server::Jobs for JobsService {
         self.0
             .check_owner(caller.as_deref(), job, "cancel it")
             .await?;
+        // The authenticated name overrides the one in the request, here and in the calls below.
         if let Some(leaf) = caller {
             request.user.clone_from(&leaf.identity.name);
         }
@@ -111,11 +112,13 @@ impl v1::jobs_server::Jobs for JobsService {
             request.user.clone_from(&leaf.identity.name);
         }
 
-        let for_owner = matches!(&request.change, Some(Change::Hold(hold)) if hold.for_owner);
+        // Read this flag now, since the conversion drops it.
+        let owner_may_release =
+            matches!(&request.change, Some(Change::Hold(hold)) if hold.for_owner);
         let mut call = ApiRequest::try_from(request)?;
         if let ApiRequest::ChangeJob { change, .. } = &mut call {
             let is_admin = is_admin(caller.as_deref());
-            admission::prepare_change(&self.0, job, change, is_admin, for_owner)
+            admission::prepare_change(&self.0, job, change, is_admin, owner_may_release)
                 .await
                 .map_err(|e| to_status(&e))?;
         }

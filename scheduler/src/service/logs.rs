@@ -19,6 +19,7 @@ const WINDOW_BYTES: u64 = 256 * 1024;
 /// Credit is returned in steps of this size, not for every chunk.
 const CREDIT_STEP_BYTES: u64 = WINDOW_BYTES / 4;
 
+/// Streams a task's output. The first chunk has no data, and names the attempt and node that it comes from.
 pub(crate) async fn logs(
     shared: &MasterContext,
     request: Request<v1::LogsRequest>,
@@ -81,6 +82,7 @@ struct LogRelay {
     credit_bytes: u64,
     /// Bytes passed to the client since credit was last returned.
     consumed_bytes: u64,
+    /// The agent has sent the end of the output.
     done: bool,
 }
 

@@ -4,6 +4,7 @@ use berth_proto::rpc::Encoded;
 use berth_proto::v1;
 use tonic::{Request, Response, Status};
 
+use super::no_redaction;
 use crate::shared::MasterContext;
 
 pub(super) struct NodesService(pub(super) MasterContext);
@@ -15,7 +16,7 @@ impl v1::nodes_server::Nodes for NodesService {
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<Encoded>, Status> {
         let call = request.into_inner().try_into()?;
-        self.0.serve_large(call, |_| {}).await
+        self.0.serve_large(call, no_redaction).await
     }
 
     async fn get(

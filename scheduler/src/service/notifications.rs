@@ -33,10 +33,14 @@ impl v1::messages_server::Messages for NotificationsService {
                 let message = format!("only admins are notified of `{}`", trigger.name());
                 return Err(to_status(&denied("ROLE", message, "leave it out")));
             }
-            let errors = self.0.notifications.validation_errors(notify);
-            let is_well_formed = notify.validate(false).is_empty();
-            if is_well_formed && !errors.is_empty() {
-                return Err(to_status(&ApiError::validation("NOTIFY_INVALID", errors)));
+            // Only this master's configuration says which recipients are allowed. Malformed settings are left for the
+            // state machine to report.
+            let recipient_errors = self.0.notifications.validation_errors(notify);
+            let for_job = false;
+            let is_well_formed = notify.validate(for_job).is_empty();
+            if is_well_formed && !recipient_errors.is_empty() {
+                let error = ApiError::validation("NOTIFY_INVALID", recipient_errors);
+                return Err(to_status(&error));
             }
         }
         let notify = notify.map(Arc::new);
@@ -49,6 +53,7 @@ impl v1::messages_server::Messages for NotificationsService {
         request: Request<v1::SubscriptionRequest>,
     ) -> Result<Response<v1::Subscription>, Status> {
         let user = target_user(&request, &request.get_ref().user)?;
+        // The key that signs webhooks is derived from the master's keys, so the replica's response lacks it.
         let keys = self.0.sealing_keys().ok();
         let key = keys.and_then(|keys| keys.signing_key(&user));
         let mut response: Response<v1::Subscription> =

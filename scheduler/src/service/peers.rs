@@ -42,6 +42,7 @@ impl v1::peers_server::Peers for PeersService {
         Ok(Response::new(Box::pin(responses)))
     }
 
+    /// Reassembles one chunked message. Despite the name, that may be any large message, not only a snapshot.
     async fn snapshot_install(
         &self,
         request: Request<Streaming<v1::SnapshotInstallChunk>>,
@@ -80,8 +81,9 @@ impl v1::peers_server::Peers for PeersService {
             return Err(Status::unavailable("this master is stopping"));
         };
         let limit = (request.limit as usize).clamp(1, MAX_FETCH_RECORDS);
-        let read =
-            tokio::task::spawn_blocking(move || store.scan(request.from_seq, limit, false)).await;
+        let newest_first = false;
+        let scan = move || store.scan(request.from_seq, limit, newest_first);
+        let read = tokio::task::spawn_blocking(scan).await;
         let found = read
             .map_err(|e| Status::internal(e.to_string()))?
             .map_err(|e| Status::internal(crate::storage::error_chain(&e)))?;
@@ -151,6 +153,7 @@ async fn send_to_inbox(shared: &MasterContext, message: InboxMessage) -> Result<
     }
 }
 
+/// Decodes a message, and passes it to the event loop. Later messages may overtake a large answer.
 async fn deliver(shared: &MasterContext, from: MasterId, message: Bytes) -> Result<(), Status> {
     if message.len() < LARGE_ANSWER_BYTES || !PeerMessage::is_answer(&message) {
         return enqueue(shared, from, PeerMessage::decode(message)).await;

@@ -20,6 +20,7 @@ impl v1::pods_server::Pods for PodsService {
             let error = DecodeError::new("spec.pods", "missing", "other jobs go to Jobs.Submit");
             return Err(error.into());
         }
+        // The pods belong to Kubernetes users, so they get no privileges even if the bridge calls as an admin.
         let is_admin = false;
         let response = admission::submit(&self.0, request.try_into()?, is_admin)
             .await

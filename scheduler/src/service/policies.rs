@@ -18,6 +18,7 @@ impl v1::policies_server::Policies for PoliciesService {
         request: Request<v1::GetPolicyRequest>,
     ) -> Result<Response<v1::PolicyRollout>, Status> {
         let mut rollout: Response<v1::PolicyRollout> = self.0.serve_redacted(request).await?;
+        // The shipped model is built into the binary, so the replicated state does not list it.
         let shipped = PolicyArtifact {
             version: SHIPPED_ARTIFACT.to_owned(),
             ..to_policy_artifact(learned::shipped(), Vec::new())

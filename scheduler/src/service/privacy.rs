@@ -59,7 +59,7 @@ pub(super) enum JobDetail {
 
 /// Redacts responses for one caller who is not an admin.
 pub(super) struct ResponseRedactor {
-    name: String,
+    caller_name: String,
     /// Whether the caller owns each job that has been looked up.
     ownership: BTreeMap<JobId, bool>,
 }
@@ -85,7 +85,7 @@ impl MasterContext {
             .map_err(|e| to_status(&e))
     }
 
-    /// Serves a page of jobs. Briefs are public.
+    /// Serves a page of jobs. Briefs, the short summaries in a listing, hold nothing private.
     pub(super) async fn serve_job_page<W>(
         &self,
         request: Request<W>,
@@ -95,19 +95,21 @@ impl MasterContext {
         ApiRequest: TryFrom<W, Error = DecodeError>,
     {
         let redactor = ResponseRedactor::for_request(&request);
-        let outlines = detail == JobDetail::Outline;
+        let is_outline = detail == JobDetail::Outline;
         let redact = move |response: &mut ApiResponse| {
             let (ApiResponse::Jobs { jobs, .. } | ApiResponse::Briefs { jobs, .. }) = response
             else {
                 return;
             };
             for job in jobs {
-                if outlines {
+                if is_outline {
                     job.reason_text.clear();
                 }
                 match &redactor {
-                    Some(redactor) if redactor.name != job.spec.user => redactor.redact_job(job),
-                    _ if outlines => job.spec = Arc::new(public_spec(&job.spec)),
+                    Some(redactor) if redactor.caller_name != job.spec.user => {
+                        redactor.redact_job(job)
+                    }
+                    _ if is_outline => job.spec = Arc::new(public_spec(&job.spec)),
                     _ => {}
                 }
             }
@@ -118,11 +120,12 @@ impl MasterContext {
 }
 
 impl ResponseRedactor {
+    /// Returns `None` for an admin, who sees everything.
     pub(super) fn for_request<T>(request: &Request<T>) -> Option<Self> {
         let leaf = caller(request).filter(|leaf| leaf.identity.role != AccessRole::Admin)?;
         Some(Self {
-            // The web UI and nodes have no jobs, whatever they are called.
-            name: match leaf.identity.role {
+            // The web UI and nodes own no jobs, even if they share a name with a user.
+            caller_name: match leaf.identity.role {
                 AccessRole::Page | AccessRole::Node => NOBODY.to_owned(),
                 _ => leaf.identity.name.clone(),
             },
@@ -131,21 +134,20 @@ impl ResponseRedactor {
     }
 
     async fn redact(&mut self, shared: &MasterContext, response: &mut ApiResponse) {
+        let name = &self.caller_name;
         match response {
             ApiResponse::Job(job) => self.redact_job(job),
-            ApiResponse::Curves(job) if job.user != self.name => {
+            ApiResponse::Curves(job) if job.user != *name => {
                 job.series.series.clear();
                 job.ranks.clear();
             }
-            // Labels are private, and may name a workload family.
-            ApiResponse::Policy(policy) => {
-                policy.placement.speeds.retain(|row| row.user == self.name)
-            }
-            ApiResponse::Report(report) => report.keys.retain(|row| row.service.user == self.name),
+            // Measured speeds are listed by workload family, whose name may come from a job's private labels.
+            ApiResponse::Policy(policy) => policy.placement.speeds.retain(|row| row.user == *name),
+            ApiResponse::Report(report) => report.keys.retain(|row| row.service.user == *name),
             ApiResponse::Events { events, .. } => self.redact_events(shared, events).await,
             ApiResponse::Why(explanation)
                 if may_quote_job(explanation.state, &explanation.reason)
-                    && is_owner(shared, &self.name, explanation.job).await != Some(true) =>
+                    && is_owner(shared, name, explanation.job).await != Some(true) =>
             {
                 explanation.text = REDACTED_TEXT.to_owned();
                 explanation.evidence.clear();
@@ -154,6 +156,7 @@ impl ResponseRedactor {
         }
     }
 
+    /// Hides the private texts of events, unless the caller is known to own their job.
     pub(super) async fn redact_events(
         &mut self,
         shared: &MasterContext,
@@ -167,7 +170,7 @@ impl ResponseRedactor {
             .filter_map(private_job)
             .filter(|job| !self.ownership.contains_key(job))
             .collect();
-        let name = &self.name;
+        let name = &self.caller_name;
         let lookups = stream::iter(unknown)
             .map(|job| async move { Some((job, is_owner(shared, name, job).await?)) });
         let found: Vec<_> = lookups
@@ -186,7 +189,7 @@ impl ResponseRedactor {
     }
 
     fn redact_job(&self, job: &mut JobView) {
-        if job.spec.user == self.name {
+        if job.spec.user == self.caller_name {
             return;
         }
         job.spec = Arc::new(public_spec(&job.spec));
@@ -194,6 +197,7 @@ impl ResponseRedactor {
             job.reason_text = REDACTED_TEXT.to_owned();
         }
         if let Some(service) = &mut job.service {
+            // Keep only the first clause, such as "2 of 3 replicas are ready". Later ones may quote a failure.
             if let Some(end) = job.reason_text.find(';') {
                 job.reason_text.truncate(end);
             }

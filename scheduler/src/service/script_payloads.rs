@@ -24,6 +24,7 @@ use crate::shared::MasterContext;
 const PLAINTEXT: u8 = 0;
 const SEALED: u8 = 1;
 
+/// Encrypts the script of a batch job. Other kinds of allocation have none, so their payload is discarded.
 pub(super) fn seal(shared: &MasterContext, spec: &mut JobSpec) -> Result<(), ApiError> {
     let Some(batch) = spec.batch.as_mut().map(Arc::make_mut) else {
         return Ok(());
@@ -69,7 +70,7 @@ fn seal_payload(
     seal_piece(payload)
 }
 
-/// Re-encrypts every script with the first key, and returns how many there are. A repeated call skips those that are
+/// Re-encrypts every script with the current key, and returns how many there are. A repeated call skips those that are
 /// done.
 pub(super) async fn reseal_all(
     shared: &MasterContext,
@@ -109,6 +110,7 @@ async fn reseal(
         return Err(key_error("this cluster has no key for secrets", hint));
     }
     let sealed = seal_payload(shared, keys, &script.user, payload);
+    // Sealing is deterministic, so equal bytes mean that the script already uses the current key.
     if sealed == script.sealed {
         return Ok(());
     }
@@ -119,6 +121,7 @@ async fn reseal(
     }
 }
 
+/// Returns `None` if the payload is malformed, or none of `keys` decrypts it.
 pub(super) fn unseal(keys: &SealingKeys, user: &str, stored: &SecretValue) -> Option<SecretValue> {
     if let Some(pieces) = script_payload::split(stored) {
         let mut plain = Vec::new();

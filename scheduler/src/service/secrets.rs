@@ -22,6 +22,7 @@ pub(super) struct SecretsService(pub(super) MasterContext);
 /// Decrypts the secrets of the tasks that `directive` launches.
 pub(super) fn unseal_for_launches(shared: &MasterContext, directive: &mut Directive) {
     let id = shared.id;
+    // Loading reads a file, so do it only once, and only if a task has secrets.
     let mut loaded_keys = None;
     for launch in &mut directive.launch {
         if launch.secrets.is_empty() {
@@ -68,6 +69,7 @@ pub(super) fn target_user<T>(request: &Request<T>, requested: &str) -> Result<St
             let message = format!("{identity} may not handle the secrets of {requested}");
             Err(to_status(&denied("NOT_OWNER", message, "name no user")))
         }
+        // A local admin has no name to default to.
         None if requested.is_empty() => {
             let error = ValidationError::new("user", "missing", "say whose secret it is");
             Err(invalid(error))
@@ -95,6 +97,7 @@ impl SecretsService {
         self.0.sealing_keys().map_err(no_key)
     }
 
+    /// Lists the secrets of `user`, or those of all users if `None`.
     async fn list_sealed(&self, user: Option<String>) -> Result<Vec<SealedSecret>, Status> {
         match self.0.call(ApiRequest::ListSecrets { user }).await {
             Ok(ApiResponse::Secrets(secrets)) => Ok(secrets),
@@ -103,6 +106,7 @@ impl SecretsService {
         }
     }
 
+    /// Records `change` in the log. `outcome` is the word for it in the reply, such as "deleted".
     async fn change(
         &self,
         change: SecretChange,
@@ -154,6 +158,7 @@ impl v1::secrets_server::Secrets for SecretsService {
         &self,
         request: Request<v1::DeleteSecretRequest>,
     ) -> Result<Response<v1::Done>, Status> {
+        // A change without a value deletes the secret.
         let change = SecretChange {
             user: target_user(&request, &request.get_ref().user)?,
             name: request.into_inner().name,
@@ -205,6 +210,7 @@ impl v1::secrets_server::Secrets for SecretsService {
                 user,
                 name,
                 sealed,
+                // The change is dropped if the user has set a new value meanwhile.
                 replaces: Some(secret.sealed),
             };
             self.change(change, "resealed").await?;

@@ -23,7 +23,8 @@ const DEFAULT_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 pub(super) struct SecurityService(pub(super) MasterContext);
 
 impl SecurityService {
-    fn acceptor(&self) -> Result<&Arc<MasterAcceptor>, Status> {
+    /// Returns the TLS acceptor, or an error if the cluster has no certificate authority.
+    fn require_tls(&self) -> Result<&Arc<MasterAcceptor>, Status> {
         self.0.acceptor.as_ref().ok_or_else(|| {
             let message = "this cluster has no certificate authority";
             let hint = "make one with `berth init`, and set `tls_dir` in the files of its masters";
@@ -35,13 +36,14 @@ impl SecurityService {
     async fn issue(
         &self,
         identity: CertIdentity,
-        request: &[u8],
+        signing_request: &[u8],
         grant: CertificateGrant,
     ) -> Result<Response<v1::Credentials>, Status> {
-        let authority = self.acceptor()?.authority();
-        // Validate the signing request before it consumes a use of the token.
+        let authority = self.require_tls()?.authority();
+        // Validate the signing request before it consumes a use of the token. This certificate is thrown away, so its
+        // serial number and lifetime are arbitrary.
         let now = now_ms();
-        let dry_run = authority.sign_request(request, &identity, 0, now, now + 1_000);
+        let dry_run = authority.sign_request(signing_request, &identity, 0, now, now + 1_000);
         dry_run.map_err(|e| bad_signing_request(&e))?;
 
         let call = ApiRequest::IssueCertificate {
@@ -58,7 +60,8 @@ impl SecurityService {
             Ok(ApiResponse::Error(error)) | Err(error) => return Err(to_status(&error)),
             Ok(_) => return Err(Status::internal(WRONG_RESPONSE)),
         };
-        let signed = authority.sign_request(request, &identity, serial, issued_ms, expires_ms);
+        let signed =
+            authority.sign_request(signing_request, &identity, serial, issued_ms, expires_ms);
         let certificate = signed.map_err(|e| bad_signing_request(&e))?;
         info!(%identity, serial, "issued a certificate");
 
@@ -104,7 +107,7 @@ impl v1::security_server::Security for SecurityService {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::Credentials>, Status> {
         let request = request.into_inner();
-        let authority = self.acceptor()?.authority();
+        let authority = self.require_tls()?.authority();
         let claims = authority.verify_token(&request.token, now_ms());
         let claims = claims.map_err(|e| bad_token(&e))?;
         let identity = claims.identity(&request.name).map_err(|e| bad_token(&e))?;
@@ -116,7 +119,7 @@ impl v1::security_server::Security for SecurityService {
         &self,
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::Credentials>, Status> {
-        self.acceptor()?;
+        self.require_tls()?;
         let Some(leaf) = caller(&request) else {
             return Err(Status::unauthenticated("there is no certificate to renew"));
         };
@@ -131,12 +134,13 @@ impl v1::security_server::Security for SecurityService {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
-        let authority = self.acceptor()?.authority();
+        let authority = self.require_tls()?.authority();
         let request = request.into_inner();
         let role = convert::decode_role(request.role)?;
         crate::audit::set_object(|| Some(format!("{role} {}", request.name)));
         let names = NamePattern::parse(role, &request.name)
             .map_err(|message| invalid_field("name", message, "choose another name"))?;
+        // An unset lifetime or use count arrives as 0.
         let lifetime_ms = match request.lifetime_ms {
             0 => DEFAULT_TOKEN_LIFETIME_MS,
             ms if ms > MAX_TOKEN_LIFETIME_MS => {
@@ -161,7 +165,7 @@ impl v1::security_server::Security for SecurityService {
         &self,
         request: Request<v1::ListCertificatesRequest>,
     ) -> Result<Response<v1::ListCertificatesResponse>, Status> {
-        self.acceptor()?;
+        self.require_tls()?;
         self.0.serve(request.into_inner()).await
     }
 
@@ -169,7 +173,7 @@ impl v1::security_server::Security for SecurityService {
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.acceptor()?;
+        self.require_tls()?;
         self.0.serve(request.into_inner()).await
     }
 }

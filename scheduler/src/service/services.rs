@@ -69,6 +69,7 @@ impl v1::services_server::Services for ServicesService {
         if !listed.get_ref().keys.iter().any(|key| key.name == name) {
             return Err(to_status(&Rejection::NoSuchApiKey.to_api()));
         }
+        // Storing a key with an empty hash deletes it.
         let key = AccessKey {
             user,
             name,
@@ -84,6 +85,7 @@ impl v1::services_server::Services for ServicesService {
         let user = target_user(&request, &request.get_ref().user)?;
         let mut response: Response<v1::ListKeysResponse> =
             self.0.respond(ApiRequest::ListKeys { user }).await?;
+        // Only gateways need the hashes.
         for key in &mut response.get_mut().keys {
             key.sha256.clear();
         }

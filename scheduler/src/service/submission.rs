@@ -32,12 +32,12 @@ pub(super) async fn submit_job(
     caller: Option<&LeafCert>,
     mut request: v1::SubmitRequest,
 ) -> Result<v1::SubmitResponse, ApiError> {
-    let version = request.take_version()?;
-    if version > shared.cluster_version.load(Ordering::Relaxed) {
+    let required_version = request.take_version()?;
+    if required_version > shared.cluster_version.load(Ordering::Relaxed) {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
             "CLUSTER_NOT_UPGRADED",
-            format!("this master has not seen the cluster reach version {version}"),
+            format!("this master has not seen the cluster reach version {required_version}"),
             "upgrade every master, or start it; then it works at once",
         ));
     }
@@ -84,7 +84,7 @@ pub(super) async fn submit_workflow(
         tokio::task::spawn_blocking(move || validate_workflow(request, caller.as_ref())).await;
     let join_error =
         |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
-    let (key, mut workflow, names) = validated.map_err(join_error)??;
+    let (key, mut workflow, external_names) = validated.map_err(join_error)??;
 
     let mut resolver = SpecResolver::default();
     for job in &mut workflow.jobs {
@@ -92,15 +92,17 @@ pub(super) async fn submit_workflow(
         script_payloads::seal(shared, spec)?;
         resolver.resolve(shared, spec).await?;
     }
-    let (earlier, unresolved) =
-        dependencies::resolve_all(shared, &workflow.jobs[0].spec.user, names).await;
+    // A validated workflow has at least one job, and only one user.
+    let user = &workflow.jobs[0].spec.user;
+    let (earlier, unresolved) = dependencies::resolve_all(shared, user, external_names).await;
 
     let call = ApiRequest::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
         earlier,
     };
-    // A retried call gets its original response, even if a name now resolves differently.
+    // Submit even if a name is unresolved, so that a retried call still gets its original response. If the leader
+    // rejects the dependency instead, report the more detailed error from here.
     match (admission::submit(shared, call, is_admin).await?, unresolved) {
         (ApiResponse::Error(error), Some(unresolved))
             if error.reason == dependencies::NOT_FOUND =>
@@ -131,13 +133,13 @@ fn validate_workflow(
     let graph = workflow.graph().map_err(invalid)?;
 
     let mut errors = Vec::new();
-    let mut names = BTreeSet::new();
+    let mut external_names = BTreeSet::new();
     for (index, launchers) in files.into_iter().enumerate() {
         let job = &mut workflow.jobs[index];
         for (after, target) in job.after.iter().zip(&graph.edges[index]) {
             // A dependency without a target in the graph refers to a job outside the workflow.
             if target.is_none() {
-                names.insert(after.name.clone());
+                external_names.insert(after.name.clone());
             }
         }
         let spec = Arc::make_mut(&mut job.spec);
@@ -145,17 +147,21 @@ fn validate_workflow(
             errors.push(workflow.qualify_error(index, error));
         }
     }
+    // The checks across jobs assume that each job is valid by itself.
     if errors.is_empty() {
         errors = berth_template::validate_workflow(&workflow, &graph);
     }
     let user = &workflow.jobs[0].spec.user;
     if let Some(other) = workflow.jobs.iter().position(|job| job.spec.user != *user) {
-        let error =
-            ValidationError::new("user", "differs from the first job's", "give all one user");
+        let error = ValidationError::new(
+            "user",
+            "differs from the first job's",
+            "give all jobs the same user",
+        );
         errors.push(workflow.qualify_error(other, error));
     }
     if errors.is_empty() {
-        Ok((key, workflow, names))
+        Ok((key, workflow, external_names))
     } else {
         Err(invalid(errors))
     }
@@ -192,7 +198,8 @@ fn prepare(
 #[derive(Default)]
 struct SpecResolver {
     account: Option<UnixAccount>,
-    uploads: BTreeSet<String>,
+    /// Uploads that the masters are known to have, by the name of their index.
+    checked_uploads: BTreeSet<String>,
 }
 
 impl SpecResolver {
@@ -203,8 +210,9 @@ impl SpecResolver {
         shared: &MasterContext,
         spec: &mut JobSpec,
     ) -> Result<(), ApiError> {
+        let for_job = true;
         if let Some(notify) = &spec.notify
-            && notify.validate(true).is_empty()
+            && notify.validate(for_job).is_empty()
         {
             let errors = shared.notifications.validation_errors(notify);
             if !errors.is_empty() {
@@ -222,14 +230,15 @@ impl SpecResolver {
             self.account = Some(look_up_account(rules.clone(), spec.user.clone()).await?);
         }
         environment.account.clone_from(&self.account);
+        // Only a node's import, which runs with the user's permissions, may pin an image.
         if let Some(image) = &mut environment.image {
             image.pinned.clear();
         }
         if let Some(upload) = &environment.upload
-            && !self.uploads.contains(&upload.index)
+            && !self.checked_uploads.contains(&upload.index)
         {
             check_upload(shared, &spec.user, &upload.index).await?;
-            self.uploads.insert(upload.index.clone());
+            self.checked_uploads.insert(upload.index.clone());
         }
         spec.setup = (environment != JobEnvironment::default()).then(|| Arc::new(environment));
         Ok(())

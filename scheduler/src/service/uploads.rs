@@ -1,4 +1,7 @@
 //! The `berth.v1.Supplies` service: stores and serves upload chunks, and tells nodes where to fetch cached items.
+//!
+//! Chunks bypass the Raft log. The master that a client calls forwards them until a majority has them, and a forwarded
+//! call touches only the local store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,6 +58,7 @@ impl v1::supplies_server::Supplies for UploadsService {
         let copy = names.clone();
         let local = chunk_store::with_local(&self.0, move |store| store.missing(&copy)).await?;
         let mut missing = BTreeSet::from_iter(local);
+        // A chunk counts as missing if any master of the majority lacks it.
         if !local_only {
             let query = |mut master: SuppliesClient<_>| {
                 let request = forwarded(names.clone());
@@ -114,6 +118,7 @@ impl v1::supplies_server::Supplies for UploadsService {
 
     type LocateStream = ResponseStream<v1::LocateResponse>;
 
+    /// Tells a node where to fetch an item, waiting until a source is free.
     async fn locate(
         &self,
         request: Request<v1::LocateRequest>,

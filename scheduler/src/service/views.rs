@@ -6,6 +6,7 @@ use berth_types::AccessRole;
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
+use super::no_redaction;
 use crate::shared::MasterContext;
 
 pub(super) struct ViewsService(pub(super) MasterContext);
@@ -18,6 +19,7 @@ impl v1::views_server::Views for ViewsService {
     ) -> Result<Response<v1::Caller>, Status> {
         let (role, name) = match caller(&request) {
             Some(leaf) => (leaf.identity.role, leaf.identity.name.clone()),
+            // A local admin has no certificate, and so no name.
             None => (AccessRole::Admin, String::new()),
         };
         let role = v1::Role::from(role).into();
@@ -29,7 +31,7 @@ impl v1::views_server::Views for ViewsService {
         request: Request<v1::GetOverviewRequest>,
     ) -> Result<Response<Encoded>, Status> {
         let call = request.into_inner().try_into()?;
-        self.0.serve_large(call, |_| {}).await
+        self.0.serve_large(call, no_redaction).await
     }
 
     async fn get_curves(

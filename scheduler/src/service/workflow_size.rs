@@ -29,7 +29,7 @@ pub(super) async fn enforce_limits(request: Request, next: Next) -> Response {
             Some(error) => error,
         },
         Err(error) => {
-            let hint = format!("at most {MAX_WORKFLOW_BYTES} bytes for all");
+            let hint = format!("at most {MAX_WORKFLOW_BYTES} bytes in total");
             ValidationError::new("jobs", format!("cannot be read: {error}"), hint)
         }
     };
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn jobs_and_groups_are_counted_on_the_wire() {
-        let field = |jobs: usize, groups: usize| {
+        let rejected_field = |jobs: usize, groups: usize| {
             let spec = v1::JobSpec {
                 name: "a".into(),
                 priority: 1,
@@ -98,10 +98,18 @@ mod tests {
             };
             limit_error(&request.encode_to_vec()).map(|error| error.field)
         };
-        assert_eq!(field(MAX_WORKFLOW_JOBS, 1), None);
-        assert_eq!(field(MAX_WORKFLOW_JOBS + 1, 1).unwrap(), "jobs");
-        assert_eq!(field(2, MAX_GROUPS), None);
-        assert_eq!(field(2, MAX_GROUPS + 1).unwrap(), "jobs[0].spec.groups");
+        assert_eq!(rejected_field(MAX_WORKFLOW_JOBS, 1), None);
+        assert_eq!(rejected_field(MAX_WORKFLOW_JOBS + 1, 1).unwrap(), "jobs");
+        assert_eq!(rejected_field(2, MAX_GROUPS), None);
+        assert_eq!(
+            rejected_field(2, MAX_GROUPS + 1).unwrap(),
+            "jobs[0].spec.groups"
+        );
+    }
+
+    #[test]
+    fn malformed_data_is_left_to_the_decoder() {
+        // The key of `JOBS_FIELD`, followed by an unfinished length.
         let truncated_job = [0x1a, 0xff];
         assert_eq!(limit_error(&truncated_job), None);
     }

@@ -12,14 +12,15 @@ use serde_json::Value;
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct HookVerdict {
+    /// If set, the job is refused with this message.
     pub(super) refuse: Option<String>,
     queue: Option<String>,
     #[serde(alias = "team")]
     account: Option<String>,
     qos: Option<String>,
     reservation: Option<String>,
-    #[serde(deserialize_with = "deserialize_duration_ms")]
-    time_limit: Option<u64>,
+    #[serde(rename = "time_limit", deserialize_with = "deserialize_duration_ms")]
+    time_limit_ms: Option<u64>,
     priority: Option<i32>,
     comment: Option<String>,
     hold: Option<bool>,
@@ -52,6 +53,7 @@ impl HookVerdict {
     pub(super) fn parse(output: &[u8]) -> Result<Self, String> {
         match output.trim_ascii() {
             [] => Ok(Self::default()),
+            // Check for the brace, since serde would also read a struct from an array.
             text @ [b'{', ..] => {
                 serde_json::from_slice(text).map_err(|error| format!("invalid output: {error}"))
             }
@@ -59,10 +61,12 @@ impl HookVerdict {
         }
     }
 
+    /// Applies the verdict to a new job.
     pub(super) fn apply(&self, spec: &mut JobSpec) {
         let mut update = JobUpdate::default();
         self.merge_into(spec, &mut update);
         update.apply(spec);
+        // The hook's queue replaces all queues that the job listed.
         if let Some(accounting) = spec.accounting.as_mut()
             && self.queue.is_some()
         {
@@ -104,6 +108,7 @@ impl HookVerdict {
         set_if_changed(&mut revision.account, self.account.as_deref(), account);
         let qos = spec.named_qos();
         set_if_changed(&mut revision.qos, self.qos.as_deref(), qos);
+        // A job may list several queues, and its components may have their own. The hook's queue replaces them all.
         let components = spec.batch.iter().flat_map(|batch| &batch.components);
         let component_queues = components
             .map(|component| component.queue.as_str())
@@ -116,7 +121,7 @@ impl HookVerdict {
             revision.other_queues = Vec::new();
         }
 
-        let new_time_limit = self.time_limit.filter(|ms| *ms != spec.time_limit_ms);
+        let new_time_limit = self.time_limit_ms.filter(|ms| *ms != spec.time_limit_ms);
         *update = JobUpdate {
             time_limit_ms: new_time_limit.or(update.time_limit_ms),
             array_limit: update.array_limit,
@@ -124,21 +129,24 @@ impl HookVerdict {
         };
     }
 
-    /// Amends the update that leads to `after`. If `update` is `None`, the job is being scaled, which can change
-    /// nothing else.
+    /// Merges the verdict into the update that leads to `after`, or refuses the change if the update cannot express it.
+    /// If `update` is `None`, the job is being scaled, which can change nothing else.
     pub(crate) fn amend(
         mut self,
         after: &JobSpec,
         update: Option<&mut JobUpdate>,
     ) -> Result<(), ApiError> {
+        // Scaling ignores a new comment, rather than being refused for it.
         if update.is_none() {
             self.comment = None;
         }
+        // Without an update, any amendment lands in `unsupported`.
         let mut unsupported = JobUpdate::default();
         self.merge_into(after, update.unwrap_or(&mut unsupported));
         let mut placed = after.clone();
         self.apply_placement(&mut placed);
-        if placed == *after && unsupported == JobUpdate::default() {
+        let keeps_placement = placed == *after;
+        if keeps_placement && unsupported == JobUpdate::default() {
             Ok(())
         } else {
             Err(super::refused(

@@ -37,6 +37,7 @@ async fn backup_restores_to_a_new_cluster() {
         let agent = tokio::spawn(agent.run());
         let done = submit(&mut jobs, 1, &spec("done", 1000)).await;
         wait_until_finished(&mut jobs, done).await;
+        // Without an agent, the next 100 jobs stay unfinished.
         agent.abort();
         for n in 10..110 {
             submit(&mut jobs, n, &spec("waits", 2000)).await;
@@ -45,14 +46,17 @@ async fn backup_restores_to_a_new_cluster() {
         drop(jobs);
         master.stop().await;
 
+        // Restore under a new master id.
         let mut config = configs(dir.path(), &free_ports(1)).remove(0);
-        config.id = MasterId(7);
-        config.masters[0].0 = MasterId(7);
+        let new_id = MasterId(7);
+        config.id = new_id;
+        let (listed_id, _) = &mut config.masters[0];
+        *listed_id = new_id;
         config.data_dir = dir.path().join("restored");
         let options = RestoreOptions {
             backup,
             data_dir: config.data_dir.clone(),
-            id: MasterId(7),
+            id: new_id,
             masters: config.masters.clone(),
             backend: StoreBackend::Sled,
             bump: 500,
@@ -77,9 +81,10 @@ async fn backup_restores_to_a_new_cluster() {
 }
 
 #[test]
-fn damaged_backup_creates_no_directory() {
+fn failed_restore_creates_no_directory() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup");
+    // A damaged backup: the right magic number, followed by garbage.
     std::fs::write(&backup, b"brthbkp1 but no more").unwrap();
     let options = RestoreOptions {
         backup,
@@ -92,6 +97,7 @@ fn damaged_backup_creates_no_directory() {
     assert!(matches!(restore(&options), Err(RestoreError::Store(_))));
     assert!(!options.data_dir.exists() && !dir.path().join("m1.restoring").exists());
 
+    // A master that is not among the new cluster's.
     let not_listed = restore(&RestoreOptions {
         id: MasterId(2),
         ..options

@@ -26,6 +26,7 @@ async fn create_token(
     let request = v1::CreateTokenRequest {
         role: v1::Role::from(role).into(),
         name: name.to_owned(),
+        // 0 selects the default lifetime.
         lifetime_ms: 0,
         uses,
     };
@@ -46,7 +47,8 @@ fn reason(error: TlsError) -> String {
     }
 }
 
-/// Joins through the master at index `master`, and stores the certificate under `dir_name`.
+/// Joins through the master at index `master`, and stores the certificate under `dir_name`. `name` may be empty if the
+/// token admits only one.
 async fn join(
     cluster: &TlsCluster,
     master: usize,
@@ -64,9 +66,11 @@ async fn join(
 async fn token_admits_only_matching_names_up_to_its_use_count() {
     let cluster = TlsCluster::start(1).await;
     let mut security = SecurityClient::new(cluster.connect_as(AccessRole::Admin, "root"));
-    let token = create_token(&mut security, AccessRole::Node, "gpu-*", 2).await;
+    let uses = 2;
+    let token = create_token(&mut security, AccessRole::Node, "gpu-*", uses).await;
     let first = join(&cluster, 0, &token, "gpu-1", "gpu-1").await.unwrap();
     assert_eq!(first.leaf().unwrap().identity.to_string(), "node gpu-1");
+    // A name that is taken is refused, without spending a use.
     let taken = join(&cluster, 0, &token, "gpu-1", "thief").await;
     assert_eq!(reason(taken.unwrap_err()), "IDENTITY_TAKEN");
     join(&cluster, 0, &token, "gpu-2", "gpu-2").await.unwrap();
@@ -78,6 +82,7 @@ async fn token_admits_only_matching_names_up_to_its_use_count() {
         "{other_name:?}"
     );
 
+    // An expired token.
     let expired = cluster.authority.issue_token(
         AccessRole::Node,
         NamePattern::Exactly("x".into()),
@@ -149,11 +154,13 @@ async fn job_is_owned_by_the_certificate_holder() {
     let jobs = |name| JobsClient::new(cluster.connect_as(AccessRole::Submitter, name));
     let mut ada = jobs("ada");
     let mut bob = jobs("bob");
+    // The user in the spec is ignored.
     let mut claimed = spec("mine", 0);
     claimed.user = "bob".into();
     let id = submit(&mut ada, 1, &claimed).await;
     assert_eq!(job(&mut bob, id).await.spec.user, "ada");
 
+    // Another submitter can neither cancel the job nor read its output.
     let cancel = |user: &str| v1::CancelJobRequest {
         job: id,
         user: user.to_owned(),
@@ -177,6 +184,7 @@ async fn job_is_owned_by_the_certificate_holder() {
     assert_eq!(refused.reason, "NOT_STARTED");
     ok(ada.cancel(cancel("ada"))).await;
 
+    // An admin may cancel anyone's job.
     let id = submit(&mut ada, 2, &spec("again", 0)).await;
     let mut admin = JobsClient::new(cluster.connect_as(AccessRole::Admin, "root"));
     let cancel = v1::CancelJobRequest {
@@ -263,6 +271,7 @@ async fn renewal_happens_when_due_and_keeps_streams_open() {
     let aged = |name: &str, age_ms: u64| {
         cluster.issue_at(AccessRole::Viewer, name, now_ms() - age_ms, lifetime)
     };
+    // Renewal is due after two thirds of the lifetime.
     let young = aged("young", lifetime / 2);
     assert!(!with_deadline(renew_if_due(&young, address)).await.unwrap());
 
@@ -308,6 +317,7 @@ async fn plaintext_and_foreign_clients_are_rejected() {
     let mut plain = ClusterClient::new(berth_proto::connect(address).unwrap());
     let refused = expect_error(plain.status(v1::StatusRequest {})).await;
     assert!(transport_errors.contains(&refused.kind), "{refused:?}");
+    // An admin of another cluster.
     let other = TlsCluster::start(1).await;
     let stranger = other.issue(AccessRole::Admin, "root");
     let mut client = ClusterClient::new(cluster.channel(&stranger, 0));

@@ -5,16 +5,17 @@ use berth_types::FinalOutcome;
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{one_master, spec, submit, wait_until_finished, with_deadline};
 
-/// Enough workers that their launches together exceed the message size limit.
+/// With 20 KiB of environment each, the launches of this many workers exceed the message limit of 64 MiB.
 const WORKERS: u32 = 3_500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_gang_with_large_environment_does_not_disconnect_its_agent() {
-    for reads_groups in [false, true] {
+    // Without launch groups, as for an older agent, every task carries its own copy of the environment.
+    for supports_launch_groups in [false, true] {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let node = node("n1", 2);
-        let agent = FakeAgent::connect_as(master.channel(), &node, reads_groups).await;
+        let agent = FakeAgent::connect_as(master.channel(), &node, supports_launch_groups).await;
         let agent = tokio::spawn(agent.run());
         let mut large = spec("large", 0);
         large.env.insert("LARGE".into(), "x".repeat(20 << 10));
@@ -28,7 +29,7 @@ async fn large_gang_with_large_environment_does_not_disconnect_its_agent() {
             assert_eq!(
                 view.outcome,
                 Some(FinalOutcome::Completed),
-                "reads_groups: {reads_groups}"
+                "supports_launch_groups: {supports_launch_groups}"
             );
             assert_eq!(view.past.len(), 1, "job {id} was restarted");
         }

@@ -3,6 +3,7 @@
 use berth_proto::v1;
 use berth_proto::v1::services_client::ServicesClient;
 use berth_proto::v1::update_key_request::{Expiry, Scope};
+use berth_types::gateway::MAX_KEY_SERVICES;
 
 use crate::support::{expect_error, ok, one_master, with_deadline};
 
@@ -38,6 +39,8 @@ async fn api_key_update_never_deletes_the_key() {
         while client.change_key(key.clone()).await.is_err() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
+
+        // A listed key has no hash, which to `ChangeKey` means deletion. So sending it back edited is refused.
         let edited = v1::AccessKey {
             expires_ms: Some(9),
             ..list().await.remove(0)
@@ -45,6 +48,7 @@ async fn api_key_update_never_deletes_the_key() {
         let refusal = expect_error(client.change_key(edited.clone())).await;
         assert_eq!(refusal.reason, "KEY_INVALID");
 
+        // `UpdateKey` changes only the part that is given.
         let services = vec!["chat".to_owned()];
         let expires_ms = Some(9);
         ok(client.update_key(update(None, Some(Expiry { expires_ms })))).await;
@@ -55,8 +59,10 @@ async fn api_key_update_never_deletes_the_key() {
         assert_eq!(list().await, [v1::AccessKey { services, ..edited }]);
         ok(client.update_key(update(None, Some(Expiry::default())))).await;
         assert_eq!(list().await[0].expires_ms, None);
+
+        // Too many services.
         let too_wide = Scope {
-            services: vec!["chat".into(); 65],
+            services: vec!["chat".into(); MAX_KEY_SERVICES + 1],
         };
         let refusal = expect_error(client.update_key(update(Some(too_wide), None))).await;
         assert_eq!(refusal.reason, "KEY_INVALID");
@@ -65,6 +71,8 @@ async fn api_key_update_never_deletes_the_key() {
         ok(client.change_key(list().await.remove(0))).await;
         let refusal = expect_error(client.update_key(update(None, None))).await;
         assert_eq!(refusal.reason, "KEY_NOT_FOUND");
+
+        // `DeleteKey` succeeds only if the key exists.
         ok(client.change_key(key)).await;
         let delete = v1::DeleteKeyRequest {
             user: USER.into(),

@@ -1,5 +1,5 @@
 //! Integration tests of in-process masters, called over real gRPC.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+#![allow(clippy::unwrap_used)] // test helpers may panic, like the tests themselves
 
 mod backup;
 mod certificates;

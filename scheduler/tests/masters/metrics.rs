@@ -17,7 +17,7 @@ use crate::support::agent::{FakeAgent, node};
 use crate::support::tls::TlsCluster;
 use crate::support::{DEADLINE, ok, one_master, spec, submit, until, with_deadline};
 
-/// Returns the status code and body.
+/// Returns the status code and body. An empty `token` sends no authorisation header.
 async fn http_get(mut channel: Channel, path: &str, token: &str) -> (u16, String) {
     let mut request = Request::get(path);
     if !token.is_empty() {
@@ -53,6 +53,7 @@ async fn metrics_require_a_viewer_role_or_a_token() {
         let channel = cluster.connect_as(role, name);
         http_get(channel, "/metrics", "").await
     };
+    // With a certificate, the role decides.
     for role in [AccessRole::Viewer, AccessRole::Submitter, AccessRole::Admin] {
         let (status, text) = scrape(role, "ada").await;
         assert_eq!(status, 200, "{text}");
@@ -62,6 +63,7 @@ async fn metrics_require_a_viewer_role_or_a_token() {
     assert_eq!(status, 403);
     assert!(body.contains("node n1 may not read this"), "{body}");
 
+    // Without a certificate, a metrics token is needed.
     let anonymous = async || {
         let connecting = berth_tls::connect_pinned(&address, cluster.authority.fingerprint());
         with_deadline(connecting).await.unwrap()
@@ -78,8 +80,10 @@ async fn metrics_require_a_viewer_role_or_a_token() {
     let call = "/berth.v1.Nodes/List";
     let (_, body) = http_get(anonymous().await, call, &token).await;
     assert_eq!(body, "");
+    // Plain HTTP gets only a hint.
     assert!(plain_http(&address, "GET /metrics").contains("write https://"));
 
+    // A revoked certificate no longer works.
     let admin = cluster.connect_as(AccessRole::Admin, "root");
     let request = v1::RevokeRequest {
         role: v1::Role::Viewer.into(),
@@ -116,6 +120,7 @@ async fn every_master_lists_all_scrape_targets() {
     };
     // Connect to every master, since only the leader accepts an agent.
     let mut agents = Vec::new();
+    // n2 serves no metrics, so it is not a target.
     for (name, metrics) in [("n1", "10.9.0.1:9400"), ("n2", "")] {
         let dialler = cluster.issue(AccessRole::Node, name);
         for master in 0..3 {
@@ -147,6 +152,7 @@ async fn every_master_lists_all_scrape_targets() {
         }]);
         assert_eq!(targets, expected);
 
+        // Without a filter, the three masters are listed before the node.
         let (_, text) = get("/targets").await;
         let targets: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(targets.as_array().unwrap().len(), 4, "{targets}");

@@ -38,6 +38,7 @@ async fn events_are_replayed_and_then_live() {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let first = submit(&mut jobs, 1, &spec("first", 0)).await;
+        // By default, a watch starts with the next event.
         let mut live_events = ok(jobs.watch(v1::WatchRequest::default())).await;
         let second = submit(&mut jobs, 2, &spec("second", 0)).await;
         // Skip events without a job, such as a change of the cluster version.
@@ -47,6 +48,7 @@ async fn events_are_replayed_and_then_live() {
         }
         assert_eq!(event_job, Some(second), "an old event was replayed");
 
+        // With `from_seq`, it replays the submission and then delivers the cancellation live.
         let replay = v1::WatchRequest {
             from_seq: 1,
             job: Some(first),
@@ -75,10 +77,12 @@ async fn pending_jobs_are_listed_explained_and_cancelled() {
     with_deadline(async {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
+        // There is no node, so the jobs stay pending.
         let mut ids = Vec::new();
         for (n, name) in (0..).zip(["a", "b", "c"]) {
             ids.push(submit(&mut jobs, n, &spec(name, 1000)).await);
         }
+        // Pages list the newest job first.
         let mut request = v1::ListJobsRequest {
             page_size: 2,
             ..Default::default()

@@ -1,6 +1,7 @@
 //! Tests of requests that a master rejects. The error names the reason and the field, and nothing changes.
 
 use berth_proto::v1;
+use berth_types::job::{MAX_NAME_LEN, MAX_TEXT_BYTES};
 use berth_types::{ErrorKind, JobSpec};
 
 use crate::support::{
@@ -8,9 +9,9 @@ use crate::support::{
     with_deadline,
 };
 
+/// A request, with the expected error reason and field.
 type InvalidCase = (v1::SubmitRequest, &'static str, &'static str);
 
-/// Each request comes with the expected error reason and field.
 fn invalid_submissions() -> Vec<InvalidCase> {
     let valid = spec("valid", 0);
     let invalid = |change: &dyn Fn(&mut JobSpec), field| {
@@ -26,16 +27,17 @@ fn invalid_submissions() -> Vec<InvalidCase> {
         spec: None,
         ..submission(2, &valid)
     };
-    let large = "v".repeat(25 * 1024);
+    let large = "v".repeat(MAX_TEXT_BYTES + 1);
     vec![
         (bad_key, "MALFORMED_REQUEST", "key"),
         (no_spec, "MALFORMED_REQUEST", "spec"),
         invalid(&|s| *s = JobSpec::default(), "spec.groups"),
         invalid(&|s| s.name.clear(), "spec.name"),
-        invalid(&|s| s.queue = "q".repeat(129), "spec.queue"),
+        invalid(&|s| s.queue = "q".repeat(MAX_NAME_LEN + 1), "spec.queue"),
         invalid(&|s| s.user = "a/b".into(), "spec.user"),
         invalid(&|s| s.work_dir = "here".into(), "spec.work_dir"),
         invalid(&|s| s.checkpoint.keep = 0, "spec.checkpoint.keep"),
+        // Commands, variables and labels share one size limit, which is reported under `env`.
         invalid(
             &|s| s.labels = [("k".into(), large.clone())].into(),
             "spec.env",
@@ -46,6 +48,7 @@ fn invalid_submissions() -> Vec<InvalidCase> {
             "spec.groups[0].min_workers",
         ),
         invalid(&|s| s.groups[0].max_workers = u32::MAX, "spec.groups"),
+        // Above one GPU, only whole GPUs can be requested.
         invalid(
             &|s| s.groups[0].resources.milligpu = 1500,
             "spec.groups[0].resources.gpus",
@@ -75,8 +78,11 @@ async fn invalid_submission_errors_name_the_field() {
             assert!(names_field, "{field} is not in {refused:?}");
             assert!(!refused.hint.is_empty(), "{refused:?}");
         }
+
+        // A request beyond the message size limit is not even decoded.
         let mut oversized = spec("oversized", 0);
-        oversized.env = [("BLOB".to_owned(), "x".repeat(2 << 20))].into();
+        let blob = "x".repeat(2 * berth_proto::MAX_REQUEST_BYTES);
+        oversized.env = [("BLOB".to_owned(), blob)].into();
         let refused = expect_error(jobs.submit(submission(3, &oversized))).await;
         assert_eq!(refused.reason, "MESSAGE_TOO_LARGE");
         assert_eq!(job_count(&master).await, 0);
@@ -93,10 +99,12 @@ async fn versioned_submission_requires_that_cluster_version() {
         let mut jobs = master.jobs();
         submit(&mut jobs, 1, &spec("first", 0)).await;
         let plain = submission(2, &spec("second", 0));
+        // A version that the cluster has not reached.
         let early = plain.clone().for_version(u32::MAX);
         let refused = expect_error(jobs.submit(early)).await;
         assert_eq!(refused.reason, "CLUSTER_NOT_UPGRADED");
 
+        // Exactly one of `spec` and `versioned` must be set. An older master sees neither, and so refuses the job.
         let versioned = plain.clone().for_version(1);
         let mut both = versioned.clone();
         both.spec.clone_from(&plain.spec);
@@ -107,6 +115,8 @@ async fn versioned_submission_requires_that_cluster_version() {
             assert_eq!(refused.reason, "MALFORMED_REQUEST");
         }
         assert_eq!(job_count(&master).await, 1);
+
+        // Both forms count as the same submission.
         let accepted = ok(jobs.submit(versioned)).await;
         let again = ok(jobs.submit(plain)).await;
         assert_eq!((again.job, again.duplicate), (accepted.job, true));
@@ -142,6 +152,7 @@ async fn unknown_jobs_and_nodes_are_not_found() {
         let (_dir, master) = one_master().await;
         let mut jobs = master.jobs();
         let mut nodes = master.nodes();
+        // For contrast, a job that exists but has not started gets another error.
         let existing = submit(&mut jobs, 1, &spec("there", 0)).await;
         let early = v1::LogsRequest {
             job: existing,
@@ -172,6 +183,7 @@ async fn unknown_jobs_and_nodes_are_not_found() {
             assert!(!refused.hint.is_empty(), "{refused:?}");
         }
 
+        // An empty name is invalid rather than unknown.
         let unnamed = expect_error(nodes.undrain(v1::UndrainRequest::default())).await;
         let (field, ..) = &unnamed.fields[0];
         assert_eq!(field, "name");

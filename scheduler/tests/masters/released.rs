@@ -47,6 +47,7 @@ fn decode_hex(text: &str) -> Bytes {
     (0..text.len()).step_by(2).map(byte_at).collect()
 }
 
+/// Checks the settings with which job 1 of the fixtures was submitted.
 fn check_settings(spec: &JobSpec) {
     assert_eq!(spec.restart.hang_timeout_ms, Some(3_600_000));
     assert_eq!(spec.restart.cure_slow, Some(false));
@@ -73,6 +74,7 @@ fn check_finished(records: &[FinishedJob]) {
     for (id, name, outcome) in FINISHED {
         let record = by_id[&JobId(id)];
         assert_eq!((&*record.job.spec.name, record.outcome), (name, outcome));
+        // Every job that ran has a ledger of its GPU time.
         assert!(record.ledger.is_some() || record.job.past.is_empty());
     }
     assert_eq!(by_id.len(), FINISHED.len());
@@ -84,8 +86,9 @@ fn released_data_directory_loads_completely() {
     let packed = GzDecoder::new(File::open(fixture_path("directory.tar.gz")).unwrap());
     tar::Archive::new(packed).unpack(temp.path()).unwrap();
     let dir = temp.path().join("directory");
+    let master_id = 1;
     let (recovered, _store, _history) =
-        open(&dir, StoreBackend::Sled, StoreOptions::new(1)).unwrap();
+        open(&dir, StoreBackend::Sled, StoreOptions::new(master_id)).unwrap();
 
     let mut state = State::new();
     let mut finished = Vec::new();
@@ -136,5 +139,6 @@ fn released_peer_messages_round_trip_unchanged() {
         // Current masters must produce the same bytes.
         assert_eq!(message.encode(), bytes, "{message:?}");
     }
+    // The recording has 25 calls, each with its reply.
     assert_eq!((requests, responses), (25, 25));
 }

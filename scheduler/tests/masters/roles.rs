@@ -115,7 +115,7 @@ fn served_methods() -> BTreeSet<String> {
     let mut calls = BTreeSet::new();
     for set in sets {
         for file in FileDescriptorSet::decode(set).unwrap().file {
-            // Agents serve copies of checkpoints, to each other; the simulator serves policies.
+            // Masters serve neither: `Copies` runs between agents, and `Policy` belongs to the simulator.
             let not_served = ["Copies", "Policy"];
             let services = file.service.iter();
             for service in services.filter(|s| !not_served.contains(&s.name())) {

@@ -88,6 +88,7 @@ async fn follower_forwards_calls_and_streams() {
         agent.output = b"from afar".to_vec();
         let agent = tokio::spawn(agent.run());
 
+        // A submission, its events and its output.
         let id = submit(&mut jobs, 1, &spec("a", 1000)).await;
         loop {
             let event = events.message().await.unwrap().unwrap();
@@ -96,9 +97,13 @@ async fn follower_forwards_calls_and_streams() {
             }
         }
         assert_eq!(output(&mut jobs, id).await, b"from afar");
+
+        // A backup.
         let mut backup = ok(follower.cluster().snapshot(v1::SnapshotRequest {})).await;
         let chunk = backup.message().await.unwrap();
         assert!(!chunk.unwrap().data.is_empty());
+
+        // An error.
         let refused = expect_error(jobs.get(v1::GetJobRequest { job: 77 })).await;
         assert_eq!(refused.reason, "JOB_NOT_FOUND");
         agent.abort();
@@ -114,6 +119,7 @@ async fn accepted_jobs_survive_loss_of_leader() {
         let mut cluster = ThreeMasters::start().await;
         let leader = cluster.leader(1).await;
         let mut accepted = Vec::new();
+        // Submit through each master in turn.
         for n in 0..20 {
             let mut jobs = cluster.masters[&(n % 3 + 1)].jobs();
             accepted.push(submit(&mut jobs, n, &spec("a", 1000)).await);
@@ -125,6 +131,7 @@ async fn accepted_jobs_survive_loss_of_leader() {
         let missed = submit(&mut jobs, 99, &spec("b", 1000)).await;
         accepted.push(missed);
         assert_ne!(cluster.leader(survivor).await, leader);
+        // `job` panics if the job is unknown.
         for id in &accepted {
             job(&mut jobs, *id).await;
         }
@@ -146,6 +153,7 @@ async fn new_master_joins_catches_up_and_votes() {
         let mut cluster = ThreeMasters::start().await;
         let id = submit(&mut cluster.masters[&1].jobs(), 1, &spec("a", 1000)).await;
 
+        // Take the configuration of master 4 from a cluster of five, and point it at the existing three.
         let mut config = configs(cluster.dir.path(), &free_ports(5)).remove(3);
         config.join = true;
         config.masters = cluster.configs[0].masters.clone();
@@ -174,6 +182,8 @@ async fn large_page_through_follower_matches_leader() {
     with_deadline(async {
         let cluster = ThreeMasters::start().await;
         let (leader, follower) = cluster.leader_and_follower().await;
+        // Held jobs do not change between listings. 250 paths of 400 bytes exceed the 64 KiB from which a follower
+        // decodes an answer on a reader thread.
         let mut held = spec("held", 0);
         held.starts.held = true;
         held.work_dir = "/work".repeat(80);

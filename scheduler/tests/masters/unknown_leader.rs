@@ -13,10 +13,19 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::support::{RunningMaster, configs, free_ports, ok, with_deadline};
 
-/// A heartbeat from master 9 to master 4 in term 5: `eraftpb` fields 1 (kind), 2 (to), 3 (from) and 4 (term).
-const HEARTBEAT: &[u8] = &[1 << 3, 8, 2 << 3, 4, 3 << 3, 9, 4 << 3, 5];
+const LAGGING_ID: u8 = 4;
+const LEADER_ID: u8 = 9;
+const TERM: u8 = 5;
+/// The leader's heartbeat, encoded by hand because the fields of `RaftMessage` are private. A protobuf key is the field
+/// number shifted left by three bits.
+const HEARTBEAT_FIELDS: [[u8; 2]; 4] = [
+    [1 << 3, RaftMessageKind::Heartbeat as u8],
+    [2 << 3, LAGGING_ID], // to
+    [3 << 3, LEADER_ID],  // from
+    [4 << 3, TERM],
+];
 
-/// Master 9, which became leader after the missed membership change. Forwards the frames it receives to the test.
+/// The master that became leader after the missed membership change. Forwards the frames it receives to the test.
 struct FakeLeader(mpsc::UnboundedSender<v1::PeerFrame>);
 
 #[tonic::async_trait]
@@ -36,6 +45,7 @@ impl Peers for FakeLeader {
                     break;
                 }
             }
+            // Holding the sender until now keeps the response stream open.
             drop(acks);
         });
         Ok(Response::new(UnboundedReceiverStream::new(ack_stream)))
@@ -69,11 +79,12 @@ async fn start_fake_leader() -> (String, mpsc::UnboundedReceiver<v1::PeerFrame>)
 }
 
 fn heartbeat(address: &str) -> v1::PeerFrame {
-    let message = RaftMessage::decode(Bytes::from_static(HEARTBEAT)).unwrap();
+    let message = RaftMessage::decode(Bytes::from(HEARTBEAT_FIELDS.concat())).unwrap();
     assert_eq!(message.kind(), RaftMessageKind::Heartbeat);
     v1::PeerFrame {
-        from: 9,
-        to: 4,
+        from: LEADER_ID.into(),
+        to: LAGGING_ID.into(),
+        // 0 means not yet known, which every master accepts.
         cluster_id: 0,
         messages: vec![PeerMessage::Raft(message).encode()],
         address: address.to_owned(),
@@ -84,7 +95,7 @@ fn heartbeat(address: &str) -> v1::PeerFrame {
 async fn unknown_leader_is_answered_at_its_advertised_address() {
     with_deadline(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = configs(dir.path(), &free_ports(5)).remove(3);
+        let mut config = configs(dir.path(), &free_ports(5)).remove(usize::from(LAGGING_ID) - 1);
         // The lagging master knows only masters 1 to 3, which are all gone.
         config.join = true;
         config.masters.truncate(3);
@@ -103,7 +114,8 @@ async fn unknown_leader_is_answered_at_its_advertised_address() {
         // The master may report its cluster version before it answers the heartbeat.
         let answer = 'frames: loop {
             let frame = received.recv().await.unwrap();
-            assert_eq!((frame.from, frame.to), (4, 9));
+            assert_eq!(frame.from, u64::from(LAGGING_ID));
+            assert_eq!(frame.to, u64::from(LEADER_ID));
             assert_eq!(frame.address, lagging.address);
             for bytes in frame.messages {
                 if let PeerMessage::Raft(message) = PeerMessage::decode(bytes).unwrap() {

@@ -22,6 +22,7 @@ pub(crate) struct FakeAgent {
     incoming: Streaming<v1::MasterMessage>,
     /// The reply to every `ReadLog`.
     pub(crate) output: Vec<u8>,
+    /// Tasks already reported, since a master may repeat a launch.
     launched: Vec<TaskKey>,
 }
 
@@ -116,6 +117,7 @@ impl FakeAgent {
                     Ok(Some(_)) => {}
                     Ok(None) | Err(_) => return,
                 },
+                // An empty report serves as the heartbeat.
                 _ = heartbeat.tick() => self.report(vec![]).await,
             }
         }

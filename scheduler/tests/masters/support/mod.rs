@@ -80,13 +80,14 @@ pub(crate) fn free_ports(n: usize) -> Vec<u16> {
         .collect()
 }
 
-/// Configurations of a new cluster, one per port.
+/// Configurations of a new cluster, one per port. They check the state's invariants after every log entry.
 pub(crate) fn configs(dir: &Path, ports: &[u16]) -> Vec<MasterConfig> {
     let masters: String = (1..)
         .zip(ports)
         .map(|(id, port)| format!("[[masters]]\nid = {id}\naddress = '127.0.0.1:{port}'\n"))
         .collect();
-    // Long timeouts keep a busy test machine from losing nodes or the leader.
+    // Long timeouts keep a busy test machine from losing nodes or the leader. A single master cannot lose its
+    // leadership, and starts faster with the default.
     let election = if ports.len() > 1 {
         "election = '2s'\n"
     } else {
@@ -131,6 +132,7 @@ pub(crate) fn submission_key(n: u64) -> u128 {
     timestamp | version_and_variant | u128::from(n)
 }
 
+/// Returns a request whose idempotency key is made unique by `n`.
 pub(crate) fn submission(n: u64, spec: &JobSpec) -> v1::SubmitRequest {
     v1::SubmitRequest::new(submission_key(n), spec)
 }

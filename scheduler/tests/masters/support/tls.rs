@@ -35,6 +35,7 @@ impl TlsCluster {
             authority,
             masters,
         };
+        // This call returns once there is a leader.
         let mut client = ClusterClient::new(cluster.connect_as(AccessRole::Admin, "root"));
         ok(client.status(StatusRequest {})).await;
         cluster
@@ -70,6 +71,7 @@ impl TlsCluster {
         self.channel(&self.issue(role, name), 0)
     }
 
+    /// Connects to the master at index `master`.
     pub(crate) fn channel(&self, dialler: &MasterDialler, master: usize) -> Channel {
         dialler.connect_lazy(&self.masters[master].address).unwrap()
     }
