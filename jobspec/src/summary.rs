@@ -105,6 +105,7 @@ pub fn milligpu(job: &JobView) -> u64 {
     }
     let mut requested = 0;
     for group in &job.spec.groups {
+        // A worker with a fraction of a GPU counts only that fraction. Slices, such as MIG instances, come on top.
         let gpus = job.spec.total_gpus(group, group.min_workers);
         requested += u64::from(gpus) * u64::from(group.resources.milligpu.min(MILLI));
         requested += u64::from(group.min_workers) * u64::from(group.resources.slice_milligpu);

@@ -1,4 +1,6 @@
-//! Parses timestamps as users write them: a day, a time of day or both, with an optional zone. The default zone is UTC.
+//! Parses timestamps as users write them, and formats them as RFC 3339.
+//!
+//! A timestamp is a day, a time of day or both, with an optional zone. The default zone is UTC.
 
 use std::time::Duration;
 
@@ -53,6 +55,7 @@ enum DaySpec {
 }
 
 /// Parses `text` into a time since the Unix epoch. Returns `None` if it begins with neither a day nor a time of day.
+/// `files` supplies the submitter's time zone database.
 ///
 /// # Errors
 /// Fails if the date does not exist, the zone is unknown, or the local time is skipped or ambiguous in that zone.
@@ -133,7 +136,7 @@ fn offset_at(
             Ok(before)
         }
         (AmbiguousOffset::Unambiguous { offset }, _) => Err(invalid(
-            format!("has another offset than {name}, which has {offset} then"),
+            format!("has a different offset from {name}, which has {offset} at that time"),
             "drop the offset or the zone",
         )),
         (AmbiguousOffset::Gap { before, after }, _) => Err(invalid(
@@ -168,7 +171,7 @@ fn find_zone(name: &str, files: &dyn SubmitterFiles) -> Result<TimeZone, Timesta
     {
         return Ok(zone);
     }
-    let message = format!("ends in `{}`, which is no zone", name.escape_debug());
+    let message = format!("ends in `{}`, which is not a zone", name.escape_debug());
     Err(invalid(message, ZONE_HINT))
 }
 
@@ -201,6 +204,7 @@ fn take_day(rest: &mut &str) -> Result<Option<DaySpec>, TimestampError> {
         return Ok(Some(DaySpec::FromToday(days)));
     }
     let (text, after) = split_digits(rest, "-/.");
+    // A date has exactly two separators, unlike durations such as `1.5 hours` and `1-12`.
     if text.matches(['-', '/', '.']).count() != 2 {
         return Ok(None);
     }
@@ -210,7 +214,8 @@ fn take_day(rest: &mut &str) -> Result<Option<DaySpec>, TimestampError> {
         return Err(invalid("does not begin with the year", hint));
     }
     let date = Date::strptime("%Y-%m-%d", text.replace(['/', '.'], "-"))
-        .map_err(|_| invalid("is no day of the calendar", hint))?;
+        .map_err(|_| invalid("is not a day of the calendar", hint))?;
+    // Skip ISO 8601's `T` between date and time.
     *rest = match after.strip_prefix(['T', 't']) {
         Some(time) if time.starts_with(|c: char| c.is_ascii_digit()) => time,
         _ => after,
@@ -243,7 +248,7 @@ fn take_time(rest: &mut &str) -> Result<Option<Time>, TimestampError> {
     };
     *rest = after;
     time.map(Some)
-        .map_err(|_| invalid("is no time of day", "from 00:00 to 23:59:59"))
+        .map_err(|_| invalid("is not a time of day", "from 00:00 to 23:59:59"))
 }
 
 /// Consumes `+02:00`, `+0200`, `+2` or `UTC+2`. A plus sign means ahead of UTC, unlike in the `TZ` variable.
@@ -321,6 +326,7 @@ mod tests {
             ("2027-10-31 02:30+02", "2027-10-31T00:30"),
             // São Paulo skipped midnight on this day.
             ("2018-11-04 America/Sao_Paulo", "2018-11-04T03:00"),
+            // A leap second.
             ("2016-12-31 23:59:60", "2016-12-31T23:59:59.000Z"),
             ("9999-12-31", "9999-12-31T00:00"),
             ("20:00", "2026-12-24T20:00"),
@@ -343,6 +349,7 @@ mod tests {
 
     #[test]
     fn next_occurrence_accounts_for_daylight_saving() {
+        // Berlin's clocks skip from 02:00 to 03:00 on the next day.
         let eve = parse("2027-03-27 12:00", NOW, Next, &NoFiles)
             .unwrap()
             .unwrap();
@@ -375,10 +382,10 @@ mod tests {
                 "Europe/Berlin",
             ),
             ("2026-12-24 20:00+25:00", "offset", "+02:00"),
-            ("2027-02-29", "no day", "2026-12-24"),
+            ("2027-02-29", "not a day", "2026-12-24"),
             ("01/02/2027", "the year", "2026-12-24"),
-            ("2026-12-24 25:00", "no time of day", "23:59"),
-            ("13pm", "no time of day", "23:59"),
+            ("2026-12-24 25:00", "not a time of day", "23:59"),
+            ("13pm", "not a time of day", "23:59"),
             ("1969-12-31", "1970", "later"),
         ] {
             let error = parse(text, NOW, Next, &NoFiles).unwrap_err();
@@ -387,6 +394,10 @@ mod tests {
                 "{text}: {error:?}"
             );
         }
+    }
+
+    #[test]
+    fn other_text_is_not_a_timestamp() {
         for text in ["", "soon", "2h", "1.5 hours", "1-12", "todays"] {
             assert_eq!(parse(text, NOW, Next, &NoFiles), Ok(None), "{text}");
         }

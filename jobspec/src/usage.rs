@@ -1,5 +1,7 @@
 //! Sums a job's resource usage over its attempts, and suggests better resource requests.
 
+use std::ops::Range;
+
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::units::approx_duration;
 use berth_types::{
@@ -12,7 +14,9 @@ const MIN_RUNTIME_MS: u64 = 5_000;
 const HEADROOM: f64 = 1.25;
 /// Below this utilisation, GPUs count as mostly idle.
 const IDLE_UTILISATION: f64 = 0.5;
-/// Above this share of a step spent waiting for gradients, compression is suggested.
+/// The CPU utilisation of a job that its CPUs limit. A job far above 1 is evidently not confined to its request.
+const CPU_BOUND_UTILISATION: Range<f64> = 0.9..1.1;
+/// Above this share of a training step spent waiting for gradients, compression is suggested.
 const MAX_NETWORK_SHARE: f64 = 0.5;
 const MIN_TIME_LIMIT_MINUTES: u64 = 10;
 const MINUTE_MS: u64 = 60_000;
@@ -43,7 +47,7 @@ pub fn total(job: &JobView) -> Option<MeasuredUsage> {
             sum.add(&usage);
             sum
         })?;
-    // A step may have ended between two samples, and older agents leave steps out.
+    // A Slurm step may have ended between two samples, and older agents leave steps out.
     let steps = job
         .steps
         .iter()
@@ -116,11 +120,13 @@ fn resource_advice(job: &JobView) -> Vec<RequestAdvice> {
     suggestions.into_iter().flatten().collect()
 }
 
-/// Suggests twice the mean use. Workers may differ, as rank 0 often does, and only the mean is known.
+/// Suggests twice the mean use, if the job requested more. Workers may differ, as rank 0 often does, and only the mean
+/// is known.
 fn cpu_advice(requested: &WorkerResources, used: &MeasuredUsage) -> Option<RequestAdvice> {
     let cpus = used.cpus()?;
     let needed = (2.0 * cpus).ceil().max(1.0);
     let is_oversized = needed * f64::from(MILLI) < f64::from(requested.millicpu);
+    // With `cpus_by_gpus`, the job has no CPU request to lower.
     (is_oversized && !requested.cpus_by_gpus).then(|| RequestAdvice {
         key: "cpus",
         value: needed.to_string(),
@@ -146,6 +152,7 @@ fn memory_advice(
 
 /// Suggests twice the runtime, if that at least halves the limit.
 fn time_limit_advice(job: &JobView, runtime_ms: u64) -> Option<RequestAdvice> {
+    // A later attempt may have resumed from a checkpoint, so its runtime would understate a whole run.
     let is_single_run = job.outcome == Some(FinalOutcome::Completed) && job.past.len() == 1;
     let minutes = (2 * runtime_ms)
         .div_ceil(MINUTE_MS)
@@ -161,6 +168,8 @@ fn time_limit_advice(job: &JobView, runtime_ms: u64) -> Option<RequestAdvice> {
     })
 }
 
+/// Suggests fewer GPUs if some were never used. For mostly idle GPUs, suggests more CPUs if those were the bottleneck,
+/// or else sharing the GPUs.
 fn gpu_advice(
     job: &JobView,
     requested: &WorkerResources,
@@ -170,8 +179,9 @@ fn gpu_advice(
     let workers = (last.nodes.len() as u32).max(1);
     let gpus = requested.devices() * workers;
     let runtime_ms = last.ended_ms.saturating_sub(last.started_ms);
-    // GPUs that were sampled for only part of the run may have been busy in the rest.
-    if 2 * last.usage.as_ref()?.read_ms < runtime_ms * u64::from(gpus) {
+    // GPUs that were sampled for less than half of the run may have been busy in the rest.
+    let sampled_gpu_ms = last.usage.as_ref()?.read_ms;
+    if 2 * sampled_gpu_ms < runtime_ms * u64::from(gpus) {
         return None;
     }
 
@@ -181,7 +191,7 @@ fn gpu_advice(
     let has_spare_memory = used.gpu_mem_peak_bytes.saturating_mul(2) < used.gpu_mem_total_bytes;
     let is_cpu_bound = used
         .cpu_utilisation()
-        .is_some_and(|share| (0.9..1.1).contains(&share));
+        .is_some_and(|share| CPU_BOUND_UTILISATION.contains(&share));
     let (key, value, reason) = if needed < requested.devices() {
         let reason = match used.busy_gpus {
             0 => "no kernel was seen".to_owned(),

@@ -40,6 +40,7 @@ fn parse_integer(text: &str) -> Option<i128> {
         Some(("0b", digits)) => (2, digits),
         _ => (10, unsigned),
     };
+    // `from_str_radix` would accept a second sign.
     if digits.starts_with(['+', '-']) {
         return None;
     }
@@ -72,12 +73,14 @@ fn write_value(out: &mut String, value: &Value, indent: usize) {
                 write_value(out, item, indent + 2);
             }
         }
+        // The lines of a block scalar are indented even at the top level.
         Value::String(text) if fits_block_scalar(text) => write_block(out, text, indent.max(2)),
         Value::String(text) => {
             write_inline(out, text);
             out.push('\n');
         }
         other => {
+            // Positive exponents are written without their sign.
             out.push_str(&other.to_string().replace("e+", "e"));
             out.push('\n');
         }
@@ -95,6 +98,7 @@ fn write_entry(out: &mut String, key: &str, value: &Value, indent: usize) {
     write_inline(out, key);
     let child_indent = match value {
         Value::Object(table) if !table.is_empty() => indent + 2,
+        // libyaml does not indent a list under its key.
         Value::Array(items) if !items.is_empty() => indent,
         _ => {
             out.push_str(": ");

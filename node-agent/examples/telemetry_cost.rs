@@ -4,7 +4,7 @@
 //!
 //! Runs a real agent against the fake NVML library and a stub master, in three phases: no call hangs, all calls on one
 //! GPU hang, and all calls hang. Prints the CPU share and memory of the agent and its probe, and the heartbeat
-//! intervals that the master sees.
+//! intervals that the master sees. The probe is the child process in which the agent calls NVML.
 
 #![allow(clippy::print_stdout)]
 
@@ -48,6 +48,7 @@ struct Arguments {
 /// Arrival times of the agent's messages.
 type Heartbeats = Arc<Mutex<Vec<Instant>>>;
 
+/// Records when each message arrives, and answers it with an empty directive.
 struct StubMaster(Heartbeats);
 
 #[tonic::async_trait]
@@ -160,6 +161,7 @@ fn start_agent(
     nvml: &ScenarioPlayer,
     master: &str,
 ) -> Result<AgentProcess> {
+    // Cargo puts examples one directory below the binaries.
     let default_path = std::env::current_exe()?
         .parent()
         .and_then(Path::parent)
@@ -168,7 +170,7 @@ fn start_agent(
         .agent
         .clone()
         .or(default_path)
-        .context("no agent's program")?;
+        .context("cannot find the agent's program")?;
     if !program.is_file() {
         bail!(
             "{} is not there: cargo build --release -p berth-agent",
@@ -211,12 +213,12 @@ async fn measure_phase(
         heartbeats.clear();
     }
 
-    let mut rss = 0;
+    let mut peak_rss_kib = 0;
     while began.elapsed() < Duration::from_secs(arguments.seconds) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         probes.sample(pid);
         let probes_kib: u64 = probes.alive.iter().map(|probe| rss_kib(probe.pid)).sum();
-        rss = rss.max(rss_kib(pid) + probes_kib);
+        peak_rss_kib = peak_rss_kib.max(rss_kib(pid) + probes_kib);
     }
     if probes.is_empty() {
         bail!("no probe has read the GPUs");
@@ -238,7 +240,7 @@ async fn measure_phase(
         "| {name} | {:.2} % | {:.2} % | {:.1} MiB | {} | {} ms | {} ms |",
         agent_share * 100.0,
         probe_share * 100.0,
-        rss as f64 / 1024.0,
+        peak_rss_kib as f64 / 1024.0,
         gaps.len() + 1,
         median.as_millis(),
         longest.as_millis(),
@@ -262,6 +264,7 @@ impl ProbeCpuTime {
 #[derive(Default)]
 struct ProbeCpuTracker {
     alive: Vec<ProbeCpuTime>,
+    /// CPU time of the probes that have exited.
     ended_s: f64,
 }
 

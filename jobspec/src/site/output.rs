@@ -1,4 +1,4 @@
-//! Writes a site configuration as TOML, and compares two configurations.
+//! Renders a site configuration as TOML or as flag values, and lists the differences between two configurations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -110,7 +110,7 @@ pub fn flag_text(value: &Value) -> String {
     }
 }
 
-/// A key that differs, or a table that is added or deleted, whose value is `{}`.
+/// A key that differs, or a table that is added or deleted. A table is represented by the value `{}`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct SiteChange {
     /// The dotted TOML path.

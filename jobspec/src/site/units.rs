@@ -26,6 +26,7 @@ pub(super) fn invalid(text: &str, hint: impl Into<String>) -> SettingError {
     (format!("`{text:.64}` is not valid"), hint.into())
 }
 
+/// The error for a `text` that is not among `names`, with the closest name as a hint.
 pub(super) fn unknown<'n>(text: &str, names: impl IntoIterator<Item = &'n str>) -> SettingError {
     let names = Vec::from_iter(names);
     let hint = match berth_config::closest_match(text, names.iter().copied()) {
@@ -39,14 +40,14 @@ pub(super) fn unknown<'n>(text: &str, names: impl IntoIterator<Item = &'n str>) 
 pub(super) fn parse_scaled(text: &str, scale: u64) -> Result<u64, SettingError> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     // The number is `digits / unit`, so integer arithmetic suffices.
-    let exact = || {
+    let scaled = || {
         let unit = 10u128.checked_pow(fraction.len().try_into().ok()?)?;
         let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
         let product = digits.checked_mul(scale.into())?;
         let rounded = u64::try_from(product.checked_add(unit / 2)? / unit).ok()?;
         (scale == HOUR_MS || product.is_multiple_of(unit)).then_some(rounded)
     };
-    exact().ok_or_else(|| match scale {
+    scaled().ok_or_else(|| match scale {
         1 => invalid(text, "a whole number from 0"),
         _ => invalid(
             text,
@@ -74,6 +75,7 @@ pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
         .map(decimal)
         .find(is_exact)
         .unwrap_or_else(|| decimal(MAX_DECIMALS));
+    // Parsing goes through `f64`, which may lose digits.
     match text.parse::<Value>() {
         Ok(number) if is_exact(&number.to_string()) => number,
         _ => text.into(),
@@ -89,6 +91,7 @@ pub(super) fn parse_duration_ms(text: &str) -> Result<u64, SettingError> {
     parse_base_unit(text, "ms").map_or_else(|| duration_ms(text), Ok)
 }
 
+/// Falls back to milliseconds if the readable form would not parse back to the same value.
 pub(super) fn duration_value(ms: u64) -> Value {
     let text = exact_duration(ms);
     if parse_duration_ms(&text) == Ok(ms) {

@@ -32,6 +32,7 @@ pub struct ExpandedJob {
     pub role_envs: Vec<BTreeMap<String, String>>,
     pub work_dir: String,
     pub checkpoint_dir: String,
+    /// Where the node looks for checkpoints that the program does not report itself.
     pub watch: Option<Arc<CheckpointWatch>>,
     pub setup: Option<Arc<JobEnvironment>>,
 }
@@ -52,7 +53,8 @@ impl ExpandedJob {
         self.set_variables(BTreeMap::from([(PORT_VAR.to_owned(), port.to_string())]));
     }
 
-    /// Adds variables that depend on the placement, and expands them also where no shell reads the text.
+    /// Adds variables that depend on the placement, and substitutes them in commands and `env` values, which a shell
+    /// may never read.
     pub fn set_variables(&mut self, variables: BTreeMap<String, String>) {
         let expand = |text: &String| {
             placeholder::replace(text, |found| {
@@ -66,6 +68,7 @@ impl ExpandedJob {
             *command = command.iter().map(expand).collect();
         }
         for env in self.role_envs.iter_mut().chain([&mut self.env]) {
+            // A role's own value would otherwise override the new one.
             env.retain(|name, _| !variables.contains_key(name));
             env.values_mut().for_each(|value| *value = expand(value));
         }
@@ -82,6 +85,7 @@ pub fn expand_job(spec: &JobSpec, instance: JobInstance<'_>) -> ExpandedJob {
     expand_with(spec, instance, &TemplateValues::new(spec, instance))
 }
 
+/// Like [`expand_job`], but the caller keeps `values` and can read how many bytes were substituted.
 pub(crate) fn expand_with(
     spec: &JobSpec,
     instance: JobInstance<'_>,
@@ -95,6 +99,7 @@ pub(crate) fn expand_with(
     let setup = spec.setup.as_deref().map(|setup| {
         let mut setup = setup.clone();
         for file in [&mut setup.output, &mut setup.error] {
+            // In an output file name, `%` starts one of Slurm's placeholders.
             *file = path(file, |value| value.replace('%', "%%"));
         }
         for source in setup.datasets.values_mut() {
@@ -198,6 +203,7 @@ fn expand_watch(watch: &CheckpointWatch, values: &TemplateValues<'_>) -> Checkpo
     }
 }
 
+/// Also escapes `$`, because the node expands variables in the pattern.
 fn escape_glob(value: &str) -> String {
     let escaped = value.chars().map(|c| match c {
         '*' | '?' | '[' | '$' => format!("[{c}]"),

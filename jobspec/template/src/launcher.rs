@@ -1,4 +1,7 @@
 //! Generates the script that each worker of a launcher runs. The scripts use bash, which can probe TCP ports.
+//!
+//! Some launchers, such as Ray's, have a head: the first worker starts a service (`first`) and runs the job's command,
+//! and every worker joins that service (`each`).
 
 use berth_types::{GroupSpec, LauncherSpec, MILLI};
 
@@ -72,6 +75,7 @@ fn non_empty_or<'a>(text: &'a str, default: &'a str) -> &'a str {
 }
 
 impl WorkerScript<'_> {
+    /// The script's lines. A job's head is alone in the first group; a role's head is the first worker of its group.
     fn lines(&mut self, is_first_group: bool) -> Vec<String> {
         let launcher = self.launcher;
         let mut lines = Vec::new();
@@ -87,9 +91,10 @@ impl WorkerScript<'_> {
             let ready = self.expand(non_empty_or(&launcher.ready, DEFAULT_READY_CHECK));
             lines.push(format!("ready() {{ {}\n}}", ready.trim()));
             if !is_first_group || self.group.has_head() {
-                let each = self.expand(non_empty_or(&launcher.each, "sleep infinity"));
-                let serve = format!("until ready; do sleep 0.2; done\n{}", each.trim());
+                let join = self.expand(non_empty_or(&launcher.each, "sleep infinity"));
+                let serve = format!("until ready; do sleep 0.2; done\n{}", join.trim());
                 if !self.group.has_head() {
+                    // The head is in another group, so these workers only serve it.
                     lines.push(serve);
                     return lines;
                 }
@@ -140,6 +145,7 @@ impl WorkerScript<'_> {
             || self.values.parameter(THREADS_VAR).is_some()
     }
 
+    /// Expands the placeholders for resources and worker counts, and then the job's parameters.
     fn expand_sizes(&mut self, text: &str) -> String {
         let resources = &self.group.resources;
         let gpus = resources.milligpu.div_ceil(MILLI);
@@ -185,6 +191,7 @@ fn user_command(
     }
     let mut words = command;
     for dropped in &launcher.drops {
+        // An entry may have several words. It is kept if no command would remain.
         let count = dropped.split(' ').count();
         if words.len() > count && words[..count].iter().eq(dropped.split(' ')) {
             words = &words[count..];

@@ -3,8 +3,8 @@
 //! The leader calls [`expand_job`] for each attempt, which substitutes parameters and job variables and wraps the
 //! commands in the launcher's template. Submission calls [`validate_job`], which also checks the result of expansion.
 //!
-//! This crate does no I/O, and must not depend on any ML framework, on job files or on the Raft log. `apply` never
-//! calls it, so its rules need no cluster version.
+//! This crate does no I/O, and must not depend on any ML framework, on job files or on the Raft log. The replicated
+//! state machine never calls it, so its rules can change without a new cluster version.
 
 mod job;
 mod launcher;
@@ -13,6 +13,7 @@ mod prefix;
 mod resume;
 pub mod roles;
 mod shell;
+mod trial_expansion;
 mod typos;
 mod validation;
 mod values;
@@ -22,6 +23,7 @@ pub use job::{
     ExpandedJob, JobInstance, PORT_VAR, expand_job, expand_legacy, expand_port, expand_view,
 };
 pub use shell::{is_script_argument, shell_script};
-pub use validation::{find_unsplit_options, needs_full_expansion, reject_url, validate_job};
+pub use trial_expansion::find_unsplit_options;
+pub use validation::{needs_full_expansion, reject_url, validate_job};
 pub use values::{JOB_VARIABLES, MAX_EXPANDED_BYTES};
 pub use workflow::validate_workflow;

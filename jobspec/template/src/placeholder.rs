@@ -1,4 +1,4 @@
-//! Parses and replaces placeholders of the forms `{NAME}`, `$NAME` and `${NAME}`.
+//! Parses and replaces placeholders of the forms `{NAME}`, `$NAME` and `${NAME}`, and classifies the text around them.
 
 /// Bounds the search for a closing brace, so that parsing stays linear in a text full of braces.
 const MAX_NAME_BYTES: usize = 256;
@@ -23,6 +23,7 @@ impl<'a> Placeholder<'a> {
             }
             None => {
                 let rest = after_dollar?;
+                // `$1` is a positional parameter of the shell.
                 if rest.starts_with(|c: char| c.is_ascii_digit()) {
                     return None;
                 }
@@ -95,7 +96,7 @@ pub fn is_path(text: &str) -> bool {
         None => {
             let first = text.split('/').next().unwrap_or_default();
             let is_plain = |c: char| is_name_char(c) || matches!(c, '.' | '-');
-            // One letter before a slash is a command of sed.
+            // One letter before a slash is a sed command, as in `s/a/b/`.
             let is_sed = first.len() == 1 && first != ".";
             text.contains('/') && (first == "~" || (first.chars().all(is_plain) && !is_sed))
         }

@@ -49,6 +49,7 @@ pub(crate) fn split(
 /// Counts the words of the leading setup commands, including their operators.
 fn setup_word_count(words: &[&str]) -> usize {
     let is_setup = |command: &&[&str]| match command {
+        // `&&` arrives as two words, so a lone `&` is its second half. A lone newline is a blank line.
         ["&" | "\n"] | ["uv", "sync", ..] | ["conda", "activate", ..] => true,
         [first, .., "&" | ";" | "\n"] => SETUP_COMMANDS.contains(first),
         _ => false,
@@ -57,7 +58,8 @@ fn setup_word_count(words: &[&str]) -> usize {
     commands.take_while(is_setup).map(<[_]>::len).sum()
 }
 
-/// Returns the index of the first word after the uv options that start at `index`.
+/// Returns the index of the first word after the uv options that start at `index`. `-m` is left for the command, since
+/// it names the module to run.
 fn skip_uv_options(words: &[&str], mut index: usize) -> usize {
     while let Some(&option) = words.get(index)
         && option.starts_with('-')

@@ -69,6 +69,7 @@ fn unknown_placeholder<'w>(spec: &JobSpec, word: &'w str) -> Option<&'w str> {
     let name = value.strip_prefix('{')?.strip_suffix('}')?;
     let is_known =
         [PATH_PLACEHOLDER, STEP_PLACEHOLDER].contains(&value) || has_parameter(spec, name);
+    // A format such as `{step:06d}` is not supported, but is clearly meant as a placeholder.
     let is_placeholder = is_identifier(name) || name.starts_with("step:");
     (is_placeholder && !is_known).then_some(value)
 }
@@ -94,12 +95,14 @@ fn quote(word: &str) -> String {
 /// Returns the resume arguments as shell source that expands to nothing without a checkpoint.
 fn resume_arguments(values: &TemplateValues<'_>) -> String {
     let checkpoint = &values.spec.checkpoint;
+    // A watched checkpoint's path has its own variable.
     let variable = match checkpoint.watch {
         Some(_) => "BERTH_RESUME_PATH",
         None => "BERTH_RESUME_FROM",
     };
     let literal = |part: &str| quote(&values.expand_text(part, str::to_owned));
     let with_step = |part: &str| {
+        // A parameter called `step` takes precedence over the checkpoint's step.
         if has_parameter(values.spec, "step") {
             literal(part)
         } else {
@@ -118,6 +121,7 @@ fn resume_arguments(values: &TemplateValues<'_>) -> String {
     Vec::from_iter(words).join(" ")
 }
 
+/// Replaces each `{resume}` that is a whole word of a shell script.
 pub(crate) fn expand_in_script(text: &str, values: &TemplateValues<'_>) -> String {
     if values.spec.checkpoint.resume.is_empty() {
         return text.to_owned();

@@ -12,6 +12,7 @@ pub type WorkerEndpoint<'a> = (&'a str, Option<u16>);
 
 fn address((host, port): &WorkerEndpoint<'_>) -> Option<String> {
     port.map(|port| {
+        // IPv6 addresses need brackets.
         if host.contains(':') {
             format!("[{host}]:{port}")
         } else {

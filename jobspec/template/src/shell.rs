@@ -18,6 +18,8 @@ const MAX_INLINE_BYTES: usize = 256;
 const MAX_LOOKBEHIND_BYTES: usize = 200;
 /// Maximum nesting of here-documents and shells. Deeper ones are treated as quoted text.
 const MAX_DEPTH: usize = 8;
+/// Sentinel terminator of the outermost context. Validation rejects scripts that contain NUL.
+const TOP_LEVEL: char = '\0';
 /// Sentinel terminator that marks the context between `case` and `esac`.
 const IN_CASE: char = '\u{1}';
 /// Variable that passes the assignments to a nested shell with a double-quoted script. That shell may not inherit the
@@ -40,11 +42,13 @@ fn short_flags(word: &str) -> Option<&str> {
 
 /// Returns `None` unless the words end with a shell and its options. `before` is in reverse order.
 fn script_source<'a>(before: impl Iterator<Item = &'a str>) -> Option<ScriptSource> {
+    // As in `-o errexit` or `-euo pipefail`.
     let takes_value =
         |option: &&str| short_flags(option).is_some_and(|flags| flags.ends_with(['o', 'O']));
     let mut before = before.take(MAX_OPTIONS + 1).peekable();
     let mut source = ScriptSource::Stdin;
     while let Some(word) = before.next() {
+        // Strip a directory or an adjoining operator, as in `/bin/sh` or `$(sh`.
         let name = word.rsplit(['/', '(', '`', ';', '|', '&']).next();
         if word.starts_with(['-', '+']) {
             if short_flags(word).is_some_and(|flags| flags.contains('c')) {
@@ -162,11 +166,13 @@ impl<'t> ScriptScanner<'t> {
         self.copy(self.rest().chars().next().map_or(0, char::len_utf8));
     }
 
+    /// Copies an opening token of this many bytes, and enters its context.
     fn enter(&mut self, context: QuoteContext, bytes: usize) {
         self.contexts.push(context);
         self.copy(bytes);
     }
 
+    /// Copies a closing character, and returns to the enclosing context.
     fn leave(&mut self) {
         self.contexts.pop();
         self.copy(1);
@@ -275,7 +281,7 @@ impl<'a> ScriptExpander<'a> {
     /// Expands a piece that begins outside any quotes.
     pub(crate) fn expand(&mut self, text: &str) -> String {
         if self.values.has_parameters() {
-            self.scan(text, QuoteContext::Words('\0'))
+            self.scan(text, QuoteContext::Words(TOP_LEVEL))
         } else {
             text.to_owned()
         }
@@ -379,13 +385,14 @@ impl<'a> ScriptExpander<'a> {
                 scan.leave();
             }
             '#' if begins_word() => scan.copy(rest.find('\n').unwrap_or(rest.len())),
+            // A here-string has no body.
             '<' if rest.starts_with("<<<") => scan.copy(3),
             '<' if may_nest && rest.starts_with("<<") => scan.begin_heredoc(),
             '\n' => {
                 scan.copy(1);
-                let mut added = 0;
+                let mut shift = 0;
                 for heredoc in std::mem::take(&mut scan.heredocs) {
-                    added += self.expand_heredoc(scan, &heredoc, added);
+                    shift += self.expand_heredoc(scan, &heredoc, shift);
                 }
             }
             _ => scan.copy_expansion(c),
@@ -393,12 +400,12 @@ impl<'a> ScriptExpander<'a> {
     }
 
     /// Expands the body of a here-document, and lengthens the delimiter if a value collides with it. Returns the number
-    /// of bytes added to the delimiter.
+    /// of bytes added to the delimiter. `shift` is the number added to earlier delimiters on the same line.
     fn expand_heredoc(
         &mut self,
         scan: &mut ScriptScanner<'_>,
         heredoc: &Heredoc,
-        added: usize,
+        shift: usize,
     ) -> usize {
         let rest = scan.rest();
         let body_lines = rest
@@ -413,6 +420,7 @@ impl<'a> ScriptExpander<'a> {
         } else if heredoc.is_script {
             self.expand_nested(body)
         } else {
+            // No shell expands this body, so values are inserted literally and `$NAME` is left alone.
             placeholder::replace(body, |found| {
                 if found.has_dollar() {
                     return None;
@@ -425,7 +433,7 @@ impl<'a> ScriptExpander<'a> {
         let collides = expanded.split('\n').any(|line| heredoc.is_terminator(line));
         let longest = expanded.split('\n').map(str::len).max().unwrap_or(0);
         let suffix = "_".repeat(if collides { longest + 1 } else { 0 });
-        scan.out.insert_str(heredoc.delimiter_end + added, &suffix);
+        scan.out.insert_str(heredoc.delimiter_end + shift, &suffix);
         scan.out.push_str(&expanded);
         scan.offset += body.len();
         scan.copy(after.find('\n').unwrap_or(after.len()));
@@ -463,13 +471,15 @@ impl<'a> ScriptExpander<'a> {
         }
 
         // Digits before `>` would name a file descriptor.
-        let merges = after_variable || scan.rest().starts_with(['<', '>']);
-        let is_passed_on = matches!(context, QuoteContext::InnerShell(_))
+        let would_merge = after_variable || scan.rest().starts_with(['<', '>']);
+        // Parameters are also environment variables, so `$NAME` normally stays a reference to its own variable. A
+        // nested shell may not inherit that variable.
+        let needs_assignment = matches!(context, QuoteContext::InnerShell(_))
             && !can_inline(value)
             && !is_assigned(scan.text, found.name);
-        let variable = if found.has_dollar() && is_identifier(found.name) && !is_passed_on {
+        let variable = if found.has_dollar() && is_identifier(found.name) && !needs_assignment {
             found.name.to_owned()
-        } else if can_inline(value) && !merges {
+        } else if can_inline(value) && !would_merge {
             scan.out.push_str(value);
             return true;
         } else {
@@ -504,9 +514,11 @@ fn variable_reference(variable: &str, context: QuoteContext, can_inline: bool) -
     let (before, after) = match context {
         QuoteContext::Double | QuoteContext::Heredoc | QuoteContext::Arithmetic(_) => ("", ""),
         QuoteContext::Words(_) => ("\"", "\""),
+        // Close the quotes, insert a double-quoted reference, and reopen them.
         QuoteContext::Single => ("'\"", "\"'"),
         QuoteContext::AnsiC => ("'\"", "\"$'"),
         QuoteContext::InnerShell(_) if can_inline => ("", ""),
+        // Escape the `$`, so that the inner shell expands the value instead of parsing it.
         QuoteContext::InnerShell(None) => ("\\\"\\", "\\\""),
         QuoteContext::InnerShell(Some('"')) => ("\\", ""),
         QuoteContext::InnerShell(Some(_)) => ("'\\\"\\", "\\\"'"),

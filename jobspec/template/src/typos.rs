@@ -50,6 +50,7 @@ pub(crate) fn is_likely_typo(found: Placeholder<'_>, written: &str, parameter: &
         letters.sort_unstable();
         letters
     };
+    // Names with different digits, such as `beta1` and `beta2`, differ on purpose.
     let digits = |name: &str| name.replace(|c: char| !c.is_ascii_digit(), "");
     if strsim::damerau_levenshtein(written, parameter) != 1 || digits(written) != digits(parameter)
     {

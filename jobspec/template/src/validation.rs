@@ -1,16 +1,14 @@
-//! Validates a job's placeholders, and the commands and paths that they expand to.
+//! Validates a job's parameters and placeholders as written, and detects those that older masters cannot expand.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use berth_types::{ArrayElement, GroupSpec, JobId, JobSpec, ParameterAxis, ValidationError};
+use berth_types::{GroupSpec, JobSpec, ParameterAxis, ValidationError};
 
-use crate::job::expand_with;
 use crate::placeholder::{self, Placeholder, is_word};
-use crate::shell::{ParameterUses, ScriptExpander, is_script_argument};
+use crate::trial_expansion::{check_expansion, check_heredoc_injection};
 use crate::typos::{is_assigned, is_likely_typo, is_suffixed_parameter, normalise_name};
-use crate::values::{JOB_VARIABLES, MAX_EXPANDED_BYTES, TemplateValues};
-use crate::{ExpandedJob, JobInstance, resume, roles};
+use crate::values::JOB_VARIABLES;
+use crate::{resume, roles};
 
 const MAX_PARAMETERS: usize = 256;
 /// Variables whose values differ between the elements of an array.
@@ -25,7 +23,7 @@ const PER_ELEMENT_VARIABLES: [&str; 7] = [
 ];
 
 /// The values of each parameter.
-type ParameterValues<'a> = BTreeMap<&'a str, Vec<&'a str>>;
+pub(crate) type ParameterValues<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
 /// How a field of the job may use parameters.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,14 +32,20 @@ enum FieldKind {
     Text,
     /// The value becomes part of a path.
     Path,
+    /// The path that marks a checkpoint as complete. It has a placeholder of its own, `{name}`.
+    MarkerPath,
     /// The field is the same for all array elements, so parameters are not allowed.
     Shared,
 }
 
 /// Returns the errors of [`JobSpec::validate`], plus those in the job's placeholders.
+///
+/// The checks run in stages: the spec, its parameters, their uses, and a trial expansion. Each stage assumes that the
+/// earlier ones have passed, so the first that fails ends the validation.
 pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
     let mut errors = spec.validate();
     if let Some(error) = reject_url("checkpoint.dir", &spec.checkpoint.dir) {
+        // This explains the problem better than the field's other errors.
         errors.retain(|other| other.field != error.field);
         errors.push(error);
     }
@@ -51,49 +55,47 @@ pub fn validate_job(spec: &JobSpec) -> Vec<ValidationError> {
             errors.extend(roles::check_variables(spec, &field, text));
         }
     }
+    // Slurm batch jobs are not expanded.
     if !errors.is_empty() || spec.batch.is_some() || is_literal(spec) {
         return errors;
     }
 
-    let parameters = collect_parameters(spec, &mut errors);
+    let (parameters, mut errors) = collect_parameters(spec);
     if !errors.is_empty() {
         return errors;
     }
-    check_placeholders(spec, &parameters, &mut errors);
+    errors.extend(check_placeholders(spec, &parameters));
     errors.extend(check_shared_checkpoints(spec));
     errors.extend(check_shared_input(spec));
     errors.extend(check_heredoc_injection(spec, &parameters));
-    if errors.is_empty() {
-        validate_expansion(spec, &parameters, &mut errors);
+    if !errors.is_empty() {
+        return errors;
     }
-    errors
+    check_expansion(spec, &parameters)
 }
 
 /// Reports the first misused or misspelt parameter of each field.
-fn check_placeholders(
-    spec: &JobSpec,
-    parameters: &ParameterValues<'_>,
-    errors: &mut Vec<ValidationError>,
-) {
+fn check_placeholders(spec: &JobSpec, parameters: &ParameterValues<'_>) -> Vec<ValidationError> {
     let names: Vec<_> = parameters
         .keys()
         .map(|name| (*name, normalise_name(name)))
         .collect();
+    let mut errors = Vec::new();
     for (field, kind, text) in template_fields(spec) {
         let mut seen = BTreeSet::new();
         let mut distinct = placeholder::find_all(text);
         distinct.retain(|found| seen.insert(found.raw));
-        let issue = distinct
+        let error = distinct
             .into_iter()
             .find_map(|found| match parameters.get(found.name) {
-                Some(values) => check_parameter_use(found, kind, text, values),
-                None if kind == FieldKind::Shared || field == "checkpoint.complete" => None,
-                None => check_spelling(found, text, &names, spec),
+                Some(values) => check_parameter_use(&field, found, kind, text, values),
+                // A shared field takes no parameters, and a marker's `{name}` could be mistaken for a typo.
+                None if matches!(kind, FieldKind::Shared | FieldKind::MarkerPath) => None,
+                None => check_spelling(&field, found, text, &names, spec),
             });
-        if let Some((problem, hint)) = issue {
-            errors.push(ValidationError::new(field, problem, hint));
-        }
+        errors.extend(error);
     }
+    errors
 }
 
 /// Refuses a URL where a directory belongs: it would become a local folder such as `s3:`.
@@ -133,10 +135,11 @@ fn args_and_env_values(spec: &JobSpec) -> impl Iterator<Item = &String> {
 /// True if masters before cluster version 15 would run the job wrongly, because they expand only `{NAME}`, and only in
 /// commands.
 pub fn needs_full_expansion(spec: &JobSpec) -> bool {
-    let parameters = collect_parameters(spec, &mut Vec::new());
+    let (parameters, _) = collect_parameters(spec);
     let is_new = |field: &str, found: &Placeholder<'_>| {
         let is_parameter = parameters.contains_key(found.name);
         if field.ends_with(".command") {
+            // Older masters would replace the `{NAME}` in `${NAME}`, and leave the dollar sign behind.
             is_parameter && found.raw.starts_with("${")
         } else {
             is_parameter || (found.has_dollar() && JOB_VARIABLES.contains(&found.name))
@@ -149,10 +152,9 @@ pub fn needs_full_expansion(spec: &JobSpec) -> bool {
     !is_literal(spec) && template_fields(spec).iter().any(has_new)
 }
 
-fn collect_parameters<'a>(
-    spec: &'a JobSpec,
-    errors: &mut Vec<ValidationError>,
-) -> ParameterValues<'a> {
+/// Returns the job's parameters, and the errors in their definitions.
+pub(crate) fn collect_parameters(spec: &JobSpec) -> (ParameterValues<'_>, Vec<ValidationError>) {
+    let mut errors = Vec::new();
     let mut parameters = ParameterValues::new();
     for axis in spec.array.iter().flat_map(|array| &array.axes) {
         for (column, name) in axis.names.iter().enumerate() {
@@ -173,7 +175,7 @@ fn collect_parameters<'a>(
         let hint = format!("at most {MAX_PARAMETERS}");
         errors.push(ValidationError::new("parameters", problem, hint));
     }
-    parameters
+    (parameters, errors)
 }
 
 /// Returns `(field, kind, text)` for every string in which a user might write a placeholder.
@@ -186,7 +188,11 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
     add("checkpoint.dir", FieldKind::Path, &spec.checkpoint.dir);
     if let Some(watch) = &spec.checkpoint.watch {
         add("checkpoint.watch", FieldKind::Path, &watch.pattern);
-        add("checkpoint.complete", FieldKind::Path, &watch.complete);
+        add(
+            "checkpoint.complete",
+            FieldKind::MarkerPath,
+            &watch.complete,
+        );
     }
     for (index, group) in spec.groups.iter().enumerate() {
         let field = |key: &str| format!("groups[{index}].{key}");
@@ -232,46 +238,54 @@ fn template_fields(spec: &JobSpec) -> Vec<(String, FieldKind, &str)> {
     fields
 }
 
-/// Returns a problem and a hint if the parameter cannot be used as written in this field.
+/// Rejects a parameter that cannot be used as written in this field.
 fn check_parameter_use(
+    field: &str,
     found: Placeholder<'_>,
     kind: FieldKind,
     text: &str,
     values: &[&str],
-) -> Option<(String, String)> {
+) -> Option<ValidationError> {
     let Placeholder { name, raw: written } = found;
     if kind == FieldKind::Shared {
         let problem = format!("has `{written}`, and is the same for all elements of an array");
-        return Some((problem, "write a job for each value, in `jobs`".to_owned()));
+        let hint = "write a job for each value, in `jobs`";
+        return Some(ValidationError::new(field, problem, hint));
     }
+    // `{{NAME}}`, as in Jinja templates.
     if text.contains(&format!("{{{{{name}}}}}")) {
         let problem = format!("has `{{{{{name}}}}}`, which would leave braces around the value");
-        return Some((problem, format!("write `{{{name}}}`")));
+        let hint = format!("write `{{{name}}}`");
+        return Some(ValidationError::new(field, problem, hint));
     }
-    if kind != FieldKind::Path {
+    if !matches!(kind, FieldKind::Path | FieldKind::MarkerPath) {
         return None;
     }
     let invalid = values
         .iter()
         .find(|value| value.contains(char::is_control))?
         .escape_debug();
-    let problem = format!("`{written}` is `{invalid}` for an element, which belongs in no path");
-    Some((problem, "use $BERTH_ARRAY_INDEX here".to_owned()))
+    let problem = format!("`{written}` is `{invalid}` for an element, which is invalid in a path");
+    let hint = "use $BERTH_ARRAY_INDEX here";
+    Some(ValidationError::new(field, problem, hint))
 }
 
-/// Returns a problem and a hint if `found` resembles a parameter. `names` pairs each parameter with its normal form.
+/// Rejects an unknown name that resembles a parameter. `names` pairs each parameter with its normal form.
 fn check_spelling(
+    field: &str,
     found: Placeholder<'_>,
     text: &str,
     names: &[(&str, String)],
     spec: &JobSpec,
-) -> Option<(String, String)> {
+) -> Option<ValidationError> {
     let written = normalise_name(found.name);
     let suggestion = names
         .iter()
         .find(|(_, name)| is_likely_typo(found, &written, name));
     let is_prefix = |(name, _): &&(&str, String)| is_suffixed_parameter(found, name, text);
     let (suggestion, _) = suggestion.or_else(|| names.iter().find(is_prefix))?;
+
+    // A name that the job or its script defines is not a typo.
     let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
     let mut role_env = spec.groups.iter().flat_map(GroupSpec::env);
     let is_set = spec.env.contains_key(found.name)
@@ -283,7 +297,7 @@ fn check_spelling(
     }
     let problem = format!("`{}` is no parameter", found.raw.escape_debug());
     let hint = format!("did you mean `{{{suggestion}}}`? If not, give the parameter another name");
-    Some((problem, hint))
+    Some(ValidationError::new(field, problem, hint))
 }
 
 /// Rejects standard input or a terminal for an array: each connects one caller to one task.
@@ -327,6 +341,7 @@ fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
         };
         axis.rows.iter().map(named).collect::<BTreeSet<_>>().len() == axis.rows.len()
     };
+    // With an upload, each element works in its own copy of the directory.
     let is_unique = array.len() == 1
         || (has_upload && is_relative)
         || PER_ELEMENT_VARIABLES.into_iter().any(mentions)
@@ -335,187 +350,5 @@ fn check_shared_checkpoints(spec: &JobSpec) -> Option<ValidationError> {
         let problem = "the elements of the array would take each other's checkpoints";
         let hint = "give each its own place, such as \"out/$BERTH_ARRAY_INDEX/checkpoint-*\"";
         ValidationError::new("checkpoint.watch", problem, hint)
-    })
-}
-
-/// Checks the expanded size of the largest possible element, and that every element gets absolute paths and a program
-/// name.
-fn validate_expansion(
-    spec: &JobSpec,
-    parameters: &ParameterValues<'_>,
-    errors: &mut Vec<ValidationError>,
-) {
-    // Quoting adds up to four bytes per non-alphanumeric character.
-    let quoted_len =
-        |value: &&str| value.len() + 4 * value.matches(|c: char| !c.is_alphanumeric()).count();
-    let mut largest = BTreeMap::new();
-    for (&name, values) in parameters {
-        let value = values.iter().copied().max_by_key(quoted_len);
-        largest.insert(name.to_owned(), value.unwrap_or_default().to_owned());
-    }
-    let instance = widest_instance(spec, &largest);
-    let values = TemplateValues::new(spec, instance);
-    let expanded = expand_with(spec, instance, &values);
-    let bytes = values.used_bytes().max(max_task_bytes(&expanded));
-    if bytes > MAX_EXPANDED_BYTES {
-        let field = if parameters.is_empty() {
-            "command"
-        } else {
-            "parameters"
-        };
-        let problem = format!("commands, env and paths take {bytes} bytes once they are filled in");
-        let hint = format!("at most {MAX_EXPANDED_BYTES}; put large values into files");
-        errors.push(ValidationError::new(field, problem, hint));
-        return;
-    }
-    check_absolute_paths(spec, &expanded, parameters, errors);
-    check_programs(spec, parameters, errors);
-}
-
-fn check_absolute_paths(
-    spec: &JobSpec,
-    expanded: &ExpandedJob,
-    parameters: &ParameterValues<'_>,
-    errors: &mut Vec<ValidationError>,
-) {
-    let mut paths = vec![
-        ("work_dir", &spec.work_dir, &expanded.work_dir),
-        (
-            "checkpoint.dir",
-            &spec.checkpoint.dir,
-            &expanded.checkpoint_dir,
-        ),
-    ];
-    if let (Some(written), Some(expanded)) = (&spec.setup, &expanded.setup) {
-        let sources = written.datasets.values().zip(expanded.datasets.values());
-        paths.extend(sources.map(|(written, expanded)| ("datasets", written, expanded)));
-    }
-    for (field, written, expanded) in paths {
-        if written.is_empty() {
-            continue;
-        }
-        let is_dataset_url = |path: &str| {
-            field == "datasets" && path.starts_with(char::is_alphabetic) && path.contains("://")
-        };
-        // If the path begins with a parameter, each of its values must be absolute.
-        let values =
-            Placeholder::parse_prefix(written).and_then(|found| parameters.get(found.name));
-        let mut starts = values
-            .into_iter()
-            .flatten()
-            .copied()
-            .chain([expanded.as_str()]);
-        if let Some(path) = starts.find(|path| !path.starts_with('/') && !is_dataset_url(path)) {
-            let problem = format!("`{}` is not absolute", path.escape_debug());
-            let error = ValidationError::new(field, problem, "start with `/`");
-            errors.push(reject_url(field, path).unwrap_or(error));
-        }
-    }
-}
-
-/// Rejects a program that consists of a parameter with an empty value.
-fn check_programs(
-    spec: &JobSpec,
-    parameters: &ParameterValues<'_>,
-    errors: &mut Vec<ValidationError>,
-) {
-    for (index, group) in spec.groups.iter().enumerate() {
-        if let Some(program) = group.command.first()
-            && let Some(found) = Placeholder::parse_prefix(program)
-            && found.raw == program.as_str()
-            && let Some(values) = parameters.get(found.name)
-            && values.contains(&"")
-        {
-            let field = format!("groups[{index}].command");
-            let problem = format!("`{program}` is empty for an element");
-            errors.push(ValidationError::new(field, problem, "name a program"));
-        }
-    }
-}
-
-/// Returns an instance whose id and array index have the maximum number of digits.
-fn widest_instance<'a>(
-    spec: &JobSpec,
-    parameters: &'a BTreeMap<String, String>,
-) -> JobInstance<'a> {
-    let id = JobId(u64::MAX);
-    let index = u32::MAX;
-    JobInstance {
-        id,
-        element: spec
-            .array
-            .as_ref()
-            .map(|_| ArrayElement { array: id, index }),
-        parameters,
-    }
-}
-
-/// Upper bound on the size of one task's command, environment and paths.
-fn max_task_bytes(expanded: &ExpandedJob) -> usize {
-    let command = |command: &Arc<[String]>| command.iter().map(String::len).sum::<usize>();
-    let env = expanded
-        .env
-        .iter()
-        .chain(expanded.role_envs.iter().flatten())
-        .map(|(name, value)| name.len() + value.len());
-    expanded.commands.iter().map(command).max().unwrap_or(0)
-        + env.sum::<usize>()
-        + expanded.work_dir.len()
-        + expanded.checkpoint_dir.len()
-}
-
-/// Finds how the shell scripts in a job's commands use its parameters.
-fn shell_uses(spec: &JobSpec, parameters: &ParameterValues<'_>) -> ParameterUses {
-    let empty = parameters
-        .keys()
-        .map(|name| ((*name).to_owned(), String::new()))
-        .collect();
-    let values = TemplateValues::new(spec, widest_instance(spec, &empty));
-    let mut script = ScriptExpander::new(&values);
-    for command in spec.groups.iter().map(|group| &group.command) {
-        for (index, text) in command.iter().enumerate() {
-            if is_script_argument(command[..index].iter().rev().map(String::as_str)) {
-                script.expand(text);
-            }
-        }
-    }
-    script.uses
-}
-
-/// Rejects values that one shell would expand in a here-document and another would then parse as code. Quoting the
-/// value cannot prevent this.
-fn check_heredoc_injection(
-    spec: &JobSpec,
-    parameters: &ParameterValues<'_>,
-) -> Option<ValidationError> {
-    let is_code = |value: &str| !value.split(' ').all(is_word) || value.contains(['$', '*', '#']);
-    let uses = shell_uses(spec, parameters);
-    uses.expanded_for_shell.iter().find_map(|name| {
-        let values = parameters.get(name.as_str())?;
-        let value = values.iter().find(|value| is_code(value))?;
-        let problem = format!(
-            "{name} stands in a here-document for a shell, which would read {value:?} as code"
-        );
-        let hint = "quote the document's word, as in <<'END'";
-        Some(ValidationError::new("command", problem, hint))
-    })
-}
-
-/// Finds a parameter and value that seem to rely on word splitting (several options, or an empty one), although a shell
-/// script gets each value as one argument.
-pub fn find_unsplit_options(spec: &JobSpec) -> Option<(&str, &str)> {
-    let parameters = collect_parameters(spec, &mut Vec::new());
-    let uses = shell_uses(spec, &parameters);
-    let is_option = |value: &&str| value.starts_with('-') || value.contains('=');
-    uses.unquoted.iter().find_map(|name| {
-        let (name, values) = parameters.get_key_value(name.as_str())?;
-        let expects_splitting = |value: &&str| {
-            if value.is_empty() {
-                values.iter().any(is_option)
-            } else {
-                value.contains(' ') && (is_option(value) || value.contains(" -"))
-            }
-        };
-        Some((*name, values.iter().copied().find(expects_splitting)?))
     })
 }

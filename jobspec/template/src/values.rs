@@ -55,6 +55,7 @@ impl<'a> TemplateValues<'a> {
         let mut name = self.expand_text(&self.spec.name, sanitise);
         name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
         match name.as_str() {
+            // These cannot name a file, so keep the name as written.
             "" | "." | ".." => self.spec.name.clone(),
             _ => name,
         }

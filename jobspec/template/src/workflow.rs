@@ -4,11 +4,11 @@ use berth_types::array::MAX_READY_ELEMENTS;
 use berth_types::workflow::WorkflowGraph;
 use berth_types::{ArraySpec, DependencyKind, ValidationError, WorkflowSpec};
 
-/// Number of elements compared at each end of an array. Different grids already differ there.
+/// Number of elements compared at each end of an array, which is enough to tell two parameter grids apart.
 const COMPARED_ELEMENTS: u32 = 1_024;
 
 /// Maximum number of elements that a workflow may turn into jobs at once. Every master is blocked meanwhile.
-const MAX_READY: u64 = 250_000;
+const MAX_READY_PER_WORKFLOW: u64 = 250_000;
 
 /// Validates a workflow whose individual jobs are valid.
 pub fn validate_workflow(workflow: &WorkflowSpec, graph: &WorkflowGraph) -> Vec<ValidationError> {
@@ -17,7 +17,7 @@ pub fn validate_workflow(workflow: &WorkflowSpec, graph: &WorkflowGraph) -> Vec<
     errors
 }
 
-/// The most elements of `array` that can be ready at once.
+/// The most elements of `array` that can be ready at once. A `limit` of 0 means no limit.
 fn max_ready(array: &ArraySpec) -> u32 {
     let ready = array.len().min(MAX_READY_ELEMENTS);
     match array.limit {
@@ -33,17 +33,17 @@ fn check_size(workflow: &WorkflowSpec) -> Option<ValidationError> {
         .filter_map(|job| job.spec.array.as_deref())
         .map(|array| u64::from(max_ready(array)))
         .sum();
-    if ready <= MAX_READY {
+    if ready <= MAX_READY_PER_WORKFLOW {
         return None;
     }
     let problem = format!("its arrays could have {ready} elements ready at once");
     let hint = format!(
-        "at most {MAX_READY}; an array has up to {MAX_READY_ELEMENTS}, or as many as its limit says, as in \"0-9999%50\""
+        "at most {MAX_READY_PER_WORKFLOW}; an array has up to {MAX_READY_ELEMENTS}, or as many as its limit says, as in \"0-9999%50\""
     );
     Some(ValidationError::new("jobs", problem, hint))
 }
 
-/// `each` pairs elements by index, which is only right if equal indices mean equal work.
+/// An `each` dependency pairs elements by index, which is only right if equal indices mean equal work.
 fn check_pairings(workflow: &WorkflowSpec, graph: &WorkflowGraph) -> Vec<ValidationError> {
     let mut errors = Vec::new();
     for (index, job) in workflow.jobs.iter().enumerate() {

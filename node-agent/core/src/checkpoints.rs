@@ -35,7 +35,9 @@ pub(crate) struct AttemptCheckpoints {
 struct PendingCheckpoint {
     path: String,
     shards: u32,
+    /// The files reported so far, by shard.
     files: BTreeMap<u32, Vec<CheckpointFile>>,
+    /// How long the slowest shard took to save.
     save_ms: u64,
     /// True unless a task reported this checkpoint in answer to a checkpoint request.
     trains_on: bool,
@@ -46,8 +48,9 @@ struct PendingCheckpoint {
 
 #[derive(Clone, Debug, PartialEq)]
 enum CheckpointPhase {
+    /// Waiting for more shards from this node's tasks.
     Collecting,
-    /// The shards come from several nodes.
+    /// The shards come from several nodes, and are being combined in their shared directory.
     Joining,
     Verifying,
     Verified(CheckpointRecord),
@@ -177,6 +180,7 @@ impl AgentCore {
         self.release_deferred_exits(job, epoch, effects);
     }
 
+    /// Acknowledges a checkpoint that the log has recorded, and prunes older ones.
     pub(crate) fn on_checkpoint_recorded(
         &mut self,
         job: JobId,
@@ -232,6 +236,7 @@ impl AttemptCheckpoints {
         let pending = self.pending_for(&reported, CheckpointPhase::Collecting)?;
         pending.reporters.insert(key);
         pending.trains_on &= reported.trains_on;
+        // A repeated report only waits for the acknowledgement.
         if pending.phase != CheckpointPhase::Collecting {
             return Ok(None);
         }

@@ -1,4 +1,4 @@
-//! The agent's state machine: its state, the `step` function and its timers.
+//! The agent's state machine: its state, the `step` function, timers, task stops and reports to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -21,7 +21,7 @@ use crate::masters::KnownMasters;
 use crate::node_health::HealthSource::{self, DiskSpace, Fabric, HealthCheck};
 use crate::notice::SignalState;
 use crate::standby::StandbyPool;
-use crate::task::{LocalPhase, LocalTask, StopRequest};
+use crate::task::{LocalPhase, LocalTask, NO_EXIT_CODE, StopRequest};
 
 /// Older tombstones can be dropped: they guard only against directives that the fence rejects anyway.
 const MAX_TOMBSTONES: usize = 8_192;
@@ -81,8 +81,11 @@ pub struct AgentCore {
     pub(crate) config: AgentConfig,
     pub(crate) fence: Fence,
     pub(crate) masters: KnownMasters,
+    /// The random ID of the keeper, the process that runs the tasks; `None` until it has reported its state.
     pub(crate) incarnation: Option<u64>,
+    /// The open stream to a master.
     pub(crate) session: Option<u64>,
+    /// The registration has been sent in this session.
     pub(crate) registered: bool,
     /// The latest session whose leader asked for usage reports.
     pub(crate) usage_session: Option<u64>,
@@ -93,7 +96,9 @@ pub struct AgentCore {
     pub(crate) tasks: BTreeMap<TaskKey, LocalTask>,
     /// Jobs that may have tasks which wait to be started.
     pub(crate) waiting_jobs: BTreeSet<JobId>,
+    /// For each job, the epoch up to which no task may run any more.
     pub(crate) tombstones: BoundedMap<JobId, Epoch>,
+    /// Ended tasks that a leader has told the agent to drop.
     pub(crate) forgotten: BoundedMap<TaskKey, ()>,
     pub(crate) checkpoints: BTreeMap<(JobId, Epoch), AttemptCheckpoints>,
     pub(crate) gpus: GpuTracker,
@@ -106,6 +111,7 @@ pub struct AgentCore {
     pub(crate) health: HealthTracker,
     /// The checkpoint copies on this node; `None` until the shell has listed them.
     pub(crate) copy_store: Option<CheckpointCopyStore>,
+    /// Queued for the report at the end of the current step.
     pub(crate) events: Vec<TaskEvent>,
     pub(crate) inventory_due: bool,
     /// Offset of the wall clock from the core's time; see [`AgentInput::WallClock`].
@@ -115,9 +121,9 @@ pub struct AgentCore {
     /// A leader has ordered a reboot.
     pub(crate) is_rebooting: bool,
     last_step_ms: u64,
-    reported_ms: u64,
-    inventory_at_ms: u64,
-    progress_at_ms: u64,
+    last_report_ms: u64,
+    last_inventory_ms: u64,
+    last_progress_ms: u64,
 }
 
 impl AgentCore {
@@ -152,9 +158,9 @@ impl AgentCore {
             shutdown_ms: None,
             is_rebooting: false,
             last_step_ms: now_ms,
-            reported_ms: now_ms,
-            inventory_at_ms: now_ms,
-            progress_at_ms: now_ms,
+            last_report_ms: now_ms,
+            last_inventory_ms: now_ms,
+            last_progress_ms: now_ms,
         }
     }
 
@@ -233,7 +239,7 @@ impl AgentCore {
                 check,
                 passed,
                 text,
-            } => self.on_checked(check, passed, text),
+            } => self.on_health_checked(check, passed, text),
             AgentInput::CopyStore(store) => self.on_copy_store(store),
             AgentInput::CopyFailed { checkpoint, reason } => {
                 self.on_copy_failed(checkpoint, reason)
@@ -242,7 +248,7 @@ impl AgentCore {
             AgentInput::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
             AgentInput::Membership(key, membership) => self.on_membership(key, membership),
             AgentInput::Imports(key, imports) => self.on_imports(key, imports),
-            AgentInput::Standby { key, result } => self.on_standby(key, result, effects),
+            AgentInput::Standby { key, result } => self.on_standby_result(key, result, effects),
             AgentInput::Tick => self.on_tick(now_ms, effects),
         }
     }
@@ -308,7 +314,7 @@ impl AgentCore {
         self.tasks.get(&key)?.pid()
     }
 
-    /// True if the agent has this task and its process may still write.
+    /// True if the agent has this task and it has not ended, so it may still produce output.
     pub fn may_write(&self, key: TaskKey) -> bool {
         self.tasks.get(&key).is_some_and(|task| match task.phase {
             LocalPhase::Waiting(_)
@@ -341,17 +347,18 @@ impl AgentCore {
         self.tick_health(now_ms, effects);
         self.tick_shutdown(now_ms, effects);
         self.tick_readiness(now_ms, effects);
-        if now_ms >= self.progress_at_ms + self.config.progress_ms {
-            self.progress_at_ms = now_ms;
+        if now_ms >= self.last_progress_ms + self.config.progress_ms {
+            self.last_progress_ms = now_ms;
             self.report_progress();
         }
-        if now_ms >= self.inventory_at_ms + self.config.inventory_ms {
+        if now_ms >= self.last_inventory_ms + self.config.inventory_ms {
             self.inventory_due = true;
         }
     }
 
     /// Sends time-limit warnings, and kills the tasks whose grace period is over.
     fn send_due_signals(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
+        // Start times come from the keeper, which uses the wall clock.
         let wall_ms = now_ms.saturating_add_signed(self.wall_ahead_ms);
         for (key, task) in &mut self.tasks {
             let LocalPhase::Running { since_ms, .. } = task.phase else {
@@ -394,6 +401,7 @@ impl AgentCore {
         }
     }
 
+    /// Stops the tasks of `fence` jobs early enough that they are gone when the lease expires.
     fn enforce_lease(&mut self, now_ms: u64, effects: &mut Vec<AgentEffect>) {
         let lease = self.lease;
         // No task is due before one with an unlimited grace period would be.
@@ -438,8 +446,10 @@ impl AgentCore {
                 self.record_exit(key, exit, effects);
             }
             LocalPhase::Spawning(..) | LocalPhase::Running { .. } => match &mut task.stop {
+                // A second request can only bring the kill forward.
                 Some(stop) => stop.kill_at_ms = stop.kill_at_ms.min(request.kill_at_ms),
                 None => {
+                    // A task that is still spawning is signalled by `on_spawned`.
                     if matches!(task.phase, LocalPhase::Running { .. }) {
                         request_stop(key, &request, effects);
                     }
@@ -488,13 +498,13 @@ impl AgentCore {
                         | TaskEvent::NotResumed { .. }
                 )
             });
-            self.inventory_at_ms = now_ms;
+            self.last_inventory_ms = now_ms;
             events.extend(self.inventory());
         }
 
-        let is_heartbeat_due = now_ms >= self.reported_ms + self.config.heartbeat_ms;
+        let is_heartbeat_due = now_ms >= self.last_report_ms + self.config.heartbeat_ms;
         if full_inventory || is_heartbeat_due || !events.is_empty() {
-            self.reported_ms = now_ms;
+            self.last_report_ms = now_ms;
             let report = AgentReport {
                 full_inventory,
                 events,
@@ -511,8 +521,8 @@ impl AgentCore {
         self.events.clear();
         self.registered = true;
         self.inventory_due = false;
-        self.inventory_at_ms = now_ms;
-        self.reported_ms = now_ms;
+        self.last_inventory_ms = now_ms;
+        self.last_report_ms = now_ms;
         effects.push(AgentEffect::Register {
             session,
             incarnation,
@@ -528,7 +538,7 @@ impl AgentCore {
 /// Builds the exit record of a task that never had a process.
 fn never_started(at_ms: u64, reason: &str, node_fault: bool) -> TaskExit {
     TaskExit {
-        code: -1,
+        code: NO_EXIT_CODE,
         at_ms,
         reason: format!("never started: {reason}"),
         node_fault,

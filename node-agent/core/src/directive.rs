@@ -35,7 +35,7 @@ impl AgentCore {
         }
     }
 
-    /// Takes the leader's capabilities, the masters' addresses and the revoked certificates from a directive.
+    /// Applies a directive's leader capabilities, epilog acknowledgements, master addresses and revoked certificates.
     fn apply_cluster_state(
         &mut self,
         session: u64,
@@ -46,7 +46,7 @@ impl AgentCore {
         if directive.knows_epilogs {
             self.announce_epilogs();
         }
-        self.on_completions(&directive.completions, effects);
+        self.on_epilog_acks(&directive.completions, effects);
         if directive.knows_resizing && self.resizing_session != Some(session) {
             self.resizing_session = Some(session);
             self.events.extend(self.resizing_events());
@@ -68,6 +68,8 @@ impl AgentCore {
         }
     }
 
+    /// The order matters: a stop note is logged only before its task is stopped, forgetting makes room for launches,
+    /// and the orders after the launches may refer to the new tasks.
     fn apply_orders(
         &mut self,
         now_ms: u64,
@@ -85,7 +87,7 @@ impl AgentCore {
             self.on_stop_task(now_ms, key, effects);
         }
         for notice in directive.notices {
-            self.on_notice(now_ms, notice, effects);
+            self.on_preemption_notice(now_ms, notice, effects);
         }
         for key in directive.forget {
             self.on_forget(key, effects);
@@ -97,16 +99,16 @@ impl AgentCore {
             self.on_generation(order, effects);
         }
         for interval in directive.intervals {
-            self.on_interval(interval, effects);
+            self.on_checkpoint_interval(interval, effects);
         }
         for time in directive.signals {
             self.on_signal_time(time);
         }
         for delivery in directive.deliveries {
-            self.on_delivery(delivery, effects);
+            self.on_user_signal(delivery, effects);
         }
         for order in directive.check_orders {
-            self.on_check_order(order);
+            self.on_probe_order(order);
         }
 
         for (job, epoch, step) in directive.checkpoints_recorded {
@@ -118,10 +120,10 @@ impl AgentCore {
         }
 
         for check in directive.checks {
-            self.on_check(check, effects);
+            self.on_health_check(check, effects);
         }
         for shares in directive.shares {
-            self.on_shares(&shares, effects);
+            self.on_batch_shares(&shares, effects);
         }
         for key in directive.show_stacks {
             self.on_show_stacks(key, effects);
@@ -164,6 +166,7 @@ impl AgentCore {
         true
     }
 
+    /// Stops a job's attempts up to the tombstone's epoch, and prevents them from starting again.
     fn on_tombstone(&mut self, now_ms: u64, tombstone: Tombstone, effects: &mut Vec<AgentEffect>) {
         self.raise_tombstone(tombstone.job, tombstone.through);
         let had_tasks = self.stop_epochs(now_ms, tombstone, TaskExit::STOPPED, effects);
@@ -217,6 +220,7 @@ impl AgentCore {
         self.tombstones.insert(job, before.max(through));
     }
 
+    /// Drops an ended task whose exit the log has recorded.
     fn on_forget(&mut self, key: TaskKey, effects: &mut Vec<AgentEffect>) {
         if let Some(task) = self.tasks.get(&key)
             && matches!(task.phase, LocalPhase::Ended(_))
@@ -292,6 +296,7 @@ impl AgentCore {
 
     /// A new epoch of a job supersedes the older ones.
     fn retire_older_epochs(&mut self, now_ms: u64, key: TaskKey, effects: &mut Vec<AgentEffect>) {
+        // Epochs start at 1.
         if key.epoch.0 <= 1 {
             return;
         }
@@ -314,7 +319,8 @@ impl AgentCore {
             .range(job_range(job))
             .filter(|(_, task)| task.may_be_alive())
             .map(|(key, _)| key.epoch);
-        let oldest_alive = alive.chain(self.hooks.busy_epochs(job)).min();
+        // An epoch whose prolog or epilog is running counts as alive.
+        let oldest_alive = alive.chain(self.hooks.epochs_in_hooks(job)).min();
         let ready: Vec<(TaskKey, Arc<LaunchTask>)> = self
             .tasks
             .range(job_range(job))

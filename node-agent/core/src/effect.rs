@@ -47,8 +47,8 @@ pub enum AgentEffect {
     SaveMasters(KnownMasters),
     /// Reject the certificates of these identities, up to and including these serial numbers.
     Revoke(BTreeMap<CertIdentity, u64>),
-    /// Make directories, test-bind `master_port` if the task is rank 0, and find the first checkpoint of
-    /// `resume_from` that verifies, fetched from one of `holders` if it is not here. Answered by
+    /// Create the task's directories, test-bind `master_port` if it is rank 0, and find the first checkpoint in
+    /// `resume_from` that passes verification, fetching it from one of `holders` if necessary. Answered by
     /// [`AgentInput::Prepared`](crate::AgentInput::Prepared).
     Prepare { launch: Arc<LaunchTask> },
     /// Have the keeper start the task. Idempotent by key: a task that the keeper has is not started again. Answered by
@@ -133,7 +133,7 @@ pub enum AgentEffect {
         /// How many to keep, at least 1.
         keep: u32,
     },
-    /// Copy a checkpoint from another node. Idempotent: one that is on its way is not copied twice.
+    /// Copy a checkpoint from another node, unless that copy is already in progress.
     CopyCheckpoint(CheckpointCopyOrder),
     /// Delete copies that nobody needs any more.
     DropCopies(Vec<CheckpointKey>),
@@ -169,7 +169,7 @@ pub enum AgentEffect {
     /// Run the operator's test of a GPU or of the node, if there is one; the GPU's readings have already passed.
     /// Answered by [`AgentInput::Checked`](crate::AgentInput::Checked).
     RunCheck { check: HealthCheck },
-    /// Check a replica. Answered by [`AgentInput::Probed`](crate::AgentInput::Probed), also if that takes too long.
+    /// Probe a replica. Answered by [`AgentInput::Probed`](crate::AgentInput::Probed), even on a timeout.
     Probe(ReplicaProbe),
     /// Fetch a job's files and import its libraries. Answered by [`AgentInput::Standby`](crate::AgentInput::Standby).
     StartStandby {
@@ -211,7 +211,7 @@ pub enum TaskMessage {
     /// Sets each rank's share of a batch.
     Shares {
         from_step: u64,
-        /// By rank, in thousandths of an equal part.
+        /// By rank, where 1,000 is an equal share.
         parts: Vec<u32>,
     },
     /// How long to work between two checkpoints.
@@ -221,7 +221,7 @@ pub enum TaskMessage {
         /// A checkpoint that is not complete by this time may be lost.
         deadline_ms: u64,
     },
-    /// The task seems to hang, and is to write its stacks to its log.
+    /// The task seems to hang, and should write its stacks to its log.
     ShowStacks,
     /// The task should end by itself.
     Stop {

@@ -103,6 +103,7 @@ pub fn gpu_availability(
     check_memory(observed, tenants)
 }
 
+/// A GPU counts as free if little memory is used beyond that of its tenants and the desktop.
 fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailability {
     // Under WSL or in a container, the driver lists no processes. Attribute all used memory to the running tenants.
     let is_unlisted = observed.processes.as_ref().is_none_or(Vec::is_empty);
@@ -132,6 +133,7 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
             continue;
         }
         foreign = foreign.saturating_add(process.mem_bytes.unwrap_or(0));
+        // A process left over from another task blocks the GPU, however small it is.
         if process.claimed_task.is_some() || foreign > FREE_TOLERANCE_BYTES {
             return held_by(process);
         }
@@ -140,6 +142,7 @@ fn check_memory(observed: &GpuObservation, tenants: &GpuTenants) -> GpuAvailabil
         }
     }
 
+    // Without a total, the GPU is free only if every listed process is known to be small.
     let Some(used) = observed.used_bytes else {
         return match (&observed.processes, unmeasured) {
             (Some(_), None) => GpuAvailability::Free,
@@ -203,7 +206,9 @@ impl GpuTenants {
 pub(crate) struct GpuTracker {
     /// By roster index; empty if GPUs are only declared.
     devices: Vec<TrackedGpu>,
+    /// Sequence number of the latest poll request.
     poll: u64,
+    /// When a poll was last requested for waiting tasks.
     retried_at_ms: u64,
     /// Time of the current `AgentCore::step`.
     pub(crate) now_ms: u64,
@@ -219,6 +224,7 @@ struct TrackedGpu {
     observed: GpuObservation,
     /// The GPU's own `unusable_reason`. In `observed`, a driver-wide fault may override it.
     device_error: Option<String>,
+    /// The first poll requested after the GPU's last task ended. Earlier observations are stale.
     min_poll: u64,
     /// Since when the GPU has been responsive and without tasks, yet not free.
     occupied_since_ms: Option<u64>,
@@ -238,7 +244,7 @@ impl AgentCore {
     }
 
     /// True if the GPU was polled since its last task ended, or does not respond anyway.
-    pub(crate) fn is_poll_current(&self, gpu: u16) -> bool {
+    pub(crate) fn is_poll_settled(&self, gpu: u16) -> bool {
         let device = self.gpus.devices.get(usize::from(gpu));
         device.is_none_or(|gpu| {
             gpu.observed.poll >= gpu.min_poll || gpu.observed.condition != GpuCondition::Answering
@@ -296,7 +302,7 @@ impl AgentCore {
         self.report_withheld_exits();
     }
 
-    /// Works out whether a GPU can be used, for the leader.
+    /// Updates the GPU's `unusable_reason`, and the digest that tells the leader whether it is occupied.
     fn refresh_gpu_status(&mut self, gpu: u16) {
         let Some(device) = self.gpus.devices.get_mut(usize::from(gpu)) else {
             return;
@@ -335,7 +341,7 @@ impl AgentCore {
     fn occupied_reason(&mut self, gpu: u16) -> Option<String> {
         let is_used = self.incarnation.is_none()
             || self.tasks.iter().any(|(key, task)| {
-                let mut busy = self.hooks.busy_epochs(key.job);
+                let mut busy = self.hooks.epochs_in_hooks(key.job);
                 task.meta.gpus.contains(&gpu)
                     && (task.may_be_alive() || busy.any(|epoch| epoch == key.epoch))
             });
@@ -408,6 +414,7 @@ impl AgentCore {
         }
     }
 
+    /// The availability of the least available of these GPUs, with that GPU's number in the reason.
     pub(crate) fn worst_availability(&self, shares: &[GpuShare]) -> GpuAvailability {
         let mut worst = GpuAvailability::Free;
         if self.gpus.devices.is_empty() || shares.is_empty() {

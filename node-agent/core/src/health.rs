@@ -17,7 +17,7 @@ use crate::effect::AgentEffect;
 use crate::gpus::{GPU_WAIT_TIMEOUT_MS, GpuAvailability, GpuTenants, gpu_availability};
 use crate::task::LocalPhase;
 
-/// Number of recent XID errors that each inventory repeats.
+/// Number of recent XID errors (the NVIDIA driver's error reports) that each inventory repeats.
 const MAX_RECENT_XIDS: usize = 64;
 /// Maximum time for which an exit waits for a GPU poll.
 const POLL_WAIT_MS: u64 = 500;
@@ -29,11 +29,12 @@ const EARLY_FAILURE_MS: u64 = 600_000;
 /// GPU readings and errors to report, and the health checks in progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HealthTracker {
-    /// The latest digest of each GPU.
+    /// The latest summary of each GPU's readings.
     digests: BTreeMap<u16, GpuDigest>,
     reported_at_ms: u64,
     /// `(gpu, xid, at_ms)`, oldest first.
     xids: VecDeque<(u16, u32, u64)>,
+    /// Total XID errors, by GPU.
     xid_counts: BTreeMap<u16, u64>,
     checks: BTreeMap<HealthCheck, PendingCheck>,
     withheld: BTreeMap<TaskKey, WithheldExit>,
@@ -50,6 +51,7 @@ impl HealthTracker {
 
 #[derive(Clone, Copy, Debug)]
 struct PendingCheck {
+    /// The oldest poll that the check accepts; 0 for a check of the whole node, which needs none.
     poll: u64,
     since_ms: u64,
     /// The shell runs the operator's command.
@@ -115,7 +117,7 @@ impl AgentCore {
     }
 
     /// Starts a health check, unless it is already in progress.
-    pub(crate) fn on_check(&mut self, check: HealthCheck, effects: &mut Vec<AgentEffect>) {
+    pub(crate) fn on_health_check(&mut self, check: HealthCheck, effects: &mut Vec<AgentEffect>) {
         if self.health.checks.contains_key(&check) {
             return;
         }
@@ -135,7 +137,7 @@ impl AgentCore {
     }
 
     /// Reports the result of a health check that is still wanted.
-    pub(crate) fn on_checked(&mut self, check: HealthCheck, passed: bool, text: String) {
+    pub(crate) fn on_health_checked(&mut self, check: HealthCheck, passed: bool, text: String) {
         if self.health.checks.remove(&check).is_some() {
             let event = GpuEvent::Checked {
                 check,
@@ -146,6 +148,7 @@ impl AgentCore {
         }
     }
 
+    /// Runs the operator's command for each check whose GPU is free, and ends those whose GPU is broken or stays busy.
     pub(crate) fn advance_checks(&mut self, effects: &mut Vec<AgentEffect>) {
         let now_ms = self.gpus.now_ms;
         let unstarted: Vec<(HealthCheck, PendingCheck)> = self
@@ -169,7 +172,7 @@ impl AgentCore {
                     self.health.checks.remove(&check);
                 }
                 GpuAvailability::NotYet(reason) | GpuAvailability::Broken(reason) => {
-                    self.on_checked(check, false, reason);
+                    self.on_health_checked(check, false, reason);
                 }
             }
         }
@@ -186,7 +189,7 @@ impl AgentCore {
         })
     }
 
-    /// Evaluates the built-in part of a health check.
+    /// Evaluates the built-in part of a health check. It passes as `Free` if there are no GPU readings to judge.
     fn evaluate_check(&self, check: HealthCheck, pending: PendingCheck) -> GpuAvailability {
         let gpu = match check.gpu {
             Some(gpu) if self.has_gpu_driver() => gpu,
@@ -226,6 +229,7 @@ impl AgentCore {
             since_ms: self.gpus.now_ms,
             driver_check: None,
         };
+        // A negative code means that the task never ran, and so never opened the driver.
         if let LocalPhase::Ended(exit) = &task.phase
             && exit.code > 0
             && exit.at_ms < started_ms + EARLY_FAILURE_MS
@@ -253,6 +257,7 @@ impl AgentCore {
             let Some(task) = self.tasks.get_mut(&key) else {
                 continue;
             };
+            // The driver rejects new processes, which explains the early failure.
             if withheld.driver_check.is_some()
                 && let Some(reason) = &self.gpus.driver_fault
                 && let LocalPhase::Ended(exit) = &mut task.phase
@@ -269,7 +274,7 @@ impl AgentCore {
         let was_polled = self
             .tasks
             .get(&key)
-            .is_none_or(|task| task.meta.gpus.iter().all(|gpu| self.is_poll_current(*gpu)));
+            .is_none_or(|task| task.meta.gpus.iter().all(|gpu| self.is_poll_settled(*gpu)));
         let was_checked = withheld
             .driver_check
             .is_none_or(|check| check <= self.gpus.completed_driver_check);

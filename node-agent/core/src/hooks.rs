@@ -54,6 +54,7 @@ pub struct HookRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HookStage {
     Prolog,
+    /// Between the hooks: the attempt's tasks may run.
     Entered,
     Epilog,
 }
@@ -65,13 +66,13 @@ pub(crate) struct HookTracker {
     failed: BTreeMap<TaskKey, (NodeHook, String)>,
     /// The session whose leader supports [`TaskEvent::Completing`].
     session: Option<u64>,
-    /// Epilogs that wait for the leader's answer, with the first tick that saw them.
+    /// Epilogs that wait for the leader's answer, and since when; `None` until the next tick supplies the time.
     announced: BTreeMap<(JobId, Epoch), Option<u64>>,
 }
 
 impl HookTracker {
-    /// Epochs of this job whose hooks run now.
-    pub(crate) fn busy_epochs(&self, job: JobId) -> impl Iterator<Item = Epoch> {
+    /// Epochs of this job that are in their prolog or epilog.
+    pub(crate) fn epochs_in_hooks(&self, job: JobId) -> impl Iterator<Item = Epoch> {
         let all = (job, Epoch(0))..=(job, Epoch(u32::MAX));
         self.stages
             .range(all)
@@ -119,7 +120,7 @@ impl AgentCore {
     }
 
     /// Begins the epilog if this task was the attempt's last. Returns true in that case, and the exit must not be
-    /// reported yet.
+    /// reported yet. `since_ms` is the task's start time.
     pub(crate) fn begin_epilog_if_last(
         &mut self,
         key: TaskKey,
@@ -168,7 +169,8 @@ impl AgentCore {
         }
     }
 
-    pub(crate) fn on_completions(
+    /// Runs the epilogs whose jobs the leader has now marked as completing.
+    pub(crate) fn on_epilog_acks(
         &mut self,
         completions: &[EpilogAck],
         effects: &mut Vec<AgentEffect>,
@@ -196,6 +198,7 @@ impl AgentCore {
         completion: Option<&EpilogAck>,
         effects: &mut Vec<AgentEffect>,
     ) {
+        // The leader knows how the whole job ended. Without its answer, use the first failure on this node.
         let local_exit = self
             .attempt_tasks(attempt)
             .filter_map(|(_, task)| task.durable_exit())
@@ -374,6 +377,7 @@ impl AgentCore {
     fn hook_run(&self, hook: NodeHook, attempt: (JobId, Epoch)) -> HookRun {
         let metadata = || self.attempt_tasks(attempt).map(|(_, task)| &task.meta);
         let gpus: BTreeSet<u16> = metadata().flat_map(|meta| &meta.gpus).copied().collect();
+        // The metadata of a task that is known only from its exit record is empty.
         let first_non_empty = |field: fn(&TaskMetadata) -> &String| {
             let named = metadata().map(field).find(|text| !text.is_empty());
             named.cloned().unwrap_or_default()

@@ -43,7 +43,7 @@ pub enum AgentInput {
         key: TaskKey,
         result: Result<PreparedTask, PrepareError>,
     },
-    /// The keeper started the task's process (it also is the leader of its process group).
+    /// The keeper started the task's process, in a process group of its own.
     Spawned { key: TaskKey, pid: u32, at_ms: u64 },
     /// The keeper has durably recorded how the task ended: it exited, could not be started, or the core had the
     /// record made with [`AgentEffect::PersistExit`](crate::AgentEffect::PersistExit).
@@ -183,8 +183,8 @@ pub struct ReportedCheckpoint {
     pub files: Vec<CheckpointFile>,
     /// How long saving took.
     pub save_ms: u64,
-    /// The program supports checkpoint requests, but saved this one unprompted and keeps training, so it answers no
-    /// request.
+    /// The program supports checkpoint requests, but saved this checkpoint unprompted and continues training. It
+    /// therefore does not count as the answer to a request.
     pub trains_on: bool,
     /// Number of this shard, from 0.
     pub shard: u32,

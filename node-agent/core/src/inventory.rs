@@ -2,7 +2,7 @@
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::host::truncate_utf8;
-use berth_types::{TaskExit, TaskInventory, TaskKey};
+use berth_types::{TaskInventory, TaskKey};
 
 use crate::core::AgentCore;
 use crate::lifecycle::damaged_events;
@@ -12,9 +12,12 @@ use crate::task::LatestProgress;
 const INVENTORY_REASON_BYTES: usize = 180;
 /// Recent points of each metric series that an inventory repeats, in case the previous leader lost them.
 const INVENTORY_POINTS: usize = 16;
+/// Other reports repeat none.
+pub(crate) const ONLY_NEW_POINTS: usize = 0;
 
 impl AgentCore {
     /// The state of every task, and everything else that a leader must know and has not acknowledged.
+    /// Marks progress and metrics as reported.
     pub(crate) fn inventory(&mut self) -> Vec<TaskEvent> {
         let mut events = Vec::with_capacity(self.tasks.len());
         for ((job, _), attempt) in &self.checkpoints {
@@ -45,10 +48,10 @@ impl AgentCore {
         events
     }
 
-    /// Queues the progress that is not reported yet.
+    /// Queues the metrics and progress that have not been reported yet.
     pub(crate) fn report_progress(&mut self) {
         for (key, task) in &mut self.tasks {
-            for report in task.metrics.take_reports(0) {
+            for report in task.metrics.take_reports(ONLY_NEW_POINTS) {
                 self.events.push(TaskEvent::Metrics(*key, report));
             }
             if let Some(progress) = &mut task.progress
@@ -74,16 +77,5 @@ fn progress_event(key: TaskKey, progress: &mut LatestProgress) -> TaskEvent {
     TaskEvent::Progress {
         key,
         progress: progress.latest,
-    }
-}
-
-/// The record of a task that vanished with its keeper.
-pub(crate) fn lost_with_keeper(at_ms: u64) -> TaskExit {
-    TaskExit {
-        code: -1,
-        at_ms,
-        reason: "lost with the keeper".into(),
-        node_fault: true,
-        usage: None,
     }
 }

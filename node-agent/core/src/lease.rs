@@ -56,11 +56,13 @@ mod tests {
     #[test]
     fn stops_fit_into_the_lease() {
         let mut lease = LeaderLease::new(1_000, 8_000);
+        // The lease ends at 9,000 ms, and a sixteenth of it is 500 ms.
         assert_eq!(lease.kill_at_ms(), 8_500);
         assert_eq!(lease.term_at_ms(500), 8_000);
         // Even a long grace period does not reach into the first half of the lease.
         assert_eq!(lease.term_at_ms(60_000), 5_000);
 
+        // A duration of 0 keeps the 8 seconds.
         lease.renew(9_000, 0);
         assert_eq!(lease.kill_at_ms(), 16_500);
     }

@@ -5,6 +5,9 @@
 //! async runtime. Two I/O shells run the same code, feeding it [`AgentInput`]s and performing its [`AgentEffect`]s: the
 //! daemon (`berth-agent`) and the chaos simulation (`berth-world`).
 //!
+//! Terms: the *keeper* is the process that starts tasks and outlives agent restarts. An *epoch* numbers the attempts of
+//! a job. A *tombstone* orders all attempts of a job up to some epoch to stop.
+//!
 //! Start reading at [`AgentCore::step`], then [`task`] (the task lifecycle) and [`effect`] (the shell's contract).
 //!
 //! Invariants, for any order of inputs:

@@ -9,10 +9,10 @@ use berth_types::{JobId, TaskExit, TaskKey, TaskProgress};
 use crate::core::{AgentCore, request_stop};
 use crate::effect::AgentEffect;
 use crate::input::{AdoptedPhase, AdoptedTask};
-use crate::inventory::lost_with_keeper;
+use crate::inventory::ONLY_NEW_POINTS;
 use crate::notice::ExitContext;
 use crate::prepare::{PrepareError, PreparedTask};
-use crate::task::{LatestProgress, LocalPhase, LocalTask, TaskMetadata};
+use crate::task::{LatestProgress, LocalPhase, LocalTask, NO_EXIT_CODE, TaskMetadata};
 
 impl AgentCore {
     pub(crate) fn on_connected(
@@ -77,6 +77,7 @@ impl AgentCore {
     }
 
     fn adopt(&mut self, now_ms: u64, adopted: AdoptedTask, effects: &mut Vec<AgentEffect>) {
+        // A new entry's phase is only a placeholder, which is replaced below.
         let task = self.tasks.entry(adopted.key).or_insert_with(|| {
             LocalTask::new(
                 adopted.meta.clone(),
@@ -94,6 +95,7 @@ impl AgentCore {
             AdoptedPhase::Ended(exit) if !matches!(task.phase, LocalPhase::Leaving { .. }) => {
                 task.phase = LocalPhase::Ended(exit);
             }
+            // The exit is already known, and waits for an epilog or a checkpoint.
             AdoptedPhase::Ended(_) => {}
         }
     }
@@ -129,6 +131,7 @@ impl AgentCore {
             LocalPhase::Spawning(..) | LocalPhase::Running { .. } => {
                 self.record_exit(key, lost_with_keeper(now_ms), effects);
             }
+            // The keeper lacks the exit record, so have it written again.
             LocalPhase::Recording(exit)
             | LocalPhase::Leaving { exit, .. }
             | LocalPhase::Ended(exit) => {
@@ -174,7 +177,7 @@ impl AgentCore {
             }
             Err(error) => {
                 let exit = TaskExit {
-                    code: -1,
+                    code: NO_EXIT_CODE,
                     at_ms: now_ms,
                     node_fault: error.is_node_fault(),
                     reason: error.to_string(),
@@ -262,7 +265,7 @@ impl AgentCore {
         };
         task.phase = LocalPhase::Ended(exit);
 
-        for report in task.metrics.take_reports(0) {
+        for report in task.metrics.take_reports(ONLY_NEW_POINTS) {
             self.events.push(TaskEvent::Metrics(key, report));
         }
         if task.progress.is_some_and(|progress| progress.is_unreported) {
@@ -272,6 +275,7 @@ impl AgentCore {
 
         self.mark_task_gpus_dirty(key, effects);
         let context = ExitContext { since_ms, failed };
+        // Only a task that did not succeed may be resumed from its last checkpoint.
         let is_deferred = !succeeded && self.defer_exit_for_checkpoint(key, context);
         if !is_deferred {
             self.finish_exit(key, context, effects);
@@ -321,6 +325,17 @@ impl AgentCore {
                 is_unreported: true,
             });
         }
+    }
+}
+
+/// The exit record of a task that vanished with its keeper.
+fn lost_with_keeper(at_ms: u64) -> TaskExit {
+    TaskExit {
+        code: NO_EXIT_CODE,
+        at_ms,
+        reason: "lost with the keeper".into(),
+        node_fault: true,
+        usage: None,
     }
 }
 

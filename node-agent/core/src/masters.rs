@@ -25,7 +25,7 @@ pub struct KnownMasters {
 }
 
 impl KnownMasters {
-    /// Discards the addresses unless they belong to the fence's cluster.
+    /// Discards the addresses unless they belong to the fence's cluster. A fence with cluster ID 0 has no cluster yet.
     #[must_use]
     pub fn if_same_cluster(self, fence: Fence) -> KnownMasters {
         if fence.cluster_id != 0 && fence.cluster_id == self.cluster_id {
@@ -65,7 +65,9 @@ pub struct MasterSelector {
     next_fallback: usize,
     /// Learned addresses tried since the last fallback.
     tried: usize,
+    /// The leader that the last master named, which is tried next.
     redirect: Option<String>,
+    /// Redirects followed since the last failure.
     redirects: u32,
     /// The address that just failed, skipped once. A frozen leader still accepts connections, and waiting for it twice
     /// would take longer than a node may be out of contact.
@@ -176,6 +178,7 @@ mod tests {
 
     #[test]
     fn masters_rotate_and_redirects_come_first() {
+        // An odd seed starts at the second of two addresses.
         let mut selector = selector(&["a:1", "b:2"], &[], 3);
         assert_eq!(choose_n(&mut selector, 1), ["b:2"]);
         assert!(selector.on_redirect("b:2", "c:3"));
@@ -199,7 +202,7 @@ mod tests {
         let followed = (0..10)
             .take_while(|_| selector.on_redirect("a:1", "b:2"))
             .count();
-        assert_eq!(followed, 3);
+        assert_eq!(followed, MAX_REDIRECTS as usize);
         // A redirect to an unknown leader is not followed either.
         assert!(!selector.on_redirect("a:1", ""));
     }

@@ -15,9 +15,9 @@ pub(crate) enum HealthSource {
     HealthCheck,
     /// The driver's status of the NVLink fabric.
     Fabric,
-    /// The program that was to reboot the machine.
+    /// The reboot command, if it has failed.
     Reboot,
-    /// The service manager.
+    /// The service manager's notice that the machine is shutting down.
     Shutdown,
 }
 
@@ -46,12 +46,14 @@ impl AgentCore {
         self.update_host_report(|host| {
             host.unhealthy_reason = unhealthy;
             host.is_shutting_down = is_shutting_down;
+            // `is_checking` means that the operator's check has yet to give its first result.
             if source == HealthSource::HealthCheck {
                 host.is_checking = false;
             }
         });
     }
 
+    /// Applies `change`, and queues the report if it differs from the last one.
     pub(crate) fn update_host_report(&mut self, change: impl FnOnce(&mut HostReport)) {
         let mut report = self.host.clone().unwrap_or_else(|| HostReport {
             is_checking: self.config.has_health_check,

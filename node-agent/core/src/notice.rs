@@ -1,4 +1,4 @@
-//! Sends tasks signals and checkpoint requests, both periodic and before a stop.
+//! Sends signals and checkpoint requests to tasks, and defers exits while checkpoints are being verified.
 //!
 //! The leader decides when the time to checkpoint is over. A task's exit is reported only after its checkpoints have
 //! been verified; otherwise the next attempt could start before they are recorded.
@@ -40,7 +40,8 @@ pub(crate) struct ExitContext {
 }
 
 impl AgentCore {
-    pub(crate) fn on_notice(
+    /// Asks an attempt's tasks to save a checkpoint before they are stopped.
+    pub(crate) fn on_preemption_notice(
         &mut self,
         now_ms: u64,
         notice: PreemptionNotice,
@@ -56,7 +57,7 @@ impl AgentCore {
         }
     }
 
-    pub(crate) fn on_interval(
+    pub(crate) fn on_checkpoint_interval(
         &mut self,
         interval: CheckpointInterval,
         effects: &mut Vec<AgentEffect>,
@@ -93,7 +94,11 @@ impl AgentCore {
     }
 
     /// Forwards a user's signal once, even if a new leader repeats it. A task without a process misses it.
-    pub(crate) fn on_delivery(&mut self, delivery: SignalDelivery, effects: &mut Vec<AgentEffect>) {
+    pub(crate) fn on_user_signal(
+        &mut self,
+        delivery: SignalDelivery,
+        effects: &mut Vec<AgentEffect>,
+    ) {
         for (key, task) in self.tasks.range_mut(job_range(delivery.job)) {
             if key.epoch == delivery.epoch
                 && task.signal_serial < delivery.serial
@@ -112,6 +117,7 @@ impl AgentCore {
     /// repeats both.
     pub(crate) fn on_stop_note(&self, note: StopNotice, effects: &mut Vec<AgentEffect>) {
         let StopNotice { job, epoch, cause } = note;
+        // The batch script is rank 0.
         let key = TaskKey {
             job,
             epoch,

@@ -52,8 +52,10 @@ pub(crate) struct ReadinessTracker {
     order: ProbeOrder,
     /// `None` while a check is under way.
     next_ms: Option<u64>,
+    /// Since when the readiness probe, and the liveness probe, have failed without a break.
     unready_since_ms: Option<u64>,
     dead_since_ms: Option<u64>,
+    /// The status last reported to the leader, and when.
     status: Option<ProbeStatus>,
     reported_ms: u64,
     /// When the model list was last requested.
@@ -89,6 +91,7 @@ impl ReadinessTracker {
     fn begin_probe(&mut self, now_ms: u64) -> ReplicaProbe {
         self.next_ms = None;
         let lists_models = match &self.status {
+            // A replica that became ready without listing any models is not asked again.
             Some(ProbeStatus::Ready(models)) => {
                 !models.is_empty() && now_ms >= self.listed_ms + MODEL_LIST_INTERVAL_MS
             }
@@ -142,6 +145,7 @@ impl ReadinessTracker {
                     "its liveness probe has failed for two minutes: {reason}"
                 ))
             }
+            // Most probes do not ask for models, so an empty list must not replace the known one.
             (ProbeResult::Passed(models), _) if self.is_ready() && models.is_empty() => {
                 return None;
             }
@@ -174,7 +178,7 @@ impl ReadinessTracker {
 
 impl AgentCore {
     /// Starts probing a task. If a new leader repeats the order, reports the current status again.
-    pub(crate) fn on_check_order(&mut self, order: ProbeOrder) {
+    pub(crate) fn on_probe_order(&mut self, order: ProbeOrder) {
         let key = order.key;
         let Some(task) = self.tasks.get_mut(&key) else {
             return;
@@ -260,10 +264,12 @@ mod tests {
             (10, pass.clone()),
             (25, timeout.clone()),
             (1, pass.clone()),
-            (1, fail.clone()),
-            (3, pass.clone()),
+            (1, fail),
+            (3, pass),
             (130, timeout),
         ];
+        // The 25 s of timeouts and the single failure are tolerated. The final timeouts begin at 940 s, so the replica
+        // is unready 30 s later, and dead after 120 s.
         assert_eq!(
             transitions(None, &timeline),
             [
@@ -273,13 +279,20 @@ mod tests {
                 (1_060, "dead")
             ]
         );
+    }
 
-        // Only a changed, non-empty model list is reported.
+    #[test]
+    fn only_changed_non_empty_model_list_is_reported() {
+        // Each list is returned for 3 s, so the fourth begins at 9 s.
         let with_models = |count: usize| (3, ProbeResult::Passed(vec!["m".to_owned(); count]));
         let listings = [1, 0, 1, 2].map(with_models);
         assert_eq!(transitions(None, &listings), [(0, "ready"), (9, "ready")]);
+    }
 
-        // While its liveness probe passes, an unready replica is not dead.
+    #[test]
+    fn unready_replica_is_not_dead_while_liveness_probe_passes() {
+        let pass = ProbeResult::Passed(Vec::new());
+        let fail = ProbeResult::Failed("503".into());
         let reloads = [(1, pass.clone()), (500, fail), (1, pass.clone())];
         assert_eq!(
             transitions(Some(pass), &reloads),

@@ -1,5 +1,5 @@
 //! Relays elastic resizing: each task's membership to the leader, and its rank in the latest generation back to the
-//! task.
+//! task. A generation is one set of members of an attempt that resizes without a restart.
 
 use std::sync::Arc;
 

@@ -22,6 +22,7 @@ pub fn build_roster(
     paths: Option<&[GpuPath]>,
 ) -> Vec<GpuInfo> {
     let mut roster = before.to_vec();
+    // Slots that were given to unidentified GPUs earlier are reused before the roster grows.
     let mut nameless_slots = (0..before.len()).filter(|slot| before[*slot].uuid.is_empty());
     // An unidentified GPU is probably a previously known one that is now missing.
     let is_missing = |entry: &&GpuInfo| !entry.uuid.is_empty() && !is_found(entry, found);
@@ -52,6 +53,7 @@ pub fn build_roster(
             uuid: gpu.uuid.clone(),
             model: match &gpu.profile {
                 Some(profile) => gpu_model::mig_model(&gpu.name, profile),
+                // An AMD GPU keeps its name as reported.
                 None if gpu.rocm_index.is_some() => gpu.name.clone(),
                 None => gpu_model::short_name(&gpu.name),
             },
@@ -83,6 +85,7 @@ fn is_found(entry: &GpuInfo, found: &[GpuIdentity]) -> bool {
     found.iter().any(|gpu| gpu.uuid == entry.uuid)
 }
 
+/// A roster entry without an identity, in an NVLink group of its own.
 fn placeholder_gpu(slot: usize) -> GpuInfo {
     GpuInfo {
         uuid: String::new(),

@@ -35,7 +35,7 @@ impl AgentCore {
         }
     }
 
-    /// True if the machine shuts down, no task is left, and the leader, if there is one, has recorded their ends.
+    /// True if the machine is shutting down, no task is left, and the leader, if connected, has recorded all exits.
     pub fn is_vacated(&self) -> bool {
         if self.shutdown_ms.is_none() || self.incarnation.is_none() {
             return false;
@@ -68,6 +68,7 @@ impl AgentCore {
                 continue;
             }
             match task.checkpoint_deadline_ms {
+                // A task that has reported progress uses its socket, and so can receive the request.
                 None if task.progress.is_some() && task.may_be_alive() => {
                     let deadline_ms = now_ms + CHECKPOINT_TIMEOUT_MS;
                     task.checkpoint_deadline_ms = Some(deadline_ms);
@@ -88,7 +89,8 @@ impl AgentCore {
         }
     }
 
-    /// Every directive repeats the order. It names the keeper's incarnation, so the machine reboots only once.
+    /// Every directive repeats the order, or has 0 if there is none. The order names the keeper's incarnation, which a
+    /// reboot changes, so the machine reboots only once.
     pub(crate) fn on_reboot_order(&mut self, incarnation: u64, effects: &mut Vec<AgentEffect>) {
         let is_ordered = self.incarnation == Some(incarnation) && incarnation != 0;
         if self.is_rebooting == is_ordered {
@@ -98,6 +100,7 @@ impl AgentCore {
         if is_ordered {
             effects.push(AgentEffect::Reboot);
         } else {
+            // The order was withdrawn, so a failed reboot no longer matters.
             self.on_node_health(HealthSource::Reboot, Ok(()));
         }
     }

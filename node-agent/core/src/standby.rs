@@ -26,6 +26,7 @@ pub fn is_standby(key: TaskKey) -> bool {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StandbyPool {
     by_job: BTreeMap<JobId, Standby>,
+    /// Gives each standby its own rank, so that a late result is not mistaken for that of its successor.
     serial: u16,
 }
 
@@ -83,6 +84,7 @@ impl Standby {
         self.process.as_ref().copied().unwrap_or(0)
     }
 
+    /// Stops the process, if any. The standby then counts as ready, since there is nothing left to wait for.
     fn end(&mut self, reason: &str, effects: &mut Vec<AgentEffect>) {
         if self.process.is_ok() {
             effects.push(AgentEffect::EndStandby { key: self.key });
@@ -160,6 +162,7 @@ impl AgentCore {
 
     fn on_standby_order(&mut self, order: Arc<StandbyOrder>, effects: &mut Vec<AgentEffect>) {
         let job = order.launch.key.job;
+        // A process that has imported the same libraries can be kept.
         if let Some(standby) = self.standbys.by_job.get_mut(&job)
             && standby.process.is_ok()
             && standby.order.imports == order.imports
@@ -194,7 +197,8 @@ impl AgentCore {
         self.standbys.by_job.insert(job, standby);
     }
 
-    pub(crate) fn on_standby(
+    /// Handles a standby that became ready or ended. Its measured memory replaces the estimate, and may no longer fit.
+    pub(crate) fn on_standby_result(
         &mut self,
         key: TaskKey,
         mut result: Result<u64, String>,

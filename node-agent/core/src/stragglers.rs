@@ -25,7 +25,7 @@ impl AgentCore {
     }
 
     /// Sends the ranks of an attempt their new shares of each batch.
-    pub(crate) fn on_shares(&self, shares: &BatchShares, effects: &mut Vec<AgentEffect>) {
+    pub(crate) fn on_batch_shares(&self, shares: &BatchShares, effects: &mut Vec<AgentEffect>) {
         for (&key, task) in self.tasks.range(job_range(shares.job)) {
             if key.epoch == shares.epoch && task.may_be_alive() {
                 let message = TaskMessage::Shares {

@@ -22,6 +22,9 @@ use crate::readiness::ReadinessTracker;
 use crate::regroup::ResizeState;
 use crate::usage::UsageMeter;
 
+/// The exit code recorded for a task that never started, or that was lost with its keeper.
+pub(crate) const NO_EXIT_CODE: i32 = -1;
+
 /// The task details that the agent needs after its own restart. The keeper stores them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -46,9 +49,9 @@ pub struct TaskMetadata {
     pub shares_directory: bool,
     pub millicpu: u32,
     pub mem_bytes: u64,
-    /// The task's group is not a gang.
+    /// The tasks of this group run independently, rather than as a gang.
     pub independent: bool,
-    /// The job is an allocation.
+    /// The job only holds resources, in which its user starts steps.
     pub allocation: bool,
     /// Job variables for the prolog and epilog; empty on a node without hooks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -92,7 +95,7 @@ impl TaskMetadata {
 /// A task's phase on its node.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LocalPhase {
-    /// Accepted; an older epoch of its job is still alive here, or its GPUs are not free yet.
+    /// Accepted, but waiting for an older epoch of its job to end, for its GPUs or for the prolog.
     Waiting(Arc<LaunchTask>),
     /// The shell is preparing the task.
     Preparing(Arc<LaunchTask>),
@@ -158,6 +161,7 @@ pub(crate) struct LocalTask {
     pub(crate) checkpoint_interval_ms: Option<u64>,
     pub(crate) progress: Option<LatestProgress>,
     pub(crate) metrics: MetricBuffer,
+    /// Checkpoints that failed verification while the task was prepared. Each inventory repeats them.
     pub(crate) damaged: Vec<DamagedCheckpoint>,
     /// The delivery of the signal before its time limit.
     pub(crate) limit_signal: SignalState,
@@ -248,7 +252,7 @@ impl LocalTask {
         }
     }
 
-    /// The state that is reported to the leader.
+    /// The state that is reported to the leader. An exit stays hidden until the task is `Ended`.
     pub(crate) fn inventory(&self) -> TaskInventory {
         match &self.phase {
             LocalPhase::Waiting(_)

@@ -134,6 +134,7 @@ pub struct GpuReading {
     pub index: u16,
     /// When sampling began, by the node's clock.
     pub at_ms: u64,
+    /// How long sampling took.
     pub took_us: u64,
     pub condition: GpuCondition,
     /// Share of the last sample period in which a kernel ran.

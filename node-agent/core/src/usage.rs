@@ -21,12 +21,14 @@ pub(crate) struct UsageMeter {
     idle_ms: BTreeMap<u16, u64>,
     /// GPUs that ever ran a kernel.
     busy_gpus: BTreeSet<u16>,
+    /// The highest CPU time and memory sampled so far.
     pub(crate) host: Option<HostUsage>,
 }
 
 /// The part of one GPU reading that is attributed to one job.
 struct JobGpuSample<'d> {
     digest: &'d GpuDigest,
+    /// Time since the previous reading.
     span_ms: u64,
     /// No other job has a task on the GPU.
     is_alone: bool,
@@ -71,6 +73,7 @@ impl UsageMeter {
         self.unreported.add(&usage);
     }
 
+    /// Takes the usage since the last report; `None` if there was none.
     fn take_report(&mut self, key: TaskKey) -> Option<TaskEvent> {
         let unreported = std::mem::take(&mut self.unreported);
         if unreported == MeasuredUsage::default() {
@@ -141,6 +144,7 @@ impl AgentCore {
                 span_ms,
                 is_alone,
                 is_coding_video: observed.is_coding_video,
+                // A job that has the GPU to itself is charged all used memory if its processes' share is unknown.
                 mem_bytes: if is_alone {
                     job_bytes.filter(|bytes| *bytes > 0).or(observed.used_bytes)
                 } else {
@@ -165,6 +169,7 @@ impl AgentCore {
         for (key, sample) in samples {
             if let Some(task) = self.tasks.get_mut(&key).filter(|task| task.pid().is_some()) {
                 let before = task.meter.host.unwrap_or_default();
+                // Only a new peak is worth a report.
                 if sample.mem_peak_bytes > before.mem_peak_bytes {
                     task.meter.unreported.mem_peak_bytes = sample.mem_peak_bytes;
                 }

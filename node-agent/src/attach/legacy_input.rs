@@ -1,7 +1,7 @@
 //! Standard input from a `berth` client that predates [`SubmitContext::input`](berth_types::SubmitContext::input).
 //!
 //! The client reads `host:port SECRET` from the task's `LOG_STREAM_INPUT` and calls `berth.v1.Input/Write` there. The
-//! address is the agent's listener for copies, and the call is passed on to the task's input step.
+//! address is the agent's listener for checkpoint copies, and the call is passed on to the task's input step.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -30,6 +30,7 @@ pub(crate) fn new_secret(key: TaskKey) -> io::Result<String> {
     Ok(format!("{}.{}.{random:032x}", key.job, key.epoch))
 }
 
+/// The secret names no rank, because only rank 0 gets standard input.
 fn task_from_secret(secret: &str) -> Option<TaskKey> {
     let mut parts = secret.split('.');
     Some(TaskKey {
@@ -92,6 +93,7 @@ impl LegacyInputEndpoint {
         let address = join_host_port(&self.host, listener.local_addr()?.port());
 
         listener.set_nonblocking(true)?;
+        // Tokio's listener and `spawn` need a runtime context.
         let _entered = self.copies.runtime.enter();
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let incoming = self.copies.acceptor().incoming(listener);
@@ -116,7 +118,7 @@ impl Input for LegacyInputService {
         request: Request<Streaming<v1::InputPiece>>,
     ) -> Result<Response<v1::InputTaken>, Status> {
         let mut pieces = request.into_inner();
-        let denied = || Status::permission_denied("this is no call for this task");
+        let denied = || Status::permission_denied("this call is not for this task");
         let first = pieces.message().await?.ok_or_else(denied)?;
         let layout = self.layout.clone();
         let key = task_from_secret(&first.secret).ok_or_else(denied)?;
@@ -162,6 +164,7 @@ impl StdinConnection {
         first: v1::InputPiece,
         mut pieces: Streaming<v1::InputPiece>,
     ) -> Result<u64, Status> {
+        // The step answers `Resume` with the number of bytes that it already has.
         let resume = to_step::Kind::Resume(v1::Resume::default());
         let mut acked = self.send_and_await_ack(resume).await?;
         let mut next = Some(first);

@@ -27,7 +27,7 @@ struct PipeHandle {
     data: mpsc::UnboundedSender<Option<Bytes>>,
     /// Flow-control credit: bytes that may still be sent to the caller.
     credit: Arc<Semaphore>,
-    task: AbortHandle,
+    forwarder: AbortHandle,
     is_step: bool,
 }
 
@@ -63,7 +63,7 @@ impl PipeTable {
         started: Option<oneshot::Receiver<Option<u32>>>,
         outbox: PipeOutbox,
     ) {
-        self.open.retain(|_, pipe| !pipe.task.is_finished());
+        self.open.retain(|_, pipe| !pipe.forwarder.is_finished());
         let id = lookup.request.pipe_id;
         let is_step = matches!(lookup.request.target, Some(v1::open_pipe::Target::Step(_)));
         let is_full = self.open.len() >= MAX_PIPES;
@@ -87,14 +87,15 @@ impl PipeTable {
                 .unwrap_or_else(|error| Err(node_error(&error.to_string())))
         };
 
+        // The queue needs no bound, because the caller gets credit only for data that has been written.
         let (data, receiver) = mpsc::unbounded_channel();
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let credit = Arc::new(Semaphore::new(window));
-        let task = tokio::spawn(serve(id, target, receiver, Arc::clone(&credit), outbox));
+        let forwarder = tokio::spawn(serve(id, target, receiver, Arc::clone(&credit), outbox));
         let pipe = PipeHandle {
             data,
             credit,
-            task: task.abort_handle(),
+            forwarder: forwarder.abort_handle(),
             is_step,
         };
         self.open.insert(id, pipe);
@@ -127,8 +128,8 @@ impl PipeTable {
         }
     }
 
-    /// Closes the pipe of a caller that aborted. A step is notified, so that it waits less long than after the loss of
-    /// a master.
+    /// Closes the pipe of a caller that aborted. A step is told that its caller has left; otherwise it would wait as
+    /// long for a reconnect as it does after the loss of a master.
     pub(crate) fn close(&mut self, id: u64) {
         let Some(pipe) = self.open.remove(&id) else {
             return;
@@ -137,18 +138,19 @@ impl PipeTable {
             pipe.close_input();
             pipe.credit.close();
         } else {
-            pipe.task.abort();
+            pipe.forwarder.abort();
         }
     }
 
     /// Aborts all pipes, after the stream to the master has closed.
     pub(crate) fn close_all(&mut self) {
         for pipe in std::mem::take(&mut self.open).into_values() {
-            pipe.task.abort();
+            pipe.forwarder.abort();
         }
     }
 }
 
+/// Runs one pipe to its end, or tells the caller why it cannot be connected.
 async fn serve(
     id: u64,
     target: impl Future<Output = Result<PipeTarget, AttachError>>,
@@ -188,8 +190,8 @@ struct PipeForwarder {
 impl PipeForwarder {
     async fn connect(&self, target: PipeTarget, data: PipeInbox) -> Result<(), AttachError> {
         let step = match target {
-            PipeTarget::Step(socket, uid) => sockets::connect_step(socket, uid).await.map(Some),
-            PipeTarget::Input(task_dir, uid) => sockets::connect_stdin(task_dir, uid).await,
+            PipeTarget::Step { socket, uid } => sockets::connect_step(socket, uid).await.map(Some),
+            PipeTarget::Input { task_dir, uid } => sockets::connect_stdin(task_dir, uid).await,
             PipeTarget::Port(address) => {
                 let stream = TcpStream::connect(address).await.map_err(|error| {
                     let text = format!("cannot connect to {address}: {error}");
@@ -207,7 +209,7 @@ impl PipeForwarder {
                 let (reader, writer) = stream.into_split();
                 self.copy_both_ways(reader, writer, data).await;
             }
-            // The input host has exited. Repeat its final message for a caller that missed it.
+            // The process that relays standard input has exited. Repeat its final message, in case it was missed.
             None => {
                 let kind = Some(from_step::Kind::Ended(v1::Ended::default()));
                 let ended = encode(&FromStep { kind });

@@ -27,8 +27,8 @@ use super::{ports, sockets};
 use crate::daemon::event::AgentEvent;
 use crate::task::manifest::TaskManifest;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter than [`TIMEOUT`], which leaves time to kill the command.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than [`CHECK_TIMEOUT`], which leaves time to kill the command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(9);
 const MODEL_LIST_TIMEOUT: Duration = Duration::from_millis(2_500);
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -105,12 +105,12 @@ impl ReplicaProber {
                 ServiceProbe::Command(words) => self.check_command(words).await,
             }
         };
-        match timeout(TIMEOUT, outcome).await {
+        match timeout(CHECK_TIMEOUT, outcome).await {
             Ok(Ok(())) => ProbeResult::Passed(Vec::new()),
             Ok(Err(error)) => ProbeResult::Failed(format!("{error:#}")),
             Err(_) => ProbeResult::TimedOut(format!(
                 "no answer within {} s to: {check}",
-                TIMEOUT.as_secs()
+                CHECK_TIMEOUT.as_secs()
             )),
         }
     }
@@ -197,6 +197,7 @@ impl ReplicaProber {
     }
 
     async fn check_grpc(&self, service: &str) -> anyhow::Result<()> {
+        // A plain connection comes first, because its error says where the job listens instead.
         self.connect().await?;
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.address))?;
         let service = service.to_owned();
@@ -221,6 +222,7 @@ impl ReplicaProber {
 
     /// Starts a step host in the replica's task, and connects to it.
     async fn open_step(&self) -> anyhow::Result<UnixStream> {
+        // The time keeps IDs distinct across agent restarts, and the counter within a millisecond.
         static CHECKS: AtomicU64 = AtomicU64::new(0);
         let number = crate::clock::wall_ms().wrapping_mul(STEP_IDS_PER_MS)
             + CHECKS.fetch_add(1, Ordering::Relaxed) % STEP_IDS_PER_MS;
@@ -231,7 +233,7 @@ impl ReplicaProber {
             ..v1::StepOf::default()
         }));
         let target = crate::blocking::spawn(move || lookup.resolve()).await?;
-        let PipeTarget::Step(socket, uid) = target.map_err(|error| anyhow!(error.text))? else {
+        let PipeTarget::Step { socket, uid } = target.map_err(|error| anyhow!(error.text))? else {
             bail!("the step is not there");
         };
         Ok(sockets::connect_step(socket, uid).await?)
@@ -247,6 +249,7 @@ impl ReplicaProber {
             last: true,
             ..v1::Typed::default()
         };
+        // Open the step's stream from its start, run the command, and close its standard input.
         let first = [
             to_step::Kind::Resume(v1::Resume::default()),
             to_step::Kind::Begin(begin),
@@ -263,6 +266,7 @@ impl ReplicaProber {
             // Wait for the caller's timeout, so that the check counts as timed out rather than failed.
             return std::future::pending().await;
         };
+        // Confirm the end, so that the step host can exit.
         let over = to_step::Kind::Over(to_step::Done {});
         stream.write_all(&frame(over)).await?;
         let (ended, printed) = exit?;

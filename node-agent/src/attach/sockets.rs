@@ -1,5 +1,5 @@
-//! Connects to the socket of a step host, which may still be starting. The socket's directory belongs to the task's
-//! account.
+//! Connects to the socket of a step host, the process that runs a command inside a task. The host may still be
+//! starting, and the socket's directory belongs to the task's account.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -38,6 +38,7 @@ pub(super) async fn connect_stdin(
         let short = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string());
         StdUnixStream::connect(short.join(INPUT_SOCKET))
     };
+    // A missing socket may yet appear, but one that refuses connections has outlived its host.
     match connect_with_retry(connect, uid, Some(ErrorKind::ConnectionRefused)).await {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(None),
         result => result.map(Some),

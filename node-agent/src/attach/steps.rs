@@ -1,7 +1,8 @@
 //! Admits steps, allocates them a part of their task's resources, and builds their spawn requests.
 //!
-//! A step's allocation is stored in a claim file, `ID.gpus`, so that it survives agent restarts. The file is kept next
-//! to the step's socket, and is removed with it.
+//! A step is a command that runs inside an existing task, under a host process that listens on a socket. Its allocation
+//! is stored in a claim file, `ID.gpus`, so that it survives agent restarts. The file is kept next to the socket, and
+//! is removed with it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -50,7 +51,7 @@ impl AttachError {
 pub(crate) struct ParentTask<'a> {
     pub(crate) key: TaskKey,
     pub(crate) manifest: &'a TaskManifest,
-    /// The task's environment and working directory.
+    /// The task's environment and working directory. An error here matters only if the step has yet to be started.
     pub(crate) inherited: Result<(Vec<(String, String)>, String), AttachError>,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct ParentTask<'a> {
 pub(crate) fn spawn_request(
     layout: &DataLayout,
     program: &Path,
-    idle: Duration,
+    terminal_idle: Duration,
     task: ParentTask<'_>,
     request: &v1::StepOf,
 ) -> Result<Option<SpawnRequest>, AttachError> {
@@ -73,6 +74,7 @@ pub(crate) fn spawn_request(
     if socket.exists() {
         return Ok(None);
     }
+    // The caller wanted to reconnect, so a step that has ended must not run again.
     if !request.start {
         return Err(AttachError::new(PipeError::NotFound, "it is over"));
     }
@@ -98,11 +100,12 @@ pub(crate) fn spawn_request(
             AttachError::new(PipeError::Node, text)
         })?;
 
+    // Switching accounts and pinning CPUs must happen before the exec.
     let needs_setup = manifest.account().is_some() || !manifest.entry.cpus.is_empty();
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
-        args: host_args(&socket, idle),
+        args: host_args(&socket, terminal_idle),
         env,
         entry: needs_setup.then(|| ExecSetup {
             work_dir: work_dir.clone(),
@@ -110,6 +113,7 @@ pub(crate) fn spawn_request(
             ..manifest.entry.clone()
         }),
         work_dir,
+        // The keeper ignores these three for a step.
         task_dir: String::new(),
         fence: false,
         memo: Vec::new(),
@@ -232,7 +236,7 @@ fn retain_if_alive(file: &Path) -> bool {
     if is_held || is_recent(file) {
         return true;
     }
-    // The files may already be gone.
+    // The socket and the claim may already be gone.
     let _ = std::fs::remove_file(file.with_extension(""));
     let _ = std::fs::remove_file(file);
     false
@@ -246,6 +250,7 @@ fn is_recent(file: &Path) -> bool {
 
 /// Removes the files left by killed steps.
 pub(crate) fn remove_stale_claims(layout: &DataLayout) {
+    // Each account has a subdirectory, and the claims of the agent's own account are at the top level.
     for file in entries(&layout.steps_dir(None)).flat_map(|dir| entries(&dir).chain([dir])) {
         if file.extension().is_some_and(|kind| kind == CLAIM_EXTENSION) {
             retain_if_alive(&file);

@@ -24,17 +24,22 @@ use crate::task::manifest::TaskManifest;
 /// The pause before each attempt to read a process's environment, which is empty in the middle of an exec.
 const ENV_READ_PAUSES_MS: [u64; 5] = [0, 2, 10, 50, 200];
 
-/// The destination of a pipe. A user id names the account that must be listening.
+/// The destination of a pipe. `uid` is the account that must be listening; `None` for the agent's own.
 #[derive(Debug)]
 pub(super) enum PipeTarget {
-    /// The step's socket.
-    Step(PathBuf, Option<u32>),
-    /// Standard input, identified by the task's directory.
-    Input(PathBuf, Option<u32>),
+    Step {
+        socket: PathBuf,
+        uid: Option<u32>,
+    },
+    /// The task's standard input.
+    Input {
+        task_dir: PathBuf,
+        uid: Option<u32>,
+    },
     Port(SocketAddr),
 }
 
-/// A caller's request, with what the event loop knew when it came.
+/// A caller's request, with a snapshot of the event loop's state at its arrival.
 #[derive(Clone, Debug)]
 pub(crate) struct TargetLookup {
     pub(crate) request: v1::OpenPipe,
@@ -43,6 +48,7 @@ pub(crate) struct TargetLookup {
     pub(crate) preparer: Arc<TaskPreparer>,
     /// Path of the agent's binary.
     pub(crate) program: PathBuf,
+    /// The idle timeout for a step's terminal.
     pub(crate) terminal_idle: Duration,
     /// False for a keeper of an older version.
     pub(crate) keeper_starts_steps: bool,
@@ -68,6 +74,7 @@ impl TargetLookup {
         let key = self.key().ok_or_else(|| not_found("no task is named"))?;
         let manifest = TaskManifest::load(layout, key).map_err(file_error)?;
         let uid = manifest.uid();
+        // An unknown task has a default manifest without a uid, which would bypass the ownership checks below.
         if self.preparer.accounts.is_per_user() && uid.is_none() && self.pid.is_none() {
             return Err(not_found("the task does not run here"));
         }
@@ -78,11 +85,13 @@ impl TargetLookup {
                 ports::find_listener(key.job, uid, port, &layout.tasks_dir()).map(PipeTarget::Port)
             }
             Some(v1::open_pipe::Target::Step(step)) if is_input(step.id.as_str()) => {
-                Ok(PipeTarget::Input(layout.task_dir(key), uid))
+                let task_dir = layout.task_dir(key);
+                Ok(PipeTarget::Input { task_dir, uid })
             }
             Some(v1::open_pipe::Target::Step(step)) => {
                 self.start_step(key, &manifest, step)?;
-                Ok(PipeTarget::Step(layout.step_socket(uid, &step.id), uid))
+                let socket = layout.step_socket(uid, &step.id);
+                Ok(PipeTarget::Step { socket, uid })
             }
             None => Err(not_found("neither a step nor a port is named")),
         }
@@ -104,6 +113,7 @@ impl TargetLookup {
             manifest,
             inherited: self.inherited_env(key, manifest),
         };
+        // A step with its own image needs the task's GPU list, which `spawn_request` narrows to the step's share.
         let mut container = None;
         let mut task_gpus = String::new();
         if let Some(image) = &step.image
@@ -120,6 +130,7 @@ impl TargetLookup {
         let Some(mut request) = as_account(account, build).map_err(file_error)?? else {
             return Ok(());
         };
+        // Checked only now, so that a caller can always reconnect to an existing step.
         if let Some(reason) = self.step_start_error(manifest) {
             return Err(AttachError::new(PipeError::Node, reason));
         }
@@ -163,6 +174,7 @@ impl TargetLookup {
             env.push((container::CONTAINER_VARIABLE.to_owned(), container));
             Some((env, manifest.entry.work_dir.clone()))
         };
+        // With per-user accounts, a task without a uid runs as root. Another user's process must not pass for it.
         let root_uid = self.preparer.accounts.is_per_user().then_some(0);
         let tasks = self.preparer.layout.tasks_dir();
         let found = match &manifest.container {
@@ -176,7 +188,7 @@ impl TargetLookup {
         found.ok_or_else(|| AttachError::new(PipeError::Node, unreadable))
     }
 
-    /// Returns the reason, if any, why no step can start in this task.
+    /// Returns the reason, if any, why no step can start in this task. The agent's own account needs no checks.
     fn step_start_error(&self, manifest: &TaskManifest) -> Option<String> {
         if !self.keeper_starts_steps {
             let text = "tasks of this node run under a keeper of an older version: once none runs there, restart \
@@ -192,6 +204,6 @@ impl TargetLookup {
         }
         may_run
             .err()
-            .map(|error| format!("accounts cannot run {program}, which holds steps: {error}"))
+            .map(|error| format!("accounts cannot run {program}, which hosts steps: {error}"))
     }
 }

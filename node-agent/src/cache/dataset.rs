@@ -34,6 +34,7 @@ impl NodeCache {
         source: &str,
         task_mount: &Path,
     ) -> Result<(PathBuf, Option<String>), PrepareError> {
+        // Only a path can be scanned for changes; a URL has no version.
         let version = if source.starts_with('/') {
             let scan = || DatasetVersion::scan(source.as_ref(), MAX_SCANNED_ENTRIES);
             as_account(self.fetch_account.as_ref(), scan).flatten().ok()
@@ -68,6 +69,7 @@ impl NodeCache {
         Ok((entry.path(), warning))
     }
 
+    /// Runs the operator's program and stores its result. Aborts if the task ends or the data outgrows the store.
     fn fetch(
         &self,
         source: &str,
@@ -86,7 +88,7 @@ impl NodeCache {
             .arg(source)
             .arg(&dir)
             .env("BERTH_STORE_BYTES", self.config.size_bytes.to_string());
-        let check = || {
+        let may_continue = || {
             let mut bytes = 0;
             // Files may disappear during the walk.
             let _ = directories::walk(&dir, &mut |_, metadata| {
@@ -98,11 +100,13 @@ impl NodeCache {
         };
 
         let account = self.fetch_account.as_ref();
+        let stdin = "";
         let stored = self
-            .run_as(account, command, scratch.path(), "", &check)
+            .run_as(account, command, scratch.path(), stdin, &may_continue)
             .and_then(|_| {
                 let bytes = seal(scratch.path(), &dir).map_err(disk_error)?;
-                entry.commit(&dir, String::new(), bytes)?;
+                let no_sha256 = String::new();
+                entry.commit(&dir, no_sha256, bytes)?;
                 set_mode(&entry.path(), 0o555).map_err(disk_error)
             });
         // The scratch tree may contain read-only directories. Leftovers are removed at the next start.
@@ -139,6 +143,7 @@ fn check_task_alive(task_mount: &Path) -> Result<(), PrepareError> {
 fn seal(scratch: &Path, dir: &Path) -> std::io::Result<u64> {
     let agent_uid = Some(rustix::process::geteuid().as_raw());
     let mut bytes = 0;
+    // Take the parent back before checking `dir`, which the fetching account could replace with a symlink.
     lchown(scratch, agent_uid, None)?;
     if !dir.symlink_metadata()?.is_dir() {
         return Err(std::io::ErrorKind::NotADirectory.into());

@@ -25,12 +25,30 @@ use crate::launch::container::{ContainerRuntime, RuntimeKind};
 pub(super) type ImageHashCache = BTreeMap<(Option<u32>, FileVersion), String>;
 const MAX_HASHES: usize = 1_000;
 
-/// Returns the name, magic offset and magic bytes of a runtime's image format.
-fn image_format(kind: RuntimeKind) -> (&'static str, usize, &'static [u8]) {
+/// The type of image file that a runtime reads.
+struct ImageFormat {
+    name: &'static str,
+    magic_offset: u64,
+    magic: &'static [u8],
+}
+
+fn image_format(kind: RuntimeKind) -> ImageFormat {
     match kind {
-        RuntimeKind::Apptainer => ("sif", 32, b"SIF_MAGIC"),
-        RuntimeKind::Podman => ("oci-archive", 257, b"ustar"),
-        RuntimeKind::Enroot => ("sqsh", 0, b"hsqs"),
+        RuntimeKind::Apptainer => ImageFormat {
+            name: "sif",
+            magic_offset: 32,
+            magic: b"SIF_MAGIC",
+        },
+        RuntimeKind::Podman => ImageFormat {
+            name: "oci-archive",
+            magic_offset: 257,
+            magic: b"ustar",
+        },
+        RuntimeKind::Enroot => ImageFormat {
+            name: "sqsh",
+            magic_offset: 0,
+            magic: b"hsqs",
+        },
     }
 }
 
@@ -80,6 +98,7 @@ impl NodeCache {
             Some(ImageSource::Path(path)) if !is_dir(path) => {
                 format!("sha256:{}", self.hash_image_file(path, account)?)
             }
+            // A digest is already pinned, and a directory cannot be.
             _ => source.to_owned(),
         };
         self.get_or_fetch(source, &pinned, account)?;
@@ -113,13 +132,15 @@ impl NodeCache {
         let parsed = ImageSource::parse(pinned);
         match parsed.ok_or_else(|| PrepareError::job_error("it names no image"))? {
             ImageSource::Registry(image) => {
-                let (format, ..) = image_format(self.runtime()?.kind);
+                let format = image_format(self.runtime()?.kind).name;
                 let name = format!("{format}:{}:{image}", std::env::consts::ARCH);
                 self.obtain_item(name, None, |dest| self.pull(&image, account, dest))
                     .map(Some)
             }
             ImageSource::Digest(sha256) => {
+                // Runs only if no other node has the file.
                 let copy = |dest: &Path| {
+                    // The user gave only the digest, so there is no path to copy from.
                     if source == pinned {
                         return Err(PrepareError::node_error(
                             "no node has an image file with this digest; name the file, or docker://REPOSITORY@DIGEST",
@@ -155,9 +176,14 @@ impl NodeCache {
     ) -> Result<String, PrepareError> {
         let file = open_as(account, path)?;
         let kind = self.runtime()?.kind;
-        let (format, offset, magic) = image_format(kind);
+        let ImageFormat {
+            name: format,
+            magic_offset,
+            magic,
+        } = image_format(kind);
         let mut header = vec![0; magic.len()];
-        if file.read_exact_at(&mut header, offset as u64).is_err() || header != magic {
+        if file.read_exact_at(&mut header, magic_offset).is_err() || header != magic {
+            // A node error, because a node with another runtime may accept the file.
             return Err(PrepareError::node_error(format!(
                 "it is no image in the format of this node's runtime ({format})"
             )));
@@ -192,6 +218,7 @@ impl NodeCache {
         Ok(sha256)
     }
 
+    /// Downloads an image from its registry to `dest`, in the format of this node's runtime.
     fn pull(
         &self,
         image: &ImageReference,
@@ -240,9 +267,10 @@ impl NodeCache {
         self.run_as_puller(pull, dir, "")?;
 
         std::fs::rename(dir.join("image"), dest).map_err(disk_error)?;
+        // The pull account controls `dir`, and could use a link to make the agent read any file.
         if dest.is_symlink() {
             return Err(PrepareError::job_error(
-                "the pull has left a link, and no image",
+                "the pull left a link instead of an image",
             ));
         }
         Ok(())

@@ -9,6 +9,7 @@ use super::{expand_first, list, shell, sweep};
 
 #[test]
 fn placeholders_expand_in_every_field() {
+    // `M` has characters that names, globs and output file names must each escape.
     let mut spec = sweep(shell("true"), &[("LR", &["0.1"]), ("M", &["org/b[1]%"])]);
     spec.name = "run-{LR}-$M".into();
     spec.work_dir = "/runs/${LR}/$BERTH_ARRAY_INDEX".into();
@@ -30,10 +31,12 @@ fn placeholders_expand_in_every_field() {
         ..JobEnvironment::default()
     }));
 
+    // The first element has index 0, and is job 8 of array 7.
     let expanded = expand_first(&spec);
     assert_eq!(expanded.name, "run-0.1-org_b[1]%");
     assert_eq!(expanded.work_dir, "/runs/0.1/0");
     assert_eq!(expanded.checkpoint_dir, "/out/0.1/8/org/b[1]%");
+    // Job variables are expanded only in values that are a single word.
     assert_eq!(expanded.env["WORD"], "pa$BERTH_JOB_ID 0.1");
     assert_eq!(expanded.env["RUN"], "run-0");
     assert_eq!(expanded.env["M"], "org/b[1]%");

@@ -6,6 +6,7 @@ use berth_types::{JobSpec, LauncherSpec};
 
 use super::{TRICKY_VALUES, expand_first, list, run, shell, sweep};
 
+/// Adds a launcher with this command template, which strips a leading `go on` and `python` from the job's command.
 fn with_launcher(command: &str, mut spec: JobSpec) -> JobSpec {
     spec.launcher = Some(Arc::new(LauncherSpec {
         name: "print".into(),
@@ -26,6 +27,7 @@ fn launcher_passes_values_unchanged() {
         ] {
             let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
             let spec = with_launcher("printf '[%s]' {V} {command}", spec);
+            // Once from the template, and three times from the command.
             assert_eq!(run(&spec), format!("[{value}]").repeat(4));
         }
     }
@@ -35,6 +37,7 @@ fn launcher_passes_values_unchanged() {
 fn size_placeholders_follow_current_spec() {
     let template = "echo {min_workers}:{max_workers} {gpus} {processes} {cpus} {memory_mib} ${gpus:-none} {x} {command}";
     let mut spec = with_launcher(template, sweep(shell("{gpus}"), &[]));
+    // Memory defaults to 1024 MiB. Shell syntax, unknown names and the job's own command are left alone.
     assert_eq!(run(&spec), "1:1 0 1 1 1024 none {x} {gpus}\n");
 
     let group = &mut spec.groups[0];

@@ -128,6 +128,7 @@ fn scanner_never_panics() {
         let spec = sweep(shell(&text), &[("V", &["it's"])]);
         if validate_job(&spec).is_empty() {
             let expanded = expand_first(&spec).commands[0].last().unwrap().clone();
+            // Multi-byte characters are neither lost nor duplicated.
             assert!(expanded.matches('é').eq(text.matches('é')), "{text:?}");
         }
     }
@@ -138,6 +139,7 @@ fn value_executed_by_nested_shell_is_rejected() {
     let job = |value| sweep(shell("bash <<END\necho {V}\nEND"), &[("V", &["1", value])]);
     let errors = validate_job(&job("a; echo ran"));
     assert!(errors[0].to_string().contains("<<'END'"), "{errors:?}");
+    // Plain words are allowed. `run` uses the first value.
     assert_eq!(run(&job("--a 1")), "1\n");
 }
 
@@ -149,6 +151,7 @@ fn job_variables_expand_in_single_word_arguments() {
         "f('$BERTH_JOB_ID')",
     ];
     let expanded = |parameters| expand_first(&sweep(list(&words), parameters)).commands[0].to_vec();
+    // The job's ID is 8. A plain job gets it only in paths, and an array element in any single word.
     assert_eq!(expanded(&[]), ["--out=/o/8", words[1], words[2]]);
     assert_eq!(expanded(&[("V", &["1"])]), ["--out=/o/8", "8", words[2]]);
 }

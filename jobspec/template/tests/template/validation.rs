@@ -72,6 +72,7 @@ fn size_limit_applies_after_expansion() {
     ] {
         let spec = sweep(command, &[("V", &["small", &large])]);
         assert!(spec.validate().is_empty());
+        // 3,600 placeholders of 11,000 bytes each.
         assert!(error_text(&spec).contains("39600000 bytes once they are filled in"));
     }
     let spec = sweep(shell("echo {V} {V}"), &[("V", &[&large])]);
@@ -93,7 +94,7 @@ fn unusable_parameter_values_are_reported() {
     let work_dir: fn(&mut JobSpec) = |spec| spec.work_dir = "{V}/run".into();
     assert_eq!(errors_with(&["/a", "/b"], work_dir), "");
     assert!(errors_with(&["/long", "b"], work_dir).contains("work_dir: `b` is not absolute"));
-    assert!(errors_with(&["/a\nb"], work_dir).contains("belongs in no path"));
+    assert!(errors_with(&["/a\nb"], work_dir).contains("invalid in a path"));
     assert!(errors_with(&["a\0"], |_| {}).contains("NUL"));
 
     let program: fn(&mut JobSpec) = |spec| spec.groups[0].command = list(&["{V}"]);
@@ -113,6 +114,7 @@ fn unusable_parameter_values_are_reported() {
 
 #[test]
 fn array_elements_must_watch_distinct_paths() {
+    // The path must depend on both `A` and `B`, or on the index. `C` has only one value.
     for (pattern, work_dir, is_unique) in [
         ("out/*.pt", "", false),
         ("out/{A}/*.pt", "", false),

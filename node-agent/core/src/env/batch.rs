@@ -64,6 +64,7 @@ pub(super) fn set_variables(
     set("SLURM_JOB_GID", gid.to_string());
     set("SLURM_CPUS_ON_NODE", cpus(launch).to_string());
 
+    // The end time of a job with a limit comes from `slurm::set_job_variables`.
     if launch.time_limit_ms == 0 {
         let end_s = local.now_s.saturating_add(UNLIMITED_TIME_S);
         set("SLURM_JOB_END_TIME", end_s.to_string());

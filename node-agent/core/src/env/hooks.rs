@@ -27,6 +27,7 @@ pub(crate) fn job_variables(launch: &LaunchTask, start_s: u64) -> Vec<(String, S
         ("WORK_DIR", launch.work_dir.clone()),
     ];
     vars.extend(batch_variables(launch).unwrap_or_default());
+    // An oversized value or a NUL byte would prevent the hook from starting.
     vars.into_iter()
         .filter(|(_, value)| {
             (1..MAX_VARIABLE_BYTES).contains(&value.len()) && !value.contains('\0')
@@ -41,6 +42,7 @@ fn batch_variables(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
     let job = launch.batch.as_ref()?;
     let spec = &job.spec;
     let batch = spec.batch.as_ref()?;
+    // Find this task's component of a heterogeneous job. Only the number of hosts matters, so their names are blank.
     let components =
         AllocationComponent::for_job(spec, &job.sizes, std::iter::repeat(String::new()));
     let component = components
@@ -74,6 +76,7 @@ fn batch_variables(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
     if let Some(setup) = spec.setup.as_ref()
         && batch.held_for == AllocationKind::Script
     {
+        // Every node reports the files of the batch script, which is rank 0 on the first node.
         let names = OutputPlaceholders {
             rank: 0,
             node_rank: 0,

@@ -1,4 +1,4 @@
-//! Builds a task's environment: the variables that frameworks read, and Berth's own.
+//! Builds the environments of tasks, steps and hooks, along with a task's host file and its lists of GPUs.
 //!
 //! A task inherits only [`LocalEnv::base`] from the agent. From the submitter it gets only what the job file names or
 //! `sbatch` exported.
@@ -55,6 +55,7 @@ pub struct LocalEnv {
 /// `PYTHONUNBUFFERED` and inherited variables are only defaults.
 pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, String> {
     let mut env = local.base.clone();
+    // A batch job gets no defaults that Slurm would not set.
     if launch.batch.is_none() {
         env.insert("OMP_NUM_THREADS".into(), threads(launch).to_string());
         // Python buffers what goes into a file, and a task that is stopped or crashes loses its last lines.
@@ -98,6 +99,7 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     set("BERTH_RESUME_STEP", step.unwrap_or_default());
     set("BERTH_SOCKET", local.socket.clone());
     set("BERTH_TASK_DIR", local.task_dir.clone());
+    // A batch script is not a step. `srun` sets this variable for the steps that it starts.
     if launch.batch.is_some() {
         env.remove("SLURM_STEP_GPUS");
     }
@@ -202,6 +204,7 @@ fn set_rendezvous_variables(
     layout: &RankLayout<'_>,
     set: &mut impl FnMut(&str, String),
 ) {
+    // An allocation only holds resources. Its steps get these variables from `step_env`.
     if launch.rules.allocation {
         return;
     }
@@ -212,6 +215,7 @@ fn set_rendezvous_variables(
         set("MASTER_PORT", launch.master_port.to_string());
     }
     if launch.group.independent {
+        // A task that sees its neighbours' GPUs needs this to pick its own.
         if launch.rules.gpu_binding == GpuBinding::Node {
             set("LOCAL_RANK", launch.local_rank.to_string());
         }
@@ -253,6 +257,7 @@ fn set_peer_variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMu
         set("BERTH_GROUP_RANK", rank.to_string());
         set("BERTH_GROUP_SIZE", group.size.to_string());
     }
+    // Older masters send 0.
     if group.attempt_tasks > 0 {
         set("BERTH_TASKS", group.attempt_tasks.to_string());
     }
@@ -289,6 +294,7 @@ fn peers_json(launch: &LaunchTask) -> String {
         let mut addresses = Vec::new();
         for (&port, host) in peers.ports.iter().zip(&mut hosts) {
             match port {
+                // This task does not listen.
                 0 => {}
                 // IPv6 addresses need brackets.
                 _ if host.contains(':') => addresses.push(format!("[{host}]:{port}")),
@@ -360,6 +366,7 @@ fn node_name(launch: &LaunchTask) -> String {
     name.cloned().unwrap_or_default()
 }
 
+/// The whole CPUs that the task may use, at least 1.
 fn cpus(launch: &LaunchTask) -> u32 {
     let millicpu = launch.millicpu.max(launch.usable_millicpu);
     millicpu.div_ceil(berth_types::MILLI).max(1)

@@ -7,10 +7,26 @@
 use berth_agent_protocol::{LaunchTask, RankBlock};
 use berth_types::GpuBinding;
 
+/// A node as the program sees it. Several of them may stand for the same real node.
+#[derive(Clone, Copy)]
+pub(super) struct ApparentNode {
+    /// Index of the real node in the launch's names and addresses.
+    host_index: u32,
+    pub(super) tasks: u32,
+}
+
+impl ApparentNode {
+    fn with_one_task(host_index: u32) -> Self {
+        Self {
+            host_index,
+            tasks: 1,
+        }
+    }
+}
+
 /// The nodes of an attempt, and one task's position among them.
 pub(super) struct RankLayout<'a> {
-    /// Node ranks and numbers of tasks, in order.
-    pub(super) nodes: Vec<(u32, u32)>,
+    pub(super) nodes: Vec<ApparentNode>,
     /// Index of the task's node in `nodes`.
     pub(super) node_rank: u32,
     pub(super) local_rank: u32,
@@ -24,9 +40,10 @@ impl<'a> RankLayout<'a> {
         // Masters of 0.1.0 do not send the placement of ranks.
         let has_placement = !launch.rank_blocks.is_empty();
         let is_isolated = launch.rules.gpu_binding == GpuBinding::Task && !launch.gpus.is_empty();
+        // An independent task has no peers, so it sees a job of one task.
         if launch.group.independent {
             return Self {
-                nodes: vec![(launch.node_rank, 1)],
+                nodes: vec![ApparentNode::with_one_task(launch.node_rank)],
                 node_rank: 0,
                 local_rank: 0,
                 local_size: 1,
@@ -34,8 +51,10 @@ impl<'a> RankLayout<'a> {
             };
         }
         if is_isolated && has_placement {
-            let node_per_task =
-                |block: &RankBlock| std::iter::repeat_n((block.node_rank, 1), block.tasks as usize);
+            let node_per_task = |block: &RankBlock| {
+                let node = ApparentNode::with_one_task(block.node_rank);
+                std::iter::repeat_n(node, block.tasks as usize)
+            };
             return Self {
                 nodes: launch.rank_blocks.iter().flat_map(node_per_task).collect(),
                 node_rank: launch.rank(),
@@ -46,18 +65,22 @@ impl<'a> RankLayout<'a> {
         }
 
         let count = launch.node_names.len().max(1);
+        // Without a placement, assume that every node has as many tasks as this one.
         let initial_tasks = if has_placement {
             0
         } else {
             launch.local_world_size
         };
-        let mut nodes: Vec<(u32, u32)> = (0u32..)
+        let mut nodes: Vec<ApparentNode> = (0u32..)
             .take(count)
-            .map(|node| (node, initial_tasks))
+            .map(|host_index| ApparentNode {
+                host_index,
+                tasks: initial_tasks,
+            })
             .collect();
         for block in launch.rank_blocks.iter() {
-            if let Some((_, tasks)) = nodes.get_mut(block.node_rank as usize) {
-                *tasks += block.tasks;
+            if let Some(node) = nodes.get_mut(block.node_rank as usize) {
+                node.tasks += block.tasks;
             }
         }
         Self {
@@ -102,7 +125,11 @@ impl<'a> RankLayout<'a> {
         } else {
             &launch.node_names
         };
-        let name = |(node, _): &(u32, u32)| names.get(*node as usize).map_or("", String::as_str);
+        let name = |node: &ApparentNode| {
+            names
+                .get(node.host_index as usize)
+                .map_or("", String::as_str)
+        };
         self.nodes.iter().map(name)
     }
 }

@@ -20,8 +20,9 @@ pub(super) fn set_step_variables(
     }
     let hosts: Vec<&str> = layout.hosts().collect();
     let node_list = hostlist::fold_in_order(&hosts);
-    let task_counts = || layout.nodes.iter().map(|(_, tasks)| *tasks);
+    let task_counts = || layout.nodes.iter().map(|node| node.tasks);
     let tasks_per_node = run_length_encode(task_counts());
+    // No program could start with so long a variable, so set none.
     if node_list.len().max(tasks_per_node.len()) >= MAX_VARIABLE_BYTES {
         return;
     }
@@ -46,7 +47,8 @@ pub(super) fn set_step_variables(
     set("SLURM_STEP_NUM_TASKS", size.to_string());
     set("SLURM_TASKS_PER_NODE", tasks_per_node.clone());
     set("SLURM_STEP_TASKS_PER_NODE", tasks_per_node);
-    // Without Berth's hooks, this makes Lightning refuse several devices in one task instead of training on one shard.
+    // PyTorch Lightning reads this. Even without Berth's Python hooks, it then refuses several devices in one task,
+    // instead of silently training on one shard.
     if task_counts().all(|tasks| tasks == layout.local_size) {
         set("SLURM_NTASKS_PER_NODE", layout.local_size.to_string());
     }
@@ -106,6 +108,7 @@ pub(super) fn set_job_variables(
     if !launch.queue.is_empty() {
         set("SLURM_JOB_PARTITION", launch.queue.clone());
     }
+    // A batch job's memory variables come from `batch::set_variables`.
     if launch.mem_bytes > 0 && launch.batch.is_none() {
         let tasks = u64::from(launch.local_world_size);
         let node_mib = launch.mem_bytes.saturating_mul(tasks) >> 20;

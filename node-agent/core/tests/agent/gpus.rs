@@ -45,6 +45,7 @@ pub(crate) fn observed(
     }
 }
 
+/// An observation that is recent enough for [`describe`].
 fn fresh(used_bytes: Option<u64>, processes: &[ObservedProcess]) -> GpuObservation {
     observed(MIN_POLL, used_bytes, processes)
 }
@@ -62,7 +63,7 @@ fn held() -> GpuObservation {
 fn in_state(condition: GpuCondition) -> GpuObservation {
     GpuObservation {
         condition,
-        ..idle(9)
+        ..idle(LATE_POLL)
     }
 }
 
@@ -83,6 +84,7 @@ fn gpu_is_free_only_when_its_memory_is() {
         ..process(5, Some(bytes), None)
     };
     for (observation, verdict) in [
+        // A desktop may use up to 4 GiB.
         (fresh(Some(2 * GIB), &[graphics(2 * GIB)]), "free"),
         (
             fresh(Some(9 * GIB), &[graphics(9 * GIB)]),
@@ -151,6 +153,7 @@ fn tenant_memory_does_not_block_shared_gpu() {
         ..process(9, Some(20 * GIB), None)
     };
     for (observation, verdict) in [
+        // A process belongs to the tenant if it claims to, descends from its root process, or is that process.
         (
             fresh(Some(20 * GIB), &[process(5, Some(20 * GIB), Some(tenant))]),
             "free",
@@ -160,6 +163,7 @@ fn tenant_memory_does_not_block_shared_gpu() {
             fresh(Some(20 * GIB), &[process(500, Some(20 * GIB), None)]),
             "free",
         ),
+        // Memory beyond the tenant's blocks the GPU, unless the tenant's own use is unknown.
         (
             fresh(Some(23 * GIB), &[process(5, Some(20 * GIB), Some(tenant))]),
             "not yet: has 3072 MiB of its memory in use by an unknown process",
@@ -217,6 +221,7 @@ pub(crate) fn gpu(number: u16, observation: GpuObservation) -> AgentInput {
     }
 }
 
+/// True if this observation of GPU 0 lets a waiting task proceed to its preparation.
 fn prepares_after(agent: &mut TestAgent, observation: GpuObservation) -> bool {
     !prepares(&agent.step(gpu(0, observation))).is_empty()
 }
@@ -274,6 +279,7 @@ fn polling_repeats_until_gpu_is_free() {
     let polls: Vec<u64> = (0..20)
         .filter_map(|_| requested_poll(&agent.tick(100)))
         .collect();
+    // About one poll every 500 ms, for two seconds.
     assert!((3..=5).contains(&polls.len()), "{polls:?}");
     assert!(polls.iter().all(|number| *number > first));
     assert!(prepares_after(&mut agent, idle(first)));
@@ -347,7 +353,7 @@ fn occupied_gpu_is_reported_before_task_times_out() {
     agent.step(gpu(0, occupied.clone()));
     agent.send_launch(on_gpu(key(2, 1, 0), 0));
 
-    // The driver gets a moment to free the memory.
+    // The driver gets 10 s to free the memory, and the task waits for 30 s.
     let early = observe_for(&mut agent, 9, &occupied);
     assert_eq!(early, ReportedReasons::default());
 
@@ -384,6 +390,7 @@ fn health_check_of_occupied_gpu_reports_no_result() {
         number: 1,
     };
     let mut effects = agent.send(|d| d.checks.push(check));
+    // Twice as long as a check waits for its GPU.
     for _ in 0..60 {
         effects.extend(agent.step(gpu(0, held())));
         effects.extend(agent.tick(1_000));
@@ -427,7 +434,7 @@ fn task_waiting_for_gpu_can_be_stopped() {
     assert_eq!(prepares(&agent.send_launch(on_gpu(key(2, 1, 0), 0))), []);
     let exits = persisted_exits(&agent.send(|d| d.stop.push(tombstone(2, 1))));
     assert!(exits[0].reason.starts_with("never started: stopped"));
-    assert!(!prepares_after(&mut agent, idle(9)));
+    assert!(!prepares_after(&mut agent, idle(LATE_POLL)));
 }
 
 #[test]

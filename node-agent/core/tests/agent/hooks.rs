@@ -120,10 +120,12 @@ fn failed_prolog_is_reported_as_node_fault() {
 
     // Every inventory repeats the failure until the task is forgotten.
     let inventory = |agent: &mut TestAgent| -> Vec<TaskEvent> {
+        // A tombstone for an unknown job triggers a full inventory.
         let unknown_job = tombstone(9, 1);
         events(&agent.stop(unknown_job)).cloned().collect()
     };
     let reported = inventory(&mut agent);
+    // The hook's failure and the two exits.
     assert_eq!(reported.len(), 3, "{reported:?}");
     assert_eq!(failed_hook(&reported[0]), Some(NodeHook::Prolog));
     agent.send_same_index(|d| d.forget = vec![key(1, 1, 0), key(1, 1, 1)]);
@@ -171,7 +173,7 @@ fn restarted_agent_runs_outstanding_epilog() {
     assert_eq!(epilog.user, "ada");
     assert_eq!(epilog.gpus, [3]);
 
-    // If all tasks have ended, the epilog starts at once, and the exit is reported after it.
+    // If all tasks have ended, the epilog starts at once. The task is reported as running until the epilog ends.
     let mut agent = agent_with_hooks();
     let effects = agent.step(AgentInput::KeeperState {
         incarnation: 1,
@@ -264,6 +266,7 @@ fn epilog_waits_for_leader_until_timeout() {
         let effects = agent.step(exit(key(1, 1, 1), 0));
         assert!(events(&effects).any(|event| matches!(event, TaskEvent::Completing(_))));
         assert_eq!(started_hook(&effects), None);
+        // This tick starts the timeout of two seconds.
         assert_eq!(started_hook(&agent.tick(1)), None);
 
         let completion = EpilogAck {
@@ -276,8 +279,10 @@ fn epilog_waits_for_leader_until_timeout() {
         } else {
             agent.tick(2_000)
         };
+        // Rank 0's exit code, and no signal.
         let code = ("SLURM_JOB_EXIT_CODE2".to_owned(), "3:0".to_owned());
         assert!(started_hook(&effects).unwrap().variables.contains(&code));
+        // A late or repeated answer does not run the epilog again.
         assert_eq!(
             started_hook(&agent.send(|d| d.completions.push(completion))),
             None

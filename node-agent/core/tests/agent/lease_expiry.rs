@@ -4,7 +4,7 @@ use berth_agent_core::{AgentEffect, AgentInput, StopSignal};
 use berth_agent_protocol::LaunchTask;
 use berth_types::LostNodePolicy;
 
-use crate::harness::{TestAgent, key, launch, persisted_exits};
+use crate::harness::{LEASE_MS, TestAgent, key, launch, persisted_exits};
 
 fn fence_task() -> LaunchTask {
     LaunchTask {
@@ -13,10 +13,13 @@ fn fence_task() -> LaunchTask {
     }
 }
 
-/// The effects of eight seconds without a leader.
+/// The effects of a whole lease without a leader.
 fn expire_lease(agent: &mut TestAgent) -> Vec<AgentEffect> {
+    const TICK_MS: u64 = 500;
     agent.step(AgentInput::Disconnected { session: 1 });
-    (0..16).flat_map(|_| agent.tick(500)).collect()
+    (0..LEASE_MS / TICK_MS)
+        .flat_map(|_| agent.tick(TICK_MS))
+        .collect()
 }
 
 /// The agent may die between the signal and the exit, and then only the keeper knows why the task ended.

@@ -159,6 +159,8 @@ fn time_limit_signal_is_retried_until_handled() {
     let mut agent = TestAgent::connected();
     let key = key(1, 2, 0);
     let mut launch = launch(key);
+    // The signal is due 11.5 s after the task's start. The harness starts tasks at about 0 s and its clock at 10 s, so
+    // the signal falls into the second tick.
     launch.time_limit_ms = 60_000;
     launch.rules.signal = Some(TimeLimitSignal {
         signal: 10,

@@ -11,8 +11,8 @@ use berth_types::{
 };
 
 use crate::harness::{
-    TestAgent, events, exit, exit_record, key, launch, prepares, reported_exit, spawned, states,
-    tombstone,
+    CLUSTER_ID, GRACE_MS, SPAWNED_AT_MS, TestAgent, events, exit, exit_record, key, launch,
+    prepares, reported_exit, spawned, states, tombstone,
 };
 
 fn signals(effects: &[AgentEffect]) -> Vec<(TaskKey, StopSignal)> {
@@ -54,7 +54,9 @@ fn task_goes_from_launch_to_forgotten() {
         matches!(&effects[..], [AgentEffect::Spawn { .. }]),
         "{effects:?}"
     );
-    let running = TaskInventory::Running { since_ms: 7 };
+    let running = TaskInventory::Running {
+        since_ms: SPAWNED_AT_MS,
+    };
     assert_eq!(states(&agent.step(spawned(task))), [(task, running)]);
 
     // A running task is neither launched again nor forgotten.
@@ -81,7 +83,7 @@ fn single_task_can_be_stopped() {
     let stop = |agent: &mut TestAgent| agent.send_same_index(|d| d.stop_tasks.push(task));
     assert_eq!(signals(&stop(&mut agent)), [(task, StopSignal::Term)]);
     assert_eq!(stop(&mut agent), []);
-    assert_eq!(signals(&agent.tick(500)), [(task, StopSignal::Kill)]);
+    assert_eq!(signals(&agent.tick(GRACE_MS)), [(task, StopSignal::Kill)]);
 
     agent.step(exit(task, 137));
     agent.send_same_index(|d| d.forget.push(task));
@@ -111,18 +113,19 @@ fn tombstone_stops_tasks_and_blocks_launches() {
     else {
         panic!("{effects:?}");
     };
-    assert_eq!(*deadline_ms, agent.now_ms + 500);
+    assert_eq!(*deadline_ms, agent.now_ms + GRACE_MS);
     assert_eq!(*signal, StopSignal::Term);
     assert_eq!(agent.stop(tombstone(1, 2)), [], "a repeat has no effect");
 
     // SIGKILL follows the grace period, and is repeated every second.
-    assert_eq!(agent.tick(499), []);
+    assert_eq!(agent.tick(GRACE_MS - 1), []);
     assert_eq!(signals(&agent.tick(1)), [(task, StopSignal::Kill)]);
     assert_eq!(signals(&agent.tick(500)), []);
     assert_eq!(signals(&agent.tick(500)), [(task, StopSignal::Kill)]);
     let (_, reported) = reported_exit(&agent.step(exit(task, 137)));
     assert_eq!(reported.reason, "stopped by the scheduler");
 
+    // The tombstone blocks its own epoch and older ones, but not newer ones.
     for dead in [key(1, 2, 1), key(1, 1, 0)] {
         assert_eq!(agent.launch(dead), []);
     }
@@ -151,8 +154,11 @@ fn stop_before_spawn_leaves_exit_record() {
         "{effects:?}"
     );
     assert_eq!(agent.prepared(key(1, 1, 0)), [], "the task must not spawn");
+}
 
-    // A task that is stopped while spawning gets SIGTERM once it has a process.
+#[test]
+fn task_stopped_while_spawning_is_signalled_once_it_has_a_process() {
+    let mut agent = TestAgent::connected();
     agent.send_launch(launch(key(2, 1, 0)));
     agent.prepared(key(2, 1, 0));
     assert_eq!(agent.stop(tombstone(2, 1)), []);
@@ -237,6 +243,7 @@ fn lease_expiry_stops_only_fence_tasks() {
     agent.run_task(fenced);
     agent.run(key(2, 1, 0));
     let effects = agent.send_same_index(|_| {});
+    // SIGKILL is due a sixteenth before the end of the 8 s lease, and SIGTERM one grace period earlier.
     assert_eq!(effects, [AgentEffect::RenewLease { lease_ms: 7_500 }]);
 
     agent.step(AgentInput::Disconnected { session: 1 });
@@ -309,6 +316,7 @@ fn progress_is_coalesced_and_never_lost_at_the_end() {
             })
             .collect()
     };
+    // Progress is reported at most every 500 ms.
     assert_eq!(steps(&agent.tick(600)), [10]);
     assert!(steps(&agent.tick(600)).is_empty());
 
@@ -339,7 +347,7 @@ fn master_addresses_are_learned_only_from_own_cluster() {
     assert!(saved_masters(&agent.send(|_| ())).is_empty());
     let effects = agent.send(|d| d.masters = strings(&["a:1", "b:1"]));
     let first = saved_masters(&effects)[0].clone();
-    assert_eq!((first.cluster_id, first.addresses.len()), (5, 2));
+    assert_eq!((first.cluster_id, first.addresses.len()), (CLUSTER_ID, 2));
 
     // The same list, or none, changes nothing.
     let again = agent.send(|d| d.masters = strings(&["a:1", "b:1"]));
@@ -347,8 +355,9 @@ fn master_addresses_are_learned_only_from_own_cluster() {
     assert!(saved_masters(&agent.send(|_| ())).is_empty());
     assert_eq!(agent.core.masters(), &first);
 
+    // Another cluster's list is rejected.
     let foreign = agent.send(|d| {
-        d.cluster_id = 6;
+        d.cluster_id = CLUSTER_ID + 1;
         d.masters = strings(&["x:1"]);
     });
     assert!(matches!(
@@ -357,13 +366,14 @@ fn master_addresses_are_learned_only_from_own_cluster() {
     ));
     assert_eq!(agent.core.masters(), &first);
 
+    // After a restart, the saved list is used only with the fence of the same cluster.
     let restarted = |fence| {
         let core = AgentCore::new(AgentConfig::default(), fence, 0);
         core.with_known_masters(first.clone()).masters().clone()
     };
     assert_eq!(restarted(agent.core.fence()), first);
     let other = Fence {
-        cluster_id: 6,
+        cluster_id: CLUSTER_ID + 1,
         ..Fence::default()
     };
     assert_eq!(restarted(other), KnownMasters::default());
@@ -501,6 +511,7 @@ fn checkpoint_is_acked_once_verified_and_recorded() {
     agent.run(key(1, 1, 1));
     assert_eq!(report(&mut agent, 1, shard_report(1, 2)), []);
     let effects = report(&mut agent, 0, shard_report(0, 2));
+    // The checkpoint took as long as its slower shard.
     let [
         AgentEffect::VerifyCheckpoint {
             files, save_ms: 6, ..
@@ -595,6 +606,7 @@ fn full_inventory_keeps_readiness_event() {
         ready: ProbeResult::Passed(Vec::new()),
         live: None,
     });
+    // The repeated order queues a readiness event, and the tombstone for an unknown job triggers a full inventory.
     let effects = agent.send_same_index(|d| {
         d.check_orders.push(order);
         d.stop.push(tombstone(1, 4));

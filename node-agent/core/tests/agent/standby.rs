@@ -41,6 +41,7 @@ fn order_standby(agent: &mut TestAgent, order: StandbyOrder) -> Option<(TaskKey,
 
 #[test]
 fn planned_standby_evicts_unplanned_within_memory_limit() {
+    // The default limit is 1 GiB, and a new standby is assumed to need 400 MiB.
     let mut agent = TestAgent::connected();
     let (spare, _) = order_standby(&mut agent, unplanned(1)).unwrap();
     let effects = agent.step(AgentInput::Standby {
@@ -53,6 +54,7 @@ fn planned_standby_evicts_unplanned_within_memory_limit() {
     assert_eq!(order_standby(&mut agent, unplanned(1)), None);
     assert_eq!(order_standby(&mut agent, unplanned(2)), None);
 
+    // A planned standby takes job 1's place.
     let (key, has_process) = order_standby(&mut agent, planned(3)).unwrap();
     assert!(has_process);
     assert!(agent.core.standby_status(JobId(1)).unwrap().is_err());

@@ -13,6 +13,7 @@ const GIB: u64 = 1 << 30;
 
 fn digest(second: u64, util_pct: Option<u64>) -> Box<GpuDigest> {
     Box::new(GpuDigest {
+        // The offset makes the first reading follow a long gap, so that it only serves as a baseline.
         at_ms: 1_000_000 + 1_000 * second,
         util_pct,
         ..GpuDigest::default()
@@ -68,7 +69,7 @@ fn usage_accumulates_until_requested_and_skips_gaps() {
     agent.send(|directive| directive.wants_usage = false);
     assert!(next_usage(&mut agent).is_empty());
 
-    // Seconds 1, 2, 501 and 502 count, of which second 2 has no utilisation.
+    // Readings 0 and 500 follow long gaps, so four seconds at 100 W count. Three have a utilisation: 90, 0 and 0 %.
     let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&1];
     assert_eq!(usage.utilisation(), Some(0.3));
     assert_eq!(usage.peak_pct, 90);
@@ -96,6 +97,7 @@ fn shared_gpu_attributes_memory_but_not_utilisation() {
         assert_eq!(usage.utilisation(), None);
         assert_eq!(usage.shared_utilisation(), Some(0.6));
         assert_eq!(usage.gpu_mem_peak_bytes, job * GIB);
+        // Half of one second at 100 W.
         assert_eq!(usage.energy_mj, 50_000);
     }
 }
@@ -115,5 +117,5 @@ fn missing_process_list_allows_sharing_but_attributes_no_memory() {
     let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&2];
     assert_eq!(usage.shared_read_ms, 1_000);
     assert_eq!(usage.gpu_mem_mean_bytes(), None);
-    assert_eq!(idle_ms, 0, "a GPU that codes video is not idle");
+    assert_eq!(idle_ms, 0, "a GPU that encodes video is not idle");
 }

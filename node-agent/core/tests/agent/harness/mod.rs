@@ -4,10 +4,18 @@ use berth_agent_core::{AgentConfig, AgentCore, AgentEffect, AgentInput, Fence, P
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
 use berth_types::{Epoch, JobId, LostNodePolicy, Rank, TaskExit, TaskInventory, TaskKey};
 
+pub(crate) const CLUSTER_ID: u64 = 5;
+pub(crate) const LEASE_MS: u64 = 8_000;
+/// The time between SIGTERM and SIGKILL for a default task.
+pub(crate) const GRACE_MS: u64 = 500;
+/// The start time that the keeper reports for every task.
+pub(crate) const SPAWNED_AT_MS: u64 = 7;
+
 pub(crate) struct TestAgent {
     pub(crate) core: AgentCore,
     pub(crate) now_ms: u64,
     pub(crate) session: u64,
+    /// The Raft index of the leader's latest directive.
     applied: u64,
 }
 
@@ -39,7 +47,7 @@ pub(crate) fn launch(key: TaskKey) -> LaunchTask {
         master_addr: "127.0.0.1".into(),
         checkpoint_keep: 2,
         lost_node: LostNodePolicy::Restart,
-        grace_ms: 500,
+        grace_ms: GRACE_MS,
         ..LaunchTask::default()
     }
 }
@@ -48,7 +56,7 @@ pub(crate) fn spawned(key: TaskKey) -> AgentInput {
     AgentInput::Spawned {
         key,
         pid: 99,
-        at_ms: 7,
+        at_ms: SPAWNED_AT_MS,
     }
 }
 
@@ -63,7 +71,7 @@ pub(crate) fn exit_record(code: i32, at_ms: u64) -> TaskExit {
 }
 
 pub(crate) fn exit(key: TaskKey, code: i32) -> AgentInput {
-    let exit = exit_record(code, 8);
+    let exit = exit_record(code, SPAWNED_AT_MS + 1);
     AgentInput::TaskExited { key, exit }
 }
 
@@ -115,6 +123,7 @@ impl TestAgent {
         Self::with_config(AgentConfig::default())
     }
 
+    /// An agent without tasks that has registered in session 1.
     pub(crate) fn with_config(config: AgentConfig) -> Self {
         let mut agent = Self {
             core: AgentCore::new(config, Fence::default(), 10_000),
@@ -162,10 +171,10 @@ impl TestAgent {
         fill: impl FnOnce(&mut Directive),
     ) -> Vec<AgentEffect> {
         let mut directive = Directive {
-            cluster_id: 5,
+            cluster_id: CLUSTER_ID,
             term: 1,
             applied: self.applied,
-            lease_ms: 8_000,
+            lease_ms: LEASE_MS,
             ..Directive::default()
         };
         fill(&mut directive);

@@ -12,26 +12,38 @@ use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
 use berth_types::{Epoch, JobId, LostNodePolicy, NodeHook, Rank, TaskExit, TaskKey};
 use proptest::sample::Index;
 
-use crate::harness::{exit_record, launch};
+use crate::harness::{CLUSTER_ID, LEASE_MS, exit_record, launch};
 
 const SIGTERM_EXIT_CODE: i32 = 143;
 
-/// One randomly chosen event.
+/// One randomly chosen event. Jobs are numbered from 0 here, and their IDs from 1.
 #[derive(Clone, Debug)]
 pub(crate) enum ModelAction {
-    Launch { job: u64, rank: u32, newer: bool },
+    /// Launches a rank, in a new epoch if `newer` is set.
+    Launch {
+        job: u64,
+        rank: u32,
+        newer: bool,
+    },
     Tombstone(u64),
     ForgetSome,
+    /// Delivers an earlier directive again.
     Replay(Index),
     Reconnect,
     Disconnect,
     DeliverToKeeper,
     DeliverToAgent,
-    Prepared { succeeds: bool },
-    HookEnds { succeeds: bool },
+    Prepared {
+        succeeds: bool,
+    },
+    HookEnds {
+        succeeds: bool,
+    },
     ProcessEnds(Index),
     AdvanceTime(u64),
-    AgentRestarts { requests_arrive: bool },
+    AgentRestarts {
+        requests_arrive: bool,
+    },
     KeeperRestarts,
 }
 
@@ -48,12 +60,13 @@ pub(crate) struct NodeModel {
     applied: u64,
     epochs: BTreeMap<JobId, u32>,
     tombstones: BTreeMap<JobId, Epoch>,
+    /// Tasks that the leader has told the agent to forget.
     may_forget: BTreeSet<TaskKey>,
     sent: Vec<Directive>,
     accepted: Vec<Directive>,
     session: u64,
     last_inventory: Vec<TaskEvent>,
-    // The agent's disk.
+    // The agent's I/O shell. The fence is on disk, and survives a restart.
     fence: Fence,
     preparing: VecDeque<TaskKey>,
     hooks: EnabledHooks,
@@ -158,6 +171,7 @@ impl NodeModel {
         for job in self.epochs.keys().copied().collect::<Vec<_>>() {
             self.tombstone(job);
         }
+        // Ample rounds for every grace period, repeated kill and hook to finish.
         for _ in 0..60 {
             self.drain();
             self.apply(ModelAction::AdvanceTime(3_000));
@@ -179,6 +193,7 @@ impl NodeModel {
             .collect()
     }
 
+    /// The tasks for which the keeper has an exit record.
     pub(crate) fn recorded(&self) -> Vec<TaskKey> {
         let running = self.running();
         self.processes
@@ -196,6 +211,7 @@ impl NodeModel {
         self.core.task_count()
     }
 
+    /// Delivers all queued messages, and lets all preparations and hooks succeed.
     fn drain(&mut self) {
         while !self.requests.is_empty()
             || !self.replies.is_empty()
@@ -244,10 +260,10 @@ impl NodeModel {
     fn send_directive(&mut self, fill: impl FnOnce(&mut Directive)) {
         self.applied += 1;
         let mut directive = Directive {
-            cluster_id: 5,
+            cluster_id: CLUSTER_ID,
             term: 1,
             applied: self.applied,
-            lease_ms: 8_000,
+            lease_ms: LEASE_MS,
             ..Directive::default()
         };
         fill(&mut directive);
@@ -312,6 +328,7 @@ impl NodeModel {
         }
     }
 
+    /// Checks an effect against the invariants, and performs it if the model covers it.
     fn perform(&mut self, effect: AgentEffect) {
         match effect {
             AgentEffect::Register { inventory, .. } => self.last_inventory = inventory.events,
@@ -415,6 +432,7 @@ impl NodeModel {
                 assert!(self.started.insert(key), "{key:?} starts twice");
                 self.next_pid += 1;
                 let pid = self.next_pid;
+                // Every third process needs SIGKILL.
                 let ignores_term = self.next_pid.is_multiple_of(3);
                 self.processes
                     .insert(key, (meta, ModelProcess::Running { pid, ignores_term }));
