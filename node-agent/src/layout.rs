@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! D/agent.lock                         held while an agent runs
-//! D/fence                              newest directive seen
+//! D/fence                              term and log index of the newest directive from a leader
 //! D/masters                            master addresses announced by leaders
 //! D/leader                             the leader's address, rewritten while there is one
 //! D/gpus.json                          stable indices of the discovered GPUs
@@ -10,12 +10,14 @@
 //! D/keeper/{lock,pid,sock,records,log,cgroup} the keeper
 //! D/keeper/ward                        the guard of `fence` tasks
 //! D/s/[UID/]ID{,.gpus}                 step sockets
-//! D/s/[UID/]_JOB                       standbys
+//! D/s/[UID/]_JOB                       sockets of standbys (preloaded Python interpreters)
 //! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input.sock}
 //! D/tasks/JOB/EPOCH/RANK.json          the task's manifest
 //! D/tasks/JOB/work-HASH/               the upload
 //! D/cover                              exists once tasks have run under user accounts
 //! D/checkpoints/JOB/epoch-EPOCH/       default checkpoint directory
+//! D/{shutdown,vacated}                 markers of the shutdown handshake
+//! D/python/, D/slurm/                  the Python package and Slurm commands for tasks
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -59,7 +61,7 @@ impl DataLayout {
         self.root.join("vacated")
     }
 
-    /// The newest directive seen.
+    /// Holds the position of the newest directive seen, so that stale leaders are rejected even after a restart.
     pub fn fence_file(&self) -> PathBuf {
         self.root.join("fence")
     }
@@ -144,7 +146,8 @@ impl DataLayout {
         self.keeper_dir().join("log")
     }
 
-    /// An inaccessible file. Its existence shows that tasks have run under user accounts.
+    /// An inaccessible file, which older keepers mount over hidden devices. Its existence also shows that tasks have
+    /// run under user accounts.
     pub fn cover_file(&self) -> PathBuf {
         self.root.join("cover")
     }
@@ -175,6 +178,7 @@ impl DataLayout {
             return self.checkpoints_dir().join(format!("{job}/{epoch_dir}"));
         }
         let base = Path::new(base);
+        // The leader may have sent the epoch's full path already.
         if base.file_name().is_some_and(|name| *name == *epoch_dir) {
             base.to_path_buf()
         } else {

@@ -166,6 +166,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
                 print_stderr(&format!("no keeper runs; ended {n} processes of its tasks"))
             }
         },
+        // These two replace the process, so they return only on failure.
         Some(Command::Enter { command }) => {
             let Err(error) = exec_setup::trampoline::run(&command);
             print_stderr(&format!("berth: {error}"));
@@ -261,6 +262,7 @@ fn run_daemon(arguments: &Arguments) -> Result<ExitCode> {
 
 fn describe_node(config: &DaemonConfig) -> String {
     let node = &config.node;
+    // Telemetry is configured only for real GPUs.
     let gpus = match (&config.telemetry, node.gpus.as_slice()) {
         (Some(_), _) => "the GPUs that its driver lists".to_owned(),
         (None, []) => "no GPU".to_owned(),

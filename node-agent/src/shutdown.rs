@@ -1,7 +1,8 @@
 //! `berth-agent shutdown`: empties the node while its agent, mounts and network are still up.
 //!
-//! The agent cannot distinguish a machine shutdown from its own restart, so this command is run by a unit that only a
-//! shutdown stops. The two communicate through marker files, which hold the boot ID and so expire at reboot.
+//! The agent cannot distinguish a machine shutdown from its own restart, so this command is run by a systemd unit that
+//! is stopped only at shutdown. It talks to the agent through marker files, which hold the boot ID and so expire at
+//! reboot.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -39,6 +40,7 @@ pub fn run(dir: &Path, timeout: Duration) -> Result<(), KeeperError> {
     }
     let layout = DataLayout::new(dir);
     let deadline = Instant::now() + timeout;
+    // Clear the markers of any earlier request.
     cancel(dir);
     // If a full disk prevents the write, the tasks are still signalled below.
     let is_requested = std::fs::write(layout.shutdown_marker(), boot_id()).is_ok();

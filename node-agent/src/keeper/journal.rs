@@ -1,8 +1,8 @@
 //! The keeper's journal: an append-only file of checksummed task records.
 //!
 //! The magic `BRTHKPR2` is followed by records of `length: u32 LE`, `crc32: u32 LE` and a `berth_codec` body. Files of
-//! version 0.1.0 begin with `BRTHKPR1`, and their records cannot gain fields. A torn tail was never announced, and is
-//! dropped on reading. The file is compacted at each start, and when it has grown.
+//! version 0.1.0 begin with `BRTHKPR1`, and their records cannot gain fields. A torn tail is dropped on reading: the
+//! agent is only told of records that were written. The file is compacted at each start, and when it has grown.
 //!
 //! Space after the records is preallocated with zeros, in large chunks. A flush then only writes data in place, and the
 //! file system need not journal a new length for every task exit.
@@ -75,7 +75,7 @@ pub enum KeeperJournalError {
         #[source]
         source: std::io::Error,
     },
-    #[error("{0} is no file of records; move it away to start without them")]
+    #[error("{0} is not a file of records; move it away to start without them")]
     BadMagic(PathBuf),
 }
 
@@ -88,6 +88,7 @@ pub struct KeeperJournal {
     length: u64,
     /// The offset at which the preallocated zeros end.
     preallocated: u64,
+    /// `length` just after the last compaction.
     compacted_length: u64,
     buffer: Vec<u8>,
 }
@@ -249,6 +250,7 @@ fn next_record(bytes: &[u8], layout: RecordLayout) -> Option<(JournalRecord, &[u
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
     let length = u32::from_le_bytes(*length) as usize;
+    // A length of 0 is the start of the preallocated zeros.
     if length == 0 || length > MAX_RECORD_BYTES || length > rest.len() {
         return None;
     }
@@ -387,12 +389,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
         let mut bytes = FIXED_MAGIC.to_vec();
-        // The exit of task 7.1.0, as version 0.1.0 encoded it.
+        // The exit of task 7.1.0 in version 0.1.0: variant, job, epoch, rank, code (zigzag), time, reason, node fault.
         let body = [2, 7, 1, 0, 3, 5, 3, b'w', b'h', b'y', 1];
         bytes.extend(u32::try_from(body.len()).unwrap().to_le_bytes());
         bytes.extend(crc32fast::hash(&body).to_le_bytes());
         bytes.extend(body);
         std::fs::write(&path, bytes).unwrap();
+        // The second round reads the file as the first has rewritten it.
         for _ in 0..2 {
             let (_, tasks) = KeeperJournal::open(&path).unwrap();
             assert_eq!(tasks, [(key(7), JournalledTask::Ended(exit(-2)))].into());

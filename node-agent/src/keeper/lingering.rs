@@ -17,7 +17,7 @@ use crate::keeper::staged_stop::StagedStops;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause is at least this multiple of the last poll's duration.
+/// The pause is at least this multiple of the last poll's duration, since a poll scans all of `/proc`.
 const POLL_PAUSE_FACTOR: u32 = 20;
 
 #[derive(Debug, Default)]
@@ -94,6 +94,7 @@ impl Keeper {
             }
         }
         for key in finished.into_values() {
+            // The task must still be in the set, or it would start to linger again.
             self.on_process_exited(key);
             self.lingering.tasks.remove(&key);
         }

@@ -6,9 +6,9 @@
 //!
 //! Invariants:
 //! - An exit is announced only once its record is durable. Simultaneous exits share one flush.
-//! - `fence` tasks die with the keeper, and when their lease expires; see [`guard`].
+//! - `fence` tasks (`on_lost_node = "fence"`) die with the keeper, and when their lease expires; see [`guard`].
 //! - A record survives any number of restarts, until the agent sends `Forget`.
-//! - A keeper picks its incarnation only after all its predecessor's tasks are dead.
+//! - A keeper picks its incarnation, a random ID, only after all its predecessor's tasks are dead.
 //!
 //! A new incarnation therefore proves that no older task is alive.
 //!

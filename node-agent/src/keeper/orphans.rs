@@ -1,5 +1,5 @@
-//! Finds stray task processes in `/proc` and kills them. These are processes that outlived their keeper, which a new
-//! keeper must rule out, and, without cgroups, those that escaped a finished task's process group.
+//! Matches the processes in `/proc` to tasks, and kills strays. These are processes that outlived their keeper, which a
+//! new keeper must rule out, and, without cgroups, those that escaped a finished task's process group.
 //!
 //! A process belongs to a task if its environment has a `BERTH_TASK_DIR` under this node's directory, or if it is in
 //! the process group of a recorded task whose leader still has the recorded start time.
@@ -27,12 +27,13 @@ const TICK_MS: u64 = 10;
 const START_SLACK_MS: u64 = 250;
 /// How long killed processes may take to vanish; one in uninterruptible sleep may take longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Reads, a millisecond apart, of a process that shows neither environment nor arguments.
+/// How many times to read the environment of a process that may be in the middle of an exec.
 const ENVIRON_READ_TRIES: usize = 10;
 
 struct ProcessStat {
     pid: u32,
     group: u32,
+    /// In milliseconds since boot.
     start_ms: u64,
     zombie: bool,
 }
@@ -136,7 +137,7 @@ pub(crate) fn task_from_environ(pid: Pid, tasks_dir: &Path) -> Option<TaskKey> {
 /// A task's initial environment and its working directory. Reads the first process's environment, or another's if the
 /// first has overwritten its own.
 pub(crate) fn task_environment(
-    first: u32,
+    first_pid: u32,
     key: TaskKey,
     uid: Option<u32>,
     tasks_dir: &Path,
@@ -145,13 +146,15 @@ pub(crate) fn task_environment(
         to_pid(*pid).and_then(|pid| task_from_environ(pid, tasks_dir)) == Some(key)
             && runs_as(*pid, uid)
     };
-    let pid = std::iter::once(first).chain(all_pids()).find(is_member)?;
+    let pid = std::iter::once(first_pid)
+        .chain(all_pids())
+        .find(is_member)?;
     let environ = read_environ(pid);
     let pairs = environ.split(|b| *b == 0).filter_map(|pair| {
         let (name, value) = std::str::from_utf8(pair).ok()?.split_once('=')?;
         Some((name.to_owned(), value.to_owned()))
     });
-    let dir = std::fs::read_link(format!("/proc/{first}/cwd")).unwrap_or_default();
+    let dir = std::fs::read_link(format!("/proc/{first_pid}/cwd")).unwrap_or_default();
     let dir = if dir.is_dir() {
         dir.display().to_string()
     } else {
@@ -173,7 +176,8 @@ pub(crate) fn job_processes(
     all_pids().filter(is_member)
 }
 
-/// Anyone can set the marker variable, so it is trusted only in processes of the task's account.
+/// Whether a process belongs to the task's account; always true if the task has none. Anyone can set the marker
+/// variable, so it is trusted only in such processes.
 pub(crate) fn runs_as(pid: u32, uid: Option<u32>) -> bool {
     uid.is_none() || real_uid(pid) == uid
 }
@@ -203,6 +207,7 @@ pub(crate) fn all_pids() -> impl Iterator<Item = u32> {
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
+/// The process groups of the running tasks in the journal, except those whose leader is gone or whose PID was reused.
 fn recorded_groups(tasks: &BTreeMap<TaskKey, JournalledTask>) -> BTreeSet<u32> {
     tasks
         .values()
@@ -318,6 +323,7 @@ mod tests {
         let alive = |child: &Child, since_ms| JournalledTask::Alive(Some((child.id(), since_ms)));
         let tasks = BTreeMap::from([
             (key(0), alive(&recorded, started)),
+            // A different start time makes the PID look reused.
             (key(1), alive(&reused, started.saturating_sub(5_000))),
         ]);
         assert_eq!(kill_survivors(dir.path(), &tasks), Ok(2));
@@ -336,7 +342,7 @@ mod tests {
         let mut process = spawn_sleeper(Some(dir.path()));
         let other = BTreeSet::from([key(1)]);
         assert!(kill_leftovers(dir.path(), &other).is_empty());
-        assert!(process.try_wait().unwrap().is_none(), "its task runs");
+        assert!(process.try_wait().unwrap().is_none(), "its task is running");
         let ended = BTreeSet::from([key(0)]);
         assert_eq!(kill_leftovers(dir.path(), &ended), ended);
         assert!(process.wait().is_ok_and(|s| !s.success()));

@@ -40,7 +40,7 @@ pub enum Request {
     List,
     /// Start a task, unless it is known already.
     Spawn(Box<SpawnRequest>),
-    /// Signal a task's process group, if it lives.
+    /// Signal a task's process group, if the task is running.
     Signal {
         key: TaskKey,
         /// SIGKILL if true, SIGTERM if not.
@@ -143,7 +143,7 @@ pub struct KeeperTaskStatus {
     pub key: TaskKey,
     /// The metadata from the task's spawn request.
     pub memo: Vec<u8>,
-    /// The PID and wall-clock start time, while the task runs.
+    /// The PID and wall-clock start time, while the task runs. The PID is 0 if its exit is not durable yet.
     pub running: Option<(u32, u64)>,
     pub exit: Option<ExitRecord>,
 }
@@ -303,6 +303,7 @@ mod tests {
             decode::<Request>(&huge, &mut 0),
             Err(FrameError::TooLarge(_))
         ));
+        // A body of one byte, which names a variant that does not exist.
         let unknown = [1, 0, 0, 0, 99];
         assert!(matches!(
             decode::<Request>(&unknown, &mut 0),

@@ -1,4 +1,4 @@
-//! The keeper's handlers for requests and task exits.
+//! The keeper's handlers for requests, task exits, and the deadlines of the lease and of a shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -36,14 +36,15 @@ impl Keeper {
                     incarnation: self.incarnation,
                     pid: std::process::id(),
                 })?;
+                // Switch layout only after the reply, from which the agent learns the version.
                 client.layout = protocol::layout_for_version(version);
+                // The oldest agents cannot decode this reply.
                 if version > OLDEST_VERSION {
                     client.send(&self.confinement.isolation_reply())?;
                 }
             }
             Request::List => {
                 self.drain_previous_agents();
-                // Announcements that are still held back are part of the state, but not durable yet.
                 let tasks = self.list_tasks();
                 client.subscribed = true;
                 client.send(&Reply::State { tasks })?;
@@ -70,6 +71,7 @@ impl Keeper {
             Request::Lease { ms } => self.on_lease(boot_ms().saturating_add(ms)),
             Request::LeaseUntil { boot_ms } => self.on_lease(boot_ms),
             Request::Shutdown { grace_ms } => {
+                // Only subscribers are sent `Reply::Stopped`.
                 client.subscribed = true;
                 self.on_shutdown(grace_ms);
             }
@@ -132,6 +134,7 @@ impl Keeper {
 
     fn on_spawn(&mut self, request: SpawnRequest, limits: CgroupLimits) {
         let key = request.key;
+        // A repeated request starts nothing, and is answered with the task's state.
         if let Some(task) = self.tasks.get(&key) {
             let reply = match &task.phase {
                 KeeperTaskPhase::Running(running) => Reply::Spawned {
@@ -162,10 +165,10 @@ impl Keeper {
 
         let at_ms = wall_ms();
         let started = match self.confinement.create_cgroup(&request, &limits) {
-            Ok(procs) => {
-                let is_unlimited = procs.is_some() && limits.mem_bytes == 0;
-                let started = spawn::spawn(&request, &self.dev_null, procs, at_ms);
-                if is_unlimited && let Ok(pid) = started {
+            Ok(cgroup_procs) => {
+                let lacks_memory_limit = cgroup_procs.is_some() && limits.mem_bytes == 0;
+                let started = spawn::spawn(&request, &self.dev_null, cgroup_procs, at_ms);
+                if lacks_memory_limit && let Ok(pid) = started {
                     spawn::prefer_for_oom_kill(pid);
                 }
                 started
@@ -255,6 +258,7 @@ impl Keeper {
                 usage: Some(used.merged(step_usage)),
                 ..spawn::exit_record(status, wall_ms())
             },
+            // The process is still running.
             Ok(None) => return,
             Err(error) => node_fault(&format!("its status cannot be read: {error}")),
         };
@@ -319,6 +323,7 @@ impl Keeper {
 
     fn kill(&mut self, key: TaskKey) {
         if let Some(running) = self.running_mut(key) {
+            // SIGKILL ends the grace period.
             running.stop_requested = false;
             // The PID cannot be reused until the task is reaped.
             let _ = kill_process_group(to_pid(running.pid), Signal::KILL);
@@ -339,22 +344,23 @@ impl Keeper {
         if self.lease_expiry_ms.is_none_or(|at_ms| boot_ms() < at_ms) {
             return;
         }
-        let fenced: Vec<TaskKey> = self.running_fenced().collect();
-        if !fenced.is_empty() {
+        let expired: Vec<TaskKey> = self.running_fence_tasks().collect();
+        if !expired.is_empty() {
             tracing::warn!(
-                tasks = fenced.len(),
+                tasks = expired.len(),
                 "the lease is over: `fence` tasks are killed"
             );
+            // Not a renewal: this schedules the next kill, in case a task survives this one.
             self.lease_expiry_ms = Some(boot_ms().saturating_add(KILL_RETRY_MS));
         }
-        for key in fenced {
+        for key in expired {
             self.mark_lease_expired(key);
             self.kill(key);
         }
     }
 
     /// The running tasks that the lease applies to.
-    pub(crate) fn running_fenced(&self) -> impl Iterator<Item = TaskKey> {
+    pub(crate) fn running_fence_tasks(&self) -> impl Iterator<Item = TaskKey> {
         self.tasks
             .iter()
             .filter(|(_, task)| task.fence && task.is_running())
@@ -368,7 +374,8 @@ impl Keeper {
         self.for_each_task(Self::terminate);
     }
 
-    pub(crate) fn enforce_stop(&mut self) {
+    /// Kills the remaining tasks once a shutdown's grace period is over.
+    pub(crate) fn enforce_shutdown(&mut self) {
         if self.shutdown_kill_at.is_some_and(|at| Instant::now() >= at) {
             self.for_each_task(Self::kill);
             self.shutdown_kill_at = Some(Instant::now() + Duration::from_millis(KILL_RETRY_MS));

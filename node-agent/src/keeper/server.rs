@@ -1,5 +1,5 @@
 //! The keeper's start-up and main loop, which waits for events, handles them, writes the journal, and only then
-//! announces the results.
+//! announces the results to the agent.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -80,7 +80,9 @@ pub(crate) enum PollSource {
 /// A running task, or an ended one that is not yet forgotten.
 #[derive(Debug)]
 pub(crate) struct KeeperTask {
+    /// Opaque metadata that is stored for the agent.
     pub(crate) memo: Vec<u8>,
+    /// Whether to kill the task when the lease expires.
     pub(crate) fence: bool,
     pub(crate) phase: KeeperTaskPhase,
 }
@@ -115,7 +117,9 @@ pub(crate) enum KeeperTaskPhase {
 #[derive(Debug)]
 pub(crate) struct RunningTask {
     pub(crate) pid: u32,
+    /// The start time by the wall clock.
     pub(crate) since_ms: u64,
+    /// The start time in milliseconds since boot, used to detect PID reuse.
     pub(crate) boot_ms: u64,
     /// Removed from the poll set by being closed.
     pub(crate) pidfd: OwnedFd,
@@ -137,11 +141,13 @@ pub struct Keeper {
     pub(crate) epoll: OwnedFd,
     listener: UnixListener,
     pub(crate) dev_null: File,
+    /// By epoll token, like `clients`.
     pub(crate) sources: BTreeMap<u64, PollSource>,
     pub(crate) clients: BTreeMap<u64, ClientConnection>,
     next_token: u64,
     pub(crate) tasks: BTreeMap<TaskKey, KeeperTask>,
     pub(crate) journal: KeeperJournal,
+    /// A random ID for this run of the keeper.
     pub(crate) incarnation: u64,
     /// Notifications to send to subscribers once the journal is written.
     pub(crate) announcements: Vec<Reply>,
@@ -149,6 +155,7 @@ pub struct Keeper {
     pub(crate) must_sync: bool,
     /// The deadline for sending `announcements`.
     pub(crate) announce_at: Option<Instant>,
+    /// Whether the last journal write failed and must be retried.
     journal_failed: bool,
     /// When `fence` tasks are killed, in milliseconds since the machine's boot.
     pub(crate) lease_expiry_ms: Option<u64>,
@@ -271,7 +278,7 @@ impl Keeper {
             }
             self.reap_before_announcing(&mut events);
             self.enforce_lease();
-            self.enforce_stop();
+            self.enforce_shutdown();
             self.poll_lingering();
             self.record_and_announce();
             self.confinement.clean_up();
@@ -361,6 +368,7 @@ impl Keeper {
     }
 
     fn on_client(&mut self, token: u64, flags: EventFlags) {
+        // Take the client out of the map, so that handlers can borrow both it and the keeper.
         let Some(mut client) = self.clients.remove(&token) else {
             return;
         };
@@ -470,7 +478,7 @@ impl Keeper {
             .journal_failed
             .then(|| Instant::now() + JOURNAL_RETRY_DELAY);
         let lease = match self.lease_expiry_ms {
-            Some(expiry_ms) if self.running_fenced().next().is_some() => {
+            Some(expiry_ms) if self.running_fence_tasks().next().is_some() => {
                 Some(Instant::now() + Duration::from_millis(expiry_ms.saturating_sub(boot_ms())))
             }
             _ => None,
@@ -554,5 +562,6 @@ fn random_incarnation() -> Result<u64, KeeperError> {
     File::open("/dev/urandom")
         .and_then(|mut f| f.read_exact(&mut bytes))
         .map_err(KeeperError::io("read /dev/urandom"))?;
+    // In a reboot order, 0 stands for no incarnation.
     Ok(u64::from_le_bytes(bytes).max(1))
 }

@@ -1,4 +1,4 @@
-//! Spawns a task's process, and explains spawn failures.
+//! Spawns a task's process, and turns its spawn failure or exit status into an exit record.
 //!
 //! Without cgroups, accounts and `fence`, this stays on std's `posix_spawn` path (absolute program, no hooks), which
 //! does not copy the keeper's page tables.
@@ -21,12 +21,11 @@ use crate::launch::shebang;
 /// A shell reports death by signal `n` as this plus `n`.
 const SIGNAL_CODE_BASE: i32 = 128;
 
-/// Starts a task in its own process group. Returns its PID, or an exit record if it could not start. `procs` is its
-/// cgroup's `cgroup.procs`, if it has one.
+/// Starts a task in its own process group. Returns its PID, or an exit record if it could not start.
 pub fn spawn(
     request: &SpawnRequest,
     dev_null: &File,
-    procs: Option<File>,
+    cgroup_procs: Option<File>,
     now_ms: u64,
 ) -> Result<u32, ExitRecord> {
     let node_fault = |reason: String| ExitRecord::blaming_node(reason, now_ms);
@@ -37,11 +36,13 @@ pub fn spawn(
         .entry
         .as_ref()
         .and_then(|setup| setup.account.as_ref());
+    // Diagnosing a failure reads the user's files, so it is done under their account.
     let failed = |error| {
         as_account(account, || spawn_failure(request, &error, now_ms))
             .unwrap_or_else(|_| node_fault(error.to_string()))
     };
-    let mut command = build_command(request, procs, request.fence).map_err(failed)?;
+    let mut command = build_command(request, cgroup_procs, request.fence).map_err(failed)?;
+    // A pre-exec setup would open the output files itself.
     if request.entry.is_none() {
         let dir = Path::new(&request.task_dir);
         let open_log = |name: &str| {
@@ -67,10 +68,11 @@ pub(super) fn prefer_for_oom_kill(pid: u32) {
     let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
 }
 
-/// Builds the command for a task or a step.
+/// Builds the command for a task or a step. The process joins the cgroup whose `cgroup.procs` file is given. With
+/// `fence`, it dies with the keeper.
 pub(super) fn build_command(
     request: &SpawnRequest,
-    procs: Option<File>,
+    cgroup_procs: Option<File>,
     fence: bool,
 ) -> Result<Command, Error> {
     let mut command = Command::new(&request.program);
@@ -80,8 +82,8 @@ pub(super) fn build_command(
     command
         .env_clear()
         .envs(request.env.iter().map(|(k, v)| (k, v)));
-    if let Some(procs) = procs {
-        enter::enter_before_exec(&mut command, procs);
+    if let Some(cgroup_procs) = cgroup_procs {
+        enter::enter_before_exec(&mut command, cgroup_procs);
     }
     if fence {
         enter::kill_on_parent_exit(&mut command);
@@ -92,6 +94,7 @@ pub(super) fn build_command(
             command.current_dir(&request.work_dir);
         }
     }
+    // As under Slurm, a batch script finds its own PID in its environment.
     if Path::new(&request.program).ends_with(berth_types::slurm_job::SCRIPT_FILE) {
         berth_host::exec_with_pid(&mut command, &request.program, TASK_PID)?;
     }
@@ -142,6 +145,7 @@ fn spawn_failure(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitReco
         ),
         _ => (NO_EXIT_CODE, format!("cannot start {program}: {error}")),
     };
+    // Exhausted resources and cgroup failures are not the job's fault.
     let node_fault = matches!(
         errno,
         Some(Errno::AGAIN | Errno::NOMEM | Errno::MFILE | Errno::NFILE | enter::ENTER_FAILED)

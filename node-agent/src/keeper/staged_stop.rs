@@ -26,7 +26,9 @@ pub(crate) struct StagedStops(BTreeMap<TaskKey, StagedStop>);
 #[derive(Debug)]
 struct StagedStop {
     group: Pid,
+    /// Processes that handle SIGTERM and have not exited yet.
     handlers: Vec<Pid>,
+    /// Processes such as `tee`, which may still be forwarding the handlers' output.
     others: Vec<Pid>,
     /// When the last handler was seen to have exited.
     handlers_exited_at: Option<Instant>,
@@ -90,6 +92,7 @@ impl StagedStops {
 
 #[derive(Default)]
 struct TaskProcesses {
+    /// Processes that have a SIGTERM handler.
     handlers: Vec<Pid>,
     /// Processes that have children but no SIGTERM handler.
     parents: Vec<Pid>,
@@ -138,7 +141,8 @@ fn is_busy(pid: Pid) -> bool {
     stat_after_name(raw_pid(pid)).is_some_and(|stat| stat.trim_start().starts_with(['R', 'D']))
 }
 
-/// The standby fork that a program has handed its work to. The program puts the fork's PID in its own name.
+/// The process that does this program's work, if it was forked from a standby (a preloaded Python interpreter) and so
+/// is not a child. The program puts the fork's PID in its own name.
 fn standby_fork(pid: Pid) -> Option<Pid> {
     let name = std::fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero())).ok()?;
     to_pid(name.trim_end().strip_prefix("berth:")?.parse().ok()?)

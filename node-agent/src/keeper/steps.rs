@@ -38,8 +38,8 @@ impl Keeper {
         process_group: u32,
         fence: bool,
     ) -> Result<Child, Box<dyn Error>> {
-        let procs = self.confinement.open_procs(request.key)?;
-        let mut command = spawn::build_command(request, procs, fence)?;
+        let cgroup_procs = self.confinement.open_procs(request.key)?;
+        let mut command = spawn::build_command(request, cgroup_procs, fence)?;
         command
             .stdin(self.dev_null.try_clone()?)
             .stdout(Stdio::null())
@@ -58,13 +58,14 @@ impl Keeper {
     }
 
     pub(crate) fn on_step_exited(&mut self, pid: u32, token: u64) {
-        let Some(reaped) = usage::reap(to_pid(pid)).transpose() else {
+        let reaped = match usage::reap(to_pid(pid)) {
             // The process is still running.
-            return;
+            Ok(None) => return,
+            reaped => reaped,
         };
         self.sources.remove(&token);
         if let Some((key, _)) = self.steps.remove(&pid)
-            && let Ok((_, used)) = reaped
+            && let Ok(Some((_status, used))) = reaped
             && let Some(running) = self.running_mut(key)
         {
             running.step_usage = running.step_usage.merged(used);

@@ -62,6 +62,7 @@ fn request_shutdown(socket: &Path, grace: Duration) -> io::Result<UnixStream> {
     let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
     let mut bytes = Vec::new();
     let version = PROTOCOL_VERSION;
+    // Every version of the keeper understands the fixed layout.
     for request in [Request::Hello { version }, Request::Shutdown { grace_ms }] {
         protocol::encode(&request, berth_codec::RecordLayout::Fixed, &mut bytes)
             .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;

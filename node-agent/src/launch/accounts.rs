@@ -21,9 +21,10 @@ type AccountCache = Mutex<BTreeMap<String, (Instant, UnixAccount)>>;
 
 #[derive(Debug)]
 pub(crate) enum AccountResolver {
-    /// The node takes only pods, so no task runs, whatever a master sends. Holds a name that no certificate can have: a
-    /// kubelet's report overwrites `only_pods`, but masters of every version keep jobs off a node that is reserved for
-    /// another user.
+    /// The node takes only Kubernetes pods, so no task runs, whatever a master sends.
+    ///
+    /// It claims to be reserved for this user, whose name no certificate can have. Masters of every version honour such
+    /// a reservation, whereas the `only_pods` flag is overwritten by a kubelet's report.
     OnlyPods([String; 1]),
     /// Everybody's tasks run as the agent.
     Shared,
@@ -88,14 +89,14 @@ impl AccountResolver {
         }
     }
 
-    /// Resolves the account for a user's task, using the one that masters `sent`, if any. `None` means the agent's
-    /// account. May block with per-user accounts.
+    /// Resolves the account for a user's task, preferring one that the masters have sent. Returns `None` for the
+    /// agent's account. May block with per-user accounts.
     pub(crate) fn resolve(
         &self,
         user: &str,
-        sent: Option<&UnixAccount>,
+        from_masters: Option<&UnixAccount>,
     ) -> Result<Option<UnixAccount>, PrepareError> {
-        let result = match (self, sent) {
+        let result = match (self, from_masters) {
             (Self::OnlyPods(_), _) => {
                 return Err(PrepareError::node_error("this node takes only pods"));
             }
@@ -111,6 +112,7 @@ impl AccountResolver {
         };
         result.map(Some).map_err(|refusal| match refusal {
             AccountError::Denied(reason) => PrepareError::job_error(reason),
+            // A name service that does not answer is the node's problem.
             AccountError::Unanswered(reason) => {
                 tracing::error!(user, why = reason, "no task starts without its account");
                 PrepareError::node_error(reason)

@@ -20,6 +20,7 @@ pub(super) enum BashLocation {
     #[default]
     Unavailable,
     At(PathBuf),
+    /// The task runs in an image, which may or may not have bash.
     InImage,
 }
 
@@ -47,6 +48,7 @@ pub(super) fn rewrite_command(command: &[String], bash: &BashLocation) -> Vec<St
         BashLocation::Unavailable => return command.to_vec(),
         BashLocation::At(file) => {
             let file = file.to_str().unwrap_or("bash");
+            // The word after the script becomes `$0`.
             [&[file], &options[..], &["-c", script, "bash"]].concat()
         }
         BashLocation::InImage => [
@@ -67,6 +69,7 @@ fn is_simple_command(script: &str) -> bool {
     // A script without `#!` is read by the shell that starts it.
     let depends_on_shell =
         |program: &str| SHELL_BUILTINS.contains(&program) || program.contains('/');
+    // Dash's `echo` prints options such as `-e` instead of obeying them.
     script.trim_end().chars().all(is_literal)
         && !program.is_some_and(depends_on_shell)
         && !script.starts_with("echo -")

@@ -12,12 +12,16 @@ use crate::launch::program;
 
 /// Stands for the image's own `PATH` within a task's `PATH`.
 pub(crate) const IMAGE_PATH_PLACEHOLDER: &str = "{image}";
-/// Passes the task's [`ContainerSpec`] to a step host.
+/// Passes the task's [`ContainerSpec`] to a step host, the process that runs an additional program in the task.
 pub(crate) const CONTAINER_VARIABLE: &str = "BERTH_CONTAINER";
 /// Runs first in the container, to merge the task's paths with the image's, which are known only there.
 ///
-/// Arguments: the working directory; `HOME`; the task's `PATH` before the image's, a flag to keep the image's, and the
-/// part after it; `PYTHONPATH`; the message for a missing program; then the command.
+/// Arguments:
+/// - `$1`, `$2`: the working directory and `HOME`;
+/// - `$3`, `$5`: the parts of `PATH` before and after the image's, which is kept if `$4` is not empty;
+/// - `$6`: `PYTHONPATH`;
+/// - `$7`: the message for a missing program;
+/// - from `$8`: the command.
 const ENTRY_SCRIPT: &str = r#"cd "$1" || exit 126; export HOME="$2" PATH="$3${4:+$PATH}$5"; [ -z "$6" ] || export PYTHONPATH="$6${PYTHONPATH:+:$PYTHONPATH}"; [ -z "$7" ] || command -v "$8" > /dev/null || { echo "berth: $7" >&2; exit 127; }; shift 7; exec "$@""#;
 /// Starts bash if the image has it, and sh otherwise.
 pub(crate) const IMAGE_SHELL: [&str; 3] = [
@@ -119,7 +123,7 @@ impl ContainerSpec {
     ) -> (Vec<String>, Env) {
         let home = env.remove("HOME").unwrap_or_default();
         let path = env.remove("PATH").unwrap_or_default();
-        let python = env.remove("PYTHONPATH").unwrap_or_default();
+        let python_path = env.remove("PYTHONPATH").unwrap_or_default();
         let (before, keep_path, after) = match path.split_once(IMAGE_PATH_PLACEHOLDER) {
             Some((before, after)) => (before, "1", after),
             None => (path.as_str(), "", ""),
@@ -141,13 +145,13 @@ impl ContainerSpec {
         runtime_env.insert("HOME".into(), self.scratch.clone());
 
         args.extend(["/bin/sh", "-c", ENTRY_SCRIPT, "berth"].map(String::from));
-        args.extend([work_dir, &home, before, keep_path, after, &python].map(String::from));
+        args.extend([work_dir, &home, before, keep_path, after, &python_path].map(String::from));
         args.push(if_missing.unwrap_or_default().to_owned());
         args.extend_from_slice(command);
         (args, runtime_env)
     }
 
-    /// True if the host's `/dev` is inside, and not only the job's GPUs.
+    /// Whether the container sees all of the host's `/dev`, rather than only the job's GPUs.
     pub(crate) fn has_all_devices(&self) -> bool {
         match self.runtime.kind {
             RuntimeKind::Apptainer => true,
@@ -160,7 +164,8 @@ impl ContainerSpec {
         self.gpus.iter().any(|gpu| gpu.starts_with("/dev/dri/"))
     }
 
-    /// Apptainer mounts the host's `/dev`, which includes InfiniBand.
+    /// Adds the runtime's arguments and returns its environment, as do the other `build_` methods. InfiniBand needs no
+    /// option, because Apptainer mounts the host's `/dev`.
     fn build_apptainer(&self, args: &mut Vec<String>, env: Env) -> Env {
         // Hold the task's mount namespace open. Apptainer finds its files by its executable's path, which is lost if it
         // is the last to leave that namespace.
@@ -186,6 +191,7 @@ impl ContainerSpec {
             .iter()
             .map(|(name, value)| (format!("APPTAINERENV_{name}"), value.clone()))
             .collect();
+        // This variable marks the runtime's own processes as the task's.
         if let Some(task_dir) = env.get(TASK_DIR_VARIABLE) {
             runtime_env.insert(TASK_DIR_VARIABLE.into(), task_dir.clone());
         }
@@ -230,6 +236,7 @@ impl ContainerSpec {
         args.extend(self.mounts.iter().map(|mount| format!("--volume={mount}")));
         args.extend(env.keys().map(|name| format!("--env={name}")));
         if self.is_directory {
+            // `:O` adds an overlay, so that the directory is not modified.
             args.extend(["--rootfs".into(), format!("{}:O", self.image)])
         } else {
             args.push(format!("oci-archive:{}", self.image))
@@ -242,6 +249,7 @@ impl ContainerSpec {
     fn build_enroot(&self, args: &mut Vec<String>, mut env: Env) -> Env {
         let gpus = match self.gpu_list(&env) {
             Some(gpus) if !self.is_amd() => gpus,
+            // NVIDIA's value for no GPUs and no driver.
             _ => "void".to_owned(),
         };
         env.insert("NVIDIA_VISIBLE_DEVICES".into(), gpus);
@@ -260,6 +268,7 @@ impl ContainerSpec {
             args.push(arg.replace(' ', "\\040"));
         }
         args.extend(env.keys().map(|name| format!("--env={name}")));
+        // enroot takes an image file by its path, but a directory by its name under `ENROOT_DATA_PATH`.
         let image = Path::new(&self.image);
         let (data, name) = match (image.parent(), image.file_name()) {
             (Some(dir), Some(name)) if self.is_directory => {
@@ -277,6 +286,7 @@ impl ContainerSpec {
         env
     }
 
+    /// The GPUs to pass to the container, separated by commas; `None` if there are no real ones.
     fn gpu_list(&self, env: &Env) -> Option<String> {
         let gpus = if self.gpus.is_empty() {
             env.get("CUDA_VISIBLE_DEVICES")?.clone()

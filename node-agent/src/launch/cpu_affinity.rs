@@ -87,8 +87,10 @@ mod tests {
         ]));
         let numa = [Some(0), Some(0), Some(1), Some(1), None];
         for (gpus, requested_cpus, expected) in [
+            // Each GPU's share is 4 CPUs.
             (&[0][..], 4, "0-3,8-11"),
             (&[2, 3], 8, "4-7,12-15"),
+            // Unbound: more than its share, both NUMA nodes, an unknown NUMA node, and no GPU.
             (&[0], 5, ""),
             (&[1, 2], 1, ""),
             (&[4], 1, ""),

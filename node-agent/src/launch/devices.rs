@@ -31,7 +31,7 @@ pub(crate) fn should_hide(
     }
 }
 
-/// How a node keeps a job from the GPUs of others.
+/// How a node prevents a job from using other jobs' GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GpuHiding {
     /// The device files exist but cannot be opened, as under Slurm.
@@ -74,6 +74,7 @@ pub(crate) fn describe_hiding(isolation: &mut TaskIsolation, hiding: Result<GpuH
         Ok(GpuHiding::PrivateDev) => "devices by mount namespace".to_owned(),
         Err(reason) => format!("{NOT_ENFORCED}: {reason}"),
     };
+    // Replace the keeper's placeholder. Either part may be empty, so stray separators are trimmed.
     let other_notes = isolation.note.replace(NOT_ENFORCED, "");
     let combined = format!("{}; {device_note}", other_notes.trim_matches([' ', ';']));
     isolation.note = combined.trim_matches([' ', ';']).to_owned();
@@ -86,7 +87,7 @@ pub(crate) fn nvidia_minors() -> Vec<u32> {
     entries(Path::new("/dev")).filter_map(minor).collect()
 }
 
-/// The existing device files of GPUs and MIG instances. `reported` lists the files that the driver has named.
+/// The existing device files of GPUs and MIG instances. `reported` has each GPU's files, if the driver has named them.
 pub(crate) fn existing_device_files(reported: &[Option<Vec<String>>], is_amd: bool) -> Vec<String> {
     let mut files: Vec<_> = nvidia_minors()
         .iter()

@@ -21,6 +21,7 @@ fn loader_path() -> String {
 
 /// Mounts for a program's dynamic loader and libraries; empty if it is statically linked.
 pub(super) fn library_mounts(program: &Path) -> Vec<BindMount> {
+    // With this variable, the loader lists the libraries instead of running the program.
     let mut ldd = Command::new(program);
     ldd.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1");
     let listing = Subprocess::CAPTURE.run_blocking(ldd);
@@ -48,12 +49,16 @@ fn mount_for_line(line: &str) -> Option<BindMount> {
 
 /// Rewrites the step's task launcher to run through the node's loader, if that is mounted. Other commands are returned
 /// unchanged.
-pub(crate) fn command(command: Vec<String>, mounts: &[BindMount], path: &str) -> Vec<String> {
+pub(crate) fn with_host_loader(
+    command: Vec<String>,
+    mounts: &[BindMount],
+    search_path: &str,
+) -> Vec<String> {
     if command != [TASKS_COMMAND] || mounts.iter().all(|mount| mount.target != loader_path()) {
         return command;
     }
     // The loader does not search `PATH`. The Slurm commands are in its first directory.
-    let commands_dir = path.split(':').next().unwrap_or_default();
+    let commands_dir = search_path.split(':').next().unwrap_or_default();
     let program = format!("{commands_dir}/{TASKS_COMMAND}");
     vec![
         loader_path(),

@@ -1,4 +1,4 @@
-//! The certificate with which the command of an allocation starts programs on the job's other workers.
+//! Installs the TLS certificate that lets a job's command start programs on the job's other workers.
 
 use std::io;
 use std::path::Path;

@@ -10,7 +10,7 @@ use berth_types::{SubmitContext, TerminalSpec};
 const DEFAULT_ROWS: u16 = 24;
 const DEFAULT_COLUMNS: u16 = 80;
 
-/// The task's origin, from its fields or else from its variables.
+/// Where and how the job was submitted, from the launch's fields or else from its variables.
 pub(crate) fn origin(launch: &LaunchTask) -> SubmitContext {
     let mut origin = launch.origin.as_deref().cloned().unwrap_or_default();
     let variable = |name| launch.env.get(name);
@@ -77,7 +77,7 @@ mod tests {
             terminal: Some(TerminalSpec {
                 step: "abcdefghi".into(),
                 rows: 33,
-                columns: 80,
+                columns: DEFAULT_COLUMNS,
             }),
         };
         assert_eq!(origin_of(None, &variables), expected);

@@ -57,7 +57,7 @@ pub(crate) struct LaunchContext {
     pub(crate) uses_private_dev: bool,
     /// Idle timeout for terminals.
     pub(crate) terminal_idle: Duration,
-    /// Whether the task's job has a standby here, or why not; `None` if none was asked for.
+    /// Whether the job has a standby (a preloaded Python interpreter) here, or why not; `None` if it asked for none.
     pub(crate) standby: Option<Result<(), String>>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct PreparedResources {
     /// The node's clock, in seconds since 1970.
     pub(super) now_s: u64,
     /// See [`LocalEnv::uid_gid`].
-    pub(super) ids: (u32, u32),
+    pub(super) uid_gid: (u32, u32),
     /// See [`LocalEnv::etc_hosts`].
     pub(super) etc_hosts: String,
 }
@@ -192,8 +192,10 @@ impl LaunchPlan {
             entry: self.needs_manifest.then_some(self.manifest.entry),
         };
         match self.stdin {
+            // The trampoline starts the process that feeds stdin, and then becomes the program.
             StdinSource::Step(_) => {
-                trampoline::wrap_request(&node.program, &node.layout, request, true)
+                let has_input = true;
+                trampoline::wrap_request(&node.program, &node.layout, request, has_input)
             }
             StdinSource::Null | StdinSource::Terminal(_) => request,
         }
@@ -220,12 +222,14 @@ fn assign_gpus(
     if let Some(files) = &node.gpu_files {
         manifest.entry.hidden = hidden_devices(launch, files, device_files)?;
         if node.uses_private_dev {
+            // A non-empty `cover` is what selects a private `/dev`.
             manifest.entry.cover = node.layout.cover_file().display().to_string();
         }
     }
     // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
     let names = node.render_nodes.as_ref().unwrap_or(&node.gpu_uuids);
     let name_of = |gpu: u16| names.get(usize::from(gpu)).cloned();
+    // A batch job's steps may start containers of their own.
     if launch.batch.is_some() {
         manifest.gpus = launch
             .gpus
@@ -252,8 +256,9 @@ fn choose_stdin(key: TaskKey, origin: &SubmitContext) -> Result<StdinSource, Pre
         (Some(terminal), _) => (StdinSource::Terminal(terminal.clone()), &terminal.step),
         (None, Some(id)) => (StdinSource::Step(id.clone()), id),
     };
+    // The ID becomes part of a socket's path.
     if !step::is_valid_id(id) {
-        let message = format!("origin: `{id}` is no step's id, which has nine letters or digits");
+        let message = format!("origin: `{id}` is not a step id, which has nine letters or digits");
         return Err(PrepareError::job_error(message));
     }
     Ok(stdin)
@@ -268,10 +273,11 @@ fn hidden_devices(
     let files_of = |gpu: u16| files.get(usize::from(gpu))?.as_ref();
     let allowed: Option<Vec<&Vec<String>>> =
         accessible_gpus(launch).into_iter().map(files_of).collect();
-    let unknown = "the node cannot start it: the driver has not told the device files of its GPUs";
+    let unknown =
+        "the node cannot start it: the driver has not reported the device files of its GPUs";
     let allowed = allowed.ok_or_else(|| PrepareError::node_error(unknown))?;
-    let is_other = |file: &&String| !allowed.iter().any(|files| files.contains(file));
-    Ok(present.iter().filter(is_other).cloned().collect())
+    let is_foreign = |file: &&String| !allowed.iter().any(|files| files.contains(file));
+    Ok(present.iter().filter(is_foreign).cloned().collect())
 }
 
 /// Each GPU's CUDA ordinal as this task sees it. CUDA numbers only the GPUs that it can open, in PCI bus order.
@@ -368,17 +374,19 @@ fn environment(
         },
         work_dir: manifest.entry.work_dir.clone(),
         now_s: resources.now_s,
-        uid_gid: resources.ids,
+        uid_gid: resources.uid_gid,
         etc_hosts: resources.etc_hosts.clone(),
     };
 
     let mut env = task_env(launch, &local);
+    // These legacy variables are meant for the agent, which has read them into `origin`.
     env.retain(|name, _| name != env_vars::INPUT && name != env_vars::TERMINAL);
     env_vars::set_public_vars(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
     if node.render_nodes.is_some() {
         let devices = rocr_devices(launch, node, manifest);
         env.insert("ROCR_VISIBLE_DEVICES".into(), devices);
     }
+    // A process forked from a standby cannot enter the mount namespace that bind mounts need.
     if node.standby == Some(Ok(())) && manifest.entry.binds.is_empty() {
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
         env.insert(
@@ -430,6 +438,7 @@ fn base_environment(
                 .or_insert_with(|| launch.user.clone());
         }
     }
+    // Point `berth` at this cluster, unless the job names a local one, which `BERTH_ADDR` would override.
     if !node.masters.is_empty() && !launch.env.contains_key("BERTH_DIR") {
         base.insert("BERTH_ADDR".into(), node.masters.join(","));
     }

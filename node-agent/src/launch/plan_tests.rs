@@ -1,4 +1,4 @@
-//! Each case lists its changes to the inputs of a minimal task, and checks the resulting plan.
+//! Tests of launch planning. Each case lists its changes to the inputs of a minimal task, and checks the plan.
 
 use std::sync::Arc;
 
@@ -107,7 +107,8 @@ fn second_gpu(case: &mut PlanInputs) {
     case.launch.gpus = vec![whole_gpu(1)];
 }
 
-fn hiding(case: &mut PlanInputs) {
+/// The node's two GPUs are `/dev/nvidia4` and 5. It does not offer `/dev/nvidia6`, which is therefore always hidden.
+fn hide_gpus(case: &mut PlanInputs) {
     case.node.gpu_files = Some(vec![Some(device_files(&[4])), Some(device_files(&[5]))]);
     case.resources.device_files = device_files(&[4, 5, 6]);
 }
@@ -135,12 +136,13 @@ fn terminal(case: &mut PlanInputs) {
 
 fn watch(case: &mut PlanInputs) {
     case.launch.watch = Some(Arc::new(CheckpointWatch {
+        // A leading dash and a quote would break careless argument passing.
         pattern: "-out/it's-*".into(),
         complete: String::new(),
     }));
 }
 
-fn marker(case: &mut PlanInputs) {
+fn complete_marker(case: &mut PlanInputs) {
     Arc::make_mut(case.launch.watch.as_mut().unwrap()).complete = "done".into();
 }
 
@@ -177,8 +179,9 @@ fn variables_follow_from_job_account_and_node() {
         (&[submitted, named_directory], "BERTH_SUBMIT_DIR", None),
         (&[submitted], "BERTH_UMASK", Some("077")),
         (&[legacy_input], "BERTH_INPUT", None),
+        // The second GPU is the first on the bus.
         (&[second_gpu], "CUDA_VISIBLE_DEVICES", Some("0")),
-        (&[second_gpu, hiding], "CUDA_VISIBLE_DEVICES", Some("0")),
+        (&[second_gpu, hide_gpus], "CUDA_VISIBLE_DEVICES", Some("0")),
         (&[second_gpu, image], "CUDA_VISIBLE_DEVICES", Some("0")),
         (&[image], "PATH", Some("/d/slurm/image:{image}:/.berth")),
         (&[image], "LANG", None),
@@ -228,7 +231,7 @@ fn spawn_request_names_program_or_its_wrapper() {
         (&[], resolved, "", false),
         (&[account], resolved, "", true),
         (&[watch], resolved, &watched, false),
-        (&[watch, marker], resolved, &marked, false),
+        (&[watch, complete_marker], resolved, &marked, false),
         (&[watch, rank_1, serving], resolved, &watched, false),
         (&[watch, allocation], resolved, &watched, false),
         (&[watch, allocation, rank_1], resolved, "", false),
@@ -259,17 +262,21 @@ fn spawn_request_names_program_or_its_wrapper() {
 }
 
 #[test]
-fn manifest_records_input_step_and_hidden_devices() {
+fn manifest_records_input_step() {
     let step = |changes| plan(changes).unwrap().manifest.input.map(|input| input.id);
     assert_eq!(step(&[input]).as_deref(), Some("input0000"));
     assert_eq!(step(&[legacy_input]).as_deref(), Some(step::STDIN_STEP_ID));
     assert_eq!(step(&[input, rank_1]), None);
+}
+
+#[test]
+fn gpus_outside_the_job_are_hidden() {
     let hidden = |changes| request(changes).entry.unwrap().hidden;
     assert_eq!(
-        hidden(&[hiding, second_gpu]),
+        hidden(&[hide_gpus, second_gpu]),
         ["/dev/nvidia4", "/dev/nvidia6"]
     );
-    assert_eq!(hidden(&[hiding]).len(), 3);
+    assert_eq!(hidden(&[hide_gpus]).len(), 3);
 }
 
 #[test]
@@ -306,7 +313,7 @@ fn planning_errors_are_blamed_on_job_or_node() {
     // Columns: changes, part of the message, whether the node is to blame.
     let rows: &[(&[InputChange], &str, bool)] = &[
         (&[second_gpu, no_minor], "device files of its GPUs", true),
-        (&[path_as_id], "`../../etc` is no step's id", false),
+        (&[path_as_id], "`../../etc` is not a step id", false),
     ];
     for (changes, message, node_fault) in rows {
         let error = plan(changes).unwrap_err();
@@ -316,7 +323,7 @@ fn planning_errors_are_blamed_on_job_or_node() {
 }
 
 /// Ranks 0 and 1 have the node's second and first GPU.
-fn siblings(case: &mut PlanInputs) {
+fn two_ranks(case: &mut PlanInputs) {
     second_gpu(case);
     case.launch.node_gpus = [1, 0].into();
 }
@@ -327,9 +334,13 @@ fn cuda_ordinals_are_relative_to_visible_gpus() {
     // Columns: changes, hidden device files, `CUDA_VISIBLE_DEVICES`. The first GPU is the second on the bus.
     let rows: &[(&[InputChange], &[&str], &str)] = &[
         (&[first_gpu], &[], "1"),
-        (&[hiding, first_gpu], &["/dev/nvidia5", "/dev/nvidia6"], "0"),
-        (&[hiding, siblings], &["/dev/nvidia6"], "0"),
-        (&[hiding, siblings, first_gpu], &["/dev/nvidia6"], "1"),
+        (
+            &[hide_gpus, first_gpu],
+            &["/dev/nvidia5", "/dev/nvidia6"],
+            "0",
+        ),
+        (&[hide_gpus, two_ranks], &["/dev/nvidia6"], "0"),
+        (&[hide_gpus, two_ranks, first_gpu], &["/dev/nvidia6"], "1"),
     ];
     for (changes, hidden, visible) in rows {
         let plan = plan(changes).unwrap();
@@ -344,14 +355,14 @@ fn container_gets_all_gpus_of_its_job() {
         let container = case.resources.manifest.container.as_mut().unwrap();
         container.runtime.kind = RuntimeKind::Enroot;
     };
-    let podman = plan(&[image, siblings, submitted])
+    let podman = plan(&[image, two_ranks, submitted])
         .unwrap()
         .command
         .join(" ");
     assert!(podman.contains("--umask=0077"), "{podman}");
     assert!(podman.contains("GPU-a"), "{podman}");
     assert!(podman.contains("GPU-b"), "{podman}");
-    let plan = plan(&[image, enroot, siblings]).unwrap();
+    let plan = plan(&[image, enroot, two_ranks]).unwrap();
     let rendered = format!("{:?} {:?}", plan.command, plan.env);
     assert!(rendered.contains("GPU-a,GPU-b"), "{rendered}");
     assert!(rendered.contains("compute,utility"), "{rendered}");
@@ -363,7 +374,7 @@ fn slurm_variables_give_directory_gpus_and_end_time() {
         case.launch.time_limit_ms = 60_000;
         case.resources.now_s = 1_000;
     };
-    let env = plan(&[limited, siblings]).unwrap().env;
+    let env = plan(&[limited, two_ranks]).unwrap().env;
     assert_eq!(env["SLURM_SUBMIT_DIR"], "/work");
     assert_eq!(env["SLURM_JOB_GPUS"], "0,1");
     assert_eq!(env["SLURM_JOB_END_TIME"], "1060");

@@ -32,8 +32,10 @@ use crate::task::manifest::{self, TaskManifest};
 use crate::task::mounts::TaskMounts;
 use crate::task::scratch::ScratchDirs;
 
-/// Variables that name a virtual environment of Python.
+/// Variables that name a Python virtual environment.
 const VIRTUALENV_VARS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+/// The mode for a directory whose permissions are left to the agent's umask.
+const MODE_BY_AGENT_UMASK: u32 = 0o777;
 
 /// The request for the keeper, or a shell-style error if the program cannot be run.
 pub(crate) type SpawnResult = Result<Box<SpawnRequest>, NotRunnable>;
@@ -106,11 +108,11 @@ impl TaskPreparer {
         let name = plan.command.first().map_or("", String::as_str);
         let path = plan.env.get("PATH").map_or("", String::as_str);
         let find = || program::find(name, path, prepared.work_dir.as_ref());
-        let start = match as_account(plan.manifest.account(), find).map_err(node_error)? {
+        let spawn = match as_account(plan.manifest.account(), find).map_err(node_error)? {
             Ok(file) => Ok(Box::new(plan.into_request(node, &file))),
             Err(error) => Err(plan.explain_error(error)),
         };
-        Ok((prepared, start))
+        Ok((prepared, spawn))
     }
 
     /// Saves the parts of a plan that steps, logs and checkpoints need, so that they survive an agent restart.
@@ -141,8 +143,8 @@ impl TaskPreparer {
         launch: &LaunchTask,
         has_standby: bool,
     ) -> Result<PreparedResources, PrepareError> {
-        let is_first = launch.rank() == 0 && !launch.group.independent;
-        if is_first && launch.master_port != 0 {
+        let hosts_rendezvous = launch.rank() == 0 && !launch.group.independent;
+        if hosts_rendezvous && launch.master_port != 0 {
             check_port_free(&launch.master_addr, launch.master_port)?;
         }
         let setup = launch.setup.as_deref();
@@ -172,10 +174,11 @@ impl TaskPreparer {
         let work_dir = as_account(account, || {
             self.write_task_files(launch, &task_dir)
                 .map_err(directory_error(&task_dir))?;
+            warn_of_missing_virtualenvs(launch, &mut warnings);
             let work_dir = choose_work_dir(launch, &mut warnings)?;
             let mode = match account {
                 Some(_) => 0o777 & !manifest.entry.umask,
-                None => 0o777,
+                None => MODE_BY_AGENT_UMASK,
             };
             let in_data_dir = launch.checkpoint_dir.is_empty();
             make_checkpoint_dir(&checkpoint_dir, key.job, mode, in_data_dir)?;
@@ -233,6 +236,7 @@ impl TaskPreparer {
             && account.is_some()
         {
             directories::ensure_dir(attempt, directories::MODE_TRAVERSABLE)?;
+            // Save first: a directory that a user owns must always have a manifest.
             manifest.save(&self.layout, launch.key)?;
             if launch.checkpoint_dir.is_empty() {
                 let job = launch.key.job.to_string();
@@ -264,7 +268,7 @@ fn collect_resources(
     PreparedResources {
         prepared,
         bash: find_bash(launch, &manifest),
-        ids: uid_and_gid(manifest.account()),
+        uid_gid: uid_and_gid(manifest.account()),
         manifest,
         device_files: Vec::new(),
         now_s: berth_tls::now_ms() / 1_000,
@@ -272,7 +276,7 @@ fn collect_resources(
     }
 }
 
-/// Finds the node's bash, ignoring the job's `PATH`.
+/// Finds the node's bash, ignoring the job's `PATH`. The search is skipped if the command does not need bash.
 fn find_bash(launch: &LaunchTask, manifest: &TaskManifest) -> BashLocation {
     if manifest.container.is_some() {
         return BashLocation::InImage;
@@ -295,12 +299,7 @@ pub(crate) fn check_access(path: &str, access: Access) -> std::io::Result<()> {
     }
 }
 
-/// Picks the job's `work_dir`, or else the submit directory if it is usable. If it is not, adds a warning for the
-/// task's log, since a program that misses its files would not say why.
-fn choose_work_dir(
-    launch: &LaunchTask,
-    warnings: &mut Vec<String>,
-) -> Result<Option<String>, PrepareError> {
+fn warn_of_missing_virtualenvs(launch: &LaunchTask, warnings: &mut Vec<String>) {
     let setup = launch.setup.as_deref();
     let has_image = setup.is_some_and(|setup| setup.image.is_some());
     for name in VIRTUALENV_VARS {
@@ -314,7 +313,14 @@ fn choose_work_dir(
             ));
         }
     }
+}
 
+/// Picks the job's `work_dir`, or else the submit directory. If that is unusable, adds a warning for the task's log,
+/// since a program that cannot find its files would not say why. `None` means the task's own directory or its upload.
+fn choose_work_dir(
+    launch: &LaunchTask,
+    warnings: &mut Vec<String>,
+) -> Result<Option<String>, PrepareError> {
     let usable = |dir: &str, access| match std::fs::metadata(dir) {
         Ok(metadata) if !metadata.is_dir() => Err("is not a directory".to_owned()),
         _ => check_access(dir, access).map_err(|error| error.to_string()),
@@ -327,6 +333,7 @@ fn choose_work_dir(
         };
     }
 
+    let setup = launch.setup.as_deref();
     let dir = legacy::origin(launch).directory;
     if dir.is_empty() || setup.is_some_and(|setup| setup.upload.is_some()) {
         return Ok(None);
@@ -386,7 +393,7 @@ fn create_private_dirs(dir: &Path, job_dir: Option<&Path>, outer_mode: u32) -> s
         let missing: Vec<_> = parent.ancestors().take_while(|dir| !dir.exists()).collect();
         create_all(parent, outer_mode)?;
         // The agent's umask may have removed the group's write permission.
-        if outer_mode & 0o022 != 0 && outer_mode != 0o777 {
+        if outer_mode & 0o022 != 0 && outer_mode != MODE_BY_AGENT_UMASK {
             for created in missing {
                 let mode = created.metadata()?.permissions().mode() | outer_mode;
                 // Another task may have made it.

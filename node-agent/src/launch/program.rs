@@ -36,6 +36,7 @@ pub(crate) fn find(program: &str, path: &str, work_dir: &Path) -> Result<PathBuf
     // A file that cannot be executed is reported only if no later directory has one that can.
     let mut blocked = None;
     for dir in path.split(':') {
+        // An empty entry means the working directory.
         let dir = if dir.is_empty() {
             work_dir
         } else {
@@ -117,18 +118,24 @@ mod tests {
         let find = |program| find(program, &path, &work);
         assert_eq!(find("good"), Ok(bin.join("good")));
         assert_eq!(find("./train.py"), Ok(work.join("./train.py")));
+
+        // In `PATH`, but not executable.
         let plain = find("plain").unwrap_err();
-        assert_eq!(plain.code, 126);
+        assert_eq!(plain.code, NOT_EXECUTABLE);
         assert!(plain.reason.contains("chmod +x"), "{}", plain.reason);
+
+        // Not in `PATH`.
         let typo = find("trian.py").unwrap_err();
-        assert_eq!(typo.code, 127);
+        assert_eq!(typo.code, NOT_FOUND);
         assert_eq!(
             typo.reason,
             format!("command not found: `trian.py` (looked in PATH {path})")
         );
         let reason = find("train.py").unwrap_err().reason;
         assert!(reason.contains("say `./train.py`"), "{reason}");
-        assert_eq!(find("./absent").unwrap_err().code, 127);
-        assert_eq!(find("/").unwrap_err().code, 126);
+
+        // Named by a path.
+        assert_eq!(find("./absent").unwrap_err().code, NOT_FOUND);
+        assert_eq!(find("/").unwrap_err().code, NOT_EXECUTABLE);
     }
 }

@@ -1,5 +1,6 @@
 //! Provides Berth's Python package to tasks that have not installed it, so that training jobs report progress without
-//! code changes.
+//! code changes. Its hooks are loaded through `PYTHONPATH`. Also builds the commands for its checkpoint supervisor and
+//! for standbys, the preloaded interpreters that make a job start faster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -112,7 +113,7 @@ pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Tells the hooks what kind of task this is. In a batch script, frameworks behave as under Slurm.
+/// Tells the hooks what kind of task this is. Batch jobs are skipped, so that their frameworks behave as under Slurm.
 pub(super) fn set_task_variables(launch: &LaunchTask, env: &mut BTreeMap<String, String>) {
     if launch.batch.is_some() {
         return;
@@ -121,16 +122,17 @@ pub(super) fn set_task_variables(launch: &LaunchTask, env: &mut BTreeMap<String,
         "BERTH_SUBMIT_TIME_MS".into(),
         launch.submitted_ms.to_string(),
     );
+    // An independent task works alone, unless it shares the node's GPUs and picks its own by `LOCAL_RANK`.
     let is_single = if launch.group.independent {
         launch.rules.gpu_binding != GpuBinding::Node
     } else {
         launch.world_size == 1
     };
-    // uv takes `PYTHONPATH` from a file only if the variable is unset.
+    // uv takes `PYTHONPATH` from a file only if the variable is unset, and enabling the hooks would set it.
     let is_env_file_option = |arg: &String| arg.contains("--env-file");
     let reads_env_file = !env.contains_key("PYTHONPATH")
         && (env.contains_key("UV_ENV_FILE") || launch.command.iter().any(is_env_file_option));
-    // The hooks test the size of each step of an allocation.
+    // In an allocation, the hooks themselves check whether each step has a single worker.
     if (is_single || launch.rules.allocation) && !reads_env_file {
         env.entry(SINGLE_WORKER.into()).or_insert("1".into());
     }
@@ -154,7 +156,7 @@ pub(crate) fn enable_hooks(directory: &Path, env: &mut BTreeMap<String, String>)
     env.insert("PYTHONPATH".into(), path);
 }
 
-/// The command with the hooks in front of each `PYTHONPATH` that it sets, if the task has hooks.
+/// Rewrites each `PYTHONPATH=` assignment in the command so that the hooks stay first, if the task has hooks.
 pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> Vec<String> {
     let mut command = command.to_vec();
     let Some(hooks) = env.get(HOOKS_VARIABLE) else {
@@ -302,6 +304,7 @@ mod tests {
         let bundled = dir.path().join("ours");
         let user_dir = dir.path().join("own");
         unpack(&bundled).unwrap();
+        // Unpacking again, as a restarted agent does, is harmless.
         unpack(&bundled).unwrap();
         std::fs::create_dir(&user_dir).unwrap();
         std::fs::write(user_dir.join("sitecustomize.py"), "print('own')").unwrap();
@@ -320,6 +323,7 @@ mod tests {
             .output()
             .unwrap();
         let stderr = String::from_utf8_lossy(&run.stderr);
+        // `berth/watch.py` installs six import hooks: five for progress, and one for gradient compression.
         assert_eq!(String::from_utf8_lossy(&run.stdout), "own\n6\n", "{stderr}");
     }
 }

@@ -43,7 +43,7 @@ impl TaskPreparer {
         if output_base.is_empty() || !launch.work_dir.is_empty() || setup.upload.is_some() {
             output_base.clone_from(&manifest.entry.work_dir);
         }
-        output::open(launch, setup, Path::new(&output_base), manifest)?;
+        output::redirect(launch, setup, Path::new(&output_base), manifest)?;
 
         manifest.download.clone_from(&setup.download);
         if setup.datasets.is_empty() && setup.image.is_none() {
@@ -53,6 +53,7 @@ impl TaskPreparer {
             .map_err(|error| self.cache.store.attribute_error(launch.key.job, error))
     }
 
+    /// Fetches the datasets and the image into a task mount, a directory that lasts as long as the task.
     fn mount_inputs(
         &self,
         launch: &LaunchTask,
@@ -99,6 +100,7 @@ impl TaskPreparer {
     ) -> Result<(), PrepareError> {
         // Called only to fail early if a secret is missing.
         secret_variables(launch)?;
+        // With an image, the directory is needed even without secret files.
         if setup.secret_files.is_empty() && setup.image.is_none() {
             return Ok(());
         }
@@ -219,7 +221,9 @@ impl TaskPreparer {
                 |reason: &str| PrepareError::job_error(format!("cannot mount {source}: {reason}"));
             std::fs::metadata(source).map_err(|error| refuse(&error.to_string()))?;
             if source.contains([':', ',']) {
-                return Err(refuse("container runtimes take no path with `:` or `,`"));
+                return Err(refuse(
+                    "container runtimes do not accept a path with `:` or `,`",
+                ));
             }
         }
         Ok(mounts)
@@ -235,6 +239,7 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
         }
         let name = &secret.name;
         let value = secret.value.clone().map_err(PrepareError::job_error)?;
+        // A batch script travels as a secret. It must be present, but is not a variable.
         if name == berth_types::slurm_job::PAYLOAD_SECRET {
             continue;
         }
@@ -248,7 +253,7 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
                 Ok(text) if !text.contains('\0') => variables.push((name.clone(), text)),
                 _ => {
                     let reason =
-                        format!("the secret `{name}` is no text: name it in `secret_files`");
+                        format!("the secret `{name}` is not text: name it in `secret_files`");
                     return Err(PrepareError::job_error(reason));
                 }
             }

@@ -15,7 +15,8 @@ pub(crate) fn encoding_problem(file: &Path) -> Option<&'static str> {
     let interpreter = line.strip_prefix(b"#!")?.trim_ascii_start();
     let without_cr = interpreter.strip_suffix(b"\r")?;
     let is_env = without_cr.starts_with(b"/usr/bin/env ") || without_cr.starts_with(b"/bin/env ");
-    // With arguments, the carriage return ends up in the last one, and some interpreters do not mind.
+    // With arguments, the carriage return ends up in the last one, and some interpreters do not mind. For `env`, that
+    // argument is the program's name.
     let has_arguments = without_cr.contains(&b' ');
     let fails = is_env || (!has_arguments && !exists(interpreter));
     fails.then_some("it has Windows line ends (CRLF); `dos2unix` fixes them")
@@ -69,6 +70,7 @@ mod tests {
             assert!(diagnosis.contains("Windows line ends"), "{text}");
         }
         assert!(problem(b"\xef\xbb\xbf#!/bin/sh\n").contains("byte order mark"));
+        // Harmless cases.
         for text in [
             "#!/bin/sh\necho\r\n",
             "#!/usr/bin/perl -w\r\n",

@@ -21,13 +21,14 @@ use crate::task::directories;
 pub(crate) const BASH_ENV: &str = "BASH_ENV";
 /// Preserves a `BASH_ENV` that the job has set itself, as Lmod does.
 pub(crate) const JOB_BASH_ENV: &str = "BERTH_BASH_ENV";
+/// The content of the `BASH_ENV` file: sources the job's own, then puts the Slurm commands back on `PATH`.
 const PRELUDE: &str = r#"if [ -n "${BERTH_BASH_ENV-}" ] && [ -r "$BERTH_BASH_ENV" ]; then . "$BERTH_BASH_ENV"; fi
 case ":${PATH-}:" in *":${BASH_SOURCE%/*}:"*) ;; *) PATH="${BASH_SOURCE%/*}:${PATH-}" ;; esac
 "#;
 const PRELUDE_FILE: &str = ".bash_env";
 
-/// Creates the directories of Slurm command symlinks. Each link is replaced atomically, so running tasks never miss
-/// one.
+/// Creates symlinks to `berth` with the names of Slurm's commands. Each link is replaced atomically, so running tasks
+/// never miss one.
 pub(crate) fn link_commands(layout: &DataLayout, berth: &Path) -> io::Result<()> {
     let in_container = Path::new(CONTAINER_BIN_DIR).join("berth");
     for in_image in [false, true] {
@@ -38,6 +39,7 @@ pub(crate) fn link_commands(layout: &DataLayout, berth: &Path) -> io::Result<()>
             berth
         };
         std::fs::create_dir_all(&dir)?;
+        // Every account must be able to read the directory and its parent.
         for readable in dir.ancestors().take(2) {
             directories::set_mode(readable, 0o755)?;
         }
@@ -77,6 +79,7 @@ pub(crate) fn put_commands_first(dir: &Path, env: &mut Env) {
         return;
     }
     let previous = env.insert(BASH_ENV.to_owned(), prelude);
+    // A value inherited from another task is the prelude itself, which would then source itself for ever.
     if let Some(previous) = previous
         && !previous.ends_with(PRELUDE_FILE)
     {
@@ -135,7 +138,7 @@ pub(super) fn script_wrapper(
     if input.is_none() && !env.keys().any(needs_wrapper) {
         return None;
     }
-    let submitted = script_payload(launch)?.env;
+    let submitted_env = script_payload(launch)?.env;
     if in_image {
         let redirect = r#"exec "$@" < "$0""#;
         return Some(vec!["/bin/sh".into(), "-c".into(), redirect.into(), input?]);
@@ -147,10 +150,11 @@ pub(super) fn script_wrapper(
     }
     // Name the variables whose values come from the node, rather than from the submitter or the job.
     let mut defaults: Vec<&str> = node.base_env.keys().map(String::as_str).collect();
+    // `/tmp` is the default that the agent sets for batch jobs.
     if env.get("TMPDIR").is_some_and(|dir| dir == "/tmp") {
         defaults.push("TMPDIR");
     }
-    defaults.retain(|name| !submitted.contains_key(*name) && !launch.env.contains_key(*name));
+    defaults.retain(|name| !submitted_env.contains_key(*name) && !launch.env.contains_key(*name));
     words.extend(defaults.iter().map(|name| format!("--default={name}")));
     words.push("--".to_owned());
     Some(words)

@@ -1,6 +1,6 @@
-//! Images for steps that run in a container which their task does not have. While an image is fetched, the caller is
-//! told that the node is busy. It is then kept for the task's lifetime, with its state in files, which survive agent
-//! restarts.
+//! Images for steps that ask for a container of their own, as with `srun --container-image`. While an image is fetched,
+//! the caller is told that the node is busy. The image is then kept for the task's lifetime, with its state in files,
+//! which survive agent restarts.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,7 +23,7 @@ use crate::task::{directories, mounts};
 
 const GPU_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "BERTH_GPUS"];
 /// Prefixes of the task's variables that the step inherits. The image's variables take precedence over the caller's, as
-/// under pyxis.
+/// under pyxis, Slurm's container plugin.
 const INHERITED_PREFIXES: [&str; 5] = ["BERTH_", "CUDA_", "SLURM_", "HOME", "USER"];
 const NAME_HASH_BYTES: usize = 12;
 
@@ -80,6 +80,7 @@ impl TaskPreparer {
         })
         .map_err(io_error)?;
         container.mounts = mounts.map_err(|error| error.to_string())?;
+        // A task launcher that loads libraries from the image needs the image's C library rather than the node's.
         if !request.loads_libraries
             && let Some(berth) = &self.cli_path
         {
@@ -97,6 +98,7 @@ impl TaskPreparer {
     ) -> Result<Option<ContainerSpec>, String> {
         let image_dir = images_dir.join(hashed_name(source));
         let result_file = image_dir.with_extension("json");
+        // Hold the lock until the fetch is registered, so that two steps cannot both start it.
         let mut fetching = self.lock_fetches();
         if fetching.contains(&image_dir) {
             return Ok(None);
@@ -126,6 +128,7 @@ impl TaskPreparer {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Fetches an image into `dir`, and writes the result beside it for `poll_image`.
     fn fetch_for_step(&self, source: &str, dir: &Path, manifest: &TaskManifest) {
         let fetch = || -> Result<ContainerSpec, PrepareError> {
             let pinned = self
@@ -155,7 +158,7 @@ impl TaskPreparer {
         self.lock_fetches().remove(dir);
     }
 
-    /// Adapts a step's environment for running in `container`. `visible` lists the task's GPUs.
+    /// Adapts a step's environment for running in `container`. `visible` has the task's GPU ordinals, comma-separated.
     pub(crate) fn step_environment(
         &self,
         container: &ContainerSpec,

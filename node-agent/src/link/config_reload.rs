@@ -33,10 +33,10 @@ async fn poll_file(file: PathBuf, sender: watch::Sender<Vec<String>>) {
         let file = file.clone();
         // The file may be on a slow or remote disk.
         let reload = crate::blocking::spawn(move || reload_if_changed(&file, last_stamp));
-        let Ok((current, masters)) = reload.await else {
+        let Ok((new_stamp, masters)) = reload.await else {
             return;
         };
-        last_stamp = current;
+        last_stamp = new_stamp;
         if let Some(masters) = masters {
             let has_changed = *sender.borrow() != masters;
             if has_changed {
@@ -87,9 +87,13 @@ mod tests {
         let (first, masters) = reload_if_changed(&file, None);
         assert_eq!(masters, Some(vec!["127.0.0.1:7401".into()]));
         assert_eq!(reload_if_changed(&file, first), (first, None), "unchanged");
+
+        // An empty list of masters is invalid.
         write("");
         let (invalid, masters) = reload_if_changed(&file, first);
         assert!(invalid != first && masters.is_none());
+
+        // The file is repaired, and then deleted.
         write("\"127.0.0.1:7402\", \"127.0.0.1:7403\"");
         let (_, masters) = reload_if_changed(&file, invalid);
         assert_eq!(masters.map(|masters| masters.len()), Some(2));

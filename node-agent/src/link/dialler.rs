@@ -20,17 +20,20 @@ const OUTBOX_CAPACITY: usize = 1_024;
 /// Short, because another master may be able to answer.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay after the node's name was refused as taken. After a fast reboot that resolves by itself.
-const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
+const NAME_TAKEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Range of the delay after a failed attempt.
 const RETRY_DELAY_MS: Range<u64> = 50..200;
 
 #[derive(Debug)]
 pub(crate) struct LeaderDialler {
-    route: MasterSelector,
+    selector: MasterSelector,
+    /// The masters in the configuration file.
     configured: watch::Receiver<Vec<String>>,
+    /// The masters that leaders have announced.
     learned: watch::Receiver<KnownMasters>,
     tls: berth_tls::MasterDialler,
     idle_timeout: Duration,
+    /// The number of the latest stream, which identifies it in events.
     session: u64,
     rng_state: u64,
     outage_log: OutageLog,
@@ -38,7 +41,7 @@ pub(crate) struct LeaderDialler {
 
 enum SessionEnd {
     /// Another machine has this node's name.
-    Refused(String),
+    NameTaken(String),
     /// The master is not the leader. Holds the leader's address, or is empty if there is none.
     Redirected(String),
     /// An established stream ended.
@@ -57,9 +60,9 @@ impl LeaderDialler {
         idle_timeout: Duration,
         seed: u64,
     ) -> Self {
-        let route = MasterSelector::new(configured.borrow().clone(), &learned.borrow(), seed);
+        let selector = MasterSelector::new(configured.borrow().clone(), &learned.borrow(), seed);
         Self {
-            route,
+            selector,
             configured,
             learned,
             tls,
@@ -74,31 +77,31 @@ impl LeaderDialler {
     /// Keeps a stream open for ever.
     pub(crate) async fn run(mut self, events: EventSender) {
         loop {
-            self.route.configure(&self.configured.borrow());
-            self.route.learn(&self.learned.borrow_and_update());
-            let address = self.route.choose().unwrap_or_default();
+            self.selector.configure(&self.configured.borrow());
+            self.selector.learn(&self.learned.borrow_and_update());
+            let address = self.selector.choose().unwrap_or_default();
             let retry_now = match self.run_session(&address, &events).await {
                 SessionEnd::Redirected(leader) => {
                     if leader.is_empty() {
                         let reason = "it knows no leader: is a majority of the masters running and connected?";
                         self.outage_log.on_failure(Instant::now(), &address, reason);
                     }
-                    self.route.on_redirect(&address, &leader)
+                    self.selector.on_redirect(&address, &leader)
                 }
                 SessionEnd::Failed(reason) => {
                     self.outage_log
                         .on_failure(Instant::now(), &address, &reason);
-                    self.route.on_failure(&address);
+                    self.selector.on_failure(&address);
                     false
                 }
-                SessionEnd::Refused(reason) => {
+                SessionEnd::NameTaken(reason) => {
                     self.outage_log
                         .on_failure(Instant::now(), &address, &reason);
-                    sleep(REFUSED_RETRY_DELAY).await;
+                    sleep(NAME_TAKEN_RETRY_DELAY).await;
                     true
                 }
                 SessionEnd::Lost => {
-                    self.route.on_failure(&address);
+                    self.selector.on_failure(&address);
                     false
                 }
             };
@@ -138,6 +141,7 @@ impl LeaderDialler {
         let stream = client.session(ReceiverStream::new(messages));
         let end = tokio::select! {
             end = receive_messages(session, stream, self.idle_timeout, events, &mut self.outage_log) => end,
+            // The event loop has dropped the stream.
             _ = closed => SessionEnd::Lost,
         };
         if let SessionEnd::Redirected(leader) = &end {
@@ -181,7 +185,7 @@ async fn receive_messages(
         match timeout(idle_timeout, stream.message()).await {
             Ok(Ok(Some(message))) => match message.kind {
                 Some(Kind::Redirect(redirect)) if is_name_taken(&redirect) => {
-                    return SessionEnd::Refused(redirect.reason);
+                    return SessionEnd::NameTaken(redirect.reason);
                 }
                 Some(Kind::Redirect(redirect)) => {
                     tracing::debug!(reason = redirect.reason, "the master does not lead");
@@ -210,7 +214,7 @@ async fn receive_messages(
     }
 }
 
-/// Masters before 0.5 say so only in the reason.
+/// Whether another machine has this node's name. Masters before 0.5 say so only in the reason.
 fn is_name_taken(redirect: &v1::Redirect) -> bool {
     redirect
         .name_taken

@@ -1,4 +1,5 @@
-//! Persists the position of the newest directive seen, in 28 bytes that are overwritten in place.
+//! Persists the fence: the position of the newest directive seen, by which the agent recognises stale leaders. The file
+//! has 28 bytes, and is overwritten in place.
 //!
 //! The layout is little-endian: cluster ID, term and applied index (`u64` each), then their CRC-32 (`u32`). A write
 //! this small cannot be torn by a process crash. The file is synced only when the cluster or term changes: losing the
@@ -101,6 +102,8 @@ mod tests {
         file.save(fence(1, 5)).unwrap();
         file.save(fence(1, 6)).unwrap();
         assert_eq!(FenceFile::open(&path).unwrap().saved(), fence(1, 6));
+
+        // Flip a bit of the applied index.
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[17] ^= 4;
         std::fs::write(&path, bytes).unwrap();

@@ -85,6 +85,8 @@ mod tests {
         file.save(&learned("a:1")).unwrap();
         file.save(&learned("b:1")).unwrap();
         assert_eq!(file.read(), learned("b:1"));
+
+        // Invalid files: empty, a newer version, malformed, the wrong type, and larger than `MAX_FILE_BYTES`.
         let valid = std::fs::read_to_string(&file.path).unwrap();
         let invalid = [
             String::new(),

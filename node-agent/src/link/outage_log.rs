@@ -9,6 +9,7 @@ use tokio::time::Instant;
 const GRACE: Duration = Duration::from_secs(5);
 /// Minimum time before the same reason is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
+/// Bounds the memory used if the reasons keep changing.
 const MAX_REASONS: usize = 16;
 
 /// When the current outage began, and when each reason was last logged.
@@ -69,6 +70,7 @@ mod tests {
                 }
             }
         }
+        // Once after `GRACE`, and again `REPEAT_INTERVAL` later.
         let expected = [5, 605].map(|second| [(second, "refused"), (second, "expired")]);
         assert_eq!(logged, expected.concat());
 

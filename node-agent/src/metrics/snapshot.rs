@@ -43,6 +43,7 @@ impl AgentCounters {
             .as_secs_f64();
         self.last_tick = now;
         self.ticks += 1;
+        // The first tick has no predecessor: its delay would be the agent's start-up time.
         if self.ticks > 1 {
             self.total_delay_s += delay;
             self.max_delay_s = self.max_delay_s.max(delay);
@@ -53,7 +54,7 @@ impl AgentCounters {
 /// One GPU's state, metric labels and tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct GpuSnapshot {
-    pub(crate) state: GpuSlot,
+    pub(crate) slot: GpuSlot,
     /// `gpu UUID device modelName Hostname`, as NVIDIA's exporter names them.
     pub(crate) labels: Vec<(&'static str, String)>,
     /// The live tasks that hold a share of the GPU.
@@ -74,13 +75,18 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) node: String,
     pub(crate) version: String,
     pub(crate) driver_version: Option<String>,
+    /// Whether the agent is connected to a master.
     pub(crate) connected: bool,
+    /// Tasks that may have a process.
     pub(crate) live_tasks: usize,
-    pub(crate) held_tasks: usize,
+    /// Live tasks, and ended ones whose records are still kept.
+    pub(crate) known_tasks: usize,
     pub(crate) offered_gpus: usize,
-    /// `None` if the configuration declares the GPUs, so that no probe runs.
+    /// Starts of the GPU probe process. This and the next two are `None` if the GPUs are simulated, so no probe runs.
     pub(crate) probes_started: Option<u64>,
+    /// Whether a probe is running.
     pub(crate) probe_up: Option<bool>,
+    /// Processes killed for holding a GPU after their task had ended.
     pub(crate) leftovers_killed: Option<u64>,
     pub(crate) counters: AgentCounters,
     pub(crate) gpus: Vec<GpuSnapshot>,
@@ -96,7 +102,7 @@ impl MetricsSnapshot {
             driver_version: inventory.and_then(|gpus| gpus.driver.as_ref()?.version.clone()),
             connected: agent.is_connected(),
             live_tasks: agent.core.live_tasks().count(),
-            held_tasks: agent.core.task_count(),
+            known_tasks: agent.core.task_count(),
             offered_gpus: agent.node.gpus.len(),
             probes_started: inventory.map(|gpus| gpus.probes_started),
             probe_up: inventory.map(|gpus| gpus.probe_pid.is_some()),
@@ -104,35 +110,36 @@ impl MetricsSnapshot {
             counters: agent.counters.clone(),
             gpus: slots
                 .enumerate()
-                .map(|(slot, gpu)| gpu_snapshot(agent, slot, gpu))
+                .map(|(index, slot)| gpu_snapshot(agent, index, slot))
                 .collect(),
         }
     }
 }
 
-fn gpu_snapshot(agent: &Agent, slot: usize, gpu: &GpuSlot) -> GpuSnapshot {
-    let index = u16::try_from(slot).unwrap_or(u16::MAX);
-    let info = agent.node.gpus.get(slot);
-    let identity = gpu.identity.as_ref();
+fn gpu_snapshot(agent: &Agent, index: usize, slot: &GpuSlot) -> GpuSnapshot {
+    let info = agent.node.gpus.get(index);
+    let identity = slot.identity.as_ref();
     // NVIDIA's exporter names a device by its file.
     let device = identity
         .and_then(|identity| identity.minor)
-        .map_or(slot, |minor| minor as usize);
+        .map_or(index, |minor| minor as usize);
     let uuid = info.map(|info| info.uuid.clone()).unwrap_or_default();
     let model = match identity {
         Some(identity) => identity.name.clone(),
         None => info.map(|info| info.model.clone()).unwrap_or_default(),
     };
-    let holders = agent.core.gpu_holders(index);
+    let holders = agent
+        .core
+        .gpu_holders(u16::try_from(index).unwrap_or(u16::MAX));
     let holders = holders.map(|(key, metadata)| GpuHolder {
         key,
         name: metadata.job_name.clone(),
         user: metadata.user.clone(),
     });
     GpuSnapshot {
-        state: gpu.clone(),
+        slot: slot.clone(),
         labels: vec![
-            ("gpu", slot.to_string()),
+            ("gpu", index.to_string()),
             ("UUID", uuid),
             ("device", format!("nvidia{device}")),
             ("modelName", model),

@@ -112,7 +112,7 @@ impl AgentMetric {
             }
             MetricSource::Reading(value) => {
                 for gpu in &snapshot.gpus {
-                    if let Some(value) = gpu.state.reading.as_ref().and_then(value) {
+                    if let Some(value) = gpu.slot.reading.as_ref().and_then(value) {
                         sink(gpu.labels.clone(), value);
                     }
                 }
@@ -264,7 +264,7 @@ pub const METRICS: &[AgentMetric] = &[
     gauge(
         "DCGM_FI_DEV_XID_ERRORS",
         "Newest XID since the agent started; 0 if there was none",
-        MetricSource::Gpu(|gpu| Some(gpu.state.last_xid.unwrap_or(0) as f64)),
+        MetricSource::Gpu(|gpu| Some(gpu.slot.last_xid.unwrap_or(0) as f64)),
     ),
     gpu_gauge(
         "DCGM_FI_DEV_POWER_VIOLATION",
@@ -369,7 +369,7 @@ pub const METRICS: &[AgentMetric] = &[
         "1 for the condition that the GPU is in: `answering`, `unresponsive`, `lost`, `reset_required` or `unknown`",
         MetricSource::GpuMulti(&["condition"], |gpu, sink| {
             for (condition, name) in CONDITIONS {
-                let is_current = *condition == gpu.state.condition;
+                let is_current = *condition == gpu.slot.condition;
                 sink(vec![("condition", (*name).into())], f64::from(is_current));
             }
         }),
@@ -388,7 +388,7 @@ pub const METRICS: &[AgentMetric] = &[
     gauge(
         "berth_gpu_reading_age_seconds",
         "Time since the GPU was last read",
-        MetricSource::Gpu(|gpu| gpu.state.read_at.map(|at| at.elapsed().as_secs_f64())),
+        MetricSource::Gpu(|gpu| gpu.slot.read_at.map(|at| at.elapsed().as_secs_f64())),
     ),
     gpu_gauge(
         "berth_gpu_reading_seconds",
@@ -398,13 +398,13 @@ pub const METRICS: &[AgentMetric] = &[
     counter(
         "berth_gpu_hangs",
         "Times that calls to the GPU's driver were found hanging",
-        MetricSource::Gpu(|gpu| Some(gpu.state.hangs as f64)),
+        MetricSource::Gpu(|gpu| Some(gpu.slot.hangs as f64)),
     ),
     counter(
         "berth_gpu_xid",
         "XIDs since the agent started",
         MetricSource::GpuMulti(&["xid"], |gpu, sink| {
-            for (xid, count) in &gpu.state.xids {
+            for (xid, count) in &gpu.slot.xids {
                 sink(vec![("xid", xid.to_string())], *count as f64);
             }
         }),
@@ -413,7 +413,7 @@ pub const METRICS: &[AgentMetric] = &[
         "berth_gpu_throttled",
         "1 for each active clock throttle reason",
         MetricSource::GpuMulti(&["reason"], |gpu, sink| {
-            let Some(bits) = gpu.state.reading.as_ref().and_then(|r| r.throttle) else {
+            let Some(bits) = gpu.slot.reading.as_ref().and_then(|r| r.throttle) else {
                 return;
             };
             for (bit, name) in THROTTLE_REASONS {
@@ -488,7 +488,7 @@ pub const METRICS: &[AgentMetric] = &[
     gauge(
         "berth_agent_tasks_held",
         "Tasks and records of ended ones",
-        MetricSource::Node(|s| Some(s.held_tasks as f64)),
+        MetricSource::Node(|s| Some(s.known_tasks as f64)),
     ),
     gauge(
         "berth_agent_gpus",
@@ -526,7 +526,7 @@ fn task_labels(key: TaskKey) -> Vec<Label> {
 }
 
 fn process_counts(gpu: &GpuSnapshot, sink: SeriesSink) {
-    if let Some(reading) = &gpu.state.reading
+    if let Some(reading) = &gpu.slot.reading
         && let Some(processes) = &reading.processes
     {
         let in_tasks = processes.iter().filter(|p| p.task.is_some()).count();
@@ -537,7 +537,7 @@ fn process_counts(gpu: &GpuSnapshot, sink: SeriesSink) {
 }
 
 fn process_memory(gpu: &GpuSnapshot, sink: SeriesSink) {
-    let Some(reading) = &gpu.state.reading else {
+    let Some(reading) = &gpu.slot.reading else {
         return;
     };
     let mut by_task = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! A step host's connection to its caller, which may disconnect and reconnect.
+//! A step host's connection to its caller, the client that started the step. The caller may disconnect and reconnect.
 
 use std::time::Duration;
 

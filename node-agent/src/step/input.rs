@@ -1,4 +1,4 @@
-//! The host process for a task's stdin: forwards the caller's input to a pipe that the task's program reads.
+//! The stdin host: a process that forwards input from the caller, such as `berth run`, to a pipe that the task reads.
 //!
 //! ```text
 //! keeper --starts--> berth-agent enter --becomes--> the program
@@ -37,7 +37,7 @@ const SELF_EXE: &str = "/proc/self/exe";
 /// How long to wait for the caller's first connection.
 const FIRST_CALLER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a caller that has left: it may only be switching masters.
-const LEFT_TIMEOUT: Duration = Duration::from_secs(10);
+const CALLER_LEFT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after a broken connection: enough to upgrade an agent, or to bring masters back.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Initial and maximum interval between checks for a program that is blocked on input from a lost caller.
@@ -59,6 +59,7 @@ pub(crate) fn start(
     listen.args(["input", "--listen"]).stdin(writer);
     listen.env_clear().envs(env.iter().cloned());
     let setup = ExecSetup {
+        // The host binds its socket in its working directory.
         work_dir: task_dir.display().to_string(),
         ..setup.clone()
     };
@@ -174,6 +175,7 @@ impl StdinHost {
     fn on_message(&mut self, message: Option<to_step::Kind>) {
         let reply = match message {
             Some(to_step::Kind::Resume(_)) => from_step::Kind::Ready(v1::Ready {
+                // The offset from which the caller must resend its input.
                 typed: self.received_bytes,
                 begun: true,
                 ..v1::Ready::default()
@@ -189,7 +191,7 @@ impl StdinHost {
                 return;
             }
             Some(to_step::Kind::Left(_)) => {
-                self.timeout = LEFT_TIMEOUT;
+                self.timeout = CALLER_LEFT_TIMEOUT;
                 return;
             }
             Some(_) => return,
@@ -207,6 +209,7 @@ impl StdinHost {
         self.received_eof = input.last;
     }
 
+    /// Kills the task if it is blocked on input that will never come. Otherwise warns once, and checks again later.
     fn on_caller_gone(&mut self) {
         let bytes = self.received_bytes;
         let readers = blocked_on(&self.pipe);

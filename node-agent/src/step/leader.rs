@@ -28,6 +28,6 @@ pub(super) fn agent_has_leader() -> bool {
     let Ok(modified) = fs::metadata(file).and_then(|metadata| metadata.modified()) else {
         return false;
     };
-    // A time in the future counts by its distance from now.
+    // If the clock was set back, the file appears to be from the future, and its distance from now counts as its age.
     modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) < MAX_AGE
 }

@@ -17,6 +17,7 @@ pub(super) fn blocked_on(pipe: impl AsFd) -> Vec<Pid> {
     };
     let is_blocked = |process: &Path| {
         let read_file = |name| std::fs::read_to_string(process.join(name)).unwrap_or_default();
+        // The kernel function in which the process sleeps. Its name varies between kernel versions.
         let wchan = read_file("wchan");
         // podman reads ahead for its container, whatever the program in it does.
         (wchan.ends_with("pipe_read") || wchan == "pipe_wait_readable")

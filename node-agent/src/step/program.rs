@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot};
 
-use super::rank_env;
+use super::rank_env::rank_env;
 use crate::cgroup::enter::kill_on_parent_exit;
 use crate::keeper::protocol::NO_EXIT_CODE;
 use crate::keeper::spawn::exit_record;
@@ -43,7 +43,9 @@ pub(super) enum ProgramEvent {
 pub(super) struct ProgramSpec {
     program: PathBuf,
     command: Vec<String>,
+    /// Empty to inherit the step host's.
     work_dir: PathBuf,
+    /// `None` to inherit the step host's.
     env: Option<BTreeMap<String, String>>,
     terminal: Option<TerminalSize>,
 }
@@ -67,6 +69,7 @@ impl ProgramSpec {
     pub(super) fn from_request(begin: Begin) -> Result<Self, CodeAndReason> {
         let mut env = rank_env(&begin);
         let requested_dir = Path::new(&begin.work_dir);
+        // The caller's directory need not exist on this node.
         let work_dir = if begin.work_dir.is_empty() || !requested_dir.is_dir() {
             std::env::current_dir().unwrap_or_default()
         } else {
@@ -81,7 +84,7 @@ impl ProgramSpec {
                 command = container::IMAGE_SHELL.map(String::from).into();
             }
             let path = env.get("PATH").map_or("", String::as_str);
-            command = host_libc::command(command, &image.mounts, path);
+            command = host_libc::with_host_loader(command, &image.mounts, path);
             let is_mounted = image
                 .mounts
                 .iter()
@@ -147,6 +150,7 @@ impl ProgramSpec {
 pub(super) struct StepProgram {
     process_group: Option<Pid>,
     terminal: Option<Arc<OwnedFd>>,
+    /// `None` once EOF has been sent.
     input: Option<mpsc::UnboundedSender<Bytes>>,
     sigterm_sent: bool,
 }
@@ -166,6 +170,7 @@ impl StepProgram {
             .map_err(|error| (NOT_EXECUTABLE, format!("cannot run {name}: {error}")))?;
         let process_group = child.id().and_then(|id| i32::try_from(id).ok());
 
+        // The input side holds only a weak sender, so that this channel closes when the output ends.
         let (event_tx, events) = mpsc::channel(1);
         let (input, input_rx) = mpsc::unbounded_channel();
         let terminal = match pty {
@@ -249,6 +254,7 @@ impl StepProgram {
     pub(super) fn stop(&mut self) {
         if self.terminal.is_some() {
             self.signal(Signal::HUP.as_raw());
+            // A suspended process would not act on the signals.
             self.signal(Signal::CONT.as_raw());
         }
         self.signal(Signal::TERM.as_raw());
@@ -267,7 +273,8 @@ fn watch_exit(child: Child) -> oneshot::Receiver<CodeAndReason> {
 async fn wait_for_exit(mut child: Child) -> CodeAndReason {
     match child.wait().await {
         Ok(status) => {
-            let record = exit_record(status, 0);
+            let unused_time_ms = 0;
+            let record = exit_record(status, unused_time_ms);
             (record.code, record.reason)
         }
         Err(error) => (NO_EXIT_CODE, format!("its end is not known: {error}")),

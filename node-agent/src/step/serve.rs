@@ -21,6 +21,8 @@ use crate::keeper::protocol::NO_EXIT_CODE;
 
 /// How long to keep reading after the program exits. Other processes may still hold its output open.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The state machine's clock counts from the start of the step host.
+const START_MS: u64 = 0;
 const DEFAULT_TERMINAL: TerminalSize = TerminalSize {
     rows: 24,
     columns: 80,
@@ -45,13 +47,14 @@ pub(super) async fn serve(options: &StepHostOptions) -> io::Result<i32> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut server = StepServer {
         options,
-        host: StepHost::new(0),
+        host: StepHost::new(START_MS),
         started: Instant::now(),
         caller: None,
         program: None,
         events: None,
         exit: None,
     };
+    // A task with a terminal starts at once. Any other step waits for its caller to send the command.
     if let Some(program) = &options.program {
         let size = match options.terminal.as_deref() {
             Some(&[rows, columns, ..]) => TerminalSize {
@@ -61,7 +64,7 @@ pub(super) async fn serve(options: &StepHostOptions) -> io::Result<i32> {
             _ => DEFAULT_TERMINAL,
         };
         let spec = ProgramSpec::for_task(program.clone(), options.command.clone(), size);
-        server.host = StepHost::for_task(0);
+        server.host = StepHost::for_task(START_MS);
         server.start(Ok(spec));
     }
 
@@ -137,11 +140,13 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl StepServer<'_> {
+    /// Passes an input to the state machine, and carries out its effects.
     fn feed(&mut self, input: HostInput<Begin>) {
         for effect in self.host.step(millis(self.started.elapsed()), input) {
             match (effect, &mut self.program) {
                 (HostEffect::Send(message), _) => self.send(message.into()),
                 (HostEffect::Start(begin), _) => self.start(ProgramSpec::from_request(begin)),
+                // The remaining effects need a running program.
                 (_, None) => {}
                 (HostEffect::Write(data), Some(program)) => program.write_input(data.into()),
                 (HostEffect::CloseInput, Some(program)) => program.close_input(),
@@ -161,11 +166,13 @@ impl StepServer<'_> {
     }
 
     fn set_caller(&mut self, caller: Option<CallerConnection>) {
+        // A new connection also ends the previous one.
         self.feed(HostInput::Disconnected);
         self.caller = caller;
     }
 
     fn send(&self, mut kind: from_step::Kind) {
+        // Add this node's address and a free port, from which the caller sets up the rendezvous of the ranks.
         if let from_step::Kind::Ready(ready) = &mut kind {
             let var = |name| std::env::var(name).unwrap_or_default();
             let node_name = var("BERTH_NODE_NAME");
@@ -199,7 +206,7 @@ impl StepServer<'_> {
         match event {
             Some(ProgramEvent::Output { data, is_stderr }) => {
                 if self.options.program.is_some() {
-                    // For `berth logs`.
+                    // This step is the task itself, so its output also belongs in the task's log.
                     let _ = io::stdout().write_all(&data);
                     let _ = io::stdout().flush();
                 }

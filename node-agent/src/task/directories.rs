@@ -1,5 +1,5 @@
-//! Permissions of the agent's directories. User accounts may traverse them but not list or modify them, and own only
-//! the leaf directories.
+//! Creates, walks and deletes the agent's directories, and sets their permissions. User accounts may traverse them but
+//! not list or modify them, and own only the leaf directories.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
@@ -52,15 +52,17 @@ pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// Locks down everything that user accounts must not see, then lets them traverse the data directory.
 pub(crate) fn open_to_accounts(layout: &DataLayout) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    if !layout.cover_file().exists() && layout.fence_file().exists() {
+    let has_run_before = || layout.fence_file().exists();
+    let has_used_accounts = layout.cover_file().exists();
+    if !has_used_accounts && has_run_before() {
         tracing::warn!(
             "this agent ran all tasks as root, and now starts each under its submitter's account. Tasks that run go on. A job whose user \
              has no account here, or is root, fails at its next start: make the accounts or set [account_rules], and give users the \
              directories that their jobs wrote as root. `accounts = \"agent\"` keeps everything as it was. See docs/operate/accounts.md"
         );
     }
-    let is_closed = |dir: &&Path| dir.metadata().is_ok_and(|dir| dir.mode() & 0o001 == 0);
-    if let Some(closed) = layout.root().ancestors().skip(1).find(is_closed) {
+    let blocks_others = |dir: &&Path| dir.metadata().is_ok_and(|dir| dir.mode() & 0o001 == 0);
+    if let Some(closed) = layout.root().ancestors().skip(1).find(blocks_others) {
         tracing::error!(dir = %closed.display(), "accounts cannot pass this directory, so their tasks cannot start: chmod o+x it, or choose another data_dir");
     }
 
@@ -73,6 +75,7 @@ pub(crate) fn open_to_accounts(layout: &DataLayout) -> io::Result<()> {
             Ok(())
         }
     };
+    // Hide the files of tasks that ran as root.
     let root_owned = entries(&layout.tasks_dir())
         .flat_map(|job| entries(&job))
         .filter(|dir| dir.metadata().is_ok_and(|dir| dir.uid() == 0));
@@ -85,6 +88,7 @@ pub(crate) fn open_to_accounts(layout: &DataLayout) -> io::Result<()> {
         }
     }
     entries(&layout.checkpoints_dir()).try_for_each(make_private)?;
+    // Marks the directory as having been used with accounts.
     fs::write(layout.cover_file(), "")?;
     set_mode(&layout.cover_file(), 0)?;
 
@@ -157,6 +161,7 @@ fn is_too_deep(dir: &Path, levels_left: u32) -> bool {
             entry.file_type().is_ok_and(|kind| kind.is_dir())
                 && (levels_left == 0 || is_too_deep(&entry.path(), levels_left - 1))
         }),
+        // The path has become too long to open.
         Err(error) => error.kind() == io::ErrorKind::InvalidFilename,
     }
 }
@@ -164,6 +169,7 @@ fn is_too_deep(dir: &Path, levels_left: u32) -> bool {
 /// Deletes a tree, even if it contains read-only directories.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     if !dir.is_symlink() && is_too_deep(dir, MAX_RECURSION_DEPTH) {
+        // A thread that acts as a user is still root by its real ID, which `rm` would inherit.
         let is_impersonating = geteuid() != getuid();
         if !is_impersonating {
             let mut rm = Command::new("/bin/rm");
@@ -176,6 +182,7 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     }
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        // Read-only directories stop everyone but root, so make them writable and retry.
         Err(_) if !geteuid().is_root() => {
             walk(dir, &mut |path, metadata| {
                 if metadata.is_dir() {

@@ -64,10 +64,10 @@ pub(super) fn is_handled_by(process: Pid, number: u8) -> bool {
 /// directly, and a bash with only an `EXIT` trap, which catches every fatal signal and then dies of it.
 fn wants_signal(process: Pid, number: u8) -> bool {
     let pid = raw_pid(process);
-    let mut text = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
     if program.ends_with("berth") || program.ends_with(TASKS_COMMAND) {
-        let mut args = text.split(|byte| *byte == 0);
+        let mut args = cmdline.split(|byte| *byte == 0);
         let is_step_launcher = args.next().is_some_and(|name| {
             name.ends_with(b"srun") || name.ends_with(TASKS_COMMAND.as_bytes())
         });
@@ -75,25 +75,28 @@ fn wants_signal(process: Pid, number: u8) -> bool {
     }
 
     let catches = |signal: Signal| has_signal_handler(process, signal.as_raw().unsigned_abs());
+    // For an `EXIT` trap, bash catches even these signals, which scripts hardly ever trap.
     let has_exit_trap = program.ends_with("bash") && catches(Signal::ILL) && catches(Signal::SYS);
     if !has_exit_trap {
         return true;
     }
     // Search the command line and the script, which bash keeps open on descriptor 255.
+    let mut text = cmdline;
     let script = format!("/proc/{pid}/fd/255");
     if fs::metadata(&script).is_ok_and(|metadata| metadata.is_file()) {
         let _ =
             File::open(script).and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut text));
     }
-    mentions_signal(&String::from_utf8_lossy(&text), number)
+    may_trap_signal(&String::from_utf8_lossy(&text), number)
 }
 
-/// Whether `script` contains the signal's name anywhere, or its number on a line with `trap`.
-fn mentions_signal(script: &str, number: u8) -> bool {
+/// Whether `script` may trap the signal: it has the name anywhere, or the number on a line with `trap`.
+fn may_trap_signal(script: &str, number: u8) -> bool {
     let Some((_, name)) = FATAL_SIGNALS
         .iter()
         .find(|(signal, _)| signal.as_raw() == i32::from(number))
     else {
+        // Bash catches other signals only if the script asks for them.
         return true;
     };
     let number = number.to_string();

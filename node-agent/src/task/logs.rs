@@ -1,5 +1,5 @@
 //! Streams task logs to readers in chunks of at most 64 KiB, with credit-based flow control. A reader may follow a log
-//! until the task ends.
+//! until the task ends. The same requests also fetch a task's results archive, and its legacy address for input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 use crate::attach::legacy_input::LegacyInputEndpoint;
 use crate::impersonate::{as_account, open_regular};
 use crate::layout::DataLayout;
-use crate::task::manifest::TaskManifest;
+use crate::task::manifest::{STDERR, STDOUT, TaskManifest};
 use crate::task::{output, results};
 
 /// File with the address that accepts a task's standard input. Only tasks started by an older agent have it.
@@ -128,9 +128,12 @@ impl LogServer {
 struct LogFile {
     stream: LogStream,
     path: PathBuf,
+    /// `None` until the file has been opened.
     file: Option<Arc<File>>,
+    /// The next byte to send, counted from the start of `range`.
     offset: u64,
-    tail: Option<u64>,
+    /// Makes the first read start at most this far from the end.
+    tail_bytes: Option<u64>,
     /// The byte range that belongs to this task.
     range: Range<u64>,
     /// Why the job's custom output file cannot be read.
@@ -189,7 +192,7 @@ impl LogReader {
             path: task_dir.join(name),
             file: None,
             offset: request.offset,
-            tail: request.tail_bytes,
+            tail_bytes: request.tail_bytes,
             range: 0..0,
             open_error: None,
         })
@@ -244,31 +247,37 @@ impl LogReader {
                 line.map_err(|e| ReadError::Failed(format!("no port for standard input: {e}")))?;
             return self.send_chunk(LogStream::Input, 0, line.into()).await;
         }
+        self.send_logs().await
+    }
 
+    /// Sends the log files, and keeps polling them if the reader follows the task.
+    async fn send_logs(&mut self) -> Result<(), ReadError> {
         let mut pause_ms = MIN_POLL_MS;
-        let mut found = false;
+        let mut any_opened = false;
         loop {
             // Check liveness before reading, so that the task's last output is not missed.
-            let live = self.writers.contains(self.key);
+            let is_live = self.writers.contains(self.key);
             let mut sent = false;
-            let found_before = found;
+            let any_opened_before = any_opened;
             for index in 0..self.files.len() {
                 sent |= self.send_file(index).await?;
-                found |= self.files[index].file.is_some();
+                any_opened |= self.files[index].file.is_some();
             }
 
-            if !live && let Some(error) = self.files.iter().find_map(|log| log.open_error.clone()) {
+            if !is_live
+                && let Some(error) = self.files.iter().find_map(|log| log.open_error.clone())
+            {
                 return Err(ReadError::Failed(error));
             }
-            if !live && !found {
+            if !is_live && !any_opened {
                 let dir = self.layout.task_dir(self.key).display().to_string();
                 let reason = format!("no output of this task is left on its node ({dir})");
                 return Err(ReadError::Failed(reason));
             }
-            if !self.follow || (!live && found_before) {
+            if !self.follow || (!is_live && any_opened_before) {
                 return Ok(());
             }
-            if !live {
+            if !is_live {
                 // The task may have started since the liveness check, rather than ended before it.
                 continue;
             }
@@ -281,6 +290,7 @@ impl LogReader {
         }
     }
 
+    /// The line that tells an older caller where to send input; `None` unless that was requested and the task has one.
     async fn input_line(&self) -> Option<std::io::Result<String>> {
         let address = self.input_address.clone()?;
         let key = self.key;
@@ -342,7 +352,7 @@ impl LogReader {
         // The reader's offsets are relative to the start of the task's range.
         let start = output.range.start;
         let end = metadata.len().min(output.range.end).saturating_sub(start);
-        if let Some(tail) = output.tail.take() {
+        if let Some(tail) = output.tail_bytes.take() {
             output.offset = output.offset.max(end.saturating_sub(tail));
         }
 
@@ -383,7 +393,7 @@ fn open_range(
     stream: LogStream,
     default_path: &Path,
 ) -> Result<(File, Range<u64>), Option<String>> {
-    // The manifest is written before the directory is created.
+    // The manifest is written before the directory is created, so it can be trusted only once that exists.
     layout.task_dir(key).metadata().map_err(|_| None)?;
     let manifest = TaskManifest::load(layout, key).map_err(|_| None)?;
     let open = |path: &Path| as_account(manifest.account(), || open_regular(path)).flatten();
@@ -393,8 +403,8 @@ fn open_range(
             let file = open(stdout.as_ref()).map_err(|_| None)?;
             return Ok((file, 0..0));
         }
-        (LogStream::Stdout, Some([stdout, _])) if default_path != stdout => (0, stdout),
-        (LogStream::Stderr, Some([_, stderr])) if default_path != stderr => (1, stderr),
+        (LogStream::Stdout, Some([stdout, _])) if default_path != stdout => (STDOUT, stdout),
+        (LogStream::Stderr, Some([_, stderr])) if default_path != stderr => (STDERR, stderr),
         _ => {
             let file = open(default_path).map_err(|_| None)?;
             return Ok((file, 0..u64::MAX));

@@ -17,18 +17,24 @@ use crate::launch::container::ContainerSpec;
 use crate::layout::DataLayout;
 use crate::task::directories::write_file;
 
+/// Indices into the manifest's arrays, which have an element per output stream.
+pub(crate) const STDOUT: usize = 0;
+pub(crate) const STDERR: usize = 1;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TaskManifest {
+    /// What is set up between fork and exec: the account, working directory, output files and devices.
     pub(crate) entry: ExecSetup,
-    /// Offsets at which the task's output begins in the stdout and stderr files of `entry`.
+    /// Offsets at which the task's output begins in the stdout and stderr files.
     pub(crate) output_from: [u64; 2],
     /// Offsets at which the task's output ends. `None` until the task has ended.
     pub(crate) output_to: [Option<u64>; 2],
     /// The job that had last truncated each output file when the task started.
     pub(crate) emptied_by: [String; 2],
-    /// Environment variables that hold locations. Never contains a secret.
+    /// Environment variables with the paths of datasets, secret files and scratch space. Never contains a secret.
     pub(crate) env: BTreeMap<String, String>,
+    /// Patterns of the files that `berth fetch` returns.
     pub(crate) download: Vec<String>,
     pub(crate) container: Option<ContainerSpec>,
     pub(crate) input: Option<InputStep>,

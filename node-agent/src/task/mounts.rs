@@ -15,6 +15,7 @@ use crate::task::directories::{self, MODE_PRIVATE, MODE_TRAVERSABLE, entries};
 pub(crate) struct TaskMounts(PathBuf);
 
 impl TaskMounts {
+    /// The mounts are kept in `dir/lent`, since their contents are only lent to the tasks.
     pub(crate) fn new(dir: &Path) -> Self {
         Self(dir.join("lent"))
     }
@@ -86,6 +87,7 @@ pub(crate) fn link_tree(tree: &Path, to: &Path) -> io::Result<()> {
             && metadata.is_file()
         {
             std::fs::create_dir_all(dir)?;
+            // A hard link shares the file's mode, and the task's account must be able to read it.
             directories::set_mode(path, 0o644)?;
             std::fs::hard_link(path, link)?;
         }

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 
 use crate::impersonate::{append_to, as_account};
 use crate::layout::DataLayout;
-use crate::task::manifest::TaskManifest;
+use crate::task::manifest::{STDERR, STDOUT, TaskManifest};
 
 /// Extended attribute that names the job that last truncated a file.
 const EMPTIED_BY_XATTR: &str = "user.berth.job";
@@ -27,7 +27,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Redirects the task's output from the default logs to the job's custom files. Relative paths are resolved against
 /// `base`.
-pub(crate) fn open(
+pub(crate) fn redirect(
     launch: &LaunchTask,
     setup: &JobEnvironment,
     base: &Path,
@@ -43,8 +43,9 @@ pub(crate) fn open(
     } else {
         &setup.error
     };
+    // A speculative copy of a task must not erase the original's output.
     let truncates = !setup.append && !launch.env.contains_key("BERTH_COPY");
-    for (stream, pattern) in [&setup.output, error_pattern].into_iter().enumerate() {
+    for (stream, pattern) in [(STDOUT, &setup.output), (STDERR, error_pattern)] {
         if pattern.is_empty() {
             continue;
         }
@@ -56,10 +57,12 @@ pub(crate) fn open(
                 DirBuilder::new().recursive(true).mode(mode).create(dir)?;
             }
             let file = create(&path, manifest.account().map(|_| manifest.entry.umask))?;
+            // A device such as `/dev/null` has no length, and is not truncated.
             if !file.metadata()?.is_file() {
                 return Ok((0, String::new()));
             }
             if truncates {
+                // All elements of an array count as one job. The time distinguishes jobs with the same ID.
                 let job = format!("{} {}", task.array, launch.submitted_ms);
                 let is_first = launch.restart_count == 0 && is_first_writer(launch, pattern);
                 truncate_once(&file, &job, is_first)?;
@@ -83,6 +86,7 @@ pub(crate) fn open(
 /// Whether this task has the lowest rank among those that share the file which `pattern` names.
 fn is_first_writer(launch: &LaunchTask, pattern: &str) -> bool {
     let task = placeholders(launch);
+    // Find out what the name depends on by filling in another rank and another node.
     let has_other_file = |other: OutputPlaceholders<'_>| other.fill(pattern) != task.fill(pattern);
     let is_per_rank = has_other_file(OutputPlaceholders { rank: 0, ..task });
     let is_per_node = has_other_file(OutputPlaceholders {
@@ -157,6 +161,7 @@ fn length_if_not_full(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
     match fallocate(file, FallocateFlags::KEEP_SIZE, length, MIN_FREE_BYTES) {
         Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
+        // Not every file system supports `fallocate`. Virtual ones report no blocks at all, and are not full.
         Err(_) if fstatvfs(file).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0) => {
             Err(Errno::NOSPC.into())
         }

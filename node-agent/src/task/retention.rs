@@ -18,6 +18,7 @@ const MAX_DELETIONS_PER_PASS: usize = 64;
 #[derive(Debug)]
 pub(crate) struct TaskDirRetention {
     layout: DataLayout,
+    /// Each task with the time since which it is retained.
     retained: VecDeque<(SystemTime, TaskKey)>,
     max_count: usize,
     max_age: Duration,
@@ -68,6 +69,7 @@ pub(crate) fn delete(dirs: Vec<PathBuf>) {
         if let Err(error) = directories::remove(&dir) {
             tracing::debug!(dir = %dir.display(), %error, "a task's directory cannot be deleted");
         }
+        // The task's manifest, if it has one.
         let _ = std::fs::remove_file(dir.with_extension("json"));
         // Fails while the attempt has other task directories.
         let _ = remove_unused_parents(&dir);
@@ -136,15 +138,21 @@ mod tests {
             let task_dir = std::fs::File::open(layout.task_dir(key(job))).unwrap();
             task_dir.set_modified(time).unwrap();
         }
+
+        // Job 1 is in use. Of the other three, only the newest two are kept.
         let is_in_use = |task: TaskKey| task.job == JobId(1);
         let mut retention =
             TaskDirRetention::open(&layout, 2, Duration::from_secs(1 << 40), is_in_use);
         delete(retention.take_expired());
         let exists = |job| layout.job_dir(JobId(job)).exists();
         assert!(exists(1) && !exists(2) && exists(3) && exists(4));
+
+        // Job 1 ends, and displaces the oldest.
         retention.keep(key(1));
         delete(retention.take_expired());
         assert!(exists(1) && !exists(3) && exists(4));
+
+        // Only job 1 has ended within the last minute.
         retention.max_age = Duration::from_secs(60);
         delete(retention.take_expired());
         assert!(exists(1) && !exists(4), "job 4 should expire by age");

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! SCRATCH/JOB.EPOCH/{scratch,tmp}
-//! /dev/shm/berth-NODE/JOB.EPOCH
+//! /dev/shm/berth-HASH/JOB.EPOCH
 //! ```
 //! The tasks of an attempt share them: NCCL uses shared memory and peer-to-peer copies only between ranks with the same
 //! `/dev/shm`.
@@ -35,6 +35,7 @@ pub(crate) struct ScratchDirs {
     dir: PathBuf,
     /// Parent of the private `/dev/shm` directories. `None` if jobs share the node's.
     shm: Option<PathBuf>,
+    /// Whether jobs get a private `/tmp`.
     has_tmp: bool,
 }
 
@@ -73,7 +74,10 @@ fn ensure_root_owned(dir: &Path) -> io::Result<()> {
     let _ = std::fs::DirBuilder::new().mode(MODE_PRIVATE).create(dir);
     match dir.symlink_metadata()? {
         metadata if metadata.is_dir() && metadata.uid() == 0 => Ok(()),
-        _ => Err(io::Error::other(format!("{} is not root's", dir.display()))),
+        _ => Err(io::Error::other(format!(
+            "{} is not owned by root",
+            dir.display()
+        ))),
     }
 }
 
@@ -88,6 +92,7 @@ impl ScratchDirs {
         let can_mount = can_bind_mount();
         // Several agents may share a machine.
         let agent_hash = crc32fast::hash(config.data_dir.as_os_str().as_encoded_bytes());
+        // A private `/dev/shm` would hide a data directory inside it from the tasks.
         let has_shm = can_mount && isolation.private_shm && !config.data_dir.starts_with(SHM);
         Ok(Self {
             dir: isolation.scratch.clone(),
@@ -102,8 +107,9 @@ impl ScratchDirs {
         stats.map_or(0, |stats| stats.f_blocks * stats.f_frsize / GIB * GIB)
     }
 
-    /// Creates a task's directories and records them in its manifest. Processes forked from a standby cannot enter a
-    /// mount namespace, so an attempt that begins with a standby keeps the node's `/dev/shm` and `/tmp`.
+    /// Creates a task's directories and records them in its manifest. Processes forked from a standby (a preloaded
+    /// Python interpreter) cannot enter a mount namespace, so an attempt that begins with one keeps the node's
+    /// `/dev/shm` and `/tmp`.
     pub(crate) fn create(
         &self,
         launch: &LaunchTask,
@@ -146,6 +152,7 @@ impl ScratchDirs {
         Ok(())
     }
 
+    /// The directories that hold attempts. The one in `/dev/shm` is skipped if a user has claimed its name.
     fn parents(&self) -> impl Iterator<Item = &PathBuf> {
         let is_root_owned = |dir: &&PathBuf| {
             dir.symlink_metadata()

@@ -35,6 +35,7 @@ pub(crate) fn send_limit_warning(
     limit_warning::send(key, number, is_retry, layout)
 }
 
+/// Sends a signal to those of a task's processes that `recipients` selects.
 pub(crate) fn deliver(
     key: TaskKey,
     main_pid: Option<u32>,
@@ -52,6 +53,7 @@ pub(crate) fn deliver(
         .filter_map(TaskProcess::read)
         .filter(|process| task_from_environ(process.pid, &tasks_dir) == Some(key))
         .collect();
+    // The field is set for batch jobs and no others.
     let is_batch_job = manifest.warning_recipients.is_some();
     let script = if key.rank == Rank(0) {
         find_script_pid(&processes, main_pid, &script_file(layout, key))
@@ -83,6 +85,7 @@ pub(crate) fn deliver(
         .filter(is_recipient)
         .map(|process| process.pid)
         .collect();
+    // The signal was requested explicitly, so it is sent even if no process handles it.
     let falls_back_to_main = !is_batch_job && !matches!(recipients, SignalTarget::Step(_));
     if pids.is_empty()
         && falls_back_to_main
@@ -100,6 +103,7 @@ pub(crate) fn deliver(
     tracing::info!(job = %key.job, rank = %key.rank, signal = number, processes = sent, "a signal is delivered");
 }
 
+/// Whether a process was started by `srun`'s launcher on this node.
 fn is_srun_task(process: &TaskProcess, processes: &[TaskProcess]) -> bool {
     processes
         .iter()

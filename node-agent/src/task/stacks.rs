@@ -56,7 +56,7 @@ impl StackDumpHandler {
 pub(crate) async fn dump_stacks(
     handler: Option<StackDumpHandler>,
     send_request: impl FnOnce() + Send + 'static,
-    pid: u32,
+    main_pid: u32,
     layout: DataLayout,
     key: TaskKey,
 ) {
@@ -77,7 +77,7 @@ pub(crate) async fn dump_stacks(
         // The task cannot dump its own stacks, so collect the processes for `py-spy`.
         let manifest = TaskManifest::load(&layout, key).ok()?;
         // Under a shell or a launcher, the hung process is a descendant.
-        let mut pids = process_tree(pid);
+        let mut pids = process_tree(main_pid);
         pids.retain(|pid| runs_as(*pid, manifest.uid()));
         let log = manifest::open_error_log(&layout, key).ok()?;
         Some((pids, Arc::new(log), manifest.account().cloned()))
@@ -99,7 +99,7 @@ pub(crate) async fn dump_stacks(
         let _ = crate::blocking::spawn(append).await;
     }
     if !any_dumped {
-        tracing::info!(pid, "the stacks of a task cannot be seen");
+        tracing::info!(pid = main_pid, "the stacks of a task cannot be seen");
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn dump_stacks(
 async fn run_py_spy(pid: u32, setup: &ExecSetup) -> Option<ProcessOutput> {
     let mut command = Command::new("py-spy");
     command.args(["dump", "--pid", &pid.to_string()]);
-    // py-spy parses user-controlled data, and the user can read its environment.
+    // py-spy parses user-controlled data, so it runs as the user, who can then read its environment.
     if setup.account.is_some() {
         command.env_clear();
         if let Some(path) = std::env::var_os("PATH") {

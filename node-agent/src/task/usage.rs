@@ -42,6 +42,7 @@ impl UsageSampler {
         }
     }
 
+    /// Starts a pass if one is due. The samples reach the core as an event.
     pub(crate) fn tick(&mut self, core: &AgentCore, layout: &DataLayout, events: &EventSender) {
         if let Some(pass) = &self.in_flight
             && !pass.is_finished()
@@ -66,11 +67,13 @@ impl UsageSampler {
     }
 }
 
+/// Measures each task by its cgroup, or else by its processes. `tasks` pairs each key with the task's main PID.
 fn sample(
     cgroup_dir: Option<&Path>,
     tasks: &[(TaskKey, u32)],
     tasks_dir: &Path,
 ) -> Vec<(TaskKey, HostUsage)> {
+    // Lazy, because tasks with a cgroup do not need this scan.
     let roots = LazyCell::new(|| root_processes(tasks, tasks_dir));
     let measure = |&(key, main_pid): &(TaskKey, u32)| {
         if let Some(parent) = cgroup_dir
@@ -110,7 +113,8 @@ fn root_processes(tasks: &[(TaskKey, u32)], tasks_dir: &Path) -> BTreeMap<TaskKe
         (real_uid(raw_pid(pid)) == real_uid(*main_pid)).then_some(env_task)
     };
 
-    // All tasks are children of the keeper, so any that is alive has the same ancestors.
+    // Steps are children of the keeper, and daemons are adopted by one of its ancestors. All tasks are children of the
+    // keeper too, so any live one leads to the same candidates.
     let main_pids = by_pgid
         .keys()
         .filter_map(|main_pid| Pid::from_raw(main_pid.cast_signed()));

@@ -1,4 +1,5 @@
-//! Tests of agents and keepers that crash while tasks are running.
+//! Tests of running tasks whose agent, keeper or leader goes away. A `fence` task must not outlive the node's lease;
+//! other tasks run on.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,12 +20,18 @@ async fn restarted_agent_adopts_surviving_tasks() {
     let (master, mut node) = start_cluster().await;
     let ends_during = key(1, 1, 0);
     let ends_after = key(2, 1, 0);
-    let first = node.dir.path().join("first");
-    let second = node.dir.path().join("second");
+    let during_gate = node.dir.path().join("first");
+    let after_gate = node.dir.path().join("second");
     master
         .launch([
-            shell(ends_during, &format!("{}; exit 3", wait_for_gate(&first))),
-            shell(ends_after, &format!("{}; exit 4", wait_for_gate(&second))),
+            shell(
+                ends_during,
+                &format!("{}; exit 3", wait_for_gate(&during_gate)),
+            ),
+            shell(
+                ends_after,
+                &format!("{}; exit 4", wait_for_gate(&after_gate)),
+            ),
         ])
         .await;
     master.wait_running(ends_during).await;
@@ -33,7 +40,7 @@ async fn restarted_agent_adopts_surviving_tasks() {
     let incarnation = master.registration(0).await.incarnation;
 
     node.kill_agent();
-    std::fs::write(first, "").unwrap();
+    std::fs::write(during_gate, "").unwrap();
     // The keeper records the exit, but only an agent can report it.
     node.start_agent();
     assert_eq!(master.wait_ended(ends_during).await.code, 3);
@@ -42,7 +49,7 @@ async fn restarted_agent_adopts_surviving_tasks() {
     assert!(matches!(adopted, TaskInventory::Running { .. }));
     assert_eq!(master.registration(1).await.incarnation, incarnation);
     assert_eq!(node.keeper_pid(), keeper);
-    std::fs::write(second, "").unwrap();
+    std::fs::write(after_gate, "").unwrap();
     assert_eq!(master.wait_ended(ends_after).await.code, 4);
 }
 
@@ -76,7 +83,7 @@ async fn tasks_of_killed_keeper_are_reported_lost() {
 
     signal(node.keeper_pid(), Signal::KILL);
     let exit = master.wait_ended(live).await;
-    assert_eq!(exit.code, -1);
+    assert_eq!(exit.code, -1, "a lost task has no exit code");
     assert_eq!(exit.reason, "lost with the keeper");
     assert!(!is_alive(pid), "a new keeper leaves no older task alive");
     assert_ne!(master.registration(1).await.incarnation, incarnation);
@@ -185,7 +192,7 @@ async fn exit_during_agent_freeze_succeeds_despite_clock_jump() {
     launch.lost_node = LostNodePolicy::Fence;
     master.launch([launch]).await;
     master.wait_running(task).await;
-    // Step the wall clock after the agent has read it.
+    // Step the wall clock after the agent has read it. By that clock, the task exits long after the lease has expired.
     clock.set_offset(3_600_000).unwrap();
     node.freeze_agent();
     std::fs::write(gate, "").unwrap();

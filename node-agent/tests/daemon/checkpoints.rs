@@ -41,6 +41,7 @@ async fn wait_verified(master: &FakeMaster, step: u64) -> CheckpointRecord {
         .await
 }
 
+/// Takes a checkpoint of job 1 through the whole exchange: report, verification, recording and acknowledgement.
 async fn save_checkpoint(
     node: &TestNode,
     master: &FakeMaster,
@@ -53,8 +54,8 @@ async fn save_checkpoint(
     client.send(&report).await;
     let record = wait_verified(master, step).await;
     assert_eq!(record.epoch, Epoch(1));
-    assert_eq!(record.bytes, 3);
-    assert_eq!(record.save_ms, 250);
+    assert_eq!(record.bytes, 3, "`w` and a two-digit step");
+    assert_eq!(record.save_ms, 250, "reported as 0.25 seconds");
     master
         .send_directive(|d| d.checkpoints_recorded.push((JobId(1), Epoch(1), step)))
         .await;
@@ -126,6 +127,7 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
     let base = shared.join("1/epoch-1");
     assert!(base.is_dir());
 
+    // Reports with a wrong size, or with paths that leave the checkpoint directory, are rejected.
     let valid = write_checkpoint(&base.join("step-5"), 5, "content", None);
     let outside = write_checkpoint(&node.dir.path().join("elsewhere"), 6, "content", None);
     for (text, reason) in [
@@ -145,6 +147,7 @@ async fn false_reports_are_rejected_and_shards_are_merged() {
         assert!(reply.contains(reason), "{reply}");
     }
 
+    // Shards of two bytes and one byte make one checkpoint, which is acknowledged to both ranks.
     let write_shard =
         |shard, content| write_checkpoint(&base.join("step-7"), 7, content, Some(shard));
     clients[1].send(&write_shard(1, "bb")).await;

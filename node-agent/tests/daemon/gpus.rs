@@ -17,6 +17,7 @@ use crate::harness::{FakeMaster, TestNode, is_alive, key, shell, until};
 struct GpuNode {
     node: TestNode,
     player: ScenarioPlayer,
+    /// The port of the metrics server.
     port: u16,
 }
 
@@ -124,6 +125,7 @@ async fn agent_registers_the_gpus_that_the_driver_lists() {
         assert_eq!(gpu.mem_bytes >> 30, 80);
     }
     let topology = Vec::from_iter(spec.gpus.iter().map(|gpu| (gpu.nvlink_group, gpu.numa)));
+    // GPU 2 has no NVLink, so it forms a group of its own.
     assert_eq!(topology, [(0, 0), (0, 0), (2, 1)]);
 
     master
@@ -153,6 +155,7 @@ async fn agent_registers_the_gpus_that_the_driver_lists() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_declared_metric_is_served() {
     let master = FakeMaster::start().await;
+    // Some metrics have a series only with an XID (a driver error), a MIG instance, a task or a process.
     let mut scenario = NvmlScenario::healthy(2);
     scenario.event = vec![XidEvent {
         at: 2.0,
@@ -182,6 +185,7 @@ async fn each_declared_metric_is_served() {
         .wait_for_series(
             "berth_gpu_process_memory_bytes",
             &task_labels,
+            // 3 GiB.
             "3221225472.0",
         )
         .await;
@@ -200,6 +204,7 @@ async fn each_declared_metric_is_served() {
             assert!(series.contains(&format!(",{label}=")), "{series}");
         }
     }
+    // The labels are exactly those of NVIDIA's exporter.
     let line = "DCGM_FI_DEV_GPU_TEMP{gpu=\"1\",UUID=\"GPU-fa4e0000-0000-4000-8000-000000000001\",device=\"nvidia1\",modelName=\"NVIDIA H100 80GB HBM3\",Hostname=\"n1\"} 61.0";
     assert!(text.contains(line), "{text}");
     machine
@@ -224,6 +229,7 @@ async fn unsupported_readings_have_no_series() {
         .map(|metric| metric.name)
         .filter(|name| name.starts_with("DCGM_FI_") && text.contains(&format!("\n{name}{{")))
         .collect();
+    // This one does not come from a reading, and is 0 until an error occurs.
     assert_eq!(served, ["DCGM_FI_DEV_XID_ERRORS"]);
 }
 
@@ -264,7 +270,7 @@ async fn leftover_process_is_killed_before_gpu_is_reused() {
     let mut scenario = NvmlScenario::healthy(1);
     let mut machine = GpuNode::start(&master, &scenario);
     wait_for_gpus(&master, scenario.gpu.len()).await;
-    // Its task ended under an earlier keeper, so this one does not look for it.
+    // A process of a task that ended under an earlier keeper, so the current keeper does not look for it.
     let old_task_dir = machine.node.layout().task_dir(key(9, 1, 0));
     let mut process = std::process::Command::new("sleep")
         .arg("600")

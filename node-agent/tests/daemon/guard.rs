@@ -1,5 +1,5 @@
-//! Tests of `fence` tasks whose keeper or guard is frozen. They drive the keeper as a 0.1.0 agent would, which is
-//! unaware of the guard.
+//! Tests of the guard, the process that kills `fence` tasks at the end of their lease if the keeper cannot. They drive
+//! the keeper as a 0.1.0 agent would, which is unaware of the guard.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -90,8 +90,8 @@ impl TestKeeper {
         .await;
     }
 
-    /// Waits for this keeper's guard process to start.
-    async fn guard_pid(&self) -> u32 {
+    /// Waits for this keeper's guard process to start, and returns its PID.
+    async fn wait_for_guard(&self) -> u32 {
         let data_dir = self.dir.path().canonicalize().unwrap();
         let is_our_guard = |pid: &u32| {
             let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -143,7 +143,7 @@ async fn guard_enforces_lease_while_keeper_is_frozen() {
     let script = "setsid sleep 600 & echo $!; wait";
     keeper.start_task(task, script, 5_000);
     let pid = keeper.wait_running(task).await;
-    keeper.guard_pid().await;
+    keeper.wait_for_guard().await;
     let log = keeper.task_dir(task).join("stdout.log");
     let read_pid = || std::fs::read_to_string(&log).unwrap().trim().parse().ok();
     until("the task has a child", || read_pid().is_some()).await;
@@ -164,7 +164,7 @@ async fn thawed_guard_reads_renewals_before_expiring_lease() {
     let task = key(1, 1, 0);
     keeper.start_task(task, "sleep 600", 3_000);
     let pid = keeper.wait_running(task).await;
-    let guard = keeper.guard_pid().await;
+    let guard = keeper.wait_for_guard().await;
     for _ in 0..2 {
         // Let the guard learn of the task first.
         sleep(Duration::from_millis(500)).await;
@@ -177,6 +177,7 @@ async fn thawed_guard_reads_renewals_before_expiring_lease() {
         keeper.thaw();
     }
     keeper.send(&[Request::Lease { ms: 60_000 }]);
+    // Give the guard time to kill the task by mistake.
     sleep(Duration::from_millis(500)).await;
     assert!(is_alive(pid) && is_alive(guard));
 }
@@ -188,8 +189,8 @@ async fn lease_of_ended_task_does_not_kill_the_next() {
     let second = key(2, 1, 0);
     keeper.start_task(first, "exit 0", 500);
     keeper.wait_ended(first).await;
-    keeper.guard_pid().await;
-    // Nobody renews a lease while there are no tasks.
+    keeper.wait_for_guard().await;
+    // Let the lease expire. It is not renewed while there are no tasks.
     sleep(Duration::from_millis(1_500)).await;
     keeper.start_task(second, "sleep 600", 60_000);
     let pid = keeper.wait_running(second).await;
@@ -203,7 +204,7 @@ async fn keeper_stops_despite_frozen_guard() {
     let task = key(1, 1, 0);
     keeper.start_task(task, "sleep 600", 60_000);
     keeper.wait_running(task).await;
-    let guard = keeper.guard_pid().await;
+    let guard = keeper.wait_for_guard().await;
     keeper.freeze(guard);
     let stopped = keeper.stop();
     assert!(stopped.status.success(), "{stopped:?}");

@@ -1,4 +1,4 @@
-//! Tests of task isolation and hooks, with real processes.
+//! Tests of task isolation, hooks and node health, with real processes.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -115,6 +115,7 @@ async fn hooks_run_around_attempt_with_its_environment() {
         master.wait_ended(task).await;
     }
     let recorded = std::fs::read_to_string(&log_file).unwrap();
+    // Each hook runs once for both ranks, and does not see the agent's own environment.
     let expected = [
         "prolog 7 2 tester n1 none",
         "task",
@@ -139,6 +140,8 @@ async fn failed_prolog_is_node_fault_reported_before_exit() {
         exit.reason.contains("ended with 9: scratch is full"),
         "{exit:?}"
     );
+
+    // The hook's failure is reported before the exit, and the task never ran.
     let events = master.events();
     let failed = events.iter().position(|event| match event {
         TaskEvent::HookFailed {
@@ -205,6 +208,7 @@ async fn full_disk_makes_node_unhealthy_until_space_is_free() {
     until("the node recovers", recovered).await;
 }
 
+/// Tests that need permission to create cgroups.
 mod cgroup_v2 {
     use super::*;
 

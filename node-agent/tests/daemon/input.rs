@@ -22,6 +22,7 @@ fn with_input(task: TaskKey, script: &str) -> LaunchTask {
     }
 }
 
+/// Connects a caller to the task's existing input step. `pipe` identifies the connection.
 fn attach(master: &FakeMaster, pipe: u64, task: TaskKey) -> TestCaller<'_> {
     let step = StepOf {
         start: false,
@@ -30,6 +31,7 @@ fn attach(master: &FakeMaster, pipe: u64, task: TaskKey) -> TestCaller<'_> {
     TestCaller::open(master, pipe, task, step)
 }
 
+/// Sends the final chunk of input, followed by EOF.
 fn send_last(caller: &TestCaller<'_>, offset: u64, text: &'static str) {
     caller.send(to_step::Kind::Typed(Typed {
         offset,
@@ -74,6 +76,7 @@ async fn interrupted_input_kills_only_tasks_blocked_on_it() {
     let gate = node.dir.path().join("gate");
     let blocked = key(1, 1, 0);
     let busy = key(2, 1, 0);
+    // While it waits, this shell is blocked on a pipe too, but not on its input.
     let work = format!("head -1; done=$({})", wait_for_gate(&gate));
     let launches = [
         with_input(blocked, "cat; echo whole"),
@@ -86,6 +89,8 @@ async fn interrupted_input_kills_only_tasks_blocked_on_it() {
         until("the line", || node.stdout(task) == "half\n").await;
         master.send(master_message::Kind::ClosePipe(ClosePipe { pipe_id }));
     }
+
+    // Both callers have left without sending EOF.
     let stderr = |task| std::fs::read_to_string(node.task_file(task, "stderr.log")).unwrap();
     assert_eq!(master.wait_ended(blocked).await.code, EXIT_SIGKILL);
     assert_eq!(node.stdout(blocked), "half\n");

@@ -8,13 +8,13 @@ use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::{GpuShare, TaskInventory, TaskKey};
 
 use crate::harness::{
-    EXIT_SIGTERM, FakeMaster, TestNode, is_alive, key, shell, start_cluster, until,
+    EXIT_SIGKILL, EXIT_SIGTERM, FakeMaster, TestNode, is_alive, key, shell, start_cluster, until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_end_with_their_codes_and_signals() {
     let (master, node) = start_cluster().await;
-    // Columns: job, script, exit code, start of the reason.
+    // Columns: job, script, exit code (128 + n for signal n), start of the reason.
     let cases = [
         (1, "exit 0", 0, ""),
         (2, "exit 3", 3, ""),
@@ -52,6 +52,7 @@ async fn grace_period_covers_every_process() {
         until("it is ready", || node.stdout(task) == "ready\n").await;
         master.tombstone(task).await;
     }
+    // The exit code is the shell's, even if its child had to be killed.
     for (task, _) in tasks {
         assert_eq!(master.wait_ended(task).await.code, EXIT_SIGTERM);
     }
@@ -92,6 +93,7 @@ async fn launch_failures_are_explained() {
     let not_found = "command not found: `trian.py` (looked in PATH ";
     let bad_format = "neither a program for this machine nor a script";
     let no_interpreter = "the interpreter named in its first line does not exist";
+    // 127 and 126 are the shell's codes; -1 means that the task failed before its program was tried.
     for (job, code, node_fault, reason) in [
         (1, 127, false, not_found),
         (2, 126, false, "it is not executable"),
@@ -109,6 +111,7 @@ async fn launch_failures_are_explained() {
 /// A task on the second node of a gang that prints its environment, its directory and its open files.
 fn second_worker_of_two_nodes(task: TaskKey) -> LaunchTask {
     let mut launch = shell(task, "env; pwd; exec ls /proc/self/fd");
+    // A job can add variables, but cannot override Berth's.
     let env = BTreeMap::from([("MINE".into(), "1".into()), ("RANK".into(), "lie".into())]);
     launch.env = env.into();
     launch.gpus = [1, 3]
@@ -163,6 +166,7 @@ async fn task_environment_is_as_documented() {
         ("SLURM_NTASKS_PER_NODE", "4"),
         ("SLURM_RESTART_COUNT", "2"),
         ("SLURM_GPUS_ON_NODE", "2"),
+        // 2.5 CPUs, rounded up.
         ("SLURM_CPUS_PER_TASK", "3"),
         ("BERTH_JOB_ID", "42"),
         ("BERTH_ATTEMPT", "3"),
@@ -198,7 +202,10 @@ async fn tombstone_terminates_then_kills_process_group() {
         until("the PIDs", || node.stdout(task).ends_with('\n')).await;
         master.tombstone(task).await;
     }
-    for (task, code, signal) in [(polite, 143, "TERM"), (stubborn, 137, "KILL")] {
+    for (task, code, signal) in [
+        (polite, EXIT_SIGTERM, "TERM"),
+        (stubborn, EXIT_SIGKILL, "KILL"),
+    ] {
         let exit = master.wait_ended(task).await;
         assert_eq!(exit.code, code);
         assert!(exit.reason.contains("scheduler"), "{exit:?}");
@@ -232,6 +239,7 @@ async fn stack_dump_reaches_process_behind_shell() {
     let master = FakeMaster::start().await;
     let dir = tempfile::tempdir().unwrap();
     let py_spy = dir.path().join("py-spy");
+    // A fake `py-spy dump --pid PID`, which succeeds only for the `sleep` process.
     let script =
         "#!/bin/sh\nread name < /proc/$3/comm\n[ $name = sleep ] && echo it hangs in $name\n";
     std::fs::write(&py_spy, script).unwrap();
@@ -256,6 +264,7 @@ async fn stack_dump_reaches_process_behind_shell() {
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_epoch_waits_for_older_one() {
     let (master, node) = start_cluster().await;
+    // `mkdir` acts as a lock, which the first attempt releases only 0.2 s after SIGTERM.
     let lock_dir = node.dir.path().join("alone");
     let script = format!(
         "mkdir {0} || exit 9; trap 'sleep 0.2; rmdir {0}; exit 0' TERM; echo up; while :; do sleep 0.05; done",
@@ -295,6 +304,7 @@ async fn records_stay_until_they_are_forgotten() {
     }
 
     master.forget(tasks[0]).await;
+    // Once this task has ended, the agent must have handled the directive above.
     master.launch_script(key(3, 1, 0), "exit 0").await;
     master.wait_ended(key(3, 1, 0)).await;
     node.stop_agent();

@@ -43,6 +43,7 @@ async fn logs_of_ended_and_earlier_attempts_are_readable() {
     master.wait_ended(first).await;
     master.launch_script(second, "echo two").await;
     master.wait_ended(second).await;
+    // Logs outlive the task's record.
     master.forget(first).await;
 
     let unchanged: fn(&mut ReadLog) = |_| {};
@@ -63,6 +64,8 @@ async fn logs_of_ended_and_earlier_attempts_are_readable() {
         assert_eq!(text, expected, "request {id}");
         assert_eq!(error, "", "request {id}");
     }
+
+    // A task that never ran here.
     master.read_log(request(9, key(8, 1, 0)));
     let (_, error) = master.wait_for_log("an error", complete_log(9)).await;
     assert!(error.contains("no output of this task"), "{error}");
@@ -106,7 +109,7 @@ async fn slow_reader_applies_backpressure() {
             (sent(logs) == 100_000).then_some(())
         })
         .await;
-    // Another reader is served meanwhile, and the first one gets nothing more.
+    // Another reader gets its one byte meanwhile, and the first one gets nothing more.
     let mut other = request(2, task);
     other.tail_bytes = Some(1);
     master.read_log(other);
@@ -115,5 +118,6 @@ async fn slow_reader_applies_backpressure() {
     master.grant_credit(1, 1 << 20);
     master.wait_for_log("the rest", complete_log(1)).await;
     assert_eq!(sent(&master.logs()), 300_001);
+    // No chunk exceeds the agent's limit of 64 KiB.
     assert!(master.logs().iter().all(|l| l.data.len() <= 64 << 10));
 }

@@ -23,6 +23,7 @@ async fn redirect_to_unconfigured_master_is_followed() {
 async fn exit_while_leaderless_reaches_next_leader() {
     let mut first = FakeMaster::start().await;
     let second = FakeMaster::start_at("127.0.0.1:0", 2).await;
+    // Until it is elected, the second master knows of no leader.
     second.redirect_to("");
     let node = TestNode::start(&[&first.address, &second.address]);
     let gate = node.dir.path().join("gate");
@@ -112,6 +113,7 @@ async fn agent_falls_back_to_masters_learned_from_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaderless_agent_logs_the_reason_once() {
+    // An address at which nothing listens yet.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);

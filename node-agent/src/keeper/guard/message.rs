@@ -1,4 +1,4 @@
-//! Messages to the guard, encoded as one line of text each.
+//! Messages to the guard, the process that enforces the lease if the keeper cannot. Each is one line of text.
 
 use std::fmt;
 
@@ -17,8 +17,8 @@ pub(super) enum GuardMessage {
 impl fmt::Display for GuardMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TaskStarted(TaskKey { job, epoch, rank }, (pid, boot_ms)) => {
-                writeln!(f, "runs {job} {epoch} {rank} {pid} {boot_ms}")
+            Self::TaskStarted(TaskKey { job, epoch, rank }, (pid, started_ms)) => {
+                writeln!(f, "runs {job} {epoch} {rank} {pid} {started_ms}")
             }
             Self::TaskExited(TaskKey { job, epoch, rank }) => {
                 writeln!(f, "over {job} {epoch} {rank}")
@@ -33,20 +33,20 @@ impl GuardMessage {
         let mut words = line.split_whitespace();
         let verb = words.next()?;
         let mut numbers = words.map(str::parse::<u64>);
-        let mut number = || numbers.next()?.ok();
+        let mut next_number = || numbers.next()?.ok();
         if verb == "until" {
-            return number().map(Self::LeaseUntil);
+            return next_number().map(Self::LeaseUntil);
         }
         let key = TaskKey {
-            job: JobId(number()?),
-            epoch: Epoch(u32::try_from(number()?).ok()?),
-            rank: Rank(u32::try_from(number()?).ok()?),
+            job: JobId(next_number()?),
+            epoch: Epoch(u32::try_from(next_number()?).ok()?),
+            rank: Rank(u32::try_from(next_number()?).ok()?),
         };
         match verb {
             "runs" => {
-                let pid = u32::try_from(number()?).ok()?;
-                let boot_ms = number()?;
-                Some(Self::TaskStarted(key, (pid, boot_ms)))
+                let pid = u32::try_from(next_number()?).ok()?;
+                let started_ms = next_number()?;
+                Some(Self::TaskStarted(key, (pid, started_ms)))
             }
             "over" => Some(Self::TaskExited(key)),
             _ => None,
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_round_trip_and_malformed_lines_are_rejected() {
+    fn messages_round_trip() {
         let key = TaskKey {
             job: JobId(1 << 40),
             epoch: Epoch(2),
@@ -72,6 +72,10 @@ mod tests {
         ] {
             assert_eq!(GuardMessage::parse(&message.to_string()), Some(message));
         }
+    }
+
+    #[test]
+    fn malformed_lines_are_rejected() {
         for line in [
             "",
             "until",

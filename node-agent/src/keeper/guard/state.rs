@@ -1,4 +1,4 @@
-//! The guard's state, and its decision whether the lease has expired.
+//! The guard's state, and its decision whether the lease has expired. Times are in milliseconds since boot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const STALL_THRESHOLD_MS: u64 = 1_000;
 /// newest may have been dropped.
 const POST_STALL_GRACE_MS: u64 = 1_500;
 
-/// The running `fence` tasks and their lease.
+/// The running `fence` tasks, which must not outlive the node's lease, and that lease.
 #[derive(Debug, Default)]
 pub(super) struct GuardState {
     pub(super) tasks: BTreeMap<TaskKey, ProcessStart>,
@@ -24,6 +24,7 @@ pub(super) struct GuardState {
     keeper_expiry_ms: Option<u64>,
     /// The lease expiry that the agent sent last.
     agent_expiry_ms: Option<u64>,
+    /// After a stall, no task is killed before this time.
     grace_until_ms: u64,
 }
 
@@ -53,10 +54,10 @@ impl GuardState {
         }
     }
 
-    /// Detects a stall. The guard was due to wake `pause` after `before_ms`.
-    pub(super) fn on_wake(&mut self, before_ms: u64, pause: Duration, now_ms: u64) {
+    /// Starts a grace period if the guard has woken up much too late.
+    pub(super) fn on_wake(&mut self, slept_at_ms: u64, pause: Duration, now_ms: u64) {
         let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
-        let due_ms = before_ms.saturating_add(pause_ms);
+        let due_ms = slept_at_ms.saturating_add(pause_ms);
         if now_ms > due_ms.saturating_add(STALL_THRESHOLD_MS) {
             self.grace_until_ms = now_ms.saturating_add(POST_STALL_GRACE_MS);
         }
@@ -78,6 +79,7 @@ mod tests {
 
     const PAUSE: Duration = Duration::from_millis(500);
 
+    /// One running task with a lease. The guard acts `KEEPER_HEAD_START_MS` (500 ms) after `until_ms`.
     fn with_task(until_ms: u64) -> GuardState {
         let mut state = GuardState::default();
         state.on_keeper_message(GuardMessage::TaskStarted(key(1), (77, 9)));
@@ -119,7 +121,9 @@ mod tests {
     fn stalled_guard_waits_for_renewal_before_killing() {
         let mut state = with_task(8_000);
         state.on_wake(7_000, PAUSE, 7_600);
-        assert!(state.is_lease_expired(8_500), "100 ms late is no stall");
+        assert!(state.is_lease_expired(8_500), "100 ms late is not a stall");
+
+        // After a real stall, the grace period lasts until 20,000 + `POST_STALL_GRACE_MS`.
         state.on_wake(7_600, PAUSE, 20_000);
         assert!(!state.is_lease_expired(20_000));
         assert!(state.is_lease_expired(21_500), "no renewal has arrived");

@@ -25,7 +25,9 @@ struct FakeMasterState {
     logs: Vec<v1::LogData>,
     pipes: Vec<v1::PipeData>,
     to_agent: Option<AgentSender>,
+    /// If set, this master is a follower that names this leader; empty means that there is none.
     redirect: Option<String>,
+    /// The log index that directives carry. Agents reject one that goes backwards.
     applied: u64,
     term: u64,
     lease_ms: u64,
@@ -122,6 +124,7 @@ impl FakeMaster {
         self.state.lock().unwrap().registrations.len()
     }
 
+    /// Waits for the agent's registration number `index`, counted from 0. It registers on every new stream.
     pub(crate) async fn registration(&self, index: usize) -> v1::Register {
         self.wait("a registration", |state| {
             state.registrations.get(index).cloned()
@@ -136,6 +139,7 @@ impl FakeMaster {
         report.events.into_iter().filter_map(task_state).collect()
     }
 
+    /// Sends a directive, as soon as the agent has registered.
     pub(crate) async fn send_directive(&self, fill: impl FnOnce(&mut Directive)) {
         self.registration(0).await;
         let mut state = self.state.lock().unwrap();
@@ -154,6 +158,7 @@ impl FakeMaster {
         self.launch([shell(key, script)]).await;
     }
 
+    /// Stops the task's attempt and all earlier ones, and bars them from starting.
     pub(crate) async fn tombstone(&self, key: TaskKey) {
         let tombstone = Tombstone {
             job: key.job,
@@ -162,6 +167,7 @@ impl FakeMaster {
         self.send_directive(|d| d.stop.push(tombstone)).await;
     }
 
+    /// Lets the agent drop the record of an ended task.
     pub(crate) async fn forget(&self, key: TaskKey) {
         self.send_directive(|d| d.forget.push(key)).await;
     }

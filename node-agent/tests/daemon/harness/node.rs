@@ -40,6 +40,7 @@ impl TestNode {
         extra_config: &str,
         env: &[(&str, &Path)],
     ) -> Self {
+        // Tests run in parallel, and cannot share the default metrics port.
         let metrics = if extra_config.contains("metrics = ") {
             ""
         } else {
@@ -74,6 +75,7 @@ impl TestNode {
             .arg("--config")
             .arg(self.dir.path().join("agent.toml"))
             .env("BERTH_LOG", "info,berth_agent=debug")
+            // Tests check that tasks and hooks do not inherit this.
             .env("SECRET_OF_THE_AGENT", "s")
             .envs(self.env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())

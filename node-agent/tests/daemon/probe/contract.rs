@@ -53,10 +53,10 @@ fn every_gpu_is_reported_once_with_all_paths() {
 #[test]
 fn readings_are_self_consistent() {
     for_each_library(|mut probe| {
-        let identity = probe.identity(0);
+        let identity = probe.wait_for_identity(0);
         assert!(identity.uuid.starts_with("GPU-"), "{identity:?}");
         assert!(!identity.name.is_empty());
-        let reading = probe.reading(0, "a reading", |_| true);
+        let reading = probe.next_reading(0);
         assert_eq!(reading.condition, GpuCondition::Answering);
         let memory = reading.memory.unwrap();
         assert_eq!(Some(memory.total_bytes), identity.mem_bytes);
@@ -74,7 +74,8 @@ fn readings_are_self_consistent() {
 #[test]
 fn requested_reading_is_fresh_and_carries_request_id() {
     for_each_library(|mut probe| {
-        let earlier = probe.reading(0, "a reading", |_| true);
+        let earlier = probe.next_reading(0);
+        // Requests readings with the ID 7. Periodic readings before the request have the ID 0.
         probe.send("look 7");
         let (request_id, fresh) = probe.wait_for("an answer", |line| match line {
             ProbeMessage::Reading { poll, reading } if *poll > 0 => {

@@ -6,6 +6,7 @@ use berth_types::GpuCondition;
 
 use super::harness::{TestProbe, hang};
 
+/// A driver error with the code `xid`, raised `at` seconds into the scenario.
 fn xid_event(at: f64, gpu: u32, xid: u64) -> XidEvent {
     XidEvent { at, gpu, xid }
 }
@@ -23,6 +24,7 @@ fn hung_call_blocks_only_its_gpu() {
     let waiting = probe.wait_for("a hung call in a heartbeat", |line| match line {
         ProbeMessage::Heartbeat(beat) => {
             let gpu_call = beat.waiting.iter().find(|call| call.index.is_some());
+            // Heartbeats also list calls that are merely in progress.
             gpu_call.filter(|call| call.for_ms >= 500).cloned()
         }
         _ => None,
@@ -117,6 +119,7 @@ fn vanished_gpu_is_reported_lost_with_its_xid() {
     let mut probe = TestProbe::fake(&scenario);
     probe.next_reading(0);
     scenario.gpu[0].lost_from = Some(0.0);
+    // XID 79 means that the GPU has fallen off the bus.
     scenario.event = vec![xid_event(0.0, 0, 79)];
     probe.play(&scenario);
 
@@ -134,7 +137,7 @@ fn vanished_gpu_is_reported_lost_with_its_xid() {
     });
     assert_eq!(lost, Some((0, None)));
     assert_eq!(xid, Some((0, 79)));
-    probe.reading(1, "a reading of the other GPU", |reading| {
+    probe.wait_for_reading(1, "a reading of the other GPU", |reading| {
         reading.condition == GpuCondition::Answering
     });
 }
@@ -144,7 +147,7 @@ fn required_reset_is_reported() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.gpu[0].reset_from = Some(0.0);
     let mut probe = TestProbe::fake(&scenario);
-    probe.reading(0, "the need for a reset", |reading| {
+    probe.wait_for_reading(0, "the need for a reset", |reading| {
         reading.condition == GpuCondition::ResetRequired
     });
 }
@@ -172,7 +175,7 @@ fn ecc_error_storm_is_read() {
         .insert("ecc_corrected_volatile".into(), storm);
     let mut probe = TestProbe::fake(&scenario);
     let first = probe.next_reading(0).ecc.corrected_volatile.unwrap();
-    let later = probe.reading(0, "more errors", |r| {
+    let later = probe.wait_for_reading(0, "more errors", |r| {
         r.ecc.corrected_volatile.is_some_and(|n| n > first + 50_000)
     });
     assert_eq!(later.ecc.uncorrected_volatile, Some(0));

@@ -21,6 +21,7 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) struct TestProbe {
     child: Child,
     lines: Receiver<ProbeMessage>,
+    /// Controls the fake library; `None` with NVIDIA's.
     player: Option<(TempDir, ScenarioPlayer)>,
 }
 
@@ -55,6 +56,7 @@ impl TestProbe {
             assert!(is_missing, "NVML is installed but fails: {reason}");
             return None;
         }
+        // The trial has consumed the first messages, so tests get a new probe.
         Some(start())
     }
 
@@ -111,11 +113,11 @@ impl TestProbe {
     }
 
     pub(crate) fn next_reading(&mut self, index: u16) -> GpuReading {
-        self.reading(index, "a reading", |_| true)
+        self.wait_for_reading(index, "a reading", |_| true)
     }
 
     /// Waits for a reading of GPU `index` that satisfies `predicate`.
-    pub(crate) fn reading(
+    pub(crate) fn wait_for_reading(
         &mut self,
         index: u16,
         description: &str,
@@ -131,7 +133,7 @@ impl TestProbe {
         })
     }
 
-    pub(crate) fn identity(&mut self, index: u16) -> GpuIdentity {
+    pub(crate) fn wait_for_identity(&mut self, index: u16) -> GpuIdentity {
         self.wait_for("an identity", |line| match line {
             ProbeMessage::Gpu(identity) if identity.index == index => Some(identity.clone()),
             _ => None,

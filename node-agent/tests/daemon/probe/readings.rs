@@ -1,4 +1,4 @@
-//! Tests of the values that the probe reads from NVML.
+//! Tests of the values that the probe reads from NVML. Those that a test does not set are the fake library's defaults.
 
 use berth_agent::gpu::protocol::ProbeMessage;
 use berth_agent_core::telemetry::{
@@ -13,7 +13,7 @@ use super::harness::TestProbe;
 #[test]
 fn all_supported_values_are_read() {
     let mut probe = TestProbe::fake(&NvmlScenario::healthy(2));
-    let identity = probe.identity(1);
+    let identity = probe.wait_for_identity(1);
     let expected = GpuIdentity {
         index: 1,
         uuid: "GPU-fa4e0000-0000-4000-8000-000000000001".into(),
@@ -103,7 +103,7 @@ fn healthy_reading(reading: &GpuReading) -> GpuReading {
 #[test]
 fn unsupported_values_are_absent_not_zero() {
     let mut probe = TestProbe::fake(&NvmlScenario::bare(1));
-    let identity = probe.identity(0);
+    let identity = probe.wait_for_identity(0);
     assert_eq!((identity.numa, identity.shares_memory), (None, true));
     let reading = probe.next_reading(0);
     let bare = GpuReading {
@@ -134,7 +134,7 @@ fn memory_info_falls_back_to_v1_call() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.gpu[0].unsupported = vec!["nvmlDeviceGetMemoryInfo_v2".into()];
     let mut probe = TestProbe::fake(&scenario);
-    assert_eq!(probe.identity(0).mem_bytes, Some(80 << 30));
+    assert_eq!(probe.wait_for_identity(0).mem_bytes, Some(80 << 30));
     let memory = GpuMemory {
         total_bytes: 80 << 30,
         used_bytes: 100 << 20,
@@ -147,11 +147,15 @@ fn memory_info_falls_back_to_v1_call() {
 #[test]
 fn values_change_over_time() {
     let mut scenario = NvmlScenario::healthy(1);
-    let steps = ValueCurve::Steps(vec![(0.0, 0.0), (0.5, 40.0)]);
+    // NVML's bits for software thermal slowdown and hardware slowdown.
+    let throttle_bits: u32 = 0x20 | 0x8;
+    let steps = ValueCurve::Steps(vec![(0.0, 0.0), (0.5, f64::from(throttle_bits))]);
     scenario.gpu[0].values.insert("throttle".into(), steps);
     scenario.set_reading(0, "temp_c", 93.0);
     let mut probe = TestProbe::fake(&scenario);
-    let hot = probe.reading(0, "thermal throttling", |r| r.throttle == Some(0x28));
+    let hot = probe.wait_for_reading(0, "thermal throttling", |r| {
+        r.throttle == Some(u64::from(throttle_bits))
+    });
     assert_eq!(hot.temp_c, Some(93));
 }
 
@@ -168,6 +172,7 @@ fn nvlink_errors_are_summed_without_field_values() {
     let nvlink = reading.nvlink.unwrap();
     assert_eq!((nvlink.links, nvlink.up), (4, 4));
     assert_eq!((nvlink.crc_flit, nvlink.replays), (Some(7), Some(3)));
+    // These can only be read as field values.
     assert_eq!(reading.mem_temp_c, None);
     assert_eq!(reading.rows, GpuRowRemapping::default());
 }
@@ -300,12 +305,15 @@ fn nvswitch_connects_all_gpus() {
 #[test]
 fn recovery_action_determines_gpu_condition() {
     use GpuCondition::{Answering, ResetRequired};
+    // The codes are NVML's `nvmlDeviceGpuRecoveryAction_t`.
     for (action, when_idle, when_busy) in [
         (0u8, Answering, Answering),
+        // Reset the GPU, or reboot the node.
         (1, ResetRequired, ResetRequired),
         (2, ResetRequired, ResetRequired),
-        // Running processes may finish first.
+        // Drain and reset: running processes may finish first.
         (4, ResetRequired, Answering),
+        // Concerns a whole NVLink domain, not this GPU.
         (5, Answering, Answering),
     ] {
         let mut scenario = NvmlScenario::healthy(2);
@@ -315,7 +323,7 @@ fn recovery_action_determines_gpu_condition() {
         let mut probe = TestProbe::fake(&scenario);
         let has_action = |r: &GpuReading| r.recovery_action == Some(u64::from(action));
         for (gpu, expected) in [(0, when_idle), (1, when_busy)] {
-            let reading = probe.reading(gpu, "the recovery action", has_action);
+            let reading = probe.wait_for_reading(gpu, "the recovery action", has_action);
             assert_eq!(reading.condition, expected, "action {action}, GPU {gpu}");
         }
     }

@@ -1,4 +1,4 @@
-//! Tests of the agent's probe supervision: silent or hung probes are reported and replaced.
+//! Tests of the agent's probe supervision: a probe is replaced if it is silent or hung, or to release a driver or GPU.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -85,7 +85,7 @@ impl SupervisedProbe {
     }
 
     /// Waits for a probe to start. Returns its PID and the number of restarts so far.
-    async fn started(&mut self) -> (u32, u64) {
+    async fn wait_for_start(&mut self) -> (u32, u64) {
         self.wait_for("a start", |update| match update {
             ProbeUpdate::Started { pid, restarts, .. } => Some((pid, restarts)),
             _ => None,
@@ -93,7 +93,7 @@ impl SupervisedProbe {
         .await
     }
 
-    async fn silence_reason(&mut self) -> String {
+    async fn wait_for_silence(&mut self) -> String {
         self.wait_for("silence", |update| match update {
             ProbeUpdate::Silent { reason } => Some(reason),
             _ => None,
@@ -102,7 +102,7 @@ impl SupervisedProbe {
     }
 
     /// Waits for a reading of GPU `index`, and returns its poll id.
-    async fn reading(&mut self, index: u16) -> u64 {
+    async fn wait_for_reading(&mut self, index: u16) -> u64 {
         self.wait_for("a reading", |update| match update {
             ProbeUpdate::Reading { poll, reading } if reading.index == index => Some(poll),
             _ => None,
@@ -132,14 +132,16 @@ async fn gpu_operator_driver_is_picked_up_and_released() {
     player.play(&NvmlScenario::healthy(1)).unwrap();
     let program = write_agent_wrapper(&dir, &player);
     let mut probe = SupervisedProbe::with_library(dir, player, program, None);
-    probe.started().await;
+    probe.wait_for_start().await;
 
+    // NVIDIA's GPU Operator marks its driver as ready, and a new probe loads it.
     std::fs::write(&ready, "").unwrap();
-    let (holder, _) = probe.started().await;
-    probe.reading(0).await;
+    let (holder, _) = probe.wait_for_start().await;
+    probe.wait_for_reading(0).await;
 
+    // The driver is withdrawn, so the probe that holds it must exit.
     std::fs::remove_file(&ready).unwrap();
-    probe.started().await;
+    probe.wait_for_start().await;
     assert!(!is_alive(holder));
 }
 
@@ -151,30 +153,31 @@ async fn silent_probe_is_replaced() {
 }
 
 async fn check_silent_probe(mut probe: SupervisedProbe) {
-    let (first, restarts) = probe.started().await;
+    let (first, restarts) = probe.wait_for_start().await;
     assert_eq!(restarts, 0);
-    probe.reading(0).await;
+    probe.wait_for_reading(0).await;
 
-    probe.handle.request_poll(5);
+    let poll_id = 5;
+    probe.handle.request_poll(poll_id);
     kill_process(pid(first), Signal::STOP).unwrap();
-    let reason = probe.silence_reason().await;
+    let reason = probe.wait_for_silence().await;
     assert!(reason.contains("silent for 1.5s"), "{reason}");
     assert!(!is_alive(first));
 
-    let (second, restarts) = probe.started().await;
+    let (second, restarts) = probe.wait_for_start().await;
     assert_ne!(second, first);
     assert_eq!(restarts, 1);
     // The request sent to the old probe is repeated to the new one.
-    while probe.reading(0).await < 5 {}
+    while probe.wait_for_reading(0).await < poll_id {}
 }
 
 #[tokio::test]
 async fn hung_call_is_reported_and_probe_replaced() {
     let mut scenario = NvmlScenario::healthy(2);
     let mut probe = SupervisedProbe::start(&scenario);
-    let (first, _) = probe.started().await;
-    probe.reading(0).await;
-    probe.reading(1).await;
+    let (first, _) = probe.wait_for_start().await;
+    probe.wait_for_reading(0).await;
+    probe.wait_for_reading(1).await;
 
     scenario.hang = vec![hang("*", Some(1))];
     probe.player.play(&scenario).unwrap();
@@ -186,14 +189,14 @@ async fn hung_call_is_reported_and_probe_replaced() {
         .await;
     assert!(calls.iter().any(|call| call.index == Some(1)), "{calls:?}");
 
-    let (second, _) = probe.started().await;
+    let (second, _) = probe.wait_for_start().await;
     assert!(!is_alive(first));
     assert_ne!(second, first);
     // The new probe still reads the other GPU.
-    probe.reading(0).await;
+    probe.wait_for_reading(0).await;
     scenario.hang.clear();
     probe.player.play(&scenario).unwrap();
-    probe.reading(1).await;
+    probe.wait_for_reading(1).await;
 }
 
 #[tokio::test]
@@ -201,18 +204,18 @@ async fn driver_loaded_later_is_found() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.driver_loaded = false;
     let mut probe = SupervisedProbe::start(&scenario);
-    let reason = probe.silence_reason().await;
+    let reason = probe.wait_for_silence().await;
     assert!(reason.contains("driver is not loaded"), "{reason}");
     scenario.driver_loaded = true;
     probe.player.play(&scenario).unwrap();
-    probe.reading(0).await;
+    probe.wait_for_reading(0).await;
 }
 
 #[tokio::test]
 async fn probe_exits_when_handle_is_dropped() {
     for mut probe in SupervisedProbe::on_each_library() {
-        let (first, _) = probe.started().await;
-        probe.reading(0).await;
+        let (first, _) = probe.wait_for_start().await;
+        probe.wait_for_reading(0).await;
         let SupervisedProbe {
             handle,
             mut updates,
@@ -246,9 +249,10 @@ async fn gpu_awaiting_reset_is_released_until_reset() {
     let mut probe = SupervisedProbe::start(&scenario);
     let healthy_device = device_file(probe.player.file(), 0);
     let faulty_device = device_file(probe.player.file(), 1);
-    probe.reading(1).await;
+    probe.wait_for_reading(1).await;
     assert_eq!(holder_count(&faulty_device), 1);
 
+    // NVML's recovery action 1 asks for a reset, and 0 for nothing.
     scenario.set_reading(1, "recovery_action", 1.0);
     probe.player.play(&scenario).unwrap();
     let excluded_gpus = |update| match update {
@@ -256,7 +260,7 @@ async fn gpu_awaiting_reset_is_released_until_reset() {
         _ => None,
     };
     assert_eq!(probe.wait_for("another probe", excluded_gpus).await, [1]);
-    probe.reading(0).await;
+    probe.wait_for_reading(0).await;
     assert_eq!(holder_count(&healthy_device), 1);
     // The device is closed, except for brief checks of whether it has been reset.
     let released = async {
@@ -270,5 +274,5 @@ async fn gpu_awaiting_reset_is_released_until_reset() {
     probe.player.play(&scenario).unwrap();
     let excluded = probe.wait_for("another probe", excluded_gpus).await;
     assert!(excluded.is_empty(), "{excluded:?}");
-    probe.reading(1).await;
+    probe.wait_for_reading(1).await;
 }
