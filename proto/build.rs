@@ -1,4 +1,4 @@
-//! Compiles `berth/v1/*.proto` without protoc.
+//! Compiles `berth/v1/*.proto` without protoc, into reflection data, the method constants of `rpc` and tonic's stubs.
 
 use std::collections::BTreeSet;
 use std::error::Error;

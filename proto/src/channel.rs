@@ -113,6 +113,7 @@ mod tests {
         ] {
             assert!(!is_valid_address(bad), "{bad}");
         }
+        // One byte more than `MAX_ADDRESS_BYTES`.
         assert!(!is_valid_address(&format!("{}:1", "h".repeat(258))));
     }
 

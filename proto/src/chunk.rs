@@ -1,4 +1,4 @@
-//! Chunks of uploads: their bounds, and the index that lists them.
+//! Size limits for uploads, which are archives split into chunks. An upload's index lists its chunks' hashes.
 
 use berth_types::job_inputs::hex;
 

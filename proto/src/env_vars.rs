@@ -1,6 +1,7 @@
-//! Environment variables that carry a task's [`SubmitContext`] and [`CheckpointWatch`].
+//! Environment variables that carry a task's [`SubmitContext`] and [`CheckpointWatch`], and the names by which Slurm
+//! commands in tasks and hooks find the masters and their certificates.
 //!
-//! Tasks may read some of them. Jobs, masters and agents that predate these fields use the variables instead.
+//! Tasks may read some of the variables. Jobs, masters and agents that predate the two types use them instead.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +38,7 @@ pub fn set_public_vars(
     watch: Option<&CheckpointWatch>,
     env: &mut BTreeMap<String, String>,
 ) {
+    // Tasks start in `SUBMIT_DIR`, so it is left unset for a job that names its own working directory.
     if !origin.directory.is_empty() && work_dir.is_empty() {
         env.insert(SUBMIT_DIR.into(), origin.directory.clone());
     }
@@ -66,6 +68,7 @@ pub fn set_legacy_stdin_vars(origin: &SubmitContext, env: &mut BTreeMap<String, 
 
 /// True for a worker of an allocation that runs none of the job's commands, and so needs no checkpoint supervisor.
 pub fn is_idle_worker(launch: &LaunchTask) -> bool {
+    // An allocation runs its command on rank 0 only. One that is held for a step or an interactive caller has none.
     let has_command = launch
         .batch
         .as_ref()

@@ -52,6 +52,7 @@ pub(crate) fn encode(
     jobs: Vec<JobView>,
     next_page_token: Option<u64>,
 ) -> Vec<u8> {
+    // Protobuf allows fields in any order, so the entries can be appended after the token.
     let mut bytes = JobPage {
         next_page_token,
         ..JobPage::default()
@@ -89,6 +90,7 @@ mod tests {
         let ids: Vec<u64> = page.jobs().map(|job| job.unwrap().id.0).collect();
         assert_eq!(ids, [9, 7]);
 
+        // A corrupt entry fails only when it is read, and the error names its field.
         page.jobs.push(Bytes::from_static(b"\xff"));
         assert_eq!(page.jobs().next_back().unwrap().unwrap_err().field, "jobs");
     }

@@ -86,6 +86,7 @@ pub fn to_status(error: &ApiError) -> Status {
 /// oversized message, gets a generic reason and hint.
 pub fn from_status(status: &Status) -> ApiError {
     let kind = match error_kind(status.code()) {
+        // tonic reports a broken connection as an unknown or internal error, but callers should retry it.
         ErrorKind::Internal if is_broken_connection(status) => ErrorKind::Unavailable,
         kind => kind,
     };
@@ -195,7 +196,10 @@ mod tests {
         assert_eq!(error.kind, ErrorKind::Unavailable);
         assert_eq!(error.reason, "UNAVAILABLE");
         assert!(!error.hint.is_empty());
+    }
 
+    #[test]
+    fn broken_connection_is_unavailable() {
         let broken = std::io::Error::other("the peer is gone");
         let reset = "h2 protocol error: error reading a body from connection";
         for status in [
@@ -204,7 +208,10 @@ mod tests {
         ] {
             assert_eq!(from_status(&status).kind, ErrorKind::Unavailable);
         }
+    }
 
+    #[test]
+    fn oversized_message_has_its_own_reason() {
         let error = from_status(&Status::out_of_range(
             "Error, decoded message length too large: found 9 bytes, the limit is: 8 bytes",
         ));

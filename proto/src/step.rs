@@ -19,7 +19,7 @@ pub use berth_agent_protocol::step::{CHUNK_BYTES, WINDOW_BYTES};
 pub enum StepFrameError {
     #[error("a message of {0} bytes")]
     TooLong(usize),
-    #[error("no message of a step")]
+    #[error("not a valid step message")]
     Malformed(#[from] prost::DecodeError),
 }
 
@@ -106,6 +106,7 @@ mod tests {
 
     #[test]
     fn invalid_length_prefix_is_rejected() {
+        // A varint that never ends, and a length of 4 GiB.
         for bytes in [&[0xff; 12][..], &[0xff, 0xff, 0xff, 0xff, 0x0f]] {
             let mut decoder = FrameDecoder::default();
             decoder.push(bytes);

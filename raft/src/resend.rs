@@ -21,6 +21,7 @@ struct InFlightAppend {
     prev_index: u64,
     last_index: u64,
     last_term: u64,
+    /// Time until the append counts as lost.
     ticks_left: usize,
 }
 
@@ -63,13 +64,13 @@ impl ResendFilter {
         }
     }
 
-    /// Empties an outgoing append that repeats one in flight.
+    /// Empties an outgoing append that repeats one in flight, or starts to track it if it is large.
     pub(crate) fn on_send(&mut self, message: &mut RaftMessage) {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
-        // raft-rs batches entries into an empty append for any other index, and the follower would refuse that without
-        // an answer.
+        // When raft-rs batches entries into a queued empty append, they may not follow its index. The follower
+        // would refuse such a message without answering, so it is sent empty.
         if first.index != message.index + 1 {
             message.entries.clear();
             return;

@@ -19,6 +19,7 @@ pub(crate) struct LogTail {
     base_index: u64,
     base_term: u64,
     entries: VecDeque<pb::Entry>,
+    /// Payload bytes of `entries`.
     bytes: u64,
     /// The latest snapshot with its payload, for peers that lag behind the tail.
     snapshot: Option<pb::Snapshot>,
@@ -34,10 +35,11 @@ impl LogTail {
         let membership = recovered.base_membership();
         let (snapshot_index, snapshot_term) = recovered.snapshot_position();
         let mut hard_state = recovered.hard_state;
+        // A snapshot covers only committed entries, even if the stored commit index is older.
         hard_state.commit = hard_state.commit.max(snapshot_index);
         let mut entries: VecDeque<pb::Entry> =
             recovered.entries.iter().map(eraft::entry_to_pb).collect();
-        // If the retained tail begins before the snapshot, its first entry becomes the base.
+        // The base needs a known term, so if the tail begins before the snapshot, its first entry becomes the base.
         let (base_index, base_term) =
             match entries.pop_front_if(|first| first.index <= snapshot_index) {
                 Some(first) => (first.index, first.term),
@@ -60,6 +62,7 @@ impl LogTail {
         }
     }
 
+    /// Index of the first entry. One more than `last` if the tail is empty.
     pub(crate) fn first(&self) -> u64 {
         self.base_index + 1
     }
@@ -68,6 +71,7 @@ impl LogTail {
         self.base_index + self.entries.len() as u64
     }
 
+    /// 0 if there is no snapshot.
     pub(crate) fn snapshot_index(&self) -> u64 {
         self.snapshot.as_ref().map_or(0, |s| s.get_metadata().index)
     }
@@ -151,7 +155,8 @@ impl LogTail {
         self.memberships.back().map_or(0, |(from, _)| *from)
     }
 
-    /// Position and membership of a snapshot taken at `index`.
+    /// Position and membership of a snapshot taken at `index`. `None` if there is no such entry, or it precedes the
+    /// current snapshot.
     pub(crate) fn meta_at(&self, index: u64) -> Option<SnapshotMeta> {
         if index == 0 {
             return None;

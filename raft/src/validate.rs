@@ -15,6 +15,7 @@ pub(crate) struct ValidationContext {
     pub(crate) id: PeerId,
     pub(crate) term: u64,
     pub(crate) role: StateRole,
+    /// 0 if no leader is known.
     pub(crate) leader: PeerId,
     pub(crate) last_index: u64,
     /// Whether some log entries are not durable yet.
@@ -44,6 +45,7 @@ pub(crate) fn validate_message(
     })?;
     let is_current = message.term >= local.term;
     match message.kind() {
+        // A heartbeat commits only entries that this member has acknowledged, so the log must once have held them.
         RaftMessageKind::Heartbeat if is_current && message.commit > local.last_index => {
             Err(RaftError::LostLog {
                 leader: message.from,
@@ -65,6 +67,7 @@ pub(crate) fn validate_message(
         RaftMessageKind::TimeoutNow if message.from != local.leader || local.has_unpersisted => {
             Ok(MessageAdmission::Ignore)
         }
+        // A vote could win the election, and raft-rs asserts that a new leader's whole log is durable.
         RaftMessageKind::RequestVoteResponse | RaftMessageKind::RequestPreVoteResponse
             if local.has_unpersisted =>
         {
@@ -113,7 +116,7 @@ fn check_well_formed(message: &RaftMessage, local: &ValidationContext) -> Result
         | RaftMessageKind::RequestPreVote
         | RaftMessageKind::RequestPreVoteResponse => {
             if has_entries || has_snapshot {
-                return Err("carries what its kind never carries");
+                return Err("carries a payload that its kind does not allow");
             }
             Ok(())
         }
@@ -121,10 +124,10 @@ fn check_well_formed(message: &RaftMessage, local: &ValidationContext) -> Result
 }
 
 fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
-    // raft-rs treats any index beyond its log as having term 0.
+    // raft-rs treats any index beyond its log as having term 0, so a `log_term` of 0 would match a missing entry.
     let is_consistent = (message.index == 0) == (message.log_term == 0);
     if !is_consistent || message.log_term > message.term {
-        return Err("a position that no log has");
+        return Err("impossible log position");
     }
     let mut index = message.index;
     let mut term = message.log_term;

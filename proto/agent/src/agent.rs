@@ -3,6 +3,8 @@
 //! The protocol is level-triggered, so repeating a message changes nothing. A [`LaunchTask`] starts a task. A
 //! [`Tombstone`] stops it, and omission never does. The agent keeps an ended task's record until a master confirms that
 //! it is committed ([`Directive::forget`]).
+//!
+//! An *attempt* is one run of a job, numbered by its epoch. An *inventory* is a report of all the agent's tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +58,7 @@ pub struct LaunchTask {
     pub node_names: Arc<[String]>,
     /// Address of rank 0.
     pub master_addr: String,
-    /// Port on rank 0's node, leased for the gang. Test-bound by the agent that starts rank 0.
+    /// Port on rank 0's node, leased for the gang. The agent that starts rank 0 checks that it can be bound.
     pub master_port: u16,
     /// Where checkpoints of this epoch go: an absolute directory, or empty for the agent's own.
     pub checkpoint_dir: String,
@@ -130,7 +132,7 @@ pub struct LaunchTask {
 }
 
 impl LaunchTask {
-    /// The rank that the program sees, which counts only the tasks in its own world.
+    /// The rank that the program sees. It counts only the tasks of the same world, that is, of the same rendezvous.
     pub fn rank(&self) -> u32 {
         self.key.rank.0.saturating_sub(self.group.rank_offset)
     }
@@ -239,7 +241,7 @@ pub struct Directive {
     pub forget: Vec<TaskKey>,
     /// Job, epoch and step of checkpoints that the log has recorded. The agent confirms each to its task.
     pub checkpoints_recorded: Vec<(JobId, Epoch, u64)>,
-    /// How long the agent may go without hearing from a leader before `fence` tasks are stopped.
+    /// How long the agent may go without hearing from a leader before it stops tasks with [`LostNodePolicy::Fence`].
     pub lease_ms: u64,
     /// The `host:port` of every master. Sent in a connection's first directive and on change, and otherwise empty.
     pub masters: Vec<String>,
@@ -276,7 +278,7 @@ pub struct Directive {
     /// Whether the leader understands [`TaskEvent::Membership`], [`TaskEvent::Imports`] and [`TaskEvent::Standbys`].
     #[serde(default)]
     pub knows_resizing: bool,
-    /// The current generation of each attempt that regroups.
+    /// The current set of workers of each attempt that can change its workers without a restart.
     #[serde(default)]
     pub generations: Vec<GenerationOrder>,
     /// Jobs for which to prepare a standby.
@@ -291,11 +293,11 @@ pub struct Directive {
     /// Signals that users have sent to their jobs.
     #[serde(default)]
     pub deliveries: Vec<SignalDelivery>,
-    /// Why the scripts among `stop` are stopped.
+    /// Why the batch scripts among `stop` are being stopped.
     #[serde(default)]
     pub stop_notes: Vec<StopNotice>,
-    /// The machine must reboot if its keeper still has this incarnation. Repeated in every directive until it has;
-    /// otherwise 0.
+    /// Requests a reboot by naming the current incarnation of the node's keeper, so that a repeated directive cannot
+    /// reboot the machine twice. Sent in every directive until the reboot, and otherwise 0.
     #[serde(default)]
     pub reboot: u64,
     /// Whether the leader understands [`TaskEvent::Completing`].
@@ -330,8 +332,8 @@ pub enum TaskEvent {
     CheckpointVerified {
         job: JobId,
         record: CheckpointRecord,
-        /// Whether a program that checkpoints on request wrote this one unprompted and keeps training. If so, it
-        /// answers no request.
+        /// Whether a program that checkpoints on request wrote this one unprompted and keeps training. If so, the
+        /// checkpoint does not satisfy a pending request.
         #[serde(default)]
         trains_on: bool,
     },
@@ -373,7 +375,7 @@ pub enum TaskEvent {
     /// Metrics reported by one of a task's processes.
     #[serde(rename = "Figures")]
     Metrics(TaskKey, MetricReport),
-    /// A task can regroup. Sent when the task announces it, and in each inventory.
+    /// A task can continue with other workers without a restart. Sent when announced, and in each inventory.
     Membership(TaskKey, MembershipReport),
     /// A task's Python imports. Sent when the task reports them, and in each inventory.
     Imports(TaskKey, Arc<PythonImports>),
@@ -403,5 +405,5 @@ pub enum CloseCause {
     NameTaken,
 }
 
-/// Prefix of the reason for [`CloseCause::NameTaken`]. Masters and agents before 0.5 have only this.
+/// Prefix of the reason for [`CloseCause::NameTaken`]. Masters and agents before 0.5 know the cause only by this text.
 pub const NAME_TAKEN: &str = "the name is taken";

@@ -1,6 +1,7 @@
 //! The messages between masters and agents, and between the two ends of a step.
 //!
-//! PURE. Must not know: the wire, the log, processes. The state, the planner and the policies do not depend on it.
+//! PURE. Must not know the wire format, the log or processes. The state, the planner and the policies do not depend on
+//! this crate.
 //!
 //! Start reading at [`Directive`] and [`AgentReport`].
 

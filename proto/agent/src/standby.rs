@@ -1,4 +1,4 @@
-//! Standbys, with which a node prepares for a job's next tasks while the current ones run.
+//! Standbys: Python processes that load a job's imports in advance, so that its next tasks start faster.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ pub const MAX_RECIPE_BYTES: usize = 128 << 10;
 /// appear in logs or API responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PythonImports {
+    /// The interpreter that the program runs in.
     pub python: String,
     /// Opaque data that only Berth's Python package interprets.
     pub recipe: String,

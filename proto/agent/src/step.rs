@@ -1,4 +1,6 @@
 //! Messages between the caller of a step and the step's host on a node. `step.proto` is the wire form.
+//!
+//! A step is a program that `berth run` or `srun` starts inside a running job. Its host process supervises it.
 
 /// The flow-control window: the maximum of unacknowledged data in each direction.
 pub const WINDOW_BYTES: u64 = 256 << 10;
@@ -9,7 +11,7 @@ pub const CHUNK_BYTES: usize = 32 << 10;
 pub const ID_VARIABLE: &str = "BERTH_STEP_ID";
 /// The environment variable with the step's deadline, in Unix seconds.
 pub const DEADLINE_VARIABLE: &str = "BERTH_STEP_DEADLINE";
-/// The file beside `BERTH_SOCKET` with the leader's address. The agent rewrites it for as long as it has one.
+/// The file beside `BERTH_SOCKET` with the leader's address. The agent keeps rewriting it while it has a leader.
 pub const LEADER_FILE: &str = "leader";
 
 /// A message from the caller. `B` describes the program to start.
@@ -19,7 +21,7 @@ pub enum ToStepHost<B> {
     Resume {
         /// Bytes of output that the caller has received.
         output_acked: u64,
-        /// Whether a guard sends `Abandon` if the caller dies.
+        /// Whether the caller has a guard: a child process that sends `Abandon` if the caller dies.
         guarded: bool,
     },
     /// Starts the program, with a time limit in milliseconds unless that is 0.
@@ -91,7 +93,8 @@ pub enum BusyCause {
 impl BusyCause {
     pub const FETCHING_MESSAGE: &str = "its image is being fetched";
 
-    /// Both causes share one error code, since released clients retry no other.
+    /// Tells the causes apart by the error's text. They share one error code, because it is the only one that released
+    /// clients retry.
     pub fn from_message(message: &str) -> Self {
         if message.contains(Self::FETCHING_MESSAGE) {
             Self::FetchingImage

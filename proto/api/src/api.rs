@@ -29,6 +29,7 @@ use crate::views::{
 
 pub use cluster::{MasterView, NodeCounts, StatusView};
 
+/// Variants are encoded by position, so they are in the order of their introduction and not grouped by topic.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Submit a job. Idempotent for the same key and payload.
@@ -231,9 +232,9 @@ pub enum Request {
     DeleteWindow(String),
     /// List current and future node reservations.
     ListWindows,
-    /// From a bridge: list pod jobs and nodes.
+    /// From a Kubernetes bridge: list pod jobs and nodes.
     ListPods(PodQuery),
-    /// From a bridge: report the observed state of pods and nodes.
+    /// From a Kubernetes bridge: report the observed state of pods and nodes.
     ReportPods(Box<PodReport>),
     /// Internal to masters: list a page of the encrypted scripts of unfinished jobs.
     ListScripts {
@@ -242,7 +243,7 @@ pub enum Request {
     },
     /// Internal to masters: store a script that was re-encrypted under another key.
     ResealScript(SealedScript),
-    /// Record the results of the trainer's replay of the last week.
+    /// Record the results of the policy trainer's simulation of the last week.
     RecordReplay(WeekReplay),
     /// Reboot or remove a node.
     ChangeNode {
@@ -332,7 +333,9 @@ pub enum Response {
     Routes(GatewayRoutes),
     Keys(Vec<AccessKey>),
     Overview(Box<ClusterOverview>),
+    /// A job's metric series.
     Curves(Box<JobMetricsView>),
+    /// The GPUs that were allocated to attempts.
     Holdings(AllocationsPage),
     Subscription(SubscriptionView),
     /// Undelivered notifications.
@@ -342,7 +345,7 @@ pub enum Response {
     Pods(Box<PodSync>),
     /// A page of scripts. Empty after the last page.
     Scripts(Vec<SealedScript>),
-    /// Answers a [`Request::ListJobs`] that allows briefs.
+    /// Answers a [`Request::ListJobs`] that allows briefs, which are short summaries of simple pending jobs.
     Briefs {
         /// The jobs that have a brief.
         briefs: Vec<JobBrief>,

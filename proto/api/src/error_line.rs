@@ -58,12 +58,14 @@ pub fn find_error_line(lines: &[String]) -> Option<usize> {
 }
 
 fn is_error(line: &str) -> bool {
+    // Tracebacks quote source code, which may name an exception that is not the one being reported.
     let is_source_line = line.contains("raise ") || line.contains("except ");
     // The name may be the second word, because PyTorch puts `[rank3]:` before each line.
     let is_exception = !is_source_line && line.split_whitespace().take(2).any(is_exception_name);
     is_exception || CRASH_PATTERNS.iter().any(|pattern| line.contains(pattern))
 }
 
+/// Whether `word` looks like a Python exception class. A bare `Error` is ordinary prose.
 fn is_exception_name(word: &str) -> bool {
     let name = word.trim_end_matches(':');
     name != "Error" && (name.ends_with("Error") || name.ends_with("Exception"))

@@ -13,13 +13,13 @@ pub struct GatewayReport {
     pub serial: u64,
     /// The URL at which clients reach the gateway.
     pub url: String,
-    /// Every replica that the gateway may still route to, or has a request in flight at.
+    /// Every replica that the gateway may still route to, or that is still serving one of its requests.
     pub holds: Vec<ReplicaEndpoint>,
     /// Traffic counts of the services that have updates.
     pub counts: Vec<RequestCounts>,
     /// Whether this is the gateway's final report.
     pub is_last: bool,
-    /// Requests and tokens by key. The same batch is sent until a report is answered.
+    /// Requests and tokens by API key. The same batch is sent until a report is answered.
     #[serde(default)]
     pub usage: Vec<KeyUsage>,
     /// Increases with each batch of `usage`, so that a repeated batch counts once.

@@ -87,6 +87,7 @@ pub struct ThroughputPoint {
 /// A node's unallocated resources.
 #[derive(Default)]
 struct FreeResources {
+    /// The free share of each GPU, by index.
     milligpu: Vec<u32>,
     millicpu: u32,
     mem_bytes: u64,
@@ -95,6 +96,7 @@ struct FreeResources {
 impl PlanningRequest {
     /// Returns up to `MAX_ERRORS` errors. If there are none, every running task fits its stated placement.
     pub fn validation_errors(&self) -> Vec<ValidationError> {
+        // An oversized request is rejected before any of its contents are examined.
         for (field, count, max, unit) in [
             ("session", self.session.len(), MAX_LABEL_BYTES, "bytes"),
             ("policy", self.policy.len(), MAX_LABEL_BYTES, "bytes"),
@@ -136,8 +138,8 @@ impl PlanningRequest {
             errors.extend(nest_errors(&format!("{path}.spec"), node.spec.validate()));
             if !names.insert(&node.spec.name) {
                 let field = format!("{path}.spec.name");
-                let problem = format!("`{}` is there twice", node.spec.name);
-                let hint = "give each node a name of its own";
+                let problem = format!("`{}` is listed twice", node.spec.name);
+                let hint = "give each node a unique name";
                 errors.push(ValidationError::new(field, problem, hint));
             }
             let capacity = FreeResources {
@@ -167,6 +169,7 @@ impl PlanningRequest {
             job.validate_times(&path, self.now_ms, errors);
             job.validate_speeds(&path, errors);
 
+            // A placement is checked against the spec, so only if that is valid.
             let spec_errors = job.spec.validate();
             if !spec_errors.is_empty() {
                 let renamed = spec_errors.into_iter().map(with_proto_field_name).collect();
@@ -187,7 +190,7 @@ impl PlanningRequest {
             errors.extend(nest_errors(&path, quota.validate(name)));
             if !names.insert(name) {
                 let field = format!("{path}.name");
-                let problem = format!("`{name}` is there twice");
+                let problem = format!("`{name}` is listed twice");
                 errors.push(ValidationError::new(field, problem, "name each one once"));
             }
         }
@@ -238,8 +241,8 @@ impl ExternalJob {
         if !(left.is_finite() && left >= 0.0) {
             errors.push(ValidationError::new(field(), left.to_string(), "0 or more"));
         } else if self.speeds.is_empty() {
-            let problem = "says nothing without speeds";
-            let hint = "give speeds, or say in spec.expected_ms how long it runs in all";
+            let problem = "is meaningless without speeds";
+            let hint = "give speeds, or the total runtime in spec.expected_ms";
             errors.push(ValidationError::new(field(), problem, hint));
         }
     }
@@ -297,6 +300,7 @@ impl FreeResources {
         resources: &WorkerResources,
         task: &TaskPlacement,
     ) -> Result<(), ValidationError> {
+        // A worker takes either a fraction of one GPU or several whole ones.
         let share = resources.milligpu.min(MILLI);
         let matches_request = task.gpus.len() == resources.devices() as usize
             && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
@@ -343,11 +347,11 @@ fn validate_id(path: &str, id: u64, is_duplicate: bool, errors: &mut Vec<Validat
     let problem = if id == 0 {
         "missing".to_owned()
     } else if is_duplicate {
-        format!("{id} is there twice")
+        format!("{id} is listed twice")
     } else {
         return;
     };
-    let hint = "give each one a number of its own, from 1";
+    let hint = "give each one a unique number, starting from 1";
     errors.push(ValidationError::new(format!("{path}.id"), problem, hint));
 }
 

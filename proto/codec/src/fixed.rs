@@ -9,7 +9,7 @@ pub(crate) fn field_count(name: &str, variant: &str) -> Option<usize> {
     Some(count)
 }
 
-/// Type, variant and number of fields, sorted.
+/// Type, variant (empty for a struct) and number of fields. Sorted for the binary search.
 const FIELDS: &[(&str, &str, usize)] = &[
     ("Account", "", 8),
     ("AgentReport", "", 2),

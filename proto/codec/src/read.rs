@@ -1,4 +1,4 @@
-//! The serde deserialiser.
+//! The serde deserialiser, for both layouts. The crate's documentation describes the format.
 
 use std::fmt::Display;
 
@@ -37,6 +37,7 @@ impl<'de> RecordDecoder<'de> {
         }
     }
 
+    /// Reads a struct or struct variant that has `fields` fields in this version. `variant` is empty for a struct.
     fn read_record<V: Visitor<'de>>(
         &mut self,
         name: &str,
@@ -47,9 +48,11 @@ impl<'de> RecordDecoder<'de> {
         // Call the visitor in one place for both layouts, because it makes up most of a type's generated code.
         let (remaining, after) = match self.layout {
             RecordLayout::Fixed => {
+                // A type that 0.1.0 did not have is stored with all its fields.
                 let stored = fixed::field_count(name, variant).unwrap_or(fields);
                 (stored.min(fields), None)
             }
+            // The length prefix ends the record, so the number of fields needs no limit.
             RecordLayout::Growing => (usize::MAX, Some(self.enter_record()?)),
         };
         let value = visitor.visit_seq(FieldAccess {
@@ -179,6 +182,7 @@ impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
         false
     }
 
+    // The format stores neither types nor names, so it cannot support these three.
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, RecordError> {
         Err(postcard::Error::WontImplement.into())
     }
@@ -220,30 +224,30 @@ impl<'de> de::Deserializer<'de> for &mut RecordDecoder<'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
-        let remaining = self.read_primitive()?;
-        visitor.visit_seq(self.elements(remaining))
+        let length = self.read_primitive()?;
+        visitor.visit_seq(self.elements(length))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(
         self,
-        remaining: usize,
+        length: usize,
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        visitor.visit_seq(self.elements(remaining))
+        visitor.visit_seq(self.elements(length))
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
-        remaining: usize,
+        length: usize,
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        visitor.visit_seq(self.elements(remaining))
+        visitor.visit_seq(self.elements(length))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
-        let remaining = self.read_primitive()?;
-        visitor.visit_map(self.elements(remaining))
+        let length = self.read_primitive()?;
+        visitor.visit_map(self.elements(length))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -274,6 +278,7 @@ struct VariantDecoder<'a, 'de> {
     reader: &'a mut RecordDecoder<'de>,
     name: &'static str,
     variants: &'static [&'static str],
+    /// The variant's position in `variants`, once `variant_seed` has read it.
     index: u32,
 }
 
@@ -307,10 +312,10 @@ impl<'de> VariantAccess<'de> for VariantDecoder<'_, 'de> {
 
     fn tuple_variant<V: Visitor<'de>>(
         self,
-        remaining: usize,
+        length: usize,
         visitor: V,
     ) -> Result<V::Value, RecordError> {
-        visitor.visit_seq(self.reader.elements(remaining))
+        visitor.visit_seq(self.reader.elements(length))
     }
 
     fn struct_variant<V: Visitor<'de>>(

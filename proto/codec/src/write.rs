@@ -1,4 +1,4 @@
-//! The serde serialiser.
+//! The serde serialiser, for both layouts. The crate's documentation describes the format.
 
 use std::fmt::Display;
 
@@ -20,7 +20,7 @@ pub(crate) struct RecordEncoder {
     bytes: Vec<u8>,
     /// Whether a field that the layout omits had a non-zero value.
     lossy: bool,
-    /// Names of fields that are left out while they are zero.
+    /// Names of fields that are left out while they are zero. Used only for hashing, as the result cannot be decoded.
     pub(crate) omit_if_zero: &'static [&'static str],
 }
 
@@ -81,6 +81,7 @@ impl RecordEncoder {
         self.write_primitive(&length)
     }
 
+    /// Starts a struct or struct variant that has `fields` fields in this version. `variant` is empty for a struct.
     fn begin_record(&mut self, name: &str, variant: &str, fields: usize) -> FieldEncoder<'_> {
         let remaining = match self.layout {
             RecordLayout::Growing => fields,
@@ -113,10 +114,11 @@ impl FieldEncoder<'_> {
         name: &str,
         value: &T,
     ) -> Result<(), RecordError> {
+        // A field is written even if it will be omitted, because only its bytes show whether it is zero.
         let start = self.writer.bytes.len();
         value.serialize(&mut *self.writer)?;
         if !self.writer.omit_if_zero.is_empty() {
-            self.drop_if_optional(name, start);
+            self.omit_if_listed_and_zero(name, start);
         }
         match self.remaining.checked_sub(1) {
             Some(remaining) => self.remaining = remaining,
@@ -126,7 +128,7 @@ impl FieldEncoder<'_> {
     }
 
     #[inline(never)]
-    fn drop_if_optional(&mut self, name: &str, start: usize) {
+    fn omit_if_listed_and_zero(&mut self, name: &str, start: usize) {
         if self.writer.bytes[start..] == [0] && self.writer.omit_if_zero.contains(&name) {
             self.writer.bytes.truncate(start);
         }
@@ -139,6 +141,7 @@ impl FieldEncoder<'_> {
         self.writer.bytes.truncate(start);
     }
 
+    /// Fills in the length prefix, if the layout has one.
     fn finish(self) -> Result<(), RecordError> {
         if self.writer.layout == RecordLayout::Fixed {
             return Ok(());
@@ -346,7 +349,7 @@ macro_rules! impl_record_traits {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), RecordError> {
-                Err(ser::Error::custom(format!("field `{name}` has to be written: its place is its number")))
+                Err(ser::Error::custom(format!("field `{name}` has to be written, because its position is its number")))
             }
 
             fn end(self) -> Result<(), RecordError> {

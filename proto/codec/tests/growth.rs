@@ -12,6 +12,7 @@ const GROWING: RecordLayout = RecordLayout::Growing;
 const FIXED: RecordLayout = RecordLayout::Fixed;
 const PID: u32 = 70_000;
 
+/// The types of an older version.
 mod before {
     use super::*;
 
@@ -27,16 +28,13 @@ mod before {
 
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub(super) enum Phase {
-        #[serde(rename = "Waits")]
         Pending,
-        #[serde(rename = "Runs")]
-        Running {
-            pid: u32,
-        },
+        Running { pid: u32 },
         Ended(i32),
     }
 }
 
+/// The same types in a newer version, which has appended three fields and a variant.
 mod after {
     use super::*;
 
@@ -56,9 +54,7 @@ mod after {
 
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub(super) enum Phase {
-        #[serde(rename = "Waits")]
         Pending,
-        #[serde(rename = "Runs")]
         Running {
             pid: u32,
             #[serde(default)]
@@ -72,6 +68,7 @@ mod after {
 fn old_job() -> before::Job {
     use before::{Phase, Task};
     before::Job {
+        // Long enough for the record to need a length prefix of two bytes.
         name: "n".repeat(300),
         tasks: vec![
             Task(0, Phase::Pending),
@@ -131,6 +128,7 @@ fn concatenated_values_decode_in_order() {
     let (first, rest) = take_from_slice::<before::Job>(GROWING, &bytes).unwrap();
     assert_eq!(first, old_job());
     assert_eq!(from_slice(GROWING, rest), Ok(new_job()));
+    // `from_slice` rejects trailing bytes.
     assert!(from_slice::<before::Job>(GROWING, &bytes).is_err());
 }
 
@@ -140,7 +138,10 @@ fn records_of_0_1_0_have_no_lengths() {
     let fixed = to_vec(FIXED, &new_job());
     assert_eq!(fixed, postcard::to_stdvec(&new_job()).unwrap());
     assert_eq!(from_slice(FIXED, &fixed), Ok(new_job()));
+}
 
+#[test]
+fn fixed_layout_omits_fields_added_after_0_1_0() {
     // 0.1.0 had a record of this name, with only the first two fields.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct GpuShare {
@@ -172,6 +173,7 @@ fn assert_stable_if_decodable<T: DeserializeOwned + Serialize + PartialEq + Debu
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(
+        // Small bytes are plausible lengths and variant numbers, so they get further into the decoder.
         bytes in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..80),
     ) {
         assert_stable_if_decodable::<after::Job>(&bytes);

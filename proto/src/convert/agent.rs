@@ -38,6 +38,7 @@ convert! {
         revoked: value.revoked.iter()
             .map(|(name, &through)| v1::RevokedNode { name: name.clone(), through })
             .collect(),
+        // `DirectiveParts` builds the groups, for agents that support them.
         launch_groups: Vec::new(),
         revoked_people: value.revoked_people.iter()
             .map(|(identity, &through)| v1::RevokedPerson {

@@ -160,6 +160,7 @@ convert! {
         end: required,
         nodes, usage, shared_with as beside, resumed_step, workers,
     }
+    // The pairs of node and GPU are sent as two parallel lists.
     encode {
         gpu_nodes: value.gpus.iter().map(|&(NodeId(node), _)| node).collect(),
         gpus: value.gpus.iter().map(|&(_, gpu)| gpu.into()).collect(),

@@ -1,4 +1,4 @@
-//! Protobuf conversions for Slurm-style batch jobs: layouts, scripts, steps and signals.
+//! Protobuf conversions for Slurm-style batch jobs (layouts, scripts, steps and signals), and for changes to any job.
 
 use berth_agent_protocol::EpilogAck;
 use berth_types::slurm_job::RecordedOption;
@@ -40,14 +40,14 @@ convert! {
 convert! { JobAmendment: From<v1::Amendment> { name, comment, priority } }
 
 /// Indexed by protobuf enum value.
-const HELD_FOR: [AllocationKind; 3] = [
+const ALLOCATION_KINDS: [AllocationKind; 3] = [
     AllocationKind::Script,
     AllocationKind::Step,
     AllocationKind::Caller,
 ];
 
 impl v1::Parcel {
-    /// Encodes the script payload in the form that [`BatchSpec::payload`] stores.
+    /// Encodes the script and its environment in the form that [`BatchSpec::payload`] stores.
     pub fn pack(&self) -> SecretValue {
         SecretValue(self.encode_to_vec())
     }
@@ -56,17 +56,17 @@ impl v1::Parcel {
     /// variables bucketed by name. Jobs that differ in a variable or two thus share most pieces. The differing
     /// variables are usually short, so short ones have their own buckets.
     pub fn into_pieces(self) -> Vec<SecretValue> {
-        const SHORT_GROUPS: usize = 16;
-        const OTHER_GROUPS: usize = 4;
+        const SHORT_BUCKETS: usize = 16;
+        const MEDIUM_BUCKETS: usize = 4;
         const SHORT_BYTES: usize = 256;
         const LONG_BYTES: usize = 1_024;
 
-        let mut pieces = vec![Self::default(); SHORT_GROUPS + OTHER_GROUPS];
+        let mut pieces = vec![Self::default(); SHORT_BUCKETS + MEDIUM_BUCKETS];
         for (name, value) in self.env {
             let hash: usize = name.bytes().map(usize::from).sum();
             let index = match value.len() {
-                ..SHORT_BYTES => hash % SHORT_GROUPS,
-                SHORT_BYTES..LONG_BYTES => SHORT_GROUPS + hash % OTHER_GROUPS,
+                ..SHORT_BYTES => hash % SHORT_BUCKETS,
+                SHORT_BYTES..LONG_BYTES => SHORT_BUCKETS + hash % MEDIUM_BUCKETS,
                 _ => {
                     pieces.push(Self::default());
                     pieces.len() - 1
@@ -121,7 +121,7 @@ impl TryFrom<v1::Batch> for BatchSpec {
     fn try_from(wire: v1::Batch) -> Result<Self, DecodeError> {
         let held_for = usize::try_from(wire.held_for)
             .ok()
-            .and_then(|index| HELD_FOR.get(index));
+            .and_then(|index| ALLOCATION_KINDS.get(index));
         let is_invalid = |(name, text): (&String, &String)| {
             name.is_empty() || name.contains(['=', '\0']) || text.contains('\0')
         };
@@ -209,7 +209,7 @@ impl v1::Signal {
 
     fn to_signal(self) -> Result<(u8, SignalTarget), DecodeError> {
         let Ok(signal @ 1..=64) = u8::try_from(self.number) else {
-            let problem = format!("{} is no signal", self.number);
+            let problem = format!("{} is not a signal", self.number);
             return Err(DecodeError::new("signal.number", problem, "from 1 to 64"));
         };
         let recipients = match self.step {
@@ -251,7 +251,7 @@ impl TryFrom<v1::Delivery> for SignalDelivery {
 }
 
 /// Indexed by protobuf enum value.
-const CAUSES: [StopCause; 5] = [
+const STOP_CAUSES: [StopCause; 5] = [
     StopCause::Cancelled,
     StopCause::TimeLimit,
     StopCause::Requeued,
@@ -263,7 +263,7 @@ convert! { field StopNotice as v1::StopNote }
 
 impl From<&StopNotice> for v1::StopNote {
     fn from(note: &StopNotice) -> Self {
-        let index = CAUSES.iter().position(|cause| *cause == note.cause);
+        let index = STOP_CAUSES.iter().position(|cause| *cause == note.cause);
         Self {
             job: note.job.0,
             epoch: note.epoch.0,
@@ -273,9 +273,11 @@ impl From<&StopNotice> for v1::StopNote {
 }
 
 impl From<v1::StopNote> for StopNotice {
-    /// An unknown cause from a newer master is no error, because rejecting the directive would lose its tombstones.
+    /// An unknown cause from a newer master is tolerated, because rejecting the directive would lose its stop orders.
     fn from(note: v1::StopNote) -> Self {
-        let cause = usize::try_from(note.cause).ok().and_then(|i| CAUSES.get(i));
+        let cause = usize::try_from(note.cause)
+            .ok()
+            .and_then(|i| STOP_CAUSES.get(i));
         Self {
             job: JobId(note.job),
             epoch: Epoch(note.epoch),
@@ -286,6 +288,7 @@ impl From<v1::StopNote> for StopNotice {
 
 convert! { BatchLaunch: TryFrom<v1::BatchLaunch> { spec: required, sizes, array_step } }
 
+/// `by_admin` is always false here. The master sets it once it has checked the caller's role.
 impl TryFrom<Change> for JobChange {
     type Error = DecodeError;
 

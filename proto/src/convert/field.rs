@@ -30,6 +30,7 @@ pub(super) trait WireField<W>: Sized {
 
 /// [`DecodeError`], or [`Infallible`] for a field whose every value is valid.
 pub(super) trait FieldError {
+    /// Puts `path` in front of the field that the error names.
     fn prefixed(self, path: &dyn Display) -> Self;
 }
 
@@ -122,6 +123,7 @@ impl WireField<u32> for u16 {
     }
 
     fn from_wire(wire: u32, path: &dyn Display) -> Result<Self, DecodeError> {
+        // The path is formatted only if there is an error.
         decode_u16(wire, "").map_err(|e| e.prefixed(path))
     }
 }
@@ -170,7 +172,7 @@ impl<W, D: WireField<W>> WireField<Vec<W>> for Vec<D> {
     }
 
     fn from_wire(wire: Vec<W>, path: &dyn Display) -> Result<Self, D::Error> {
-        // `collect` would reuse the input's allocation, which has capacity for at least four items.
+        // `collect` would reuse the input's allocation, which has room for at least four items even if it holds one.
         let mut decoded = Vec::with_capacity(wire.len());
         for (i, item) in wire.into_iter().enumerate() {
             decoded.push(if D::REPORTS_INDEX {

@@ -81,6 +81,7 @@ impl TryFrom<Response> for v1::Routes {
         let Response::Routes(table) = response else {
             return Err(into_error(response));
         };
+        // An older gateway cannot enforce a scope or an expiry, so such keys go into a field that it does not read.
         let (restricted, keys): (Vec<_>, Vec<_>) =
             table.keys.into_iter().partition(AccessKey::is_restricted);
         Ok(Self {

@@ -66,6 +66,7 @@ pub(super) fn encode_hook(hook: NodeHook) -> i32 {
     let hook = match hook {
         NodeHook::Prolog => v1::Hook::Prolog,
         NodeHook::Epilog => v1::Hook::Epilog,
+        // Never sent: a failed health check is reported in `HostReport`, and not as a task's failed hook.
         NodeHook::HealthCheck => v1::Hook::Unspecified,
     };
     hook.into()

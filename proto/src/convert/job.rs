@@ -33,6 +33,7 @@ convert! {
         resources: or_default,
         node_labels, nodes, exclude_nodes, within, layout,
     }
+    // The masters derive this.
     decode { needs: AdmissionNeeds::default() }
 }
 
@@ -54,6 +55,7 @@ fn decode_inheritance(from_jobs: Vec<u64>) -> Option<Arc<CheckpointInheritance>>
     }
     Some(Arc::new(CheckpointInheritance {
         from_jobs: from_jobs.into_iter().map(JobId).collect(),
+        // Looked up by the master that receives the submission.
         checkpoints: Vec::new(),
     }))
 }
@@ -83,7 +85,9 @@ convert! {
         tasks: omit_default,
         setup, launcher, origin, batch, accounting as booking, pods, dashboard,
     }
+    // Release 0.1.0 keeps some settings in labels, so they are sent in both forms and accepted in either.
     encode { labels: value.labels_with_legacy().collect() }
+    // `authorization` holds what the masters have verified, so it is never taken from a client.
     decode { labels: wire.labels.into(), authorization: None }
     then migrate_legacy_labels
 }

@@ -23,7 +23,7 @@ const PART_BYTES: usize = 4 << 20;
 /// on arrival, so stops and forgets go in the first, and orders about launched tasks in the last.
 #[derive(Debug)]
 pub struct DirectiveParts {
-    /// `None` once the last part has been returned.
+    /// The next part, still without its launches. `None` once the last part has been returned.
     next: Option<v1::Directive>,
     /// The fields that go into the last part.
     last: v1::Directive,
@@ -54,6 +54,7 @@ impl DirectiveParts {
         }
     }
 
+    /// Moves launches into `part` until it is full. Consecutive tasks share a group where possible.
     fn add_launches(&mut self, part: &mut v1::Directive) {
         let mut bytes = 0;
         while bytes < PART_BYTES
@@ -128,6 +129,7 @@ fn with_rank(key: TaskKey, rank: Rank) -> TaskKey {
     TaskKey { rank, ..key }
 }
 
+/// Encodes what a group's tasks share, and blanks the fields that `encode_member` sends.
 fn encode_common(task: &LaunchTask) -> v1::LaunchTask {
     v1::LaunchTask {
         key: Some(with_rank(task.key, Rank(0)).into()),

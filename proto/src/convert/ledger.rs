@@ -9,7 +9,7 @@ use super::response::into_error;
 use super::{DecodeError, encode_list};
 use crate::v1;
 
-/// More rows could exceed the size that clients accept.
+/// Limit on a report's rows of usage by API key. More could exceed the message size that clients accept.
 const MAX_KEY_ROWS: usize = 10_000;
 
 convert! { field GoodputLedger as v1::Ledger }

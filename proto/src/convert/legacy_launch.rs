@@ -2,9 +2,9 @@
 //! ([`reads_origin`](crate::v1::Register::reads_origin)). They get the equivalent environment variables and a wrapper
 //! script instead.
 //!
-//! Such an agent accepts standard input only on its own port. It still gives the task a pipe, so a program that reads
-//! nothing runs. A caller that attaches is told that the step does not exist, and `berth run` then cancels the job with
-//! an explanation.
+//! Such an agent cannot receive standard input through a step, only on its own port. A program that reads no input
+//! still runs. A caller that tries to attach is told that the step does not exist, and `berth run` then cancels the job
+//! with an explanation.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use berth_agent_protocol::LaunchTask;
 
 use crate::env_vars;
 
-/// The command follows as arguments. The agent has put the supervisor's directory first on `PYTHONPATH`.
+/// Runs its arguments under the checkpoint supervisor, whose directory the agent has put first on `PYTHONPATH`.
 const SUPERVISOR_SCRIPT: &str = r#"watch=${PYTHONPATH%%:*}/berth_supervisor.py
 [ -f "$watch" ] || { echo "berth: checkpoint.watch needs a newer agent on $BERTH_NODE_NAME" >&2; exit 127; }
 command -v python3 > /dev/null || { echo "berth: checkpoint.watch needs python3 on $BERTH_NODE_NAME, or in the image if there is one" >&2; exit 127; }
@@ -38,6 +38,7 @@ pub fn downgrade_tasks(tasks: &mut [LaunchTask]) {
     }
 }
 
+/// Whether both tasks would be downgraded to the same variables and command.
 fn can_reuse(first: &LaunchTask, other: &LaunchTask) -> bool {
     first.key.job == other.key.job
         && Arc::ptr_eq(&first.env, &other.env)
@@ -52,6 +53,7 @@ fn downgrade(task: &LaunchTask) -> LaunchTask {
     env_vars::set_public_vars(&origin, &task.work_dir, task.watch.as_deref(), env);
     env_vars::set_legacy_stdin_vars(&origin, env);
     if task.watch.is_some() && !env_vars::is_idle_worker(task) {
+        // "berth" becomes the script's `$0`, so that the whole command is in `$@`.
         let shell = ["/bin/sh", "-c", SUPERVISOR_SCRIPT, "berth"].map(String::from);
         downgraded.command = [&shell[..], &task.command[..]].concat().into();
     }

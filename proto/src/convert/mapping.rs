@@ -50,6 +50,7 @@
 /// `convert! { field Domain as v1::Message }` only implements `WireField`, through the existing conversions.
 macro_rules! convert {
     (field $domain:ident as $message:ty $(, $into_wire:item)?) => {
+        // An anonymous constant keeps the imports out of the calling module.
         const _: () = {
             use $crate::convert::field::{WireField, FieldError};
 
@@ -147,6 +148,7 @@ macro_rules! convert {
                 #[inline]
                 fn from($value: $domain) -> Self {
                     Self {
+                        // These come first, because they may borrow fields that the next lines move.
                         $($encoded)*
                         $($name: convert!(@encode $value.$field, into_wire, $absent),)*
                         $($($inner_name: $value.$outer.$inner.into_wire(),)*)*

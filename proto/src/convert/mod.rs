@@ -136,7 +136,7 @@ fn decode_list<W, D>(items: Vec<W>, field: &str) -> Result<Vec<D>, DecodeError>
 where
     D: TryFrom<W, Error = DecodeError>,
 {
-    // `collect` would reuse the input's allocation, which has capacity for at least four items.
+    // `collect` would reuse the input's allocation, which has room for at least four items even if it holds one.
     let mut decoded = Vec::with_capacity(items.len());
     for (i, item) in items.into_iter().enumerate() {
         decoded.push(D::try_from(item).map_err(|e| e.within(&format!("{field}[{i}]")))?);

@@ -61,6 +61,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             admission: NodeAdmission {
                 users: wire.users,
                 only_pods: wire.only_pods,
+                // The masters fill these in from the status of the node's kubelet.
                 pod_selectors: Vec::new(),
                 abilities: AgentCapabilities {
                     files: wire.takes_files,
@@ -72,7 +73,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             },
         };
 
-        // GPU indices and their shares are 16 bits wide everywhere else.
+        // GPU indices are 16 bits wide everywhere else.
         if spec.gpus.len() > usize::from(u16::MAX) {
             let hint = format!("at most {}", u16::MAX);
             return Err(DecodeError::new("gpus", "too many", hint));

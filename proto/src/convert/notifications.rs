@@ -36,9 +36,11 @@ impl TryFrom<Response> for v1::Subscription {
         Ok(Self {
             notify: subscription.notify.as_deref().map(Into::into),
             waiting: subscription.waiting,
+            // The time of the last delivery, which is 0 in the domain type if there was none.
             arrived_ms: (subscription.arrived_ms > 0).then_some(subscription.arrived_ms),
             failed_ms,
             error: error.unwrap_or_default(),
+            // Filled in by the master that serves the call.
             signing_key: String::new(),
         })
     }

@@ -16,6 +16,7 @@ impl TryFrom<v1::ProposeRequest> for PlanningRequest {
     fn try_from(wire: v1::ProposeRequest) -> Result<Self, DecodeError> {
         let mut queues = wire.queues;
         for queue in &mut queues {
+            // An absent weight arrives as 0, and means 1.
             queue.weight = queue.weight.max(1);
         }
         let queues: Vec<QueueView> = decode_list(queues, "queues")?;
@@ -36,6 +37,7 @@ impl TryFrom<v1::KnownNode> for ExternalNode {
 
     fn try_from(wire: v1::KnownNode) -> Result<Self, DecodeError> {
         let mut spec = wire.spec.ok_or_else(|| DecodeError::missing("spec"))?;
+        // Nothing connects to an external node, so its name stands in for its address.
         spec.address.clone_from(&spec.name);
         // Every gang needs a port to be placed, although the caller does not use it.
         spec.port_first = 1;

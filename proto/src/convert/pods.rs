@@ -1,4 +1,4 @@
-//! Protobuf conversions for pods, and for the messages between bridges and the leader.
+//! Protobuf conversions for Kubernetes pods, and for the messages between Kubernetes bridges and the leader.
 
 use berth_api::{Request, Response};
 use berth_types::pods::{
@@ -49,6 +49,7 @@ convert! { PodStop: TryFrom<v1::PodStop> { job, epoch, kind, reason } }
 
 impl From<&PodUpdate> for v1::PodNews {
     fn from(update: &PodUpdate) -> Self {
+        // The wire has no enum for the transition, which is spread over `is_over` and these two optional fields.
         let (exit_code, is_aborted) = match update.step {
             PodTransition::Runs | PodTransition::Left => (None, None),
             PodTransition::Exited(code) => (Some(code), None),
@@ -165,6 +166,7 @@ impl TryFrom<v1::PodQuery> for Request {
 convert! {
     PodJob: TryFrom<v1::PodJob> |value, wire| {
         id, epoch, cluster, namespace, tasks,
+        // Unspecified until a bridge first reports it. That and any unknown value decode as `None`.
         owner_result = field::decode(wire.owner_result, "owner_result").ok(),
         may_resume, stop, is_disrupted, is_evicted, workload, is_protected,
     }

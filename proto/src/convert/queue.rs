@@ -26,11 +26,13 @@ fn decode_sharing(number: i32) -> Result<GpuSharing, DecodeError> {
 
 impl v1::SetQueueRequest {
     pub fn new(name: &str, change: &QueueChange) -> Self {
+        // Despite its name, `Users` wraps any list of names, so that an empty list differs from an unchanged one.
         let names = |field: &Option<Vec<String>>| field.clone().map(|names| Users { names });
         Self {
             name: name.to_owned(),
             quota_milligpu: change.quota_milligpu,
             weight: change.weight,
+            // An absent limit means "unchanged", so lifting the limit needs a field of its own.
             limit_milligpu: change.limit_milligpu.filter(|limit| *limit != NO_LIMIT),
             unlimited: change.limit_milligpu == Some(NO_LIMIT),
             time_limit_ms: change.time_limit_ms,
@@ -60,7 +62,11 @@ impl TryFrom<v1::SetQueueRequest> for Request {
     fn try_from(wire: v1::SetQueueRequest) -> Result<Self, DecodeError> {
         if wire.unlimited && wire.limit_milligpu.is_some() {
             let hint = "set one of limit_milligpu and unlimited";
-            return Err(DecodeError::new("unlimited", "there is a limit, too", hint));
+            return Err(DecodeError::new(
+                "unlimited",
+                "conflicts with the limit",
+                hint,
+            ));
         }
         Ok(Request::SetQueue {
             name: decode_queue_name(wire.name)?,
@@ -74,7 +80,7 @@ impl TryFrom<v1::SetQueueRequest> for Request {
                 },
                 time_limit_ms: wire.time_limit_ms,
                 max_priority: wire.max_priority,
-                users: wire.users.map(|users| users.names),
+                users: wire.users.map(|field| field.names),
                 idle_limit_ms: wire.idle_limit_ms,
                 nodes: wire.nodes.map(|field| field.names),
                 node_labels: wire.node_labels.map(|field| field.labels),
@@ -126,6 +132,7 @@ convert! {
         fair_share, min_run_ms, max_delay_ms, cpus_per_gpu, mem_per_gpu_bytes, groups,
         denied_accounts, denied_qos, limits_qos, job_limit, tier, preemptible, admins_raise,
         strict_backfill, strict_fair_share;
+        // Exists only in the stored state. Views report the effective setting in `fair_share`.
         fair_share_off: false,
         share_gpus: decode_sharing(wire.share_gpus)?,
         state: decode_enum(&QueueState::ALL, wire.state, "state")?,

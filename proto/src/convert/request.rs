@@ -13,6 +13,7 @@ use crate::v1;
 
 const KEY_HINT: &str = "draw a UUIDv7 per submission and repeat it on retries";
 
+/// Decodes a submission's idempotency key, which must be a UUIDv7.
 pub(super) fn decode_key(key: &str) -> Result<u128, DecodeError> {
     if key.is_empty() {
         return Err(DecodeError::new("key", "missing", KEY_HINT));
@@ -97,6 +98,7 @@ convert! {
         states, user, queue, name_prefix, id_prefix, finished, page_token, limit as page_size,
         array, workflow, in_queue_order as in_turn, elements, steps, ended_since_ms, briefs,
     }
+    // Not part of the filter: the serving master reads it from the request, to shorten the jobs that it returns.
     encode { outlines: false }
 }
 
@@ -237,6 +239,7 @@ impl TryFrom<v1::RebootRequest> for Request {
             NodeChange::CancelReboot
         } else {
             NodeChange::Reboot {
+                // The number of nodes that may reboot concurrently. If absent, it arrives as 0 and means 1.
                 at_once: wire.at_once.max(1),
                 evict: wire.evict,
             }
@@ -268,6 +271,7 @@ impl TryFrom<v1::MembersRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(_: v1::MembersRequest) -> Result<Self, DecodeError> {
+        // The status includes the masters, and the response's conversion keeps only that part.
         Ok(Request::Status)
     }
 }
@@ -275,7 +279,7 @@ impl TryFrom<v1::MembersRequest> for Request {
 fn decode_master_id(id: u64, field: &str) -> Result<MasterId, DecodeError> {
     if id == 0 {
         let hint = "ids count from 1";
-        return Err(DecodeError::new(field, "0 is no master", hint));
+        return Err(DecodeError::new(field, "0 is not a master id", hint));
     }
     Ok(MasterId(id))
 }
@@ -287,7 +291,7 @@ impl TryFrom<v1::AddMasterRequest> for Request {
         let (host, port) = wire.address.rsplit_once(':').unwrap_or_default();
         let is_valid_port = port.parse::<u16>().is_ok_and(|port| port != 0);
         if host.is_empty() || !is_valid_port {
-            let problem = format!("`{}` is no address", wire.address);
+            let problem = format!("`{}` is not an address", wire.address);
             return Err(DecodeError::new("address", problem, "give host:port"));
         }
         Ok(Request::AddMaster {

@@ -1,4 +1,5 @@
-//! Conversions for generations, standbys and gradient compression.
+//! Conversions for elastic training: generations (the successive sets of an attempt's workers), standby processes and
+//! gradient compression.
 
 use std::sync::Arc;
 

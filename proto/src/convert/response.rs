@@ -66,6 +66,7 @@ impl TryFrom<Response> for v1::Job {
     }
 }
 
+/// Encodes the responses that grow with the cluster, which `build.rs` lists in `LARGE_RESPONSES`.
 impl TryFrom<Response> for Encoded {
     type Error = ApiError;
 

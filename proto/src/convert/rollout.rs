@@ -68,6 +68,7 @@ convert! { PolicyTrial: TryFrom<v1::PolicyTrial> { stage: required, since_ms } }
 
 convert! {
     PolicyArtifact: TryFrom<v1::PolicyArtifact> { version, sha256, schema, recipe, results }
+    // Only the metadata is sent. The file travels in `Change::Load` alone.
     decode { file: Vec::new() }
 }
 
@@ -138,6 +139,7 @@ impl TryFrom<v1::ChangePolicyRequest> for Request {
             Change::Trial(version) => PolicyChange::Try(version),
             Change::Drop(version) => PolicyChange::Drop(version),
             Change::RollBack(_) => PolicyChange::RollBack,
+            // A replay's results use the same RPC, but do not change the policy.
             Change::Replay(replay) => return Ok(Request::RecordReplay(replay.into())),
         };
         Ok(Request::ChangePolicy {

@@ -10,6 +10,7 @@ use berth_types::{
 use super::encode_list;
 use crate::v1;
 
+// An absent step arrives as 0, and means 1.
 convert! { IndexRange: From<v1::IndexRange> |value, wire| { first, last, step = wire.step.max(1) } }
 
 /// Decodes index ranges without checking them; they are validated with the job.
@@ -58,6 +59,7 @@ convert! {
     }
     decode {
         exclude_nodes: wire.exclude_nodes.map(|nodes| nodes.names),
+        // Only the masters set these two.
         admitted: None,
         unix_groups: None,
     }
@@ -72,6 +74,7 @@ convert! {
         signal_before_ms: value.signal.map_or(0, |signal| signal.before_ms),
     }
     decode {
+        // 0 means no signal. A number above `u8::MAX` saturates, and is rejected when the job is validated.
         signal: (wire.signal != 0).then(|| TimeLimitSignal {
             signal: u8::try_from(wire.signal).unwrap_or(u8::MAX),
             before_ms: wire.signal_before_ms,

@@ -31,8 +31,9 @@ impl TryFrom<v1::Launcher> for LauncherSpec {
     type Error = DecodeError;
 
     fn try_from(wire: v1::Launcher) -> Result<Self, DecodeError> {
+        // Launchers given as files have already been removed by `take_launcher_files`.
         let Some(Source::Template(template)) = wire.source else {
-            let problem = "missing: masters know no launcher by its name";
+            let problem = "missing: masters cannot look up a launcher by its name";
             let hint = "set `file` to what `berth launchers show NAME` prints, or fill `template`";
             return Err(DecodeError::new("template", problem, hint));
         };

@@ -1,4 +1,6 @@
 //! Conversions for the messages between a step's caller and its host processes.
+//!
+//! On the wire, "typed" refers to the program's input, "printed" to its output, and "taken" to acknowledged output.
 
 use berth_agent_protocol::step::{FromStepHost, OutputChunk, ProgramExit, ToStepHost};
 

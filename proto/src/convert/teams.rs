@@ -57,6 +57,7 @@ convert! {
 
 impl From<SiteConfig> for v1::SiteConfig {
     fn from(config: SiteConfig) -> Self {
+        // The configuration reuses the message of a queue's status, and leaves its usage fields empty.
         let queue = |(name, QueueConfig { quota, limits })| {
             v1::Queue::from(&QueueView {
                 name,
@@ -83,6 +84,7 @@ impl TryFrom<v1::SiteConfig> for SiteConfig {
             default_teams: wire.default_teams,
             ..Self::default()
         };
+        // Names are not validated yet, so errors quote at most 64 characters of them.
         let queues: Vec<QueueView> = decode_list(wire.queues, "queues")?;
         for queue in queues {
             let QueueView {

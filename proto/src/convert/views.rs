@@ -1,5 +1,7 @@
 //! Conversions for the cluster overview, job metrics and GPU allocation history. Clients use the wire types of these
-//! responses directly.
+//! responses directly, so they are only encoded.
+//!
+//! On the wire, metrics are called "figures", their series "curves", and GPU allocations "holdings".
 
 use berth_agent_protocol::TaskEvent;
 use berth_api::views::{

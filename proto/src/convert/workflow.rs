@@ -33,6 +33,7 @@ impl TryFrom<v1::SubmitWorkflowRequest> for Request {
                 name: wire.name,
                 jobs: decode_list(wire.jobs, "jobs")?,
             }),
+            // Dependencies on jobs outside the workflow, which the receiving master resolves later.
             earlier: BTreeMap::new(),
         })
     }
@@ -53,6 +54,7 @@ impl TryFrom<v1::WorkflowJob> for WorkflowJob {
 
     fn try_from(wire: v1::WorkflowJob) -> Result<Self, DecodeError> {
         let mut spec: JobSpec = required(wire.spec, "spec")?;
+        // An unnamed job is named after its key within the workflow.
         if spec.name.is_empty() {
             spec.name.clone_from(&wire.key);
         }

@@ -1,12 +1,14 @@
 //! The caller's state machine for a step: acquires all hosts or none, runs the tasks, and records start and exit.
 //!
+//! A *worker* is a job's share of one node. A *host* is the process that the step starts on a worker to run its tasks.
+//!
 //! ```text
 //! Paused --> Placing --all ready--> Recording --> Running --all closed--> Closing --> Finished
 //!    ^          | busy or failed        | refused                                        ^
 //!    '------ Releasing <----------------'                                                |
 //!               '-------------------------------- failed --------------------------------'
 //! ```
-//! No input reports that the masters are unreachable, so an outage causes no transition.
+//! The I/O shell retries while the masters are unreachable, so an outage causes no transition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +25,8 @@ const MAX_RETRY_DELAY_MS: u64 = 1_000;
 const FAILURE_BATCH_MS: u64 = 50;
 /// Shell exit code for a program that cannot be run.
 const EXIT_CANNOT_EXECUTE: u32 = 126;
+/// A shell reports signal `n`, from 1 to 64, as this exit code plus `n`.
+const EXIT_SIGNAL_BASE: u32 = 128;
 
 /// Chooses a worker for each host, given the set of busy workers. Returns `None` if the remaining workers do not
 /// suffice.
@@ -147,11 +151,18 @@ pub enum StepNotice {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EnginePhase {
-    Paused { until_ms: u64 },
+    /// Waits to try placement, for the first time or again.
+    Paused {
+        until_ms: u64,
+    },
+    /// Waits for every host to get its resources.
     Placing,
+    /// Waits for the cancelled links to close.
     Releasing,
+    /// Waits for the masters to record the start.
     Recording,
     Running,
+    /// Waits for the masters to record the end.
     Closing,
     Finished,
 }
@@ -177,22 +188,29 @@ struct HostPlacement {
     open: BTreeSet<usize>,
     /// Hosts that are ready, and whether they enforce the time limit.
     ready: BTreeMap<usize, bool>,
+    /// Workers that have refused a host since the last pause.
     busy: BTreeSet<u32>,
+    /// Whether one of them refused because it is fetching the image.
     is_fetching: bool,
     reported_waiting: bool,
 }
 
 #[derive(Default)]
 struct RunState {
+    /// Whether the masters have recorded the start, in which case they must also be told of the end.
     is_recorded: bool,
+    /// Exit status by rank.
     exits: BTreeMap<u32, StepExit>,
     /// Exit status to report instead of the worst task's.
     exit_override: Option<StepExit>,
     timed_out: bool,
-    is_terminated: bool,
+    sent_sigterm: bool,
+    /// Rank, exit status and reason of the failures to report at `report_at_ms`.
     unreported: Vec<(u32, StepExit, String)>,
+    /// The payload of each host that has reached the current MPI fence.
     fence: BTreeMap<usize, Vec<u8>>,
     report_at_ms: Option<u64>,
+    /// When the time limit expires, if the engine has to enforce it.
     stop_at_ms: Option<u64>,
     kill_at_ms: Option<u64>,
 }
@@ -202,7 +220,7 @@ struct RunState {
 pub fn task_exit(ended: &ProgramExit) -> StepExit {
     match u32::try_from(ended.code).unwrap_or(EXIT_CANNOT_EXECUTE) {
         code @ 129..=192 if ExitFlags::from_reason(&ended.reason).was_signalled => {
-            StepExit::from_signal(code - 128)
+            StepExit::from_signal(code - EXIT_SIGNAL_BASE)
         }
         code => StepExit::from_code(code),
     }
@@ -274,9 +292,13 @@ impl StepEngine {
         match self.phase {
             EnginePhase::Releasing | EnginePhase::Running if self.run.is_recorded => {
                 self.report_failures();
-                self.enter(EnginePhase::Closing, EngineEffect::RecordEnd(self.exit()));
+                self.enter(
+                    EnginePhase::Closing,
+                    EngineEffect::RecordEnd(self.exit_status()),
+                );
             }
             EnginePhase::Releasing if self.failure.is_some() => self.finish(),
+            // Some workers were merely busy, so try others.
             EnginePhase::Releasing => self.place(),
             _ => {}
         }
@@ -335,6 +357,7 @@ impl StepEngine {
                     self.placement.busy.insert(worker);
                 }
             }
+            // The engine has cancelled these links itself, so their closing is not a failure.
             _ if self.phase == EnginePhase::Releasing => {}
             CloseReason::Lost(reason) | CloseReason::Ended(ProgramExit { reason, .. }) => {
                 self.failure.get_or_insert(StepStartError::Failed(reason));
@@ -351,6 +374,7 @@ impl StepEngine {
         match number {
             Ok(number) if self.failure.is_none() => {
                 let limit_ms = self.config.time_limit_ms;
+                // Older hosts do not enforce time limits.
                 let needs_timer =
                     limit_ms > 0 && !self.placement.ready.values().all(|enforces| *enforces);
                 self.run.stop_at_ms = needs_timer.then(|| self.now_ms.saturating_add(limit_ms));
@@ -382,6 +406,7 @@ impl StepEngine {
                 }
             }
             EngineInput::Abort(code) => {
+                // A process's exit code has only eight bits.
                 let exit = StepExit::from_code(code % 256);
                 self.run.exit_override.get_or_insert(exit);
                 self.effects.push(EngineEffect::Signal(SIGKILL));
@@ -400,7 +425,7 @@ impl StepEngine {
         self.report_failures();
         if self.run.stop_at_ms.is_some_and(|due| due <= self.now_ms) {
             self.run.stop_at_ms = None;
-            self.time_out();
+            self.mark_timed_out();
             self.terminate();
         }
         if self.run.kill_at_ms.is_some_and(|due| due <= self.now_ms) {
@@ -412,7 +437,7 @@ impl StepEngine {
 
     fn on_closed(&mut self, host: usize, closed: CloseReason) {
         if matches!(&closed, CloseReason::Ended(ended) if ended.timed_out) {
-            self.time_out();
+            self.mark_timed_out();
         }
         let live_ranks: Vec<u32> = (0u32..)
             .zip(&self.config.hosts_by_rank)
@@ -452,6 +477,7 @@ impl StepEngine {
         self.run.exits.insert(rank, exit);
         self.kill_within(self.config.kill_after_exit_ms);
         let first_exit_wins = self.config.on_failure == OnFailure::StopWithFirstExit;
+        // If the first failure decides, later ones are likely to result from the stop, and are not reported.
         if exit.shell_code() == 0 || (first_exit_wins && self.run.exit_override.is_some()) {
             return;
         }
@@ -473,8 +499,8 @@ impl StepEngine {
     }
 
     fn terminate(&mut self) {
-        if self.has_live_tasks() && !self.run.is_terminated {
-            self.run.is_terminated = true;
+        if self.has_live_tasks() && !self.run.sent_sigterm {
+            self.run.sent_sigterm = true;
             self.notify(StepNotice::Terminating);
             self.effects.push(EngineEffect::Signal(SIGTERM));
             self.kill_within(Some(KILL_GRACE_MS));
@@ -491,7 +517,7 @@ impl StepEngine {
         }
     }
 
-    fn time_out(&mut self) {
+    fn mark_timed_out(&mut self) {
         if !self.run.timed_out {
             self.run.timed_out = true;
             self.notify(StepNotice::TimedOut);
@@ -506,7 +532,7 @@ impl StepEngine {
         }
     }
 
-    fn exit(&self) -> StepExit {
+    fn exit_status(&self) -> StepExit {
         let combined = StepExit::combine(self.run.exits.values().copied());
         StepExit {
             usage: combined.usage,
@@ -518,7 +544,7 @@ impl StepEngine {
     fn finish(&mut self) {
         let outcome = match self.failure.take() {
             Some(error) => Err(error),
-            None => Ok(self.exit()),
+            None => Ok(self.exit_status()),
         };
         self.enter(EnginePhase::Finished, EngineEffect::Finish(outcome));
     }

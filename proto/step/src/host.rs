@@ -4,6 +4,9 @@
 //! Waiting --Begin--> Running --Exited--> Ended --ExitAck--> Done
 //! ```
 //! An abandoned host stops its program, and goes to `Done` without waiting for `Begin` or `ExitAck`.
+//!
+//! A caller is *guarded* if it has a child process that sends `Abandon` when it dies. The host can then afford to wait
+//! longer for it to reconnect.
 
 use std::collections::VecDeque;
 
@@ -42,7 +45,7 @@ pub enum HostInput<B> {
     Read(u64),
     /// The program exited with this code and reason, and all its output has been read.
     Exited(i32, String),
-    /// The attempt is being stopped. The keeper enforces the job's grace.
+    /// The job's attempt is being stopped. The node kills it after the job's grace period, so the host need not.
     AttemptStopping,
     /// The time given by [`StepHost::due_ms`] has been reached.
     Tick {
@@ -83,15 +86,20 @@ pub struct StepHost {
     is_task: bool,
     is_connected: bool,
     is_guarded: bool,
+    /// The leader has seen the caller's connection close, so this is not merely a break on the way to the node.
     has_left: bool,
+    /// No caller wants any more output or the exit status.
     is_abandoned: bool,
     is_attempt_stopping: bool,
     timed_out: bool,
     /// Output that the caller has not acknowledged.
     spool: VecDeque<OutputChunk>,
     printed_bytes: u64,
+    /// Input that has arrived from the caller.
     received_bytes: u64,
+    /// Input that the program has consumed.
     read_bytes: u64,
+    /// Signals received so far, from which a reconnecting caller knows which ones to resend.
     signal_count: u64,
     now_ms: u64,
     /// Start of the reconnect timeout.
@@ -99,7 +107,9 @@ pub struct StepHost {
     /// Time of the last input or output.
     last_active_ms: u64,
     idle_limit_ms: Option<u64>,
+    /// When the step's time limit expires.
     stop_at_ms: Option<u64>,
+    /// When to send SIGKILL or, if the program has ended, to stop waiting for `ExitAck`.
     kill_at_ms: Option<u64>,
 }
 
@@ -145,6 +155,7 @@ impl StepHost {
         if self.is_connected {
             bytes < WINDOW_BYTES
         } else {
+            // Output that alternates between the streams makes many tiny chunks, whose headers take memory too.
             let overhead = (self.spool.len() * size_of::<OutputChunk>()) as u64;
             bytes + overhead < SPOOL_BYTES
         }
@@ -152,6 +163,7 @@ impl StepHost {
 
     /// When the next [`HostInput::Tick`] is needed.
     pub fn due_ms(&self) -> Option<u64> {
+        // Polls fall on fixed times, so that frequent events cannot keep postponing them.
         let next_poll_ms = (self.now_ms / LEADER_POLL_MS + 1) * LEADER_POLL_MS;
         let poll_at_ms = (!self.is_connected).then_some(next_poll_ms);
         let idle_at_ms = self.idle_at_ms();
@@ -179,7 +191,7 @@ impl StepHost {
                 self.read_bytes += bytes;
                 self.send(FromStepHost::InputAck(self.read_bytes), &mut out);
             }
-            HostInput::Exited(code, reason) => self.end(code, reason, &mut out),
+            HostInput::Exited(code, reason) => self.report_exit(code, reason, &mut out),
             HostInput::AttemptStopping => {
                 self.is_attempt_stopping = true;
                 self.stop_at_ms = None;
@@ -189,7 +201,7 @@ impl StepHost {
         }
         if self.is_abandoned {
             self.spool.clear();
-            self.finish();
+            self.finish_if_ended();
         }
         out
     }
@@ -227,6 +239,7 @@ impl StepHost {
                     out.push(HostEffect::CloseInput);
                 }
             }
+            // A repeated `Begin`, or input that follows a gap or has no running program to read it.
             ToStepHost::Begin(..) | ToStepHost::Input { .. } => {}
             ToStepHost::Resize(rows, columns) => out.push(HostEffect::Resize(rows, columns)),
             ToStepHost::Signal(number) => {
@@ -235,10 +248,12 @@ impl StepHost {
             }
             ToStepHost::OutputAck(bytes) => self.on_ack(bytes),
             ToStepHost::CallerDisconnected => self.has_left = true,
+            // After either message the caller needs nothing more from this host.
             ToStepHost::ExitAck | ToStepHost::Abandon => self.abandon(out),
         }
     }
 
+    /// Tells a newly connected caller where the host stands, and resends everything unacknowledged.
     fn replay<B>(&self, out: &mut Vec<HostEffect<B>>) {
         let ready = FromStepHost::Ready {
             input_acked: self.read_bytes,
@@ -284,7 +299,7 @@ impl StepHost {
         if self.kill_at_ms.is_some_and(|due| due <= now_ms) {
             self.kill_at_ms = None;
             out.push(HostEffect::Signal(SIGKILL));
-            self.finish();
+            self.finish_if_ended();
         }
         if self.stop_at_ms.is_some_and(|due| due <= now_ms) {
             self.stop_at_ms = None;
@@ -305,12 +320,13 @@ impl StepHost {
         }
     }
 
-    /// How long the caller may stay away, or `None` while that time does not run.
+    /// How long the caller may stay disconnected, or `None` while the timeout is suspended.
     fn reconnect_timeout_ms(&self, has_leader: bool) -> Option<u64> {
         if self.is_connected {
             return None;
         }
         let has_ended = matches!(self.phase, HostPhase::Ended(_));
+        // A finished task keeps its job's resources allocated for as long as it waits, so it gets shorter timeouts.
         let holds_job = has_ended && self.is_task;
         if (has_ended && self.is_attempt_stopping) || (holds_job && !self.is_guarded) {
             Some(LINGER_MS)
@@ -337,8 +353,8 @@ impl StepHost {
         match self.phase {
             HostPhase::Waiting => {
                 let reason = "stopped by a signal before it began".to_owned();
-                self.end(EXIT_TERMINATED, reason, out);
-                self.finish();
+                self.report_exit(EXIT_TERMINATED, reason, out);
+                self.finish_if_ended();
             }
             HostPhase::Running => {
                 out.push(HostEffect::Stop);
@@ -346,12 +362,14 @@ impl StepHost {
                     self.kill_at_ms.get_or_insert(self.now_ms + KILL_GRACE_MS);
                 }
             }
+            // Give the caller a moment to collect the exit status.
             HostPhase::Ended(_) => self.kill_at_ms = Some(self.now_ms + LINGER_MS),
             HostPhase::Done(_) => {}
         }
     }
 
-    fn end<B>(&mut self, code: i32, reason: String, out: &mut Vec<HostEffect<B>>) {
+    /// Enters `Ended`, cancels all timers and sends the exit status.
+    fn report_exit<B>(&mut self, code: i32, reason: String, out: &mut Vec<HostEffect<B>>) {
         let ended = ProgramExit {
             code,
             reason,
@@ -364,12 +382,13 @@ impl StepHost {
         self.phase = HostPhase::Ended(ended);
     }
 
-    fn finish(&mut self) {
+    fn finish_if_ended(&mut self) {
         if let HostPhase::Ended(ended) = &self.phase {
             self.phase = HostPhase::Done(ended.code);
         }
     }
 
+    /// Drops the message while the caller is disconnected. `replay` makes up for that.
     fn send<B>(&self, message: FromStepHost, out: &mut Vec<HostEffect<B>>) {
         if self.is_connected {
             out.push(HostEffect::Send(message));

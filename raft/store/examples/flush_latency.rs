@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 const ENTRY_BYTES: usize = 300;
 const PAYLOAD: &[u8] = &[7; ENTRY_BYTES];
+/// Batches that share one flush in the grouped measurement.
 const GROUP_SIZE: u64 = 64;
 const WARM_UP_ROUNDS: u64 = 200;
 
@@ -75,6 +76,7 @@ fn bench_sled(dir: &Path, count: u64) -> BenchResult {
         batch.insert(b"hard state", &i.to_be_bytes());
         tree.apply_batch(batch)?;
         db.flush()?;
+        // sled's own flush does not reach the disk, so a fair comparison needs this sync.
         Ok(pages.sync_data()?)
     })
 }
@@ -89,6 +91,7 @@ fn bench_redb(path: &Path, count: u64) -> BenchResult {
     })
 }
 
+/// Measures single and grouped batches, then the time to close and reopen the store.
 fn bench_store(dir: &Path, backend: StoreBackend, count: u64) -> BenchResult {
     let (_, mut log, history) = open(dir, backend, StoreOptions::new(1))?;
     let mut index = 0;
@@ -142,6 +145,7 @@ fn disk_bytes(dir: &Path) -> std::io::Result<u64> {
     Ok(sum)
 }
 
+/// Times `count` calls of `step` after a warm-up, and prints a table row. `step` receives the number of the call.
 fn measure(name: &str, count: u64, mut step: impl FnMut(u64) -> BenchResult) -> BenchResult {
     for i in 0..WARM_UP_ROUNDS {
         step(i)?;
@@ -172,6 +176,7 @@ fn cpu_time() -> Result<Duration, Box<dyn std::error::Error>> {
     let mut sum = 0;
     for task in fs::read_dir("/proc/self/task")? {
         let stat = fs::read_to_string(task?.path().join("schedstat"))?;
+        // The first field is the thread's time on a CPU, in nanoseconds.
         sum += stat.split(' ').next().unwrap_or("0").parse::<u64>()?;
     }
     Ok(Duration::from_nanos(sum))

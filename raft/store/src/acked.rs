@@ -22,7 +22,7 @@ const SLOT_BYTES: usize = block::BLOCK_BYTES;
 pub(crate) struct Acked {
     /// Number of the last journal record that is durable.
     pub(crate) seq: u64,
-    /// Term, vote and last index as of `seq` are kept for diagnosis, and are checked after recovery.
+    /// Term, vote and last index as of `seq`. Recovery must arrive at the same values.
     pub(crate) term: u64,
     pub(crate) vote: u64,
     pub(crate) last_index: u64,

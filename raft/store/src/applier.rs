@@ -119,6 +119,7 @@ impl EngineApplier {
 
 impl Drop for EngineApplier {
     fn drop(&mut self) {
+        // Closing the queue makes the thread exit once it has applied what is left.
         drop(self.queue.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -137,6 +138,7 @@ fn run(
     shared: &SharedProgress,
 ) {
     for group in groups {
+        // A panic must be recorded as a failure, or `wait_flushed` would block for ever.
         let result = catch_unwind(AssertUnwindSafe(|| apply(engine, &mut table, &group)))
             .unwrap_or_else(|_| Err(StoreError::Failed("the storage engine panicked".to_owned())));
         let mut progress = shared.lock();
@@ -166,6 +168,6 @@ fn apply(
         table.stage(batch);
     }
     table.write(engine, group.seq)?;
-    while table.sweep(engine)? {}
+    while table.sweep_batch(engine)? {}
     if group.flush { engine.flush() } else { Ok(()) }
 }

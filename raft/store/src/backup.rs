@@ -76,6 +76,7 @@ pub fn backup(
     snapshot: &RaftSnapshot,
     history: &dyn HistoryStore,
 ) -> Result<BackupInfo, StoreError> {
+    // Jobs may finish while the backup is written, so only the records that exist now are included.
     let last_seq = history.last_seq();
     let header = BackupHeader {
         cluster: cluster.to_owned(),
@@ -176,8 +177,10 @@ impl ChecksumWriter<'_> {
 /// A backup that has been read and checked.
 struct BackupContents {
     header: BackupHeader,
+    /// The snapshot's payload.
     data: Bytes,
     history: Vec<HistoryRecord>,
+    /// Size of the file.
     bytes: u64,
 }
 
@@ -222,9 +225,7 @@ fn read(path: &Path) -> Result<BackupContents, StoreError> {
         return Err(unusable("it is not a backup of berth"));
     }
     if !magic.starts_with(MAGIC) {
-        return Err(unusable(
-            "it was written by a version of berth that this one does not know",
-        ));
+        return Err(unusable("it was written by an unknown version of berth"));
     }
     reader.read_contents().map_err(to_store_error)
 }
@@ -237,6 +238,7 @@ struct BackupReader {
     bytes: u64,
 }
 
+/// Fails with `InvalidData`, which `read` reports as a damaged backup.
 fn require(is_intact: bool) -> io::Result<()> {
     if is_intact {
         Ok(())
@@ -314,7 +316,7 @@ pub fn restore(
     let backup = read(path)?;
     if !membership.learners.is_empty() || !membership.voters.contains(&options.member) {
         return Err(StoreError::Invalid(
-            "a restored cluster starts with voters only, this member among them".into(),
+            "a restored cluster must have only voters, including this member".into(),
         ));
     }
     if dir.exists() && !file::list_dir(dir)?.is_empty() {
@@ -323,6 +325,18 @@ pub fn restore(
         });
     }
 
+    let batch = initial_batch(&backup, membership);
+    let (_, mut store, history) = open_store(dir, backend, &options)?;
+    for chunk in backup.history.chunks(HISTORY_CHUNK) {
+        history.append(chunk)?;
+    }
+    store.persist(&[batch])?;
+    store.finish()?;
+    Ok(backup_info(backup.header, backup.bytes))
+}
+
+/// The batch that installs the backup's snapshot as if it were the next log entry, written in a much later term.
+fn initial_batch(backup: &BackupContents, membership: Membership) -> PersistBatch {
     let old: SnapshotMeta = backup.header.snapshot.clone().unwrap_or_default().into();
     let term = old.term + TERM_LEAP;
     let meta = SnapshotMeta {
@@ -330,7 +344,7 @@ pub fn restore(
         term,
         membership: membership.clone(),
     };
-    let batch = PersistBatch {
+    PersistBatch {
         number: 1,
         reset_log: true,
         hard_state: Some(HardState {
@@ -345,13 +359,5 @@ pub fn restore(
         }),
         must_sync: true,
         ..PersistBatch::default()
-    };
-
-    let (_, mut store, history) = open_store(dir, backend, &options)?;
-    for chunk in backup.history.chunks(HISTORY_CHUNK) {
-        history.append(chunk)?;
     }
-    store.persist(&[batch])?;
-    store.finish()?;
-    Ok(backup_info(backup.header, backup.bytes))
 }

@@ -36,7 +36,7 @@ struct ChangeRecord {
     value: Option<Vec<u8>>,
 }
 
-/// Tracks which file holds the current value of each key.
+/// Tracks which file holds the current value of each key. Files are identified by their first sequence number.
 #[derive(Debug, Default)]
 struct LiveKeys {
     file_by_key: HashMap<Vec<u8>, u64>,
@@ -157,6 +157,7 @@ impl Changelog {
             end: end.offset,
             is_torn: end.is_torn,
             next_seq: end.next_seq,
+            // The previous process may have been killed before it synced the records that were just read.
             is_synced: false,
             live,
             buffer: Vec::new(),
@@ -192,8 +193,8 @@ impl Changelog {
         self.buffer.shrink_to(frame::RETAINED_BUFFER_BYTES);
         self.next_seq += 1;
         self.is_synced = false;
-        let file = self.files.last().copied().unwrap_or_default();
-        self.live.record(&set, file);
+        let newest_file = self.files.last().copied().unwrap_or_default();
+        self.live.record(&set, newest_file);
         Ok(())
     }
 

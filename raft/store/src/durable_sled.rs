@@ -120,6 +120,7 @@ impl Drop for DurableSled {
     }
 }
 
+/// Closes sled on another thread, which is abandoned after `CLOSE_TIMEOUT`.
 pub(crate) fn close_with_timeout(sled: SledEngine) {
     let (done, closed) = mpsc::channel();
     let thread = std::thread::Builder::new().name("berth-store-end".to_owned());
@@ -145,6 +146,7 @@ impl StorageEngine for DurableSled {
     }
 
     fn flush(&self) -> Result<(), StoreError> {
+        // sled itself needs no flush, because its files are discarded at the next start.
         self.record_failure(self.history.flush())?;
         let mut log = self.changelog();
         self.check_failure()?;

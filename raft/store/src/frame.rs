@@ -61,7 +61,7 @@ pub(crate) fn write(
     payload.encode_raw(buffer);
     let (mut header, body) = buffer[start..].split_at_mut(HEADER_BYTES);
     let length = u32::try_from(body.len())
-        .map_err(|_| StoreError::Invalid("one record never holds 4 GiB".to_owned()))?;
+        .map_err(|_| StoreError::Invalid("a record must be smaller than 4 GiB".to_owned()))?;
     header.put_slice(MAGIC);
     header.put_u32_le(length);
     header.put_u64_le(seq);

@@ -46,7 +46,7 @@ pub trait HistoryStore: Send + Sync {
     /// Checks up to `limit` records in `seqs` and repairs their job index. Corrupt records are deleted, which leaves a
     /// gap for [`append`](HistoryStore::append) to fill.
     fn verify(&self, seqs: RangeInclusive<u64>, limit: usize) -> Result<VerifyReport, StoreError>;
-    /// Subtracts records that have turned out to be missing from the stored count.
+    /// Lowers the stored count by `count` records that have turned out to be missing.
     fn record_missing(&self, count: u64) -> Result<(), StoreError>;
     fn last_seq(&self) -> Option<u64>;
     /// Deletes `oldest`, which must be the oldest records and must not include the newest. Sequence numbers up to
@@ -59,11 +59,14 @@ pub trait HistoryStore: Send + Sync {
 }
 
 const HEAD_KEY: &[u8] = &[0x00];
+/// Prefix of the keys that map a sequence number to its `StoredRecord`.
 const SEQ_TAG: u8 = 0x01;
+/// Prefix of the keys that map a job id to its `JobIndexRow`.
 const JOB_TAG: u8 = 0x02;
 
 const CLEAR_BATCH_KEYS: usize = 2_000;
 
+/// A summary of the history, stored under `HEAD_KEY`.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct HistoryHead {
     #[prost(uint64, tag = "1")]
@@ -111,6 +114,7 @@ fn index_job(job: u64, seq: u64) -> KeyChange {
 /// A `HistoryStore` in the engine's history key space.
 pub(crate) struct EngineHistory {
     engine: Arc<dyn StorageEngine>,
+    /// A copy of the stored head. Writers hold this lock throughout, so that the head always matches the records.
     head: Mutex<HistoryHead>,
 }
 
@@ -180,14 +184,15 @@ impl HistoryStore for EngineHistory {
         let mut next = *head;
         let mut changes: Vec<KeyChange> = Vec::with_capacity(2 * records.len() + 1);
         let mut records: Vec<&HistoryRecord> = records.iter().collect();
+        // 0 means that nothing was purged, so it does not exclude sequence number 0.
         records.retain(|(seq, _, _)| head.purged_through == 0 || *seq > head.purged_through);
         records.sort_by_key(|(seq, _, _)| *seq);
         records.dedup_by_key(|(seq, _, _)| *seq);
 
         for (seq, job, data) in records {
             let seq_key = numbered_key(SEQ_TAG, *seq);
-            let is_new = next.last_seq.is_none_or(|last| *seq > last);
-            if !is_new && self.engine.get(KeySpace::History, &seq_key)?.is_some() {
+            let is_newest = next.last_seq.is_none_or(|last| *seq > last);
+            if !is_newest && self.engine.get(KeySpace::History, &seq_key)?.is_some() {
                 continue;
             }
             let row = StoredRecord {
@@ -197,11 +202,11 @@ impl HistoryStore for EngineHistory {
             let value = encode_value(&seq_key, &row);
             changes.push((seq_key, Some(value)));
             // A record that fills a gap may be older than the one in the job index.
-            if is_new || self.latest_seq(*job)?.is_none_or(|newest| newest < *seq) {
+            if is_newest || self.latest_seq(*job)?.is_none_or(|indexed| indexed < *seq) {
                 changes.push(index_job(*job, *seq));
             }
             next.count += 1;
-            if is_new {
+            if is_newest {
                 next.last_seq = Some(*seq);
             }
         }
@@ -299,6 +304,7 @@ impl HistoryStore for EngineHistory {
         let mut changes = Vec::new();
         for (seq, job, _) in oldest {
             changes.push((numbered_key(SEQ_TAG, *seq), None));
+            // A job that has a newer record keeps its index row.
             if self.latest_seq(*job)? == Some(*seq) {
                 changes.push((numbered_key(JOB_TAG, *job), None));
             }
@@ -316,8 +322,8 @@ impl HistoryStore for EngineHistory {
     fn clear(&self) -> Result<(), StoreError> {
         let mut head = self.head();
         loop {
-            let range = KeyRange::forwards(&[0], &[u8::MAX], CLEAR_BATCH_KEYS);
-            let pairs = self.engine.range(KeySpace::History, range)?;
+            let all_keys = KeyRange::forwards(HEAD_KEY, &[u8::MAX], CLEAR_BATCH_KEYS);
+            let pairs = self.engine.range(KeySpace::History, all_keys)?;
             if pairs.is_empty() {
                 break;
             }

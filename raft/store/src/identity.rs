@@ -9,6 +9,8 @@ use crate::options::{StoreBackend, StoreOptions};
 use crate::{StoreError, file};
 
 pub(crate) const FILE_NAME: &str = "berth.format";
+/// Stands for the cluster id in the marker until the id is known.
+const UNKNOWN_CLUSTER: &str = "-";
 
 /// The current on-disk format. sled's format 1 kept everything in sled's own files, and is migrated on opening.
 fn format_version(backend: StoreBackend) -> u32 {
@@ -28,6 +30,7 @@ pub fn read_member_id(dir: &Path) -> Result<Option<PeerId>, StoreError> {
     read_field(dir, "member ")
 }
 
+/// Reads one line of the marker without verifying the checksum, which `StoreIdentity::check` does on opening.
 fn read_field<T: std::str::FromStr>(dir: &Path, prefix: &str) -> Result<Option<T>, StoreError> {
     let marker = file::read_if_exists(&dir.join(FILE_NAME))?.unwrap_or_default();
     let text = String::from_utf8_lossy(&marker);
@@ -69,7 +72,7 @@ impl StoreIdentity {
     }
 
     fn body(&self) -> String {
-        let cluster = self.cluster.as_deref().unwrap_or("-");
+        let cluster = self.cluster.as_deref().unwrap_or(UNKNOWN_CLUSTER);
         format!(
             "berth-raft-store {}\nmember {}\ncluster {cluster}\nbackend {}\n",
             self.version,
@@ -97,7 +100,9 @@ impl StoreIdentity {
             version: version.ok_or("no version")?,
             member: member.ok_or("no member id")?,
             backend: backend.ok_or("no backend")?,
-            cluster: field("cluster ").filter(|id| *id != "-").map(str::to_owned),
+            cluster: field("cluster ")
+                .filter(|id| *id != UNKNOWN_CLUSTER)
+                .map(str::to_owned),
         })
     }
 
@@ -141,7 +146,7 @@ impl StoreIdentity {
         }
         match (&stored.cluster, &self.cluster) {
             (Some(actual), Some(expected)) if actual != expected => {
-                Some(format!("it is of cluster {actual}, not {expected}"))
+                Some(format!("it belongs to cluster {actual}, not {expected}"))
             }
             _ => None,
         }

@@ -24,6 +24,7 @@ const HEADER_MAGIC: &[u8; 8] = b"brthjrn1";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct JournalHeader {
+    /// Increases at each switch of files, so the file with the higher one is newer.
     generation: u64,
     first_seq: u64,
     engine_flushed: u64,
@@ -54,6 +55,7 @@ pub(crate) struct JournalScan {
     pub(crate) engine_flushed: u64,
     /// The highest sequence number that must exist: the last record's, or the one before the newest file's first.
     pub(crate) required_seq: u64,
+    // Both are per file, in the order of `FILE_NAMES`, and 0 for a file without a valid header.
     generations: [u64; 2],
     last_seqs: [u64; 2],
 }
@@ -69,6 +71,7 @@ pub(crate) fn scan(dir: &Path, member: PeerId) -> Result<JournalScan, StoreError
             return Err(corrupt("a journal is empty or was cut short"));
         }
         let bytes = Bytes::from(bytes);
+        // A file has no header if it is unused or its first write was torn. The caller checks for missing records.
         let Some(header) = JournalHeader::decode(&bytes) else {
             continue;
         };
@@ -123,6 +126,7 @@ struct JournalFile {
 #[derive(Debug)]
 pub(crate) struct WriteAheadJournal {
     files: [JournalFile; 2],
+    /// Index in `files` of the one being written.
     active: usize,
     /// Offset of the next record in the active file, or 0 if its header is yet to be written.
     offset: u64,
@@ -181,7 +185,7 @@ impl WriteAheadJournal {
         self.next_seq - 1
     }
 
-    /// Whether a record of this size must go into the other file.
+    /// Whether a record of this size must go into the other file. An empty file accepts any record, and grows to fit.
     pub(crate) fn is_full_for(&self, payload_bytes: usize) -> bool {
         let end = self.offset + (frame::HEADER_BYTES + payload_bytes) as u64;
         self.offset > HEADER_BYTES as u64 && end > self.capacity
@@ -197,7 +201,8 @@ impl WriteAheadJournal {
         self.offset = 0;
     }
 
-    /// Appends a record and makes it durable. `engine_flushed` goes into the header if this record starts a file.
+    /// Appends a record durably and returns its sequence number. `engine_flushed` goes into the header if this record
+    /// starts a file.
     pub(crate) fn append(
         &mut self,
         payload: &impl prost::Message,

@@ -9,12 +9,15 @@
 //! persist(batches) --> journal-a / journal-b   preallocated; one write and one fdatasync for all batches
 //!                        |                     then the batches are durable
 //!                        +--> applier thread --> engine: log, hard state, history
-//!                                                flushed before a journal is written over again
-//!     redb                one file for all of it
-//!     changes-NUMBER, sled, history.redb    the log as synced changes, from which sled is built; the history in redb
-//! snapshot-INDEX-TERM     one checksummed file; the engine keeps its position only
-//! berth.format            who this store belongs to and in which format; written last when a store is made
-//! berth.acked             how far this member has acknowledged; a log that ends before it has lost something
+//!                                                flushed before a journal file is reused
+//!
+//! redb                  redb backend: the log and the history
+//! changes-NUMBER        sled backend: the log, as synced changes
+//! sled/                 sled backend: the log, rebuilt from those changes at each start
+//! history.redb          sled backend: the history
+//! snapshot-INDEX-TERM   one checksummed file; the engine keeps only its position
+//! berth.format          the store's owner and format; written last when a store is created
+//! berth.acked           how far this member has acknowledged; a log that ends earlier has lost data
 //! ```
 //!
 //! The journal exists because an engine takes twice as long as a raw append to flush one small entry, and several

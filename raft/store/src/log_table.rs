@@ -36,7 +36,7 @@ pub(crate) struct LogHead {
     /// The last journal record applied to the engine.
     #[prost(uint64, tag = "1")]
     pub(crate) applied: u64,
-    /// Entries up to this index are obsolete, and `sweep` deletes them.
+    /// Entries up to this index are obsolete, and `sweep_batch` deletes them.
     #[prost(uint64, tag = "2")]
     pub(crate) floor: u64,
     /// Index of the last entry. Equal to `floor` if the log is empty.
@@ -157,13 +157,13 @@ impl LogTable {
     pub(crate) fn stage(&mut self, batch: &BatchRecord) {
         let head = &mut self.head;
         if batch.reset_log {
-            let keep_to = batch.snapshot.as_ref().map_or(head.last, |s| s.index);
+            let new_floor = batch.snapshot.as_ref().map_or(head.last, |s| s.index);
             // Older entries are swept later. Newer ones must go now, or they would be mistaken for part of the new log.
-            for index in keep_to.max(head.floor) + 1..=head.last {
+            for index in new_floor.max(head.floor) + 1..=head.last {
                 self.changes.insert(entry_key(index), None);
             }
-            head.floor = keep_to;
-            head.last = keep_to;
+            head.floor = new_floor;
+            head.last = new_floor;
         }
 
         if let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) {
@@ -206,7 +206,7 @@ impl LogTable {
     }
 
     /// Deletes one batch of obsolete entries, and returns whether more remain.
-    pub(crate) fn sweep(&mut self, engine: &dyn StorageEngine) -> Result<bool, StoreError> {
+    pub(crate) fn sweep_batch(&mut self, engine: &dyn StorageEngine) -> Result<bool, StoreError> {
         let from = self.head.swept;
         let to = self.head.floor.min(from + SWEEP_ENTRIES);
         if from >= to {

@@ -95,7 +95,8 @@ fn copy(sled: &SledEngine, dir: &Path, cache_bytes: u64, member: PeerId) -> Resu
     let history = RedbEngine::open(&history_path, OpenMode::Create, cache_bytes, member)?;
     let sink: ChangeSink<'_> = &mut |batch| history.apply(KeySpace::History, batch);
     if let Err(CopyError { from, error }) = copy_forwards(sled, KeySpace::History, sink) {
-        // The records in the gap are fetched from other masters once this one runs.
+        // Salvage what follows the damage by reading from the end. The records in the gap are fetched from other
+        // masters once this one runs.
         tracing::warn!(%error, "some finished jobs are unreadable");
         copy_backwards(sled, KeySpace::History, &from, sink)?;
     }

@@ -23,8 +23,8 @@ use crate::sled_engine;
 use crate::store::{JournalledStore, advance_acked};
 use crate::{HistoryStore, LogStore, StoreError, changelog, file, migrate, snapshot_file};
 
-/// Opens the store in `dir`, or creates one if the directory is empty or missing. A new store is
-/// [`RecoveredLog::is_blank`]. Both handles must be dropped before the directory can be opened again.
+/// Opens the store in `dir`, or creates one if the directory is empty or missing. A new store's log
+/// [is blank](RecoveredLog::is_blank). Both handles must be dropped before the directory can be opened again.
 ///
 /// # Errors
 /// [`StoreError::Corrupt`] if acknowledged data is missing or damaged, in which case this member must not vote again.
@@ -79,6 +79,7 @@ fn upgrade(
     }
 }
 
+/// Deletes the temporary files of interrupted atomic writes.
 fn remove_unfinished(dir: &Path) -> Result<(), StoreError> {
     for name in file::list_dir(dir)? {
         if name.ends_with(berth_host::UNFINISHED_SUFFIX) {
@@ -98,6 +99,7 @@ fn create(dir: &Path, identity: &StoreIdentity, options: &StoreOptions) -> Resul
         LogTable::empty().write(&*engine, 0)?;
         engine.flush()?;
     }
+    // The directory itself may be new, so its entry in the parent must be made durable too.
     if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
         file::sync_dir(parent)?;
     }
@@ -163,6 +165,7 @@ fn open_engine(
     })
 }
 
+/// Replays the journal on top of the engine's contents, checks that nothing acknowledged is lost, and starts the store.
 fn load(
     dir: &Path,
     backend: StoreBackend,
@@ -172,8 +175,9 @@ fn load(
     let corrupt = |reason: String| StoreError::corrupt(reason, dir, member);
     let engine = open_engine(dir, backend, options, OpenMode::Existing)?;
     let engine_path = dir.join(backend.name());
-    let mut table = LogTable::load(&*engine, &engine_path, member)?
-        .ok_or_else(|| StoreError::corrupt("vote and log are gone", &engine_path, member))?;
+    let mut table = LogTable::load(&*engine, &engine_path, member)?.ok_or_else(|| {
+        StoreError::corrupt("the vote and the log are missing", &engine_path, member)
+    })?;
     let (acked_file, acked) = AckedFile::open(dir, member)?;
     let scan = journal::scan(dir, member)?;
     check_complete(table.head().applied, &scan, acked).map_err(corrupt)?;
@@ -189,6 +193,7 @@ fn load(
     }
     snapshot_file::remove_others(dir, recovered.snapshot.as_ref().map(|s| &s.meta))?;
 
+    // The journal is about to be overwritten, so the engine must first hold the replayed records durably.
     table.write(&*engine, position.seq)?;
     engine.flush()?;
     let history = EngineHistory::load(Arc::clone(&engine)).map_err(|e| match e {

@@ -30,9 +30,7 @@ impl std::str::FromStr for StoreBackend {
         match s {
             "sled" => Ok(StoreBackend::Sled),
             "redb" => Ok(StoreBackend::Redb),
-            other => Err(format!(
-                "unknown storage `{other}`; there are redb and sled"
-            )),
+            other => Err(format!("unknown storage `{other}`; use redb or sled")),
         }
     }
 }
@@ -43,7 +41,8 @@ pub struct StoreOptions {
     pub member: PeerId,
     /// The cluster id, if known. Checked only if both the directory and the caller have one.
     pub cluster: Option<String>,
-    /// Memory of the engine's page cache. The log is read only at a start, and the kernel caches the history.
+    /// Size of the engine's page cache. It can be small: the log is read only at start-up, and the kernel caches the
+    /// history.
     pub cache_bytes: u64,
     /// Size of each of the two journals. A journal is reused once the engine has flushed what it holds.
     pub journal_bytes: u64,
@@ -66,12 +65,12 @@ impl StoreOptions {
             return invalid("a member id is never 0");
         }
         if self.journal_bytes < journal::MIN_FILE_BYTES {
-            return invalid("a journal is never smaller than 4096 bytes");
+            return invalid("a journal must have at least 4096 bytes");
         }
         if let Some(cluster) = &self.cluster
             && (cluster.is_empty() || cluster.contains('\n'))
         {
-            return invalid("a cluster id is one line of text");
+            return invalid("a cluster id must be one line of text");
         }
         Ok(())
     }

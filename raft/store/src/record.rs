@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 
 const CHECKSUM_BYTES: usize = 4;
+// Rough allowances for everything but the payloads, in `BatchRecord::estimated_bytes`.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 const BATCH_OVERHEAD_BYTES: usize = 64;
 
@@ -44,6 +45,7 @@ pub(crate) struct EntryRecord {
     pub(crate) is_membership: bool,
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) data: Bytes,
+    /// The encoded membership change. Empty in normal entries.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) change: Bytes,
 }
@@ -177,7 +179,8 @@ impl From<&PersistBatch> for BatchRecord {
 }
 
 impl BatchRecord {
-    /// Converts back to a batch, whose snapshot has an empty payload.
+    /// Converts back to a batch for replay. Its number, `must_sync` and snapshot payload are not stored, and get
+    /// placeholders.
     pub(crate) fn into_persist(self) -> PersistBatch {
         PersistBatch {
             number: 0,
@@ -194,8 +197,8 @@ impl BatchRecord {
         }
     }
 
-    /// Estimated size, used to decide when a group of batches is large enough to apply.
-    pub(crate) fn payload_bytes(&self) -> usize {
+    /// Decides when a group of batches is large enough to apply.
+    pub(crate) fn estimated_bytes(&self) -> usize {
         let size =
             |entry: &EntryRecord| ENTRY_OVERHEAD_BYTES + entry.data.len() + entry.change.len();
         BATCH_OVERHEAD_BYTES + self.entries.iter().map(size).sum::<usize>()

@@ -117,8 +117,9 @@ impl StorageEngine for RedbEngine {
     }
 
     fn flush(&self) -> Result<(), StoreError> {
+        // An empty durable commit also persists all earlier non-durable ones.
         let mut tx = self.begin_write(Durability::Immediate)?;
-        // Otherwise a start after a kill reads the whole history first.
+        // Without quick repair, redb would scan the whole history when it opens after a crash.
         tx.set_quick_repair(true);
         tx.commit().map_err(|e| StoreError::engine("flush", e))
     }

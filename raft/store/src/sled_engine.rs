@@ -124,7 +124,7 @@ fn wait_for_unlock(pages: &Path) -> Result<(), StoreError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     while file.try_lock().is_err() {
         if Instant::now() > deadline {
-            return Err(StoreError::Failed("sled's threads do not end".to_owned()));
+            return Err(StoreError::Failed("sled's threads did not exit".to_owned()));
         }
         std::thread::sleep(UNLOCK_POLL_INTERVAL);
     }
@@ -192,6 +192,7 @@ fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, SledOpenError> {
     // sled asserts where it could return an error.
     match catch_unwind(AssertUnwindSafe(|| config.open())) {
         Ok(Ok(db)) => Ok(db),
+        // sled has no error kind for a held file lock, so the text is all there is to match.
         Ok(Err(sled::Error::Io(e))) if e.to_string().contains("lock") => Err(SledOpenError::Busy(
             format!("another process uses {}: {e}", dir.display()),
         )),

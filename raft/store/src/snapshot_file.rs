@@ -1,4 +1,4 @@
-//! Snapshots: one checksummed file each, named by position.
+//! Snapshots: one checksummed file each, holding a header, the position (index, term and membership) and the payload.
 
 use std::path::{Path, PathBuf};
 
@@ -44,7 +44,7 @@ pub(crate) fn read(
     let bytes = Bytes::from(bytes);
     let snapshot = decode(&bytes).ok_or_else(|| corrupt("the snapshot is torn or damaged"))?;
     if snapshot.meta != *meta {
-        return Err(corrupt("the snapshot is of another position"));
+        return Err(corrupt("the snapshot has the wrong position"));
     }
     Ok(snapshot)
 }

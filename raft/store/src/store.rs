@@ -1,4 +1,7 @@
 //! The write path: batches go to the journal first, and to the engine later.
+//!
+//! A compaction writes its snapshot in the background. It enters the journal, and so shortens the log, only once that
+//! snapshot is durable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,6 +37,7 @@ pub trait LogStore: Send {
 
 /// A compaction whose snapshot is being written.
 struct RunningCompaction {
+    /// The changes to journal once the snapshot is durable.
     batch: BatchRecord,
     done: Receiver<Result<(), StoreError>>,
     thread: JoinHandle<()>,
@@ -41,15 +45,16 @@ struct RunningCompaction {
 
 /// A `LogStore` made of a write-ahead journal in front of a storage engine.
 pub(crate) struct JournalledStore {
-    pub(crate) dir: PathBuf,
-    pub(crate) engine: Arc<dyn StorageEngine>,
-    pub(crate) journal: WriteAheadJournal,
-    pub(crate) acked_file: AckedFile,
-    pub(crate) acked: Acked,
+    dir: PathBuf,
+    engine: Arc<dyn StorageEngine>,
+    journal: WriteAheadJournal,
+    acked_file: AckedFile,
+    acked: Acked,
     /// Index of the newest snapshot that the log refers to.
-    pub(crate) snapshot_index: u64,
+    snapshot_index: u64,
     /// `None` only while the store is being dropped.
     applier: Option<EngineApplier>,
+    /// Batches that are in the journal, but have not been passed to the applier yet.
     pending: Vec<BatchRecord>,
     pending_records: usize,
     pending_bytes: usize,
@@ -99,18 +104,13 @@ impl JournalledStore {
         for persist in batches {
             let mut batch = BatchRecord::from(persist);
             match &persist.snapshot {
+                // A snapshot from the leader replaces the log, so it must be durable before the journal refers to it.
                 Some(snapshot) if persist.reset_log => {
                     self.abandon_compaction();
                     snapshot_file::write(&self.dir, snapshot)?;
                     installed = Some(snapshot.meta.clone());
                 }
-                Some(snapshot) => {
-                    let mut deferred = take_compaction(&mut batch);
-                    // The queued compaction that this one replaces may have dropped more of the log.
-                    let superseded = self.queued.take().and_then(|(_, b)| b.compact_to);
-                    deferred.compact_to = deferred.compact_to.max(superseded);
-                    self.queued = Some((snapshot.clone(), deferred));
-                }
+                Some(snapshot) => self.queue_compaction(snapshot, take_compaction(&mut batch)),
                 None => {}
             }
             if batch != BatchRecord::default() {
@@ -127,11 +127,20 @@ impl JournalledStore {
         }
         self.start_queued_compaction()?;
         self.append(record)?;
+        // Older snapshots can go only now that the journal refers to the new one.
         if let Some(meta) = installed.or(compacted) {
             self.snapshot_index = meta.index;
             snapshot_file::remove_older(&self.dir, &meta)?;
         }
         Ok(())
+    }
+
+    /// Queues a compaction in place of any other that has not started yet.
+    fn queue_compaction(&mut self, snapshot: &RaftSnapshot, mut batch: BatchRecord) {
+        // The compaction that this one replaces may have dropped more of the log.
+        let superseded = self.queued.take().and_then(|(_, old)| old.compact_to);
+        batch.compact_to = batch.compact_to.max(superseded);
+        self.queued = Some((snapshot.clone(), batch));
     }
 
     /// Writes one journal record with one flush, and queues its batches for the engine.
@@ -154,7 +163,7 @@ impl JournalledStore {
         self.pending_bytes += record
             .batches
             .iter()
-            .map(BatchRecord::payload_bytes)
+            .map(BatchRecord::estimated_bytes)
             .sum::<usize>();
         self.pending.extend(record.batches);
         if self.pending_records >= GROUP_RECORDS || self.pending_bytes >= GROUP_BYTES {
@@ -164,8 +173,8 @@ impl JournalledStore {
         Ok(())
     }
 
-    /// Switches journal files once the engine has flushed the inactive file's records. Also requests a flush of the
-    /// active file's.
+    /// Switches journal files once the engine has flushed the inactive file's records. Also starts flushing the active
+    /// file's records, so that the next switch is unlikely to wait.
     fn switch_journal(&mut self) -> Result<(), StoreError> {
         self.flush_pending()?;
         self.applier()?

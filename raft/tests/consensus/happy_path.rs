@@ -86,15 +86,19 @@ fn three_members_elect_a_leader_and_agree() {
 
     members[leader].raft.propose(Bytes::from("a")).unwrap();
     run_until_idle(&mut members);
+    // Followers learn of the commit from the next heartbeat.
     for _ in 0..3 {
         members[leader].raft.tick();
         run_until_idle(&mut members);
     }
+    // Index 1 is the empty entry with which a leader starts its term.
     for member in &members {
         assert_eq!(member.applied.last(), Some(&(2, Bytes::from("a"))));
     }
 
-    members[leader].raft.read_index(7).unwrap();
+    // A read returns the caller's context with the commit index.
+    let context = 7;
+    members[leader].raft.read_index(context).unwrap();
     let mut reads = Vec::new();
     for _ in 0..10 {
         for i in 0..members.len() {
@@ -104,7 +108,7 @@ fn three_members_elect_a_leader_and_agree() {
         }
     }
     let read = reads.last().unwrap();
-    assert_eq!((read.context, read.index), (7, 2));
+    assert_eq!((read.context, read.index), (context, 2));
 }
 
 #[test]
@@ -124,8 +128,10 @@ fn single_member_elects_itself() {
     let proposals = [Bytes::from("x"), Bytes::from("y")];
     members[0].raft.propose_all(proposals).unwrap();
     run_until_idle(&mut members);
+    // The two proposals follow the leader's empty entry.
     assert_eq!(members[0].applied.len(), 3);
 
+    // The term and the log survive a restart.
     let restarted = start(config, members[0].disk.clone()).raft;
     assert_eq!((restarted.term(), restarted.status().last_index), (1, 3));
 }

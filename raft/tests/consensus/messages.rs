@@ -1,4 +1,4 @@
-//! Tests of the wire form of peer messages, and that no message makes raft-rs panic.
+//! Tests of peer messages: their wire form, the rejection of invalid ones, and that none makes raft-rs panic.
 
 use berth_raft::{
     EntryKind, HardState, Membership, RaftConfig, RaftError, RaftMessage, RaftMessageKind,
@@ -9,10 +9,16 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 // Values of `eraftpb.MessageType`.
+const PROPOSE: u64 = 2;
 const APPEND: u64 = 3;
 const APPEND_RESPONSE: u64 = 4;
 const SNAPSHOT: u64 = 7;
 const HEARTBEAT: u64 = 8;
+const READ_INDEX: u64 = 15;
+
+// Values of `eraftpb.EntryType`.
+const NORMAL_ENTRY: u64 = 0;
+const CONF_CHANGE_V1: u64 = 1;
 
 /// Appends a protobuf varint field.
 fn varint_field(out: &mut Vec<u8>, tag: u64, value: u64) {
@@ -28,6 +34,7 @@ fn varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
+/// Appends a length-delimited protobuf field, which has wire type 2.
 fn bytes_field(out: &mut Vec<u8>, tag: u64, value: &[u8]) {
     varint(out, tag << 3 | 2);
     varint(out, value.len() as u64);
@@ -56,7 +63,7 @@ struct RawMessage {
 }
 
 impl RawMessage {
-    /// Encodes the fields by hand, and decodes them as a receiver would.
+    /// Encodes the fields by hand with the tags of `eraftpb.proto`, and decodes them as a receiver would.
     fn decoded(&self) -> RaftMessage {
         let mut out = Vec::new();
         for (tag, value) in [
@@ -113,7 +120,7 @@ fn entries() -> impl Strategy<Value = Vec<(u64, u64, u64, Vec<u8>)>> {
     );
     let consecutive = (mostly_small(), 1..6u64, 0..4u64).prop_map(|(from, term, n)| {
         (1..=n)
-            .map(|i| (0, term, from.wrapping_add(i), b"x".to_vec()))
+            .map(|i| (NORMAL_ENTRY, term, from.wrapping_add(i), b"x".to_vec()))
             .collect::<Vec<_>>()
     });
     prop_oneof![3 => consecutive, 1 => vec(entry, 0..4)]
@@ -163,6 +170,7 @@ fn start_non_leader() -> RaftNode {
     start_member(Membership::from_voters([1, 2, 3]))
 }
 
+/// Persists and applies all of a member's output, and discards its messages.
 fn drain(raft: &mut RaftNode) {
     loop {
         let ready = raft.ready();
@@ -184,7 +192,8 @@ fn drain(raft: &mut RaftNode) {
     }
 }
 
-/// Whether the member stopped because of a caught panic in raft-rs.
+/// Whether the member stopped because of a caught panic in raft-rs. A lost log or an invalid membership change stops it
+/// on purpose.
 fn has_panicked(raft: &RaftNode) -> bool {
     raft.failure()
         .is_some_and(|f| !f.contains("lost acknowledged") && !f.contains("membership"))
@@ -216,6 +225,7 @@ proptest! {
         let mut raft = if is_leader { start_member(Membership::new([1], [2])) } else { start_non_leader() };
         for (i, fields) in messages.iter().enumerate() {
             let _ = raft.step(fields.decoded());
+            // Skip some ticks and drains, so that messages also arrive while earlier entries are not yet durable.
             if i % 3 == 0 {
                 raft.tick();
             }
@@ -227,6 +237,7 @@ proptest! {
     }
 }
 
+/// A message from member 2 to member 1 in term 1.
 fn of_kind(kind: u64) -> RawMessage {
     RawMessage {
         kind,
@@ -258,44 +269,43 @@ fn invalid_header_is_rejected_with_a_reason() {
     assert_rejected(HEARTBEAT, |m| m.from = 1, "no valid sender");
     assert_rejected(HEARTBEAT, |m| m.term = 0, "number out of range");
     assert_rejected(APPEND, |m| m.index = u64::MAX, "number out of range");
-    assert_rejected(APPEND, |m| m.index = 4, "a position that no log has");
+    assert_rejected(APPEND, |m| m.index = 4, "impossible log position");
     assert_rejected(
         APPEND_RESPONSE,
         |m| m.request_snapshot = 1,
         "asks for a snapshot, which this version never does",
     );
-    for kind in [2, 15, 99] {
+    // raft-rs knows the first two kinds, but Berth's members never send them.
+    for kind in [PROPOSE, READ_INDEX, 99] {
         assert_rejected(kind, |_| {}, "unknown kind of message");
     }
 }
 
 #[test]
-fn invalid_payload_is_rejected_with_a_reason() {
+fn invalid_snapshot_is_rejected_with_a_reason() {
     assert_rejected(SNAPSHOT, |_| {}, "snapshot without metadata");
+    let bad_membership = "snapshot with an invalid membership";
     for (term, voters, learners, reason) in [
-        (1, vec![], vec![], "snapshot with an invalid membership"),
-        (
-            1,
-            vec![1, 2],
-            vec![2],
-            "snapshot with an invalid membership",
-        ),
+        (1, vec![], vec![], bad_membership),
+        (1, vec![1, 2], vec![2], bad_membership),
+        // A later term than the message's own.
         (9, vec![1, 2], vec![], "snapshot position out of range"),
     ] {
         let snapshot = (5, term, voters, learners);
         assert_rejected(SNAPSHOT, |m| m.snapshot = Some(snapshot), reason);
     }
+}
+
+#[test]
+fn invalid_entry_is_rejected_with_a_reason() {
+    let bad_term = "entries are not in the order of their terms";
+    let bad_payload = "carries a payload that its kind does not allow";
+    // Each case differs in one value from a valid append of a normal entry with term 1 and index 1.
     for (kind, entry_kind, term, index, reason) in [
-        (APPEND, 0, 1, 2, "entries are not consecutive"),
-        (
-            APPEND,
-            0,
-            2,
-            1,
-            "entries are not in the order of their terms",
-        ),
-        (APPEND, 1, 1, 1, "unknown kind of entry"),
-        (HEARTBEAT, 0, 1, 1, "carries what its kind never carries"),
+        (APPEND, NORMAL_ENTRY, 1, 2, "entries are not consecutive"),
+        (APPEND, NORMAL_ENTRY, 2, 1, bad_term),
+        (APPEND, CONF_CHANGE_V1, 1, 1, "unknown kind of entry"),
+        (HEARTBEAT, NORMAL_ENTRY, 1, 1, bad_payload),
     ] {
         let entry = (entry_kind, term, index, vec![]);
         assert_rejected(kind, |m| m.entries.push(entry), reason);
@@ -305,6 +315,7 @@ fn invalid_payload_is_rejected_with_a_reason() {
 #[test]
 fn member_that_lost_its_log_stops() {
     let mut raft = start_non_leader();
+    // The leader knows that this member has acknowledged entry 7, but the member's log is empty.
     let heartbeat = RawMessage {
         commit: 7,
         ..of_kind(HEARTBEAT)

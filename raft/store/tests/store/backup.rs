@@ -22,7 +22,7 @@ fn snapshot() -> RaftSnapshot {
     }
 }
 
-/// Writes a backup with 2,500 history records.
+/// Writes a backup with 2,500 history records, in which record `n` belongs to job `10_000 + n`.
 fn write_backup(dir: &Path, backend: StoreBackend) -> PathBuf {
     let (_, store, history) = open(&dir.join("old"), backend, options(1)).unwrap();
     let rows: Vec<_> = (1..=2_500)
@@ -86,7 +86,8 @@ fn restored_group_keeps_all_data_and_starts_in_a_later_term() {
             let (recovered, _log, history) = open(&store, backend, options(id)).unwrap();
             let restored = recovered.snapshot.clone().unwrap();
             assert_eq!(restored.data, snapshot().data);
-            assert!(restored.meta.term > 9 && restored.meta.index > 70);
+            assert!(restored.meta.term > snapshot().meta.term);
+            assert!(restored.meta.index > snapshot().meta.index);
             assert_eq!(recovered.membership, voters);
             assert_eq!(restored.meta.membership, voters);
             assert_eq!((history.count(), history.last_seq()), (2_500, Some(2_500)));
@@ -107,6 +108,7 @@ fn restored_group_keeps_all_data_and_starts_in_a_later_term() {
                 .iter()
                 .any(|m| m.role() == RaftRole::Leader && m.is_ready_to_lead())
         );
+        // The snapshot at index 70 is restored at 71, so the log starts at 72.
         assert!(members.iter().all(|m| m.status().first_index == 72));
     }
 }
@@ -152,6 +154,11 @@ fn corrupt_backup_restores_nothing() {
         );
         assert!(!target.exists());
     }
+}
+
+#[test]
+fn missing_file_is_reported_as_an_unusable_backup() {
+    let dir = tempfile::tempdir().unwrap();
     let missing = read_backup_info(&dir.path().join("nowhere"));
     assert!(matches!(missing, Err(StoreError::Backup { .. })));
 }
@@ -162,6 +169,7 @@ fn huge_file_is_rejected_without_being_read_in_full() {
     let path = write_backup(dir.path(), StoreBackend::Redb);
     let file = fs::File::options().write(true).open(&path).unwrap();
     let full_length = file.metadata().unwrap().len();
+    // Zeros follow the whole backup, only its 8-byte magic, or nothing.
     for (kept, cause) in [
         (full_length, "damaged"),
         (8, "damaged"),

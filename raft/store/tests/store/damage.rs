@@ -1,4 +1,5 @@
-//! A damaged store must either recover all acknowledged data, or report the damage and how to repair it.
+//! Opening a store that is damaged, half created, in use or someone else's. A damaged store must either recover all
+//! acknowledged data, or report the damage and how to repair it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -158,6 +159,7 @@ fn truncated_file_never_loses_data_silently() {
         for file in files_in(intact.path()) {
             let length = fs::metadata(&file).unwrap().len();
             let name = file.strip_prefix(intact.path()).unwrap();
+            // 64 bytes is the size of a header block, and 4,096 that of the smallest valid journal.
             let cuts = [
                 0,
                 1,
@@ -181,6 +183,7 @@ fn truncated_file_never_loses_data_silently() {
                 }
             }
         }
+        // Guard against a vacuous run, in which no cut hit anything that mattered.
         assert!(refused > 10, "{refused} cuts refused");
     }
 }
@@ -232,6 +235,8 @@ fn store_opens_only_for_its_owner() {
                 "{result:?}"
             );
         }
+
+        // The owner can still open the store, but not twice at once.
         let (recovered, store, _history) = open(dir.path(), backend, options_for(3, "a")).unwrap();
         assert!(recovered.is_blank());
         let reopened = open(dir.path(), backend, options_for(3, "a")).map(drop);

@@ -23,6 +23,7 @@ enum StoreOp {
         count: u64,
         size: usize,
     },
+    /// Advances the term by `term`, and votes for member `vote`.
     Vote {
         term: u64,
         vote: u64,
@@ -37,6 +38,7 @@ enum StoreOp {
         ahead: u64,
         size: usize,
     },
+    /// Appends `count` history records, starting at sequence number `from`.
     History {
         from: u64,
         count: u64,
@@ -149,6 +151,7 @@ impl BatchGenerator {
         let meta = SnapshotMeta {
             index,
             term,
+            // The learner's id varies between snapshots, and is never a voter's.
             membership: Membership::new([1, 2], [ahead + 3]),
         };
         PersistBatch {
@@ -173,6 +176,7 @@ impl BatchGenerator {
     }
 }
 
+/// Builds an entry whose payload depends on its position. Every seventh is a membership change.
 fn entry(index: u64, term: u64, size: usize) -> RaftEntry {
     let mut entry = RaftEntry::normal(index, term, Bytes::from(vec![(index * term) as u8; size]));
     if index.is_multiple_of(7) {
@@ -233,6 +237,7 @@ fn check_agreement(stores: &[OpenStore; 2], model: &RecoveredLog) -> Result<(), 
     Ok(())
 }
 
+/// Runs `ops` on both backends, persisting `group_size` batches at a time, and compares them at each reopening.
 fn run(ops: &[StoreOp], group_size: usize) -> Result<(), TestCaseError> {
     let root = tempfile::tempdir().unwrap();
     let open_both = || BACKENDS.map(|backend| open_store(root.path(), backend));
@@ -244,6 +249,7 @@ fn run(ops: &[StoreOp], group_size: usize) -> Result<(), TestCaseError> {
             pending.push(batch);
         }
         if let StoreOp::History { from, count } = op {
+            // Each job gets two records, so that the job index must choose the newer.
             let rows: Vec<_> = (*from..from + count)
                 .map(|seq| (seq, seq / 2, Bytes::from(vec![seq as u8; 40])))
                 .collect();
@@ -276,6 +282,7 @@ fn superseded_compaction_still_drops_its_entries() {
         size: 0,
     };
     let compact = |behind, keep| StoreOp::Compact { behind, keep };
+    // The first compaction drops entries up to 10. The second, a snapshot at 20, would drop them only up to 9.
     let ops = [append(20), append(1), compact(11, 0), compact(0, 11)];
     run(&ops, 2).unwrap();
 }

@@ -28,6 +28,7 @@ fn options() -> StoreOptions {
     }
 }
 
+/// The payload that the fixture has at `index`.
 fn data(index: u64) -> Bytes {
     let length = match index {
         250 => 200_000,
@@ -46,6 +47,7 @@ fn unpack_fixture() -> tempfile::TempDir {
     root
 }
 
+/// Asserts that the store holds everything that the fixture was written with, and that its log ends at `last`.
 fn assert_fixture(recovered: &RecoveredLog, history: &dyn HistoryStore, last: u64) {
     assert_eq!(recovered.hard_state.vote, 2);
     assert_eq!(recovered.membership, Membership::from_voters([1, 2, 3]));
@@ -67,6 +69,7 @@ fn released_stores_open_intact_and_accept_writes() {
     for backend in BACKENDS {
         for shutdown in ["killed", "stopped"] {
             let dir = root.path().join(format!("{}-{shutdown}", backend.name()));
+            // Each round must also find the entry that the previous one appended.
             for last in 300..303 {
                 let (recovered, mut store, history) = open(&dir, backend, options()).unwrap();
                 assert_fixture(&recovered, &*history, last);
@@ -125,6 +128,7 @@ mod full_size {
             disk.attach_with_sync_limit(&mut command, syncs).unwrap();
             command.output().unwrap().status.success()
         };
+        // Allow one more sync each time, until the migration completes.
         for syncs in 0.. {
             let root = unpack_fixture();
             let dir = root.path().join("sled-stopped");

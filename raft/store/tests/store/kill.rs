@@ -34,6 +34,7 @@ fn data(index: u64) -> Bytes {
     Bytes::from(index.to_le_bytes().repeat(1 + (index % 40) as usize))
 }
 
+/// The child process, which writes until it is killed. Does nothing when run as an ordinary test.
 #[test]
 fn writer() {
     let (Ok(dir), Ok(backend)) = (std::env::var(DIR_ENV), std::env::var(BACKEND_ENV)) else {
@@ -47,6 +48,7 @@ fn writer() {
         let entries = (next..next + count).map(|index| RaftEntry::normal(index, 1, data(index)));
         let mut batches = vec![append_batch(entries.collect(), 1, next - 1)];
         next += count;
+        // True if this batch has crossed a multiple of `SNAPSHOT_EVERY`.
         let is_snapshot_due = next % SNAPSHOT_EVERY < count;
         if is_snapshot_due {
             batches.push(compaction_batch(next - 1, SNAPSHOT_BYTES, KEPT_ENTRIES));
@@ -56,8 +58,8 @@ fn writer() {
     }
 }
 
-/// Starts a writer, kills it after `lines` acknowledgements, and returns the last one it printed.
-fn write_and_kill(dir: &Path, backend: StoreBackend, lines: usize) -> u64 {
+/// Starts a writer, kills it after more than `min_acks` acknowledgements, and returns the last acknowledged index.
+fn write_and_kill(dir: &Path, backend: StoreBackend, min_acks: usize) -> u64 {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["kill::writer", "--exact", "--nocapture"])
@@ -67,7 +69,7 @@ fn write_and_kill(dir: &Path, backend: StoreBackend, lines: usize) -> u64 {
         .process_group(0);
     let (writer, output) = WriterProcess::spawn(command);
     let mut acks = output.filter_map(parse_ack);
-    let last_ack = acks.nth(lines).expect("the writer exited early");
+    let last_ack = acks.nth(min_acks).expect("the writer exited early");
     drop(writer);
     // Include the acknowledgements printed just before the kill.
     acks.last().unwrap_or(last_ack)
@@ -87,6 +89,7 @@ fn acknowledged_entries_survive_a_killed_writer() {
         let dir = tempfile::tempdir().unwrap();
         let mut snapshot_index = 0;
         for round in 0..12 {
+            // Each writer runs longer, so the kills fall at different points between snapshots and journal switches.
             let acked = write_and_kill(dir.path(), backend, 1 + round * 37);
             let (recovered, store, history) = open(dir.path(), backend, options()).unwrap();
             assert_recovered(&recovered, acked);

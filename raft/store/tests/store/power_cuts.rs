@@ -60,6 +60,7 @@ fn assert_recovered(recovered: &RecoveredLog, history: &dyn HistoryStore, acked:
     }
 }
 
+/// The child process, which writes until it is killed. Does nothing when run as an ordinary test.
 #[test]
 fn writer() {
     let (Ok(dir), Ok(backend), Ok(acked)) = (
@@ -105,13 +106,14 @@ fn writer_command(dir: &Path, backend: StoreBackend, acked: u64) -> Command {
     command
 }
 
-/// Kills a writer after it has acknowledged `lines` batches, and returns the last acknowledged index.
+/// Runs a writer that expects the entries up to `acked`, and kills it after it has acknowledged `batches` more. Returns
+/// the last acknowledged index.
 fn write_and_kill(
     disk: &FaultyDisk,
     dir: &Path,
     backend: StoreBackend,
     acked: u64,
-    lines: usize,
+    batches: usize,
 ) -> u64 {
     let mut command = writer_command(dir, backend, acked);
     disk.attach_to(&mut command).unwrap();
@@ -119,7 +121,7 @@ fn write_and_kill(
     let opened = output.any(|line| line == "opened");
     assert!(opened, "{backend:?} failed to open after entry {acked}");
     let mut acks = output.filter_map(parse_ack);
-    let last_ack = acks.by_ref().take(lines).last().unwrap_or(acked);
+    let last_ack = acks.by_ref().take(batches).last().unwrap_or(acked);
     drop(writer);
     // Include the acknowledgements printed just before the kill.
     acks.last().unwrap_or(last_ack)
@@ -140,15 +142,17 @@ fn power_cuts_lose_no_acknowledged_data() {
         let dir = root.path().join("store");
         let disk = FaultyDisk::new(&dir, &root.path().join("synced")).unwrap();
         let mut acked = 0;
-        let mut changed = 0;
+        let mut damaged_files = 0;
         for round in 0..14 {
             // Cut early in some rounds, and after the journal files have been reused in others.
-            let lines = [0, 3, 40, 11, 160][round % 5] + round;
-            acked = write_and_kill(&disk, &dir, backend, acked, lines);
-            changed += disk.cut_power(round as u64).unwrap();
+            let batches = [0, 3, 40, 11, 160][round % 5] + round;
+            acked = write_and_kill(&disk, &dir, backend, acked, batches);
+            damaged_files += disk.cut_power(round as u64).unwrap();
         }
+        // Guard against a vacuous run, which writes little or loses nothing.
         assert!(acked > 400, "only {acked} entries were acknowledged");
-        assert!(changed > 8, "hardly anything was lost: {changed}");
+        assert!(damaged_files > 8, "only {damaged_files} files lost writes");
+        // One more writer verifies the store after the last cut.
         write_and_kill(&disk, &dir, backend, acked, 1);
     }
 }
@@ -159,6 +163,7 @@ mod full_size {
     #[test]
     fn creation_survives_a_power_cut_at_any_sync() {
         for backend in BACKENDS {
+            // Allow one more sync each time, until the writer gets as far as acknowledging an entry.
             for syncs in 0.. {
                 let root = tempfile::tempdir().unwrap();
                 let dir = root.path().join("store");

@@ -1,4 +1,4 @@
-//! Persisted data survives closing and reopening the store.
+//! The log and the history across reopening, including failed writes and the repair of gaps in the history.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -93,6 +93,7 @@ fn history_is_indexed_by_sequence_and_by_job() {
         history
             .append(&(1..=20).map(record).collect::<Vec<_>>())
             .unwrap();
+        // Records 15 to 20 are appended again, and must count once.
         history
             .append(&(15..=25).map(record).collect::<Vec<_>>())
             .unwrap();
@@ -163,6 +164,7 @@ fn history_gap_can_be_filled_later() {
         let dir = tempfile::tempdir().unwrap();
         let (_, store, history) = open(dir.path(), backend, options()).unwrap();
         let record = |seq: u64| (seq, seq % 3, Bytes::from(format!("record {seq}")));
+        // The first append is unordered, repeats a record, and leaves out 2 to 7.
         history
             .append(&[record(9), record(1), record(8), record(9)])
             .unwrap();
@@ -173,6 +175,7 @@ fn history_gap_can_be_filled_later() {
             history.scan(0, 99, false).unwrap(),
             (1..=9).map(record).collect::<Vec<_>>()
         );
+        // Record `n` belongs to job `n % 3`. Filling the gap must not displace the newer records 8 and 9.
         for (job, newest_seq) in [(0, 9), (1, 7), (2, 8)] {
             let (_, _, payload) = record(newest_seq);
             assert_eq!(history.get(job).unwrap(), Some(payload));
@@ -228,6 +231,7 @@ fn lost_history_records_are_detected_and_refilled() {
         let rest = history.verify(first.next_seq.unwrap()..=100, 70).unwrap();
         assert_eq!(rest.next_seq, Some(101));
         assert_eq!((first.valid + rest.valid, first.damaged), (98, 1));
+        // `verify` deletes the damaged record, but cannot see the missing one, which the caller must report.
         assert_eq!(history.count(), 99);
         history.record_missing(1).unwrap();
         assert_eq!(history.count(), 98);

@@ -7,6 +7,9 @@ use berth_raft::{MembershipChange, RaftConfig, RaftRole};
 use super::harness::{SplitMix64, TestGroup};
 
 const STEPS: usize = 4_000;
+/// Time that a healed group gets to elect a leader, and again to converge.
+const RECOVERY_TICKS: usize = 400;
+/// Id of the first member that a run adds. Above those of all initial members.
 const FIRST_ADDED_MEMBER: u64 = 10;
 const MAX_VOTERS: usize = 6;
 
@@ -47,6 +50,7 @@ impl ChaosRun {
         self.rng.choose(&self.cluster.ids())
     }
 
+    /// Performs one random action. The width of each range is the action's probability in percent.
     fn step(&mut self) {
         match self.rng.below(100) {
             0..45 => self.deliver_message(),
@@ -66,8 +70,8 @@ impl ChaosRun {
                 self.cluster.compact(id, keep);
             }
             95 => self.change_membership(),
-            96 => self.partition(),
-            97 => self.poke_leader(),
+            96 => self.cut_or_heal_links(),
+            97 => self.disturb_leader(),
             _ => self.crash_or_restart(),
         }
     }
@@ -76,6 +80,7 @@ impl ChaosRun {
         if self.cluster.queue.is_empty() {
             return;
         }
+        // Most messages arrive in order.
         let index = if self.rng.chance(70) {
             0
         } else {
@@ -129,7 +134,7 @@ impl ChaosRun {
         }
     }
 
-    fn partition(&mut self) {
+    fn cut_or_heal_links(&mut self) {
         if self.rng.chance(60) {
             self.cluster.cut_links.clear();
             return;
@@ -139,7 +144,8 @@ impl ChaosRun {
         self.cluster.cut_links.insert((a.min(b), a.max(b)));
     }
 
-    fn poke_leader(&mut self) {
+    /// Asks the leader to hand over, or gives it a random report from the transport.
+    fn disturb_leader(&mut self) {
         let Some(leader) = self.cluster.leader() else {
             return;
         };
@@ -152,7 +158,7 @@ impl ChaosRun {
                 self.cluster.raft(leader).report_snapshot(other, ok);
             }
         }
-        self.cluster.execute(leader);
+        self.cluster.process_ready(leader);
     }
 
     fn crash_or_restart(&mut self) {
@@ -175,14 +181,15 @@ impl ChaosRun {
         }
         self.cluster.instant_disks = true;
 
-        let has_leader = self.cluster.run_until(400, has_ready_leader);
+        let has_leader = self.cluster.run_until(RECOVERY_TICKS, has_ready_leader);
         assert!(has_leader, "seed {seed}: no leader after the faults ended");
         let leader = self.cluster.leader().unwrap();
+        // A leader refuses proposals during a transfer.
         if self.cluster.raft(leader).status().transferring_to.is_none() {
             assert_eq!(self.cluster.propose(leader, "final"), Ok(()), "seed {seed}");
         }
 
-        let converged = self.cluster.run_until(400, has_converged);
+        let converged = self.cluster.run_until(RECOVERY_TICKS, has_converged);
         assert!(converged, "seed {seed}: the members do not converge");
         let leader = self.cluster.leader().unwrap();
         assert_eq!(self.cluster.raft(leader).role(), RaftRole::Leader);
@@ -237,7 +244,7 @@ fn invariants_hold_under_chaos_and_progress_resumes() {
         let chaos = run(seed);
         proposals += chaos.proposals;
         reads += chaos.cluster.reads_served;
-        installs += chaos.cluster.installs;
+        installs += chaos.cluster.snapshots_installed;
         members += chaos.next_member - FIRST_ADDED_MEMBER;
     }
     // Guard against vacuous runs, which never reach a read, a snapshot or a membership change.

@@ -66,7 +66,7 @@ pub(crate) struct TestGroup {
     /// Whether batches are flushed at once, without a call to `flush`.
     pub(crate) instant_disks: bool,
     pub(crate) reads_served: usize,
-    pub(crate) installs: usize,
+    pub(crate) snapshots_installed: usize,
     config: RaftConfig,
     /// The leader of each term.
     leaders: BTreeMap<u64, PeerId>,
@@ -86,7 +86,7 @@ impl TestGroup {
             cut_links: BTreeSet::new(),
             instant_disks: true,
             reads_served: 0,
-            installs: 0,
+            snapshots_installed: 0,
             config,
             leaders: BTreeMap::new(),
             history: BTreeMap::new(),
@@ -161,7 +161,7 @@ impl TestGroup {
         if let Some(raft) = &mut self.nodes.get_mut(&id).unwrap().raft {
             raft.tick();
         }
-        self.execute(id);
+        self.process_ready(id);
     }
 
     pub(crate) fn tick_all(&mut self) {
@@ -206,7 +206,7 @@ impl TestGroup {
                 Ok(()) | Err(RaftError::Refused { .. }) => {}
                 Err(e) => panic!("member {to}: {e}"),
             }
-            self.execute(to);
+            self.process_ready(to);
         }
     }
 
@@ -224,18 +224,19 @@ impl TestGroup {
         if let (Some(number), Some(raft)) = (last, &mut node.raft) {
             node.disk.validate().unwrap();
             raft.on_persisted(number).unwrap();
-            self.execute(id);
+            self.process_ready(id);
         }
     }
 
-    /// Executes a member's `RaftReady`.
-    pub(crate) fn execute(&mut self, id: PeerId) {
+    /// Carries out a member's pending output, and checks that each term has one leader and that no read is stale.
+    pub(crate) fn process_ready(&mut self, id: PeerId) {
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(raft) = &mut node.raft else { return };
         let ready = raft.ready();
         assert_eq!(raft.failure(), None, "member {id}");
         self.queue.extend(ready.messages);
         if let Some((role, term, _)) = ready.role_changed {
+            // Pending reads do not survive a change of role.
             node.reads.clear();
             if role == RaftRole::Leader {
                 let first = *self.leaders.entry(term).or_insert(id);
@@ -245,7 +246,7 @@ impl TestGroup {
         if let Some(snapshot) = ready.install {
             node.applied = decode_state(&snapshot.data);
             raft.on_applied(snapshot.meta.index);
-            self.installs += 1;
+            self.snapshots_installed += 1;
         }
         for read in ready.reads {
             let min_index = node
@@ -264,6 +265,7 @@ impl TestGroup {
         }
     }
 
+    /// Applies committed entries, and checks that they leave no gap and equal what other members applied.
     fn apply(&mut self, id: PeerId, committed: Vec<RaftEntry>) {
         let node = self.nodes.get_mut(&id).unwrap();
         let raft = node.raft.as_mut().unwrap();
@@ -293,7 +295,7 @@ impl TestGroup {
 
     pub(crate) fn propose(&mut self, id: PeerId, data: &str) -> Result<(), ProposeError> {
         let result = self.raft(id).propose(Bytes::from(data.to_owned()));
-        self.execute(id);
+        self.process_ready(id);
         result
     }
 
@@ -305,7 +307,7 @@ impl TestGroup {
         let result = self
             .raft(id)
             .propose_membership(change, Bytes::from(format!("{change:?}")));
-        self.execute(id);
+        self.process_ready(id);
         result
     }
 
@@ -316,11 +318,11 @@ impl TestGroup {
         self.raft(id).read_index(context)?;
         let node = self.nodes.get_mut(&id).unwrap();
         node.reads.insert(context, self.acknowledged);
-        self.execute(id);
+        self.process_ready(id);
         Ok(())
     }
 
-    /// Takes a snapshot of a member's state and compacts its log.
+    /// Takes a snapshot of a member's state and compacts its log. Returns false if it is down or has nothing new.
     pub(crate) fn compact(&mut self, id: PeerId, keep: u64) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         let (Some(raft), Some((index, _))) = (&mut node.raft, node.applied.last()) else {
@@ -332,7 +334,7 @@ impl TestGroup {
         };
         let data = encode_state(&node.applied);
         let compacted = raft.compact(RaftSnapshot { meta, data }, keep);
-        self.execute(id);
+        self.process_ready(id);
         compacted
     }
 

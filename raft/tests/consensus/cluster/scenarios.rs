@@ -5,6 +5,10 @@ use berth_raft::{Membership, ProgressKind, ProposeError, RaftConfig, RaftRole};
 
 use super::harness::TestGroup;
 
+/// The default of `RaftConfig::election_ticks`.
+const ELECTION_TICKS: usize = 10;
+
+/// Starts a group of `size` voters, and returns it with the id of its elected leader.
 fn with_leader(size: u64) -> (TestGroup, u64) {
     let config = RaftConfig {
         snapshot_timeout_ticks: 50,
@@ -52,8 +56,9 @@ fn lost_leader_is_replaced_within_two_election_timeouts() {
         let (mut group, leader) = with_leader(size);
         replicate(&mut group, leader, "before");
         group.crash(leader);
+        let is_replaced = |group: &TestGroup| group.leader().is_some_and(|id| id != leader);
         assert!(
-            group.run_until(2 * 10, |group| group.leader().is_some_and(|l| l != leader)),
+            group.run_until(2 * ELECTION_TICKS, is_replaced),
             "no new leader in a group of {size}"
         );
         let next = group.leader().unwrap();
@@ -72,7 +77,7 @@ fn follower_acknowledges_only_after_its_flush() {
     replicate(&mut group, leader, "x");
     group.flush(leader, 1);
     group.deliver_all();
-    assert_eq!(applied(&group, leader), before, "one flush is no majority");
+    assert_eq!(applied(&group, leader), before, "committed by a minority");
     let follower = first_follower(leader);
     assert_eq!(group.nodes[&follower].unflushed.len(), 1);
     group.flush(follower, 1);
@@ -112,7 +117,7 @@ fn member_behind_the_log_tail_gets_a_snapshot() {
     );
     group.restart(slow);
     assert_catches_up(&mut group, slow, leader, 20);
-    assert_eq!(group.installs, 1);
+    assert_eq!(group.snapshots_installed, 1);
     assert_eq!(group.nodes[&slow].applied, group.nodes[&leader].applied);
 
     // The member can restart from the installed snapshot.
@@ -131,6 +136,7 @@ fn lost_snapshot_is_resent() {
     }
     group.compact(leader, 0);
     group.restart(slow);
+    // Drop the first snapshot, and stop short of the snapshot timeout of 50 ticks.
     let mut lost = false;
     for _ in 0..40 {
         group.tick_all();
@@ -156,6 +162,7 @@ fn members_can_be_added_promoted_and_removed() {
     replicate(&mut group, leader, "old");
     group.add_blank(4);
     group.change_membership(leader, AddLearner(4)).unwrap();
+    // Only one change may be in progress at a time.
     let second = group.change_membership(leader, AddLearner(5));
     assert_eq!(second, Err(ProposeError::Busy));
     group.deliver_all();
@@ -199,7 +206,7 @@ fn member_joins_by_snapshot() {
     group.add_blank(9);
     group.change_membership(leader, AddLearner(9)).unwrap();
     assert_catches_up(&mut group, 9, leader, 30);
-    assert_eq!(group.installs, 1);
+    assert_eq!(group.snapshots_installed, 1);
     assert_eq!(group.raft(9).membership(), Membership::new([1, 2, 3], [9]));
 }
 
@@ -207,6 +214,7 @@ fn member_joins_by_snapshot() {
 fn invalid_membership_changes_are_rejected() {
     let (mut group, leader) = with_leader(3);
     let follower = first_follower(leader);
+    // Member 2 is already a voter, 7 is not a member, and a leader may not remove itself.
     for change in [AddLearner(2), Promote(2), Remove(7), Remove(leader)] {
         let result = group.change_membership(leader, change);
         assert!(
@@ -214,6 +222,8 @@ fn invalid_membership_changes_are_rejected() {
             "{change:?}"
         );
     }
+
+    // A valid change is refused by a follower, and accepted by the leader.
     let refused = group.change_membership(follower, AddLearner(4));
     assert_eq!(
         refused,
@@ -232,7 +242,7 @@ fn leadership_transfers_on_request() {
     let (mut group, leader) = with_leader(3);
     let to = first_follower(leader);
     group.raft(leader).transfer_leader(to);
-    group.execute(leader);
+    group.process_ready(leader);
     assert_eq!(group.propose(leader, "x"), Err(ProposeError::Busy));
     group.deliver_all();
     assert_eq!(group.leader(), Some(to));
@@ -284,7 +294,9 @@ fn too_many_uncommitted_bytes_make_the_leader_busy() {
     let accepted = (0..100)
         .take_while(|_| group.propose(leader, &"x".repeat(256)).is_ok())
         .count();
-    assert_eq!(accepted, 16);
+    assert_eq!(accepted, 4_096 / 256);
+
+    // Committing the entries makes room again.
     for _ in 0..20 {
         group.deliver_all();
         for id in 1..=3 {
@@ -294,8 +306,9 @@ fn too_many_uncommitted_bytes_make_the_leader_busy() {
     assert!(group.propose(leader, "again").is_ok());
 }
 
+/// The crash loses the commit index, and the removed peer is no longer there to vote.
 #[test]
-fn last_voter_leads_after_a_crash_right_behind_the_removal_of_its_peer() {
+fn last_voter_leads_after_a_crash_just_after_the_removal_of_its_peer() {
     let (mut group, leader) = with_leader(2);
     let peer = first_follower(leader);
     group.change_membership(leader, Remove(peer)).unwrap();
