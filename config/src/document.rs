@@ -27,7 +27,7 @@ pub struct ConfigDocument<'t> {
 /// The error list and line index that all sections of a file share.
 #[derive(Debug)]
 pub(crate) struct ErrorCollector {
-    /// Offsets at which lines end.
+    /// The byte offset of each newline.
     line_ends: Vec<usize>,
     errors: RefCell<Vec<LocatedError>>,
 }

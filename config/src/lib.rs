@@ -16,7 +16,7 @@
 //! assert_eq!(errors[0].error.to_string(), "timeouts.elektion: unknown key (did you mean `election`?)");
 //! ```
 //!
-//! PURE. Must not know which keys there are, or where a file is stored. Start reading at [`ConfigSection`].
+//! PURE (no I/O). Must not know which keys exist or where a file is stored. Start reading at [`ConfigSection`].
 
 mod document;
 mod section;

@@ -151,6 +151,7 @@ impl<'t> ConfigSection<'t> {
         Some(text)
     }
 
+    /// Records an error for a relative path but, unlike the other getters, still returns it.
     pub fn absolute_path(&mut self, key: &'static str) -> Option<String> {
         let path = self.text(key)?;
         if !path.starts_with('/') {

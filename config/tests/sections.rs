@@ -51,7 +51,8 @@ fn every_value_type_is_parsed() {
         assert_eq!(call, Some(Duration::from_secs(2)));
         let mut models = root.table_map("models");
         let model = models.get_mut("t4")?;
-        assert_eq!((model.line(), model.bytes("memory")), (13, Some(16 << 30)));
+        assert_eq!(model.line(), 13, "the line of `[models.t4]`");
+        assert_eq!(model.bytes("memory"), Some(16 << 30));
         assert_eq!(root.tables("pools").len(), 2);
         assert_eq!(root.text("absent"), None);
         assert!(root.tables("none").is_empty());
@@ -110,7 +111,8 @@ bandwith = "1MiB"
 
 #[test]
 fn unread_keys_are_errors_unless_ignored() {
-    let text = "kind = 'a'\nonly_of_a = 1";
+    // The kind is invalid in both cases. The unread key adds a second error.
+    let text = "kind = 'a'\nextra = 1";
     let unread = read(text, |root| root.choice("kind", &["b"]));
     assert_eq!(unread.unwrap_err().lines().count(), 2);
 

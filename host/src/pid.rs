@@ -31,9 +31,11 @@ pub fn exec_with_pid(command: &mut Command, arg0: &str, variable: &str) -> io::R
     // Room for ten digits and a NUL.
     let mut pid_entry = [variable.as_bytes(), b"=", &[0; 11]].concat();
     let digits_offset = variable.len() + 1;
-    // Addresses, because pointers cannot be sent to the closure. The last of each list stays null.
+    // These hold addresses, because the closure must be `Send` and pointers are not. Each list ends with a null, and
+    // `envp` has one more slot for `pid_entry`.
     let mut argv = vec![0usize; args.len() + 1];
     let mut envp = vec![0usize; env.len() + 2];
+    // `Command` fixes the environment before it forks, so the child has to call execve(2) itself.
     let exec = move || {
         write!(&mut pid_entry[digits_offset..], "{}", std::process::id())?;
         for (slot, word) in argv.iter_mut().zip(&args).chain(envp.iter_mut().zip(&env)) {

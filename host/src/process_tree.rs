@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::Pid;
 use rustix::time::{ClockId, clock_gettime};
 
-/// `/proc` counts CPU time in these ticks on every Linux.
+/// The unit of CPU times in `/proc` (`USER_HZ` is 100).
 const TICK_MS: u64 = 10;
 /// Sampling walks page tables, so the pause after a sample is this multiple of its CPU time.
 const PAUSE_FACTOR: u32 = 200;
@@ -16,8 +16,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 const PPID_FIELD: usize = 1;
 const UTIME_FIELD: usize = 11;
 
-/// Takes a sample, and returns the pause before the next. That depends on CPU time, so a busy host gets no fewer
-/// samples.
+/// Takes a sample, and returns the pause before the next. The pause depends on the sample's CPU time rather than its
+/// wall time, so that a busy host is sampled just as often.
 pub fn sample_throttled(min_pause: Duration, sample: impl FnOnce()) -> Duration {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let before = cpu_time();
@@ -45,7 +45,7 @@ pub fn children_of_ancestors(pid: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// Some processes with all their descendants.
+/// The ids of a set of processes and all their descendants.
 #[derive(Debug)]
 pub struct ProcessTree(BTreeSet<u32>);
 
@@ -80,7 +80,7 @@ impl ProcessTree {
             sum_fields(&dir.join("smaps_rollup"), &["Pss_Anon:", "Pss_Shmem:"])
                 .or_else(|| sum_fields(&dir.join("status"), &["RssAnon:", "RssShmem:"]))
         };
-        self.0.iter().filter_map(kib).sum::<u64>() << 10
+        self.0.iter().filter_map(kib).sum::<u64>() * 1024
     }
 }
 

@@ -146,6 +146,7 @@ impl Subprocess<'_> {
             _ => Stdio::piped(),
         });
         if self.kill_group {
+            // 0 makes the child the leader of a new group.
             command.process_group(0);
         }
         let mut child = command.stderr(stderr_writer).kill_on_drop(true).spawn()?;
@@ -167,6 +168,7 @@ impl Subprocess<'_> {
             Err(error) = async { tokio::try_join!(write, stdout.drain(), stderr.drain()) } => return Err(error),
         };
 
+        // Kill the rest of the group first, so that it stops writing to the pipes.
         drop(group);
         stderr.read_buffered()?;
         stdout.read_buffered()?;
@@ -196,9 +198,10 @@ impl<'a> PipeCapture<'a> {
         Ok(())
     }
 
-    /// Bypasses the runtime, which may learn of an exit before it learns of the last output.
+    /// Reads what is left in the pipe. Bypasses the runtime, which may learn of an exit before the last output.
     fn read_buffered(&mut self) -> Result<(), SubprocessError> {
         let mut chunk = [0; TAIL_BYTES];
+        // Bounded, because a background process may keep writing.
         for _ in 0..MAX_PIPE_BYTES / TAIL_BYTES {
             match rustix::io::read(&self.pipe, &mut chunk) {
                 Ok(count @ 1..) => self.append(&chunk[..count])?,

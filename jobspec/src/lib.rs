@@ -3,8 +3,8 @@
 //! This crate reads job files ([`jobfile`]), [`launchers`], the [`site`] file and timestamps ([`timestamp`]), and
 //! renders specs and jobs for scripts ([`json`], [`yaml`]).
 //!
-//! PURE: files come in through [`SubmitterFiles`], and variables and the clock through [`jobfile::SubmitterContext`].
-//! Must not know: the wire protocol, masters, terminals, or which front end calls it.
+//! PURE (no I/O): files come in through [`SubmitterFiles`], and variables and the clock through
+//! [`jobfile::SubmitterContext`]. It must not know the wire protocol, masters, terminals, or which front end calls it.
 //!
 //! Start reading at [`jobfile::read`].
 

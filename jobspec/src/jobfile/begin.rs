@@ -31,7 +31,8 @@ pub(super) fn read_begin(
     }
 }
 
-/// Parses a delay from now, or an absolute time. A time of day that has already passed means tomorrow.
+/// Parses a delay from now, or an absolute time, into the time since the Unix epoch; zero for a plain `now`. A time of
+/// day that has already passed means tomorrow.
 fn parse_start_time(
     text: &str,
     submitter: &SubmitterContext<'_>,
@@ -50,7 +51,7 @@ fn parse_start_time(
         (_, Some(ms)) => Ok(now + Duration::from_millis(ms)),
         (Err(error), None) => Err(error),
         (Ok(_), None) => Err(TimestampError {
-            message: "is no time".to_owned(),
+            message: "is not a time".to_owned(),
             hint: FORMAT_HINT.to_owned(),
         }),
     }

@@ -1,4 +1,4 @@
-//! The keys `scratch`, `bandwidth` and `custom_resources`.
+//! Reads the resources that are counted but not enforced: `scratch`, `bandwidth` and `custom_resources`.
 
 use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
 use berth_types::{ResourceCounts, ValidationError};
@@ -9,11 +9,12 @@ use super::reader::KeyReader;
 const BUILT_IN: [&str; 5] = [SCRATCH, BANDWIDTH, "gpus", "cpus", "memory"];
 
 pub(super) fn read(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> ResourceCounts {
-    let scratch = table.memory_bytes(SCRATCH, errors).unwrap_or(0);
-    let bandwidth = table.thousandths(BANDWIDTH, errors).unwrap_or(0);
+    let scratch_bytes = table.memory_bytes(SCRATCH, errors).unwrap_or(0);
+    // The file gives Gbit/s.
+    let bandwidth_mbps = table.thousandths(BANDWIDTH, errors).unwrap_or(0);
     let mut amounts = vec![
-        (SCRATCH.into(), scratch),
-        (BANDWIDTH.into(), bandwidth.into()),
+        (SCRATCH.into(), scratch_bytes),
+        (BANDWIDTH.into(), bandwidth_mbps.into()),
     ];
     for (name, text) in table.map("custom_resources", errors).unwrap_or_default() {
         let field = format!("{}.{name}", table.path("custom_resources"));
@@ -23,7 +24,7 @@ pub(super) fn read(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> 
         } else if let Ok(amount) = text.trim().parse() {
             amounts.push((name, amount));
         } else {
-            let message = format!("`{}` is no count", text.escape_debug());
+            let message = format!("`{}` is not a count", text.escape_debug());
             let hint = "a whole number, such as 1";
             errors.push(ValidationError::new(field, message, hint));
         }

@@ -1,4 +1,5 @@
-//! Parses a TOML, YAML or JSON job file into a generic document that keeps line numbers for error messages.
+//! Parses a TOML, YAML or JSON job file into a generic document that keeps line numbers for error messages, and applies
+//! `--set` overrides to it.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -114,7 +115,7 @@ fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, Str
     let units: Vec<u16> = pairs.iter().copied().map(to_unit).collect();
     match String::from_utf16(&units) {
         Ok(text) if odd_byte.is_empty() => Ok(text),
-        _ => Err("not UTF-8, and no valid UTF-16 either".to_owned()),
+        _ => Err("not UTF-8, and not valid UTF-16 either".to_owned()),
     }
 }
 
@@ -153,6 +154,7 @@ pub fn apply_override(document: &mut JobDocument, assignment: &str) -> Result<()
     let mut target = &mut document.value;
     let mut kind = Some(ValueKind::Table(JOB));
     let mut rest = Some(path);
+    // The path as errors spell it, such as `groups[0].workers`.
     let mut field = String::new();
     while let Some(remaining) = rest {
         let (part, tail) = match (kind, remaining.split_once('.')) {
@@ -207,6 +209,7 @@ fn parse_value(text: &str, kind: Option<ValueKind>) -> Value {
     let is_list = matches!(kind, Some(ValueKind::StringList | ValueKind::Sizes))
         && text.starts_with('[')
         && text.ends_with(']');
+    // The parsers accept only whole documents, so the value gets the dummy key `v`.
     let mut parsed = syntax::toml::parse(&format!("v = {text}")).ok();
     if parsed.is_none() && is_list {
         // `[adam,sgd]` is a list in YAML.

@@ -72,6 +72,7 @@ pub(super) fn read(
         secret_files,
         image: image.map(|source| ContainerImage {
             source: image_source(source, submitter, paths),
+            // Filled in when the image is imported.
             pinned: String::new(),
             mounts,
         }),
@@ -133,7 +134,7 @@ fn read_datasets(
 }
 
 /// Resolves `image` to a URL, a digest or a local path. A name such as `python:3.12` is a Docker reference, unless it
-/// exists locally.
+/// names a local root file system, which is recognised by its `bin` directory.
 fn image_source(
     text: String,
     submitter: &SubmitterContext<'_>,

@@ -1,6 +1,6 @@
 //! Suggests Berth's equivalents for the keys of other schedulers.
 
-/// Keys of other schedulers, and the paths of Berth's keys for the same purpose. Both are separated by spaces.
+/// Pairs of space-separated lists: keys of other schedulers, and the paths of Berth's keys for the same purpose.
 const EQUIVALENTS: &[(&str, &str)] = &[
     ("partition queueName", "queue"),
     ("account", "accounting.account"),
@@ -131,6 +131,7 @@ mod tests {
         }
     }
 
+    /// In Slurm, `nodes` is a count. Berth has its own key of that name, so it gets no hint.
     #[test]
     fn number_in_nodes_is_a_node_name() {
         let spec = read_with("nodes = 2").unwrap();

@@ -74,6 +74,7 @@ pub(super) const fn key(
     }
 }
 
+/// A health check of a service or a role.
 pub(super) const PROBE: ValueKind = ValueKind::Probe(&[
     key(
         "http",
@@ -325,6 +326,7 @@ pub static GROUP: &[KeySpec] = &[
     EXCLUDE_NODES,
     WITHIN_KEY,
     layout::LAYOUT,
+    // All of `role::KEYS`: there is no way to splice one constant array into another.
     role::KEYS[0],
     role::KEYS[1],
     role::KEYS[2],
@@ -588,6 +590,7 @@ pub static JOB: &[KeySpec] = &[
         "`job`",
         "`job`, or `service` for an inference service, which runs until it is cancelled and has [more keys](#service)",
     ),
+    // All of `SERVICE`.
     SERVICE[0],
     SERVICE[1],
     SERVICE[2],

@@ -158,6 +158,7 @@ pub(super) fn read(
     }
 
     let table = group.table("layout", errors);
+    // In a layout, 0 means "not given".
     let mut count = |name| table.integer(name, errors).unwrap_or(0);
     Some(Arc::new(SlurmLayout {
         nodes: count("nodes"),

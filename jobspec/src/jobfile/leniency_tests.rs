@@ -1,4 +1,5 @@
-//! Tests that job files may follow the conventions of other tools, of Windows, and of loosely typed languages.
+//! Tests that job files may follow the conventions of other tools, of Windows, and of loosely typed languages, and that
+//! errors point to the right line in each format.
 
 use berth_types::LostNodePolicy;
 
@@ -124,7 +125,7 @@ fn error_fields(document: &JobDocument) -> Vec<String> {
 }
 
 #[test]
-fn errors_include_line_numbers() {
+fn toml_errors_include_line_numbers() {
     let toml = "
 command = \"true\"
 [env]
@@ -133,6 +134,21 @@ command = \"true\"
 max_restarts = -1
 backof = \"1s\"
 ";
+    let mut toml = parse(toml.as_bytes(), JobFileFormat::Toml).unwrap();
+    let expected = [
+        "line 7: restart.backof",
+        "line 6: restart.max_restarts",
+        "line 3: env",
+    ];
+    assert_eq!(error_fields(&toml), expected);
+
+    // A value from `--set` has no line number.
+    apply_override(&mut toml, "restart.max_restarts=x").unwrap();
+    assert_eq!(error_fields(&toml)[1], "restart.max_restarts");
+}
+
+#[test]
+fn yaml_errors_include_line_numbers() {
     let yaml = "
 x-base: &base
   time_limit: soon
@@ -144,10 +160,6 @@ groups:
   resources:
     gpus: many
 ";
-    let mut toml = parse(toml.as_bytes(), JobFileFormat::Toml).unwrap();
-    let restart_fields = ["line 7: restart.backof", "line 6: restart.max_restarts"];
-    assert_eq!(error_fields(&toml)[..2], restart_fields);
-    assert_eq!(error_fields(&toml)[2..], ["line 3: env"]);
     let yaml = parse(yaml.as_bytes(), JobFileFormat::Yaml).unwrap();
     let expected = [
         "line 10: groups[1].resources.gpus",
@@ -156,9 +168,6 @@ groups:
         "line 6: groups[0].command",
     ];
     assert_eq!(error_fields(&yaml), expected);
-    // A value from `--set` has no line number.
-    apply_override(&mut toml, "restart.max_restarts=x").unwrap();
-    assert_eq!(error_fields(&toml)[1], "restart.max_restarts");
 }
 
 #[test]

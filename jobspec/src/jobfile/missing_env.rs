@@ -42,7 +42,7 @@ impl MissingEnv {
     pub fn add(
         &mut self,
         spec: &JobSpec,
-        submitter: &BTreeMap<String, String>,
+        submitter_env: &BTreeMap<String, String>,
         read_script: &mut dyn FnMut(&str) -> Option<String>,
     ) {
         // Batch scripts get the variables that `--export` names, by default all.
@@ -55,7 +55,7 @@ impl MissingEnv {
             let script_paths = words.filter(|word| ends_with_any(word, &SCRIPT_SUFFIXES));
             let scripts: Vec<_> = script_paths.filter_map(&mut *read_script).collect();
             let uses = first_uses([&command].into_iter().chain(&scripts));
-            for (name, value) in submitter {
+            for (name, value) in submitter_env {
                 let is_needed = match uses.get(name.as_str()) {
                     Some(first_use) => *first_use == VariableUse::Read,
                     None => is_well_known(name),
@@ -73,14 +73,14 @@ impl MissingEnv {
         let missing = self.0.iter().map(String::as_str);
         let (secret, plain): (Vec<_>, Vec<_>) = missing.partition(|name| is_credential(name));
         let mut warnings = Vec::new();
-        for (names, fix) in [
-            (plain, "set `env_from_submitter"),
-            (secret, "use `berth secret set` and `secrets"),
+        for (names, action, key) in [
+            (plain, "set", "env_from_submitter"),
+            (secret, "use `berth secret set` and", "secrets"),
         ] {
             if !names.is_empty() {
                 let list = names.join(", ");
                 warnings.push(format!(
-                    "warning: the job does not inherit your {list}; {fix} = {names:?}`"
+                    "warning: the job does not inherit your {list}; {action} `{key} = {names:?}`"
                 ));
             }
         }
@@ -167,6 +167,7 @@ mod tests {
     use super::super::{JobFileFormat, tests::read_text};
     use super::*;
 
+    /// The warnings for a submitter who has the space-separated variables `names`. Every script contains `script`.
     fn warnings(file: &str, script: &str, names: &str) -> Vec<String> {
         let submitter = names
             .split(' ')
@@ -181,17 +182,20 @@ mod tests {
     #[test]
     fn variable_is_missing_if_read_before_assignment() {
         for (command, keys, script, warning_count) in [
+            // Read before any assignment.
             ("mkdir größe/$RUN", "", "", 1),
             ("RUN=${RUN:-a}; echo $RUN", "", "", 1),
             ("sh go.sh; date", "", "cd \"${RUN}\"", 1),
             ("python a.py", "", "RUN = os.environ['RUN']", 1),
             ("python a.py", "", "os.getenv(\"RUN\", 1)", 1),
+            // Assigned first, or never read.
             ("python a.py", "", "os.environ['RUN'] = 'a'", 0),
             ("RUN=a python a.py", "", "os.getenv('RUN')", 0),
             ("sh go.sh", "", "# $RUN", 0),
             ("echo RUN $RUNS $HOME $RANK $UNSET", "", "", 0),
             ("export RUN=a && echo $RUN", "", "", 0),
             ("for RUN in a b; do echo $RUN; done", "", "", 0),
+            // Provided by the job file.
             ("echo $RUN", "env.RUN = 'a'", "", 0),
             ("echo $RUN", "parameters.RUN = [1, 2]", "", 0),
             ("echo $RUN", "secrets = ['RUN']", "", 0),

@@ -3,11 +3,13 @@
 //! [`parse`] builds a generic document, [`apply_override`] changes one of its keys (`--set`), and [`read`] converts it.
 //! The keys are declared once, in [`keys`], and [`schema`] publishes them.
 
+mod array;
 mod begin;
 mod counted;
 mod document;
 mod environment;
 mod foreign;
+mod group;
 pub mod keys;
 mod layout;
 #[cfg(test)]
@@ -18,6 +20,7 @@ mod paths;
 #[cfg(test)]
 mod paths_tests;
 mod reader;
+mod recovery;
 mod role;
 mod scheduling;
 pub mod schema;
@@ -33,23 +36,22 @@ mod workflow;
 mod workflow_tests;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_types::legacy_labels::DASHBOARD_LABEL;
-use berth_types::{
-    CheckpointSpec, CheckpointWatch, GradientCompression, GroupSpec, JobSpec, LostNodePolicy,
-    MILLI, NamedDependency, RestartSpec, ValidationError, WorkerResources, WorkflowJob,
-};
+use berth_types::{GradientCompression, JobSpec, NamedDependency, ValidationError, WorkflowJob};
 use serde_json::Value;
 
 use crate::SubmitterFiles;
 use crate::launchers::{self, LauncherFile, LauncherRegistry};
 pub use document::{JobDocument, JobFileFormat, MAX_FILE_BYTES, apply_override, decode, parse};
+use group::read_groups;
 use paths::{ExpansionScope, PathExpander};
 use reader::KeyReader;
+use recovery::{read_checkpoint, read_restart};
 pub use scheduling::parse_dependency;
 pub use syntax::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub(crate) use units::memory_bytes;
@@ -121,6 +123,7 @@ fn read_job(
     spec.normalise_roles();
 
     let is_short_form = job_value.get("groups").is_none();
+    // A launcher with a head service, such as Ray's, can run without a command.
     if is_short_form && job_value.get("command").is_none() && !spec.has_head() {
         let message = "no command and no [[groups]]";
         let hint = "give a list such as [\"python3\", \"train.py\"]";
@@ -172,11 +175,12 @@ pub(crate) fn read_keys(
     let file_env = table.map("env", errors).unwrap_or_default();
     let mut env = file_env.clone();
     copy_submitter_env(&table, submitter, &mut env, errors);
-    let array = scheduling::read_array(&table, errors);
+    let array = array::read(&table, errors);
     let paths = PathExpander::new(submitter, &env, array.as_ref());
     for group in &mut groups {
         paths.expand_group(group);
     }
+    // Only the file's own values are expanded; those copied from the submitter stay as they are.
     let mut expanded_env = env.clone();
     expanded_env.extend(paths.expand_env(&file_env));
 
@@ -247,202 +251,6 @@ fn read_launcher(
         .launchers
         .load(&name, &submitter.directory, submitter.files);
     result.map_err(|error| errors.push(error)).ok()
-}
-
-/// Where a group's keys are written.
-#[derive(Clone, Copy)]
-enum GroupForm {
-    /// At the top level, together with its resources.
-    Short,
-    /// In `[[groups]]`, with a name, a role and a table of resources.
-    Long,
-}
-
-fn read_groups(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<GroupSpec> {
-    if !table.has("groups") {
-        return vec![read_group(table, GroupForm::Short, errors)];
-    }
-    reject_short_form_keys(table, errors);
-    table
-        .tables("groups", errors)
-        .iter()
-        .map(|group| read_group(group, GroupForm::Long, errors))
-        .collect()
-}
-
-fn reject_short_form_keys(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) {
-    for key in keys::SHORT_FORM.iter().filter(|key| table.has(key.name)) {
-        let hint = format!("move `{}` into [[groups]], or drop the groups", key.name);
-        errors.push(table.error(key.name, "given beside [[groups]]", hint));
-    }
-}
-
-fn read_group(
-    table: &KeyReader<'_>,
-    form: GroupForm,
-    errors: &mut Vec<ValidationError>,
-) -> GroupSpec {
-    let sizes = read_sizes(table, errors);
-    let (min_workers, max_workers) = read_workers(table, &sizes, errors);
-    let (role, name) = match form {
-        GroupForm::Short => (None, None),
-        GroupForm::Long => (role::read(table, errors), table.string("name", errors)),
-    };
-    GroupSpec {
-        role,
-        name: name.unwrap_or_else(|| "worker".into()),
-        command: table.command("command", errors).unwrap_or_default(),
-        min_workers,
-        max_workers,
-        sizes,
-        gang: table.boolean("gang", errors).unwrap_or(true),
-        resources: WorkerResources {
-            per_node: table.integer("workers_per_node", errors).unwrap_or(0),
-            ..match form {
-                GroupForm::Short => read_resources(table, errors),
-                GroupForm::Long => read_resources(&table.table("resources", errors), errors),
-            }
-        },
-        node_labels: table.map("node_labels", errors).unwrap_or_default(),
-        nodes: scheduling::read_nodes(table, "nodes", errors),
-        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", errors),
-        within: scheduling::read_within(table, errors),
-        layout: layout::read(table, errors),
-        ..GroupSpec::default()
-    }
-}
-
-/// Reads `sizes` in ascending order. It may be a list, a number, or a string such as `"1,2,4"`.
-fn read_sizes(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<u32> {
-    let items = match table.get("sizes") {
-        None => return Vec::new(),
-        Some(Value::Array(items)) => items.as_slice(),
-        Some(single) => std::slice::from_ref(single),
-    };
-    if items.is_empty() {
-        let hint = "list worker counts such as [1, 2, 4], or drop the key to allow any";
-        errors.push(table.error("sizes", "the list is empty", hint));
-    }
-    let mut sizes = BTreeSet::new();
-    for item in items {
-        for text in reader::to_text(item).split(',') {
-            if let Ok(size @ 1..) = text.trim().parse::<u32>() {
-                sizes.insert(size);
-            } else {
-                let message = format!("`{}` is no number of workers", text.escape_debug());
-                errors.push(table.error("sizes", message, "such as [1, 2, 4]"));
-            }
-        }
-    }
-    sizes.into_iter().collect()
-}
-
-/// Returns the minimum and maximum number of workers.
-fn read_workers(
-    table: &KeyReader<'_>,
-    sizes: &[u32],
-    errors: &mut Vec<ValidationError>,
-) -> (u32, u32) {
-    let workers = table.integer("workers", errors);
-    let min = table.integer("min_workers", errors);
-    let max = table.integer("max_workers", errors);
-    if table.has("workers") && (table.has("min_workers") || table.has("max_workers")) {
-        let message = "given beside min_workers or max_workers";
-        errors.push(table.error("workers", message, "one number, or a range"));
-    }
-    if let Some(count) = workers {
-        return (count, count);
-    }
-    // An invalid bound has already been reported, and must not be reported again as an empty range.
-    let min = min.or(sizes.first().copied()).unwrap_or(1);
-    let max = max.or(sizes.last().copied()).unwrap_or(min);
-    (min, max)
-}
-
-fn read_resources(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> WorkerResources {
-    let milligpu = table.thousandths("gpus", errors).unwrap_or(0);
-    WorkerResources {
-        milligpu,
-        cpus_by_gpus: milligpu > 0 && !table.has("cpus"),
-        slice_milligpu: 0,
-        per_node: 0,
-        millicpu: table.thousandths("cpus", errors).unwrap_or(MILLI),
-        mem_bytes: table.memory_bytes("memory", errors).unwrap_or(0),
-        gpu_types: table.strings("gpu_types", errors).unwrap_or_default(),
-        gpu_mem_bytes: table.memory_bytes("gpu_memory", errors).unwrap_or(0),
-        ports: table.integer("ports", errors).unwrap_or(0),
-        counted: counted::read(table, errors),
-    }
-}
-
-fn read_checkpoint(
-    table: &KeyReader<'_>,
-    paths: &PathExpander<'_>,
-    errors: &mut Vec<ValidationError>,
-) -> CheckpointSpec {
-    CheckpointSpec {
-        dir: read_path(table, "dir", paths, errors),
-        keep: table
-            .integer("keep", errors)
-            .unwrap_or(CheckpointSpec::default().keep),
-        every_ms: table.duration_ms("every", errors),
-        grace_ms: table.duration_ms("grace", errors),
-        copies: table.integer("copies", errors),
-        watch: read_watch(table, errors).map(Arc::new),
-        resume: read_resume(table, errors),
-        inherits: None,
-    }
-}
-
-/// Reads `resume`. A string is split into arguments by shell rules.
-fn read_resume(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Vec<String> {
-    let command = table.command("resume", errors).unwrap_or_default();
-    let Some(text) = berth_template::shell_script(&command) else {
-        return command;
-    };
-    shlex::split(text).unwrap_or_else(|| {
-        errors.push(table.error("resume", "has an open quote", "close it, or give a list"));
-        Vec::new()
-    })
-}
-
-/// Reads `watch` and `complete`. The pattern's `~` and variables are expanded later, on the node.
-fn read_watch(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> Option<CheckpointWatch> {
-    let complete = table.string("complete", errors);
-    if table.has("complete") && !table.has("watch") {
-        let hint = "add `watch`, such as \"output/checkpoint-*\", or drop this key";
-        errors.push(table.error("complete", "given without `watch`", hint));
-    } else if complete.as_deref() == Some("") {
-        errors.push(table.error("complete", "empty", "name a file, or drop the key"));
-    }
-    Some(CheckpointWatch {
-        pattern: table.string("watch", errors)?,
-        complete: complete.unwrap_or_default(),
-    })
-}
-
-fn read_restart(table: &KeyReader<'_>, errors: &mut Vec<ValidationError>) -> RestartSpec {
-    let defaults = RestartSpec::default();
-    let mitigate = table.name_or_alias("mitigate_stragglers", "cure_slow", errors);
-    RestartSpec {
-        max_restarts: table
-            .integer("max_restarts", errors)
-            .unwrap_or(defaults.max_restarts),
-        backoff_ms: table
-            .duration_ms("backoff", errors)
-            .unwrap_or(defaults.backoff_ms),
-        on_lost_node: match table.string("on_lost_node", errors).as_deref() {
-            Some("fence") => LostNodePolicy::Fence,
-            Some("wait") => LostNodePolicy::Wait,
-            _ => LostNodePolicy::Restart,
-        },
-        hang_timeout_ms: table.duration_ms("hang_timeout", errors),
-        standby: table.boolean("standby", errors),
-        cure_slow: table.boolean(mitigate, errors),
-        after_time_limit: table.boolean("after_time_limit", errors),
-        requeue: table.boolean("requeue", errors),
-        change_gpu_type: table.boolean("change_gpu_type", errors).unwrap_or(false),
-    }
 }
 
 /// Reads a path and makes it absolute. Returns an empty string if the key is absent.

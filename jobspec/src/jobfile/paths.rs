@@ -21,6 +21,8 @@ use super::units::MessageAndHint;
 
 /// The recursion limit for `env` variables that refer to each other.
 const MAX_DEPTH: usize = 8;
+/// The value of `defining` for text that is not the definition of an `env` variable.
+const OUTSIDE_ENV: &str = "";
 
 /// When a path is resolved, and hence whether it may differ between array elements.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,8 +70,8 @@ impl<'a> PathExpander<'a> {
         is_set_by_berth(name) || self.is_parameter(name)
     }
 
-    /// Returns the value of `$name`. `defining` names the `env` variable that is being expanded, and is empty for other
-    /// keys.
+    /// Returns the value of `$name`, or `None` to leave it unexpanded. `defining` names the `env` variable being
+    /// expanded: a reference to itself, as in `PATH = "/x:$PATH"`, means the submitter's variable.
     fn lookup(&self, name: &str, defining: &str, depth: usize) -> Option<String> {
         let value = if self.expanded_bytes.get() > MAX_EXPANDED_BYTES {
             String::new()
@@ -85,6 +87,7 @@ impl<'a> PathExpander<'a> {
         } else {
             (self.submitter.env_var)(name)?
         };
+        // The extra byte makes empty values count towards the limit too.
         self.expanded_bytes.update(|bytes| bytes + value.len() + 1);
         Some(value)
     }
@@ -162,7 +165,7 @@ impl<'a> PathExpander<'a> {
         for (name, text) in &mut role {
             *text = placeholder::replace(text, |reference| {
                 if reference.has_dollar() && reference.name == name && self.env.contains_key(name) {
-                    self.lookup(name, "", 0)
+                    self.lookup(name, OUTSIDE_ENV, 0)
                 } else {
                     None
                 }
@@ -201,7 +204,7 @@ impl<'a> PathExpander<'a> {
                 Some(equals) if !text[..equals].contains('/') => text.split_at(equals + 1),
                 _ => ("", text.as_str()),
             };
-            group.command[index] = option.to_owned() + &self.expand_lenient(path, "", 0);
+            group.command[index] = option.to_owned() + &self.expand_lenient(path, OUTSIDE_ENV, 0);
         }
     }
 
@@ -218,6 +221,7 @@ impl<'a> PathExpander<'a> {
         let mut problem = None;
         let (home, rest) = match self.home() {
             Some(home) if first == "~" => (home, &text[1..]),
+            // `~` without `HOME`, or `~bob/x`. A lone `~name` is an ordinary file name.
             _ if first == "~" || (first.starts_with('~') && first != text) => {
                 let message = format!("the directory of `{}` is not known", first.escape_debug());
                 problem = Some((message, "write the whole path".to_owned()));
@@ -234,7 +238,8 @@ impl<'a> PathExpander<'a> {
                     return None;
                 }
                 let has_default = reference.name.contains(":-");
-                let resolved = self.resolve(reference, "", 0);
+                let resolved = self.resolve(reference, OUTSIDE_ENV, 0);
+                // An empty variable is an error, since `$EMPTY/x` would silently become `/x`.
                 let value = resolved.filter(|value| has_default || !value.is_empty());
                 if value.is_none() && problem.is_none() {
                     problem = Some(self.unknown_variable_error(reference));
@@ -267,6 +272,7 @@ impl<'a> PathExpander<'a> {
         Some((message, "choose a path without the dollar sign".to_owned()))
     }
 
+    /// True for a variable that the leader fills in for this job. The array variables exist only in an array.
     fn is_job_variable(&self, name: &str) -> bool {
         JOB_VARIABLES.contains(&name) && (self.array.is_some() || !name.contains("ARRAY"))
     }
@@ -294,8 +300,8 @@ impl<'a> PathExpander<'a> {
         }
     }
 
-    /// Expands a path and resolves it against the job file's directory. The result is normalised, so that jobs share
-    /// what it refers to.
+    /// Expands a path and resolves it against the job file's directory. The result is normalised, so that `./a/` and
+    /// `a` are the same path in every job.
     pub(super) fn expand_absolute(
         &self,
         field: &str,

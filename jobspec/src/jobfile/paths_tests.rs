@@ -15,6 +15,7 @@ pub(super) fn read_file(text: &str, from_shell: bool) -> Result<WorkflowSpec, Ve
         ("SCRATCH", "/scratch"),
         ("PATH", "/bin"),
         ("EMPTY", ""),
+        // As if submitted from inside another job. This value must never be substituted.
         ("BERTH_JOB_ID", "41"),
     ]);
     let variable = |name: &str| variables.get(name).map(|&value| value.to_owned());
@@ -76,6 +77,12 @@ fn paths_expand_identically_in_every_key() {
             let text = key.replace('@', path) + "\nenv = { NAME = 'it', DATA = '~/data/$NAME' }";
             assert_eq!(path_in(read(&text).unwrap()), expected, "{text}");
         }
+    }
+}
+
+#[test]
+fn invalid_paths_are_rejected_in_every_key() {
+    for (key, _) in KEYS {
         for (path, message) in [
             ("$SCRACH/x", "`$SCRACH` is not set"),
             ("$EMPTY/x", "or empty"),
@@ -87,6 +94,10 @@ fn paths_expand_identically_in_every_key() {
             assert!(errors[0].contains(message), "{key}: {errors:?}");
         }
     }
+}
+
+#[test]
+fn default_value_may_contain_a_variable() {
     let spec = read("work_dir = '${NONE:-$SCRATCH/t}/x'").unwrap();
     assert_eq!(spec.work_dir, "/scratch/t/x");
 }
@@ -100,11 +111,14 @@ fn per_job_variables_are_left_to_the_leader() {
             "/project/runs/{LR}/$LR/$BERTH_JOB_ID",
         ),
         ("${LR}/x", "/project/${LR}/x"),
+        // The values of `D` are absolute, so the directory is not prepended.
         ("{D}/x", "{D}/x"),
     ] {
         let spec = read(&format!("work_dir = '{path}'{sweep}")).unwrap();
         assert_eq!(spec.work_dir, expected);
     }
+
+    // Misspelt parameters, and per-job values in a path that is needed at submission.
     for (keys, message) in [
         ("work_dir = '$lr'", "did you mean `$LR`?"),
         (
@@ -125,8 +139,10 @@ fn env_and_arguments_expand_only_paths() {
         ("~/cache", "/home/ada/cache"),
         ("/opt/bin:~/bin:$PATH", "/opt/bin:/home/ada/bin:/bin"),
         ("$SCRATCH/lib:${LD_LIBRARY_PATH:-}", "/scratch/lib:"),
+        // Unknown and per-job variables are kept.
         ("$NONE/x", "$NONE/x"),
         ("/out/$BERTH_JOB_ID", "/out/$BERTH_JOB_ID"),
+        // These do not look like paths.
         ("pa$HOME", "pa$HOME"),
         ("$HOME", "$HOME"),
         ("s/$HOME/x/", "s/$HOME/x/"),
@@ -146,6 +162,10 @@ fn env_and_arguments_expand_only_paths() {
         assert_eq!(command(false), expanded);
         assert_eq!(command(true)[1], text, "expanded again after the shell");
     }
+}
+
+#[test]
+fn env_variables_may_refer_to_themselves_and_each_other() {
     let spec = read("env = { PATH = '/x:$PATH', A = 'run-${B}', B = 'b$A$A' }").unwrap();
     assert_eq!(spec.env["PATH"], "/x:/bin");
     // The expansion of a cycle terminates.
@@ -154,6 +174,7 @@ fn env_and_arguments_expand_only_paths() {
 
 #[test]
 fn exponential_variable_expansion_is_rejected() {
+    // Each variable refers to the next one 100 times.
     let link = |n: usize| format!("V{n} = '{}'\n", format!("/$V{}", n + 1).repeat(100));
     let text = format!("[env]\n{}", String::from_iter((0..8).map(link)));
     assert!(read(&text).unwrap_err()[0].contains("bytes"));

@@ -10,13 +10,16 @@ use super::keys::{KeySpec, ValueKind, table_for_key};
 use super::syntax_tree::TOML_DATE;
 use super::units::{self, MessageAndHint};
 
-/// A memory amount without a unit can only mean bytes if it is at least this large.
+/// For a memory amount without a unit, the hint suggests bytes from this size on.
 const MIN_BARE_BYTES: f64 = 1e7;
 
-/// Reads one table of a document against its declared keys.
+/// Reads one table of a document against its declared keys. A getter returns `None` if its key is absent, or after it
+/// has added an error to `errors`.
 pub(super) struct KeyReader<'a> {
+    /// The table's path; empty at the top level.
     prefix: String,
     keys: &'static [KeySpec],
+    /// `None` if the table is absent or of the wrong type.
     map: Option<&'a Map<String, Value>>,
 }
 
@@ -30,6 +33,7 @@ impl<'a> KeyReader<'a> {
     ) -> Self {
         let map = match value {
             None => None,
+            // A TOML date is represented as an object, but is not a table.
             Some(Value::Object(map)) if !map.contains_key(TOML_DATE) => Some(map),
             Some(other) => {
                 let field = if prefix.is_empty() {
@@ -202,6 +206,7 @@ impl<'a> KeyReader<'a> {
         })
     }
 
+    /// Reads a decimal amount in thousandths: both `0.5` and `"500m"` give 500.
     pub(super) fn thousandths(&self, key: &str, errors: &mut Vec<ValidationError>) -> Option<u32> {
         self.read(key, errors, |kind, value| {
             let ValueKind::Amount { max } = kind else {
@@ -323,7 +328,7 @@ fn parse_integer<T: TryFrom<i64>>(value: &Value, min: i64, max: i64) -> Result<T
         Value::Number(raw) => match raw.as_i64().or_else(|| exact_integer(raw.as_f64()?)) {
             Some(number) => number,
             None if raw.is_u64() => return Err(format!("{raw} is too large")),
-            None => return Err(format!("{raw} is no whole number")),
+            None => return Err(format!("{raw} is not a whole number")),
         },
         _ => return Err(type_mismatch(value)),
     };
@@ -341,7 +346,7 @@ fn parse_integer<T: TryFrom<i64>>(value: &Value, min: i64, max: i64) -> Result<T
 
 /// Converts a float that has no fraction and lies in the range where `f64` represents integers exactly.
 fn exact_integer(number: f64) -> Option<i64> {
-    const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
+    const MAX_EXACT: f64 = (1u64 << f64::MANTISSA_DIGITS) as f64;
     (number.fract() == 0.0 && number.abs() <= MAX_EXACT).then_some(number as i64)
 }
 
@@ -374,7 +379,7 @@ fn type_mismatch(value: &Value) -> String {
 
 fn not_a_string(field: String, value: &Value) -> ValidationError {
     let hint = match value {
-        Value::Bool(_) | Value::Number(_) => format!("put it into quotes: \"{value}\""),
+        Value::Bool(_) | Value::Number(_) => format!("put it in quotes: \"{value}\""),
         Value::Null => "give it here or with --set; \"\" is an empty string".into(),
         _ => "a quoted string".into(),
     };

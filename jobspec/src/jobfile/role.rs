@@ -1,4 +1,6 @@
-//! The keys that make a group a role.
+//! The keys that make a group a role: a group with its own launcher, variables, probes or start order.
+//!
+//! A role may also have its own "world", the set of tasks that `RANK` and `WORLD_SIZE` refer to.
 
 use std::sync::Arc;
 
@@ -78,6 +80,9 @@ mod tests {
     use crate::jobfile::JobFileFormat;
     use crate::jobfile::tests::read_text;
 
+    /// The cluster version that introduced roles.
+    const ROLES_VERSION: u32 = 17;
+
     /// Reads a job with the groups `a` and `b`. The arguments are extra keys for the job and for each group.
     fn read(job: &str, first: &str, second: &str) -> Result<JobSpec, Vec<String>> {
         let group = |name: &str, keys: &str| {
@@ -89,6 +94,7 @@ mod tests {
 
     #[test]
     fn worlds_follow_from_the_keys() {
+        // Unless `world` says otherwise, a group has its own if it has a launcher or `ready`, or is waited for.
         for (first, second, expected) in [
             ("env.STAGE = 0", "env.STAGE = 1", [false, false]),
             ("launcher = 'torchrun'", "", [true, false]),
@@ -104,7 +110,7 @@ mod tests {
             let spec = read("", first, second).unwrap();
             let own_worlds: Vec<_> = spec.groups.iter().map(GroupSpec::has_own_world).collect();
             assert_eq!(own_worlds, expected, "{first} {second}");
-            assert_eq!(spec.min_cluster_version(), 17);
+            assert_eq!(spec.min_cluster_version(), ROLES_VERSION);
         }
         assert_eq!(read("", "", "").unwrap().min_cluster_version(), 1);
     }
@@ -114,13 +120,15 @@ mod tests {
         let role_keys = "launcher = 'ray'\nenv.LIBS = '/a:$LIBS'";
         let on_group = read("env.LIBS = '/b'", role_keys, "").unwrap();
         let env = &on_group.groups[0].role.as_ref().unwrap().env;
-        assert_eq!(env["RAY_AUTH_TOKEN"].len(), 64);
+        assert_eq!(env["RAY_AUTH_TOKEN"].len(), 64, "a SHA-256 in hex");
         assert_eq!(env["LIBS"], "/a:/b");
         assert_eq!(on_group.env.len(), 1);
 
+        // The job's launcher skips a group that has its own world.
         let on_job = read("launcher = 'ray'", "", "ready = 'port'").unwrap();
         let capitalised = read("launcher = 'ray'", "", "ready = 'port'\nworld = 'Group'").unwrap();
         for spec in [on_group, on_job, capitalised] {
+            // launchers/ray.toml asks for three ports.
             assert_eq!(spec.groups[0].resources.ports, 3);
             assert_eq!(spec.groups[1].resources.ports, 0);
             assert!(spec.groups[0].gang && spec.groups[1].gang);

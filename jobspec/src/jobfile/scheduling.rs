@@ -1,12 +1,13 @@
-//! Reads the keys for dependencies, start rules, arrays, task settings, signals and node constraints.
+//! Reads the keys for dependencies, start rules, task settings, signals and node constraints, and lists the variables
+//! that Berth sets for tasks.
 
 use berth_types::hostlist::{self, HostlistError};
 use berth_types::job::MAX_ITEMS;
 use berth_types::{
-    ArraySpec, DependencyKind, GpuBinding, IndexRanges, NamedDependency, ParameterAxis, StartRules,
-    TaskRules, TimeLimitSignal, TopologyScope, UnmetDependencyAction, ValidationError,
+    DependencyKind, GpuBinding, NamedDependency, StartRules, TaskRules, TimeLimitSignal,
+    TopologyScope, UnmetDependencyAction, ValidationError,
 };
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::SubmitterContext;
 use super::begin::read_begin;
@@ -74,6 +75,7 @@ pub(super) fn read_start_rules(
         _ => UnmetDependencyAction::End,
     };
     StartRules {
+        // Filled in once job IDs can be told from the names of a workflow's jobs.
         after: Vec::new(),
         unmet,
         one_at_a_time: table.boolean("one_at_a_time", errors).unwrap_or(false),
@@ -83,51 +85,6 @@ pub(super) fn read_start_rules(
         one_of: table.boolean("after_one_of", errors).unwrap_or(false),
         delay_ms: table.duration_ms("after_delay", errors).unwrap_or(0),
     }
-}
-
-pub(super) fn read_array(
-    table: &KeyReader<'_>,
-    errors: &mut Vec<ValidationError>,
-) -> Option<ArraySpec> {
-    let axes = match table.get("parameters") {
-        Some(value) => read_axes(&table.path("parameters"), value, errors),
-        None => Vec::new(),
-    };
-    let text = table.string("array", errors);
-    let max_failures = table.integer("max_failures", errors).unwrap_or(0);
-    if text.is_none() && axes.is_empty() {
-        if max_failures > 0 {
-            let message = "counts the elements of an array, and this job is none";
-            let hint = "`restart.max_restarts` is for one job";
-            errors.push(table.error("max_failures", message, hint));
-        }
-        return None;
-    }
-
-    let text = text.unwrap_or_default();
-    let (indices, limit) = text.split_once('%').unwrap_or((&text, "0"));
-    let limit = limit.trim().parse().unwrap_or_else(|_| {
-        let message = format!("`{}` is no number", limit.escape_debug());
-        let hint = "such as \"0-99%10\": at most 10 elements at a time";
-        errors.push(table.error("array", message, hint));
-        0
-    });
-    let mut array = ArraySpec {
-        limit,
-        axes,
-        max_failures,
-        ..ArraySpec::default()
-    };
-    array.indices = match (indices.trim(), array.combinations()) {
-        // Without explicit indices, use all parameter combinations.
-        ("", Some(count)) => IndexRanges::below(u32::try_from(count).unwrap_or(u32::MAX)),
-        (ranges, _) => ranges.parse().unwrap_or_else(|message: String| {
-            let hint = "such as \"0-99\", \"1,3,7\", \"0-20:5\" or \"0-99%10\"";
-            errors.push(table.error("array", message, hint));
-            IndexRanges::below(1)
-        }),
-    };
-    Some(array)
 }
 
 /// The process group and GPU variables that every task gets. All others that Berth sets begin with `BERTH_` or
@@ -150,103 +107,6 @@ const TASK_VARIABLES: [&str; 13] = [
 
 pub(super) fn is_set_by_berth(name: &str) -> bool {
     TASK_VARIABLES.contains(&name) || name.starts_with("BERTH_") || name.starts_with("SLURM_")
-}
-
-/// Reads `parameters`. A table of lists is a grid, and a list of tables gives one array element per table.
-fn read_axes(path: &str, value: &Value, errors: &mut Vec<ValidationError>) -> Vec<ParameterAxis> {
-    let axes = parse_axes(path, value).unwrap_or_else(|error| {
-        errors.push(error);
-        Vec::new()
-    });
-    let mut names = axes.iter().flat_map(|axis| &axis.names);
-    if let Some(name) = names.find(|name| is_set_by_berth(name)) {
-        let field = format!("{path}.{name}");
-        let message = "is a variable that Berth sets itself";
-        let hint = format!("call it `my_{}`, for example", name.to_lowercase());
-        errors.push(ValidationError::new(field, message, hint));
-    }
-    axes
-}
-
-fn parse_axes(path: &str, value: &Value) -> Result<Vec<ParameterAxis>, ValidationError> {
-    let hint = "a table of lists, or a list of tables";
-    let type_error = || ValidationError::new(path, "is of the wrong type", hint);
-    match value {
-        Value::Object(grid) => grid
-            .iter()
-            .map(|(name, values)| axis_from_values(path, name, values))
-            .collect(),
-        Value::Array(rows) => {
-            let tables: Option<Vec<_>> = rows.iter().map(Value::as_object).collect();
-            Ok(vec![axis_from_rows(path, &tables.ok_or_else(type_error)?)?])
-        }
-        _ => Err(type_error()),
-    }
-}
-
-fn axis_from_values(
-    path: &str,
-    name: &str,
-    values: &Value,
-) -> Result<ParameterAxis, ValidationError> {
-    let mut rows = Vec::new();
-    if let Value::Array(list) = values {
-        for (index, value) in list.iter().enumerate() {
-            let field = || format!("{path}.{name}[{index}]");
-            rows.push(vec![parameter_value(value, &field)?]);
-        }
-    } else {
-        rows.push(vec![parameter_value(values, &|| format!("{path}.{name}"))?]);
-    }
-    let names = vec![name.to_owned()];
-    Ok(ParameterAxis { names, rows })
-}
-
-fn axis_from_rows(
-    path: &str,
-    tables: &[&Map<String, Value>],
-) -> Result<ParameterAxis, ValidationError> {
-    let names = tables.first().into_iter().flat_map(|table| table.keys());
-    let names: Vec<String> = names.cloned().collect();
-    let mut rows = Vec::with_capacity(tables.len());
-    for (index, table) in tables.iter().enumerate() {
-        let mismatch = |message: String| {
-            let hint = "give every row the same keys";
-            ValidationError::new(format!("{path}[{index}]"), message, hint)
-        };
-        if let Some(name) = names.iter().find(|name| !table.contains_key(*name)) {
-            let message = format!("has no `{name}`, which the first row has");
-            return Err(mismatch(message));
-        }
-        if let Some(name) = table.keys().find(|name| !tables[0].contains_key(*name)) {
-            let message = format!("has `{name}`, which the first row has not");
-            return Err(mismatch(message));
-        }
-        let value = |name| parameter_value(&table[name], &|| format!("{path}[{index}].{name}"));
-        rows.push(names.iter().map(value).collect::<Result<_, _>>()?);
-    }
-    Ok(ParameterAxis { names, rows })
-}
-
-/// Reads one parameter value. Numbers have already been converted to strings.
-fn parameter_value(value: &Value, path: &dyn Fn() -> String) -> Result<String, ValidationError> {
-    let (message, hint) = match value {
-        Value::String(text) => return Ok(text.clone()),
-        Value::Null => ("is null", "write \"\" for an empty value, or \"null\""),
-        Value::Object(table) if table.contains_key("values") || table.contains_key("value") => (
-            "is a table",
-            "drop `values`, and write the list itself: NAME = [1, 2]",
-        ),
-        Value::Object(_) => (
-            "is a table",
-            "give each parameter a name without dots, and a list of values",
-        ),
-        _ => (
-            "is not a string or a number",
-            "put it in quotes to pass it as one argument",
-        ),
-    };
-    Err(ValidationError::new(path(), message, hint))
 }
 
 pub(super) fn read_task_rules(
@@ -278,12 +138,16 @@ const SIGNALS: [(&str, u8); 9] = [
     ("WINCH", 28),
 ];
 
+/// How long before the time limit a signal is sent, as in Slurm.
+const DEFAULT_LEAD_TIME: &str = "60s";
+
+/// Reads `SIGNAL[@LEAD_TIME]`, such as `USR1@120s`.
 fn read_signal(
     table: &KeyReader<'_>,
     errors: &mut Vec<ValidationError>,
 ) -> Option<TimeLimitSignal> {
     let text = table.string("signal", errors)?;
-    let (name, lead_time) = text.split_once('@').unwrap_or((&text, "60s"));
+    let (name, lead_time) = text.split_once('@').unwrap_or((&text, DEFAULT_LEAD_TIME));
     // Slurm's `B:` prefix signals only the shell. Berth ignores it, and signals every process that has a handler.
     let name = name.trim().to_ascii_uppercase();
     let name = name.strip_prefix("B:").unwrap_or(&name);
@@ -297,7 +161,7 @@ fn read_signal(
     match (signal, before_ms) {
         (Some(signal), Ok(before_ms)) => Some(TimeLimitSignal { signal, before_ms }),
         _ => {
-            let message = format!("`{}` is no signal and time", text.escape_debug());
+            let message = format!("`{}` is not a signal and a time", text.escape_debug());
             let hint = "such as \"USR1@120s\": 120 s before the time limit";
             errors.push(table.error("signal", message, hint));
             None
@@ -312,6 +176,7 @@ pub(super) fn read_nodes(
     errors: &mut Vec<ValidationError>,
 ) -> Vec<String> {
     let lists = match table.get(key) {
+        // `strings` would split at every comma, even the one in `n[1,3]`.
         Some(Value::String(list)) => vec![list.clone()],
         _ => table.strings(key, errors).unwrap_or_default(),
     };
@@ -327,7 +192,7 @@ pub(super) fn read_nodes(
             }
             Err(reason) => {
                 let message = format!(
-                    "`{}` is no list of nodes: {reason}",
+                    "`{}` is not a list of nodes: {reason}",
                     truncate(&list).escape_debug()
                 );
                 let hint = "such as \"n1,n3\" or \"gpu[01-16]\"";
@@ -351,45 +216,6 @@ mod tests {
     use crate::jobfile::tests::read_with as read;
 
     #[test]
-    fn arrays_use_slurm_syntax() {
-        let array = |keys: &str| read(keys).unwrap().array.unwrap();
-        let plain = array("array = \"0-99%10\"");
-        assert_eq!((plain.len(), plain.limit), (100, 10));
-        assert_eq!(array("array = 3").indices.to_string(), "3");
-        let grid = array("parameters = { lr = [0.10, 0.01], wd = [0, 1, 2] }");
-        assert_eq!(grid.len(), 6);
-        assert_eq!(grid.parameters(3), [("wd", "0"), ("lr", "0.01")]);
-        assert_eq!(array("parameters = { LOCAL_BATCH = [8, 16] }").len(), 2);
-        let limited = array("array = \"%2\"\nparameters = { lr = [0.10, 0.01] }");
-        assert_eq!((limited.len(), limited.limit), (2, 2));
-        let list = array("parameters = [{ lr = 0.1, wd = 1 }, { lr = 0.2, wd = 0 }]");
-        assert_eq!(list.parameters(1), [("lr", "0.2"), ("wd", "0")]);
-        for invalid in [
-            "array = \"5-1\"",
-            "array = \"0-9%x\"",
-            "parameters = 3",
-            "parameters = { RANK = [8, 16] }",
-            "parameters = [{ a = 1 }, { b = 1 }]",
-            "array = \"0-6\"\nparameters = { lr = [1, 2] }",
-        ] {
-            assert!(read(invalid).is_err(), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn parameter_errors_name_the_invalid_value() {
-        for (parameters, expected) in [
-            ("{ V = [1, [5, 5]] }", "parameters.V[1]: is not a string"),
-            ("{ V = { values = [1] } }", "drop `values`"),
-            ("[{ a = 1 }, { b = 1 }]", "parameters[1]: has no `a`"),
-            ("[{ a = 1 }, { a = 1, b = 1 }]", "parameters[1]: has `b`"),
-        ] {
-            let errors = read(&format!("parameters = {parameters}")).unwrap_err();
-            assert!(errors[0].contains(expected), "{errors:?}");
-        }
-    }
-
-    #[test]
     fn dependencies_are_read_with_conditions() {
         let keys = "after = [\"41:ok\", \"42:any\", 43]\nif_unmet = \"hold\"\nhold = true";
         let starts = read(keys).unwrap().starts;
@@ -409,12 +235,16 @@ mod tests {
     }
 
     #[test]
-    fn signals_and_times_are_read() {
+    fn signal_is_read_with_its_lead_time() {
+        const SIGUSR1: u8 = 10;
         let spec = read("signal = \"USR1@120\"\ntime_limit = \"1h\"").unwrap();
         let signal = spec.tasks.signal.unwrap();
-        assert_eq!((signal.signal, signal.before_ms), (10, 120_000));
+        assert_eq!((signal.signal, signal.before_ms), (SIGUSR1, 120_000));
         assert!(read("signal = \"USR1@120s\"").is_err(), "needs time_limit");
+    }
 
+    #[test]
+    fn begin_accepts_delays_and_times() {
         // The submitter's clock says 2026-12-24 12:00.
         const NOW_S: u64 = 1_798_113_600;
         let hours = |text: &str| {
@@ -427,8 +257,9 @@ mod tests {
         assert_eq!(hours("10:00"), 22);
         assert_eq!(hours("2026-12-25 00:00"), 12);
         assert_eq!(hours("now+7200"), 2);
-        assert_eq!(hours("now + 2 weeks"), 336);
+        assert_eq!(hours("now + 2 weeks"), 14 * 24);
         assert_eq!(hours("now+20:00:00"), 20);
+        // Only a valid time of day with two digits in every part is read as one.
         assert_eq!(hours("20:00:00"), 8);
         assert_eq!(hours("3:00:00"), 3);
         assert_eq!(hours("36:00:00"), 36);

@@ -11,6 +11,7 @@ const DURATION_PATTERN: &str =
 const MEMORY_PATTERN: &str =
     "^\\s*(\\d+(\\.\\d+)?\\s*([kKmMgGtT]?[bB]|[kKmMgGtT]([iI][bB]?)?)|0)\\s*$";
 
+/// The schema of a whole job file.
 pub fn document() -> Value {
     let mut schema = table_schema(keys::JOB);
     let short_form: Vec<&str> = keys::SHORT_FORM.iter().map(|key| key.name).collect();

@@ -8,6 +8,7 @@ use super::keys::SERVICE;
 use super::reader::{KeyReader, to_text, truncate};
 use super::units::duration_ms;
 
+/// Returns `None` unless the job has `kind = "service"`.
 pub(super) fn read(
     table: &KeyReader<'_>,
     errors: &mut Vec<ValidationError>,
@@ -82,6 +83,7 @@ fn parse_target(text: &str) -> Option<(u32, u64)> {
     Some((share_ppm, duration_ms(time.trim()).ok()?))
 }
 
+/// Reads a health check: `"port"`, an HTTP path, or a table with exactly one kind of check.
 pub(super) fn read_probe(
     table: &KeyReader<'_>,
     key: &str,
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_and_targets_accept_common_spellings() {
+    fn replica_ranges_accept_common_spellings() {
         for text in ["0-8", "0 - 8", "0..8", "0 to 8", "0–8"] {
             assert_eq!(parse_replicas(text), Some((0, 8)), "{text}");
         }
@@ -123,6 +125,10 @@ mod tests {
         for text in ["-1", "2.5", "many", "1-"] {
             assert_eq!(parse_replicas(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn latency_targets_accept_common_spellings() {
         for text in ["99.9% within 1.5s", "99,9 % under 1500ms", "P99.9 < 1.5s"] {
             assert_eq!(parse_target(text), Some((999_000, 1_500)), "{text}");
         }

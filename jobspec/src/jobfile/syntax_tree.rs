@@ -67,7 +67,8 @@ impl SyntaxNode {
         }
     }
 
-    /// Replaces numbers, booleans and dates with their source text wherever `kind` expects a string.
+    /// Replaces numbers, booleans and dates with their source text wherever `kind` expects a string. `value` must come
+    /// from this node's [`to_value`](Self::to_value).
     pub(super) fn coerce_strings(&self, value: &mut Value, kind: ValueKind) {
         match (kind, value) {
             // A boolean is accepted as a command, since `true` is also a program.

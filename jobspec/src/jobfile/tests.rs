@@ -1,4 +1,4 @@
-//! Tests the job file reader on valid and invalid files.
+//! Tests the job file reader on valid and invalid files, and checks the published schema and examples against it.
 
 use std::path::PathBuf;
 
@@ -198,23 +198,24 @@ const BAD_TOML: &[(&str, &str)] = &[
     ("groups = 3", "groups: 3 is of the wrong type"),
     ("groups = [3]", "groups[0]: 3 is of the wrong type"),
     ("[[groups]]\nname = \"a\"", "groups[0].command: no program"),
-    ("a = 1\na = 2", "job file: no valid TOML"),
-    ("command = [", "job file: no valid TOML"),
+    ("a = 1\na = 2", "job file: not valid TOML"),
+    ("command = [", "job file: not valid TOML"),
 ];
 
 /// Invalid keys of a file with a valid command, and the start of the only error that each must produce.
 const BAD_KEYS: &[(&str, &str)] = &[
     ("workers = 0", "workers: 0 is too small"),
     ("workers = 99999", "workers: 99999 is too large"),
-    ("workers = 1.5", "workers: 1.5 is no whole number"),
+    ("workers = 1.5", "workers: 1.5 is not a whole number"),
     ("workers = 2\nmin_workers = 1", "workers: given beside"),
     (
         "min_workers = 3\nmax_workers = 2",
         "max_workers: 2 is less than",
     ),
     ("gpus = -1", "gpus: -1 is negative"),
+    // The message spells out all 301 digits.
     ("gpus = 1e300", "gpus: 1"),
-    ("gpus = nan", "gpus: NaN is no amount"),
+    ("gpus = nan", "gpus: NaN is not an amount"),
     (
         "gpu_types = [\"a100\"]",
         "gpus: the kind of GPU is given, but no number",
@@ -288,14 +289,14 @@ const BAD_KEYS: &[(&str, &str)] = &[
 const BAD_YAML: &[(&str, &str)] = &[
     ("- a\n- b", "job file: a list is of the wrong type"),
     ("just text", "job file: the text `just text`"),
-    ("command: x\ncommand: y", "job file: no valid YAML"),
-    ("command: [", "job file: no valid YAML"),
+    ("command: x\ncommand: y", "job file: not valid YAML"),
+    ("command: [", "job file: not valid YAML"),
     ("command: 7", "command: 7 is of the wrong type"),
     (
         "command: x\nenv: {<<: 3}",
-        "job file: no valid YAML: a merge key `<<` needs a table",
+        "job file: not valid YAML: a merge key `<<` needs a table",
     ),
-    ("command: x\n\tgpus: 1", "job file: no valid YAML"),
+    ("command: x\n\tgpus: 1", "job file: not valid YAML"),
     ("command: x\n7: y", "7: unknown key"),
     ("command: x\nenv: {A: null}", "env.A: the value is missing"),
 ];
@@ -316,6 +317,7 @@ fn invalid_documents_get_one_clear_error() {
 
 #[test]
 fn undecodable_or_oversized_files_are_rejected() {
+    // Truncated UTF-16, and invalid UTF-8.
     for bytes in [&[0xff, 0xfe, 0x00][..], &[0x80]] {
         let errors = parse(bytes, JobFileFormat::Toml).unwrap_err();
         assert!(errors[0].problem.starts_with("not UTF-8"));
@@ -408,10 +410,11 @@ fn sample_value(key: &KeySpec) -> Value {
 
 /// Sets every key, except those that conflict with others.
 fn sample_table(keys: &[KeySpec]) -> Value {
+    const ALIASES: [&str; 2] = ["booking", "cure_slow"];
+    const CONFLICTING: [&str; 4] = ["workers", "upload", "resume", "layout"];
     let chosen = keys
         .iter()
-        .filter(|k| !["booking", "cure_slow"].contains(&k.name))
-        .filter(|k| !["workers", "upload", "resume", "layout"].contains(&k.name));
+        .filter(|k| !ALIASES.contains(&k.name) && !CONFLICTING.contains(&k.name));
     chosen
         .map(|k| (k.name.to_owned(), sample_value(k)))
         .collect()
@@ -432,6 +435,7 @@ fn reader_accepts_every_declared_key() {
     let long = read_without(&short_form);
     assert_eq!(long.groups[0].resources.gpu_mem_bytes, 1 << 30);
     assert_eq!(long.time_limit_ms, 90_000);
+    // The sample `ends_with` names a group that only the long form has.
     let short = read_without(&["groups", "ends_with"]);
     assert_eq!(short.groups[0].resources, long.groups[0].resources);
     assert_eq!(short.groups[0].node_labels, long.groups[0].node_labels);
@@ -441,6 +445,7 @@ fn reader_accepts_every_declared_key() {
 #[test]
 fn every_key_has_an_effect() {
     for key in keys::JOB {
+        // Some sample values equal the default or are invalid alone, so those keys get other values.
         let value = match key.name {
             "groups" | "jobs" => continue,
             "gang" => json!(false),
@@ -473,6 +478,7 @@ fn every_key_has_an_effect() {
         let mut changed = base.clone();
         changed[key.name] = value;
         if key.name == "layout" {
+            // A layout determines the GPUs itself.
             changed.as_object_mut().unwrap().remove("gpus");
         }
         if key.name == "min_workers" {
@@ -607,10 +613,12 @@ fn environment_errors_name_their_key() {
 #[test]
 fn watch_pattern_must_be_shared_by_tasks_but_not_by_elements() {
     for (watch, extra_keys, is_valid) in [
+        // All tasks of a job must watch the same files. Only plain variable references are supported.
         ("out-$RANK/*.pt", "", false),
         ("${RANK}.pt", "", false),
         ("${OUT:-out}/*.pt", "", false),
         ("$RANKING/${OUT}/*.pt", "", true),
+        // Each array element needs its own files, whether by index or in its own copy of an upload.
         ("*.pt", "array = '1-2'", false),
         ("$BERTH_ARRAY_INDEX/*.pt", "array = '1-2'", true),
         ("*.pt", "array = '1-2'\nupload = '.'", true),

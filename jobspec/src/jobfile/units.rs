@@ -129,7 +129,7 @@ fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c: char| !predicate(c)).unwrap_or(text.len()))
 }
 
-/// Suggests a unit for a bare number. Slurm's bare numbers are in MiB.
+/// Suggests a unit for a bare number. A large one probably comes from Slurm, whose bare numbers are in MiB.
 pub(super) fn memory_unit_hint(number: &str) -> String {
     if number.parse::<f64>().is_ok_and(|number| number >= 1000.0) {
         format!("such as \"{number}MiB\"")
@@ -148,20 +148,21 @@ pub(crate) fn memory_bytes(text: &str) -> Result<u64, MessageAndHint> {
         return Err((format!("`{text}` is negative"), hint()));
     }
     if number.is_empty() {
-        return Err((format!("`{text}` is no amount of memory"), hint()));
+        return Err((format!("`{text}` is not an amount of memory"), hint()));
     }
     if name.is_empty() && number != "0" {
         return Err((format!("`{text}` has no unit"), memory_unit_hint(number)));
     }
     let scale = match name {
+        // Only `0` gets here without a unit.
         "" => 1,
         name => unit_scale(MEMORY_UNITS, name).ok_or_else(|| {
             let hint = "B, kB, MB, GB, TB, or KiB, MiB, GiB, TiB".to_owned();
-            (format!("`{name}` is no unit of memory"), hint)
+            (format!("`{name}` is not a unit of memory"), hint)
         })?,
     };
     let bytes = scaled_decimal(number, scale)
-        .ok_or_else(|| (format!("`{text}` is no whole number of bytes"), hint()))?;
+        .ok_or_else(|| (format!("`{text}` is not a whole number of bytes"), hint()))?;
     u64::try_from(bytes).map_err(|_| (format!("`{text}` is too large"), hint()))
 }
 
@@ -180,6 +181,7 @@ fn scaled_decimal(number: &str, scale: u64) -> Option<u128> {
     const MAX_DIGITS: usize = 18;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let is_too_long = whole.len() > MAX_DIGITS || fraction.len() > MAX_DIGITS;
+    // Rust's integer parser would accept a plus sign, even in the fraction.
     if whole.is_empty() || number.contains('+') || is_too_long {
         return None;
     }
@@ -198,7 +200,7 @@ pub fn thousandths(number: f64, max: u32) -> Result<u32, MessageAndHint> {
     const TOLERANCE: f64 = 1e-6;
     let range = || format!("a number from 0 to {max}");
     if !number.is_finite() {
-        return Err((format!("{number} is no amount"), range()));
+        return Err((format!("{number} is not an amount"), range()));
     }
     if number < 0.0 {
         return Err((format!("{number} is negative"), range()));
@@ -227,7 +229,7 @@ mod tests {
             ("0", 0),
             ("256MiB", 256 << 20),
             ("256MIB", 256 << 20),
-            ("1.5GiB", 3 << 29),
+            ("1.5GiB", 1_536 << 20),
             ("16 GiB", 16 << 30),
             ("16G", 16 << 30),
             ("16g", 16 << 30),
@@ -245,10 +247,10 @@ mod tests {
         for (text, expected) in [
             ("-1GiB", "negative"),
             ("256", "no unit"),
-            ("256 sheep", "no unit of memory"),
-            ("much", "no amount"),
-            ("", "no amount"),
-            ("1.2.3GiB", "no whole number"),
+            ("256 sheep", "not a unit of memory"),
+            ("much", "not an amount"),
+            ("", "not an amount"),
+            ("1.2.3GiB", "not a whole number"),
             ("999999999999TiB", "too large"),
         ] {
             let (message, _) = memory_bytes(text).unwrap_err();
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_need_a_unit_and_a_bound() {
+    fn malformed_ambiguous_and_out_of_range_durations_are_rejected() {
         for text in [
             "",
             "90",
@@ -314,6 +316,10 @@ mod tests {
         for number in [-1.0, 8.001, 0.0001, f64::NAN, f64::INFINITY] {
             assert!(thousandths(number, 8).is_err(), "{number}");
         }
+    }
+
+    #[test]
+    fn numbers_may_use_kubernetes_notation() {
         assert_eq!(parse_number("500m"), Some(0.5));
         assert_eq!(parse_number(" 2 "), Some(2.0));
         assert_eq!(parse_number("two"), None);

@@ -14,6 +14,8 @@ use super::{JobDocument, SubmitterContext, read_job};
 
 /// Reading stops after this many invalid jobs, since the rest probably have the same errors.
 const MAX_INVALID_JOBS: usize = 100;
+/// The estimated size of a dependency, apart from its name.
+const DEPENDENCY_OVERHEAD_BYTES: usize = 2;
 /// The top-level keys that jobs do not inherit.
 const FILE_LEVEL_KEYS: [&str; 2] = ["jobs", "name"];
 /// The two ways to size a job. A job that uses one does not inherit the shared keys of the other.
@@ -87,8 +89,10 @@ fn read_jobs(
         let merged = merge_shared_keys(&shared, job_keys, key);
         match merged.and_then(|value| read_job(&value, key, submitter)) {
             Ok(job) => {
-                bytes += job.spec.text_bytes()
-                    + job.after.iter().map(|a| a.name.len() + 2).sum::<usize>();
+                bytes += job.spec.text_bytes();
+                for dependency in &job.after {
+                    bytes += dependency.name.len() + DEPENDENCY_OVERHEAD_BYTES;
+                }
                 parsed.push(resolve_id_dependencies(job, jobs));
             }
             Err(job_errors) => {
@@ -130,7 +134,9 @@ fn merge_shared_keys(
         let hint = format!("write its keys below [jobs.{key}]; jobs are not nested");
         vec![ValidationError::new("", message, hint)]
     };
-    let job_keys = job_keys.as_object().ok_or_else(|| invalid("is no table"))?;
+    let job_keys = job_keys
+        .as_object()
+        .ok_or_else(|| invalid("is not a table"))?;
     if job_keys.contains_key("jobs") {
         return Err(invalid("has `jobs` of its own"));
     }
@@ -145,6 +151,7 @@ fn merge_shared_keys(
     }
     for (name, value) in job_keys {
         match (merged.get_mut(name), value) {
+            // `begin` may be a TOML date, which is represented as an object but is a single value.
             (Some(Value::Object(table)), Value::Object(overrides))
                 if !overrides.is_empty() && name != "begin" =>
             {
@@ -165,6 +172,7 @@ fn with_source_path(
     key: &str,
     job_keys: &Value,
 ) -> ValidationError {
+    // Tables are merged one level deep, so the first two parts of the path decide where a value came from.
     let mut parts = error.field.split(['.', '[']);
     let first = parts.next().unwrap_or_default();
     let second = parts.next();

@@ -1,4 +1,5 @@
-//! Renders a job as JSON, with its attempts, checkpoints and progress.
+//! Renders a job as JSON, with its attempts, checkpoints and progress. The keys are a stable interface, so some differ
+//! from the current names of their fields.
 
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
@@ -8,7 +9,7 @@ use berth_types::{
 use serde_json::{Value, json};
 
 use super::spec::{labels_value, spec_value};
-use super::units::{gpus, seconds};
+use super::units::{from_milli, seconds};
 use super::usage::usage_value;
 use crate::summary::{
     checkpoint_locations, current_nodes, end_text, milligpu, node_name, state_name, workers,
@@ -75,7 +76,7 @@ fn base_summary(job: &JobView) -> Value {
         "attempt": job.attempt.as_ref().map(|attempt| attempt.epoch.0),
         "restarts": job.restarts,
         "workers": workers(job),
-        "gpus": gpus(milligpu(job)),
+        "gpus": from_milli(milligpu(job)),
         "nodes": Value::from_iter(nodes.map(|node| node_name(job, node))),
         "step": job.progress.map(|progress| progress.step),
         "usage": usage_value(usage::total(job).as_ref()),
@@ -113,6 +114,7 @@ pub fn full(job: &JobView) -> Value {
 fn step_value(step: &StepRecord) -> Value {
     let usage = step.exit.and_then(|exit| exit.usage);
     json!({
+        // The batch script is recorded as a step, but has no number.
         "number": (step.number != SCRIPT_STEP).then_some(step.number),
         "attempt": step.epoch.0,
         "name": step.name,
@@ -166,7 +168,7 @@ fn task_value(job: &JobView, task: &TaskRecord) -> Value {
     let shares: Vec<Value> = placement
         .gpus
         .iter()
-        .map(|gpu| json!({ "index": gpu.gpu, "share": gpus(gpu.milligpu.into()) }))
+        .map(|gpu| json!({ "index": gpu.gpu, "share": from_milli(gpu.milligpu.into()) }))
         .collect();
     json!({
         "rank": placement.rank.0,

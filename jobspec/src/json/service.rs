@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::units::seconds;
 
+/// Renders a probe. The port check is a service's default, and is shown as null.
 pub(super) fn probe_value(probe: &ServiceProbe) -> Value {
     match probe {
         ServiceProbe::Port => Value::Null,

@@ -1,4 +1,4 @@
-//! Renders a job spec as JSON.
+//! Renders a job spec as JSON. The keys are a stable interface, so some differ from the current names of their fields.
 
 use berth_types::notifications::{NotifySettings, webhook_origin};
 use berth_types::pods::JobPods;
@@ -9,9 +9,10 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
-use super::units::{gpus, seconds};
+use super::units::{from_milli, seconds};
 use crate::timestamp::rfc3339;
 
+/// Renders a spec. Limits and times that it stores as 0 for "not set" become null.
 pub fn spec_value(spec: &JobSpec) -> Value {
     let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
     let dependencies = spec.starts.after.iter();
@@ -65,6 +66,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "before_seconds": seconds(signal.before_ms),
         })),
     });
+    // Set separately, since each key in `json!` counts towards the compiler's macro recursion limit.
     value["pods"] = spec.pods.as_deref().map(pods_value).into();
     value["preemptible"] = spec.preemptible.into();
     value["after_one_of"] = spec.starts.one_of.into();
@@ -182,8 +184,8 @@ fn group_value(group: &GroupSpec) -> Value {
         "workers_per_node": (resources.per_node > 0).then_some(resources.per_node),
         "gang": group.gang,
         "resources": {
-            "gpus": gpus(resources.milligpu.into()),
-            "cpus": gpus(resources.millicpu.into()),
+            "gpus": from_milli(resources.milligpu.into()),
+            "cpus": from_milli(resources.millicpu.into()),
             "cpus_by_gpus": resources.cpus_by_gpus,
             "memory_bytes": resources.mem_bytes,
             "gpu_types": resources.gpu_types,
@@ -202,6 +204,7 @@ fn group_value(group: &GroupSpec) -> Value {
 
 fn role_value(group: &GroupSpec) -> Option<Value> {
     let role = group.role.as_ref()?;
+    // For a role, null means that there is no probe, so the port check is spelt out.
     let probe = |probe: &ServiceProbe| match probe {
         ServiceProbe::Port => json!("port"),
         other => super::service::probe_value(other),

@@ -11,6 +11,7 @@ pub fn usage_value(usage: Option<&MeasuredUsage>) -> Value {
         return Value::Null;
     };
     let non_zero = |amount: u64| (amount > 0).then_some(amount);
+    // The `read_ms` fields and `task_ms` are the time that the samples cover.
     let has_gpu_memory = usage.gpu_mem_read_ms > 0;
     let has_cpu = usage.task_ms > 0;
     json!({

@@ -12,6 +12,8 @@ use crate::NoFiles;
 use crate::jobfile::{SubmitterContext, read_keys};
 
 /// Copies each listed field from the launcher if the launcher sets it and the job still has the default.
+///
+/// `$baseline` is what an empty job file gives, and `$default` is what a spec built without a job file starts from.
 macro_rules! fill_defaults {
     ($target:expr, $launcher:expr, $baseline:expr, $default:expr; $($($field:ident).+),* $(,)?) => {$(
         let launcher_sets_it = $launcher.$($field).+ != $baseline.$($field).+;
@@ -24,16 +26,16 @@ macro_rules! fill_defaults {
 /// Parses the launcher file `text`, and applies it to a job or one of its groups. The launcher's `[job]` table applies
 /// wherever the spec has the default value, since a spec cannot distinguish that from an unset key.
 ///
-/// `key` is the submission's key, and `job` is the job's key in its workflow.
+/// The job's secret is derived from `submission_key` and from `job_key`, its key in the workflow.
 pub fn apply_launcher(
     spec: &mut JobSpec,
     group: Option<usize>,
     name: &str,
     text: &str,
-    key: u128,
-    job: &str,
+    submission_key: u128,
+    job_key: &str,
 ) -> Result<(), Vec<ValidationError>> {
-    let secret = derive_secret(&format!("{key:032x}"), job);
+    let secret = derive_secret(&format!("{submission_key:032x}"), job_key);
     let result = match LauncherFile::parse(name, text) {
         Ok(file) => apply_launcher_file(spec, group, &file, &secret),
         Err(error) => Err(vec![invalid_launcher_error("its file", &error)]),
@@ -48,6 +50,7 @@ fn nest_errors(errors: Vec<ValidationError>, parent: &str) -> Vec<ValidationErro
     errors.into_iter().map(|e| e.nested_in(parent)).collect()
 }
 
+/// Applies a parsed launcher to the group with the index `group`, or to the whole job if that is `None`.
 pub(crate) fn apply_launcher_file(
     spec: &mut JobSpec,
     group: Option<usize>,
@@ -73,15 +76,17 @@ pub(crate) fn apply_launcher_file(
             if value == SECRET_PLACEHOLDER {
                 secret.clone_into(&mut value);
             }
+            // A role's variables override the job's, which a launcher's defaults must not do.
             if !spec.env.contains_key(&name) {
                 role.env.entry(name).or_insert(value);
             }
         }
-        // The job's dashboard is at the first port of rank 0.
+        // The job's dashboard is at the first port of rank 0, so no other group can provide it.
         if index != 0 || role.ready.is_some() {
             from_launcher.dashboard = None;
         }
     }
+    // Restoring the baseline value keeps a launcher's `gang = false` from applying to a role.
     from_launcher.groups[0].gang = true;
     apply_defaults(spec, group, &from_launcher, &baseline);
     Ok(())
@@ -107,6 +112,7 @@ fn read_launcher_job(
     let mut errors = Vec::new();
     let (from_launcher, _) = read_keys(&Value::Object(file.job.clone()), &submitter, &mut errors);
     let (baseline, _) = read_keys(&json!({}), &submitter, &mut errors);
+    // These keys need the names of other jobs and the submitter's clock, neither of which is available here.
     let is_set = |key: &&str| file.job.contains_key(*key);
     if let Some(key) = ["after", "begin"].into_iter().find(is_set) {
         let hint = "set it in `starts`";
@@ -118,11 +124,11 @@ fn read_launcher_job(
     Ok((from_launcher, baseline))
 }
 
-/// Applies the launcher's defaults. Group keys go to the group with index `only`, or else to all groups in the job's
-/// world.
+/// Applies the launcher's defaults. Group keys go to `only_group`, or else to every group that does not number its
+/// ranks separately.
 fn apply_defaults(
     spec: &mut JobSpec,
-    only: Option<usize>,
+    only_group: Option<usize>,
     from_launcher: &JobSpec,
     baseline: &JobSpec,
 ) {
@@ -146,11 +152,12 @@ fn apply_defaults(
     }
     let job_labels = std::mem::take(&mut spec.labels);
     let launcher_labels = from_launcher.labels.clone();
+    // Later entries win, so the job's labels override the launcher's.
     spec.labels = launcher_labels.into_iter().chain(job_labels).collect();
 
     let default_group = GroupSpec::default();
     for (index, group) in spec.groups.iter_mut().enumerate() {
-        let is_launched = match only {
+        let is_launched = match only_group {
             Some(only) => index == only,
             None => !group.has_own_world(),
         };

@@ -23,12 +23,15 @@ pub(crate) struct LauncherFile {
     name: String,
     /// A one-line description for `berth launchers`.
     pub(super) about: String,
+    /// Leading words to strip from the job's command, such as `python`.
     #[serde(default)]
     drops: Vec<String>,
     #[serde(default)]
     prepare: String,
+    /// Starts a head service on the first worker.
     #[serde(default)]
     first: String,
+    /// Runs on every worker once `ready` reports that the head service is up.
     #[serde(default)]
     each: String,
     #[serde(default)]
@@ -47,7 +50,9 @@ impl LauncherFile {
         let text = crate::jobfile::decode(text.as_bytes())?;
         let mut file: Self = toml::from_str(&text).map_err(|e| e.to_string())?;
         if let Some(key) = file.job.keys().find(|key| !declares(JOB, key)) {
-            return Err(format!("[job] has `{key}`, which is no key of a job file"));
+            return Err(format!(
+                "[job] has `{key}`, which is not a key of a job file"
+            ));
         }
         let is_forbidden = |key: &&String| FORBIDDEN_KEYS.contains(&key.as_str());
         if let Some(key) = file.job.keys().find(is_forbidden) {
@@ -69,6 +74,7 @@ impl LauncherFile {
         };
         let has_groups = table.contains_key("groups");
         for (name, value) in &self.job {
+            // In a job with `[[groups]]`, the keys of a group are not allowed at the top level.
             if !has_groups || !declares(SHORT_FORM, name) {
                 insert_default(table, name, value);
             } else if let Some(Value::Array(groups)) = table.get_mut("groups") {
@@ -142,6 +148,7 @@ pub(super) fn invalid_launcher_error(file: &str, error: &str) -> ValidationError
 pub(crate) fn derive_secret(seed: &str, job: &str) -> String {
     let hash = Sha256::new()
         .chain_update(seed)
+        // A separator, so that ("ab", "c") and ("a", "bc") differ.
         .chain_update([0])
         .chain_update(job)
         .finalize();

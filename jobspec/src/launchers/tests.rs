@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 use super::*;
 use crate::jobfile::{self, JobDocument, SubmitterContext};
 
+const SECRET_SEED: &str = "a secret";
+const SUBMISSION_KEY: u128 = 7;
+
 struct DiskFiles;
 
 impl SubmitterFiles for DiskFiles {
@@ -35,7 +38,7 @@ fn read(launchers: LauncherRegistry, job: Value) -> Result<JobSpec, Vec<Validati
         directory: "/".into(),
         now: Duration::ZERO,
         env_var: &|_| None,
-        secret_seed: "a secret".into(),
+        secret_seed: SECRET_SEED.into(),
         launchers,
         files: &DiskFiles,
         from_shell: false,
@@ -130,6 +133,8 @@ fn deepspeed_receives_its_workers_gpus() {
         output.contains("--include worker-0:0,1@worker-1:4,5 --no_ssh"),
         "{output}"
     );
+
+    // MIG devices have names instead of indices, and are passed in `--world_info`.
     let output = run_worker(&spec, &env("MIG-a,MIG-b"));
     // Base64 of {"worker-0":["0","1"],"worker-1":["MIG-a","MIG-b"]}.
     let world = "eyJ3b3JrZXItMCI6WyIwIiwiMSJdLCJ3b3JrZXItMSI6WyJNSUctYSIsIk1JRy1iIl19";
@@ -152,9 +157,10 @@ fn head_worker_becomes_a_separate_group() {
     assert_eq!(sizes, [("head", 1, 1), ("worker", 2, 2)]);
     assert!(spec.groups[0].gang && !spec.groups[1].gang);
     assert_eq!(spec.ends_with.as_deref(), Some("head"));
+    // These are the defaults in launchers/ray.toml.
     assert_eq!(spec.groups[1].resources.ports, 3);
     assert_eq!(spec.dashboard, Some(1));
-    assert_eq!(spec.env["RAY_AUTH_TOKEN"], derive_secret("a secret", ""));
+    assert_eq!(spec.env["RAY_AUTH_TOKEN"], derive_secret(SECRET_SEED, ""));
 
     // Without a command, the head only serves.
     let alone = read_with_built_ins(json!({ "launcher": "ray" }));
@@ -174,6 +180,8 @@ fn explicit_groups_keep_their_settings() {
     let spec = read_with_built_ins(job.clone());
     assert_eq!(spec.ends_with.as_deref(), Some("server"));
     assert_eq!(spec.groups[1].node_labels["zone"], "edge");
+
+    // With a head service, only the first group may have a command.
     let mut invalid = job;
     invalid["groups"][1]["command"] = "true".into();
     let errors = read(LauncherRegistry::default(), invalid).unwrap_err();
@@ -201,9 +209,12 @@ fn custom_launchers_are_loaded_and_their_errors_reported() {
     write("key.toml", "about = \"a\"\n[job]\ngpu = 1");
     let job = |name: &str| json!({ "launcher": name, "command": ["echo", "a b", "$HOME"] });
     let spec = read(launchers(), job("greet")).unwrap();
+    // Only `{cpus}` and `{command}` are placeholders: `${cpus:-3}` is left to the shell, and `{x}` is unknown.
     assert_eq!(run_worker(&spec, &[]), "3 2 {x}\na b $HOME\n");
     let by_path = dir.path().join("greet.toml").display().to_string();
     assert_eq!(read(launchers(), job(&by_path)).unwrap(), spec);
+
+    // An unknown field, an unknown job key, a misspelt name and a missing file.
     for (name, expected) in [
         ("odd", "service"),
         ("key", "gpu"),
@@ -221,6 +232,7 @@ fn torchrun_receives_the_size_of_each_attempt() {
     let mut spec =
         read_with_built_ins(json!({ "launcher": "torchrun", "command": "train.py", "workers": 4 }));
     assert_eq!(spec.groups[0].command, ["/bin/sh", "-c", "train.py"]);
+    // The job shrinks after submission.
     spec.groups[0].min_workers = 2;
     spec.groups[0].max_workers = 2;
     let output = run_worker(&spec, &[("WORLD_SIZE", "2"), ("RANK", "0")]);
@@ -229,6 +241,7 @@ fn torchrun_receives_the_size_of_each_attempt() {
 
 #[test]
 fn parameters_with_common_names_pass_through_launcher() {
+    // The launcher's script has variables of its own for hosts and workers, which must not shadow these.
     let job = json!({
         "launcher": "deepspeed",
         "command": "train.py $hosts {worker} $use",
@@ -247,21 +260,33 @@ fn launcher_gives_same_spec_with_and_without_job_file() {
         let mut job =
             json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
         let mut applied = read_with_built_ins(job.clone());
-        apply_launcher(&mut applied, None, &source.name, &source.text, 7, "").unwrap();
+        apply_launcher(
+            &mut applied,
+            None,
+            &source.name,
+            &source.text,
+            SUBMISSION_KEY,
+            "",
+        )
+        .unwrap();
         applied.split_off_head();
 
         job["launcher"] = source.name.clone().into();
         let mut from_file = read_with_built_ins(job);
         // Only the secrets differ: without a job file, their seed is the submission's key.
         for value in from_file.env.values_mut() {
-            if *value == derive_secret("a secret", "") {
-                *value = derive_secret(&format!("{:032x}", 7), "");
+            if *value == derive_secret(SECRET_SEED, "") {
+                *value = derive_secret(&format!("{SUBMISSION_KEY:032x}"), "");
             }
         }
         assert_eq!(applied, from_file, "{}", source.name);
     }
-    let errors =
-        apply_launcher(&mut JobSpec::default(), None, "x", "about = 1", 7, "").unwrap_err();
+}
+
+#[test]
+fn invalid_launcher_text_is_rejected() {
+    let mut spec = JobSpec::default();
+    let errors = apply_launcher(&mut spec, None, "x", "about = 1", SUBMISSION_KEY, "").unwrap_err();
     assert_eq!(errors[0].field, "launcher");
 }
 

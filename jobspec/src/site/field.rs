@@ -21,6 +21,7 @@ pub enum SettingRef<'a> {
     Names(&'a mut Vec<String>),
     /// An access list, which restricts nothing while it is empty.
     AllowList(&'a mut Vec<String>),
+    /// An access list of nodes, which may be written as `n[1-4]`.
     Nodes(&'a mut Vec<String>),
     Labels(&'a mut BTreeMap<String, String>),
     Flag(&'a mut bool),
@@ -28,11 +29,15 @@ pub enum SettingRef<'a> {
     Count(&'a mut u32),
     Integer(&'a mut i32),
     OptionalInteger(&'a mut Option<i32>),
+    /// Thousandths of a GPU.
     Gpus(&'a mut u64),
     /// A GPU limit, and the sentinel value that means unlimited.
     GpuLimit(&'a mut u64, u64),
+    /// Bytes; 0 if unset.
     Memory(&'a mut u64),
+    /// Milliseconds; 0 if unset.
     Time(&'a mut u64),
+    /// Milliseconds, where 0 is a real value and `None` selects the default.
     Delay(&'a mut Option<u64>),
     State(&'a mut QueueState),
     Sharing(&'a mut GpuSharing),
@@ -75,6 +80,7 @@ impl SettingRef<'_> {
                 *amount = 0
             }
             Self::GpuLimit(amount, unlimited) if is_unset => *amount = unlimited,
+            // Storing a number that equals the sentinel would silently lift the limit.
             Self::GpuLimit(_, unlimited) if parse_scaled(text()?, MILLI)? == unlimited => {
                 return Err(invalid(
                     text()?,
@@ -140,6 +146,7 @@ fn means_unset(text: &str) -> bool {
         .any(|word| word.eq_ignore_ascii_case(text))
 }
 
+/// Every scalar arrives as a string, whether from a flag or from a file.
 fn scalar(value: &Value) -> Result<&str, SettingError> {
     value
         .as_str()
@@ -228,6 +235,7 @@ fn parse_pairs<'v>(
     Ok(pairs)
 }
 
+/// Sets the amounts that `value` names, and removes those given as `none`. An unnamed amount means GPUs.
 fn merge_amounts(
     amounts: &mut ResourceAmounts,
     value: &Value,
@@ -235,6 +243,7 @@ fn merge_amounts(
 ) -> Result<(), SettingError> {
     for (name, text) in parse_pairs(value, Some("gpus"))? {
         let resource = TrackedResource::parse(name).ok_or_else(|| match name.split_once(':') {
+            // Only GPUs have models, so suggest `gpus:h100` for `gpu:h100`.
             Some((_, model)) if !model.is_empty() => {
                 unknown(name, [format!("gpus:{model}").as_str()])
             }

@@ -1,9 +1,12 @@
-//! The keys of queues, teams and QOS.
+//! The site file's keys for queues, teams, team members and QOS (quality of service).
 
 use berth_types::{MemberOverride, NO_LIMIT, Qos, QueueConfig, Team, ValidationError};
 use serde_json::Value;
 
 use super::field::SettingRef;
+
+/// Unlike a queue's total limit, its limit per user stores "unlimited" as 0.
+const NO_USER_LIMIT: u64 = 0;
 
 /// A table of the site file.
 pub trait SiteEntry: Clone + Default {
@@ -60,7 +63,7 @@ impl SiteEntry for QueueConfig {
             ),
             (
                 "user_limit",
-                SettingRef::GpuLimit(&mut limits.user_limit_milligpu, 0),
+                SettingRef::GpuLimit(&mut limits.user_limit_milligpu, NO_USER_LIMIT),
             ),
             ("user_jobs", SettingRef::Count(&mut limits.user_limit_jobs)),
             ("job_limit", SettingRef::Amounts(&mut limits.job_limit)),

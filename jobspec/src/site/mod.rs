@@ -21,6 +21,7 @@ pub use output::{SiteChange, changes, flag_text, write};
 pub use units::amounts_value;
 
 const MAX_SHOWN_ERRORS: usize = 100;
+const UNKNOWN_LINE: u64 = 0;
 
 /// All errors of a file, by line. Line 0 means that the line is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +53,7 @@ impl fmt::Display for SiteFileErrors {
         }
         for LocatedError { line, error } in self.0.iter().take(MAX_SHOWN_ERRORS) {
             match line {
-                0 => write!(f, "\n  {error}")?,
+                UNKNOWN_LINE => write!(f, "\n  {error}")?,
                 _ => write!(f, "\n  line {line}: {error}")?,
             }
         }
@@ -70,18 +71,9 @@ pub fn parse(text: &str) -> Result<SiteConfig, SiteFileErrors> {
 /// Parses a file whose entries replace those of `base`, and validates the result. Also returns the paths of the entries
 /// that only `base` has.
 pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>), SiteFileErrors> {
-    let document = ConfigDocument::parse(text).map_err(|error| {
-        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        let line = 1 + before.filter(|byte| *byte == b'\n').count() as u64;
-        let hint = if error.message().contains("duplicate") {
-            "keep one"
-        } else {
-            "put strings in quotes, and keys such as \"gpus:h100\", too"
-        };
-        let error = ValidationError::new("not valid TOML", error.message(), hint);
-        SiteFileErrors::new(text, vec![LocatedError { line, error }])
-    })?;
+    let document = ConfigDocument::parse(text).map_err(|error| syntax_error(text, &error))?;
 
+    // `read` drops its result after an error, so the configuration is kept outside it, to be validated regardless.
     let mut config = SiteConfig::default();
     let mut reader = SiteReader::default();
     let result = document.read(|root| {
@@ -113,6 +105,18 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
     } else {
         Err(SiteFileErrors::new(text, errors))
     }
+}
+
+fn syntax_error(text: &str, error: &toml::de::Error) -> SiteFileErrors {
+    let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+    let line = 1 + before.filter(|byte| *byte == b'\n').count() as u64;
+    let hint = if error.message().contains("duplicate") {
+        "keep one"
+    } else {
+        "put strings in quotes, and keys such as \"gpus:h100\", too"
+    };
+    let error = ValidationError::new("not valid TOML", error.message(), hint);
+    SiteFileErrors::new(text, vec![LocatedError { line, error }])
 }
 
 /// Removes the default teams of users who can no longer be members of them.
@@ -207,7 +211,7 @@ impl SiteReader {
         {
             path = parent;
         }
-        let line = self.lines.get(path).copied().unwrap_or(0);
+        let line = self.lines.get(path).copied().unwrap_or(UNKNOWN_LINE);
         LocatedError { line, error }
     }
 }
@@ -242,6 +246,7 @@ mod tests {
 
     #[test]
     fn lists_are_deduplicated_and_bounded() {
+        // Lists one name more than the limit, cycling through `distinct` different names.
         let with_members = |distinct: usize| {
             let names: String = (0..=berth_types::site::MAX_LIST_NAMES)
                 .map(|number| format!("u{},", number % distinct))

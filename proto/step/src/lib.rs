@@ -7,8 +7,8 @@
 //!
 //! This crate does no I/O. It must not depend on the wire format, on processes, or on which command started a step.
 //!
-//! Invariant: only its tasks, its caller, its time limit or its attempt ends a step. Its output and exit codes arrive
-//! once.
+//! Invariant: a step is ended only by its tasks, its caller, its time limit or the end of the job's attempt. Its output
+//! and exit codes arrive exactly once.
 
 pub mod engine;
 pub mod host;

@@ -1,5 +1,5 @@
-//! The caller's end of the connection to one host. Delivers the start request, input, signals, output and exit status
-//! exactly once across reconnects.
+//! The caller's end of the connection to one step host, the process that runs a step's program on a node. Delivers the
+//! start request, input, signals, output and exit status exactly once across reconnects.
 
 use std::collections::VecDeque;
 
@@ -8,13 +8,15 @@ use berth_types::{ApiError, ErrorKind};
 
 use crate::skip_received;
 
+/// Output is acknowledged well before the flow-control window fills.
 const ACK_INTERVAL_BYTES: u64 = WINDOW_BYTES / 4;
 /// How long the node may keep answering that it cannot find or start the host.
 const REFUSED_TIMEOUT_MS: u64 = 45_000;
-/// How long masters may not know the task: after a restore, they wait ten minutes for the agents to report.
+/// How long masters may keep answering that the task is unknown. After a restore, they wait this long for the agents.
 const UNKNOWN_TASK_TIMEOUT_MS: u64 = 600_000;
+const NO_RETRY_MS: u64 = 0;
 
-/// A request from the caller to the remote program.
+/// A request from the caller to the remote program. `B` describes the program to start.
 #[derive(Clone, Debug)]
 pub enum LinkRequest<B> {
     /// Starts the program, with a time limit in milliseconds unless that is 0.
@@ -46,7 +48,9 @@ pub enum LinkEffect<B> {
 pub struct HostLink<B> {
     /// The host has answered on the present connection.
     is_ready: bool,
+    /// The host has answered on some connection.
     was_ready: bool,
+    /// The host is from an older release, which neither counts signals nor understands `Abandon`.
     is_legacy_host: bool,
     is_cancelled: bool,
     /// The program and its time limit in milliseconds.
@@ -55,13 +59,17 @@ pub struct HostLink<B> {
     size: Option<(u32, u32)>,
     /// Input that the program has not read, by offset.
     input: VecDeque<(u64, Vec<u8>)>,
+    /// Total input from the caller, of which the program has read `read_bytes`.
     input_bytes: u64,
     read_bytes: u64,
     is_input_closed: bool,
+    /// Every signal requested so far, of which the first `sent_signals` have been sent.
     signals: Vec<u32>,
     sent_signals: usize,
+    /// Total output passed on, of which `acknowledged_bytes` have been confirmed to the host.
     printed_bytes: u64,
     acknowledged_bytes: u64,
+    /// When the current series of refused connections began.
     refused_since_ms: Option<u64>,
 }
 
@@ -85,20 +93,24 @@ impl<B: Clone> HostLink<B> {
     }
 
     /// Handles a broken connection, and returns whether to reconnect. `error` is `None` if nobody answered, which is
-    /// always retried.
+    /// always retried. `creates_host` is false if the caller attaches to a host that a task starts itself.
     pub fn on_broken(&mut self, now_ms: u64, error: Option<&ApiError>, creates_host: bool) -> bool {
         self.is_ready = false;
         let since_ms = self.refused_since_ms.take().unwrap_or(now_ms);
         let Some(error) = error else { return true };
         let timeout_ms = match (error.kind, error.reason.as_str()) {
             (_, "NODE_FAILED") => REFUSED_TIMEOUT_MS,
-            (_, "NO_SUCH_TARGET") if creates_host || self.was_ready || self.is_cancelled => 0,
-            // A task's own host may not listen yet.
+            // The host is gone for good, or is no longer wanted.
+            (_, "NO_SUCH_TARGET") if creates_host || self.was_ready || self.is_cancelled => {
+                NO_RETRY_MS
+            }
+            // A task's own host may not be listening yet.
             (_, "NO_SUCH_TARGET") => REFUSED_TIMEOUT_MS,
+            // These say nothing about the program, which may still be running.
             (ErrorKind::Unavailable | ErrorKind::ResourceExhausted, _)
             | (ErrorKind::Internal, "RPC_FAILED") => return true,
             (ErrorKind::NotFound, _) if self.was_ready => UNKNOWN_TASK_TIMEOUT_MS,
-            _ => 0,
+            _ => NO_RETRY_MS,
         };
         self.refused_since_ms = Some(since_ms);
         now_ms < since_ms + timeout_ms
@@ -158,7 +170,7 @@ impl<B: Clone> HostLink<B> {
                 self.was_ready = true;
                 self.refused_since_ms = None;
                 self.is_legacy_host = signals.is_none();
-                self.on_read(input_acked);
+                self.on_input_acked(input_acked);
                 if self.is_cancelled {
                     self.cancel()
                 } else {
@@ -177,7 +189,7 @@ impl<B: Clone> HostLink<B> {
                 effects
             }
             FromStepHost::InputAck(bytes) => {
-                self.on_read(bytes);
+                self.on_input_acked(bytes);
                 Vec::new()
             }
             FromStepHost::Exited(ended) => vec![
@@ -187,7 +199,7 @@ impl<B: Clone> HostLink<B> {
         }
     }
 
-    fn resend_missed(&mut self, begun: bool, signals: Option<u64>) -> Vec<LinkEffect<B>> {
+    fn resend_missed(&mut self, begun: bool, received_signals: Option<u64>) -> Vec<LinkEffect<B>> {
         let mut messages = Vec::new();
         if !begun && let Some((program, limit_ms)) = self.begin.clone() {
             messages.push(ToStepHost::Begin(program, limit_ms));
@@ -206,7 +218,7 @@ impl<B: Clone> HostLink<B> {
             messages.push(self.end_of_input());
         }
         // An older host reports no count, so assume that every signal sent has arrived.
-        let arrived = signals
+        let arrived = received_signals
             .and_then(|count| usize::try_from(count).ok())
             .unwrap_or(self.sent_signals);
         for &signal in self.signals.iter().skip(arrived) {
@@ -218,6 +230,7 @@ impl<B: Clone> HostLink<B> {
 
     fn cancel(&self) -> Vec<LinkEffect<B>> {
         if !self.is_ready {
+            // `on_message` cancels again once the host has answered.
             Vec::new()
         } else if self.is_legacy_host {
             // An older host stops its program when the connection closes.
@@ -238,7 +251,7 @@ impl<B: Clone> HostLink<B> {
         }
     }
 
-    fn on_read(&mut self, bytes: u64) {
+    fn on_input_acked(&mut self, bytes: u64) {
         self.read_bytes = bytes;
         let is_read = |(offset, data): &mut (u64, Vec<u8>)| *offset + data.len() as u64 <= bytes;
         while self.input.pop_front_if(is_read).is_some() {}

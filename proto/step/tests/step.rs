@@ -1,4 +1,4 @@
-//! Tests of long timeouts and older hosts, which the chaos simulation does not cover.
+//! Tests of the step host, link and engine in cases that the chaos simulation lacks, such as long timeouts.
 
 use berth_agent_protocol::step::{FromStepHost, ProgramExit, ToStepHost};
 use berth_step::engine::{
@@ -13,10 +13,18 @@ use berth_types::{ApiError, ErrorKind, StepExit};
 const DAY_MS: u64 = 86_400_000;
 const WITH_LEADER: bool = true;
 const NO_LEADER: bool = false;
+/// A guarded caller has a guard process that tells the host if the caller dies.
 const GUARDED: bool = true;
 const UNGUARDED: bool = false;
+/// Only a current host enforces time limits itself.
 const CURRENT_HOST: bool = true;
 const LEGACY_HOST: bool = false;
+const CREATES_HOST: bool = true;
+const NO_TIME_LIMIT: u64 = 0;
+const SIGUSR1: u32 = 10;
+const SIGUSR2: u32 = 12;
+const EXIT_KILLED: i32 = 128 + SIGKILL as i32;
+const EXIT_TERMINATED: i32 = 128 + SIGTERM as i32;
 
 /// A running host whose caller's connection has closed.
 fn disconnected_host(guarded: bool, limit_ms: u64) -> StepHost {
@@ -51,14 +59,19 @@ fn next_timer_effect(
 
 #[test]
 fn reconnect_timeout_runs_only_with_leader() {
-    let mut host = disconnected_host(GUARDED, 0);
+    let mut host = disconnected_host(GUARDED, NO_TIME_LIMIT);
     assert_eq!(next_timer_effect(&mut host, DAY_MS, NO_LEADER), None);
     assert_eq!(
         next_timer_effect(&mut host, 2 * DAY_MS, WITH_LEADER),
         Some((DAY_MS + GUARDED_TIMEOUT_MS, HostEffect::Stop))
     );
+}
+
+#[test]
+fn unguarded_caller_has_five_seconds_to_reconnect() {
+    let mut host = disconnected_host(UNGUARDED, NO_TIME_LIMIT);
     assert_eq!(
-        next_timer_effect(&mut disconnected_host(UNGUARDED, 0), DAY_MS, WITH_LEADER),
+        next_timer_effect(&mut host, DAY_MS, WITH_LEADER),
         Some((5_000, HostEffect::Stop))
     );
 }
@@ -74,11 +87,13 @@ fn time_limit_applies_without_masters_and_exit_waits_for_caller() {
         next_timer_effect(&mut host, DAY_MS, NO_LEADER),
         Some((60_000 + KILL_GRACE_MS, HostEffect::Signal(SIGKILL)))
     );
-    host.step::<()>(100_000, HostInput::Exited(137, String::new()));
+
+    // The host keeps the exit status until the caller returns, a day later.
+    host.step::<()>(100_000, HostInput::Exited(EXIT_KILLED, String::new()));
     assert_eq!(next_timer_effect(&mut host, DAY_MS, NO_LEADER), None);
     let resume = HostInput::Message(HostLink::<()>::default().resume());
     let ended = ProgramExit {
-        code: 137,
+        code: EXIT_KILLED,
         timed_out: true,
         ..ProgramExit::default()
     };
@@ -90,12 +105,13 @@ fn time_limit_applies_without_masters_and_exit_waits_for_caller() {
 
 #[test]
 fn output_spool_is_bounded_and_cleared_on_abandon() {
-    let mut host = disconnected_host(GUARDED, 0);
+    let mut host = disconnected_host(GUARDED, NO_TIME_LIMIT);
     let mut bytes = 0;
     while host.has_spool_space() && bytes < 2 * SPOOL_BYTES {
         host.step::<()>(0, HostInput::Printed(vec![0; 100], false));
         bytes += 100;
     }
+    // The limit also counts a small overhead for each chunk.
     assert!(
         (SPOOL_BYTES * 99 / 100..=SPOOL_BYTES).contains(&bytes),
         "{bytes}"
@@ -124,9 +140,9 @@ fn link_gives_up_only_on_error_response() {
             begun: true,
             signals: Some(0),
         });
-        assert!(link.on_broken(0, None, true));
-        assert!(link.on_broken(DAY_MS, None, true));
-        let mut retries_at = |now_ms| link.on_broken(now_ms, Some(&error), true);
+        assert!(link.on_broken(0, None, CREATES_HOST));
+        assert!(link.on_broken(DAY_MS, None, CREATES_HOST));
+        let mut retries_at = |now_ms| link.on_broken(now_ms, Some(&error), CREATES_HOST);
         assert_eq!(retries_at(DAY_MS), retries_first, "{reason}");
         assert_eq!(retries_at(2 * DAY_MS), retries_later, "{reason}");
     }
@@ -141,15 +157,16 @@ fn legacy_host_gets_no_duplicate_signal() {
         signals: None,
     };
     link.on_message(ready.clone());
-    link.on_request(LinkRequest::Signal(10));
-    link.on_broken(0, None, true);
-    link.on_request(LinkRequest::Signal(12));
+    link.on_request(LinkRequest::Signal(SIGUSR1));
+    link.on_broken(0, None, CREATES_HOST);
+    link.on_request(LinkRequest::Signal(SIGUSR2));
     assert_eq!(
         link.on_message(ready),
-        [LinkEffect::Send(ToStepHost::Signal(12))]
+        [LinkEffect::Send(ToStepHost::Signal(SIGUSR2))]
     );
 }
 
+/// An engine that has asked for hosts on workers 0 and 1, and has no other workers to choose from.
 fn placing_engine(config: EngineConfig) -> StepEngine {
     let config = EngineConfig {
         hosts_by_rank: vec![0, 1],
@@ -167,7 +184,9 @@ fn placing_engine(config: EngineConfig) -> StepEngine {
     engine
 }
 
+/// An engine whose step has begun on both hosts. `enforces_limit` describes the second host.
 fn running_engine(config: EngineConfig, enforces_limit: bool) -> StepEngine {
+    const STEP_NUMBER: u32 = 4;
     let mut engine = placing_engine(config);
     assert_eq!(engine.step(0, EngineInput::Ready(0, CURRENT_HOST)), []);
     assert_eq!(
@@ -175,8 +194,8 @@ fn running_engine(config: EngineConfig, enforces_limit: bool) -> StepEngine {
         [EngineEffect::RecordBegin]
     );
     assert_eq!(
-        engine.step(0, EngineInput::BeginRecorded(Ok(4))),
-        [EngineEffect::Begin(4)]
+        engine.step(0, EngineInput::BeginRecorded(Ok(STEP_NUMBER))),
+        [EngineEffect::Begin(STEP_NUMBER)]
     );
     engine
 }
@@ -203,27 +222,33 @@ fn step_acquires_all_hosts_or_none() {
             engine.step(0, EngineInput::Closed(1, CloseReason::Busy)),
             [EngineEffect::Cancel]
         );
-        assert_eq!(engine.step(0, ended(0, 143)), [expected]);
+        assert_eq!(engine.step(0, ended(0, EXIT_TERMINATED)), [expected]);
     }
 }
 
 #[test]
 fn task_failure_follows_on_failure_setting() {
-    for (on_failure, stops, code) in [
-        (OnFailure::Continue, false, 9),
-        (OnFailure::Stop, true, 9),
-        (OnFailure::StopWithFirstExit, true, 3),
+    const FIRST_CODE: i32 = 3;
+    const WORST_CODE: i32 = 9;
+    for (on_failure, stops_others, step_code) in [
+        (OnFailure::Continue, false, WORST_CODE),
+        (OnFailure::Stop, true, WORST_CODE),
+        (OnFailure::StopWithFirstExit, true, FIRST_CODE),
     ] {
         let config = EngineConfig {
             on_failure,
             ..EngineConfig::default()
         };
         let mut engine = running_engine(config, CURRENT_HOST);
-        let effects = engine.step(0, ended(0, 3));
-        assert_eq!(effects.contains(&EngineEffect::Signal(SIGTERM)), stops);
+        let effects = engine.step(0, ended(0, FIRST_CODE));
         assert_eq!(
-            engine.step(0, ended(1, 9)).pop(),
-            Some(EngineEffect::RecordEnd(StepExit::from_code(code)))
+            effects.contains(&EngineEffect::Signal(SIGTERM)),
+            stops_others
+        );
+        let exit = StepExit::from_code(step_code.cast_unsigned());
+        assert_eq!(
+            engine.step(0, ended(1, WORST_CODE)).pop(),
+            Some(EngineEffect::RecordEnd(exit))
         );
     }
 }

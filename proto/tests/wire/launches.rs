@@ -1,4 +1,5 @@
-//! Tests of splitting large directives, for agents with and without support for launch groups.
+//! Tests of splitting large directives (the leader's orders to an agent), with and without launch groups, which send
+//! the fields that tasks share only once.
 
 use berth_agent_protocol::{Directive, LaunchTask, Tombstone};
 use berth_proto::convert::DirectiveParts;
@@ -6,6 +7,7 @@ use berth_proto::{MAX_RESPONSE_BYTES, v1};
 use berth_types::{Epoch, GpuShare, JobId, LostNodePolicy, Rank, TaskKey};
 use prost::Message;
 
+/// Twice the size that the splitter aims for.
 const MAX_PART_BYTES: usize = 8 << 20;
 
 fn key(job: u64, rank: u32) -> TaskKey {
@@ -89,6 +91,7 @@ fn directive(launch: Vec<LaunchTask>) -> Directive {
 
 #[test]
 fn large_gang_stays_below_message_limit() {
+    // 3,500 copies of the environment take 68 MiB.
     let directive = directive(tasks(2, 3_500));
     let unsplit_len = v1::Directive::from(&directive).encoded_len();
     assert!(
@@ -102,19 +105,23 @@ fn large_gang_stays_below_message_limit() {
         let last = parts.len() - 1;
         for (index, (bytes, part)) in parts.into_iter().enumerate() {
             assert!(bytes < MAX_PART_BYTES, "{bytes} bytes");
-            assert_eq!((part.cluster_id, part.term, part.applied), (7, 3, 9));
-            assert_eq!(part.lease_ms, 8_000);
+            assert_eq!(part.cluster_id, directive.cluster_id);
+            assert_eq!(part.term, directive.term);
+            assert_eq!(part.applied, directive.applied);
+            assert_eq!(part.lease_ms, directive.lease_ms);
             assert_eq!(part.stop.is_empty(), index != 0, "stops are sent first");
             assert_eq!(part.forget.is_empty(), index != 0);
             assert_eq!(part.show_stacks.is_empty(), index != last);
             received.extend(part.launch);
         }
+        // `assert_eq!` would print all those megabytes on failure.
         assert!(received == directive.launch, "tasks changed in transit");
     }
 }
 
 #[test]
 fn directive_with_many_jobs_is_split() {
+    // Tasks of different jobs share nothing, so launch groups do not help.
     let jobs = (10..4_000).flat_map(|job| tasks(job, 1));
     let directive = directive(jobs.collect());
     for supports_groups in [false, true] {

@@ -9,7 +9,9 @@ use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
+const UNKNOWN_ENUM_VALUE: i32 = 99;
 const UUID_V4: &str = "9b2b3c1e-8d0f-4c7e-9a51-0d6a1f4b8e11";
+/// The only UUID version that is valid as a submission key.
 const UUID_V7: &str = "01920000-0000-7000-8000-000000000001";
 
 fn error_field<T: std::fmt::Debug>(result: Result<T, DecodeError>) -> String {
@@ -33,13 +35,13 @@ fn assert_rejected(request: impl TryInto<Request, Error = DecodeError>, field: &
 }
 
 #[test]
-fn errors_name_the_field() {
+fn submit_errors_name_the_field() {
     let no_spec = v1::SubmitRequest {
         spec: None,
         ..submit(UUID_V7)
     };
     let restart = v1::RestartSpec {
-        on_lost_node: 99,
+        on_lost_node: UNKNOWN_ENUM_VALUE,
         ..v1::RestartSpec::default()
     };
     let spec = v1::JobSpec {
@@ -55,31 +57,46 @@ fn errors_name_the_field() {
     assert_rejected(submit(UUID_V4), "key");
     assert_rejected(no_spec, "spec");
     assert_rejected(bad_restart, "spec.restart.on_lost_node");
+}
 
+#[test]
+fn job_filter_errors_name_the_field() {
     let list = |states| v1::ListJobsRequest {
         states,
         ..v1::ListJobsRequest::default()
     };
-    assert_rejected(list(vec![1, 99]), "states[1]");
+    // State 1 is valid, and 0 is protobuf's "unspecified".
+    assert_rejected(list(vec![1, UNKNOWN_ENUM_VALUE]), "states[1]");
     assert_rejected(list(vec![0]), "states[0]");
+}
+
+#[test]
+fn node_requests_need_a_name() {
     assert_rejected(v1::GetNodeRequest::default(), "name");
     assert_rejected(v1::DrainRequest::default(), "name");
     assert_rejected(v1::FenceRequest::default(), "name");
+}
 
+#[test]
+fn membership_errors_name_the_field() {
     let add_master = |id, address: &str, replaces| v1::AddMasterRequest {
         id,
         address: address.into(),
         replaces,
     };
+    // Master ids start at 1.
     assert_rejected(add_master(0, "127.0.0.1:1", None), "id");
     for address in ["127.0.0.1", ":80", "h:0", "h:99999"] {
         assert_rejected(add_master(1, address, None), "address");
     }
     assert_rejected(add_master(1, "h:1", Some(0)), "replaces");
     assert_rejected(v1::RemoveMasterRequest { id: 0 }, "id");
+}
 
+#[test]
+fn unknown_log_stream_is_rejected() {
     let logs = v1::LogsRequest {
-        stream: 9,
+        stream: UNKNOWN_ENUM_VALUE,
         ..v1::LogsRequest::default()
     };
     assert_rejected(&logs, "stream");
@@ -113,7 +130,8 @@ fn queue_errors_name_the_field() {
 }
 
 #[test]
-fn nested_errors_name_the_whole_path() {
+fn attempt_errors_name_the_whole_path() {
+    // A GPU index must fit into 16 bits.
     let share = v1::GpuShare {
         gpu: 70_000,
         milligpu: 1,
@@ -136,7 +154,11 @@ fn nested_errors_name_the_whole_path() {
         error_field(Attempt::try_from(attempt)),
         "tasks[0].placement.gpus[0].gpu"
     );
+}
 
+#[test]
+fn node_errors_name_the_whole_path() {
+    // A NUMA node and the last port must fit into 16 bits.
     let gpu = v1::GpuInfo {
         numa: 65_536,
         ..v1::GpuInfo::default()
@@ -160,7 +182,10 @@ fn nested_errors_name_the_whole_path() {
         error_field(NodeSpec::try_from(v1::NodeSpec::default())),
         "name"
     );
+}
 
+#[test]
+fn report_errors_name_the_whole_path() {
     let event = v1::TaskEvent { kind: None };
     let report = v1::AgentReport {
         full_inventory: false,

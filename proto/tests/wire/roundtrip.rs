@@ -1,4 +1,4 @@
-//! Tests that every message decodes to the value that was encoded.
+//! Tests that every message decodes to the value that was encoded, and how absent fields are decoded.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -174,6 +174,7 @@ fn gateway_report_round_trips() {
 fn routes_hide_restricted_keys_from_older_gateways() {
     let is_restricted = |key: &AccessKey| !key.services.is_empty() || key.expires_ms.is_some();
     for mut routes in samples::<GatewayRoutes>() {
+        // Restricted keys travel in a field that older gateways ignore, and are decoded after the others.
         routes.keys.sort_by_key(is_restricted);
         let unrestricted = routes.keys.partition_point(|key| !is_restricted(key));
         let wire = v1::Routes::try_from(Response::Routes(routes.clone())).unwrap();
@@ -199,6 +200,7 @@ fn absent_field_decodes_to_default() {
         },
         JobSpec::default()
     );
+    // An absent maximum equals the minimum.
     assert_eq!(spec.groups[0].max_workers, 3);
     assert!(spec.groups[0].gang);
 }

@@ -1,4 +1,4 @@
-//! Seeded random values of any type that serde can deserialise, so that new fields and variants are tested unprompted.
+//! Seeded random values of any type that serde can deserialise, so that new fields are tested automatically.
 
 use std::cell::RefCell;
 use std::iter::repeat_n;
@@ -66,13 +66,16 @@ fn preserved_range(owner: &str, member: &str) -> RangeInclusive<u64> {
     }
 }
 
+/// A deserialiser that makes up whichever value it is asked for.
 #[derive(Clone)]
 struct ValueGenerator<'a> {
     rng: &'a RefCell<ChaCha8Rng>,
+    /// Bounds both numbers and the lengths of strings and collections.
     range: RangeInclusive<u64>,
 }
 
 impl ValueGenerator<'_> {
+    /// The generator for the field or variant `name` of the type `owner`.
     fn member(&self, owner: &str, name: &str) -> Self {
         let mut member = self.clone();
         if self.range != EMPTY {

@@ -47,6 +47,7 @@ fn with_groups(user: User) -> io::Result<UnixAccount> {
         groups: groups.iter().map(|gid| gid.as_raw()).collect(),
         home: user.dir.display().to_string(),
         shell: match user.shell.to_str() {
+            // An empty field means `/bin/sh`, see passwd(5).
             None | Some("") => "/bin/sh".to_owned(),
             Some(shell) => shell.to_owned(),
         },
@@ -60,7 +61,7 @@ pub(crate) enum AccountLock {
     Expired,
 }
 
-/// Returns `None` also if the shadow database is unreadable, as it is for anyone but root.
+/// Returns `None` if the account is not locked, or if the shadow database is unreadable, as it is for anyone but root.
 pub(crate) fn account_lock(name: &str) -> Option<AccountLock> {
     let (password, expires_day) = read_shadow_entry(name)?;
     let today = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / DAY_S;
@@ -72,7 +73,7 @@ pub(crate) fn account_lock(name: &str) -> Option<AccountLock> {
     is_locked.then_some(AccountLock::Password)
 }
 
-/// Returns the password hash, and the day since the epoch on which the account expires.
+/// Returns the password hash, and the day since the epoch on which the account expires, if it ever does.
 #[allow(unsafe_code)]
 fn read_shadow_entry(name: &str) -> Option<(String, Option<u64>)> {
     let name = CString::new(name).ok()?;

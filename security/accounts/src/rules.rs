@@ -106,7 +106,7 @@ impl AccountRules {
         let has_no_login = shell.ends_with("/nologin") || shell.ends_with("/false");
         let unless = "unless an admin names it in `account_rules.allow`";
         match nss::account_lock(name) {
-            // Passwords of system accounts are locked as a rule.
+            // System accounts normally have locked passwords, so that lock does not override `allow`.
             None | Some(AccountLock::Password) if is_system && is_allowed => Ok(()),
             Some(AccountLock::Expired) => denied("has expired: ask an admin".to_owned()),
             _ if *uid == 0 => denied(format!("{} {unless}", TaskExit::ROOT_REFUSED)),
@@ -138,7 +138,7 @@ impl AccountRules {
             (None, Some(command)) => run_mapping_command(command, user),
             (None, None) if self.same_name => Ok(user.to_owned()),
             (None, None) => Err(AccountError::Denied(format!(
-                "{user} has no account: an admin names one in `account_rules.map`"
+                "{user} has no account: an admin can name one in `account_rules.map`"
             ))),
         }
     }
@@ -146,7 +146,7 @@ impl AccountRules {
 
 fn missing_account_error(user: &str, name: &str) -> AccountError {
     let problem = format!("there is no account `{name}`");
-    let hint = format!("an admin makes it, or names another one for {user} in `account_rules.map`");
+    let hint = format!("an admin can create it, or name another for {user} in `account_rules.map`");
     let nsswitch = std::fs::read_to_string(nss::NSSWITCH_PATH).unwrap_or_default();
     // A remote name service that is down also reports no such account.
     match nss::remote_source(&nsswitch) {
@@ -157,7 +157,7 @@ fn missing_account_error(user: &str, name: &str) -> AccountError {
     }
 }
 
-/// The command exits 0 with a name, or 1 with a reason.
+/// The command must exit with 0 and print a name, or with 1 and a reason on standard error.
 fn run_mapping_command(command: &str, user: &str) -> Result<String, AccountError> {
     let unanswered = |detail: String| {
         AccountError::Unanswered(format!(
@@ -198,6 +198,7 @@ mod tests {
             allow: vec!["root".to_owned()],
             ..AccountRules::default()
         };
+        // `expected` is part of the result's debug output, in which `Ok(0)` is root's uid.
         for (rules, user, expected) in [
             (AccountRules::default(), "root", "is root"),
             (AccountRules::default(), "nobody", "system account"),
@@ -206,8 +207,10 @@ mod tests {
                 "no-such-user",
                 "there is no account",
             ),
+            // Only the map applies.
             (rules(None, false), "ops@example.org", "Ok(0)"),
             (rules(None, false), "root", "has no account"),
+            // Mapping commands that print the user's name, refuse, print nothing, or cannot be run.
             (rules(Some("/bin/echo"), false), "root", "Ok(0)"),
             (rules(Some("/bin/false"), true), "root", "Denied"),
             (rules(Some("/bin/true"), true), "root", "Denied"),

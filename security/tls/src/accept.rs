@@ -5,66 +5,40 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::task::{Context, Poll};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use berth_types::{AccessRole, CertIdentity};
 use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
 
 use crate::dial::{private_key, provider, root_store};
+use crate::registry::ConnectionRegistry;
 use crate::{
-    CertAuthority, DAEMON_CERT_LIFETIME_MS, IssuedCert, LeafCert, MasterDialler, NodeAcceptor,
-    TlsError, now_ms,
+    AcceptedConnection, CertAuthority, DAEMON_CERT_LIFETIME_MS, IssuedCert, LeafCert,
+    MasterDialler, NodeAcceptor, TlsError, now_ms,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on concurrent handshakes: each costs one signature and one verification.
 const MAX_HANDSHAKES: usize = 256;
-/// Lifetime of a connection without a valid certificate: long enough to join.
-const ANONYMOUS_LIFETIME_MS: u64 = 30_000;
 /// Accepted connections that wait for the server.
 const BACKLOG: usize = 64;
 /// Delay after `accept` fails, for example with too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The content type of a TLS handshake record.
 const TLS_FIRST_BYTE: u8 = 0x16;
 /// Maximum number of bytes read from a plain HTTP client before it is answered.
 const MAX_PLAIN_REQUEST_BYTES: usize = 16_384;
 /// Response to a browser or scraper that uses `http://` on a TLS port.
 const USE_HTTPS_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port speaks TLS: write https://, and show a certificate or a token (see docs/operate/monitoring.md of Berth)\n";
-
-/// The remote end of a connection, available in the extensions of every request.
-#[derive(Clone, Debug)]
-pub struct ConnectionInfo {
-    pub peer: PeerAuth,
-    /// `None` on a Unix socket.
-    pub address: Option<SocketAddr>,
-    /// The peer's user id on a master without TLS, if the kernel reports it.
-    pub uid: Option<u32>,
-}
-
-/// How the peer of a connection was authenticated.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerAuth {
-    /// A process on this host, without TLS.
-    Local,
-    /// A TLS client without a certificate.
-    Anonymous,
-    /// A TLS client with a verified certificate.
-    Certified(Arc<LeafCert>),
-}
 
 /// The TLS server side of a master.
 #[derive(Debug)]
@@ -175,126 +149,6 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
-fn is_revoked(revoked: &BTreeMap<CertIdentity, u64>, leaf: &LeafCert) -> bool {
-    let max_serial = revoked.get(&leaf.identity);
-    max_serial.is_some_and(|max_serial| leaf.serial <= *max_serial)
-}
-
-/// Tracks open connections, to close them on certificate expiry or revocation.
-#[derive(Debug, Default)]
-pub(crate) struct ConnectionRegistry(Mutex<RegistryState>);
-
-#[derive(Debug, Default)]
-struct RegistryState {
-    revoked: BTreeMap<CertIdentity, u64>,
-    connections: BTreeMap<u64, OpenConnection>,
-    last_id: u64,
-}
-
-#[derive(Debug)]
-struct OpenConnection {
-    leaf: Option<Arc<LeafCert>>,
-    expires_ms: u64,
-    /// Dropping this sender closes the connection.
-    _close: oneshot::Sender<()>,
-}
-
-/// Removes a connection from the registry when dropped.
-#[derive(Debug)]
-struct RegistryGuard {
-    registry: Arc<ConnectionRegistry>,
-    id: u64,
-}
-
-impl ConnectionRegistry {
-    fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        // Poisoning is harmless: every update leaves the state consistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Registers a connection. A revoked peer stays connected briefly so that it can learn why its calls are refused.
-    fn register(
-        self: &Arc<Self>,
-        leaf: Option<Arc<LeafCert>>,
-    ) -> (RegistryGuard, oneshot::Receiver<()>) {
-        let cutoff_ms = now_ms().saturating_add(ANONYMOUS_LIFETIME_MS);
-        let (close, closed) = oneshot::channel();
-        let mut state = self.lock();
-        state.last_id += 1;
-        let id = state.last_id;
-        let expires_ms = match &leaf {
-            Some(leaf) if !is_revoked(&state.revoked, leaf) => leaf.not_after_ms,
-            _ => cutoff_ms,
-        };
-        let connection = OpenConnection {
-            expires_ms,
-            leaf,
-            _close: close,
-        };
-        state.connections.insert(id, connection);
-        let registry = Arc::clone(self);
-        (RegistryGuard { registry, id }, closed)
-    }
-
-    pub(crate) fn is_revoked(&self, leaf: &LeafCert) -> bool {
-        is_revoked(&self.lock().revoked, leaf)
-    }
-
-    /// Adds revocations to the existing ones.
-    pub(crate) fn revoke(&self, revocations: impl Iterator<Item = (CertIdentity, u64)>) {
-        let mut state = self.lock();
-        for (identity, max_serial) in revocations {
-            let current = state.revoked.entry(identity).or_default();
-            *current = max_serial.max(*current);
-        }
-        state.close_revoked();
-    }
-
-    fn close_expired(&self, now_ms: u64) {
-        self.lock().connections.retain(|_, c| c.expires_ms > now_ms);
-    }
-
-    fn set_revoked(&self, revoked: BTreeMap<CertIdentity, u64>) {
-        let mut state = self.lock();
-        state.revoked = revoked;
-        state.close_revoked();
-    }
-}
-
-impl RegistryState {
-    fn close_revoked(&mut self) {
-        self.connections.retain(|_, connection| {
-            let leaf = connection.leaf.as_ref();
-            leaf.is_none_or(|leaf| !is_revoked(&self.revoked, leaf))
-        });
-    }
-}
-
-impl Drop for RegistryGuard {
-    fn drop(&mut self) {
-        self.registry.lock().connections.remove(&self.id);
-    }
-}
-
-/// A TCP, Unix or TLS stream, with its peer's identity.
-#[derive(Debug)]
-pub struct AcceptedConnection {
-    io: ConnectionStream,
-    remote: ConnectionInfo,
-    closed: Option<oneshot::Receiver<()>>,
-    _registration: Option<RegistryGuard>,
-    /// Only metrics connections have a deadline and a concurrency permit.
-    deadline: Option<Pin<Box<Sleep>>>,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-#[derive(Debug)]
-enum ConnectionStream {
-    Plain(TcpStream),
-    Unix(UnixStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
-
 pub type IncomingConnections = ReceiverStream<io::Result<AcceptedConnection>>;
 
 /// Accepts connections until the stream is dropped: with TLS if there is an acceptor, and in the clear otherwise. Must
@@ -343,12 +197,7 @@ impl AcceptMode {
                     )),
                 }
             }
-            AcceptMode::Local => {
-                let address = stream.peer_addr()?;
-                let uid = berth_host::peer_uid(stream.local_addr()?, address);
-                let stream = ConnectionStream::Plain(stream);
-                Ok(AcceptedConnection::local(stream, Some(address), uid))
-            }
+            AcceptMode::Local => AcceptedConnection::plain_with_uid(stream),
             AcceptMode::Master(acceptor) => acceptor.handshake(stream).await,
             AcceptMode::Node(acceptor) => acceptor.handshake(stream).await,
             AcceptMode::MetricsReader(acceptor) => acceptor.accept_metrics_client(stream).await,
@@ -430,8 +279,7 @@ async fn accept_loop(
                 Ok(Ok(mut connection)) => {
                     // With limits, the permit lasts as long as the connection. Otherwise it is released with this task.
                     if let Some(limits) = limits {
-                        connection.deadline = Some(Box::pin(sleep(limits.max_age)));
-                        connection._permit = Some(permit);
+                        connection.set_limits(limits.max_age, permit);
                     }
                     // The server may be gone.
                     let _ = accepted.send(Ok(connection)).await;
@@ -443,170 +291,12 @@ async fn accept_loop(
     }
 }
 
-impl AcceptedConnection {
-    /// Wraps a plaintext connection from this host.
-    pub(crate) fn plain(stream: TcpStream) -> Self {
-        let address = stream.peer_addr().ok();
-        Self::local(ConnectionStream::Plain(stream), address, None)
-    }
-
-    pub fn unix(stream: UnixStream) -> Self {
-        let uid = stream.peer_cred().ok().map(|peer| peer.uid());
-        Self::local(ConnectionStream::Unix(stream), None, uid)
-    }
-
-    fn local(io: ConnectionStream, address: Option<SocketAddr>, uid: Option<u32>) -> Self {
-        let peer = PeerAuth::Local;
-        Self {
-            io,
-            remote: ConnectionInfo { peer, address, uid },
-            closed: None,
-            _registration: None,
-            deadline: None,
-            _permit: None,
-        }
-    }
-
-    fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if let Some(deadline) = &mut self.deadline
-            && deadline.as_mut().poll(cx).is_ready()
-        {
-            let message = "this connection has reached its maximum age";
-            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
-        }
-        Ok(())
-    }
-
-    /// Wraps a TLS connection, which is closed when its certificate expires or is revoked.
-    pub(crate) fn tls(
-        stream: TlsStream<TcpStream>,
-        leaf: Option<LeafCert>,
-        registry: &Arc<ConnectionRegistry>,
-    ) -> Self {
-        let leaf = leaf.map(Arc::new);
-        let (guard, closed) = registry.register(leaf.clone());
-        Self {
-            remote: ConnectionInfo {
-                peer: leaf.map_or(PeerAuth::Anonymous, PeerAuth::Certified),
-                address: stream.get_ref().0.peer_addr().ok(),
-                uid: None,
-            },
-            io: ConnectionStream::Tls(Box::new(stream)),
-            closed: Some(closed),
-            _registration: Some(guard),
-            deadline: None,
-            _permit: None,
-        }
-    }
-}
-
-impl Connected for AcceptedConnection {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> ConnectionInfo {
-        self.remote.clone()
-    }
-}
-
-impl AsyncRead for AcceptedConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if let Some(closed) = &mut self.closed
-            && Pin::new(closed).poll(cx).is_ready()
-        {
-            self.closed = None;
-            let message = "the certificate has ended or is revoked";
-            let error = io::Error::new(io::ErrorKind::ConnectionAborted, message);
-            return Poll::Ready(Err(error));
-        }
-        self.check_deadline(cx)?;
-        match &mut self.io {
-            ConnectionStream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            ConnectionStream::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
-            ConnectionStream::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for AcceptedConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.check_deadline(cx)?;
-        match &mut self.io {
-            ConnectionStream::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
-            ConnectionStream::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
-            ConnectionStream::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
-        }
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_deadline(cx)?;
-        match &mut self.io {
-            ConnectionStream::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            ConnectionStream::Unix(stream) => Pin::new(stream).poll_flush(cx),
-            ConnectionStream::Tls(stream) => Pin::new(stream).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.io {
-            ConnectionStream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            ConnectionStream::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-            ConnectionStream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.check_deadline(cx)?;
-        match &mut self.io {
-            ConnectionStream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            ConnectionStream::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            ConnectionStream::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match &self.io {
-            ConnectionStream::Plain(stream) => stream.is_write_vectored(),
-            ConnectionStream::Unix(stream) => stream.is_write_vectored(),
-            ConnectionStream::Tls(stream) => stream.is_write_vectored(),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::describe_failure;
 
     const DAY_MS: u64 = 24 * 3_600_000;
-
-    #[test]
-    fn concurrent_revocations_are_all_kept() {
-        let registry = &ConnectionRegistry::default();
-        std::thread::scope(|scope| {
-            for thread in 0..4 {
-                scope.spawn(move || {
-                    for node in 0..200 {
-                        let name = format!("n{thread}-{node}");
-                        let identity = CertIdentity::new(AccessRole::Node, name).unwrap();
-                        registry.revoke(std::iter::once((identity, 1)));
-                    }
-                });
-            }
-        });
-        assert_eq!(registry.lock().revoked.len(), 800);
-    }
 
     #[tokio::test]
     async fn clock_skew_is_named_in_error() {
@@ -618,6 +308,7 @@ mod tests {
         };
         let dialler =
             MasterDialler::for_master(&authority, &sign(AccessRole::Node, "n1", now)).unwrap();
+        // Three days is more than certificates are backdated by.
         for (at_ms, expected) in [
             (now + 3 * DAY_MS, "is not valid yet: set the clock"),
             (now - 3 * DAY_MS, "has expired: is the clock right?"),

@@ -27,12 +27,15 @@ const CA_LIFETIME_MS: u64 = 10 * 365 * DAY_MS;
 const JOB_CERT_LIFETIME_MS: u64 = 2 * 365 * DAY_MS;
 /// How far certificates are backdated, in case the verifier's clock is behind or the issuing master's clock was ahead.
 pub(crate) const CLOCK_SKEW_MS: u64 = 2 * DAY_MS;
+/// The serial of certificates that the Raft log does not record.
+const UNRECORDED_SERIAL: u64 = 0;
 
 /// Signs certificates and join tokens.
 pub struct CertAuthority {
     /// The signing certificate, followed by any other trusted CAs.
     pub(crate) certificates: Vec<CertificateDer<'static>>,
     issuer: Issuer<'static, KeyPair>,
+    /// Authenticates join tokens.
     pub(crate) token_key: hmac::Key,
 }
 
@@ -55,9 +58,10 @@ impl CertAuthority {
         let key = KeyPair::generate()?;
         let from_ms = now_ms.saturating_sub(CLOCK_SKEW_MS);
         let mut params = base_params("Berth", "cluster authority", from_ms, CA_LIFETIME_MS)?;
+        // A path length of 0 rules out intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(serial_number(0)?);
+        params.serial_number = Some(serial_number(UNRECORDED_SERIAL)?);
         let certificate = params.self_signed(&key)?.der().clone();
         Self::new(vec![certificate], key)
     }
@@ -69,7 +73,7 @@ impl CertAuthority {
         let Some(first) = certificates.first() else {
             return Err(TlsError::Certificate("there is no authority".to_owned()));
         };
-        // Derive a separate token key from the CA key.
+        // Deriving the token key from the CA key gives every master the same one.
         let secret = hmac::Key::new(hmac::HMAC_SHA256, key.serialized_der());
         let derived = hmac::sign(&secret, b"berth join token 1");
         Ok(Self {
@@ -152,7 +156,7 @@ impl CertAuthority {
     ) -> Result<IssuedCert, TlsError> {
         let key = KeyPair::generate()?;
         let until_ms = now_ms.saturating_add(lifetime_ms);
-        let certificate = self.sign(&key, identity, None, 0, now_ms, until_ms)?;
+        let certificate = self.sign(&key, identity, None, UNRECORDED_SERIAL, now_ms, until_ms)?;
         Ok(IssuedCert { certificate, key })
     }
 
@@ -165,7 +169,7 @@ impl CertAuthority {
     ) -> Result<[(&'static str, String); 2], TlsError> {
         let key = KeyPair::generate()?;
         let until_ms = now_ms + JOB_CERT_LIFETIME_MS;
-        // The maximum serial number, so that revoking a user does not affect their running jobs.
+        // Revoking a user covers their serials up to some number, so the maximum spares their running jobs.
         let certificate = self.sign(&key, user, Some(job), u64::MAX, now_ms, until_ms)?;
         let identity_pem = files::identity_pem(&certificate, &key);
         Ok([
@@ -234,13 +238,14 @@ fn base_params(
 
 fn to_datetime(ms: u64) -> Result<OffsetDateTime, TlsError> {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
-    OffsetDateTime::from_unix_timestamp(seconds)
-        .map_err(|_| TlsError::Certificate(format!("{ms} ms is no time for a certificate")))
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| {
+        TlsError::Certificate(format!("{ms} ms is not a valid time for a certificate"))
+    })
 }
 
 /// Builds an X.509 serial number: random bytes, followed by the serial assigned in the Raft log.
 fn serial_number(serial: u64) -> Result<SerialNumber, TlsError> {
-    let mut bytes = [0; SERIAL_PREFIX_BYTES + 8];
+    let mut bytes = [0; SERIAL_PREFIX_BYTES + size_of::<u64>()];
     SystemRandom::new()
         .fill(&mut bytes[..SERIAL_PREFIX_BYTES])
         .map_err(|_| TlsError::Random)?;

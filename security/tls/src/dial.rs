@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use berth_proto::channel;
 use berth_types::AccessRole;
@@ -48,7 +48,7 @@ impl TrustedUids {
             Self::System(_) | Self::Owner(_) => return Ok(()),
         };
         let message = format!(
-            "what listens there runs as uid {uid}: without certificates, a master must run as root or {required}"
+            "the process that listens there runs as uid {uid}: without certificates, a master must run as root or {required}"
         );
         Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
     }
@@ -68,7 +68,7 @@ struct LoadedCredentials {
     server_configs: Option<NodeServerConfigs>,
     leaf: LeafCert,
     /// Stamps of the CA and identity files when they were read.
-    stamps: [Option<(SystemTime, u64)>; 2],
+    stamps: [Option<files::FileStamp>; 2],
 }
 
 impl MasterDialler {
@@ -219,6 +219,7 @@ impl TlsCredentials {
             Err(error) => {
                 let cause = crate::error::root_cause(&error);
                 tracing::warn!(dir = %dir.display(), %error, cause, "the new certificate cannot be used; the old one stays");
+                // Do not retry, or warn again, until the files change once more.
                 loaded.stamps = stamps;
             }
         }
@@ -236,6 +237,7 @@ impl TlsCredentials {
 }
 
 fn load(dir: &Path) -> Result<LoadedCredentials, TlsError> {
+    // Taken before reading, so that a file replaced in between is reloaded next time.
     let stamps = files::stamps(dir);
     let authorities = files::read_authorities(dir)?;
     let (certificate, key) = files::read_identity(dir)?;

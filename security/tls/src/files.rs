@@ -1,4 +1,4 @@
-//! Keys and certificates on disk.
+//! Keys and certificates on disk, and the clock against which they are checked.
 //!
 //! A certificate and its key share one file, which is replaced atomically: after a crash there is the old pair or the
 //! new one.
@@ -49,7 +49,7 @@ fn content_error(path: &Path, problem: impl Into<String>, hint: &'static str) ->
 pub(crate) fn read(path: &Path) -> Result<String, TlsError> {
     let bytes = fs::metadata(path).map_err(file_error("read", path))?.len();
     if bytes > MAX_FILE_BYTES {
-        let problem = format!("{bytes} bytes are too many");
+        let problem = format!("has too many bytes ({bytes})");
         return Err(content_error(path, problem, JOIN_HINT));
     }
     fs::read_to_string(path).map_err(file_error("read", path))
@@ -106,6 +106,7 @@ pub(crate) fn stored_identity(dir: &Path) -> Option<CertIdentity> {
 }
 
 pub(crate) fn check_writable(dir: &Path) -> Result<(), TlsError> {
+    // The probe is dropped unfinished, so an existing identity is left alone.
     let probe = AtomicFile::create(&dir.join(IDENTITY_FILE));
     probe.map(drop).map_err(file_error("write into", dir))
 }
@@ -131,7 +132,7 @@ pub(crate) fn certificates_pem<'a>(
     certificates.into_iter().map(encode).collect()
 }
 
-/// RFC 7468: base64 in lines of 64.
+/// Encodes a PEM block (RFC 7468): Base64 in lines of 64 characters.
 fn pem(label: &str, der: &[u8]) -> String {
     use base64::Engine;
     let body = base64::engine::general_purpose::STANDARD.encode(der);
@@ -195,6 +196,7 @@ pub fn save_identity(
     save(dir, &authority.certificates, certificate, key)
 }
 
+/// Like [`save_identity`], for a caller that has only the CA's certificates.
 pub(crate) fn save(
     dir: &Path,
     authorities: &[CertificateDer<'static>],

@@ -58,7 +58,7 @@ pub fn join<'a>(
 
         let ca_certs = ca_certificates(&response);
         if ca_certs.first().map(|c| fingerprint(c)) != Some(claims.authority) {
-            let message = "the master answers with another authority than the token's";
+            let message = "the master answers with a different authority from the token's";
             return Err(TlsError::Certificate(message.to_owned()));
         }
         if identity.role == AccessRole::Master {

@@ -63,6 +63,7 @@ impl LeafCert {
 
     /// When renewal is due: at two thirds of the lifetime, counted from issuance.
     pub fn renew_at_ms(&self) -> u64 {
+        // Certificates are backdated when they are issued.
         let issued_ms = self.not_before_ms + CLOCK_SKEW_MS;
         let lifetime_ms = self.not_after_ms.saturating_sub(issued_ms);
         self.not_after_ms.saturating_sub(lifetime_ms / 3)
@@ -93,6 +94,7 @@ mod tests {
             let signed = authority.issue(&identity, issued_ms, 72 * HOUR).unwrap();
             let leaf = LeafCert::parse(&signed.certificate).unwrap();
             assert!((leaf.not_before_ms..leaf.not_after_ms).contains(&NOW));
+            // Two thirds of the 72 hours.
             assert_eq!(leaf.renew_at_ms(), issued_ms + 48 * HOUR);
         }
     }

@@ -13,9 +13,9 @@
 //!                                               `--Security.Renew, at two thirds of its life--> a new one
 //! ```
 //!
-//! A certificate names a role as its organisation and a name as its common name. A master's also has `master.berth`,
-//! which is all that clients verify: its holder may speak for the cluster at any address, so addresses can change
-//! without new certificates. A node's certificate has `node.berth`; a client also checks the node's name.
+//! A certificate stores its holder's role as the organisation, and their name as the common name. A master's also
+//! has the DNS name `master.berth`, which is all that clients verify, so a master's address can change without a new
+//! certificate. A node's certificate has `node.berth`; a client also checks the node's name.
 //!
 //! Start reading at [`CertAuthority`], then [`MasterDialler`].
 //!
@@ -30,6 +30,7 @@
 
 mod accept;
 mod authority;
+mod connection;
 mod dial;
 mod error;
 mod files;
@@ -39,6 +40,7 @@ mod metrics_tokens;
 mod monitoring;
 mod nodes;
 mod public;
+mod registry;
 mod renew;
 mod sealing;
 mod token;
@@ -46,10 +48,9 @@ mod webhooks;
 
 use berth_types::AccessRole;
 
-pub use accept::{
-    AcceptedConnection, ConnectionInfo, IncomingConnections, MasterAcceptor, PeerAuth, incoming,
-};
+pub use accept::{IncomingConnections, MasterAcceptor, incoming};
 pub use authority::{CertAuthority, IssuedCert};
+pub use connection::{AcceptedConnection, ConnectionInfo, PeerAuth};
 pub use dial::MasterDialler;
 pub use error::{TlsError, describe_failure};
 pub use files::{CA_FILE, CA_KEY_FILE, IDENTITY_FILE, now_ms, save_identity};

@@ -25,6 +25,7 @@ type TokenHash = [u8; 32];
 
 /// Generates a token and stores its hash in `dir`, replacing any token of the same name.
 pub fn new_metrics_token(dir: &Path, name: &str) -> Result<String, TlsError> {
+    // The identity serves only to validate the name.
     let identity = CertIdentity::new(AccessRole::Viewer, name).map_err(TlsError::Certificate)?;
     let path = dir.join(METRICS_TOKENS_FILE);
     let mut entries = if path.exists() {
@@ -59,7 +60,7 @@ fn read_hashes(path: &Path) -> Result<BTreeMap<String, TokenHash>, TlsError> {
     let entries = files::content_lines(&text).map(|(number, line)| {
         parse_line(line).ok_or_else(|| TlsError::Content {
             path: path.to_owned(),
-            problem: format!("line {number} is no name with a SHA-256"),
+            problem: format!("line {number} is not a name with a SHA-256"),
             hint: "delete it, and make a new token with `berth token metrics`",
         })
     });
@@ -106,10 +107,11 @@ impl MetricsTokens {
 
     pub(crate) fn contains(&self, token: &str) -> bool {
         // Comparing hashes need not take constant time: the timing reveals nothing about a token.
-        self.loaded().hashes.contains(&hash(token))
+        self.lock_and_reload().hashes.contains(&hash(token))
     }
 
-    fn loaded(&self) -> MutexGuard<'_, LoadedTokens> {
+    /// Reloads the file if it has changed. A missing or corrupt file leaves no token valid.
+    fn lock_and_reload(&self) -> MutexGuard<'_, LoadedTokens> {
         // Poisoning is harmless: the value is only ever replaced whole.
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(path) = &self.path else {
@@ -146,6 +148,7 @@ mod tests {
         assert!(!text.contains(&first), "the token is stored in plaintext");
         assert_eq!(text.lines().count(), 2, "{text}");
 
+        // A new token of the same name replaces the old one.
         let newer = new_metrics_token(dir.path(), "prometheus").unwrap();
         assert!(!tokens.contains(&first));
         assert!(tokens.contains(&newer) && tokens.contains(&other));
@@ -163,7 +166,15 @@ mod tests {
         std::fs::write(&path, format!("# ours\n\n{text}ada secret\n")).unwrap();
         assert!(!MetricsTokens::new(Some(dir.path())).contains(&token));
         let error = new_metrics_token(dir.path(), "ada").unwrap_err();
-        assert!(error.to_string().contains("line 4 is no name"), "{error}");
+        assert!(
+            error.to_string().contains("line 4 is not a name"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn invalid_token_name_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
         assert!(new_metrics_token(dir.path(), "a b").is_err());
     }
 }

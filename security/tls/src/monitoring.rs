@@ -18,8 +18,9 @@ use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::accept::{AcceptMode, ConnectionLimits, ConnectionRegistry, spawn_accept_loop};
+use crate::accept::{AcceptMode, ConnectionLimits, spawn_accept_loop};
 use crate::metrics_tokens::MetricsTokens;
+use crate::registry::ConnectionRegistry;
 use crate::{
     ConnectionInfo, LeafCert, METRICS_TOKENS_FILE, MasterAcceptor, NodeAcceptor, PeerAuth, now_ms,
 };
@@ -38,7 +39,7 @@ const CACHE_TTL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct MonitoringAuth {
     roles: &'static [AccessRole],
-    /// Absent without TLS.
+    /// Knows which certificates are revoked. Absent without TLS.
     registry: Option<Arc<ConnectionRegistry>>,
     tokens: MetricsTokens,
     /// If set, the only local user besides root who may read.
@@ -111,7 +112,7 @@ impl MonitoringAuth {
             return Ok(());
         }
         let message = format!(
-            "this token is not known here: {METRICS_TOKENS_FILE} must lie in `tls_dir` of every master and agent"
+            "this token is not known here: {METRICS_TOKENS_FILE} must be in the `tls_dir` of every master and agent"
         );
         Err((StatusCode::UNAUTHORIZED, message))
     }
@@ -211,6 +212,7 @@ impl CachedPage {
         &self,
         render: impl Future<Output = Result<String, E>>,
     ) -> Result<String, E> {
+        // The lock is held while rendering, so that concurrent requests wait for one result.
         let mut cached = self.0.lock().await;
         if let Some((rendered_at, text)) = &*cached
             && rendered_at.elapsed() < CACHE_TTL

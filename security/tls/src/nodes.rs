@@ -21,16 +21,17 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Error};
 
 use crate::accept::{
-    AcceptMode, AcceptedConnection, ConnectionLimits, ConnectionRegistry, begins_with_tls,
-    reject_plain_http, spawn_accept_loop,
+    AcceptMode, ConnectionLimits, begins_with_tls, reject_plain_http, spawn_accept_loop,
 };
 use crate::authority::NODE_DNS_NAME;
 use crate::dial::{TrustedUids, dial_tls, dial_with, provider};
-use crate::{IncomingConnections, LeafCert, MasterDialler, TlsError};
+use crate::registry::ConnectionRegistry;
+use crate::{AcceptedConnection, IncomingConnections, LeafCert, MasterDialler, TlsError};
 
 /// The TLS server side of a node.
 #[derive(Clone, Debug)]
 pub struct NodeAcceptor {
+    /// Holds and reloads the node's certificate, which serves for accepting as well as dialling.
     dialler: MasterDialler,
     registry: Arc<ConnectionRegistry>,
     allows_users: bool,
@@ -177,10 +178,11 @@ impl MasterDialler {
 
     fn server_configs(&self) -> io::Result<NodeServerConfigs> {
         let configs = self.tls.as_ref().and_then(|tls| tls.server_configs());
-        configs.ok_or_else(|| io::Error::other("this is no node's certificate"))
+        configs.ok_or_else(|| io::Error::other("this is not a node's certificate"))
     }
 }
 
+/// Parses the peer's own certificate. Rejects a job's, which is valid only for calls to masters.
 fn first_leaf(chain: &[CertificateDer<'static>]) -> io::Result<LeafCert> {
     let Some(first) = chain.first() else {
         return Err(io::Error::other("no certificate"));
@@ -188,7 +190,9 @@ fn first_leaf(chain: &[CertificateDer<'static>]) -> io::Result<LeafCert> {
     let leaf = LeafCert::parse(first).map_err(io::Error::other)?;
     match leaf.job {
         None => Ok(leaf),
-        Some(_) => Err(io::Error::other("a job's certificate is for masters alone")),
+        Some(_) => Err(io::Error::other(
+            "a job's certificate is valid only for calls to masters",
+        )),
     }
 }
 
@@ -196,7 +200,7 @@ fn require_node(leaf: &LeafCert) -> io::Result<()> {
     if leaf.identity.role == AccessRole::Node {
         return Ok(());
     }
-    let message = format!("{} is no node", leaf.identity);
+    let message = format!("{} is not a node", leaf.identity);
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
 }
 

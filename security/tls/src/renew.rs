@@ -86,7 +86,7 @@ pub async fn renew_if_due(dialler: &MasterDialler, address: &str) -> Result<bool
     Ok(is_due)
 }
 
-/// Renews the dialler's certificate, whether or not renewal is due.
+/// Renews the dialler's certificate, whether or not renewal is due. Does nothing unless it was loaded from a directory.
 pub fn renew<'a>(
     dialler: &'a MasterDialler,
     address: &'a str,
@@ -125,6 +125,7 @@ pub async fn renew_forever(dialler: MasterDialler, masters: impl Fn() -> Vec<Str
         }
         let addresses = masters();
         let address = if addresses.is_empty() {
+            // Connecting to this fails, which leads to the usual retry below.
             ""
         } else {
             addresses[master_index % addresses.len()].as_str()

@@ -1,7 +1,7 @@
 //! Encrypts the secrets that masters store.
 //!
 //! A sealed value is a version byte, a nonce and a ChaCha20-Poly1305 ciphertext. The user and the secret's name are
-//! associated data, so the value cannot be opened under any other. A key file has one Base64 key per line: the first
+//! associated data, so decryption fails for any other user or name. A key file has one Base64 key per line: the first
 //! encrypts, and all can decrypt.
 
 use std::path::Path;
@@ -76,15 +76,16 @@ impl SealingKeys {
     /// line is invalid.
     pub fn load(file: Option<&Path>, authority: Option<&CertAuthority>) -> Result<Self, TlsError> {
         let mut keys = Vec::new();
-        let mut root = None;
+        let mut webhook_root = None;
         if let Some(file) = file {
             let text = files::read_secret(file)?;
             for (number, line) in files::content_lines(&text) {
+                // Invalid Base64 becomes an empty key, which is rejected below.
                 let bytes = STANDARD.decode(line).unwrap_or_default();
-                root.get_or_insert_with(|| hmac_key(&bytes));
+                webhook_root.get_or_insert_with(|| hmac_key(&bytes));
                 let key = SealingKey::from_bytes(&bytes).ok_or_else(|| TlsError::Content {
                     path: file.to_owned(),
-                    problem: format!("line {number} is no key"),
+                    problem: format!("line {number} is not a key"),
                     hint: "`berth secret new-key FILE` makes one",
                 })?;
                 keys.push(key);
@@ -96,9 +97,9 @@ impl SealingKeys {
             if let Some(key) = SealingKey::from_bytes(derived.as_ref()) {
                 keys.push(key);
             }
-            root = Some(ca_key);
+            webhook_root = Some(ca_key);
         }
-        Ok(Self(keys, root))
+        Ok(Self(keys, webhook_root))
     }
 
     fn keys(&self) -> &[SealingKey] {
@@ -108,9 +109,9 @@ impl SealingKeys {
     /// Derives a user's webhook signing key from the CA key, or else from the file's first key. `None` if there is
     /// neither.
     pub fn signing_key(&self, user: &str) -> Option<WebhookSigningKey> {
-        let Self(_, root) = self;
+        let Self(_, webhook_root) = self;
         let context = format!("berth webhooks 1 {user}");
-        let derived = hmac::sign(root.as_ref()?, context.as_bytes());
+        let derived = hmac::sign(webhook_root.as_ref()?, context.as_bytes());
         Some(WebhookSigningKey(derived.as_ref().to_vec()))
     }
 
@@ -129,6 +130,7 @@ impl SealingKeys {
     ) -> Option<SecretValue> {
         let mut hash = hmac::Context::with_key(&self.keys().first()?.nonce_key);
         for part in [user.as_bytes(), name.as_bytes(), &value.0] {
+            // The length prefix keeps ("ab", "c") distinct from ("a", "bc").
             hash.update(&(part.len() as u64).to_be_bytes());
             hash.update(part);
         }

@@ -110,6 +110,7 @@ impl CertAuthority {
         fingerprint(&self.certificates[0])
     }
 
+    /// Signs a token that allows up to `uses` joins before the Unix time `expires_ms`.
     pub fn issue_token(
         &self,
         role: AccessRole,
@@ -210,11 +211,15 @@ mod tests {
             TokenClaims::parse_unverified(&format!(" {token}\n")).unwrap()
         );
         assert_eq!(claims.authority, ca.fingerprint());
+
+        // A name must be given, match the pattern and be valid.
         assert_eq!(claims.identity("gpu-7").unwrap().name, "gpu-7");
         for invalid in ["", "cpu-7", "gpu-/"] {
             assert!(claims.identity(invalid).is_err(), "{invalid}");
         }
         assert!(!claims.to_record().exact);
+
+        // Verification fails after the expiry, and in another cluster.
         assert!(ca.verify_token(&token, NOW + 1_000).is_err(), "expired");
         assert!(other_ca.verify_token(&token, NOW).is_err());
     }

@@ -39,11 +39,11 @@ impl DocumentError {
             && hint.is_empty()
         {
             *hint = if text.trim_start().starts_with("```") {
-                "take away the lines with ```, which are Markdown's"
+                "remove the lines with ```, which are Markdown"
             } else if text.contains(['\u{201c}', '\u{201d}']) {
                 "write straight quotes: \""
             } else if text.contains('\u{a0}') {
-                "it has no-break spaces (U+00A0), as text from web pages does; make plain spaces of them"
+                "it has no-break spaces (U+00A0), as text from web pages does; replace them with plain spaces"
             } else {
                 ""
             };
@@ -59,7 +59,7 @@ impl From<DocumentError> for ValidationError {
                 language,
                 message,
                 hint,
-            } => (format!("no valid {language}: {message}"), hint.to_owned()),
+            } => (format!("not valid {language}: {message}"), hint.to_owned()),
             DocumentError::DuplicateKey {
                 language,
                 key,
@@ -67,19 +67,19 @@ impl From<DocumentError> for ValidationError {
                 line,
             } => (
                 format!(
-                    "no valid {language}: duplicate key `{}` at line {line}",
+                    "not valid {language}: duplicate key `{}` at line {line}",
                     key.escape_debug()
                 ),
                 format!("it is at line {first_line} already; keep one of them"),
             ),
             DocumentError::TooDeep { line } => (
                 format!("tables and lists are nested too deeply at line {line}"),
-                format!("at most {MAX_NESTING} within each other"),
+                format!("at most {MAX_NESTING} levels"),
             ),
             DocumentError::AliasLimitExceeded { line } => (
                 format!("its aliases stand for too much at line {line}"),
                 format!(
-                    "at most {MAX_ALIASED_VALUES} values and {} MiB in all; what all jobs share may stand beside `jobs`",
+                    "at most {MAX_ALIASED_VALUES} values and {} MiB in all; what all jobs share can go beside `jobs`",
                     MAX_ALIASED_BYTES >> 20
                 ),
             ),

@@ -42,6 +42,7 @@ pub(in crate::jobfile) fn parse(text: &str) -> Result<SyntaxNode, DocumentError>
     };
     let text = without_comments(text);
     let first_key = text.trim_start().trim_start_matches('{').trim_start();
+    // A double-quoted first key suggests that the author meant JSON.
     match yaml::parse(&text) {
         Err(DocumentError::Syntax { .. }) if first_key.starts_with('"') => Err(json_error),
         result => result,
@@ -93,12 +94,16 @@ impl JsonSource<'_> {
                 let items = array.elements.into_iter().map(convert);
                 SyntaxValue::List(items.collect::<Result<_, _>>()?)
             }
+            // JSON forbids a raw newline in a string. Failing here hands the file to the YAML fallback, which folds it.
             ast::Value::StringLit(_) if raw.contains('\n') => {
-                return Err(syntax_error(format!("a text goes on beyond line {line}")));
+                return Err(syntax_error(format!(
+                    "a string continues beyond line {line}"
+                )));
             }
             ast::Value::StringLit(text) => SyntaxValue::String(text.value.into_owned()),
             ast::Value::NumberLit(_) => match raw.parse() {
                 Ok(number) => SyntaxValue::Literal(Value::Number(number), raw.to_owned()),
+                // A number that is out of range becomes a string, which the key's type then accepts or rejects.
                 Err(_) => SyntaxValue::String(raw.to_owned()),
             },
             ast::Value::BooleanLit(flag) => SyntaxValue::Literal(flag.value.into(), raw.to_owned()),
@@ -123,6 +128,7 @@ impl JsonSource<'_> {
             let node = Arc::new(self.value(property.value, depth + 1)?);
             entries.insert(key, TableEntry { line, node });
         }
+        // `<<` means the same here as in the YAML fallback.
         yaml::apply_merge_key(&mut entries)?;
         Ok(SyntaxValue::Table(entries))
     }

@@ -20,12 +20,17 @@ fn parse_error(text: &str, format: JobFileFormat) -> String {
 
 #[test]
 fn json_is_read_as_json() {
+    // The format `Yaml` covers JSON too.
     let text = r#"{"name": "run \ud83e\udd80", "env": {"A\/B": "\u00e9", "LR": 0.10, "N": 123456789012345678901234567890}}"#;
     let env = json!({ "A/B": "é", "LR": "0.10", "N": "123456789012345678901234567890" });
     assert_eq!(
         parse_value(text, Yaml),
         json!({ "name": "run 🦀", "env": env })
     );
+}
+
+#[test]
+fn errors_name_the_language_that_the_text_resembles() {
     for (text, expected) in [
         (
             "{\"a\": 1,\n \"a\": 2}",
@@ -33,10 +38,10 @@ fn json_is_read_as_json() {
         ),
         (
             "{\"a\": 1\n \"b\": 2}",
-            "no valid JSON: Expected comma on line 1",
+            "not valid JSON: Expected comma on line 1",
         ),
-        (r#"{"a": "\ud83e"}"#, "no valid JSON"),
-        ("{a: 1, b: [}", "no valid YAML"),
+        (r#"{"a": "\ud83e"}"#, "not valid JSON"),
+        ("{a: 1, b: [}", "not valid YAML"),
     ] {
         let error = parse_error(text, Yaml);
         assert!(error.contains(expected), "{text}: {error}");
@@ -60,26 +65,32 @@ fn near_json_falls_back_to_yaml() {
 #[test]
 fn yaml_is_as_lenient_as_libyaml() {
     for (text, expected) in [
+        // Continuation lines that are not indented enough.
         (
             "a:\n  b: [\n  x,\n'y'\n  ]",
             json!({ "a": { "b": ["x", "y"] } }),
         ),
         ("a:\n  b: \"x\ny\n\"", json!({ "a": { "b": "x y " } })),
+        // A bare dash in flow style.
         (
             "é: [python3, -]\nb: [-, {c: -}]",
             json!({ "é": ["python3", "-"], "b": ["-", { "c": "-" }] }),
         ),
+        // No space before a comment, or between an alias and its colon.
         (
             "a: \"x\"# one\nb: [y,# two\n z]#three",
             json!({ "a": "x", "b": ["y", "z"] }),
         ),
         ("a: &k x\n*k: y", json!({ "a": "x", "x": "y" })),
+        // Tabs in flow style.
         (
             "a:\n- b: {\n\tc: [\n\t\tx,\n\t],\n\t}",
             json!({ "a": [{ "b": { "c": ["x"] } }] }),
         ),
+        // No final newline, and empty documents.
         ("a: |\n  x", json!({ "a": "x" })),
         ("---\n# nothing\n---\na: 1\n---\n", json!({ "a": 1 })),
+        // Which unquoted scalars are strings.
         (
             "a: [no, 007, 0x10, 1e3, 12:30, ~, !!str 1, !!int '1']",
             json!({ "a": ["no", "007", 16, 1e3, "12:30", null, "1", 1] }),
@@ -118,14 +129,23 @@ fn invalid_yaml_is_rejected_with_its_line() {
         ),
         ("a: 1\nb: {{ name }}", "as a key at line 2"),
         ("a:\n\tb: 1", "indent with spaces"),
-        ("nodes: [n[1-2], x]", "into quotes"),
+        ("nodes: [n[1-2], x]", "in quotes"),
         ("```yaml\na: 1\n```", "Markdown"),
         ("a:\u{a0}1\nb: 2", "no-break spaces"),
     ] {
         let error = parse_error(text, Yaml);
         assert!(error.contains(expected), "{text}: {error}");
     }
+}
+
+#[test]
+fn repairs_stop_at_the_reparse_limit() {
+    // Each bare dash costs one more pass over the text.
     assert!(parse_error(&"- [-]\n".repeat(20_000), Yaml).contains("'-'"));
+}
+
+#[test]
+fn custom_tags_are_rejected() {
     assert!(read_text("command: !ENV PROGRAM", Yaml).is_err());
 }
 
@@ -210,6 +230,7 @@ fn line_numbers_are_found_for_thousands_of_errors() {
             let field = format!("jobs.j.{i}.\"a b\"");
             let located =
                 document.with_line_number(ValidationError::new(&field, "unknown key", ""));
+            // Job 0 is on line 2, below the `jobs` header.
             assert_eq!(located.field, format!("line {}: {field}", i + 2));
         }
     }

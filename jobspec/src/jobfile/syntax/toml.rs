@@ -90,15 +90,15 @@ impl TomlSource<'_> {
         DocumentError::Syntax {
             language: "TOML",
             message,
-            hint: hint(self.text),
+            hint: python_boolean_hint(self.text),
         }
     }
 }
 
-fn hint(text: &str) -> &'static str {
+fn python_boolean_hint(text: &str) -> &'static str {
     let any_line_ends_with = |word: &str| text.lines().any(|line| line.trim_end().ends_with(word));
     if any_line_ends_with("= True") || any_line_ends_with("= False") {
-        "true and false are written in small letters"
+        "true and false are written in lower case"
     } else {
         ""
     }

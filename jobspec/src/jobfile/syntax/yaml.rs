@@ -38,6 +38,7 @@ struct OpenCollection {
 /// Builds a syntax tree from the parser's events.
 #[derive(Default)]
 struct YamlTreeBuilder {
+    /// The enclosing collections, innermost last.
     open: Vec<OpenCollection>,
     anchors: BTreeMap<usize, (Arc<SyntaxNode>, ExpandedSize)>,
     /// The total expanded size of the aliases seen so far.
@@ -45,6 +46,7 @@ struct YamlTreeBuilder {
     root: Option<Arc<SyntaxNode>>,
 }
 
+/// Parses `text`, starting again after each syntax error that [`lenient::repair`] can fix.
 pub(in crate::jobfile) fn parse(text: &str) -> Result<SyntaxNode, DocumentError> {
     let mut text = Cow::from(text);
     let mut parsed_bytes = 0;
@@ -155,8 +157,10 @@ impl YamlTreeBuilder {
     }
 
     fn alias(&mut self, anchor: usize, line: u64) -> Result<(), DocumentError> {
+        // The parser rejects unknown anchors, so a missing one belongs to a collection that is still open.
         let Some((node, size)) = self.anchors.get(&anchor).cloned() else {
-            let message = format!("the alias at line {line} is a part of what it stands for");
+            let message =
+                format!("the alias at line {line} is part of the value that it stands for");
             return Err(syntax_error(message, "put the anchor on another table"));
         };
         self.aliased.values += size.values;
@@ -181,7 +185,7 @@ impl YamlTreeBuilder {
             self.anchors.insert(anchor, (Arc::clone(&value), size));
         }
         let Some(parent) = self.open.last_mut() else {
-            return self.finish(value);
+            return self.set_root(value);
         };
         parent.size.bytes += size.bytes;
         parent.size.depth = parent.size.depth.max(size.depth + 1);
@@ -202,6 +206,7 @@ impl YamlTreeBuilder {
                 entries.insert(key, TableEntry { line, node: value });
             }
             (SyntaxValue::List(items), _) => items.push(value),
+            // Scalars are never open.
             (SyntaxValue::String(_) | SyntaxValue::Literal(..), _) => {}
         }
         parent.size.values += size.values;
@@ -209,7 +214,7 @@ impl YamlTreeBuilder {
     }
 
     /// Stores the root. Empty documents are skipped, since templates leave them before and after the real one.
-    fn finish(&mut self, document: Arc<SyntaxNode>) -> Result<(), DocumentError> {
+    fn set_root(&mut self, document: Arc<SyntaxNode>) -> Result<(), DocumentError> {
         if matches!(&document.value, SyntaxValue::Literal(value, _) if value.is_null()) {
             return Ok(());
         }
@@ -218,12 +223,13 @@ impl YamlTreeBuilder {
             None => Ok(()),
             Some(_) => Err(syntax_error(
                 format!("a second document begins at line {line}"),
-                "a file has one; several jobs stand below `jobs:`, each under its name",
+                "a file has one; several jobs go below `jobs:`, each under its name",
             )),
         }
     }
 }
 
+/// Converts a scalar. Only a plain (unquoted) or explicitly tagged one can be a number, boolean or null.
 fn scalar(text: String, is_plain: bool, tag: Option<&Tag>, line: u64) -> SyntaxValue {
     let may_be_literal = match tag {
         None => is_plain,
@@ -248,7 +254,7 @@ fn key_name(node: &SyntaxNode) -> Result<String, DocumentError> {
     match &node.value {
         SyntaxValue::String(text) | SyntaxValue::Literal(_, text) => Ok(text.clone()),
         SyntaxValue::Table(_) | SyntaxValue::List(_) => Err(syntax_error(
-            format!("a table or a list stands as a key at line {}", node.line),
+            format!("a table or a list is used as a key at line {}", node.line),
             "quote a string that begins with `{` or `[`",
         )),
     }
@@ -297,7 +303,7 @@ fn convert_error(error: &ScanError, text: &str) -> DocumentError {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let rest = marker.byte_offset().and_then(|offset| text.get(offset..));
     let hint = if rest.is_some_and(|rest| rest.starts_with(['[', '{'])) {
-        "put a text with brackets into quotes, such as \"n[1-4]\""
+        "put text with brackets in quotes, such as \"n[1-4]\""
     } else if text.lines().any(|line| line[..indent(line)].contains('\t')) {
         "indent with spaces instead of tabs"
     } else {

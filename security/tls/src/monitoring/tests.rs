@@ -171,6 +171,7 @@ async fn revoked_certificate_is_rejected() {
     let [ada, bob] = ["ada", "bob"].map(|name| issue(&node.authority, AccessRole::Viewer, name));
     node.scrape(Some(&ada), "").await.assert_ok();
     let revoked = CertIdentity::new(AccessRole::Viewer, "ada").unwrap();
+    // `CertAuthority::issue` gives every certificate the serial 0.
     node.acceptor.revoke([(revoked, 0)].into());
     let response = node.scrape(Some(&ada), "").await;
     response.assert_error("401", "the certificate of viewer ada is revoked");
@@ -189,7 +190,8 @@ async fn plain_http_works_locally_and_gets_hint_on_tls_port() {
     let acceptor = MasterAcceptor::new(node.authority, 1).unwrap();
     let _connections = crate::incoming(listener, Some(Arc::new(acceptor)));
     let mut stream = TcpStream::connect(address).await.unwrap();
-    // Some clients write line by line: an answer before the last one would break the connection.
+    // Some clients write line by line: an answer before the last one would break the connection. The unfinished
+    // `x-next` header absorbs the request line that `get_metrics` sends.
     stream.set_nodelay(true).unwrap();
     let line = b"GET /targets HTTP/1.1\r\nx-next: ";
     stream.write_all(line).await.unwrap();
@@ -224,7 +226,10 @@ async fn page_is_rendered_once_within_cache_ttl() {
         assert_eq!(page.get_or_render(render()).await.unwrap(), "text");
     }
     assert_eq!(renders.into_inner(), 1);
+}
 
+#[tokio::test]
+async fn render_error_is_returned() {
     let failing = async { Err::<String, _>(7) };
     assert_eq!(CachedPage::default().get_or_render(failing).await, Err(7));
 }
