@@ -36,6 +36,10 @@ const MAX_GPUS: usize = 1_024;
 const MAX_CPUS: f64 = 65_536.0;
 /// Upper bound for the `keep_tasks` key.
 const MAX_KEPT_TASKS: u64 = 1_000_000;
+/// Upper bound for the `bandwidth` key, in Gbit/s.
+const MAX_BANDWIDTH_GBITS: f64 = 1e6;
+/// Higher group numbers are reserved for GPUs without NVLink.
+const MAX_NVLINK_GROUP: u16 = u16::MAX / 2;
 const MAX_NAME_BYTES: usize = 128;
 const MIN_HEARTBEAT: Duration = Duration::from_millis(10);
 const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(1);
@@ -43,7 +47,7 @@ const DEFAULT_LEASE: Duration = Duration::from_secs(8);
 const DEFAULT_SILENCE: Duration = Duration::from_millis(2_500);
 const DEFAULT_KEPT_TASKS: u64 = 2_000;
 const DEFAULT_KEEP_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-const DEFAULT_IDLE: Duration = Duration::from_secs(12 * 3600);
+const DEFAULT_TERMINAL_IDLE: Duration = Duration::from_secs(12 * 3600);
 /// Assumed if `/proc/meminfo` cannot be read.
 const FALLBACK_MEM_KIB: u64 = 1 << 20;
 
@@ -71,7 +75,7 @@ pub struct DaemonConfig {
     /// Retention time for the directories of finished tasks.
     pub keep_for: Duration,
     /// Idle timeout for terminals opened in a task.
-    pub idle: Duration,
+    pub terminal_idle: Duration,
     /// Where metrics are served, if anywhere. Loopback only, unless there is a `tls_dir`.
     pub metrics: Option<SocketAddr>,
     /// GPU telemetry settings; `None` unless GPUs are discovered from a driver.
@@ -157,6 +161,7 @@ fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfi
     let masters = read_masters(root, tls);
     let data_dir = read_data_dir(root);
     let isolation = host::read_isolation(root, &data_dir, host.mem_bytes);
+    // Unless `memory` was set to another value, a large `isolation.memory_reserve` reduces what the node offers.
     if node.mem_bytes == host.mem_bytes {
         node.mem_bytes = isolation.offered_mem_bytes(host.mem_bytes);
     }
@@ -181,7 +186,9 @@ fn read_config(root: &mut ConfigSection<'_>, host: &HostDefaults) -> DaemonConfi
             .count("keep_tasks", 0..=MAX_KEPT_TASKS)
             .unwrap_or(DEFAULT_KEPT_TASKS) as usize,
         keep_for: root.duration("keep_for").unwrap_or(DEFAULT_KEEP_FOR),
-        idle: root.duration("idle_terminals").unwrap_or(DEFAULT_IDLE),
+        terminal_idle: root
+            .duration("idle_terminals")
+            .unwrap_or(DEFAULT_TERMINAL_IDLE),
         metrics,
         telemetry: telemetry::read(root, from_driver),
         sysfs: root
@@ -235,7 +242,7 @@ fn read_masters(root: &mut ConfigSection<'_>, tls: bool) -> Vec<String> {
             !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0)
         });
         if !is_valid {
-            let message = format!("`{master}` is no `host:port`");
+            let message = format!("`{master}` is not of the form `host:port`");
             root.add_error(&format!("masters[{i}]"), message, "such as 127.0.0.1:7401");
         } else if !tls && !channel::is_loopback(master) {
             let message = format!("`{master}` is not a loopback address");
@@ -250,7 +257,7 @@ fn read_node(root: &mut ConfigSection<'_>, host: &HostDefaults, tls: bool) -> No
     let is_forbidden = |c: char| c.is_control() || c == '/' || c == ',';
     if name.is_empty() || name.len() > MAX_NAME_BYTES || name.contains(is_forbidden) {
         let hint = format!("up to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`");
-        root.add_error("name", format!("`{name}` is no name"), hint);
+        root.add_error("name", format!("`{name}` is not a valid name"), hint);
     }
     let address = root.text("address").unwrap_or_else(|| "127.0.0.1".into());
     if !tls && !channel::is_loopback(&address) {
@@ -271,6 +278,7 @@ fn read_node(root: &mut ConfigSection<'_>, host: &HostDefaults, tls: bool) -> No
         rack: root.text("rack").unwrap_or_default(),
         millicpu: (cpus.unwrap_or(host.cpus.into()) * f64::from(MILLI)).round() as u32,
         mem_bytes,
+        // Only simulated GPUs are declared in the file. Real ones are discovered later.
         simulated_gpus: !gpus.is_empty(),
         gpus,
         port_first,
@@ -292,16 +300,19 @@ fn read_counted_resources(root: &mut ConfigSection<'_>) -> ResourceCounts {
         if amounts.contains_key(name) {
             let key = format!("custom_resources.{name}");
             let hint = format!("use the key `{name}`");
-            root.add_error(&key, "is no custom resource", hint);
+            root.add_error(&key, "is not a custom resource", hint);
         }
     }
-    let gigabits = root.number(BANDWIDTH, 0.0..=1e6).unwrap_or(0.0);
+    let gigabits = root
+        .number(BANDWIDTH, 0.0..=MAX_BANDWIDTH_GBITS)
+        .unwrap_or(0.0);
     let megabits = (gigabits * 1e3).round() as u64;
     amounts.insert(BANDWIDTH.into(), megabits);
     amounts.insert(SCRATCH.into(), root.bytes(SCRATCH).unwrap_or(0));
     ResourceCounts::from_iter(amounts)
 }
 
+/// Returns the first port and the port count.
 fn read_ports(root: &mut ConfigSection<'_>) -> (u16, u16) {
     let text = root.text("ports").unwrap_or_else(|| "20000-20999".into());
     let hint = "a range such as \"20000-20999\", within 1024-65535";
@@ -316,7 +327,7 @@ fn read_gpus(root: &mut ConfigSection<'_>, node: &str) -> Vec<GpuInfo> {
         let mem_bytes =
             entry.required("memory", "such as \"80GiB\"", ConfigSection::bytes_or_count);
         let count = entry.count("count", 0..=MAX_GPUS as u64).unwrap_or(1);
-        let nvlink = entry.count("nvlink_group", 0..=u64::from(u16::MAX) / 2);
+        let nvlink = entry.count("nvlink_group", 0..=u64::from(MAX_NVLINK_GROUP));
         let numa = entry.count("numa", 0..=u64::from(u16::MAX)).unwrap_or(0);
         for _ in 0..count {
             let index = gpus.len();

@@ -19,6 +19,7 @@ struct RestoreIdsGuard(AccountIds);
 impl Drop for RestoreIdsGuard {
     fn drop(&mut self) {
         let AccountIds { uid, gid, groups } = &self.0;
+        // The uid comes first, because changing groups needs the agent's privileges back.
         let restored = set_thread_res_uid(None, *uid, None)
             .and_then(|()| set_thread_res_gid(None, *gid, None))
             .and_then(|()| set_thread_groups(groups));
@@ -30,6 +31,7 @@ impl Drop for RestoreIdsGuard {
 }
 
 /// Runs `work` with the account's effective ids, on this thread only. `work` must not start a thread or process.
+/// Without an account, it runs as the agent.
 pub(crate) fn as_account<T>(
     account: Option<&UnixAccount>,
     work: impl FnOnce() -> T,
@@ -44,6 +46,7 @@ pub(crate) fn as_account<T>(
         groups: getgroups()?,
     };
     set_thread_groups(&user_ids.groups)?;
+    // From here on there is something to undo, even if one of the next calls fails.
     let _guard = RestoreIdsGuard(agent_ids);
     set_thread_res_gid(None, user_ids.gid, None)?;
     set_thread_res_uid(None, user_ids.uid, None)?;
@@ -68,11 +71,13 @@ pub(crate) fn append_to(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 fn open_restricted(path: &Path, flags: OFlags, mode: u32, links: ResolveFlags) -> io::Result<File> {
+    // Non-blocking, so that opening a FIFO cannot hang.
     let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mode = Mode::from_raw_mode(mode);
     let fd = match openat2(CWD, path, flags, mode, links) {
         // `openat2` is unavailable before Linux 5.6, and under system call filters of that age.
         Err(Errno::NOSYS | Errno::PERM) => {
+            // Approximate it: resolve symlinks beforehand where they are allowed, and refuse one as the last component.
             let flags = flags | OFlags::NOFOLLOW;
             match path.canonicalize() {
                 Ok(real) if links != ResolveFlags::NO_SYMLINKS => open(&real, flags, mode)?,
@@ -89,7 +94,7 @@ fn open_for_reading(path: &Path, links: ResolveFlags) -> io::Result<File> {
     if file.metadata()?.is_file() {
         Ok(file)
     } else {
-        Err(io::Error::other("it is no regular file"))
+        Err(io::Error::other("it is not a regular file"))
     }
 }
 

@@ -50,6 +50,7 @@ pub(crate) struct NodeCache {
 }
 
 impl NodeCache {
+    /// `separate_accounts` is true if tasks run under their users' accounts. Fetches then need accounts of their own.
     pub(crate) fn new(
         config: &DaemonConfig,
         store: Arc<CacheStore>,
@@ -74,6 +75,7 @@ impl NodeCache {
             }
         }
         Ok(Self {
+            // One account is enough on a node that fetches only images or only datasets.
             pull_account: pull_account.or_else(|| fetch_account.clone()),
             store,
             config: config.store.clone(),
@@ -96,7 +98,7 @@ impl NodeCache {
             .iter()
             .filter_map(|item| Some(dataset::source_of(&item.name)?.to_owned()))
             .collect();
-        // Keep only the most recently used version of each dataset.
+        // List each source once, however many of its versions are cached.
         let mut seen = BTreeSet::new();
         datasets.retain(|source| seen.insert(source.clone()));
         v1::Stored {

@@ -77,7 +77,8 @@ impl NodeCache {
             not_from: Vec::new(),
         };
         loop {
-            let (response, _open_stream) = self.call_leader(async |mut leader| {
+            // The leader grants a download slot, which this node holds for as long as the stream stays open.
+            let (response, _download_slot) = self.call_leader(async |mut leader| {
                 let mut responses = leader.locate(request.clone()).await?.into_inner();
                 let first = responses.message().await?;
                 let first = first.ok_or_else(|| Status::unavailable("no answer"))?;

@@ -26,6 +26,7 @@ const CREDENTIAL_FILES: [&str; 3] = [
     ".docker/config.json",
     ".config/containers/auth.json",
 ];
+/// Limit on the size of a credentials file or a response body.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// Finds a user's credentials for a registry: `USER:PASSWORD` in Base64.
@@ -33,7 +34,7 @@ pub(super) fn find_credentials(registry: &str, account: Option<&UnixAccount>) ->
     let home = account
         .map(|account| account.home.clone())
         .or_else(|| std::env::var("HOME").ok())?;
-    // Where `podman login` writes during a session.
+    // Where `podman login` writes during a session. The path is absolute, so joining it to `home` leaves it as is.
     let session_file =
         account.map(|account| format!("/run/user/{}/containers/auth.json", account.uid));
     CREDENTIAL_FILES
@@ -112,8 +113,10 @@ impl NodeCache {
             .header("docker-content-digest")
             .and_then(|digest| digest.strip_prefix("sha256:"));
         let sha256 = match (response.status(), digest.filter(|hex| is_sha256(hex))) {
+            // Already pinned: the request served only to prove access.
             ("200", _) if image.version.starts_with("sha256:") => return Ok(image.clone()),
             ("200", Some(digest)) => digest.to_owned(),
+            // Without the header, compute the digest, which is the hash of the manifest.
             ("200", None) => {
                 let manifest = self.curl(&url, &["--fail"], authorization.as_deref())?;
                 hex(&Sha256::digest(manifest.body))
@@ -130,7 +133,7 @@ impl NodeCache {
             }
             (other, _) => {
                 return Err(PrepareError::node_error(format!(
-                    "the registry answers with status {other}"
+                    "the registry responded with status {other}"
                 )));
             }
         };
@@ -169,7 +172,7 @@ impl NodeCache {
         let response = self.curl(realm, &args, basic.as_deref())?;
         let status = response.status();
         if status == "429" || status.starts_with('5') {
-            let message = format!("the registry answers a login with status {status}");
+            let message = format!("the registry responded to a login with status {status}");
             return Err(PrepareError::node_error(message));
         }
         let token_response: Value = serde_json::from_str(&response.body).unwrap_or_default();
@@ -193,6 +196,7 @@ impl NodeCache {
             .args(["--header", ACCEPT])
             .args(extra_args)
             .args(["--url", url]);
+        // The credentials go through stdin (`--header @-`), since other users can read a command line.
         let header = authorization
             .map(|value| format!("Authorization: {}\n", value.replace(char::is_control, "")));
         let heads = match self.run_as_puller(curl, scratch.path(), &header.unwrap_or_default()) {

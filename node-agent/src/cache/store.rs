@@ -35,9 +35,9 @@ const RESERVE_BYTES: u64 = 2 << 30;
 const RESERVE_DISK_DIVISOR: u64 = 8;
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STORE_IS_FULL: &str =
-    "the node's store is full (`store.size`), and tasks use all that it has";
+    "the node's store is full (`store.size`), and tasks use all of its items";
 const DISK_IS_FULL: &str =
-    "the disk of the node's store is full, and tasks use all that the store has";
+    "the disk of the node's store is full, and tasks use all of the store's items";
 
 #[derive(Debug)]
 pub(crate) struct CacheStore {
@@ -55,6 +55,7 @@ pub(crate) struct CacheStore {
 struct CacheIndex {
     /// Items by ID, with their time of last use.
     items: BTreeMap<String, (SystemTime, StoredItem)>,
+    /// The IDs of the items for which an `ItemGuard` exists.
     locked: BTreeSet<String>,
 }
 
@@ -106,6 +107,7 @@ impl CacheStore {
                 index.items.insert(item_id(&item.name), (last_used, item));
             }
         }
+        // An item without metadata is left over from an interrupted commit or eviction.
         for path in paths() {
             let id = path.file_stem().unwrap_or_default().to_string_lossy();
             if !index.items.contains_key(&*id) {
@@ -187,7 +189,7 @@ impl CacheStore {
             let item_mib = bytes.div_ceil(1 << 20);
             let store_mib = self.size_bytes >> 20;
             return Err(PrepareError::job_error(format!(
-                "it has at least {item_mib} MiB, and the node's store {store_mib} MiB (`store.size`)"
+                "it has at least {item_mib} MiB, but the node's store holds {store_mib} MiB (`store.size`)"
             )));
         }
         Ok(())
@@ -252,6 +254,7 @@ impl CacheStore {
                 let reason = STORE_IS_FULL.to_owned();
                 return Err(PrepareError::StoreFull { reason });
             };
+            // Hold the item's lock instead of the index's, since deleting a dataset can take a long time.
             index.locked.insert(id.clone());
             drop(index);
             let victim = ItemGuard {
@@ -304,6 +307,7 @@ impl ItemGuard<'_> {
             .insert_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+        // The download is already on the disk, so no bytes remain to be written.
         self.store.evict_to_fit(bytes, 0)?;
         let record = serde_json::to_vec(&(&self.name, &sha256, bytes))
             .expect("strings and integers always serialise");
@@ -346,13 +350,15 @@ mod tests {
     #[test]
     fn eviction_is_lru_and_skips_items_in_use() {
         let dir = tempfile::tempdir().unwrap();
-        let load = || CacheStore::load(dir.path(), 30, EventSender::new().0).unwrap();
+        let size_bytes = 30;
+        let load = || CacheStore::load(dir.path(), size_bytes, EventSender::new().0).unwrap();
         let add = |store: &CacheStore, name: &str, bytes| {
             fs::write(dir.path().join("new"), name).unwrap();
             store
                 .lock_item(name.into())
                 .commit(&dir.path().join("new"), String::new(), bytes)
         };
+        // Fill the store. A task holds the oldest item, and the second oldest is used again.
         let store = load();
         for name in ["lent", "used", "idle"] {
             add(&store, name, 10).unwrap();
@@ -364,6 +370,7 @@ mod tests {
         fs::write(task_mount.join(item_id("lent")), "").unwrap();
         assert!(store.lock_item("used".into()).touch_if_present());
 
+        // Even after a restart, only the third item is evicted.
         let store = load();
         add(&store, "new", 10).unwrap();
         let is_cached = |name: &str| store.lock_item(name.into()).touch_if_present();
@@ -372,8 +379,12 @@ mod tests {
         assert!(!is_cached("idle"));
         assert!(is_cached("new"));
 
-        assert!(!add(&store, "never", 31).unwrap_err().is_node_fault());
-        let full = add(&store, "not now", 30).unwrap_err().with_subject("data");
+        // An item that can never fit is the job's fault; one that is blocked by items in use is the node's.
+        let too_large = add(&store, "never", size_bytes + 1).unwrap_err();
+        assert!(!too_large.is_node_fault());
+        let full = add(&store, "not now", size_bytes)
+            .unwrap_err()
+            .with_subject("data");
         assert!(matches!(full, PrepareError::StoreFull { .. }) && full.is_node_fault());
     }
 }

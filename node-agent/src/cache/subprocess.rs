@@ -99,7 +99,7 @@ impl NodeCache {
         let (mut child, stdout, stderr) = start()
             .map_err(|error| PrepareError::node_error(format!("cannot run {name}: {error}")))?;
 
-        let status = self.wait(&mut child, check);
+        let status = self.supervise(&mut child, check);
         // Kill leftover children, which could still be writing.
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let _ = child.wait();
@@ -114,7 +114,12 @@ impl NodeCache {
         Ok(String::from_utf8_lossy(&read_tail(stdout).map_err(disk_error)?).into_owned())
     }
 
-    fn wait(&self, child: &mut Child, check: AbortCheck<'_>) -> Result<ExitStatus, PrepareError> {
+    /// Waits for the child to exit, meanwhile running `check` and making room on the disk.
+    fn supervise(
+        &self,
+        child: &mut Child,
+        check: AbortCheck<'_>,
+    ) -> Result<ExitStatus, PrepareError> {
         let started = Instant::now();
         let mut next_check = started;
         while started.elapsed() < self.config.timeout {
@@ -127,8 +132,9 @@ impl NodeCache {
                 // A check may walk millions of files, so spend at most 5 % of the time on checks.
                 next_check = now + now.elapsed() * 20;
             }
-            // The download's size is not known in advance.
+            // The download's size is not known in advance, so just restore the disk's reserve as it grows.
             self.store.evict_to_fit(0, 0)?;
+            // Poll quickly at first, so that short commands are not delayed.
             let pause = (started.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
             std::thread::sleep(pause);
         }

@@ -28,6 +28,7 @@ impl NodeCache {
         let partial = root.join("part");
         let dir = root.join("upload");
         let name = format!("upload:{}", upload.sha256);
+        // Holding the item's lock also keeps the job's tasks from unpacking at the same time.
         let guard = self.obtain_item(name, Some(&upload.sha256), |destination| {
             self.download_chunks(user, upload, destination)
         })?;
@@ -45,6 +46,7 @@ impl NodeCache {
         Ok(dir)
     }
 
+    /// Downloads the archive from the leader: first the index chunk, and then the chunks that it lists.
     fn download_chunks(
         &self,
         user: &str,

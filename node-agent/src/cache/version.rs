@@ -78,6 +78,7 @@ mod tests {
         fs::create_dir(file.parent().unwrap()).unwrap();
         fs::write(&file, "cat").unwrap();
         let version = |max_entries| DatasetVersion::scan(dir.path(), max_entries).unwrap();
+        // The dataset has two entries: `train` and `train/labels`.
         let first = version(2);
         assert!(first.is_complete);
         assert_eq!(first, version(2));

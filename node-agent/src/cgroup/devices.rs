@@ -19,6 +19,7 @@ const ATTACH_CGROUP_DEVICE: u32 = 6;
 /// Attaches alongside the filters of systemd and container runtimes. Every filter must allow an access.
 const ALLOW_MULTI: u32 = 2;
 const CHARACTER_DEVICE: i32 = 2;
+// BPF opcodes.
 const LOAD_WORD: u8 = 0x61;
 const AND: u8 = 0x57;
 const SET: u8 = 0xb7;
@@ -31,6 +32,12 @@ const CONTEXT: u8 = 1;
 const KIND: u8 = 2;
 const MAJOR: u8 = 3;
 const MINOR: u8 = 4;
+// The byte offsets of the context's fields.
+const KIND_OFFSET: i16 = 0;
+const MAJOR_OFFSET: i16 = 4;
+const MINOR_OFFSET: i16 = 8;
+/// Selects the device's kind. The upper half of the same word holds the requested access.
+const KIND_MASK: i32 = 0xffff;
 // The values of `VERDICT`.
 const DENY: i32 = 0;
 const ALLOW: i32 = 1;
@@ -42,6 +49,7 @@ struct BpfInstruction {
     code: u8,
     /// Source register in the high nibble, destination in the low one.
     registers: u8,
+    /// For a load, the byte offset; for a jump, the number of instructions to skip.
     offset: i16,
     value: i32,
 }
@@ -60,10 +68,10 @@ fn deny_program(devices: &[(u32, u32)]) -> Vec<BpfInstruction> {
     let load = |register: u8, offset| instruction(LOAD_WORD, (CONTEXT << 4) | register, offset, 0);
     let exit = instruction(EXIT, 0, 0, 0);
     let mut program = vec![
-        load(KIND, 0),
-        instruction(AND, KIND, 0, 0xffff),
-        load(MAJOR, 4),
-        load(MINOR, 8),
+        load(KIND, KIND_OFFSET),
+        instruction(AND, KIND, 0, KIND_MASK),
+        load(MAJOR, MAJOR_OFFSET),
+        load(MINOR, MINOR_OFFSET),
     ];
     for (major, minor) in devices {
         // Any mismatch skips the rest of this device's instructions.

@@ -1,4 +1,4 @@
-//! Starts a process inside a cgroup, so that its program never runs outside it.
+//! Pre-exec hooks that confine a child before its program runs: entering a cgroup, and dying with the parent.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -33,6 +33,7 @@ pub fn kill_on_parent_exit(command: &mut Command) {
 /// Makes the child move itself into a cgroup before exec. `procs` is the cgroup's open `cgroup.procs`.
 #[allow(unsafe_code)]
 pub fn enter_before_exec(command: &mut Command, procs: File) {
+    // In `cgroup.procs`, PID 0 stands for the writing process.
     let enter = move || match rustix::io::write(&procs, b"0") {
         Ok(_) => Ok(()),
         Err(_) => Err(ENTER_FAILED.into()),

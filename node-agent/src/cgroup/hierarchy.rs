@@ -54,6 +54,7 @@ impl CgroupMount {
         parse_mountinfo(&std::fs::read_to_string("/proc/self/mountinfo").ok()?)
     }
 
+    /// Resolves a name as in `/proc/PID/cgroup`; `None` if the cgroup is outside this mount.
     pub fn by_name(&self, name: &str) -> Option<CgroupPath> {
         let relative = match self.root.as_str() {
             "/" => name,
@@ -65,6 +66,7 @@ impl CgroupMount {
         })
     }
 
+    /// Resolves a directory; `None` if it is outside this mount.
     pub fn by_dir(&self, dir: &Path) -> Option<CgroupPath> {
         let relative = dir.strip_prefix(&self.point).ok()?.to_str()?;
         let name = format!("{}/{relative}", self.root.trim_end_matches('/'));
@@ -110,6 +112,7 @@ mod tests {
         assert_eq!(point(HYBRID).as_deref(), Some("/sys/fs/cgroup/unified"));
         assert_eq!(point("1 2 0:3 / /proc rw - proc proc rw"), None);
         assert_eq!(point(""), None);
+        // The last mount at the standard path wins.
         let shadowed =
             format!("{HYBRID}7 1 0:30 /.. /sys/fs/cgroup rw - cgroup2 none rw\n{UNIFIED}");
         assert_eq!(parse_mountinfo(&shadowed), parse_mountinfo(UNIFIED));
@@ -125,6 +128,8 @@ mod tests {
         );
         assert_eq!(host.by_dir(&service.dir), Some(service));
         assert_eq!(host.by_dir(Path::new("/elsewhere")), None);
+
+        // In a container, the mount shows only a subtree.
         let container = CgroupMount {
             root: "/pod7".into(),
             ..host

@@ -53,6 +53,7 @@ pub struct CgroupLimits {
 #[derive(Debug)]
 pub struct CgroupTree {
     root: CgroupPath,
+    /// The controllers that are enabled for task cgroups.
     enforced: Vec<&'static str>,
     /// Whether the kernel lets this process attach device filters.
     filters_devices: bool,
@@ -130,6 +131,7 @@ impl CgroupTree {
             [] => String::new(),
             missing => format!("{} not limited: not offered here; ", missing.join(", ")),
         };
+        // A placeholder, which the agent replaces: only it knows whether devices are hidden.
         note.push_str("devices not enforced");
         let mut enforced: Vec<String> = self.enforced.iter().map(|&name| name.to_owned()).collect();
         if self.filters_devices {
@@ -170,7 +172,7 @@ impl CgroupTree {
     /// Opens a task's `cgroup.procs`, which a process writes to in order to join the cgroup.
     pub fn open_procs(&self, key: TaskKey) -> Result<File, String> {
         let procs = self.task_dir(key).join("cgroup.procs");
-        // In a real cgroup the file already exists, and must not be truncated.
+        // `create` is for tests on plain directories. In a real cgroup the file exists, and must not be truncated.
         let mut options = OpenOptions::new();
         let file = options
             .write(true)
@@ -187,7 +189,7 @@ impl CgroupTree {
             let millicpu = u64::from(limits.millicpu);
             let quota_us = (millicpu * PERIOD_US / 1_000).max(MIN_QUOTA_US);
             values.push(("cpu.max", format!("{quota_us} {PERIOD_US}")));
-            // Quotas may add up to more than the node has.
+            // Quotas may add up to more than the node has, so a weight shares out the CPUs by reservation.
             let reserved = match limits.reserved_millicpu {
                 0 => limits.millicpu,
                 reserved => reserved,

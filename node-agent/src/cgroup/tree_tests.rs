@@ -44,6 +44,7 @@ fn limits_are_written_to_controller_files() {
     };
     tree.create(KEY, &limits).unwrap();
     for (file, value) in [
+        // 2.5 CPUs are 250 ms in every 100 ms period.
         ("cpu.max", "250000 100000"),
         ("memory.max", "3221225472"),
         ("memory.oom.group", "1"),
@@ -61,6 +62,7 @@ fn tiny_cpu_quota_is_raised_and_zero_means_unlimited() {
         ..CgroupLimits::default()
     };
     tree.create(KEY, &limits).unwrap();
+    // The quota of 100 µs is raised to `MIN_QUOTA_US`.
     assert_eq!(read(&tree, "cpu.max").as_deref(), Some("1000 100000"));
     assert_eq!(read(&tree, "memory.max"), None);
     assert_eq!(read(&tree, "pids.max"), None);
@@ -185,6 +187,7 @@ mod cgroup_v2 {
         let RealCgroup(tree) = &RealCgroup::create("gang");
         let mut child = spawn_with_detached_child(tree);
         let procs = || read(tree, "cgroup.procs").unwrap_or_default();
+        // The shell and its two `sleep`s.
         wait_until("three processes in the group", || {
             procs().lines().count() == 3
         });

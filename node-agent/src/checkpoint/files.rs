@@ -30,7 +30,7 @@ pub(crate) enum CheckpointError {
     #[error("{path} is not inside this attempt's checkpoint directory {base}")]
     OutsideBase { path: String, base: String },
     #[error(
-        "file path `{0}` is not relative to the checkpoint's directory, without `..` and links out of it"
+        "file path `{0}` is not relative to the checkpoint's directory, or leaves it through `..` or a link"
     )]
     InvalidPath(String),
     #[error("file `{0}` is listed twice or has a name that Berth uses")]
@@ -105,6 +105,7 @@ pub(crate) fn verify_reported(
     if let Some(pair) = files.windows(2).find(|pair| pair[0].path == pair[1].path) {
         return Err(CheckpointError::NameConflict(pair[0].path.clone()));
     }
+    // The whole prefix is reserved, because shard records are named after the manifest.
     if let Some(file) = files.iter().find(|f| f.path.starts_with(MANIFEST_FILE)) {
         return Err(CheckpointError::NameConflict(file.path.clone()));
     }
@@ -204,6 +205,7 @@ fn open_verified(dir: &Path, file: &CheckpointFile) -> Result<File, CheckpointEr
     Ok(handle)
 }
 
+/// The SHA-256, in hex, of the file from its current position to its end.
 pub(crate) fn digest(mut file: &File) -> std::io::Result<String> {
     let mut hasher = Sha256::new();
     let mut buffer = vec![0; READ_BUFFER_BYTES];
@@ -222,6 +224,7 @@ pub(crate) fn write_manifest(dir: &Path, text: &[u8]) -> std::io::Result<()> {
     dir.parent().map_or(Ok(()), berth_host::sync_dir)
 }
 
+/// Returns the manifest's raw bytes, for hashing, and its parsed form.
 pub(crate) fn read_manifest(dir: &Path) -> Result<(Vec<u8>, CheckpointManifest), CheckpointError> {
     let path = dir.join(MANIFEST_FILE);
     let file = open_regular(&path).map_err(io_error(path.display().to_string()))?;

@@ -35,6 +35,7 @@ pub(crate) fn write_checkpoint(base: &Path, epoch: u32, step: u64) -> ReportedCh
 fn valid_checkpoint_verifies_again_later() {
     let dir = tempfile::tempdir().unwrap();
     let record = verify_reported(write_checkpoint(dir.path(), 1, 100)).unwrap();
+    // The files hold "w100" and "o": 5 bytes.
     assert_eq!((record.step, record.bytes), (100, 5));
     verify_recorded(&record).unwrap();
     // The same report again gives the same record.
@@ -71,8 +72,11 @@ fn invalid_reports_are_rejected() {
         let message = verify_reported(reported).unwrap_err().to_string();
         assert!(message.contains(expected), "{expected} not in {message}");
     }
+}
 
-    // A symlink must not lead out of the checkpoint.
+#[test]
+fn symlink_out_of_checkpoint_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     std::fs::write(&secret, b"s").unwrap();
     let mut linked = write_checkpoint(dir.path(), 1, 2);

@@ -38,6 +38,7 @@ impl From<&Metadata> for FileVersion {
     }
 }
 
+/// For each file version, when it was hashed and its SHA-256.
 static CACHE: Mutex<BTreeMap<FileVersion, (Instant, String)>> = Mutex::new(BTreeMap::new());
 
 /// The SHA-256 of a file that has just been opened.
@@ -55,6 +56,7 @@ pub(super) fn sha256(file: &File) -> std::io::Result<String> {
         meta.ctime().unsigned_abs(),
         u32::try_from(meta.ctime_nsec()).unwrap_or(0),
     );
+    // Do not cache a file that has only just changed: another write might leave its ctime the same.
     let is_settled = (SystemTime::UNIX_EPOCH + ctime)
         .elapsed()
         .is_ok_and(|age| age > CTIME_GRANULARITY);

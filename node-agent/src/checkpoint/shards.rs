@@ -110,7 +110,7 @@ fn await_verdict(dir: &Path, shard_record: &Path) -> Result<(), String> {
         Ok(reason) if is_current() => Some(Err(reason)),
         _ => dir.join(MANIFEST_FILE).exists().then_some(Ok(())),
     });
-    verdict.unwrap_or_else(|| Err(timeout_message("the node of rank 0 has said nothing of it")))
+    verdict.unwrap_or_else(|| Err(timeout_message("the node of rank 0 has not confirmed it")))
 }
 
 fn timeout_message(problem: &str) -> String {
@@ -176,9 +176,11 @@ mod tests {
         let merged = submit_shard(position(0), write_shard(dir.path(), 0, "one"))
             .unwrap()
             .unwrap();
+        // Sizes add up (3 + 3 bytes), and the slower shard's save time counts (5 and 6 ms).
         assert_eq!((merged.step, merged.bytes, merged.save_ms), (7, 6, 6));
         assert_eq!(other_node.join().unwrap(), Ok(None));
 
+        // One shard with a wrong size makes both nodes report the same refusal.
         std::fs::remove_dir_all(dir.path().join("step-7")).unwrap();
         let mut second = write_shard(dir.path(), 1, "two");
         second.files[0].bytes = 9;

@@ -27,6 +27,7 @@ pub struct CopyConfig {
 pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path, tls: bool) -> CopyConfig {
     let mut table = root.table("copies");
     let is_off = table.take_if_equals("listen", "off");
+    // Without TLS, peers cannot be authenticated, so only this host may connect.
     let ip = if tls {
         Ipv4Addr::UNSPECIFIED
     } else {
@@ -37,7 +38,7 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path, tls: bool) -> 
         match text.parse() {
             Ok(address) => listen = address,
             Err(_) => {
-                let message = format!("`{text}` is no IP address with a port");
+                let message = format!("`{text}` is not an IP address with a port");
                 table.add_error("listen", message, "such as \"0.0.0.0:7601\", or \"off\"");
             }
         }

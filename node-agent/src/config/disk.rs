@@ -12,9 +12,8 @@ pub struct DiskConfig {
     pub reserve: Option<u64>,
     /// Directories to check besides the data directory, which holds state, logs and checkpoints.
     pub dirs: Vec<PathBuf>,
-    /// Whether `dirs` differs from the default. If so, tasks need to write there, and a read-only directory counts as
-    /// full.
-    pub named: bool,
+    /// Whether a read-only directory in `dirs` counts as full.
+    pub must_be_writable: bool,
 }
 
 pub(super) fn read(root: &mut ConfigSection<'_>) -> DiskConfig {
@@ -22,7 +21,8 @@ pub(super) fn read(root: &mut ConfigSection<'_>) -> DiskConfig {
     let reserve = table.bytes_or_count("reserve");
     let dirs = table.texts("dirs");
     let dirs = dirs.unwrap_or_else(|| DEFAULT_DIRS.map(String::from).into());
-    let named = dirs != DEFAULT_DIRS;
+    // An operator lists directories because tasks write there. The default may be read-only on an immutable OS.
+    let must_be_writable = dirs != DEFAULT_DIRS;
     for (i, dir) in dirs.iter().enumerate() {
         if !dir.starts_with('/') {
             let message = format!("`{dir}` is not absolute");
@@ -32,6 +32,6 @@ pub(super) fn read(root: &mut ConfigSection<'_>) -> DiskConfig {
     DiskConfig {
         reserve,
         dirs: dirs.into_iter().map(PathBuf::from).collect(),
-        named,
+        must_be_writable,
     }
 }

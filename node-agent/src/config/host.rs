@@ -12,6 +12,9 @@ use crate::keeper::confinement::{self, CgroupMode};
 const DEFAULT_PIDS: u64 = 32_768;
 /// The kernel's upper limit for PIDs.
 const MAX_PIDS: u64 = 4_194_304;
+const DEFAULT_HOOK_TIMEOUT: Duration = Duration::from_secs(300);
+const DEFAULT_HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const DEFAULT_HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The host keeps a twentieth of its memory by default, and no more than this.
 const MAX_DEFAULT_RESERVE_BYTES: u64 = 4 << 30;
@@ -21,9 +24,9 @@ const MAX_DEFAULT_STANDBY_BYTES: u64 = 16 << 30;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsolationConfig {
     pub cgroup: CgroupConfig,
-    /// Limit on the processes and threads of one task.
+    /// Limit on the processes and threads of one task; 0 means unlimited.
     pub pids: u64,
-    /// Hide the device files of other GPUs.
+    /// Hide the device files of GPUs that are not allocated to the job.
     pub devices: bool,
     /// Bind tasks to the cores near their GPUs.
     pub bind_cores: bool,
@@ -165,18 +168,18 @@ pub(super) fn read_hooks(root: &mut ConfigSection<'_>) -> HooksConfig {
     let mut duration = |key: &'static str, default: Duration| {
         let duration = table.duration(key).unwrap_or(default);
         if duration.is_zero() {
-            table.add_error(key, "no time at all", "such as \"30s\"");
+            table.add_error(key, "is zero", "such as \"30s\"");
         }
         duration
     };
     HooksConfig {
         prolog,
         epilog,
-        timeout: duration("timeout", Duration::from_secs(300)),
+        timeout: duration("timeout", DEFAULT_HOOK_TIMEOUT),
         health_check,
         reboot,
-        health_check_interval: duration("health_check_interval", Duration::from_secs(60)),
-        health_check_timeout: duration("health_check_timeout", Duration::from_secs(30)),
+        health_check_interval: duration("health_check_interval", DEFAULT_HEALTH_CHECK_INTERVAL),
+        health_check_timeout: duration("health_check_timeout", DEFAULT_HEALTH_CHECK_TIMEOUT),
         run_as: RunAs::read(&mut table, "run_as"),
     }
 }

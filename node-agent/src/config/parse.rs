@@ -8,9 +8,9 @@ pub(super) fn port_range(text: &str) -> Result<(u16, u16), String> {
     let (first, last) = text
         .split_once('-')
         .and_then(|(first, last)| Some((parse(first)?, parse(last)?)))
-        .ok_or_else(|| format!("`{text}` is no range"))?;
+        .ok_or_else(|| format!("`{text}` is not a range"))?;
     if first < FIRST_UNPRIVILEGED_PORT || first > last {
-        return Err(format!("{first}-{last} is no range of free ports"));
+        return Err(format!("{first}-{last} is not a range of free ports"));
     }
     Ok((first, last - first + 1))
 }

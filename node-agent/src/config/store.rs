@@ -34,7 +34,7 @@ pub(super) fn read(root: &mut ConfigSection<'_>, data_dir: &Path) -> CacheConfig
         Some(name) => {
             let found = ContainerRuntime::find(name);
             if found.is_none() {
-                let message = format!("`{name}` is no runtime that is installed");
+                let message = format!("`{name}` is not an installed runtime");
                 let hint = "\"auto\", \"off\", or the name or path of apptainer, podman or enroot";
                 table.add_error("runtime", message, hint);
             }

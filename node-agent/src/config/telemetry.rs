@@ -86,7 +86,7 @@ pub(super) fn read_metrics(
             Err((message, channel::NEEDS_TLS_HINT.to_owned()))
         }
         Err(_) => {
-            let message = format!("`{text}` is no address with a port");
+            let message = format!("`{text}` is not an address with a port");
             Err((message, "such as \"127.0.0.1:7602\", or \"off\"".to_owned()))
         }
     };

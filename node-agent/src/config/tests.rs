@@ -99,7 +99,7 @@ fn telemetry_keys_are_parsed_and_validated() {
         ),
         (
             "metrics = \"7602\"",
-            "metrics: `7602` is no address with a port",
+            "metrics: `7602` is not an address with a port",
         ),
         (
             "[telemetry]\ninterval = \"1ms\"",
@@ -138,11 +138,11 @@ fn all_errors_are_reported_together() {
     "#;
     let errors = parse_errors(text);
     for expected in [
-        "masters[0]: `nowhere` is no `host:port`",
+        "masters[0]: `nowhere` is not of the form `host:port`",
         "data_dir: `relative` is not absolute",
         "adress: unknown key (did you mean `address`?)",
         "address: `0.0.0.0` is not a loopback address (other hosts need certificates: set `tls_dir`",
-        "ports: 9-1 is no range",
+        "ports: 9-1 is not a range",
         "heartbeat: `soon` is no duration",
         "cpus: `-1` is not possible",
         "gpus[0].modell: unknown key (did you mean `model`?)",
@@ -162,6 +162,7 @@ fn other_hosts_need_certificates() {
     let text =
         "masters = [\"10.0.0.1:7401\", \"head:7401\"]\ndata_dir = \"/d\"\naddress = \"10.0.0.2\"\n";
     let errors = parse_errors(text);
+    // One error for each master, and one for the node's address.
     assert_eq!(errors.len(), 3, "{errors:#?}");
     assert!(
         errors.iter().all(|t| t.contains("`berth init`")),
@@ -172,16 +173,25 @@ fn other_hosts_need_certificates() {
 }
 
 #[test]
-fn missing_keys_long_paths_and_bad_syntax_are_reported() {
+fn missing_required_keys_are_reported() {
     let errors = parse_errors("");
     assert_eq!(errors.len(), 2, "{errors:#?}");
     assert!(errors[0].starts_with("masters: missing"));
     assert!(errors[1].starts_with("data_dir: missing"));
+}
+
+#[test]
+fn data_dir_must_fit_in_socket_path() {
     let long = format!(
         "masters = [\"127.0.0.1:1\"]\ndata_dir = \"/{}\"",
         "x".repeat(120)
     );
+    // A Unix socket address holds 108 bytes, including the final NUL.
     assert!(parse_errors(&long)[0].contains("at most 107"));
+}
+
+#[test]
+fn syntax_error_is_reported() {
     assert!(parse_errors("masters = 3 3")[0].starts_with("file: "));
 }
 
@@ -217,7 +227,7 @@ fn isolation_and_hooks_are_read() {
             "[hooks]\nprolog = \"p.sh\"",
             "hooks.prolog: `p.sh` is not absolute",
         ),
-        ("[hooks]\ntimeout = \"0s\"", "hooks.timeout: no time at all"),
+        ("[hooks]\ntimeout = \"0s\"", "hooks.timeout: is zero"),
         (
             "[hooks]\nprologue = \"/p\"",
             "hooks.prologue: unknown key (did you mean `prolog`?)",
@@ -260,16 +270,16 @@ fn disk_section_is_parsed_and_validated() {
     let defaults = parse_with("").disk;
     assert_eq!(defaults.reserve, None);
     assert_eq!(defaults.dirs, [Path::new("/tmp")]);
-    assert!(!defaults.named);
+    assert!(!defaults.must_be_writable);
 
     let custom = parse_with("[disk]\nreserve = \"20GiB\"\ndirs = [\"/scratch\", \"/tmp\"]").disk;
     assert_eq!(custom.reserve, Some(20 << 30));
     assert_eq!(custom.dirs, [Path::new("/scratch"), Path::new("/tmp")]);
-    assert!(custom.named);
+    assert!(custom.must_be_writable);
 
     let empty = parse_with("[disk]\ndirs = []").disk;
     assert_eq!(empty.reserve, None);
-    assert!(empty.dirs.is_empty() && empty.named);
+    assert!(empty.dirs.is_empty() && empty.must_be_writable);
 
     let expected = "disk.dirs[0]: `scratch` is not absolute";
     assert_only_error("[disk]\ndirs = [\"scratch\"]", expected);

@@ -1,5 +1,6 @@
-//! The agent's state: the deterministic core and the I/O resources around it. Feeds inputs to the core and executes its
-//! effects.
+//! The agent's state: the deterministic core and the I/O resources around it. This file builds that state, feeds inputs
+//! to the core, tracks the keeper's tasks, and handles the leader's directives, hooks and image imports. The other
+//! files of `daemon` hold the remaining methods of [`Agent`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::ToSocketAddrs;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use berth_agent_core::env::hook_env;
 use berth_agent_core::{
     AdoptedPhase, AdoptedTask, AgentConfig, AgentCore, AgentInput, EnabledHooks, HookRun,
-    KnownMasters, PrepareError, PreparedTask, StopSignal, TaskMessage,
+    KnownMasters,
 };
 use berth_agent_protocol::{AgentReport, Directive};
 use berth_host::service;
@@ -50,11 +51,9 @@ use crate::link::masters_file::MastersFile;
 use crate::metrics::AgentCounters;
 use crate::task::logs::{LogServer, LogWriters};
 use crate::task::manifest::TaskManifest;
-use crate::task::output;
-use crate::task::retention::{self, TaskDirRetention};
-use crate::task::signals;
-use crate::task::socket::{self, HelloClaim, TaskOutbox};
-use crate::task::stacks::{self, StackDumpHandler};
+use crate::task::retention::TaskDirRetention;
+use crate::task::socket::TaskOutbox;
+use crate::task::stacks::StackDumpHandler;
 use crate::task::usage::UsageSampler;
 
 /// Each checkpoint verification occupies a CPU core with hashing.
@@ -71,6 +70,7 @@ pub(crate) struct Agent {
     pub(crate) layout: DataLayout,
     pub(crate) clock: SteadyClock,
     pub(crate) events: EventSender,
+    /// Sent to the keeper together, at the end of each turn of the event loop.
     pub(crate) keeper_requests: Vec<Request>,
     pub(crate) inputs: VecDeque<AgentInput>,
     pub(crate) fence_file: FenceFile,
@@ -90,14 +90,16 @@ pub(crate) struct Agent {
     /// Accounts received from masters, by user. Needed because a prolog runs before its tasks are prepared.
     sent_accounts: BTreeMap<String, UnixAccount>,
     /// Non-default job umasks, for prologs. An entry is dropped when one of the job's tasks ends.
-    umasks: BTreeMap<JobId, u32>,
+    pub(super) umasks: BTreeMap<JobId, u32>,
     /// Path of the agent binary.
     pub(super) program: PathBuf,
     /// Spawn requests of prepared tasks, kept until the keeper confirms them.
     pub(super) pending_spawns: BTreeMap<TaskKey, SpawnResult>,
+    /// Each task's open connections to the task socket.
     pub(crate) task_outboxes: BTreeMap<TaskKey, Vec<TaskOutbox>>,
     /// Tasks that can dump their own stack traces.
-    stack_dumpers: BTreeMap<TaskKey, StackDumpHandler>,
+    pub(super) stack_dumpers: BTreeMap<TaskKey, StackDumpHandler>,
+    /// The tasks that may still write to their logs: those accepted and not yet ended or cancelled.
     pub(crate) writers: LogWriters,
     /// GPUs discovered from a driver; `None` if the configuration declares them.
     pub(crate) gpus: Option<GpuInventory>,
@@ -119,6 +121,7 @@ pub(crate) struct Agent {
     pub(crate) health: HealthTestConfig,
     pub(super) session: Option<MasterSession>,
     pub(super) pending_report: AgentReport,
+    /// When `pending_report` is due; `None` if nothing is queued.
     pub(super) report_at: Option<Instant>,
     pub(super) logs: LogServer,
     pub(super) pipes: PipeTable,
@@ -126,7 +129,8 @@ pub(crate) struct Agent {
     pub(crate) can_start_steps: bool,
     /// Idle timeout for terminals.
     pub(crate) terminal_idle: Duration,
-    retention: Option<TaskDirRetention>,
+    /// `None` until the keeper has first listed its tasks, whose directories must not expire.
+    pub(super) retention: Option<TaskDirRetention>,
     /// How many finished tasks' directories are kept, and for how long.
     retention_limits: (usize, Duration),
     notified_ready: bool,
@@ -194,7 +198,7 @@ impl Agent {
             session: None,
             pipes: PipeTable::default(),
             can_start_steps: false,
-            terminal_idle: config.idle,
+            terminal_idle: config.terminal_idle,
             pending_report: AgentReport::default(),
             report_at: None,
             retention: None,
@@ -234,6 +238,7 @@ impl Agent {
                 super::effects::execute(self, effect);
             }
         }
+        // Answer the callers whose task has now started, or never will.
         let core = &self.core;
         for (key, caller) in self
             .start_waiters
@@ -248,6 +253,7 @@ impl Agent {
         std::mem::take(&mut self.keeper_requests)
     }
 
+    /// Adopts the tasks that a keeper lists when the agent connects to it.
     pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<AdoptedTask>) {
         let is_running = |task: &AdoptedTask| matches!(task.phase, AdoptedPhase::Running { .. });
         self.sweep_standbys(&mut tasks);
@@ -270,10 +276,21 @@ impl Agent {
             self.release(key);
         }
 
+        // Only on the first connection since the agent started.
         if self.retention.is_none() {
             self.recover_task_dirs(&tasks);
         }
         self.push_input(AgentInput::KeeperState { incarnation, tasks });
+    }
+
+    pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
+        self.mark_warm_start(key, &mut exit);
+        tracing::debug!(
+            job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason,
+            "task ended"
+        );
+        self.release(key);
+        self.push_input(AgentInput::TaskExited { key, exit });
     }
 
     /// Removes the mounts and scratch space of tasks that no longer run, and starts expiring task directories.
@@ -346,6 +363,7 @@ impl Agent {
             if !preparer.accounts.is_per_user() {
                 return Ok((setup, Some((geteuid().as_raw(), getegid().as_raw()))));
             }
+            // A prolog runs before any manifest is written, so fall back to what the leader sent.
             let owner = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
                 Ok(manifest) => Ok((manifest.entry.account, manifest.entry.umask)),
                 Err(_) => preparer
@@ -423,6 +441,7 @@ impl Agent {
         let is_amd = gpus.is_some_and(GpuInventory::is_amd);
         let slots = || gpus.into_iter().flat_map(|gpus| &gpus.slots);
         let files = |gpu: &GpuSlot| gpu.identity.as_ref()?.device_files();
+        // An AMD GPU has exactly one device file: its render node.
         let render_node = |gpu| files(gpu).unwrap_or_default().concat();
         LaunchContext {
             layout: self.layout.clone(),
@@ -443,167 +462,6 @@ impl Agent {
         }
     }
 
-    pub(super) fn on_prepared(
-        &mut self,
-        key: TaskKey,
-        result: Result<(PreparedTask, SpawnResult), PrepareError>,
-    ) {
-        let result = result.map(|(prepared, start)| {
-            // The task may have been cancelled during preparation.
-            if self.writers.contains(key) {
-                self.pending_spawns.insert(key, start);
-            }
-            prepared
-        });
-        if !self.writers.contains(key) {
-            self.release_scratch(key);
-        }
-        self.push_input(AgentInput::Prepared { key, result });
-    }
-
-    /// Releases a finished task's scratch space unless a sibling still needs it. Consults `writers`, because tasks that
-    /// end together are still live in the core.
-    fn release_scratch(&self, key: TaskKey) {
-        if let Some(scratch) = &self.preparer.scratch
-            && !self
-                .core
-                .siblings(key)
-                .any(|(other, is_waiting)| is_waiting || self.writers.contains(other))
-        {
-            scratch.remove(key);
-        }
-    }
-
-    pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
-        self.mark_warm_start(key, &mut exit);
-        tracing::debug!(
-            job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason,
-            "task ended"
-        );
-        self.release(key);
-        self.push_input(AgentInput::TaskExited { key, exit });
-    }
-
-    /// Releases the resources that a task holds only while it runs.
-    fn release(&mut self, key: TaskKey) {
-        self.writers.set(key, false);
-        self.task_outboxes.remove(&key);
-        self.pending_spawns.remove(&key);
-        self.stack_dumpers.remove(&key);
-        self.umasks.remove(&key.job);
-        self.release_scratch(key);
-        // Checking here is cheaper than waking a thread.
-        if TaskManifest::exists(&self.layout, key) {
-            let layout = self.layout.clone();
-            crate::blocking::spawn(move || output::close(&layout, key));
-        }
-        for task_mounts in self.preparer.task_mounts() {
-            if task_mounts.path(key).exists() {
-                let task_mounts = task_mounts.clone();
-                crate::blocking::spawn(move || task_mounts.remove(key));
-            }
-        }
-    }
-
-    pub(crate) fn on_task_hello(
-        &mut self,
-        claim: &HelloClaim,
-        outbox: TaskOutbox,
-    ) -> Result<TaskKey, String> {
-        let uid_of = |key| {
-            let manifest = TaskManifest::load(&self.layout, key).ok()?;
-            Some(manifest.uid().unwrap_or(geteuid().as_raw()))
-        };
-        let key = claim.resolve(self.core.live_tasks(), uid_of)?;
-        if let Some(pid) = claim.standby_fork_pid() {
-            return self.adopt_standby_fork(pid, key).map(|()| key);
-        }
-        if let Some(dumper) = claim.stack_dump_handler() {
-            self.stack_dumpers.insert(key, dumper);
-        }
-        let outboxes = self.task_outboxes.entry(key).or_default();
-        outboxes.retain(|outbox| !outbox.is_closed());
-        outboxes.push(outbox);
-        Ok(key)
-    }
-
-    pub(crate) fn show_stacks(&mut self, key: TaskKey, pid: u32) {
-        let line = socket::encode_message(&TaskMessage::ShowStacks, self.clock.now_ms());
-        let outboxes = self.task_outboxes.get(&key).cloned().unwrap_or_default();
-        let request_stacks = move || {
-            for outbox in &outboxes {
-                let _ = outbox.try_send(line.clone());
-            }
-        };
-        let dumper = self.stack_dumpers.get(&key).copied();
-        tokio::spawn(stacks::dump_stacks(
-            dumper,
-            request_stacks,
-            pid,
-            self.layout.clone(),
-            key,
-        ));
-    }
-
-    pub(crate) fn send_to_task(&mut self, key: TaskKey, message: &TaskMessage) {
-        let line = socket::encode_message(message, self.clock.now_ms());
-        if let Some(outboxes) = self.task_outboxes.get_mut(&key) {
-            // A task that is not reading misses the message, but still gets the signal.
-            outboxes.retain(|outbox| outbox.try_send(line.clone()).is_ok());
-        }
-    }
-
-    pub(crate) fn warn_before_time_limit(&self, key: TaskKey, signal: u8, is_retry: bool) {
-        let layout = self.layout.clone();
-        let first_pid = self.core.pid_of(key);
-        let events = self.events.clone();
-        crate::blocking::spawn(move || {
-            if !signals::send_limit_warning(key, first_pid, signal, is_retry, &layout) {
-                events.send(AgentEvent::CoreInput(AgentInput::SignalUnhandled(key)));
-            }
-        });
-    }
-
-    pub(crate) fn deliver_signal(&self, key: TaskKey, delivery: berth_types::SignalDelivery) {
-        let layout = self.layout.clone();
-        let first_pid = self.core.pid_of(key);
-        crate::blocking::spawn(move || {
-            signals::deliver(key, first_pid, (delivery.signal, delivery.to), &layout)
-        });
-    }
-
-    pub(crate) fn log_stop_cause(&self, key: TaskKey, cause: berth_types::StopCause) {
-        let layout = self.layout.clone();
-        let node = self.node.name.clone();
-        crate::blocking::spawn(move || {
-            let now = jiff::ZonedDateTime::now().datetime();
-            let line = cause.slurm_message(&format!("JOB {}", key.job), &node, now);
-            crate::task::manifest::append_to_error_log(&layout, key, &line);
-        });
-    }
-
-    pub(crate) fn forget(&mut self, key: TaskKey) {
-        if let Some(retention) = &mut self.retention {
-            retention.keep(key);
-        }
-        match self.keeper_requests.last_mut() {
-            Some(Request::Forget { keys }) => keys.push(key),
-            _ => self
-                .keeper_requests
-                .push(Request::Forget { keys: vec![key] }),
-        }
-    }
-
-    pub(crate) fn delete_expired_task_dirs(&mut self) {
-        let Some(task_dirs) = &mut self.retention else {
-            return;
-        };
-        let due = task_dirs.take_expired();
-        if !due.is_empty() {
-            crate::blocking::spawn(move || retention::delete(due));
-        }
-    }
-
     pub(crate) fn notify_ready(&mut self, status: &str) {
         if !self.notified_ready {
             self.notified_ready = true;
@@ -611,12 +469,6 @@ impl Agent {
                 tracing::info!(%error, "cannot notify the service manager");
             }
         }
-    }
-
-    pub(crate) fn signal(&mut self, key: TaskKey, signal: StopSignal, by_node: bool) {
-        let kill = signal == StopSignal::Kill;
-        self.keeper_requests
-            .push(Request::Signal { key, kill, by_node });
     }
 }
 

@@ -114,7 +114,7 @@ mod tests {
         let (sender, mut events) = EventSender::new();
         let pool = BatchPool::new(sender);
         let mut releases = Vec::new();
-        // Each item blocks until its sender is dropped, so the odd ones hang.
+        // Each item blocks until its sender is dropped, so the odd ones hang. `Disconnected` only carries the number.
         for session in 0..40 {
             let (release, released) = std::sync::mpsc::channel::<()>();
             if session % 2 == 1 {

@@ -13,12 +13,15 @@ use crate::checkpoint::shards::{self, ShardPosition};
 use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::AgentEvent;
-use crate::gpu::inventory;
+use crate::gpu::procfs;
 use crate::impersonate::as_account;
 use crate::keeper::guard;
 use crate::keeper::protocol::Request;
 use crate::launch::prepare::TaskPreparer;
 use crate::task::manifest::TaskManifest;
+
+/// The exit code of a task that ended before it had a process.
+const NO_EXIT_CODE: i32 = -1;
 
 pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
     match effect {
@@ -38,7 +41,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
             key,
             signal,
             by_node,
-        } => agent.signal(key, signal, by_node),
+        } => agent.send_stop_signal(key, signal, by_node),
         AgentEffect::SendLimitSignal {
             key,
             signal,
@@ -47,7 +50,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
         AgentEffect::DeliverSignal { key, delivery } => agent.deliver_signal(key, delivery),
         AgentEffect::LogStopCause { key, cause } => agent.log_stop_cause(key, cause),
         AgentEffect::PersistExit { key, exit } => record_exit(agent, key, exit),
-        AgentEffect::Forget { key } => agent.forget(key),
+        AgentEffect::Forget { key } => agent.forget_task(key),
         AgentEffect::RenewLease { lease_ms } => renew_lease(agent, lease_ms),
         AgentEffect::VerifyCheckpoint { .. }
         | AgentEffect::JoinCheckpoint { .. }
@@ -71,7 +74,7 @@ pub(crate) fn execute(agent: &mut Agent, effect: AgentEffect) {
             has_process,
         } => agent.start_standby(key, order, has_process),
         AgentEffect::EndStandby { key } => agent.end_standby(key),
-        AgentEffect::Probe(probe) => agent.probe(probe),
+        AgentEffect::Probe(probe) => agent.probe_replica(probe),
         AgentEffect::RunCheck { check } => agent.run_check(check),
         AgentEffect::SendToTask { key, message } => agent.send_to_task(key, &message),
         AgentEffect::Disconnect { session: _ } => agent.drop_session(),
@@ -133,6 +136,7 @@ fn execute_checkpoint_effect(agent: &mut Agent, effect: AgentEffect) {
             checkpoint_dir,
             keep,
         } => prune_checkpoints(agent, checkpoint_dir, job, epoch, step, keep),
+        // `execute` passes only the effects above.
         _ => {}
     }
 }
@@ -145,6 +149,7 @@ fn prune_checkpoints(agent: &Agent, dir: String, job: JobId, epoch: Epoch, step:
 
 fn renew_lease(agent: &mut Agent, lease_ms: u64) {
     let until_ms = boot_ms().saturating_add(lease_ms);
+    // Tell the guard directly too, so that it kills no task just because the keeper is stalled.
     guard::renew(&agent.layout, until_ms);
     // The renewal goes first, so that no task starts under an earlier task's lease.
     let lease = Request::LeaseUntil { boot_ms: until_ms };
@@ -166,7 +171,7 @@ fn kill_leftover_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks:
     );
     let events = agent.events.clone();
     crate::blocking::spawn(move || {
-        if inventory::kill_if_same_process(pid, start_ticks) {
+        if procfs::kill_if_same_process(pid, start_ticks) {
             events.send(AgentEvent::LeftoverKilled { pid, start_ticks });
         }
     });
@@ -182,12 +187,12 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let key = launch.key;
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
-    let node = agent.launch_context(key.job);
+    let context = agent.launch_context(key.job);
     let preparer = Arc::clone(&agent.preparer);
     let writers = agent.writers.clone();
     let fetches_nothing = launch.setup.is_none() && launch.resume_from.is_empty();
     let prepare = move || {
-        let result = preparer.prepare(&launch, &node);
+        let result = preparer.prepare(&launch, &context);
         // The task was cancelled during preparation.
         if !writers.contains(key) {
             for task_mounts in preparer.task_mounts() {
@@ -196,6 +201,7 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
         }
         AgentEvent::Prepared { key, result }
     };
+    // The pool is for short work. A download gets a thread of its own.
     if fetches_nothing {
         agent.prepare_pool.push(prepare);
     } else {
@@ -204,11 +210,13 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     }
 }
 
+/// Asks the keeper to start a prepared task, or to record its exit if it cannot start.
 fn spawn_task(agent: &mut Agent, launch: &LaunchTask, meta: &TaskMetadata) {
     // Keep the request until the keeper confirms it: the core retries if it is lost.
     let (code, reason, node_fault) = match agent.pending_spawns.get(&launch.key).cloned() {
         Some(Ok(mut spawn)) => {
             spawn.fence = meta.fence;
+            // The keeper hands the memo back to a restarted agent.
             spawn.memo = serde_json::to_vec(meta).expect("task metadata always serialises");
             let limits = CgroupLimits {
                 millicpu: launch.millicpu.max(launch.usable_millicpu),
@@ -221,7 +229,11 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, meta: &TaskMetadata) {
             return;
         }
         Some(Err(error)) => (error.code, error.reason, false),
-        None => (-1, "the node has lost the task's launch plan".into(), true),
+        None => (
+            NO_EXIT_CODE,
+            "the node has lost the task's launch plan".into(),
+            true,
+        ),
     };
     let exit = TaskExit {
         code,
@@ -241,6 +253,7 @@ fn as_job_account<T>(
     work: impl FnOnce() -> T,
 ) -> Result<T, String> {
     let account = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
+        // Where tasks run as the agent, no manifest is needed to know the account.
         Err(_) if !preparer.accounts.is_per_user() => Ok(None),
         loaded => loaded.map(|manifest| manifest.entry.account),
     };

@@ -105,6 +105,6 @@ impl EventSender {
         });
         response
             .await
-            .unwrap_or_else(|_| Err("the agent ends".into()))
+            .unwrap_or_else(|_| Err("the agent is shutting down".into()))
     }
 }

@@ -34,7 +34,7 @@ const GPU_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long, readiness is reported to systemd even if no master is reachable: adopted tasks need the agent.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The core's clock. Starts at the wall clock's time and then advances monotonically, also while the machine is
+/// The core's clock. Starts at the wall clock's time and then advances monotonically, even while the machine is
 /// suspended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SteadyClock {
@@ -63,9 +63,11 @@ impl SteadyClock {
 
 pub(super) struct EventLoop {
     pub(super) agent: Agent,
+    /// `None` while reconnecting.
     pub(super) keeper: Option<KeeperClient>,
     /// `Some` until the dialler is started.
     pub(super) dialler: Option<LeaderDialler>,
+    /// Path of the agent binary, from which a keeper is started.
     pub(super) program: PathBuf,
     pub(super) cgroup_mode: CgroupMode,
     pub(super) watchdog: ServiceWatchdog,
@@ -74,6 +76,7 @@ pub(super) struct EventLoop {
 
 enum WakeReason {
     Event(Box<AgentEvent>),
+    /// `None` if the connection to the keeper has closed.
     KeeperReplies(Option<Vec<Reply>>),
     Tick,
     ReportDue,
@@ -101,6 +104,7 @@ impl EventLoop {
                 Some(event) = events.recv() => WakeReason::Event(Box::new(event)),
                 replies = next_replies(&mut self.keeper) => WakeReason::KeeperReplies(replies),
                 _ = ticks.tick() => WakeReason::Tick,
+                // `select!` evaluates even a disabled branch's expression, so `started` stands in for a deadline.
                 () = sleep_until(report_at.unwrap_or(started)), if report_at.is_some() => WakeReason::ReportDue,
             };
             match wake {
@@ -286,7 +290,8 @@ impl EventLoop {
                     .map(to_core_task)
                     .collect();
                 let incarnation = keeper.incarnation;
-                let (isolation, cgroup) = keeper.isolation.clone();
+                let isolation = keeper.isolation.clone();
+                let cgroup = keeper.parent_cgroup.clone();
                 let can_start_steps = keeper.supports_steps();
                 self.agent.on_isolation(isolation, cgroup, can_start_steps);
                 self.keeper = Some(keeper);
@@ -307,13 +312,14 @@ impl EventLoop {
         let keeper = self.keeper.as_ref();
         // For an older keeper, the trampoline sets the process up.
         if !keeper.is_some_and(KeeperClient::supports_exec_setup) {
+            let has_input = false;
             for request in &mut requests {
                 if let Request::SpawnWithin { spawn, .. } | Request::SpawnBeside(spawn) = request {
                     **spawn = trampoline::wrap_request(
                         &self.program,
                         self.agent.layout(),
                         (**spawn).clone(),
-                        false,
+                        has_input,
                     );
                 }
             }

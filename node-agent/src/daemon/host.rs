@@ -1,4 +1,4 @@
-//! The agent's host-level duties: GPU monitoring, health checks, reboots and shutdown.
+//! The agent's host-level duties: the environment of hooks, GPU monitoring, health checks, reboots and shutdown.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -82,11 +82,13 @@ impl Agent {
         env.insert("BERTH_NODE_NAME".into(), self.node.name.clone());
         env.insert("SLURMD_NODENAME".into(), self.node.name.clone());
         env.extend(self.hook_access_env.clone());
+        // Addresses that a leader has announced replace the configured ones.
         let masters = &self.core.masters().addresses;
         if !masters.is_empty() {
             env.insert(NODE_MASTERS.into(), masters.join(","));
         }
-        crate::launch::slurm::put_commands_first(&self.layout.slurm_commands(false), &mut env);
+        let in_image = false;
+        crate::launch::slurm::put_commands_first(&self.layout.slurm_commands(in_image), &mut env);
         env
     }
 
@@ -107,6 +109,7 @@ impl Agent {
             return;
         }
         self.machine.polled_at = Instant::now();
+        // A shutdown also waits for other nodes to finish copying checkpoints from this one.
         let is_idle = self.core.is_vacated() && !is_serving();
         let is_shutting_down = self.machine.shutdown.poll(&self.layout, is_idle);
         self.push_input(AgentInput::Shutdown(is_shutting_down));
@@ -162,7 +165,7 @@ impl Agent {
     }
 
     pub(crate) fn on_gpu_update(&mut self, update: ProbeUpdate) {
-        // Process queued launches first, since they pin GPUs too.
+        // GPUs that tasks hold are pinned: they keep their index. Queued launches count too, so process them first.
         self.process_inputs();
         let Some(gpus) = &mut self.gpus else {
             return;

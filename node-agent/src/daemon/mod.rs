@@ -12,5 +12,6 @@ mod host;
 mod session;
 pub(crate) mod standby;
 mod startup;
+mod tasks;
 
 pub use startup::{DaemonError, run};

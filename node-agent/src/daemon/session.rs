@@ -58,6 +58,7 @@ impl Agent {
         }
     }
 
+    /// Records that this session's master has proved to be the leader, by sending a directive.
     pub(crate) fn on_leader_confirmed(&mut self, id: u64) {
         if let Some(session) = self.session.as_mut().filter(|session| session.id == id) {
             session.publish_at.get_or_insert_with(Instant::now);
@@ -102,6 +103,7 @@ impl Agent {
         self.report_at = None;
     }
 
+    /// Sends a message without blocking the event loop. Drops the session if the master has stopped reading.
     fn send(&mut self, kind: Kind) {
         let Some(session) = &self.session else {
             return;
@@ -114,6 +116,7 @@ impl Agent {
     }
 
     pub(crate) fn register(&mut self, incarnation: u64, fence: Fence, inventory: &AgentReport) {
+        // The inventory supersedes any queued events.
         self.pending_report = AgentReport::default();
         self.report_at = None;
         let address = self
@@ -159,6 +162,7 @@ impl Agent {
             return;
         }
         if report.full_inventory {
+            // Send the queued events first, since they are older than the inventory.
             self.send_report();
             self.pending_report = report;
             self.send_report();
@@ -169,6 +173,7 @@ impl Agent {
         }
     }
 
+    /// When the queued report is due, if there is one.
     pub(crate) fn report_at(&self) -> Option<Instant> {
         self.report_at
     }
@@ -240,7 +245,7 @@ impl Agent {
     }
 
     /// Probes a service replica in the background.
-    pub(crate) fn probe(&self, probe: ReplicaProbe) {
+    pub(crate) fn probe_replica(&self, probe: ReplicaProbe) {
         let lookup = self.pipe_lookup(v1::OpenPipe {
             key: Some((&probe.key).into()),
             ..v1::OpenPipe::default()

@@ -1,5 +1,5 @@
-//! Runs standby processes. The keeper starts a standby like a task without GPUs, so it has the job's account and a
-//! cgroup.
+//! Runs standbys: processes that import a job's Python modules ahead of time, so that its next attempt starts sooner.
+//! The keeper starts a standby like a task without GPUs, so it has the job's account and a cgroup.
 //!
 //! A later task's program asks the standby to fork, and the fork takes that program's place
 //! (`sdk/python/watch/berth_standby.py`).
@@ -27,7 +27,7 @@ use crate::task::manifest::TaskManifest;
 
 /// A standby's CPU share under contention. Small, so that training comes first.
 const RESERVED_MILLICPU: u32 = 250;
-/// Written to the standby's task directory.
+/// Tells the standby what to import. Written to its task directory.
 const RECIPE_FILE: &str = "recipe.json";
 /// A standby's fork creates this file in its task's directory, where it survives an agent restart.
 const WARM_START_MARKER: &str = "warm-start";
@@ -36,7 +36,7 @@ const WARM_START_MARKER: &str = "warm-start";
 #[derive(Debug, Default)]
 pub(crate) struct StandbyProcesses {
     phases: BTreeMap<TaskKey, StandbyPhase>,
-    /// The parent of the task cgroups, as `/proc` names it.
+    /// The parent of the task cgroups, as `/proc` names it; empty if tasks get no cgroups.
     pub(super) cgroup: String,
     max_bytes: u64,
 }
@@ -65,6 +65,7 @@ enum StandbyPhase {
 pub(crate) type StandbyPrepareResult = Result<Option<(Box<SpawnRequest>, PathBuf)>, String>;
 
 impl Agent {
+    /// Fetches the job's files in the background. With `runs_process`, a standby process is started afterwards.
     pub(super) fn start_standby(
         &mut self,
         key: TaskKey,
@@ -72,11 +73,11 @@ impl Agent {
         runs_process: bool,
     ) {
         self.standbys.phases.insert(key, StandbyPhase::Preparing);
-        let node = self.launch_context(key.job);
+        let context = self.launch_context(key.job);
         let preparer = Arc::clone(&self.preparer);
         let events = self.events.clone();
         crate::blocking::spawn(move || {
-            let result = prepare(&preparer, node, key, &order, runs_process);
+            let result = prepare(&preparer, context, key, &order, runs_process);
             // The standby process uses none of these mounts.
             for task_mounts in preparer.task_mounts() {
                 task_mounts.remove(key);
@@ -86,6 +87,7 @@ impl Agent {
     }
 
     pub(super) fn on_standby_prepared(&mut self, key: TaskKey, result: StandbyPrepareResult) {
+        // `end_standby` may have cancelled it during preparation.
         let is_wanted = self.standbys.phases.remove(&key).is_some();
         match result {
             Ok(Some((spawn, socket))) if is_wanted => {
@@ -103,7 +105,7 @@ impl Agent {
                     .push(Request::SpawnWithin { spawn, limits });
             }
             result => {
-                self.forget(key);
+                self.forget_task(key);
                 // Without a process, the standby uses no memory.
                 let result = result.map(|_| 0);
                 self.push_input(AgentInput::Standby { key, result });
@@ -135,7 +137,7 @@ impl Agent {
 
     pub(super) fn on_standby_exited(&mut self, key: TaskKey, exit: &TaskExit) {
         self.standbys.phases.remove(&key);
-        self.forget(key);
+        self.forget_task(key);
         let log = self.layout.task_dir(key).join("stderr.log");
         let reason = format!(
             "its standby has ended with code {} {}; see {}",
@@ -167,7 +169,7 @@ impl Agent {
     pub(super) fn sweep_standbys(&mut self, tasks: &mut Vec<AdoptedTask>) {
         for task in tasks.extract_if(.., |task| is_standby(task.key)) {
             self.kill_standby(task.key);
-            self.forget(task.key);
+            self.forget_task(task.key);
         }
         for key in std::mem::take(&mut self.standbys.phases).into_keys() {
             let result = Err("its standby has ended with the node's keeper".to_owned());
@@ -206,7 +208,7 @@ impl Agent {
             .is_some_and(|owner| owner.job == key.job && is_standby(owner));
         let parent = match CgroupMount::detect().and_then(|mount| mount.by_name(root)) {
             Some(parent) if is_from_standby => parent,
-            _ => return Err("it is no process of this job's standby".to_owned()),
+            _ => return Err("it is not a process of this job's standby".to_owned()),
         };
         let procs = parent.dir.join(tree::cgroup_name(key)).join("cgroup.procs");
         std::fs::write(procs, pid.to_string())
@@ -226,7 +228,7 @@ fn resident_bytes(pid: u32) -> Option<u64> {
 /// Fetches a standby's files and, if it is to run, builds its spawn request. Blocks.
 fn prepare(
     preparer: &TaskPreparer,
-    mut node: LaunchContext,
+    mut context: LaunchContext,
     key: TaskKey,
     order: &StandbyOrder,
     runs_process: bool,
@@ -236,32 +238,36 @@ fn prepare(
     } else {
         None
     };
-    let recipe = node.layout.task_dir(key).join(RECIPE_FILE);
+    let recipe = context.layout.task_dir(key).join(RECIPE_FILE);
     let command = match imports {
         Some(imports) => {
-            python::standby_command(&node.layout.python_dir(), &imports.python, &recipe)
+            python::standby_command(&context.layout.python_dir(), &imports.python, &recipe)
         }
         // A placeholder, which never runs: only the files are fetched.
         None => vec!["true".to_owned()],
     };
-    node.standby = None;
-    let (_, start) = preparer
-        .prepare(&standby_launch(&order.launch, key, command), &node)
+    // A standby is not itself forked from a standby.
+    context.standby = None;
+    let (_, spawn_result) = preparer
+        .prepare(&standby_launch(&order.launch, key, command), &context)
         .map_err(|error| error.to_string())?;
     let Some(imports) = imports else {
         return Ok(None);
     };
 
-    if node.uses_private_dev {
+    if context.uses_private_dev {
         return Err(
             "this node hides GPUs by a /dev for each task, which a standby cannot enter".to_owned(),
         );
     }
-    let mut spawn = start.map_err(|error| error.reason)?;
-    let manifest = TaskManifest::load(&node.layout, key).map_err(|error| error.to_string())?;
-    let socket = node.layout.standby_socket(manifest.uid(), key.job);
-    directories::create_owned(&node.layout.steps_dir(manifest.uid()), manifest.account())
-        .map_err(|error| error.to_string())?;
+    let mut spawn = spawn_result.map_err(|error| error.reason)?;
+    let manifest = TaskManifest::load(&context.layout, key).map_err(|error| error.to_string())?;
+    let socket = context.layout.standby_socket(manifest.uid(), key.job);
+    directories::create_owned(
+        &context.layout.steps_dir(manifest.uid()),
+        manifest.account(),
+    )
+    .map_err(|error| error.to_string())?;
     let write = || write_recipe(&recipe, &imports.recipe, &socket);
     as_account(manifest.account(), write)
         .flatten()
@@ -297,6 +303,7 @@ fn standby_launch(launch: &LaunchTask, key: TaskKey, command: Vec<String>) -> La
         setup: launch.setup.as_ref().map(inputs_only),
         ..launch.clone()
     };
+    // A standby's key has a reserved rank. This offset makes its program see rank 0.
     launch.group.rank_offset = key.rank.0;
     launch
 }

@@ -40,7 +40,7 @@ pub enum DaemonError {
     /// The keeper could be neither reached nor started.
     #[error("no keeper")]
     Keeper(#[from] KeeperClientError),
-    #[error("this node has no certificate that can be used")]
+    #[error("this node has no usable certificate")]
     Tls(#[from] TlsError),
     #[error(
         "the certificate in tls_dir is {found}'s, and this is node {node}: join as it with `berth join`, or set `name`"
@@ -72,7 +72,9 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     let (sender, events) = EventSender::new();
     let listener = bind_task_socket(&layout, &accounts)?;
     tokio::spawn(socket::serve(listener, layout.tasks_dir(), sender.clone()));
-    let configured = config_reload::watch_masters(config.file.clone(), config.masters.clone());
+    let configured_masters =
+        config_reload::watch_masters(config.file.clone(), config.masters.clone());
+    // Copy what is still needed after `Agent::new` has consumed the configuration.
     let silence = config.silence;
     let telemetry = config.telemetry.clone();
     let metrics = config.metrics;
@@ -85,15 +87,17 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     let mut agent = Agent::new(config, preparer, clock, program.clone(), sender.clone())
         .map_err(io_error("open the agent's files"))?;
 
-    let learned = agent.masters();
-    let from_config = configured.clone();
-    tokio::spawn(berth_tls::renew_forever(tls.clone(), move || {
-        let mut masters = learned.borrow().addresses.clone();
+    let learned_masters = agent.masters();
+    let from_config = configured_masters.clone();
+    let all_masters = move || {
+        let mut masters = learned_masters.borrow().addresses.clone();
         masters.extend_from_slice(&from_config.borrow());
         masters
-    }));
-    let learned = agent.masters();
-    let dialler = LeaderDialler::new(configured, learned, tls, silence, keeper.incarnation);
+    };
+    tokio::spawn(berth_tls::renew_forever(tls.clone(), all_masters));
+    // The incarnation is random, so agents do not all dial the same master first.
+    let seed = keeper.incarnation;
+    let dialler = LeaderDialler::new(configured_masters, agent.masters(), tls, silence, seed);
     if let Some(telemetry) = telemetry {
         agent.start_gpu_monitor(telemetry, sysfs);
     }
@@ -101,7 +105,7 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
     let mut event_loop = EventLoop {
         agent,
         keeper: None,
-        dialler: None,
+        dialler: Some(dialler),
         program,
         cgroup_mode,
         watchdog: ServiceWatchdog::from_env(),
@@ -119,11 +123,11 @@ pub async fn run(config: DaemonConfig, program: PathBuf) -> Result<(), DaemonErr
         };
         tokio::spawn(metrics::serve(endpoint, sender.clone()));
     }
-    event_loop.dialler = Some(dialler);
     event_loop.run(events).await
 }
 
-/// Opens the node cache and the checkpoint copies, and starts serving them to other nodes.
+/// Sets up what preparing a task needs: the node cache and checkpoint copies, which are also served to other nodes, the
+/// Python package, Slurm's commands, and the directories for scratch space and secrets.
 fn build_preparer(
     config: &DaemonConfig,
     layout: DataLayout,
@@ -155,6 +159,7 @@ fn build_preparer(
         tracing::warn!(%error, "tasks get no Python package, and report less");
     }
     let cli_path = link_cli(&layout, program);
+    // systemd's runtime directory is in memory, which keeps secrets off the disk.
     let runtime_dir = match std::env::var_os("RUNTIME_DIRECTORY") {
         Some(dir) if is_service() => PathBuf::from(dir),
         _ => layout.root().join("run"),
@@ -197,6 +202,7 @@ fn load_dialler(
     accounts: &AccountResolver,
 ) -> Result<MasterDialler, DaemonError> {
     let Some(dir) = &config.tls_dir else {
+        // Without TLS, any local user could pose as a master, so restrict which accounts are trusted.
         return Ok(if config.private {
             MasterDialler::plain_to_owner(rustix::process::geteuid().as_raw())
         } else if accounts.is_per_user() {

@@ -20,6 +20,7 @@ use crate::task::directories::entries;
 
 /// Without persistence mode, the first call takes seconds for each GPU.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
+const HARDWARE_REPORT_VERSION: u32 = 1;
 
 /// The collected output of one probe run.
 #[derive(Debug, Default)]
@@ -35,6 +36,7 @@ pub(super) struct DriverSurvey {
 pub(super) fn survey() -> io::Result<DriverSurvey> {
     let mut probe = Command::new(std::env::current_exe()?)
         .arg("nvml-probe")
+        // The probe exits at the end of its input, so keep that open.
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -114,7 +116,7 @@ impl DriverSurvey {
             serde_json::json!({ "identity": identity, "reading": reading })
         });
         serde_json::json!({
-            "berth_hardware_report": 1,
+            "berth_hardware_report": HARDWARE_REPORT_VERSION,
             "agent_version": env!("CARGO_PKG_VERSION"),
             "driver": self.driver,
             "failure": self.failure,
@@ -210,11 +212,12 @@ impl DriverSurvey {
 
     fn diagnose_driver(&self, on_bus: usize) -> Diagnosis {
         if let Some(reason) = &self.failure {
+            // A machine without GPUs needs no driver, but a version mismatch shows that a broken one is installed.
             if on_bus == 0 && !reason.to_lowercase().contains("mismatch") {
-                return Diagnosis::ok("driver", "this machine has no GPU of NVIDIA");
+                return Diagnosis::ok("driver", "this machine has no NVIDIA GPU");
             }
             let finding = format!("the driver cannot be used: {reason}");
-            let fix = "install NVIDIA's driver, or restart the machine after an update of it; `nvidia-smi` must work";
+            let fix = "install NVIDIA's driver, or restart the machine after updating it; `nvidia-smi` must work";
             return Diagnosis::new("driver", Failed, finding, fix);
         }
 

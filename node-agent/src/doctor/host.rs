@@ -1,4 +1,5 @@
-//! Checks of the operating system: cgroups, accounts, logind, containers and the clock.
+//! Checks of the operating system: GPUs on the PCI bus, device files, cgroups, accounts, logind, containers and the
+//! clock.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,7 @@ const NO_USER_NAMESPACES: [(&str, &str); 2] = [
 pub(super) struct HostRoot<'a>(pub(super) &'a Path);
 
 impl HostRoot<'_> {
+    /// Reads a file under this root, even if its path is absolute. An unreadable file counts as empty.
     fn read(self, file: impl AsRef<Path>) -> String {
         let file = file.as_ref();
         let file = self.0.join(file.strip_prefix("/").unwrap_or(file));
@@ -134,6 +136,7 @@ impl HostRoot<'_> {
             .iter()
             .map(|dir| self.0.join(dir).join("logind.conf"))
             .rfind(|file| file.exists());
+        // Keyed by file name: a drop-in replaces one of the same name in a directory of lower precedence.
         let mut drop_ins = BTreeMap::new();
         for dir in SYSTEMD_CONFIG_DIRS {
             let files = entries(&self.0.join(dir).join("logind.conf.d"));
@@ -233,7 +236,8 @@ mod tests {
         ("usr/bin/nvidia-modprobe", ""),
     ];
 
-    /// Returns the problems found on a healthy host after `file` is set to `text`, or removed if that is `None`.
+    /// Returns the problems found on a healthy host after `file` is set to `text`, or removed if that is `None`. An
+    /// empty `file` leaves the host unchanged.
     fn diagnose_with(
         file: &str,
         text: Option<&str>,
@@ -305,6 +309,10 @@ mod tests {
                 "{expected}: {problems:?}"
             );
         }
+    }
+
+    #[test]
+    fn unsynchronised_clock_is_a_warning() {
         assert_eq!(check_clock(false).verdict, Warning);
     }
 }

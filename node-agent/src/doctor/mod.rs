@@ -13,6 +13,7 @@ use berth_host::subprocess::Subprocess;
 use crate::launch::container::{ContainerRuntime, RuntimeKind};
 
 /// Prints one JSON line per check or, with `only_gpus`, one line about the GPUs visible to this process.
+/// `offered` is the number of GPUs that the masters have on record for this node.
 pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let root = host::HostRoot(Path::new("/"));
@@ -35,6 +36,7 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
     let runtime = ContainerRuntime::detect();
     let mut host_checks = root.diagnose(runtime.as_ref().map(|runtime| runtime.kind));
     if let Some(broken) = runtime.as_ref().and_then(diagnose_runtime) {
+        // Replace the host's own verdict on containers, which assumes a working runtime.
         host_checks.retain(|diagnosis| diagnosis.check != broken.check);
         host_checks.push(broken);
     }
@@ -79,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn broken_runtime_and_missing_gpus_are_faults() {
+    fn broken_runtime_is_a_fault() {
         let runtime = |program: &str| ContainerRuntime {
             kind: RuntimeKind::Apptainer,
             program: program.into(),
@@ -87,7 +89,10 @@ mod tests {
         assert_eq!(diagnose_runtime(&runtime("/bin/true")), None);
         let broken = diagnose_runtime(&runtime("/bin/false")).unwrap();
         assert_eq!(broken.verdict, DiagnosisStatus::Failed);
+    }
 
+    #[test]
+    fn offering_fewer_gpus_than_bus_has_is_a_fault() {
         assert_eq!(driver::diagnose_missing_gpus(4, 4), None);
         let missing = driver::diagnose_missing_gpus(3, 4).unwrap();
         assert!(missing.finding.contains("3 of the 4"), "{missing:?}");

@@ -23,12 +23,14 @@ use serde::{Deserialize, Serialize};
 
 use self::private_dev::PrivateDev;
 
-/// Sentinel errnos that tell the parent which stage failed. No exec fails with these.
+// Sentinel errnos that tell the parent which stage failed. No exec fails with these.
 const HIDE_DEVICES_FAILED: Errno = Errno::BADSLT;
 const MOUNT_FAILED: Errno = Errno::BADRQC;
 const DROP_PRIVILEGES_FAILED: Errno = Errno::NOTUNIQ;
 const CHDIR_FAILED: Errno = Errno::BADR;
 const REDIRECT_FAILED: Errno = Errno::BADFD;
+
+/// How long a child may take from switching account to its exec.
 const EXEC_TIMEOUT_SECS: u8 = 10;
 
 /// The account, mounts, output files and CPU affinity that a child takes on between fork and exec.
@@ -101,6 +103,7 @@ impl ExecSetup {
         let binds: Vec<_> = self.binds.iter().map(c_paths).collect::<io::Result<_>>()?;
         let cpus = cpu_set(&self.cpus);
 
+        // Mounts come first, since they need privileges. The user's paths come last, once those are dropped.
         let enter = move || {
             if private_dev.is_some() || !binds.is_empty() {
                 private_dev::unshare_mounts().map_err(|_| MOUNT_FAILED)?;
@@ -209,12 +212,14 @@ fn arm_exec_timeout() {
             &raw mut timer,
         );
         if status == 0 {
+            let flags = 0usize;
+            let no_old_value = 0usize;
             libc::syscall(
                 libc::SYS_timer_settime,
                 timer,
-                0usize,
+                flags,
                 &raw const time,
-                0usize,
+                no_old_value,
             );
         }
     }
@@ -247,8 +252,9 @@ fn drop_privileges(AccountIds { uid, gid, groups }: &AccountIds) -> Result<()> {
             return Err(Errno::PERM);
         }
     }
-    // Changing IDs clears the parent-death signal, which `fence` relies on.
+    // Changing IDs clears the parent-death signal, which makes a `fence` task die with the keeper.
     process::set_parent_process_death_signal(death_signal)?;
+    // If the parent exited while the signal was cleared, it would never be sent.
     if death_signal.is_none() || process::getppid() == parent {
         Ok(())
     } else {
@@ -262,6 +268,7 @@ fn redirect_output(stdout: &CStr, stderr: &CStr) -> Result<()> {
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = open(path, flags, Mode::from_raw_mode(0o666))?;
+        // Setting the flags also clears `NONBLOCK`, which the program does not expect.
         fcntl_setfl(&file, OFlags::APPEND).map(|()| file)
     };
     rustix::stdio::dup2_stdout(open_append(stdout)?)?;

@@ -25,7 +25,9 @@ enum DevEntryKind {
 }
 
 struct DevEntry {
+    /// The relative name, through which the host's entry is reached.
     name: CString,
+    /// The absolute path, which lies in the private `/dev` once that is mounted.
     path: CString,
     kind: DevEntryKind,
 }
@@ -71,7 +73,9 @@ impl PrivateDev {
             });
         }
         let mut nested_hidden = Vec::new();
-        for file in hidden.iter().filter(|file| file.matches('/').count() > 2) {
+        // Subdirectories are mirrored whole, so hidden files in them must be covered afterwards.
+        let is_nested = |file: &&String| file.matches('/').count() > 2;
+        for file in hidden.iter().filter(is_nested) {
             nested_hidden.push(c_path(file.into())?);
         }
         Ok(Self {
@@ -87,6 +91,7 @@ impl PrivateDev {
         mount(c"none", c"/dev", c"tmpfs", MountFlags::NOSUID, c"mode=755")?;
         for DevEntry { name, path, kind } in &self.visible {
             match mirror_entry(name, path, kind) {
+                // A device may have disappeared since it was listed.
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(error) => return Err(error),
             }
@@ -100,6 +105,7 @@ impl PrivateDev {
     }
 }
 
+/// Recreates a host entry in the private `/dev`, usually by bind-mounting it onto an empty placeholder.
 fn mirror_entry(name: &CStr, path: &CStr, kind: &DevEntryKind) -> Result<()> {
     match kind {
         DevEntryKind::Link(target) => return symlink(&**target, path),

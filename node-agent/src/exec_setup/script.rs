@@ -53,6 +53,7 @@ pub fn run(options: &ScriptOptions) -> io::Result<std::convert::Infallible> {
         }
     }
     let mut script = Command::new(&options.command[0]);
+    // The submitter's resource limits arrive as variables, which the script should not see.
     warnings.extend(berth_host::limits::apply(&mut script, |name| {
         env.remove(name)
     }));
@@ -76,7 +77,8 @@ pub fn run(options: &ScriptOptions) -> io::Result<std::convert::Infallible> {
     )))
 }
 
-/// Merges the login environment into `env`. Variables set by the submitter or the job take precedence.
+/// Merges the login environment into `env`. Variables set by the submitter or the job take precedence; those named in
+/// `defaults` hold only the node's default, and do not.
 fn merge_login_env(env: &mut Env, login: Env, defaults: &[String]) {
     for (name, value) in login {
         if SHELL_LOCAL_VARS.contains(&name.as_str()) {
@@ -87,6 +89,7 @@ fn merge_login_env(env: &mut Env, login: Env, defaults: &[String]) {
             continue;
         };
         if name == BASH_ENV {
+            // `BASH_ENV` must keep naming Berth's own start-up file, which sources this one in turn.
             env.entry(JOB_BASH_ENV.to_owned()).or_insert(value);
         } else if defaults.contains(&name) {
             *current = match name.as_str() {
@@ -116,6 +119,7 @@ fn login_env(task_env: &Env) -> io::Result<Env> {
     // Not a pipe, which a daemon that a profile starts would hold open.
     let mut output = File::from(memfd_create("login", MemfdFlags::CLOEXEC)?);
     let mut child = Command::new(&shell)
+        // A leading `-` in its name makes a shell a login shell.
         .arg0(format!("-{}", shell.rsplit('/').next().unwrap_or_default()))
         .args(["-c", &format!("echo {ENV_SEPARATOR}; exec /usr/bin/env -0")])
         .env_clear()
@@ -139,7 +143,7 @@ fn login_env(task_env: &Env) -> io::Result<Env> {
     let printed = String::from_utf8_lossy(&printed);
     let (_, variables) = printed
         .split_once(&format!("{ENV_SEPARATOR}\n"))
-        .ok_or_else(|| Error::other(format!("a profile ends {shell}")))?;
+        .ok_or_else(|| Error::other(format!("a profile made {shell} exit")))?;
     Ok(variables
         .split('\0')
         .filter_map(|pair| pair.split_once('='))

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::ExecSetup;
 
+/// Odd, so that the median is one of the samples.
 const RUNS: usize = 501;
 
 /// Returns the median time to spawn `/bin/true` with each setup, in microseconds. Runs are interleaved. Needs root and
@@ -38,9 +39,9 @@ pub fn measure(account: &str) -> io::Result<Value> {
         }
     }
 
-    let [plain, switched, hidden] = variants.map(|(_, mut times)| {
+    let [plain, unprivileged, confined] = variants.map(|(_, mut times)| {
         times.sort_by(f64::total_cmp);
         times.get(times.len() / 2).copied()
     });
-    Ok(json!({ "plain_us": plain, "account_us": switched, "account_and_devices_us": hidden }))
+    Ok(json!({ "plain_us": plain, "account_us": unprivileged, "account_and_devices_us": confined }))
 }

@@ -23,14 +23,15 @@ const TASK_ENV_PREFIX: &str = "BERTH_ENTER_";
 
 #[derive(Serialize, Deserialize)]
 struct TrampolineSpec {
-    entry: ExecSetup,
+    #[serde(rename = "entry")]
+    setup: ExecSetup,
     program: String,
     /// Whether the task's stdin is forwarded from a caller.
     #[serde(default)]
     has_input: bool,
     /// Sent instead of `has_input` by an older agent whose binary has just been replaced by this one.
     #[serde(default, skip_serializing, rename = "door")]
-    input_port: Option<serde::de::IgnoredAny>,
+    legacy_input_port: Option<serde::de::IgnoredAny>,
 }
 
 /// Rewrites a spawn request to go through the trampoline. With `has_input`, the task's stdin is forwarded from a
@@ -41,14 +42,14 @@ pub(crate) fn wrap_request(
     request: SpawnRequest,
     has_input: bool,
 ) -> SpawnRequest {
-    let Some(entry) = request.entry else {
+    let Some(setup) = request.entry else {
         return request;
     };
     let spec = TrampolineSpec {
-        entry,
+        setup,
         program: request.program,
         has_input,
-        input_port: None,
+        legacy_input_port: None,
     };
     let spec_json = serde_json::to_string(&spec).expect("a trampoline spec always serialises");
     let task_dir = layout.task_dir(request.key).display().to_string();
@@ -68,7 +69,7 @@ pub(crate) fn wrap_request(
             .collect(),
         env,
         work_dir: "/".to_owned(),
-        // The keeper opens files in this directory with its own privileges.
+        // The keeper opens files in this directory with its own privileges, so it must not be one that a user controls.
         task_dir: layout.keeper_dir().display().to_string(),
         entry: None,
         ..request
@@ -86,14 +87,14 @@ pub fn run(command: &[String]) -> io::Result<std::convert::Infallible> {
     let task_env: Vec<(String, String)> = std::env::vars()
         .filter_map(|(name, value)| Some((name.strip_prefix(TASK_ENV_PREFIX)?.to_owned(), value)))
         .collect();
-    if spec.has_input || spec.input_port.is_some() {
+    if spec.has_input || spec.legacy_input_port.is_some() {
         task.stdin(start_stdin_host(&spec, &task_env)?);
     }
     task.env_clear().envs(task_env);
-    spec.entry.apply(&mut task)?;
+    spec.setup.apply(&mut task)?;
 
     let error = task.exec();
-    let reason = match spec.entry.describe_failure(&error) {
+    let reason = match spec.setup.describe_failure(&error) {
         Some((reason, _)) => reason,
         None => format!("cannot run {}: {error}", spec.program),
     };
@@ -103,15 +104,16 @@ pub fn run(command: &[String]) -> io::Result<std::convert::Infallible> {
 /// Starts the process that serves the task's stdin. A failure is written to the task's log, which is not yet this
 /// process's stderr.
 fn start_stdin_host(spec: &TrampolineSpec, env: &[(String, String)]) -> io::Result<Stdio> {
-    let started = match spec.input_port {
+    let started = match spec.legacy_input_port {
+        // This binary cannot serve input in the way that the older agent expects.
         Some(_) => Err(Error::other("the node's agent is being upgraded")),
         None => {
             let task_dir = std::env::var_os(TASK_DIR_VARIABLE).unwrap_or_default();
-            input::start(&spec.entry, task_dir.as_ref(), env)
+            input::start(&spec.setup, task_dir.as_ref(), env)
         }
     };
-    if let (Err(error), Some([_, stderr])) = (&started, &spec.entry.output) {
-        let account = spec.entry.account.as_ref();
+    if let (Err(error), Some([_, stderr])) = (&started, &spec.setup.output) {
+        let account = spec.setup.account.as_ref();
         let mut log = as_account(account, || append_to(stderr.as_ref(), 0o666))??;
         writeln!(log, "berth: no standard input: {error}")?;
     }

@@ -9,7 +9,7 @@ use crate::gpu::location::DriverLocation;
 use crate::gpu::protocol::ProbeMessage;
 use crate::gpu::supervisor::{ProbeSettings, kill_and_reap, read_messages};
 
-/// Handle for requesting driver checks.
+/// Handle for requesting driver checks. Its channel holds the highest check ID requested so far.
 #[derive(Debug)]
 pub(crate) struct DriverChecker(watch::Sender<u64>);
 
@@ -42,6 +42,7 @@ impl DriverChecker {
                     fault = verdict.err().map(|reason| explain(&settings, reason));
                 }
                 on_result(check_id, fault.clone());
+                // Wait for a stuck check before starting another, so that they cannot pile up.
                 if let Some(mut stuck) = kill_and_reap(child).await {
                     let _ = stuck.wait().await;
                 }

@@ -1,27 +1,29 @@
 //! The node's GPU inventory: maps the probe's reports, which use the driver's indices, to the node's own stable GPU
-//! indices (slots).
+//! indices (slots), saves that mapping, and turns readings into observations for the core.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading, GpuXid};
-use berth_agent_core::{AgentInput, GpuObservation, ObservedProcess, roster};
+use berth_agent_core::{AgentInput, GpuObservation, roster};
 use berth_types::{Epoch, GpuCondition, GpuDigest, GpuFaultCause, GpuInfo, JobId, Rank, TaskKey};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::time::Instant;
 
 use crate::cgroup::tree;
 use crate::clock::wall_ms;
-use crate::gpu::procfs::parent_and_start;
 use crate::gpu::protocol::DriverInfo;
+use crate::gpu::summary::{digest, observed_process, unusable_reason};
 use crate::gpu::supervisor::{ProbeHandle, ProbeUpdate};
 use crate::layout::DataLayout;
 
-/// Limit on distinct XIDs counted per GPU. NVIDIA's catalogue has fewer than 200.
+/// Limit on distinct XIDs (driver error codes) counted per GPU. NVIDIA's catalogue has fewer than 200.
 const MAX_XIDS: usize = 256;
 
 /// Killed processes that are remembered, so that each is counted once.
 const MAX_TRACKED_LEFTOVERS: usize = 1_024;
+
+/// The ID of a driver check that the core did not request.
+const UNREQUESTED_CHECK: u64 = 0;
 
 /// The reason shown when a node's GPUs respond but their fabric is down.
 pub(crate) const FABRIC_DOWN: &str =
@@ -54,6 +56,7 @@ pub(crate) struct GpuSlot {
 /// indices.
 #[derive(Debug)]
 pub(crate) struct GpuInventory {
+    /// The GPUs that the node registers with the leader.
     pub(crate) advertised: Vec<GpuInfo>,
     /// Whether `advertised` was restored from disk at start-up.
     was_restored: bool,
@@ -76,6 +79,7 @@ pub(crate) struct GpuInventory {
     last_paths: BTreeMap<(u16, u16), GpuPath>,
     /// GPUs that the probe leaves closed so that they can be reset.
     released: BTreeSet<u16>,
+    /// Where `advertised` is saved.
     file: PathBuf,
     tasks_dir: PathBuf,
     /// The parent of the task cgroups; empty if there is none.
@@ -177,8 +181,9 @@ impl GpuInventory {
                 self.on_probe_started(&without, &mut outcome);
             }
             ProbeUpdate::Driver(driver) => {
+                // A probe that has just loaded the driver is as good as a passed check.
                 outcome.inputs.push(AgentInput::DriverChecked {
-                    check: 0,
+                    check: UNREQUESTED_CHECK,
                     fault: None,
                 });
                 self.driver = Some(driver);
@@ -313,7 +318,7 @@ impl GpuInventory {
     }
 
     /// Each slot's CUDA device ordinal, in PCI bus order. `None` unless all GPUs respond and none uses MIG: CUDA skips
-    /// broken GPUs, and counts MIG instances.
+    /// broken GPUs, and counts MIG instances. For AMD's GPUs, returns their ROCm indices.
     pub(crate) fn cuda_ordinals(&self) -> Option<Vec<String>> {
         if self.is_amd() {
             let ordinal = |gpu: &GpuSlot| Some(gpu.identity.as_ref()?.rocm_index?.to_string());
@@ -402,7 +407,7 @@ impl GpuInventory {
         }
     }
 
-    /// Makes a slot unusable that repartitioning has emptied but that is still pinned. This is not a fault.
+    /// Marks a slot as unusable because repartitioning has emptied it while it is still pinned. This is not a fault.
     fn mark_repartitioned(&mut self, slot: usize, outcome: &mut InventoryOutcome) {
         let reading = GpuReading {
             condition: GpuCondition::Answering,
@@ -424,6 +429,7 @@ impl GpuInventory {
         if !self.is_fully_enumerated() {
             return;
         }
+        // Highest first, so that a removal does not shift the slots still to be removed.
         let removed: Vec<_> = self.repartitioned().rev().collect();
         for slot in &removed {
             self.advertised.remove(*slot);
@@ -487,6 +493,7 @@ impl GpuInventory {
     fn on_reading(&mut self, poll: u64, reading: GpuReading, outcome: &mut InventoryOutcome) {
         let slots = self.slots_for(reading.index);
         let Some(first) = slots.first() else {
+            // The GPU has no slot yet, so the reading tells only its condition.
             let before = self.unidentified.get(&reading.index).copied();
             if before != Some(reading.condition) {
                 self.on_unidentified(reading.index, reading.condition);
@@ -549,6 +556,7 @@ impl GpuInventory {
             poll,
             condition: reading.condition,
             unusable_reason: unusable_reason(reading).map(str::to_owned),
+            // Where memory is shared with the host, its use does not show that the GPU is busy.
             used_bytes: match reading.memory {
                 Some(memory) if !shares_memory => Some(memory.used_bytes),
                 _ => None,
@@ -588,6 +596,7 @@ impl GpuInventory {
         let is_partitioned =
             |reading: &GpuReading| reading.mig.as_ref().is_some_and(|mig| mig.enabled);
         let mut others = self.slots.iter().filter_map(|gpu| gpu.reading.as_ref());
+        // Partitioning takes links down on purpose, so earlier peaks no longer apply.
         if is_partitioned(reading) || others.any(is_partitioned) {
             self.slots.iter_mut().for_each(|gpu| gpu.peak_links = 0);
         }
@@ -620,7 +629,7 @@ impl GpuInventory {
     }
 
     /// Sets a slot's condition and discards its stale reading, except for the recovery action while a reset is pending.
-    /// `message` goes to the leader.
+    /// `reason` goes to the log, and `message` to the leader.
     fn set_condition(
         &mut self,
         slot: usize,
@@ -687,78 +696,6 @@ impl GpuInventory {
             rank: Rank(parts.next()??.parse().ok()?),
         })
     }
-}
-
-/// Why the GPU's settings prevent any process from using it, if they do.
-fn unusable_reason(reading: &GpuReading) -> Option<&'static str> {
-    if reading.is_prohibited {
-        return Some(GpuFaultCause::COMPUTE_PROHIBITED);
-    }
-    let mig = reading.mig.as_ref()?;
-    (mig.enabled && mig.devices.is_empty()).then_some(GpuFaultCause::NO_MIG_INSTANCES)
-}
-
-/// Summarises a reading for the leader.
-fn digest(reading: &GpuReading, gpu: Option<&GpuSlot>) -> GpuDigest {
-    let identity = gpu.and_then(|gpu| gpu.identity.as_ref());
-    let links = reading.nvlink;
-    // A sum is unknown only if all of its counts are.
-    let sum = |counts: &[Option<u64>]| counts.iter().flatten().copied().reduce(|a, b| a + b);
-    GpuDigest {
-        gpu: 0,
-        at_ms: reading.at_ms,
-        condition: reading.condition,
-        took_us: Some(reading.took_us),
-        util_pct: reading.gpu_util_pct.map(u64::from),
-        mem_used_bytes: reading.memory.map(|memory| memory.used_bytes),
-        mem_total_bytes: reading.memory.map(|memory| memory.total_bytes),
-        temp_c: reading.temp_c.map(u64::from),
-        slowdown_temp_c: identity.and_then(|i| i.slowdown_temp_c).map(u64::from),
-        mem_temp_c: reading.mem_temp_c.map(u64::from),
-        power_mw: reading.power_mw.map(u64::from),
-        sm_mhz: reading.sm_mhz.map(u64::from),
-        max_sm_mhz: identity.and_then(|i| i.max_sm_mhz).map(u64::from),
-        throttle: reading.throttle,
-        ecc_corrected: reading.ecc.corrected_volatile,
-        ecc_uncorrected: reading.ecc.uncorrected_volatile,
-        rows_replaced: sum(&[reading.rows.corrected, reading.rows.uncorrected]),
-        rows_pending: reading.rows.pending.map(u64::from),
-        rows_failed: reading.rows.failed.map(u64::from),
-        pcie_width: reading.pcie.width.map(u64::from),
-        pcie_max_width: identity.and_then(|i| i.pcie_max_width).map(u64::from),
-        pcie_replays: reading.pcie.replays,
-        nvlinks: None,
-        nvlinks_up: None,
-        nvlink_errors: links.and_then(|l| sum(&[l.crc_flit, l.crc_data, l.replays, l.recoveries])),
-        xids: None,
-        occupied: None,
-        recovery_action: reading.recovery_action,
-    }
-}
-
-fn observed_process(process: &GpuProcess) -> ObservedProcess {
-    ObservedProcess {
-        pid: process.pid,
-        start_ticks: process.start_ticks,
-        name: process.name.clone(),
-        mem_bytes: process.mem_bytes,
-        graphics_only: process.graphics_only,
-        claimed_task: process.task,
-        ancestors: process.ancestors.clone(),
-    }
-}
-
-/// Kills `pid` if its start time still matches. Returns whether the signal was sent.
-pub(crate) fn kill_if_same_process(pid: u32, start: u64) -> bool {
-    let Some(raw_pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
-        return false;
-    };
-    let Ok(process) = pidfd_open(raw_pid, PidfdFlags::empty()) else {
-        return false;
-    };
-    // Compare only after opening the pidfd, which rules out PID reuse.
-    let same = parent_and_start(pid).is_some_and(|(_, started)| started == start);
-    same && pidfd_send_signal(process, Signal::KILL).is_ok()
 }
 
 /// Loads the GPUs advertised before the agent restarted. Without the file, slots are reassigned in the driver's order.

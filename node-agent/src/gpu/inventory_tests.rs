@@ -4,6 +4,9 @@ use tempfile::TempDir;
 use super::*;
 use crate::gpu::protocol::PendingCall;
 
+/// NVML's recovery action for rebooting the node.
+const REBOOT_ACTION: u64 = 2;
+
 fn open_inventory(dir: &TempDir) -> GpuInventory {
     GpuInventory::open(&DataLayout::new(dir.path()))
 }
@@ -47,6 +50,7 @@ fn identified(index: u16, uuid: &str) -> ProbeUpdate {
     })
 }
 
+/// A reading whose poll number and memory use are arbitrary.
 fn reading(index: u16, condition: GpuCondition) -> ProbeUpdate {
     ProbeUpdate::Reading {
         poll: 3,
@@ -127,6 +131,7 @@ fn indices_survive_restart_and_missing_gpu_is_lost() {
     let (dir, _) = two_gpus();
     let mut after = open_inventory(&dir);
     assert_eq!(uuids(&after), ["a", "b"]);
+    // After the restart the driver lists only "b", now at index 0.
     after.on_update(started());
     after.on_update(driver(1));
     let outcome = after.on_update(identified(0, "b"));
@@ -177,6 +182,8 @@ fn hang_clears_reading_and_next_reading_ends_hang() {
     assert_eq!(gpus.slots[1].hangs, 1);
     gpus.on_update(reading(1, GpuCondition::Answering));
     assert_eq!(conditions(&gpus), [GpuCondition::Answering; 2]);
+
+    // A silent probe makes all GPUs unresponsive.
     let silent = ProbeUpdate::Silent {
         reason: "gone".into(),
     };
@@ -217,19 +224,6 @@ fn xids_are_counted_by_number() {
     }
     assert_eq!(gpus.slots[0].last_xid, Some(31));
     assert_eq!(gpus.slots[0].xids, BTreeMap::from([(31, 2), (79, 1)]));
-}
-
-#[test]
-fn kill_requires_matching_start_time() {
-    let mut child = std::process::Command::new("sleep")
-        .arg("60")
-        .spawn()
-        .unwrap();
-    let (_, start) = parent_and_start(child.id()).unwrap();
-    assert!(!kill_if_same_process(child.id(), start + 1));
-    assert!(child.try_wait().unwrap().is_none());
-    assert!(kill_if_same_process(child.id(), start));
-    assert!(!child.wait().unwrap().success());
 }
 
 /// Feeds rounds of (links up, MIG enabled) readings, and returns each GPU's (expected, up) link counts from the last
@@ -388,13 +382,13 @@ fn released_gpu_keeps_its_recovery_action() {
     let ProbeUpdate::Reading { poll, mut reading } = reading(1, GpuCondition::ResetRequired) else {
         unreachable!();
     };
-    reading.recovery_action = Some(2);
+    reading.recovery_action = Some(REBOOT_ACTION);
     let mut reported = |update| {
         let inputs = gpus.on_update(update).inputs;
         let digest = observed(&inputs, 1).digest.as_ref().unwrap();
         (digest.condition, digest.recovery_action)
     };
-    let restart = (GpuCondition::ResetRequired, Some(2));
+    let restart = (GpuCondition::ResetRequired, Some(REBOOT_ACTION));
     assert_eq!(reported(ProbeUpdate::Reading { poll, reading }), restart);
     assert_eq!(reported(started_without(&[1])), restart);
 
@@ -435,6 +429,7 @@ fn instances_that_were_repartitioned_are_not_lost() {
         partitioned(&["MIG-1"]),
         identified(1, "b"),
     ]);
+    // While tasks pin both slots, the old instance keeps its slot, healthy but unusable.
     gpus.set_pinned(2);
     let inputs = gpus.on_update(partitioned(&["MIG-2"])).inputs;
     assert_eq!(uuids(&gpus), ["MIG-1", "b", "MIG-2"]);
@@ -442,6 +437,7 @@ fn instances_that_were_repartitioned_are_not_lost() {
     assert_eq!(emptied.condition, GpuCondition::Answering);
     assert!(emptied.unusable_reason.is_some());
 
+    // Once nothing is pinned, that slot is removed.
     gpus.set_pinned(0);
     assert_eq!(uuids(&gpus), ["b", "MIG-2"]);
 }

@@ -33,7 +33,8 @@ pub enum DriverLocation {
 }
 
 impl DriverLocation {
-    /// Locates the driver on the host whose file system is mounted at `host`.
+    /// Locates the driver on the host whose file system is mounted at `host`. Prefers the Operator's driver container,
+    /// then another root that the Operator has validated, and then the host's own libraries.
     pub fn find(host: &Path) -> Self {
         let validations = host.join(VALIDATIONS_DIR);
         let report = std::fs::read_to_string(validations.join(DRIVER_READY)).unwrap_or_default();
@@ -41,6 +42,7 @@ impl DriverLocation {
             .lines()
             .find_map(|line| line.strip_prefix("NVIDIA_DRIVER_ROOT="))
             .map(|root| root.trim_matches('/'));
+        // The root `/`, which is empty after trimming, means a driver that is installed on the host itself.
         let is_host_validated = validated == Some("");
 
         if validations.join(CONTAINER_READY).exists()
@@ -48,6 +50,7 @@ impl DriverLocation {
         {
             return Self::Path(library);
         }
+        // The report may still name the container while that is stopping, so only the check above may select it.
         if let Some(root) = validated
             && !is_host_validated
             && root != CONTAINER_ROOT
@@ -56,6 +59,7 @@ impl DriverLocation {
             return Self::Path(library);
         }
         match find_library(host) {
+            // The loader searches only this process's own root.
             Some(library) if host != Path::new("/") => Self::Path(library),
             None if validations.exists() && !is_host_validated => Self::AwaitingOperator,
             Some(_) | None => Self::System,
@@ -105,9 +109,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let host = dir.path();
         let library = write_file(host, "run/nvidia/driver/usr/lib64", LIBRARY, "");
+        // Before the container is ready, and then while it is.
         assert_eq!(DriverLocation::find(host), DriverLocation::System);
         let ready = write_file(host, VALIDATIONS_DIR, CONTAINER_READY, "");
         assert_eq!(DriverLocation::find(host), DriverLocation::Path(library));
+        // The container stops, although the validator's report still names it.
         let report = "NVIDIA_DRIVER_ROOT=/run/nvidia/driver\n";
         write_file(host, VALIDATIONS_DIR, DRIVER_READY, report);
         std::fs::remove_file(ready).unwrap();
@@ -122,8 +128,12 @@ mod tests {
         let report = "NVIDIA_DRIVER_ROOT=/opt/nvidia";
         write_file(host, VALIDATIONS_DIR, DRIVER_READY, report);
         assert_eq!(DriverLocation::find(host), DriverLocation::Path(library));
+
+        // The host's root is validated, but has no library in a known place.
         write_file(host, VALIDATIONS_DIR, DRIVER_READY, "NVIDIA_DRIVER_ROOT=/");
         assert_eq!(DriverLocation::find(host), DriverLocation::System);
+
+        // An absolute symlink is resolved within the host's root.
         let library = write_file(host, "usr/lib/current", "nvml", "");
         let link = host.join("usr/lib").join(LIBRARY);
         std::os::unix::fs::symlink("/usr/lib/current/nvml", link).unwrap();

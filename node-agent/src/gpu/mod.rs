@@ -13,4 +13,5 @@ pub mod location;
 pub mod probe;
 pub(crate) mod procfs;
 pub mod protocol;
+mod summary;
 pub mod supervisor;

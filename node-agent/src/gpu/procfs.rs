@@ -1,7 +1,7 @@
-//! Process information from `/proc`.
+//! Reads process information from `/proc`, and uses it to kill a process without risking a reused PID.
 
 pub(crate) use berth_host::process_tree::{children, stat_after_name};
-use rustix::process::Pid;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// A process's parent PID, and its start time in clock ticks since boot.
 pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
@@ -11,6 +11,19 @@ pub(crate) fn parent_and_start(pid: u32) -> Option<(u32, u64)> {
     let parent = fields.nth(1)?.parse().ok()?;
     let start = fields.nth(17)?.parse().ok()?;
     Some((parent, start))
+}
+
+/// Kills `pid` if its start time still matches. Returns whether the signal was sent.
+pub(crate) fn kill_if_same_process(pid: u32, start: u64) -> bool {
+    let Some(raw_pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
+        return false;
+    };
+    let Ok(process) = pidfd_open(raw_pid, PidfdFlags::empty()) else {
+        return false;
+    };
+    // Compare only after opening the pidfd, which rules out PID reuse.
+    let same = parent_and_start(pid).is_some_and(|(_, started)| started == start);
+    same && pidfd_send_signal(process, Signal::KILL).is_ok()
 }
 
 /// A value from `/proc/PID/status`. That file includes the process's name, which need not be UTF-8.
@@ -45,7 +58,7 @@ pub(crate) fn is_container_wrapper(pid: Pid) -> bool {
         || (is_podman(pid) && children(pid).into_iter().any(is_podman))
 }
 
-/// A test process whose name is not valid UTF-8.
+/// A test process whose name is not valid UTF-8, and which handles SIGALRM.
 #[cfg(test)]
 pub(crate) struct NonUtf8Process(pub(crate) std::process::Child);
 
@@ -82,9 +95,20 @@ impl Drop for NonUtf8Process {
 
 #[cfg(test)]
 mod tests {
-    use rustix::process::Signal;
-
     use super::*;
+
+    #[test]
+    fn kill_requires_matching_start_time() {
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
+        let (_, start) = parent_and_start(child.id()).unwrap();
+        assert!(!kill_if_same_process(child.id(), start + 1));
+        assert!(child.try_wait().unwrap().is_none());
+        assert!(kill_if_same_process(child.id(), start));
+        assert!(!child.wait().unwrap().success());
+    }
 
     #[test]
     fn signal_handler_is_found_despite_non_utf8_name() {

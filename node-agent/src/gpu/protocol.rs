@@ -56,6 +56,7 @@ pub struct DriverInfo {
 pub struct ProbeHeartbeat {
     /// The node's wall-clock time.
     pub at_ms: u64,
+    /// The driver calls in progress, from which the agent detects hangs.
     pub waiting: Vec<PendingCall>,
 }
 

@@ -37,7 +37,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// How long a killed child may take to exit before it counts as stuck.
 const REAP_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_STUCK_CHILDREN: usize = 3;
-/// Time limit for writing a command to the child, whose pipe holds thousands.
+/// Time limit for writing a command to the child. Its pipe holds thousands, so only a stuck child blocks a write.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Sampling intervals between checks of a released GPU. A check blocks resets for a few milliseconds.
 const RESET_CHECK_INTERVALS: u32 = 30;
@@ -153,7 +153,7 @@ impl ProbeSettings {
         let mut check = ResetCheck {
             gpu,
             is_reset: false,
-            child: None,
+            stuck_child: None,
         };
         let Ok(mut child) = command.arg("--only").arg(gpu.to_string()).spawn() else {
             return check;
@@ -163,7 +163,7 @@ impl ProbeSettings {
         {
             check.is_reset = condition != GpuCondition::ResetRequired;
         }
-        check.child = kill_and_reap(child).await;
+        check.stuck_child = kill_and_reap(child).await;
         check
     }
 }
@@ -186,7 +186,7 @@ struct ResetCheck {
     /// Whether the GPU no longer needs a reset.
     is_reset: bool,
     /// The check's process, if it was killed but has not exited.
-    child: Option<Child>,
+    stuck_child: Option<Child>,
 }
 
 /// Kills a child and waits briefly. Returns the child if it has not exited.
@@ -234,8 +234,9 @@ struct ProbeSupervisor<N> {
     settings: ProbeSettings,
     on_update: N,
     polls: watch::Receiver<u64>,
+    /// Children that were killed but have not exited.
     stuck: Vec<Child>,
-    /// GPUs that are to be reset.
+    /// GPUs that the running probe leaves closed, so that they can be reset.
     released: BTreeSet<u16>,
 }
 
@@ -287,6 +288,7 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                     self.reap_stuck().await;
                     continue;
                 }
+                // `follow` has already waited out the backoff, while the other GPUs were still read.
                 StopReason::Hanging => {}
                 StopReason::Silent(reason) => {
                     if location == DriverLocation::AwaitingOperator
@@ -298,6 +300,7 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                         tracing::warn!(why = reason, "no GPU answers");
                         (self.on_update)(ProbeUpdate::Silent { reason });
                     }
+                    // Pause, but retry at once if a new driver appears.
                     let moved = timeout(backoff, settings.wait_for_driver_change(&location));
                     if moved.await.is_ok() {
                         backoff = INITIAL_BACKOFF;
@@ -325,6 +328,7 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
         };
         let (sender, mut messages) = mpsc::channel(MESSAGE_BUFFER);
         tokio::spawn(read_messages(stdout, sender));
+        // Repeat the latest poll request, which the new probe has not seen.
         self.polls.mark_changed();
         let mut failure = None;
         let mut released = self.released.clone();
@@ -341,7 +345,7 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                     }
                 }
                 Some(Ok(check)) = checks.join_next() => {
-                    if let Some(stuck) = check.child {
+                    if let Some(stuck) = check.stuck_child {
                         self.stuck.push(stuck);
                     }
                     if check.is_reset {
@@ -349,6 +353,7 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
                     }
                 }
                 message = timeout_at(silent_at, messages.recv()) => match message {
+                    // The probe exits next. Its reason is reported at the end of its output.
                     Ok(Some(Ok(ProbeMessage::Failed { reason }))) => failure = Some(reason),
                     Ok(Some(Ok(message))) => {
                         silent_at = Instant::now() + self.settings.deadline;

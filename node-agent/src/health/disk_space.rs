@@ -29,7 +29,11 @@ pub(crate) fn watch(disk: &DiskConfig, data_dir: &Path, sender: EventSender) {
         must_be_writable,
     };
     let mut dirs = vec![watched(data_dir, true)];
-    dirs.extend(disk.dirs.iter().map(|dir| watched(dir, disk.named)));
+    dirs.extend(
+        disk.dirs
+            .iter()
+            .map(|dir| watched(dir, disk.must_be_writable)),
+    );
     let monitor = DiskMonitor {
         dirs,
         reserve: disk.reserve,
@@ -49,6 +53,7 @@ struct WatchedDir {
 
 struct DiskMonitor<A> {
     dirs: Vec<WatchedDir>,
+    /// Bytes that must stay free. `None` selects the default, and 0 disables all checks except that for hangs.
     reserve: Option<u64>,
     interval: Duration,
     statvfs_timeout: Duration,
@@ -158,13 +163,13 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn disk(gib: u64, free: u64) -> StatVfs {
+    fn disk(size_gib: u64, free_bytes: u64) -> StatVfs {
         StatVfs {
             f_bsize: 4_096,
             f_frsize: 4_096,
-            f_blocks: gib * GIB / 4_096,
-            f_bfree: free / 4_096,
-            f_bavail: free / 4_096,
+            f_blocks: size_gib * GIB / 4_096,
+            f_bfree: free_bytes / 4_096,
+            f_bavail: free_bytes / 4_096,
             f_files: 0,
             f_ffree: 0,
             f_favail: 0,
@@ -177,12 +182,16 @@ mod tests {
     #[test]
     fn disk_is_full_once_below_reserve() {
         for (disk, reserve, was_full, fits) in [
+            // The default reserve is 1 GiB.
             (disk(100, 2 * GIB), None, false, true),
             (disk(100, GIB - 4_096), None, false, false),
+            // A full disk recovers only with a quarter more.
             (disk(100, GIB), None, true, false),
             (disk(100, 5 * GIB / 4), None, true, true),
+            // On a small disk, the reserve is a tenth of its size.
             (disk(1, GIB / 8), None, false, true),
             (disk(1, GIB / 12), None, false, false),
+            // A configured reserve replaces the default.
             (disk(100, 2 * GIB), Some(5 * GIB), false, false),
             (disk(100, 0), Some(0), false, true),
         ] {
@@ -199,8 +208,8 @@ mod tests {
             ..disk(100, 50 * GIB)
         };
         let check = |disk: &StatVfs| check_space(disk, None, false, true);
-        assert_eq!(check(&files(1 << 20, 1_000)), Ok(()));
-        let reason = check(&files(1 << 20, 999)).unwrap_err();
+        assert_eq!(check(&files(1 << 20, MIN_FREE_INODES)), Ok(()));
+        let reason = check(&files(1 << 20, MIN_FREE_INODES - 1)).unwrap_err();
         assert_eq!(reason, "has room for only 999 more files on its disk");
         let read_only = StatVfs {
             f_flag: StatVfsMountFlags::RDONLY,

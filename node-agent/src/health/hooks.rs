@@ -52,6 +52,7 @@ pub(crate) fn start(
                 env.extend(login_env(setup.account.as_ref()));
                 run_program(&program, &[], &env, &setup, time_limit).await
             }
+            // The node could not resolve the account. The prolog never ran, so this is not reported as its failure.
             (Some(_), Ok(Err(error))) if error.is_node_fault() && run.hook == NodeHook::Prolog => {
                 let reason = error.to_string();
                 let input = AgentInput::PrologLacksAccount { run, reason };
@@ -234,6 +235,7 @@ mod tests {
     async fn large_output_is_truncated_without_blocking() {
         let script = "yes long | head -c 1000000; echo last; exit 1";
         let reason = run_script(script, LONG_TIMEOUT).await.unwrap_err();
+        // `OUTPUT_TAIL_BYTES`, plus the description of the exit.
         assert!(reason.len() < 400, "{reason}");
         assert!(reason.ends_with("long | last"), "{reason}");
     }

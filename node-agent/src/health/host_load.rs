@@ -123,6 +123,7 @@ mod tests {
         write("pressure/cpu", pressure);
         write("pressure/memory", pressure);
         let load = KernelCounters::read(dir.path()).load_since(&before, Duration::from_secs(1));
+        // 20 of 100 new ticks were stolen. CPU stalls grew by 250 ms in the second, and memory stalls by 251 ms.
         let expected = HostLoad {
             steal: 200,
             cpu: 250,

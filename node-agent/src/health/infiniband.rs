@@ -29,7 +29,7 @@ impl PortTracker {
         }
 
         let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
-        // Virtual functions come and go with the pods and machines that use them.
+        // Skip virtual functions (they have a `physfn` link), which come and go with the pods and VMs that use them.
         let devices = entries(&sysfs.join("class/infiniband"));
         for device in devices.filter(|device| !device.join("device/physfn").exists()) {
             for port in entries(&device.join("ports")) {
@@ -92,9 +92,11 @@ mod tests {
                 .map(|_| ports.poll(sysfs.path()))
                 .collect::<Vec<_>>()
         };
+        // A port that was never active is ignored.
         set("mlx5_0", "4: ACTIVE\n");
         set("mlx5_1", "1: DOWN\n");
         assert_eq!(polls(4), [""; 4]);
+        // An active one is reported on the third poll after it stops (`POLLS_UNTIL_DOWN`), and recovers at once.
         set("mlx5_0", "2: INIT\n");
         assert_eq!(polls(3), ["", "", "mlx5_0:1"]);
         set("mlx5_0", "4: ACTIVE\n");

@@ -27,6 +27,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 const READ_BYTES: usize = 64 << 10;
+/// The first protocol version with `SpawnWithin`.
+const LIMITS_SINCE: u32 = 2;
 /// The first protocol version with `LeaseUntil`.
 const LEASE_UNTIL_SINCE: u32 = 3;
 /// The first protocol version with steps.
@@ -74,8 +76,10 @@ pub struct KeeperClient {
     pub pid: u32,
     /// The keeper's tasks at the time of connecting.
     pub tasks: Vec<KeeperTaskStatus>,
-    /// How the keeper isolates tasks, and the name of their parent cgroup (empty if there is none).
-    pub isolation: (TaskIsolation, String),
+    pub isolation: TaskIsolation,
+    /// The name of the parent of the task cgroups; empty if there is none.
+    pub parent_cgroup: String,
+    /// The keeper's protocol version, which is older than the agent's if the keeper has outlived an upgrade.
     version: u32,
     requests: mpsc::UnboundedSender<Vec<u8>>,
     /// Replies in order, in batches; closed when the connection is gone.
@@ -96,6 +100,7 @@ impl KeeperClient {
         let mut use_scope =
             *cgroup_mode == CgroupMode::Delegated && confinement::can_create_scope();
         let deadline = Instant::now() + START_TIMEOUT;
+        // Stop restarting halfway, so that a keeper that keeps exiting is reported as such, and not as unresponsive.
         let restart_deadline = deadline - START_TIMEOUT / 2;
         let log = layout.keeper_log().display().to_string();
         let mut child = None;
@@ -155,8 +160,9 @@ impl KeeperClient {
         let layout = protocol::layout_for_version(self.version);
         let mut bytes = Vec::new();
         for request in requests {
+            // Translate the requests that an older keeper does not know.
             match request {
-                Request::SpawnWithin { spawn, .. } if self.version == OLDEST_VERSION => {
+                Request::SpawnWithin { spawn, .. } if self.version < LIMITS_SINCE => {
                     protocol::encode(&Request::Spawn(spawn.clone()), layout, &mut bytes)?;
                 }
                 Request::LeaseUntil { boot_ms } if self.version < LEASE_UNTIL_SINCE => {
@@ -221,10 +227,9 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
 
     let mut input = Vec::new();
     let mut hello = None;
-    let mut isolation = (
-        confinement::process_group_isolation("an old keeper"),
-        String::new(),
-    );
+    // These defaults apply to a keeper that is too old to report its isolation.
+    let mut isolation = confinement::process_group_isolation("an old keeper");
+    let mut parent_cgroup = String::new();
     let closed = || KeeperClientError::Io(ErrorKind::UnexpectedEof.into());
     let mut replies = Vec::new().into_iter();
     // The state ends the handshake. Any replies after it are left for the read loop.
@@ -238,7 +243,10 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
             Some(Reply::Isolation {
                 isolation: reported,
                 group,
-            }) => isolation = (reported, group),
+            }) => {
+                isolation = reported;
+                parent_cgroup = group;
+            }
             Some(Reply::State { tasks }) => break tasks,
             Some(Reply::Spawned { .. } | Reply::Exited { .. } | Reply::Stopped) => {}
             None => {
@@ -263,6 +271,7 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
         pid,
         tasks,
         isolation,
+        parent_cgroup,
         version,
         requests,
         replies: batches,
@@ -274,6 +283,7 @@ async fn handshake(stream: UnixStream) -> Result<KeeperClient, KeeperClientError
 async fn send_hello(writer: &mut OwnedWriteHalf) -> Result<(), KeeperClientError> {
     let version = PROTOCOL_VERSION;
     let mut bytes = Vec::new();
+    // The keeper's version is not known yet, so use the layout that all versions read.
     protocol::encode(&Request::Hello { version }, Fixed, &mut bytes)?;
     protocol::encode(&Request::List, Fixed, &mut bytes)?;
     Ok(writer.write_all(&bytes).await?)

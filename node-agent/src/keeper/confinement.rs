@@ -42,6 +42,7 @@ pub enum CgroupMode {
     NotDelegated,
 }
 
+/// The value of the keeper's `--cgroup` argument.
 impl fmt::Display for CgroupMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -67,6 +68,7 @@ impl From<&str> for CgroupMode {
 /// Whether systemd started this process as a service, which has a delegated cgroup if its unit asks for one.
 pub fn is_service() -> bool {
     let is_set = |name| std::env::var_os(name).is_some();
+    // A service's descendants inherit its variables, but only its main process has this PID.
     let is_inherited =
         std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid != std::process::id().to_string());
     is_set("INVOCATION_ID") && is_set("NOTIFY_SOCKET") && !is_inherited
@@ -108,6 +110,7 @@ pub(crate) fn limit_scope(cgroup: &str, mem_bytes: Option<u64>) {
         return;
     };
     let limit = match mem_bytes {
+        // Such a limit could make the kernel kill running tasks.
         Some(limit) if used >= limit => return,
         Some(limit) => limit.to_string(),
         None => "infinity".to_owned(),
@@ -139,6 +142,7 @@ pub(crate) fn process_group_isolation(reason: &str) -> TaskIsolation {
 /// Manages the task cgroups, or cleans up after tasks that have none.
 #[derive(Debug)]
 pub(crate) struct TaskConfinement {
+    /// The error is the reason why tasks get no cgroups.
     tree: Result<CgroupTree, String>,
     /// Finished tasks whose cgroups are not yet empty or, without cgroups, that may still have processes.
     pending_cleanup: BTreeSet<TaskKey>,
@@ -253,6 +257,7 @@ impl TaskConfinement {
             return;
         }
         let limit_mib = limits.mem_bytes.div_ceil(1 << 20);
+        // A task without a limit, or within it, can only have been killed for the node's lack of memory.
         let cause = if limit_mib == 0 || tree.stayed_within_memory_limit(key) {
             "out of memory: the node had none left".to_owned()
         } else {

@@ -48,6 +48,7 @@ impl ClientConnection {
             input: Vec::new(),
             output: Vec::new(),
             written: 0,
+            // Every version reads this layout, so it applies until the client has sent its version.
             layout: RecordLayout::Fixed,
             subscribed: false,
             awaits_writable: false,
@@ -73,6 +74,7 @@ impl ClientConnection {
                     closed = true;
                     break;
                 }
+                // A short read has emptied the socket.
                 Ok(length) if length < READ_BYTES => break,
                 Ok(_) => {}
                 Err(e) if e.kind() == ErrorKind::WouldBlock => break,
@@ -87,6 +89,7 @@ impl ClientConnection {
             requests.push(request);
         }
         self.input.drain(..offset);
+        // If there are requests, the next call reports the closure.
         if closed && requests.is_empty() {
             return Err(KeeperConnectionError::Closed);
         }

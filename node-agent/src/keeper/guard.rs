@@ -1,4 +1,5 @@
-//! The guard: a watchdog process that kills `fence` tasks if nothing else on the node does.
+//! The guard: a watchdog process that kills `fence` tasks, which must never run twice at once, if nothing else on the
+//! node does.
 //!
 //! Masters restart a `fence` job elsewhere once a lost node's lease has expired. By then none of its processes may be
 //! running here, whatever has happened to the agent and the keeper. The guard knows only the `fence` tasks and their
@@ -42,7 +43,7 @@ const INITIAL_KILL_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Guards this data directory's `fence` tasks. Returns once the keeper has closed stdin and the tasks are dead.
 pub fn run(root: &Path) {
-    // Fails only if this process already leads a process group.
+    // Leave the keeper's session, so as to outlive it. Fails only if this process already leads a process group.
     let _ = rustix::process::setsid();
     let layout = DataLayout::new(root.to_path_buf());
     let mut inbox = GuardInbox::open(&layout.guard_socket());
@@ -57,6 +58,7 @@ pub fn run(root: &Path) {
         inbox.wait((!idle).then_some(pause));
         // Read the clock before draining, so that every message sent up to this time is seen.
         let now_ms = boot_ms();
+        // A late wake-up earns a grace period, since renewals may have been dropped, unless killing has begun.
         if !idle && kill_backoff.is_none() {
             state.on_wake(checked_ms, pause, now_ms);
         }
@@ -168,6 +170,7 @@ impl GuardInbox {
     /// Applies all pending messages. Returns false once the keeper is gone.
     fn drain(&mut self, state: &mut GuardState) -> bool {
         let keeper_alive = self.drain_keeper(state);
+        // Large enough for a lease renewal, the only message that the agent sends.
         let mut bytes = [0; 32];
         while let Some(agent) = &self.agent
             && let Ok(length) = agent.recv(&mut bytes)
@@ -179,6 +182,7 @@ impl GuardInbox {
         keeper_alive
     }
 
+    /// Applies the keeper's complete lines. Returns false once the keeper is gone.
     fn drain_keeper(&mut self, state: &mut GuardState) -> bool {
         let mut bytes = [0; 4_096];
         let keeper_alive = loop {

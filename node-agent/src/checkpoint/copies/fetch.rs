@@ -54,8 +54,8 @@ impl From<Status> for TransferError {
 }
 
 impl CheckpointCopier {
-    /// Ensures that a complete, verified copy of a checkpoint is on this node's disk. Blocks, also while another thread
-    /// fetches the same checkpoint.
+    /// Ensures that a complete, verified copy of a checkpoint is on this node's disk. Blocks, and first waits for any
+    /// other thread that is fetching the same checkpoint.
     pub(super) fn fetch(
         &self,
         order: &CheckpointCopyOrder,
@@ -67,7 +67,7 @@ impl CheckpointCopier {
             return Ok(copy);
         }
         if order.holders.is_empty() {
-            let reason = "no node that can be asked has it";
+            let reason = "no reachable node has it";
             return Err(FetchError::Lost(reason.to_owned()));
         }
         let disk_error =
@@ -94,6 +94,7 @@ impl CheckpointCopier {
             });
             let reason = match copy {
                 Ok(copy) => return Ok(copy),
+                // Keep `partial`: the next holder resumes where this one stopped.
                 Err(TransferError::Unreachable(reason)) => {
                     retryable = true;
                     reason

@@ -169,22 +169,22 @@ impl CheckpointCopier {
 
     /// Copies a checkpoint in the background, and reports the outcome.
     pub(crate) fn spawn_copy(self: &Arc<Self>, order: CheckpointCopyOrder) {
-        let copies = Arc::clone(self);
+        let copier = Arc::clone(self);
         tokio::spawn(async move {
-            let permit = Arc::clone(&copies.background_slot).acquire_owned().await;
+            let permit = Arc::clone(&copier.background_slot).acquire_owned().await;
             crate::blocking::spawn(move || {
                 let job = order.job;
                 let step = order.record.step;
-                match copies.fetch(&order) {
+                match copier.fetch(&order) {
                     Ok(_) => {
                         tracing::info!(%job, step, "a checkpoint was copied here");
-                        copies.report_inventory();
+                        copier.report_inventory();
                     }
                     Err(FetchError::Lost(reason) | FetchError::Transient(reason)) => {
                         tracing::warn!(%job, step, reason, "a checkpoint cannot be copied here");
                         let checkpoint = order.key();
                         let failed = AgentInput::CopyFailed { checkpoint, reason };
-                        copies.events.send(AgentEvent::CoreInput(failed));
+                        copier.events.send(AgentEvent::CoreInput(failed));
                     }
                 }
                 drop(permit);
@@ -194,12 +194,12 @@ impl CheckpointCopier {
 
     /// Deletes copies in the background.
     pub(crate) fn delete_copies(self: &Arc<Self>, keys: Vec<CheckpointKey>) {
-        let copies = Arc::clone(self);
+        let copier = Arc::clone(self);
         crate::blocking::spawn(move || {
             for key in keys {
-                copies.store.remove(key);
+                copier.store.remove(key);
             }
-            copies.report_inventory();
+            copier.report_inventory();
         });
     }
 
@@ -230,6 +230,7 @@ impl CheckpointCopier {
             let reason = match self.fetch_urgently(&order) {
                 Ok(mut copy) => {
                     self.report_inventory();
+                    // Only the agent can enter the directory of copies.
                     if account.is_some() {
                         copy.path = self
                             .mount_copy(launch, &copy, account)

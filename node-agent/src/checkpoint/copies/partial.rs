@@ -19,7 +19,7 @@ pub(super) struct PartialCheckpoint {
     files: Option<Vec<CheckpointFile>>,
     files_done: usize,
     /// The file being written, and its length so far.
-    current: Option<(File, u64)>,
+    open_file: Option<(File, u64)>,
     received_bytes: u64,
 }
 
@@ -36,7 +36,7 @@ impl PartialCheckpoint {
             manifest: Vec::new(),
             files: None,
             files_done: 0,
-            current: None,
+            open_file: None,
             received_bytes: 0,
         }
     }
@@ -54,6 +54,7 @@ impl PartialCheckpoint {
     }
 
     pub(super) fn on_manifest_chunk(&mut self, chunk: &[u8]) -> Result<(), CheckpointError> {
+        // A resumed transfer repeats the manifest.
         if self.files.is_some() {
             return Ok(());
         }
@@ -77,11 +78,12 @@ impl PartialCheckpoint {
     }
 
     pub(super) fn on_file_chunk(&mut self, mut chunk: &[u8]) -> Result<(), CheckpointError> {
+        // Nothing but the first file chunk marks the end of the manifest.
         self.finish_manifest()?;
         while !chunk.is_empty() {
             let files = self.files.as_deref().unwrap_or_default();
             let (Some(file), Some((writer, written))) =
-                (files.get(self.files_done), &mut self.current)
+                (files.get(self.files_done), &mut self.open_file)
             else {
                 return Err(invalid_manifest("received more data than it lists"));
             };
@@ -114,22 +116,22 @@ impl PartialCheckpoint {
         let listed = self.files.as_deref().unwrap_or_default();
         while let Some(file) = listed.get(self.files_done) {
             let write_error = || io_error(format!("write `{}`", file.path));
-            let (writer, written) = match &mut self.current {
-                Some(current) => current,
+            let (writer, written) = match &mut self.open_file {
+                Some(open_file) => open_file,
                 None => {
                     let path = self.dir.join(files::relative_path(file)?);
                     if let Some(parent) = path.parent() {
                         std::fs::create_dir_all(parent).map_err(write_error())?;
                     }
                     let created = File::create_new(&path).map_err(write_error())?;
-                    self.current.insert((created, 0))
+                    self.open_file.insert((created, 0))
                 }
             };
             if *written < file.bytes {
                 return Ok(());
             }
             writer.sync_all().map_err(write_error())?;
-            self.current = None;
+            self.open_file = None;
             self.files_done += 1;
         }
         Ok(())

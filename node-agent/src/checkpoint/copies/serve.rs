@@ -67,7 +67,7 @@ impl v1::copies_server::Copies for CopyService {
         crate::blocking::spawn(move || {
             ACTIVE_READS.fetch_add(1, Ordering::Relaxed);
             let serve_from = |path: &Path| {
-                locate(path, &record, layout.cover_file().exists())
+                locate(path, &record, uses_accounts(&layout))
                     .map(|checkpoint| send_checkpoint(&checkpoint, offset, &sender))
             };
             let serve_original = || {
@@ -119,6 +119,11 @@ struct LocatedCheckpoint {
     manifest: CheckpointManifest,
 }
 
+/// Whether tasks on this node have run under their users' accounts.
+fn uses_accounts(layout: &DataLayout) -> bool {
+    layout.cover_file().exists()
+}
+
 /// The account that wrote a checkpoint. Once the attempt's task records are gone, falls back to the nearest non-root
 /// owner along the path.
 fn checkpoint_owner(
@@ -133,17 +138,18 @@ fn checkpoint_owner(
         .ancestors()
         .filter_map(|dir| dir.symlink_metadata().ok())
         .find(|dir| dir.uid() != 0)?;
-    let has_accounts = layout.cover_file().exists();
-    has_accounts.then(|| UnixAccount {
+    uses_accounts(layout).then(|| UnixAccount {
         uid: dir.uid(),
         gid: dir.gid(),
         ..UnixAccount::default()
     })
 }
 
+/// Returns the checkpoint at `path`, if its manifest has the hash in `record`.
 fn locate(path: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<LocatedCheckpoint> {
     let dir = path.canonicalize().ok()?;
-    // The hash of a manifest that the caller wrote proves nothing about another account's files.
+    // Require the current account to own the manifest. Otherwise a caller could plant one, whose hash it knows,
+    // that lists another account's files.
     let (manifest_bytes, manifest) = if has_accounts {
         files::read_manifest_if_owner(&dir)?
     } else {
@@ -163,7 +169,7 @@ fn send_checkpoint(
     mut skip: u64,
     sender: &mpsc::Sender<ChunkResult>,
 ) -> Result<(), Status> {
-    let disconnected = |_| Status::cancelled("nobody listens");
+    let disconnected = |_| Status::cancelled("the caller has disconnected");
     let send_chunk = |kind| {
         let chunk = v1::CheckpointPiece { kind: Some(kind) };
         sender.blocking_send(Ok(chunk)).map_err(disconnected)

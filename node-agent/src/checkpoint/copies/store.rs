@@ -121,7 +121,7 @@ impl CopyDirectory {
             let mut parents = path.ancestors().skip(1).take(3);
             parents.try_for_each(|dir| File::open(dir)?.sync_all())
         };
-        rename().map_err(files::io_error("give the copy its name"))?;
+        rename().map_err(files::io_error("rename the copy"))?;
         Ok(record_at(&path))
     }
 

@@ -90,6 +90,7 @@ fn damaged_checkpoint_falls_back_to_previous_one() {
     let (chosen, _) = choose();
     assert_eq!(chosen.map(|r| r.step), Some(30));
 
+    // Step 30 has a corrupt file, and step 20 loses its manifest.
     let epoch = dir.path().join("job/epoch-1");
     std::fs::write(epoch.join("step-30/weights"), b"w31").unwrap();
     std::fs::remove_file(epoch.join("step-20").join(MANIFEST_FILE)).unwrap();
@@ -99,6 +100,7 @@ fn damaged_checkpoint_falls_back_to_previous_one() {
     let first = &damaged[0].reason;
     assert!(first.contains("has SHA-256"), "{first}");
 
+    // Once step 10's manifest is altered too, nothing is left to resume from.
     let manifest = epoch.join("step-10").join(MANIFEST_FILE);
     let text = std::fs::read_to_string(&manifest).unwrap();
     std::fs::write(&manifest, text.replace("\"save_ms\":5", "\"save_ms\":6")).unwrap();
@@ -128,6 +130,8 @@ fn copy_survives_loss_of_original() {
     // The local copy now suffices, without any holder.
     let (chosen, _) = resume(&n3, &records, &[]).unwrap();
     assert!(chosen.is_some());
+
+    // Removing the copy leaves no empty directories behind.
     n3.store.remove(record.key(JOB));
     assert!(n3.store.list().is_empty() && is_empty(&dir.path().join("n3")));
 }
@@ -250,7 +254,9 @@ fn nodes_authenticate_each_other() {
             "{error:?}"
         );
     };
+    // The server must be the node that the order names.
     assert_refused(&n2, "n3", "not node n3");
+    // The client must be a node: a user is refused, and so is plaintext. Any error message will do.
     let ada = start_node(dir.path(), "ada", dialler_for(AccessRole::Submitter, "ada"));
     assert_refused(&ada, "n1", "");
     assert_refused(
@@ -259,7 +265,7 @@ fn nodes_authenticate_each_other() {
         "",
     );
 
-    // A revocation affects only the node that it names.
+    // A revocation affects only the node that it names, up to the given serial number. These certificates have 0.
     let node = |name| CertIdentity::new(AccessRole::Node, name).unwrap();
     n1.acceptor().revoke([(node("n3"), 9)].into());
     n2.fetch(&order("n1")).unwrap();

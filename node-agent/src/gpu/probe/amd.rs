@@ -1,4 +1,5 @@
-//! AMD's GPUs, from the files of the kernel's amdgpu and KFD drivers. No library is needed.
+//! Reads AMD's GPUs from the sysfs files of the kernel's amdgpu driver and its compute interface, KFD. No library is
+//! needed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -121,6 +122,7 @@ pub(super) fn paths(gpus: &[AmdGpu]) -> Vec<GpuPath> {
     paths
 }
 
+/// The product name if it is known, and otherwise the architecture: version 90010 gives `gfx90a`.
 fn model_name(props: &KfdProperties) -> String {
     let device_id = property(props, "device_id");
     if let Some((_, name)) = MODELS.iter().find(|(ids, _)| ids.contains(&device_id)) {
@@ -137,6 +139,7 @@ impl AmdGpu {
     fn from_kfd_node(sysfs: &Path, node: &Path, props: &KfdProperties, partitions: usize) -> Self {
         let domain = property(props, "domain");
         let location = property(props, "location_id");
+        // A PCI address has 8 bits for the bus, 5 for the slot and 3 for the function.
         let bus = location >> 8;
         let slot = (location >> 3) & 0x1f;
         let function = location & 0x7;
@@ -172,6 +175,7 @@ impl AmdGpu {
                     .get("max_engine_clk_fcompute")
                     .and_then(|mhz| u32::try_from(*mhz).ok()),
                 files: vec![format!("/dev/dri/renderD{render_minor}")],
+                // A partition shares its card's memory, and the MI300A, an APU, shares the host's.
                 shares_memory: whole_card.is_none() || model_name(props) == "mi300a",
                 ..GpuIdentity::default()
             },
@@ -190,6 +194,7 @@ impl AmdGpu {
         }
         let mut reading = self.device.as_deref().map(read_device).unwrap_or_default();
         reading.condition = GpuCondition::Answering;
+        // KFD lists the processes of all GPUs. Those with memory on this one are using it.
         let process = |dir: PathBuf| {
             let file = dir.join(self.vram_file.as_ref()?);
             let bytes = read_number::<u64>(&file).filter(|bytes| *bytes > 0)?;
@@ -268,8 +273,10 @@ mod tests {
         write_node(sysfs, 0, "cpu_cores_count 64, simd_count 0");
         let integrated = "simd_count 4, gfx_target_version 100306, location_id 256";
         write_node(sysfs, 1, integrated);
+        // KFD's numbers are decimal: device 0x740f at 03:00.0.
         let mi210 = "simd_count 416, device_id 29711, location_id 768, drm_render_minor 129";
         write_node(sysfs, 2, mi210);
+        // Two partitions of device 0x74a1, at 05:00.0 and 05:00.1. Node 10 must sort after node 3.
         let mi300x = "simd_count 608, device_id 29857, hive_id 5";
         for (number, location) in [(3, 1280), (10, 1281)] {
             let props = format!("location_id {location}, drm_render_minor {}", 130 + number);
@@ -305,6 +312,7 @@ mod tests {
         );
         assert_ne!(gpus[1].identity.uuid, gpus[2].identity.uuid);
         assert_eq!(gpus[0].identity.mem_bytes, Some(68_702_699_520));
+        // Only the two partitions share a hive.
         assert_eq!(paths(&gpus).iter().filter(|path| path.nvlink).count(), 1);
         let reading = read_device(gpus[0].device.as_ref().unwrap());
         assert_eq!(reading.gpu_util_pct, Some(93));

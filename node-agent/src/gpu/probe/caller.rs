@@ -13,6 +13,7 @@ use crate::gpu::protocol::PendingCall;
 /// One thread's current driver call and its start time.
 #[derive(Debug)]
 pub(super) struct CallTracker {
+    /// The driver index of the GPU that the thread reads; `None` if it serves no single GPU.
     index: Option<u16>,
     call: Mutex<Option<(&'static str, Instant)>>,
 }

@@ -1,4 +1,4 @@
-//! Reads the MIG instances that an operator has created on a GPU.
+//! Reads the MIG (Multi-Instance GPU) instances that an operator has created on a GPU.
 
 use berth_agent_core::telemetry::{GpuMig, MigDevice};
 use nvml_wrapper::Device;
@@ -63,21 +63,23 @@ fn read_instance(
     let Some(slices) = caller.call("nvmlDeviceGetAttributes", || handle.attributes())? else {
         return Ok(None);
     };
-    let gpu = slices.gpu_instance_slice_count;
-    let compute = slices.compute_instance_slice_count;
-    // Prefer the profile in the name, which also has suffixes such as `+me`.
+    let gpu_slices = slices.gpu_instance_slice_count;
+    let compute_slices = slices.compute_instance_slice_count;
+    // Prefer the profile in the name, which also has suffixes such as `+me`. Otherwise build it in NVIDIA's notation.
     let name = caller.call("nvmlDeviceGetName", || handle.name())?;
     let memory_gb = slices.memory_size_mb.div_ceil(1024);
     let profile = match name.as_deref().and_then(|name| name.split_once(" MIG ")) {
         Some((_, profile)) => profile.to_ascii_lowercase(),
-        None if compute < gpu => format!("{compute}c.{gpu}g.{memory_gb}gb"),
-        None => format!("{gpu}g.{memory_gb}gb"),
+        None if compute_slices < gpu_slices => {
+            format!("{compute_slices}c.{gpu_slices}g.{memory_gb}gb")
+        }
+        None => format!("{gpu_slices}g.{memory_gb}gb"),
     };
     Ok(Some(MigDevice {
         uuid,
         mem_bytes: Some(slices.memory_size_mb << 20),
-        gpu_slices: Some(gpu),
-        compute_slices: Some(compute),
+        gpu_slices: Some(gpu_slices),
+        compute_slices: Some(compute_slices),
         profile,
         files: Vec::new(),
         processes: reader::read_processes(caller, handle, cache)?,
@@ -100,6 +102,7 @@ pub(super) fn identities(
         let files = capability_files(&minors, minor?, instance_ids(&handle).ok()?);
         Some((uuid, files))
     };
+    // The whole scan is tracked as one call, which is enough to detect a hang.
     let read_all = || Ok((0..MAX_INSTANCES).filter_map(instance_files).collect());
     let files_by_uuid: Vec<(String, Vec<String>)> = caller
         .call_raw("nvmlDeviceGetGpuInstanceId", read_all)
@@ -135,10 +138,15 @@ fn instance_ids(handle: &Device) -> Result<(u32, u32), NvmlError> {
     Ok((gpu, compute))
 }
 
-fn capability_files(minors: &str, minor: u32, (gpu, compute): (u32, u32)) -> Vec<String> {
+/// The two device files that a process must open to use an instance. `minors` is the text of `MINORS_FILE`.
+fn capability_files(
+    minors: &str,
+    minor: u32,
+    (gpu_instance, compute_instance): (u32, u32),
+) -> Vec<String> {
     let capabilities = [
-        format!("gpu{minor}/gi{gpu}/access"),
-        format!("gpu{minor}/gi{gpu}/ci{compute}/access"),
+        format!("gpu{minor}/gi{gpu_instance}/access"),
+        format!("gpu{minor}/gi{gpu_instance}/ci{compute_instance}/access"),
     ];
     minors
         .lines()

@@ -2,11 +2,10 @@
 //!
 //! ```text
 //! main      sends heartbeats; hands each GPU's thread a tick; makes no call into the library
-//! driver    loads the library, then starts the others
-//! gpu 0..n  handle, identity, then one reading per tick
-//! topology  how the GPUs reach each other
-//! events    waits for XIDs
 //! stdin     `look N` asks for readings now; EOF means that the agent has exited
+//! driver    loads the library, starts the threads below, then reports the topology
+//! gpu 0..n  opens and identifies a GPU, then takes one reading per tick
+//! events    waits for XIDs, the driver's error events
 //! ```
 //! Without NVIDIA's driver it reads AMD's GPUs from sysfs. A hung call blocks one thread, and the heartbeat names it.
 //! The process ends by killing itself, without joining its threads, as an orderly exit would call into the library.
@@ -74,7 +73,7 @@ struct ProbeContext {
     trackers: Mutex<Vec<Arc<CallTracker>>>,
     /// The highest poll number that the agent has requested.
     latest_poll: AtomicU64,
-    wake: Mutex<Sender<MainMessage>>,
+    to_main: Mutex<Sender<MainMessage>>,
 }
 
 /// A message to the main thread.
@@ -88,12 +87,12 @@ enum MainMessage {
 /// Runs the probe until the agent exits.
 pub fn run(options: ProbeOptions) -> ! {
     let interval = options.interval.max(Duration::from_millis(1));
-    let (wake, inbox) = channel();
+    let (to_main, inbox) = channel();
     let context = Arc::new(ProbeContext {
         options,
         trackers: Mutex::default(),
         latest_poll: AtomicU64::new(0),
-        wake: Mutex::new(wake),
+        to_main: Mutex::new(to_main),
     });
     let stdin = Arc::clone(&context);
     spawn_thread("stdin", move || read_commands(&stdin));
@@ -153,13 +152,13 @@ fn read_commands(context: &ProbeContext) {
             .and_then(|rest| rest.trim().parse().ok());
         if let Some(poll) = poll {
             context.latest_poll.fetch_max(poll, Ordering::SeqCst);
-            context.wake(MainMessage::Poll);
+            context.send_to_main(MainMessage::Poll);
         }
     }
     kill_self();
 }
 
-/// Loads the library and starts a thread for each GPU that it lists.
+/// Loads the library, starts a thread for each GPU that it lists, and then keeps reporting their topology.
 fn find_gpus(context: &Arc<ProbeContext>) {
     let tracker = context.new_tracker(None);
     let (nvml, driver) = match init_nvml(context, &tracker) {
@@ -272,6 +271,7 @@ fn watch_nvidia_gpu(
         let _ = identified.send(index);
     };
     run_reading_loop(context, index, |processes| {
+        // Identification is retried on every tick until it succeeds.
         let (device, identity) = match &mut found {
             Some(found) => found,
             None => found.insert(identity::identify(&mut caller, nvml, index)?),
@@ -314,9 +314,10 @@ fn run_reading_loop(
     mut read: impl FnMut(&mut process::ProcessCache) -> Result<GpuReading, GpuUnavailable>,
 ) {
     let (ticks, ticked) = sync_channel(1);
-    context.wake(MainMessage::RegisterGpu(ticks));
+    context.send_to_main(MainMessage::RegisterGpu(ticks));
     let mut processes = process::ProcessCache::new(context.options.tasks_dir.clone());
     while ticked.recv().is_ok() {
+        // Load the poll number first: a reading answers only the requests made before it began.
         let poll = context.latest_poll.load(Ordering::SeqCst);
         let at_ms = wall_ms();
         let started = Instant::now();
@@ -354,9 +355,9 @@ impl ProbeContext {
             .collect()
     }
 
-    fn wake(&self, message: MainMessage) {
+    fn send_to_main(&self, message: MainMessage) {
         // The main thread never ends before the process.
-        let _ = lock(&self.wake).send(message);
+        let _ = lock(&self.to_main).send(message);
     }
 }
 

@@ -48,6 +48,7 @@ impl ProcessCache {
         let described = GpuProcess {
             start_ticks: Some(start),
             name: read_name(pid),
+            // Ancestors are needed only to attribute a process whose environment names no task.
             ancestors: match task_dir {
                 Some(_) => Vec::new(),
                 None => ancestors(pid),
@@ -129,6 +130,7 @@ mod tests {
             .spawn()
             .unwrap();
         let pid = child.id();
+        // Wait for the exec to finish.
         while read_environ(pid).is_empty() {
             std::thread::yield_now();
         }
@@ -150,6 +152,7 @@ mod tests {
         let described = ProcessCache::new(Some("/d/tasks".into())).describe(process.0.id());
         assert_eq!(described.task_dir.as_deref(), Some("/d/tasks/7/2/0"));
         assert!(described.start_ticks.is_some());
+        // The two invalid bytes in the name are replaced.
         assert_eq!(described.name.as_deref(), Some("\u{fffd}) (\u{fffd}"));
     }
 

@@ -61,7 +61,7 @@ pub(super) fn read(
         uncorrected,
         pending,
         failed,
-        totals @ ..,
+        nvlink_error_totals @ ..,
     ] = read_fields(caller, device)?;
     reading.mem_temp_c = memory_temp.and_then(|t| u32::try_from(t).ok());
     reading.rows = GpuRowRemapping {
@@ -70,7 +70,7 @@ pub(super) fn read(
         pending: pending.map(|n| n != 0),
         failed: failed.map(|n| n != 0),
     };
-    reading.nvlink = read_nvlink(caller, device, totals)?;
+    reading.nvlink = read_nvlink(caller, device, nvlink_error_totals)?;
 
     reading.mig = mig::read(caller, device, cache)?;
     // Forget the processes that use neither the GPU nor any of its instances.
@@ -94,9 +94,11 @@ pub(super) fn read(
 /// Whether the GPU, although it still responds, is unusable until it is reset or its machine reboots.
 fn needs_reset(reading: &GpuReading) -> bool {
     let is_idle = reading.processes.as_ref().is_some_and(Vec::is_empty);
+    // `pending` is the MIG mode after the next reset, so switching MIG off takes effect only through one.
     let leaves_mig = |mig: &GpuMig| mig.enabled && !mig.pending;
     match GpuRecoveryAction::from_nvml(reading.recovery_action.unwrap_or(0)) {
         GpuRecoveryAction::Reset | GpuRecoveryAction::RestartMachine => true,
+        // Running work may finish before the reset.
         GpuRecoveryAction::Drain => is_idle,
         GpuRecoveryAction::Nothing => is_idle && reading.mig.as_ref().is_some_and(leaves_mig),
     }
@@ -236,7 +238,8 @@ fn to_u64(value: SampleValue) -> Option<u64> {
     }
 }
 
-/// Links and their errors. Where the driver has no totals, the errors of the links are added up.
+/// Counts the links and their errors. `totals` holds the last four of `FIELDS`; where the driver has none of them, the
+/// errors of the links are added up.
 fn read_nvlink(
     caller: &mut NvmlCaller,
     device: &Device,
@@ -247,7 +250,7 @@ fn read_nvlink(
     for index in 0..MAX_LINKS {
         let link = device.link_wrapper_for(index);
         let state = caller.call("nvmlDeviceGetNvLinkState", || match link.is_active() {
-            // Past the last link. Only an error on the first link means that NVLink is unsupported.
+            // Past the last link. Change the error, or `caller` would cache the call as unsupported for every link.
             Err(NvmlError::NotSupported) if nvlink.links > 0 => Err(NvmlError::InvalidArg),
             result => result,
         })?;
@@ -298,7 +301,7 @@ fn read_nvlink(
     Ok(Some(nvlink))
 }
 
-/// Lists the GPU's compute, MPS and graphics processes.
+/// Lists the GPU's compute, MPS and graphics processes; `None` if the driver cannot list the compute processes.
 pub(super) fn read_processes(
     caller: &mut NvmlCaller,
     device: &Device,
@@ -331,7 +334,7 @@ pub(super) fn read_processes(
             // A process that is in several lists reports the same memory in each.
             Some(existing) => {
                 existing.mem_bytes = existing.mem_bytes.max(mem_bytes);
-                // Compositors and browsers hold a compute context too.
+                // Compositors and browsers hold a compute context too, so outside tasks any graphics context decides.
                 existing.graphics_only |= graphics_only && existing.task_dir.is_none();
             }
             None => merged.push(GpuProcess {

@@ -17,7 +17,8 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limit on the NVLinks queried per GPU.
 const MAX_LINKS: u32 = 64;
 
-/// Reports the paths between all responding GPUs, and again whenever another GPU responds.
+/// Reports the paths between all responding GPUs, and again whenever another GPU responds. `arrivals` yields the index
+/// of each of the `count` GPUs once it is identified.
 pub(super) fn report(
     context: &ProbeContext,
     nvml: &'static Nvml,
@@ -27,6 +28,7 @@ pub(super) fn report(
     let tracker = context.new_tracker(None);
     let mut identified = BTreeSet::new();
     while identified.len() < count {
+        // There is nothing to report before the first GPU, so that wait has no timeout.
         let next = if identified.is_empty() {
             arrivals.recv().ok()
         } else {
@@ -87,6 +89,7 @@ fn link_ends(tracker: &CallTracker, device: &Device) -> BTreeSet<String> {
         match tracker.track("nvmlDeviceGetNvLinkState", || link.is_active()) {
             Ok(true) => {}
             Ok(false) => continue,
+            // Past the last link.
             Err(_) => break,
         }
         let remote = tracker.track("nvmlDeviceGetNvLinkRemotePciInfo", || {
@@ -113,6 +116,7 @@ fn pcie_path(
     device: &Device,
     other_index: u16,
 ) -> Option<PciePath> {
+    // `topology_common_ancestor` consumes the device, so open it again.
     let other = tracker.open_device(nvml, other_index)?;
     let level = tracker.track("nvmlDeviceGetTopologyCommonAncestor", || {
         device.topology_common_ancestor(other)

@@ -18,6 +18,7 @@ use crate::keeper::orphans::ProcessStart;
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a killed guard is waited for.
 const REAP_TIMEOUT: Duration = Duration::from_secs(1);
+const REAP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The keeper's handle to the guard, with the state needed to restart it.
 #[derive(Debug, Default)]
@@ -31,7 +32,7 @@ pub(crate) struct GuardHandle {
 }
 
 impl GuardHandle {
-    /// Registers a `fence` task, starting the guard if necessary.
+    /// Registers a `fence` task, starting the guard if necessary. `root` is the agent's data directory.
     pub(crate) fn on_task_started(&mut self, root: &Path, key: TaskKey, started: ProcessStart) {
         self.tasks.insert(key, started);
         if self.is_responsive() {
@@ -65,7 +66,7 @@ impl GuardHandle {
         self.kill_process();
         let deadline = Instant::now() + REAP_TIMEOUT;
         while !self.unreaped.is_empty() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(REAP_POLL_INTERVAL);
             self.reap();
         }
     }
@@ -95,7 +96,8 @@ impl GuardHandle {
             .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
-    /// Starts a guard from the running executable, even if the file at its path has been replaced.
+    /// Replaces any guard with a new one, and sends it all tasks and the lease. Uses the running executable, even if
+    /// the file at its path has been replaced.
     fn start(&mut self, root: &Path) {
         if self.process.is_some() {
             tracing::warn!(
@@ -201,7 +203,7 @@ mod tests {
     fn guard_that_does_not_read_never_blocks_keeper() {
         let mut process = GuardProcess::start(Command::new("sleep").arg("60")).unwrap();
         let lines = GuardMessage::LeaseUntil(1).to_string().repeat(100);
-        // A pipe has room for 64 KiB.
+        // 10,000 lines overflow the pipe's 64 KiB.
         for _ in 0..100 {
             process.send(&lines);
         }
@@ -219,6 +221,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let gate = dir.path().join("gate");
         let received = dir.path().join("received");
+        // The child reads nothing until the file `gate` exists.
         let script = format!(
             "until [ -e {} ]; do sleep 0.01; done; exec cat > {}",
             gate.display(),
@@ -231,6 +234,7 @@ mod tests {
         process.send(&lines);
         assert!(!process.unsent.is_empty());
         std::fs::write(gate, "").unwrap();
+        // Keep flushing for up to a minute.
         for _ in 0..60_000 {
             if process.unsent.is_empty() {
                 break;
