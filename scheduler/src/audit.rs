@@ -1,5 +1,5 @@
-//! The audit log: who did what, from where, granted or refused. One JSON object a line; `docs/operate/security.md` has
-//! the keys.
+//! The audit log: who did what, from where, and whether it was granted. Each line is a JSON object, whose keys are
+//! listed in `docs/operate/security.md`.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -71,7 +71,7 @@ fn lock(details: &Mutex<CallDetails>) -> MutexGuard<'_, CallDetails> {
     details.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Records the object of the current call. Never pass a command, a variable's value or a token.
+/// Records what the current call acts on. Never pass a command, a variable's value or a token, which may be secret.
 pub(crate) fn set_object(object: impl FnOnce() -> Option<String>) {
     // The task-local is unset if there is no audit log.
     let _ = CALL_DETAILS.try_with(|details| {
@@ -117,6 +117,7 @@ pub(crate) fn describe_request(request: &Request) {
             Request::AddMaster { id, .. } | Request::RemoveMaster { id } => format!("master {id}"),
             Request::IssueCertificate { identity, .. }
             | Request::RevokeCertificates { identity } => identity.to_string(),
+            // `replaces` marks the re-encryption of a stored secret, not a change by its user.
             Request::ChangeSecret(change) if change.replaces.is_none() => {
                 format!("secret {} of {}", change.name, change.user)
             }
@@ -134,6 +135,7 @@ fn truncated(mut text: String) -> String {
 pub(crate) struct AuditLog {
     master: u64,
     lines: SyncSender<Value>,
+    /// Lines lost to a full queue or a failed write. The next successful write records their number.
     dropped: Arc<AtomicU64>,
 }
 
@@ -166,6 +168,7 @@ impl AuditLog {
         let Some(path) = config.people.audit_log.clone() else {
             return Ok(None);
         };
+        // Fail at start-up if the file cannot be written.
         append(&path, "").map_err(|error| {
             StartError::Setting(format!(
                 "cannot write {} (`audit_log`): {error}",
@@ -174,10 +177,10 @@ impl AuditLog {
         })?;
         let (lines, receiver) = sync_channel(QUEUE_CAPACITY);
         let dropped = Arc::<AtomicU64>::default();
-        let count = Arc::clone(&dropped);
+        let writer_dropped = Arc::clone(&dropped);
         std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || run_writer(&path, &receiver, &count))?;
+            .spawn(move || run_writer(&path, &receiver, &writer_dropped))?;
         Ok(Some(Self {
             master: config.id.0,
             lines,
@@ -195,9 +198,11 @@ impl AuditLog {
     ) -> Response {
         let role = match caller {
             Some(leaf) => Some(leaf.identity.role),
+            // A local caller without an identity acts as an admin.
             None if remote.peer == PeerAuth::Local => Some(AccessRole::Admin),
             None => None,
         };
+        // The peer that made the call on the caller's behalf, if any.
         let via = match (&remote.peer, caller) {
             (PeerAuth::Certified(peer), Some(caller)) if peer.identity != caller.identity => {
                 Some(&peer.identity.name)
@@ -235,6 +240,7 @@ impl AuditLog {
             line.is_quiet &= !is_refused;
             line.fields["result"] = if is_refused { "refused" } else { "failed" }.into();
             line.fields["reason"] = berth_proto::from_status(&status).reason.into();
+            // The admin role was only assumed above, and the refusal disproves it.
             if is_refused && caller.is_none() {
                 line.fields["role"] = Value::Null;
             }

@@ -1,7 +1,7 @@
-//! Replicated storage for upload chunks, outside the Raft log.
+//! Replicated storage for the files that users upload with jobs, as chunks named by their SHA-256 hash.
 //!
-//! Chunks are too large for the log. They are immutable, so a copy on a majority of masters is all the agreement they
-//! need.
+//! Chunks are too large for the Raft log. They are immutable, so they need no consensus, only a copy on a majority of
+//! masters.
 
 mod disk;
 
@@ -98,6 +98,7 @@ pub(crate) async fn get_or_fetch(
         let request = forwarded(names.clone());
         async move { master.get_chunks(request).await }
     };
+    // The first master that has the chunk is enough.
     let chunks = call_peers(shared, |_| 1, fetch).await.ok()?.pop()?;
     let data = chunks.data.first().cloned();
     // If the store is full, the chunk is fetched again next time.
@@ -135,6 +136,7 @@ async fn fetch_upload(
 
 /// Periodically fetches missing chunks that unfinished jobs need, and deletes unused ones. Never returns.
 pub(crate) async fn maintain(shared: &MasterContext) {
+    // This first sweep only measures the used space.
     let _ = with_local(shared, |store| store.sweep(None)).await;
     tokio::time::sleep(FIRST_MAINTENANCE_DELAY).await;
     loop {

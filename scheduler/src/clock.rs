@@ -49,6 +49,7 @@ impl SteadyClock {
 
     fn poll_jump_at(&mut self, now: Instant, wall: SystemTime) -> Option<u64> {
         let wall_ms = unix_ms(wall);
+        // A signed difference, since the wall clock may be behind.
         let ahead_ms = wall_ms.wrapping_sub(self.ms_at(now)).cast_signed();
         if ahead_ms.abs_diff(self.reported_offset_ms) < MIN_JUMP_MS {
             return None;
@@ -78,6 +79,7 @@ impl ClockSkewLogger {
         if warning == self.last_warning {
             return;
         }
+        // `skew_ms` is set if this master's own clock is wrong, which keeps it from leading.
         match (&warning, report.skew_ms) {
             (Some(text), Some(_)) => error!("{text}"),
             (Some(text), None) => warn!("{text}"),
@@ -90,11 +92,11 @@ impl ClockSkewLogger {
 /// Returns the warning for this master's log, if any. Offsets are rounded, so that the text is stable while nothing
 /// changes.
 fn skew_warning(local_id: MasterId, report: &ClockReport) -> Option<String> {
-    if let Some(off_ms) = report.skew_ms {
+    if let Some(skew_ms) = report.skew_ms {
         return Some(format!(
             "this master's clock is {} those of the other masters, so it does not lead: set it (`timedatectl` shows whether \
              it is kept by NTP)",
-            describe_offset(off_ms)
+            describe_offset(skew_ms)
         ));
     }
     let (id, ahead_ms) = report.ahead_ms.iter().find(|(id, ahead_ms)| {
@@ -132,7 +134,7 @@ mod tests {
             clock.poll_jump_at(began + later(20), wall + later(21)),
             None
         );
-        // A day ahead, an hour behind, then right.
+        // The wall clock is set a day ahead, then an hour behind, then to the correct time.
         let steps = [
             (40, wall + 24 * HOUR),
             (60, wall - HOUR),
@@ -158,6 +160,7 @@ mod tests {
     fn skew_warning_gives_offset_and_fix() {
         let local_id = MasterId(1);
         let other = MasterId(2);
+        // This master's clock is wrong.
         let mut report = ClockReport {
             skew_ms: Some(86_400_123),
             ahead_ms: [(local_id, 86_400_123), (other, 0)].into(),
@@ -171,6 +174,7 @@ mod tests {
             text.contains("does not lead") && text.contains("timedatectl"),
             "{text}"
         );
+        // Another master's clock is wrong.
         report = ClockReport {
             skew_ms: None,
             ahead_ms: [(local_id, 0), (other, -30_000)].into(),
@@ -180,6 +184,7 @@ mod tests {
             text.contains("the clock of master 2 is 30 s behind"),
             "{text}"
         );
+        // A small difference is tolerated.
         report.ahead_ms.insert(other, -900);
         assert_eq!(skew_warning(local_id, &report), None);
     }

@@ -24,7 +24,7 @@ pub use notifications::{MailTransport, NotificationConfig};
 pub use pools::PoolSettings;
 pub use users::{SubmitHookConfig, UsersConfig};
 
-/// Policy names accepted by the `policy` key.
+/// Policy names accepted by the `policy` key. The first is the default.
 pub const POLICIES: &[&str] = &berth_baselines::NAMES;
 /// Values of the `storage` key. The first is the default.
 pub const STORAGE_BACKENDS: [&str; 2] = ["redb", "sled"];
@@ -52,7 +52,7 @@ pub struct MasterTimeouts {
     pub heartbeat: Duration,
     /// A node that was silent for this long is lost.
     pub node: Duration,
-    /// An agent without a leader for this long stops `fence` tasks.
+    /// An agent without a leader for this long stops the tasks of `fence` jobs, which must never run twice at once.
     pub lease: Duration,
     /// Added to the lease before a `fence` job starts elsewhere.
     pub fence_margin: Duration,
@@ -183,6 +183,7 @@ impl MasterConfig {
             })
     }
 
+    /// `proposer` is a random id for this run of the master. `cluster_id` is used only if it founds a new cluster.
     pub fn replica_config(&self, proposer: u64, cluster_id: u64) -> ReplicaConfig {
         let ticks = |duration: Duration| {
             let n = duration.as_millis() / self.timeouts.tick.as_millis().max(1);
@@ -209,6 +210,7 @@ impl MasterConfig {
             snapshot_entries: self.snapshot_entries,
             check_every: self.check_every,
             policy: self.policy.clone(),
+            // Only the learned policy has a fallback, so this is true if the configuration names it.
             starts_live: berth_policy::guard::fallback_for(&self.policy).is_some(),
             pools: self.pools.iter().map(|pool| pool.config.clone()).collect(),
             health: self.health.clone(),
@@ -231,7 +233,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
     let data_dir = root.required("data_dir", "set it", ConfigSection::non_empty_text);
     let listen = root.required("listen", "set it", ConfigSection::non_empty_text);
     let tls_dir = root.non_empty_text("tls_dir").map(PathBuf::from);
-    let tls = tls_dir.is_some();
+    let has_tls = tls_dir.is_some();
     let metrics = root.non_empty_text("metrics");
     let policy = root.text("policy").and_then(|name| {
         let valid = berth_baselines::by_name(&name).map(|_| name);
@@ -259,7 +261,7 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
             .count("check_every", 0..=u64::MAX)
             .unwrap_or(default.check_every),
         timeouts: read_timeouts(root.table("timeouts")),
-        masters: read_masters(root.tables("masters"), tls),
+        masters: read_masters(root.tables("masters"), has_tls),
         pools: pools::read(root.tables("pools")),
         people: users::read(root),
         messages: notifications::read(root.table("messages")),
@@ -270,8 +272,9 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
             .and_then(|text| root.ok_or_report("train_at", time_of_day(&text))),
         policy: policy.unwrap_or(POLICIES[0].to_owned()),
         tls_dir,
-        // Early returns come last, so that every key has been read by then.
-        listen: listen.and_then(|text| root.ok_or_report("listen", listen_address(&text, tls)))?,
+        // Early returns come last, since a key that was not read would be reported as unknown.
+        listen: listen
+            .and_then(|text| root.ok_or_report("listen", listen_address(&text, has_tls)))?,
         id: MasterId(id?),
         data_dir: data_dir?.into(),
     };
@@ -366,6 +369,7 @@ fn check_masters(config: &MasterConfig, root: &ConfigSection<'_>) {
         );
     }
     let id = config.id;
+    // Only the port is compared, since `listen` may be a wildcard address while the list has a host name.
     let port_suffix = format!(":{}", config.listen.port());
     match own_entry {
         None => report(

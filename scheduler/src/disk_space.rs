@@ -17,8 +17,10 @@ const RESERVE_DIVISOR: u64 = 20;
 #[derive(Debug)]
 pub(crate) struct DiskSpaceMonitor {
     dir: PathBuf,
+    /// The space that must stay free; `None` selects the default.
     reserve_bytes: Option<u64>,
-    is_low: bool,
+    /// The result of the last check, so that only changes are logged.
+    was_low: bool,
 }
 
 impl DiskSpaceMonitor {
@@ -26,7 +28,7 @@ impl DiskSpaceMonitor {
         Self {
             dir,
             reserve_bytes,
-            is_low: false,
+            was_low: false,
         }
     }
 
@@ -39,7 +41,8 @@ impl DiskSpaceMonitor {
         Some((free_bytes, self.reserve_bytes.unwrap_or(default_reserve)))
     }
 
-    /// Returns a flag that is set while the disk is full. A thread updates it every second until it is dropped.
+    /// Returns a flag that is set while free space is below the reserve. A thread updates it every second, until the
+    /// flag is dropped.
     pub(crate) fn watch(self) -> std::io::Result<Arc<AtomicBool>> {
         let is_full = Arc::new(AtomicBool::new(false));
         let weak_flag = Arc::downgrade(&is_full);
@@ -63,14 +66,14 @@ impl DiskSpaceMonitor {
             return true;
         };
         let is_low = free_bytes < reserve_bytes;
-        if is_low != self.is_low {
+        if is_low != self.was_low {
             let dir = self.dir.display();
             if is_low {
                 error!(%dir, free_bytes, reserve_bytes, "the disk is nearly full: this master stops writing and leading until space is freed");
             } else {
                 info!(%dir, free_bytes, "the disk has free space again: this master resumes");
             }
-            self.is_low = is_low;
+            self.was_low = is_low;
         }
         !is_low
     }

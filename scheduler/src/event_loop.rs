@@ -60,6 +60,7 @@ pub(crate) struct EffectSinks {
     pub(crate) peers: PeerLinks,
     pub(crate) leader: watch::Sender<LeaderStatus>,
     pub(crate) masters: watch::Sender<Vec<(MasterId, MasterInfo)>>,
+    /// The sequence number up to which finished jobs must be in the history. Missing ones are fetched from peers.
     pub(crate) history_through: watch::Sender<u64>,
     pub(crate) shared: MasterContext,
 }
@@ -71,8 +72,10 @@ pub(crate) struct EventLoop {
     tick: Duration,
     inbox: Receiver<InboxMessage>,
     sinks: EffectSinks,
+    /// Unanswered calls, by id.
     calls: HashMap<u64, oneshot::Sender<CallReply>>,
     last_call_id: u64,
+    /// Connected agents, by session.
     agents: BTreeMap<u64, Outbox>,
     inputs: Vec<Input>,
     effects: Vec<Effect>,
@@ -81,9 +84,10 @@ pub(crate) struct EventLoop {
     /// Revision of the site configuration whose Unix groups were last published.
     site_revision: u64,
     stopping_since: Option<Instant>,
-    disk_hangs: bool,
-    /// The next event number at the last check for a write burst, and the time of that check.
-    event_sample: (u64, Instant),
+    is_disk_stalled: bool,
+    /// When the current [`BURST_WINDOW`] began, and the number of its first event.
+    burst_window_start: Instant,
+    burst_window_first_event: u64,
     exit: Option<LoopExit>,
     watchdog: ServiceWatchdog,
 }
@@ -111,8 +115,9 @@ impl EventLoop {
             certificates: CertificateRegistry::default(),
             site_revision: 0,
             stopping_since: None,
-            disk_hangs: false,
-            event_sample: (0, Instant::now()),
+            is_disk_stalled: false,
+            burst_window_start: Instant::now(),
+            burst_window_first_event: 0,
             exit: None,
             watchdog: ServiceWatchdog::from_env(),
         }
@@ -154,7 +159,7 @@ impl EventLoop {
             let now = Instant::now();
             if now >= next_tick {
                 self.on_tick(now);
-                // A late tick is not made up for: a stalled master must not count its own stall as its leader's.
+                // Missed ticks are skipped, so that a stalled master does not mistake its stall for a silent leader.
                 next_tick = now + self.tick;
             }
             if now >= next_sweep {
@@ -253,12 +258,13 @@ impl EventLoop {
     }
 
     fn detect_write_burst(&mut self, now: Instant) {
-        let (before, since) = self.event_sample;
-        if now.duration_since(since) >= BURST_WINDOW {
-            let next = self.replica.state().next_event;
-            let is_bursting = &self.sinks.shared.readers.is_bursting;
-            is_bursting.store(next >= before + BURST_EVENTS, Ordering::Relaxed);
-            self.event_sample = (next, now);
+        if now.duration_since(self.burst_window_start) >= BURST_WINDOW {
+            let next_event = self.replica.state().next_event;
+            let is_bursting = next_event >= self.burst_window_first_event + BURST_EVENTS;
+            let readers = &self.sinks.shared.readers;
+            readers.is_bursting.store(is_bursting, Ordering::Relaxed);
+            self.burst_window_start = now;
+            self.burst_window_first_event = next_event;
         }
     }
 
@@ -266,10 +272,10 @@ impl EventLoop {
         let waits_ms = self.replica.disk_stalled_ms();
         let stall_ms = &self.sinks.shared.disk_stall_ms;
         stall_ms.store(waits_ms.unwrap_or(0), Ordering::Relaxed);
-        if waits_ms.is_some() != self.disk_hangs {
-            self.disk_hangs = waits_ms.is_some();
+        if waits_ms.is_some() != self.is_disk_stalled {
+            self.is_disk_stalled = waits_ms.is_some();
             let leads = self.replica.is_serving();
-            if self.disk_hangs {
+            if self.is_disk_stalled {
                 warn!(
                     waits_ms,
                     leads, "disk writes are stalled; a leader transfers leadership"
@@ -285,6 +291,18 @@ impl EventLoop {
     }
 
     fn apply_effects(&mut self) {
+        self.publish_settings();
+        self.publish_revocations();
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
+            self.apply_effect(effect);
+        }
+        // Reuse the buffer's allocation.
+        self.effects = effects;
+    }
+
+    /// Shares the cluster's id, version and Unix groups with the threads that serve calls.
+    fn publish_settings(&mut self) {
         let state = self.replica.state();
         let shared = &self.sinks.shared;
         shared.cluster_id.store(state.cluster_id, Ordering::Relaxed);
@@ -297,12 +315,6 @@ impl EventLoop {
                 .groups
                 .set_configured(state.teams.unix_groups().clone());
         }
-        self.publish_revocations();
-        let mut effects = std::mem::take(&mut self.effects);
-        for effect in effects.drain(..) {
-            self.apply_effect(effect);
-        }
-        self.effects = effects;
     }
 
     /// Passes revocations to the TLS acceptor. Runs before replies are sent, so that an acknowledged revocation is in
@@ -315,10 +327,11 @@ impl EventLoop {
         self.certificates = self.replica.state().certificates.clone();
         if let Some(acceptor) = &self.sinks.shared.acceptor {
             let revoked = self.certificates.revoked.iter();
-            let through = |(identity, revocation): (&Arc<CertIdentity>, &Revocation)| {
-                (CertIdentity::clone(identity), revocation.through)
-            };
-            acceptor.set_revoked(revoked.map(through).collect());
+            let highest_revoked_serial =
+                |(identity, revocation): (&Arc<CertIdentity>, &Revocation)| {
+                    (CertIdentity::clone(identity), revocation.through)
+                };
+            acceptor.set_revoked(revoked.map(highest_revoked_serial).collect());
         }
     }
 
@@ -353,6 +366,7 @@ impl EventLoop {
                 let now = Instant::now();
                 let is_accepted = self.sinks.planning.request_plan(round, view, now);
                 if !is_accepted {
+                    // The policy is still busy with an earlier round, so end this one without a plan.
                     self.inputs.push(Input::PolicyAnswer { round, plan: None });
                 }
             }
@@ -405,6 +419,7 @@ impl EventLoop {
         }
     }
 
+    /// Hands a read to its caller's task, or to the reader threads, so that it is not computed on this thread.
     fn dispatch_read(&mut self, read: Box<PreparedRead>) {
         let history = self.sinks.history.clone();
         let shared = &self.sinks.shared;
@@ -428,6 +443,7 @@ impl EventLoop {
         let Some(outbox) = self.agents.get(&session) else {
             return;
         };
+        // This thread must never block, so an agent whose outbox is full is disconnected.
         if let Err(mpsc::error::TrySendError::Full(_)) = outbox.try_send(message) {
             warn!(session, "an agent does not keep up and is cut off");
             self.agents.remove(&session);

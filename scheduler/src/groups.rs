@@ -33,7 +33,7 @@ pub(crate) struct GroupResolver {
     /// The groups that the site's configuration names.
     configured: RwLock<BTreeSet<String>>,
     cache: Mutex<GroupCache>,
-    lookups: Arc<Semaphore>,
+    lookup_permits: Arc<Semaphore>,
 }
 
 impl GroupResolver {
@@ -42,7 +42,7 @@ impl GroupResolver {
             rules: rules.unwrap_or_default(),
             configured: RwLock::default(),
             cache: Mutex::new(GroupCache::new()),
-            lookups: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
+            lookup_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOOKUPS)),
         })
     }
 
@@ -92,8 +92,9 @@ impl GroupResolver {
     }
 
     async fn look_up(self: Arc<Self>, user: String) -> Result<Vec<String>, String> {
-        let permit = Arc::clone(&self.lookups).acquire_owned().await;
+        let permit = Arc::clone(&self.lookup_permits).acquire_owned().await;
         let lookup = tokio::task::spawn_blocking(move || {
+            // The thread holds the permit, since it keeps running after the caller has timed out.
             let _permit = permit;
             let groups = self.rules.groups_of(&user)?;
             self.cache().by_user.insert(user, groups.clone());

@@ -1,4 +1,6 @@
 //! The history of finished jobs on disk. A dedicated thread appends to it in order, and the reader threads search it.
+//!
+//! Records have consecutive sequence numbers from 1. When idle, the thread verifies (scrubs) them and deletes old ones.
 
 mod archive;
 mod index;
@@ -22,10 +24,10 @@ pub(crate) use self::retention::purged_error;
 use crate::storage::error_chain;
 
 /// Records read from the store at once while looking for gaps.
-const SCAN_PAGE: u64 = 512;
+const SCAN_PAGE: usize = 512;
 
-/// Pause between batches of the start-up scrub, so that other work takes priority.
-const VERIFY_EVERY: Duration = Duration::from_millis(20);
+/// Pause between batches of a scrub or a purge, so that other work takes priority.
+const BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// Records verified per batch.
 const VERIFY_BATCH: usize = 512;
 
@@ -86,9 +88,9 @@ struct HistoryWorker {
 
 /// Progress of the scrub, which verifies the records stored before this start.
 struct ScrubProgress {
-    next: u64,
-    through: u64,
-    /// Records that are still expected.
+    next_seq: u64,
+    last_seq: u64,
+    /// Records that the store counts, but that have not been seen yet. Any left at the end are missing.
     remaining: u64,
     damaged: u64,
 }
@@ -96,8 +98,8 @@ struct ScrubProgress {
 impl ScrubProgress {
     fn new(store: &dyn HistoryStore) -> Self {
         ScrubProgress {
-            next: 1,
-            through: store.last_seq().unwrap_or(0),
+            next_seq: 1,
+            last_seq: store.last_seq().unwrap_or(0),
             remaining: store.count(),
             damaged: 0,
         }
@@ -116,6 +118,7 @@ impl HistoryWorker {
                         self.archive.index.put(&jobs);
                     }
                     other => {
+                        // Any other task must see the appends that were queued before it.
                         self.append(&mut records);
                         self.handle_task(other);
                     }
@@ -130,7 +133,7 @@ impl HistoryWorker {
         let Some(mut scrub) = self.scrub.take() else {
             return;
         };
-        let unverified = scrub.next..=scrub.through;
+        let unverified = scrub.next_seq..=scrub.last_seq;
         let verified = match self.archive.store.verify(unverified, VERIFY_BATCH) {
             Ok(verified) => verified,
             Err(error) => {
@@ -142,8 +145,8 @@ impl HistoryWorker {
         scrub.remaining = scrub
             .remaining
             .saturating_sub(verified.valid + verified.damaged);
-        if let Some(next) = verified.next_seq.filter(|next| *next <= scrub.through) {
-            scrub.next = next;
+        if let Some(next) = verified.next_seq.filter(|next| *next <= scrub.last_seq) {
+            scrub.next_seq = next;
             self.scrub = Some(scrub);
             return;
         }
@@ -173,7 +176,7 @@ impl HistoryWorker {
             }
         }
         while self.scrub.is_some() {
-            match tasks.recv_timeout(VERIFY_EVERY) {
+            match tasks.recv_timeout(BATCH_PAUSE) {
                 Ok(task) => return Some(task),
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) => self.scrub_batch(),
@@ -203,9 +206,11 @@ impl HistoryWorker {
         if jobs > 0 {
             info!(jobs, "deleted old finished jobs");
         }
-        self.purge_at = Instant::now() + if jobs > 0 { VERIFY_EVERY } else { PURGE_EVERY };
+        // A pass deletes only one batch, so more may be due.
+        self.purge_at = Instant::now() + if jobs > 0 { BATCH_PAUSE } else { PURGE_EVERY };
     }
 
+    /// Stores the records, and empties the vector.
     fn append(&self, records: &mut Vec<HistoryRecord>) {
         if records.is_empty() {
             return;
@@ -257,7 +262,7 @@ impl HistoryWorker {
         let newest_first = false;
         let mut next = after.max(purged) + 1;
         while next <= through {
-            let page = self.archive.scan(next, SCAN_PAGE as usize, newest_first);
+            let page = self.archive.scan(next, SCAN_PAGE, newest_first);
             if page.is_empty() {
                 return Some((next, through));
             }
@@ -361,6 +366,7 @@ mod tests {
         }
     }
 
+    /// Job `seq + 100`. Jobs end 400 ms apart, and one in a thousand is ada's.
     fn finished(seq: u64) -> FinishedJob {
         let is_even = seq.is_multiple_of(2);
         let spec = JobSpec {
@@ -427,10 +433,12 @@ mod tests {
         let purge = |retention: &HistoryRetention| retention.purge(&worker.archive);
         assert_eq!(purge(&HistoryRetention::default()).unwrap(), 0);
         let export = dir.path().join("export");
+        // Ages count from the newest record, so this keeps the newest 1,000.
         let retention = HistoryRetention {
             keep: Some(Duration::from_millis(999 * 400)),
             export: Some(export.clone()),
         };
+        // Nothing is deleted while the export fails.
         std::fs::write(&export, "in the way").unwrap();
         assert!(purge(&retention).is_err());
         assert_eq!(store.count(), 2_000);
@@ -512,6 +520,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (_, store) = worker(dir.path(), 5_000);
         let fresh = tempfile::tempdir().unwrap();
+        // A stored index is loaded without reading records. A missing one is rebuilt from all of them.
         for (dir, rebuilt) in [(dir.path(), 0), (fresh.path(), 5_000)] {
             let archive = HistoryArchive::new(store.clone(), HistoryIndex::open(dir));
             while archive.index.unloaded_through() > 0 {
@@ -532,6 +541,7 @@ mod tests {
     #[test]
     fn scrub_detects_lost_record_while_jobs_are_appended() {
         let dir = tempfile::tempdir().unwrap();
+        // No record has sequence number 0, so the first case loses none.
         for (lost_seq, missing) in [(0, 0), (900, 1)] {
             let (mut worker, store) = worker(&dir.path().join(lost_seq.to_string()), 2_000);
             store.lost_seq.store(lost_seq, Ordering::Relaxed);

@@ -16,10 +16,10 @@ use super::{Replica, ReplicaConfig};
 use berth_state::codec;
 use berth_state::command::{Command, LogEntry, PlanBundle, ProposalTag};
 
-/// An entry holds at least one command whatever its size, and must stay below what the codec reads back. The largest
-/// are plans that place a gang: 7 bytes for each worker and 3 for each of its GPUs.
+/// Every command must fit in an entry that the codec can read back, with room for the entry's own fields. The largest
+/// commands are plans that place a gang, at 7 bytes for each worker and 3 for each of its GPUs.
 pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_PLAIN_ENTRY_BYTES - 4_096;
-/// A larger batch would only make one flush long.
+/// Bounds the duration of one flush to disk.
 const MAX_ENTRIES_PER_BATCH: usize = 16;
 
 /// A client call that awaits its response.
@@ -39,7 +39,7 @@ struct QueuedCommand {
 
 #[derive(Default)]
 pub(super) struct ProposalQueue {
-    /// See [`ReplicaConfig::proposer`].
+    /// Identifies this process in the entries that it proposes; see [`ReplicaConfig::proposer`].
     proposer: u64,
     queue: VecDeque<QueuedCommand>,
     /// Last sequence number of each batch in flight.
@@ -72,8 +72,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Queues a command, or drops it if it is too large or too new for the cluster version. Callers were rejected
-    /// earlier, and agents repeat important reports.
+    /// Queues a command, or drops it if it is too large or too new for the cluster version. Dropping is safe, because
+    /// clients' calls were checked earlier, and agents repeat important reports.
     pub(super) fn push(&mut self, command: Command, waiter: Option<PendingCall>) {
         self.try_push(command, waiter);
     }
@@ -102,6 +102,7 @@ impl ProposalQueue {
         });
     }
 
+    /// The number of commands that are queued or in flight.
     pub(super) fn pending_count(&self) -> usize {
         self.queue.len() + self.waiters.values().map(Vec::len).sum::<usize>()
     }
@@ -141,7 +142,7 @@ impl ProposalQueue {
         self.waiters.insert(seq, waiters);
     }
 
-    /// The callers of an applied entry, one slot per command; empty if another process proposed it.
+    /// Marks an entry as applied, and returns its callers, one slot per command; empty if another process proposed it.
     pub(super) fn take_waiters(&mut self, tag: ProposalTag) -> Vec<Option<PendingCall>> {
         let ProposalTag { proposer, seq } = tag;
         if proposer != self.proposer {
@@ -216,7 +217,7 @@ impl ProposalQueue {
     }
 }
 
-/// Largest command of this kind that a call may ask for.
+/// The size limit for a client's command of this kind.
 pub(super) fn max_call_bytes(command: &Command) -> usize {
     match command {
         Command::SubmitWorkflow(_) => MAX_WORKFLOW_BYTES,
@@ -225,6 +226,7 @@ pub(super) fn max_call_bytes(command: &Command) -> usize {
     }
 }
 
+/// The size limit for any command of this kind, including the leader's own.
 fn max_bytes(command: &Command) -> usize {
     max_call_bytes(command).max(MAX_COMMAND_BYTES)
 }

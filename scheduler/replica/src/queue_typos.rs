@@ -11,6 +11,7 @@ const MIN_LEN_TWO_TYPOS: usize = 8;
 /// labels to list jobs by.
 pub(super) fn check_queue_name(state: &State, spec: &JobSpec) -> Result<(), ValidationError> {
     let name = spec.queue.as_str();
+    // A name that unfinished jobs already use is an established label, not a typo.
     let is_known = name == DEFAULT_QUEUE
         || state.queues.contains_key(name)
         || state.index.queue_names.contains_key(name);

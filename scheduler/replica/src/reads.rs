@@ -1,8 +1,8 @@
 //! Answers reads, once their read index is confirmed and applied.
 //!
-//! The leader answers single-record reads inline. For the others it hands the shell a [`PreparedRead`] with a
-//! [`ReadSnapshot`]. The snapshot is taken between the call and its response, so the read is linearizable however late
-//! it is computed.
+//! The leader answers single-record reads inline. For the others it hands a [`PreparedRead`] with a [`ReadSnapshot`]
+//! to the shell, the code that performs the replica's I/O. The snapshot is taken between the call and its response, so
+//! the read is linearizable however late it is computed.
 
 mod cluster;
 mod jobs;
@@ -32,14 +32,13 @@ use crate::proposals::PendingCall;
 use crate::services::ServicesView;
 use crate::{CallOrigin, Effect, HistoryLookup};
 
-/// Page size where a client names none.
-const DEFAULT_PAGE: u32 = 100;
-/// Set in page tokens that point into the history; the rest is a sequence number there.
+const DEFAULT_PAGE_SIZE: u32 = 100;
+/// Set in page tokens that point into the history of finished jobs. The other bits are a sequence number there.
 const HISTORY_PAGE: u64 = 1 << 63;
 
 fn page_size(limit: u32) -> u32 {
     if limit == 0 {
-        DEFAULT_PAGE
+        DEFAULT_PAGE_SIZE
     } else {
         limit.min(MAX_PAGE_SIZE)
     }
@@ -76,8 +75,9 @@ pub(crate) struct ReadSnapshot {
     agents: AgentsView,
     versions: views::NodeVersions,
     now_ms: u64,
+    /// Why this leader has stopped scheduling, if it has.
     alarm: Option<String>,
-    /// While a restored cluster awaits inventories, the names of the first nodes that have not reported.
+    /// Set while a restored cluster waits for nodes to report their tasks: the first few such nodes, comma-separated.
     unreported_nodes: Option<String>,
 }
 
@@ -156,6 +156,7 @@ impl PreparedRead {
             Request::ListHoldings(request) => snapshot.holdings(request)?,
             Request::ListJobs(filter) => snapshot.list(filter)?,
             other => match subject_job(other) {
+                // A job that was issued an id but is not in the state has finished.
                 Some(job) if state.was_issued(job) => return Err(HistoryLookup::Job(job).into()),
                 Some(job) => {
                     let is_restoring = snapshot.unreported_nodes.is_some();
@@ -191,7 +192,7 @@ impl PreparedRead {
     }
 }
 
-/// The job of a read that the history answers once the job is over.
+/// The job that a read asks about, if the history can answer that read once the job has finished.
 fn subject_job(request: &Request) -> Option<JobId> {
     match request {
         Request::GetJob { job }
@@ -227,6 +228,7 @@ impl Leader<'_> {
             origin, request, ..
         } = call;
         if let Request::Overview(_) = request {
+            // Node changes are tracked only once a client needs them.
             self.changes.start_tracking();
         }
         let response = match &request {
@@ -239,6 +241,7 @@ impl Leader<'_> {
                 self.job_metrics(job)
             }
             Request::Snapshot => {
+                // `on_snapshot_taken` responds, once the shell has encoded the state.
                 let index = self.applied;
                 let callers = self.calls.snapshot_callers.entry(index).or_default();
                 callers.push(origin);

@@ -1,4 +1,7 @@
 //! Drives the rollout of the learned policy, and keeps statistics and explanations of its decisions.
+//!
+//! A candidate artifact goes from shadow to canary to live. A guard judges the policy's decisions, and may demote it.
+//! The rollout's serial number increases with each such change.
 
 use std::collections::BTreeMap;
 
@@ -24,12 +27,13 @@ const MIN_TRIAL_DECISIONS: u64 = 10;
 pub(super) struct RolloutStats {
     /// The [`PolicyRollout::serial`](berth_state::PolicyRollout::serial) that these results belong to.
     serial: u64,
-    /// The serial under which the next step was proposed.
+    /// The serial under which the next stage was proposed, so that it is proposed only once.
     proposed_serial: Option<u64>,
     tally: PolicyStats,
     explanations: BTreeMap<JobId, PolicyExplanation>,
 }
 
+/// The confirmation that the operator sees once `change` is applied.
 pub(super) fn done_text(change: &PolicyChange) -> String {
     match change {
         PolicyChange::Mode(mode) => format!("the learned policy is in mode {mode}"),
@@ -80,6 +84,7 @@ impl Leader<'_> {
         if self.rollout_stats.proposed_serial == Some(serial) {
             return;
         }
+        // Serial 0 means that the rollout has never been changed, so no operator's choice is overridden.
         let should_go_live =
             self.config.starts_live && serial == 0 && self.state.cluster_version >= RELEASE_0_3;
         let command = if should_go_live {
@@ -136,7 +141,7 @@ impl Leader<'_> {
         }
     }
 
-    /// A report for operators that is stored with the learned state.
+    /// A report for operators. All such reports are stored in the learned state, under the placement report's subject.
     fn stored_report<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
         let (_, bytes) = self
             .state

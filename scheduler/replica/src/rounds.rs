@@ -3,8 +3,9 @@
 //! ```text
 //! idle --something changed--> asked (policy thread) --plan--> proposed --all its entries applied--> idle
 //! ```
-//! One round at a time: what happens meanwhile shares the next one. Freed resources are planned at once. Arrivals wait
-//! in proportion to the last round, so that planning leaves most of the machine to a flood of submissions.
+//! Only one round runs at a time, and the next covers everything that changed meanwhile. Freed resources are planned
+//! at once. New jobs (arrivals) wait in proportion to the last round's duration, so that planning takes only a small
+//! part of the CPU during a flood of submissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,8 +29,15 @@ const PAUSE_FACTOR: u64 = 3;
 const ARRIVALS_PAUSE_MS: u64 = 20;
 /// A round whose policy has not answered within this time is abandoned.
 const ANSWER_TIMEOUT_MS: u64 = 10_000;
-/// Bytes of bundles in one entry.
+/// The size at which a plan, or the policy's learned state, is split into several commands.
 const MAX_PLAN_BYTES: usize = 32 << 10;
+
+/// The round that the policy is working on.
+#[derive(Clone, Copy)]
+struct RunningRound {
+    number: u64,
+    started_ms: u64,
+}
 
 #[derive(Default)]
 pub(super) struct RoundScheduler {
@@ -37,8 +45,7 @@ pub(super) struct RoundScheduler {
     is_requested: bool,
     /// Whether a change may have freed capacity.
     may_have_capacity: bool,
-    /// The number and start time of the round that the policy is working on.
-    running: Option<(u64, u64)>,
+    running: Option<RunningRound>,
     /// Commands of the plan that are not applied yet.
     in_flight: usize,
     /// No round starts before this.
@@ -46,6 +53,7 @@ pub(super) struct RoundScheduler {
     /// Mere arrivals do not start a round before this.
     arrivals_ms: u64,
     last_round_ms: u64,
+    /// The number of rounds that this leader has started.
     pub(super) count: u64,
     pub(super) last_duration_ms: u64,
     plan_id: u64,
@@ -105,7 +113,7 @@ impl RoundScheduler {
         self.is_requested = true;
     }
 
-    /// Wraps a bundle from outside any round in a plan.
+    /// Wraps a bundle from outside any round in a plan. No round starts until that plan has been applied.
     pub(super) fn single_bundle_plan(&mut self, bundle: PlanBundle) -> Command {
         self.plan_id += 1;
         self.in_flight += 1;
@@ -132,6 +140,7 @@ impl RoundScheduler {
             return;
         }
         let mut reasons = std::mem::take(&mut plan.wait_reasons);
+        // Merge only below the cap, so that the map stays bounded.
         if reasons.len() < MAX_WAIT_REASONS {
             // Jobs that the policy skipped keep their pending reason.
             for (id, reason) in self.wait_reasons.iter() {
@@ -143,7 +152,7 @@ impl RoundScheduler {
         self.wait_reasons = Arc::new(reasons);
     }
 
-    /// Records that one of the plan's commands was applied.
+    /// Records that one of the plan's commands was applied. If any part was rejected, another round is needed.
     pub(super) fn on_plan_applied(&mut self, rejected: bool) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if rejected {
@@ -166,13 +175,14 @@ fn has_jobs_to_plan(state: &State) -> bool {
 impl Leader<'_> {
     /// Starts a round if one is due. True if the policy was asked.
     pub(super) fn start_round(&mut self, out: &mut Vec<Effect>) -> bool {
+        // After a restore, resources that look free may be in use until the nodes have reported their tasks.
         if self.awaits_inventories() {
             return false;
         }
         let now_ms = self.now_ms;
         let rounds = &mut *self.rounds;
-        if let Some((_, started_ms)) = rounds.running
-            && started_ms + ANSWER_TIMEOUT_MS <= now_ms
+        if let Some(running) = rounds.running
+            && running.started_ms + ANSWER_TIMEOUT_MS <= now_ms
         {
             rounds.running = None;
         }
@@ -205,8 +215,12 @@ impl Leader<'_> {
         rounds.has_new_policy = false;
         rounds.count += 1;
         let round = rounds.count;
-        rounds.running = Some((round, now_ms));
+        rounds.running = Some(RunningRound {
+            number: round,
+            started_ms: now_ms,
+        });
         let now_ms = now_ms.max(self.state.time_ms);
+        // Round numbers restart under each leader, so the term goes into the seed's upper half.
         let seed = self.config.seed ^ self.raft.term().rotate_left(32) ^ round;
         let view = Box::new(ClusterSnapshot {
             round,
@@ -233,10 +247,10 @@ impl Leader<'_> {
         }
 
         let rounds = &mut *self.rounds;
-        let Some((_, started_ms)) = rounds.running.take_if(|(running, _)| *running == round) else {
+        let Some(running) = rounds.running.take_if(|running| running.number == round) else {
             return;
         };
-        let took_ms = self.now_ms.saturating_sub(started_ms);
+        let took_ms = self.now_ms.saturating_sub(running.started_ms);
         rounds.last_duration_ms = took_ms;
         rounds.next_ms = self.now_ms + took_ms.saturating_sub(SLOW_ROUND_MS);
         rounds.arrivals_ms = self.now_ms + took_ms * PAUSE_FACTOR;
@@ -246,7 +260,8 @@ impl Leader<'_> {
         rounds.wake_ms = plan.wake_ms;
         let at_once_ms = self.now_ms.max(self.state.time_ms) + 1;
         if !plan.bundles.is_empty() && plan.wake_ms.is_some_and(|at_ms| at_ms <= at_once_ms) {
-            // The policy wants to see what it has started, which may be over before the next tick.
+            // The policy wants to see the jobs that it has started, which may end before the next tick. A wake time
+            // of 0 is always due.
             rounds.is_requested = true;
             rounds.wake_ms = Some(0);
         }

@@ -1,4 +1,5 @@
-//! Lists secrets and selects those that a job gets. They stay sealed, since the replica has no key.
+//! Lists secrets and batch scripts, and selects those that a job gets. They stay sealed (encrypted), since the replica
+//! has no key.
 
 use std::sync::Arc;
 
@@ -47,7 +48,7 @@ pub(super) fn list(state: &State, user: Option<&str>) -> Vec<SealedSecret> {
     }
 }
 
-/// The secrets that a job names, looked up among its own user's only.
+/// The secrets that a job names, looked up among its own user's only. A missing one has an error as its value.
 pub(super) fn for_job(state: &State, spec: &JobSpec) -> Arc<[TaskSecret]> {
     let names = spec.setup.iter().flat_map(|setup| setup.secret_names());
     let secret = |name: &String| {

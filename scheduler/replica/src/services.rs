@@ -1,5 +1,5 @@
-//! The leader's control loop for inference services: it processes gateway reports, sets replica counts, and drains
-//! replicas.
+//! The leader's control loop for inference services: it processes gateway reports, sets replica counts, enforces
+//! timeouts and drains replicas. It also supplies the traffic data for service views and `berth why`.
 //!
 //! The replicated state decides which replicas to start or stop for a given count.
 
@@ -46,9 +46,9 @@ pub(crate) struct ServiceManager {
     outcomes: OutcomesByReplica,
     usage: KeyUsageBuffer,
     polled_ms: u64,
-    /// When replicas were last released for a service.
+    /// When replicas were last stopped to free GPUs for each service.
     released_ms: BTreeMap<ServiceName, u64>,
-    /// Shared by the reads until the next report or tick.
+    /// A cache for reads, which each gateway report and tick clears.
     view: OnceCell<Arc<ServicesView>>,
 }
 
@@ -80,6 +80,7 @@ impl Leader<'_> {
     pub(crate) fn on_gateway_report(&mut self, report: &GatewayReport) -> Response {
         let now_ms = self.clock.steady_ms;
         self.services.view.take();
+        // A gateway repeats a batch of usage until it gets a response, so usage is deduplicated separately.
         if self.services.gateways.has_new_usage(report) {
             self.services.usage.add(&report.usage);
         }
@@ -163,14 +164,14 @@ impl Leader<'_> {
         for replica in self.state.jobs_with(JobConcern::ReplicaStart) {
             let attempt = (replica.id, replica.epoch);
             if !self.services.becoming_ready.contains(&attempt)
-                && let Some(order) = start_timeout_order(replica, self.now_ms)
+                && let Some(command) = start_timeout_command(replica, self.now_ms)
             {
-                self.proposals.push(Command::Serve(order), None);
+                self.proposals.push(Command::Serve(command), None);
             }
         }
     }
 
-    /// Stops the tasks of replicas that have drained.
+    /// Marks the replicas that have finished draining, so that their agents are told to stop them.
     fn end_drains(&mut self) {
         let now_ms = self.clock.steady_ms;
         for job in self.services.gateways.take_drained(self.state, now_ms) {
@@ -254,13 +255,14 @@ impl ReadSnapshot {
 }
 
 /// Declares a replica dead if it has exceeded its start timeout.
-fn start_timeout_order(job: &Job, now_ms: u64) -> Option<ServiceCommand> {
+fn start_timeout_command(job: &Job, now_ms: u64) -> Option<ServiceCommand> {
     let replica = job.replica.as_ref().filter(|replica| !replica.was_ready)?;
     let attempt = job.attempt.as_ref()?;
     let TaskPhase::Running { since_ms } = attempt.tasks.first()?.phase else {
         return None;
     };
     let timeout_ms = job.spec.service.as_ref()?.start_timeout_ms;
+    // `uncounted_ms` is how far the cluster's time was set forward during this attempt.
     let elapsed_ms = now_ms
         .saturating_sub(since_ms)
         .saturating_sub(job.uncounted_ms);

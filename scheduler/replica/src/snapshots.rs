@@ -18,6 +18,7 @@ impl Replica {
                 self.applied = index;
                 self.clock.on_applied(self.is_follower());
                 self.raft.on_applied(index);
+                // This master skipped the entries in which jobs finished, so it must fetch those jobs' records.
                 out.push(Effect::HistoryGap {
                     through: self.state.finished,
                 });
@@ -30,6 +31,7 @@ impl Replica {
         }
     }
 
+    /// Requests a snapshot if the log has grown enough, and none is being encoded already.
     pub(super) fn maybe_snapshot(&mut self, out: &mut Vec<Effect>) {
         let size = self.raft.log_size();
         let due = size.entries_since_snapshot >= self.config.snapshot_entries
@@ -47,6 +49,7 @@ impl Replica {
         }
     }
 
+    /// Answers the clients that asked for this snapshot, and compacts the log if `maybe_snapshot` asked for it.
     pub(super) fn on_snapshot_taken(&mut self, index: u64, data: Bytes, out: &mut Vec<Effect>) {
         let callers = self.calls.snapshot_callers.remove(&index);
         for origin in callers.unwrap_or_default() {

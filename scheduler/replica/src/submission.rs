@@ -1,4 +1,4 @@
-//! Admission checks that the leader runs on jobs and workflows before proposing them.
+//! Admission checks that the leader runs on jobs, workflows and job changes before proposing them.
 //!
 //! Unlike the checks in `apply`, these may change between releases, because only the leader runs them.
 
@@ -21,6 +21,7 @@ pub const MAX_WORKFLOW_ERRORS: usize = 5;
 type AdmissionError = (&'static str, Vec<ValidationError>);
 
 impl Leader<'_> {
+    /// `key` is the client's idempotency key. Node pools count at their maximum size, since they can grow.
     pub(super) fn submit_command(
         &self,
         key: u128,
@@ -38,11 +39,12 @@ impl Leader<'_> {
         Ok(Command::SubmitJob { key, hash, spec })
     }
 
+    /// `existing_jobs` resolves the names of dependencies outside the workflow.
     pub(super) fn submit_workflow_command(
         &self,
         key: u128,
         workflow: &Arc<WorkflowSpec>,
-        earlier: &BTreeMap<String, JobId>,
+        existing_jobs: &BTreeMap<String, JobId>,
     ) -> Result<Command, ApiError> {
         let hash = codec::workflow_hash(workflow);
         let workflow = if self.state.submissions.contains_key(&key) {
@@ -54,7 +56,7 @@ impl Leader<'_> {
             key,
             hash,
             workflow,
-            earlier: earlier.clone(),
+            earlier: existing_jobs.clone(),
         }))
     }
 
@@ -85,6 +87,7 @@ impl Leader<'_> {
             JobChange::Update(update) => update.revision.as_mut(),
             _ => None,
         };
+        // `admitted` is already set if `with_longer_queue` has added a move.
         if let Some(revision) = revision
             && (revision.needs_readmission() || revision.admitted.is_some())
         {
@@ -100,9 +103,10 @@ impl Leader<'_> {
             }
             let admitted = admit_to_first_queue(&state, &updated(job))
                 .map_err(|(reason, errors)| ApiError::validation(reason, errors))?;
-            // Pending elements move along, and may have settings of their own.
+            // An array's pending elements move with it, and may have settings of their own.
+            let changes_whole_job = job.id == id;
             for child in state.with_children(job).iter().skip(1) {
-                if job.id == id
+                if changes_whole_job
                     && let Some(element) = state.job(*child)
                     && element.attempt.is_none()
                 {
@@ -140,7 +144,8 @@ fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<Job
 /// Validates a new job, and returns the spec to write to the log.
 fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, AdmissionError> {
     let mut spec = Arc::clone(spec);
-    // A caller may send back a spec that it was shown, with changes.
+    // A caller may resubmit a spec that it was shown. Remove what the masters added, so that a QOS does not raise the
+    // priority twice.
     if spec.requested.is_some() {
         let spec = Arc::make_mut(&mut spec);
         spec.priority = spec.priority.min(spec.base_priority());
@@ -149,9 +154,11 @@ fn admit_job(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Admissi
     resolve::check_queues(state, &spec).map_err(|errors| ("QUEUE_REFUSES", errors))?;
     let mut spec = admit_to_first_queue(state, &spec)?;
     clear_unsupported_fields(&mut spec, state.cluster_version);
+    // The rest of the gang already holds GPUs and waits for these pods, so they go first.
     if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
         Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
     }
+    // Keep the log small: chunks of the script that many jobs share are replaced by their hashes.
     if let Some(batch) = &spec.batch {
         let payload = state.script_chunks.abridged(&batch.payload);
         Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).payload = payload;
@@ -172,12 +179,12 @@ fn clear_unsupported_fields(spec: &mut Arc<JobSpec>, cluster_version: u32) {
         // These two are informational unless the job has a deadline.
         batch.min_time_ms = 0;
         batch.options = Vec::new();
-        // Older masters would also give every node the same GPUs.
+        // Older masters give every node the same number of GPUs.
         batch.exact_gpus = false;
     }
 }
 
-/// Admits the job to the first of its queues that accepts it.
+/// Admits the job to the first of its queues that accepts it. If none does, returns the first queue's error.
 fn admit_to_first_queue(
     state: &State,
     spec: &Arc<JobSpec>,
@@ -190,7 +197,7 @@ fn admit_to_first_queue(
     })
 }
 
-/// Checks that the job is valid and could ever fit on the queue's nodes.
+/// Checks that the job is valid and could ever fit on the queue's nodes, and resolves its spec for that queue.
 fn admit_to_queue(
     state: &State,
     spec: &Arc<JobSpec>,

@@ -121,8 +121,8 @@ impl ChunkStore {
         Ok(())
     }
 
-    /// Recomputes the used space. If `needed` is given, also deletes expired chunks, unless it has their path
-    /// or their directory.
+    /// Recomputes the used space. If `needed` is given, also deletes the expired chunks for which it lists neither the
+    /// path nor the user's directory.
     pub(super) fn sweep(&self, needed: Option<&BTreeSet<PathBuf>>) {
         let is_low_on_space = self.used_bytes.load(Ordering::Relaxed) > self.capacity_bytes / 2;
         let retention = if is_low_on_space {
@@ -183,6 +183,7 @@ mod tests {
         assert_eq!(put("more").unwrap_err().reason, "NO_ROOM_FOR_UPLOAD");
         assert_eq!(store.get("bob", &young), None);
 
+        // A sweep deletes only chunks that are both old and unneeded, which makes room again.
         for name in [&needed, &old] {
             File::open(store.path("ada", name))
                 .unwrap()
@@ -196,6 +197,8 @@ mod tests {
         assert!(store.get("ada", &old).is_none());
         assert!(store.get("ada", &young).is_some());
         put("more").unwrap();
+
+        // A corrupt chunk is not returned.
         fs::write(store.path("ada", &young), "rotten").unwrap();
         assert_eq!(store.get("ada", &young), None);
     }

@@ -24,7 +24,7 @@ fn read_signals(section: &mut ConfigSection<'_>, key: &'static str) -> BTreeSet<
             signals.insert(signal);
         } else {
             let hint = format!("one of {}", Vec::from_iter(HealthRules::names()).join(", "));
-            section.add_error(key, format!("`{name}` is not a sign"), hint);
+            section.add_error(key, format!("`{name}` is not a warning sign"), hint);
         }
     }
     signals

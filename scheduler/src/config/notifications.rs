@@ -36,6 +36,7 @@ fn parse_mail_transport(text: &str) -> Result<MailTransport, ValueError> {
     if text.starts_with('/') {
         return Ok(MailTransport::Program(text.into()));
     }
+    // `@` would introduce a login, which is not supported.
     if let Some(relay) = text.strip_prefix("smtp://")
         && !relay.contains('@')
     {
@@ -62,6 +63,7 @@ fn parse_sender(text: String) -> Result<String, ValueError> {
     Err((format!("`{text}` is not a mail address"), hint.to_owned()))
 }
 
+/// Converts to lower case and drops the scheme's default port, so that equal origins compare equal.
 fn normalise_origin(origin: &str) -> String {
     let origin = origin.to_ascii_lowercase();
     let default_port = if origin.starts_with("https:") {
@@ -94,6 +96,7 @@ fn origin_matches(origin: &str, pattern: &str) -> bool {
     origin
         .strip_prefix(scheme)
         .and_then(|rest| rest.strip_suffix(domain))
+        // The wildcard must not match an IPv6 address or a port, as in `evil.example:1.chat.example`.
         .is_some_and(|subdomain| subdomain.ends_with('.') && !subdomain.contains(['[', ':']))
 }
 
@@ -119,6 +122,7 @@ impl NotificationConfig {
     /// Returns a message and a hint if notifications may not be sent to `to`.
     pub(crate) fn rejection_reason(&self, to: &str) -> Option<(String, &'static str)> {
         let Some(origin) = webhook_origin(to).map(normalise_origin) else {
+            // A recipient that is not a webhook URL is a mail address.
             if self.mail.is_some() {
                 return None;
             }

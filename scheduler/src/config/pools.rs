@@ -14,6 +14,9 @@ use super::{DURATION_RANGE, MasterConfig};
 const DEFAULT_PROVIDER_TIMEOUT: Duration = Duration::from_secs(300);
 const DEFAULT_BOOT_TIME: Duration = Duration::from_secs(180);
 const MAX_GPUS_PER_NODE: u64 = 64;
+/// The port range that is assumed for a node until one has registered.
+const ASSUMED_FIRST_PORT: u16 = 20_000;
+const ASSUMED_PORT_COUNT: u16 = 1_000;
 
 /// A pool with its provider.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,7 +60,7 @@ pub(super) fn check_policy(config: &MasterConfig, root: &ConfigSection<'_>) {
         let max = pool.max_nodes;
         let message = format!("`{policy}` never asks for nodes of pool `{name}`");
         let hint = format!(
-            "write `autoscale+{policy}`, or `min_nodes = {max}` there to have all of them always"
+            "write `autoscale+{policy}`, or `min_nodes = {max}` there to always have all of them"
         );
         root.add_error("policy", message, hint);
     }
@@ -99,7 +102,7 @@ fn read_pool(section: &mut ConfigSection<'_>) -> Option<PoolSettings> {
     let price_per_hour = section.number("price_per_hour", 0.0..=f64::MAX);
     let mut node = read_node_template(section);
 
-    // Early returns come last, so that every key has been read by then.
+    // Early returns come last, since a key that was not read would be reported as unknown.
     let name = name?;
     node.labels.insert(POOL_LABEL.to_owned(), name.clone());
     Some(PoolSettings {
@@ -140,8 +143,8 @@ fn read_node_template(section: &mut ConfigSection<'_>) -> NodeSpec {
         millicpu: u32::try_from(cpus.unwrap_or(0).saturating_mul(1_000)).unwrap_or(u32::MAX),
         mem_bytes: mem_bytes.unwrap_or(0),
         gpus: (0..gpus).map(gpu).collect(),
-        port_first: 20_000,
-        port_count: 1_000,
+        port_first: ASSUMED_FIRST_PORT,
+        port_count: ASSUMED_PORT_COUNT,
         ..NodeSpec::default()
     }
 }

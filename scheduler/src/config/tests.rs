@@ -7,6 +7,9 @@ use berth_types::MasterId;
 
 use super::{ConfigError, LogFormat, MasterConfig};
 
+const PROPOSER: u64 = 5;
+const CLUSTER_ID: u64 = 6;
+
 const VALID: &str = r#"
 id = 1
 data_dir = "/tmp/m1"
@@ -69,13 +72,13 @@ fn minimal_file_gets_defaults() {
     assert_eq!(config.policy, "fifo");
     assert_eq!(config.storage, "redb");
     assert_eq!((config.join, config.log_format), (false, LogFormat::Text));
-    let replica = config.replica_config(5, 6);
+    let replica = config.replica_config(PROPOSER, CLUSTER_ID);
     let default = berth_replica::ReplicaConfig::default();
     assert_eq!(replica.election_ticks, default.election_ticks);
     assert_eq!(replica.heartbeat_ticks, default.heartbeat_ticks);
     assert_eq!(replica.node_timeout_ms, default.node_timeout_ms);
-    assert_eq!(replica.proposer, 5);
-    assert_eq!(replica.bootstrap.unwrap().cluster_id, 6);
+    assert_eq!(replica.proposer, PROPOSER);
+    assert_eq!(replica.bootstrap.unwrap().cluster_id, CLUSTER_ID);
 }
 
 #[test]
@@ -92,10 +95,11 @@ fn pools_are_read_with_their_programs() {
     assert_eq!(big.config.node.gpus.len(), 2);
     assert_eq!(big.config.node.millicpu, 8_000);
     assert_eq!(
-        config.replica_config(5, 6).pools,
+        config.replica_config(PROPOSER, CLUSTER_ID).pools,
         std::slice::from_ref(&big.config)
     );
 
+    // A relative path, a missing maximum and a duplicate name are all reported.
     let bad = pool
         .replace("'/up'", "'up'")
         .replace("max_nodes = 4", "min_nodes = 2");
@@ -106,9 +110,10 @@ fn pools_are_read_with_their_programs() {
 
     // Only a pool of variable size needs an autoscaling policy.
     let expected = "`fifo` never asks for nodes of pool `big`; \
-                   write `autoscale+fifo`, or `min_nodes = 4` there to have all of them always";
+                   write `autoscale+fifo`, or `min_nodes = 4` there to always have all of them";
     let errors = validation_errors(&format!("{VALID}\n{pool}"));
     assert_eq!(errors, [("policy".to_owned(), expected.to_owned())]);
+    // An unknown policy is not reported a second time for the pool.
     let unknown = validation_errors(&format!("policy = 'fifi'\n{VALID}\n{pool}"));
     assert_eq!(unknown.len(), 1, "{unknown:?}");
     let fixed_size = pool.replace("max_nodes = 4", "max_nodes = 4\nmin_nodes = 4");
@@ -128,10 +133,10 @@ round = '8s'\npolicy = '9s'\ncall = '10s'"
     assert_eq!(config.storage, "redb");
     assert_eq!((config.join, config.log_format), (true, LogFormat::Json));
     assert_eq!(config.timeouts.policy, Duration::from_secs(9));
-    let replica = config.replica_config(1, 2);
+    let replica = config.replica_config(PROPOSER, CLUSTER_ID);
     assert!(
         replica.bootstrap.is_none(),
-        "a master that joins founds no cluster"
+        "a joining master should not bootstrap a cluster"
     );
     assert_eq!(replica.tick_ms, 10);
     assert_eq!(replica.election_ticks, 100);

@@ -13,7 +13,7 @@ const DEFAULT_UPLOAD_SPACE_BYTES: u64 = 20 << 30;
 pub struct UsersConfig {
     /// A Unix socket for the accounts of this host, which need no certificate there.
     pub socket: Option<PathBuf>,
-    /// Accounts of this host that may do everything, beside root and the master's own. `*` is everybody.
+    /// Accounts of this host with full access, besides root and the master's own. `*` means everybody.
     pub admins: Vec<String>,
     /// The other accounts of this host that may call without a certificate; all of them if `None`.
     pub users: Option<Vec<String>>,
@@ -57,8 +57,9 @@ impl SubmitHookConfig {
 
 pub(super) fn read(root: &mut ConfigSection<'_>) -> UsersConfig {
     let rules = AccountRules::read(root);
-    let sends = root.choice("accounts", &["node", "send"]) == Some("send");
-    if !sends && rules != AccountRules::default() {
+    // Either each node looks up a job's Unix account, or the masters look it up and send it.
+    let sends_accounts = root.choice("accounts", &["node", "send"]) == Some("send");
+    if !sends_accounts && rules != AccountRules::default() {
         root.add_error(
             "account_rules",
             "nodes look accounts up, by their own rules",
@@ -72,7 +73,7 @@ pub(super) fn read(root: &mut ConfigSection<'_>) -> UsersConfig {
         users: root
             .texts("users")
             .filter(|users| !users.iter().any(|user| user == "*")),
-        sends_accounts: sends.then_some(rules),
+        sends_accounts: sends_accounts.then_some(rules),
         secret_keys: root.absolute_path("secret_keys").map(PathBuf::from),
         audit_log: root.absolute_path("audit_log").map(PathBuf::from),
         upload_space_bytes: root

@@ -59,10 +59,12 @@ impl PoolManager {
                 InstancePhase::Launching => {
                     self.launching.insert(name.clone(), retry);
                 }
+                // Launches are matched to their pool by name, so one with any other name would never time out.
                 InstancePhase::Booting if pool.owns_name(name) => {
                     self.launching.insert(name.clone(), wait);
                 }
                 InstancePhase::Terminating => {
+                    // A new leader removes nothing before `settled_ms`, since lost nodes may be reconnecting.
                     self.terminating.add(&pool.name, name, self.settled_ms);
                 }
                 InstancePhase::Booting | InstancePhase::Draining => {}
@@ -70,7 +72,8 @@ impl PoolManager {
         }
     }
 
-    /// Nodes that look terminated, although the provider was never asked to delete them.
+    /// Nodes that were lost during a scale-down drain. They look terminated, but the provider was never asked to
+    /// delete them.
     pub(super) fn lost_while_draining<'s>(
         &self,
         pool: &PoolConfig,
@@ -83,13 +86,13 @@ impl PoolManager {
             .collect()
     }
 
-    /// The phase that the log should have.
+    /// The phase that the log should have for an instance; `None` if it should have no record.
     fn desired_phase(&self, state: &State, name: &str) -> Option<InstancePhase> {
         match self.launching.get(name) {
             Some(LaunchStage::Due(_) | LaunchStage::Requested) => Some(InstancePhase::Launching),
             Some(LaunchStage::Booting(_)) => Some(InstancePhase::Booting),
             None if self.terminating.contains(name) => Some(InstancePhase::Terminating),
-            // A drain stays in the log for as long as its node is released.
+            // A drain stays in the log for as long as its node is drained for a scale-down.
             None => logged_phase(state, name).filter(|phase| {
                 *phase == InstancePhase::Draining
                     && state.node_named(name).is_some_and(|node| is_released(node))
@@ -99,7 +102,7 @@ impl PoolManager {
 }
 
 impl Leader<'_> {
-    /// Proposes the records of a pool that are out of date.
+    /// Proposes the records of a pool that are out of date. An instance with a record in flight waits for a later call.
     pub(super) fn record_instances(&mut self, pool: &PoolConfig) {
         let pools = &*self.pools;
         let state = self.state;
@@ -116,6 +119,7 @@ impl Leader<'_> {
         }
     }
 
+    /// Proposes an instance's record. A `phase` of `None` deletes it.
     pub(super) fn record_instance(
         &mut self,
         pool: &PoolConfig,

@@ -7,7 +7,7 @@ use berth_types::NodeId;
 use super::is_released;
 use berth_state::{CheckpointCopies, Node, State};
 
-/// Up to `count` nodes, newest first, that are idle and have no planned tasks.
+/// Up to `count` nodes, in the order of `serving`, that are idle and not reserved for a job that is about to start.
 pub(super) fn nodes_to_release<'s>(
     state: &State,
     serving: impl Iterator<Item = &'s Node>,
@@ -67,13 +67,14 @@ impl<'s> LocalCheckpoints<'s> {
 
     /// Releases a node, unless it has the last copy of a job's newest checkpoint.
     pub(super) fn try_release(&mut self, node: &Node) -> bool {
-        let stays = |other: NodeId| {
+        let keeps_its_copy = |other: NodeId| {
             let record = self.state.nodes.get(&other);
             let is_present = record.is_some_and(|record| !record.lost);
             other != node.id && is_present && !self.released.contains(&other)
         };
         let has_last_copy = |copies: &&CheckpointCopies| {
-            copies.holders().any(|holder| holder == node.id) && !copies.holders().any(stays)
+            copies.holders().any(|holder| holder == node.id)
+                && !copies.holders().any(keeps_its_copy)
         };
         let can_release = !self.newest.iter().any(has_last_copy);
         if can_release {
@@ -91,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// Three nodes, and checkpoints of one job by step and holders.
+    /// Three nodes, and one job's checkpoints, each given as `(step, nodes that hold it)`.
     fn state(checkpoints: &[(u64, &[u32])]) -> State {
         let mut state = State::new();
         for id in 1..=3 {
@@ -126,6 +127,7 @@ mod tests {
     #[test]
     fn last_copy_of_the_newest_checkpoint_is_kept() {
         assert_eq!(released_nodes(&state(&[])), [1, 2, 3]);
+        // Node 1 has only an older checkpoint.
         assert_eq!(released_nodes(&state(&[(1, &[1]), (2, &[2])])), [1, 3]);
         // Releasing the first holder makes the second one the last.
         assert_eq!(released_nodes(&state(&[(2, &[1, 2])])), [1, 3]);

@@ -1,9 +1,9 @@
 //! Tracks the termination of pool nodes.
 //!
 //! ```text
-//! due --the provider is asked--> asked --done--> done --no machine of this name any more--> forgotten
-//!  ^                              |               |
-//!  `--failed: retry, backed off---'---------------'--still reporting after a timeout
+//! Due --provider called--> Requested --success--> Done --node gone--> forgotten
+//!  ^                        |     ^                |
+//!  `---failure, back off----'     `----------------' node still reports after a timeout
 //! ```
 //! A name stays here until the provider succeeds, whether or not the log has such a node, because a forgotten machine
 //! would be billed for ever.
@@ -58,11 +58,11 @@ impl PoolTerminations {
     }
 
     /// Schedules a termination, unless the node has one already.
-    pub(super) fn add(&mut self, pool: &str, name: &str, now_ms: u64) {
+    pub(super) fn add(&mut self, pool: &str, name: &str, due_ms: u64) {
         let entry = self.by_name.entry(name.to_owned());
         entry.or_insert_with(|| Termination {
             pool: pool.to_owned(),
-            stage: TerminationStage::Due(now_ms),
+            stage: TerminationStage::Due(due_ms),
             failures: 0,
         });
     }
@@ -75,8 +75,7 @@ impl PoolTerminations {
         });
     }
 
-    /// Marks and returns the pool's nodes for which the provider is to be called now. A job that started there at the
-    /// last moment may finish first.
+    /// Marks and returns the pool's nodes for which the provider is to be called now.
     pub(super) fn start_due(
         &mut self,
         pool: &str,
@@ -84,6 +83,8 @@ impl PoolTerminations {
         state: &State,
         now_ms: u64,
     ) -> Vec<String> {
+        // A job that started on the node at the last moment may finish first. The termination must be in the log
+        // before the call, so that a new leader can resume it.
         let may_terminate = |name: &str| {
             let node = state.node_named(name);
             node.is_none_or(|node| node.is_idle() && (node.lost || node.drain.is_some()))

@@ -78,6 +78,7 @@ impl ReadSnapshot {
     }
 
     fn events(&self, since_seq: u64, limit: u32) -> Response {
+        // Only recent events are kept, so a client that is too far behind continues at the oldest.
         let log = &self.state.events;
         let oldest = log.front().map_or(self.state.next_event, |event| event.seq);
         let skip = since_seq.saturating_sub(oldest) as usize;
@@ -92,6 +93,7 @@ impl ReadSnapshot {
     }
 
     fn node_view(&self, node: &Node) -> NodeView {
+        // `connected` maps each connected node to the task isolation that its agent provides.
         let isolation = self.agents.connected.get(&node.id);
         let is_connected = isolation.is_some();
         let mut view = query::node_view(&self.state, node, is_connected, &self.agents.telemetry);

@@ -24,6 +24,7 @@ impl ReadSnapshot {
     fn wait_reason(&self, job: &Job) -> Option<(&str, &str)> {
         match self.wait_reasons.get(&job.id) {
             Some(reason) => Some((reason.code.as_str(), &*reason.text)),
+            // The planner explains only a limited number of jobs in each round.
             None if self.wait_reasons.len() >= MAX_WAIT_REASONS => Some((
                 WaitCode::Priority.as_str(),
                 "many jobs are ahead of it; `berth why` tells more",
@@ -32,6 +33,7 @@ impl ReadSnapshot {
         }
     }
 
+    /// A compact list entry; `None` for a job that needs a full view.
     pub(super) fn brief_of(&self, job: &Job) -> Option<JobBrief> {
         let mut brief = query::job_brief(&self.state, job, self.wait_reason(job))?;
         if let Some(explanation) = self.explain_unplanned(job) {
@@ -44,20 +46,22 @@ impl ReadSnapshot {
     pub(crate) fn view_of(&self, job: &Job) -> JobView {
         let mut view = query::job_view(&self.state, job, self.wait_reason(job));
         // An array shows the reason, queue position and start estimate of its next element.
-        let mut queued = job;
+        let mut queued_job = job;
         if let Some(element) = query::next_element(&self.state, job) {
             let element_view = self.view_of(element);
             view.reason = element_view.reason;
             view.reason_text = element_view.reason_text;
-            queued = element.as_ref();
+            queued_job = element.as_ref();
         }
         if let Some(explanation) = self.explain_unplanned(job) {
             view.reason = explanation.reason;
             view.reason_text = explanation.text;
         }
-        view.position = self.order.position(queued);
-        view.expected = match self.start_estimates.get(&queued.id) {
-            Some(estimate) if queued.is_pending() => self.credible_estimate(job, estimate.expected),
+        view.position = self.order.position(queued_job);
+        view.expected = match self.start_estimates.get(&queued_job.id) {
+            Some(estimate) if queued_job.is_pending() => {
+                self.credible_estimate(job, estimate.expected)
+            }
             _ => None,
         };
 
@@ -74,6 +78,7 @@ impl ReadSnapshot {
             let wait = self.state.absences.waits.get(&job.id);
             let loss_ms = wait.map(|wait| wait.loss_ms);
             view.restart_cost_ms = loss_ms.or_else(|| self.state.restart_cost_ms(job, self.now_ms));
+            // Ranks on a lost node cannot take part in a checkpoint.
             view.checkpoints_first = job.fencing.is_none() && checkpoints_before_eviction(job);
         }
         rendered(view)
@@ -116,6 +121,7 @@ impl ReadSnapshot {
         let policy_reason = self.wait_reasons.get(&job.id);
         let now_ms = self.now_ms.max(self.state.time_ms);
         let parts = berth_planner::explain_job(&self.state, job, policy_reason, now_ms);
+        // Only a pending job has `ahead` set. A nominated one already has resources reserved for it.
         let awaits_capacity =
             parts.ahead.is_some() && !self.state.nominations.contains_key(&job.id);
         let mut explanation = WhyView {
@@ -134,7 +140,7 @@ impl ReadSnapshot {
 
 pub(super) fn explain_finished(record: &FinishedJob) -> WhyView {
     let view = query::finished_view(record);
-    // Use the same reason as for a running job.
+    // "None" is the reason code of a job that waits for nothing, as for a running one.
     let reason = if view.reason.is_empty() {
         "None".to_owned()
     } else {
@@ -163,6 +169,7 @@ pub(crate) fn basic_explanation(
     }
 }
 
+/// Expands the placeholders in an array element's name and labels.
 pub(super) fn rendered(mut view: JobView) -> JobView {
     berth_template::expand_view(&mut view);
     view
@@ -170,6 +177,7 @@ pub(super) fn rendered(mut view: JobView) -> JobView {
 
 /// The error for a finished job that is not in the history.
 pub(super) fn missing_record_error(state: &State, job: JobId) -> ApiError {
+    // An array element that was cancelled before it was created never had a record.
     if state.unsuccessful_outcome(job) == Some(FinalOutcome::Cancelled) {
         let text = format!("job {} was cancelled before it started", state.label(job));
         let hint = "`berth jobs --all` lists those that did";

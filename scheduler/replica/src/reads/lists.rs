@@ -1,4 +1,6 @@
 //! Paginated job lists: unfinished jobs first, then the history.
+//!
+//! A page token is a job id, unless `HISTORY_PAGE` or `QUEUE_ORDER_PAGE` is set in it.
 
 use std::cmp::Reverse;
 
@@ -13,9 +15,12 @@ use crate::HistoryLookup;
 
 /// Set in the tokens of a list in queue order. The next two bits encode the kind of [`JobListCursor`].
 const QUEUE_ORDER_PAGE: u64 = 1 << 62;
+/// The cursor is among the pending jobs that the planner has not ranked.
 const TAIL_CURSOR: u64 = 1 << 61;
+/// The cursor is among the jobs that do not wait for resources.
 const REST_CURSOR: u64 = 1 << 60;
-/// A token of the tail has the job's id in its low bits, and above them the priority, saturated to 16 bits.
+/// The low bits hold a job id, or an index into the planner's ranking. A tail cursor has the job's priority above
+/// them, saturated to 16 bits.
 const ID_BITS: u32 = 44;
 
 fn encode_token(cursor: JobListCursor) -> u64 {
@@ -31,9 +36,10 @@ fn encode_token(cursor: JobListCursor) -> u64 {
 }
 
 fn decode_token(state: &State, token: u64) -> JobListCursor {
-    let job = JobId(token & ((1 << ID_BITS) - 1));
+    let low_bits = token & ((1 << ID_BITS) - 1);
+    let job = JobId(low_bits);
     match token & (TAIL_CURSOR | REST_CURSOR) {
-        0 => JobListCursor::Head(job.0 as usize),
+        0 => JobListCursor::Head(low_bits as usize),
         TAIL_CURSOR => {
             let priority = Reverse(match (token >> ID_BITS) as i16 {
                 // The priority may have been saturated, so read it from the job.
@@ -49,9 +55,11 @@ fn decode_token(state: &State, token: u64) -> JobListCursor {
 }
 
 pub(super) fn cost(state: &State, filter: &JobFilter) -> ReadCost {
+    // For a page of the history, the snapshot only builds the lookup.
     if filter.page_token.unwrap_or(0) & HISTORY_PAGE != 0 {
         return ReadCost::Trivial;
     }
+    // These filters have no index, so filling one page may take a scan of every candidate.
     let unindexed = [
         &filter.queue,
         &filter.name_prefix,
@@ -109,10 +117,12 @@ impl ReadSnapshot {
         let wants_finished =
             filter.finished || filter.states.iter().any(|job_state| job_state.is_final());
         if next.is_none() && wants_finished && state.finished > 0 {
+            // Finished jobs are numbered from 1, and the lookup's bound is exclusive.
+            let before_seq = state.finished + 1;
             if page.is_empty() {
-                return Err(lookup(state.finished + 1));
+                return Err(lookup(before_seq));
             }
-            next = Some(HISTORY_PAGE | (state.finished + 1));
+            next = Some(HISTORY_PAGE | before_seq);
         }
 
         if !filter.briefs {
@@ -135,13 +145,13 @@ impl ReadSnapshot {
 }
 
 pub(super) fn finished_page(filter: &JobFilter, found: &[FinishedJob]) -> Response {
-    let oldest = found.last().map_or(0, |job| job.seq);
-    let has_more = found.len() >= page_size(filter.limit) as usize && oldest > 1;
+    let oldest_seq = found.last().map_or(0, |job| job.seq);
+    let has_more = found.len() >= page_size(filter.limit) as usize && oldest_seq > 1;
     let views = found.iter().map(query::finished_view);
     Response::Jobs {
         jobs: views
             .map(|view| trim_for_list(filter, rendered(view)))
             .collect(),
-        next: has_more.then_some(HISTORY_PAGE | oldest),
+        next: has_more.then_some(HISTORY_PAGE | oldest_seq),
     }
 }

@@ -6,11 +6,12 @@ use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
 use crate::errors::{not_found, use_kubectl_error};
 
-/// Finds the node that has a task's log files.
+/// Finds the node that has a task's log files. `epoch` selects the attempt, and defaults to the newest.
 pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
     if let Some(error) = use_kubectl_error(job, "read their logs or run commands in them") {
         return Response::Error(error);
     }
+    // After a restore from a backup, tasks may run that the job's record does not know. They have logs too.
     let orphan = state.orphan_attempt(job);
     let attempt = job.attempt.as_deref().or(orphan.as_ref());
     let newest = attempt

@@ -12,12 +12,12 @@ use crate::leader::Leader;
 /// With more concurrent bridges than this, responses are full rather than incremental.
 const MAX_BRIDGES: usize = 4;
 /// A bridge's baseline is dropped after this many responses to other bridges.
-const MAX_AGE: u64 = 1_000;
+const MAX_AGE_RESPONSES: u64 = 1_000;
 
 /// The state as last sent to each bridge, by version. Each shares most of its structure with the current state.
 #[derive(Default)]
 pub(crate) struct BridgeBaselines {
-    responses: u64,
+    response_count: u64,
     states: BTreeMap<u64, State>,
 }
 
@@ -25,7 +25,8 @@ impl BridgeBaselines {
     /// Stores a baseline and evicts old ones.
     fn insert(&mut self, version: u64, state: State) {
         self.states.insert(version, state);
-        self.states.retain(|stored, _| stored + MAX_AGE > version);
+        self.states
+            .retain(|stored, _| stored + MAX_AGE_RESPONSES > version);
         if self.states.len() > MAX_BRIDGES {
             self.states.pop_first();
         }
@@ -33,13 +34,15 @@ impl BridgeBaselines {
 }
 
 impl Leader<'_> {
+    /// Returns the changes since the bridge's previous response, or everything if that baseline is gone.
     pub(super) fn list_pods(&mut self, request: PodQuery) -> Response {
         let baselines = &mut self.changes.bridges;
         let baseline = baselines.states.remove(&request.changed_after);
-        let mut work = query::pod_work(self.state, baseline.as_ref());
-        baselines.responses += 1;
-        work.version = self.changes.base + baselines.responses;
-        baselines.insert(work.version, self.state.clone());
+        let mut sync = query::pod_work(self.state, baseline.as_ref());
+        baselines.response_count += 1;
+        // Each leader has its own base, so a version from an earlier leader matches no baseline.
+        sync.version = self.changes.base + baselines.response_count;
+        baselines.insert(sync.version, self.state.clone());
 
         if let Some(from) = request.reasons_from {
             let mut jobs = self.state.jobs.range(from..).map(|(_, job)| job);
@@ -47,11 +50,11 @@ impl Leader<'_> {
             let waiting = page.filter(|job| job.kind() == JobKind::Pods && job.attempt.is_none());
             let snapshot = self.snapshot();
             let views = waiting.map(|job| snapshot.view_of(job));
-            work.reasons = views
+            sync.reasons = views
                 .map(|view| (view.id, view.reason, view.reason_text))
                 .collect();
-            work.more_reasons = jobs.next().map(|job| job.id);
+            sync.more_reasons = jobs.next().map(|job| job.id);
         }
-        Response::Pods(Box::new(work))
+        Response::Pods(Box::new(sync))
     }
 }

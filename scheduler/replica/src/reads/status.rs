@@ -23,6 +23,7 @@ impl Leader<'_> {
             draining: totals.draining,
             lost: totals.lost,
         };
+        let last_round_us = self.rounds.last_duration_ms * 1000;
         StatusView {
             cluster_id: self.state.cluster_id,
             cluster_version: self.state.cluster_version,
@@ -33,12 +34,13 @@ impl Leader<'_> {
             nodes,
             milligpu: (totals.used_milligpu, totals.usable_milligpu),
             policy: self.config.policy.clone(),
-            rounds: (self.rounds.count, self.rounds.last_duration_ms * 1000),
+            rounds: (self.rounds.count, last_round_us),
             time_ms: self.now_ms.max(self.state.time_ms),
             alarm: self.alarm_text(),
         }
     }
 
+    /// Why scheduling is stopped; empty if it is not.
     pub(super) fn alarm_text(&self) -> String {
         let alarm = self.state.alarm.as_deref().or(self.alarm);
         alarm.unwrap_or_default().to_owned()
@@ -58,6 +60,7 @@ impl Leader<'_> {
                 peer.map_or(0, |peer| peer.matched)
             },
             reachable: is_self || peer.is_some_and(|peer| peer.recent_active),
+            // The master that received the call fills in these two.
             clock_ahead_ms: None,
             is_disk_full: false,
         }

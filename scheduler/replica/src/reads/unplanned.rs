@@ -1,4 +1,6 @@
-//! Pending reasons that arise outside the planner.
+//! Pending reasons that arise outside the planner, and the start estimates that they invalidate.
+//!
+//! An orphan is an attempt that was found running after a restore, but that the backup does not know.
 
 use berth_api::WhyView;
 use berth_state::teams::{LimitExcess, ResourceTotals, TeamCapacity};
@@ -17,14 +19,15 @@ impl ReadSnapshot {
     ) -> Option<ExpectedStart> {
         let expected = expected?;
         let name = job.spec.reservation();
-        let is_open = name.is_empty()
+        let is_reservation_open = name.is_empty()
             || self
                 .state
                 .node_reservations
                 .get(name)
                 .is_some_and(|reservation| reservation.is_active(self.now_ms));
-        let is_credible =
-            is_open && self.state.restored.orphans.is_empty() && !self.is_blocked_by_team(job);
+        let is_credible = is_reservation_open
+            && self.state.restored.orphans.is_empty()
+            && !self.is_blocked_by_team(job);
         is_credible.then_some(expected)
     }
 
@@ -33,6 +36,7 @@ impl ReadSnapshot {
         let requested = ResourceTotals::minimum(&self.state, &job.spec);
         match TeamCapacity::new(&self.state, self.now_ms).excess_if_added(&job.spec, &requested) {
             Some(LimitExcess::Budget { .. } | LimitExcess::Job { .. }) => true,
+            // A shared limit frees up as other jobs end, unless this job alone exceeds it.
             Some(LimitExcess::Shared {
                 requested, limit, ..
             }) if requested > limit => true,
@@ -40,7 +44,7 @@ impl ReadSnapshot {
         }
     }
 
-    /// Explains an orphan, a job that waits for a role, or a pending job while planning is stopped.
+    /// Explains an orphan, a starting job that waits for one of its groups, or a pending job while planning is stopped.
     pub(super) fn explain_unplanned(&self, job: &Job) -> Option<WhyView> {
         let explanation = |reason: &str, text: String, unblock: &str| WhyView {
             unblock: unblock.to_owned(),

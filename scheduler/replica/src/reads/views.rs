@@ -1,4 +1,6 @@
-//! Reads for clients that poll continuously. Their cost depends on what has changed, not on the size of the cluster.
+//! Reads for dashboards: the cluster overview, job metrics and GPU allocations.
+//!
+//! Dashboards poll continuously, so the overview and the allocations can be fetched incrementally.
 
 mod allocations;
 mod tiles;
@@ -33,14 +35,15 @@ pub(crate) struct ChangeTracker {
 
 #[derive(Clone, Default)]
 pub(super) struct NodeVersions {
-    /// The first version, and the newest.
+    /// The oldest version that allows an incremental overview, and the newest version. `None` until tracking starts.
     span: Option<(u64, u64)>,
+    /// The version at which each node last changed.
     nodes: OrdMap<NodeId, u64>,
 }
 
 impl ChangeTracker {
-    /// `tenure` is needed because a master starts serving again, within the same term, after it sets the cluster's
-    /// time.
+    /// `tenure` counts the times that this master has started to serve. The term is not enough, because a master starts
+    /// again within the same term after it corrects the cluster's time.
     pub(crate) fn new(term: u64, tenure: u8) -> Self {
         Self {
             base: (term << TERM_SHIFT) + (u64::from(tenure) << TENURE_SHIFT),
@@ -52,6 +55,7 @@ impl ChangeTracker {
         self.versions.span.get_or_insert((self.base, self.base));
     }
 
+    /// Starts a new version, in which the `touched` nodes and those that `events` name have changed.
     pub(crate) fn record(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<ClusterEvent>]) {
         if let Some((first, newest)) = &mut self.versions.span {
             *newest += 1;
@@ -92,6 +96,7 @@ impl ReadSnapshot {
         let nodes: Vec<_> = if is_full {
             state.nodes.values().collect()
         } else {
+            // New readings do not count as a change, so the client asks for further nodes to refresh them.
             let (refresh_from, refresh_count) = request.more;
             let refreshed = state
                 .nodes
@@ -141,7 +146,7 @@ impl ReadSnapshot {
             let limit = remaining.min(MAX_PAGE_SIZE.into()) as u32;
             return Err(HistoryLookup::Newest { before, limit }.into());
         }
-        // Every job that was ever placed has an account.
+        // Only jobs that were placed have allocations, and each of those has a ledger account.
         let mut ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);
         let attempts = ids
             .by_ref()
@@ -172,6 +177,7 @@ pub(super) fn finished_metrics(found: &FinishedJob) -> Response {
     }))
 }
 
+/// A page of finished jobs' GPU allocations, from the lookup that [`ReadSnapshot::holdings`] returned.
 pub(super) fn finished_holdings(
     request: &AllocationsRequest,
     found: &[FinishedJob],

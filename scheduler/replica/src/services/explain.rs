@@ -11,9 +11,10 @@ use super::load::{LastDecision, ServiceLoadView};
 pub(super) const NO_GATEWAY_TEXT: &str =
     "no gateway counts its requests, so the number of replicas stays; `berth gateway` starts one";
 
+/// One sentence on why the autoscaler chose its replica count. Loads are measured in replicas.
 pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams) -> String {
     let ScalingDecision { load, expected, .. } = decision;
-    let start = approx_duration((params.startup_s * 1_000.0) as u64);
+    let startup = approx_duration((params.startup_s * 1_000.0) as u64);
     let expectation = match decision.reason {
         ScalingReason::Idle => {
             return "no request has come for a while, and none is expected".to_owned();
@@ -25,7 +26,7 @@ pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams)
             return "with fewer replicas, requests kept missing the target".to_owned();
         }
         ScalingReason::Learned => {
-            format!("{expected:.1} are forecast for when a new one is ready, in {start}")
+            format!("{expected:.1} are forecast for when a new one is ready, in {startup}")
         }
         ScalingReason::Rule | ScalingReason::NoHistory | ScalingReason::Guard => {
             format!("{expected:.1} at the last peak")
@@ -34,6 +35,7 @@ pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams)
     format!("its requests keep {load:.1} replicas busy, and {expectation}")
 }
 
+/// The lines for `berth why`: recent traffic, the last decision, a replica's capacity, and which rule decided.
 pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Vec<String> {
     let ServiceTraffic {
         requests,
@@ -75,6 +77,7 @@ pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Ve
     }
 
     let decided_by = match decision.reason {
+        // The reason above explains these in full.
         ScalingReason::Idle | ScalingReason::BacklogState | ScalingReason::Misses => return lines,
         ScalingReason::Learned => "the learned policy".to_owned(),
         ScalingReason::Rule => "the learned policy is not live, so the reactive rule".to_owned(),

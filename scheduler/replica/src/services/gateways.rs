@@ -22,6 +22,7 @@ const MAX_URL_BYTES: usize = 256;
 #[derive(Clone, Default)]
 struct GatewayRecord {
     last_seen_ms: u64,
+    /// The serial numbers of the last report and of its batch of usage, by which duplicates are recognised.
     serial: u64,
     usage_serial: u64,
     url: String,
@@ -34,15 +35,17 @@ struct GatewayRecord {
 #[derive(Clone)]
 struct GatewayQueue {
     requests: u32,
+    /// How long the oldest request has waited.
     waited_ms: u64,
 }
 
 /// The known gateways, and the replicas that are draining. Times are by the master's monotonic clock.
 #[derive(Clone, Default)]
 pub(crate) struct GatewayTracker {
+    /// When this master began to lead. Set by the first call of `take_drained`.
     led_since_ms: Option<u64>,
     by_id: BTreeMap<u64, GatewayRecord>,
-    /// When gateways sent their last reports. Any further report of theirs is a retry, or was delayed.
+    /// When each gateway that has shut down sent its final report. Any further one is a retry, or was delayed.
     signed_off: BTreeMap<u64, u64>,
     /// When each attempt began to drain; `None` once it has finished.
     drains: BTreeMap<(JobId, Epoch), Option<u64>>,
@@ -80,6 +83,7 @@ impl GatewayTracker {
         let is_over_limit =
             self.by_id.len() >= MAX_GATEWAYS && !self.by_id.contains_key(&report.gateway);
         if report.is_last || is_over_limit {
+            // The counts are accepted only if the gateway was known, which keeps a retry from counting twice.
             return self.by_id.remove(&report.gateway).is_some();
         }
         let gateway = self.by_id.entry(report.gateway).or_default();
@@ -97,6 +101,7 @@ impl GatewayTracker {
             };
             (counts.service.clone(), queue)
         });
+        // The URL is shown to users, so it must not contain control characters.
         let url = report.url.chars().filter(char::is_ascii_graphic);
         *gateway = GatewayRecord {
             last_seen_ms: now_ms,
@@ -177,10 +182,11 @@ impl GatewayTracker {
         drain.or_insert(Some(now_ms)).is_some()
     }
 
-    /// The replicas whose drain is over now.
+    /// Ends the drains that are due, and returns their replicas. A finished drain is remembered until its attempt ends,
+    /// so that `keep_draining` does not start it again.
     pub(super) fn take_drained(&mut self, state: &State, now_ms: u64) -> Vec<JobId> {
         self.led_since_ms.get_or_insert(now_ms);
-        let knows_all = self.is_discovery_over(now_ms);
+        let knows_all_gateways = self.is_discovery_over(now_ms);
         let mut drained = Vec::new();
         self.drains.retain(|key @ (id, epoch), since| {
             let Some(job) = state
@@ -190,7 +196,8 @@ impl GatewayTracker {
                 return false;
             };
             let mut gateways = self.by_id.values();
-            let is_held = !knows_all || gateways.any(|gateway| gateway.holds.contains_key(key));
+            let is_held =
+                !knows_all_gateways || gateways.any(|gateway| gateway.holds.contains_key(key));
             let max_ms = job.spec.service.as_ref().map_or(0, |spec| spec.drain_ms);
             let drain_ms = if is_held {
                 max_ms

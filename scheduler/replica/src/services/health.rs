@@ -1,5 +1,7 @@
 //! Judges replicas by their requests. A replica that fails them is restarted, and a version that fails them is rolled
 //! back. A replica that is only too busy for its liveness probe may finish its requests.
+//!
+//! A gateway ejects a failing replica from its rotation, and ejects it again whenever a later trial request fails.
 
 use berth_state::command::{Command, RELEASE_0_5, REQUESTS_SINCE, ServiceCommand};
 use berth_state::{Job, ServiceStatus};
@@ -9,13 +11,13 @@ use super::ServiceManager;
 use super::outcomes::RequestOutcomes;
 use crate::leader::Leader;
 
-/// The ejection at which a replica is restarted, that is, after two probes have failed too.
+/// The ejection at which a replica is restarted, that is, after two trial requests have failed too.
 const RESTART_EJECTIONS: u32 = 3;
 /// The successes that the other replicas must reach before an outlier is restarted. Otherwise the requests or a
 /// dependency may be at fault.
 const PEER_SUCCESSES: u64 = 5;
 const PEER_SUCCESSES_PER_FAILURE: u64 = 10;
-/// Without healthy peers, one replica is replaced at this ejection, after a minute of failed probes.
+/// Without healthy peers, one replica is replaced at this ejection, after a minute of failed trial requests.
 const REPLACE_EJECTIONS: u32 = 6;
 const CANARY_PASS_SUCCESSES: u64 = 3;
 const CANARY_ROLLBACK_EJECTIONS: u32 = 2;
@@ -56,7 +58,7 @@ impl ServiceManager {
     }
 }
 
-fn restart_order(replica: &Job, reason: String) -> ServiceCommand {
+fn restart_command(replica: &Job, reason: String) -> ServiceCommand {
     ServiceCommand::RecordReadiness {
         job: replica.id,
         epoch: replica.epoch,
@@ -76,7 +78,8 @@ fn canary_passes(outcome: &RequestOutcomes, has_traffic: bool, now_ms: u64) -> b
 }
 
 impl Leader<'_> {
-    /// Makes the first replica of an update under traffic a canary. This has to enter the log ahead of its readiness.
+    /// Makes the first replica of an update under traffic a canary. This must be logged before the replica's readiness,
+    /// or the new version would take over at once.
     pub(crate) fn begin_canary(&mut self, replica: &Job) {
         let service = replica.parent().and_then(|id| self.state.job(id));
         let Some(name) = service.map(|job| ServiceName::from_spec(&job.spec)) else {
@@ -86,19 +89,20 @@ impl Leader<'_> {
         // A new leader does not know yet whether there is traffic.
         let may_have_traffic =
             self.services.has_traffic(&name) || !self.services.gateways.is_discovery_over(now_ms);
+        // Versions are listed oldest first, and there are several only during an update.
         if let [.., _, (job, service)] = self.state.service_versions(&name)[..]
             && !service.has_been_ready()
             && may_have_traffic
             && self.state.cluster_version >= REQUESTS_SINCE
         {
-            let order = ServiceCommand::SetCanary(job.id, true);
-            self.proposals.push(Command::Serve(order), None);
+            let command = ServiceCommand::SetCanary(job.id, true);
+            self.proposals.push(Command::Serve(command), None);
         }
     }
 
     pub(super) fn check_replica_health(&mut self) {
         let state = self.state;
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         self.services.outcomes.forget_ended(state);
         for name in state.services.keys() {
             let versions = state.service_versions(name);
@@ -106,24 +110,25 @@ impl Leader<'_> {
                 .iter()
                 .flat_map(|(_, service)| state.replicas_of(service));
             let replicas = Vec::from_iter(replicas.map(|job| &**job));
-            orders.extend(self.restart_unresponsive(&replicas));
+            commands.extend(self.restart_unresponsive(&replicas));
             if let [.., (_, previous), (job, service)] = versions[..]
                 && state.cluster_version >= REQUESTS_SINCE
-                && let Some(order) = self.check_update(name, job, service, previous)
+                && let Some(command) = self.check_update(name, job, service, previous)
             {
-                orders.push(order);
+                commands.push(command);
             } else if let [(job, service)] = versions[..]
                 && service.is_canary
             {
-                orders.push(ServiceCommand::SetCanary(job.id, false));
+                // The old version is gone, so there is nothing to roll back to.
+                commands.push(ServiceCommand::SetCanary(job.id, false));
             }
-            orders.extend(self.restart_outliers(&replicas));
-            if let Some(order) = self.replacement_in_outage(&replicas) {
-                orders.push(order);
+            commands.extend(self.restart_outliers(&replicas));
+            if let Some(command) = self.replacement_in_outage(&replicas) {
+                commands.push(command);
             }
         }
-        for order in orders {
-            self.proposals.push(Command::Serve(order), None);
+        for command in commands {
+            self.proposals.push(Command::Serve(command), None);
         }
     }
 
@@ -137,7 +142,7 @@ impl Leader<'_> {
             let (_, reason) = outcome
                 .liveness_failure
                 .take_if(|(since_ms, _)| is_idle || now_ms.abs_diff(*since_ms) >= drain_ms)?;
-            Some(restart_order(job, reason))
+            Some(restart_command(job, reason))
         });
         overdue.collect()
     }
@@ -145,6 +150,7 @@ impl Leader<'_> {
     /// Restarts the replicas that fail requests while the others answer theirs.
     fn restart_outliers(&mut self, replicas: &[&Job]) -> Vec<ServiceCommand> {
         let outcomes = &mut self.services.outcomes;
+        // Total the requests of the peers, the replicas that are not ejected.
         let mut succeeded = 0;
         let mut failed = 0;
         for outcome in replicas.iter().filter_map(|job| outcomes.for_job(job)) {
@@ -154,7 +160,7 @@ impl Leader<'_> {
             }
         }
 
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         for job in replicas {
             let Some(outcome) = outcomes.for_job_mut(job) else {
                 continue;
@@ -180,10 +186,10 @@ impl Leader<'_> {
             if is_broken && are_peers_healthy && is_idle {
                 outcome.others_at_ejection = None;
                 let reason = format!("{}, while other replicas answer theirs", outcome.describe());
-                orders.push(restart_order(job, reason));
+                commands.push(restart_command(job, reason));
             }
         }
-        orders
+        commands
     }
 
     /// If all replicas have stopped answering, a new one shows whether they are at fault. If it never answers either,
@@ -199,6 +205,7 @@ impl Leader<'_> {
                 && job.is_serving()
                 && self.state.replacement_reason(job).is_none()
         };
+        // This default could disrupt a working site, so it applies only to clusters that began with it.
         let is_due =
             self.state.initial_version >= RELEASE_0_5 && replicas.iter().all(has_stopped_answering);
         is_due.then_some(ServiceCommand::Replace(replicas.first()?.id))
@@ -227,6 +234,7 @@ impl Leader<'_> {
             outcome.ejections >= CANARY_ROLLBACK_EJECTIONS && outcome.is_failing()
         };
         let works = |outcome: &&RequestOutcomes| outcome.succeeded > 0 && outcome.ejections == 0;
+        // If the old version fails too, the update is not to blame.
         if let Some(broken) = new.iter().find(|outcome| is_broken(outcome))
             && !new.iter().any(works)
             && (old.is_empty() || old.iter().any(works))
@@ -243,7 +251,7 @@ impl Leader<'_> {
         let has_passed = new
             .iter()
             .any(|outcome| canary_passes(outcome, has_traffic, now_ms));
-        // An update of a version that fails is likely its fix.
+        // If the old version is failing, the update is probably the fix, so do not delay it.
         let is_fix = !old.is_empty() && old.iter().all(|outcome| outcome.is_failing());
         let gateways = &self.services.gateways;
         let has_no_gateway = gateways.is_empty() && gateways.is_discovery_over(now_ms);

@@ -9,30 +9,37 @@ use berth_types::{GroupSpec, JobId, MILLI, NodeId, ServiceName};
 
 use crate::leader::Leader;
 
-/// A replica is idle after a quarter of its start time without a request, within these bounds.
+/// A replica is idle after a quarter of its start-up time without a request, within these bounds.
 const MIN_IDLE_MS: u64 = 5_000;
 const MAX_IDLE_MS: u64 = 30_000;
 /// The minimum time between two releases for one service, so that the first can take effect.
 const RELEASE_EVERY_MS: u64 = 15_000;
 
+/// A pending replica that cannot get its GPUs.
+pub(super) struct BlockedReplica<'s> {
+    pub(super) job: &'s Job,
+    /// Whether it waits for its queue's quota, which only replicas of the same queue can free.
+    needs_quota: bool,
+}
+
 /// How many workers of a group would fit on a node without these replicas.
 fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
-    let mut used: Vec<_> = node
+    let mut used_milligpu: Vec<_> = node
         .gpus
         .iter()
         .map(|gpu| gpu.milligpu + gpu.reserved)
         .collect();
-    let mut millicpu = node.used_millicpu;
-    let mut mem_bytes = node.used_mem_bytes;
+    let mut used_millicpu = node.used_millicpu;
+    let mut used_mem_bytes = node.used_mem_bytes;
     for replica in replicas {
         let tasks = replica.attempt.iter().flat_map(|attempt| &attempt.tasks);
         for task in tasks.filter(|task| task.placement.node == node.id) {
             if let Some(group) = replica.spec.groups.get(usize::from(task.placement.group)) {
-                millicpu = millicpu.saturating_sub(group.resources.millicpu);
-                mem_bytes = mem_bytes.saturating_sub(group.resources.mem_bytes);
+                used_millicpu = used_millicpu.saturating_sub(group.resources.millicpu);
+                used_mem_bytes = used_mem_bytes.saturating_sub(group.resources.mem_bytes);
             }
             for share in &task.placement.gpus {
-                if let Some(used) = used.get_mut(usize::from(share.gpu)) {
+                if let Some(used) = used_milligpu.get_mut(usize::from(share.gpu)) {
                     *used = used.saturating_sub(share.milligpu);
                 }
             }
@@ -41,7 +48,8 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
 
     let constraints = group.constraints();
     let per_worker = &group.resources;
-    let gpus = node.spec.gpus.iter().zip(&node.gpus).zip(used);
+    let gpus = node.spec.gpus.iter().zip(&node.gpus).zip(used_milligpu);
+    // A worker needs one share, of at most a whole GPU, for each of its devices. Count the free shares.
     let shares = gpus
         .filter(|((info, gpu), _)| {
             !gpu.blocked && constraints.accepts_gpu(&info.model, info.mem_bytes)
@@ -50,13 +58,13 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
             u64::from(MILLI.saturating_sub(used) / per_worker.milligpu.clamp(1, MILLI))
         });
     let by_gpus = shares.sum::<u64>() / u64::from(per_worker.devices().max(1));
-    let free_millicpu = node.spec.millicpu.saturating_sub(millicpu);
-    let free_mem_bytes = node.spec.mem_bytes.saturating_sub(mem_bytes);
+    let free_millicpu = node.spec.millicpu.saturating_sub(used_millicpu);
+    let free_mem_bytes = node.spec.mem_bytes.saturating_sub(used_mem_bytes);
     by_gpus.min(group.max_workers_on(&*node.spec, free_millicpu, free_mem_bytes))
 }
 
-/// The idle replicas to release so that `waiting` fits; empty if they do not suffice. `spare` is how many replicas each
-/// service can lose.
+/// The idle replicas to release so that `waiting` fits; empty if they do not suffice. Only its group with the most GPUs
+/// per worker is considered. `spare` is how many replicas each service can lose.
 pub(super) fn select_victims<'s>(
     state: &State,
     waiting: &Job,
@@ -126,7 +134,11 @@ impl Leader<'_> {
             {
                 continue;
             }
-            let Some((waiting, needs_quota)) = self.blocked_replica(name) else {
+            let Some(BlockedReplica {
+                job: waiting,
+                needs_quota,
+            }) = self.blocked_replica(name)
+            else {
                 continue;
             };
             let (mut idle, spare) = self.idle_replicas();
@@ -138,30 +150,31 @@ impl Leader<'_> {
             let victims = select_victims(state, waiting, &idle, spare);
             let chosen: Vec<_> = victims.iter().map(|replica| replica.id).collect();
             for replica in &chosen {
-                let order = ServiceCommand::Release {
+                let command = ServiceCommand::Release {
                     replica: *replica,
                     reason: format!("one is idle, and requests wait for {name}"),
                 };
-                self.proposals.push(Command::Serve(order), None);
+                self.proposals.push(Command::Serve(command), None);
             }
             if !chosen.is_empty() {
-                // The next service must not count on the same replicas.
                 self.services.released_ms.insert(name.clone(), now_ms);
+                // Handle one service per call, so that the next does not count on the same replicas.
                 return;
             }
         }
     }
 
-    /// A replica of a service that waits for GPUs, and whether it waits for the quota of its queue.
-    pub(super) fn blocked_replica<'s>(&'s self, name: &ServiceName) -> Option<(&'s Job, bool)> {
+    /// The first pending replica of the service's newest version, if freeing GPUs could let it start.
+    pub(super) fn blocked_replica<'s>(&'s self, name: &ServiceName) -> Option<BlockedReplica<'s>> {
         let (_, service) = self.state.service_versions(name).pop()?;
         let mut replicas = self.state.replicas_of(service);
         let job = replicas.find(|job| job.is_pending() && job.spec.min_milligpu() > 0)?;
-        match self.rounds.wait_reasons.get(&job.id)?.code {
-            WaitCode::Resources | WaitCode::Priority | WaitCode::Policy => Some((job, false)),
-            WaitCode::QosGrpGres => Some((job, true)),
-            _ => None,
-        }
+        let needs_quota = match self.rounds.wait_reasons.get(&job.id)?.code {
+            WaitCode::Resources | WaitCode::Priority | WaitCode::Policy => false,
+            WaitCode::QosGrpGres => true,
+            _ => return None,
+        };
+        Some(BlockedReplica { job, needs_quota })
     }
 
     /// Idle replicas with GPUs, and how many replicas each of their services has above its minimum.
@@ -169,6 +182,7 @@ impl Leader<'_> {
         let mut idle = Vec::new();
         let mut spare = BTreeMap::new();
         for name in self.state.services.keys() {
+            // Skip services that are being updated.
             let [(job, service)] = self.state.service_versions(name)[..] else {
                 continue;
             };

@@ -91,8 +91,8 @@ pub(super) struct ServiceLoad {
     /// The latency target at the last tick.
     latency_target_ms: Option<u64>,
     by_minute: MinuteStats,
-    /// The deciding artifact's version, and its network for this service (all zeros if it has none, which leaves the
-    /// forecast alone to decide).
+    /// The version of the policy artifact in use, and its network for this service (all zeros if it has none, which
+    /// leaves the forecast alone to decide). `None` while the learned policy does not decide for this service.
     weights: Option<(String, ScalerNetwork)>,
     /// The current tick, counted from the Unix epoch.
     tick: u64,
@@ -134,34 +134,38 @@ impl ServiceLoad {
     pub(super) fn has_traffic(&self) -> bool {
         self.counts
             .iter()
+            // The first tick is still in progress.
             .take(TICKS_PER_MINUTE + 1)
             .any(|counts| counts.requests > 0)
     }
 
     /// The replicas that the recent load needs, whatever the service's range; `None` until that is measured.
     pub(super) fn needed_replicas(&self) -> Option<u32> {
+        // Wait for half a minute of measurements.
         if self.counts.len() <= TICKS_PER_MINUTE / 2 {
             return None;
         }
         let last = self.last_decision?;
         match (last.capacity, last.decision.reason) {
             (_, ScalingReason::Idle) => Some(0),
+            // The service is overloaded, so the load that it serves understates the need.
             (_, ScalingReason::BacklogState | ScalingReason::Misses) => None,
             (None, _) => (!self.has_traffic()).then_some(0),
             (Some(capacity), _) => {
-                let (_, kept) = last.decision.band;
-                let needed_rpm = f64::from(kept) * last.params.replica_rpm;
+                // The decision may assume headroom that was never seen, so convert it to the measured capacity.
+                let (_, upper_bound) = last.decision.band;
+                let needed_rpm = f64::from(upper_bound) * last.params.replica_rpm;
                 Some((needed_rpm / capacity.observed_rpm).ceil() as u32)
             }
         }
     }
 
-    pub(super) fn view(&self, held: u32) -> ServiceLoadView {
+    pub(super) fn view(&self, queued_requests: u32) -> ServiceLoadView {
         let traffic = ServiceTraffic {
             span_ms: self.counts.len() as u64 * TICK_MS,
             requests: self.counts.iter().map(|counts| counts.requests).sum(),
             missed: self.counts.iter().map(|counts| counts.missed).sum(),
-            held,
+            held: queued_requests,
         };
         ServiceLoadView {
             traffic,
@@ -188,6 +192,7 @@ impl ServiceLoad {
         self.by_minute
             .record(tick / TICKS_PER_MINUTE as u64, counts, inputs.ready);
         if last.decision.reason == ScalingReason::Learned {
+            // The forecast is for the time when a replica that starts now would be ready.
             let ready_tick = tick + last.params.startup_s as u64 / TICK_S;
             let ready_minute = ready_tick / TICKS_PER_MINUTE as u64 + 1;
             let requests = (last.decision.expected * last.params.replica_rpm) as u64;
@@ -198,7 +203,8 @@ impl ServiceLoad {
 
     /// Discounts the capacity that was measured on an earlier version, once `version` has been ready.
     fn fade_stale_capacity(&mut self, version: JobId, service: &ServiceStatus, target_ms: u64) {
-        // Replicas that are older than their service were adopted, and are as fast as before.
+        // Job ids increase, so a replica with a lower id than its version was adopted from the previous one, and is
+        // as fast as before.
         let has_adopted = service.replicas.first().is_some_and(|id| *id < version);
         let old_target_ms = self.latency_target_ms.replace(target_ms);
         let has_new_target = old_target_ms.is_some_and(|ms| ms != target_ms);
@@ -217,6 +223,7 @@ impl ServiceLoad {
             PolicyMode::Canary(canary) => canary.covers(job.id, &job.spec.queue),
             mode => mode.decides(),
         };
+        // A candidate on trial takes precedence over the current stage.
         let trial = state.rollout.trial.iter().map(|trial| &trial.stage);
         let version = trial
             .chain([&state.rollout.stage])
@@ -243,6 +250,7 @@ impl ServiceLoad {
         let history = self.autoscaler.observer.history();
         let day_at =
             |minutes_ago| history.end_minute().saturating_sub(minutes_ago) / MINUTES_PER_DAY as u64;
+        // Just after midnight, yesterday is included. Keys wrap around, so that a new day overwrites the oldest.
         for day in BTreeSet::from([day_at(lookback_minutes), day_at(1)]) {
             let key = format!("{REQUESTS_PREFIX}/{name}/{}", day % RETAINED_DAYS as u64);
             entries.push((key, history.encode_day(day)));
@@ -320,6 +328,7 @@ impl Leader<'_> {
         self.proposals.push(Command::Serve(order), None);
     }
 
+    /// Runs the autoscaler of each service whose tick has ended.
     pub(super) fn scale_services(&mut self) {
         let state = self.state;
         let now_ms = self.now_ms;
@@ -333,9 +342,11 @@ impl Leader<'_> {
             budget -= 1;
             let existing = self.services.loads.remove(name);
             let mut load = existing.unwrap_or_else(|| ServiceLoad::new(state, name, now_ms));
-            let tick = std::mem::replace(&mut load.tick, now_ms / TICK_MS);
-            if tick != load.tick && self.services.gateways.any_reported_since(tick_ago_ms) {
-                self.end_tick(name, &mut load, tick);
+            let previous_tick = std::mem::replace(&mut load.tick, now_ms / TICK_MS);
+            // Without a gateway's report, a busy service would look idle.
+            if previous_tick != load.tick && self.services.gateways.any_reported_since(tick_ago_ms)
+            {
+                self.end_tick(name, &mut load, previous_tick);
             }
             self.services.loads.insert(name.clone(), load);
         }
@@ -366,7 +377,7 @@ impl Leader<'_> {
             .collect();
         let ready = self.working_replicas(&serving);
         let digests = self.replica_gpu_digests(&serving);
-        // While versions share the load, the measured capacity is that of neither, and no reason to scale down.
+        // While two versions share the load, the measured capacity fits neither, so do not scale down on it.
         let is_rolling = versions
             .iter()
             .any(|(_, older)| older.begun < service.begun);
@@ -397,6 +408,7 @@ impl Leader<'_> {
             let reason = explain::scaling_reason(&last.decision, &last.params);
             self.set_replicas(job.id, replicas, reason);
         }
+        // Adding the job id spreads the services' writes over the interval.
         if (tick + job.id.0).is_multiple_of(PERSIST_EVERY_TICKS) {
             self.proposals
                 .push(Command::RecordNotes(load.export_state(name)), None);

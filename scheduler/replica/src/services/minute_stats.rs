@@ -17,6 +17,7 @@ pub(super) struct TickCounts {
     pub(super) missed: u64,
 }
 
+/// Minutes count from the Unix epoch.
 pub(super) struct MinuteStats {
     by_minute: BTreeMap<u64, ServiceMinute>,
     /// Forecast request counts of future minutes.
@@ -38,15 +39,15 @@ impl MinuteStats {
         }
     }
 
-    pub(super) fn record(&mut self, minute: u64, counts: TickCounts, ready: u32) {
+    pub(super) fn record(&mut self, minute: u64, counts: TickCounts, ready_replicas: u32) {
         let stats = self.by_minute.entry(minute).or_default();
         stats.minute = minute;
-        stats.ready = ready;
+        stats.ready = ready_replicas;
         stats.requests = stats.requests.saturating_add(counts.requests);
         stats.missed = stats.missed.saturating_add(counts.missed);
         stats.forecast = self.forecasts.get(&minute).copied();
 
-        // Drop past forecasts and expired minutes.
+        // Drop past forecasts and expired minutes. The current hour counts as one of those retained.
         self.forecasts = self.forecasts.split_off(&minute);
         let oldest = minute.saturating_sub((RETENTION_HOURS - 1) * 60);
         self.by_minute = self.by_minute.split_off(&oldest);
@@ -69,6 +70,7 @@ impl MinuteStats {
     pub(super) fn export_hour(&self, name: &ServiceName, hour: u64) -> (String, Vec<u8>) {
         let minutes = self.by_minute.range(hour * 60..(hour + 1) * 60);
         let minutes = Vec::from_iter(minutes.map(|(_, stats)| *stats));
+        // Keys wrap around, so that a new hour overwrites the oldest.
         let key = format!("{KEY_PREFIX}/{name}/{}", hour % RETENTION_HOURS);
         (key, berth_codec::to_vec(RecordLayout::Growing, &minutes))
     }

@@ -14,8 +14,9 @@ pub(super) struct RequestOutcomes {
     pub(super) last_used_ms: u64,
     pub(super) succeeded: u64,
     pub(super) failed: u64,
-    /// Failures since the last success. `ejections` is the count that a gateway reported with the latest of them.
+    /// Failures since the last success.
     pub(super) failure_streak: u64,
+    /// How often a gateway has taken the replica out of rotation without a recovery in between.
     pub(super) ejections: u32,
     /// Successes and failures of the service's other replicas at the time this one was ejected.
     pub(super) others_at_ejection: Option<(u64, u64)>,
@@ -69,6 +70,7 @@ impl OutcomesByReplica {
             }
             outcome.succeeded += u64::from(endpoint.succeeded);
             outcome.failed += u64::from(endpoint.failed);
+            // Only a gateway that has just used the replica updates `ejections`, since another's count may be stale.
             if endpoint.succeeded > 0 {
                 outcome.failure_streak = 0;
                 outcome.ejections = endpoint.ejections;

@@ -1,5 +1,6 @@
-//! Rolling updates of services on a full cluster. The old version keeps its replicas, except those that neither the
-//! load nor the lower of the two replica counts needs.
+//! Unblocks rolling updates of services on a full cluster, by stopping old replicas to make room for new ones.
+//!
+//! Enough replicas keep serving to cover both the load and the smaller of the two versions' replica counts.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +32,8 @@ impl Leader<'_> {
         for name in state.services.keys() {
             for replica in self.blocking_surplus(name).unwrap_or_default() {
                 let reason = "its load allows it, and the new version needs the GPUs".to_owned();
-                let order = ServiceCommand::Release { replica, reason };
-                self.proposals.push(Command::Serve(order), None);
+                let command = ServiceCommand::Release { replica, reason };
+                self.proposals.push(Command::Serve(command), None);
                 self.services
                     .released_ms
                     .insert(name.clone(), self.clock.steady_ms);
@@ -46,14 +47,16 @@ impl Leader<'_> {
             return None;
         };
         let gateways = &self.services.gateways;
+        // Let a recent release take effect, and let a new leader hear from the gateways first.
         if self.services.released_ms.contains_key(name)
             || !gateways.is_discovery_over(self.clock.steady_ms)
             || !self.is_stalled(name)
         {
             return None;
         }
-        let (waiting, _) = self.blocked_replica(name)?;
+        let waiting = self.blocked_replica(name)?.job;
 
+        // Without a gateway the load is never measured, so only the replica counts apply.
         let needed_for_load = if gateways.is_empty() {
             0
         } else {

@@ -14,6 +14,7 @@ const MAX_ROWS_PER_COMMAND: usize = 1_000;
 
 #[derive(Default)]
 pub(super) struct KeyUsageBuffer {
+    /// Totals by service and API key.
     rows: BTreeMap<(ServiceName, String), TokenCounts>,
     recorded_ms: u64,
 }
@@ -44,8 +45,8 @@ impl Leader<'_> {
             tokens,
         }));
         for chunk in rows.chunks(MAX_ROWS_PER_COMMAND) {
-            let order = ServiceCommand::RecordKeyUsage(chunk.to_vec());
-            self.proposals.push(Command::Serve(order), None);
+            let command = ServiceCommand::RecordKeyUsage(chunk.to_vec());
+            self.proposals.push(Command::Serve(command), None);
         }
     }
 }

@@ -41,29 +41,29 @@ pub(super) struct StepBaseline {
     input: RecentValues,
     network: RecentValues,
     samples: RecentValues,
-    changes: RecentValues,
+    deviations: RecentValues,
 }
 
 impl StepBaseline {
     /// Adds an observation and its relative deviation from the baseline.
-    pub(super) fn push(&mut self, cost: &StepCost, change: f64) {
+    pub(super) fn push(&mut self, cost: &StepCost, deviation: f64) {
         self.compute.push(cost.compute);
         self.input.push(cost.input);
         self.network.push(cost.network);
         self.samples.push(cost.samples);
-        self.changes.push(change.abs());
+        self.deviations.push(deviation.abs());
     }
 
     pub(super) fn observations(&self) -> usize {
-        self.changes.len()
+        self.deviations.len()
     }
 
     /// The standard deviation of the observations, relative to the baseline.
     pub(super) fn noise(&self) -> f64 {
-        self.changes.median() / Z_50
+        self.deviations.median() / Z_50
     }
 
-    /// The baseline cost of a step with `samples` samples.
+    /// The baseline cost of a step with `samples` samples. Network time does not depend on their number.
     pub(super) fn cost_for(&self, samples: f64) -> StepCost {
         let usual_samples = self.samples.median();
         let scale = if usual_samples > 0.0 && samples > 0.0 {

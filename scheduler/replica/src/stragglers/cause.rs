@@ -68,25 +68,26 @@ pub(super) fn attribute_cause(
     baseline: &StepCost,
     contention: f64,
 ) -> SlowdownCause {
-    let compute = slow.compute - baseline.compute;
-    let input = slow.input - baseline.input;
-    let network = slow.network - baseline.network;
-    if network >= compute && network >= input {
+    let extra_compute = slow.compute - baseline.compute;
+    let extra_input = slow.input - baseline.input;
+    let extra_network = slow.network - baseline.network;
+    if extra_network >= extra_compute && extra_network >= extra_input {
         return SlowdownCause::Network;
     }
+    // A contended host slows both input and compute, so it is checked before them.
     if contention >= HOST_CONTENTION_THRESHOLD {
         return SlowdownCause::Host;
     }
-    if input >= compute {
+    if extra_input >= extra_compute {
         return SlowdownCause::Input;
     }
-    // Compute time that extra samples explain is not the processor's fault.
+    // Blame the data if additional samples explain at least half of the extra compute time.
     let explained = if baseline.samples > 0.0 {
         baseline.compute * (slow.samples / baseline.samples - 1.0)
     } else {
         0.0
     };
-    if explained >= compute / 2.0 {
+    if explained >= extra_compute / 2.0 {
         SlowdownCause::Data
     } else {
         SlowdownCause::Compute

@@ -43,6 +43,7 @@ pub(super) enum AlarmChange {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CusumTest {
     log_odds: f64,
+    /// Consecutive observations after which `log_odds` was zero.
     calm_streak: u32,
     is_alarmed: bool,
 }
@@ -63,6 +64,7 @@ impl CusumTest {
         } = *thresholds;
         let noise = noise.max(min_noise);
         let max_weight = alarm_odds / min_observations;
+        // The log-likelihood ratio of two normal distributions, with means `2 * tolerance` and 0.
         let weight = 2.0 * tolerance * (rise - tolerance) / (noise * noise);
         // A good observation weighs less than a bad one, because slowdowns are intermittent.
         self.log_odds =

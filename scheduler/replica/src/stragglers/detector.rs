@@ -1,5 +1,7 @@
 //! Finds stragglers by comparing an attempt's ranks with each other, and job-wide slowdowns by comparing the attempt
 //! with its own past.
+//!
+//! An observation is one such comparison, over the steps that were reported since the previous one.
 
 use berth_types::{HostLoad, StepTimes};
 
@@ -8,7 +10,7 @@ use super::cause::host_contention;
 use super::cusum::SlowdownThresholds;
 use super::evidence::{CostSample, DetectedSlowdown, SlowdownChange, SlowdownEvidence};
 use super::mitigation::{MitigationOption, choose_mitigation};
-use super::step_cost::{StepCost, StepSpan, subtract_waiting};
+use super::step_cost::{StepCost, StepReport, StepSpan, subtract_waiting};
 
 /// Observations before the job is compared with its own baseline, since the first steps are unrepresentative.
 const WARM_UP_OBSERVATIONS: usize = 16;
@@ -29,10 +31,9 @@ const SHARE_TOLERANCE: f64 = 0.05;
 pub struct StragglerDetector {
     thresholds: SlowdownThresholds,
     ranks: Vec<RankState>,
-    /// Ranks that have reported.
-    reporting: usize,
+    reporting_ranks: usize,
     /// Ranks with new steps since the last observation.
-    fresh: usize,
+    fresh_ranks: usize,
     /// Recent standard deviations of a rank's observations, relative to the baseline.
     noise: RecentValues,
     baseline: StepBaseline,
@@ -45,11 +46,10 @@ pub struct StragglerDetector {
 
 #[derive(Clone, Debug)]
 struct RankState {
-    /// The step count and cumulative times of the newest report.
-    newest: Option<(u64, StepTimes)>,
+    newest: Option<StepReport>,
     /// The value of `newest` at the last observation.
-    observed: Option<(u64, StepTimes)>,
-    /// The rank's relative step time above the fast ranks', at the last observation.
+    observed: Option<StepReport>,
+    /// The fraction by which the rank was slower than the fast ranks, at the last observation.
     excess: f64,
     /// The smoothed `excess`, updated only while the rank is not suspect.
     baseline_excess: Option<f64>,
@@ -71,8 +71,8 @@ impl StragglerDetector {
         Self {
             thresholds,
             ranks: vec![rank; ranks],
-            reporting: 0,
-            fresh: 0,
+            reporting_ranks: 0,
+            fresh_ranks: 0,
             noise: RecentValues::default(),
             baseline: StepBaseline::default(),
             job_evidence: SlowdownEvidence::default(),
@@ -87,7 +87,7 @@ impl StragglerDetector {
 
     /// Whether any rank reports step times.
     pub fn is_reporting(&self) -> bool {
-        self.reporting > 0
+        self.reporting_ranks > 0
     }
 
     /// Records a rank's step count and cumulative times. Ignores ranks that are out of range.
@@ -96,33 +96,33 @@ impl StragglerDetector {
             return;
         };
         if rank.is_fresh() {
-            self.fresh -= 1;
+            self.fresh_ranks -= 1;
         }
         if rank.newest.is_none() {
-            self.reporting += 1;
+            self.reporting_ranks += 1;
         }
-        rank.newest = Some((step, times));
-        // Totals that decrease come from a new process.
-        let continues = |(last_step, before): (u64, StepTimes)| {
-            last_step <= step
-                && before.total_us <= times.total_us
-                && before.samples <= times.samples
+        rank.newest = Some(StepReport { step, times });
+        // Totals that decrease come from a new process, so measuring starts again at this report.
+        let continues = |before: StepReport| {
+            before.step <= step
+                && before.times.total_us <= times.total_us
+                && before.times.samples <= times.samples
         };
         if !rank.observed.is_some_and(continues) {
             rank.observed = rank.newest;
         }
         if rank.is_fresh() {
-            self.fresh += 1;
+            self.fresh_ranks += 1;
         }
     }
 
     /// Compares the ranks, once three quarters of the reporting ones have new steps. `host` gives the load on a rank's
     /// host.
     pub fn observe(&mut self, host: impl Fn(usize) -> Option<HostLoad>) -> Vec<SlowdownChange> {
-        if self.fresh == 0 || self.fresh * 4 < self.reporting * 3 {
+        if self.fresh_ranks == 0 || self.fresh_ranks * 4 < self.reporting_ranks * 3 {
             return Vec::new();
         }
-        self.fresh = 0;
+        self.fresh_ranks = 0;
         let spans = self.take_spans();
         let baseline = StepCost::baseline(spans.iter().map(|span| span.cost));
         let fast_us = lower_third(spans.iter().map(|span| span.cost.total()).collect());
@@ -139,7 +139,7 @@ impl StragglerDetector {
             .iter()
             .map(|span| span.cost.total() / fast_us - 1.0)
             .collect();
-        // Without slow ranks the median is above the lower third by less than one deviation.
+        // Noise alone puts the median less than one deviation above the lower third, so excuse no more than that.
         let median_excess = median(excess.clone()).min(noise);
         let imbalance = self.structural_imbalance(&spans, &excess);
 
@@ -168,6 +168,7 @@ impl StragglerDetector {
                 changes.push(change);
             }
             if !rank.evidence.is_suspect() {
+                // The clamp keeps a single outlier from shifting the baseline.
                 *baseline_excess += SMOOTHING * (excess - *baseline_excess).clamp(-noise, noise);
             }
         }
@@ -246,7 +247,7 @@ impl StragglerDetector {
         }
     }
 
-    /// Each rank's new steps, normalised to equal shares.
+    /// Takes each rank's new steps, normalised to equal shares, and accounts for the time that they lost.
     fn take_spans(&mut self) -> Vec<StepSpan> {
         let ranks = self.ranks.iter_mut().enumerate();
         let mut spans: Vec<StepSpan> = ranks
@@ -257,6 +258,7 @@ impl StragglerDetector {
             .collect();
         subtract_waiting(&mut spans);
         let fast_us = lower_third(spans.iter().map(|span| span.cost.total()).collect());
+        // All ranks wait for the slowest, so only the largest loss counts.
         let lost_us = spans
             .iter()
             .filter(|span| self.ranks[span.rank].evidence.slowdown().is_some())
@@ -306,7 +308,7 @@ impl StragglerDetector {
 impl RankState {
     fn is_fresh(&self) -> bool {
         match (self.newest, self.observed) {
-            (Some((newest_step, _)), Some((observed_step, _))) => newest_step > observed_step,
+            (Some(newest), Some(observed)) => newest.step > observed.step,
             _ => self.newest.is_some(),
         }
     }
@@ -336,6 +338,7 @@ mod tests {
             }
         }
 
+        /// Makes one step, given each rank's compute time and the common network time, in microseconds.
         fn step(&mut self, compute: &[u64], network: u64) -> Vec<SlowdownChange> {
             let slowest = compute.iter().max().copied().unwrap_or(0);
             self.step += 1;
@@ -387,8 +390,9 @@ mod tests {
     #[test]
     fn rebalancing_stops_the_loss_but_keeps_the_straggler_flagged() {
         let mut gang = SimulatedGang::new(4);
-        let even = [100_000, 100_000, 200_000, 100_000];
-        gang.steps(20, &even, 0);
+        let with_equal_shares = [100_000, 100_000, 200_000, 100_000];
+        gang.steps(20, &with_equal_shares, 0);
+        // The first step only starts the measurement, and the next five raise the alarm. That leaves 14.
         assert_eq!(
             gang.detector.lost_ms(),
             1_400,
@@ -413,7 +417,7 @@ mod tests {
                 .collect()
         };
         gang.samples = split(&gang.samples);
-        let balanced = split(&even);
+        let balanced = split(&with_equal_shares);
         assert_eq!(gang.steps(60, &balanced, 0), []);
         assert_eq!(gang.detector.lost_ms(), 0);
         assert_eq!(gang.detector.slowdowns().count(), 1);

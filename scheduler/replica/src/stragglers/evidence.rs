@@ -73,6 +73,7 @@ impl SlowdownEvidence {
         }
         match change? {
             AlarmChange::Began => Some(SlowdownChange::Began(self.confirm(rank))),
+            // An alarm ends only when no evidence is left, which was handled above.
             AlarmChange::Ended => None,
         }
     }

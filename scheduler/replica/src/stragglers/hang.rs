@@ -17,8 +17,8 @@ const MIN_SAMPLES: usize = 3;
 #[derive(Clone, Debug, Default)]
 pub struct HangDetector {
     step: u64,
-    /// When `step` was reported, or when a later pause ended.
-    at_ms: u64,
+    /// When `step` was reported, or when a later pause ended; 0 before the first report.
+    active_ms: u64,
     step_times_ms: RecentValues,
     /// The longest time between two advances, so that a job's occasional long steps do not count as hangs.
     longest_gap_ms: u64,
@@ -44,23 +44,24 @@ impl HangDetector {
         if let Some(pause_ms) = progress.pause_ms {
             self.pauses.insert(rank, now_ms.saturating_add(pause_ms));
         } else if was_paused {
-            self.at_ms = now_ms;
+            self.active_ms = now_ms;
         }
         if progress.step <= self.step {
-            if self.at_ms == 0 {
+            if self.active_ms == 0 {
                 // Before the first step, the timeout counts from the first report.
-                self.at_ms = now_ms;
+                self.active_ms = now_ms;
             }
             return;
         }
-        if self.at_ms > 0 && !was_paused {
-            let took_ms = now_ms.saturating_sub(self.at_ms);
+        // A step that includes a pause says nothing about the usual step time.
+        if self.active_ms > 0 && !was_paused {
+            let took_ms = now_ms.saturating_sub(self.active_ms);
             let steps = progress.step - self.step;
             self.step_times_ms.push(took_ms as f64 / steps as f64);
             self.longest_gap_ms = self.longest_gap_ms.max(took_ms);
         }
         self.step = progress.step;
-        self.at_ms = now_ms;
+        self.active_ms = now_ms;
     }
 
     /// The newest step.
@@ -70,7 +71,7 @@ impl HangDetector {
 
     /// The newest step, and when it was reported.
     pub fn last_step(&self) -> (u64, u64) {
-        (self.step, self.at_ms)
+        (self.step, self.active_ms)
     }
 
     /// The median step time; 0 if unknown.
@@ -80,7 +81,7 @@ impl HangDetector {
 
     /// The time since the last step, if the attempt counts as hung.
     pub fn hung_for_ms(&self, now_ms: u64) -> Option<u64> {
-        (now_ms >= self.deadline_ms()).then(|| now_ms - self.at_ms)
+        (now_ms >= self.deadline_ms()).then(|| now_ms - self.active_ms)
     }
 
     /// When the attempt counts as hung, unless it makes progress first.
@@ -90,7 +91,7 @@ impl HangDetector {
         }
         let usual_timeout_ms = (HANG_FACTOR * self.step_times_ms.median()) as u64 + MARGIN_MS;
         let timeout_ms = usual_timeout_ms.max(2 * self.longest_gap_ms);
-        let late_ms = self.at_ms.saturating_add(timeout_ms + 1);
+        let late_ms = self.active_ms.saturating_add(timeout_ms + 1);
         // An announced pause postpones the deadline.
         self.pauses.values().copied().fold(late_ms, u64::max)
     }
@@ -107,6 +108,7 @@ mod tests {
         }
     }
 
+    /// The last step is at `1_000 + 10 * step_ms`.
     fn after_ten_steps(step_ms: u64) -> HangDetector {
         let mut detector = HangDetector::default();
         for step in 1..=10 {
@@ -121,8 +123,12 @@ mod tests {
         let detector = after_ten_steps(2_000);
         assert_eq!(detector.step_ms(), 2_000);
         let last_ms = 21_000;
-        assert_eq!(detector.hung_for_ms(last_ms + 9_500), None);
-        assert_eq!(detector.hung_for_ms(last_ms + 9_501), Some(9_501));
+        let timeout_ms = 3 * 2_000 + MARGIN_MS;
+        assert_eq!(detector.hung_for_ms(last_ms + timeout_ms), None);
+        assert_eq!(
+            detector.hung_for_ms(last_ms + timeout_ms + 1),
+            Some(timeout_ms + 1)
+        );
         assert_eq!(HangDetector::default().hung_for_ms(1_000_000), None);
     }
 
@@ -131,8 +137,12 @@ mod tests {
         let mut detector = HangDetector::with_step_time(Some(100_000));
         let first_ms = 1_000_000_000;
         detector.on_progress(first_ms, Rank(0), &at_step(0));
-        assert_eq!(detector.hung_for_ms(first_ms + 3_800), None);
-        assert_eq!(detector.hung_for_ms(first_ms + 3_801), Some(3_801));
+        let timeout_ms = 3 * 100 + MARGIN_MS;
+        assert_eq!(detector.hung_for_ms(first_ms + timeout_ms), None);
+        assert_eq!(
+            detector.hung_for_ms(first_ms + timeout_ms + 1),
+            Some(timeout_ms + 1)
+        );
     }
 
     #[test]
@@ -151,6 +161,7 @@ mod tests {
             Some(61_001),
             "the pause exceeded its announced length"
         );
+        // If the pause ends in time, the usual timeout of 3.8 s counts from its end.
         detector.on_progress(50_000, Rank(0), &at_step(10));
         assert_eq!(detector.hung_for_ms(53_500), None);
         assert_eq!(detector.hung_for_ms(54_500), Some(4_500));
@@ -159,6 +170,7 @@ mod tests {
     #[test]
     fn occasional_long_steps_raise_the_timeout() {
         let mut detector = after_ten_steps(100);
+        // This step takes 30 s, and the timeout becomes twice that.
         detector.on_progress(32_000, Rank(0), &at_step(11));
         assert_eq!(detector.hung_for_ms(32_000 + 50_000), None);
         assert_eq!(detector.hung_for_ms(32_000 + 61_000), Some(61_000));

@@ -57,6 +57,13 @@ impl StepCost {
     }
 }
 
+/// A rank's step count and cumulative times.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StepReport {
+    pub(super) step: u64,
+    pub(super) times: StepTimes,
+}
+
 /// One rank's steps between two observations.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StepSpan {
@@ -65,44 +72,41 @@ pub(super) struct StepSpan {
     /// The mean cost per step.
     pub(super) cost: StepCost,
     /// The step duration that `cost` does not account for.
-    rest: f64,
+    unaccounted_us: f64,
 }
 
 impl StepSpan {
     /// The span between two reports; `None` if it has no steps.
-    pub(super) fn between(
-        rank: usize,
-        (old_step, old): (u64, StepTimes),
-        (new_step, new): (u64, StepTimes),
-    ) -> Option<Self> {
-        if new_step <= old_step {
+    pub(super) fn between(rank: usize, old: StepReport, new: StepReport) -> Option<Self> {
+        if new.step <= old.step {
             return None;
         }
-        let steps = (new_step - old_step) as f64;
+        let steps = (new.step - old.step) as f64;
         let per_step = |new: u64, old: u64| new.saturating_sub(old) as f64 / steps;
         let cost = StepCost {
-            compute: per_step(new.compute_us, old.compute_us),
-            input: per_step(new.input_us, old.input_us),
-            network: per_step(new.network_us, old.network_us),
-            samples: per_step(new.samples, old.samples),
+            compute: per_step(new.times.compute_us, old.times.compute_us),
+            input: per_step(new.times.input_us, old.times.input_us),
+            network: per_step(new.times.network_us, old.times.network_us),
+            samples: per_step(new.times.samples, old.times.samples),
         };
-        let rest = (per_step(new.total_us, old.total_us) - cost.total()).max(0.0);
+        let unaccounted_us =
+            (per_step(new.times.total_us, old.times.total_us) - cost.total()).max(0.0);
         Some(Self {
             rank,
             steps,
             cost,
-            rest,
+            unaccounted_us,
         })
     }
 }
 
-/// Removes waiting from the network time. Each rank waits for the slowest, and any wait that `rest` does not cover was
-/// counted as network time.
+/// Removes waiting from the network time. Each rank waits for the slowest, and any wait beyond its unaccounted time was
+/// reported as network time.
 pub(super) fn subtract_waiting(spans: &mut [StepSpan]) {
     let local_times = spans.iter().map(|span| span.cost.local());
     let slowest = local_times.fold(0.0, f64::max);
-    for StepSpan { cost, rest, .. } in spans {
-        let waited = (slowest - cost.local() - *rest).max(0.0);
-        cost.network = (cost.network - waited).max(0.0);
+    for span in spans {
+        let waited = (slowest - span.cost.local() - span.unaccounted_us).max(0.0);
+        span.cost.network = (span.cost.network - waited).max(0.0);
     }
 }

@@ -7,13 +7,14 @@ use berth_types::pods::{PodQuery, PodSync};
 use crate::cluster::ReplicaCluster;
 use crate::job_kinds;
 
+/// Polls as a bridge does. A `changed_after` of 0 asks for the full state.
 fn list_pods(cluster: &mut ReplicaCluster, changed_after: u64) -> PodSync {
     let query = PodQuery {
         changed_after,
         ..PodQuery::default()
     };
     match cluster.call(Request::ListPods(query)) {
-        Response::Pods(work) => *work,
+        Response::Pods(sync) => *sync,
         other => panic!("{other:?}"),
     }
 }
@@ -30,7 +31,7 @@ fn bridge_misses_no_job_when_leader_resets_within_a_term() {
     cluster.run(1_000);
     assert!(cluster.closed.contains_key(&1));
 
-    // Another bridge polls first.
+    // Another bridge polls first. Its new version must not be mistaken for the old one.
     list_pods(&mut cluster, 0);
     let changed = list_pods(&mut cluster, version).jobs;
     assert_eq!(Vec::from_iter(changed.iter().map(|job| job.id)), [job]);

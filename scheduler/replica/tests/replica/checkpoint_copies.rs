@@ -10,6 +10,9 @@ use crate::cluster::{
     gang, running, task_key, terminated,
 };
 
+/// Long enough for the leader's next review of copies, which happens every 5 s.
+const REVIEW_SECONDS: u32 = 6;
+
 /// A one-worker job on one of four nodes. Each node's session id equals its number.
 struct CopyFixture {
     cluster: ReplicaCluster,
@@ -18,6 +21,7 @@ struct CopyFixture {
 }
 
 impl CopyFixture {
+    /// `copies` is how many other nodes should hold each checkpoint.
     fn start(copies: u32) -> Self {
         let mut cluster = ReplicaCluster::new(1);
         for session in 1..=4 {
@@ -52,6 +56,7 @@ impl CopyFixture {
         }
     }
 
+    /// Reports the copies that a node holds, and the address at which it serves them.
     fn report_copies(&mut self, node: u64, copies: Vec<CheckpointKey>) {
         let address = format!("n{node}:7601");
         let store = CheckpointCopyStore { address, copies };
@@ -111,7 +116,7 @@ fn copy_waits_until_source_node_has_an_address() {
     let checkpoint = fixture.write_checkpoint(10);
     assert_eq!(fixture.take_copy_orders(), []);
     fixture.report_copies(fixture.job_node, Vec::new());
-    fixture.advance(6);
+    fixture.advance(REVIEW_SECONDS);
     let (_, order) = fixture.take_only_order();
     assert_eq!(order.key(), checkpoint);
 }
@@ -142,9 +147,10 @@ fn each_checkpoint_is_copied_once_and_dropped_with_its_job() {
     fixture.advance(10);
     assert_eq!(fixture.take_copy_orders(), [], "enough copies exist");
 
+    // The copies are dropped once the job has ended.
     fixture.cluster.call(cancel_request(fixture.job, "ada"));
     fixture.end_task(terminated());
-    fixture.advance(6);
+    fixture.advance(REVIEW_SECONDS);
     let directives = fixture.cluster.take_directives(target);
     let dropped: Vec<_> = directives
         .into_iter()
@@ -167,7 +173,7 @@ fn failed_copy_is_retried_on_another_node() {
     }
     assert_eq!(fixture.take_copy_orders(), [], "every node has failed");
 
-    // Failed nodes become eligible again after a while.
+    // Failed nodes become eligible again after a minute.
     fixture.advance(70);
     assert_eq!(fixture.take_copy_orders().len(), 1);
 }

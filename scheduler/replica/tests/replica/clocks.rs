@@ -27,6 +27,7 @@ impl ReplicaCluster {
         status.time_ms.wrapping_sub(self.now_ms).cast_signed()
     }
 
+    /// Reconnects the job's node. A change of leader, or of the cluster's time, closes its session.
     fn reconnect(&mut self, session: u64, job: JobId) {
         self.connect(
             session,
@@ -71,6 +72,7 @@ fn leader_with_skewed_clock_hands_over_and_reports_skew() {
             cluster.time_ahead_ms().abs() < 2_000,
             "the others' clocks are right"
         );
+        // The skewed master still forwards calls, and stops reporting skew once its clock is corrected.
         cluster.reconnect(session, job);
         cluster.submit_via(old_leader, gang(1));
         cluster.set_clock(old_leader, 0);
@@ -101,7 +103,8 @@ fn skew_on_all_masters_shifts_cluster_time_without_affecting_jobs() {
             let has_moved = cluster.job(job).started_ms != Some(started_ms);
             assert_eq!(has_moved, was_set_back);
         }
-        cluster.report(6, task_key(job, 1, 0), exit(0));
+        let last_session = 6;
+        cluster.report(last_session, task_key(job, 1, 0), exit(0));
         assert_eq!(cluster.state().finished, 1);
     }
 }
@@ -113,6 +116,7 @@ fn two_masters_with_disagreeing_clocks_still_serve() {
     let leader = cluster.leader();
     let follower = cluster.follower();
     cluster.replicas.remove(&follower);
+    // Wait until the dead master's last clock reading has expired, while keeping the node alive.
     for _ in 0..4 {
         cluster.run(1_000);
         cluster.report(1, task_key(job, 1, 0), running());
@@ -146,5 +150,6 @@ fn idle_cluster_records_time_in_log() {
     let (mut cluster, _) = cluster_with_time_limited_job(1, BTreeSet::new());
     cluster.run(120_000);
     let logged_ms = cluster.replicas[&MasterId(1)].state().time_ms;
+    // The leader logs the time every 30 s.
     assert!(cluster.now_ms - logged_ms < 35_000);
 }

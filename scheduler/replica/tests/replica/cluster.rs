@@ -1,4 +1,7 @@
-//! Test harness: replicas in one thread, with disks that never lose data.
+//! Test harness: replicas in one thread, with disks that never lose data, and builders for common requests and specs.
+//!
+//! Tests play the agents themselves. A session is one connection of an agent, and tasks are named by
+//! `task_key(job, epoch, rank)`, where the epoch counts the job's attempts from 1.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,6 +27,14 @@ use crate::slow_links::SlowLink;
 pub(crate) const TICK_MS: u64 = 20;
 /// The incarnation of a node that has not rebooted.
 pub(crate) const FIRST_BOOT: u64 = 7;
+pub(crate) const SECOND_BOOT: u64 = FIRST_BOOT + 1;
+/// The job ids that a restore skips, since the old cluster may have issued them after the backup.
+pub(crate) const RESTORE_ID_GAP: u64 = 1_000;
+
+// Values of `State::finished_by_class` when exactly one job has finished.
+pub(crate) const ONE_COMPLETED: [u64; 4] = [1, 0, 0, 0];
+pub(crate) const ONE_FAILED: [u64; 4] = [0, 1, 0, 0];
+pub(crate) const ONE_CANCELLED: [u64; 4] = [0, 0, 1, 0];
 
 struct FifoPolicy;
 
@@ -57,10 +68,13 @@ pub(crate) struct ReplicaCluster {
     pub(crate) replicas: BTreeMap<MasterId, Replica>,
     pub(crate) now_ms: u64,
     pub(crate) inputs: VecDeque<(MasterId, Input)>,
+    /// Responses by call id.
     pub(crate) replies: BTreeMap<u64, Response>,
     /// Jobs for which each master has published an event.
     published_jobs: BTreeSet<(MasterId, JobId)>,
+    /// Directives sent to agents, by session.
     pub(crate) directives: BTreeMap<u64, Vec<Directive>>,
+    /// Sessions that a master has closed, with its reason.
     pub(crate) closed: BTreeMap<u64, String>,
     /// Masters that act like an older binary: they report neither version nor clock.
     pub(crate) old_masters: BTreeSet<MasterId>,
@@ -72,6 +86,7 @@ pub(crate) struct ReplicaCluster {
     pub(crate) unanswered_rounds: Vec<u64>,
     /// If set, reads are collected here instead of being answered.
     pub(crate) held_reads: Option<Vec<PreparedRead>>,
+    /// A counter for call ids and submission keys.
     pub(crate) next_id: u64,
     /// Pool sizes that the policy proposes.
     pub(crate) pool_targets: BTreeMap<String, u32>,
@@ -164,16 +179,29 @@ impl ReplicaCluster {
             .collect()
     }
 
-    /// Stops all masters, and restarts the first `present` of them from `state` three days later.
-    pub(crate) fn restart_from(&mut self, state: &State, present: u64, check_every: u64) {
+    /// Stops all masters, and restarts the first `masters` of them from `state` three days later.
+    pub(crate) fn restart_from(&mut self, state: &State, masters: u64) {
+        self.restart_with_check_interval(state, masters, 1);
+    }
+
+    /// Like `restart_from`, but checks the state's invariants only every `check_every` log entries.
+    pub(crate) fn restart_with_check_interval(
+        &mut self,
+        state: &State,
+        masters: u64,
+        check_every: u64,
+    ) {
+        const SNAPSHOT_INDEX: u64 = 9;
+        const SNAPSHOT_TERM: u64 = 9;
+
         self.now_ms += 3 * 86_400_000;
         self.replicas.clear();
         self.directives.clear();
-        for id in (1..=present).map(MasterId) {
+        for id in (1..=masters).map(MasterId) {
             let membership = Membership::from_voters(state.masters.keys().map(|id| id.0));
             let meta = SnapshotMeta {
-                index: 9,
-                term: 9,
+                index: SNAPSHOT_INDEX,
+                term: SNAPSHOT_TERM,
                 membership: membership.clone(),
             };
             let snapshot = Some(RaftSnapshot {
@@ -185,11 +213,12 @@ impl ReplicaCluster {
                 membership,
                 ..RecoveredLog::default()
             };
-            recovered.hard_state.term = 9;
-            recovered.hard_state.commit = 9;
+            recovered.hard_state.term = SNAPSHOT_TERM;
+            recovered.hard_state.commit = SNAPSHOT_INDEX;
             let config = ReplicaConfig {
                 id,
                 seed: id.0,
+                // A restarted master must not mistake its earlier proposals for its own.
                 proposer: 2_000 + id.0,
                 check_every,
                 ..ReplicaConfig::default()
@@ -305,6 +334,7 @@ impl ReplicaCluster {
                     self.replies.insert(call, response);
                 }
                 Effect::Read(read) => {
+                    // There is no history here, so reads that need one stay unanswered.
                     if let Some(held) = &mut self.held_reads {
                         held.push(*read);
                     } else if let Ok(answer) = read.answer() {
@@ -324,6 +354,7 @@ impl ReplicaCluster {
     }
 
     fn send_peer(&mut self, from: MasterId, to: MasterId, message: &PeerMessage) {
+        // Pass the message through the codec, as a real link would.
         let encoded = message.encode();
         let bytes = encoded.len();
         let message = PeerMessage::decode(encoded).unwrap();
@@ -340,6 +371,7 @@ impl ReplicaCluster {
         self.inputs.extend(persisted);
     }
 
+    /// Queues a request without advancing time, and returns the call's id.
     pub(crate) fn send_request(&mut self, master: MasterId, request: Request) -> u64 {
         self.next_id += 1;
         let id = self.next_id;
@@ -348,6 +380,7 @@ impl ReplicaCluster {
         id
     }
 
+    /// Sends a request, advances time by 400 ms, and returns the response.
     pub(crate) fn request(&mut self, master: MasterId, request: Request) -> Response {
         let id = self.send_request(master, request);
         self.run(400);
@@ -459,6 +492,7 @@ impl ReplicaCluster {
         self.send_to_leader(agent_report(session, events));
     }
 
+    /// Reports a task's state as its agent, and advances time by 100 ms.
     pub(crate) fn report(&mut self, session: u64, key: TaskKey, task: TaskInventory) {
         self.queue_events(session, vec![TaskEvent::State(key, task)]);
         self.run(100);
@@ -543,6 +577,7 @@ pub(crate) fn checkpoint_verified(job: JobId, step: u64) -> TaskEvent {
     }
 }
 
+/// A node with two GPUs, 8 CPUs and 16 GiB of memory.
 pub(crate) fn node(name: &str) -> NodeSpec {
     NodeSpec {
         millicpu: 8_000,
@@ -553,6 +588,7 @@ pub(crate) fn node(name: &str) -> NodeSpec {
     }
 }
 
+/// A job of the user `ada`, whose workers each need one GPU.
 pub(crate) fn gang(workers: u32) -> JobSpec {
     let mut spec = berth_fixtures::job(workers, 1_000);
     spec.name = "train".into();

@@ -1,11 +1,14 @@
-//! Tests of when the policy gets a round in which to consolidate a pool.
+//! Tests of when the policy gets a round without pending jobs: to consolidate a pool, or after it was enabled.
 
 use std::collections::BTreeSet;
 
-use berth_replica::PoolConfig;
+use berth_api::Request;
+use berth_replica::{Input, PoolConfig};
+use berth_types::{PolicyChange, PolicyMode};
 
 use crate::cluster::{ReplicaCluster, checkpoint_verified, gang, node, running, task_key};
 
+/// The first checkpoint lets the job move, which may free its node. Later ones do not change that.
 #[test]
 fn only_the_first_checkpoint_of_an_attempt_starts_a_round() {
     let pool = PoolConfig {
@@ -31,4 +34,27 @@ fn only_the_first_checkpoint_of_an_attempt_starts_a_round() {
         let had_round = !cluster.policy_pools.is_empty();
         assert_eq!(had_round, step == 1);
     }
+}
+
+#[test]
+fn policy_enabled_during_a_round_gets_another_round() {
+    let mut cluster = ReplicaCluster::for_all_kinds();
+    cluster.submit(gang(1));
+    cluster.run_agents(2);
+    cluster.policy_paused = true;
+    for mode in [PolicyMode::Shadow, PolicyMode::Live] {
+        cluster.expect_done(Request::ChangePolicy {
+            change: PolicyChange::Mode(mode),
+            reason: String::new(),
+            user: "ada".into(),
+        });
+        cluster.run(100);
+    }
+    let [round] = cluster.unanswered_rounds[..] else {
+        panic!("{:?}", cluster.unanswered_rounds);
+    };
+    let plan = Some(Box::default());
+    cluster.send_to_leader(Input::PolicyAnswer { round, plan });
+    cluster.run(1_000);
+    assert_eq!(cluster.unanswered_rounds, [round, round + 1]);
 }

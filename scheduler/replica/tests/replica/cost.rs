@@ -25,6 +25,7 @@ struct BusyCluster {
     submitted: u64,
     /// The policy's next answer.
     bundles: Vec<PlanBundle>,
+    /// The last snapshot that the policy received.
     view: Option<Box<ClusterSnapshot>>,
     launched: BTreeSet<JobId>,
 }
@@ -103,6 +104,7 @@ impl BusyCluster {
         }
         cluster.tick(1_000);
         cluster.feed((1..=nodes).flat_map(|job| [running_report(job, job), progress(job, 1)]));
+        // Let the work of starting the jobs settle, so that it is not counted.
         for _ in 0..4 {
             cluster.heartbeats();
             cluster.tick(1_000);
@@ -110,6 +112,7 @@ impl BusyCluster {
         cluster
     }
 
+    /// Steps the replica through `inputs`, and through the inputs that their effects produce.
     fn feed(&mut self, inputs: impl IntoIterator<Item = Input>) {
         let mut inputs = VecDeque::from_iter(inputs);
         while !inputs.is_empty() {
@@ -172,6 +175,7 @@ impl BusyCluster {
         self.feed(inputs);
     }
 
+    /// Adds the start of a job to the policy's next answer.
     fn place(&mut self, job: u64, node: u64) {
         let node: NodeId = self.replica.state().node_ids[&format!("big-{node}")];
         let placement = berth_fixtures::placement(node, &[0]);
@@ -208,17 +212,24 @@ impl BusyCluster {
     }
 }
 
-/// Counts the records visited for five idle seconds, for a submission, and for a job's end with the next start.
-fn visit_counts(nodes: u64) -> [u64; 3] {
+/// The records visited in each scenario.
+#[derive(Debug, PartialEq)]
+struct VisitCounts {
+    five_idle_seconds: u64,
+    submission: u64,
+    job_replacement: u64,
+}
+
+fn visit_counts(nodes: u64) -> VisitCounts {
     let mut cluster = BusyCluster::new(nodes);
-    let quiet = (0..5)
+    let five_idle_seconds = (0..5)
         .map(|_| cluster.count_visits(|cluster| cluster.tick(1_000)))
         .sum();
-    let counts = [
-        quiet,
-        cluster.count_visits(|cluster| cluster.submit(1)),
-        cluster.count_visits(BusyCluster::replace_job),
-    ];
+    let counts = VisitCounts {
+        five_idle_seconds,
+        submission: cluster.count_visits(|cluster| cluster.submit(1)),
+        job_replacement: cluster.count_visits(BusyCluster::replace_job),
+    };
     let state = cluster.replica.state();
     assert_eq!(state.active.len() as u64, nodes);
     assert_eq!(state.pending.len() as u64, 9 * nodes);
@@ -233,7 +244,10 @@ fn ticks_and_entries_visit_as_many_records_on_1_000_nodes_as_on_100() {
     let small = visit_counts(100);
     let large = visit_counts(1_000);
     println!("records visited: {small:?} and {large:?}");
-    assert!(small.iter().all(|count| *count > 0), "{small:?}");
+    assert!(
+        small.five_idle_seconds > 0 && small.submission > 0 && small.job_replacement > 0,
+        "{small:?}"
+    );
     assert_eq!(small, large);
 }
 

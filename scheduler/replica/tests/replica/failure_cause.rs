@@ -8,7 +8,7 @@ const SIGKILL_CODE: i32 = 137;
 const SIGTERM_CODE: i32 = 143;
 const NEVER_STARTED_CODE: i32 = -1;
 
-/// Fails rank 1, then reports the given exit for rank 0 with an earlier timestamp.
+/// Fails rank 1, then reports the given exit for rank 0 with an earlier timestamp. Returns the rank that is blamed.
 fn blamed_rank(code: i32, reason: &str) -> Rank {
     let mut cluster = ReplicaCluster::new(1);
     cluster.add_node(1);
@@ -18,13 +18,15 @@ fn blamed_rank(code: i32, reason: &str) -> Rank {
     }
     cluster.report(1, task_key(job, 1, 1), running());
     cluster.run(2_000);
-    for (rank, code, reason, behind_ms) in [(1, 1, "", 0), (0, code, reason, 1_000)] {
+    let mut report_exit = |rank: u32, code: i32, reason: &str, behind_ms: u64| {
         let exit = TaskExit {
             reason: reason.into(),
             ..berth_fixtures::exit(code, cluster.now_ms - behind_ms)
         };
         cluster.report(1, task_key(job, 1, rank), TaskInventory::Ended(exit));
-    }
+    };
+    report_exit(1, 1, "", 0);
+    report_exit(0, code, reason, 1_000);
     match &cluster.job(job).past[0].end {
         AttemptEnd::Failed { rank, .. } => *rank,
         other => panic!("{other:?}"),
@@ -43,6 +45,7 @@ fn rank_stopped_before_start_is_not_blamed() {
     assert_eq!(blamed_rank(NEVER_STARTED_CODE, &reason), Rank(1));
 }
 
+/// An agent that restarts forgets that it sent the signal, so the exit has no reason.
 #[test]
 fn rank_is_not_blamed_for_sigterm_forgotten_by_restarted_agent() {
     assert_eq!(blamed_rank(SIGTERM_CODE, ""), Rank(1));

@@ -23,7 +23,8 @@ fn cluster_with_joiner() -> ReplicaCluster {
     cluster
 }
 
-/// Starts the joining master on a disk that hangs, so that it knows the leader and nothing of the log.
+/// Starts the joining master on a disk that hangs, so that it knows the leader and nothing of the log. `proposer`
+/// stands for the random id that a master draws at each start.
 fn start_joiner(cluster: &mut ReplicaCluster, proposer: u64) {
     let config = ReplicaConfig {
         id: JOINER,
@@ -57,20 +58,24 @@ fn reply_to_call_from_before_restart_reaches_no_other_client() {
     let mut cluster = cluster_with_joiner();
     let first = cluster.submit(gang(1));
     let second = cluster.submit(gang(2));
-    let before = delayed_forward(&mut cluster, 100, first);
+    let old_call = 100;
+    let new_call = 200;
+    let before = delayed_forward(&mut cluster, old_call, first);
     start_joiner(&mut cluster, 0x5555_6666_7777_8888);
-    let after = delayed_forward(&mut cluster, 200, second);
+    let after = delayed_forward(&mut cluster, new_call, second);
+    // The reply to the old call arrives first, and must not be taken for that of the new one.
     for forward in [before, after] {
         cluster.apply_effects(JOINER, forward);
         cluster.run(100);
     }
-    let reply = &cluster.replies[&200];
+    let reply = &cluster.replies[&new_call];
     assert!(
         matches!(reply, Response::Job(job) if job.id == second),
         "{reply:?}"
     );
 }
 
+/// The joiner does not know the cluster version yet, and must not forward the job in a layout that lacks newer fields.
 #[test]
 fn job_forwarded_by_newly_joined_master_keeps_its_dependencies() {
     let mut cluster = cluster_with_joiner();

@@ -9,12 +9,12 @@ use berth_types::{JobSpec, JobState, NodeSpec};
 use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, node, running, task_key, terminated};
 
 const NODES: u64 = 8;
-const GPUS: u16 = 256;
-const WORKERS: u32 = 2_048;
+const GPUS_PER_NODE: u16 = 256;
+const WORKERS: u32 = NODES as u32 * GPUS_PER_NODE as u32;
 
 fn large_node(name: &str) -> NodeSpec {
     NodeSpec {
-        gpus: berth_fixtures::linked_gpus(name, GPUS, "sim", 1 << 34),
+        gpus: berth_fixtures::linked_gpus(name, GPUS_PER_NODE, "sim", 1 << 34),
         ..node(name)
     }
 }
@@ -43,12 +43,12 @@ fn large_gang_launches_have_correct_ranks_and_share_common_data() {
     let mut first: Option<LaunchTask> = None;
     for session in 1..=NODES {
         let tasks = cluster.take_launches(session);
-        assert_eq!(tasks.len(), usize::from(GPUS));
+        assert_eq!(tasks.len(), usize::from(GPUS_PER_NODE));
         for (local_rank, task) in (0..).zip(tasks) {
             let node_name = task.node_names[task.node_rank as usize].clone();
             assert_eq!(node_name, format!("n{session}"));
             assert_eq!(task.local_rank, local_rank);
-            assert_eq!(task.local_world_size, u32::from(GPUS));
+            assert_eq!(task.local_world_size, u32::from(GPUS_PER_NODE));
             let first = first.get_or_insert_with(|| task.clone());
             assert!(Arc::ptr_eq(&first.env, &task.env), "env is shared");
             assert!(Arc::ptr_eq(&first.node_names, &task.node_names));
@@ -59,7 +59,7 @@ fn large_gang_launches_have_correct_ranks_and_share_common_data() {
     assert_eq!(ranks, (0..WORKERS).collect::<Vec<_>>());
     assert!(
         node_ranks.values().is_sorted(),
-        "ranks of one node follow each other"
+        "the ranks on a node should be consecutive"
     );
     assert_eq!(cluster.job(job).state, JobState::Starting);
 }
@@ -70,6 +70,7 @@ fn node_runs_thousands_of_tasks() {
     let mut spec = node("n1");
     spec.millicpu = 1_000_000;
     cluster.connect_as(1, spec, FIRST_BOOT, Vec::new());
+    // One more task than older agents can hold.
     let workers = LEGACY_MAX_TASKS + 1;
     let job = cluster.submit(gang_without_gpus(workers));
     assert_eq!(cluster.take_launches(1).len(), workers as usize);
@@ -77,7 +78,10 @@ fn node_runs_thousands_of_tasks() {
         cluster.report(1, task_key(job, 1, rank), running());
         cluster.report(1, task_key(job, 1, rank), exit(0));
     }
-    assert!(cluster.take_launches(1).is_empty(), "no duplicates");
+    assert!(
+        cluster.take_launches(1).is_empty(),
+        "a task was launched twice"
+    );
 }
 
 /// The agent would silently ignore launches beyond its limit.
@@ -88,6 +92,7 @@ fn launches_respect_agent_task_limit() {
     cluster.add_node(1);
     let job = cluster.submit(gang_without_gpus(6));
     assert_eq!(cluster.take_launches(1).len(), 5);
+    // The sixth task cannot start, so the attempt fails and the others are stopped.
     cluster.run(100);
     for rank in 0..5 {
         cluster.report(1, task_key(job, 1, rank), terminated());

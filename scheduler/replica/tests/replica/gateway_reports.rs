@@ -1,4 +1,6 @@
 //! Tests of how the leader acts on gateway reports: restarts, rollbacks, released replicas and usage.
+//!
+//! Services and their replicas are all jobs, numbered in order: the first service is job 1, and its replicas follow.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -11,15 +13,23 @@ use berth_types::{JobId, JobSpec, ProbeStatus, ServiceName, ServiceSpec};
 
 use crate::cluster::{ReplicaCluster, gang, scale_request, task_key};
 
+const FIRST_REPLICA: JobId = JobId(2);
+/// The number of ejections at which the leader restarts a replica whose peers are healthy.
+const RESTART_EJECTIONS: u32 = 3;
+/// The number of ejections at which the leader replaces one replica although all are failing.
+const REPLACE_EJECTIONS: u32 = 6;
+
 /// A cluster of four GPUs with one gateway.
 struct GatewayFixture {
     cluster: ReplicaCluster,
     serial: u64,
+    /// The ready replicas, from the leader's last response.
     endpoints: Vec<ReplicaEndpoint>,
     /// The service that has a request queued at the gateway.
     queued_service: Option<&'static str>,
     /// Request durations to include in each report.
     answered: Option<BucketStats>,
+    /// Identifies the files of submitted services. Only versions with equal digests can share replicas.
     files_digest: Option<u64>,
 }
 
@@ -36,7 +46,7 @@ fn succeeds(endpoint: &mut ReplicaEndpoint) {
 
 fn fails(endpoint: &mut ReplicaEndpoint) {
     endpoint.failed = 1;
-    endpoint.ejections = 3;
+    endpoint.ejections = RESTART_EJECTIONS;
 }
 
 fn fails_if(is_broken: bool, endpoint: &mut ReplicaEndpoint) {
@@ -93,7 +103,7 @@ impl GatewayFixture {
             .collect();
     }
 
-    /// Advances time while the gateway reports each ready replica, as modified by `update`.
+    /// Makes two reports for each of `seconds`. Each lists the ready replicas, as modified by `update`.
     fn advance(&mut self, seconds: u32, update: impl Fn(&mut ReplicaEndpoint)) {
         for _ in 0..2 * seconds {
             let mut endpoints = self.endpoints.clone();
@@ -117,10 +127,10 @@ impl GatewayFixture {
         }
     }
 
-    /// Reports a probe's verdict on the first replica.
+    /// Reports a probe's verdict on the first replica. Both agents send it, since either may run the replica.
     fn report_probe(&mut self, readiness: ProbeStatus) {
         for session in [1, 2] {
-            let event = TaskEvent::Readiness(task_key(JobId(2), 1, 0), readiness.clone());
+            let event = TaskEvent::Readiness(task_key(FIRST_REPLICA, 1, 0), readiness.clone());
             self.cluster.queue_events(session, vec![event]);
         }
         self.cluster.run(100);
@@ -140,6 +150,8 @@ fn failing_replica_is_restarted_unless_all_replicas_fail() {
     let mut fixture = GatewayFixture::new();
     let service = fixture.submit("chat", 3..=3, 1);
     fixture.advance(3, succeeds);
+
+    // All replicas fail a request in each of 40 reports, and none is restarted.
     fixture.advance(20, fails);
     assert_eq!(fixture.ready(), [(2, 1), (3, 1), (4, 1)]);
     let replicas = fixture.cluster.job(service).service.unwrap().replicas;
@@ -147,6 +159,8 @@ fn failing_replica_is_restarted_unless_all_replicas_fail() {
         replicas[0].text.contains("has failed 40 of its"),
         "{replicas:?}"
     );
+
+    // Only replica 3 fails, and it gets a second attempt.
     fixture.advance(5, succeeds);
     fixture.advance(10, |endpoint| {
         fails_if((endpoint.job.0, endpoint.epoch.0) == (3, 1), endpoint);
@@ -156,13 +170,14 @@ fn failing_replica_is_restarted_unless_all_replicas_fail() {
 
 #[test]
 fn unresponsive_service_gets_one_new_replica() {
+    // Replica 2 is replaced. Its successor never answers either, so no more replacements follow.
     for (count, expected) in [(1, &[(3, 1)][..]), (2, &[(3, 1), (4, 1)])] {
         let mut fixture = GatewayFixture::new();
         fixture.submit("chat", count..=count, 1);
         fixture.advance(3, succeeds);
         fixture.advance(30, |endpoint| {
             endpoint.failed = 1;
-            endpoint.ejections = 6;
+            endpoint.ejections = REPLACE_EJECTIONS;
         });
         assert_eq!(fixture.ready(), expected);
     }
@@ -178,7 +193,7 @@ fn ready_version_that_fails_requests_is_rolled_back() {
     assert_eq!(fixture.ready(), [(2, 1)]);
     assert!(fixture.cluster.state().job(broken).is_none());
 
-    // A version that answers requests takes over, and so does one that receives none.
+    // A version that answers requests takes over. So does one that receives none, after five minutes.
     for (has_requests, seconds) in [(true, 8), (false, 310)] {
         let next = fixture.submit("chat", 1..=1, 1);
         fixture.advance(seconds, |endpoint| {
@@ -199,11 +214,12 @@ fn replica_too_busy_for_its_probe_finishes_its_request_first() {
         let busy = fixture.endpoints.clone();
         fixture.report_probe(ProbeStatus::Dead("no answer".into()));
         for _ in 0..60 {
+            // The replica is no longer routed to, but the gateway still reports its open request.
             fixture.endpoints.clone_from(&busy);
             fixture.advance(1, |endpoint| endpoint.open = 1);
         }
         assert!(fixture.ready().is_empty());
-        assert!(fixture.cluster.job(JobId(2)).past.is_empty());
+        assert!(fixture.cluster.job(FIRST_REPLICA).past.is_empty());
         if recovers {
             fixture.report_probe(ProbeStatus::Ready(Vec::new()));
         }
@@ -246,6 +262,7 @@ fn repeated_usage_batch_counts_once() {
             output: 7 * times,
         },
     };
+    // Three distinct batches, with retries, and a delayed report after the final one.
     for usage_serial in [1, 1, 2, 2, 2, 3, 3, 2] {
         fixture.report(GatewayReport {
             usage: vec![row(1)],
@@ -281,11 +298,11 @@ fn frozen_replica_gets_successor_while_its_request_is_open() {
     }
     assert_eq!(fixture.ready(), [(3, 1)]);
     assert!(
-        fixture.cluster.job(JobId(2)).past.is_empty(),
+        fixture.cluster.job(FIRST_REPLICA).past.is_empty(),
         "the frozen replica should keep running"
     );
     fixture.advance(10, |_| ());
-    assert!(fixture.cluster.state().job(JobId(2)).is_none());
+    assert!(fixture.cluster.state().job(FIRST_REPLICA).is_none());
     assert_eq!(fixture.cluster.job(service).restarts, 1);
 }
 
@@ -293,9 +310,13 @@ fn frozen_replica_gets_successor_while_its_request_is_open() {
 fn update_on_full_cluster_releases_only_spare_replicas() {
     // Each old replica receives one request per second. `old` and `new` are replica counts.
     for (old, new, request_ms, completes) in [
+        // The load is light, so two old replicas can go.
         (4, 2, 10, true),
+        // The load needs all four.
         (4, 2, 900, false),
+        // Both versions ask for all four GPUs.
         (4, 4, 10, false),
+        // Two GPUs are free already.
         (2, 4, 10, true),
     ] {
         let mut fixture = GatewayFixture::new();
@@ -326,10 +347,12 @@ fn unchanged_spec_replaces_replicas_even_after_scaling() {
     fixture.files_digest = Some(7);
     fixture.submit("chat", 1..=1, 1);
     fixture.advance(3, succeeds);
+    // Only the replica count changes, so the new version adopts replica 2.
     let job = fixture.submit("chat", 2..=2, 1);
     fixture.cluster.expect_done(scale_request(job, 3));
     fixture.advance(3, succeeds);
     assert_eq!(fixture.ready(), [(2, 1), (4, 1), (5, 1)]);
+    // Submitting the same spec again replaces all replicas.
     fixture.submit("chat", 2..=2, 1);
     fixture.advance(15, succeeds);
     assert_eq!(fixture.ready(), [(7, 1), (8, 1)]);

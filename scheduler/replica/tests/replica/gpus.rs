@@ -6,6 +6,10 @@ use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthStage, JobState, Node
 
 use crate::cluster::{FIRST_BOOT, ReplicaCluster, gang, node, running, task_key, terminated};
 
+/// How long an occupied GPU must be free before it returns to service.
+const FREE_FOR_MS: u64 = 15_000;
+const XID_FALLEN_OFF_BUS: u32 = 79;
+
 fn healthy_digest(gpu: u16) -> GpuDigest {
     GpuDigest {
         gpu,
@@ -72,7 +76,7 @@ fn gpu_occupied_by_foreign_process_is_quarantined_until_free() {
     report_digests(&mut cluster, 1, vec![free(at_ms)]);
     cluster.run(400);
     assert_eq!(cluster.job(job).state, JobState::Pending);
-    report_digests(&mut cluster, 1, vec![free(at_ms + 15_000)]);
+    report_digests(&mut cluster, 1, vec![free(at_ms + FREE_FOR_MS)]);
     cluster.run(400);
     assert_ne!(cluster.job(job).state, JobState::Pending);
 }
@@ -107,6 +111,7 @@ fn driver_recovery_advice_is_followed_and_reported() {
     let reset = "needs a reset, says its driver";
     let restart = "needs a restart of its machine, says its driver";
     let drain = "its driver advises to give it nothing new, and then to reset it";
+    // `action` is NVML's code for the recommended recovery action; 0 means none.
     for (condition, action, stage, evidence) in [
         (Answering, 0, Healthy, None),
         (ResetRequired, 1, Quarantined, Some(reset)),
@@ -135,7 +140,7 @@ fn job_leaves_gpu_within_a_second_of_fatal_xid() {
     let gpu = launched_on(&mut cluster);
     let events = vec![TaskEvent::Gpu(GpuEvent::Xid {
         gpu,
-        xid: 79,
+        xid: XID_FALLEN_OFF_BUS,
         at_ms: cluster.now_ms,
     })];
     cluster.queue_events(1, events);

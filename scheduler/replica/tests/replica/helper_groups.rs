@@ -69,19 +69,23 @@ fn lost_helper_restarts_elsewhere_in_same_attempt() {
         cluster.add_node(node);
     }
     let job = cluster.submit(gang_with_helpers(3, 1));
-    let first = launches_by_rank(&mut cluster, 3);
-    for (node, launch) in &first {
+    let initial = launches_by_rank(&mut cluster, 3);
+    for (node, launch) in &initial {
         cluster.report(*node, launch.key, running());
     }
 
     // Lose a node that runs helpers, but not the trainer.
-    let (trainer_node, _) = first[3];
-    let lost_node = first
+    let trainer_rank: u32 = 3;
+    let (trainer_node, _) = initial[trainer_rank as usize];
+    let lost_node = initial
         .iter()
         .map(|(node, _)| *node)
         .find(|node| *node != trainer_node)
         .unwrap();
-    let lost = first.iter().filter(|(node, _)| *node == lost_node).count();
+    let lost_tasks = initial
+        .iter()
+        .filter(|(node, _)| *node == lost_node)
+        .count();
     let mut relaunched = Vec::new();
     for _ in 0..40 {
         cluster.heartbeat_and_run((1..=3).filter(|node| *node != lost_node), 1_000);
@@ -92,14 +96,14 @@ fn lost_helper_restarts_elsewhere_in_same_attempt() {
             relaunched.push((node, launch.key));
         }
     }
-    assert_eq!(relaunched.len(), lost, "{relaunched:?}");
+    assert_eq!(relaunched.len(), lost_tasks, "{relaunched:?}");
     assert!(relaunched.iter().all(|(node, _)| *node != lost_node));
 
     // The job ends with the trainer, once the helpers have stopped.
-    cluster.report(trainer_node, task_key(job, 1, 3), exit(0));
-    let originals = first.iter().map(|(node, launch)| (*node, launch.key));
+    cluster.report(trainer_node, task_key(job, 1, trainer_rank), exit(0));
+    let originals = initial.iter().map(|(node, launch)| (*node, launch.key));
     for (node, key) in originals.chain(relaunched) {
-        if node != lost_node && key.rank.0 != 3 {
+        if node != lost_node && key.rank.0 != trainer_rank {
             cluster.report(node, key, terminated());
         }
     }

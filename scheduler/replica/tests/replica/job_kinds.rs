@@ -1,5 +1,7 @@
 //! Tests every operation on every kind of job, pending and running. Each either takes effect, or is rejected and
 //! changes nothing.
+//!
+//! Also tests how services avoid reserved nodes, and provides the specs and the cluster for all kinds to other tests.
 
 use std::sync::Arc;
 
@@ -30,7 +32,10 @@ pub(crate) const KINDS: [&str; 7] = [
 ];
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 const SIGUSR1: u8 = 10;
+/// An arbitrary id for the pods' node constraints, which node n1 satisfies.
+const POD_SELECTOR: u64 = 7;
 
+/// A one-GPU job of one of the [`KINDS`]. Arrays have two elements.
 pub(crate) fn spec(kind: &str) -> JobSpec {
     let mut spec = gang(1);
     if kind.ends_with("array") {
@@ -64,7 +69,7 @@ pub(crate) fn spec(kind: &str) -> JobSpec {
             let members = vec![PodRef {
                 name: "p".into(),
                 uid: "u".into(),
-                selector: 7,
+                selector: POD_SELECTOR,
                 ..PodRef::default()
             }];
             let pods = JobPods {
@@ -99,7 +104,7 @@ impl ReplicaCluster {
             cluster: "c".into(),
             millicpu: 8_000,
             mem_bytes: u64::MAX,
-            selectors: vec![7],
+            selectors: vec![POD_SELECTOR],
             ..KubeletStatus::default()
         };
         let report = PodReport {
@@ -190,7 +195,7 @@ fn operations(job: JobId) -> [OperationCase; 9] {
     ]
 }
 
-/// The service of a replica, the array of an element that runs, or else the job itself.
+/// The job that records a change: the service of a replica, the array of a running element, or else the job itself.
 fn owner<'a>(cluster: &'a ReplicaCluster, job: &'a Job) -> &'a Job {
     match job.parent() {
         Some(id) if job.replica.is_some() || job.attempt.is_some() => &cluster.state().jobs[&id],
@@ -274,7 +279,7 @@ fn assert_views_agree(cluster: &mut ReplicaCluster, case: &str) {
     assert_eq!(queues[0].used_milligpu, used_milligpu, "{case}");
 }
 
-/// True if the operation is accepted.
+/// Applies an operation to a new job of this kind and state, and checks the result. Returns whether it was accepted.
 fn check_operation(
     kind: &str,
     state: JobState,
@@ -284,6 +289,7 @@ fn check_operation(
     let mut cluster = ReplicaCluster::for_all_kinds();
     cluster.policy_paused = state == JobState::Pending;
     let id = cluster.submit(spec(kind));
+    // Pods are reported as running by the Kubernetes bridge, not by agents.
     if kind == "pods" && state == JobState::Running {
         let update = PodUpdate {
             uid: String::new(),
@@ -299,8 +305,10 @@ fn check_operation(
         cluster.expect_done(Request::ReportPods(report.into()));
     }
     cluster.run_agents(2);
+    // Keep the policy from restarting a job that the operation requeues.
     cluster.policy_paused = true;
     let before = cluster.state().jobs.clone();
+    // Arrays and services are checked through their elements and replicas.
     let leaves: Vec<_> = before
         .values()
         .filter(|job| job.array.is_none() && job.service.is_none())
@@ -339,6 +347,7 @@ fn operations_take_effect_or_are_rejected_as_documented() {
         KINDS.join(" | "),
         " --- |".repeat(KINDS.len() + 1)
     );
+    // Each check has a new cluster, in which the job gets id 1.
     for operation in operations(JobId(1)) {
         let cells = KINDS.map(|kind| {
             let if_pending = check_operation(kind, JobState::Pending, &operation);
@@ -370,7 +379,7 @@ fn serving_nodes(cluster: &ReplicaCluster) -> Vec<u64> {
         .collect()
 }
 
-/// Starts a service eleven minutes before a one-minute maintenance reservation of `nodes`.
+/// Starts a service eleven minutes before a one-minute maintenance reservation of `nodes`, or of all nodes if empty.
 fn cluster_before_maintenance(nodes: &[&str]) -> ReplicaCluster {
     let mut cluster = ReplicaCluster::for_all_kinds();
     let from_ms = cluster.now_ms + 660_000;
@@ -392,6 +401,7 @@ fn cluster_before_maintenance(nodes: &[&str]) -> ReplicaCluster {
 #[test]
 fn service_moves_off_reserved_node_without_downtime() {
     let mut cluster = cluster_before_maintenance(&["n1"]);
+    // Replicas move ten minutes before a reservation, which falls within these 70 s.
     for _ in 0..140 {
         cluster.run_agents(1);
         assert!(!serving_nodes(&cluster).is_empty());
@@ -402,6 +412,7 @@ fn service_moves_off_reserved_node_without_downtime() {
 #[test]
 fn service_is_down_only_while_all_nodes_are_reserved() {
     let mut cluster = cluster_before_maintenance(&[]);
+    // Just before the reservation, during it, and after it.
     for (seconds, replicas) in [(650, 1), (20, 0), (60, 1)] {
         cluster.run_agents(2 * seconds);
         assert_eq!(serving_nodes(&cluster).len(), replicas, "{seconds} s later");

@@ -1,4 +1,5 @@
-//! Tests that a job's request is kept as submitted, and is resolved again when its queues or its reservation change.
+//! Tests that a job's request is kept as submitted, and is resolved again when the job, its queues or its reservation
+//! change. Also tests that equal requests share storage. A partition is a queue that has its own set of nodes.
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ fn names(list: &str) -> Vec<String> {
     list.split_terminator(',').map(str::to_owned).collect()
 }
 
+/// A job that may run in any of the comma-separated queues, and prefers the first.
 fn in_queues(kind: &str, list: &str) -> JobSpec {
     let mut other_queues = names(list);
     let queue = other_queues.remove(0);
@@ -34,6 +36,7 @@ fn in_queues(kind: &str, list: &str) -> JobSpec {
     }
 }
 
+/// Like [`in_queues`], but the job takes both GPUs of a node.
 fn whole_node(list: &str) -> JobSpec {
     let mut spec = in_queues("job", list);
     spec.groups[0].resources.milligpu = 2_000;
@@ -70,6 +73,7 @@ impl ReplicaCluster {
         self.set_queue(queue, |change| change.nodes = Some(names(nodes)));
     }
 
+    /// Submits a job, and gives it time to start. It stays pending if there is no room.
     fn start(&mut self, spec: JobSpec) -> JobId {
         let job = self.submit(spec);
         self.run_agents(2);
@@ -174,6 +178,8 @@ fn queue_list_with_unknown_queue_is_rejected() {
             "{response:?}"
         );
     }
+
+    // The same applies when a pending job's queues are changed.
     for (other, is_accepted) in [("nope", false), ("shared", true)] {
         let revision = PendingJobUpdate {
             queue: Some("lab".into()),
@@ -217,6 +223,7 @@ fn pinned_job_waits_in_queue_that_still_has_its_node() {
     let mut pinned = whole_node("lab,shared");
     pinned.groups[0].nodes = names("n2");
     let job = cluster.start(pinned);
+    // Once `lab` loses n2, the job moves to `shared`. Once that loses n2 as well, the job stays there but cannot run.
     for (queue, reason) in [("lab", "Resources"), ("shared", "BadConstraints")] {
         cluster.set_nodes(queue, "n1");
         cluster.run_agents(3);
@@ -267,6 +274,7 @@ fn second_queue_enforces_its_limits() {
 #[test]
 fn new_default_time_applies_only_to_pending_jobs_without_a_limit() {
     let mut cluster = ReplicaCluster::with_partitions();
+    // The first job runs, and the others are pending. A limit of 0 means none.
     let jobs = [0, 0, 5].map(|hours| {
         cluster.start(JobSpec {
             time_limit_ms: hours * HOUR_MS,
@@ -311,12 +319,13 @@ fn exclusive_script_is_resized_for_replacement_node() {
     larger.admission.abilities.scripts = true;
     cluster.connect_as(3, larger, FIRST_BOOT, Vec::new());
     assert_eq!(cluster.placements(job), "lab/n3");
+    // The script takes all four GPUs of the new node.
     assert_eq!(cluster.job(job).spec.groups[0].resources.milligpu, 4_000);
 }
 
 #[test]
 fn gpus_that_do_not_divide_evenly_leave_the_rest_to_others() {
-    // Older clients do not set `exact_gpus`.
+    // Older clients do not set `exact_gpus`, so three GPUs are rounded up to two on each node.
     for (exact_gpus, gpu_count, other_placement) in [(true, 3, "default/n2"), (false, 4, "")] {
         let mut cluster = ReplicaCluster::for_all_kinds();
         let mut script = spec("script");
@@ -437,8 +446,11 @@ fn job_update_is_atomic() {
     };
     let before = cluster.state().jobs.clone();
     for rejected in [
+        // The priority is above the queue's maximum.
         update(6, 1, None),
+        // The time limit is above the queue's.
         update(5, 2, None),
+        // The job is not an array.
         update(5, 1, Some(1)),
     ] {
         assert!(!cluster.try_change(job, rejected));
@@ -474,6 +486,7 @@ fn jobs_start_only_in_their_partitions_while_those_keep_changing() {
                     cluster.try_change(job, JobChange::Requeue { hold: false });
                 }
                 _ => {
+                    // Every kind except services and pods.
                     let kind = pick(&KINDS[..5]);
                     let queues = pick(&["lab", "shared", "lab,shared", "shared,lab"]);
                     cluster.start(in_queues(kind, queues));
@@ -526,6 +539,7 @@ fn equal_environments_are_stored_once_and_freed_with_their_last_job() {
         })
         .collect();
     let bytes = codec::encode_state(cluster.state());
+    // The shared 40 kB are stored once, and a further job would refer to them by their hash.
     assert!(bytes.len() < 80_000, "{}", bytes.len());
     let state = codec::decode_state(&bytes).unwrap();
     assert!(state.script_chunks.abridged(&payload(99)).0.len() < 100);
@@ -556,8 +570,10 @@ fn array_element_obeys_limits_of_its_own_queue() {
             ..PendingJobUpdate::default()
         }))
     };
+    // One element moves to `shared`, whose limit of an hour then restricts the whole array.
     assert!(cluster.try_change(first, moved()));
     assert!(!cluster.try_change(array, time_limit(2)));
+    // The other element may have a longer limit, but then the array cannot move to `shared`.
     assert!(cluster.try_change(second, time_limit(2)));
     assert!(!cluster.try_change(array, moved()));
 }

@@ -1,17 +1,21 @@
-//! Tests of jobs that wait for a lost node: when they move, and to which jobs they yield.
+//! Tests of jobs that wait for a lost node, in the state `Fencing`: when they move, and to which jobs they yield.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_api::Request;
-use berth_replica::{Input, PoolConfig};
-use berth_types::{JobId, JobSpec, JobState, NodeDrain, NodeSpec, PolicyChange, PolicyMode};
+use berth_replica::PoolConfig;
+use berth_types::{JobId, JobSpec, JobState, NodeDrain, NodeSpec};
 
 use crate::cluster::{ReplicaCluster, gang, node, running, task_key};
+
+/// Long enough for a silent node to be lost, and for a job that has only just started to look for another.
+const FAILOVER_MS: u64 = 25_000;
 
 /// A cluster of nodes `n1`, `n2` and so on, numbered by session, each with two GPUs.
 struct LostNodeFixture {
     cluster: ReplicaCluster,
+    /// Sessions that send heartbeats.
     live_sessions: BTreeSet<u64>,
 }
 
@@ -105,7 +109,7 @@ fn one_free_node_lets_only_one_job_move() {
     let jobs = [1, 2, 3].map(|session| fixture.fill_new_nodes(&[session]));
     fixture.connect(4);
     fixture.lose_nodes(&[1, 2, 3]);
-    fixture.advance(25_000);
+    fixture.advance(FAILOVER_MS);
     let states = jobs.map(|job| fixture.state(job));
     let count = |state| states.iter().filter(|s| **s == state).count();
     assert_eq!(count(JobState::Starting), 1, "{states:?}");
@@ -121,7 +125,7 @@ fn capacity_claimed_by_stopping_gang_is_not_counted_twice() {
     fixture.lose_nodes(&[1, 3]);
 
     // The first gang's surviving ranks are slow to stop.
-    fixture.advance(25_000);
+    fixture.advance(FAILOVER_MS);
     assert_eq!(fixture.take_stop_count(2), 1);
     assert_eq!(fixture.take_stop_count(4), 0);
     assert_eq!(fixture.state(other), JobState::Fencing);
@@ -134,7 +138,7 @@ fn capacity_claimed_by_requeued_job_is_not_counted_twice() {
     fixture.connect(4);
     fixture.lose_nodes(&[1, 2, 3]);
     fixture.cluster.policy_paused = true;
-    fixture.advance(25_000);
+    fixture.advance(FAILOVER_MS);
     let states = jobs.map(|job| fixture.state(job));
     let count = |state| states.iter().filter(|s| **s == state).count();
     assert_eq!(count(JobState::Pending), 1, "{states:?}");
@@ -158,6 +162,7 @@ fn waiting_job_yields_at_once_to_higher_priority() {
     fixture.advance(300_000);
     fixture.lose_nodes(&[1]);
     fixture.advance(40_000);
+    // The first of these has no higher priority, and the second cannot use the waiting job's GPUs.
     fixture.submit(gang(1));
     fixture.submit(big(1));
     fixture.advance(5_000);
@@ -176,6 +181,7 @@ fn waiting_job_yields_at_once_to_higher_priority() {
 fn idle_nodes_are_not_held_for_days() {
     let mut fixture = LostNodeFixture::new(&[]);
     let job = fixture.fill_new_nodes(&[1, 2]);
+    // Run for ten days. However much work is at stake, a job holds its nodes for at most 2,560 s (`MAX_ABSENCE_MS`).
     for _ in 0..240 {
         fixture.cluster.now_ms += 3_600_000;
         fixture.heartbeat();
@@ -214,6 +220,7 @@ fn drain_does_not_evict_waiting_job_without_alternative_placement() {
     let view = fixture.cluster.job(job);
     assert_eq!(view.state, JobState::Fencing);
     let at_stake_ms = view.restart_cost_ms.expect("restart cost is missing");
+    // The job ran for about a minute. Waiting for its node adds nothing to that.
     assert!((60_000..100_000).contains(&at_stake_ms), "{at_stake_ms}");
     assert!(!view.checkpoints_first, "lost ranks cannot checkpoint");
 
@@ -250,7 +257,7 @@ fn pool_counts_as_capacity_only_if_it_can_supply_matching_nodes() {
             job
         });
         fixture.lose_nodes(&[1, 2]);
-        fixture.advance(25_000);
+        fixture.advance(FAILOVER_MS);
         let states = jobs.map(|job| fixture.state(job));
         states.iter().filter(|s| **s == JobState::Fencing).count()
     };
@@ -258,27 +265,4 @@ fn pool_counts_as_capacity_only_if_it_can_supply_matching_nodes() {
     assert_eq!(waiting_jobs(&[pool("sim", 0)]), 2, "the pool is full");
     assert_eq!(waiting_jobs(&[pool("sim", 1)]), 1, "room for one node");
     assert_eq!(waiting_jobs(&[pool("sim", 8)]), 0);
-}
-
-#[test]
-fn policy_enabled_during_a_round_gets_another_round() {
-    let mut cluster = ReplicaCluster::for_all_kinds();
-    cluster.submit(gang(1));
-    cluster.run_agents(2);
-    cluster.policy_paused = true;
-    for mode in [PolicyMode::Shadow, PolicyMode::Live] {
-        cluster.expect_done(Request::ChangePolicy {
-            change: PolicyChange::Mode(mode),
-            reason: String::new(),
-            user: "ada".into(),
-        });
-        cluster.run(100);
-    }
-    let [round] = cluster.unanswered_rounds[..] else {
-        panic!("{:?}", cluster.unanswered_rounds);
-    };
-    let plan = Some(Box::default());
-    cluster.send_to_leader(Input::PolicyAnswer { round, plan });
-    cluster.run(1_000);
-    assert_eq!(cluster.unanswered_rounds, [round, round + 1]);
 }

@@ -1,5 +1,5 @@
-//! Tests of where lost independent tasks are restarted. An agent that has stopped a task of an attempt ignores further
-//! launches of that attempt.
+//! Tests of where lost independent tasks are restarted. They avoid nodes that have lost a task of the same attempt,
+//! because an agent that has stopped a task of an attempt ignores further launches of that attempt.
 
 use berth_types::{JobId, TaskKey};
 
@@ -24,7 +24,8 @@ fn start_tasks(cluster: &mut ReplicaCluster) -> Vec<(u64, TaskKey)> {
 
 /// Adds a node, or reboots it so that its tasks are lost.
 fn boot(cluster: &mut ReplicaCluster, node: u64) {
-    cluster.connect(node, &format!("n{node}"), cluster.now_ms, Vec::new());
+    let new_incarnation = cluster.now_ms;
+    cluster.connect(node, &format!("n{node}"), new_incarnation, Vec::new());
 }
 
 /// Three tasks that fill a node each. Rank 1 was lost on n2 and on n4, which are both idle now, and runs on n5.

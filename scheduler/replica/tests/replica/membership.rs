@@ -1,5 +1,6 @@
-//! Tests that Raft membership changes complete under any leader.
+//! Tests that Raft membership changes complete under any leader, and are announced to agents.
 
+use berth_agent_protocol::Directive;
 use berth_api::{Request, Response};
 use berth_types::{MasterId, MasterInfo};
 
@@ -44,6 +45,7 @@ fn all_masters_are_replaced_at_once_the_leader_included() {
 
 #[test]
 fn replacement_finishes_whenever_the_leader_dies() {
+    // The leader dies at various points of the replacement.
     for after_ms in (20..700).step_by(60) {
         for choose in [ReplicaCluster::leader, ReplicaCluster::follower] {
             let mut cluster = ReplicaCluster::new(3);
@@ -102,6 +104,7 @@ fn master_blocking_an_upgrade_is_replaced_with_a_warning() {
     let old = cluster.follower();
     cluster.add_master(MasterId(4), None);
     let text = cluster.expect_done(add_request(4, Some(old)));
+    // The log cannot record the replacement yet, so the response says how to finish it after a leader change.
     assert!(
         text.contains(&format!("berth masters remove {old}")),
         "{text}"
@@ -118,4 +121,79 @@ fn repeated_replacement_is_not_logged_again() {
     assert!(text.contains("nothing to do"), "{text}");
     cluster.add_master(MasterId(4), None);
     assert_voters(&mut cluster, 4, &[old]);
+}
+
+#[test]
+fn joining_master_replaces_another_and_becomes_voter() {
+    let mut cluster = ReplicaCluster::new(3);
+    let old = cluster.follower();
+    let info = MasterInfo {
+        address: "127.0.0.1:7700".into(),
+    };
+    cluster.replicas.remove(&old);
+    cluster.add_master(MasterId(4), None);
+    let request = Request::AddMaster {
+        id: MasterId(4),
+        info,
+        replaces: Some(old),
+    };
+    cluster.expect_done(request);
+    cluster.run(4_000);
+    let Response::Status(status) = cluster.call(Request::Status) else {
+        panic!("expected a status")
+    };
+    let ids: Vec<_> = status
+        .masters
+        .iter()
+        .map(|master| (master.id.0, master.voter))
+        .collect();
+    let expected: Vec<_> = (1..=4)
+        .filter(|id| *id != old.0)
+        .map(|id| (id, true))
+        .collect();
+    assert_eq!(ids, expected);
+    assert_eq!(cluster.replicas[&MasterId(4)].state().masters.len(), 3);
+}
+
+/// Returns the lists of master addresses that `directives` contain.
+fn announced_masters(directives: &[Directive]) -> Vec<&[String]> {
+    let has_masters = |directive: &&Directive| !directive.masters.is_empty();
+    directives
+        .iter()
+        .filter(has_masters)
+        .map(|directive| directive.masters.as_slice())
+        .collect()
+}
+
+#[test]
+fn agents_receive_master_addresses_on_connect_and_on_change() {
+    let mut cluster = ReplicaCluster::new(3);
+    cluster.connect(1, "n1", 1, Vec::new());
+    let directives = cluster.take_directives(1);
+    let first = ["127.0.0.1:7601", "127.0.0.1:7602", "127.0.0.1:7603"];
+    assert_eq!(announced_masters(&directives), [first]);
+    assert!(!directives[0].masters.is_empty(), "in the first directive");
+    cluster.heartbeat_and_run([1], 1_000);
+    let directives = cluster.take_directives(1);
+    assert!(!directives.is_empty());
+    assert!(
+        announced_masters(&directives).is_empty(),
+        "unchanged addresses were sent again: {directives:?}"
+    );
+
+    let request = Request::AddMaster {
+        id: MasterId(4),
+        info: MasterInfo {
+            address: "127.0.0.1:7700".into(),
+        },
+        replaces: None,
+    };
+    cluster.add_master(MasterId(4), None);
+    cluster.expect_done(request);
+    let grown = [first[0], first[1], first[2], "127.0.0.1:7700"];
+    assert_eq!(announced_masters(&cluster.take_directives(1)), [grown]);
+    cluster.run(2_000);
+    cluster.take_directives(1);
+    cluster.expect_done(Request::RemoveMaster { id: MasterId(4) });
+    assert_eq!(announced_masters(&cluster.take_directives(1)), [first]);
 }

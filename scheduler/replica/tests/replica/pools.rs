@@ -1,4 +1,6 @@
 //! Tests of elastic node pools: each requested node is launched once, and idle nodes are terminated.
+//!
+//! Nodes are named `big-0`, `big-1` and so on, and the helpers refer to them by that number.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,6 +16,8 @@ use crate::cluster::{
 };
 
 const BOOT_MS: u64 = 10_000;
+/// How long a node has to register after its launch, or to return after it was lost.
+const BOOT_TIMEOUT_MS: u64 = 3 * BOOT_MS + 60_000;
 /// Time after which a new leader may terminate nodes.
 const LEADER_GRACE_MS: u64 = 31_000;
 
@@ -124,9 +128,9 @@ impl PoolFixture {
         ready.count()
     }
 
-    fn drain_reason(&self, node: u32) -> Option<String> {
+    fn first_node_drain_reason(&self) -> Option<String> {
         let state = self.cluster.state();
-        let drain = state.nodes[&NodeId(node)].drain.as_ref();
+        let drain = state.nodes[&NodeId(1)].drain.as_ref();
         drain.map(|drain| drain.reason.clone())
     }
 }
@@ -164,7 +168,7 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
     fixture.cluster.submit(gang(8));
     fixture.advance(3_000);
     assert_eq!(fixture.take_requests(), []);
-    assert_eq!(fixture.drain_reason(1), None);
+    assert_eq!(fixture.first_node_drain_reason(), None);
     fixture.report_ranks(job, exit(0));
     fixture.advance(3_000);
     let requests: BTreeSet<_> = fixture.take_requests().into_iter().collect();
@@ -173,7 +177,7 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
         [terminate(0), terminate(1)].concat().into_iter().collect()
     );
     assert_eq!(
-        fixture.drain_reason(1).as_deref(),
+        fixture.first_node_drain_reason().as_deref(),
         Some(NodeDrain::SCALE_DOWN)
     );
     fixture.provider_succeeds(0, TakeAway);
@@ -188,14 +192,14 @@ fn nodes_are_launched_once_for_a_gang_and_terminated_afterwards() {
     fixture.advance(3_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
     assert_eq!(
-        fixture.drain_reason(1).as_deref(),
+        fixture.first_node_drain_reason().as_deref(),
         Some(NodeDrain::SCALE_DOWN)
     );
     fixture.provider_succeeds(0, Bring);
     fixture.join(0);
     fixture.advance(1_000);
     assert_eq!(fixture.take_requests(), []);
-    assert_eq!(fixture.drain_reason(1), None);
+    assert_eq!(fixture.first_node_drain_reason(), None);
 }
 
 #[test]
@@ -253,6 +257,8 @@ fn joined_nodes_update_the_pool_template() {
     fixture.cluster.submit(large.clone());
     fixture.advance(1_000);
     assert_eq!(fixture.cluster.policy_pools[0].node.mem_bytes, 1 << 34);
+
+    // The first node has less memory than the template, so a job of the template's size no longer fits.
     let mut smaller = pool_node("big-0");
     smaller.mem_bytes -= 1;
     fixture.join_as(smaller);
@@ -280,7 +286,7 @@ fn terminating_node_cannot_be_undrained_and_counts_until_gone() {
     };
     fixture.cluster.expect_done(undrain("big-0"));
     fixture.lose_node(3);
-    fixture.advance(3 * BOOT_MS + 70_000);
+    fixture.advance(BOOT_TIMEOUT_MS + 10_000);
     assert_eq!(
         fixture.take_requests(),
         terminate(3),
@@ -333,8 +339,9 @@ fn instance_that_never_boots_is_launched_once_and_terminated_by_later_leaders() 
     fixture.provider_succeeds(0, Bring);
     fixture.advance(1_000);
     fixture.cluster.change_leader();
-    fixture.advance(3 * BOOT_MS + 62_000);
+    fixture.advance(BOOT_TIMEOUT_MS + 2_000);
     assert_eq!(fixture.take_requests(), terminate(0));
+    // The provider has not answered, so the next leader repeats the termination.
     fixture.cluster.change_leader();
     fixture.advance(LEADER_GRACE_MS + 1_000);
     assert_eq!(
@@ -347,6 +354,7 @@ fn instance_that_never_boots_is_launched_once_and_terminated_by_later_leaders() 
 fn scaling_down() -> PoolFixture {
     let mut fixture = PoolFixture::start(3, 0);
     fixture.set_target(1);
+    // This job does not fit on one node. It stays pending, which keeps the rounds going.
     fixture.cluster.submit(gang(8));
     fixture.advance(1_000);
     fixture.provision(0..1);
@@ -354,7 +362,7 @@ fn scaling_down() -> PoolFixture {
     fixture.set_target(0);
     for _ in 0..100 {
         fixture.cluster.run(TICK_MS);
-        if fixture.drain_reason(1).is_some() {
+        if fixture.first_node_drain_reason().is_some() {
             return fixture;
         }
     }
@@ -364,6 +372,7 @@ fn scaling_down() -> PoolFixture {
 #[test]
 fn node_lost_after_scale_down_drain_is_still_terminated() {
     let mut fixture = scaling_down();
+    // The node never connects to the new leader, so it is lost.
     fixture.cluster.change_leader();
     assert_eq!(fixture.take_requests(), []);
     fixture.advance(LEADER_GRACE_MS + 1_000);
@@ -395,6 +404,7 @@ fn new_leader_waits_for_node_reports_before_scaling_down() {
     fixture.provision(0..1);
     fixture.set_target(0);
     fixture.cluster.call(cancel_request(job, "ada"));
+    // This is within `LEADER_GRACE_MS`.
     fixture.advance(20_000);
     assert_eq!(fixture.take_requests(), []);
     assert_eq!(fixture.ready_nodes(), 1);
@@ -419,6 +429,8 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
     let requests: BTreeSet<_> = fixture.take_requests().into_iter().collect();
     let both = [terminate(0), launch(&[1])].concat();
     assert_eq!(requests, both.into_iter().collect());
+
+    // A second launch fails.
     fixture.provider_succeeds(0, TakeAway);
     fixture.provider_fails(1, Bring);
     fixture.advance(1_000);
@@ -428,15 +440,17 @@ fn failed_launches_back_off_and_overdue_instances_are_terminated() {
     assert_eq!(fixture.take_requests(), [], "the backoff has doubled");
     fixture.advance(7_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
+
+    // The third launch succeeds, but its node does not register in time.
     fixture.provider_succeeds(0, Bring);
-    fixture.advance(3 * BOOT_MS + 61_000);
+    fixture.advance(BOOT_TIMEOUT_MS + 1_000);
     assert_eq!(fixture.take_requests(), terminate(0));
 
     // The node joins too late, so it is drained.
     fixture.join(0);
     fixture.advance(1_000);
     assert_eq!(
-        fixture.drain_reason(1).as_deref(),
+        fixture.first_node_drain_reason().as_deref(),
         Some(NodeDrain::SCALE_DOWN)
     );
 }
@@ -450,9 +464,10 @@ fn permanently_lost_node_is_replaced() {
     fixture.advance(2_000);
     assert_eq!(fixture.take_requests(), launch(&[0]));
     fixture.live_sessions.clear();
-    fixture.advance(60_000);
+    let brief_outage_ms = 60_000;
+    fixture.advance(brief_outage_ms);
     assert_eq!(fixture.take_requests(), [], "the node may still return");
-    fixture.advance(3 * BOOT_MS + 10_000);
+    fixture.advance(BOOT_TIMEOUT_MS + 10_000 - brief_outage_ms);
     assert_eq!(
         fixture.take_requests(),
         launch(&[1]),
@@ -471,6 +486,6 @@ fn lost_node_drained_by_operator_is_not_terminated() {
     fixture.provision(0..3);
     fixture.cluster.call(drain_request("big-0", "a new fan"));
     fixture.lose_node(0);
-    fixture.advance(3 * BOOT_MS + 70_000);
+    fixture.advance(BOOT_TIMEOUT_MS + 10_000);
     assert_eq!(fixture.take_requests(), []);
 }

@@ -17,6 +17,7 @@ pub(crate) struct ListedPages {
 }
 
 impl ReplicaCluster {
+    /// Sends a read, and intercepts it after the leader has confirmed it but before it is answered.
     fn confirmed_read(&mut self, request: Request) -> PreparedRead {
         self.held_reads = Some(Vec::new());
         self.send_request(self.leader(), request);
@@ -54,8 +55,10 @@ impl ReplicaCluster {
         cluster.policy_paused = true;
         for n in 0..jobs {
             let mut spec = spec(if n % 97 == 0 { "array" } else { "job" });
+            // The extreme priorities do not fit the 16 bits that a page token has for them.
             spec.priority = [0, 100_000, -3, -100_000, 2][n % 5];
             spec.starts.held = n % 31 == 1;
+            // 291 is 3 * 97, so bob has both arrays and plain jobs.
             if n % 291 < 2 {
                 spec.user = "bob".into();
             }
@@ -121,6 +124,7 @@ fn pages_match_a_full_scan() {
             f.limit = 1;
         }),
     ];
+    // The children of the service, of the running array and of the newest array.
     for parent in [
         &JobId(1),
         state.arrays.get_min().unwrap(),
@@ -159,6 +163,7 @@ fn pages_match_a_full_scan() {
 #[test]
 fn page_cost_is_independent_of_queue_position() {
     let mut cluster = ReplicaCluster::with_backlog(6_000);
+    // A page has 100 jobs, and should visit fewer than twice as many records.
     for filter in [
         JobFilter::default(),
         filter(|f| f.user = Some("bob".into())),
@@ -173,6 +178,7 @@ fn page_cost_is_independent_of_queue_position() {
         );
     }
     let ListedPages { costs, .. } = cluster.list_all_pages(filter(|f| f.in_queue_order = true));
+    // In queue order, a late page costs about as much as a much earlier one.
     assert!(costs[0] < 200 && costs[55] < costs[21] + 50, "{costs:?}");
     let read = cluster.confirmed_read(Request::ListJobs(filter(|f| f.limit = MAX_PAGE_SIZE)));
     assert_eq!(read.cost(), ReadCost::Large);
@@ -182,6 +188,7 @@ fn page_cost_is_independent_of_queue_position() {
 fn briefs_match_full_job_views() {
     let mut cluster = ReplicaCluster::with_backlog(10);
     cluster.policy_paused = false;
+    // Wait 12 s, since the unanswered round is abandoned only after 10 s.
     cluster.run_agents(24);
     let read = cluster.confirmed_read(Request::ListJobs(filter(|f| {
         f.briefs = true;
@@ -191,6 +198,7 @@ fn briefs_match_full_job_views() {
         panic!("expected briefs")
     };
     assert_eq!(briefs.len() + jobs.len(), cluster.state().jobs.len());
+    // Only plain pending jobs have briefs, and most of the backlog is such jobs.
     assert!(briefs.len() >= 5);
     for brief in briefs {
         let full = cluster.job(JobId(brief.id));

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use berth_types::{Epoch, JobId, JobState, NodeSpec};
 
 use crate::cluster::{
-    FIRST_BOOT, ReplicaCluster, cancel_request, checkpoint_verified, exit, gang, node, running,
-    task_key, terminated,
+    FIRST_BOOT, ReplicaCluster, SECOND_BOOT, cancel_request, checkpoint_verified, exit, gang, node,
+    running, task_key, terminated,
 };
 use crate::scripted_agents::{run_with_heartbeats, send_events, take_launched};
 
@@ -40,7 +40,7 @@ fn rebooted_node_does_not_relaunch_task_in_same_attempt() {
         if start_was_reported {
             cluster.report(1, task_key(job, 1, 0), running());
         }
-        cluster.connect(2, "n1", 8, Vec::new());
+        cluster.connect(2, "n1", SECOND_BOOT, Vec::new());
         run_with_heartbeats(&mut cluster, &[2], 3_000);
         assert_eq!(take_launched(&mut cluster, 2), [task_key(job, 2, 0)]);
     }
@@ -66,13 +66,15 @@ fn late_rank_does_not_resume_from_checkpoint_of_same_attempt() {
     cluster.report(1, task_key(job, 1, 0), running());
     send_events(&mut cluster, 1, vec![checkpoint_verified(job, 10)]);
     assert_eq!(cluster.state().jobs[&job].checkpoints.len(), 1);
+    // Node n2 reconnects without its task, so rank 1 is launched again.
     cluster.connect_as(3, one_gpu_node("n2"), FIRST_BOOT, Vec::new());
     let launches = cluster.take_launches(3).into_iter();
     let checkpoints = Vec::from_iter(launches.map(|task| (task.key, task.resume_from.len())));
     assert_eq!(checkpoints, [(task_key(job, 1, 1), 0)]);
 }
 
-/// The lost node n1 returns with its task while the entry that abandons the task still waits for the leader's disk.
+/// Asserts that nothing starts on an abandoned task's GPU until the task has stopped. The lost node n1 returns with its
+/// task while the entry from `give_up`, which abandons the task, still waits for the leader's disk.
 fn assert_gpu_is_vacated_first(milligpu: u32, give_up: impl FnOnce(&mut ReplicaCluster, JobId)) {
     let (mut cluster, job) = gang_on_two_nodes(milligpu);
     let old_task = task_key(job, 1, 0);
@@ -119,6 +121,7 @@ fn assert_gpu_is_vacated_first(milligpu: u32, give_up: impl FnOnce(&mut ReplicaC
 
 #[test]
 fn nothing_starts_on_the_gpu_of_a_task_that_was_cancelled_as_its_node_returned() {
+    // The task has a whole GPU, or part of one.
     for milligpu in [1_000, 600] {
         assert_gpu_is_vacated_first(milligpu, |cluster, job| {
             cluster.send_request(cluster.leader(), cancel_request(job, "ada"));

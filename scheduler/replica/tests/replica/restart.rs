@@ -1,5 +1,5 @@
-//! Tests of masters that restart from stored state: timestamps, invariant checks, and resealing scripts under a new
-//! key.
+//! Tests of stored state: timestamps and invariant checks after a restart, and re-encrypting (resealing) batch scripts
+//! under a new key.
 
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use crate::cluster::{FIRST_BOOT, ReplicaCluster, cancel_request, gang, running, 
 
 #[test]
 fn recorded_times_survive_an_upgrade_after_some_days() {
+    // The state was stored at an earlier cluster version. `present` is how many of the masters come back.
     for version in [4, 7, 12, 15, 16] {
         for (masters, present) in [(1, 1), (3, 3), (3, 2)] {
             let mut cluster = ReplicaCluster::new(masters);
@@ -19,7 +20,7 @@ fn recorded_times_survive_an_upgrade_after_some_days() {
             let mut stored = cluster.state().clone();
             stored.cluster_version = version;
             Arc::make_mut(&mut stored.rollout).since_ms = stored.time_ms;
-            cluster.restart_from(&stored, present, 1);
+            cluster.restart_from(&stored, present);
 
             let state = cluster.state();
             let case = format!("version {version}, {present} of {masters}");
@@ -28,7 +29,7 @@ fn recorded_times_survive_an_upgrade_after_some_days() {
                 "{case}"
             );
             assert_eq!(state.rollout.since_ms, stored.rollout.since_ms, "{case}");
-            // Masters of version 4 cannot set the time at all.
+            // At version 4 the time cannot be set, and the version rises only once all masters are back.
             if version > 4 || present == masters {
                 let new = cluster.submit(gang(1));
                 let submitted_ms = cluster.state().jobs[&new].submitted_ms;
@@ -46,8 +47,9 @@ fn violated_invariant_pauses_planning_by_default() {
     cluster.report(1, task_key(running_job, 1, 0), running());
     let broken = cluster.submit(gang(2));
     let mut stored = cluster.state().clone();
+    // Corrupt the job: it claims five attempts, but has no record of any.
     Arc::make_mut(&mut stored.jobs[&broken]).epoch.0 = 5;
-    cluster.restart_from(&stored, 1, ReplicaConfig::default().check_every);
+    cluster.restart_with_check_interval(&stored, 1, ReplicaConfig::default().check_every);
     cluster.connect(
         2,
         "n1",
@@ -62,7 +64,7 @@ fn violated_invariant_pauses_planning_by_default() {
         assert!(directive.stop.is_empty() && directive.launch.is_empty());
     }
 
-    // Planning resumes once the corrupt job is gone.
+    // Planning resumes once the corrupt job is gone and the state is checked again, which happens every minute.
     cluster.call(cancel_request(broken, "ada"));
     for _ in 0..60 {
         cluster.report(2, task_key(running_job, 1, 0), running());
@@ -85,6 +87,7 @@ fn largest_scripts_are_paged_and_resealed_through_a_follower() {
     spec.tasks.allocation = true;
     let jobs = [spec.clone(), gang(1), spec].map(|spec| cluster.submit_via(follower, spec));
     let mut after = JobId(0);
+    // Each script fills a page, and the job between them has none.
     for job in [jobs[0], jobs[2]] {
         let Response::Scripts(mut page) = cluster.request(follower, Request::ListScripts { after })
         else {

@@ -1,4 +1,4 @@
-//! Tests of a restored cluster whose agents run tasks that are missing from the backup.
+//! Tests of a restored cluster whose agents run orphans: tasks that are missing from the backup.
 
 use berth_agent_protocol::TaskEvent;
 use berth_api::{Request, Response};
@@ -11,11 +11,18 @@ use berth_types::{
 };
 
 use crate::cluster::{
-    FIRST_BOOT, ReplicaCluster, cancel_request, checkpoint_verified, drain_request, exit, gang,
-    running, task_key, terminated,
+    FIRST_BOOT, ONE_CANCELLED, ONE_COMPLETED, ONE_FAILED, RESTORE_ID_GAP, ReplicaCluster,
+    SECOND_BOOT, cancel_request, checkpoint_verified, drain_request, exit, gang, running, task_key,
+    terminated,
 };
 
+/// A job that was submitted after the backup. Its id is among those that the restore skips.
 const ORPHAN: JobId = JobId(500);
+const ORPHAN_PORT: u16 = 20_001;
+/// A restore also skips 1,000 epochs, so that new attempts cannot be confused with orphans.
+const FIRST_NEW_EPOCH: u32 = 1_001;
+const SIGKILL_CODE: i32 = 137;
+const SIGTERM_CODE: i32 = 143;
 
 /// The job in a backup.
 enum BackupJob {
@@ -41,9 +48,9 @@ fn restored_cluster(job: BackupJob) -> ReplicaCluster {
         cluster.submit(spec);
     }
     let mut backup = cluster.state().clone();
-    backup.restore(1_000);
+    backup.restore(RESTORE_ID_GAP);
     cluster.policy_paused = false;
-    cluster.restart_from(&backup, 3, 1);
+    cluster.restart_from(&backup, 3);
     cluster
 }
 
@@ -59,7 +66,7 @@ impl ReplicaCluster {
             job_name: "late".into(),
             user: "bob".into(),
             gpus: vec![0, 1],
-            ports: vec![20_001],
+            ports: vec![ORPHAN_PORT],
             ..TaskDescription::default()
         };
         let events = requested
@@ -74,7 +81,7 @@ impl ReplicaCluster {
         assert_eq!(self.state().check(), Ok(()));
     }
 
-    /// Sends heartbeats, and returns the orders since the last call.
+    /// Sends heartbeats, advances time by nearly a second, and returns the orders since the last call.
     fn take_orders(&mut self) -> AgentOrders {
         for node in [1, 2] {
             self.agent_sends(node, Vec::new());
@@ -93,9 +100,9 @@ impl ReplicaCluster {
 fn orphan_keeps_its_gpus_across_leaders_until_cancelled() {
     let mut cluster = restored_cluster(BackupJob::None);
     let new = cluster.submit(gang(1));
-    assert_eq!(new, JobId(1_001));
+    assert_eq!(new, JobId(RESTORE_ID_GAP + 1));
     assert_eq!(cluster.job(new).reason, "Restoring");
-    for is_first in [true, false] {
+    for is_first_leader in [true, false] {
         cluster.reconnect_node(1, vec![(task_key(ORPHAN, 1, 0), running())]);
         cluster.reconnect_node(2, vec![(task_key(ORPHAN, 1, 1), running())]);
         let view = cluster.job(ORPHAN);
@@ -104,14 +111,15 @@ fn orphan_keeps_its_gpus_across_leaders_until_cancelled() {
         assert_eq!(view.spec.user, "bob");
         assert_eq!(cluster.take_orders(), AgentOrders::default());
         for node in cluster.state().nodes.values() {
-            assert!(node.is_port_leased(20_001));
+            assert!(node.is_port_leased(ORPHAN_PORT));
         }
-        if is_first {
+        if is_first_leader {
             cluster.replicas.remove(&cluster.leader());
             cluster.run(2_000);
         }
     }
 
+    // The orphan cannot be changed like a normal job, and other skipped ids stay unknown.
     let release = Request::ChangeJob {
         job: ORPHAN,
         change: JobChange::Release,
@@ -124,17 +132,21 @@ fn orphan_keeps_its_gpus_across_leaders_until_cancelled() {
         assert_eq!(cluster.expect_error(request).reason, reason);
     }
 
+    // Cancelling it frees its GPUs and ports.
     cluster.call(cancel_request(ORPHAN, "bob"));
     let orders = cluster.take_orders();
     assert_eq!(orders.launched, []);
     assert_eq!(orders.stopped, [ORPHAN, ORPHAN]);
     cluster.report(1, task_key(ORPHAN, 1, 0), terminated());
     cluster.report(2, task_key(ORPHAN, 1, 1), terminated());
-    assert_eq!(cluster.take_orders().launched, [task_key(new, 1_001, 0)]);
+    assert_eq!(
+        cluster.take_orders().launched,
+        [task_key(new, FIRST_NEW_EPOCH, 0)]
+    );
     for node in cluster.state().nodes.values() {
         assert!(node.orphan_ports.is_empty());
     }
-    assert_eq!(cluster.state().finished_by_class, [0, 0, 1, 0]);
+    assert_eq!(cluster.state().finished_by_class, ONE_CANCELLED);
 }
 
 #[test]
@@ -152,7 +164,10 @@ fn job_started_after_backup_runs_once_and_resumes_from_its_checkpoint() {
             .any(|directive| directive.checkpoints_recorded == [(job, Epoch(1), 40)])
     );
     cluster.report(2, task_key(job, 1, 0), exit(1));
-    assert_eq!(cluster.take_orders().launched, [task_key(job, 1_001, 0)]);
+    assert_eq!(
+        cluster.take_orders().launched,
+        [task_key(job, FIRST_NEW_EPOCH, 0)]
+    );
     assert_eq!(cluster.job(job).attempt.unwrap().resumed_step, Some(40));
 }
 
@@ -165,7 +180,7 @@ fn later_attempt_replaces_backed_up_one_and_ends_with_its_last_task() {
     assert_eq!(cluster.take_orders(), AgentOrders::default());
     assert_eq!(cluster.job(job).state, JobState::Running);
     cluster.report(2, task_key(job, 3, 1), exit(0));
-    assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
+    assert_eq!(cluster.state().finished_by_class, ONE_COMPLETED);
 }
 
 #[test]
@@ -179,6 +194,7 @@ fn array_element_created_after_backup_keeps_running_and_is_counted() {
         array: Some(Box::new(array)),
         ..gang(1)
     }));
+    // The array is job 1, and its elements have the ids that follow.
     let task = task_key(JobId(7), 1, 0);
     cluster.reconnect_node(1, vec![(task, running())]);
     cluster.reconnect_node(2, Vec::new());
@@ -198,6 +214,7 @@ fn orphan_beyond_id_gap_raises_next_id_and_holds_all_gpus_of_older_agent() {
         vec![(task_key(high_id, 1, 0), running())],
     );
     cluster.call(drain_request("n2", "gone"));
+    // An older agent never describes its task, and the leader stops waiting for that after 5 s.
     for _ in 0..7 {
         assert_eq!(cluster.take_orders(), AgentOrders::default());
     }
@@ -206,10 +223,10 @@ fn orphan_beyond_id_gap_raises_next_id_and_holds_all_gpus_of_older_agent() {
     assert_eq!(cluster.take_orders().launched, []);
 
     // The machine has restarted.
-    cluster.connect(3, "n1", 8, Vec::new());
+    cluster.connect(3, "n1", SECOND_BOOT, Vec::new());
     cluster.run(1_000);
     assert_eq!(cluster.job(new).state, JobState::Starting);
-    assert_eq!(cluster.state().finished_by_class, [0, 1, 0, 0]);
+    assert_eq!(cluster.state().finished_by_class, ONE_FAILED);
 }
 
 #[test]
@@ -225,6 +242,7 @@ fn silent_node_delays_planning_for_ten_minutes() {
 fn node_added_after_backup_can_report_before_its_job_restarts() {
     let mut cluster = restored_cluster(BackupJob::Pending(gang(1)));
     let job = JobId(1);
+    // A new leader waits only 2 s for unknown nodes, so connect them right after an election.
     cluster.replicas.remove(&cluster.leader());
     while !cluster.replicas.values().any(Replica::is_serving) {
         cluster.run(20);
@@ -265,7 +283,7 @@ fn orphan_accepts_steps_and_release_once_its_node_reports() {
         assert_eq!(cluster.state().job(ORPHAN).unwrap().steps().count(), 1);
     }
     cluster.report(1, task_key(ORPHAN, 1, 0), terminated());
-    assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
+    assert_eq!(cluster.state().finished_by_class, ONE_COMPLETED);
 }
 
 #[test]
@@ -344,10 +362,10 @@ fn end_after_restore(
 fn stop_ordered_after_the_backup_counts_as_eviction() {
     for backup in [BackupJob::Placed, BackupJob::Pending] {
         for (code, reason) in [
-            (143, TaskExit::STOPPED),
-            (137, TaskExit::STOPPED),
+            (SIGTERM_CODE, TaskExit::STOPPED),
+            (SIGKILL_CODE, TaskExit::STOPPED),
             (0, TaskExit::STOPPED),
-            (143, TaskExit::STOPPED_ALONE),
+            (SIGTERM_CODE, TaskExit::STOPPED_ALONE),
         ] {
             let end = end_after_restore(backup, code, reason);
             assert!(
@@ -355,7 +373,8 @@ fn stop_ordered_after_the_backup_counts_as_eviction() {
                 "{code}: {end:?}"
             );
         }
-        assert_eq!(end_after_restore(backup, 143, ""), None);
+        // A signal that Berth did not send is a failure, which ends the job.
+        assert_eq!(end_after_restore(backup, SIGTERM_CODE, ""), None);
     }
 }
 

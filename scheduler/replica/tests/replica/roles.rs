@@ -10,13 +10,15 @@ use berth_types::{
 };
 
 use crate::cluster::{
-    FIRST_BOOT, ReplicaCluster, cancel_request, exit, gang, node, running, task_key, terminated,
+    FIRST_BOOT, ONE_CANCELLED, ONE_COMPLETED, ReplicaCluster, cancel_request, exit, gang, node,
+    running, task_key, terminated,
 };
 
 /// Indices of the job's groups.
 const SERVER: usize = 0;
 const TRAINERS: usize = 1;
 const READY: ProbeStatus = ProbeStatus::Ready(Vec::new());
+const SIGUSR1: u8 = 10;
 
 fn not_ready() -> ProbeStatus {
     ProbeStatus::NotReady("503".into())
@@ -32,6 +34,7 @@ fn connect(cluster: &mut ReplicaCluster, session: u64, tasks: Vec<(TaskKey, Task
     cluster.connect_as(session, node, FIRST_BOOT, tasks);
 }
 
+/// Submits a job whose trainers start once the server is ready, and reports the server as running.
 fn start_job(change: fn(&mut JobSpec)) -> (ReplicaCluster, JobId) {
     let mut spec = gang(2);
     spec.groups.insert(
@@ -81,6 +84,7 @@ fn trainers_wait_for_the_server_and_the_job_ends_without_it() {
         "group worker waits for group server: task 0: 503"
     );
 
+    // The trainers start with their own ranks and ports, and get the server's address.
     report_readiness(&mut cluster, 1, server.key, READY);
     let [first, second] = cluster.take_launches(1).try_into().unwrap();
     let tasks = [&server, &first, &second];
@@ -98,11 +102,12 @@ fn trainers_wait_for_the_server_and_the_job_ends_without_it() {
     );
     assert!(!server.env.contains_key("URL"));
 
+    // When the trainers finish, the server is stopped and the job completes.
     cluster.report(1, first.key, exit(0));
     cluster.report(1, second.key, exit(0));
     assert_eq!(cluster.job(job).state, JobState::Stopping);
     cluster.report(1, server.key, terminated());
-    assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
+    assert_eq!(cluster.state().finished_by_class, ONE_COMPLETED);
     assert!(cluster.state().node_named("n1").unwrap().ports.is_empty());
 }
 
@@ -124,6 +129,7 @@ fn gang_sees_other_groups_unless_its_launcher_reads_the_peer_list() {
         )
     );
 
+    // A launcher that reads `BERTH_PEERS` gets only the trainers' group.
     let (mut cluster, _) = start_job(|spec| {
         without_roles(spec);
         role(spec, SERVER).own_world = Some(true);
@@ -140,10 +146,12 @@ fn gang_sees_other_groups_unless_its_launcher_reads_the_peer_list() {
 #[test]
 fn server_that_is_never_ready_or_exits_fails_the_attempt() {
     let (mut cluster, job) = start_job(|spec| role(spec, SERVER).start_timeout_ms = Some(500));
+    // In the first attempt the server times out.
     report_readiness(&mut cluster, 1, task_key(job, 1, 0), not_ready());
     cluster.run(1_000);
     cluster.report(1, task_key(job, 1, 0), terminated());
     cluster.run(500);
+    // In the second it exits, as a server that puts itself in the background does.
     cluster.report(1, task_key(job, 2, 0), exit(0));
     cluster.run(200);
     let view = cluster.job(job);
@@ -208,11 +216,11 @@ fn independent_servers_are_all_awaited_and_a_crash_restarts_all_roles() {
 #[test]
 fn only_a_liveness_probe_ends_a_server_that_was_ready() {
     let with_probe = start_job(|spec| role(spec, SERVER).live = Some(ServiceProbe::Port));
-    for ((mut cluster, job), stops) in [(start_job(|_| {}), false), (with_probe, true)] {
+    for ((mut cluster, job), should_stop) in [(start_job(|_| {}), false), (with_probe, true)] {
         report_readiness(&mut cluster, 1, task_key(job, 1, 0), READY);
         let dead = ProbeStatus::Dead("silent".into());
         report_readiness(&mut cluster, 1, task_key(job, 1, 0), dead);
-        assert_eq!(cluster.job(job).state == JobState::Stopping, stops);
+        assert_eq!(cluster.job(job).state == JobState::Stopping, should_stop);
     }
 }
 
@@ -231,7 +239,7 @@ fn cancel_does_not_wait_for_unstarted_roles() {
     let (mut cluster, job) = start_job(|_| {});
     cluster.call(cancel_request(job, "ada"));
     cluster.report(1, task_key(job, 1, 0), terminated());
-    assert_eq!(cluster.state().finished_by_class, [0, 0, 1, 0]);
+    assert_eq!(cluster.state().finished_by_class, ONE_CANCELLED);
 }
 
 #[test]
@@ -239,7 +247,7 @@ fn time_limit_signal_accounts_for_delayed_role_start() {
     let (mut cluster, job) = start_job(|spec| {
         spec.time_limit_ms = 60_000;
         spec.tasks.signal = Some(TimeLimitSignal {
-            signal: 10,
+            signal: SIGUSR1,
             before_ms: 10_000,
         });
     });
@@ -252,5 +260,6 @@ fn time_limit_signal_accounts_for_delayed_role_start() {
         .into_iter()
         .flat_map(|directive| directive.signals)
         .next_back();
+    // The signal is due 50 s into the attempt, and the trainer started 900 ms into it.
     assert_eq!(last.unwrap().after_ms, 49_100);
 }

@@ -18,7 +18,7 @@ pub(crate) struct SlowLink {
     bytes_per_tick: usize,
     /// Messages in transit, each with its remaining bytes.
     in_flight: Vec<(usize, Delivery)>,
-    sent: usize,
+    messages_sent: usize,
 }
 
 impl SlowLink {
@@ -26,7 +26,7 @@ impl SlowLink {
     pub(crate) const MIN_BYTES: usize = JOBS * JOB_BYTES;
 
     pub(crate) fn send(&mut self, bytes: usize, delivery: Delivery) {
-        self.sent += 1;
+        self.messages_sent += 1;
         self.in_flight.push((bytes, delivery));
     }
 
@@ -53,10 +53,11 @@ impl ReplicaCluster {
         self.slow_link = Some(SlowLink {
             bytes_per_tick: SlowLink::MIN_BYTES * TICK_MS as usize / transfer_ms,
             in_flight: Vec::new(),
-            sent: 0,
+            messages_sent: 0,
         });
     }
 
+    /// Submits a workflow that is large enough for the slow link, and returns the call's id.
     fn submit_large(&mut self, master: MasterId) -> u64 {
         let job = |number: usize| {
             let mut spec = gang(1);
@@ -81,6 +82,7 @@ impl ReplicaCluster {
         self.send_request(master, request)
     }
 
+    /// Waits for transfers to begin, and drops them all.
     fn lose_transfers(&mut self, loss: MessageLoss) {
         self.run(100);
         for (_, (to, input)) in self.slow_link.as_mut().unwrap().in_flight.drain(..) {
@@ -98,7 +100,7 @@ impl ReplicaCluster {
         self.run(within_ms);
         let reply = self.replies.get(&call).expect("the call got no reply");
         assert!(!matches!(reply, Response::Error(_)), "{reply:?}");
-        self.slow_link.as_ref().unwrap().sent
+        self.slow_link.as_ref().unwrap().messages_sent
     }
 }
 
@@ -117,6 +119,7 @@ fn lost_entry_is_resent_sooner_if_loss_is_reported() {
         cluster.slow_down(500);
         let call = cluster.submit_large(cluster.leader());
         cluster.lose_transfers(loss);
+        // The entry is sent twice to each of the two followers.
         assert_eq!(cluster.transfers_for(call, within_ms), 4);
     }
 }
@@ -131,6 +134,7 @@ fn large_call_is_forwarded_again_only_if_lost() {
             cluster.run(1_000);
             cluster.lose_transfers(MessageLoss::Reported);
         }
+        // The call goes to the leader, and its entry to the two followers.
         assert_eq!(cluster.transfers_for(call, 7_000), 3 + losses);
     }
 }

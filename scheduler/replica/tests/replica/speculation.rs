@@ -1,17 +1,22 @@
-//! Tests of speculative execution, in which the leader starts copies of a sweep's last tasks.
+//! Tests of speculative execution, in which the leader starts copies of the last tasks of a sweep (a job of independent
+//! tasks).
 
 use berth_agent_protocol::{Directive, LaunchTask, TaskEvent};
 use berth_types::{AttemptEnd, JobId, JobState, TaskKey, TaskProgress};
 
-use crate::cluster::{FIRST_BOOT, ReplicaCluster, exit, gang, running, task_key, terminated};
+use crate::cluster::{
+    FIRST_BOOT, RESTORE_ID_GAP, ReplicaCluster, SECOND_BOOT, exit, gang, running, task_key,
+    terminated,
+};
 
 /// Four independent tasks on three nodes with two GPUs each; only the slow rank 3 is still running.
 struct SweepFixture {
     cluster: ReplicaCluster,
     job: JobId,
-    /// The node that runs rank 3. `copy` is the node of its copy, once there is one.
-    original: u64,
-    copy: u64,
+    /// The node that runs rank 3.
+    original_node: u64,
+    /// The node that runs its copy; 0 before `start_copy`.
+    copy_node: u64,
 }
 
 impl SweepFixture {
@@ -37,8 +42,8 @@ impl SweepFixture {
         Self {
             cluster,
             job,
-            original: nodes[3],
-            copy: 0,
+            original_node: nodes[3],
+            copy_node: 0,
         }
     }
 
@@ -79,6 +84,7 @@ impl SweepFixture {
     /// Waits for the copy of rank 3 to be launched, and reports it as running.
     fn start_copy(&mut self) {
         self.take_launches();
+        // A task is late once it has run 5 s longer than those that have finished.
         self.advance(3_000);
         assert_eq!(self.take_launches(), [], "the task is not late yet");
         self.advance(4_000);
@@ -86,18 +92,18 @@ impl SweepFixture {
         let [(node, launch)] = launched.as_slice() else {
             panic!("expected one copy: {launched:?}");
         };
-        self.copy = *node;
-        assert_ne!(self.copy, self.original);
+        self.copy_node = *node;
+        assert_ne!(self.copy_node, self.original_node);
         assert_eq!(launch.key, self.straggler());
         let copy_dir = format!("/shared/job-{}/copy-of-3/epoch-1", self.job);
         assert_eq!((&launch.checkpoint_dir, launch.master_port), (&copy_dir, 0));
         assert_eq!(launch.env.get("BERTH_COPY").map(String::as_str), Some("1"));
         assert_eq!(
             launch.node_names[launch.node_rank as usize],
-            format!("n{}", self.copy)
+            format!("n{}", self.copy_node)
         );
         let straggler = self.straggler();
-        self.cluster.report(self.copy, straggler, running());
+        self.cluster.report(self.copy_node, straggler, running());
         self.advance(3_000);
         assert_eq!(self.take_launches(), [], "one copy is enough");
     }
@@ -106,11 +112,11 @@ impl SweepFixture {
     /// nothing.
     fn restore(&mut self, keys: &[TaskKey]) {
         let mut backup = self.cluster.state().clone();
-        backup.restore(1_000);
-        self.cluster.restart_from(&backup, 1, 1);
+        backup.restore(RESTORE_ID_GAP);
+        self.cluster.restart_from(&backup, 1);
         for node in 1..=3 {
             let mut tasks = Vec::new();
-            if node == self.original {
+            if node == self.original_node {
                 tasks.extend(keys.iter().map(|key| (*key, running())));
             }
             self.cluster
@@ -131,8 +137,8 @@ fn original_is_stopped_when_copy_finishes_first() {
     let reason = sweep.cluster.event_texts("job.copied").concat();
     assert!(reason.contains("3 of 4 tasks took"), "{reason}");
     let straggler = sweep.straggler();
-    let original = sweep.original;
-    let copy = sweep.copy;
+    let original = sweep.original_node;
+    let copy = sweep.copy_node;
     sweep.take_directive(original);
     sweep.cluster.report(copy, straggler, exit(0));
     assert_eq!(sweep.take_directive(copy).forget, [straggler]);
@@ -149,8 +155,8 @@ fn copy_is_stopped_when_original_finishes_first() {
     let mut sweep = SweepFixture::start();
     sweep.start_copy();
     let straggler = sweep.straggler();
-    let original = sweep.original;
-    let copy = sweep.copy;
+    let original = sweep.original_node;
+    let copy = sweep.copy_node;
     sweep.cluster.report(original, straggler, exit(0));
     let directive = sweep.take_directive(copy);
     assert_eq!(directive.stop_tasks, [straggler]);
@@ -172,10 +178,11 @@ fn copy_is_stopped_when_original_finishes_first() {
 fn copy_yields_to_pending_job() {
     let mut sweep = SweepFixture::start();
     sweep.start_copy();
+    // This needs all GPUs except the original's.
     let large = sweep.cluster.submit(gang(5));
     sweep.advance(3_000);
     let straggler = sweep.straggler();
-    let copy = sweep.copy;
+    let copy = sweep.copy_node;
     assert_eq!(sweep.take_directive(copy).stop_tasks, [straggler]);
     sweep.cluster.report(copy, straggler, terminated());
     assert_eq!(sweep.cluster.job(large).state, JobState::Starting);
@@ -187,6 +194,7 @@ fn copy_yields_to_pending_job() {
 #[test]
 fn lagging_task_is_not_reported_as_hung() {
     let mut sweep = SweepFixture::start();
+    // Rank 0 reaches step 500. Rank 3 then makes steady progress, but far behind it.
     let fast_steps = (1..=5).map(|step| (0, 100 * step));
     for (rank, step) in fast_steps.chain((1..=12).map(|step| (3, step))) {
         let progress = TaskProgress {
@@ -195,7 +203,7 @@ fn lagging_task_is_not_reported_as_hung() {
         };
         let key = task_key(sweep.job, 1, rank);
         let events = vec![TaskEvent::Progress { key, progress }];
-        sweep.cluster.queue_events(sweep.original, events);
+        sweep.cluster.queue_events(sweep.original_node, events);
         sweep.advance(1_000);
     }
     assert_eq!(sweep.cluster.event_texts("job.hangs"), [""; 0]);
@@ -212,7 +220,9 @@ fn restored_attempt_launches_no_copy_of_late_task() {
         sweep.restore(&[straggler]);
         sweep.advance(10_000);
         assert_eq!(sweep.take_launches(), []);
-        sweep.cluster.report(sweep.original, straggler, exit(0));
+        sweep
+            .cluster
+            .report(sweep.original_node, straggler, exit(0));
         sweep.assert_finished();
     }
 }
@@ -231,15 +241,15 @@ fn restored_attempt_restarts_instead_of_replacing_lost_task() {
     let survivor = task_key(job, 1, 0);
     cluster.report(kept, survivor, running());
     cluster.report(lost, task_key(job, 1, 1), running());
-    cluster.connect(lost, &format!("n{lost}"), FIRST_BOOT + 1, Vec::new());
+    cluster.connect(lost, &format!("n{lost}"), SECOND_BOOT, Vec::new());
     assert_eq!(cluster.state().jobs[&job].lost.len(), 1);
 
     // The restore adds a third node, which has room for a replacement.
     let mut sweep = SweepFixture {
         cluster,
         job,
-        original: kept,
-        copy: 0,
+        original_node: kept,
+        copy_node: 0,
     };
     sweep.restore(&[survivor]);
     sweep.advance(10_000);
@@ -255,11 +265,11 @@ fn copy_missing_from_backup_is_stopped_alone() {
     let tasks = sweep.cluster.job(sweep.job).attempt.unwrap().tasks;
     let elsewhere = tasks
         .iter()
-        .find(|task| u64::from(task.placement.node.0) != sweep.original);
+        .find(|task| u64::from(task.placement.node.0) != sweep.original_node);
     let copy = task_key(sweep.job, 1, elsewhere.unwrap().placement.rank.0);
     let straggler = sweep.straggler();
     sweep.restore(&[straggler, copy]);
-    let directive = sweep.take_directive(sweep.original);
+    let directive = sweep.take_directive(sweep.original_node);
     assert_eq!(directive.stop_tasks, [copy]);
     assert!(directive.stop.is_empty());
 }

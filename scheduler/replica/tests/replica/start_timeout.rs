@@ -23,6 +23,7 @@ fn replica_does_not_time_out_while_its_readiness_is_being_persisted() {
         cluster.submit(spec);
         let task = take_launched(&mut cluster, 1)[0];
         cluster.report(1, task, running());
+        // The probe's result arrives in time, but cannot be logged until the timeout has passed.
         cluster.hung_disk = Some((cluster.leader(), VecDeque::new()));
         send_events(&mut cluster, 1, vec![TaskEvent::Readiness(task, readiness)]);
         run_with_heartbeats(&mut cluster, &[1, 2], 3_000);

@@ -1,4 +1,6 @@
 //! Tests of straggler and hang detection from the step times that ranks report.
+//!
+//! Berth's settings and events call a mitigation a cure: `cure_slow`, `job.cured`.
 
 use berth_agent_protocol::{Directive, TaskEvent};
 use berth_types::{
@@ -11,7 +13,12 @@ use crate::cluster::{
 };
 
 const RANKS: usize = 4;
+/// The least time that passes for a step, whatever times it reports.
 const STEP_MS: u64 = 500;
+/// Batch shares for speeds of 2:2:2:1, in thousandths of an equal share: 8/7 and 4/7.
+const BALANCED_SHARES: [u32; RANKS] = [1142, 1142, 1142, 571];
+/// NVML's bit for thermal throttling by the driver.
+const THERMAL_THROTTLE: u64 = 0x20;
 
 /// A running gang, with each rank's cumulative step times.
 struct ScriptedGang {
@@ -175,7 +182,7 @@ fn straggler_event_includes_gpu_throttle_reason() {
         temp_c: Some(91),
         sm_mhz: Some(1_200),
         max_sm_mhz: Some(1_980),
-        throttle: Some(0x20),
+        throttle: Some(THERMAL_THROTTLE),
         ..GpuDigest::default()
     };
     let event = TaskEvent::Gpu(GpuEvent::Digests(vec![hot(0), hot(1)]));
@@ -203,9 +210,9 @@ fn batch_is_split_by_rank_speed() {
         .collect();
     assert_eq!(shares.len(), 2, "one for each node of the gang");
     assert_eq!(shares[0], shares[1]);
-    assert_eq!(shares[0].parts, [1142, 1142, 1142, 571]);
+    assert_eq!(shares[0].parts, BALANCED_SHARES);
 
-    // The shares apply from `from_step`, and need no further adjustment.
+    // The shares apply from `from_step`. Each rank then needs 8/7 of 400 ms, so they need no further adjustment.
     training.steps(shares[0].from_step - training.gang.step, uneven);
     training.steps(40, [457, 457, 457, 457]);
     let mitigated = training.events("job.cured");
@@ -241,7 +248,7 @@ fn new_leader_resends_batch_split_to_all_ranks() {
         .flat_map(|directive| directive.shares);
     assert_eq!(
         Vec::from_iter(shares.map(|shares| shares.parts)),
-        [[1142, 1142, 1142, 571]; 2]
+        [BALANCED_SHARES; 2]
     );
 }
 
@@ -270,6 +277,7 @@ fn hung_job_dumps_stacks_and_restarts_after_timeout() {
     let mut training = TrainingFixture::start(|spec| spec.restart.hang_timeout_ms = Some(20_000));
     training.steps(10, [400; RANKS]);
     training.take_directives();
+    // `job.hangs` warns after three step times and a margin of 3.5 s, which is 5 s here.
     training.stall(4_000);
     assert_eq!(training.events("job.hangs"), [""; 0]);
     training.stall(3_000);
@@ -279,6 +287,7 @@ fn hung_job_dumps_stacks_and_restarts_after_timeout() {
         .into_iter()
         .flat_map(|directive| directive.show_stacks);
     assert_eq!(stack_dumps.count(), RANKS);
+    // `job.hung` ends the attempt at its timeout.
     training.stall(15_000);
     assert_eq!(training.events("job.hung").len(), 1);
     for (rank, node) in (0..).zip(training.gang.nodes.clone()) {
@@ -311,6 +320,7 @@ fn straggler_time_is_recorded_in_ledger() {
 
 #[test]
 fn node_that_slows_two_jobs_becomes_suspect() {
+    // Two gangs of three fill the three nodes, so they must share one.
     let configure = |spec: &mut JobSpec| {
         spec.groups[0].min_workers = 3;
         spec.groups[0].max_workers = 3;
@@ -362,6 +372,7 @@ fn uniformly_slow_gang_migrates() {
     };
     steps(&mut training, 30, 100);
     assert_eq!(training.events("job.slow"), [""; 0]);
+    // The network slows down for all ranks. The job moves once it has a checkpoint.
     steps(&mut training, 40, 500);
     training.write_checkpoint();
     steps(&mut training, 2, 500);

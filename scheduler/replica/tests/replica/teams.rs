@@ -12,6 +12,7 @@ use berth_types::{
 use crate::cluster::{FIRST_BOOT, ReplicaCluster, gang, node, running, scale_request, task_key};
 use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
+/// A job that names a team (its account) and a QOS. An empty name selects the default.
 fn with_account(kind: &str, account: &str, qos: &str) -> JobSpec {
     let accounting = JobAccounting {
         account: account.into(),
@@ -24,6 +25,7 @@ fn with_account(kind: &str, account: &str, qos: &str) -> JobSpec {
     }
 }
 
+/// Returns a team, and creates it if necessary.
 fn team<'a>(config: &'a mut SiteConfig, name: &str) -> &'a mut Team {
     config.teams.entry(name.into()).or_default()
 }
@@ -96,6 +98,7 @@ impl ReplicaCluster {
         into_result(self.call(Request::ChangeJob { job, change, user }))
     }
 
+    /// Gives jobs time to start, and counts those that have.
     fn running_jobs(&mut self) -> usize {
         self.run_agents(4);
         assert_eq!(self.state().check(), Ok(()));
@@ -120,6 +123,7 @@ fn membership_and_limits_hold_for_every_kind() {
             "may not use QOS `high`",
         );
 
+        // The job gets the user's only team and the QOS's priority, but the parent team's limit keeps it pending.
         cluster.configure(|config| {
             team(config, "research").limits.total = [("jobs".into(), 0)].into()
         });
@@ -129,6 +133,7 @@ fn membership_and_limits_hold_for_every_kind() {
         assert_eq!(account, "vision");
         assert_eq!((admitted.qos(), admitted.priority), ("long", 7));
         assert_eq!(cluster.running_jobs(), 0, "{kind}");
+        // The limit now allows one GPU, but the job starts only while its user is a member.
         cluster.configure(|config| {
             team(config, "research").limits.total = [("gpus".into(), 1_000)].into();
             team(config, "vision").members.clear();
@@ -137,6 +142,7 @@ fn membership_and_limits_hold_for_every_kind() {
         cluster.configure(|config| team(config, "vision").members = vec![spec(kind).user]);
         assert_eq!(cluster.running_jobs(), 1, "{kind}");
 
+        // The teams survive a snapshot, and an hour on one GPU is charged to `vision`.
         let state = cluster.state();
         let restored = codec::decode_state(&codec::encode_state(state)).unwrap();
         assert_eq!(restored.teams, state.teams);
@@ -221,12 +227,14 @@ fn existing_jobs_survive_new_teams_and_move_with_their_team() {
     let outsider = cluster.try_submit(outsider).unwrap();
     assert_eq!(cluster.running_jobs(), 1);
     cluster.configure(|config| team(config, "vision").members = vec![spec("job").user]);
+    // The guest is not a member, but submitted the job before the team existed.
     cluster.change_job(outsider, JobChange::Release).unwrap();
     assert_eq!(cluster.running_jobs(), 2);
     cluster.configure(|config| {
         team(config, "research");
         team(config, "vision").parent = "research".into();
     });
+    // The member's GPU counts against both `vision` and its new parent.
     let views = query::team_views(cluster.state(), 0);
     assert_eq!(
         Vec::from_iter(views.iter().map(|team| team.used["gpus"])),
@@ -246,6 +254,7 @@ fn updates_cannot_bypass_submission_checks() {
         let strict = config.queues.entry("strict".into()).or_default();
         strict.limits.admins_raise = true;
     });
+    // The array's two elements use up the QOS's limit.
     cluster
         .try_submit(with_account("array", "", "long"))
         .unwrap();
@@ -279,6 +288,7 @@ fn updates_cannot_bypass_submission_checks() {
         ),
         (
             JobChange::TimeLimit {
+                // No limit at all.
                 limit_ms: 0,
                 by_admin: false,
             },
@@ -298,9 +308,14 @@ fn script_gets_default_cpus_and_memory_per_gpu() {
         limits.mem_per_gpu_bytes = 100;
         limits.mem_per_cpu_bytes = 7;
     });
-    for (gpus_per_node, cpus_per_task, millicpu, mem_bytes) in
-        [(2, 0, 6_000, 200), (2, 1, 1_000, 200), (0, 2, 2_000, 14)]
-    {
+    for (gpus_per_node, cpus_per_task, millicpu, mem_bytes) in [
+        // Both defaults per GPU apply.
+        (2, 0, 6_000, 200),
+        // Explicit CPUs override their default.
+        (2, 1, 1_000, 200),
+        // Without GPUs, the default memory per CPU applies.
+        (0, 2, 2_000, 14),
+    ] {
         let mut script = spec("script");
         script.groups[0].layout = Some(Arc::new(SlurmLayout {
             gpus_per_node,
@@ -324,6 +339,7 @@ fn only_an_admin_ends_an_admins_hold() {
             .change_job(job, JobChange::ByAdmin(AdminChange::RequeueAndHold))
             .unwrap();
         assert_eq!(cluster.running_jobs(), 0);
+        // The owner cannot get round the admin's hold by replacing it with their own.
         for id in cluster.state().with_children(&cluster.state().jobs[&job]) {
             cluster
                 .change_job(id, JobChange::Requeue { hold: true })
@@ -379,9 +395,10 @@ fn job_cannot_scale_beyond_team_limit() {
         });
         into_result(cluster.call(scale_request(job, workers)))
     };
-    let worker = spec("job").min_milligpu();
-    assert_rejected(scale(worker, 2), "team research has a limit");
-    scale(2 * worker, 2).unwrap();
+    let worker_milligpu = spec("job").min_milligpu();
+    assert_rejected(scale(worker_milligpu, 2), "team research has a limit");
+    scale(2 * worker_milligpu, 2).unwrap();
+    // Scaling down is allowed even above the limit.
     scale(0, 1).unwrap();
 }
 
@@ -398,7 +415,7 @@ fn only_a_client_that_knows_a_queue_setting_clears_it() {
     let mut edited = SiteConfig::default();
     edited.queues.entry("lab".into()).or_default().limits.tier = 3;
 
-    // The second call is a retry.
+    // An old client, with `known_version` 0, leaves the newer settings alone. The second call is a retry.
     let revision = Some(cluster.state().teams.revision);
     for _ in 0..2 {
         let response = cluster.call(Request::ApplyConfig {
@@ -416,6 +433,7 @@ fn only_a_client_that_knows_a_queue_setting_clears_it() {
         assert_eq!(queue.limits.strict_fair_share, Some(false));
     }
 
+    // A current client clears them.
     cluster.configure(|config| config.clone_from(&edited));
     assert_eq!(query::site_config(cluster.state()), edited);
 }

@@ -33,6 +33,7 @@ pub(super) fn node_tiles(
         })
         .collect();
     for job in node.jobs.keys().filter_map(|id| state.job(*id)) {
+        // Speculative copies of slow tasks occupy GPUs too.
         let copies = state.speculations_of(job.id).map(|(_, copy)| &copy.task);
         let tasks = state.tasks_on(job, node.id);
         let tasks = tasks.chain(copies.filter(|task| task.placement.node == node.id));
