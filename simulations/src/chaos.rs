@@ -28,7 +28,7 @@ pub struct ChaosCampaign {
     pub elapsed: Duration,
     /// Number of seeds requested.
     pub requested: usize,
-    /// The value of `--gang`.
+    /// The size of the extra gang that `--gang` adds to each seed.
     pub gang: Option<u32>,
     /// True if Ctrl-C was pressed before all seeds had run.
     pub interrupted: bool,
@@ -80,7 +80,7 @@ const POLICY_VARIANTS: [&str; 6] = [
     "soft+sia:interval=1",
 ];
 
-/// One of the policies that masters can be configured with.
+/// Picks a registered policy or one of its variants. `choice` may be any random number.
 pub fn policy(choice: u64) -> Box<dyn Policy> {
     let names = [registry::NAMES.as_slice(), &POLICY_VARIANTS].concat();
     let name = names[(choice % names.len() as u64) as usize];
@@ -98,6 +98,7 @@ pub fn run(options: &ChaosOptions, quiet: bool) -> ChaosCampaign {
     let started = Instant::now();
     let bar = progress_bar(seeds.len() as u64, quiet);
     let stop = AtomicBool::new(false);
+    // The event log is printed only for a single seed.
     let verbose = options.verbose && options.seed.is_some();
     let interrupt = InterruptFlag::install();
 

@@ -143,6 +143,7 @@ fn observe_node(rng: &mut ChaCha8Rng) -> NodeReliability {
 /// The share of time not spent on useful work, given these times between failures.
 fn waste(gaps_s: &[f64], work_s: f64, save_s: f64) -> f64 {
     let useful = gaps_s.iter().map(|gap| {
+        // Work counts only once it is saved, so the unfinished interval before a failure is lost.
         let intervals = ((gap - RESTORE_S) / (work_s + save_s)).floor();
         intervals.max(0.0) * work_s
     });

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_parses_and_rejects_conflicts() {
+    fn typical_command_lines_parse() {
         SimArgs::command().debug_assert();
         for line in [
             "berth-sim run --trace t --format swf --cluster c --policy fifo --interference",
@@ -143,13 +143,19 @@ mod tests {
         ] {
             parse(line).expect(line);
         }
+    }
 
+    #[test]
+    fn single_seed_excludes_a_seed_count() {
         let Ok(Command::Chaos(options)) = parse("berth-sim chaos --seed 7") else {
             panic!("`chaos --seed` did not parse")
         };
         assert_eq!(options.seeds(), [7]);
         assert!(parse("berth-sim chaos --seed 7 --seeds 3").is_err());
+    }
 
+    #[test]
+    fn standard_input_needs_an_explicit_format() {
         // Standard input cannot be read twice, so its format cannot be detected.
         let from_stdin = "berth-sim run --trace - --cluster c --policy fifo";
         let Ok(Command::Run(options)) = parse(from_stdin) else {

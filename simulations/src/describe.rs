@@ -24,6 +24,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const EPOCH_HOUR_OF_WEEK: i64 = 72;
 /// Width of the longest histogram bar, in characters.
 const MAX_BAR_WIDTH: f64 = 40.0;
+/// The recorded duration of a job that never ends.
+const ENDLESS_MS: u64 = u64::MAX;
 /// Number of job sizes in the histogram.
 const MAX_SIZES: usize = 16;
 const PERCENTILES: [usize; 8] = [1, 10, 25, 50, 75, 90, 99, 100];
@@ -51,7 +53,8 @@ pub struct DescribeOptions {
     pub json: Option<PathBuf>,
 }
 
-/// Statistics of a workload.
+/// Statistics of a workload. Durations cover only recorded jobs: those whose trace gives a run time instead of a speed
+/// model.
 #[derive(Clone, Debug, Serialize)]
 pub struct WorkloadSummary {
     /// The trace's name.
@@ -99,7 +102,7 @@ pub fn run(options: &DescribeOptions) -> anyhow::Result<()> {
         None => ClusterLimits::unlimited(),
     };
     limits.skip_oversized = options.skip_oversized;
-    let extras = LoadOptions {
+    let load_options = LoadOptions {
         profiles: options.profiles.clone(),
         ..LoadOptions::default()
     };
@@ -112,7 +115,7 @@ pub fn run(options: &DescribeOptions) -> anyhow::Result<()> {
             format
         }
     };
-    let loaded = load::load(format, source, &extras, &limits)?;
+    let loaded = load::load(format, source, &load_options, &limits)?;
     check_not_empty(&loaded, &options.trace)?;
     print_notes(&load_notes(&loaded))?;
 
@@ -143,7 +146,7 @@ fn min_milligpu(job: &TraceJob) -> u64 {
 fn outcome_name(truth: &JobTruth) -> &'static str {
     match truth {
         JobTruth::Model(_) => "unknown",
-        JobTruth::Rigid(rigid) if rigid.run_ms == u64::MAX => "endless",
+        JobTruth::Rigid(rigid) if rigid.run_ms == ENDLESS_MS => "endless",
         JobTruth::Rigid(rigid) => match rigid.end {
             RecordedEnd::Completed => "completed",
             RecordedEnd::Failed => "failed",
@@ -162,32 +165,35 @@ impl WorkloadSummary {
         let arrivals = ArrivalPattern::new(jobs, loaded.began_s);
 
         let mut run_ms = Vec::new();
-        let mut gpu_ms = 0.0;
+        let mut milligpu_ms = 0.0;
         let mut endless = 0;
-        let mut gpus: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut jobs_by_milligpu: BTreeMap<u64, u64> = BTreeMap::new();
         let mut ends: BTreeMap<&'static str, u64> = BTreeMap::new();
         for job in jobs {
             let milligpu = min_milligpu(job);
-            *gpus.entry(milligpu).or_default() += 1;
+            *jobs_by_milligpu.entry(milligpu).or_default() += 1;
             *ends.entry(outcome_name(&job.truth)).or_default() += 1;
             match &job.truth {
-                JobTruth::Rigid(rigid) if rigid.run_ms == u64::MAX => endless += 1,
+                JobTruth::Rigid(rigid) if rigid.run_ms == ENDLESS_MS => endless += 1,
                 JobTruth::Rigid(rigid) => {
                     run_ms.push(rigid.run_ms);
-                    gpu_ms += rigid.run_ms as f64 * milligpu as f64;
+                    milligpu_ms += rigid.run_ms as f64 * milligpu as f64;
                 }
                 JobTruth::Model(_) => {}
             }
         }
         run_ms.sort_unstable();
 
-        let is_recorded = !run_ms.is_empty();
+        let has_durations = !run_ms.is_empty();
         let percentile = |percent: usize| {
             let index = (run_ms.len() * percent / 100).min(run_ms.len().saturating_sub(1));
             Some((percent, *run_ms.get(index)? as f64 / 1_000.0))
         };
         let total_ms: f64 = run_ms.iter().map(|ms| *ms as f64).sum();
-        let total_milligpu: u64 = gpus.iter().map(|(size, jobs)| size * jobs).sum();
+        let total_milligpu: u64 = jobs_by_milligpu
+            .iter()
+            .map(|(size, jobs)| size * jobs)
+            .sum();
         let capacity = cluster_milligpu.unwrap_or(0) as f64 * span_ms as f64;
         let queues: BTreeSet<&str> = jobs.iter().map(|job| job.spec.queue.as_str()).collect();
         let (users, top_tenth_of_users) = user_stats(jobs);
@@ -204,16 +210,16 @@ impl WorkloadSummary {
             by_day: arrivals.by_day,
             has_calendar: loaded.began_s.is_some(),
             run_s: PERCENTILES.into_iter().filter_map(percentile).collect(),
-            mean_run_s: is_recorded.then(|| total_ms / run_ms.len() as f64 / 1_000.0),
+            mean_run_s: has_durations.then(|| total_ms / run_ms.len() as f64 / 1_000.0),
             endless,
             mean_gpus: total_milligpu as f64 / 1_000.0 / count.max(1.0),
-            gpus: gpus
+            gpus: jobs_by_milligpu
                 .into_iter()
                 .map(|(size, jobs)| (format!("{}", size as f64 / 1_000.0), jobs))
                 .collect(),
-            gpu_hours: is_recorded.then_some(gpu_ms / 1_000.0 / HOUR_MS as f64),
+            gpu_hours: has_durations.then_some(milligpu_ms / 1_000.0 / HOUR_MS as f64),
             ends,
-            load: (is_recorded && capacity > 0.0).then(|| gpu_ms / capacity),
+            load: (has_durations && capacity > 0.0).then(|| milligpu_ms / capacity),
         }
     }
 
@@ -306,6 +312,7 @@ fn user_stats(jobs: &[TraceJob]) -> (u64, f64) {
     (counts.len() as u64, top as f64 / jobs.len().max(1) as f64)
 }
 
+/// See the fields of the same names in [`WorkloadSummary`].
 struct ArrivalPattern {
     by_hour: Vec<f64>,
     by_day: Vec<f64>,
@@ -332,6 +339,7 @@ impl ArrivalPattern {
 
         let first = hours.keys().next().copied().unwrap_or(0);
         let last = hours.keys().next_back().copied().unwrap_or(0);
+        // Hours without arrivals are not in the map, but count towards the mean and the variance.
         let span = (last - first + 1) as f64;
         let mean = jobs.len() as f64 / span;
         let squares: f64 = hours.values().map(|count| (*count as f64).powi(2)).sum();

@@ -1,4 +1,4 @@
-//! `berth-sim forecast`: fits the GPU failure model, and evaluates it on GPUs with other failure modes.
+//! `berth-sim forecast`: fits the GPU failure model, and evaluates it on failure modes that it was not trained on.
 
 use std::io::Write;
 use std::ops::ControlFlow;
@@ -27,6 +27,7 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 const NODE_GPUS: u64 = 8;
+const GPU_MEMORY_GIB: u64 = 80;
 /// Failures of a GPU in a year, as in the training of Llama 3 (Meta, 2024, table 5).
 const FAILURES_PER_YEAR: f64 = 0.106;
 /// Slowdowns of one GPU: their rate, their duration and the remaining speed.
@@ -99,19 +100,24 @@ fn weights_source(weights: &ForecastWeights) -> String {
     text + &format!("    ],\n    threshold: {:?},\n}};\n", weights.threshold)
 }
 
+/// Runs the same workload with and without forecasts. Returns tables of their accuracy and of the GPU time saved.
 fn score(options: ScoreOptions) -> anyhow::Result<String> {
     let mut bar = ProgressReporter::new(2 * options.days, "days");
-    let enforced = simulate(options, TelemetryMode::Enforced, &mut |day| {
+    let with_forecasts = simulate(options, TelemetryMode::Enforced, &mut |day| {
         bar.set_done(day)
     })?;
-    let ignored = simulate(options, TelemetryMode::WithoutForecasts, &mut |day| {
+    let without_forecasts = simulate(options, TelemetryMode::WithoutForecasts, &mut |day| {
         bar.set_done(options.days + day)
     })?;
     drop(bar);
 
     let gpus = usize::try_from(options.nodes * NODE_GPUS)?;
-    let failures = enforced.warnings.score_failures(gpus, enforced.end_ms);
-    let slowdowns = enforced.warnings.score_slowdowns(gpus, enforced.end_ms);
+    let failures = with_forecasts
+        .warnings
+        .score_failures(gpus, with_forecasts.end_ms);
+    let slowdowns = with_forecasts
+        .warnings
+        .score_slowdowns(gpus, with_forecasts.end_ms);
     let mut quality = aligned_table(&[
         "",
         "actual",
@@ -125,14 +131,18 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
     ]);
     quality.add_row(score_row("failures", &failures));
     quality.add_row(score_row("slow GPUs", &slowdowns));
-    let savings = savings_table(&ignored, &enforced);
+    let savings = savings_table(&without_forecasts, &with_forecasts);
     Ok(format!("{quality}\n\n{savings}\n"))
 }
 
-fn savings_table(ignored: &SimOutcome, enforced: &SimOutcome) -> Table {
+fn savings_table(without_forecasts: &SimOutcome, with_forecasts: &SimOutcome) -> Table {
     let mut savings = aligned_table(&["GPU hours", "without forecasts", "with forecasts"]);
     let mut row = |label: &str, cell: &dyn Fn(&SimOutcome) -> String| {
-        savings.add_row([label.to_owned(), cell(ignored), cell(enforced)]);
+        savings.add_row([
+            label.to_owned(),
+            cell(without_forecasts),
+            cell(with_forecasts),
+        ]);
     };
     let gpu_hour = f64::from(MILLI) * HOUR_MS as f64;
     let hours = |milligpu_ms: u64| format!("{:.0}", milligpu_ms as f64 / gpu_hour);
@@ -215,7 +225,7 @@ fn cluster(nodes: u64) -> SimCluster {
         name: format!("n{index}"),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
-        gpus: node_gpus(NODE_GPUS as u16, "GPU-", "h100", 80),
+        gpus: node_gpus(NODE_GPUS as u16, "GPU-", "h100", GPU_MEMORY_GIB),
         ..NodeSpec::default()
     };
     SimCluster {
@@ -246,10 +256,12 @@ fn trace(options: ScoreOptions) -> WorkloadTrace {
             submit_ms: at_ms as u64,
             spec: Arc::new(spec),
             truth: JobTruth::Rigid(RecordedRun {
+                // Every job runs for at least an hour.
                 run_ms: run_ms as u64 + HOUR_MS,
                 end: RecordedEnd::Completed,
             }),
         });
+        // The next job arrives when `LOAD` of the cluster would have done this one's work.
         at_ms += run_ms * f64::from(nodes) / (LOAD * options.nodes as f64);
     }
     WorkloadTrace {

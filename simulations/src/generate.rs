@@ -90,6 +90,7 @@ pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
     })?;
     drop(bar);
 
+    // The message would corrupt a table on standard output.
     if options.output.as_os_str() != "-" {
         let name = options.output.display();
         writeln!(

@@ -32,11 +32,13 @@ impl TaskSocketClient {
         let _ = self.writer.write_all(b"\n").await;
     }
 
+    /// The next line, or `None` once the agent has closed the connection.
     pub(crate) async fn recv(&mut self) -> Option<String> {
         let line = tokio::time::timeout(DEADLINE, self.lines.next_line());
         line.await.expect("the agent answers").unwrap_or(None)
     }
 
+    /// Identifies the connection as this task's, and expects a welcome.
     pub(crate) async fn hello(&mut self, job: u64, epoch: u32, rank: u32) {
         self.send(&format!(
             r#"{{"type":"hello","version":1,"job":{job},"epoch":{epoch},"rank":{rank}}}"#
@@ -69,7 +71,7 @@ async fn wait_for_progress(master: &FakeMaster) -> (TaskKey, TaskProgress) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn progress_is_relayed() {
+async fn progress_and_stop_requests_are_relayed() {
     let (master, node, task) = start_idle_task().await;
     let mut client = TaskSocketClient::connect(&node).await;
     client.hello(1, 1, 0).await;
@@ -102,6 +104,7 @@ async fn task_is_identified_by_its_environment() {
     let master = FakeMaster::start().await;
     let node = TestNode::start(&[&master.address]);
     let task = key(7, 2, 3);
+    // The script says hello without a job id, reports progress, and then claims another epoch.
     let script = r#"python3 -c '
 import os, socket
 s = socket.socket(socket.AF_UNIX)
@@ -117,6 +120,7 @@ f.flush()
 print(f.readline(), end="")
 print(repr(f.readline()))
 '"#;
+    // Job 8 has the same epoch and rank, so only the environment tells the two tasks apart.
     master
         .launch([shell(task, script), shell(key(8, 2, 3), "sleep 1000")])
         .await;
@@ -144,7 +148,7 @@ async fn unparseable_report_is_rejected_without_disconnect() {
     assert!(reply.contains(r#""step":20,"accepted":false"#), "{reply}");
     assert!(reply.contains("the name of a file is no UTF-8"), "{reply}");
 
-    // 5,000 files make a line of more than 1 MiB.
+    // 5,000 files make a line of more than 1 MiB. It is parsed, and rejected only because `/d` does not exist.
     let file = |n: u32| format!(r#"{{"path":"{n:0>200}","bytes":1,"sha256":"{:0>64}"}}"#, 0);
     let files = (0..5_000).map(file).collect::<Vec<_>>().join(",");
     client
@@ -158,6 +162,7 @@ async fn unparseable_report_is_rejected_without_disconnect() {
         "{reply}"
     );
 
+    // The connection survives even a line that is not JSON.
     client.send("nonsense").await;
     assert!(client.recv().await.unwrap().contains("not understood"));
     client.send(r#"{"type":"progress","step":1}"#).await;
@@ -167,6 +172,7 @@ async fn unparseable_report_is_rejected_without_disconnect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_hello_closes_only_its_connection() {
     let (master, node, _) = start_idle_task().await;
+    // Before the hello, a line is limited to 1 MiB.
     let long = "x".repeat((1 << 20) + 10);
     for (text, expected) in [
         ("nonsense", "not understood"),
@@ -189,6 +195,7 @@ async fn invalid_hello_closes_only_its_connection() {
         assert_eq!(client.recv().await, None, "the connection is closed");
     }
 
+    // The socket still accepts a valid client, and tolerates unknown message types.
     let mut client = TaskSocketClient::connect(&node).await;
     client.hello(1, 1, 0).await;
     client.send(r#"{"type":"from_the_future"}"#).await;

@@ -19,6 +19,7 @@ pub(crate) struct TestCaller<'a> {
 }
 
 impl<'a> TestCaller<'a> {
+    /// Opens a pipe to the step, and asks for its output from the beginning.
     pub(crate) fn open(master: &'a FakeMaster, pipe: u64, task: TaskKey, step: StepOf) -> Self {
         master.send(master_message::Kind::OpenPipe(OpenPipe {
             pipe_id: pipe,
@@ -85,6 +86,7 @@ impl<'a> TestCaller<'a> {
     }
 }
 
+/// A request to start a step. An id has exactly nine lower-case letters or digits, hence the padding in the tests.
 pub(crate) fn new_step(id: &str) -> StepOf {
     StepOf {
         id: id.to_owned(),
@@ -159,28 +161,32 @@ async fn steps_share_a_task_and_end_with_it() {
     first.send(to_step::Kind::Begin(begin(&["sh", "-c", script])));
     first.wait_for_output("up").await;
 
+    // Two steps of 600 millicpu do not fit in the task's 1,000.
     TestCaller::open(&master, 2, task, big_step("second000"));
     let (kind, text) = wait_for_refusal(&master, 2).await;
     assert_eq!(kind, PipeError::Busy);
     assert_eq!(text, "other steps have its CPUs");
 
+    // A step needs an existing task.
     TestCaller::open(&master, 3, key(9, 1, 0), new_step("third0000"));
     let (kind, _) = wait_for_refusal(&master, 3).await;
     assert_eq!(kind, PipeError::NotFound);
 
+    // A missing program gives the shell's exit code for "command not found".
     let absent = TestCaller::open(&master, 4, task, new_step("fourth000"));
     absent.send(to_step::Kind::Begin(begin(&["absent-program"])));
     let (_, code) = absent.wait_for_exit().await;
     assert_eq!(code, 127);
     absent.send(to_step::Kind::Over(to_step::Done {}));
 
+    // Stopping the task gives the first step time to save.
     master.tombstone(task).await;
     let (text, code) = first.wait_for_exit().await;
     assert!(text.ends_with("saved\n"), "{text}");
     assert_eq!(code, 3);
     // The step, and so its task, ends only after this acknowledgement.
     first.send(to_step::Kind::Over(to_step::Done {}));
-    assert_eq!(master.wait_ended(task).await.code, 143);
+    assert_eq!(master.wait_ended(task).await.code, 143, "128 + SIGTERM");
 }
 
 #[tokio::test(flavor = "multi_thread")]

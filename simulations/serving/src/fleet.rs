@@ -21,17 +21,19 @@ pub(crate) struct ServingReplica {
     pub(crate) id: JobId,
     phase: ReplicaPhase,
     pub(crate) engine: InferenceEngine,
-    /// Time of the engine's next event.
+    /// Time of the engine's next event; `Micros::MAX` while it is idle.
     pub(crate) due: Micros,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaFleet {
-    /// Oldest first.
+    /// Oldest first, and so sorted by id.
     pub(crate) replicas: Vec<ServingReplica>,
+    /// Number of replicas that are starting or ready.
     pub(crate) desired: u32,
+    /// Number of replicas ever started, which is also the newest one's id.
     pub(crate) started: u64,
-    /// Total of the replicas that have ended.
+    /// The prompt tokens of the replicas that have ended.
     ended_tokens: PromptTokens,
 }
 

@@ -1,6 +1,7 @@
 //! Compares autoscalers at request level. A recorded series gives the arrivals, and another trace the lengths.
 //!
-//! The fluid model finds each scaler's settings, which are then tuned here until all scalers have the same miss rate.
+//! The fluid model, which treats load as a continuous flow, finds each scaler's settings cheaply. They are then tuned
+//! here until all scalers have the same miss rate.
 
 use berth_routing::{Micros, SECOND};
 use berth_scaling::autoscaler::{ServiceAutoscaler, TickSummary};
@@ -18,7 +19,8 @@ use crate::{
     simulate,
 };
 
-/// The subset of [`compare::SCALERS`] that is simulated at request level.
+/// The subset of [`compare::SCALERS`] that is simulated at request level. `hpa` and `kpa` are the autoscalers of
+/// Kubernetes and Knative.
 pub const SCALERS: [&str; 6] = [
     "hpa",
     "kpa",
@@ -32,7 +34,7 @@ const TICK: Micros = TICK_S * SECOND;
 const CLIENT_TIMEOUT: Micros = 60 * SECOND;
 /// Maximum number of runs for tuning one scaler.
 const MAX_RUNS: usize = 7;
-/// Tuning stops when the miss rate is within this factor of the budget.
+/// The factor between miss rate and budget from which [`tune_to_budget`] derives its stopping thresholds.
 const TOLERANCE: f64 = 1.04;
 /// A minimum replica count above this multiple of the mean load exists for bursts, and determines the misses whatever
 /// the target.
@@ -45,6 +47,8 @@ const TARGET_STEP: f64 = 0.2;
 const MARGIN_STEP: f64 = 0.8;
 /// Factor by which the step grows until the budget is bracketed.
 const STEP_GROWTH: f64 = 1.6;
+const ROUNDING_RNG_STREAM: u64 = 4;
+const REQUESTS_RNG_STREAM: u64 = 5;
 
 /// A service, and its requests.
 #[derive(Debug)]
@@ -85,14 +89,14 @@ impl<'l> ServingWorkload<'l> {
         let mean = |length: fn(&LlmRequest) -> u32| {
             lengths.iter().map(length).map(f64::from).sum::<f64>() / lengths.len().max(1) as f64
         };
-        let (rate, alone_s) = server.throughput(
+        let (replica_rps, lone_request_s) = server.throughput(
             mean(|request| request.input_tokens),
             mean(|request| request.output_tokens),
         );
-        let total = demand.replicas * rate * step_s * counts.len() as f64;
+        let total = demand.replicas * replica_rps * step_s * counts.len() as f64;
         let scale = total / counts.iter().sum::<f64>().max(1.0);
         // Random rounding preserves the mean of the scaled counts.
-        let mut rng = ScalingRng::new(seed, 4);
+        let mut rng = ScalingRng::new(seed, ROUNDING_RNG_STREAM);
         let counts: Vec<_> = counts
             .iter()
             .map(|count| (count * scale + rng.uniform()).floor())
@@ -101,11 +105,12 @@ impl<'l> ServingWorkload<'l> {
             min_replicas: 0,
             max_replicas: berth_types::service::MAX_REPLICAS,
             miss_budget: demand.miss_budget,
-            replica_rpm: 60.0 * rate,
+            replica_rpm: 60.0 * replica_rps,
             startup_s: demand.startup as f64 / SECOND as f64,
         };
         let load = LoadTrace::new(spread_over_ticks(&counts, step_s, seed), limits);
 
+        // Only the second half and a warm-up are simulated. Earlier ticks just give the autoscaler its history.
         let [_, measured] = load.halves();
         let from = measured.start.saturating_sub(WARM_UP_TICKS);
         let mut autoscaler = ServiceAutoscaler::default();
@@ -134,7 +139,8 @@ impl<'l> ServingWorkload<'l> {
             lengths,
             config,
             autoscaler,
-            concurrency: rate * alone_s,
+            // Little's law.
+            concurrency: replica_rps * lone_request_s,
             seed,
         }
     }
@@ -146,7 +152,7 @@ impl<'l> ServingWorkload<'l> {
 
     /// Generates the requests, which are identical in every run.
     fn requests(&self) -> impl Iterator<Item = LlmRequest> {
-        let mut rng = ScalingRng::new(self.seed, 5);
+        let mut rng = ScalingRng::new(self.seed, REQUESTS_RNG_STREAM);
         let ticks = (0..)
             .zip(&self.load.requests)
             .skip((self.config.from / TICK) as usize);
@@ -167,6 +173,7 @@ impl<'l> ServingWorkload<'l> {
         })
     }
 
+    /// Simulates once, with a fixed safety `margin` or, for `None`, one that the autoscaler adapts.
     fn run(
         &self,
         margin: Option<f64>,
@@ -190,15 +197,21 @@ impl<'l> ServingWorkload<'l> {
     /// bursts.
     fn run_baseline<C: ScalingController>(
         &self,
-        new: impl Fn(f64, u32) -> C,
+        build: impl Fn(f64, u32) -> C,
     ) -> Option<ScalingOutcome> {
-        let (knob, min) = compare::best_settings(&self.load, &new)?;
+        let (log_headroom, min) = compare::best_settings(&self.load, &build)?;
         let is_bursty = f64::from(min) > BURSTY_RATIO * compare::mean_replicas(&self.load);
-        let run = |offset: f64| {
-            let factor = if is_bursty { offset.exp() } else { 1.0 };
+        let run = |extra_log_headroom: f64| {
+            let factor = if is_bursty {
+                extra_log_headroom.exp()
+            } else {
+                1.0
+            };
             let min = (f64::from(min) * factor).round() as u32;
-            let mut controller = new((-knob - offset).exp(), min);
+            let target_utilisation = (-log_headroom - extra_log_headroom).exp();
+            let mut controller = build(target_utilisation, min);
             self.run(None, |_, tick, summary| {
+                // Baselines measure load in replicas. `in_flight` already includes the queued requests.
                 let stats = ServiceTickStats {
                     in_flight: summary.in_flight / self.concurrency,
                     queued: 0.0,
@@ -211,7 +224,7 @@ impl<'l> ServingWorkload<'l> {
         Some(tune_to_budget(0.0, TARGET_STEP, budget, run))
     }
 
-    /// Evaluates one of [`SCALERS`] on the second half of the series.
+    /// Evaluates one of [`SCALERS`] on the second half of the series. `shipped` is the trained network.
     pub fn outcome(&self, name: &str, shipped: &ScalerNetwork) -> Option<ScalingOutcome> {
         let tuned = |network: &ScalerNetwork| {
             let [_, measured] = self.load.halves();
@@ -227,6 +240,7 @@ impl<'l> ServingWorkload<'l> {
             "kpa" => self.run_baseline(|target, min| {
                 KpaBaseline::new(target, min, KpaBaseline::DEFAULT_SETTINGS)
             })?,
+            // A network of zeros leaves the forecast unadjusted.
             "forecast" => tuned(&ScalerNetwork::zeros()),
             "learned" => tuned(shipped),
             "learned-untuned" => to_fluid_outcome(&self.run_learned(&ScalerNetwork::zeros(), None)),
@@ -252,6 +266,7 @@ fn tune_to_budget(
     budget: f64,
     run: impl Fn(f64) -> ServingOutcome,
 ) -> ScalingOutcome {
+    // Positive above the budget. The floor keeps the logarithm finite for a run without misses.
     let excess = |outcome: &ServingOutcome| (outcome.missed / budget).max(1e-3).ln();
     // Where the budget lies between two runs, from 0 at `over` to 1 at `under`.
     let crossing = |over: &ServingOutcome, under: &ServingOutcome| {
@@ -268,6 +283,7 @@ fn tune_to_budget(
             below = Some((knob, outcome));
         }
         if let Some(((low, over), (high, under))) = above.zip(below) {
+            // A bracketed result is interpolated, so it need not be as close as one that is returned as it is.
             if excess(&outcome).abs() < 4.0 * TOLERANCE.ln() {
                 break;
             }

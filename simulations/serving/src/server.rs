@@ -12,6 +12,8 @@ use crate::LlmRequest;
 
 /// The unit of the prefix cache.
 pub const BLOCK_TOKENS: u32 = 512;
+/// The slowdown of a decode step that `decode_rate` approaches as the batch fills.
+const FULL_BATCH_SLOWDOWN: f64 = 2.0;
 /// Factor by which a concurrent prefill slows a decode step.
 const PREFILL_SLOWDOWN: f64 = 2.0;
 /// Resolution of the batch's progress counter.
@@ -33,10 +35,10 @@ pub struct ServerModel {
 impl ServerModel {
     /// Returns the requests per second at saturation and the seconds that a lone request takes, for these mean lengths
     /// and no shared prefix.
-    pub fn throughput(&self, input: f64, output: f64) -> (f64, f64) {
-        let prefill_s = input / self.prefill_rate;
-        let decode_s = output * self.token_s;
-        let batch_s = 2.0 * decode_s / f64::from(self.slots);
+    pub fn throughput(&self, input_tokens: f64, output_tokens: f64) -> (f64, f64) {
+        let prefill_s = input_tokens / self.prefill_rate;
+        let decode_s = output_tokens * self.token_s;
+        let batch_s = FULL_BATCH_SLOWDOWN * decode_s / f64::from(self.slots);
         // Either prefill alone is the bottleneck, or decoding plus the time that it loses to prefill.
         let interval_s = prefill_s.max(batch_s + prefill_s * (1.0 - 1.0 / PREFILL_SLOWDOWN));
         (1.0 / interval_s, prefill_s + decode_s)
@@ -112,6 +114,7 @@ pub(crate) struct InferenceEngine {
     prefill: Option<RunningPrefill>,
     /// Decoding requests, ordered by the value of `progress` at which they end.
     batch: BinaryHeap<Reverse<(u64, RequestTicket)>>,
+    /// Decode steps so far, times [`UNITS_PER_TOKEN`]. The whole batch advances together, so one counter is enough.
     progress: f64,
     updated_at: Micros,
     cache: PrefixCache,
@@ -119,6 +122,7 @@ pub(crate) struct InferenceEngine {
 }
 
 impl InferenceEngine {
+    /// Number of requests that are waiting, in prefill or decoding.
     pub(crate) fn requests(&self) -> usize {
         let prefilling = if self.prefill.is_some() { 1 } else { 0 };
         self.waiting.len() + prefilling + self.batch.len()
@@ -151,6 +155,7 @@ impl InferenceEngine {
         let capacity = (server.cache_tokens / u64::from(BLOCK_TOKENS)) as usize;
         let cached = self.cache.admit(&request.blocks, capacity) as u64 * u64::from(BLOCK_TOKENS);
         let requested = u64::from(request.input_tokens);
+        // Even a fully cached prompt needs one forward pass to produce its first token.
         let computed = requested.saturating_sub(cached).max(1);
         self.tokens.requested += requested;
         self.tokens.computed += computed;
@@ -201,6 +206,7 @@ impl InferenceEngine {
     pub(crate) fn step(&mut self, now: Micros, server: &ServerModel) -> Option<EngineEvent> {
         self.advance(now, server);
         let event = if let Some(prefill) = self.prefill.take_if(|prefill| prefill.ends_at <= now) {
+            // The prefill has produced the first token.
             let remaining_tokens = prefill.request.output_tokens.saturating_sub(1);
             let end = self.progress + f64::from(remaining_tokens) * UNITS_PER_TOKEN;
             self.batch.push(Reverse((end as u64, prefill.ticket)));

@@ -22,6 +22,9 @@ const TICK: Micros = TICK_S * SECOND;
 /// Ratio between adjacent buckets of the time-to-first-token histogram, which starts at 1 ms.
 const BUCKET_GROWTH: f64 = 1.01;
 const GPU_MAX_WATTS: f64 = 700.0;
+/// Bounds on how long the gateway holds a request while no replica is ready.
+const MIN_HOLD_MS: u64 = 60_000;
+const MAX_HOLD_MS: u64 = 600_000;
 /// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
 const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -30,7 +33,7 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 pub enum RoutingPolicy {
     /// The gateway's balancer.
     Berth,
-    /// The fewest in-flight requests, without a queue, like nginx's `least_conn`. It counts nothing for an autoscaler.
+    /// The fewest in-flight requests, without a queue, like nginx's `least_conn`. The autoscaler sees no load.
     LeastRequests,
 }
 
@@ -107,10 +110,14 @@ struct ServingRun<'s> {
     now: Micros,
     balancer: LoadBalancer,
     fleet: ReplicaFleet,
+    /// Requests that wait at the gateway, oldest first.
     queued: BTreeMap<RequestTicket, LlmRequest>,
+    /// A reused buffer for the balancer's per-replica report.
     endpoints: Vec<ReplicaEndpoint>,
     outcome: ServingOutcome,
+    /// Measured requests whose first token met the target.
     in_time: u64,
+    /// Measured requests by time to first token; see [`BUCKET_GROWTH`].
     ttft_histogram: Vec<u64>,
 }
 
@@ -172,17 +179,19 @@ impl ServingRun<'_> {
         let offset = self.outcome.requests as usize;
         let rotated = ready.cycle().skip(offset % count.max(1)).take(count);
         if let Some(replica) = rotated.min_by_key(|replica| replica.engine.requests()) {
+            // The balancer is bypassed, so the ticket is a placeholder.
             self.send(RequestTicket::default(), request, replica.id);
         }
     }
 
-    fn step(&mut self, index: usize) {
+    fn step_replica(&mut self, index: usize) {
         let replica = &mut self.fleet.replicas[index];
         let event = replica.engine.step(self.now, &self.config.server);
         replica.due = replica.engine.next_event_at(&self.config.server);
         match event {
             Some(EngineEvent::FirstToken(ticket, arrival)) => {
-                self.balancer.record_response(self.now, ticket, true);
+                let is_stream = true;
+                self.balancer.record_response(self.now, ticket, is_stream);
                 if self.config.measured.contains(&arrival) {
                     self.count_first_token(self.now - arrival);
                 }
@@ -204,6 +213,7 @@ impl ServingRun<'_> {
         self.ttft_histogram[bucket] += 1;
     }
 
+    /// Drops the requests whose clients have timed out, at the gateway and at the replicas.
     fn expire_requests(&mut self) {
         let before = self.now.saturating_sub(self.config.client_timeout);
         while let Some(first) = self.queued.first_entry()
@@ -220,6 +230,7 @@ impl ServingRun<'_> {
         }
     }
 
+    /// Advances the fleet, and gives the balancer a route at the start and whenever the ready replicas change.
     fn update_route(&mut self) {
         self.fleet.advance(self.now);
         let routed = self.balancer.route().endpoints.iter();
@@ -228,7 +239,8 @@ impl ServingRun<'_> {
         if self.now == self.config.from || has_changed {
             let route = ServiceRoute {
                 within_ms: self.config.ttft_target / 1_000,
-                hold_ms: (2 * self.config.startup / 1_000).clamp(60_000, 600_000),
+                // Twice the start-up time, as the masters set it.
+                hold_ms: (2 * self.config.startup / 1_000).clamp(MIN_HOLD_MS, MAX_HOLD_MS),
                 endpoints: self.fleet.endpoints(),
                 ..ServiceRoute::default()
             };
@@ -247,7 +259,8 @@ impl ServingRun<'_> {
         }
     }
 
-    fn report(&mut self, autoscaler: &mut ServiceAutoscaler) {
+    /// Does the periodic work: expires requests, reports the load to the autoscaler, and counts replica time.
+    fn on_report_due(&mut self, autoscaler: &mut ServiceAutoscaler) {
         self.expire_requests();
         self.endpoints.clear();
         let counts = self.balancer.report(self.now, &mut self.endpoints);
@@ -256,6 +269,7 @@ impl ServingRun<'_> {
             self.endpoints.iter().map(|replica| replica.open),
             counts.held,
         );
+        // A waiting request scales the service up from zero without waiting for the next tick.
         if counts.held > 0 && self.fleet.desired == 0 {
             self.resize(1);
         }
@@ -287,6 +301,7 @@ impl ServingRun<'_> {
             max_concurrency: None,
             gpu_utilisation: mean(total_utilisation),
             gpu_watts: mean(GPU_MAX_WATTS * total_power),
+            // The highest price, as if batch jobs were always waiting for the GPUs.
             gpu_price: 1.0,
         }
     }
@@ -294,7 +309,7 @@ impl ServingRun<'_> {
     fn finish(self) -> ServingOutcome {
         let answered: u64 = self.ttft_histogram.iter().sum();
         let mut below = 0;
-        let bucket = self.ttft_histogram.iter().position(|count| {
+        let p99_bucket = self.ttft_histogram.iter().position(|count| {
             below += count;
             below * 100 >= answered * 99
         });
@@ -302,7 +317,8 @@ impl ServingRun<'_> {
             missed: (self.outcome.requests - self.in_time) as f64
                 / self.outcome.requests.max(1) as f64,
             mean_ttft_s: self.outcome.mean_ttft_s / answered.max(1) as f64,
-            p99_ttft_s: bucket.map_or(0.0, |bucket| BUCKET_GROWTH.powi(bucket as i32) / 1_000.0),
+            p99_ttft_s: p99_bucket
+                .map_or(0.0, |bucket| BUCKET_GROWTH.powi(bucket as i32) / 1_000.0),
             cache_hit_rate: self.fleet.cache_hit_rate(),
             ..self.outcome
         }
@@ -348,15 +364,15 @@ pub fn simulate(
         run.now = report_at.min(due).min(arrival);
         if run.now == report_at {
             report_at += REPORT_EVERY;
-            run.report(&mut autoscaler);
+            run.on_report_due(&mut autoscaler);
             if run.now.is_multiple_of(TICK) && run.now <= config.measured.end {
-                let tick = run.now / TICK - 1;
-                let summary = autoscaler.end_tick(tick, &run.scaling_inputs());
-                run.resize(decide(&mut autoscaler, tick, &summary));
+                let ended_tick = run.now / TICK - 1;
+                let summary = autoscaler.end_tick(ended_tick, &run.scaling_inputs());
+                run.resize(decide(&mut autoscaler, ended_tick, &summary));
             }
             run.update_route();
         } else if run.now == due {
-            run.step(replica);
+            run.step_replica(replica);
         } else if let Some(request) = requests.next() {
             run.arrive(request);
         }

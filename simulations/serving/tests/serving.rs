@@ -24,7 +24,7 @@ const BIG_SERVER: ServerModel = ServerModel {
     ..SERVER
 };
 
-fn config((min_replicas, max_replicas): (u32, u32), seconds: Range<u64>) -> ServingConfig {
+fn config((min_replicas, max_replicas): (u32, u32), measured_s: Range<u64>) -> ServingConfig {
     ServingConfig {
         server: SERVER,
         router: RoutingPolicy::Berth,
@@ -35,7 +35,7 @@ fn config((min_replicas, max_replicas): (u32, u32), seconds: Range<u64>) -> Serv
         miss_budget: 0.01,
         client_timeout: 60 * SECOND,
         from: 0,
-        measured: seconds.start * SECOND..seconds.end * SECOND,
+        measured: measured_s.start * SECOND..measured_s.end * SECOND,
     }
 }
 
@@ -44,20 +44,36 @@ fn run_reactive(config: &ServingConfig, requests: Vec<LlmRequest>) -> ServingOut
     simulate(config, requests.into_iter(), autoscaler, reactive_decision)
 }
 
-/// Random arrivals. Each phase is (seconds, requests per second, mean output tokens).
-fn poisson(phases: &[(u64, f64, u32)]) -> Vec<LlmRequest> {
+/// A period of steady load.
+#[derive(Clone, Copy, Debug)]
+struct LoadPhase {
+    seconds: u64,
+    requests_per_s: f64,
+    mean_output_tokens: u32,
+}
+
+fn phase(seconds: u64, requests_per_s: f64, mean_output_tokens: u32) -> LoadPhase {
+    LoadPhase {
+        seconds,
+        requests_per_s,
+        mean_output_tokens,
+    }
+}
+
+/// Random arrivals in consecutive phases.
+fn poisson(phases: &[LoadPhase]) -> Vec<LlmRequest> {
     let mut rng = ScalingRng::new(1, 0);
     let mut requests = Vec::new();
     let mut from = 0;
-    for (seconds, rate, output) in phases {
-        let arrivals = 0..(*seconds as f64 * rate) as usize;
+    for phase in phases {
+        let arrivals = 0..(phase.seconds as f64 * phase.requests_per_s) as usize;
         requests.extend(arrivals.map(|_| LlmRequest {
-            arrival: from + (rng.uniform() * (seconds * SECOND) as f64) as u64,
+            arrival: from + (rng.uniform() * (phase.seconds * SECOND) as f64) as u64,
             input_tokens: 100,
-            output_tokens: (f64::from(*output) * (0.5 + rng.uniform())) as u32,
+            output_tokens: (f64::from(phase.mean_output_tokens) * (0.5 + rng.uniform())) as u32,
             blocks: Vec::new(),
         }));
-        from += seconds * SECOND;
+        from += phase.seconds * SECOND;
     }
     requests.sort_by_key(|request| request.arrival);
     requests
@@ -74,7 +90,7 @@ fn lone_request_waits_for_prefill_unless_cached() {
     let requests = vec![request(0), request(10 * SECOND)];
     let outcome = run_reactive(&config((1, 1), 0..3_600), requests);
     let is_near = |actual: f64, expected: f64| (actual - expected).abs() < 1e-3;
-    // The first request computes 2,048 tokens, and the second only one.
+    // The first request computes 2,048 tokens and the second only one, at 10,000 tokens a second.
     assert!(is_near(outcome.mean_ttft_s, 0.2049 / 2.0), "{outcome:?}");
     assert!(is_near(outcome.cache_hit_rate, 0.5), "{outcome:?}");
     assert!(is_near(outcome.replica_hours, 1.0), "{outcome:?}");
@@ -84,13 +100,14 @@ fn lone_request_waits_for_prefill_unless_cached() {
 #[test]
 fn replicas_follow_load_regardless_of_history() {
     // Three requests a second of 150 tokens fill four replicas.
-    for night in [
-        (600, 0.0, 1),
-        (600, 1.0, 1),
-        (600, 200.0, 1),
-        (600, 0.02, 3_000),
-    ] {
-        let requests = poisson(&[night, (900, 3.0, 150), (900, 0.1, 150)]);
+    let day = phase(900, 3.0, 150);
+    let evening = phase(900, 0.1, 150);
+    let idle = phase(600, 0.0, 1);
+    let few_tiny = phase(600, 1.0, 1);
+    let many_tiny = phase(600, 200.0, 1);
+    let rare_long = phase(600, 0.02, 3_000);
+    for night in [idle, few_tiny, many_tiny, rare_long] {
+        let requests = poisson(&[night, day, evening]);
         let during = |seconds: Range<u64>| {
             let mut requests = requests.clone();
             requests.retain(|request| request.arrival < seconds.end * SECOND);
@@ -98,6 +115,7 @@ fn replicas_follow_load_regardless_of_history() {
             let mean_replicas = outcome.replica_hours * 3_600.0 / seconds.count() as f64;
             (mean_replicas, outcome.missed)
         };
+        // The autoscaler gets the first 300 s of the day and of the evening to settle.
         let (replicas, missed) = during(900..1_500);
         assert!((4.5..8.5).contains(&replicas), "{night:?}: {replicas}");
         assert!(missed < 0.03, "{night:?}: {missed}");
@@ -112,12 +130,15 @@ enum OutputLengths {
     Random,
 }
 
-/// The outcome of a steady load on a server with one slot and 120 requests a minute, and its last measured capacity.
+/// Runs a steady load on servers with one slot. Also returns the autoscaler's last estimate of a replica's requests per
+/// minute, which is really about 120.
 fn on_serial_server(rate: f64, within_ms: u64, lengths: OutputLengths) -> (ServingOutcome, f64) {
-    let mut requests = poisson(&[(1_500, rate, 26)]);
+    // The 25 decode steps after the first token take half a second.
+    const OUTPUT_TOKENS: u32 = 26;
+    let mut requests = poisson(&[phase(1_500, rate, OUTPUT_TOKENS)]);
     if lengths == OutputLengths::Equal {
         for request in &mut requests {
-            request.output_tokens = 26;
+            request.output_tokens = OUTPUT_TOKENS;
         }
     }
     let config = ServingConfig {
@@ -161,7 +182,8 @@ fn sustained_misses_add_replicas_without_a_backlog() {
 
 #[test]
 fn failed_requests_add_no_replicas() {
-    for (answered, expected) in [(80, 2), (100, 3)] {
+    // Of 100 requests, 20 miss. If only 80 were answered, those 20 failed. If all were, they were late.
+    for (answered, expected_replicas) in [(80, 2), (100, 3)] {
         let mut autoscaler = ServiceAutoscaler::default();
         let inputs = ServiceConditions {
             replica_range: (2, 8),
@@ -186,13 +208,14 @@ fn failed_requests_add_no_replicas() {
             let summary = autoscaler.end_tick(tick, &inputs);
             reactive_decision(&mut autoscaler, tick, &summary)
         });
-        assert_eq!(decisions.max(), Some(expected));
+        assert_eq!(decisions.max(), Some(expected_replicas));
     }
 }
 
 #[test]
 fn backlog_adds_replicas_before_any_request_ends() {
-    let requests = poisson(&[(1, 400.0, 100_000)]);
+    // Each request takes at least 1,000 s, far beyond the 240 s that are measured.
+    let requests = poisson(&[phase(1, 400.0, 100_000)]);
     let config = ServingConfig {
         client_timeout: u64::MAX,
         ..config((1, 8), 0..240)
@@ -207,6 +230,7 @@ fn prefix_routing_beats_least_requests_on_conversations() {
     for conversation in 0..600u64 {
         let arrival = rng.uniform() * 1_000.0;
         let first_blocks = rng.log_uniform(2.0, 80.0) as u64;
+        // Each turn repeats the conversation so far, and adds two blocks.
         for turn in 0..4u64 {
             let blocks = first_blocks + 2 * turn;
             requests.push(LlmRequest {
@@ -242,7 +266,7 @@ fn scalers_are_compared_at_equal_misses() {
     let minutes: Vec<_> = (0..120)
         .map(|minute| 100.0 + 60.0 * (f64::from(minute) / 10.0).sin())
         .collect();
-    let lengths = poisson(&[(100, 1.0, 300)]);
+    let lengths = poisson(&[phase(100, 1.0, 300)]);
     let demand = ServiceDemand {
         replicas: 4.0,
         startup: 30 * SECOND,
@@ -253,13 +277,15 @@ fn scalers_are_compared_at_equal_misses() {
     for name in ["hpa", "kpa"] {
         let outcome = workload.outcome(name, &ScalerNetwork::zeros()).unwrap();
         assert!((outcome.miss_rate - 0.02).abs() < 0.002, "{outcome:?}");
+        // One hour is measured, in which the load keeps about four replicas busy.
         assert!((3.0..8.0).contains(&outcome.replica_hours), "{outcome:?}");
     }
 }
 
 #[test]
 fn new_leader_keeps_replicas_until_it_has_seen_the_load() {
-    let requests = poisson(&[(9, 0.2, 150), (51, 3.0, 150)]);
+    // The first tick is almost idle, which must not cause a scale-down just before the load arrives.
+    let requests = poisson(&[phase(9, 0.2, 150), phase(51, 3.0, 150)]);
     let config = ServingConfig {
         initial_replicas: 8,
         ..config((1, 8), 0..60)
@@ -270,11 +296,18 @@ fn new_leader_keeps_replicas_until_it_has_seen_the_load() {
 
 #[test]
 fn periodic_bursts_leave_measured_capacity_steady() {
-    let mut requests = poisson(&[(60, 80.0, 0), (540, 0.0, 0)].repeat(12));
+    const INPUT_TOKENS: u32 = 12_000;
+    const MEAN_OUTPUT_TOKENS: f64 = 350.0;
+    const BURST_RPM: f64 = 4_800.0;
+    // The first four bursts.
+    const SETTLING_TICKS: usize = 240;
+
+    // A one-minute burst every ten minutes for two hours, with exponentially distributed output lengths.
+    let mut requests = poisson(&[phase(60, BURST_RPM / 60.0, 0), phase(540, 0.0, 0)].repeat(12));
     let mut rng = ScalingRng::new(3, 0);
     for request in &mut requests {
-        request.input_tokens = 12_000;
-        request.output_tokens = 1 + (-350.0 * (1.0 - rng.uniform()).ln()) as u32;
+        request.input_tokens = INPUT_TOKENS;
+        request.output_tokens = 1 + (-MEAN_OUTPUT_TOKENS * (1.0 - rng.uniform()).ln()) as u32;
     }
     let config = ServingConfig {
         server: BIG_SERVER,
@@ -286,16 +319,16 @@ fn periodic_bursts_leave_measured_capacity_steady() {
     let decide = |_: &mut ServiceAutoscaler, _, summary: &TickSummary| {
         measured.push(summary.params.replica_rpm);
         // Scale as a perfect forecast would.
-        summary
-            .capacity
-            .map_or(100, |measure| (4_800.0 / measure.rpm) as u32)
+        summary.capacity.map_or(config.initial_replicas, |measure| {
+            (BURST_RPM / measure.rpm) as u32
+        })
     };
     let autoscaler = ServiceAutoscaler::default();
     simulate(&config, requests.into_iter(), autoscaler, decide);
 
-    let (requests_per_s, _) = BIG_SERVER.throughput(12_000.0, 350.0);
+    let (requests_per_s, _) = BIG_SERVER.throughput(f64::from(INPUT_TOKENS), MEAN_OUTPUT_TOKENS);
     let actual = 60.0 * requests_per_s;
-    for capacity in &measured[240..] {
+    for capacity in &measured[SETTLING_TICKS..] {
         assert!(
             (0.8..1.4).contains(&(capacity / actual)),
             "{capacity} of {actual}"

@@ -29,9 +29,11 @@ pub struct ClusterFile {
     pub wiring: NetworkWiring,
 }
 
+/// A `[gpu_models.NAME]` table.
 #[derive(Clone, Copy)]
 pub(super) struct GpuModelEntry {
     pub(super) mem_bytes: u64,
+    /// Relative to the GPUs on which the trace's durations were recorded.
     pub(super) speed: f64,
 }
 
@@ -53,10 +55,16 @@ impl ClusterFile {
         })?;
         let parsed = document.read(|top| ParsedFile::read(top, &file));
         let parsed = parsed.map_err(|errors| InputError::from_key_errors(&file, errors))?;
+        let built = Self::build(parsed, stem, &path)?;
+        built.validate(&InputLocation::file(&file))?;
+        Ok(built)
+    }
 
+    /// Creates the nodes, and reads the files that the cluster file at `path` refers to.
+    fn build(parsed: ParsedFile, default_name: String, path: &Path) -> Result<Self, InputError> {
         let mut built = Self {
             cluster: SimCluster {
-                name: parsed.name.unwrap_or(stem),
+                name: parsed.name.unwrap_or(default_name),
                 nodes: Vec::new(),
                 spare_nodes: Vec::new(),
                 pools: Vec::new(),
@@ -87,7 +95,6 @@ impl ClusterFile {
         for (index, node) in (0..).zip(nodes) {
             built.wiring.assign_location(index, node);
         }
-        built.validate(&InputLocation::file(&file))?;
         Ok(built)
     }
 
@@ -151,6 +158,7 @@ impl ClusterFile {
             };
             return Err(location.error(message, hint));
         };
+        // A pool's nodes are one contiguous range, and the listed nodes are appended to the cluster's.
         if !self.pools[index].nodes.is_empty() || index + 1 != self.pools.len() {
             let hint = "a listing fills the last pool, which has `nodes = 0`";
             return Err(location.error("the pool has nodes of its own", hint));
@@ -162,6 +170,7 @@ impl ClusterFile {
             let mut node = pool.template.clone();
             if let Some(model) = listed.gpu_model {
                 let mem_bytes = models.get(&model).map_or(0, |model| model.mem_bytes);
+                // Listings do not describe NVLink, so all of a node's GPUs form one group.
                 node.gpus = make_gpus(&model, mem_bytes, listed.gpus, listed.gpus);
             }
             if listed.millicpu > 0 {
@@ -206,6 +215,7 @@ struct ParsedFile {
     models: BTreeMap<String, GpuModelEntry>,
     wiring: NetworkWiring,
     queues: BTreeMap<String, QueueQuota>,
+    /// The site file with teams and QOS, relative to the cluster file.
     site: Option<String>,
     /// Each pool with its initial number of nodes.
     pools: Vec<(NodePool, u64)>,
@@ -213,7 +223,7 @@ struct ParsedFile {
 }
 
 impl ParsedFile {
-    /// Returns `None` only after recording an error in `top`.
+    /// Records errors in `top`. The `Option` is what [`ConfigDocument::read`] expects, and is never `None`.
     fn read(top: &mut ConfigSection<'_>, file: &Arc<str>) -> Option<Self> {
         // The description is unused, but a key that is never read counts as unknown.
         top.text("description");

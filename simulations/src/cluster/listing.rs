@@ -46,17 +46,23 @@ pub(super) struct NodeListing {
 #[derive(Debug)]
 enum ListingFormat {
     Nodes {
+        /// The file's column for each key of [`NODE_COLUMNS`] that it provides.
         columns: BTreeMap<String, String>,
+        /// The column names, if the file has no header line.
         header: Option<Vec<String>>,
     },
     Groups {
+        /// The node label that receives the group's name.
         label: String,
-        group: String,
-        nodes: String,
+        group_column: String,
+        count_column: String,
     },
     Days {
+        /// The node label that receives the group's name.
         label: String,
+        /// Selects the row by its first column.
         date: String,
+        /// Columns that are not groups.
         except: Vec<String>,
     },
 }
@@ -66,6 +72,7 @@ enum ListingFormat {
 pub(super) struct ListedNode {
     pub(super) name: String,
     pub(super) gpus: u64,
+    /// `None` if the list has no GPU counts, in which case the node keeps its pool's GPUs.
     pub(super) gpu_model: Option<String>,
     pub(super) millicpu: u32,
     pub(super) mem_bytes: u64,
@@ -74,17 +81,18 @@ pub(super) struct ListedNode {
 }
 
 impl ListingFormat {
-    fn read(section: &mut ConfigSection<'_>, rows: &str) -> Option<Self> {
+    /// Reads the keys of the format that `row_kind` names. All are read before any `?`, to report every error.
+    fn read(section: &mut ConfigSection<'_>, row_kind: &str) -> Option<Self> {
         let mut required = |key, hint| section.required(key, hint, ConfigSection::text);
-        match rows {
+        match row_kind {
             "groups" => {
                 let label = required("label", "the label that names a node's group");
                 let group = required("group", "the column with the group's name");
                 let nodes = required("nodes", "the column with the number of nodes");
                 Some(Self::Groups {
                     label: label?,
-                    group: group?,
-                    nodes: nodes?,
+                    group_column: group?,
+                    count_column: nodes?,
                 })
             }
             "days" => {
@@ -97,6 +105,7 @@ impl ListingFormat {
                     except: split_list(&except),
                 })
             }
+            // The caller has validated the kind, so this is "nodes".
             _ => {
                 let columns = section.text_map("columns");
                 for key in columns.keys() {
@@ -121,24 +130,25 @@ impl NodeListing {
         let mut required = |key, hint| section.required(key, hint, ConfigSection::text);
         let pool = required("pool", "the pool that these nodes belong to");
         let file = required("file", "a file, relative to BERTH_TRACES");
-        let rows = section.required(
+        let row_kind = section.required(
             "rows",
             "\"nodes\", \"groups\" or \"days\"",
             |section, key| section.choice(key, &["nodes", "groups", "days"]),
         );
-        let Some(rows) = rows else {
+        let Some(row_kind) = row_kind else {
+            // The valid keys depend on the kind, so none can be reported as unknown.
             section.ignore_remaining();
             return None;
         };
         Some(Self {
-            format: ListingFormat::read(section, rows)?,
+            format: ListingFormat::read(section, row_kind)?,
             pool: pool?,
             file: file?.into(),
             location,
         })
     }
 
-    /// The nodes, in the list's order.
+    /// Reads the nodes from the trace's file, in its order.
     pub(super) fn nodes(&self, template: &NodeSpec) -> Result<Vec<ListedNode>, InputError> {
         let source = InputSource::open(&self.resolve_path()?)?;
         match &self.format {
@@ -154,12 +164,12 @@ impl NodeListing {
             }
             ListingFormat::Groups {
                 label,
-                group,
-                nodes,
+                group_column,
+                count_column,
             } => {
                 let mut table = TableReader::open(source, TableDialect::CSV)?;
-                let group = table.column(group)?;
-                let nodes = table.column(nodes)?;
+                let group = table.column(group_column)?;
+                let nodes = table.column(count_column)?;
                 let mut listed = Vec::new();
                 while let Some(row) = table.next_row()? {
                     let count = row.count(&nodes, MAX_COUNT)?;
@@ -264,6 +274,7 @@ impl ListedNode {
     }
 }
 
+/// Creates as many nodes for each group as its GPUs filled on `date`.
 fn read_day(
     mut table: TableReader,
     label: &str,

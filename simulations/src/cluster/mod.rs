@@ -16,14 +16,15 @@
 //! gpus_per_node = 8
 //! cpus = 96
 //! memory = "1TiB"
-//! [[queues]]                  # as `berth queue set` has it; none are needed
+//! [[queues]]                  # optional; the same settings as `berth queue set`
 //! name = "vision"
 //! quota = 16
 //! weight = 2
 //! limit = 24
 //! ```
 //!
-//! Start reading at [`open`], then `file` (the keys), `wiring` (racks, pods, spine) and `listing` (files of traces).
+//! Start reading at [`open`], then `file` (the keys), `pool`, `wiring` (racks, pods, spines) and `listing` (node lists
+//! from traces).
 
 mod builtin;
 mod file;

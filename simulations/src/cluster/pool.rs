@@ -74,9 +74,10 @@ impl NodePool {
         let count = section.required("nodes", "how many nodes the pool has", |section, key| {
             section.count(key, 0..=MAX_NODES)
         });
-        // An invalid size places no bound on `min_nodes` and `max_nodes`.
-        let lower = count.unwrap_or(0);
-        let upper = count.unwrap_or(MAX_NODES);
+        // The initial size is the bound and the default of `min_nodes` and `max_nodes`. If it is invalid, it bounds
+        // neither, to avoid follow-up errors.
+        let lowest_max = count.unwrap_or(0);
+        let highest_min = count.unwrap_or(MAX_NODES);
         let gpus_per_node = section.count("gpus_per_node", 0..=MAX_GPUS).unwrap_or(0);
         let nvlink_gpus = section.count("nvlink_gpus", 1..=MAX_GPUS).unwrap_or(1);
         let (model, gpu_bytes) = read_model(section, gpus_per_node, models);
@@ -92,10 +93,12 @@ impl NodePool {
 
         let pool = Self {
             nodes: 0..0,
-            min_nodes: section.count("min_nodes", 0..=upper).unwrap_or(upper),
+            min_nodes: section
+                .count("min_nodes", 0..=highest_min)
+                .unwrap_or(highest_min),
             max_nodes: section
-                .count("max_nodes", lower..=MAX_NODES)
-                .unwrap_or(lower),
+                .count("max_nodes", lowest_max..=MAX_NODES)
+                .unwrap_or(lowest_max),
             quota_nodes: section.count("quota_nodes", 0..=MAX_NODES),
             template: NodeSpec {
                 labels,
@@ -111,7 +114,7 @@ impl NodePool {
             mtbf_ms: duration_ms(section, "mean_time_between_failures"),
             repair_ms: duration_ms(section, "repair_time"),
             gpu_faults: GpuFaultRates::read(section),
-            // Return early only now that every key has been read.
+            // This `?` comes last, because a key that was never read is reported as unknown.
             name: name?,
         };
         Some((pool, count?))
@@ -178,7 +181,7 @@ fn duration_ms(section: &mut ConfigSection<'_>, key: &'static str) -> u64 {
     duration.map_or(0, |duration| duration.as_millis() as u64)
 }
 
-/// The model of the GPUs and their memory.
+/// Returns the GPU model's name and its memory in bytes; empty and 0 if the pool names none.
 fn read_model(
     section: &mut ConfigSection<'_>,
     gpus_per_node: u64,

@@ -56,7 +56,7 @@ impl NetworkWiring {
         }
     }
 
-    /// Puts node number `index` of the cluster into its rack, pod and spine, unless the node has one.
+    /// Puts node number `index` of the cluster into its rack, pod and spine, unless a listing already gave it a rack.
     pub(super) fn assign_location(&self, index: u64, node: &mut NodeSpec) {
         if self.nodes_per_rack == 0 || !node.rack.is_empty() {
             return;

@@ -31,7 +31,12 @@ const TICK_MS: u64 = TICK_S * 1_000;
 const REPLICA_START_MS: u64 = 120_000;
 const MISS_BUDGET: f64 = 0.01;
 const HOUR_MS: f64 = 3_600_000.0;
+/// The user name that distinguishes replicas from the trace's jobs.
 const REPLICA_USER: &str = "berth-service";
+/// The time that a row covers in a request trace without times.
+const DEFAULT_STEP_S: f64 = 60.0;
+/// A fixed seed, so that all policies see the same requests.
+const SEED: u64 = 0;
 
 /// How a service gets its GPUs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +54,7 @@ struct ReplicaDemand {
     autoscaled_lifetimes: Vec<Range<usize>>,
 }
 
-/// Wraps a scaler, and records the desired replica count at each tick.
+/// Wraps a scaler, and records the replica count that was in force during each tick.
 struct RecordingScaler<C> {
     inner: C,
     desired: Vec<u32>,
@@ -82,11 +87,13 @@ impl ReplicaDemand {
     fn new(load: LoadTrace, max_ticks: usize) -> Self {
         let [_, second_half] = load.halves();
         let ticks = second_half.start..second_half.end.min(second_half.start + max_ticks);
+        // A network of zeros leaves the forecast unadjusted.
         let forecast = ScalerNetwork::zeros();
         let mut scaler = RecordingScaler {
             inner: BerthController(Some(&forecast), ReplicaScaler::default()),
             desired: Vec::new(),
         };
+        // Starting at tick 0 lets the scaler learn from the history, and makes `desired` indexable by tick.
         simulate(&load, &mut scaler, 0, ticks.clone());
 
         // The static partition is the smallest that stays within the miss budget.
@@ -104,12 +111,13 @@ impl ReplicaDemand {
         }
     }
 
-    /// Returns the total and the missed requests, if replicas had a GPU during `spans`.
+    /// Returns the total and the missed requests, if replicas had a GPU during `spans`. The first tick is at `zero_ms`.
     fn count_misses<'s>(
         &self,
         zero_ms: u64,
         spans: impl Iterator<Item = &'s TimelineSpan>,
     ) -> (f64, f64) {
+        // The change in the number of ready replicas at each tick.
         let mut changes = vec![0.0; self.ticks.len() + 1];
         let tick =
             |ms: u64| (ms.saturating_sub(zero_ms).div_ceil(TICK_MS) as usize).min(self.ticks.len());
@@ -161,9 +169,17 @@ pub(crate) fn is_replica(job: &TraceJob) -> bool {
     job.spec.user == REPLICA_USER
 }
 
+/// What the services cost and achieved in one run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServiceUsage {
+    pub(crate) gpu_hours: f64,
+    /// Share of the requests that were missed.
+    pub(crate) miss_rate: f64,
+}
+
 struct ColocationMetrics {
-    service_hours: f64,
-    missed: f64,
+    services: ServiceUsage,
+    /// Productive GPU-hours of the trace's jobs.
     job_hours: f64,
 }
 
@@ -183,9 +199,9 @@ impl ColocatedServices {
     ) -> anyhow::Result<Option<Self>> {
         let mut loads = Vec::new();
         for file in files {
-            let series = requests::load(file, None, 60.0)?;
+            let series = requests::load(file, None, DEFAULT_STEP_S)?;
             print_notes(&series.notes)?;
-            let ticks = spread_over_ticks(&series.counts, series.step_s, 0);
+            let ticks = spread_over_ticks(&series.counts, series.step_s, SEED);
             loads.push(LoadTrace::for_replicas(
                 ticks,
                 replicas.into(),
@@ -230,6 +246,7 @@ impl ColocatedServices {
                 ReplicaMode::Autoscaled => &demand.autoscaled_lifetimes,
             };
             for lifetime in lifetimes {
+                // A replica only occupies a GPU here. `count_misses` serves the requests after the run.
                 let model = ServiceProfile {
                     lifetime_ms: lifetime.len() as u64 * TICK_MS,
                     load: Vec::new(),
@@ -237,6 +254,7 @@ impl ColocatedServices {
                     warm_up_ms: REPLICA_START_MS,
                 };
                 merged.push(TraceJob {
+                    // The key names the service, so that `usage` can find its replicas.
                     key: index.to_string(),
                     submit_ms: self.span_ms.start + lifetime.start as u64 * TICK_MS,
                     spec: Arc::clone(&spec),
@@ -250,12 +268,7 @@ impl ColocatedServices {
         merged
     }
 
-    /// Returns the replicas' GPU-hours and the share of requests missed.
-    pub(crate) fn usage_and_misses(
-        &self,
-        jobs: &[TraceJob],
-        timeline: &[TimelineSpan],
-    ) -> (f64, f64) {
+    pub(crate) fn usage(&self, jobs: &[TraceJob], timeline: &[TimelineSpan]) -> ServiceUsage {
         let mut requests = 0.0;
         let mut missed = 0.0;
         let mut allocated_ms = 0;
@@ -271,8 +284,10 @@ impl ColocatedServices {
             requests += service_requests;
             missed += service_missed;
         }
-        let miss_rate = missed / f64::max(requests, f64::MIN_POSITIVE);
-        (allocated_ms as f64 / HOUR_MS, miss_rate)
+        ServiceUsage {
+            gpu_hours: allocated_ms as f64 / HOUR_MS,
+            miss_rate: missed / f64::max(requests, f64::MIN_POSITIVE),
+        }
     }
 
     fn simulate(
@@ -288,13 +303,13 @@ impl ColocatedServices {
         workload.config.timeline = true;
         workload.config.until_ms = Some(self.span_ms.end);
         let mut policy = workload.policy(policy)?;
-        let outcome = measure(&workload, policy.as_mut(), 0, &mut |_| {
+        let outcome = measure(&workload, policy.as_mut(), SEED, &mut |_| {
             interrupt.control_flow()
         })?
         .outcome;
 
         let jobs = &workload.config.trace.jobs;
-        let (service_hours, missed) = self.usage_and_misses(jobs, &outcome.timeline);
+        let services = self.usage(jobs, &outcome.timeline);
         let batch_jobs = outcome
             .jobs
             .iter()
@@ -304,14 +319,13 @@ impl ColocatedServices {
             .map(|(job, _)| job.ledger[TimeClass::Productive] as f64)
             .sum();
         Ok(ColocationMetrics {
-            service_hours,
-            missed,
+            services,
             job_hours: productive / f64::from(MILLI) / HOUR_MS,
         })
     }
 
     /// Runs each policy in both modes, and returns a Markdown section, which is empty after Ctrl-C.
-    pub(super) fn table(
+    pub(super) fn compare_modes(
         &self,
         runner: &ExperimentRunner,
         workloads: &[PreparedWorkload],
@@ -346,10 +360,10 @@ impl ColocatedServices {
             let scaled = &results[&(index, ReplicaMode::Autoscaled)];
             text += &format!(
                 "| `{policy}` | {:.0} → {:.0} | {:.2} % → {:.2} % | {:.0} → {:.0} | {:.0} |\n",
-                fixed.service_hours,
-                scaled.service_hours,
-                100.0 * fixed.missed,
-                100.0 * scaled.missed,
+                fixed.services.gpu_hours,
+                scaled.services.gpu_hours,
+                100.0 * fixed.services.miss_rate,
+                100.0 * scaled.services.miss_rate,
                 fixed.job_hours,
                 scaled.job_hours,
                 // Adding zero turns -0 into 0.

@@ -9,29 +9,52 @@ use crate::experiment::{PreparedWorkload, RunReport};
 use crate::output::table::{markdown_header, markdown_row, terminal_table};
 use crate::statistics::MeanEstimate;
 
-/// A column's heading, number of decimals and metric.
-type MetricColumn = (&'static str, usize, fn(&RunReport) -> f64);
+#[derive(Clone, Copy)]
+struct MetricColumn {
+    heading: &'static str,
+    decimals: usize,
+    metric: fn(&RunReport) -> f64,
+    /// Whether the terminal's summary shows the column too.
+    is_in_summary: bool,
+}
 
+impl MetricColumn {
+    const fn new(heading: &'static str, decimals: usize, metric: fn(&RunReport) -> f64) -> Self {
+        Self {
+            heading,
+            decimals,
+            metric,
+            is_in_summary: false,
+        }
+    }
+
+    const fn in_summary(mut self) -> Self {
+        self.is_in_summary = true;
+        self
+    }
+}
+
+/// JCT is the job completion time, from submission to end.
 const COLUMNS: [MetricColumn; 11] = [
-    ("avg JCT, h", 3, |r| r.avg_jct_s / 3_600.0),
-    ("p50 JCT, h", 3, |r| r.p50_jct_s / 3_600.0),
-    ("p99 JCT, h", 2, |r| r.p99_jct_s / 3_600.0),
-    ("avg queue, h", 3, |r| r.avg_queue_s / 3_600.0),
-    ("makespan, h", 2, |r| r.makespan_s / 3_600.0),
-    ("GPU utilisation, %", 1, |r| r.gpu_utilisation * 100.0),
-    ("restarts per job", 2, |r| r.restarts_per_job),
-    ("lost GPU h", 1, |r| r.lost_gpu_hours),
-    ("fragmentation, %", 1, |r| r.fragmentation * 100.0),
-    ("completed", 0, |r| r.completed as f64),
-    ("decision p99, ms", 2, |r| r.decision_ms_p99),
+    MetricColumn::new("avg JCT, h", 3, |r| r.avg_jct_s / 3_600.0).in_summary(),
+    MetricColumn::new("p50 JCT, h", 3, |r| r.p50_jct_s / 3_600.0),
+    MetricColumn::new("p99 JCT, h", 2, |r| r.p99_jct_s / 3_600.0).in_summary(),
+    MetricColumn::new("avg queue, h", 3, |r| r.avg_queue_s / 3_600.0).in_summary(),
+    MetricColumn::new("makespan, h", 2, |r| r.makespan_s / 3_600.0).in_summary(),
+    MetricColumn::new("GPU utilisation, %", 1, |r| r.gpu_utilisation * 100.0).in_summary(),
+    MetricColumn::new("restarts per job", 2, |r| r.restarts_per_job).in_summary(),
+    MetricColumn::new("lost GPU h", 1, |r| r.lost_gpu_hours),
+    MetricColumn::new("fragmentation, %", 1, |r| r.fragmentation * 100.0),
+    MetricColumn::new("completed", 0, |r| r.completed as f64),
+    MetricColumn::new("decision p99, ms", 2, |r| r.decision_ms_p99),
 ];
-/// Indices in [`COLUMNS`] of those that the terminal shows.
-const TERMINAL_COLUMNS: [usize; 6] = [0, 2, 3, 4, 5, 6];
 
 pub(super) struct ComparisonReport<'r> {
     pub(super) policies: &'r [String],
+    /// Number of seeds per policy.
     pub(super) seeds: u64,
     pub(super) workload: &'r PreparedWorkload,
+    /// The factor on the recorded arrival rate.
     pub(super) load: f64,
     pub(super) finished: &'r [FinishedRun],
     pub(super) failed: &'r [RunFailure],
@@ -48,10 +71,10 @@ fn reports_for<'r>(
 }
 
 /// Formats a column's mean over the runs of `policy`.
-fn cell(policy: &str, runs: &[FinishedRun], (_, decimals, metric): MetricColumn) -> String {
-    let values: Vec<f64> = reports_for(policy, runs).map(metric).collect();
+fn cell(policy: &str, runs: &[FinishedRun], column: MetricColumn) -> String {
+    let values: Vec<f64> = reports_for(policy, runs).map(column.metric).collect();
     match MeanEstimate::from_samples(&values) {
-        Some(mean) => mean.format(decimals),
+        Some(mean) => mean.format(column.decimals),
         None => "-".to_owned(),
     }
 }
@@ -59,11 +82,11 @@ fn cell(policy: &str, runs: &[FinishedRun], (_, decimals, metric): MetricColumn)
 /// A summary with only the main columns.
 pub(super) fn summary_table(policies: &[String], runs: &[FinishedRun]) -> Table {
     let mut table = terminal_table();
-    let shown = TERMINAL_COLUMNS.map(|index| COLUMNS[index]);
-    let names = shown.map(|(name, ..)| name);
+    let shown = || COLUMNS.into_iter().filter(|column| column.is_in_summary);
+    let names = shown().map(|column| column.heading);
     table.set_header(["policy"].into_iter().chain(names));
     for policy in policies {
-        let cells = shown.map(|column| cell(policy, runs, column));
+        let cells = shown().map(|column| cell(policy, runs, column));
         table.add_row([policy.clone()].into_iter().chain(cells));
     }
     table
@@ -112,7 +135,7 @@ impl ComparisonReport<'_> {
     }
 
     fn write_table(&self, out: &mut dyn Write) -> io::Result<()> {
-        let names = COLUMNS.iter().map(|(name, _, _)| *name);
+        let names = COLUMNS.map(|column| column.heading);
         let names: Vec<&str> = ["policy", "runs"].into_iter().chain(names).collect();
         write!(out, "{}", markdown_header(&names))?;
         for policy in self.policies {

@@ -1,7 +1,7 @@
 //! `berth-sim compare`: runs several policies on one workload, with several seeds each.
 //!
-//! [`runs`] defines the runs, `markdown` writes the report and `plots` its charts. After Ctrl-C, the report covers the
-//! finished runs.
+//! [`runs`] defines the runs, `colocation` adds those with services, `markdown` writes the report and `plots` its
+//! charts. After Ctrl-C, the report covers the finished runs.
 
 pub(crate) mod colocation;
 mod markdown;
@@ -66,6 +66,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     );
     output::check_report_path(&options.report)?;
     let workloads = open_workloads(&options.workload, format, &policies)?;
+    // All workloads have the same cluster and arrivals, so the first stands for them in the report.
     let workload = &workloads[0];
     let services = ColocatedServices::open(&options.service, options.service_replicas, workload)?;
 
@@ -73,7 +74,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     let ComparisonRuns { finished, failed } =
         runs::run_all(&runner, &workloads, &policies, options.seeds);
     let services_table = match services {
-        Some(services) => services.table(&runner, &workloads, &policies)?,
+        Some(services) => services.compare_modes(&runner, &workloads, &policies)?,
         None => String::new(),
     };
 

@@ -1,4 +1,4 @@
-//! SVG plots for reports.
+//! SVG plots for reports: line charts, distributions of completion time, and Gantt charts of GPU allocations.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,11 +17,23 @@ const PLOT_WIDTH: u32 = 960;
 const PLOT_HEIGHT: u32 = 540;
 /// Pixels to the left of a chart, for the y-axis labels.
 const LABEL_WIDTH: u32 = 76;
+const TITLE_TOP: i32 = 12;
+const TITLE_FONT_SIZE: i32 = 20;
+const LEGEND_FONT_SIZE: i32 = 15;
 const LEGEND_TOP: i32 = 42;
 /// Width of a legend entry without its name: the line sample and the gaps.
 const LEGEND_ENTRY_WIDTH: i32 = 56;
 const LEGEND_ROW_HEIGHT: i32 = 24;
+/// Length of a legend entry's line sample, and where its name begins.
+const LEGEND_LINE_WIDTH: i32 = 24;
+const LEGEND_NAME_OFFSET: i32 = 30;
+/// An estimate for the legend's layout, since the SVG viewer chooses the font.
 const MAX_CHAR_WIDTH: i32 = 9;
+const DASH_LENGTH: i32 = 8;
+const DASH_GAP: i32 = 5;
+/// Keeps a linear axis from being empty if all values are equal.
+const MIN_AXIS_SPAN: f64 = 1e-3;
+/// Number of steps in a cumulative distribution's curve.
 const CDF_POINTS: usize = 400;
 /// Maximum rows of a Gantt chart; further GPUs are omitted.
 const MAX_ROWS: usize = 128;
@@ -39,11 +51,11 @@ const COLOURS: [RGBColor; 7] = [
 ];
 
 #[derive(Clone, Debug)]
-pub(super) struct SvgPlot {
+pub(crate) struct SvgPlot {
     /// The suffix of the file name.
-    pub(super) name: String,
-    pub(super) title: String,
-    pub(super) svg: String,
+    pub(crate) name: String,
+    pub(crate) title: String,
+    pub(crate) svg: String,
 }
 
 /// A legend label and its (x, y) points.
@@ -145,12 +157,13 @@ fn draw_heading<DB: DrawingBackend>(
         let text = Text::new(text.to_owned(), (x, y), style);
         area.draw(&text).map_err(|_| draw_error("its heading"))
     };
-    draw_text(title, LABEL_WIDTH as i32, 12, 20)?;
+    draw_text(title, LABEL_WIDTH as i32, TITLE_TOP, TITLE_FONT_SIZE)?;
     for (index, (name, (x, y))) in names.iter().zip(legend_positions(names)).enumerate() {
         let stroke = line_style(index, names.len());
-        let line = PathElement::new([(x, y + 8), (x + 24, y + 8)], stroke);
+        let middle = y + LEGEND_FONT_SIZE / 2 + 1;
+        let line = PathElement::new([(x, middle), (x + LEGEND_LINE_WIDTH, middle)], stroke);
         area.draw(&line).map_err(|_| draw_error("its heading"))?;
-        draw_text(name, x + 30, y, 15)?;
+        draw_text(name, x + LEGEND_NAME_OFFSET, y, LEGEND_FONT_SIZE)?;
     }
     Ok(())
 }
@@ -201,6 +214,7 @@ pub(crate) fn log_chart(
         .iter()
         .flat_map(|(_, points)| points.iter().map(|(x, _)| *x));
     let (low, high) = min_max(xs).unwrap_or((1e-2, 1.0));
+    // The range must not be empty, even if all values are equal.
     let x_range = (low..high.max(low * 1.01)).log_scale();
     chart(title, axes, x_range, y_max, curves)
 }
@@ -214,8 +228,9 @@ pub(crate) fn line_chart(
     let points = || curves.iter().flat_map(|(_, points)| points.iter());
     let (left, right) = min_max(points().map(|(x, _)| *x)).unwrap_or((0.0, 1.0));
     let (_, top) = min_max(points().map(|(_, y)| *y)).unwrap_or((0.0, 1.0));
-    let x_range = left..right.max(left + 1e-3);
-    let y_max = (top * 1.05).max(1e-3);
+    let x_range = left..right.max(left + MIN_AXIS_SPAN);
+    // Leave some room above the highest point.
+    let y_max = (top * 1.05).max(MIN_AXIS_SPAN);
     chart(title, [x_label, y_label], x_range, y_max, curves)
 }
 
@@ -284,7 +299,7 @@ where
                 let line = LineSeries::new(points, style);
                 chart.draw_series(line).map_err(draw_error)?;
             } else {
-                let line = DashedLineSeries::new(points, 8, 5, style);
+                let line = DashedLineSeries::new(points, DASH_LENGTH, DASH_GAP, style);
                 chart.draw_series(line).map_err(draw_error)?;
             }
         }
@@ -323,11 +338,12 @@ fn gantt(
         .filter_map(|span| Some((span, *rows.get(&(span.node, span.gpu))?)))
         .collect();
     bars.sort_by_key(|(span, _)| span.start_ms);
+    // The chart ends where the first omitted bar begins, so that no GPU wrongly looks idle.
     let cut_ms = bars.get(MAX_BARS).map(|(span, _)| span.start_ms);
     bars.truncate(MAX_BARS);
     let from = bars.first().map_or(0.0, |(span, _)| hours(span.start_ms));
     let last_ms = bars.iter().map(|(span, _)| span.end_ms).max().unwrap_or(0);
-    let to = hours(cut_ms.unwrap_or(last_ms)).max(from + 1e-3);
+    let to = hours(cut_ms.unwrap_or(last_ms)).max(from + MIN_AXIS_SPAN);
 
     let nodes = workload.config.cluster.all_nodes();
     let total_gpus: usize = nodes.map(|node| node.gpus.len()).sum();
@@ -357,8 +373,10 @@ fn gantt(
             .x_label_formatter(&|value| tick_label(*value))
             .y_label_formatter(&|value| format!("{value:.0}"));
         mesh.draw().map_err(draw_error)?;
-        let pixel = (to - from) / f64::from(PLOT_WIDTH);
-        let bars = bars.iter().map(|(span, row)| bar(span, *row, to, pixel));
+        let pixel_hours = (to - from) / f64::from(PLOT_WIDTH);
+        let bars = bars
+            .iter()
+            .map(|(span, row)| bar(span, *row, to, pixel_hours));
         chart.draw_series(bars).map_err(draw_error)?;
         Ok(())
     })
@@ -369,13 +387,13 @@ fn hours(ms: u64) -> f64 {
 }
 
 /// The bar of one GPU allocation, clipped at `to`. Leaves a gap to the next bar unless the bar is very short.
-fn bar(span: &TimelineSpan, row: usize, to: f64, pixel: f64) -> Rectangle<(f64, f64)> {
+fn bar(span: &TimelineSpan, row: usize, to: f64, pixel_hours: f64) -> Rectangle<(f64, f64)> {
     let height = f64::from(span.milligpu.min(1_000)) / 1_000.0;
     let low = row as f64;
     let start = hours(span.start_ms);
     let end = hours(span.end_ms).min(to);
-    let gap = if end - start > 4.0 * pixel {
-        pixel
+    let gap = if end - start > 4.0 * pixel_hours {
+        pixel_hours
     } else {
         0.0
     };

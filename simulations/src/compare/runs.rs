@@ -1,4 +1,4 @@
-//! Runs every combination of policy and seed in parallel.
+//! Runs every combination of policy and seed in parallel, and keeps the data that the plots need.
 
 use berth_types::FinalOutcome;
 use berth_world::workload_sim::{OccupancyPoint, SimOutcome, TimelineSpan};
@@ -75,6 +75,7 @@ pub(super) fn run_all(
     let results = runner.run_each(&cases, |case, run_progress| {
         let mut workload = case.workload.clone();
         let mut policy = workload.policy(case.policy)?;
+        // Only the first seed gets a Gantt chart.
         workload.config.timeline = case.seed == 0;
         let measured = measure(&workload, policy.as_mut(), case.seed, &mut |progress| {
             run_progress.set(progress.finished, progress.jobs);
@@ -84,7 +85,7 @@ pub(super) fn run_all(
             policy: case.policy.to_owned(),
             seed: case.seed,
             plot_data: PlotData::new(&measured.outcome),
-            report: RunReport::new(&measured, &workload, false),
+            report: RunReport::new(&measured, &workload),
         })
     });
 

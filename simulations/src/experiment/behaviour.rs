@@ -15,6 +15,7 @@ const CLAIMED_MS: u64 = 60_000;
 
 /// Mean number of consecutive jobs that are assigned to one user.
 const BURST_JOBS: f64 = 8.0;
+const USERS_RNG_STREAM: u64 = 15;
 
 /// What becomes of a trace's time limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -64,6 +65,7 @@ impl JobBehaviourMix {
 
     /// Applies the behaviours to an evenly spread, deterministic selection of jobs.
     pub fn apply(self, config: &mut SimSettings) {
+        // Avoid copying a shared trace if nothing would change.
         if self == Self::default() {
             return;
         }
@@ -75,7 +77,8 @@ impl JobBehaviourMix {
             if !matches!(job.truth, JobTruth::Rigid(_)) {
                 continue;
             }
-            // Each stride is coprime to 100, so any 100 consecutive jobs take every percentile once.
+            // Each stride is coprime to 100, so any 100 consecutive jobs take every percentile once. The strides and
+            // offsets differ, so that the behaviours do not all select the same jobs.
             let checkpoint_percentile = index * 61 % 100;
             let requeue_percentile = (index * 43 + 50) % 100;
             let misstating_percentile = (index * 29 + 25) % 100;
@@ -114,8 +117,9 @@ fn unique_name(index: u64) -> String {
     index.to_string().bytes().map(letter).collect()
 }
 
+/// Assigns bursts of jobs to random users. The seed is fixed, so that every run has the same workload.
 fn assign_users(jobs: &mut [TraceJob], users: u32) {
-    let mut rng = ScalingRng::new(0, 15);
+    let mut rng = ScalingRng::new(0, USERS_RNG_STREAM);
     let mut user = 0;
     for job in jobs {
         if rng.uniform() < 1.0 / BURST_JOBS {

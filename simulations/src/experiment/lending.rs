@@ -58,6 +58,7 @@ impl ResizeOptions {
             if !is_selected || !matches!(job.truth, JobTruth::Rigid(_)) {
                 continue;
             }
+            // Only a job with a single group of GPU workers can double.
             let spec = Arc::make_mut(&mut job.spec);
             if let [group] = spec.groups.as_mut_slice()
                 && group.resources.milligpu > 0

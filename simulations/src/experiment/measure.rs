@@ -23,8 +23,8 @@ pub struct MeasuredRun {
     pub wall_s: f64,
 }
 
-/// Runs a workload under a policy and times both. If the workload is for a bound, the result carries the bound's name.
-/// The `alone` bound is computed without calling the policy.
+/// Runs a workload under a policy and times both. For an [`IdealBound`], the result carries the bound's name instead of
+/// the policy's, and the `alone` bound never calls the policy.
 pub fn measure(
     workload: &PreparedWorkload,
     policy: &mut dyn Policy,

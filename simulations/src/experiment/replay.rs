@@ -70,7 +70,7 @@ pub fn run(options: &ReplayOptions) -> anyhow::Result<ExitCode> {
             durations: options.durations,
             costs: options.costs,
             resizing: Default::default(),
-            habits: Default::default(),
+            behaviour: Default::default(),
             no_guarantees: false,
         },
         policy: options.policy.clone(),

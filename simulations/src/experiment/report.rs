@@ -19,7 +19,8 @@ const SECOND_MS: f64 = 1_000.0;
 const HOUR_MS: f64 = 3_600_000.0;
 /// One GPU-second in milli-GPU milliseconds.
 const GPU_SECOND: f64 = 1e6;
-/// Cumulative demands at which packing runs are compared, in percent of the cluster.
+/// Cumulative demands at which packing runs are compared, in percent of the cluster. In a packing run, jobs keep
+/// arriving and none ends.
 const PACKING_DEMANDS: RangeInclusive<u64> = 80..=130;
 /// The demands that the terminal table shows.
 const SHOWN_DEMANDS: [u64; 6] = [80, 90, 95, 100, 110, 130];
@@ -88,8 +89,8 @@ pub struct RunReport {
 /// Requests to all services.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct RequestsReport {
-    /// Requests received.
-    pub asked: f64,
+    #[serde(rename = "asked")]
+    pub received: f64,
     /// Requests for which no worker was available.
     pub unserved: f64,
 }
@@ -111,8 +112,8 @@ pub struct PoolReport {
     /// Includes time spent booting and under repair.
     pub node_hours: f64,
     pub cost: f64,
-    /// Peak number of nodes.
-    pub most_nodes: u32,
+    #[serde(rename = "most_nodes")]
+    pub peak_nodes: u32,
     /// Node requests that were granted.
     pub granted: u64,
     /// Node requests that were denied.
@@ -162,7 +163,8 @@ pub struct JobRow {
 }
 
 impl RunReport {
-    pub fn new(measured: &MeasuredRun, workload: &PreparedWorkload, per_job: bool) -> Self {
+    /// Creates a report without per-job rows; see [`job_rows`].
+    pub fn new(measured: &MeasuredRun, workload: &PreparedWorkload) -> Self {
         let config = &workload.config;
         let outcome = &measured.outcome;
         let metrics = outcome.metrics(&measured.policy, &config.trace.name);
@@ -207,11 +209,11 @@ impl RunReport {
             nodes: NodesReport::new(&outcome.nodes, &config.cluster),
             requests: RequestsReport::new(&outcome.jobs),
             gpu_allocation_at,
-            per_job: per_job.then(|| job_rows(measured, workload)),
+            per_job: None,
         }
     }
 
-    fn add_job_rows(&self, table: &mut Table) {
+    fn add_completion_and_wait_rows(&self, table: &mut Table) {
         let mut completed = format!("{} of {}", self.completed, self.jobs);
         if self.timed_out > 0 {
             completed += &format!(" ({} ended by their time limit)", self.timed_out);
@@ -239,7 +241,7 @@ impl RunReport {
     /// A summary for the terminal.
     pub fn table(&self) -> Table {
         let mut table = terminal_table();
-        self.add_job_rows(&mut table);
+        self.add_completion_and_wait_rows(&mut table);
         let percent = |share: f64| format!("{:.1} %", share * 100.0);
         let hours = |hours: f64| format!("{hours:.1}");
         let millis = |ms: f64| format!("{ms:.3} ms");
@@ -263,7 +265,7 @@ impl RunReport {
             table.add_row(["  cost".to_owned(), format!("{:.2}", nodes.cost)]);
         }
         if let Some(requests) = &self.requests {
-            let unserved = requests.unserved / requests.asked.max(f64::MIN_POSITIVE);
+            let unserved = requests.unserved / requests.received.max(f64::MIN_POSITIVE);
             table.add_row(["requests not served".to_owned(), percent(unserved)]);
         }
         if self.interrupted {
@@ -280,6 +282,7 @@ impl RunReport {
     }
 }
 
+/// Formats a duration as in `90.5 s (1m 30s)`.
 pub(crate) fn format_time(seconds: f64) -> String {
     let whole = Duration::from_secs(seconds.max(0.0) as u64);
     format!("{seconds:.1} s ({})", humantime::format_duration(whole))
@@ -289,11 +292,11 @@ impl RequestsReport {
     fn new(jobs: &[SimJobOutcome]) -> Option<Self> {
         let services = jobs.iter().filter_map(|job| job.requests);
         let requests = services.map(|counts| Self {
-            asked: counts.received,
+            received: counts.received,
             unserved: counts.received - counts.served,
         });
         requests.reduce(|sum, next| Self {
-            asked: sum.asked + next.asked,
+            received: sum.received + next.received,
             unserved: sum.unserved + next.unserved,
         })
     }
@@ -311,6 +314,7 @@ impl NodesReport {
         if !is_priced && !can_change {
             return None;
         }
+        // Nodes outside any pool are listed under an empty name, and count only in the totals.
         let pools = nodes.iter().filter(|usage| !usage.pool.is_empty());
         Some(Self {
             node_hours: nodes
@@ -330,14 +334,14 @@ impl PoolReport {
         Self {
             node_hours: usage.node_ms as f64 / HOUR_MS,
             cost: usage.cost,
-            most_nodes: usage.peak_nodes,
+            peak_nodes: usage.peak_nodes,
             granted: usage.granted,
             denied: usage.denied,
         }
     }
 }
 
-fn job_rows(measured: &MeasuredRun, workload: &PreparedWorkload) -> Vec<JobRow> {
+pub fn job_rows(measured: &MeasuredRun, workload: &PreparedWorkload) -> Vec<JobRow> {
     let min_gpus = |group: &GroupSpec| {
         f64::from(group.min_workers) * f64::from(group.resources.milligpu) / f64::from(MILLI)
     };

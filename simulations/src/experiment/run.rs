@@ -38,6 +38,7 @@ pub struct RunOptions {
 /// Runs the simulation and writes the requested outputs. After Ctrl-C, the results are marked as partial and the exit
 /// code is 130.
 pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
+    // Catch mistakes in the arguments before a run that may take long.
     bounds::validate_name(&options.policy, options.workload.format()?)?;
     for path in [&options.json, &options.per_job].into_iter().flatten() {
         output::check_writable(path)?;
@@ -60,9 +61,13 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
     // A backup replayed at its recorded load can be checked against what really happened.
     if options.workload.format()? == TraceFormat::Berth && options.workload.load == 1.0 {
         let recorded = RecordedCompletions::read(&options.workload.trace)?;
-        print_notes(&[recorded.compare(&measured.outcome, 0).to_string()])?;
+        let from_ms = 0;
+        print_notes(&[recorded.compare(&measured.outcome, from_ms).to_string()])?;
     }
-    let report = RunReport::new(&measured, &workload, options.per_job.is_some());
+    let mut report = RunReport::new(&measured, &workload);
+    if options.per_job.is_some() {
+        report.per_job = Some(report::job_rows(&measured, &workload));
+    }
     if let (Some(path), Some(rows)) = (&options.per_job, &report.per_job) {
         output::write(path, |out| report::write_csv(rows, out))?;
     }

@@ -1,16 +1,16 @@
-//! `--steps`: how long a step of elastic jobs takes, by family, GPU model and shape.
+//! `--steps`: the step time of elastic jobs, by job family, GPU model and placement.
 //!
 //! ```toml
 //! [usual.a100]            # a family (`usual` for all others), then a GPU model of the cluster
-//! compute = 0.10          # seconds of a step
-//! local = 0.003           # synchronising two workers of one node
-//! local_each = 0.0029     # each further one
-//! wide = 0.009            # the same across nodes
-//! wide_each = 0.006
+//! compute = 0.10          # seconds per step on one GPU
+//! local = 0.003           # seconds to synchronise two workers on one node
+//! local_each = 0.0029     # extra seconds for each further worker
+//! wide = 0.009            # like `local`, but across nodes
+//! wide_each = 0.006       # like `local_each`, but across nodes
 //! overlap = 1.5           # the default, 1, means that computing and synchronising do not overlap
 //! ```
-//! The form is that of Pollux (OSDI 2021, section 3.2). A recorded duration is the time on the fewest GPUs that a job
-//! asks for, on the listed GPU model whose speed in the cluster is 1, or else on the first.
+//! This is Pollux's model (OSDI 2021, section 3.2). A recorded duration is taken to be the time at the job's minimum
+//! size on the reference GPU model: the listed one whose speed in the cluster is 1, or else the first by name.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -133,7 +133,9 @@ fn elastic_model(
         overhead,
         is_known: true,
     };
-    let rate = elastic.rate(&elastic.reference, group.min_workers, 1)?;
+    // Choose the amount of work that takes the recorded time at the minimum size on one node.
+    let nodes = 1;
+    let rate = elastic.rate(&elastic.reference, group.min_workers, nodes)?;
     elastic.work_ms = (rigid.run_ms as f64 * rate).round() as u64;
     Some(elastic)
 }

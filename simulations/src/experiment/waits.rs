@@ -43,6 +43,7 @@ struct WaitSample<'t> {
 }
 
 impl WaitReport {
+    /// Summarises the jobs that started and ended. All the time that a job was not placed counts as waiting.
     pub fn simulated(trace: &WorkloadTrace, outcome: &SimOutcome) -> Self {
         let mut samples = Vec::new();
         for (job, result) in trace.jobs.iter().zip(&outcome.jobs) {
@@ -81,6 +82,7 @@ impl WaitReport {
         Self {
             all: summarise(&samples),
             by_width: summarise_by(&samples, |job| match job.spec.min_milligpu() {
+                // Jobs without GPUs get their own class, which `next_power_of_two` would merge with 1.
                 0 => 0,
                 milligpu => milligpu.div_ceil(MILLI.into()).next_power_of_two(),
             }),
@@ -127,6 +129,7 @@ fn summarise_by<K: Ord>(
         .collect()
 }
 
+/// The samples must be sorted by wait.
 fn summarise(sorted: &[WaitSample<'_>]) -> WaitSummary {
     let Some(longest) = sorted.last() else {
         return WaitSummary::default();

@@ -36,7 +36,7 @@ const MAX_LOAD: f64 = 1e6;
 /// Sia's published round interval.
 const SIA_ROUND_MS: u64 = 60_000;
 
-/// Printed when the node ranks of an arrival order are replaced.
+/// Printed when [`ArrivalOrder::use_published_ranks`] replaces the node ranks.
 const RANKS_NOTE: &str = "the order's node ranks are those that FGD's simulator draws if nothing else draws; the published \
                      runs' are taken instead (docs/design/policies.md)";
 
@@ -103,7 +103,7 @@ pub struct WorkloadOptions {
     pub resizing: ResizeOptions,
     /// What they and their users do that the trace does not record.
     #[command(flatten)]
-    pub habits: JobBehaviourMix,
+    pub behaviour: JobBehaviourMix,
     /// Run the policy as published, without the scheduling guarantees that masters enforce.
     #[arg(long)]
     pub no_guarantees: bool,
@@ -138,7 +138,7 @@ fn needs_growth_note(cluster: &SimCluster, trace: &WorkloadTrace) -> Option<Stri
         spare_nodes: Vec::new(),
         ..cluster.clone()
     });
-    let needs_growth = |job: &&TraceJob| initial.never_fits(&job.spec).is_some();
+    let needs_growth = |job: &&TraceJob| initial.misfit_reason(&job.spec).is_some();
     match trace.jobs.iter().filter(needs_growth).count() {
         0 => None,
         jobs => Some(format!(
@@ -167,7 +167,7 @@ pub struct PreparedWorkload {
     pub typical: TypicalWorkload,
     /// Messages for the user about what the loader skipped.
     pub notes: Vec<String>,
-    /// The name and kind of the bound, if one is measured instead of a policy.
+    /// The name and kind of the idealised bound, if one is measured instead of a policy.
     pub bound: Option<(String, IdealBound)>,
     /// The waits under the site's own scheduler, if the log has them.
     pub recorded_waits: Option<WaitReport>,
@@ -189,19 +189,20 @@ impl PreparedWorkload {
             TraceFormat::Sia => sia_settings(policy),
             _ => (SiaOptions::default(), None),
         };
-        let extras = LoadOptions {
+        let load_options = LoadOptions {
             profiles: options.profiles.clone(),
             arrivals: options.arrivals.clone().zip(options.arrival_seed),
             sia_options,
         };
         let source = InputSource::open_with_progress(&options.trace)?;
-        let loaded = load::load(format, source, &extras, &limits)?;
+        let loaded = load::load(format, source, &load_options, &limits)?;
         check_not_empty(&loaded, &options.trace)?;
 
         let mut notes = load_notes(&loaded);
         if options.format.is_none() {
             notes.insert(0, format!("read as --format {}", format.name()));
         }
+        // An arrival order also fixes the order of the nodes, which decides ties in placement.
         if let (Some(path), Some(seed)) = (&options.arrivals, options.arrival_seed) {
             let mut arrivals = ArrivalOrder::read(InputSource::open(path)?, seed)?;
             if arrivals.use_published_ranks(seed, &loaded.typical, cluster.milligpu()) {
@@ -220,27 +221,26 @@ impl PreparedWorkload {
         workload.notes = notes;
         workload.recorded_waits = WaitReport::recorded(&workload.config.trace, &loaded.waits_ms);
         workload.config.faults = faults;
-        if let Some(file) = &options.interference {
-            let path = match file {
-                Some(file) => file.clone(),
-                None => load::interference::default_file()?,
-            };
-            load::interference::apply(&path, &mut workload.config)?;
-        }
         workload.typical = TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec));
-        workload.packing = extras.arrivals.is_some();
-        if let Some(round) = options.round.or(default_round) {
-            let ms = u64::try_from(round.as_millis()).unwrap_or(u64::MAX);
-            ensure!(
-                ms > 0,
-                "--round 0: the interval must be positive; hint: such as 60s"
-            );
-            workload.config.rounds = RoundSchedule::Every { ms };
+        workload.packing = load_options.arrivals.is_some();
+        workload.apply_interference(options)?;
+        if let Some(interval) = options.round.or(default_round) {
+            workload.config.rounds = periodic_rounds(interval)?;
         }
         workload.apply_job_options(options)?;
         workload.apply_measurements(options, format)?;
         options.resizing.apply(&mut workload.config, policy);
         Ok(workload)
+    }
+
+    fn apply_interference(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
+        let path = match &options.interference {
+            None => return Ok(()),
+            // The flag was given without a file.
+            Some(None) => load::interference::default_file()?,
+            Some(Some(file)) => file.clone(),
+        };
+        Ok(load::interference::apply(&path, &mut self.config)?)
     }
 
     /// Applies the queues, speeds and outages from a backup or other files, and GPU sharing.
@@ -273,7 +273,7 @@ impl PreparedWorkload {
 
     /// Sets the jobs' behaviour, stop costs and scaling, and which runtimes the policy sees.
     fn apply_job_options(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
-        options.habits.apply(&mut self.config);
+        options.behaviour.apply(&mut self.config);
         if options.no_guarantees || self.packing {
             self.config.guarantees = GuaranteeMode::Off;
         }
@@ -336,9 +336,19 @@ pub fn policy_by_name(name: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
     by_name_with_files(name, |path| std::fs::read(path))
 }
 
+fn periodic_rounds(interval: Duration) -> anyhow::Result<RoundSchedule> {
+    let ms = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
+    ensure!(
+        ms > 0,
+        "--round 0: the interval must be positive; hint: such as 60s"
+    );
+    Ok(RoundSchedule::Every { ms })
+}
+
 /// Returns how to read Sia's workloads for a policy, and the round interval. A policy that is not in the published
 /// setup gets fixed-size jobs and Sia's interval.
 fn sia_settings(policy: &str) -> (SiaOptions, Option<Duration>) {
+    // Strip prefixes and settings: `soft+sia:power=-1` becomes `sia`.
     let inner = policy.rsplit('+').next().unwrap_or(policy);
     let name = inner.split(':').next().unwrap_or(inner);
     let (options, round_ms) = match sia::policy_setup(name) {

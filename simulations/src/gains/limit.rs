@@ -4,6 +4,7 @@ use super::trials::{ComparedScheduler, GainsTrial};
 
 /// The allowed mean completion time, as a multiple of the baseline's on the recorded workload.
 pub(super) const TOLERANCE: f64 = 1.1;
+/// Six geometric halvings narrow a tenfold range to 4 %.
 const BISECTION_STEPS: u32 = 6;
 
 /// The quantity that a search varies.
@@ -30,12 +31,12 @@ impl StressAxis {
         }
     }
 
-    /// Bisects the range geometrically. `completion` runs a trial, and returns `None` unless all its jobs ended.
+    /// Bisects the range geometrically. `run_trial` returns the mean completion time, or `None` unless all jobs ended.
     pub(super) fn find_limit(
         self,
         side: ComparedScheduler,
         max_hours: f64,
-        completion: impl Fn(GainsTrial) -> anyhow::Result<Option<f64>>,
+        run_trial: impl Fn(GainsTrial) -> anyhow::Result<Option<f64>>,
     ) -> anyhow::Result<StressLimit> {
         let (easiest, hardest) = self.range();
         let mut good = easiest;
@@ -43,7 +44,7 @@ impl StressAxis {
         let mut points = Vec::new();
         for _ in 0..BISECTION_STEPS {
             let percent = f64::from(good * bad).sqrt().round() as u32;
-            let mean_hours = completion(match self {
+            let mean_hours = run_trial(match self {
                 Self::Load => GainsTrial::Load(side, percent),
                 Self::Nodes => GainsTrial::Nodes(side, percent),
             })?;
@@ -69,6 +70,7 @@ mod tests {
     #[test]
     fn limit_is_found_within_four_percent_or_not_at_all() {
         let limit = |max_hours| {
+            // The hours equal the load in percent, so the true limit is `max_hours`.
             let hours = |trial| match trial {
                 GainsTrial::Load(_, percent) => Ok(Some(f64::from(percent))),
                 _ => Ok(None),

@@ -1,7 +1,8 @@
 //! `berth-sim gains`: measures Berth's gains over first come, first served, and compares them with those claimed for
 //! optimised training pipelines.
 //!
-//! `trials` defines the runs, `limit` searches over them, and `report` writes the tables and plots.
+//! `trials` defines the runs, `search` models a hyperparameter search, `limit` finds the highest load and the fewest
+//! nodes, and `report` writes the tables and plots.
 
 mod limit;
 mod report;
@@ -58,15 +59,18 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<()> {
     let run = |trial| bench.run(trial, f64::INFINITY, &runner.interrupt);
     let runs = runner.run_keyed(&GainsTrial::independent(), run)?;
 
+    // The baseline's completion time sets the bound against which both schedulers are then stressed.
     let baseline_hours = runs[&GainsTrial::Recorded(ComparedScheduler::Plain)]
-        .completion
+        .mean_completion_hours
         .context("some jobs never end under fifo; hint: --skip-oversized, or another --cluster")?;
     let max_hours = TOLERANCE * baseline_hours;
     let searches = [ComparedScheduler::Berth, ComparedScheduler::Plain]
         .map(|side| [(side, StressAxis::Load), (side, StressAxis::Nodes)]);
     let search = |(side, axis): (ComparedScheduler, StressAxis)| {
         axis.find_limit(side, max_hours, |trial| {
-            Ok(bench.run(trial, max_hours, &runner.interrupt)?.completion)
+            Ok(bench
+                .run(trial, max_hours, &runner.interrupt)?
+                .mean_completion_hours)
         })
     };
     let limits = runner.run_keyed(searches.as_flattened(), search)?;

@@ -1,4 +1,5 @@
-//! The report: each claimed gain with its definition, its measured value and a verdict.
+//! The report of `berth-sim gains`: each claimed gain with its definition, its measured value and a verdict, followed
+//! by the set-up and the plots.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::trials::ComparedScheduler::{Berth, Plain};
 use super::trials::{
     ComparedScheduler, GANG_DAYS, GANG_NODES, GainsBench, GainsTrial, SEARCHES, TrialResult,
 };
-use crate::compare::plots::{NamedSeries, line_chart};
+use crate::compare::plots::{NamedSeries, SvgPlot, line_chart};
 use crate::output;
 use crate::output::table::{markdown_header, markdown_row};
 
@@ -32,6 +33,7 @@ struct ClaimedGain {
 }
 
 impl ClaimedGain {
+    /// A claim that is met if the measured gain reaches `target` percent.
     fn percent(claim: &'static str, target: f64, measured: Option<f64>, definition: &str) -> Self {
         Self {
             claim,
@@ -71,6 +73,7 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
         ClaimedGain::percent(
             "43 % more throughput",
             43.0,
+            // A higher load is better, so the gain is a negative reduction.
             reduction_at(StressAxis::Load).map(|reduction| -reduction),
             &format!(
                 "The highest arrival rate at which the mean completion time is at most {TOLERANCE} times the baseline's at the \
@@ -80,7 +83,7 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
         ClaimedGain::percent(
             "27 % less latency",
             27.0,
-            reduction(plain.completion, berth.completion),
+            reduction(plain.mean_completion_hours, berth.mean_completion_hours),
             "Mean time from a job's submission to its end.",
         ),
         ClaimedGain::percent(
@@ -103,7 +106,7 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
 
 /// The gains in hyperparameter search time, with early stopping under Berth only and under both schedulers.
 fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
-    let hours = |side, stopping| results[&GainsTrial::Search(side, stopping)].search;
+    let hours = |side, stopping| results[&GainsTrial::Search(side, stopping)].mean_search_hours;
     let berth_hours = hours(Berth, EarlyStopping::On);
     let definition = format!(
         "Mean duration of {SEARCHES} hyperparameter searches among the other jobs, each with {TRIALS} one-hour trials on {WORKERS} \
@@ -128,7 +131,9 @@ fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
 
 /// The speed of a job that runs alone, relative to one node without faults.
 fn speed(results: &TrialResults, side: ComparedScheduler, nodes: u32) -> Option<f64> {
-    let efficiency = (GANG_DAYS * 24) as f64 / results[&GainsTrial::Gang(side, nodes)].completion?;
+    // The simulated job has the same duration at every size, so it measures only losses. The speedup is assumed.
+    let hours = results[&GainsTrial::Gang(side, nodes)].mean_completion_hours?;
+    let efficiency = (GANG_DAYS * 24) as f64 / hours;
     Some(efficiency * DOUBLING_SPEEDUP.powf(f64::from(nodes).log2()))
 }
 
@@ -208,8 +213,10 @@ fn comparison_table(results: &TrialResults) -> String {
         let result = results[&GainsTrial::Recorded(side)];
         let services = result
             .services
-            .map(|(hours, missed)| format!("{hours:.0} | {:.2} %", 100.0 * missed));
-        let completion = result.completion.map(|hours| format!("{hours:.2}"));
+            .map(|usage| format!("{:.0} | {:.2} %", usage.gpu_hours, 100.0 * usage.miss_rate));
+        let completion = result
+            .mean_completion_hours
+            .map(|hours| format!("{hours:.2}"));
         text += &format!(
             "| {side:?} | {} | {:.1} % | {:.0} | {:.0} | {} |\n",
             completion.as_deref().unwrap_or("-"),
@@ -222,11 +229,7 @@ fn comparison_table(results: &TrialResults) -> String {
     text
 }
 
-/// Returns each plot's name, title and SVG.
-fn draw_plots(
-    results: &TrialResults,
-    limits: &StressLimits,
-) -> anyhow::Result<[(&'static str, &'static str, String); 3]> {
+fn draw_plots(results: &TrialResults, limits: &StressLimits) -> anyhow::Result<[SvgPlot; 3]> {
     let curves = |axis| {
         [Plain, Berth].map(|side| (format!("{side:?}"), limits[&(side, axis)].points.clone()))
     };
@@ -238,8 +241,12 @@ fn draw_plots(
             .filter_map(|nodes| Some((f64::from(*nodes), speed(results, side, *nodes)?)));
         (format!("{side:?}"), points.collect())
     });
-    let draw = |name, title, x, y, curves: &[NamedSeries]| {
-        anyhow::Ok((name, title, line_chart(title, x, y, curves)?))
+    let draw = |name: &str, title: &str, x_label: &str, y_label: &str, curves: &[NamedSeries]| {
+        anyhow::Ok(SvgPlot {
+            name: name.to_owned(),
+            title: title.to_owned(),
+            svg: line_chart(title, x_label, y_label, curves)?,
+        })
     };
     Ok([
         draw(
@@ -285,8 +292,8 @@ pub(super) fn write(
     }
     text += &format!("\n{}", describe_setup(bench));
     let report = &bench.options.report;
-    for (name, title, svg) in draw_plots(results, limits)? {
-        let file = output::write_plot(report, name, &svg)?;
+    for SvgPlot { name, title, svg } in draw_plots(results, limits)? {
+        let file = output::write_plot(report, &name, &svg)?;
         text += &format!("\n![{title}](<{file}>)\n");
     }
     output::write(report, |out| out.write_all(text.as_bytes()))?;

@@ -12,7 +12,7 @@ use berth_world::workload_sim::{
 
 use super::GainsOptions;
 use super::search::{EarlyStopping, worker_busy_ms};
-use crate::compare::colocation::{ColocatedServices, ReplicaMode, is_replica};
+use crate::compare::colocation::{ColocatedServices, ReplicaMode, ServiceUsage, is_replica};
 use crate::experiment::lending::LEND_PREFIX;
 use crate::experiment::run::print_notes;
 use crate::experiment::{PreparedWorkload, measure};
@@ -26,7 +26,10 @@ pub(super) const GANG_NODES: [u32; 3] = [1, 4, 8];
 pub(super) const GANG_DAYS: u64 = 90;
 /// Number of hyperparameter searches added to the workload.
 pub(super) const SEARCHES: u64 = 5;
+/// The user of the jobs that trials add.
 const SEARCH_USER: &str = "berth-search";
+/// After the last arrival, a run may last this multiple of the arrival period plus the longest job.
+const MAX_OVERRUN_FACTOR: u64 = 10;
 
 /// `Plain` is the first-come, first-served baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +41,7 @@ pub(super) enum ComparedScheduler {
 /// One run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GainsTrial {
+    /// The workload and the cluster as they were recorded.
     Recorded(ComparedScheduler),
     /// Jobs arrive at this percentage of the recorded rate.
     Load(ComparedScheduler, u32),
@@ -70,19 +74,19 @@ impl GainsTrial {
     }
 }
 
-/// The metrics of one trial. Times are in hours.
+/// The metrics of one trial.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TrialResult {
-    /// Mean job completion time; `None` unless all jobs have ended.
-    pub(super) completion: Option<f64>,
-    /// Mean completion time of a whole hyperparameter search.
-    pub(super) search: Option<f64>,
-    /// Share of all GPUs allocated to jobs during the arrival period.
+    /// `None` unless all jobs have ended.
+    pub(super) mean_completion_hours: Option<f64>,
+    /// Time to complete a whole hyperparameter search; `None` unless all have ended.
+    pub(super) mean_search_hours: Option<f64>,
+    /// Share of all GPUs allocated to jobs during the arrival period. Measured only for [`GainsTrial::Recorded`].
     pub(super) utilisation: f64,
     pub(super) gpu_hours_of_jobs: f64,
+    /// The part of `gpu_hours_of_jobs` that was not productive.
     pub(super) gpu_hours_lost: f64,
-    /// GPU-hours of services, and the share of their requests that is missed.
-    pub(super) services: Option<(f64, f64)>,
+    pub(super) services: Option<ServiceUsage>,
 }
 
 /// The inputs that all trials share.
@@ -160,6 +164,7 @@ impl<'o> GainsBench<'o> {
         let mut last_ms = 0;
         let mut last_pending = 0;
         let on_progress = &mut |progress: SimProgress| {
+            // Progress is only sampled. Charging the lower of the two counts errs against giving up.
             let pending = progress.waiting.min(last_pending);
             budget_ms -= pending as f64 * (progress.now_ms - last_ms) as f64;
             last_pending = progress.waiting;
@@ -180,7 +185,8 @@ impl<'o> GainsBench<'o> {
         let longest_ms = jobs.iter().filter_map(run_ms).max().unwrap_or(0);
         let Range { start, end } = self.span_ms;
         // Bound the run, because faults never stop and a job may fit nowhere.
-        config.until_ms = Some(end + 10 * (end - start + longest_ms));
+        config.until_ms = Some(end + MAX_OVERRUN_FACTOR * (end - start + longest_ms));
+        // Utilisation and services need the timeline, and are reported only for this trial.
         config.timeline = matches!(trial, GainsTrial::Recorded(_));
         Arc::make_mut(&mut config.trace).jobs = jobs;
 
@@ -188,6 +194,7 @@ impl<'o> GainsBench<'o> {
         if trial.side() == ComparedScheduler::Plain {
             restrict_to_baseline(config);
         } else if !runs_alone {
+            // The bare prefix turns lending on. A lone job must not borrow, because its size is what is compared.
             self.options.workload.resizing.apply(config, LEND_PREFIX);
         }
         if let GainsTrial::Nodes(_, percent) = trial {
@@ -241,7 +248,9 @@ impl<'o> GainsBench<'o> {
             GainsTrial::Search(_, stopping) => {
                 for search in 1..=SEARCHES {
                     let at_ms = start + (end - start) * search / (SEARCHES + 1);
-                    for run_ms in worker_busy_ms(stopping, self.options.seed ^ (search << 32)) {
+                    // The high bits give each search its own seed.
+                    let seed = self.options.seed ^ (search << 32);
+                    for run_ms in worker_busy_ms(stopping, seed) {
                         let group = worker_group("replayed", 1, MILLI);
                         jobs.push(self.added_job(search, at_ms, group, run_ms));
                     }
@@ -268,7 +277,7 @@ impl<'o> GainsBench<'o> {
                 .filter(|(_, job)| !is_replica(job))
         };
         let total: Option<f64> = batch_jobs().map(|(job, _)| jct_hours(job)).sum();
-        // A search ends with the last of its workers.
+        // A search's workers share its number as their key, and it ends with the last of them.
         let search_hours = |number: u64| {
             let key = number.to_string();
             let mut runs =
@@ -294,8 +303,8 @@ impl<'o> GainsBench<'o> {
             parts.sum::<f64>() / f64::from(MILLI)
         };
         TrialResult {
-            completion: total.map(|total| total / batch_jobs().count() as f64),
-            search: searches.map(|total| total / SEARCHES as f64),
+            mean_completion_hours: total.map(|total| total / batch_jobs().count() as f64),
+            mean_search_hours: searches.map(|total| total / SEARCHES as f64),
             utilisation: allocated.sum::<f64>()
                 / hours(end - start)
                 / workload.config.cluster.milligpu() as f64,
@@ -304,7 +313,7 @@ impl<'o> GainsBench<'o> {
             services: self
                 .services
                 .as_ref()
-                .map(|services| services.usage_and_misses(jobs, &outcome.timeline)),
+                .map(|services| services.usage(jobs, &outcome.timeline)),
         }
     }
 }

@@ -40,7 +40,8 @@ impl InputSource {
         }
     }
 
-    /// Skips to the contents of the first file with one of these names, and returns its size.
+    /// Skips to the contents of the first file with one of these names, and returns its size. This walks the headers
+    /// itself, because a `tar::Entry` borrows its archive and so could not replace `self.bytes`.
     fn find_entry(&mut self, names: &[&str]) -> io::Result<Option<u64>> {
         let mut block = [0; BLOCK_BYTES];
         loop {

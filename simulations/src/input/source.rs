@@ -55,8 +55,8 @@ impl Read for ProgressReader {
 pub struct InputSource {
     pub(super) name: Arc<str>,
     path: PathBuf,
-    /// The size on disk; 0 if it is unknown.
-    length: u64,
+    /// `None` if it is unknown, or the source is not a file.
+    size_on_disk: Option<u64>,
     pub(super) bytes: Box<dyn Read + Send>,
 }
 
@@ -70,10 +70,10 @@ impl InputSource {
     /// Opens a file; `-` is standard input.
     pub fn open(path: &Path) -> Result<Self, InputError> {
         if path.as_os_str() == "-" {
-            Self::sniff("standard input".into(), path, 0, io::stdin())
+            Self::with_decoders("standard input".into(), path, None, io::stdin())
         } else {
-            let length = path.metadata().map_or(0, |data| data.len());
-            Self::sniff(display_name(path), path, length, open_file(path)?)
+            let size = path.metadata().ok().map(|data| data.len());
+            Self::with_decoders(display_name(path), path, size, open_file(path)?)
         }
     }
 
@@ -83,26 +83,31 @@ impl InputSource {
             return Self::open(path);
         }
         let file = open_file(path)?;
-        let length = file.metadata().map_or(0, |data| data.len());
+        let size = file.metadata().ok().map(|data| data.len());
         let unit = format!("KiB of {} read", path.display());
         let reader = ProgressReader {
             file,
             bytes_read: 0,
-            bar: ProgressReporter::new(length.div_ceil(KIB), &unit),
+            bar: ProgressReporter::new(size.unwrap_or(0).div_ceil(KIB), &unit),
         };
-        Self::sniff(display_name(path), path, length, reader)
+        Self::with_decoders(display_name(path), path, size, reader)
     }
 
     /// Wraps bytes in memory. `name` appears in errors.
     pub fn from_bytes(name: &str, bytes: impl Into<Vec<u8>>) -> Result<Self, InputError> {
-        Self::sniff(name.into(), Path::new(name), 0, Cursor::new(bytes.into()))
+        Self::with_decoders(
+            name.into(),
+            Path::new(name),
+            None,
+            Cursor::new(bytes.into()),
+        )
     }
 
     /// Wraps `bytes` in the decoders that their first bytes call for.
-    fn sniff(
+    fn with_decoders(
         name: Arc<str>,
         path: &Path,
-        length: u64,
+        size_on_disk: Option<u64>,
         bytes: impl Read + Send + 'static,
     ) -> Result<Self, InputError> {
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, bytes);
@@ -120,7 +125,7 @@ impl InputSource {
         Ok(Self {
             name,
             path: path.to_owned(),
-            length,
+            size_on_disk,
             bytes: Box::new(decoded),
         })
     }
@@ -135,7 +140,7 @@ impl InputSource {
         &self.path
     }
 
-    /// The file's name without folders and without `.gz` and the extension before it.
+    /// The bare file name: `jobs` for `traces/jobs.csv.gz`.
     pub fn stem(&self) -> String {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let name = name.strip_suffix(".gz").unwrap_or(&name);
@@ -175,7 +180,7 @@ impl InputSource {
             let message = format!("longer than {limit} bytes");
             InputLocation::file(&name).error(message, "is this the right file?")
         };
-        if self.length > limit {
+        if self.size_on_disk.is_some_and(|size| size > limit) {
             return Err(too_long());
         }
         let mut bytes = Vec::new();
@@ -231,6 +236,7 @@ pub(super) fn truncated_error() -> io::Error {
     io::Error::new(kind, CorruptData(kind.into()))
 }
 
+/// Marks an I/O error as caused by the data, for [`read_error`].
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 struct CorruptData(io::Error);

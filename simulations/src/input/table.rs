@@ -24,7 +24,7 @@ pub struct TableDialect {
 }
 
 impl TableDialect {
-    /// Commas, and quotes where a field holds one.
+    /// Commas, with optional quotes around fields.
     pub const CSV: Self = Self {
         delimiter: b',',
         quotes: true,
@@ -52,6 +52,7 @@ pub struct TableReader {
 /// Ends every line with a single line feed, so that lines can be counted.
 struct NormalisedLines<R> {
     bytes: R,
+    /// The previous input byte. It starts as a line feed, so that empty input stays empty.
     last: u8,
 }
 
@@ -122,6 +123,7 @@ impl TableReader {
         }
         let trim = |field: &[u8]| String::from_utf8_lossy(field).trim().to_owned();
         table.columns = header.iter().map(trim).collect();
+        // A byte order mark is not part of the first name.
         if let Some(first) = table.columns.first_mut()
             && let Some(rest) = first.strip_prefix('\u{feff}')
         {
@@ -135,6 +137,7 @@ impl TableReader {
         let (file, bytes) = source.into_reader();
         let reader = ReaderBuilder::new()
             .has_headers(false)
+            // `next_row` checks the number of fields itself, to give a better error.
             .flexible(true)
             .delimiter(dialect.delimiter)
             .quoting(dialect.quotes)
@@ -160,7 +163,7 @@ impl TableReader {
         self.optional_column(name).ok_or_else(|| {
             let names = self.columns.iter().map(String::as_str);
             let hint = match closest_match(name, names) {
-                Some(suggestion) => format!("rename `{suggestion}` if that is meant"),
+                Some(suggestion) => format!("rename `{suggestion}` if that is the column you mean"),
                 None => format!(
                     "the file has: {}",
                     truncate_text(&self.columns.join(", "), MAX_HEADER_CHARS)
@@ -185,6 +188,7 @@ impl TableReader {
 
     /// Reads the next row that is not blank, which must have one field per column. Returns `None` at the end.
     pub fn next_row(&mut self) -> Result<Option<TableRow<'_>>, InputError> {
+        // The reused buffer is moved out, because `read_record` borrows all of `self`.
         let mut record = std::mem::take(&mut self.record);
         let mut has_record = self.read_record(&mut record)?;
         while has_record && record.as_slice().trim_ascii().is_empty() {
@@ -204,7 +208,7 @@ impl TableReader {
             let message = format!("{found} fields where {expected} are expected");
             let hint = match self.columns.get(found) {
                 Some(missing) => format!("the row ends before column `{missing}`"),
-                None => "a separator too many, or a quote that is not closed".to_owned(),
+                None => "an extra separator, or a quote that is not closed".to_owned(),
             };
             return Err(InputLocation::line(&self.file, line).error(message, hint));
         }
@@ -215,6 +219,7 @@ impl TableReader {
         }))
     }
 
+    /// Returns false at the end of the input.
     fn read_record(&mut self, record: &mut ByteRecord) -> Result<bool, InputError> {
         self.reader.read_byte_record(record).map_err(|error| {
             let line = self.reader.position().line();

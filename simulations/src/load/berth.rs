@@ -1,8 +1,8 @@
-//! Loads the finished jobs from a file written by `berth backup`.
+//! Loads a file written by `berth backup` for replay: its finished jobs, nodes, queue settings, measured GPU speeds and
+//! observed job behaviour.
 //!
 //! A job is replayed as submitted, at the size of its last attempt. Its duration is that of the last attempt plus the
-//! attempts whose checkpoints it resumed from, and it does not restart. Jobs that never ran are skipped. The backup
-//! also contains the nodes ([`cluster`]).
+//! attempts whose checkpoints it resumed from, and it does not restart. Jobs that never ran are skipped.
 
 pub mod fidelity;
 
@@ -21,6 +21,7 @@ use berth_world::workload_sim::{
     SimSettings, TraceJob, job_family,
 };
 
+use super::builder::UNIX_CLOCK;
 use super::{ClusterLimits, LoadedTrace, TimeOrigin, TraceBuilder};
 use crate::input::{InputError, InputLocation};
 
@@ -32,7 +33,7 @@ pub fn load(path: &Path, limits: &ClusterLimits) -> Result<LoadedTrace, InputErr
     for (row, (_, _, bytes)) in (1u64..).zip(&history) {
         let location = InputLocation::line(&file, row);
         let finished = codec::decode_finished(bytes).map_err(|error| {
-            let hint = "read it with the version of berth-sim that belongs to those masters";
+            let hint = "read it with the version of berth-sim that matches those masters";
             location.clone().error(error.to_string(), hint)
         })?;
         // Array elements and service replicas have their own rows.
@@ -44,7 +45,7 @@ pub fn load(path: &Path, limits: &ClusterLimits) -> Result<LoadedTrace, InputErr
             Err(reason) => builder.skip(reason),
         }
     }
-    Ok(builder.finish(&file, TimeOrigin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&file, TimeOrigin::FirstSubmission, UNIX_CLOCK))
 }
 
 /// Builds a cluster from the backup's nodes that were in service. Fails if there were none.
@@ -108,8 +109,9 @@ fn apply_queues(state: &State, config: &mut SimSettings) {
     let has_guarantees = config.guarantees != GuaranteeMode::Off;
     let cluster = Arc::make_mut(&mut config.cluster);
     let mut all_limits = state.queues.values().flat_map(|queue| &queue.limits);
-    let has_newer_limits = all_limits.any(|limits| limits.needs_release_0_5());
-    if state.teams.is_active() || (has_guarantees && has_newer_limits) {
+    // The per-queue settings below omit teams, strict backfill and strict fair share, which need the site file.
+    let has_strict_settings = all_limits.any(|limits| limits.needs_release_0_5());
+    if state.teams.is_active() || (has_guarantees && has_strict_settings) {
         let mut site = berth_state::query::site_config(state);
         // Finished jobs were within their budgets, and a replay's periods would begin on other days.
         for team in site.teams.values_mut() {
@@ -147,6 +149,7 @@ fn is_within_queue_limits(state: &State, spec: &JobSpec) -> bool {
         return false;
     }
     state.limits_for(spec).is_none_or(|(_, limits)| {
+        // A limit of 0 means none.
         limits.user_limit_milligpu == 0 || milligpu <= limits.user_limit_milligpu
     })
 }
@@ -164,7 +167,7 @@ fn is_within_team_limits(state: &State, spec: &JobSpec) -> bool {
     state.standalone_excess(&spec, &minimum).is_none()
 }
 
-/// If the cluster has several GPU models, scales each job's recorded duration by the speed of the model that it ran on.
+/// Gives each job family its measured speeds, unless the cluster has a single GPU model or its file sets the speeds.
 fn apply_speeds(state: &State, finished: &[FinishedJob], config: &mut SimSettings) {
     let gpus = config.cluster.all_nodes().flat_map(|node| &node.gpus);
     let models = BTreeSet::from_iter(gpus.map(|gpu| &gpu.model));
@@ -192,8 +195,10 @@ fn apply_speeds(state: &State, finished: &[FinishedJob], config: &mut SimSetting
 
     for job in &mut Arc::make_mut(&mut config.trace).jobs {
         if let JobTruth::Rigid(rigid) = &mut job.truth {
+            // The simulator expects the duration at speed 1, not on the GPUs that the job happened to get.
             let recorded_speed = recorded_speeds.get(&job.key).unwrap_or(&1.0);
             rigid.run_ms = (rigid.run_ms as f64 * recorded_speed) as u64;
+            // The replay may place the job on the slowest model, and its time limit must allow for that.
             let slowest = by_family
                 .get(job_family(&job.spec))
                 .map_or(1.0, |speeds| speeds.values().copied().fold(1.0, f64::min));
@@ -204,6 +209,7 @@ fn apply_speeds(state: &State, finished: &[FinishedJob], config: &mut SimSetting
     }
 }
 
+/// An attempt runs at the pace of its slowest GPU.
 fn slowest_gpu_speed(
     state: &State,
     attempt: &PastAttempt,
@@ -216,8 +222,8 @@ fn slowest_gpu_speed(
     speeds.reduce(f64::min)
 }
 
-/// Keeps a time limit for backfill, but raises it so that it cannot end a replayed job, which would count as an early
-/// completion.
+/// Keeps a time limit for backfill, but raises it to a quarter above the run time, because a replayed job that it ended
+/// would count as an early completion. 0 means no limit.
 fn relaxed_limit(limit_ms: u64, run_ms: u64) -> u64 {
     match limit_ms {
         0 => 0,
@@ -232,6 +238,7 @@ pub fn apply_observed_behaviour(
 ) -> Result<State, InputError> {
     let (state, finished) = read_history(path)?;
     let overheads = &mut config.overheads;
+    // Only families that were seen to checkpoint keep the configured overheads.
     let checkpointing = std::mem::replace(&mut overheads.default, JobOverhead::NO_CHECKPOINTS);
     let GpuNeeds(needs) = &mut config.gpu_needs;
     for job in finished.iter().map(|finished| &finished.job) {
@@ -285,7 +292,7 @@ fn to_trace_job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
     let ran_ms = |attempt: &PastAttempt| attempt.ended_ms.saturating_sub(attempt.started_ms);
     let run_ms = contributing_attempts(&record.past).map(ran_ms).sum();
     let starts = &record.spec.starts;
-    let has_waited =
+    let had_start_condition =
         !starts.after.is_empty() || starts.held || starts.one_at_a_time || starts.begin_ms > 0;
     let end = match finished.outcome {
         FinalOutcome::Completed => RecordedEnd::Completed,
@@ -299,7 +306,7 @@ fn to_trace_job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
         key: record.id.0.to_string(),
         // Dependencies, holds and start times are not replayed, and waiting for them was not queue time.
         submit_ms: match record.first_started_ms {
-            Some(started_ms) if has_waited => started_ms,
+            Some(started_ms) if had_start_condition => started_ms,
             _ => record.submitted_ms,
         },
         spec: Arc::new(replay_spec(&record.spec, last.nodes.len(), run_ms)),
@@ -325,6 +332,7 @@ fn replay_spec(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
     spec.starts = StartRules::default();
     spec.tasks.signal = None;
     spec.time_limit_ms = relaxed_limit(spec.time_limit_ms, run_ms);
+    // The recorded outcome is final, so a failure must not be retried.
     spec.restart = RestartSpec {
         max_restarts: 0,
         ..RestartSpec::default()

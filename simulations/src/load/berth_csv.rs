@@ -6,10 +6,10 @@
 //! ```
 //!
 //! `gpus` is a whole number or a fraction below 1; `end` is `completed`, `failed` or `cancelled`; `expected_s` is the
-//! user's estimate, 0 or empty for none. Times are in seconds, submissions from any origin and in any order.
+//! user's estimate, 0 or empty for none. Times are in seconds. Submissions may have any origin and any order.
 //!
 //! Optional columns, whose cells may be empty: `time_limit_s`; `wait_s`, the recorded wait; and `max_gpus`, the most
-//! GPUs that a job can use. More than `gpus` make it faster, and `run_s` is what it takes on the fewest.
+//! GPUs that an elastic job can use. Its `run_s` is the duration on `gpus`, and more GPUs shorten it.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -81,6 +81,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     }
 
     let mut loaded = builder.finish(&name, TimeOrigin::Kept, None);
+    // The builder creates only fixed-size jobs, so the elastic ones are widened afterwards.
     for job in &mut loaded.trace.jobs {
         if let Some(max) = max_workers.get(&job.key) {
             for group in &mut Arc::make_mut(&mut job.spec).groups {
@@ -109,8 +110,12 @@ fn parse_max_gpus(
         return Ok(None);
     }
     if min < 1.0 || max < min {
-        let message = format!("`{}` where it needs {}", row.text(column)?, row.text(gpus)?);
-        return Err(row.error(column, message, "as many as `gpus`, or more whole ones"));
+        let message = format!(
+            "`{}` where the job needs {}",
+            row.text(column)?,
+            row.text(gpus)?
+        );
+        return Err(row.error(column, message, "as many as `gpus`, or more whole GPUs"));
     }
     row.count(column, MAX_GPUS).map(Some)
 }
@@ -127,6 +132,7 @@ fn parse_end(row: &TableRow<'_>, column: &TableColumn) -> Result<RecordedEnd, In
     }
 }
 
+/// Returns the number of workers, and the resources of each. A fraction of a GPU makes a single worker.
 fn parse_workers(
     row: &TableRow<'_>,
     column: &TableColumn,

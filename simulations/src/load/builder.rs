@@ -24,7 +24,7 @@ pub struct LoadedTrace {
     pub bad_rows: BadRows,
     /// Other caveats that affect how the results should be read.
     pub remarks: Vec<String>,
-    /// The known distribution of requests, one entry per job; empty if the format has none.
+    /// The jobs from which packing policies learn the typical resource requests; empty if the format has none.
     pub typical: Vec<Arc<JobSpec>>,
     /// The recorded waits, by job key.
     pub waits_ms: HashMap<String, u64>,
@@ -91,15 +91,25 @@ pub enum TimeOrigin {
     FirstSubmission,
 }
 
+/// The `clock_s` of [`TraceBuilder::finish`] for a source whose times are Unix times.
+pub(super) const UNIX_CLOCK: Option<i64> = Some(0);
+
+/// Where and when a job key first appeared.
+#[derive(Debug)]
+struct FirstOccurrence {
+    line: u64,
+    submit_ms: u64,
+}
+
+/// Validates and collects the jobs that a loader parses, and counts the rows that it skips.
 #[derive(Debug)]
 pub struct TraceBuilder<'l> {
     limits: &'l ClusterLimits,
-    /// The line and submission time of each job key.
-    seen: HashMap<String, (u64, u64)>,
+    seen: HashMap<String, FirstOccurrence>,
     jobs: Vec<TraceJob>,
     waits_ms: HashMap<String, u64>,
     is_lenient: bool,
-    /// Further submissions of jobs that were submitted more than once.
+    /// The later submission times of each job that was submitted more than once.
     resubmissions: HashMap<String, BTreeSet<u64>>,
     bad_rows: BadRows,
     oversized: u64,
@@ -207,6 +217,7 @@ impl<'l> TraceBuilder<'l> {
         }
 
         let group = GroupSpec {
+            // A valid spec needs a command, although the simulator runs none.
             command: vec!["replayed".into()],
             min_workers: count,
             max_workers: count,
@@ -216,6 +227,7 @@ impl<'l> TraceBuilder<'l> {
             ..GroupSpec::default()
         };
         let name = match job.family.as_str() {
+            // A job's name cannot contain a slash.
             "" => job.key.replace('/', "_"),
             family => family.to_owned(),
         };
@@ -280,14 +292,17 @@ impl<'l> TraceBuilder<'l> {
         }
         match self.seen.entry(job.key.clone()) {
             Entry::Occupied(first) => {
-                let (line, _) = first.get();
+                let line = first.get().line;
                 let message = format!("job `{}` was on line {line} already", job.key);
                 let hint = "each job has its own id; drop or rename one";
                 return Err(in_column(location, self.id_column).error(message, hint));
             }
-            Entry::Vacant(vacant) => vacant.insert((location.line, job.submit_ms)),
+            Entry::Vacant(vacant) => vacant.insert(FirstOccurrence {
+                line: location.line,
+                submit_ms: job.submit_ms,
+            }),
         };
-        if let Some(reason) = self.limits.never_fits(&job.spec) {
+        if let Some(reason) = self.limits.misfit_reason(&job.spec) {
             if !self.limits.skip_oversized {
                 let message = format!("job `{}` is larger than the cluster: {reason}", job.key);
                 let hint = "choose a larger cluster, or leave such jobs out with --skip-oversized";
@@ -302,10 +317,10 @@ impl<'l> TraceBuilder<'l> {
 
     /// Gives a resubmitted job a new key, such as `7#2`. Returns false for a duplicate of an earlier submission.
     fn disambiguate(&mut self, job: &mut TraceJob) -> bool {
-        let Some((_, submit_ms)) = self.seen.get(&job.key) else {
+        let Some(first) = self.seen.get(&job.key) else {
             return true;
         };
-        if *submit_ms == job.submit_ms {
+        if first.submit_ms == job.submit_ms {
             return false;
         }
         let resubmissions = self.resubmissions.entry(job.key.clone()).or_default();

@@ -3,6 +3,10 @@
 use jiff::civil::DateTime;
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+/// A four-digit year cannot be mistaken for a day or a month.
+const MIN_UNAMBIGUOUS_YEAR: i64 = 1000;
+/// No time zone is further from UTC.
+const MAX_OFFSET_HOURS: i64 = 14;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TraceTimestamp {
@@ -55,10 +59,10 @@ fn parse_date(date: &str) -> Option<[i64; 3]> {
         return parse_triple(date, '-');
     }
     if date.contains('/') {
-        return parse_triple(date, '/').filter(|[year, ..]| *year >= 1000);
+        return parse_triple(date, '/').filter(|[year, ..]| *year >= MIN_UNAMBIGUOUS_YEAR);
     }
     let [day, month, year] = parse_triple(date, '.')?;
-    (year >= 1000).then_some([year, month, day])
+    (year >= MIN_UNAMBIGUOUS_YEAR).then_some([year, month, day])
 }
 
 /// Parses `Z`, `+02`, `+0200` or `+02:00`.
@@ -80,7 +84,7 @@ fn parse_zone_s(text: &str) -> Option<i64> {
         4 => (digits[..2].parse().ok()?, digits[2..].parse().ok()?),
         _ => return None,
     };
-    (hours <= 14 && minutes < 60).then_some(sign * (hours * 3600 + minutes * 60))
+    (hours <= MAX_OFFSET_HOURS && minutes < 60).then_some(sign * (hours * 3600 + minutes * 60))
 }
 
 /// Parses exactly three unsigned integers.

@@ -58,16 +58,17 @@ pub(super) fn has_decimal_comma(
         return is_comma;
     }
 
+    // The wrong reading turns `974, 1.011` into a thousandfold jump. Logarithms make the two readings comparable.
     let jumps = |parse: fn(&str) -> Option<f64>| -> f64 {
         let values = column.clone().filter_map(|cell| parse(&cell));
         let logs = Vec::from_iter(values.filter(|value| *value > 0.0).map(f64::ln));
         logs.windows(2).map(|pair| (pair[1] - pair[0]).abs()).sum()
     };
-    let gain = jumps(parse_point_decimal) - jumps(parse_comma_decimal);
-    if gain.abs() < TIE_TOLERANCE {
+    let comma_advantage = jumps(parse_point_decimal) - jumps(parse_comma_decimal);
+    if comma_advantage.abs() < TIE_TOLERANCE {
         return tie_break;
     }
-    gain > 0.0
+    comma_advantage > 0.0
 }
 
 #[cfg(test)]

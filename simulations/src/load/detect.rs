@@ -31,7 +31,8 @@ const GAVEL_FIELDS: usize = 7;
 /// Number of space-separated fields in the Standard Workload Format.
 const SWF_FIELDS: usize = 18;
 
-/// Detects the format without consuming the input. If none matches, the error lists all formats.
+/// Detects the format without consuming the trace. A tar archive is narrowed to the trace inside it. If no format
+/// matches, the error lists them all.
 pub fn detect_format(source: &mut InputSource) -> Result<TraceFormat, InputError> {
     source.enter_archive(&[philly_log::ARCHIVE_FILE, pai::ARCHIVE_FILE])?;
     let head = source.peek(SNIFF_BYTES)?;
@@ -56,6 +57,7 @@ fn format_from_head(head: &[u8]) -> Option<TraceFormat> {
     }
     let text = String::from_utf8_lossy(head);
     let text = text.trim_start_matches('\u{feff}').trim_start();
+    // Philly's published log is the only format that is a JSON array.
     if text.starts_with('[') {
         return text.contains("\"attempts\"").then_some(TraceFormat::Philly);
     }

@@ -33,6 +33,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     while let Some(row) = table.next_row()? {
         let submit_ms = row.optional_seconds_as_ms(&created)?.unwrap_or(0);
         let run_ms = match row.optional_seconds_as_ms(&deleted)? {
+            // The instance never ends.
             None => u64::MAX,
             Some(end_ms) if end_ms >= submit_ms => end_ms - submit_ms,
             Some(_) => {

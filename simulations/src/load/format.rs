@@ -64,6 +64,7 @@ impl LoadOptions {
         let unsupported = |option: &str, formats: &str| {
             let message = format!("workloads of the format {} have none", format.name());
             let hint = format!("leave it out; it belongs to {formats}");
+            // The option takes the place of the file name at the start of the message.
             Err(InputLocation::file(&option.into()).error(message, hint))
         };
         if self.arrivals.is_some() && format != TraceFormat::Openb {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use berth_types::{GroupSpec, JobSpec, MILLI};
 use berth_world::workload_sim::{JobTruth, ServiceModel, ServiceProfile, TraceJob};
 
+use super::builder::UNIX_CLOCK;
 use super::limits::gpu_resources;
 use super::philly::parse_date_ms;
 use super::{ClusterLimits, LoadedTrace, TimeOrigin, TraceBuilder};
@@ -30,6 +31,7 @@ struct ModelRequests {
     steps: BTreeMap<u64, u64>,
     first_ms: u64,
     last_ms: u64,
+    /// Number of requests, and their total execution time.
     count: u64,
     executed_ms: u64,
 }
@@ -54,6 +56,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
             "" => "unknown",
             model => model,
         };
+        // Unlike `entry`, this does not allocate a key for every request.
         match services.get_mut(model) {
             Some(requests) => requests.add(at_ms, run_ms),
             None => {
@@ -68,7 +71,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     for (model, requests) in services {
         builder.push(location.clone(), requests.into_job(model))?;
     }
-    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, UNIX_CLOCK))
 }
 
 impl ModelRequests {
@@ -140,7 +143,7 @@ mod tests {
     #[test]
     fn requests_become_load_in_steps() {
         let mut requests = ModelRequests::default();
-        // Two in one step, one in the next, a pause, one more.
+        // Two requests in one step, one in the next, and one after a pause. Each takes 30 s.
         for at_ms in [600_000, 700_000, 900_000, 1_800_000] {
             requests.add(at_ms, 30_000);
         }
@@ -148,9 +151,12 @@ mod tests {
         let JobTruth::Model(model) = &job.truth else {
             panic!("expected a service model")
         };
+        // The model is a trait object, so its fields are visible only through `Debug`.
         let debug = format!("{model:?}");
+        // The requests span 20 minutes, and the service lingers for an hour.
         assert!(debug.contains("lifetime_ms: 4800000"), "{debug}");
         assert!(debug.contains("worker_rps: 0.0333"), "{debug}");
+        // The rates are two requests, and one request, in 300 s.
         let steps = "load: [(0, 0.006666666666666667), (300000, 0.0033333333333333335), (600000, 0.0), \
             (1200000, 0.0033333333333333335), (1500000, 0.0)]";
         assert!(debug.contains(steps), "{debug}");

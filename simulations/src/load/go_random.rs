@@ -1,10 +1,10 @@
 //! Reproduces Go's `math/rand`, so that a Go program's random choices can be repeated.
 //!
-//! Source: the documented behaviour of `math/rand` before Go 1.20 seeds at random: an additive lagged Fibonacci
-//! generator (Mitchell and Reeds), `x[n] = x[n-273] + x[n-607]`. Its register begins with the seed's numbers of a
-//! multiplicative generator (Park and Miller, 48271), each combined with a number of a fixed table: the register that
-//! the same generator reaches from seed 1 after 7.8 * 10^12 draws. That far ahead is one power of the recurrence's
-//! polynomial, so the table is computed here instead of being embedded.
+//! A seeded `math/rand` is an additive lagged Fibonacci generator (Mitchell and Reeds), `x[n] = x[n-273] + x[n-607]`.
+//! Seeding fills its register from a multiplicative generator (Park and Miller), and XORs it with a fixed table.
+//!
+//! That table is the register after 7.8 * 10^12 draws from seed 1. Jumping so far ahead takes only one polynomial
+//! exponentiation, so the table is computed here instead of being embedded.
 
 use std::sync::OnceLock;
 
@@ -13,6 +13,9 @@ const LENGTH: usize = 607;
 const TAP: usize = 273;
 /// Number of draws from seed 1 that yields the fixed table.
 const WARM_UP_DRAWS: u64 = 7_800_000_000_000;
+/// The shifts of [`seed_register`]. Go's table was generated with different ones from those of `rand.Seed`.
+const SEED_SHIFTS: [u32; 2] = [40, 20];
+const TABLE_SHIFTS: [u32; 2] = [20, 10];
 
 /// A generator with the same output as Go's.
 #[derive(Clone, Debug)]
@@ -27,7 +30,7 @@ impl GoRandom {
     pub fn new(seed: u64) -> Self {
         static TABLE: OnceLock<Vec<u64>> = OnceLock::new();
         let table = TABLE.get_or_init(compute_table);
-        let numbers = seed_register(seed, [40, 20]);
+        let numbers = seed_register(seed, SEED_SHIFTS);
         let register = (0..LENGTH as u64).map(|position| {
             let slot = slot(position);
             numbers[slot] ^ table[slot]
@@ -54,6 +57,7 @@ impl GoRandom {
         // Draws from here on are rejected, because they would favour small results.
         let limit = range - range % bound;
         loop {
+            // `rand.Int31()`: the top 31 of the 63 bits.
             let drawn = self.draw() >> 32;
             if drawn < limit {
                 return (drawn % bound) as u32;
@@ -84,6 +88,7 @@ impl GoRandom {
     fn below_by_product(&mut self, bound: u32) -> u32 {
         let threshold = bound.wrapping_neg() % bound;
         loop {
+            // The first factor is `rand.Uint32()`: the top 32 of the 63 bits.
             let product = ((self.draw() >> 31) & u64::from(u32::MAX)) * u64::from(bound);
             if product as u32 >= threshold {
                 return (product >> 32) as u32;
@@ -122,13 +127,14 @@ fn seed_register(seed: u64, [first_shift, second_shift]: [u32; 2]) -> Vec<u64> {
 
 /// Computes Go's fixed table, in slot order.
 fn compute_table() -> Vec<u64> {
-    let numbers = seed_register(1, [20, 10]);
+    let numbers = seed_register(1, TABLE_SHIFTS);
     let mut sequence: Vec<u64> = (0..LENGTH as u64)
         .map(|position| numbers[slot(position)])
         .collect();
     for position in LENGTH..2 * LENGTH {
         sequence.push(sequence[position - LENGTH].wrapping_add(sequence[position - TAP]));
     }
+    // The coefficients express `x[n + WARM_UP_DRAWS]` as a linear combination of `x[n..n + LENGTH]`.
     let power = polynomial_power(WARM_UP_DRAWS);
     let mut table = vec![0; LENGTH];
     for position in 0..LENGTH {

@@ -4,14 +4,15 @@
 //! job_id,user,vc,gpu_num,cpu_num,node_num,state,submit_time,start_time,end_time,duration,queue
 //! ```
 //!
-//! and its reduction to `job_id,arrival_s,service_sec,gpu_count`, in seconds, which names neither user nor virtual
-//! cluster and has durations cut at 172,800 s.
+//! and a reduced list, `job_id,arrival_s,service_sec,gpu_count`, which has no users or virtual clusters and caps
+//! durations at two days.
 //!
 //! In the published log, each virtual cluster is a queue, as for [`philly`](super::philly). Jobs without GPUs are left
-//! out. Slurm's names of jobs are not published; where a copy has them as `jobname`, jobs of one name are a family.
+//! out. Job names are not published, but if a copy has a `jobname` column, jobs with the same name form a family.
 
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
+use super::builder::UNIX_CLOCK;
 use super::philly::parse_date_ms;
 use super::sacct::end_from_state;
 use super::{ClusterLimits, LoadedTrace, LoggedTimes, RecordedJob, TimeOrigin, TraceBuilder};
@@ -65,8 +66,10 @@ fn load_published(
             accounting: None,
             virtual_cluster: true,
             workers: limits.workers(gpus),
+            // The family becomes the job's name, which cannot contain a slash.
             family: family.replace('/', "_"),
             times: LoggedTimes {
+                // The wait is only reported for comparison, so an unreadable one does not reject the job.
                 wait_ms: wait
                     .as_ref()
                     .and_then(|column| row.seconds_as_ms(column).ok()),
@@ -79,7 +82,7 @@ fn load_published(
         };
         builder.push_recorded(row.location(), job)?;
     }
-    Ok(builder.finish(name, TimeOrigin::FirstSubmission, Some(0)))
+    Ok(builder.finish(name, TimeOrigin::FirstSubmission, UNIX_CLOCK))
 }
 
 /// Loads a reduced list, from Helios or another trace.

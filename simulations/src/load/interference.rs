@@ -6,13 +6,13 @@
 //! ```
 //!
 //! Interpretation:
-//! - The share of its speed that a type keeps is its rate beside the other over its rate alone; never above 1.
+//! - A job type's relative speed is its rate beside the other type divided by its rate alone, capped at 1.
 //! - A pair that could not run together (0 steps per second, for lack of memory) is time-sliced: half the speed each.
-//! - Types are families of jobs, with one worker each (`1` behind the name); what was measured with more workers, or
-//!   over several machines (`_unconsolidated`), is left out.
-//! - A pair that was not measured keeps the mean of all pairs that ran together on that model.
-//! - A model of the table stands for every GPU whose own model contains its name, in whatever case (`v100` for
-//!   `Tesla V100-SXM2`). On other GPUs a pair keeps the mean over the models.
+//! - Job types are matched to job families. The number after the name is the worker count, and only measurements with
+//!   one worker on one machine are used.
+//! - A pair that was not measured gets the mean of all pairs that ran together on that GPU model.
+//! - A GPU model in the table matches every model that contains its name, ignoring case (`v100` matches
+//!   `Tesla V100-SXM2`). On other GPUs, a pair gets its mean over all models.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ const DEFAULT_FILE: &str = "gavel-2020/simulation_throughputs.json.gz";
 const MAX_BYTES: u64 = 64 << 20;
 /// The relative speed of jobs that do not fit in GPU memory together.
 const TIME_SLICED_SHARE: f64 = 0.5;
-/// The key of a rate without neighbour.
+/// The key of a job type's rate when it runs alone.
 const ALONE_KEY: &str = "null";
 /// Marks measurements that span several machines.
 const MULTI_NODE_SUFFIX: &str = "_unconsolidated";
@@ -47,7 +47,7 @@ type ThroughputTable = BTreeMap<String, BTreeMap<String, BTreeMap<String, Value>
 pub fn default_file() -> Result<PathBuf, InputError> {
     let path = traces_dir().map(|traces| traces.join(DEFAULT_FILE));
     path.filter(|path| path.is_file()).ok_or_else(|| {
-        let message = format!("{DEFAULT_FILE}, which has the usual measurements, is not found");
+        let message = format!("{DEFAULT_FILE}, which has the default measurements, was not found");
         let hint = "name a file, or set BERTH_TRACES to the folder of traces";
         InputLocation::file(&"--interference".into()).error(message, hint)
     })
@@ -133,6 +133,7 @@ fn gpu_needs(neighbours: &ColocationSpeeds) -> GpuNeeds {
     for ((family, other), share) in &neighbours.by_pair {
         let reversed = (other.clone(), family.clone());
         let other_share = neighbours.by_pair.get(&reversed).unwrap_or(share);
+        // `parse_model` stores exactly this constant for a pair that does not fit, so the comparison is exact.
         let fits = *share != TIME_SLICED_SHARE || *other_share != TIME_SLICED_SHARE;
         let speed = if fits { share + other_share } else { 0.0 };
         combined.entry(family).or_default().push(speed);

@@ -1,4 +1,4 @@
-//! The capacity of the target cluster, so that loaders can detect jobs that will never fit.
+//! The capacity of the target cluster, so that loaders can split jobs into workers and detect those that never fit.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -16,15 +16,26 @@ pub struct ClusterLimits {
     node_kinds: Option<Vec<(NodeSpec, u64)>>,
     /// Individual nodes, for jobs that select nodes by name.
     all_nodes: Vec<NodeSpec>,
+    /// All values of each node label.
     labels: BTreeMap<String, BTreeSet<String>>,
+    /// The typical node size, by which large jobs are split.
     gpus_per_node: u32,
+    /// How many workers of each shape fit on the empty cluster. The mutex lets `&self` methods fill it.
     fit_cache: Mutex<HashMap<WorkerShape, u64>>,
     /// Skip jobs that can never run, instead of rejecting the trace.
     pub skip_oversized: bool,
 }
 
-/// A worker's GPUs, CPUs, memory, GPU models, memory per GPU and node labels.
-type WorkerShape = (u32, u32, u64, Vec<String>, u64, BTreeMap<String, String>);
+/// The requirements that decide on which nodes a worker fits.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct WorkerShape {
+    milligpu: u32,
+    millicpu: u32,
+    mem_bytes: u64,
+    gpu_types: Vec<String>,
+    gpu_mem_bytes: u64,
+    node_labels: BTreeMap<String, String>,
+}
 
 impl ClusterLimits {
     /// Limits for loading without a cluster.
@@ -100,12 +111,12 @@ impl ClusterLimits {
         if has_gpus || cpus_per_node == 0 {
             return self.workers(count);
         }
-        let (workers, cpus_each) = split_into_workers(count, cpus_per_node);
+        let (worker_count, cpus_each) = split_into_workers(count, cpus_per_node);
         let resources = WorkerResources {
             millicpu: cpus_each.saturating_mul(MILLI),
             ..WorkerResources::default()
         };
-        (workers, resources)
+        (worker_count, resources)
     }
 
     /// The values that this label has on nodes; `None` if no node has it.
@@ -116,12 +127,12 @@ impl ClusterLimits {
     /// Splits whole GPUs into workers: one worker if they fit on a node, and otherwise the largest equal workers that
     /// divide a node. This consolidates small jobs on one node, as the traced clusters did.
     pub fn workers(&self, gpus: u32) -> (u32, WorkerResources) {
-        let (workers, gpus_each) = split_into_workers(gpus, self.gpus_per_node);
-        (workers, gpu_resources(gpus_each.saturating_mul(MILLI)))
+        let (worker_count, gpus_each) = split_into_workers(gpus, self.gpus_per_node);
+        (worker_count, gpu_resources(gpus_each.saturating_mul(MILLI)))
     }
 
     /// Why this job could not run even on the empty cluster; `None` if it could.
-    pub fn never_fits(&self, spec: &JobSpec) -> Option<String> {
+    pub fn misfit_reason(&self, spec: &JobSpec) -> Option<String> {
         let nodes = self.node_kinds.as_ref()?;
         for group in &spec.groups {
             let max = self.max_workers(nodes, group);
@@ -149,14 +160,14 @@ impl ClusterLimits {
             nodes.iter().map(fits).sum()
         };
         let request = &group.resources;
-        let shape = (
-            request.milligpu,
-            request.millicpu,
-            request.mem_bytes,
-            request.gpu_types.clone(),
-            request.gpu_mem_bytes,
-            group.node_labels.clone(),
-        );
+        let shape = WorkerShape {
+            milligpu: request.milligpu,
+            millicpu: request.millicpu,
+            mem_bytes: request.mem_bytes,
+            gpu_types: request.gpu_types.clone(),
+            gpu_mem_bytes: request.gpu_mem_bytes,
+            node_labels: group.node_labels.clone(),
+        };
         match self.fit_cache.lock() {
             Ok(mut cache) => *cache.entry(shape).or_insert_with(count),
             Err(_) => count(),
@@ -190,15 +201,15 @@ fn count_node_kinds(cluster: &SimCluster) -> Vec<(NodeSpec, u64)> {
 }
 
 /// Returns the number of workers, and the processors of each.
-fn split_into_workers(processors: u32, per_node: u32) -> (u32, u32) {
-    if processors <= per_node {
-        return (1, processors);
+fn split_into_workers(total: u32, per_node: u32) -> (u32, u32) {
+    if total <= per_node {
+        return (1, total);
     }
-    let per_worker = gcd(processors, per_node);
-    (processors / per_worker, per_worker)
+    let per_worker = gcd(total, per_node);
+    (total / per_worker, per_worker)
 }
 
-/// How many workers of a group an empty node holds.
+/// How many workers of a group an empty node holds, capped so that sums over nodes cannot overflow.
 fn workers_on(node: &NodeSpec, group: &GroupSpec) -> u64 {
     let max = group.max_workers_on(node, node.millicpu, node.mem_bytes);
     max.min(u64::from(u32::MAX))

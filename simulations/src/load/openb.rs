@@ -1,12 +1,12 @@
-//! Alibaba openb (cluster-trace-gpu-v2023): pods that ask for a part of a GPU, for some, or for none.
+//! Alibaba openb (cluster-trace-gpu-v2023): pods that request a fraction of a GPU, whole GPUs, or none.
 //!
 //! Columns: `name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,
 //! scheduled_time`; times in seconds. Some lists end after `gpu_milli`.
 //!
-//! Without an arrival order, pods come at their own times and stay as long as they did. With one ([`ArrivalOrder`]),
-//! the list becomes a packing run as in FGD's evaluation (Weng et al., USENIX ATC 2023, section 6): pods come one at a
-//! time in the given order, some several times; each starts at once or never, and none ever leaves. The limit of 1,001
-//! pods per node that holds there is never met: every pod asks for at least one CPU, and no node has more than 128.
+//! By default, pods arrive and leave at their recorded times. With an [`ArrivalOrder`], the list becomes a packing run
+//! as in the evaluation of fragmentation gradient descent (FGD; Weng et al., USENIX ATC 2023, section 6): pods arrive
+//! one at a time, some repeatedly; each starts at once or never, and none leaves. FGD's limit of 1,001 pods per node is
+//! not modelled, because every pod requests at least one CPU and no node has more than 128.
 
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -40,19 +40,24 @@ struct OpenbPod {
     location: InputLocation,
     name: String,
     resources: WorkerResources,
-    /// Creation, start and end.
-    times_ms: Option<[u64; 3]>,
+    times: Option<PodTimes>,
     end: RecordedEnd,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PodTimes {
+    created_ms: u64,
+    run_ms: u64,
 }
 
 /// An order of pod arrivals, and the node ranks that break ties between equal nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ArrivalOrder {
     file: Arc<str>,
-    /// The file's line that holds the order.
+    /// The lines that hold the order and the ranks, for errors.
     order_line: u64,
     ranks_line: u64,
-    /// Indexes into the list sorted by name.
+    /// Indices into the pod list, which is sorted by name.
     order: Vec<usize>,
     /// Each node's rank, with nodes sorted by name.
     ranks: Vec<usize>,
@@ -109,13 +114,19 @@ impl ArrivalOrder {
         })
     }
 
-    /// Replaces the ranks with those of the published runs, and returns true, if this order and these ranks are what
-    /// FGD's simulator draws for `seed` without other draws. The published runs made ten draws in between, and their
-    /// results are reproduced only with those. `list` holds the pods sorted by name, and `milligpu` is the cluster's
-    /// capacity.
-    pub fn use_published_ranks(&mut self, seed: u64, list: &[Arc<JobSpec>], milligpu: u64) -> bool {
+    /// Replaces the ranks with those of the published runs, and returns whether it did.
+    ///
+    /// Files made by drawing the ranks directly after the order miss the `WATCH_DRAWS` in between, and so do not
+    /// reproduce the published results. Such a file is recognised by repeating its draws; any other is left as it is.
+    /// `pods` must be sorted by name.
+    pub fn use_published_ranks(
+        &mut self,
+        seed: u64,
+        pods: &[Arc<JobSpec>],
+        cluster_milligpu: u64,
+    ) -> bool {
         let mut rng = GoRandom::new(seed);
-        let order = draw_order(&mut rng, list, milligpu, self.order.len());
+        let order = draw_order(&mut rng, pods, cluster_milligpu, self.order.len());
         if order != self.order {
             return false;
         }
@@ -128,10 +139,10 @@ impl ArrivalOrder {
     }
 
     /// Draws the order and ranks that the published runs would have used for `seed`.
-    pub fn draw(seed: u64, list: &[Arc<JobSpec>], milligpu: u64, nodes: usize) -> Self {
+    pub fn draw(seed: u64, pods: &[Arc<JobSpec>], cluster_milligpu: u64, nodes: usize) -> Self {
         let mut rng = GoRandom::new(seed);
         Self {
-            order: draw_order(&mut rng, list, milligpu, usize::MAX),
+            order: draw_order(&mut rng, pods, cluster_milligpu, usize::MAX),
             ranks: draw_ranks(&mut rng, nodes),
             ..Self::default()
         }
@@ -176,19 +187,21 @@ fn draw_ranks(rng: &mut GoRandom, nodes: usize) -> Vec<usize> {
 /// removes random pods until the demand is 130 % of the cluster. Stops early beyond `max_pods`.
 fn draw_order(
     rng: &mut GoRandom,
-    list: &[Arc<JobSpec>],
-    milligpu: u64,
+    pods: &[Arc<JobSpec>],
+    cluster_milligpu: u64,
     max_pods: usize,
 ) -> Vec<usize> {
+    // Skip one draw, to stay in step with the sequence of FGD's simulator.
     rng.draw();
-    let mut order: Vec<usize> = (0..list.len()).collect();
+    let mut order: Vec<usize> = (0..pods.len()).collect();
     rng.shuffle(&mut order);
     let demand = |pod: usize| {
-        let group = list[pod].groups.first();
+        let group = pods[pod].groups.first();
         group.map_or(0, |group| u64::from(group.resources.milligpu))
     };
     let mut total: u64 = order.iter().copied().map(demand).sum();
-    let limit = milligpu * DEMAND_TENTHS / 10;
+    let limit = cluster_milligpu * DEMAND_TENTHS / 10;
+    // Adding pods without GPUs would never reach the limit.
     if total == 0 {
         return order;
     }
@@ -201,7 +214,7 @@ fn draw_order(
         return order;
     }
     loop {
-        let pod = rng.below(list.len() as u32) as usize;
+        let pod = rng.below(pods.len() as u32) as usize;
         // FGD's simulator counts only one of the pod's GPUs here, and so overshoots a little.
         let first_gpu = demand(pod).min(u64::from(MILLI));
         if total + first_gpu > limit || order.len() > max_pods {
@@ -228,18 +241,18 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     let name = source.stem();
     let mut builder = TraceBuilder::new(limits).columns("name", "num_gpu");
     for pod in read_pods(source)? {
-        let Some([created, started, ended]) = pod.times_ms else {
+        let Some(times) = pod.times else {
             let hint = "give an order with --arrivals and --arrival-seed";
             let location = InputLocation::line(&pod.location.file, 1).column("creation_time");
             return Err(location.error("this list has no times", hint));
         };
         let truth = RecordedRun {
-            run_ms: ended - started,
+            run_ms: times.run_ms,
             end: pod.end,
         };
         let job = TraceJob {
             key: pod.name.clone(),
-            submit_ms: created,
+            submit_ms: times.created_ms,
             spec: Arc::new(job_spec(&pod)),
             truth: JobTruth::Rigid(truth),
         };
@@ -319,21 +332,28 @@ struct OpenbColumns {
     cpu: TableColumn,
     memory: TableColumn,
     gpus: TableColumn,
+    /// Thousandths of each GPU.
     share: TableColumn,
     models: Option<TableColumn>,
     phase: Option<TableColumn>,
-    times: Option<[TableColumn; 3]>,
+    times: Option<TimeColumns>,
+}
+
+struct TimeColumns {
+    created: TableColumn,
+    started: TableColumn,
+    ended: TableColumn,
 }
 
 fn read_pods(source: InputSource) -> Result<Vec<OpenbPod>, InputError> {
     let mut table = TableReader::open(source, TableDialect::CSV)?;
     let times = match table.optional_column("creation_time") {
         None => None,
-        Some(created) => Some([
+        Some(created) => Some(TimeColumns {
             created,
-            table.column("scheduled_time")?,
-            table.column("deletion_time")?,
-        ]),
+            started: table.column("scheduled_time")?,
+            ended: table.column("deletion_time")?,
+        }),
     };
     let columns = OpenbColumns {
         name: table.column("name")?,
@@ -378,7 +398,7 @@ fn parse_pod(row: &TableRow<'_>, columns: &OpenbColumns) -> Result<OpenbPod, Inp
         let names = models.split('|').map(str::trim);
         gpu_types.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
     }
-    let times_ms = match &columns.times {
+    let times = match &columns.times {
         None => None,
         Some(columns) => Some(parse_times(row, columns)?),
     };
@@ -392,7 +412,7 @@ fn parse_pod(row: &TableRow<'_>, columns: &OpenbColumns) -> Result<OpenbPod, Inp
             gpu_types,
             ..WorkerResources::default()
         },
-        times_ms,
+        times,
         end: match optional(&columns.phase)? {
             "Failed" => RecordedEnd::Failed,
             _ => RecordedEnd::Completed,
@@ -400,11 +420,13 @@ fn parse_pod(row: &TableRow<'_>, columns: &OpenbColumns) -> Result<OpenbPod, Inp
     })
 }
 
-/// Creation, start and end; a pod that never started is taken to have run from its creation.
-fn parse_times(
-    row: &TableRow<'_>,
-    [created, started, ended]: &[TableColumn; 3],
-) -> Result<[u64; 3], InputError> {
+/// A pod that never started is taken to have run from its creation.
+fn parse_times(row: &TableRow<'_>, columns: &TimeColumns) -> Result<PodTimes, InputError> {
+    let TimeColumns {
+        created,
+        started,
+        ended,
+    } = columns;
     let created_ms = row.seconds_as_ms(created)?;
     let started_ms = row.optional_seconds_as_ms(started)?.unwrap_or(created_ms);
     let ended_ms = row.seconds_as_ms(ended)?;
@@ -417,5 +439,8 @@ fn parse_times(
             return Err(row.error(column, message, "correct or drop the row"));
         }
     }
-    Ok([created_ms, started_ms, ended_ms])
+    Ok(PodTimes {
+        created_ms,
+        run_ms: ended_ms - started_ms,
+    })
 }

@@ -23,11 +23,13 @@ const INFINITE_HBD_NODES: usize = 400;
 /// InfiniteHBD's fault classes that interrupt no job.
 const PLANNED_CLASSES: [&str; 3] = ["Stress Test Failure", "Test", "Change"];
 const DAY_MS: f64 = 86_400_000.0;
+const ASSIGNMENT_RNG_STREAM: u64 = 12;
 
 /// Each node's outages, as (start, end) in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutageTrace(pub BTreeMap<String, Vec<(u64, u64)>>);
 
+/// An entry of InfiniteHBD's trace.
 #[derive(Deserialize)]
 struct Event {
     node_id: String,
@@ -107,6 +109,7 @@ impl OutageTrace {
                 *until_ms = time_ms(event).max(*from_ms);
             }
         }
+        // Without the healthy nodes, a random sample of the trace would overstate the failure rate.
         for spare in by_node.len()..INFINITE_HBD_NODES {
             by_node.insert(format!("never-failed-{spare}"), Vec::new());
         }
@@ -138,7 +141,7 @@ impl OutageTrace {
         let unknown = foreign.len();
         let assigned = unknown.min(unassigned.len());
 
-        let mut rng = ScalingRng::new(config.seed, 12);
+        let mut rng = ScalingRng::new(config.seed, ASSIGNMENT_RNG_STREAM);
         let mut by_node = recorded.clone();
         for _ in 0..assigned {
             let node = unassigned.swap_remove(rng.index(unassigned.len()));

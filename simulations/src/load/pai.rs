@@ -5,11 +5,11 @@
 //! job_name,task_name,inst_num,status,start_time,end_time,plan_cpu,plan_mem,plan_gpu,gpu_type
 //! ```
 //!
-//! and a sample reduced to `job_id,arrival_s,service_sec,gpu_count`, which rounds parts of a GPU up to one.
+//! and a sample reduced to `job_id,arrival_s,service_sec,gpu_count`, which rounds fractions of a GPU up to one.
 //!
-//! A task is a job, and an instance a worker with `plan_gpu` hundredths of a GPU; above one GPU that is rounded up to
-//! whole ones. A job arrives when the task started: the table has no time of submission. Tasks without GPUs are left
-//! out, and those that did not start or end.
+//! Each task becomes a job, and each instance a worker with `plan_gpu` hundredths of a GPU. Requests above one GPU are
+//! rounded up to whole GPUs. The table has no submission times, so a job arrives when its task started. Tasks that have
+//! no GPUs, never started or never ended are skipped.
 
 use berth_types::MILLI;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
@@ -91,6 +91,7 @@ fn load_published(
     Ok(builder.finish(name, TimeOrigin::FirstSubmission, None))
 }
 
+/// The outer error rejects the file, while the inner one only skips the row.
 fn parse_task(row: &TableRow<'_>, columns: &TaskColumns) -> Result<JobOrSkipReason, InputError> {
     let milligpu = parse_milligpu(row, &columns.gpus)?;
     let instances = match row.text(&columns.instances)? {
@@ -130,6 +131,7 @@ fn parse_task(row: &TableRow<'_>, columns: &TaskColumns) -> Result<JobOrSkipReas
         truth: RecordedRun {
             run_ms,
             end: match row.text(&columns.status)? {
+                // This is PAI's word for success.
                 "Terminated" => RecordedEnd::Completed,
                 _ => RecordedEnd::Failed,
             },

@@ -6,6 +6,7 @@
 
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
+use super::builder::UNIX_CLOCK;
 use super::date::unix_seconds;
 use super::helios::MAX_GPUS;
 use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder, philly_log};
@@ -52,7 +53,7 @@ pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTra
         };
         builder.push_recorded(location, job)?;
     }
-    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, UNIX_CLOCK))
 }
 
 /// Parses a date after 1970 as Unix milliseconds.

@@ -1,9 +1,9 @@
 //! Philly as Gavel (OSDI 2020) wrote it, one virtual cluster per file: tab-separated, without a header:
 //! `job_type, command, num_steps_arg, needs_data_dir, total_steps, arrival_time, scale_factor`.
 //!
-//! A job's duration is its steps over the V100 rate of its type, which a second file has: Gavel's own
-//! `oracle_throughputs.json`, or an extract of it (`gavel_v100_steps_per_s.csv`:
-//! `job_type,v100_steps_per_s`). Types are synthetic; arrivals and sizes are real.
+//! A job's duration is its steps divided by its type's rate on a V100. The rates come from a second file: Gavel's own
+//! `oracle_throughputs.json`, or the extract `gavel_v100_steps_per_s.csv` (`job_type,v100_steps_per_s`). Job types are
+//! synthetic, while arrivals and sizes are real.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -75,6 +75,7 @@ pub fn read(
             return Err(row.error(&steps, message, "a number of steps, 0 or more"));
         }
         let job = RecordedJob {
+            // The file has no job ids, and is named after its virtual cluster.
             key: format!("{name}-{}", location.line),
             submit_ms: row.seconds_as_ms(&arrival)?,
             user: "unknown".into(),
@@ -105,8 +106,7 @@ fn find_rates(source: &InputSource, explicit: Option<&Path>) -> Result<PathBuf, 
         .flat_map(|folder| RATE_FILES.map(|name| folder.join(name)));
     paths.find(|path| path.is_file()).ok_or_else(|| {
         let [table, published] = RATE_FILES;
-        let message =
-            format!("the speed of each type of job is not found: {table}, or {published}");
+        let message = format!("the speed of each job type was not found: {table}, or {published}");
         let hint = "name it with --profiles, or set BERTH_TRACES to the folder of traces";
         InputLocation::file(source.name()).error(message, hint)
     })
@@ -143,7 +143,7 @@ fn read_throughputs(source: InputSource) -> Result<HashMap<String, f64>, InputEr
     let types = models.remove("v100").unwrap_or_default();
     let runnable = types.into_iter().filter(|(_, rate)| rate.alone > 0.0);
     let rates: HashMap<String, f64> = runnable.map(|(kind, rate)| (kind, rate.alone)).collect();
-    // simulation_throughputs.json has keys such as `('A3C', 1)`.
+    // Gavel's simulation_throughputs.json parses too, but has different rates. Its keys look like `('A3C', 1)`.
     let is_other_table = rates.keys().any(|kind| kind.starts_with('('));
     if rates.is_empty() || is_other_table {
         let message = "no rates by type of job alone";

@@ -7,9 +7,9 @@
 //!                  "detail": [{ "ip": "m47", "gpus": ["gpu0", "gpu1"] }] }] }
 //! ```
 //!
-//! A job has as many GPUs as its largest attempt, and runs until they have spent the GPU time of all attempts. Attempts
-//! without start or end are ignored, because the log lacks some times. Jobs that never started or were not over are
-//! left out.
+//! A job gets the GPUs of its largest attempt, and a duration that preserves the total GPU time of all attempts. The
+//! log lacks some times, so an attempt without a start or an end adds no GPU time. Jobs that never started or had not
+//! ended are skipped.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::builder::JobOrSkipReason;
+use super::builder::{JobOrSkipReason, UNIX_CLOCK};
 use super::date::unix_seconds;
 use super::{ClusterLimits, LoadedTrace, RecordedJob, TimeOrigin, TraceBuilder};
 use crate::input::{InputError, InputLocation, InputSource};
@@ -61,7 +61,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
         let parsed = job.into_recorded(&location, limits)?;
         builder.push_or_skip(location, parsed)?;
     }
-    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, Some(0)))
+    Ok(builder.finish(&name, TimeOrigin::FirstSubmission, UNIX_CLOCK))
 }
 
 /// Parses the large array one job at a time, and tracks each job's line.
@@ -137,6 +137,7 @@ impl<'t> JobArrayReader<'t> {
 }
 
 impl Job {
+    /// The outer error rejects the file, while the inner one only skips the job.
     fn into_recorded(
         self,
         location: &InputLocation,
@@ -161,7 +162,7 @@ impl Job {
 
         let mut max_gpus = 0;
         let mut gpu_s = 0u64;
-        let mut has_ended = false;
+        let mut has_last_attempt_ended = false;
         for (index, attempt) in self.attempts.iter().enumerate() {
             let key = |field: &str| format!("attempts[{index}].{field}");
             let started_s =
@@ -177,12 +178,12 @@ impl Job {
             };
             max_gpus = max_gpus.max(gpus);
             gpu_s = gpu_s.saturating_add(ran_s.saturating_mul(gpus as u64));
-            has_ended = ended_s.is_some();
+            has_last_attempt_ended = ended_s.is_some();
         }
         if self.attempts.is_empty() {
             return Ok(Err("it never started"));
         }
-        if !has_ended {
+        if !has_last_attempt_ended {
             return Ok(Err("it was not over yet"));
         }
         if gpu_s == 0 {

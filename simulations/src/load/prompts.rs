@@ -47,6 +47,7 @@ fn read(mut source: InputSource) -> Result<Vec<LlmRequest>, InputError> {
         let hint = "give one object on each line: jq -c '.[]'";
         return Err(location.error("it is a JSON array", hint));
     }
+    // Relative times are milliseconds in JSON, and seconds in a table.
     let (mut rows, default_per_second) = if source.begins_with(b'{')? {
         (parse_json_lines(&source.read_text(MAX_BYTES)?, &file)?, 1e3)
     } else {
@@ -72,6 +73,7 @@ fn read(mut source: InputSource) -> Result<Vec<LlmRequest>, InputError> {
 
 /// Infers the unit of a Unix time from its magnitude. Returns `None` if `time` does not look like one.
 fn unix_units_per_second(time: f64) -> Option<f64> {
+    // In seconds, these are the years 2001 to 2286.
     let is_plausible = |per_second: &f64| (1e9..1e10).contains(&(time / per_second));
     [1.0, 1e3, 1e6, 1e9].into_iter().find(is_plausible)
 }
@@ -182,6 +184,10 @@ mod tests {
         ] {
             assert_eq!(requests(text), Ok(vec![(0, 10, 2), (500, 30, 4)]), "{text}");
         }
+    }
+
+    #[test]
+    fn missing_key_or_column_is_named() {
         let error = requests(r#"{"timestamp": 7, "input_length": 1}"#).unwrap_err();
         assert!(error.contains("output_length"), "{error}");
         let error = requests("time,size\n1,2\n").unwrap_err();

@@ -1,5 +1,5 @@
-//! Workloads of Sia and Pollux: `name,time,application,num_replicas,batch_size[,category]`, with the profiles of their
-//! applications in an archive of its own.
+//! Workloads of Sia and Pollux: `name,time,application,num_replicas,batch_size[,category]`. The applications' speed
+//! profiles come from a separate archive.
 //!
 //! Source: Jayaram Subramanya et al., SOSP 2023, section 4.1, and the artifact's `workloads/`. `num_replicas` and
 //! `batch_size` are what a user who tunes a job by hand would ask for.
@@ -35,6 +35,7 @@ pub struct SiaOptions {
     pub tuning: BatchTuning,
     /// The scheduler's knowledge of job throughput.
     pub knowledge: SpeedKnowledge,
+    /// The size up to which a job that tunes its batch may grow.
     pub max_gpus: u32,
 }
 
@@ -149,6 +150,7 @@ impl SiaColumns {
         let (is_rigid, tuning) = self.parse_category(row, options)?;
         let (min_workers, max_workers) = match (is_rigid, tuning) {
             (true, _) => (gpus, gpus),
+            // The user tuned the batch for `gpus`, so a job that keeps it may only shrink.
             (false, BatchTuning::Fixed) => (1, gpus),
             (false, _) => (1, options.max_gpus),
         };
@@ -158,6 +160,7 @@ impl SiaColumns {
             knowledge: options.knowledge,
             requested_batch,
             max_workers,
+            // As in the published simulator, moving to equivalent nodes costs no restart.
             free_moves: true,
         };
         Ok(TraceJob {
@@ -214,7 +217,7 @@ fn find_profiles(source: &InputSource, explicit: Option<&Path>) -> Result<PathBu
         .map(|folder| folder.join(PROFILES_ARCHIVE));
     paths.find(|path| path.is_file()).ok_or_else(|| {
         let message =
-            format!("{PROFILES_ARCHIVE}, which has the speed of each application, is not found");
+            format!("{PROFILES_ARCHIVE}, which has the speed of each application, was not found");
         let hint = "name it with --profiles, or set BERTH_TRACES to the folder of traces";
         InputLocation::file(source.name()).error(message, hint)
     })

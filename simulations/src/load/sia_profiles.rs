@@ -73,56 +73,82 @@ pub const GPU_TYPES: [GpuType; 4] = [
     },
 ];
 
-/// An application's parameters from the artifact's `applications.py` and `simulator_config.py`.
+/// An application's parameters. All but the size of its state are from the artifact's `applications.py` and
+/// `simulator_config.py`.
 #[derive(Clone, Copy, Debug)]
 struct AppConstants {
     name: &'static str,
-    epochs: usize,
+    epoch_count: usize,
     restart_s: u64,
     /// The restart time that the artifact's policy assumes.
     assumed_restart_s: u64,
-    slowdown: f64,
+    /// The factor by which the artifact's simulator lengthens the measured step times.
+    step_time_factor: f64,
+    /// The model's typical size, from which the size of its training state is estimated.
+    parameters: u64,
+    bytes_per_parameter: u64,
 }
+
+/// Training state per parameter: a four-byte weight, plus one such value for momentum or two for Adam.
+const MOMENTUM_BYTES: u64 = 8;
+const ADAM_BYTES: u64 = 12;
 
 const APPLICATIONS: [AppConstants; 6] = [
-    // Name, epochs, restart seconds, assumed restart seconds, slowdown.
-    constants("cifar10", 100, 50, 30, 1.8),
-    constants("bert", 2, 120, 120, 1.2),
-    constants("deepspeech2", 80, 25, 25, 1.2),
-    constants("yolov3", 50, 80, 45, 1.2),
-    constants("imagenet", 90, 250, 250, 1.2),
-    constants("ncf", 10, 15, 30, 1.5),
-];
-
-/// Estimates the size of the training state from the model's typical parameter count: four bytes each, doubled with
-/// momentum and tripled with Adam.
-fn state_bytes(application: &str) -> u64 {
-    let (millions, copies) = match application {
-        "cifar10" => (11, 2),
-        "bert" => (110, 3),
-        "deepspeech2" => (87, 2),
-        "yolov3" => (62, 2),
-        "imagenet" => (26, 2),
-        _ => (2, 3),
-    };
-    millions * copies * 4_000_000
-}
-
-const fn constants(
-    name: &'static str,
-    epochs: usize,
-    restart_s: u64,
-    assumed_restart_s: u64,
-    slowdown: f64,
-) -> AppConstants {
     AppConstants {
-        name,
-        epochs,
-        restart_s,
-        assumed_restart_s,
-        slowdown,
-    }
-}
+        name: "cifar10",
+        epoch_count: 100,
+        restart_s: 50,
+        assumed_restart_s: 30,
+        step_time_factor: 1.8,
+        parameters: 11_000_000,
+        bytes_per_parameter: MOMENTUM_BYTES,
+    },
+    AppConstants {
+        name: "bert",
+        epoch_count: 2,
+        restart_s: 120,
+        assumed_restart_s: 120,
+        step_time_factor: 1.2,
+        parameters: 110_000_000,
+        bytes_per_parameter: ADAM_BYTES,
+    },
+    AppConstants {
+        name: "deepspeech2",
+        epoch_count: 80,
+        restart_s: 25,
+        assumed_restart_s: 25,
+        step_time_factor: 1.2,
+        parameters: 87_000_000,
+        bytes_per_parameter: MOMENTUM_BYTES,
+    },
+    AppConstants {
+        name: "yolov3",
+        epoch_count: 50,
+        restart_s: 80,
+        assumed_restart_s: 45,
+        step_time_factor: 1.2,
+        parameters: 62_000_000,
+        bytes_per_parameter: MOMENTUM_BYTES,
+    },
+    AppConstants {
+        name: "imagenet",
+        epoch_count: 90,
+        restart_s: 250,
+        assumed_restart_s: 250,
+        step_time_factor: 1.2,
+        parameters: 26_000_000,
+        bytes_per_parameter: MOMENTUM_BYTES,
+    },
+    AppConstants {
+        name: "ncf",
+        epoch_count: 10,
+        restart_s: 15,
+        assumed_restart_s: 30,
+        step_time_factor: 1.5,
+        parameters: 2_000_000,
+        bytes_per_parameter: ADAM_BYTES,
+    },
+];
 
 /// The artifact caps the micro-batch of one application on one GPU type, because larger batches run out of memory.
 const CAPPED_APP: &str = "deepspeech2";
@@ -169,9 +195,11 @@ type InterpolatedCurves = BTreeMap<(String, String), BTreeMap<JobSize, CurvePoin
 /// All measurements by job size, then by local batch size.
 type TimesBySize = BTreeMap<JobSize, BTreeMap<u32, Vec<MeasuredStepTime>>>;
 
+/// Reads the archive's CSV files into memory.
 fn unpack(path: &Path) -> Result<ArchiveFiles, InputError> {
     let (name, bytes) = InputSource::open(path)?.into_reader();
     let archive_error = |source| match read_error(InputLocation::file(&name), source) {
+        // An error without an OS code comes from the tar parser, not from the disk.
         InputError::Unreadable { source, .. } if source.raw_os_error().is_none() => {
             InputLocation::file(&name).error("no tar archive, or a damaged one", ARCHIVE_HINT)
         }
@@ -202,6 +230,7 @@ fn unpack(path: &Path) -> Result<ArchiveFiles, InputError> {
     Ok(files)
 }
 
+/// Returns `None` if the archive has no such file.
 fn open_table(
     archive: &Path,
     files: &ArchiveFiles,
@@ -224,7 +253,7 @@ fn read_application(
     types: &[GpuType],
 ) -> Result<TrainingApplication, InputError> {
     let app = constants.name;
-    let (noise, epochs) = read_validation(archive, files, constants)?;
+    let (noise, progress_by_epoch) = read_validation(archive, files, constants)?;
     let mut profiles = Vec::new();
     for gpu_type in types {
         let placements_file = format!("placements-{}.csv", gpu_type.artifact_name);
@@ -243,12 +272,12 @@ fn read_application(
     }
     Ok(TrainingApplication {
         name: app.to_owned(),
-        epochs,
+        epochs: progress_by_epoch,
         noise,
         restart_ms: constants.restart_s * 1000,
-        state_bytes: state_bytes(constants.name),
+        state_bytes: constants.parameters * constants.bytes_per_parameter,
         estimated_restart_ms: constants.assumed_restart_s * 1000,
-        slowdown: constants.slowdown,
+        slowdown: constants.step_time_factor,
         profiles,
         fit_cache: FitCache::default(),
     })
@@ -264,7 +293,7 @@ fn read_validation(
     constants: &AppConstants,
 ) -> Result<(NoiseByBatch, Vec<f64>), InputError> {
     let mut noise = NoiseByBatch::new();
-    let mut epochs = vec![f64::INFINITY; constants.epochs];
+    let mut progress_by_epoch = vec![f64::INFINITY; constants.epoch_count];
     for (app, file) in files.keys().filter(|(app, _)| app == constants.name) {
         let batch = file
             .strip_prefix("validation-")
@@ -281,7 +310,8 @@ fn read_validation(
 
         let mut rows = Vec::new();
         while let Some(row) = table.next_row()? {
-            if let Some(min_progress) = epochs.get_mut(rows.len()) {
+            // Each row is an epoch, and a file may have more than the application runs.
+            if let Some(min_progress) = progress_by_epoch.get_mut(rows.len()) {
                 *min_progress = min_progress.min(row.number(&progress)?);
             }
             rows.push(GradientNoise {
@@ -289,9 +319,10 @@ fn read_validation(
                 variance: row.number(&variance)?,
             });
         }
-        if rows.len() < constants.epochs || batch == 0 {
+        // A batch size of 0 is invalid too, and has the same remedy.
+        if rows.len() < constants.epoch_count || batch == 0 {
             let found = rows.len();
-            let expected = constants.epochs;
+            let expected = constants.epoch_count;
             let message = format!("{found} epochs where {expected} are expected");
             let hint = "one row for each epoch; fetch the profiles again";
             return Err(InputLocation::file(table.file()).error(message, hint));
@@ -305,7 +336,7 @@ fn read_validation(
         let message = format!("{}/validation-BATCH.csv is missing", constants.name);
         return Err(location.error(message, REFETCH_HINT));
     }
-    Ok((noise, epochs))
+    Ok((noise, progress_by_epoch))
 }
 
 fn read_profile(
@@ -318,6 +349,7 @@ fn read_profile(
         gpu_model: gpu_type.model.into(),
         gpus_per_node: gpu_type.gpus_per_node,
         max_nodes: gpu_type.max_nodes,
+        // `read_placements` lowers this to the smallest batch that was measured.
         min_local_batch: u32::MAX,
         ..ThroughputProfile::default()
     };
@@ -339,6 +371,7 @@ fn read_profile(
     Ok(profile)
 }
 
+/// Reads step times by placement, which has a digit per node: `24` is two GPUs on one node and four on another.
 fn read_placements(
     mut table: TableReader,
     profile: &mut ThroughputProfile,
@@ -352,7 +385,7 @@ fn read_placements(
         let text = row.text(&placement_column)?;
         if text.is_empty() || !text.bytes().all(|byte| matches!(byte, b'1'..=b'9')) {
             let message = format!("`{text}` is not a placement");
-            let hint = "GPUs per node, a digit from 1 each";
+            let hint = "GPUs per node, each as a digit from 1 to 9";
             return Err(row.error(&placement_column, message, hint));
         }
         let digits: Vec<u8> = text.bytes().map(|byte| byte - b'0').collect();
@@ -379,6 +412,7 @@ fn read_placements(
     Ok(())
 }
 
+/// Reads step times of larger jobs, which were measured only by node count and GPU count.
 fn read_scalability(
     mut table: TableReader,
     profile: &mut ThroughputProfile,
@@ -393,6 +427,7 @@ fn read_scalability(
         let gpus = row.count(&gpus_column, MAX_GPUS)?;
         let configuration = (nodes, gpus, samples);
         profile.max_batch_by_size.push(configuration);
+        // The last entry of `measured` wins, so a duplicate would override a measurement by placement.
         let is_duplicate = profile
             .measured
             .iter()
@@ -408,6 +443,7 @@ fn read_scalability(
 
 /// The columns common to all step time tables.
 struct StepTimeColumns {
+    /// The local batch size: samples per GPU and step.
     samples: TableColumn,
     step: TableColumn,
     synchronise: TableColumn,
@@ -430,7 +466,7 @@ impl StepTimeColumns {
         };
         if time.synchronise_s < 0.0 || time.step_s <= time.synchronise_s {
             let message = format!("a step of {} s", time.step_s);
-            let hint = "a step takes longer than its synchronisation, and that at least 0 s";
+            let hint = "a step takes longer than its synchronisation, which takes at least 0 s";
             return Err(row.error(&self.step, message, hint));
         }
         Ok((samples, time))

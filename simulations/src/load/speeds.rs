@@ -25,7 +25,7 @@ use crate::input::{InputError, InputLocation, InputSource, TableDialect, TableRe
 const RANDOM_FAMILIES: f64 = 200.0;
 const FAMILY_RNG_STREAM: u64 = 11;
 /// Speed variation within a family, as the standard deviation of the logarithm.
-const JOB_SD: f64 = 0.05;
+const JOB_LOG_SD: f64 = 0.05;
 const ZEUS_FILE_PREFIX: &str = "summary_power_";
 
 type SpeedsByFamily = BTreeMap<String, BTreeMap<String, f64>>;
@@ -65,8 +65,8 @@ impl SpeedTable {
     ///
     /// # Errors
     /// Fails if no family has a speed on every model of the cluster.
-    pub fn apply(&self, setting: &mut SimSettings) -> Result<Option<String>, InputError> {
-        let gpus = setting.cluster.all_nodes().flat_map(|node| &node.gpus);
+    pub fn apply(&self, config: &mut SimSettings) -> Result<Option<String>, InputError> {
+        let gpus = config.cluster.all_nodes().flat_map(|node| &node.gpus);
         let models = BTreeSet::from_iter(gpus.map(|gpu| gpu.model.as_str()));
         let rows: Vec<_> = self
             .families
@@ -77,13 +77,14 @@ impl SpeedTable {
             return Err(self.missing_models_error(models));
         }
 
-        let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
+        let jobs = &mut Arc::make_mut(&mut config.trace).jobs;
+        // Loaders name a job after its key if the trace gives it no name.
         let is_nameless = jobs.iter().all(|job| {
             job.spec.name == job.key.replace('/', "_") && !job.spec.labels.contains_key("family")
         });
         let mut notice = None;
         if is_nameless {
-            assign_random_families(jobs, setting.seed);
+            assign_random_families(jobs, config.seed);
             notice = Some(format!(
                 "the trace has no job names, so each job gets one of {RANDOM_FAMILIES} families at random"
             ));
@@ -97,14 +98,14 @@ impl SpeedTable {
             }
             let index = match rows.binary_search_by(|(name, _)| name.as_str().cmp(family)) {
                 Ok(listed) => listed,
-                Err(_) => ScalingRng::new(setting.seed, family_seed(&job.spec)).index(rows.len()),
+                Err(_) => ScalingRng::new(config.seed, family_seed(&job.spec)).index(rows.len()),
             };
             let (_, speeds) = &rows[index];
             by_family.insert(family.to_owned(), speeds.clone());
         }
-        setting.speeds = FamilySpeeds {
+        config.speeds = FamilySpeeds {
             by_family,
-            job_sd: JOB_SD,
+            job_sd: JOB_LOG_SD,
         };
         Ok(notice)
     }
@@ -145,6 +146,7 @@ fn family_seed(spec: &JobSpec) -> u64 {
         Some(label) => label.clone(),
         None => format!("{}/{}", spec.user, family_name(&spec.name)),
     };
+    // A simple hash that, unlike the standard library's, is the same in every Rust version.
     name.bytes().fold(0, |seed: u64, byte| {
         seed.wrapping_mul(257) ^ u64::from(byte)
     })
@@ -164,6 +166,7 @@ fn normalised_speeds(
                 !lower[start + name.len()..].starts_with(|c: char| c.is_ascii_digit())
             })
         };
+        // The longest matching name is the most specific.
         let (_, speed) = speeds
             .iter()
             .filter(|(name, _)| matches_model(name))
@@ -222,13 +225,14 @@ fn read_zeus(folder: &Path, name: &Arc<str>) -> Result<SpeedsByFamily, InputErro
         };
 
         let mut table = TableReader::open(InputSource::open(&path)?, TableDialect::CSV)?;
-        let parts =
-            ["dataset", "network", "batch_size", "optimizer"].map(|part| table.column(part));
-        let parts = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let family_columns = ["dataset", "network", "batch_size", "optimizer"]
+            .into_iter()
+            .map(|part| table.column(part))
+            .collect::<Result<Vec<_>, _>>()?;
         let limit = table.column("power_limit")?;
         let time = table.column("time_per_epoch")?;
         while let Some(row) = table.next_row()? {
-            let family = parts
+            let family = family_columns
                 .iter()
                 .map(|part| row.text(part))
                 .collect::<Result<Vec<_>, _>>()?

@@ -15,7 +15,7 @@ const MAX_ERROR: f64 = 0.25;
 /// Absolute tolerance, because the simulator omits process start-up and reaping, which add up in a queue of very short
 /// jobs.
 const SLACK_S: f64 = 2.0;
-/// Absolute tolerance up to a relative error of [`WIDE_MAX_ERROR`].
+/// A larger absolute tolerance, which applies only while the relative error is at most [`WIDE_MAX_ERROR`].
 const WIDE_SLACK_S: f64 = 30.0;
 const WIDE_MAX_ERROR: f64 = 0.5;
 
@@ -65,6 +65,7 @@ impl RecordedCompletions {
 impl ReplayFidelity {
     /// The share by which the replay is slower; negative if it is faster.
     pub fn relative_error(&self) -> f64 {
+        // The floor of a millisecond avoids a division by zero.
         (self.simulated_s - self.recorded_s) / self.recorded_s.max(0.001)
     }
 

@@ -16,17 +16,20 @@ pub(super) struct SacctColumns {
     pub(super) account: Option<usize>,
     pub(super) qos: Option<usize>,
     pub(super) partition: Option<usize>,
+    /// `Timelimit`, and `TimelimitRaw` in minutes.
     pub(super) limit: Option<usize>,
     pub(super) limit_minutes: Option<usize>,
-    /// `Elapsed`, `ElapsedRaw` (whole seconds): run time excluding suspension.
+    /// `Elapsed` and `ElapsedRaw`, in order of preference: the run time excluding suspension.
     pub(super) elapsed: [Option<usize>; 2],
     pub(super) suspended: Option<usize>,
     pub(super) nodes: Option<usize>,
     pub(super) cpus: Option<usize>,
-    /// `AllocTRES`, `ReqTRES`.
-    pub(super) tres: [Option<usize>; 2],
-    /// `AllocGRES`, `ReqGRES`: the GPUs in old Slurm versions, and at sites that do not track them as TRES.
-    pub(super) gres: [Option<usize>; 2],
+    /// Trackable resources: lists such as `cpu=8,gres/gpu=4`.
+    pub(super) allocated_tres: Option<usize>,
+    pub(super) requested_tres: Option<usize>,
+    /// Generic resources: the GPUs in old Slurm versions, and at sites that do not track them as TRES.
+    pub(super) allocated_gres: Option<usize>,
+    pub(super) requested_gres: Option<usize>,
 }
 
 /// Names that identify a header. Several must occur, because any text may contain one.
@@ -70,11 +73,10 @@ impl SacctColumns {
             let mut names = normalised.iter();
             names.position(|column| column.eq_ignore_ascii_case(name))
         };
-        let tres = [find("AllocTRES"), find("ReqTRES")];
-        let gres = [find("AllocGRES"), find("ReqGRES")];
-
         // Any one list of resources is enough.
-        let resources = tres.into_iter().chain(gres).flatten().next();
+        let resources = ["AllocTRES", "ReqTRES", "AllocGRES", "ReqGRES"]
+            .into_iter()
+            .find_map(find);
         let required = [
             ("JobIDRaw", find("JobIDRaw").or(find("JobID"))),
             ("Submit", find("Submit")),
@@ -118,8 +120,10 @@ impl SacctColumns {
             suspended: find("Suspended"),
             nodes: find("AllocNodes").or(find("NNodes")),
             cpus: find("AllocCPUS").or(find("NCPUS")),
-            tres,
-            gres,
+            allocated_tres: find("AllocTRES"),
+            requested_tres: find("ReqTRES"),
+            allocated_gres: find("AllocGRES"),
+            requested_gres: find("ReqGRES"),
             names,
         })
     }
@@ -136,10 +140,13 @@ impl SacctColumns {
             self.suspended,
             self.nodes,
             self.cpus,
+            self.allocated_tres,
+            self.requested_tres,
+            self.allocated_gres,
+            self.requested_gres,
         ];
         let mut used = vec![self.id, self.submit, self.start, self.end, self.state];
-        let pairs = [self.elapsed, self.tres, self.gres];
-        used.extend(optional.iter().chain(pairs.as_flattened()).flatten());
+        used.extend(optional.iter().chain(&self.elapsed).flatten());
         (0..self.names.len()).filter(move |index| !used.contains(index))
     }
 }

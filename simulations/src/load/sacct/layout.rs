@@ -34,6 +34,7 @@ impl SacctLayout {
         line: &str,
         location: &InputLocation,
     ) -> Result<Option<Self>, InputError> {
+        // In concatenated exports, a byte order mark can precede any header.
         let line = line.trim_start_matches('\u{feff}');
         let Some(separator) = detect_separator(line) else {
             return Ok(None);
@@ -63,6 +64,7 @@ impl SacctLayout {
     ) -> Result<T, RowError> {
         let expected = self.columns.names.len();
         let mut fields = split(line, &self.separator);
+        // Trailing separators add empty fields, which carry nothing.
         if fields.len() > expected && fields[expected..].iter().all(|field| field.is_empty()) {
             fields.truncate(expected);
         }
@@ -101,6 +103,7 @@ impl SacctLayout {
 
     /// True for the row of a step, such as `123.batch`, even if the rest is unreadable.
     pub(super) fn is_step(&self, line: &str) -> bool {
+        // Ids may contain `_` for array elements and `+` for heterogeneous jobs.
         let id = line.trim_start_matches([' ', '"']);
         let suffix = id.trim_start_matches(|c: char| c.is_ascii_digit() || "_+".contains(c));
         let has_number = suffix.len() < id.len();
@@ -111,7 +114,7 @@ impl SacctLayout {
         let names = &self.columns.names;
         let hint = match names.get(found) {
             Some(missing) => format!("the row ends before column `{missing}`"),
-            None => "some text holds the separator: leave JobName out of -o, or choose another --delimiter".to_owned(),
+            None => "a field contains the separator: leave JobName out of -o, or choose another --delimiter".to_owned(),
         };
         RowError {
             column: None,
@@ -227,7 +230,7 @@ fn split_quoted<'l>(line: &'l str, separator: &str) -> Option<(Cow<'l, str>, Opt
     }
 }
 
-/// Merges the surplus fields into the one at `index`.
+/// Merges the surplus fields into the one at `index`; `None` if there is no surplus.
 fn merge_surplus<'l>(
     fields: &[Cow<'l, str>],
     index: usize,
@@ -247,6 +250,7 @@ fn merge_surplus<'l>(
 /// Rejoins lists such as `cpu=4,node=1` that were split at commas. A repeated name starts a new list.
 fn rejoin_lists<'l>(fields: &[Cow<'l, str>]) -> Vec<Cow<'l, str>> {
     let mut joined: Vec<Cow<'l, str>> = Vec::new();
+    // The names in the list that is being rejoined; empty outside a list.
     let mut names: Vec<&str> = Vec::new();
     for field in fields {
         let name = field.split_once('=').map(|(name, _)| name);

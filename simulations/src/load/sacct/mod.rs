@@ -5,9 +5,9 @@
 //!     -o JobIDRaw,User,Account,Partition,Submit,Start,End,Elapsed,State,Timelimit,AllocTRES,ReqTRES
 //! ```
 //!
-//! Columns are found by name, in any order, and more of them do no harm. Lines of steps (`123.batch`) belong to their
-//! job; jobs that never started or are not over yet have nothing to replay. GPUs, CPUs, memory and nodes are what was
-//! allocated, or requested if the allocation is missing.
+//! Columns are found by name, in any order, and extra ones are ignored. Job steps (`123.batch`) and jobs that never
+//! started or have not ended are skipped. A job gets its allocated GPUs, CPUs, memory and nodes, or its requested ones
+//! if the allocation is missing.
 //!
 //! Exports are often concatenated, or saved again by other programs. So titles and repeated headers are ignored, any
 //! separator is accepted, and unreadable rows are skipped.
@@ -81,17 +81,19 @@ struct PartialRow {
     location: InputLocation,
     text: String,
     lines: usize,
+    /// The first line's error, which is reported if the row is never completed.
     error: RowError,
 }
 
 impl RowAssembler<'_> {
     fn add_line(&mut self, number: u64, line: &str) -> Result<(), InputError> {
+        // The line is blank, or the dashes below a fixed-width header.
         if !line.contains(char::is_alphanumeric) {
             self.layout.read_widths(line);
             return Ok(());
         }
         let location = InputLocation::line(&self.file, number);
-        match self.read(line) {
+        match self.parse_row(line) {
             Ok(parsed) => {
                 self.reject_partial()?;
                 self.builder.push_or_skip(location, parsed)
@@ -100,6 +102,7 @@ impl RowAssembler<'_> {
                 self.builder.skip(STEP_SKIP_REASON);
                 Ok(())
             }
+            // A concatenated export starts again with a header, whose columns may differ.
             Err(error) => match SacctLayout::from_header(line, &location)? {
                 Some(next) => {
                     self.reject_partial()?;
@@ -123,13 +126,14 @@ impl RowAssembler<'_> {
             let before = partial.text.len();
             partial.text.push(' ');
             partial.text.push_str(line);
-            match self.read(&partial.text) {
+            match self.parse_row(&partial.text) {
                 Ok(parsed) => return self.builder.push_or_skip(partial.location, parsed),
                 Err(error) if error.is_short => {
                     partial.lines += 1;
                     self.partial = Some(partial);
                     return Ok(());
                 }
+                // The line does not continue this row, so it is judged on its own below.
                 Err(_) => partial.text.truncate(before),
             }
             self.partial = Some(partial);
@@ -161,7 +165,7 @@ impl RowAssembler<'_> {
         self.builder.record_bad_row(error)
     }
 
-    fn read(&mut self, text: &str) -> Result<JobOrSkipReason, RowError> {
+    fn parse_row(&mut self, text: &str) -> Result<JobOrSkipReason, RowError> {
         let layout = &self.layout;
         let parser = &mut self.parser;
         layout.parse_line(text, |fields| parser.parse_job(layout, fields))
@@ -203,7 +207,7 @@ fn read_header(lines: &mut LineReader) -> Result<SacctLayout, InputError> {
             return Ok(layout);
         }
         if is_job_row(&line) {
-            let hint = "leave -n (--noheader) out, or write the names of -o above, between the same separators";
+            let hint = "leave -n (--noheader) out, or add a first line with the names given to -o, using the same separator";
             let message = "this is a job where the names of the columns are expected";
             return Err(location.error(message, hint));
         }
@@ -221,7 +225,7 @@ fn read_header(lines: &mut LineReader) -> Result<SacctLayout, InputError> {
         return Err(location.error("this is JSON", hint));
     }
     let message = format!("no line names the columns: {}", quote_value(&text));
-    let hint = "docs/reference/workloads.md has the command of sacct that writes them";
+    let hint = "docs/reference/workloads.md has the sacct command that writes them";
     Err(location.error(message, hint))
 }
 
@@ -232,6 +236,7 @@ struct JobParser<'l> {
     models: HashMap<String, Option<String>>,
     /// The first UTC offset found in the log.
     utc_offset_s: Option<i64>,
+    /// Job counts, for [`remarks`](Self::remarks).
     jobs: u64,
     with_gpus: u64,
     with_shards: u64,
@@ -249,6 +254,7 @@ impl<'l> JobParser<'l> {
         }
     }
 
+    /// The outer error means that the row is unreadable, and the inner one that it has no job to replay.
     fn parse_job(
         &mut self,
         layout: &SacctLayout,
@@ -277,8 +283,10 @@ impl<'l> JobParser<'l> {
         };
         let run_ms = row.run_s(submit, start, finish)? * 1_000;
         let end = end_from_state(row.text(columns.state));
-        let [allocated_tres, _] = columns.tres;
-        let has_no_allocation = allocated_tres.is_some_and(|column| row.text(column).is_empty());
+        // Slurm can give a job that was cancelled while pending a start time equal to its end.
+        let has_no_allocation = columns
+            .allocated_tres
+            .is_some_and(|column| row.text(column).is_empty());
         if end == RecordedEnd::Cancelled && run_ms == 0 && has_no_allocation {
             return Ok(Err("it never started"));
         }
@@ -303,6 +311,7 @@ impl<'l> JobParser<'l> {
             key: id.to_owned(),
             submit_ms: submit.unix_s.unsigned_abs() * 1_000,
             user: name_or_unknown(optional(columns.user)),
+            // A job may have been submitted to a list of partitions.
             queue: name_or_unknown(queue.split(',').next().unwrap_or_default()),
             workers: allocation.workers(self.limits, self.resolve_models(&allocation.models)),
             accounting: accounting(optional(columns.account), optional(columns.qos)),
@@ -315,7 +324,7 @@ impl<'l> JobParser<'l> {
 
     fn count_job(&mut self, allocation: &SacctResources) {
         self.jobs += 1;
-        if allocation.gpus + allocation.slices > 0 {
+        if allocation.gpus + allocation.mig_instances > 0 {
             self.with_gpus += 1;
         } else if allocation.shards > 0 {
             self.with_shards += 1;
@@ -339,6 +348,7 @@ impl<'l> JobParser<'l> {
         models
     }
 
+    /// Warnings that the trace may understate the use of GPUs.
     fn remarks(&self) -> Vec<String> {
         let mut remarks = Vec::new();
         if self.with_shards > 0 {
@@ -357,6 +367,7 @@ impl<'l> JobParser<'l> {
 
 /// Maps a Slurm job state to an outcome.
 pub(super) fn end_from_state(state: &str) -> RecordedEnd {
+    // The state may be `CANCELLED by 1000`, or truncated to `CANCELLED+`.
     match state.split(' ').next().unwrap_or_default() {
         "COMPLETED" => RecordedEnd::Completed,
         state if state.starts_with("CANCELLED") => RecordedEnd::Cancelled,

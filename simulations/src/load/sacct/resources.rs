@@ -15,10 +15,10 @@ const MAX_AMOUNT: f64 = (1u64 << 60) as f64;
 pub(super) struct SacctResources {
     /// Whole GPUs.
     pub(super) gpus: u64,
-    /// Number of MIG instances.
-    pub(super) slices: u64,
+    /// Number of Multi-Instance GPU (MIG) partitions.
+    pub(super) mig_instances: u64,
     /// Total size of the MIG instances.
-    pub(super) slices_milligpu: u64,
+    pub(super) mig_milligpu: u64,
     /// The site's names for the GPU models.
     pub(super) models: Vec<String>,
     /// GPU shards. The number per GPU depends on the site.
@@ -53,7 +53,9 @@ impl SacctResources {
             }
         }
         // The total includes MIG instances, and GPUs that are not listed by model.
-        parsed.gpus = parsed.gpus.max(total_gpus.saturating_sub(parsed.slices));
+        parsed.gpus = parsed
+            .gpus
+            .max(total_gpus.saturating_sub(parsed.mig_instances));
         Some(parsed)
     }
 
@@ -88,9 +90,9 @@ impl SacctResources {
 
     fn add_gpus(&mut self, model: &str, count: u64) {
         let name = if let Some((name, milligpu)) = parse_mig_profile(model) {
-            self.slices = self.slices.saturating_add(count);
+            self.mig_instances = self.mig_instances.saturating_add(count);
             let total = count.saturating_mul(milligpu);
-            self.slices_milligpu = self.slices_milligpu.saturating_add(total);
+            self.mig_milligpu = self.mig_milligpu.saturating_add(total);
             name
         } else {
             self.gpus = self.gpus.saturating_add(count);
@@ -103,7 +105,7 @@ impl SacctResources {
 
     /// True for whole GPUs, MIG instances or shards.
     pub(super) fn has_gpus(&self) -> bool {
-        self.gpus > 0 || self.slices > 0 || self.shards > 0
+        self.gpus > 0 || self.mig_instances > 0 || self.shards > 0
     }
 
     /// Fills in missing values from another resource list of the same job.
@@ -117,6 +119,7 @@ impl SacctResources {
                 *value = fallback;
             }
         }
+        // GPU counts and models must agree, so they all come from the same list.
         if !self.has_gpus() {
             *self = Self {
                 cpus: self.cpus,
@@ -137,16 +140,19 @@ impl SacctResources {
         let to_u32 = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
         let (count, mut resources) = if self.gpus > 0 {
             // Beside whole GPUs, MIG instances are rounded up to whole ones too.
-            let sliced_gpus = self.slices_milligpu.div_ceil(MILLI.into());
-            let gpus = self.gpus.saturating_add(sliced_gpus);
+            let mig_gpus = self.mig_milligpu.div_ceil(MILLI.into());
+            let gpus = self.gpus.saturating_add(mig_gpus);
             if self.nodes > 0 && gpus.is_multiple_of(self.nodes) {
                 let milligpu = to_u32(gpus / self.nodes).saturating_mul(MILLI);
                 (to_u32(self.nodes), gpu_resources(milligpu))
             } else {
                 limits.workers(to_u32(gpus))
             }
-        } else if let Some(slice_milligpu) = self.slices_milligpu.checked_div(self.slices) {
-            (to_u32(self.slices), gpu_resources(to_u32(slice_milligpu)))
+        } else if let Some(mean_milligpu) = self.mig_milligpu.checked_div(self.mig_instances) {
+            (
+                to_u32(self.mig_instances),
+                gpu_resources(to_u32(mean_milligpu)),
+            )
         } else {
             (to_u32(self.nodes.max(1)), WorkerResources::default())
         };
@@ -185,6 +191,7 @@ fn without_parentheses(text: &str) -> String {
 /// Returns the GPU's name and the share in thousandths for a profile such as `a100_3g.20gb` or `1g.5gb`. NVIDIA names
 /// profiles by sevenths of the compute. The few GPUs that split into quarters have 6 or 24 GB in each.
 fn parse_mig_profile(model: &str) -> Option<(&str, u64)> {
+    // Find `<parts>g.<memory>gb`, in which sites also write `_` or `-` for the point.
     let (name, parts, memory) = model.match_indices('g').find_map(|(index, _)| {
         let parts = model[..index].chars().next_back()?.to_digit(10)?;
         let size = model[index + 1..].strip_prefix(['.', '_', '-'])?;
@@ -232,7 +239,7 @@ mod tests {
             gpus: 8,
             models: vec!["a100".into()],
             cpus: 64,
-            mem_bytes: 3 << 39,
+            mem_bytes: 1_536 << 30,
             nodes: 2,
             ..SacctResources::default()
         };
@@ -271,6 +278,7 @@ mod tests {
 
     #[test]
     fn mig_instances_become_gpu_fractions() {
+        // A part is a seventh of a GPU, rounded down, but a quarter of an A30.
         let cases = [
             ("a100_1g.5gb", Some(("a100", 142))),
             (
@@ -288,10 +296,13 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(parse_mig_profile(text), expected, "{text}");
         }
+    }
 
+    #[test]
+    fn mig_instances_in_the_total_are_not_whole_gpus() {
         let mixed = "cpu=2,gres/gpu:a100=1,gres/gpu:a100_1g.5gb=2,gres/gpu=3";
         let found = SacctResources::from_tres(mixed).unwrap();
         assert_eq!(found.gpus, 1);
-        assert_eq!((found.slices, found.slices_milligpu), (2, 284));
+        assert_eq!((found.mig_instances, found.mig_milligpu), (2, 2 * 142));
     }
 }

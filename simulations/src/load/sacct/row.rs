@@ -120,6 +120,7 @@ impl<'r> SacctRow<'r> {
         if let Some(seconds) = elapsed.find_map(|column| parse_duration_s(self.text(*column))) {
             return Ok(seconds);
         }
+        // After the check above, an end before the start can only mean that the clocks went back.
         let dst_shift_s = if end.unix_s < start.unix_s { HOUR_S } else { 0 };
         let wall_s = (end.unix_s - start.unix_s + dst_shift_s).unsigned_abs();
         let suspended = columns
@@ -144,12 +145,10 @@ impl<'r> SacctRow<'r> {
         parse_duration_s(text).ok_or_else(|| self.error(column, "is not a duration", hint))
     }
 
-    /// The allocated resources, falling back to the requested ones.
+    /// The allocated resources, falling back to the requested ones. Each source only fills the gaps of those before it.
     pub(super) fn resources(&self) -> Result<SacctResources, RowError> {
         let columns = self.columns;
-        let [allocated, requested] = columns.tres;
-        let [gres, requested_gres] = columns.gres;
-        let mut resources = self.tres(allocated)?;
+        let mut resources = self.tres(columns.allocated_tres)?;
         let count = |column: Option<usize>| {
             column.map_or(0, |column| self.text(column).parse().unwrap_or(0))
         };
@@ -158,11 +157,12 @@ impl<'r> SacctRow<'r> {
             nodes: count(columns.nodes),
             ..SacctResources::default()
         });
-        if let Some(column) = gres {
+        if let Some(column) = columns.allocated_gres {
+            // `AllocGRES` is the job's total.
             resources.fill_missing(SacctResources::from_gres(self.untruncated(column)?, 1));
         }
-        resources.fill_missing(self.tres(requested)?);
-        if let Some(column) = requested_gres {
+        resources.fill_missing(self.tres(columns.requested_tres)?);
+        if let Some(column) = columns.requested_gres {
             // `ReqGRES` is per node.
             let nodes = resources.nodes.max(1);
             resources.fill_missing(SacctResources::from_gres(self.untruncated(column)?, nodes));
@@ -179,11 +179,11 @@ impl<'r> SacctRow<'r> {
             .ok_or_else(|| self.error(column, "is not a list of resources", hint))
     }
 
-    /// Returns a field, or an error if `sacct` truncated it.
+    /// Returns a field, or an error if `sacct` truncated it, which it marks with a `+`.
     fn untruncated(&self, column: usize) -> Result<&'r str, RowError> {
         let text = self.text(column);
         if text.ends_with('+') {
-            let hint = "add -P to the command of sacct: without it columns are cut";
+            let hint = "add -P to the sacct command: without it, columns are cut off";
             return Err(self.error(column, "is cut off", hint));
         }
         Ok(text)
