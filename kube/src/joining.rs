@@ -156,6 +156,7 @@ impl AgentRegistrar {
             .as_ref()
             .and_then(|extra| extra.get(NODE_NAME_KEY)?.first())
             .ok_or("the requester's token is not bound to a pod on a Node")?;
+        // A pod must not take over the identity of an agent that is installed on the host.
         if let Some(node) = nodes.iter().find(|node| node.spec.name == *name)
             && node.spec.labels.get(AGENT_LABEL).map(String::as_str) != Some(AGENT_IN_POD)
         {
@@ -182,6 +183,7 @@ impl AgentRegistrar {
         };
         let der = pem::parse(&request.spec.request.0)?.into_contents();
         let chain = match self.berth.certify_node(node, der).await {
+            // An invalid request would never succeed. Any other error leaves the request pending for the next poll.
             Err(Error::Api(error)) if error.kind == ErrorKind::InvalidArgument => {
                 return self
                     .set_approval(request, "Denied", &error.to_string())

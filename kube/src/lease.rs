@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::writes::error_message;
 use crate::{CALL_TIMEOUT, HTTP_CONFLICT, RETRY_DELAY};
 
+/// Several renewals in a row may fail before the Lease expires.
 const POLLS_PER_LEASE_DURATION: u32 = 7;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,8 @@ pub(crate) enum LeaseHolder {
 pub(crate) struct BridgeLease {
     api: Api<api::Lease>,
     name: String,
-    holder: String,
+    /// This process's unique `holderIdentity`.
+    identity: String,
     duration: Duration,
     observed_version: Option<String>,
     /// The local time at which `observed_version` was first seen. Other hosts' clocks are not trusted.
@@ -40,7 +42,7 @@ impl BridgeLease {
         Self {
             api: Api::default_namespaced(kube.clone()),
             name,
-            holder: format!("{host}_{}", uuid::Uuid::now_v7()),
+            identity: format!("{host}_{}", uuid::Uuid::now_v7()),
             duration,
             observed_version: None,
             observed_at: Instant::now(),
@@ -53,6 +55,7 @@ impl BridgeLease {
         loop {
             match timeout(CALL_TIMEOUT, self.try_acquire()).await {
                 Ok(Ok(holder)) if holder == awaited => return,
+                // Another bridge wrote the Lease first. The next poll shows who holds it.
                 Ok(Err(kube::Error::Api(status))) if status.code == HTTP_CONFLICT => {}
                 Ok(Err(error)) => {
                     tracing::warn!("cannot take the lease: {}", error_message(&error))
@@ -63,6 +66,7 @@ impl BridgeLease {
         }
     }
 
+    /// Takes or renews the Lease unless another bridge holds it, and returns the holder.
     async fn try_acquire(&mut self) -> kube::Result<LeaseHolder> {
         let started = Instant::now();
         let mut lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
@@ -74,7 +78,7 @@ impl BridgeLease {
         let spec = lease.spec.get_or_insert_default();
         let now = Some(MicroTime(Timestamp::now()));
         let holder = spec.holder_identity.take().unwrap_or_default();
-        if holder != self.holder {
+        if holder != self.identity {
             let duration_secs = spec.lease_duration_seconds.unwrap_or(0).unsigned_abs();
             let has_expired = self.observed_at.elapsed().as_secs() >= u64::from(duration_secs);
             if !holder.is_empty() && !has_expired {
@@ -86,7 +90,7 @@ impl BridgeLease {
                     .map_or(0, |count| count.saturating_add(1)),
             );
         }
-        spec.holder_identity = Some(self.holder.clone());
+        spec.holder_identity = Some(self.identity.clone());
         spec.renew_time = now;
         spec.lease_duration_seconds = Some(self.duration.as_secs() as i32);
 
@@ -98,6 +102,7 @@ impl BridgeLease {
         } else {
             self.api.create(&params, &lease).await?;
         }
+        // Counting from before the write ends this bridge's term before any other bridge sees the Lease expire.
         self.valid_until.set(started + self.duration);
         Ok(LeaseHolder::ThisBridge)
     }
@@ -110,7 +115,7 @@ impl BridgeLease {
     async fn try_release(&self) -> kube::Result<()> {
         let mut lease = self.api.get(&self.name).await?;
         if let Some(spec) = &mut lease.spec
-            && spec.holder_identity.as_ref() == Some(&self.holder)
+            && spec.holder_identity.as_ref() == Some(&self.identity)
         {
             spec.holder_identity = None;
             let params = PostParams::default();

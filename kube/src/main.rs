@@ -1,5 +1,5 @@
 //! `berth-kube`: the I/O shell around [`berth_pods::Bridge`]. It watches Kubernetes, polls the leader, and makes the
-//! calls that the bridge decides on.
+//! calls that the bridge decides on. Its subcommands set up certificates for the Helm chart.
 
 mod joining;
 mod lease;
@@ -152,6 +152,7 @@ impl Args {
             gpu_resources: self.gpu_resource,
             device_class: self.device_class,
             driver: self.driver,
+            // A timeout too long to represent becomes 0, which means no limit.
             start_timeout_ms: self.start_timeout.as_millis().try_into().unwrap_or(0),
             topology_labels: [self.topology_label, built_in_labels].concat(),
             queue_labels: self.queue_label,
@@ -194,6 +195,7 @@ fn with_hint(error: berth_client::Error) -> anyhow::Error {
     }
 }
 
+/// Runs a subcommand or `--forget` if given. Otherwise runs the bridge whenever it holds the Lease, until a signal.
 async fn serve(mut args: Args) -> Result<()> {
     if let Some(command) = args.command.take() {
         return run_command(command, &args).await;

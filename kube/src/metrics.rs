@@ -55,6 +55,7 @@ pub(crate) struct BridgeMetrics {
     pub(crate) master_errors: Counter,
     writes: CounterFamily<2>,
     watch_errors: CounterFamily<1>,
+    /// One gauge for each entry of [`GAUGES`].
     counts: [Gauge; GAUGES.len()],
 }
 

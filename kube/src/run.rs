@@ -40,6 +40,7 @@ pub(crate) async fn run(
         watches.spawn(watch(kube.clone(), kind, sender.clone(), errors));
     }
     let mut runner = BridgeRunner::new(kube, settings);
+    // No round runs until every kind has been listed, since the bridge would decide on a partial view.
     let mut unlisted = BTreeSet::from(ObjectKind::ALL);
     let mut next_round = Instant::now();
     // Starting with an empty error gets the first round logged, whatever its result.
@@ -51,6 +52,7 @@ pub(crate) async fn run(
                     unlisted.remove(&kind);
                 }
                 runner.on_watch_event(kind, event);
+                // React to a change soon, but do not cut short the pause after an error.
                 if last_error.is_none() {
                     next_round = next_round.min(Instant::now() + BUSY_POLL_INTERVAL);
                 }
@@ -68,6 +70,7 @@ pub(crate) async fn run(
             _ = watches.join_next() => return anyhow::anyhow!("a watch has ended"),
             () = sleep_until(next_round), if unlisted.is_empty() => {}
         }
+        // The Lease was not renewed in time, so another bridge may be scheduling.
         if lease_deadline.get() <= std::time::Instant::now() {
             next_round = Instant::now() + IDLE_POLL_INTERVAL;
             continue;
@@ -86,13 +89,17 @@ pub(crate) async fn run(
             }
         };
         if round_error != last_error {
-            match &round_error {
-                Some(reason) => tracing::warn!("pods wait for the masters: {reason}"),
-                None => tracing::info!("schedules pods"),
-            }
+            log_round_result(round_error.as_deref());
         }
         next_round = Instant::now() + pause;
         last_error = round_error;
+    }
+}
+
+fn log_round_result(error: Option<&str>) {
+    match error {
+        Some(reason) => tracing::warn!("pods wait for the masters: {reason}"),
+        None => tracing::info!("schedules pods"),
     }
 }
 
@@ -100,6 +107,7 @@ struct BridgeRunner {
     bridge: Bridge,
     writer: Arc<ApiCaller>,
     writes: JoinSet<(ApiCall, CallOutcome)>,
+    /// The Unix time of the last decision. It never decreases.
     now_ms: u64,
 }
 
@@ -136,6 +144,7 @@ impl BridgeRunner {
 
         for report in &decision.reports {
             if let Err(error) = berth.report_pods(report).await {
+                // The bridge counts these writes as in flight, so it must learn that they were dropped.
                 for write in decision.writes {
                     self.bridge.on_outcome(write, CallOutcome::Lost);
                 }

@@ -35,7 +35,7 @@ type WatchMessage = (ObjectKind, WatchEvent);
 
 /// Finds the most preferred API version that serves `kind`.
 async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<ApiResource>> {
-    let (group, plural, required) = kind.resource();
+    let (group, plural, required_version) = kind.resource();
     let resource = |version: &str, api_version: &str| ApiResource {
         group: group.into(),
         version: version.into(),
@@ -43,6 +43,7 @@ async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<
         kind: String::new(),
         plural: plural.into(),
     };
+    // The core group is always served, and is not in the list of API groups.
     if group.is_empty() {
         return Ok(Some(resource("v1", "v1")));
     }
@@ -51,7 +52,7 @@ async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<
         return Ok(None);
     };
     for version in api_group.versions {
-        if required.is_some_and(|required| required != version.version) {
+        if required_version.is_some_and(|required| required != version.version) {
             continue;
         }
         let served = kube
@@ -64,6 +65,7 @@ async fn discover(kube: &kube::Client, kind: ObjectKind) -> kube::Result<Option<
     Ok(None)
 }
 
+/// Converts an object to JSON, without the bulky `managedFields`, which the bridge never reads.
 fn into_json(mut object: DynamicObject) -> Value {
     object.metadata.managed_fields = None;
     object.data["metadata"] = serde_json::to_value(object.metadata).unwrap_or_default();
@@ -85,6 +87,7 @@ pub(crate) async fn watch(
                 let api = Api::all_with(kube.clone(), &resource);
                 forward_events(api, kind, &sender, &errors).await?;
             }
+            // The kind already counts as empty, so a failed check holds nothing up.
             _ if is_reported_empty => {}
             Ok(Ok(None)) => {
                 is_reported_empty = true;
@@ -155,6 +158,7 @@ async fn forward_events(
                 continue;
             }
         };
+        // Every retry of a list begins with `ListStarted`, so that event does not show recovery.
         if !matches!(event, WatchEvent::ListStarted) {
             failures = 0;
         }

@@ -45,9 +45,11 @@ fn call_outcome(call: &ApiCall, response: kube::Result<String>) -> CallOutcome {
             .is_ok_and(|object| object["metadata"]["uid"] != call.pod_uid)
     };
     match response {
+        // The bridge needs the response body only for kinds that it does not watch.
         Ok(text) if call.kind.is_fetched() => {
             serde_json::from_str(&text).map_or(CallOutcome::Lost, CallOutcome::Found)
         }
+        // Another pod has taken the name, so the requested one is gone.
         Ok(pod) if call.verb == ApiVerb::Get && has_other_uid(&pod) => CallOutcome::Missing,
         Ok(_) => CallOutcome::Done,
         Err(kube::Error::Api(status)) => match status.code {
@@ -61,6 +63,7 @@ fn call_outcome(call: &ApiCall, response: kube::Result<String>) -> CallOutcome {
             HTTP_BAD_REQUEST | HTTP_FORBIDDEN | HTTP_UNPROCESSABLE => {
                 CallOutcome::Refused(status.message)
             }
+            // Throttling must not count as a failure, since repeated failures make a pod give up its placement.
             HTTP_TOO_MANY_REQUESTS => CallOutcome::Lost,
             _ => CallOutcome::Failed(status.message),
         },
@@ -78,6 +81,7 @@ impl ApiCaller {
         })
     }
 
+    /// Makes a call and returns it with its outcome. If it succeeds, its Events are created in the background.
     pub(crate) async fn write(self: Arc<Self>, mut write: ApiCall) -> (ApiCall, CallOutcome) {
         let _permit = if write.is_informational {
             self.informational_permits.acquire().await
@@ -112,6 +116,7 @@ impl ApiCaller {
     async fn send_request(&self, write: &ApiCall) -> kube::Result<String> {
         let (group, plural, _) = write.kind.resource();
         let (namespace, name) = &write.name;
+        // The core group is at `/api/v1`, and every other at `/apis/GROUP/v1`.
         let root = if group.is_empty() { "api" } else { "apis/" };
         let url = Request::new(if namespace.is_empty() {
             format!("/{root}{group}/v1/{plural}")
@@ -137,6 +142,7 @@ impl ApiCaller {
             ApiVerb::PatchStatus => {
                 url.patch_subresource("status", name, &PatchParams::default(), &patch)
             }
+            // The call brings its own delete options, which replace the default body.
             ApiVerb::Delete => url
                 .delete(name, &DeleteParams::default())
                 .map(|request| request.map(|_| body())),

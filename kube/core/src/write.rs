@@ -96,17 +96,20 @@ impl ApiCall {
         )
     }
 
+    /// Patches a pod's status. The resource version makes the call fail if the pod has changed since the bridge saw it.
     pub(crate) fn patch_status(pod: &Pod, status: Value) -> Self {
         let body =
             json!({ "metadata": { "resourceVersion": pod.resource_version }, "status": status });
         Self::for_pod(ApiVerb::PatchStatus, pod, body)
     }
 
+    /// Sets `PodScheduled` to false, which is how Kubernetes shows why a pod is pending.
     pub(crate) fn unscheduled(pod: &Pod, reason: &str, message: &str, now_ms: u64) -> Self {
         let mut condition = json!({ "type": "PodScheduled", "status": "False" });
         condition["reason"] = reason.into();
         condition["message"] = message.into();
         let (previous_reason, _) = &pod.scheduled_condition;
+        // A later change of reason is not a transition, since the status stays false.
         if previous_reason.is_empty() {
             condition["lastTransitionTime"] = timestamp(now_ms).into();
         }
@@ -133,6 +136,7 @@ impl ApiCall {
         Self::for_pod(ApiVerb::Delete, pod, options)
     }
 
+    /// Binds a pod to its task's node, and annotates it with the job, the attempt and any GPUs that Berth has picked.
     pub(crate) fn bind(pod: &Pod, job: &PodJob, task: &PodTask, has_claims: bool) -> Self {
         let mut annotations = json!({ JOB_ANNOTATION: job.id.to_string(), ATTEMPT_ANNOTATION: job.epoch.to_string() });
         // A device plugin picks the GPUs of a pod whose claims are for other devices.

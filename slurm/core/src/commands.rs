@@ -1,5 +1,5 @@
 //! Lists every option of Slurm's commands as supported, ignored or rejected, in the syntax that [`OptionTable`]
-//! describes. docs/jobs/slurm.md lists the ignored ones.
+//! describes, and the environment variables that set options. docs/jobs/slurm.md lists the ignored options.
 
 use crate::options::OptionTable;
 
@@ -32,6 +32,7 @@ const ALLOCATION_REJECTED: &[(&str, &str)] = &[
     ("container-save=", "build the image beforehand"),
     (
         "licenses,L=",
+        // The second line is Slurm's own message.
         "limit the jobs with an array's `%N`, or with a queue of their own\nInvalid license specification",
     ),
     ("reboot", "drain the nodes and reboot them"),
@@ -40,6 +41,7 @@ const ALLOCATION_REJECTED: &[(&str, &str)] = &[
     ("autocomplete=", "see `berth completion`"),
 ];
 /// The environment variables that set options of `sbatch` and `salloc`, without their `SBATCH_` or `SALLOC_` prefix.
+/// [`OptionTable::parse_env`] describes the syntax of this and the following lists.
 pub const ALLOCATION_VARIABLES: &str = "account ARRAY_INX:array constraint cpus-per-gpu distribution error exclusive
     export gpu-bind gpus gpus-per-node gpus-per-task gres input job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem
     no-requeue open-mode output overcommit partition qos requeue reservation signal TIMELIMIT:time tres-per-task
@@ -98,8 +100,9 @@ pub const SALLOC: OptionTable = OptionTable {
 };
 
 const QUERY_IGNORED: &str = "clusters|cluster,M= federation local sibling verbose,v";
-const QUERY_REJECTED: &[(&str, &str)] = &[("yaml=?", "use --json, which YAML's readers take too")];
+const QUERY_REJECTED: &[(&str, &str)] = &[("yaml=?", "use --json, which YAML parsers also accept")];
 
+/// The table of a command that runs no program of the user's.
 const fn query_command(
     name: &'static str,
     supported: &'static [&'static str],

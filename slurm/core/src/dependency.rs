@@ -46,11 +46,13 @@ pub fn parse(text: &str, error_message: &str) -> Result<DependencySpec, SlurmErr
     let mut spec = DependencySpec::default();
     let mut delays = BTreeSet::new();
     let items = text.split([',', '?']).map(str::trim);
+    // In Slurm, `0` means no dependency.
     for item in items.filter(|item| !item.is_empty() && *item != "0") {
         if item.eq_ignore_ascii_case("singleton") {
             spec.is_singleton = true;
             continue;
         }
+        // A bare job id is Slurm's old syntax for `afterany`.
         let (name, jobs) = item.split_once(':').unwrap_or(("afterany", item));
         let &(_, when) = DEPENDENCY_TYPES
             .iter()

@@ -1,4 +1,4 @@
-//! Selects the caller's environment variables to propagate, according to `--export`.
+//! Decides which environment variables a job and its steps inherit, mostly according to `--export`.
 
 use std::collections::BTreeMap;
 
@@ -76,6 +76,7 @@ pub fn exported_names(export: &str) -> String {
 /// True if a script gets the user's login environment, which exported variables then override.
 pub fn loads_login_env(options: &SlurmOptions) -> bool {
     let export = options.get("export").unwrap_or_default();
+    // `NIL` differs from `NONE` only in not loading the login environment.
     let is_selective = !matches!(export.to_ascii_lowercase().as_str(), "" | "all" | "nil");
     is_selective || options.has("get-user-env")
 }

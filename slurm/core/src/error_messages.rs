@@ -45,7 +45,7 @@ struct RefusalCauses<'a> {
 }
 
 impl<'a> RefusalCauses<'a> {
-    /// Masters give these causes only as text, which nothing else may read.
+    /// The masters give these causes only as text. Keep all matching on that text in this function.
     fn from_error(error: &'a ApiError) -> Self {
         let first_field = error.fields.first().and_then(|(field, problem, _)| {
             let says = |text: &str| problem.contains(text);

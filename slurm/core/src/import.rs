@@ -52,7 +52,8 @@ pub struct ImportedSite {
     pub nodes: BTreeMap<String, ImportedNode>,
     /// Every key of the files, in the order of reading.
     pub settings: Vec<SettingReport>,
-    /// Settings that are lost or keep something closed, with file and line. Omits those of Slurm's daemons.
+    /// One line, with its location, for each setting that has no equivalent in Berth or that Berth cannot enforce.
+    /// Omits settings that concern only Slurm's daemons.
     pub losses: Vec<String>,
     /// Partitions that are not `UP` in Slurm, or have no nodes.
     pub idle_partitions: BTreeSet<String>,
@@ -136,6 +137,8 @@ impl ImportedSite {
                 }
             }
             let limits = &mut config.queues.entry(name.clone()).or_default().limits;
+            // The import names this queue only if Slurm has no default partition. Closing it rejects jobs that name
+            // no partition, as Slurm does.
             if name == DEFAULT_QUEUE {
                 limits.state = QueueState::Closed;
                 limits.is_default = false;
@@ -152,6 +155,7 @@ impl ImportedSite {
                 strict_backfill: limits.strict_backfill,
                 strict_fair_share: limits.strict_fair_share,
                 fair_share: self.fair_share.unwrap_or(limits.fair_share),
+                // 0 means that the files set no minimum.
                 min_run_ms: match imported.limits.min_run_ms {
                     0 => limits.min_run_ms,
                     ms => ms,
@@ -195,7 +199,7 @@ impl ImportedSite {
         changes
     }
 
-    /// True if [`Self::queue_changes`] leaves out a restriction.
+    /// True if [`Self::queue_changes`] would omit a restriction, so that the whole configuration must be applied.
     pub fn needs_teams(&self) -> bool {
         let restricts = |limits: &QueueLimits| {
             limits.state != QueueState::Open

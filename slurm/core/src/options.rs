@@ -26,6 +26,7 @@ pub struct OptionTable {
 
 #[derive(Clone, Copy, Debug)]
 struct OptionSpec {
+    /// The long name and its aliases, separated by `|`.
     names: &'static str,
     letter: Option<char>,
     arity: OptionArity,
@@ -192,6 +193,7 @@ impl OptionTable {
         }
     }
 
+    /// Appends an option to `options`. A required value that is not attached is taken from `words`.
     fn push_option(
         &self,
         spec: OptionSpec,
@@ -221,6 +223,7 @@ impl OptionTable {
     fn usage_error(&self, message: &str) -> SlurmError {
         let name = self.name;
         SlurmError {
+            // Of Slurm's commands, only `sbatch`, `srun` and `salloc` have a separate exit code for usage errors.
             exit_code: if self.has_command { USAGE_EXIT_CODE } else { 1 },
             ..SlurmError::bare(format!(
                 "{name}: {message}\nTry \"{name} --help\" for more information"

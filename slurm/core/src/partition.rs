@@ -8,6 +8,8 @@ use crate::{MIB, values};
 const STATES: [&str; 4] = ["UP", "DOWN", "DRAIN", "INACTIVE"];
 pub(crate) const EXPECTED_TIME: &str = "a time, such as 90 or 1-12:00:00";
 const EXPECTED_MEMORY: &str = "MiB, such as 4000";
+/// Berth's default tier is 0, so its tiers are lower than Slurm's by this much.
+const SLURM_DEFAULT_TIER: i32 = 1;
 
 /// Parses a value into a queue's limits. Returns `None` if the value is invalid.
 type KeySetter = fn(&mut QueueLimits, &str) -> Option<()>;
@@ -72,7 +74,7 @@ pub(crate) const KEYS: [PartitionKey; 10] = [
     }),
     key("PriorityTier", 8, "a number up to 65535", |limits, text| {
         let tier = u16::try_from(parse_number(text)?).ok()?;
-        limits.tier = i32::from(tier) - 1;
+        limits.tier = i32::from(tier) - SLURM_DEFAULT_TIER;
         Some(())
     }),
     key("MaxNodes", 4, "a number or UNLIMITED", |limits, text| {
@@ -151,9 +153,9 @@ pub(crate) fn state_name(limits: &QueueLimits) -> &'static str {
     STATES[limits.state as usize]
 }
 
-/// Slurm's default tier is 1, and Berth's 0.
+/// The queue's `PriorityTier`.
 pub(crate) fn tier(limits: &QueueLimits) -> i64 {
-    i64::from(limits.tier) + 1
+    i64::from(limits.tier) + i64::from(SLURM_DEFAULT_TIER)
 }
 
 pub(crate) fn preempt_mode(limits: &QueueLimits) -> &'static str {

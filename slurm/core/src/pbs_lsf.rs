@@ -33,6 +33,7 @@ pub(crate) fn translate_directives(lines: &[String]) -> Result<SlurmOptions, Slu
             PBS_OPTIONS.parse(&script::split_words(text)?)
         } else {
             let text = line.trim_start_matches("#BSUB");
+            // The parser would read `-cwd` as three short options.
             BSUB_OPTIONS.parse(&script::split_words(&text.replace(" -cwd ", " --chdir "))?)
         };
         let directive = match parsed {
@@ -52,12 +53,14 @@ pub(crate) fn translate_directives(lines: &[String]) -> Result<SlurmOptions, Slu
     Ok(options)
 }
 
+/// Adds the `sbatch` counterpart of an option. Returns `None` if it has none.
 fn translate_option(
     mut options: SlurmOptions,
     name: &'static str,
     value: &str,
 ) -> Option<SlurmOptions> {
     Some(match (name, value) {
+        // `sbatch` exports all variables (`-V`) and merges stderr into stdout (`-j oe`) by default.
         ("everything", _) | ("join", "oe") => options,
         ("join", _) => return None,
         // LSF declares a job array with brackets in the job name.
@@ -66,6 +69,7 @@ fn translate_option(
         ("rerun", _) => options.with("requeue", ""),
         ("variables", _) => options.with("export", &format!("ALL,{value}")),
         ("attributes", _) => options.with("dependency", value.strip_prefix("depend=")?),
+        // LSF's `1:30` is hours and minutes, which Slurm would read as minutes and seconds.
         ("runtime", _) if value.contains(':') => options.with("time", &format!("{value}:00")),
         ("runtime", _) => options.with("time", value),
         ("mail", _) => {
@@ -91,6 +95,7 @@ fn translate_pbs_resource(mut options: SlurmOptions, item: &str) -> Option<Slurm
         let (key, value) = part.split_once('=')?;
         options = match key {
             "nodes" | "select" => options.with("nodes", value),
+            // Processes per node.
             "ppn" => {
                 let nodes: u32 = options.get("nodes")?.trim().parse().ok()?;
                 let tasks = nodes.checked_mul(value.parse().ok()?)?;

@@ -6,7 +6,7 @@ use crate::options::SlurmOptions;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptHeader {
-    /// The options of each component. Never empty.
+    /// The options of each component of a heterogeneous job. Any other job has exactly one.
     pub components: Vec<SlurmOptions>,
     /// The `#BERTH` lines, padded so that line numbers match the script's.
     pub berth_toml: String,

@@ -1,4 +1,6 @@
 //! Parses the `Key=Value` arguments of `scontrol update`, `create` and `delete` into changes.
+//!
+//! Keys may be abbreviated. The number after each keyword in this file is the length of its shortest abbreviation.
 
 use berth_job::timestamp::TimeOccurrence;
 use berth_types::{
@@ -44,6 +46,7 @@ fn invalid_value(key: &str, value: &str) -> SlurmError {
     SlurmError::new(format!("Invalid {key} value: {value}"))
 }
 
+/// Parses a node list. `ALL` yields an empty list, which means every node.
 fn parse_nodes(text: &str) -> Option<Vec<String>> {
     if text.eq_ignore_ascii_case("all") {
         Some(Vec::new())
@@ -133,6 +136,7 @@ impl KeyValueArgs {
         let nice = self.take_parsed("nice", 2, |text| text.parse::<i32>().ok())?;
         let parse_time = |text: &str| {
             let ms = values::timestamp(text, context.now_ms, &context.zone, TimeOccurrence::Next)?;
+            // A time that has passed becomes 0, which removes the job's begin time.
             Some(if ms > context.now_ms { ms } else { 0 })
         };
         let dependencies = self.take("dependency", 1);
@@ -185,13 +189,14 @@ impl KeyValueArgs {
     }
 
     pub fn apply_to_partition(mut self, limits: &mut QueueLimits) -> Result<(), SlurmError> {
+        // `JobDefaults` is a nested list of keys, and replaces all earlier defaults.
         if let Some(text) = self.take("jobdefaults", 4) {
             limits.cpus_per_gpu = 0;
             limits.mem_per_gpu_bytes = 0;
             let Self(defaults) = Self::parse(&parse_names(&text))?;
             self.0.extend(defaults);
         }
-        // An empty list would mean all nodes, and `+` or `-` would become part of a name.
+        // An empty list would mean all nodes, and `+` or `-` would become part of a name. `-1` means unlimited.
         for (key, text) in &self.0 {
             let is_edit = text.starts_with(['+', '-']) && text != "-1";
             let is_empty = text.trim_matches([' ', ',']).is_empty();
@@ -310,7 +315,7 @@ fn apply_reservation_flag(reservation: &mut NodeReservation, flag: &str) -> Resu
         "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
         _ => {
             return Err(SlurmError::new(format!(
-                "Berth has no reservations with {flag}: make each by itself, with its nodes"
+                "Berth has no reservations with {flag}: create each one separately, with its nodes"
             )));
         }
     }

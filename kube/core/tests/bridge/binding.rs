@@ -60,6 +60,7 @@ fn claim_gets_chosen_gpu_and_is_freed_before_task_ends() {
         claim["status"]["allocation"]["devices"]["results"][0]["device"].clone()
     };
     apply_write(&mut fixture, ApiVerb::Patch);
+    // The job has GPU 3, which the fixture's driver calls `gpu-0`.
     assert_eq!(apply_write(&mut fixture, ApiVerb::PatchStatus), "gpu-0");
     assert_eq!(verbs(&fixture.decide()), [(ApiVerb::Bind, "a")]);
     assert_eq!(verbs(&fixture.decide()), []);
@@ -73,7 +74,7 @@ fn claim_gets_chosen_gpu_and_is_freed_before_task_ends() {
 }
 
 #[test]
-fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
+fn pod_of_ended_job_keeps_its_claim_while_binding_is_in_flight() {
     for binding_lands in [true, false] {
         let mut fixture = BridgeFixture::new();
         let mut claim = gpu_claim();
@@ -93,6 +94,7 @@ fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
         let decision = fixture.decide();
         assert_eq!(verbs(&decision), []);
         assert_eq!(decision.submissions.len(), 0);
+        // A lost binding may still arrive. Patching the pod changes its version, so only one of the two can succeed.
         fixture.bridge.on_outcome(binding, CallOutcome::Lost);
         let marking = fixture.decide();
         assert_eq!(verbs(&marking), [(ApiVerb::PatchStatus, "a")]);
@@ -110,8 +112,10 @@ fn fenced_pod_keeps_its_claim_while_binding_is_in_flight() {
 #[test]
 fn gang_is_bound_only_if_all_pods_fit_now() {
     let deleting = json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" });
+    // The gang needs two of the node's eight CPUs.
     for (other_cpus, other_metadata, verb) in [
         ("6", json!({}), Some(ApiVerb::TryBind)),
+        // The gang waits for a pod that is leaving, but gives up its placement if the pod stays.
         ("7", deleting, None),
         ("7", json!({}), Some(ApiVerb::PatchStatus)),
     ] {
@@ -133,6 +137,7 @@ fn gang_is_bound_only_if_all_pods_fit_now() {
 #[test]
 fn pods_being_bound_count_against_extended_resources() {
     let mut fixture = BridgeFixture::new();
+    // The node has only one such adapter.
     let pod = pod_requesting(json!({ "rdma/hca": "1" }));
     for (id, name) in [(1, "a"), (2, "b")] {
         fixture.put_pod(name, pod.clone());
@@ -167,6 +172,7 @@ fn evicted_pod_is_marked_then_deleted_then_awaited() {
     let deleting = json!({ "metadata": { "deletionTimestamp": "2026-01-01T00:00:00Z" } });
     fixture.put_pod("a", merged(bound, &deleting));
     assert_eq!(reported_steps(&fixture.decide()), []);
+    // An empty list tells the bridge that the pod is gone.
     fixture.bridge.begin_list(ObjectKind::Pod);
     fixture.bridge.end_list(ObjectKind::Pod);
     assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
@@ -210,6 +216,7 @@ fn refused_binding_releases_placement_and_backs_off() {
     let decision = fixture.decide();
     assert!(decision.submissions.is_empty());
     assert!(condition_text(&decision).contains("refuses: a policy"));
+    // The first backoff lasts ten seconds.
     fixture.now_ms += 10_000;
     assert_eq!(fixture.decide().submissions.len(), 1);
 }

@@ -13,12 +13,14 @@ use crate::fixture::{GPU, container_with, merged};
 
 pub(crate) struct BridgeCluster {
     pub(crate) masters: berth_fixtures::TestCluster,
+    /// How each finished job ended.
     pub(crate) outcomes: BTreeMap<JobId, FinalOutcome>,
     /// The API server's objects. Direct changes reach the bridge only when it restarts.
     pub(crate) objects: BTreeMap<(ObjectKind, String), Value>,
     /// The settings that take effect when the bridge restarts.
     pub(crate) settings: BridgeSettings,
     pub(crate) bridge: Bridge,
+    /// The last `resourceVersion` given to an object.
     version: u64,
     /// The state most recently sent to the bridge.
     last_sent: Option<State>,
@@ -84,6 +86,7 @@ impl BridgeCluster {
         self.bridge.on_object(kind, &object, false);
     }
 
+    /// Creates a pod for Berth that requests one GPU, unless `patch` overrides that.
     pub(crate) fn create_pod(&mut self, name: &str, patch: Value) {
         let now = jiff::Timestamp::from_millisecond(self.masters.now_ms as i64)
             .expect("the simulated time should be in range");
@@ -111,7 +114,7 @@ impl BridgeCluster {
         &self.masters.state.jobs[&self.masters.state.pods[pod]]
     }
 
-    /// Advances time by eight seconds, and returns the running pods.
+    /// Runs the bridge and the planner once a second for eight seconds, and returns the running pods.
     pub(crate) fn settle(&mut self) -> Vec<&str> {
         for _ in 0..8 {
             self.masters.now_ms += 1_000;
@@ -125,6 +128,7 @@ impl BridgeCluster {
         running.map(|((_, name), _)| name.as_str()).collect()
     }
 
+    /// Has the masters place pending jobs in queue order.
     pub(crate) fn plan(&mut self) {
         let plan = self.masters.plan(&Proposal {
             remaining: RemainingJobs::InQueueOrder,
@@ -133,6 +137,7 @@ impl BridgeCluster {
         self.masters.apply_plan(&plan);
     }
 
+    /// Runs one decision of the bridge, and carries out its reports, calls and submissions.
     fn decide(&mut self) {
         let state = &mut self.masters.state;
         let now_ms = self.masters.now_ms;

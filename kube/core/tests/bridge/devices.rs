@@ -1,4 +1,5 @@
-//! Claims for devices other than whole GPUs.
+//! Tests how claims select devices, including NICs and VFIO devices, and how devices and host ports are reserved for
+//! pods that do not exist yet.
 
 use berth_pods::{ApiVerb, BridgeActions, ObjectKind};
 use serde_json::{Value, json};
@@ -25,6 +26,7 @@ pub(crate) fn fixture_with_nics() -> BridgeFixture {
     fixture
 }
 
+/// A claim for one NIC, unless `overrides` change its request. It already has the finalizer that the bridge would add.
 pub(crate) fn claim(overrides: Value) -> Value {
     let request =
         json!({ "name": "r", "exactly": merged(json!({ "deviceClassName": "nic" }), &overrides) });
@@ -75,9 +77,11 @@ fn claim_gets_selected_devices_or_pod_reports_reason() {
     let aligned = json!({ "spec": { "devices": { "constraints": [{ "requests": ["r"], "matchAttribute": "k8s.io/numa" }] } } });
     let gpu = |expression| merged(cel_selector(expression), &json!({ "deviceClassName": "gpu.nvidia.com" }));
     for (claim, expected) in [
+        // Counts and constraints.
         (claim(json!({ "allocationMode": "All" })), "nic-0 nic-1 nic-2"),
         (merged(claim(json!({ "count": 2 })), &aligned), "nic-1 nic-2"),
         (claim(json!({ "count": 4 })), "not enough free devices of the class nic"),
+        // CEL selectors.
         (claim(cel_selector("device.attributes['k8s.io'].numa in [-1, 1] && device.attributes[\"net\"].rdma")), "nic-1"),
         (claim(cel_selector("device.attributes['net'].absent == 1 || !(device.attributes['k8s.io'].numa < 1)")), "nic-1"),
         (claim(cel_selector("device.attributes['net'].model.lowerAscii().matches('^cx[78]$')")), "nic-0"),
@@ -87,9 +91,11 @@ fn claim_gets_selected_devices_or_pod_reports_reason() {
         (claim(cel_selector("device.driver.size() > 1")), "cannot evaluate at `size`"),
         (claim(cel_selector("1 + 1 == 2")), "cannot evaluate at `+`"),
         (claim(cel_selector(&"(".repeat(500))), "cannot evaluate at `(`"),
+        // Selectors on whole GPUs.
         (claim(gpu("device.attributes['gpu.nvidia.com'].uuid.startsWith('GPU')")), "gpu-0"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].uuid == 'GPU-1'")), "must match every GPU"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].index == 0")), "no GPU matches"),
+        // Alternatives.
         (first_available_claim(&[json!({ "count": 2 }), json!({})]), "nic-0 nic-1"),
         (merged(first_available_claim(&[json!({ "count": 3 }), json!({ "count": 2 })]), &aligned), "nic-1 nic-2"),
         (first_available_claim(&[json!({ "count": 5 }), json!({ "count": 4 })]), "not enough free devices"),
@@ -97,6 +103,7 @@ fn claim_gets_selected_devices_or_pod_reports_reason() {
         (first_available_claim(&[json!({}), gpu("true")]), "different numbers of whole GPUs"),
         (first_available_claim(&[gpu("true"), merged(gpu("true"), &json!({ "count": 2 }))]), "different numbers of whole GPUs"),
         (first_available_claim(&vec![json!({}); 65]), "more than 64 combinations"),
+        // Whole GPUs through another class.
         (claim(merged(cel_selector("device.driver != 'net'"), &json!({ "deviceClassName": "any" }))), "only by the class gpu.nvidia.com"),
     ] {
         let mut fixture = fixture_with_nics();
@@ -146,6 +153,7 @@ fn device_plugin_pod_is_bound_unless_its_device_is_double_allocated() {
         }
         let decision = fixture.decide();
         assert_eq!(verbs(&decision), [(verb, "a")]);
+        // The device plugin picks the GPUs, so the binding names none.
         assert!(decision.writes[0].body["metadata"]["annotations"]["berth/gpus"].is_null());
     }
 }
@@ -166,6 +174,7 @@ fn uncreated_pods_are_sized_by_claim_templates() {
     fixture.put_pod("a", lws_member(0, 3));
     let resources = &fixture.decide().submissions[0].groups[1].resources;
     assert_eq!(resources.devices(), 2);
+    // Each worker needs two of a node's three NICs.
     assert_eq!(resources.per_node, 1);
 }
 
@@ -219,6 +228,7 @@ fn fixture_with_vfio(gpus: u32, foreign_device: &str) -> BridgeFixture {
 
 #[test]
 fn vfio_device_is_allocated_only_if_its_gpu_is_exclusive() {
+    // How many GPUs the driver publishes and the agent manages. With four, they include the VFIO device's GPU.
     for (published, agent_gpus, foreign_device, expected) in [
         (4, 4, "gpu-0", "away from its Berth agent"),
         (3, 3, "gpu-0", "vfio-3"),
@@ -237,6 +247,7 @@ fn vfio_device_is_allocated_only_if_its_gpu_is_exclusive() {
 
 #[test]
 fn gpu_with_allocated_vfio_device_is_withheld() {
+    // GPUs that the driver has stopped publishing are withheld too.
     for (published, taken) in [(4, &[3][..]), (3, &[3]), (0, &[0, 1, 2, 3])] {
         let decision = fixture_with_vfio(published, "vfio-3").decide();
         assert_eq!(reported_kubelet(&decision).taken_gpus, taken);
@@ -279,6 +290,7 @@ fn restarted_bridge_reserves_ports_and_devices_of_late_pod() {
         (with_port, "host port 80"),
         (with_claim, "the class nic"),
     ] {
+        // One bridge submits the gang. Its successor must keep the missing worker's resources from the pod `other`.
         let mut gang = fixture_with_leader(&worker, "").place_job(1);
         let mut fixture = fixture_with_leader(&worker, "n1");
         fixture.work.jobs.push(gang.clone());
@@ -288,6 +300,7 @@ fn restarted_bridge_reserves_ports_and_devices_of_late_pod() {
         assert!(condition_text(&decision).contains(reason), "{decision:?}");
         assert!(!reported_kubelet(&decision).selectors.contains(&selector));
 
+        // The worker is created, and gets those resources.
         fixture.put_pod("b", merged(lws_member(1, 2), &worker));
         gang.tasks[1].pod = fixture.decide().reports[0].takeovers[0].pod.clone();
         fixture.work.jobs.push(gang);
@@ -301,6 +314,7 @@ fn restarted_bridge_reserves_ports_and_devices_of_late_pod() {
 
 #[test]
 fn failed_pods_adapter_is_reserved_while_placement_is_kept() {
+    // Only a failed pod is replaced, so only then must `other` give up its placement.
     for (phase, verb) in [
         ("Failed", ApiVerb::PatchStatus),
         ("Succeeded", ApiVerb::Bind),
@@ -320,6 +334,7 @@ fn failed_pods_adapter_is_reserved_while_placement_is_kept() {
         fixture.work.jobs.push(placed_job(2, &spec));
         assert_eq!(verbs(&fixture.decide()), [(verb, "other")]);
 
+        // Once the task has ended, the node is offered to `other` in both cases.
         gang.tasks[1].has_ended = true;
         fixture.work.jobs.extend([gang, waiting.clone()]);
         let decision = fixture.decide();

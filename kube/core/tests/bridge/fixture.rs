@@ -12,6 +12,7 @@ pub(crate) struct BridgeFixture {
     /// The leader's next response.
     pub(crate) work: PodSync,
     pub(crate) now_ms: u64,
+    /// The last `resourceVersion` given to an object.
     version: u64,
 }
 
@@ -158,7 +159,7 @@ impl BridgeFixture {
             ..PodNode::default()
         });
         fixture.put_node(json!({}));
-        // The driver numbers the GPUs in reverse order.
+        // The driver numbers the GPUs in reverse order, so the bridge must match them by UUID.
         let devices = (0..4).map(|gpu| {
             let attributes = json!({ "uuid": { "string": format!("GPU-{gpu}") } });
             json!({ "name": format!("gpu-{}", 3 - gpu), "attributes": attributes })
@@ -173,6 +174,7 @@ impl BridgeFixture {
         fixture
     }
 
+    /// Creates or replaces an object in the namespace `vision`. Its name is also its UID.
     pub(crate) fn put(&mut self, kind: ObjectKind, name: &str, object: Value) {
         self.version += 1;
         let meta = json!({ "name": name, "uid": name, "namespace": "vision", "resourceVersion": self.version.to_string() });
@@ -184,6 +186,7 @@ impl BridgeFixture {
         self.put(kind, name, json!({ "spec": spec }));
     }
 
+    /// Replaces the node `n1` with the default one, changed by `patch`.
     pub(crate) fn put_node(&mut self, patch: Value) {
         let node = json!({
             "metadata": { "labels": { "zone": "a", "cores": "8" } },
@@ -195,6 +198,7 @@ impl BridgeFixture {
         self.put(ObjectKind::Node, "n1", merged(node, &patch));
     }
 
+    /// Creates or replaces a pod for Berth that requests one CPU, unless `patch` overrides that.
     pub(crate) fn put_pod(&mut self, name: &str, patch: Value) {
         let pod = json!({ "spec": { "schedulerName": "berth", "containers": [container_with(json!({ "cpu": "1" }))] } });
         self.put(ObjectKind::Pod, name, merged(pod, &patch));
@@ -209,6 +213,7 @@ impl BridgeFixture {
     /// Runs one decision, after advancing time far enough to trigger a sweep.
     pub(crate) fn decide(&mut self) -> BridgeActions {
         self.now_ms += 3_000;
+        // A response lists only changes, so each is delivered once. What the masters support stays the same.
         let work = std::mem::take(&mut self.work);
         self.work.knows_workloads = work.knows_workloads;
         let decision = self.bridge.decide(self.now_ms, work);

@@ -19,6 +19,7 @@ fn foreign_pod(requests: Value) -> Value {
     )
 }
 
+/// Explains why the pod `mine` is pending.
 fn explain_pending(cluster: &BridgeCluster) -> JobExplanation {
     berth_planner::explain_job(
         &cluster.masters.state,
@@ -30,6 +31,7 @@ fn explain_pending(cluster: &BridgeCluster) -> JobExplanation {
 
 #[test]
 fn pod_waits_for_resources_used_by_another_scheduler() {
+    // Both pods make the same request, which the node can meet only once.
     for (requests, used_milligpu) in [
         (json!({ GPU: "3" }), 3_000),
         (json!({ GPU: "4", "cpu": "6" }), 4_000),
@@ -70,6 +72,7 @@ fn pod_waits_for_resources_used_by_another_scheduler() {
 
 #[test]
 fn gpus_that_the_plugin_withholds_are_neither_in_use_nor_unhealthy() {
+    // The plugin offers three of the agent's four GPUs.
     let mut cluster = BridgeCluster::new(1, json!({ GPU: "3" }));
     cluster.create_pod("other", foreign_pod(json!({ GPU: "2" })));
     cluster.create_pod("mine", pod_requesting(json!({ GPU: "4" })));
@@ -85,6 +88,7 @@ fn gpus_that_the_plugin_withholds_are_neither_in_use_nor_unhealthy() {
 
 #[test]
 fn foreign_use_includes_claims_but_not_daemon_sets_and_needs_new_masters() {
+    // Masters before 0.5.0 report version 0. The fixture's device `gpu-0` is GPU 3.
     for (version, gpus, millicpu) in [(RELEASE_0_5, vec![3], 2_000), (0, vec![], 0)] {
         let mut fixture = BridgeFixture::new();
         fixture.work.cluster_version = version;

@@ -3,6 +3,7 @@
 
 use berth_pods::ObjectKind;
 
+// The crate does not export `GangId`, so its source is compiled into this test.
 #[path = "../../src/read/gang_id.rs"]
 mod source;
 

@@ -10,6 +10,11 @@ use crate::fixture::{
     reported_kubelet,
 };
 
+// The bridge's timeouts.
+const MISSING_PODS_WAIT_MS: u64 = 60_000;
+const PARTIAL_GANG_TIMEOUT_MS: u64 = 300_000;
+
+/// Runs one decision, and returns the number of pods in each job that it submits.
 fn submitted_sizes(fixture: &mut BridgeFixture) -> Vec<u32> {
     let specs = fixture.decide().submissions;
     specs.iter().map(|spec| spec.min_workers()).collect()
@@ -40,6 +45,7 @@ fn controller_determines_gang_size() {
     let kueue_pod = labelled(json!({ "kueue.x-k8s.io/pod-group-name": "w", "kueue.x-k8s.io/pod-group-total-count": "3" }));
     // The owner's kind and spec, each of its three pods, and the sizes of the jobs that are submitted for them.
     for (kind, spec, pod, expected) in [
+        // A Job is a gang if its pods can find each other and all run at once, or if an annotation says so.
         (ObjectKind::Job, json!({ "parallelism": 3 }), plain, vec![1; 3]),
         (ObjectKind::Job, json!({ "parallelism": 3 }), torchrun, vec![3]),
         (ObjectKind::Job, json!({ "parallelism": 3 }), job_pod.clone(), vec![3]),
@@ -48,17 +54,21 @@ fn controller_determines_gang_size() {
         (ObjectKind::Job, json!({ "parallelism": 3, "completions": 9 }), job_pod.clone(), vec![1; 3]),
         (ObjectKind::Job, json!({ "parallelism": 3, "completions": 9 }), with_gang_annotation("True "), vec![3]),
         (ObjectKind::Job, json!({ "parallelism": 4 }), with_gang_annotation("false"), vec![1; 3]),
+        // A set waits for its fourth pod, except for a launcher that depends on the others.
         (ObjectKind::JobSet, set(json!([])), jobset_pod.clone(), vec![]),
         (ObjectKind::JobSet, set(json!([{ "name": "node", "status": "Ready" }])), jobset_pod, vec![3]),
         (ObjectKind::LeaderWorkerSet, json!({}), lws_pod.clone(), vec![]),
         (ObjectKind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady" }), lws_pod, vec![]),
+        // PodGroup objects.
         (ObjectKind::PodGroup, json!({ "schedulingPolicy": { "gang": { "minCount": 3 } } }), group_pod.clone(), vec![3]),
         (ObjectKind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), group_pod.clone(), vec![1; 3]),
         (ObjectKind::PodGroup, json!({ "resourceClaims": { "topology": [] } }), group_pod, vec![]),
         (ObjectKind::Volcano, json!({ "minMember": 2 }), labelled(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
+        // Groups that only labels define.
         (ObjectKind::Job, json!({}), labelled(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
         (ObjectKind::Job, json!({}), kueue_pod.clone(), vec![3]),
         (ObjectKind::Job, json!({}), merged(kueue_pod, &labelled(json!({ "kueue.x-k8s.io/pod-group-fast-admission": "true" }))), vec![1; 3]),
+        // Pods that Berth must not schedule.
         (ObjectKind::Job, json!({}), json!({ "spec": { "schedulingGates": [{ "name": "x" }] } }), vec![]),
         (ObjectKind::Job, json!({}), json!({ "spec": { "schedulerName": "default-scheduler" } }), vec![]),
     ] {
@@ -83,13 +93,14 @@ fn scaled_down_gang_is_submitted_after_timeout() {
     fixture.put_gang(4, &["a"], in_phase("Running"));
     fixture.put_gang(4, &["b", "c"], json!({}));
     assert!(submitted_sizes(&mut fixture).is_empty());
-    fixture.now_ms += 60_000;
+    fixture.now_ms += MISSING_PODS_WAIT_MS;
     assert_eq!(submitted_sizes(&mut fixture), [2]);
 }
 
 #[test]
 fn scaled_up_work_queue_submits_pods_separately() {
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "controller": true });
+    // Without a subdomain, the pods cannot find each other, so the Job is a work queue rather than a gang.
     for (subdomain, expected) in [(json!(null), vec![1, 1]), (json!("w"), vec![2])] {
         let mut fixture = BridgeFixture::new();
         let pod = json!({ "metadata": { "ownerReferences": [owner] }, "spec": { "subdomain": subdomain } });
@@ -130,9 +141,11 @@ fn pods_with_one_host_port_get_a_node_each() {
     let group = fixture.decide().submissions[0].groups[0].clone();
     assert_eq!(group.min_workers, 2);
     assert_eq!(group.resources.per_node, 1);
+    // Only pods of one group can be kept apart, so both are sized like the larger one.
     assert_eq!(group.resources.millicpu, 3_000);
 }
 
+/// A pod that avoids the nodes of pods labelled `app=llm`, unless `term` overrides that.
 fn anti_affinity(term: Value) -> Value {
     let base = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": { "app": "llm" } } });
     let terms = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [merged(base, &term)] });
@@ -141,6 +154,7 @@ fn anti_affinity(term: Value) -> Value {
 
 #[test]
 fn pods_with_mutual_anti_affinity_get_a_node_each() {
+    // A `per_node` of 0 means no limit.
     for (app, per_node) in [("llm", 1), ("web", 0)] {
         let mut fixture = BridgeFixture::new();
         for name in ["a", "b"] {
@@ -159,11 +173,15 @@ fn anti_affine_replicas_are_submitted_serially_while_they_fit() {
     let replica = merged(anti_affinity(json!({})), &labelled(json!({ "app": "llm" })));
     fixture.put_pods(&["a", "b", "c", "d"], replica.clone());
     assert_eq!(submitted_sizes(&mut fixture), [1]);
+
+    // Once `a` runs, the next replica is submitted, but the only node no longer matches it.
     fixture.put_pod("a", merged(replica, &in_phase("Running")));
     let decision = fixture.decide();
     let kubelet = reported_kubelet(&decision);
     assert_eq!(decision.submissions.len(), 1);
     assert_eq!(kubelet.selectors.len(), 0);
+
+    // That replica stays pending, so the last two stop waiting for their turn.
     fixture
         .work
         .jobs
@@ -222,7 +240,7 @@ fn partial_gang_is_evicted_after_timeout() {
     let (mut fixture, first) = gang_with_replacement();
     fixture.queue_job(2);
     assert_eq!(fixture.decide().reports[0].stops, []);
-    fixture.now_ms += 300_000;
+    fixture.now_ms += PARTIAL_GANG_TIMEOUT_MS;
     let stop = fixture.decide().reports[0].stops[0].clone();
     assert_eq!(stop.job, first.id);
     assert_eq!(stop.kind, PodStopKind::Evict);

@@ -12,6 +12,7 @@ fn pod_or_owner_sets_queue_team_and_qos() {
     // The pod's labels, its owner's labels, and the job's queue, team and QOS.
     for (pod, owner, expected) in [
         (json!({ "berth/queue": "q", "berth/qos": "low" }), json!({ "berth/queue": "r", "berth/team": "t" }), ["q", "t", "low"]),
+        // Another scheduler's label counts only if it is in `queue_labels`. The queue defaults to the namespace.
         (json!({ "kueue.x-k8s.io/queue-name": "q" }), json!({}), ["vision", "", ""]),
         (json!({ "kai.scheduler/queue": "q" }), json!({}), ["q", "", ""]),
     ] {
@@ -75,6 +76,7 @@ fn event_reports_unchecked_constraints() {
         "namespaceSelector": { "matchLabels": { "team": "a" } },
     });
     let anti_affinity = json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
+    // Changes to the node and to the pod, and part of the expected event.
     for (node, pod, expected) in [
         (tainted.clone(), json!({}), Some("t:PreferNoSchedule")),
         (tainted, json!({ "spec": { "tolerations": [{ "key": "t" }] } }), None),

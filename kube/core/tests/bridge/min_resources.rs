@@ -38,6 +38,7 @@ fn executors_of_any_size_use_their_groups_reservation() {
         (json!({ "memory": "60Gi" }), 2, json!({ "cpu": "1", "memory": "30Gi" })),
     ] {
         let mut cluster = cluster_with_drivers(&total);
+        // The node can hold the `minResources` of only one application.
         assert_eq!(cluster.settle(), ["a"], "{total}");
         let owner = json!({ "metadata": { "ownerReferences": [{ "kind": "Pod", "uid": "a", "controller": true }] } });
         for count in 1..=executors {
@@ -69,6 +70,7 @@ fn reserved_gpus_count_against_the_limit_for_half_an_hour() {
 
 #[test]
 fn pending_group_follows_min_resources_change() {
+    // The node has eight CPUs: too few for 5 + 5, but enough for 5 + 3.
     let mut cluster = cluster_with_drivers(&json!({ "cpu": "5" }));
     assert_eq!(cluster.settle(), ["a"]);
     let spec = json!({ "minResources": { "cpu": "3" } });
@@ -79,12 +81,15 @@ fn pending_group_follows_min_resources_change() {
 #[test]
 fn min_resources_are_not_reserved_if_covered_or_unsatisfiable() {
     for total in [
+        // The driver's own request covers this.
         json!({ "cpu": "2" }),
+        // The cluster can never hold these two.
         json!({ "cpu": "99" }),
         json!({ GPU: "1e30" }),
         json!(null),
     ] {
         let mut cluster = cluster_with_drivers(&total);
+        // Allow extra time, since a driver backs off after its job is rejected.
         cluster.settle();
         assert_eq!(cluster.settle(), ["a", "b"], "{total}");
         assert_eq!(cluster.job_of("a").spec.min_workers(), 1);
@@ -95,6 +100,7 @@ fn min_resources_are_not_reserved_if_covered_or_unsatisfiable() {
 fn upgraded_cluster_reserves_only_if_enabled() {
     for (setting, started) in [(None, 2), (Some(true), 1)] {
         let mut cluster = cluster_with_drivers(&json!({ "cpu": "8" }));
+        // The cluster began before release 0.5.0.
         cluster.masters.state.initial_version = 0;
         cluster.settings.reserve_min_resources = setting;
         cluster.restart_bridge();

@@ -18,6 +18,7 @@ fn condition(name: &str) -> Value {
     json!({ "status": { "conditions": [{ "type": name, "status": "True" }] } })
 }
 
+/// Lets the cluster settle, and returns the first job's outcome, or `None` if it has not finished.
 fn settled_outcome(cluster: &mut BridgeCluster) -> Option<FinalOutcome> {
     cluster.settle();
     cluster.outcomes.get(&FIRST_JOB).copied()
@@ -45,6 +46,7 @@ fn cluster_with_replacement(labels: &Value) -> BridgeCluster {
     assert_eq!(cluster.settle(), ["a", "c"]);
     cluster.exit_pod("a", 0);
     cluster.settle();
+    // However long the replacement runs, the first job waits for it without holding GPUs.
     cluster.masters.now_ms += 3_600_000;
     assert_eq!(settled_outcome(&mut cluster), None);
     assert_eq!(berth_state::allocated_milligpu(cluster.job_of("a")), 0);
@@ -104,6 +106,7 @@ fn deleted_owners_result_survives_bridge_restart() {
         cluster.exit_pod("a", 0);
         cluster.patch(ObjectKind::Job, "w", condition(status));
         assert_eq!(settled_outcome(&mut cluster), None);
+        // The Job and its pods are deleted while the bridge is down.
         cluster
             .objects
             .retain(|(kind, _), _| *kind == ObjectKind::Node);
@@ -118,6 +121,7 @@ fn ray_cluster_takes_result_of_its_ray_job() {
         ("SUCCEEDED", json!({}), Completed),
         ("FAILED", json!({}), Failed { code: 1 }),
         ("STOPPED", json!({}), Cancelled),
+        // A RayJob that selects an existing cluster says nothing about that cluster's result.
         ("SUCCEEDED", json!({ "ray.io/cluster": "w" }), Cancelled),
     ] {
         let mut cluster = BridgeCluster::new(1, json!({ GPU: "4" }));
@@ -197,6 +201,7 @@ fn one_role_does_not_complete_a_group_of_bare_pods() {
 fn eviction_is_cancelled_only_if_it_has_not_begun() {
     for has_begun in [false, true] {
         let mut cluster = cluster_with_gang(&json!({}));
+        // `top` fills the second node, and outranks `urgent`.
         let mut top = pod_requesting(json!({ GPU: "4" }));
         top["spec"]["priority"] = json!(9);
         cluster.create_pod("top", top);

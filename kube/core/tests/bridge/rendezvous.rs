@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::fixture::{BridgeFixture, container_with, merged};
 
+/// True if a Job's two pods with this container are submitted as one job.
 fn is_gang(container: &Value) -> bool {
     let mut fixture = BridgeFixture::new();
     fixture.put_spec(ObjectKind::Job, "w", json!({ "parallelism": 2 }));
@@ -20,6 +21,7 @@ fn is_gang(container: &Value) -> bool {
 fn flag_and_variable_values_decide_whether_job_is_gang() {
     // The container's environment, its script, and whether they make the Job a gang.
     for (variables, script, expected) in [
+        // A single node, a local address, or no rendezvous at all.
         ("", "torchrun --standalone --nnodes=1 t.py", false),
         ("", "torchrun --nnodes 1:1 --node-rank 0 t.py", false),
         ("", "torchrun \\\n--nnodes \\\n'1' --rdzv_id $RANDOM --rdzv_endpoint $head:$port t.py", false),
@@ -39,6 +41,7 @@ fn flag_and_variable_values_decide_whether_job_is_gang() {
         ("N=1", "torchrun --nnodes=$(N) t.py", false),
         ("MASTER_ADDR=w-0.w", "torchrun --standalone t.py", false),
         ("JAX_COORDINATOR_ADDRESS=0.0.0.0:1234", "python t.py", false),
+        // Several nodes, or a value that may name another pod.
         ("", "torchrun --nnodes=16 t.py", true),
         ("", "torchrun --nnodes=1:4 --rdzv-endpoint=etcd:2379 t.py", true),
         ("", "torchrun --nnodes=$NODES --node_rank=$JOB_COMPLETION_INDEX --rdzv_endpoint=$HEAD t.py", true),

@@ -9,6 +9,7 @@ use crate::fixture::{
     reported_kubelet, verbs,
 };
 
+/// Replicas are offered under the name of whole GPUs, or under their own with the plugin's `renameByDefault`.
 const RESOURCE_NAMES: [&str; 2] = [GPU, "nvidia.com/gpu.shared"];
 
 fn node_offering(name: &str, count: u32) -> Value {
@@ -48,6 +49,7 @@ fn each_replica_runs_one_pod_with_a_quota_warning() {
         let decision = fixture.decide();
         let kubelet = reported_kubelet(&decision);
         assert!(kubelet.picks_gpus);
+        // The bridge counts replicas itself, and withholds all four GPUs from the masters.
         assert_eq!(kubelet.taken_gpus.len(), 4);
         assert_eq!(kubelet.selectors.len(), 1);
 
@@ -79,6 +81,7 @@ fn pod_that_allows_whole_gpus_waits_for_them() {
     // The spec of a second node with whole GPUs, the pod's spec, and the whole GPUs that its job requests.
     for (node_spec, pod_spec, gpus) in [
         (json!({}), json!({}), 1),
+        // A cordon is temporary, whereas a taint or a node selector rules the node out.
         (json!({ "unschedulable": true }), json!({}), 1),
         (taints, json!({}), 0),
         (json!({}), json!({ "nodeSelector": { "zone": "a" } }), 0),
@@ -98,6 +101,7 @@ fn pod_that_allows_whole_gpus_waits_for_them() {
 fn replica_placement_gets_no_whole_gpu() {
     let mut fixture = fixture_with_replicas(GPU);
     fixture.place_job(1);
+    // The plugin switches to whole GPUs, so the pod gives up its placement.
     fixture.put_node(node_offering(GPU, 4));
     assert_eq!(verbs(&fixture.decide()), [(ApiVerb::PatchStatus, "a")]);
 }
@@ -134,6 +138,7 @@ fn gang_is_split_by_free_replicas() {
     let mut fixture = BridgeFixture::new();
     fixture.put_node(node_offering(GPU, 8));
     add_second_node(&mut fixture, node_offering(GPU, 8));
+    // A bound pod takes six of each node's eight replicas, which leaves two.
     for (id, node) in [(1, "n1"), (2, "n2")] {
         let pod = pod_requesting(json!({ GPU: "6" }));
         fixture.put_pod(node, pod.clone());

@@ -1,4 +1,5 @@
-//! Claims that several pods use.
+//! Tests claims that several pods use. One task, the *lender*, holds such a claim's GPUs, and the other pods borrow
+//! them.
 
 use berth_pods::{ApiVerb, BridgeActions, CallOutcome, ObjectKind};
 use berth_types::pods::{PodJob, PodNode, PodStopKind};
@@ -17,6 +18,7 @@ const GPU_CLASS: &str = "gpu.nvidia.com";
 struct SharedClaim {
     fixture: BridgeFixture,
     claim: Value,
+    /// The entries of the claim's `reservedFor`.
     users: Vec<Value>,
 }
 
@@ -87,6 +89,7 @@ impl SharedClaim {
     }
 }
 
+/// The job ID of each task update. No pod here reaches `Running`, so every update is the end of a task.
 fn ended_jobs(decision: &BridgeActions) -> Vec<u64> {
     decision
         .reports
@@ -98,6 +101,7 @@ fn ended_jobs(decision: &BridgeActions) -> Vec<u64> {
 
 #[test]
 fn claim_and_lender_task_last_until_last_user_ends() {
+    // The masters do not track NICs, so a claim for them has no lender, and job 1 ends with its pod.
     for (class, gpus, ended_first) in [(GPU_CLASS, 3, vec![]), ("nic", 0, vec![1])] {
         let (mut shared, jobs) = SharedClaim::with_two_users(class);
         assert_eq!(jobs.map(|job| job.tasks[0].gpus.len()), [gpus, 0]);
@@ -117,6 +121,7 @@ fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
     shared.put_bound_pod("a", "Succeeded");
     shared.settle();
 
+    // The new bridge finds that the lender's pod has been deleted.
     shared.restart_bridge();
     shared.put_bound_pod("b", "Pending");
     shared.fixture.work.jobs = jobs.to_vec();
@@ -126,6 +131,7 @@ fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
         .bridge
         .on_outcome(lookup, CallOutcome::Missing);
 
+    // The lender's job is preempted.
     jobs[0].stop = Some("quota".into());
     shared.fixture.work.jobs = jobs.to_vec();
     shared.fixture.put_pod("late", pod_with_claim("c"));
@@ -139,6 +145,7 @@ fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
 
 #[test]
 fn gpus_in_use_are_withheld_once_no_task_holds_them() {
+    // The masters end either the lender's job or the borrower's.
     for lost in [1, 2] {
         let (mut shared, _) = SharedClaim::with_two_users(GPU_CLASS);
         shared.put_bound_pod("a", "Succeeded");
@@ -153,6 +160,7 @@ fn gpus_in_use_are_withheld_once_no_task_holds_them() {
 
 #[test]
 fn gang_requests_shared_claim_once_and_on_one_node() {
+    // A launcher does not use the claim, so a gang that has one is not confined to one node.
     for (class, gpus, has_launcher, within) in [
         (GPU_CLASS, 3, false, Some(TopologyScope::Node)),
         ("nic", 0, false, Some(TopologyScope::Node)),
@@ -169,7 +177,7 @@ fn gang_requests_shared_claim_once_and_on_one_node() {
         let spec = fixture.decide().submissions.remove(0);
         assert_eq!(spec.within(), within);
         for group in &spec.groups {
-            assert_eq!(group.resources.per_node, 0);
+            assert_eq!(group.resources.per_node, 0, "no limit per node");
         }
 
         let job = placed_job(1, &spec);
@@ -272,6 +280,7 @@ fn replacement_without_the_claim_does_not_get_its_gpus() {
 #[test]
 fn shared_gpus_stay_allocated_if_replacement_is_released() {
     let (mut shared, mut job) = with_failed_lender();
+    // The replacement takes the task over, but does not fit beside `b`, so it is marked and then released.
     let large = merged(pod_with_claim("c"), &pod_requesting(json!({ "cpu": "8" })));
     hand_over(&mut shared, &mut job, large.clone());
     let marked = merged(large, &shared.settle().writes[0].body);
@@ -281,15 +290,21 @@ fn shared_gpus_stay_allocated_if_replacement_is_released() {
     assert!(ended_jobs(&decision).is_empty());
     assert_eq!(decision.submissions[0].groups[0].resources.devices(), 0);
     shared.put_bound_pod("b", "Succeeded");
+    // Both tasks of job 1 end with the claim's last user.
     assert_eq!(ended_jobs(&shared.settle()), [1, 1]);
 }
 
 #[test]
 fn first_claim_user_prefers_node_that_fits_the_others() {
+    // The first of two equal pods is placed on `n1`, which has eight CPUs.
     for (pod_cpus, other_node_cpus, attempt, moves) in [
+        // Only the other node fits both.
         (5, 10, 1, true),
+        // `n1` fits both.
         (4, 10, 1, false),
+        // Neither node fits both.
         (5, 9, 1, false),
+        // The bridge stops looking after three attempts.
         (5, 10, 4, false),
     ] {
         let mut fixture = SharedClaim::new("nic").fixture;

@@ -60,6 +60,7 @@ fn claimed_mig_device_is_charged_but_nic_is_not() {
 #[test]
 fn upgraded_cluster_charges_slices_only_if_enabled() {
     let mig = "nvidia.com/mig-2g.20gb";
+    // An initial version of 0 means that the cluster began before release 0.5.0.
     for (initial_version, setting, admitted) in [
         (0, None, 2),
         (0, Some(true), 1),
@@ -83,5 +84,6 @@ fn slices_show_as_used_on_a_cluster_without_queues() {
     cluster.create_pod("a", pod_requesting(json!({ GPU: "1" })));
     cluster.settle();
     let queues = berth_state::query::queue_views(&cluster.masters.state, 0);
+    // Eight replicas of four GPUs count as half a GPU each.
     assert_eq!(queues[0].used_milligpu, 500);
 }

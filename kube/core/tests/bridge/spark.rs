@@ -10,6 +10,10 @@ use crate::fixture::{BridgeFixture, container_with, in_phase, labelled, merged, 
 const CONFIG_MAP: &str = "spark-drv-1-conf-map";
 const GPU_PROPERTIES: &str =
     "executor.resource.gpu.amount=2 executor.resource.gpu.vendor=nvidia.com";
+/// How many times the bridge tries to fetch a ConfigMap before it gives up.
+const FETCH_ATTEMPTS: usize = 3;
+/// Longer than a pod waits after its job is rejected.
+const PAST_BACKOFF_MS: u64 = 10_000;
 
 fn driver(config_map: &str) -> Value {
     let volume = json!({ "name": "spark-conf-volume-driver", "configMap": { "name": config_map } });
@@ -42,6 +46,7 @@ fn fixture_after_lookups(outcomes: Vec<CallOutcome>) -> BridgeFixture {
     fixture
 }
 
+/// Creates a driver with these space-separated properties, given without their `spark.` prefix.
 fn fixture_with_properties(properties: &str) -> BridgeFixture {
     let text = properties
         .split(' ')
@@ -49,6 +54,7 @@ fn fixture_with_properties(properties: &str) -> BridgeFixture {
         .collect::<Vec<_>>()
         .join("\n");
     fixture_after_lookups(vec![
+        // Spark creates the ConfigMap after the driver's pod, so the first lookup may miss it.
         CallOutcome::Missing,
         CallOutcome::Found(json!({ "data": { "spark.properties": text } })),
     ])
@@ -59,14 +65,21 @@ fn fixture_with_properties(properties: &str) -> BridgeFixture {
 fn executors_are_counted_and_sized_as_spark_does() {
     // Expected: the number of executors, and the milli-GPUs, millicores and MiB of each. `None` if the driver is alone.
     for (properties, expected) in [
+        // Spark's defaults: two executors, each with one core, 1,024 MiB of heap and at least 384 of overhead.
         (GPU_PROPERTIES, Some((2, 2_000, 1_000, 1_408))),
+        // 10,240 MiB plus 10 % overhead.
         ("executor.instances=5 executor.cores=4 executor.memory=10G", Some((5, 0, 4_000, 11_264))),
+        // 1,024 + 100 MiB.
         ("kubernetes.executor.request.cores=500m executor.cores=4 executor.memoryOverhead=100", Some((2, 0, 500, 1_124))),
+        // 1,024 MiB, 40 % overhead (409), and 1,024 for Python.
         ("kubernetes.memoryOverheadFactor=0.4 kubernetes.resource.type=python executor.pyspark.memory=1gb", Some((2, 0, 1_000, 2_457))),
+        // The default 1,408 MiB, plus 2 off the heap.
         ("memory.offHeap.enabled=true memory.offHeap.size=2097152", Some((2, 0, 1_000, 1_410))),
+        // Dynamic allocation needs only its minimum, but at least one executor if it begins with any.
         ("dynamicAllocation.enabled=true dynamicAllocation.minExecutors=3 executor.instances=9", Some((3, 0, 1_000, 1_408))),
         ("dynamicAllocation.enabled=true executor.instances=9", Some((1, 0, 1_000, 1_408))),
         ("dynamicAllocation.enabled=true", None),
+        // The executors use another scheduler, run in the driver, opt out of the gang, or are too many.
         ("kubernetes.driver.scheduler.name=berth", None),
         ("kubernetes.driver.master=local[2]", None),
         ("kubernetes.executor.annotation.berth/gang=false", None),
@@ -81,36 +94,52 @@ fn executors_are_counted_and_sized_as_spark_does() {
     }
 }
 
+#[track_caller]
+fn assert_driver_is_submitted_alone(mut fixture: BridgeFixture) {
+    let decision = fixture.decide();
+    assert_eq!(decision.submissions[0].min_workers(), 1);
+    assert_eq!(verbs(&decision), []);
+}
+
 #[test]
-fn driver_starts_alone_if_executors_are_unknown_or_too_many() {
-    let mut too_many = fixture_with_properties(GPU_PROPERTIES);
-    let job = too_many.decide().submissions.remove(0);
+fn driver_starts_alone_if_executors_can_never_fit() {
+    let mut fixture = fixture_with_properties(GPU_PROPERTIES);
+    let job = fixture.decide().submissions.remove(0);
     let errors = vec![ValidationError::new("gpus", "too many", "fewer")];
     let rejection = ApiError::validation("JOB_NEVER_FITS", errors);
-    too_many.bridge.on_rejected(&job, &rejection);
-    too_many.now_ms += 10_000;
-    let mut unsafe_name = BridgeFixture::new();
-    unsafe_name.put_pod("d", driver("spark-drv/../../secrets/key"));
-    let forbidden = fixture_after_lookups(vec![CallOutcome::Failed("forbidden".into()); 3]);
+    fixture.bridge.on_rejected(&job, &rejection);
+    fixture.now_ms += PAST_BACKOFF_MS;
+    assert_driver_is_submitted_alone(fixture);
+}
 
-    for mut fixture in [too_many, unsafe_name, forbidden] {
-        let decision = fixture.decide();
-        assert_eq!(decision.submissions[0].min_workers(), 1);
-        assert_eq!(verbs(&decision), []);
-    }
+#[test]
+fn driver_starts_alone_if_config_map_name_is_unsafe_in_a_url() {
+    let mut fixture = BridgeFixture::new();
+    fixture.put_pod("d", driver("spark-drv/../../secrets/key"));
+    assert_driver_is_submitted_alone(fixture);
+}
+
+#[test]
+fn driver_starts_alone_if_config_map_cannot_be_fetched() {
+    let failures = vec![CallOutcome::Failed("forbidden".into()); FETCH_ATTEMPTS];
+    assert_driver_is_submitted_alone(fixture_after_lookups(failures));
 }
 
 #[test]
 fn executors_take_over_and_the_driver_outlives_their_eviction() {
+    // An eviction ends the driver's task but spares its pod. Any other stop deletes both pods.
     for (is_evicted, deleted) in [(true, vec!["e"]), (false, vec!["d", "e"])] {
         let mut fixture = fixture_with_properties("executor.instances=1");
         let mut job = fixture.place_job(1);
         fixture.put_pod("d", running(driver(CONFIG_MAP)));
         fixture.put_pod("e", executor());
-        job.tasks[1].pod = fixture.decide().reports.remove(0).takeovers.remove(0).pod;
+        // The executor takes over the placement that was kept for it. Record that as the masters would.
+        let mut report = fixture.decide().reports.remove(0);
+        let takeover = report.takeovers.remove(0);
+        job.tasks[1].pod = takeover.pod;
         fixture.put_pod("e", running(executor()));
 
-        job.stop = Some("why".into());
+        job.stop = Some("quota".into());
         job.is_evicted = is_evicted;
         fixture.work.jobs.push(job);
         let decision = fixture.decide();
@@ -150,6 +179,7 @@ fn additional_executors_use_their_drivers_queue() {
 
 #[test]
 fn driver_is_evicted_only_if_higher_priority_needs_its_cpus() {
+    // The driver uses one of the node's eight CPUs, so seven fit beside it.
     for (cpus, deleted) in [("7", 0), ("8", 1)] {
         let mut fixture = fixture_with_properties(GPU_PROPERTIES);
         let mut job = fixture.place_job(1);
@@ -159,7 +189,7 @@ fn driver_is_evicted_only_if_higher_priority_needs_its_cpus() {
             json!({ "spec": { "priority": 9, "containers": [container_with(json!({ "cpu": cpus }))] } }),
         );
         fixture.queue_job(2);
-        job.stop = Some("why".into());
+        job.stop = Some("preempted".into());
         job.is_evicted = true;
         fixture.work.jobs.push(job);
         assert_eq!(verbs(&fixture.decide()).len(), deleted);

@@ -1,4 +1,5 @@
-//! Topology from labels, affinity and spread.
+//! Tests topology constraints from labels, affinity and spread. Where the masters cannot enforce one, the bridge
+//! *steers* the job: it offers the masters only nodes that satisfy the constraint.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +23,7 @@ const NO_NODES: &str = "";
 struct ZonedCluster {
     fixture: BridgeFixture,
     agent_template: PodNode,
+    /// The bridge's latest report for each node.
     kubelets: BTreeMap<String, KubeletStatus>,
 }
 
@@ -30,6 +32,7 @@ impl ZonedCluster {
         let mut fixture = BridgeFixture::new();
         let agent_template = fixture.work.nodes[0].clone();
         fixture.work.knows_workloads = true;
+        // An empty Node is not ready, which takes the fixture's own node out of use.
         fixture.put(ObjectKind::Node, "n1", json!({}));
         let capacity = json!({ "cpu": "8", "pods": "110", GPU: "4" });
         let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": capacity, "capacity": capacity });
@@ -221,7 +224,7 @@ fn assert_invalid_placement_is_refused(case: &GangCase) {
     cluster.place(1, &spec, case.invalid_placement);
     let want_writes = [(ApiVerb::PatchStatus, "a"), (ApiVerb::PatchStatus, "b")];
     assert_eq!(verbs(&cluster.decide()), want_writes, "{}", case.name);
-    // The next attempt is steered, since agents may name other domains than the labels.
+    // The next attempt is steered, since the agents' domains may differ from those in the labels.
     cluster.queue(1, &spec);
     cluster.decide();
     cluster.assert_offered(&spec, case.valid_placement, case.name);
@@ -587,6 +590,7 @@ fn spread_gang_of_any_size_allows_only_valid_placements() {
 #[test]
 fn spread_gang_is_resubmitted_if_subgroups_no_longer_fit() {
     let (mut cluster, _) = cluster_with_queued_spread_gang("x1 y1 z1", 4);
+    // Zone z loses its only node, so the four pods must be divided differently.
     cluster.fixture.put(ObjectKind::Node, "z1", json!({}));
     assert_eq!(
         cluster.decide().reports[0].stops[0].kind,
@@ -645,6 +649,7 @@ fn exclusive_jobs_of_job_set_start_together_in_separate_domains() {
         json!({ "status": { "conditions": [{ "type": "Complete", "status": "True" }] } }),
     );
 
+    // Nothing is submitted until both unfinished Jobs have their leader pod.
     for index in ["0", "1"] {
         assert_eq!(cluster.decide().submissions, []);
         let key = "jobset.sigs.k8s.io/job-index";
@@ -681,6 +686,7 @@ fn exclusive_jobs_of_job_set_start_together_in_separate_domains() {
 #[test]
 fn pending_pod_keeps_queue_position_while_exclusive_pods_change() {
     let mut cluster = ZonedCluster::new("a1 b1 c1");
+    // A pod on `node` that closes its zone to all pods except those labelled `app=<node>`.
     let exclusive = |node: &str, phase: &str| {
         let others = json!({ "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": [node] }] });
         let anti_affinity = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [{ "topologyKey": "zone", "labelSelector": others }] });

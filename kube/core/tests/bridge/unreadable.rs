@@ -25,6 +25,7 @@ fn an_unreadable_object_is_reported_once_and_stops_nothing() {
     ] {
         let mut cluster = running_gang();
         let job = cluster.job_of("a").id;
+        // None of these fields accepts a string.
         let patch = json!({ "spec": { field: "many" } });
         cluster.patch(kind, name, patch.clone());
         let errors = cluster.bridge.take_read_errors().concat();
@@ -36,6 +37,7 @@ fn an_unreadable_object_is_reported_once_and_stops_nothing() {
         assert!(cluster.bridge.take_read_errors().is_empty());
         assert_eq!(cluster.settle(), ["a", "b"], "{kind:?}");
 
+        // A restarted bridge has no readable version to fall back on.
         cluster.restart_bridge();
         assert_eq!(cluster.bridge.take_read_errors().len(), 1);
         assert_eq!(cluster.settle(), ["a", "b"], "{kind:?}");

@@ -8,6 +8,7 @@ use crate::fixture::{BridgeFixture, condition_text, labelled, merged, reported_k
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+// The bridge's timeouts.
 const MAX_VOLUME_WAIT_MS: u64 = 120_000;
 const PROVISION_BACKOFF_MS: u64 = 300_000;
 
@@ -39,6 +40,7 @@ fn in_zone(zone: &str) -> Value {
     json!({ "spec": { "nodeAffinity": { "required": { "nodeSelectorTerms": [term] } } } })
 }
 
+/// Binds the claim `name` to a new volume in `zone`. The fixture's node is in zone `a`.
 fn provision(fixture: &mut BridgeFixture, name: &str, zone: &str) {
     let bound = json!({ "status": { "phase": "Bound" } });
     put_volume(fixture, name, merged(in_zone(zone), &bound));
@@ -111,6 +113,8 @@ fn placement_is_released_if_provisioning_times_out() {
     assert!(condition_text(&fixture.decide()).contains("has a placement"));
     fixture.now_ms += MAX_VOLUME_WAIT_MS;
     assert!(condition_text(&fixture.decide()).contains("gives up the places"));
+
+    // The pod now waits without a job until its volume exists.
     fixture.work.ended.push(JobId(1));
     fixture.put_pod("a", pod_with_volume("data"));
     let decision = fixture.decide();
@@ -166,6 +170,7 @@ fn smallest_suitable_free_volume_is_preferred_to_provisioning() {
 
 #[test]
 fn no_volume_is_taken_unless_the_whole_gang_gets_them() {
+    // Two claims cannot both get the only volume. Pods that share one claim can, and have no limit per node (0).
     for (second, per_node) in [("y", 1), ("x", 0)] {
         let mut fixture = fixture_with_class(json!({ "provisioner": NO_PROVISIONER }));
         put_volume(&mut fixture, "only", json!({}));

@@ -12,7 +12,14 @@ use crate::fixture::{
 // The bridge's timeouts.
 const START_TIMEOUT_MS: u64 = 1_800_000;
 const JOB_BACKOFF_WAIT_MS: u64 = 660_000;
+const PARTIAL_GANG_TIMEOUT_MS: u64 = 300_000;
+const NODE_BACKOFF_MS: u64 = 30_000;
+const STUCK_AFTER_MS: u64 = 300_000;
 
+/// The `deletionTimestamp` of the terminating pods in these tests.
+const GRACE_END_MS: u64 = 30_000;
+
+/// A fixture whose masters can keep placements for later pods.
 fn workload_fixture() -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
     fixture.work.knows_workloads = true;
@@ -133,6 +140,7 @@ fn all_declared_roles_are_admitted_together() {
 fn replacement_gets_placement_of_failed_pod() {
     let (mut fixture, mut job) = gang_with(bound_pod(json!({ "phase": "Failed" })));
     assert_eq!(first_report(fixture.decide()).tasks, []);
+    // The Job controller may back off for ten minutes before it creates the replacement.
     fixture.now_ms += 600_000;
     fixture.put_pod("c", job_pod());
     apply_takeover(&mut fixture, &mut job);
@@ -148,7 +156,9 @@ fn replacement_waits_for_terminating_pod() {
     assert!(decision.submissions.is_empty());
     let before = first_report(decision);
     assert!(before.takeovers.is_empty() && before.tasks.is_empty());
-    fixture.now_ms += 330_000;
+
+    // A stuck pod loses its task, and its CPU is deducted from the node's eight.
+    fixture.now_ms += GRACE_END_MS + STUCK_AFTER_MS;
     let after = fixture.decide();
     assert_eq!(reported_kubelet(&after).millicpu, 7_000);
     assert_eq!(first_report(after).tasks[0].step, PodTransition::Dismissed);
@@ -188,6 +198,7 @@ fn unbindable_replacement_is_released_and_gang_keeps_running() {
     let (mut fixture, mut job) = gang_with(bound_pod(json!({ "phase": "Failed" })));
     fixture.put_pod("c", job_pod());
     apply_takeover(&mut fixture, &mut job);
+    // The taint keeps `c` off the node. The bridge marks the pod, and a second takeover vacates the placement.
     fixture.put_node(json!({ "spec": { "taints": [{ "key": "k", "effect": "NoSchedule" }] } }));
     let mark = fixture.decide().writes.remove(0).body;
     fixture.put_pod("c", merged(job_pod(), &mark));
@@ -204,15 +215,18 @@ fn unbindable_replacement_is_released_and_gang_keeps_running() {
 fn node_that_rejects_a_pod_is_closed_temporarily() {
     let takes_pods =
         |fixture: &mut BridgeFixture| !reported_kubelet(&fixture.decide()).selectors.is_empty();
+    // The node stays open, since any other would reject this pod too.
     let (mut fixture, _) = gang_with(bound_pod(
         json!({ "phase": "Failed", "reason": "SysctlForbidden" }),
     ));
     assert!(takes_pods(&mut fixture));
+
+    // This rejection is the node's fault.
     let (mut fixture, _) = gang_with(bound_pod(
         json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" }),
     ));
     assert!(!takes_pods(&mut fixture));
-    fixture.now_ms += 30_000;
+    fixture.now_ms += NODE_BACKOFF_MS;
     assert!(takes_pods(&mut fixture));
 }
 
@@ -222,6 +236,7 @@ fn gang_is_evicted_on_start_timeout_unless_init_container_runs() {
     for (state, expected) in [
         (waiting("ImagePullBackOff"), vec![PodStopKind::Evict]),
         (json!({ "running": {} }), vec![]),
+        // This pod may be pulling a large image, so its timeout is longer.
         (waiting("PodInitializing"), vec![]),
     ] {
         let (mut fixture, _) = gang_with(bound_pod(
@@ -283,16 +298,20 @@ fn gang_restarts_on_all_of_its_placements_or_none() {
 fn gang_requests_another_node_before_replacement_exists() {
     let (mut fixture, _) = gang_with(bound_pod(json!({ "phase": "Failed" })));
     fixture.put_node(json!({ "spec": { "unschedulable": true } }));
+    // The bridge submits a placeholder, and keeps the old task so that no other job takes its quota.
     let decision = fixture.decide();
     let spec = decision.submissions[0].clone();
     let pods = spec.pods.as_ref().unwrap();
     assert!(pods.completes_gang && pods.never_preempts && pods.members[0].is_vacant);
     assert_eq!(first_report(decision).tasks, []);
 
+    // The old task ends once the placeholder is queued.
     fixture.work.jobs.push(pending_job(2, &spec));
     let waiting = first_report(fixture.decide());
     assert_eq!(waiting.tasks[0].uid, "b");
     assert_eq!(waiting.stops.len(), 0);
+
+    // The real replacement's job supersedes the placeholder.
     fixture.put_pod("c", job_pod());
     fixture.queue_job(3);
     assert_eq!(first_report(fixture.decide()).stops[0].job, JobId(2));
@@ -305,8 +324,10 @@ fn gang_scaled_beyond_the_cluster_keeps_running() {
     fixture.put_pod("c", job_pod());
     fixture.queue_job(2);
     fixture.decide();
-    fixture.now_ms += 600_000;
+    fixture.now_ms += 2 * PARTIAL_GANG_TIMEOUT_MS;
     assert_eq!(first_report(fixture.decide()).stops, []);
+
+    // Once the extra pod is bound, other jobs are preempted before this one.
     fixture.put_pod("c", bound_pod(json!({})));
     assert_eq!(
         Vec::from_iter(first_report(fixture.decide()).protected.into_values()),
@@ -329,6 +350,7 @@ fn recreated_owner_inherits_no_placement() {
 fn job_set_does_not_wait_for_succeeded_or_separate_roles() {
     let mut fixture = workload_fixture();
     let exclusive = json!({ "metadata": { "annotations": { "alpha.jobset.sigs.k8s.io/exclusive-topology": "zone" } } });
+    // `fetch` has succeeded, and `rack` has more exclusive Jobs than one gang can hold.
     let roles = json!([{ "name": "node", "replicas": 2 }, { "name": "fetch" }, { "name": "rack", "replicas": 17, "template": exclusive }]);
     let status = json!({ "replicatedJobsStatus": [{ "name": "fetch", "succeeded": 1 }] });
     fixture.put(
@@ -381,7 +403,7 @@ fn grown_gang_needs_all_of_its_pods() {
     fixture.put_pod("d", job_pod());
     fixture.queue_job(2);
     fixture.decide();
-    fixture.now_ms += 300_000;
+    fixture.now_ms += PARTIAL_GANG_TIMEOUT_MS;
     assert_eq!(
         first_report(fixture.decide()).stops[0].kind,
         PodStopKind::Evict
@@ -398,6 +420,7 @@ fn overdue_pods_gpu_is_withheld_before_its_task_ends() {
     let mut claim = allocated_claim(&["gpu-0"]);
     claim["status"]["reservedFor"] = json!([{ "uid": "b" }]);
     fixture.put(ObjectKind::Claim, "gpu", claim);
+    // The GPU is withheld 120 s after the grace period, and the task ends after 300 s. Each step passes one of these.
     for (taken_gpus, ended_tasks) in [(vec![], 0), (vec![3], 0), (vec![3], 1)] {
         let decision = fixture.decide();
         assert_eq!(reported_kubelet(&decision).taken_gpus, taken_gpus);
@@ -405,7 +428,7 @@ fn overdue_pods_gpu_is_withheld_before_its_task_ends() {
         fixture.now_ms += 170_000;
     }
 
-    // The agent loses that GPU, and may find it again.
+    // The agent loses that GPU. It may reappear under any index, so all are withheld.
     fixture.work.nodes = BridgeFixture::new().work.nodes;
     fixture.work.nodes[0].gpus.pop();
     assert_eq!(reported_kubelet(&fixture.decide()).taken_gpus, [0, 1, 2, 3]);
@@ -433,6 +456,7 @@ fn pod_deletion_follows_owner_result_even_if_owner_is_deleted() {
 
 #[test]
 fn ray_scales_up_by_whole_replicas() {
+    // A replica has two hosts, so `e` is left waiting. Pods without a replica label are paired in order.
     for (is_labelled, expected) in [(true, ["a c", "b d"]), (false, ["a b", "c d"])] {
         let mut fixture = workload_fixture();
         let groups = json!([{ "groupName": "g", "numOfHosts": 2 }]);
@@ -493,6 +517,7 @@ fn later_stage_frees_placements_for_stuck_restarted_stage() {
     let failed = merged(bound_pod(json!({ "phase": "Failed" })), &jobset_pod("node"));
     fixture.put_pods(&["a", "b"], failed);
     fixture.put_pod("c", jobset_pod("fetch"));
+    // A pod counts as stuck once it has been pending for ten seconds, which `c` reaches between these decisions.
     assert_eq!(first_report(fixture.decide()).tasks, []);
     assert_eq!(first_report(fixture.decide()).tasks.len(), 2);
 }
@@ -523,6 +548,7 @@ fn start_timeout_applies_to_bound_pod_without_job() {
         "running",
         merged(bound_pod(json!({ "phase": "Running" })), &annotations),
     );
+    // Berth did not bind this pod, so it leaves it alone.
     fixture.put_pod("pinned", bound_pod(json!({})));
     assert_eq!(verbs(&fixture.decide()), []);
     fixture.now_ms += START_TIMEOUT_MS;

@@ -1,6 +1,7 @@
 //! Imports the accounts of a `sacctmgr dump` as teams, and user associations as team members.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use berth_types::queue::MAX_WEIGHT;
 use berth_types::team::EVERYBODY;
@@ -31,6 +32,7 @@ impl Association {
     fn merge(&mut self, other: Self) {
         tighten(&mut self.limits.per_user, other.limits.per_user);
         tighten(&mut self.limits.per_job, other.limits.per_job);
+        // A time limit of 0 means none.
         let times = [self.limits.time_limit_ms, other.limits.time_limit_ms];
         self.limits.time_limit_ms = times.into_iter().filter(|ms| *ms > 0).min().unwrap_or(0);
         self.qos = &self.qos & &other.qos;
@@ -70,6 +72,7 @@ impl Association {
         }
     }
 
+    /// The default QOS, or an empty string if the association may not use it.
     fn effective_default_qos(&self) -> &str {
         if self.qos.is_empty() || self.qos.contains(&self.default_qos) {
             &self.default_qos
@@ -80,6 +83,7 @@ impl Association {
 }
 
 fn parse_weight(pair: &ConfigPair) -> Result<u32, SlurmError> {
+    // `sacctmgr dump` may write `parent` as the number by which Slurm stores it.
     if matches_any(pair.import_value(), "parent|2147483647") {
         pair.mark_no_equivalent("a team cannot use its parent's share, so its weight is 1");
         return Ok(1);
@@ -92,6 +96,7 @@ fn parse_weight(pair: &ConfigPair) -> Result<u32, SlurmError> {
 }
 
 impl SiteImporter<'_> {
+    /// Imports the dump in order. A `Parent` line selects the account that the following lines belong to.
     pub(super) fn add_accounts(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
         let mut accounts = BTreeMap::<String, Association>::new();
         let mut members = BTreeMap::<(String, String), Association>::new();
@@ -128,20 +133,33 @@ impl SiteImporter<'_> {
                 };
                 let account = self.add_team(&name, pairs, &parent, &inherited)?;
                 if accounts.insert(name, account).is_some() {
-                    return Err(head.error("an earlier line has it, too"));
+                    return Err(head.error("an earlier line has this account, too"));
                 }
+                // Lines after the Cluster line belong to the root until a Parent line follows.
                 if parent.is_empty() {
                     ROOT_ACCOUNT.clone_into(&mut parent);
                 }
             }
         }
 
+        self.add_members(members, defaults, &accounts);
+        self.lift_unenforced();
+        Ok(())
+    }
+
+    /// Adds `members`, keyed by account and user, to their teams. `defaults` has each user's `DefaultAccount`.
+    fn add_members(
+        &mut self,
+        members: BTreeMap<(String, String), Association>,
+        defaults: Vec<(String, Rc<ConfigPair>)>,
+        accounts: &BTreeMap<String, Association>,
+    ) {
         for (user, pair) in defaults {
             let name = pair.import_value().to_lowercase();
             if members.contains_key(&(name.clone(), user.clone())) {
                 self.config.default_teams.insert(user, name);
             } else {
-                pair.mark_no_equivalent("the user is no member of this account");
+                pair.mark_no_equivalent("the user is not a member of this account");
             }
         }
         for ((name, user), member) in members {
@@ -152,8 +170,6 @@ impl SiteImporter<'_> {
             }
             team.members.push(user);
         }
-        self.lift_unenforced();
-        Ok(())
     }
 
     /// Lifts the QOS lists and the need for membership, unless Slurm enforces them.
@@ -256,6 +272,7 @@ impl SiteImporter<'_> {
         Ok(account)
     }
 
+    /// Imports a User line. `earlier` holds the same user's previous lines in this account, for other partitions.
     fn import_member(
         &mut self,
         head: &ConfigPair,
@@ -264,11 +281,13 @@ impl SiteImporter<'_> {
         inherited: &Association,
         earlier: Option<Association>,
     ) -> Result<Association, SlurmError> {
+        // Berth would read this name as a wildcard, and open the team to all users.
         if head.value == EVERYBODY {
             return Err(head.error("expected the name of a user"));
         }
         let mut entity = AccountingEntity::new(format!("member {} of {team}", head.value), pairs);
         let (mut member, total) = self.take_association(&mut entity, inherited)?;
+        // A user's association covers only that user, so its totals are per-user limits.
         tighten(&mut member.limits.per_user, total);
         if let Some(partition) = entity.pairs.import_text("Partition")
             && !partition.is_empty()
@@ -281,6 +300,7 @@ impl SiteImporter<'_> {
                 "the limits of all of a user's associations with one account hold together",
             );
         }
+        // In Berth, an empty list would inherit the team's QOS instead of allowing none.
         if member.qos.is_empty() && self.rules.enforces_qos {
             self.record_unenforceable(
                 head,

@@ -24,17 +24,20 @@ pub(super) enum PreemptType {
 
 #[derive(Default)]
 pub(super) struct ClusterRules {
+    /// A cluster-wide restriction cannot be enforced, so every partition stays closed.
     pub(super) closes_all: bool,
     pub(super) enforces_members: bool,
     pub(super) enforces_limits: bool,
     pub(super) enforces_qos: bool,
     pub(super) has_strict_budgets: bool,
     pub(super) budget_period: CalendarPeriod,
+    /// `None` if the files do not say.
     pub(super) fair_share: Option<bool>,
     pub(super) uses_qos_priority: bool,
     pub(super) preemption: PreemptType,
     /// The default for partitions and QOS without a `PreemptMode`.
     pub(super) is_preemptible: bool,
+    /// How long a job runs before it may be preempted (`PreemptExemptTime`).
     pub(super) min_run_ms: u64,
 }
 
@@ -143,6 +146,7 @@ impl SiteImporter<'_> {
         rules.read_priorities(pairs)
     }
 
+    /// Reads `AccountingStorageEnforce`, in which `1` is an alias of `associations`, and `2` of `limits`.
     fn read_enforcement(&mut self, pair: &ConfigPair, files: &ParsedFiles) {
         let rules = &mut self.rules;
         let ledger = &self.ledger;
@@ -151,6 +155,7 @@ impl SiteImporter<'_> {
             if matches_any(word, "0|none|nojobs|nosteps") {
                 continue;
             }
+            // Every other value implies `associations`.
             rules.enforces_members = true;
             rules.enforces_limits |= matches_any(word, "2|limits|safe|all");
             rules.enforces_qos |= matches_any(word, "qos|all");
@@ -160,8 +165,9 @@ impl SiteImporter<'_> {
                 rules.closes_all |=
                     ledger.must_close_for_word(pair, "wckeys", ALL_PARTITIONS, reason);
             } else if !matches_any(word, "1|associations|2|limits|safe|qos") {
-                let reason =
-                    format!("`{word}` is none of associations, limits, qos, safe, wckeys and all");
+                let reason = format!(
+                    "`{word}` is not one of associations, limits, qos, safe, wckeys or all"
+                );
                 rules.closes_all |= ledger.must_close_for_word(pair, word, ALL_PARTITIONS, &reason);
             }
         }

@@ -40,6 +40,7 @@ impl ImportedSite {
         };
         let default_flag = ("default", limits.is_default.to_string());
         let state_flag = ("state", state.name().to_owned());
+        // An import names the default queue only to close it.
         if name == DEFAULT_QUEUE {
             return vec![default_flag, state_flag];
         }

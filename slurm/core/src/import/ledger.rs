@@ -57,7 +57,9 @@ pub(super) struct ConfigPair {
     pub(super) value: String,
     /// The location of the end of the logical line, which is later if the line is continued.
     pub(super) end_location: OnceCell<String>,
+    /// Every outcome that the pair was marked with, and its note.
     notes: RefCell<BTreeSet<(ImportOutcome, String)>>,
+    /// The entities that the pair keeps closed.
     closes: RefCell<BTreeSet<String>>,
 }
 
@@ -194,8 +196,10 @@ impl PairList {
 
 /// An entry of `keys.txt`.
 struct KeyRule {
+    /// The kinds of line that the rule applies to, such as `cluster|partition`.
     scopes: &'static str,
     key: &'static str,
+    /// The `|`-separated values that the rule applies to; `None` for any.
     values: Option<&'static str>,
     outcome: ImportOutcome,
     note: &'static str,
@@ -230,6 +234,7 @@ impl KeyRule {
     }
 }
 
+/// Holds every pair that was read, so that none is missing from the report.
 pub(super) struct ImportLedger<'a> {
     pairs: Vec<Rc<ConfigPair>>,
     key_rules: Vec<KeyRule>,
@@ -310,8 +315,10 @@ impl<'a> ImportLedger<'a> {
         is_closed
     }
 
+    /// Returns each pair's report. Fails if `--accept-loss` names something that the files do not contain.
     pub(super) fn finish(self) -> Result<Vec<SettingReport>, SlurmError> {
         let occurs = |loss: &str| {
+            // `AccountingStorageEnforce=all` implies `wckeys` without naming it.
             matches_any(loss, "wckeys")
                 || self.pairs.iter().any(|pair| {
                     pair.has_key(loss) || pair.list_items().contains(&loss.to_lowercase())

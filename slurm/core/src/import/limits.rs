@@ -1,4 +1,4 @@
-//! Imports the limits of associations and QOS.
+//! Imports the limits of associations and QOS. TRES are Slurm's trackable resources, such as `cpu` and `gres/gpu`.
 
 use std::rc::Rc;
 
@@ -17,19 +17,31 @@ const UNSUPPORTED_LIMITS: &str =
     MaxTRESPerNode MinTRES|MinTRESPerJob LimitFactor MaxTRESRunMinsPA|MaxTRESRunMinsPerAccount
     MaxTRESRunMinsPU|MaxTRESRunMinsPerUser UsageThres|UsageThreshold";
 
-/// The keys that limit TRES, running jobs and submitted jobs.
-type LimitKeys = [&'static str; 3];
-const TOTAL: LimitKeys = ["GrpTRES", "GrpJobs", "GrpSubmit|GrpSubmitJobs"];
-const PER_USER: LimitKeys = [
-    "MaxTRESPU|MaxTRESPerUser",
-    "MaxJobs|MaxJobsPU|MaxJobsPerUser",
-    "MaxSubmitJobs|MaxSubmitPU|MaxSubmitJobsPU|MaxSubmitJobsPerUser",
-];
-pub(super) const PER_TEAM: LimitKeys = [
-    "MaxTRESPA|MaxTRESPerAccount",
-    "MaxJobsPA|MaxJobsPerAccount",
-    "MaxSubmitPA|MaxSubmitJobsPA|MaxSubmitJobsPerAccount",
-];
+/// A round number below `u64::MAX`.
+const MAX_TRES_AMOUNT: f64 = 1e19;
+
+/// Slurm's keys for the limits of one scope, with aliases separated by `|`.
+pub(super) struct LimitKeys {
+    tres: &'static str,
+    running_jobs: &'static str,
+    submitted_jobs: &'static str,
+}
+
+const TOTAL: LimitKeys = LimitKeys {
+    tres: "GrpTRES",
+    running_jobs: "GrpJobs",
+    submitted_jobs: "GrpSubmit|GrpSubmitJobs",
+};
+const PER_USER: LimitKeys = LimitKeys {
+    tres: "MaxTRESPU|MaxTRESPerUser",
+    running_jobs: "MaxJobs|MaxJobsPU|MaxJobsPerUser",
+    submitted_jobs: "MaxSubmitJobs|MaxSubmitPU|MaxSubmitJobsPU|MaxSubmitJobsPerUser",
+};
+pub(super) const PER_TEAM: LimitKeys = LimitKeys {
+    tres: "MaxTRESPA|MaxTRESPerAccount",
+    running_jobs: "MaxJobsPA|MaxJobsPerAccount",
+    submitted_jobs: "MaxSubmitPA|MaxSubmitJobsPA|MaxSubmitJobsPerAccount",
+};
 
 pub(super) fn deny_all_jobs(amounts: &mut ResourceAmounts) {
     amounts.insert("submitted".to_owned(), 0);
@@ -55,7 +67,7 @@ fn parse_tres_item(item: &str) -> Option<(String, u64)> {
         None => (text, 1),
     };
     let amount: f64 = digits.parse().ok()?;
-    if !(0.0..1e19).contains(&amount) {
+    if !(0.0..MAX_TRES_AMOUNT).contains(&amount) {
         return None;
     }
     Some((name.to_owned(), (amount * unit as f64) as u64))
@@ -93,6 +105,7 @@ impl AccountingEntity {
 }
 
 impl SiteImporter<'_> {
+    /// Records a restriction that Berth cannot enforce, and closes the entity unless the admin has accepted the loss.
     pub(super) fn record_unenforceable(
         &self,
         pair: &ConfigPair,
@@ -187,10 +200,13 @@ impl SiteImporter<'_> {
     pub(super) fn take_amounts(
         &self,
         entity: &mut AccountingEntity,
-        [tres, jobs, submitted]: LimitKeys,
+        scope: LimitKeys,
     ) -> Result<ResourceAmounts, SlurmError> {
-        let mut amounts = self.take_tres_limit(entity, tres)?;
-        for (name, keys) in [("jobs", jobs), ("submitted", submitted)] {
+        let mut amounts = self.take_tres_limit(entity, scope.tres)?;
+        for (name, keys) in [
+            ("jobs", scope.running_jobs),
+            ("submitted", scope.submitted_jobs),
+        ] {
             if let Some(pair) = self.take_limit(entity, keys) {
                 let count = pair.parse((|text| text.parse::<u64>().ok(), "a number"))?;
                 amounts.insert(name.to_owned(), count);
@@ -207,6 +223,7 @@ impl SiteImporter<'_> {
         let mut time_limit_ms = 0;
         if let Some(pair) = self.take_limit(entity, "MaxWall|MaxWallDurationPerJob") {
             time_limit_ms = pair.parse(TIME)?;
+            // Berth would read 0 as unlimited.
             if time_limit_ms == 0 {
                 self.record_unenforceable(&pair, entity, "it allows no time");
             }

@@ -74,7 +74,7 @@ impl LossReport {
     }
 
     /// Renders the report. Call this once every pair has its outcome.
-    pub(super) fn render(mut self, idle_partitions: &BTreeSet<String>) -> Vec<String> {
+    pub(super) fn render(mut self, unusable_partitions: &BTreeSet<String>) -> Vec<String> {
         let mut lines = Vec::new();
         // Nodes come first.
         self.records
@@ -82,8 +82,8 @@ impl LossReport {
         for (head, pairs) in self.records {
             let location = head.end_of_line();
             let name = &head.value;
-            let is_idle = head.has_key("PartitionName") && idle_partitions.contains(name);
-            if is_idle {
+            let is_unusable = head.has_key("PartitionName") && unusable_partitions.contains(name);
+            if is_unusable {
                 lines.push(format!("{location}: partition {name} takes no jobs"));
             }
             if let Some(gres) = pairs.iter().rfind(|pair| pair.has_key("Gres")) {
@@ -95,11 +95,13 @@ impl LossReport {
                     }
                 }
             }
+            // An unusable partition and `Gres` have their own lines above, so their settings count as minor.
             for pair in pairs.iter() {
-                if is_lost(pair, is_idle || pair.has_key("Gres")) {
+                if is_lost(pair, is_unusable || pair.has_key("Gres")) {
                     lines.push(format_entry(location, pair, &format!(" of {name}")));
                 }
             }
+            // The pair that starts a record, such as `DownNodes`, can itself be a loss.
             self.cluster.push(head);
         }
 

@@ -13,6 +13,7 @@ use crate::SlurmError;
 /// The members of each `NodeSet`, by its name.
 pub(super) type NodeSets = BTreeMap<String, BTreeSet<String>>;
 
+/// Builds the agents' `[hooks]` table. A hook must be a single absolute path, without arguments or wildcards.
 fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
     let mut hooks = BTreeMap::new();
     for (key, hook) in [
@@ -24,6 +25,7 @@ fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
         match &pairs[..] {
             [pair] if pair.value.starts_with('/') && !pair.value.contains([' ', '*', '?', '[']) => {
                 hooks.insert(hook.to_owned(), pair.import_value().to_owned());
+                // Slurm runs prologs and epilogs under its daemon's account, whereas Berth defaults to the job's.
                 if hook != "reboot" {
                     hooks.insert("run_as".to_owned(), "agent".to_owned());
                 }
@@ -44,6 +46,7 @@ fn take_hooks(cluster: &mut PairList) -> BTreeMap<String, String> {
 /// The type in a node's `Gres=gpu:TYPE:4`.
 fn parse_gpu_type(pair: &ConfigPair) -> Option<String> {
     let mut types = BTreeSet::new();
+    // This is the lowest outcome, so any mark below overrides it.
     pair.mark_not_needed("agents offer all GPUs that the driver has");
     for word in pair.list_items() {
         let mut parts: Vec<_> = word.split(':').collect();
@@ -67,6 +70,7 @@ fn parse_gpu_type(pair: &ConfigPair) -> Option<String> {
 }
 
 impl SiteImporter<'_> {
+    /// Imports the `NodeName` and `DownNodes` lines, and consumes `topology.conf`, `gres.conf` and `cgroup.conf`.
     pub(super) fn add_nodes(&mut self, files: &mut ParsedFiles) -> Result<(), SlurmError> {
         let hooks = take_hooks(&mut files.cluster);
         for (head, mut pairs) in files.take("NodeName") {

@@ -54,6 +54,7 @@ struct ConfigParser<'a, 'l> {
     read: FileReader<'a>,
     ledger: &'a mut ImportLedger<'l>,
     main_file: &'a Path,
+    /// The `ClusterName` read so far, which replaces `%c` in the path of an `Include`.
     cluster_name: Option<String>,
 }
 
@@ -76,7 +77,7 @@ pub(super) fn parse_files(
         )));
     }
 
-    // An unreadable file exists, so that it is reported instead of skipped.
+    // An unreadable file counts as existing, so that it is reported instead of skipped.
     let exists = |file: &str| read(file) != Ok(None);
     for (name, lines) in [
         ("topology.conf", &mut files.topology),
@@ -227,6 +228,7 @@ impl ConfigParser<'_, '_> {
             .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
+    /// Parses a file and those that it includes into logical lines. `depth` counts the enclosing `Include`s.
     fn parse_conf(&mut self, file: &str, depth: usize) -> Result<Vec<PairList>, SlurmError> {
         let mut lines = Vec::new();
         // The current logical line, and the offset in it at which each physical line starts.
@@ -242,6 +244,7 @@ impl ConfigParser<'_, '_> {
             let mut rest = joined.trim_start();
             let mut pairs = Vec::new();
             while !rest.is_empty() {
+                // `index` is the last physical line, so count back to the one on which this pair starts.
                 let offset = joined.len() - rest.len();
                 let later_lines = starts.len() - starts.partition_point(|start| *start <= offset);
                 let location = format!("{file}:{}", index + 1 - later_lines);

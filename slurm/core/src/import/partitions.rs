@@ -33,6 +33,7 @@ impl SiteImporter<'_> {
             let pairs = PairList([inherited.clone(), own_pairs].concat());
             let limits = self.queue_limits(&head.value, pairs, &sets)?;
             let queues = &mut self.config.queues;
+            // Only the last partition with `Default=YES` stays the default.
             if limits.is_default {
                 if let Some(earlier) = default {
                     queues.entry(earlier).or_default().limits.is_default = false;
@@ -49,11 +50,12 @@ impl SiteImporter<'_> {
         }
 
         let queues = &mut self.config.queues;
+        // Without a default partition, Slurm rejects jobs that name none. Closing Berth's default queue does the same.
         if default.is_none() {
             let queue = queues.entry(DEFAULT_QUEUE.to_owned()).or_default();
             queue.limits.state = QueueState::Closed;
         }
-        // Associations have their partitions in lower case.
+        // Associations name their partitions in lower case, so restore each queue's spelling.
         let teams = self.config.teams.values_mut();
         let members = teams.flat_map(|team| team.overrides.values_mut());
         for name in members.flat_map(|member| &mut member.queues) {
@@ -91,6 +93,7 @@ impl SiteImporter<'_> {
             };
             (key.set)(&mut limits, pair.import_value())
                 .ok_or_else(|| pair.error(&format!("expected {}", key.expected)))?;
+            // Berth would read `MaxTime=0` as unlimited.
             let has_time_limit = limits.time_limit_ms > 0;
             if key.name == "MaxTime" && !has_time_limit && !partition::is_unlimited(&pair.value) {
                 is_closed |= self.ledger.must_close(&pair, &entity, "it allows no time");
@@ -104,6 +107,7 @@ impl SiteImporter<'_> {
         if let Some(pair) = pairs.take("MaxMemPerNode") {
             pair.mark_imported();
             match pair.parse((partition::parse_memory_bytes, "MiB, such as 4000"))? {
+                // 0 means unlimited. Any other value is a job's total only if jobs cannot span nodes.
                 0 => {}
                 bytes if nodes.len() == 1 || limits.job_limit.get("nodes") == Some(&1) => {
                     limits.job_limit.insert("memory".to_owned(), bytes);
@@ -116,7 +120,7 @@ impl SiteImporter<'_> {
         }
 
         is_closed |= self.must_close_for_access(&mut pairs, &mut limits, &entity);
-        // Shared is the old name, so either replaces the other.
+        // `Shared` is the old name of `OverSubscribe`, so only the last of the two counts.
         if let Some(last) = pairs.take("OverSubscribe|Shared") {
             pairs.0.push(last);
         }
@@ -128,7 +132,7 @@ impl SiteImporter<'_> {
         Ok(limits)
     }
 
-    /// Returns the members that are not closed, and records the partition as idle if Slurm itself does not use it.
+    /// Returns the members that are not closed, and records the partition as unusable if Slurm starts no jobs in it.
     fn usable_nodes(
         &mut self,
         name: &str,
@@ -144,6 +148,7 @@ impl SiteImporter<'_> {
     /// Restricts a queue to `nodes`. A partition selects by label if it is too large to list its nodes, or has none: an
     /// empty list would mean all nodes.
     fn set_nodes(&mut self, name: &str, nodes: BTreeSet<String>, limits: &mut QueueLimits) {
+        // A partition of all nodes stays unrestricted, so it also gets those that join later.
         if !nodes.is_empty() && nodes.iter().eq(self.nodes.keys()) {
             return;
         }

@@ -84,6 +84,7 @@ impl SiteImporter<'_> {
             let reason = "GPU time counts the same in every QOS";
             match pair.parse((|text| text.parse::<f64>().ok(), "a number"))? {
                 1.0 => pair.mark_not_needed("this value has no effect"),
+                // Dropping a factor above 1 would let jobs get more out of a budget than Slurm allows.
                 1.0.. if has_budgets => self.record_unenforceable(&pair, &mut entity, reason),
                 _ => pair.mark_no_equivalent(reason),
             }
@@ -91,6 +92,7 @@ impl SiteImporter<'_> {
         if let Some(pair) = entity.pairs.take("Flags") {
             let limits_jobs = qos.limits.time_limit_ms > 0 || !qos.limits.per_job.is_empty();
             for flag in pair.import_value().split(',') {
+                // Berth behaves as these flags ask in any case.
                 if flag.is_empty() || matches_any(flag, "DenyOnLimit|PartitionQOS") {
                     continue;
                 }
@@ -126,6 +128,7 @@ impl SiteImporter<'_> {
                 }
             }
         }
+        // In Berth, an empty `preempted_by` would let every QOS preempt this one.
         for qos in all_qos.values_mut() {
             if qos.preemptible == Some(true) && qos.preempted_by.is_empty() {
                 qos.preemptible = Some(false);

@@ -1,5 +1,5 @@
 //! Parses and renders Slurm's three column syntaxes: `%.10i` (`--format`), `JobId:10` (`--Format`), and `JobID%10`
-//! (accounting commands).
+//! (accounting commands). Also sorts rows for `--sort`, and fills in the record templates of `scontrol show`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use crate::options::SlurmOptions;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FieldSpec {
     pub(super) name: &'static str,
+    /// The name and its aliases, separated by `|`.
     names: &'static str,
     letter: &'static str,
     pub(super) title: &'static str,
@@ -58,6 +59,7 @@ pub(super) struct FormatColumn {
     /// True if the column is as wide as its longest cell.
     pub(super) auto_width: bool,
     is_right_aligned: bool,
+    /// The literal text between this column and the next.
     suffix: String,
 }
 
@@ -129,6 +131,7 @@ pub(super) fn parse_columns(
             .map(|item| parse_named_column(table, item).ok_or_else(|| invalid(item)))
             .collect(),
         Some((_, "%all")) => {
+            // Every field that has a letter, lower case first.
             let mut letters: Vec<_> = fields(table).map(|field| field.letter).collect();
             letters.retain(|letter| *letter != "-");
             letters.sort_by_key(|letter| (letter.starts_with(char::is_uppercase), *letter));
@@ -141,6 +144,7 @@ pub(super) fn parse_columns(
 }
 
 fn parse_named_column(table: &'static str, item: &str) -> Option<FormatColumn> {
+    // Slurm's `--Format` columns are 20 characters wide by default.
     let (name, size) = item.split_once(':').unwrap_or((item, "20"));
     let is_name = |alias: &str| alias.eq_ignore_ascii_case(name.trim());
     let field = fields(table).find(|field| field.names.split('|').any(is_name))?;
@@ -152,6 +156,7 @@ fn parse_named_column(table: &'static str, item: &str) -> Option<FormatColumn> {
     Some(column)
 }
 
+/// Parses a format such as `%.10i %j`. The error is the unknown field letter.
 fn parse_percent_format(table: &'static str, text: &str) -> Result<Vec<FormatColumn>, String> {
     let mut parts = text.split('%');
     let mut columns = vec![FormatColumn {
@@ -217,6 +222,7 @@ pub(super) fn sort_keys(table: &'static str, order: &str) -> Vec<(&'static str, 
             .find(|field| field.letter == name || field.name.eq_ignore_ascii_case(name))?;
         Some((field.name, item.starts_with('-')))
     };
+    // In Slurm, `#` asks for the order of the configuration, so such a key leaves the rows as they are.
     let items = order.split(',').filter(|item| !item.starts_with('#'));
     items.filter_map(key).collect()
 }

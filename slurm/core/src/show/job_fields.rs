@@ -62,6 +62,7 @@ impl SlurmRow<'_> {
 
     pub(super) fn node_count(&self) -> u32 {
         let nodes_needed = |(group, workers): (&GroupSpec, u32)| match group.resources.per_node {
+            // Without a limit per node, all workers may share one.
             0 => workers.min(1),
             per_node => workers.div_ceil(per_node),
         };
@@ -79,6 +80,7 @@ impl SlurmRow<'_> {
         self.groups().map(tasks).sum()
     }
 
+    /// Truncates both ends to seconds first, so that the result agrees with the displayed start and end.
     pub(super) fn elapsed_s(&self, context: &DisplayContext) -> u64 {
         self.attempt().map_or(0, |run| {
             (run.ended_ms.unwrap_or(context.now_ms) / 1_000).saturating_sub(run.started_ms / 1_000)
@@ -118,6 +120,7 @@ impl SlurmRow<'_> {
         self.job.reason.starts_with("JobHeld")
     }
 
+    /// When the job became eligible to start. `None` while a hold or a dependency blocks it.
     pub(super) fn eligible_ms(&self) -> Option<u64> {
         let job = self.job;
         let is_blocked = self.is_held() || job.reason.starts_with("Dependency");
@@ -137,6 +140,7 @@ impl SlurmRow<'_> {
         }
     }
 
+    /// The job's reason code. Berth-only codes are mapped to the nearest Slurm code.
     pub(super) fn reason(&self) -> String {
         let (_, signal) = self.exit_status();
         match self.job.reason.as_str() {
@@ -266,6 +270,7 @@ impl SlurmRow<'_> {
         }
     }
 
+    /// The nodes that the user named. The masters may since have replaced the group's list with the queue's nodes.
     fn requested_nodes(&self) -> Option<&Vec<String>> {
         if let Some(requested) = &self.job.spec.requested
             && let Some(group) = requested.groups.get(self.component.unwrap_or(0))
@@ -338,6 +343,7 @@ impl SlurmRow<'_> {
     fn command(&self) -> Option<String> {
         let spec = &self.job.spec;
         let program = self.first_group()?.command.first()?;
+        // These stand for a script without a file: one from `--wrap`, or from standard input.
         if program == "wrap" || program == "sbatch" {
             return None;
         }
@@ -359,6 +365,7 @@ impl SlurmRow<'_> {
             }
             "Requeue" => format_flag(spec.restart.requeue != Some(false)),
             "RestartCnt" => self.past_attempt.unwrap_or(self.restarts()).to_string(),
+            // Slurm shows this field as a fraction of the highest possible priority.
             "Priority" => format!("{:.14}", f64::from(self.priority()) / f64::from(u32::MAX)),
             "PriorityLong" => self.priority().to_string(),
             "Nice" => spec.base_priority().min(0).unsigned_abs().to_string(),
@@ -410,6 +417,7 @@ impl SlurmRow<'_> {
             "MinTmpDisk" => Some(format_size(self.scratch_bytes(), context.keeps_units)),
             "StdIn" => Some(self.input_pattern()),
             "Contiguous" => Some(format_flag(self.recorded_option("contiguous").is_some())),
+            // The flag's value is empty, so this gives `YES`. `resource_field` handles the other cases.
             "OverSubscribe" if !self.layout().whole_nodes => prefixed("YES", "oversubscribe"),
             "Extra" | "Network" | "Prefer" => prefixed("", &name.to_lowercase()),
             "tres-bind" => prefixed("", "tres-bind").or_else(|| prefixed("gres/gpu:", "gpu-bind")),
@@ -447,6 +455,7 @@ impl SlurmRow<'_> {
             "Feature" => layout.features.join("|"),
             "tres-alloc" => self.tres(context),
             "tres-per-job" => self.gres(layout.gpus, ':'),
+            // A job that no Slurm command submitted has no such option, so show its average.
             "tres-per-node" if self.job.spec.batch.is_none() => {
                 let nodes = self.node_count().max(1);
                 self.gres(self.total_resources().gpus.div_ceil(nodes), ':')

@@ -7,7 +7,7 @@ use berth_types::{IndexRanges, NodeReservation, StepRecord, TaskPlacement, hostl
 use serde_json::{Map, Value, json};
 
 use super::json_defaults::with_defaults;
-use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
+use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition, StateCounts};
 use super::rows::{SlurmRow, step_state};
 use super::sacct::SacctEntry;
 use super::select::JobSelection;
@@ -53,6 +53,7 @@ pub fn response(key: &str, list: Vec<Value>, context: &DisplayContext) -> String
     format!("{response:#}\n")
 }
 
+/// Encodes an optional number as Slurm does: an object that says whether the number is set.
 fn number(value: Option<impl Into<u64>>) -> Value {
     json!({"set": value.is_some(), "infinite": false, "number": value.map_or(0, Into::into)})
 }
@@ -65,6 +66,7 @@ fn unset_if_zero(value: u64) -> Value {
     number((value > 0).then_some(value))
 }
 
+/// Encodes a timestamp in Unix seconds. A missing one is 0 rather than unset.
 fn seconds(ms: Option<u64>) -> Value {
     number(Some(ms.unwrap_or(0) / 1_000))
 }
@@ -295,6 +297,7 @@ const SACCT_TEXT_FIELDS: [(&str, &str); 11] = [
     ("stderr", "StdErr"),
 ];
 
+/// Returns a job's record for `sacct`, with its steps unless `--allocations` is given.
 pub fn sacct_job(row: &SlurmRow<'_>, options: &SlurmOptions, context: &DisplayContext) -> Value {
     let job = row.job;
     let entry = SacctEntry::new(row, None, options, context);
@@ -403,6 +406,7 @@ fn sacct_step(
 pub fn nodes(cluster: &SlurmCluster, names: &[String]) -> Result<Vec<Value>, SlurmError> {
     let partitions = cluster.partitions();
     let node_record = |node: &SlurmNode<'_>| {
+        // Each CPU is presented as a socket with one core and one thread.
         let record = json!({
             "name": node.name(),
             "hostname": node.name(),
@@ -489,16 +493,9 @@ pub fn sinfo_records(
     Ok(lines.iter().filter_map(sinfo_record).collect())
 }
 
-/// Sums the `[allocated, idle, other]` counts of several nodes.
-fn sum_by_state(counts: impl Iterator<Item = [u32; 3]>) -> Value {
-    let mut sums = [0_u32; 3];
-    for node_counts in counts {
-        for (sum, count) in sums.iter_mut().zip(node_counts) {
-            *sum += count;
-        }
-    }
-    let [allocated, idle, other] = sums;
-    json!({"allocated": allocated, "idle": idle, "other": other, "total": allocated + idle + other})
+fn sum_by_state(counts: impl Iterator<Item = StateCounts>) -> Value {
+    let sum = StateCounts::sum_of(counts);
+    json!({"allocated": sum.allocated, "idle": sum.idle, "other": sum.other, "total": sum.total()})
 }
 
 fn sinfo_record(line: &SinfoLine<'_>) -> Option<Value> {

@@ -38,6 +38,29 @@ pub(super) struct SlurmPartition<'a> {
     pub(super) nodes: Vec<SlurmNode<'a>>,
 }
 
+/// A number of nodes or CPUs in each of `sinfo`'s categories.
+#[derive(Clone, Copy, Default)]
+pub(super) struct StateCounts {
+    pub(super) allocated: u32,
+    pub(super) idle: u32,
+    /// Neither in use nor available.
+    pub(super) other: u32,
+}
+
+impl StateCounts {
+    pub(super) fn sum_of(counts: impl Iterator<Item = Self>) -> Self {
+        counts.fold(Self::default(), |sum, next| Self {
+            allocated: sum.allocated + next.allocated,
+            idle: sum.idle + next.idle,
+            other: sum.other + next.other,
+        })
+    }
+
+    pub(super) fn total(self) -> u32 {
+        self.allocated + self.idle + self.other
+    }
+}
+
 impl SlurmCluster {
     pub(super) fn nodes(&self) -> Vec<SlurmNode<'_>> {
         let reservation = |name: &str| {
@@ -170,15 +193,18 @@ impl<'a> SlurmNode<'a> {
         shares.filter(|share| **share > 0).count()
     }
 
-    /// Returns Slurm's base state, followed by its flags.
-    pub(super) fn states(&self) -> Vec<&'static str> {
-        let base = match self.view.state {
+    pub(super) fn base_state(&self) -> &'static str {
+        match self.view.state {
             NodeState::Lost => "DOWN",
             _ if self.view.tasks == 0 => "IDLE",
             _ if self.used_cpus() == self.cpus() => "ALLOCATED",
             _ => "MIXED",
-        };
-        let mut states = vec![base];
+        }
+    }
+
+    /// Returns Slurm's base state, followed by its flags.
+    pub(super) fn states(&self) -> Vec<&'static str> {
+        let mut states = vec![self.base_state()];
         if self.view.state == NodeState::Draining {
             states.push("DRAIN");
         }
@@ -194,7 +220,7 @@ impl<'a> SlurmNode<'a> {
         states
     }
 
-    /// Returns the short and long state names that `sinfo` prints.
+    /// Returns the short and long state names that `sinfo` prints. A `*` marks a node that is not responding.
     pub(super) fn sinfo_state(&self) -> [String; 2] {
         let words = match self.states()[..] {
             ["DOWN", ..] => ["down", "down"],
@@ -209,23 +235,25 @@ impl<'a> SlurmNode<'a> {
         words.map(|word| format!("{word}{}", if self.view.connected { "" } else { "*" }))
     }
 
-    /// Returns `[allocated, idle, other]`, with a 1 for this node's category.
-    pub(super) fn state_counts(&self) -> [u32; 3] {
+    /// Counts this node once, in its category.
+    pub(super) fn state_counts(&self) -> StateCounts {
+        let mut counts = StateCounts::default();
         match (self.view.state, self.view.tasks) {
-            (NodeState::Ready | NodeState::Draining, 1..) => [1, 0, 0],
-            (NodeState::Ready, 0) => [0, 1, 0],
-            _ => [0, 0, 1],
+            (NodeState::Ready | NodeState::Draining, 1..) => counts.allocated = 1,
+            (NodeState::Ready, 0) => counts.idle = 1,
+            _ => counts.other = 1,
         }
+        counts
     }
 
-    /// Returns the CPU counts as `[allocated, idle, other]`.
-    pub(super) fn cpu_counts(&self) -> [u32; 3] {
-        let used = self.used_cpus();
-        let free = self.cpus() - used;
-        if self.view.state == NodeState::Ready {
-            [used, free, 0]
-        } else {
-            [used, 0, free]
+    pub(super) fn cpu_counts(&self) -> StateCounts {
+        let allocated = self.used_cpus();
+        let free = self.cpus() - allocated;
+        let is_ready = self.view.state == NodeState::Ready;
+        StateCounts {
+            allocated,
+            idle: if is_ready { free } else { 0 },
+            other: if is_ready { 0 } else { free },
         }
     }
 
@@ -248,6 +276,7 @@ impl<'a> SlurmNode<'a> {
         features
     }
 
+    /// GPU indices by model. A type name imported from Slurm takes precedence over the driver's.
     fn gpus_by_model(&self) -> BTreeMap<String, Vec<usize>> {
         let mut by_model = BTreeMap::<String, Vec<usize>>::new();
         let site_type = self.view.spec.labels.get(GPU_TYPE_LABEL);

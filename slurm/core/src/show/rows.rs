@@ -1,5 +1,5 @@
-//! Jobs as Slurm lists them: one row for each component, for each element that has started, and for the rest of an
-//! array.
+//! Jobs as Slurm lists them, with Slurm's ids, states and exit codes. There is one row for each component of a job,
+//! for each array element that has started, and for the rest of an array.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -143,6 +143,7 @@ fn array_rows<'a>(
     let mut waiting = Vec::new();
     let mut missing = Vec::new();
     for (position, index) in (0u32..).zip(spec.indices.iter()) {
+        // Elements become jobs in order of position, except for those that were cancelled first.
         let is_yet_to_be_created = || {
             position >= array.jobs
                 && array.skipped.position(position).is_none()
@@ -162,11 +163,11 @@ fn array_rows<'a>(
 
     // Missing elements are shown as cancelled only if the counts agree. Otherwise some have run, and are merely absent
     // from this list.
-    let listed = elements
+    let listed_cancelled = elements
         .values()
         .filter(|element| element.state == JobState::Cancelled)
         .count();
-    if missing.len() + listed != array.cancelled as usize {
+    if missing.len() + listed_cancelled != array.cancelled as usize {
         missing.clear();
     }
     for (indices, is_cancelled) in [(waiting, false), (missing, true)] {
@@ -322,6 +323,7 @@ impl<'a> SlurmRow<'a> {
     /// Yields the row's groups, each with its allocated or required number of workers.
     pub(super) fn groups(&self) -> impl Iterator<Item = (&'a GroupSpec, u32)> {
         let groups = &self.job.spec.groups;
+        // An attempt lists one node per worker but not their groups, so it gives the size of a sole group only.
         let allocated = match self.attempt() {
             Some(attempt) if groups.len() == 1 => u32::try_from(attempt.nodes.len()).ok(),
             _ => None,
@@ -341,6 +343,7 @@ impl<'a> SlurmRow<'a> {
             .is_none_or(|index| index == usize::from(placement.group))
     }
 
+    /// The ranks of the row's component, or all ranks if the row shows a whole job.
     fn ranks(&self) -> Range<u32> {
         let Some(index) = self.component else {
             return 0..u32::MAX;
@@ -390,11 +393,12 @@ impl<'a> SlurmRow<'a> {
             self.attempt().and_then(|attempt| attempt.end)
         else {
             return match self.state() {
+                // No program failed, but the job must not appear to have succeeded.
                 "FAILED" | "DEADLINE" => (1, 0),
                 _ => (0, 0),
             };
         };
-        // Unlike the attempt's code, a step's exit tells a code from a signal.
+        // Unlike the attempt's code, a step's exit distinguishes an exit code from a signal.
         if reason.is_empty() && !self.job.spec.is_held_for(AllocationKind::Script) {
             let mut exits = self.job.steps.iter().filter_map(|step| step.exit);
             if let Some(exit) = exits.rfind(|exit| exit.shell_code() == *code) {
@@ -432,6 +436,7 @@ impl<'a> SlurmRow<'a> {
 
 fn final_state(job: &JobView) -> &'static str {
     match (job.outcome, job.past.last().map(|past| &past.end)) {
+        // Berth records an evicted job that cannot be requeued as cancelled, though no user cancelled it.
         (Some(FinalOutcome::Cancelled), Some(AttemptEnd::Evicted { .. }))
             if job.spec.runs_once() && job.cancelled_by.is_empty() =>
         {

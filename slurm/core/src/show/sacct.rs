@@ -52,6 +52,7 @@ pub fn time_window(
         } else {
             text
         };
+        // East of Greenwich, this day begins before Unix time 0.
         if text.starts_with("1970-01-01") || text == "0" {
             return Ok(0);
         }
@@ -81,6 +82,7 @@ pub fn time_window(
             context.format_time(until_ms)
         )));
     }
+    // Times are shown in whole seconds, so the window covers whole seconds too.
     Ok((
         from_ms / 1_000 * 1_000,
         until_ms.map_or(u64::MAX, |ms| ms + REST_OF_SECOND_MS),
@@ -149,7 +151,7 @@ fn was_in_state(row: &SlurmRow<'_>, state: &str, from_ms: u64, until_ms: u64) ->
     }
 }
 
-/// True if nothing but resources kept a job from starting at this time.
+/// True if, by `until_ms`, a job had started or was waiting only for resources.
 fn is_eligible_by(row: &SlurmRow<'_>, until_ms: u64) -> bool {
     let job = row.job;
     let has_started = row.unstarted.is_none() && job.started_ms.is_some_and(|ms| ms <= until_ms);
@@ -158,18 +160,22 @@ fn is_eligible_by(row: &SlurmRow<'_>, until_ms: u64) -> bool {
     has_started || (!is_early && row.eligible_ms().is_some_and(|ms| ms <= until_ms))
 }
 
-/// A warning where Slurm could select other rows than these. Scripts rely on Berth's choice, which the manual states.
+/// Returns a warning if Slurm might select different rows. Berth keeps its documented behaviour, since scripts rely on
+/// it.
 pub fn window_warning(
     rows: &[SlurmRow<'_>],
     selection: &JobSelection,
     options: &SlurmOptions,
     until_ms: u64,
 ) -> Option<String> {
-    let is_open = !selection.states.is_empty() && !options.has("endtime");
+    let has_state_without_end = !selection.states.is_empty() && !options.has("endtime");
     let has = |state| selection.states.contains(&state);
-    let text = if is_open && options.has("starttime") {
+    let text = if has_state_without_end && options.has("starttime") {
         "--endtime defaults to now; with --state, Slurm's defaults to --starttime"
-    } else if is_open && !selection.ids.is_empty() && (has("PENDING") || has("RUNNING")) {
+    } else if has_state_without_end
+        && !selection.ids.is_empty()
+        && (has("PENDING") || has("RUNNING"))
+    {
         "--state selects by the present state; with --jobs, Slurm's selects by any past state"
     } else if (selection.ids.is_empty() || has("PENDING"))
         && rows.iter().any(|row| !is_eligible_by(row, until_ms))
@@ -285,6 +291,7 @@ impl<'e> SacctEntry<'e> {
         let started_ms = row.attempt().map(|attempt| attempt.started_ms);
         let (mut from_ms, mut until_ms) = match self.step {
             Some(step) => (Some(step.started_ms), step.ended_ms),
+            // A stopping job that already shows its final state needs an end time to go with it.
             None if row.state() == "COMPLETING" && row.sacct_state() != "RUNNING" => {
                 (started_ms, Some(now_ms))
             }
@@ -309,11 +316,12 @@ impl<'e> SacctEntry<'e> {
         })
     }
 
+    /// Peak memory is reported only for steps, as in Slurm.
     pub(super) fn usage(&self) -> Option<HostUsage> {
         if let Some(step) = self.step {
             return step.exit?.usage;
         }
-        // The script's usage includes the steps on its node.
+        // The script's usage includes the steps on its node, so take the larger figure instead of the sum.
         let steps = self.row.steps().filter(|step| step.number != SCRIPT_STEP);
         let usages = steps.filter_map(|step| step.exit?.usage);
         let steps_cpu_ms: u64 = usages.map(|usage| usage.cpu_ms).sum();
@@ -366,6 +374,7 @@ impl<'e> SacctEntry<'e> {
         if total.mem_bytes > 0 {
             let bytes = match self.step {
                 Some(step) if step.mem_bytes > 0 => step.mem_bytes,
+                // A step without its own `--mem` has the job's memory on each of its nodes.
                 _ => total.mem_bytes / job_nodes * nodes,
             };
             items.push(format!("mem={}", self.format_memory(bytes)));

@@ -53,6 +53,8 @@ const CONDITIONS: [&str; 8] = [
     "format",
 ];
 const IGNORED_KEYWORDS: [&str; 3] = ["where", "withcoordinators", "withdeleted"];
+/// Five letters tell the `with...` keywords apart.
+const MIN_KEYWORD_LEN: usize = 5;
 
 /// The parsed arguments of `sacctmgr show`.
 #[derive(Debug)]
@@ -95,7 +97,8 @@ impl<'a> SacctmgrQuery<'a> {
             is_tree: false,
         };
         for word in &words[2..] {
-            let is_keyword = |keyword: &str| abbreviates(word, keyword, keyword.len().min(5));
+            let is_keyword =
+                |keyword: &str| abbreviates(word, keyword, keyword.len().min(MIN_KEYWORD_LEN));
             if is_keyword("withassociations") {
                 query.has_associations = true;
             } else if is_keyword("withsubaccounts") {
@@ -140,6 +143,7 @@ impl<'a> SacctmgrQuery<'a> {
             self.values("format").join(","),
             &format!("{},{extra}", self.default_columns),
         );
+        // A tree indents account names, so their column is wider and left-aligned.
         let with_width = |name| {
             if self.is_tree && abbreviates(name, "account", 2) {
                 "Account%-20"
@@ -182,6 +186,7 @@ impl<'a> SacctmgrQuery<'a> {
             _ => association_value(config, row, field),
         };
 
+        // A team that is open to everybody has no member list, so show the requested users in it, or else the caller.
         let mut users = self.values("users");
         if users.is_empty() {
             users.push(caller);
@@ -250,7 +255,8 @@ fn qos_names(config: &SiteConfig) -> BTreeSet<&str> {
     configured.chain([DEFAULT_QOS]).collect()
 }
 
-/// Formats a TRES list or one resource's amount. `field` is the field's name without `Grp` or `Max`.
+/// Formats a TRES list or one resource's amount. `field` is the field's name without `Grp` or `Max`. Job counts are not
+/// TRES, so they appear only in their own fields.
 fn format_amounts(amounts: &ResourceAmounts, field: &str) -> String {
     let mut items = Vec::new();
     for (resource, amount) in TrackedResource::entries(amounts) {
@@ -365,8 +371,10 @@ fn association_value(config: &SiteConfig, row: &AssociationRow<'_>, field: &str)
             names.retain(|name| config.qos.get(*name).is_none_or(is_open));
             Vec::from_iter(names).join(",")
         }
+        // A member's job counts are shown as `MaxJobs` and `MaxSubmit` instead.
         ("GrpJobs" | "GrpSubmitJobs", None) => String::new(),
         (_, team) => {
+            // Start at the root, so that more specific levels override it.
             let mut limits = UsageLimits::default();
             for (level, ..) in Vec::from_iter(levels).into_iter().rev() {
                 limits.per_user.extend(level.per_user.clone());

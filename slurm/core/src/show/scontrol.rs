@@ -21,6 +21,7 @@ use crate::settings::{REPEAT_FLAGS, abbreviates};
 use crate::{MIB, SlurmError, VERSION, partition};
 
 /// See [`render_record`] for the syntax. A missing `{name}` shows as `(null)`, and a missing `{?name}` as nothing.
+/// `\x20` and empty last lines reproduce Slurm's trailing whitespace.
 const JOB_TEMPLATE: &str = "JobId={JobId} {ParentIds}JobName={Name}
 ?HetJobIdSet={?HetJobIdSet}
 UserId={UserName}({UserId}) GroupId={GroupName}({GroupId}) MCS_label=N/A
@@ -169,6 +170,7 @@ fn job_value(row: &SlurmRow<'_>, name: &str, details: bool, context: &DisplayCon
         "MemoryScope" => "Node".to_owned(),
         "Output" => row.expand_pattern(&row.stdout_pattern()),
         "Errors" => row.stderr_file(),
+        // Like `StdOut`, `StdIn` is omitted for a job without an output file.
         "Input" if row.stdout_pattern().is_empty() => String::new(),
         "Input" => row.expand_pattern(&row.input_pattern()),
         "TimeMin" => row.min_time_s().map_or("N/A".to_owned(), long_duration),
@@ -249,6 +251,7 @@ pub fn nodes(
             node.view.reason,
             context.format_time(node.view.since_ms)
         ),
+        // The remaining fields are `sinfo`'s. They depend only on the node, so any partition will do.
         _ => partitions
             .first()
             .map(|partition| sinfo::field_value(partition, &[*node], context, name))
@@ -446,6 +449,7 @@ pub fn config(
     let [gather, proctrack, task] = plugins(nodes);
     let enforced = config.map(storage_enforce).unwrap_or_default();
     let age = format!("{} sec", MIN_JOB_AGE_MS / 1_000);
+    // Slurm's highest array index is one less than this setting.
     let max_array_size = (MAX_ELEMENTS + 1).to_string();
     let settings = [
         ("AccountingStorageEnforce", enforced.as_str()),

@@ -82,6 +82,7 @@ impl JobSelection {
 
     /// Returns the value if the filter allows exactly one for `field`, so that the masters can do the filtering.
     pub fn single_value(&self, field: &str) -> Option<String> {
+        // The masters know users only by name, so a UID is matched locally.
         if field == "UserName" {
             return match &self.users[..] {
                 [user] if !is_uid(user) => Some(user.clone()),
@@ -133,6 +134,7 @@ impl JobSelection {
         let has_value = |(field, allowed): &(&str, Vec<String>)| {
             let is_allowed = |value: &str| allowed.iter().any(|other| other == value);
             let value = row.raw_field(context, field);
+            // A pending job lists all the partitions that it may start in.
             is_allowed(&value) || (*field == "Partition" && value.split(',').any(is_allowed))
         };
         let is_owner = |user: &String| user == owner || has_uid(user);

@@ -6,11 +6,11 @@ use berth_types::custom_resources::SCRATCH;
 use berth_types::{NodeState, hostlist};
 
 use super::job_fields::NULL;
-use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition};
+use super::nodes::{SlurmCluster, SlurmNode, SlurmPartition, StateCounts};
 use super::units::{long_duration, non_empty_or, short_duration};
 use super::{DisplayContext, format};
 use crate::options::SlurmOptions;
-use crate::{SlurmError, partition, values};
+use crate::{MIB, SlurmError, partition, values};
 
 pub const FIELDS: &str = include_str!("fields/node.txt");
 /// Fields that are aggregated over the nodes of a line.
@@ -36,15 +36,17 @@ pub(super) struct SinfoLine<'a> {
 fn is_selected(node: &SlurmNode<'_>, names: Option<&[String]>, options: &SlurmOptions) -> bool {
     let states = options.list("states");
     let has_state = |state: &str| {
+        // The filter `NO_RESPOND` selects the flag `NOT_RESPONDING`.
         let state = state.to_lowercase().replace("no_respond", "not_respond");
         let mut node_states = node
             .states()
             .into_iter()
             .map(str::to_lowercase)
             .chain(node.sinfo_state());
-        // A filter for allocated nodes includes mixed ones. The length tells its abbreviations from `all`.
-        let is_mixed =
-            state.len() > 3 && "allocated".starts_with(&state) && node.states()[0] == "MIXED";
+        // A filter for allocated nodes includes mixed ones. Its abbreviation must be longer than `all`.
+        let is_mixed = state.len() > "all".len()
+            && "allocated".starts_with(&state)
+            && node.base_state() == "MIXED";
         state == "all" || is_mixed || node_states.any(|name| name.starts_with(&state))
     };
     let is_excluded = (options.has("list-reasons") && node.view.state == NodeState::Ready)
@@ -91,7 +93,7 @@ pub(super) fn group_nodes<'a>(
             (
                 node.view.state == NodeState::Ready,
                 node.view.tasks == 0,
-                node.states()[0] == "ALLOCATED",
+                node.base_state() == "ALLOCATED",
             )
         });
         if nodes.is_empty() && shows_partition && !is_per_node {
@@ -116,6 +118,7 @@ pub(super) fn group_nodes<'a>(
     for line in &mut lines {
         line.nodes
             .sort_by(|a, b| format::natural_cmp(a.name(), b.name()));
+        // Unless partitions are shown, a node that is in several was added once for each.
         line.nodes.dedup_by_key(|node| node.view.id);
     }
     Ok(lines)
@@ -131,6 +134,7 @@ pub fn render(
         return Ok(reservations(cluster, options, context));
     }
     let mode = options.last_of(&["summarize", "Node", "list-reasons"]);
+    // Slurm's default formats. `fields/node.txt` defines the letters.
     let default = match (mode.map(|(name, _)| name), options.has("long")) {
         (Some("summarize"), _) => "%#P %.5a %.10l %.16F %N",
         (Some("Node"), false) => "%#N %.6D %.#P %6t",
@@ -169,19 +173,23 @@ pub fn render(
     Ok(format::render_table(columns, &lines, has_header, cell))
 }
 
+/// Returns a field's value for a line with these nodes. Unless the field is aggregated, the first node stands for all.
 pub(super) fn field_value(
     partition: &SlurmPartition<'_>,
     nodes: &[SlurmNode<'_>],
     context: &DisplayContext,
     name: &str,
 ) -> String {
-    let sum = |counts: fn(&SlurmNode<'_>) -> [u32; 3]| {
-        nodes.iter().map(counts).fold([0u32; 3], |sum, node| {
-            std::array::from_fn(|index| sum[index] + node[index])
-        })
+    let sum =
+        |counts: fn(&SlurmNode<'_>) -> StateCounts| StateCounts::sum_of(nodes.iter().map(counts));
+    let with_total = |counts: StateCounts| {
+        let StateCounts {
+            allocated,
+            idle,
+            other,
+        } = counts;
+        format!("{allocated}/{idle}/{other}/{}", counts.total())
     };
-    let parts =
-        |[used, idle, other]: [u32; 3]| format!("{used}/{idle}/{other}/{}", used + idle + other);
     let minimum = |amount: fn(&SlurmNode<'_>) -> u64| {
         let min = nodes.iter().map(amount).min().unwrap_or(0);
         let max = nodes.iter().map(amount).max().unwrap_or(0);
@@ -191,24 +199,31 @@ pub(super) fn field_value(
         ("NodeList", _) => hostlist::fold(nodes.iter().map(SlurmNode::name)),
         ("Nodes", _) => nodes.len().to_string(),
         ("NodeAI", _) => {
-            let [used, idle, _] = sum(|node| node.state_counts());
-            format!("{used}/{idle}")
+            let counts = sum(|node| node.state_counts());
+            format!("{}/{}", counts.allocated, counts.idle)
         }
-        ("NodeAIOT", _) => parts(sum(|node| node.state_counts())),
-        ("CPUsState", _) => parts(sum(|node| node.cpu_counts())),
+        ("NodeAIOT", _) => with_total(sum(|node| node.state_counts())),
+        ("CPUsState", _) => with_total(sum(|node| node.cpu_counts())),
+        // Each CPU is presented as a socket with one core and one thread.
         ("CPUs" | "Sockets", _) => minimum(|node| node.cpus().into()),
         ("SocketCoreThread", _) => minimum(|node| node.cpus().into()) + ":1:1",
-        ("Memory", _) => minimum(|node| node.view.spec.mem_bytes >> 20),
-        ("Disk", _) => minimum(|node| node.view.spec.counted.get(SCRATCH) >> 20),
-        ("AllocMem", _) => minimum(|node| node.view.used_mem_bytes >> 20),
+        ("Memory", _) => minimum(|node| node.view.spec.mem_bytes / MIB),
+        ("Disk", _) => minimum(|node| node.view.spec.counted.get(SCRATCH) / MIB),
+        ("AllocMem", _) => minimum(|node| node.view.used_mem_bytes / MIB),
         ("Version", _) => crate::VERSION.to_owned(),
         ("NodeHost", Some(node)) => node.name().to_owned(),
         ("NodeAddr", Some(node)) => node.view.spec.address.clone(),
         ("Features" | "features_act", Some(node)) => non_empty_or(node.features().join(","), NULL),
         ("Gres", Some(node)) => non_empty_or(node.gres(), NULL),
         ("GresUsed", Some(node)) => non_empty_or(node.gres_used(), NULL),
-        ("StateCompact", Some(node)) => node.sinfo_state()[0].clone(),
-        ("StateLong", Some(node)) => node.sinfo_state()[1].clone(),
+        ("StateCompact", Some(node)) => {
+            let [short, _] = node.sinfo_state();
+            short
+        }
+        ("StateLong", Some(node)) => {
+            let [_, long] = node.sinfo_state();
+            long
+        }
         ("StateComplete", Some(node)) => node.states().join("+").to_lowercase(),
         ("Reason", Some(node)) => non_empty_or(node.view.reason.as_str(), "none"),
         ("TimeStamp", Some(node)) if node.view.state == NodeState::Ready => "Unknown".to_owned(),
