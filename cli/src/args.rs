@@ -1,4 +1,4 @@
-//! Every command and flag of `berth`.
+//! Every command and flag of `berth`. clap turns the doc comments of commands and flags into help text.
 
 mod bench;
 mod forward;
@@ -57,6 +57,7 @@ pub(crate) enum Invocation {
 /// Parses the process's arguments, or prints help or a usage error and exits.
 pub(crate) fn parse() -> Invocation {
     let arguments = || std::env::args_os().skip(1);
+    // The binary acts as one of Slurm's commands when it is started under that command's name.
     if let Some(name) = berth_slurm_commands::invoked_as() {
         return Invocation::Slurm(name, GlobalArgs::defaults(), arguments().collect());
     }
@@ -65,6 +66,7 @@ pub(crate) fn parse() -> Invocation {
         Ok(cli) => return Invocation::Berth(Box::new(cli)),
         Err(error) => error,
     };
+    // `berth sbatch` may have failed to parse only because it has Slurm's options.
     let words: Option<Vec<String>> = arguments().map(|word| word.into_string().ok()).collect();
     if let Some(words) = words
         && let Some((global, slurm_args)) = sbatch::route_to_slurm(words, &error)

@@ -37,6 +37,8 @@ enum CompletionKind {
     Qos,
 }
 
+/// `command` is only the last word of a command's path, and `argument` is clap's id. So any `set` or `delete` whose
+/// name is not a queue's gives that argument another id.
 fn argument_kind(command: &str, argument: &str) -> Option<CompletionKind> {
     Some(match (command, argument) {
         ("cancel" | "hold" | "release" | "requeue" | "update", "ids")
@@ -99,6 +101,7 @@ fn complete(kind: CompletionKind, prefix: &OsStr) -> Vec<CompletionCandidate> {
     };
     let result = runtime
         .block_on(async { tokio::time::timeout(QUERY_TIMEOUT, query_cluster(kind, prefix)).await });
+    // Dropping the runtime would wait for blocking work, such as a hung DNS lookup.
     runtime.shutdown_background();
     match result {
         Ok(Ok(found)) => candidates(found, prefix),
@@ -235,6 +238,7 @@ mod tests {
         let mut found = Vec::new();
         collect_completable(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
+        // One for each pair in `argument_kind`, so that renaming a command or argument fails this test.
         assert_eq!(count(CompletionKind::UnfinishedJob), 9, "{found:?}");
         assert_eq!(count(CompletionKind::Job), 7, "{found:?}");
         assert_eq!(count(CompletionKind::Node), 8, "{found:?}");

@@ -32,6 +32,7 @@ pub fn run() -> ExitCode {
     match run_invocation(args::parse()) {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
+            // A closed pipe, as in `berth jobs | head`, needs no message.
             if !matches!(error, CliError::OutputClosed) {
                 let stderr = std::io::stderr();
                 let colour = console::may_colour(stderr.is_terminal());
@@ -56,7 +57,7 @@ fn run_invocation(invocation: Invocation) -> CliResult {
     result
 }
 
-/// Not inlined, so that Slurm's commands do not pay for its large frame.
+/// Not inlined, so that Slurm's commands do not pay for its large stack frame.
 #[inline(never)]
 fn run_native(runtime: &Runtime, cli: Cli) -> CliResult {
     runtime.block_on(commands::run(cli))

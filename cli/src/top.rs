@@ -20,6 +20,7 @@ use crate::show::cluster;
 use crate::step::terminal;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit applies separately to running and to pending jobs.
 const MAX_JOBS: u32 = 200;
 const TAIL_BYTES: u64 = 8 << 10;
@@ -49,22 +50,24 @@ enum DetailPane {
 
 #[derive(Default)]
 struct TopState {
-    tiles: OverviewCache,
+    overview: OverviewCache,
     jobs: Vec<JobView>,
     /// An id rather than a row, so that a key never acts on another job that has moved into the row.
     selected: Option<JobId>,
     pane: DetailPane,
     detail_lines: Vec<String>,
+    /// The index of the first node on the current page.
     first_node: usize,
     only_mine: bool,
     /// The job that `y` cancels.
     pending_cancel: Option<JobId>,
+    /// A message that replaces the key help in the last row, unless it is empty.
     status: String,
 }
 
 impl TopState {
     async fn refresh(&mut self, client: &Client, user: &str) -> Result<(), CliError> {
-        self.tiles.refresh(client).await?;
+        self.overview.refresh(client).await?;
         let filter = |states: &[JobState]| JobFilter {
             states: states.to_vec(),
             user: self.only_mine.then(|| user.to_owned()),
@@ -92,8 +95,9 @@ impl TopState {
         let job = client.resolve_replica(client.job(id).await?).await?;
         let text = match self.pane {
             DetailPane::Ranks if job.attempt.is_some() => {
-                frame::rank_table(&job, &client.job_metrics(job.id).await?, &self.tiles)
+                frame::rank_table(&job, &client.job_metrics(job.id).await?, &self.overview)
             }
+            // A job that is not placed has no ranks, so show why it waits instead.
             DetailPane::Ranks | DetailPane::Why => {
                 cluster::why_pending(&client.why_pending(id).await?).text
             }
@@ -149,7 +153,8 @@ impl TopState {
             (b'c', _) => self.pending_cancel = self.selected,
             _ => {}
         }
-        if self.first_node >= self.tiles.nodes.len() {
+        // Wrap around after the last page.
+        if self.first_node >= self.overview.nodes.len() {
             self.first_node = 0;
         }
     }
@@ -196,6 +201,7 @@ async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResul
         };
         // Keys stay responsive while the cluster does not answer.
         let event = tokio::select! {
+            // The end of input quits.
             key = keys.recv() => TopEvent::Key(key.unwrap_or(b'q')),
             result = refresh => TopEvent::Refreshed(result),
         };
@@ -205,6 +211,7 @@ async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResul
             TopEvent::Key(b'q' | CTRL_C | CTRL_D) => return Ok(0),
             TopEvent::Key(key) => {
                 top.handle_key(key, client, user).await;
+                // The key may have selected something that has not been fetched yet.
                 refresh_delay = Duration::ZERO;
             }
             TopEvent::Refreshed(Err(error)) => top.status = format!("not up to date: {error}"),
@@ -217,7 +224,7 @@ async fn event_loop(top: &mut TopState, client: &Client, user: &str) -> CliResul
 
 /// Runs `berth top`. Without a terminal, prints a single frame.
 pub(crate) async fn run(context: &CommandContext) -> CliResult {
-    let client = context.address()?.client(5 * REFRESH_INTERVAL)?;
+    let client = context.address()?.client(CALL_TIMEOUT)?;
     let user = context.user();
     let mut top = TopState::default();
     top.refresh(&client, &user).await?;

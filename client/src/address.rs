@@ -48,7 +48,8 @@ pub struct ClusterAddress {
     pub dir: Option<PathBuf>,
     /// The directory of the client certificate.
     pub tls_dir: Option<PathBuf>,
-    /// True if the user named no masters. `berth bench` then starts its own cluster, and leaves the site's alone.
+    /// True if the masters come from the site's file or the built-in default, not from the user. `berth bench` then
+    /// starts its own cluster, and leaves the site's alone.
     pub is_default: bool,
 }
 
@@ -124,12 +125,14 @@ impl AddressSources {
         Ok(address)
     }
 
-    /// Returns the configured certificate directory, if each master in `address` is listed in the configuration file or
-    /// is remote.
+    /// Returns the configured certificate directory, unless `address` has a loopback master that the configuration
+    /// does not list. That is another cluster, such as one of `berth dev`, which has no TLS.
     fn configured_tls_dir(&self, address: &ClusterAddress) -> Option<PathBuf> {
+        // A broken file must not fail a command that names its masters in another way.
         let user = read_config(self.user_config.as_deref()).unwrap_or_default();
         let site = read_config(self.site_config.as_deref()).unwrap_or_default();
         let (listed, tls_dir) = match user.address {
+            // A user who lists their own masters may mean another cluster, so the site's certificate does not apply.
             Some(listed) => (listed, user.tls_dir),
             None => {
                 let personal = || self.personal_tls_dir().ok().filter(|dir| dir.is_dir());
@@ -345,14 +348,18 @@ mod tests {
         assert_eq!(resolve(None, Some("/flag")), dir("/flag"));
         assert_eq!(resolve(Some("127.0.0.1:1"), None), dir("/file"));
         assert_eq!(resolve(Some("other:9"), None), dir("/file"));
-        assert_eq!(resolve(Some("127.0.0.1:7600"), None), None, "`berth dev`");
+        // An unlisted loopback master, such as that of `berth dev`, gets a certificate only from the flag.
+        assert_eq!(resolve(Some("127.0.0.1:7600"), None), None);
         assert_eq!(resolve(Some("127.0.0.1:7600"), Some("/flag")), dir("/flag"));
+    }
 
+    #[test]
+    fn local_cluster_uses_no_certificate() {
         let cluster = tempfile::tempdir().unwrap();
         example().save(cluster.path()).unwrap();
         let local = AddressSources {
             dir: Some(cluster.path().into()),
-            tls_dir: dir("/env"),
+            tls_dir: Some("/env".into()),
             ..AddressSources::default()
         };
         assert_eq!(local.resolve().unwrap().tls_dir, None);
@@ -364,6 +371,7 @@ mod tests {
         let user = home.path().join("config.toml");
         let site = home.path().join("site.toml");
         let tls = home.path().join("tls");
+        // A byte order mark and Windows line endings are tolerated.
         std::fs::write(&site, "\u{feff}addresses = ['site:1']\r\n").unwrap();
         let sources = AddressSources {
             user_config: Some(user.clone()),
@@ -376,16 +384,22 @@ mod tests {
         };
         assert_eq!(found(), ("site:1".into(), None));
         assert!(sources.resolve().unwrap().is_default);
+
+        // The user's certificate is in the default directory once that exists, unless their file names another.
         std::fs::create_dir(&tls).unwrap();
         assert_eq!(found(), ("site:1".into(), Some(tls)));
         std::fs::write(&user, "tls_dir = '/mine'").unwrap();
         assert_eq!(found(), ("site:1".into(), Some("/mine".into())));
+
+        // An error in the site's file is reported with the file's name.
         std::fs::write(&site, "masters = ['site:1']").unwrap();
         let error = format!("{:?}", sources.resolve().unwrap_err());
         assert!(
             error.contains("site.toml") && error.contains("`addresses`?"),
             "{error}"
         );
+
+        // With their own masters, the user is not affected by the broken file.
         std::fs::write(&user, "addresses = ['user:1']").unwrap();
         assert_eq!(found(), ("user:1".into(), None));
     }
@@ -409,10 +423,14 @@ mod tests {
         };
         let missing = sources.resolve().unwrap_err();
         assert!(missing.to_string().contains("no cluster"), "{missing}");
+
+        // `--dir` takes precedence over `BERTH_ADDR`.
         example().save(dir.path()).unwrap();
         let address = sources.resolve().unwrap();
         assert_eq!(address.masters, ["127.0.0.1:7001"]);
         assert_eq!(address.dir.as_deref(), Some(dir.path()));
+
+        // `BERTH_DIR` does not.
         sources.env_dir = sources.dir.take();
         assert_eq!(masters(&sources), ["env:1"]);
     }
@@ -426,7 +444,12 @@ mod tests {
         for addr in ["", "host", "host:0", ":7600", "host:99999", "a/b:1", ","] {
             assert!(with_flag(addr).resolve().is_err(), "{addr}");
         }
-        assert_eq!(masters(&with_flag("http://[::1]:7600/")), ["[::1]:7600"]);
+    }
+
+    #[test]
+    fn url_is_reduced_to_host_and_port() {
+        let address = from_list("http://[::1]:7600/", "--addr", None).unwrap();
+        assert_eq!(address.masters, ["[::1]:7600"]);
     }
 
     #[test]

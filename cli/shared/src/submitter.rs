@@ -62,11 +62,12 @@ pub fn launchers() -> LauncherRegistry {
 pub const COMMAND_LINE: &str = "command line";
 
 /// Reads the jobs of a parsed job file for this host and user, with `--set` applied.
+/// `file` names the document in errors, and `directory` is the base of its relative paths.
 pub fn read_document(
     mut document: JobDocument,
     overrides: &[String],
     file: &str,
-    (job_name, key): (String, Option<Uuid>),
+    (default_name, idempotency_key): (String, Option<Uuid>),
     directory: PathBuf,
 ) -> Result<WorkflowSpec, CliError> {
     let invalid = |errors| CliError::JobFile {
@@ -84,12 +85,12 @@ pub fn read_document(
     }
     let submitter = SubmitterContext {
         user: user_name(),
-        job_name,
+        job_name: default_name,
         directory,
         now: UNIX_EPOCH.elapsed().unwrap_or_default(),
         env_var: &|name| std::env::var(name).ok(),
         // A resubmission with the same idempotency key must produce the same spec.
-        secret_seed: key.unwrap_or_else(Uuid::now_v7).to_string(),
+        secret_seed: idempotency_key.unwrap_or_else(Uuid::now_v7).to_string(),
         launchers: launchers(),
         files: &LocalFiles,
         from_shell: file == COMMAND_LINE,

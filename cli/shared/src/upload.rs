@@ -40,6 +40,7 @@ pub async fn send<'a>(
     specs: impl IntoIterator<Item = &'a mut JobSpec>,
     assume_yes: bool,
 ) -> Result<(), CliError> {
+    // Keyed by user and directory, so that jobs with the same upload send it only once.
     let mut sent: BTreeMap<(String, String), DirectoryUpload> = BTreeMap::new();
     for spec in specs {
         let setup = spec.setup.as_mut().map(Arc::make_mut);
@@ -73,7 +74,7 @@ fn confirm_large_upload() -> Result<(), CliError> {
     }
     let limit = bytes_text(CONFIRM_ABOVE_BYTES);
     Err(CliError::usage(
-        format!("the upload has more than {limit}"),
+        format!("the upload is larger than {limit}"),
         format!("add --yes, or {TOO_LARGE_HINT}"),
     ))
 }

@@ -56,14 +56,15 @@ pub fn private_snapshot_dir(prefix: &str) -> Result<TempDir, CliError> {
 }
 
 /// Builds the simulator command. The returned directory holds its input files, and must outlive it.
+/// Pass a `client` to snapshot the running cluster, or `None` if `args` names a backup.
 pub async fn simulator_command(
     client: Option<&Client>,
     args: &WhatIfArgs,
-    jobs: &[JobSpec],
-    output: &str,
+    extra_jobs: &[JobSpec],
+    output_format: &str,
 ) -> Result<(Command, TempDir), CliError> {
     let mut command = Command::new(find_binary(SIMULATOR_BINARY)?);
-    command.arg("what-if").args(["--output", output]);
+    command.arg("what-if").args(["--output", output_format]);
     command.arg("--limit").arg(args.limit.to_string());
 
     let scratch = private_snapshot_dir("berth-what-if-")?;
@@ -100,7 +101,7 @@ pub async fn simulator_command(
         }
     }
 
-    for (index, job) in jobs.iter().enumerate() {
+    for (index, job) in extra_jobs.iter().enumerate() {
         let file = scratch.path().join(format!("job-{index}.json"));
         let text = serde_json::to_vec(job).map_err(std::io::Error::other)?;
         std::fs::write(&file, text).map_err(|e| CliError::file(&file, e))?;

@@ -45,6 +45,7 @@ pub(super) fn command() -> Command {
 /// Command line and purpose of each example of a command such as `berth queue`, including those of its subcommands.
 pub(super) fn examples(path: &str) -> Vec<(&'static str, &'static str)> {
     let calls_command = |line: &str| {
+        // An example may start with something else, such as `sudo`.
         let call = line.find("berth ").map_or("", |start| &line[start..]);
         call.strip_prefix(path)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))

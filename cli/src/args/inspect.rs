@@ -134,6 +134,7 @@ fn parse_since(text: &str) -> Result<EventsSince, String> {
     parse_since_at(text.trim(), UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
+/// `now` is the time since the Unix epoch.
 fn parse_since_at(text: &str, now: Duration) -> Result<EventsSince, String> {
     if let Ok(number) = text.parse() {
         return Ok(EventsSince::Sequence(number));
@@ -183,11 +184,12 @@ fn parse_past_time(text: &str, now: Duration) -> Result<Duration, String> {
 mod tests {
     use super::*;
 
+    /// 2026-12-24 12:00:00 UTC, which is 13:00 in Berlin.
+    const NOW: Duration = Duration::from_secs(1_798_113_600);
+
     #[test]
     fn since_accepts_a_sequence_number_age_or_time() {
-        // 2026-12-24 12:00:00 UTC.
-        let now = Duration::from_secs(1_798_113_600);
-        let hours_ago = |h: u64| EventsSince::At((now.as_secs() - h * 3_600) * 1_000);
+        let hours_ago = |h: u64| EventsSince::At((NOW.as_secs() - h * 3_600) * 1_000);
         for (text, expected) in [
             ("1", EventsSince::Sequence(1)),
             ("5m", EventsSince::Ago(Duration::from_secs(300))),
@@ -202,17 +204,25 @@ mod tests {
             ("2026-12-24 10:00 Europe/Berlin", hours_ago(3)),
             ("yesterday", hours_ago(36)),
         ] {
-            assert_eq!(parse_since_at(text, now), Ok(expected), "{text}");
+            assert_eq!(parse_since_at(text, NOW), Ok(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn malformed_since_is_rejected() {
+        for bad in ["", "soon", "2026-13-01", "25:00", "-5m"] {
+            assert!(parse_since_at(bad, NOW).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn report_starts_at_an_age_or_a_past_time() {
         for text in ["3h", "10:00 Europe/Berlin"] {
             assert_eq!(
-                parse_bound_at(text, now).unwrap().ago,
+                parse_bound_at(text, NOW).unwrap().ago,
                 Some(Duration::from_secs(3 * 3_600))
             );
         }
         assert!(parse_start("tomorrow").is_err());
-        for bad in ["", "soon", "2026-13-01", "25:00", "-5m"] {
-            assert!(parse_since_at(bad, now).is_err(), "{bad}");
-        }
     }
 }

@@ -20,12 +20,14 @@ pub(crate) enum SecretAction {
     /// Create or update a secret; prompts for the value, or reads it from standard input
     Set {
         /// Environment variable name, such as WANDB_API_KEY
+        // Shell completion would offer queues for an argument whose id is `name`.
         #[arg(id = "secret", value_name = "NAME")]
         name: String,
         /// Take the value from this file, byte for byte
         #[arg(long, value_name = "FILE")]
         from_file: Option<PathBuf>,
         /// A value by mistake, which an error of the parser would repeat
+        // It is accepted here and rejected later, because clap's own error would print the secret.
         #[arg(hide = true)]
         value: Vec<String>,
     },

@@ -81,6 +81,7 @@ impl CanaryArgs {
     pub(crate) fn mode(&self) -> PolicyMode {
         PolicyMode::Canary(match &self.queue {
             Some(queue) => CanaryScope::Queue(queue.clone()),
+            // clap requires one of the two flags.
             None => CanaryScope::Percent(self.percent.unwrap_or_default()),
         })
     }

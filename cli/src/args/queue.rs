@@ -46,7 +46,7 @@ pub(crate) struct QueueSetArgs {
     #[arg(long, value_name = "LIMIT", value_parser = parse_time_limit, group = "rules")]
     pub(crate) time_limit: Option<u64>,
     /// Maximum priority of new jobs, or `none`
-    #[arg(long, value_name = "NUMBER", value_parser = parse_priority, allow_negative_numbers = true, group = "rules")]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_max_priority, allow_negative_numbers = true, group = "rules")]
     pub(crate) max_priority: Option<i32>,
     /// Users who may submit (comma-separated); `*` for all
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
@@ -117,6 +117,7 @@ impl QueueSetArgs {
             mem_per_cpu_bytes: self.mem_per_cpu,
             accounts: self.accounts.as_deref().map(allow_list),
             qos: self.qos.as_deref().map(allow_list),
+            // For this limit, unlike the queue's own, 0 means unlimited.
             user_limit_milligpu: self
                 .user_limit
                 .map(|limit| if limit == NO_LIMIT { 0 } else { limit }),
@@ -167,6 +168,7 @@ fn parse_milligpu(text: &str) -> Result<u64, String> {
 }
 
 fn parse_sharing(text: &str) -> Result<GpuSharing, String> {
+    // Accept `none` too, as most other settings do.
     let text = if text == "none" { "off" } else { text };
     let (_, sharing) = GpuSharing::ALL
         .into_iter()
@@ -185,7 +187,7 @@ fn parse_max_delay(text: &str) -> Result<Duration, String> {
     }
 }
 
-fn parse_priority(text: &str) -> Result<i32, String> {
+fn parse_max_priority(text: &str) -> Result<i32, String> {
     match text {
         "none" => Ok(i32::MAX),
         number => number

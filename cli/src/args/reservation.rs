@@ -17,6 +17,7 @@ pub(crate) enum ReservationAction {
     /// Delete a reservation
     Delete {
         /// Name of the reservation
+        // Shell completion would offer queues for an argument whose id is `name`.
         #[arg(id = "reservation", value_name = "NAME")]
         name: String,
     },
@@ -57,6 +58,7 @@ pub(crate) struct ReservationSetArgs {
     pub(crate) maintenance: bool,
 }
 
+/// Parses a time into milliseconds since the Unix epoch. A time of day that has passed means tomorrow.
 pub(super) fn parse_start_ms(text: &str) -> Result<u64, String> {
     if text.trim() == "now" {
         return Ok(now_ms());

@@ -38,6 +38,7 @@ pub(super) fn route_to_slurm(
 ) -> Option<(GlobalArgs, Vec<String>)> {
     let (connection, words) = split_connection_options(arguments)?;
     let (command, words) = words.split_first()?;
+    // clap reports `--help` as an error too, but one that goes to standard output.
     if command != "sbatch" || !parse_error.use_stderr() {
         return None;
     }
@@ -45,6 +46,7 @@ pub(super) fn route_to_slurm(
         // Only options before the script count: a misspelt `--dry-run` after it must not become its argument.
         Ok((_, script)) => {
             let options = &words[..words.len() - script.len()];
+            // Both commands have `--qos`. It counts as Slurm's here, so that the script can take arguments.
             parse_as_submit(options).is_none()
                 || options.iter().any(|word| word.starts_with("--qos"))
         }
@@ -60,6 +62,7 @@ pub(super) fn route_to_slurm(
     Some((parse_as_submit(&connection)?.global, words.to_vec()))
 }
 
+/// Parses `options` as those of `berth submit`, with a dummy file name.
 fn parse_as_submit(options: &[String]) -> Option<Cli> {
     let prefix = ["berth", "submit", "script"].map(String::from);
     Cli::try_parse_from(prefix.iter().chain(options)).ok()

@@ -57,6 +57,7 @@ pub(crate) enum KeyAction {
     /// Delete an API key; gateways reject it within a second
     Delete {
         /// Name of the key
+        // Shell completion would offer queues for an argument whose id is `name`.
         #[arg(id = "key", value_name = "NAME")]
         name: String,
     },

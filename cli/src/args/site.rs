@@ -1,4 +1,5 @@
-//! Arguments of `berth teams`, `berth team`, `berth qos` and `berth config`.
+//! Arguments of `berth teams`, `berth team`, `berth qos` and `berth config`, and the flags with which other commands
+//! refer to the site configuration.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use berth_types::JobSpec;
 use clap::{Args, Subcommand};
 
 /// Declares flags that are keys of the site file, whose reader parses their values.
+/// Each entry has the form `key = "VALUE_NAME"`.
 macro_rules! settings {
     ($name:ident { $($(#[$more:meta])* $key:ident = $value:literal,)* }) => {
         #[derive(Debug, Args)]
@@ -215,6 +217,7 @@ pub(crate) struct AccountingArgs {
 }
 
 impl AccountingArgs {
+    /// Overrides the job's team and QOS with those that were given.
     pub(crate) fn apply(&self, spec: &mut JobSpec) {
         if let Some(team) = &self.team {
             let accounting = Arc::make_mut(spec.accounting.get_or_insert_default());

@@ -23,6 +23,7 @@ fn workers_are_a_number_or_a_range() {
 
 #[test]
 fn token_uses_must_be_in_range() {
+    // The upper bound is `MAX_TOKEN_USES`.
     assert_eq!(parse_uses("1"), Ok(1));
     assert_eq!(parse_uses("10000"), Ok(10_000));
     for bad in ["0", "10001", "-1", "all"] {
@@ -93,10 +94,14 @@ fn every_visible_command_is_in_exactly_one_group() {
 }
 
 #[test]
-fn help_is_grouped_and_typos_get_suggestions() {
+fn help_is_grouped() {
     for line in ["berth", "berth -h", "berth --help", "berth help"] {
         assert!(printed(line).contains("\nRun jobs:\n  submit "), "{line}");
     }
+}
+
+#[test]
+fn misspelt_command_gets_a_suggestion() {
     assert!(printed("berth sumbit").contains("'submit'"));
 }
 
@@ -107,6 +112,7 @@ fn every_command_has_examples_that_parse() {
         assert!(!examples.is_empty(), "examples.txt lacks `{path}`");
         let help = printed(&format!("{path} -h"));
         for (line, _) in examples {
+            // All examples fall under the root command, whose help does not list them.
             assert!(
                 command.get_name() == "berth" || help.contains(line),
                 "{help}"

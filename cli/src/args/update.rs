@@ -61,6 +61,7 @@ pub(crate) struct UpdateArgs {
     pub(crate) yes: bool,
 }
 
+/// An empty text gives a dependency with an empty name, which stands for none.
 fn parse_after(text: &str) -> Result<NamedDependency, String> {
     parse_dependency(text).map_err(|(message, hint)| format!("{message}; {hint}"))
 }

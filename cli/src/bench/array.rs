@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
-use berth_types::{ArraySpec, IndexRanges, JobId, JobSpec, JobState, MILLI, StartRules, TaskRules};
+use berth_types::{ArraySpec, IndexRanges, JobId, JobSpec, JobState, StartRules, TaskRules};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
@@ -34,8 +34,7 @@ const FAR_FUTURE_MS: u64 = u64::MAX / 2;
 pub(super) async fn measure(context: &CommandContext, args: &BenchRunArgs) -> CliResult {
     let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
     let client = target.client(context)?;
-    let millicpu = if target.is_temporary { MILLI } else { 0 };
-    let spec = trivial_job(&context.user(), millicpu);
+    let spec = trivial_job(&context.user(), target.millicpu_per_job());
     let array_of = |count: usize| ArraySpec {
         indices: IndexRanges::from_sorted((0u32..).take(count).collect::<Vec<_>>()),
         ..ArraySpec::default()
@@ -144,8 +143,8 @@ async fn wait_until_running(client: &Client, id: JobId) -> Result<(), CliError> 
     let start = Instant::now();
     while client.job(id).await?.state != JobState::Running {
         if start.elapsed() > START_TIMEOUT {
-            let message = "the job for the steps does not start";
-            let hint = format!("`berth why {id}` tells why");
+            let message = "the job for the steps did not start";
+            let hint = format!("`berth why {id}` gives the reason");
             return Err(CliError::local(message, hint));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

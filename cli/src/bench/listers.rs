@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use super::latency::latency_histogram;
-use super::load::{self, JobIdRange, LoadConfig, StopCondition, trivial_job};
+use super::load::{self, JobIdRange, LoadConfig, NO_CPU, StopCondition, trivial_job};
 use super::submit::pick_master;
 use super::units::{millis_text, to_millis};
 use crate::args::BenchSubmitArgs;
@@ -36,7 +36,7 @@ pub(super) async fn compare(
         dialler: client.dialler(),
         connections: args.connections,
         clients: args.clients,
-        spec: trivial_job(&context.user(), 0),
+        spec: trivial_job(&context.user(), NO_CPU),
         measure_from: Instant::now(),
         until: StopCondition::Accepted(BACKLOG),
     };
@@ -46,7 +46,7 @@ pub(super) async fn compare(
     let mut loaded = latency_histogram()?;
     let mut pages = 0;
     for round in 0..args.seconds.saturating_mul(2) {
-        // The queue grows all the time, so each variant goes first equally often.
+        // The queue grows all the time, so the rounds go without, with, with, without: neither variant is favoured.
         let (lister_count, latency_us) = match round % 4 {
             1 | 2 => (listers, &mut loaded),
             _ => (0, &mut base),
@@ -82,6 +82,7 @@ fn report(
     let base_rate = base.len() / args.seconds;
     let loaded_rate = loaded.len() / args.seconds;
     let ratio = loaded_us as f64 / base_us.max(1) as f64;
+    // The listers also run during each round's warm-up.
     let page_rate = pages as f64 / (WARM_UP + ROUND_TIME).as_secs_f64() / args.seconds as f64;
 
     let clients = format!("{} submit, {listers} list", args.clients);
@@ -123,6 +124,7 @@ fn list_until(clients: &[Client], end: Instant) -> Result<u64, CliError> {
                 ..ListJobsRequest::default()
             };
             page_token = client.page(request).await?.next_page_token;
+            // A page that arrives after the round has ended does not count.
             if Instant::now() < end {
                 pages += 1;
             }

@@ -32,6 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The label that distinguishes benchmark jobs from real ones.
 pub(super) const BENCH_LABEL: &str = "berth-bench";
+/// The CPU request of a [`trivial_job`] that needs no capacity.
+pub(super) const NO_CPU: u32 = 0;
 
 pub(super) struct LoadConfig {
     /// Address of the master to submit to.
@@ -119,15 +121,17 @@ pub(super) fn user_name(number: u64) -> String {
     format!("user{number}")
 }
 
+/// The state that all clients share.
 struct LoadState {
     mix: RequestMix,
     master: String,
     dialler: MasterDialler,
     uri: Uri,
+    /// The encoded request without its key.
     template: Bytes,
     measure_from: Instant,
     until: StopCondition,
-    started: Cell<u64>,
+    submissions_started: Cell<u64>,
     retries: Cell<u64>,
     first_job: Cell<u64>,
     last_job: Cell<u64>,
@@ -155,7 +159,7 @@ pub(super) async fn run_with(load: &LoadConfig, mix: RequestMix) -> Result<LoadR
         template: encode_template(&load.spec),
         measure_from: load.measure_from,
         until: load.until,
-        started: Cell::new(0),
+        submissions_started: Cell::new(0),
         retries: Cell::new(0),
         first_job: Cell::new(u64::MAX),
         last_job: Cell::new(0),
@@ -254,7 +258,7 @@ async fn run_client(mut sender: SendRequest<Bytes>, shared: Rc<LoadState>) -> Re
     let mut reply = Vec::new();
     loop {
         let begin = Instant::now();
-        let started = shared.started.get();
+        let started = shared.submissions_started.get();
         let is_done = match shared.until {
             StopCondition::Time(end) => begin >= end,
             StopCondition::Accepted(n) => started >= n,
@@ -262,7 +266,7 @@ async fn run_client(mut sender: SendRequest<Bytes>, shared: Rc<LoadState>) -> Re
         if is_done {
             return Ok(());
         }
-        shared.started.set(started + 1);
+        shared.submissions_started.set(started + 1);
 
         let frame = encode_frame(&shared.template, Uuid::now_v7(), shared.mix);
         loop {
@@ -271,6 +275,7 @@ async fn run_client(mut sender: SendRequest<Bytes>, shared: Rc<LoadState>) -> Re
                 Ok(None) => break,
                 Ok(Some(status)) => from_status(&status),
                 Err(transport_error) => {
+                    // If reconnecting fails, the next call fails on the old connection and leads here again.
                     sender = Box::pin(connect(&shared)).await.unwrap_or(sender);
                     from_status(&Status::unavailable(transport_error.to_string()))
                 }
@@ -310,6 +315,7 @@ const NAME_LEN: usize = 12;
 
 /// Encodes a submit request without its key.
 fn encode_template(spec: &JobSpec) -> Bytes {
+    // The key is field 1, so it is encoded first and can be cut off.
     let request = SubmitRequest::new(Uuid::nil().as_u128(), spec);
     Bytes::from(request.encode_to_vec()).slice(KEY_PREFIX.len() + KEY_LEN..)
 }
@@ -317,6 +323,7 @@ fn encode_template(spec: &JobSpec) -> Bytes {
 /// Assembles a complete gRPC frame from the template and a key.
 fn encode_frame(template: &[u8], key: Uuid, mix: RequestMix) -> Bytes {
     let mut text = [0; KEY_LEN];
+    // The upper half of a UUIDv7 is mostly its timestamp.
     let (_, random) = key.as_u64_pair();
     let key = &*key.hyphenated().encode_lower(&mut text);
     let mut frame = [
@@ -365,6 +372,6 @@ mod tests {
 
     #[test]
     fn trivial_job_is_valid() {
-        assert_eq!(trivial_job("ada", 0).validate(), Vec::new());
+        assert_eq!(trivial_job("ada", NO_CPU).validate(), Vec::new());
     }
 }

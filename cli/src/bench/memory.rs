@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use berth_client::Client;
 use serde_json::json;
 
-use super::load::{self, JobIdRange, LoadConfig, RequestMix, StopCondition, trivial_job};
+use super::load::{self, JobIdRange, LoadConfig, NO_CPU, RequestMix, StopCondition, trivial_job};
 use super::submit::{cancel_bench_jobs, drain_nodes, leader_address, temporary_cluster};
 use super::target::BenchTarget;
 use crate::args::BenchSubmitArgs;
@@ -40,6 +40,7 @@ pub(super) async fn report(context: &CommandContext, args: &BenchSubmitArgs) -> 
     let client = target.client(context)?;
     let drained = drain_nodes(&client, args, target.is_temporary).await?;
 
+    // The range starts empty. It is updated in place, so that jobs can be cancelled even after an error.
     let mut job_ids = JobIdRange {
         first: u64::MAX,
         last: 0,
@@ -64,7 +65,8 @@ pub(super) async fn report(context: &CommandContext, args: &BenchSubmitArgs) -> 
     Ok(0)
 }
 
-/// Reads the masters' memory at each backlog size, and widens `job_ids` to include the submitted jobs.
+/// Reads the masters' memory with no jobs, with [`SMALL_BACKLOG`] and with `--jobs`. Widens `job_ids` to include the
+/// submitted jobs.
 async fn measure_backlogs(
     context: &CommandContext,
     args: &BenchSubmitArgs,
@@ -81,7 +83,7 @@ async fn measure_backlogs(
                 dialler: client.dialler(),
                 connections: args.connections,
                 clients: args.clients.min(MAX_CLIENTS),
-                spec: trivial_job(&context.user(), 0),
+                spec: trivial_job(&context.user(), NO_CPU),
                 measure_from: Instant::now(),
                 until: StopCondition::Accepted(backlog - pending),
             };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_client::local_cluster::LocalClusterFile;
-use berth_types::{JobSpec, JobState, MILLI};
+use berth_types::{JobSpec, JobState};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
@@ -56,9 +56,8 @@ pub(super) enum BenchWorkload<'a> {
 pub(super) async fn measure(context: &CommandContext, args: &BenchRunArgs) -> CliResult {
     let target = BenchTarget::new(context, &temporary_cluster(args)).await?;
     let client = target.client(context)?;
-    // The free capacity of an existing cluster is unknown, so jobs there request nothing.
-    let millicpu = if target.is_temporary { MILLI } else { 0 };
-    let spec = trivial_job(&context.user(), millicpu);
+    let spec = trivial_job(&context.user(), target.millicpu_per_job());
+    // The baseline is the cost of starting the program directly. It is comparable only with a cluster on this machine.
     let measure_baseline = || {
         if target.dir.is_some() {
             bare_spawn_ticks(&spec.groups[0].command[0])
@@ -82,7 +81,9 @@ pub(super) async fn measure(context: &CommandContext, args: &BenchRunArgs) -> Cl
 
 pub(super) struct ThroughputResult {
     pub(super) seconds: f64,
+    /// `None` if the cluster's processes cannot be inspected, as on another machine.
     pub(super) cpu_ticks: Option<u64>,
+    /// The same total, by kind of process.
     pub(super) ticks_by_kind: Vec<(&'static str, u64)>,
 }
 
@@ -136,6 +137,7 @@ async fn completed_jobs(client: &Client) -> Result<u64, CliError> {
     Ok(status.jobs.get(&JobState::Completed).copied().unwrap_or(0))
 }
 
+/// Runs the workload to completion. Any other job that completes in the cluster meanwhile is counted too.
 pub(super) async fn measure_throughput(
     args: &BenchRunArgs,
     client: &Client,
@@ -144,7 +146,7 @@ pub(super) async fn measure_throughput(
 ) -> Result<ThroughputResult, CliError> {
     let jobs = args.jobs as u64;
     let (BenchWorkload::SingleJobs(spec) | BenchWorkload::Array(spec)) = work;
-    let spec = &JobSpec {
+    let single_job = &JobSpec {
         array: None,
         ..spec.clone()
     };
@@ -153,14 +155,14 @@ pub(super) async fn measure_throughput(
         dialler: client.dialler(),
         connections: 2,
         clients: args.clients,
-        spec: spec.clone(),
+        spec: single_job.clone(),
         measure_from: Instant::now(),
         until: StopCondition::Accepted(count),
     };
     // Warm up with one job, because an agent's first task also starts its keeper.
-    let warmed_up = completed_jobs(client).await? + 1;
+    let completed_after_warm_up = completed_jobs(client).await? + 1;
     load::run(&load(1, leader_address(client).await?)).await?;
-    wait_for_completed(client, warmed_up).await?;
+    wait_for_completed(client, completed_after_warm_up).await?;
 
     let measured = target.dir.as_deref().map(processes).unwrap_or_default();
     let cpu_before = read_cpu_ticks(&measured).unwrap_or_default();
@@ -176,7 +178,7 @@ pub(super) async fn measure_throughput(
             jobs + 1
         }
     };
-    wait_for_completed(client, warmed_up + completions).await?;
+    wait_for_completed(client, completed_after_warm_up + completions).await?;
     let seconds = start.elapsed().as_secs_f64();
     let cpu_after = read_cpu_ticks(&measured).unwrap_or_default();
 
@@ -195,6 +197,7 @@ pub(super) async fn measure_throughput(
     })
 }
 
+/// Waits until the cluster's count of completed jobs reaches `target`.
 async fn wait_for_completed(client: &Client, target: u64) -> Result<(), CliError> {
     let initial = completed_jobs(client).await?;
     let start = Instant::now();
@@ -204,6 +207,7 @@ async fn wait_for_completed(client: &Client, target: u64) -> Result<(), CliError
         // Polling costs the masters CPU too, so it is frequent only towards the end.
         let remaining_ratio = (target - completed) as f64 / (completed - initial).max(1) as f64;
         let remaining = start.elapsed().mul_f64(remaining_ratio);
+        // An early estimate rests on few jobs, so the elapsed time caps it.
         let interval = remaining.min(start.elapsed()) / 4;
         tokio::time::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
 

@@ -26,6 +26,7 @@ pub(super) fn append_to(
         |key: &str| Some((costs[key].as_f64()? - costs["plain_us"].as_f64()?) / 1000.0);
     let account = overhead_ms("account_us");
     let devices = overhead_ms("account_and_devices_us");
+    // The agent's second measurement also blocks access to the GPUs of other jobs.
     let hidden = devices
         .map(|ms| format!(", {ms:+.2} ms with 7 GPUs hidden"))
         .unwrap_or_default();
@@ -38,6 +39,7 @@ pub(super) fn append_to(
 
     let image_text = match &args.image {
         Some(image) => {
+            // The job file is in a temporary directory, so a path must be absolute. Anything else is an image's name.
             let image = std::fs::canonicalize(image)
                 .map_or(image.clone(), |path| path.display().to_string());
             let latency_us = submit_latency(args, target, &["--set", &format!("image={image}")])?;
@@ -52,6 +54,7 @@ pub(super) fn append_to(
     Ok(())
 }
 
+/// Returns the agent's start times in microseconds. `None` without root, which switching accounts requires.
 fn agent_start_costs() -> Option<Value> {
     if !rustix::process::geteuid().is_root() {
         return None;

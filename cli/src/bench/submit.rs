@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::load::{self, JobIdRange, LoadConfig, RequestMix, StopCondition, trivial_job};
+use super::load::{self, JobIdRange, LoadConfig, NO_CPU, RequestMix, StopCondition, trivial_job};
 use super::target::BenchTarget;
 use super::units::{cpu_ms_per_op, cpu_text, millis_text, to_millis};
 use crate::args::BenchSubmitArgs;
@@ -101,8 +101,9 @@ pub(super) async fn drain_nodes(
             "add --held to drain them during the benchmark, or select no cluster to use a temporary one",
         ));
     }
+    let evict = false;
     for name in &names {
-        client.drain(name, "berth bench submit", false).await?;
+        client.drain(name, "berth bench submit", evict).await?;
     }
     Ok(names)
 }
@@ -139,17 +140,18 @@ async fn cpu_ticks_between(processes: &[ProcessId], from: Instant, until: Instan
     Some(total()? - before?)
 }
 
+/// Submits for `--seconds`. The masters' CPU time is known only for a local cluster, which is in `cluster_dir`.
 async fn measure_load(
     args: &BenchSubmitArgs,
     client: &Client,
     user: &str,
-    dir: Option<&Path>,
+    cluster_dir: Option<&Path>,
 ) -> Result<(CommandOutput, JobIdRange), CliError> {
     let master = match &args.etcd {
         Some(etcd) => etcd.clone(),
         None => pick_master(client, args.follower).await?,
     };
-    let processes = dir.map(master_processes).unwrap_or_default();
+    let processes = cluster_dir.map(master_processes).unwrap_or_default();
     let masters: Vec<_> = processes.into_iter().map(|(_, process)| process).collect();
     let this_process = ProcessId::current();
     let measure_from = Instant::now() + WARM_UP;
@@ -159,11 +161,11 @@ async fn measure_load(
         dialler: client.dialler(),
         connections: args.connections,
         clients: args.clients,
-        spec: trivial_job(user, 0),
+        spec: trivial_job(user, NO_CPU),
         measure_from,
         until: StopCondition::Time(end),
     };
-    let (result, masters_cpu, client_cpu) = tokio::join!(
+    let (result, master_ticks, client_ticks) = tokio::join!(
         load::run_with(&load, RequestMix::from_args(args)),
         cpu_ticks_between(&masters, measure_from, end),
         cpu_ticks_between(this_process.as_slice(), measure_from, end),
@@ -173,8 +175,8 @@ async fn measure_load(
         accepted: result.latency_us.len(),
         retries: result.retries,
         masters: masters.len(),
-        masters_cpu,
-        client_cpu,
+        master_ticks,
+        client_ticks,
     };
     Ok((report(args, &result.latency_us, &stats), result.job_ids))
 }
@@ -183,8 +185,8 @@ struct SubmitStats {
     accepted: u64,
     retries: u64,
     masters: usize,
-    masters_cpu: Option<u64>,
-    client_cpu: Option<u64>,
+    master_ticks: Option<u64>,
+    client_ticks: Option<u64>,
 }
 
 fn report(
@@ -195,8 +197,8 @@ fn report(
     let accepted = stats.accepted;
     let rate = accepted as f64 / args.seconds as f64;
     let quantile = |q| latency_us.value_at_quantile(q);
-    let masters_ms = cpu_ms_per_op(stats.masters_cpu, accepted);
-    let client_ms = cpu_ms_per_op(stats.client_cpu, accepted);
+    let masters_ms = cpu_ms_per_op(stats.master_ticks, accepted);
+    let client_ms = cpu_ms_per_op(stats.client_ticks, accepted);
     let through = if args.follower {
         "a follower"
     } else {

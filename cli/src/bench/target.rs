@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_client::local_cluster::LocalClusterFile;
+use berth_types::MILLI;
 
 use crate::context::CommandContext;
 use crate::failure::CliError;
@@ -28,7 +29,7 @@ impl BenchTarget {
     /// Uses the cluster that the user selected, or else starts a temporary one.
     pub(super) async fn new(
         context: &CommandContext,
-        plan: &LocalClusterSpec,
+        temporary: &LocalClusterSpec,
     ) -> Result<Self, CliError> {
         let address = context.address()?;
         if !address.is_default {
@@ -42,7 +43,7 @@ impl BenchTarget {
         }
         let scratch = berth_host::private_temp_dir("berth-bench-")?;
         let guard = TempClusterGuard { scratch };
-        let mut started = cluster::start(guard.scratch.path(), plan)?;
+        let mut started = cluster::start(guard.scratch.path(), temporary)?;
         started.wait_ready(READY_TIMEOUT).await?;
         Ok(Self {
             masters: started.master_addresses(),
@@ -51,6 +52,11 @@ impl BenchTarget {
             is_temporary: true,
             _guard: Some(guard),
         })
+    }
+
+    /// The free capacity of an existing cluster is unknown, so jobs there request nothing.
+    pub(super) fn millicpu_per_job(&self) -> u32 {
+        if self.is_temporary { MILLI } else { 0 }
     }
 
     pub(super) fn client(&self, context: &CommandContext) -> Result<Client, CliError> {

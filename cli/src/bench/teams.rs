@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use berth_types::{CalendarPeriod, GpuBudget, SiteConfig, Team};
 use serde_json::json;
 
-use super::load::{self, LoadConfig, RequestMix, StopCondition, trivial_job};
+use super::load::{self, LoadConfig, NO_CPU, RequestMix, StopCondition, trivial_job};
 use super::submit::{pick_master, temporary_cluster};
 use super::target::BenchTarget;
 use crate::args::BenchSubmitArgs;
@@ -15,9 +15,10 @@ use crate::show::{CommandOutput, field_list};
 
 const USERS_PER_TEAM: u64 = 10;
 const TEAMS_PER_DEPARTMENT: u64 = 25;
+/// 10,000 GPU-hours.
 const TEAM_BUDGET_GPU_MS: u64 = 10_000 * 3_600_000;
-const TEAM_MILLIGPU: u64 = 128_000;
-const DEPARTMENT_MILLIGPU: u64 = 64_000;
+const TEAM_LIMIT_MILLIGPU: u64 = 128_000;
+const DEPARTMENT_QUOTA_MILLIGPU: u64 = 64_000;
 /// Rounds are bounded by count, not time, so that both queues grow equally.
 const ROUND_SUBMISSIONS: u64 = 5_000;
 
@@ -36,15 +37,18 @@ fn site_with_teams(teams: u64) -> SiteConfig {
             }),
             ..Team::default()
         };
-        team.limits.total.insert("gpus".into(), TEAM_MILLIGPU);
+        team.limits.total.insert("gpus".into(), TEAM_LIMIT_MILLIGPU);
         let department = site.teams.entry(team.parent.clone()).or_default();
-        department.quota.insert("gpus".into(), DEPARTMENT_MILLIGPU);
+        department
+            .quota
+            .insert("gpus".into(), DEPARTMENT_QUOTA_MILLIGPU);
         site.teams.insert(format!("team{number}"), team);
     }
     site
 }
 
 struct MeasuredCluster {
+    /// Keeps the temporary cluster running.
     _target: BenchTarget,
     load: LoadConfig,
     time_under_load: Duration,
@@ -64,7 +68,8 @@ impl MeasuredCluster {
             dialler: client.dialler(),
             connections: args.connections,
             clients: args.clients,
-            spec: trivial_job("", 0),
+            // The load generator fills in the user of each request.
+            spec: trivial_job("", NO_CPU),
             measure_from: Instant::now(),
             until: StopCondition::Accepted(ROUND_SUBMISSIONS),
         };

@@ -38,7 +38,8 @@ impl BatchReport {
             }
             Err(error) => {
                 self.exit_code = error.exit_code();
-                error.print(&mut std::io::stderr().lock(), false);
+                let colour = false;
+                error.print(&mut std::io::stderr().lock(), colour);
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use berth_proto::v1::change_job_request::Change;
 use self::admin::{backup, certificates, events, masters, policy, queues, site, status, whatif};
 use self::in_task::{pmi, pmix, rsh};
 use self::jobs::{
-    change, fetch, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
+    change, fetch, forward, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
 };
 use self::local::{cluster, help};
 use self::nodes::{drain, node};
@@ -38,7 +38,7 @@ async fn dispatch(context: &CommandContext, command: Command) -> CliResult {
         Command::Submit(args) => submit::submit(context, args).await,
         Command::Run(args) => steps::run(context, args).await,
         Command::Shell(args) => steps::shell(context, args).await,
-        Command::Forward(args) => steps::forward(context, &args).await,
+        Command::Forward(args) => forward::run(context, &args).await,
         Command::Rsh { args } => rsh::run(context, &args).await,
         Command::Pmi => pmi::serve(),
         Command::GuardStep => crate::step::guard::serve(context).await,
@@ -63,11 +63,11 @@ async fn dispatch(context: &CommandContext, command: Command) -> CliResult {
         Command::Scale(args) => change::scale(context, &args).await,
         Command::Update(args) => change::update(context, args).await,
         Command::Hold { jobs, for_owner } => change::hold(context, &jobs, for_owner).await,
-        Command::Release(jobs) => change::change(context, &jobs.ids, release()).await,
-        Command::Requeue { jobs, hold, fresh } => change::rerun(context, &jobs, hold, fresh).await,
+        Command::Release(jobs) => change::apply(context, &jobs.ids, release()).await,
+        Command::Requeue { jobs, hold, fresh } => change::requeue(context, jobs, hold, fresh).await,
         Command::TimeLimit { id, limit, yes } => change::time_limit(context, id, limit, yes).await,
         Command::Doctor(args) => crate::doctor::run(context, &args).await,
-        Command::Limit { id, limit } => change::change(context, &[id], Change::Limit(limit)).await,
+        Command::Limit { id, limit } => change::apply(context, &[id], Change::Limit(limit)).await,
         Command::Workflow { id } => list::workflow(context, &id).await,
         Command::Why { id, placed } => list::why(context, &id, placed).await,
         Command::Nodes => node::list(context).await,

@@ -12,6 +12,7 @@ use crate::show::node::refuses_native_jobs;
 /// NTP keeps clocks far closer than this.
 pub(super) const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 
+/// `alarm` is the cluster's current alarm, or empty if there is none.
 pub(super) fn check_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
     for master in masters {
@@ -53,6 +54,7 @@ pub(super) fn isolates_gpus(node: &NodeView) -> bool {
     node.isolation.enforced.iter().any(|name| name == "devices")
 }
 
+/// Returns a finding if the node runs only Kubernetes pods, and so cannot take test jobs.
 pub(super) fn check_only_pods(node: &NodeView) -> Option<Diagnosis> {
     let fix = if refuses_native_jobs(node) {
         "run its agent on the host, without `only_pods`, to run other jobs too"
@@ -68,6 +70,7 @@ pub(super) fn check_only_pods(node: &NodeView) -> Option<Diagnosis> {
 pub(super) fn check_node(node: &NodeView) -> Vec<Diagnosis> {
     let name = &node.spec.name;
     let reason = &node.reason;
+    // An expired certificate also disconnects the agent, so check for it first.
     if node.has_expired_certificate() {
         let fix = "`berth join` there with a new token; see docs/operate/repairs.md";
         return vec![Diagnosis::new("agent", Failed, CERTIFICATE_EXPIRED, fix)];
@@ -126,6 +129,7 @@ fn check_health(health: &HealthView, name: &str) -> Option<Diagnosis> {
             let fix = format!("`berth node {name}` lists the evidence");
             Some(Diagnosis::new("health", Warning, finding, fix))
         }
+        // A whole node that is out of service is already reported as taking no jobs.
         (HealthStage::Healthy, _) | (_, None) => None,
         (_, Some(gpu)) => {
             let finding = format!("GPU {gpu} is out of service: {evidence}");

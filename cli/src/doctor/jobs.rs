@@ -22,9 +22,9 @@ use crate::local::gpus::has_declared_gpus;
 const JOB_TIME_LIMIT: &str = "45s";
 /// Longer than the time limit, which does not cover fetching an image.
 const JOB_TIMEOUT: Duration = Duration::from_secs(120);
-/// The all-reduce's exit codes if Python, or a suitable PyTorch, is missing.
+/// The all-reduce's exit codes if Python is missing (127), or if `all_reduce.py` finds no suitable PyTorch (77).
 const NO_TORCH_EXIT_CODES: [i32; 2] = [127, 77];
-/// The name of the check that any job runs on a node.
+/// The name of the check that a node can run a job at all. It yields a finding only if it does not pass.
 const JOB_CHECK: &str = "a job";
 const GPU_CHECK: &str = "GPUs of a job";
 const NCCL_FIX: &str =
@@ -42,18 +42,20 @@ fn has_real_gpus(node: &NodeView) -> bool {
 
 impl TestJobRunner<'_> {
     pub(super) async fn run(&self, nodes: &[NodeView]) -> LocatedFindings {
-        let per_node = nodes
+        let node_checks = nodes
             .iter()
             .map(async |node| with_location(&node.spec.name, self.check_node(node).await));
-        let mut findings = join_all(per_node).await.concat();
+        let mut findings = join_all(node_checks).await.concat();
         let mut participants: Vec<&NodeView> =
             nodes.iter().filter(|node| has_real_gpus(node)).collect();
+        // Without two GPU nodes, an all-reduce on CPUs still tests the network.
         if participants.len() < 2 {
             participants = nodes.iter().collect();
         }
         if participants.len() > 1 {
             let check = "all-reduce across nodes";
-            let finding = self.all_reduce(check, &participants, 1).await;
+            let per_node = 1;
+            let finding = self.all_reduce(check, &participants, per_node).await;
             findings.push((CLUSTER.to_owned(), finding));
         }
         findings
@@ -66,13 +68,14 @@ impl TestJobRunner<'_> {
             findings.push(self.check_gpu_isolation(node).await);
             if node.spec.gpus.len() > 1 {
                 let check = "all-reduce within the node";
-                findings.push(self.all_reduce(check, &[node], 2).await);
+                let per_node = 2;
+                findings.push(self.all_reduce(check, &[node], per_node).await);
             }
         }
         findings
     }
 
-    /// Runs a job that must start immediately. If it does not complete, returns the finding for `check`.
+    /// Runs a job with these job-file `keys` at once. If it does not complete, returns the finding for `check`.
     async fn run_job(&self, check: &str, mut keys: Value, fix: &str) -> Result<JobView, Diagnosis> {
         let untested = |reason: String, fix| Diagnosis::new(check, Untested, reason, fix);
         keys["name"] = json!("doctor");
@@ -149,6 +152,7 @@ impl TestJobRunner<'_> {
 
     /// Runs `berth-agent doctor` as a task on the node, and checks the node's clock.
     async fn check_from_inside(&self, node: &NodeView) -> Vec<Diagnosis> {
+        // Simulated GPUs cannot be compared with what the driver lists.
         let offered = if has_declared_gpus(node) {
             String::new()
         } else {
@@ -225,6 +229,7 @@ impl TestJobRunner<'_> {
 /// clock.
 fn check_clock(now_ms: u64, from_ms: u64, to_ms: u64) -> Option<Diagnosis> {
     let ahead_ms = now_ms.saturating_sub(to_ms);
+    // The reading was rounded down, so the clock may have been up to a second later.
     let behind_ms = from_ms.saturating_sub(now_ms + 1_000);
     let skew_ms = ahead_ms.max(behind_ms);
     (skew_ms > MAX_CLOCK_SKEW_MS).then(|| {
@@ -238,7 +243,7 @@ fn judge_gpu_isolation(visible: &GpuProbeCounts, is_isolated: bool) -> Diagnosis
     let fault = |finding: String, fix| Diagnosis::new(GPU_CHECK, Failed, finding, fix);
     let GpuProbeCounts {
         listed,
-        without_handle: silent,
+        without_handle,
         open,
         ..
     } = visible;
@@ -247,9 +252,9 @@ fn judge_gpu_isolation(visible: &GpuProbeCounts, is_isolated: bool) -> Diagnosis
             format!("a task cannot use the driver: {reason}"),
             "all accounts must be able to open /dev/nvidia*",
         ),
-        None if *silent > 0 => fault(
+        None if *without_handle > 0 => fault(
             format!(
-                "the driver lists {listed} GPUs to a job with one, and {silent} of them give no handle; NCCL fails on that"
+                "the driver lists {listed} GPUs to a job with one, and {without_handle} of them give no handle; NCCL fails on that"
             ),
             "set `isolation.devices = false`, and report it with the driver's version",
         ),
@@ -300,9 +305,11 @@ mod tests {
 
     #[test]
     fn clock_skew_is_measured_beyond_the_job_duration() {
-        assert_eq!(check_clock(100_000, 100_900, 105_000), None);
+        let (submitted_ms, ended_ms) = (100_900, 105_000);
+        // A correct clock that is read right after submission rounds down to 100 s.
+        assert_eq!(check_clock(100_000, submitted_ms, ended_ms), None);
         for now_ms in [90_000, 120_000] {
-            let skew = check_clock(now_ms, 100_900, 105_000).unwrap();
+            let skew = check_clock(now_ms, submitted_ms, ended_ms).unwrap();
             assert_eq!(skew.verdict, Failed);
         }
     }

@@ -144,7 +144,7 @@ async fn check_cluster(
     Ok(findings)
 }
 
-/// Groups identical findings across nodes, and puts the most severe last, where they are seen first.
+/// Groups identical findings across nodes. The most severe come last, so that they do not scroll out of view.
 fn render(findings: &LocatedFindings) -> CommandOutput {
     let mut groups: Vec<(&Diagnosis, Vec<&str>)> = Vec::new();
     for (location, diagnosis) in findings {
@@ -159,7 +159,7 @@ fn render(findings: &LocatedFindings) -> CommandOutput {
     for (diagnosis, locations) in groups {
         let verdict = diagnosis.verdict.name();
         let locations = hostlist::fold(locations);
-        // The JSON keeps the check's released name.
+        // Renamed only in the text, because scripts may match the name in the JSON.
         let check = diagnosis.check.replace("control groups", "cgroups");
         let finding = &diagnosis.finding;
         text += &printable(&format!("{verdict:9} {locations}: {check}: {finding}"));

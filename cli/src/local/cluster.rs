@@ -12,7 +12,7 @@ use berth_host::subprocess::Subprocess;
 use berth_types::{NodeState, NodeView};
 
 use super::daemons::{
-    self, BootstrapMode, DaemonBinaries, LocalAgentSettings, LocalMasterSettings,
+    self, BootstrapMode, DaemonBinaries, LocalAgentSettings, LocalMasterSettings, MasterOverride,
     NEW_CLUSTER_POLICY,
 };
 use super::gateway;
@@ -20,9 +20,11 @@ use super::layout::{self, DaemonPaths};
 use super::process::{ProcessId, spawn_daemon};
 use crate::failure::CliError;
 
+/// Lets the kernel choose a free port.
+pub(crate) const ANY_PORT: u16 = 0;
 /// The time between SIGTERM and SIGKILL for a daemon.
 const DAEMON_GRACE: Duration = Duration::from_secs(5);
-/// How long a keeper may take to stop its tasks.
+/// How long a keeper, the process that runs an agent's tasks and outlives it, may take to stop them.
 const KEEPER_GRACE: Duration = Duration::from_secs(20);
 const READY_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -33,7 +35,7 @@ const LOG_TAIL_LINES: usize = 8;
 #[derive(Clone, Debug)]
 pub(crate) struct LocalClusterSpec {
     pub(crate) masters: u32,
-    /// The first master's port; a free one if 0.
+    /// The first master's port, or [`ANY_PORT`].
     pub(crate) first_port: u16,
     pub(crate) agents: u32,
     /// Whether nodes are named by their loopback addresses instead of `n1`, `n2` and so on.
@@ -42,21 +44,21 @@ pub(crate) struct LocalClusterSpec {
     pub(crate) agent: LocalAgentSettings,
     /// Other Unix accounts that may use the cluster. `None` keeps the current list.
     pub(crate) invited: Option<Vec<String>>,
-    /// Master settings as (table, key, value). Also applied to an existing cluster.
-    pub(crate) settings: Vec<(&'static str, &'static str, toml::Value)>,
+    /// Also applied to an existing cluster, unlike `master` and `agent`.
+    pub(crate) overrides: Vec<MasterOverride>,
 }
 
 impl Default for LocalClusterSpec {
     fn default() -> Self {
         Self {
             masters: 1,
-            first_port: 0,
+            first_port: ANY_PORT,
             agents: 1,
             name_by_address: false,
             master: LocalMasterSettings::default(),
             agent: LocalAgentSettings::default(),
             invited: None,
-            settings: Vec::new(),
+            overrides: Vec::new(),
         }
     }
 }
@@ -67,6 +69,7 @@ pub(crate) struct RunningCluster {
     pub(crate) cluster: LocalClusterFile,
     /// The gateway's URL.
     pub(crate) gateway: String,
+    /// Each daemon, with its name for error messages.
     children: Vec<(String, DaemonPaths, Child)>,
 }
 
@@ -85,7 +88,7 @@ pub(crate) fn start(dir: &Path, spec: &LocalClusterSpec) -> Result<RunningCluste
         write_configs(&dir, spec)?
     };
     daemons::upgrade_configs(&dir, &cluster, spec.invited.as_deref())?;
-    daemons::set_master_keys(&dir, &cluster, &spec.settings)?;
+    daemons::apply_overrides(&dir, &cluster, &spec.overrides)?;
 
     let mut started = RunningCluster {
         dir,
@@ -145,12 +148,11 @@ fn write_configs(dir: &Path, spec: &LocalClusterSpec) -> Result<LocalClusterFile
     Ok(cluster)
 }
 
-/// Returns distinct free ports, by keeping all listeners open until the last is bound. A non-zero `first` fixes the
-/// first port.
+/// Returns distinct free ports, starting with `first`, by keeping all listeners open until the last is bound.
 fn free_ports(count: usize, first: u16) -> Result<Vec<u16>, CliError> {
     let mut listeners = Vec::new();
     for index in 0..count {
-        let port = if index == 0 { first } else { 0 };
+        let port = if index == 0 { first } else { ANY_PORT };
         let listener = TcpListener::bind(("127.0.0.1", port)).map_err(|e| {
             CliError::local(
                 format!("cannot listen at 127.0.0.1:{port}: {e}"),
@@ -170,7 +172,7 @@ fn ensure_stopped(dir: &Path) -> Result<(), CliError> {
     };
     let dir = dir.display();
     Err(CliError::local(
-        format!("{name} of the cluster in {dir} runs already, as process {pid}"),
+        format!("{name} of the cluster in {dir} is already running, as process {pid}"),
         format!(
             "end it with `berth down --dir {dir}`, or start a master that died again with `berth masters replace ID`"
         ),
@@ -350,7 +352,7 @@ pub(crate) fn stop_daemon(paths: &DaemonPaths) -> Result<bool, CliError> {
     Ok(was_running)
 }
 
-/// Stops an agent's keeper and its tasks, also tasks that have lost their keeper. True if there was a keeper.
+/// Stops an agent's keeper and its tasks, including tasks whose keeper has died. True if there was a keeper.
 fn stop_keeper(paths: &DaemonPaths) -> Result<bool, CliError> {
     if !paths.data().join("keeper").exists() {
         return Ok(false);
@@ -396,7 +398,7 @@ pub(crate) fn start_joining_master(dir: &Path, id: u64) -> Result<MasterEntry, C
     let binaries = DaemonBinaries::find()?;
     let dir = dir.canonicalize().map_err(|e| CliError::file(dir, e))?;
     let mut cluster = LocalClusterFile::load(&dir)?;
-    let port = free_ports(1, 0)?[0];
+    let port = free_ports(1, ANY_PORT)?[0];
     let entry = MasterEntry {
         id,
         address: format!("127.0.0.1:{port}"),
@@ -432,11 +434,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_ports_are_distinct_and_a_taken_one_is_refused() {
-        let mut unique = free_ports(5, 0).unwrap();
+    fn free_ports_are_distinct() {
+        let mut unique = free_ports(5, ANY_PORT).unwrap();
         unique.sort_unstable();
         unique.dedup();
         assert_eq!(unique.len(), 5);
+    }
+
+    #[test]
+    fn taken_port_is_refused() {
         let holder = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = holder.local_addr().unwrap().port();
         assert!(free_ports(1, taken).is_err());

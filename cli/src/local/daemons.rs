@@ -53,6 +53,14 @@ pub(crate) struct LocalMasterSettings {
     pub(crate) storage: Option<String>,
 }
 
+/// A value for `table.key` in the configuration of every master.
+#[derive(Clone, Debug)]
+pub(crate) struct MasterOverride {
+    pub(crate) table: &'static str,
+    pub(crate) key: &'static str,
+    pub(crate) value: toml::Value,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BootstrapMode {
     /// The master is an initial member of a new cluster.
@@ -83,6 +91,7 @@ pub(crate) fn write_master(
             .map(|m| json!({ "id": m.id, "address": m.address }))
             .collect::<Vec<_>>(),
     });
+    // A joining master copies the others' notification settings, as it does their guests.
     if let Some(messages) = master_setting(cluster_dir, masters, "messages") {
         config["messages"] = messages;
     }
@@ -141,6 +150,7 @@ pub(crate) fn upgrade_configs(
                 .entry("users")
                 .or_insert(toml::Value::Array(Vec::new()));
             if let Some(invited) = invited {
+                // `--invite ''` gives one empty name, and removes all guests.
                 let names = invited.iter().filter(|name| !name.is_empty()).cloned();
                 *users = Vec::from_iter(names).into();
             }
@@ -155,14 +165,13 @@ pub(crate) fn upgrade_configs(
     Ok(())
 }
 
-/// Sets keys of tables in the configuration of every master.
-pub(crate) fn set_master_keys(
+pub(crate) fn apply_overrides(
     dir: &Path,
     cluster: &LocalClusterFile,
-    keys: &[(&str, &str, toml::Value)],
+    overrides: &[MasterOverride],
 ) -> Result<(), CliError> {
     for master in &cluster.masters {
-        for (table, key, value) in keys {
+        for MasterOverride { table, key, value } in overrides {
             edit_config(&layout::master(dir, master.id), |config| {
                 let table = config.entry(*table).or_insert(toml::Table::new().into());
                 if let Some(table) = table.as_table_mut() {
@@ -225,16 +234,16 @@ pub(crate) fn agent_address(index: u16) -> String {
     format!("127.0.{high}.{low}")
 }
 
-/// Writes an agent's configuration. `index` counts from 0.
+/// Writes an agent's configuration, and the script with which it fetches datasets. `index` counts from 0.
 pub(crate) fn write_agent(
     paths: &DaemonPaths,
     name: &str,
     index: u16,
-    agents: u32,
+    agent_count: u32,
     masters: &[String],
     settings: &LocalAgentSettings,
 ) -> Result<(), CliError> {
-    let ports = agent_ports(index, agents, std::process::id());
+    let ports = agent_ports(index, agent_count, std::process::id());
     let mut config = json!({
         "name": name,
         "data_dir": path_text(&paths.data())?,
@@ -243,6 +252,7 @@ pub(crate) fn write_agent(
         "ports": format!("{}-{}", ports.start, ports.end - 1),
         // All agents would bind the same metrics port.
         "metrics": "off",
+        // Tasks run under the agent's own account, and only daemons of that account are trusted.
         "accounts": "agent",
         "private": true,
     });
@@ -274,10 +284,10 @@ pub(crate) fn write_agent(
         .map_err(|e| CliError::file(fetch, e))
 }
 
-/// Each agent has ports of its own, since all of them share the host.
-fn agent_ports(index: u16, agents: u32, pid: u32) -> Range<u32> {
+/// Divides the gang ports into equal slots, and returns one agent's. Agents share the host, so each needs its own.
+fn agent_ports(index: u16, agent_count: u32, pid: u32) -> Range<u32> {
     let total = FIRST_EPHEMERAL_PORT - FIRST_PORT;
-    let per_agent = (total / agents).clamp(1, PORTS_PER_AGENT);
+    let per_agent = (total / agent_count).clamp(1, PORTS_PER_AGENT);
     let slots = total / per_agent;
     let first_slot = (pid % PORT_BLOCKS) * (slots / PORT_BLOCKS);
     let slot = (first_slot + u32::from(index)) % slots;
@@ -318,6 +328,7 @@ mod tests {
 
     #[test]
     fn agents_of_one_cluster_share_no_port() {
+        // The range has room for 63 agents with `PORTS_PER_AGENT` each. From 64 on, each gets fewer.
         for agents in [6_u16, 8, 63, 64, 400] {
             for pid in 0..PORT_BLOCKS {
                 let mut used = std::collections::BTreeSet::new();
@@ -327,6 +338,7 @@ mod tests {
                 }
             }
         }
+        // The last of six agents starts five slots of 200 ports after `FIRST_PORT`.
         assert_eq!(agent_ports(5, 6, 0), 21_000..21_200);
     }
 

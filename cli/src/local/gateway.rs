@@ -8,7 +8,7 @@ use super::layout::{self, DaemonPaths};
 use super::process::spawn_daemon;
 use crate::failure::CliError;
 
-/// Two clusters that start together could both find a fixed port free.
+/// Lets the kernel choose the port: two clusters that start together could both find a fixed port free.
 const EPHEMERAL_ADDRESS: &str = "127.0.0.1:0";
 
 pub(crate) fn paths(dir: &Path) -> DaemonPaths {

@@ -13,7 +13,10 @@ use crate::console::note;
 use crate::failure::CliError;
 use crate::process::find_binary;
 
-/// True if NVIDIA's driver lists a GPU.
+/// Agents make up UUIDs with this prefix for GPUs that no driver reports.
+const DECLARED_UUID_PREFIX: &str = "SIM-";
+
+/// True if NVIDIA's driver lists a GPU. Prints a note if the machine seems to have GPUs, but the driver is unusable.
 pub(crate) fn has_real() -> Result<bool, CliError> {
     let program = find_binary(AGENT)?;
     let mut command = Command::new(&program);
@@ -37,7 +40,7 @@ pub(crate) fn has_declared_gpus(node: &NodeView) -> bool {
     node.spec
         .gpus
         .iter()
-        .any(|gpu| gpu.uuid.starts_with("SIM-"))
+        .any(|gpu| gpu.uuid.starts_with(DECLARED_UUID_PREFIX))
 }
 
 /// Summarises the nodes' GPUs, such as `this machine's 8 GPUs (h100)`.
@@ -57,6 +60,7 @@ pub(crate) fn describe(nodes: &[NodeView]) -> String {
 
 /// Warns if `CUDA_VISIBLE_DEVICES` selects only some GPUs, since the cluster allocates all of them.
 pub(crate) fn warn_about_visible_devices(nodes: &[NodeView]) {
+    // A local cluster with real GPUs has exactly one node.
     let (Ok(devices), [node]) = (std::env::var("CUDA_VISIBLE_DEVICES"), nodes) else {
         return;
     };

@@ -83,7 +83,8 @@ pub(crate) fn purge(dir: &Path) -> Result<(), CliError> {
             dir: entry.map_err(|e| CliError::file(dir, e))?.path(),
         };
         let name = paths.dir.file_name().unwrap_or_default().to_string_lossy();
-        // Match by name, to include the directories of replaced masters.
+        // Match by name, to include replaced masters, which the cluster file no longer lists. Checking for a daemon's
+        // file spares the user's own directories with similar names.
         let has_daemon_name = name.starts_with("master-") || name.starts_with("agent-");
         let is_daemon = has_daemon_name && paths.config().exists();
         let is_gateway = name == "gateway" && paths.dir.join("address").exists();

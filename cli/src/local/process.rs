@@ -252,10 +252,11 @@ mod tests {
 
     #[test]
     fn stat_parser_handles_parentheses_in_the_name() {
+        // utime, stime, cutime and cstime are 10, 20, 30 and 40, and starttime is 999.
         let text = "7 (a) b (c)) S 3 7 7 0 -1 4 1 0 0 0 10 20 30 40 20 0 1 0 999 1 1";
         let stat = parse_stat(text).unwrap();
         assert_eq!((stat.state, stat.start_ticks), ('S', 999));
-        assert_eq!((stat.cpu.process, stat.cpu.children), (30, 70));
+        assert_eq!((stat.cpu.process, stat.cpu.children), (10 + 20, 30 + 40));
         assert!(parse_stat("").is_none());
     }
 }

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 
 use super::task::DemoTask;
-use super::{DEMO_USERS, MARKER, pseudo_random};
+use super::{DEMO_USERS, SIMULATED_TAG, pseudo_random};
 use crate::show::time::now_ms;
 
 const GPUS_PER_NODE: u32 = 8;
@@ -22,24 +22,29 @@ const SIGTERM_EXIT_CODE: i32 = 143;
 const GPU_MEMORY_BYTES: u64 = 80 << 30;
 /// The number of ended tasks whose logs are kept.
 const MAX_ENDED_TASKS: usize = 32;
+/// A node must have an address, but nothing listens at this one.
+const DUMMY_ADDRESS: &str = "127.255.255.254";
+const MEMORY_SALT: u64 = 3;
+const JITTER_SALT: u64 = 9;
 
-pub(super) fn spec(number: u32, nodes: u32) -> v1::NodeSpec {
-    let model = if number < nodes / 3 * 2 {
+/// Describes the node with this `number`, counted from 0. The first two thirds of the nodes have the newer GPU model.
+pub(super) fn spec(number: u32, node_count: u32) -> v1::NodeSpec {
+    let model = if number < node_count / 3 * 2 {
         "H100"
     } else {
         "A100"
     };
     let gpu = |index| v1::GpuInfo {
-        uuid: format!("{MARKER}-{number}-{index}"),
+        uuid: format!("{SIMULATED_TAG}-{number}-{index}"),
         model: model.to_owned(),
         mem_bytes: GPU_MEMORY_BYTES,
         ..v1::GpuInfo::default()
     };
-    let width = nodes.to_string().len();
+    let width = node_count.to_string().len();
     v1::NodeSpec {
-        name: format!("{MARKER}-{:0width$}", number + 1),
-        address: "127.255.255.254".to_owned(),
-        labels: [(MARKER.to_owned(), "yes".to_owned())].into(),
+        name: format!("{SIMULATED_TAG}-{:0width$}", number + 1),
+        address: DUMMY_ADDRESS.to_owned(),
+        labels: [(SIMULATED_TAG.to_owned(), "yes".to_owned())].into(),
         rack: format!("rack-{}", number / NODES_PER_RACK),
         millicpu: 128_000,
         mem_bytes: 1 << 40,
@@ -68,10 +73,12 @@ struct DemoNode {
     running: BTreeMap<(u64, u32, u32), DemoTask>,
     /// Ended tasks with their end times, newest first.
     ended: VecDeque<(DemoTask, u64)>,
+    /// Events for the next report to the master.
     events: Vec<Kind>,
 }
 
 impl DemoNode {
+    /// Ends the tasks for which `exit_code` returns a code.
     fn end_tasks(&mut self, exit_code: impl Fn(&DemoTask) -> Option<i32>) {
         let at_ms = now_ms();
         for (_, mut task) in self
@@ -96,6 +103,7 @@ impl DemoNode {
         for launch in &directive.launch {
             let task = DemoTask::new(launch, since_ms);
             let key = task.key;
+            // The master may repeat a launch, which must not restart the task.
             if !self.ended.iter().any(|(other, _)| other.key == key) {
                 self.running
                     .entry((key.job, key.epoch, key.rank))
@@ -107,11 +115,13 @@ impl DemoNode {
         self.end_tasks(|DemoTask { key, .. }| {
             let covers_task =
                 |stop: &v1::Tombstone| stop.job == key.job && key.epoch <= stop.through;
+            // A simulated task has nothing to save, so it exits as soon as it is warned of an eviction.
             let has_notice = directive.notices.iter().any(|notice| notice.job == key.job);
             let is_stopped =
                 directive.stop.iter().any(covers_task) || directive.stop_tasks.contains(key);
             (has_notice || is_stopped).then_some(SIGTERM_EXIT_CODE)
         });
+        // Every readiness check passes at once.
         for order in &directive.check_orders {
             self.events.push(Kind::Readiness(v1::Readiness {
                 key: order.key,
@@ -128,17 +138,20 @@ impl DemoNode {
             self.events.extend(task.poll_events(at_ms));
         }
 
+        // Made-up readings: a job uses 20% to 95% of the memory, and the temperature follows the utilisation.
         let digest = |gpu: u32| {
             let task = self.running.values().find(|task| task.gpus.contains(&gpu));
             let utilisation = task.map_or(0, |task| task.util_pct(at_ms));
-            let memory = task.map_or(0.0, |task| 0.2 + 0.75 * pseudo_random(task.key.job, 3));
+            let memory_share = task.map_or(0.0, |task| {
+                0.2 + 0.75 * pseudo_random(task.key.job, MEMORY_SALT)
+            });
             let temp_offset_c = (8.0 * pseudo_random(self.seed, gpu.into())) as u64;
             v1::GpuDigest {
                 gpu,
                 at_ms,
                 condition: v1::GpuCondition::Answering.into(),
                 util_pct: Some(utilisation),
-                mem_used_bytes: Some((memory * GPU_MEMORY_BYTES as f64) as u64),
+                mem_used_bytes: Some((memory_share * GPU_MEMORY_BYTES as f64) as u64),
                 mem_total_bytes: Some(GPU_MEMORY_BYTES),
                 temp_c: Some(30 + utilisation * 2 / 5 + temp_offset_c),
                 ..v1::GpuDigest::default()
@@ -167,6 +180,7 @@ impl DemoNode {
 }
 
 /// Runs the node until its session ends, reporting its tasks and GPUs every `interval`.
+/// The result is always `None`, and exists only so that `?` can end the session.
 pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, interval: Duration) -> Option<()> {
     let seed = spec.name.bytes().fold(0u64, |sum, byte| {
         sum.wrapping_mul(31).wrapping_add(byte.into())
@@ -192,7 +206,8 @@ pub(super) async fn run(channel: Channel, spec: v1::NodeSpec, interval: Duration
         seed,
         ..DemoNode::default()
     };
-    let jitter = interval.mul_f64(pseudo_random(seed, 9));
+    // Keep the nodes from all reporting at the same moment.
+    let jitter = interval.mul_f64(pseudo_random(seed, JITTER_SALT));
     let mut ticks = interval_at(Instant::now() + jitter, interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {

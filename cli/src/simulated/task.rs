@@ -1,8 +1,18 @@
 //! A simulated task. Its command is `simulated SECONDS GPU_PERCENT [slow|fails|serves|LEARNING_RATE]`.
+//!
+//! Its progress is a function of time, and its figures only need to look plausible.
 
 use berth_proto::v1::{self, task_event::Kind};
 
 use super::pseudo_random;
+
+// Positions in the command.
+const SECONDS_ARG: usize = 1;
+const GPU_PERCENT_ARG: usize = 2;
+const MODE_ARG: usize = 3;
+
+const RATE_SALT: u64 = 1;
+const FLOOR_SALT: u64 = 2;
 
 const STEP_MS: u64 = 400;
 const STEP_US: u64 = STEP_MS * 1_000;
@@ -19,10 +29,12 @@ const MAX_LOGGED_STEPS: u64 = 200;
 pub(super) struct DemoTask {
     pub(super) key: v1::TaskKey,
     pub(super) gpus: Vec<u32>,
-    since_ms: u64,
+    started_ms: u64,
+    /// The step of the checkpoint that the task resumed from, or 0.
     first_step: u64,
     total_steps: u64,
     base_util_pct: f64,
+    /// The command's optional last argument, or empty.
     mode: String,
     reported_step: u64,
     times: v1::StepTimes,
@@ -38,18 +50,19 @@ impl DemoTask {
         Self {
             key: launch.key.unwrap_or_default(),
             gpus: launch.gpus.iter().map(|share| share.gpu).collect(),
-            since_ms: now_ms,
+            started_ms: now_ms,
             first_step,
-            total_steps: (number(1).unwrap_or(DEFAULT_RUN_SECONDS) * 1e3) as u64 / STEP_MS,
-            base_util_pct: number(2).unwrap_or(0.0),
-            mode: launch.command.get(3).cloned().unwrap_or_default(),
+            total_steps: (number(SECONDS_ARG).unwrap_or(DEFAULT_RUN_SECONDS) * 1e3) as u64
+                / STEP_MS,
+            base_util_pct: number(GPU_PERCENT_ARG).unwrap_or(0.0),
+            mode: launch.command.get(MODE_ARG).cloned().unwrap_or_default(),
             reported_step: first_step,
             times: v1::StepTimes::default(),
         }
     }
 
     fn step(&self, now_ms: u64) -> u64 {
-        (self.first_step + now_ms.saturating_sub(self.since_ms) / STEP_MS).min(self.total_steps)
+        (self.first_step + now_ms.saturating_sub(self.started_ms) / STEP_MS).min(self.total_steps)
     }
 
     /// Returns `None` while the task is running.
@@ -69,10 +82,11 @@ impl DemoTask {
 
     /// A noisy curve that decays towards a floor, which is lowest at a learning rate of 0.001.
     fn loss(&self, step: u64) -> f64 {
-        let default_rate = 1e-3 * (0.5 + pseudo_random(self.key.job, 1));
+        let default_rate = 1e-3 * (0.5 + pseudo_random(self.key.job, RATE_SALT));
         let rate: f64 = self.mode.parse().unwrap_or(default_rate);
-        let floor =
-            0.35 + 0.4 * (f64::log10(rate) + 3.0).powi(2) + 0.2 * pseudo_random(self.key.job, 2);
+        let floor = 0.35
+            + 0.4 * (f64::log10(rate) + 3.0).powi(2)
+            + 0.2 * pseudo_random(self.key.job, FLOOR_SALT);
         let noise = 0.94 + 0.12 * pseudo_random(self.key.job, step);
         (floor + 4.0 / (1.0 + step as f64 * rate.sqrt() * 2.0)) * noise
     }
@@ -116,6 +130,7 @@ impl DemoTask {
     }
 
     fn usage_event(&self, step_count: u64, now_ms: u64) -> Kind {
+        // The GPU time that the readings cover.
         let read_ms = step_count * STEP_MS * self.gpus.len() as u64;
         let usage = v1::Usage {
             read_ms,
@@ -139,6 +154,7 @@ impl DemoTask {
         let is_slow =
             self.mode == "slow" && self.key.rank == STRAGGLER_RANK && step > STRAGGLES_AFTER_STEP;
         let count = new_steps.len() as u64;
+        // Ranks step together, so a straggler shows as the one that computes for longer while the others wait.
         let compute_pct = if is_slow { 90 } else { 60 };
         self.times.total_us += count * STEP_US;
         self.times.compute_us += count * (STEP_US * compute_pct / 100);

@@ -28,6 +28,7 @@ const TABLE_PRINTER: OutputPrinter = OutputPrinter {
 pub(super) struct FrameLayout {
     rows: usize,
     columns: usize,
+    /// False if a single frame is printed, without highlighting or a status line.
     is_live: bool,
 }
 
@@ -66,7 +67,7 @@ fn node_cell(node: &NodeTiles) -> String {
 }
 
 /// Renders one row for each task of the job's current attempt.
-pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCache) -> String {
+pub(super) fn rank_table(job: &JobView, series: &JobCurves, overview: &OverviewCache) -> String {
     let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
     let mut rows = Vec::from_iter(tasks.map(|task| {
         let placement = &task.placement;
@@ -76,7 +77,7 @@ pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCach
             .iter()
             .find(|rate| rate.rank == placement.rank.0);
         let step_us = rate.and_then(|rate| rate.step_us);
-        let node = tiles.nodes.get(&placement.node.0).map(|(_, node)| node);
+        let node = overview.nodes.get(&placement.node.0).map(|(_, node)| node);
         let gpus = placement
             .gpus
             .iter()
@@ -100,20 +101,21 @@ pub(super) fn rank_table(job: &JobView, series: &JobCurves, tiles: &OverviewCach
     format!("{title}\n{table}")
 }
 
-fn cluster_summary(tiles: &OverviewCache) -> String {
-    let gpus = || tiles.nodes.values().flat_map(|(_, node)| &node.gpus);
+fn cluster_summary(overview: &OverviewCache) -> String {
+    let gpus = || overview.nodes.values().flat_map(|(_, node)| &node.gpus);
     let allocated = gpus().filter(|gpu| gpu.milligpu > 0).count();
     format!(
         "nodes: {}; GPUs: {allocated} of {} allocated; jobs: {} running, {} pending  {}",
-        tiles.nodes.len(),
+        overview.nodes.len(),
         gpus().count(),
-        tiles.last.running,
-        tiles.last.waiting,
-        printable(&tiles.last.alarm)
+        overview.last.running,
+        overview.last.waiting,
+        printable(&overview.last.alarm)
     )
 }
 
 impl FrameLayout {
+    /// The layout for output that does not go to a terminal.
     pub(super) const PLAIN: Self = Self {
         rows: 60,
         columns: 3 * NODE_WIDTH,
@@ -133,12 +135,14 @@ impl FrameLayout {
         (self.columns / NODE_WIDTH).max(1)
     }
 
+    /// Nodes get up to a third of the rows.
     pub(super) fn nodes_per_page(&self) -> usize {
         self.nodes_per_row() * (self.rows / 3).max(1)
     }
 
     fn node_lines(&self, top: &TopState) -> Vec<String> {
-        let mut nodes: Vec<_> = top.tiles.nodes.values().map(|(_, node)| node).collect();
+        let mut nodes: Vec<_> = top.overview.nodes.values().map(|(_, node)| node).collect();
+        // Sorting by length first puts `n2` before `n10`.
         nodes.sort_by_key(|node| (node.name.len(), &node.name));
         let shown = nodes.into_iter().skip(top.first_node);
         let cells: Vec<_> = shown.take(self.nodes_per_page()).map(node_cell).collect();
@@ -166,7 +170,7 @@ impl FrameLayout {
     }
 
     pub(super) fn render(&self, top: &TopState) -> Vec<String> {
-        let mut lines = vec![cluster_summary(&top.tiles)];
+        let mut lines = vec![cluster_summary(&top.overview)];
         lines.extend(self.node_lines(top));
         lines.push(String::new());
 
@@ -175,6 +179,7 @@ impl FrameLayout {
         let height = top.detail_lines.len().min(free_rows / 2);
         lines.extend(self.job_lines(top, free_rows - height));
         lines.push(String::new());
+        // Of a log that does not fit, show the end. Of other details, show the start.
         let skipped = if top.pane == DetailPane::Logs {
             top.detail_lines.len() - height
         } else {
@@ -191,6 +196,7 @@ impl FrameLayout {
                 None => printable(&top.status),
             });
         }
+        // Leave the last column empty, because filling it makes some terminals wrap.
         let truncate = |line: &String| {
             console::truncate_str(line.trim_end(), self.columns - 1, "").into_owned()
         };

@@ -35,6 +35,7 @@ pub struct OutputStreams {
     label_width: Option<usize>,
     line_buffered: bool,
     write_error: Option<io::Error>,
+    /// Stays set once `write_error` is taken, so that only the first error is reported.
     has_failed: bool,
 }
 
@@ -43,6 +44,7 @@ pub fn create_output_file(file: &str, append: bool) -> io::Result<File> {
     if let Some(parent) = Path::new(file).parent() {
         std::fs::create_dir_all(parent)?;
     }
+    // `OpenOptions` cannot both truncate and append, so truncation is a separate step.
     if !append {
         File::create(file)?;
     }
@@ -90,9 +92,11 @@ impl OutputStreams {
         })
     }
 
+    /// Writes a task's output. With line buffering, an incomplete last line is held back.
     pub fn print(&mut self, rank: usize, is_stderr: bool, data: &[u8]) {
         let stream = if is_stderr { STDERR } else { STDOUT };
         let buffer = &mut self.by_rank[rank][stream].buffer;
+        // Progress bars end each update with a carriage return. With labels, each would become a line of its own.
         let is_line_end =
             |byte: &u8| *byte == b'\n' || (*byte == b'\r' && self.label_width.is_none());
         let buffered_bytes = buffer.len();
@@ -116,9 +120,10 @@ impl OutputStreams {
         self.write_error.take()
     }
 
-    fn write(&mut self, rank: usize, stream: usize, bytes: usize) {
+    /// Moves up to `max_bytes` from a stream's buffer to its sink.
+    fn write(&mut self, rank: usize, stream: usize, max_bytes: usize) {
         let RankStream { sink_index, buffer } = &mut self.by_rank[rank][stream];
-        let mut text: Vec<_> = buffer.drain(..bytes.min(buffer.len())).collect();
+        let mut text: Vec<_> = buffer.drain(..max_bytes.min(buffer.len())).collect();
         if let Some(width) = self.label_width {
             text = prefix_lines(&text, &format!("{rank:>width$}: "));
         }
@@ -150,6 +155,7 @@ fn is_in_terminal_background() -> bool {
 }
 
 /// Streams the caller's standard input, or a file, in chunks. An empty chunk marks the end.
+/// If `from` is `None`, the channel is closed from the start.
 pub fn spawn_input_reader(from: Option<&StreamTarget>) -> Result<mpsc::Receiver<Bytes>, String> {
     let (sender, receiver) = mpsc::channel(1);
     let mut source: Box<dyn Read + Send> = match from {

@@ -76,7 +76,7 @@ fn spawn_stdin_reader() -> mpsc::Receiver<Bytes> {
 /// Forwards standard input to the program. Returns only if the user types `~.` at the start of a line, as in ssh.
 pub async fn forward_input(handle: StepHandle, is_raw: bool) {
     let mut receiver = spawn_stdin_reader();
-    let mut sent = 0u64;
+    let mut sent_bytes = 0u64;
     let mut at_line_start = true;
     let mut holds_tilde = false;
     let mut consumed = handle.consumed.clone();
@@ -96,14 +96,16 @@ pub async fn forward_input(handle: StepHandle, is_raw: bool) {
             }
             at_line_start = data.ends_with(b"\r") || data.ends_with(b"\n");
         }
-        sent += data.len() as u64;
+        sent_bytes += data.len() as u64;
         handle.send(StepControl::Input(data.into()));
-        let window_open = |consumed: &u64| sent < *consumed + WINDOW_BYTES;
+        // Flow control: read no more while the program is a whole window behind.
+        let window_open = |consumed: &u64| sent_bytes < *consumed + WINDOW_BYTES;
         if consumed.wait_for(window_open).await.is_err() {
             break;
         }
     }
     handle.send(StepControl::EndInput);
+    // The program outlives its input, and returning would disconnect from it.
     std::future::pending::<()>().await;
 }
 
@@ -136,11 +138,11 @@ pub(crate) fn signals() -> mpsc::UnboundedReceiver<Signal> {
 /// Forwards signals and terminal resizes. Returns if a termination signal cannot be delivered.
 pub async fn forward_signals(handle: StepHandle) -> CliError {
     let mut signals = signals();
-    let mut undelivered = FuturesUnordered::new();
+    let mut delivery_checks = FuturesUnordered::new();
     loop {
         let signal = tokio::select! {
             Some(signal) = signals.recv() => signal,
-            Some(outcome) = undelivered.next() => match outcome {
+            Some(outcome) = delivery_checks.next() => match outcome {
                 Some(error) => return error,
                 None => continue,
             },
@@ -150,6 +152,6 @@ pub async fn forward_signals(handle: StepHandle) -> CliError {
             Signal::WINCH => StepControl::Resize(size().rows, size().columns),
             _ => StepControl::Signal(signal.as_raw().unsigned_abs()),
         });
-        undelivered.push(undelivered_signal_error(signal, vec![handle.clone()]));
+        delivery_checks.push(undelivered_signal_error(signal, vec![handle.clone()]));
     }
 }

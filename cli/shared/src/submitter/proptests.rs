@@ -22,6 +22,7 @@ fn any_key() -> impl Strategy<Value = String> {
         .iter()
         .flat_map(|table| table.iter().map(|key| key.name.to_owned()))
         .collect();
+    // Mostly known keys, so that the reader gets as far as their values.
     prop_oneof![8 => prop::sample::select(known_keys), 1 => ".{0,8}"]
 }
 

@@ -35,7 +35,8 @@ pub(super) fn commands(line: &str) -> Vec<String> {
         let follows_operator = word.ends_with(['|', '&', ';', '(']);
         let follows_wrapper =
             before.ends_with(' ') && (WRAPPERS.contains(&word) || word.contains('='));
-        follows_operator || follows_wrapper || before.ends_with("release/")
+        let is_built_binary = before.ends_with("release/");
+        follows_operator || follows_wrapper || is_built_binary
     };
     let starts = line.match_indices("berth ").map(|(start, _)| start);
     starts
@@ -48,6 +49,7 @@ pub(super) fn commands(line: &str) -> Vec<String> {
 fn first_command(line: &str) -> String {
     let mut command = String::new();
     let mut quote = None;
+    // Otherwise the `2` of `2>` would be left behind as an argument.
     let line = line.replace(" 2>", " >");
     let mut chars = line.chars();
     while let Some(next) = chars.next() {
@@ -75,7 +77,7 @@ fn is_placeholder(word: &str) -> bool {
     word.starts_with('$') || is_uppercase
 }
 
-/// A `partial` command may lack required arguments, or the value of its last option.
+/// Checks that a command parses. A `partial` one may lack required arguments, or the value of its last option.
 fn parse(parser: &mut clap::Command, words: &[&str], partial: bool) -> Result<(), String> {
     let Err(error) = parser.try_get_matches_from_mut(words) else {
         return match words {
@@ -93,6 +95,7 @@ fn parse(parser: &mut clap::Command, words: &[&str], partial: bool) -> Result<()
         ErrorKind::MissingRequiredArgument
         | ErrorKind::MissingSubcommand
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => partial,
+        // The manual writes `berth COMMAND` for any command.
         ErrorKind::InvalidSubcommand => context(ContextKind::InvalidSubcommand) == "COMMAND",
         ErrorKind::InvalidValue if value.is_empty() => {
             let option = context(ContextKind::InvalidArg);
@@ -167,6 +170,7 @@ fn errors(markdown: &str) -> Vec<String> {
         let words =
             shlex::split(&without_ellipsis).unwrap_or_else(|| panic!("bad quoting: {command}"));
         let words: Vec<_> = words.iter().map(String::as_str).collect();
+        // Prose mentions commands without their arguments, and an ellipsis stands for omitted ones.
         let partial = style == CodeStyle::Inline || without_ellipsis != command;
         if let Err(error) = parse(&mut parser, &words, partial) {
             errors.push(format!("`{command}`: {error}"));
@@ -202,6 +206,7 @@ fn every_command_in_the_manual_parses() {
         }
     }
     assert!(report.is_empty(), "{report}");
+    // Guards against passing only because the commands are no longer found.
     assert!(count > 400, "only {count} commands were found");
 }
 

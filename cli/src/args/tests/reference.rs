@@ -30,6 +30,7 @@ fn generate() -> String {
 fn section(command: &Command, parent: &Command, level: &str) -> String {
     let path = command.get_bin_name().unwrap();
     let about = command.get_long_about().or(command.get_about()).unwrap();
+    // The summary line has no full stop, so add one when joining it to the next paragraph.
     let about = about.to_string().replacen("\n\n", ". ", 1);
     let mut text = format!("\n{level} {path}\n\n{}.", about.trim_end_matches('.'));
     let aliases: Vec<_> = command.get_visible_aliases().collect();

@@ -24,6 +24,7 @@ pub(crate) async fn backup(
     data_dir: Option<PathBuf>,
 ) -> CliResult {
     if let Some(dir) = data_dir {
+        // Only the master's binary can read a data directory.
         let program = find_binary(SCHEDULER)?;
         let mut command = Command::new(&program);
         command.args(["backup", "--data-dir"]).arg(dir);
@@ -81,6 +82,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> CliResult {
         command.args(["--master", &format!("{}={address}", args.id)]);
     }
 
+    // This process stays only to show a spinner, so without a terminal the master's binary replaces it.
     if !std::io::stderr().is_terminal() {
         return Err(CliError::file(program, command.exec()));
     }

@@ -89,6 +89,7 @@ async fn join_token(context: &CommandContext, args: TokenCreateArgs) -> CliResul
     let response = context.client()?.create_token(request).await?;
 
     let masters = context.address()?.masters.join(",");
+    // With a token for a prefix such as `gpu-*`, each node must state its own name.
     let name_flag = if name.ends_with('*') {
         " --name NAME"
     } else {
@@ -146,6 +147,7 @@ pub(crate) async fn join(context: &CommandContext, args: JoinArgs) -> CliResult 
             )
         })?,
     };
+    // The claims only select the default directory. The master verifies the token.
     let claims = berth_tls::TokenClaims::parse_unverified(&token)?;
     let is_daemon = matches!(claims.role, AccessRole::Node | AccessRole::Master);
     let dir = match context.sources.tls_dir() {
@@ -399,6 +401,7 @@ enum RenewalMode {
     IfDue,
 }
 
+/// Tries the masters in turn until one renews the certificate.
 async fn renew(
     masters: &[String],
     dialler: &MasterDialler,
@@ -421,7 +424,7 @@ async fn renew(
 /// Renews the certificate that a command has used, if it is due. A failure only prints a warning.
 pub(crate) async fn renew_if_due(context: &CommandContext) {
     /// Kept short, because the command has already done its work.
-    const TIMEOUT: Duration = Duration::from_secs(3);
+    const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
     let Some(dialler) = context.dialler.get() else {
         return;
     };
@@ -429,7 +432,7 @@ pub(crate) async fn renew_if_due(context: &CommandContext) {
         return;
     };
     let renewal = renew(&address.masters, dialler, RenewalMode::IfDue);
-    if let Ok(Err(error)) = tokio::time::timeout(TIMEOUT, renewal).await {
+    if let Ok(Err(error)) = tokio::time::timeout(RENEWAL_TIMEOUT, renewal).await {
         let until = dialler.leaf().map_or(0, |leaf| leaf.not_after_ms);
         let remaining = duration_text(until.saturating_sub(now_ms()));
         note(&format!(
@@ -454,6 +457,7 @@ mod tests {
             revoked: serial == 0,
         };
         let printer = OutputPrinter::new(OutputFormat::Table, true);
+        // Bob's certificate was issued offline, so its serial number is 0.
         let list = render_list(&printer, &[view("ada", 7, now_ms()), view("bob", 0, 0)]);
         let values = &list.json["certificates"];
         assert!(values[0]["issued"].is_string(), "{values}");

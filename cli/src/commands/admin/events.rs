@@ -67,6 +67,7 @@ async fn print_past(
     since: u64,
     job: Option<JobId>,
 ) -> Result<(), CliError> {
+    // Without `--since`, the user wants the job's whole history.
     if let Some(job) = job
         && since == FIRST_SEQUENCE
     {

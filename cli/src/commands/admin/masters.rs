@@ -30,6 +30,7 @@ pub(crate) async fn run(context: &CommandContext, args: MastersArgs) -> CliResul
             printer.print(&cluster::masters(printer, &masters))?;
         }
         MastersAction::Add { id, address, at } => {
+            // clap requires exactly one of the positional address and `--address`.
             let address = address.or(at).unwrap_or_default();
             let text = client.add_master(id, &address, None).await?;
             let value = json!({ "id": id.to_string(), "address": address, "text": text });
@@ -111,13 +112,14 @@ async fn wait_until_replaced(client: &Client, old: u64, new: u64) -> Result<(), 
         if is_voter && !masters.iter().any(|m| m.id.0 == old) {
             return Ok(());
         }
-        // Below cluster version 18, a new leader does not know of the replacement.
+        // Below cluster version 18, a new leader forgets the replacement, so remove an old master that lingers.
         let since = *voter_since.get_or_insert_with(Instant::now);
         if !is_voter {
             voter_since = None;
         } else if since.elapsed() > HANDOVER_TIMEOUT {
             match client.remove_master(old).await {
                 Ok(_) => {}
+                // The leader has just removed it itself.
                 Err(error) if error.is_api_error(ErrorKind::NotFound) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -51,6 +51,7 @@ async fn apply(context: &CommandContext, change: PolicyChange, reason: &str) -> 
         .change_policy(&change, reason, &context.user())
         .await?;
     let current = client.policy().await?;
+    // Add what the master's message leaves out: where a rollback has led, or why the change has no effect yet.
     let text = match (&change, &current.stage.mode) {
         (PolicyChange::RollBack, _) => format!("{text}: {}", policy::stage_text(&current.stage)),
         (PolicyChange::Promote(_), PolicyMode::Off) => {
@@ -112,7 +113,7 @@ fn read_artifact(path: &Path) -> Result<PolicyArtifact, CliError> {
     if length > MAX_ARTIFACT_BYTES as u64 {
         return Err(CliError::local(
             format!("{} has {length} bytes", path.display()),
-            format!("an artifact has at most {MAX_ARTIFACT_BYTES}"),
+            format!("an artifact may have at most {MAX_ARTIFACT_BYTES} bytes"),
         ));
     }
     Ok(PolicyArtifact {
@@ -121,6 +122,7 @@ fn read_artifact(path: &Path) -> Result<PolicyArtifact, CliError> {
     })
 }
 
+/// Returns the version that was loaded last, ignoring the built-in artifact.
 fn newest_artifact(view: &PolicyView) -> Result<String, CliError> {
     let mut artifacts = view.artifacts.iter();
     match artifacts.rfind(|artifact| artifact.version != SHIPPED_ARTIFACT) {

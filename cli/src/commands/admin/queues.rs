@@ -51,6 +51,7 @@ pub(crate) async fn run(context: &CommandContext, action: QueueAction) -> CliRes
 }
 
 fn apply_queue_settings(config: &mut SiteConfig, args: &QueueSetArgs) -> Result<(), CliError> {
+    // There can be only one default queue.
     if args.default == Some(true) {
         for queue in config.queues.values_mut() {
             queue.limits.is_default = false;
@@ -80,6 +81,7 @@ pub(crate) async fn reserve(context: &CommandContext, action: ReservationAction)
         ReservationAction::Delete { name } => (client.delete_reservation(&name).await?, name),
         ReservationAction::Set(args) => {
             let nodes = resolve_nodes(&client, args.nodes.as_slice()).await?;
+            // An empty list would reserve all nodes.
             if nodes.is_empty() && args.nodes.is_some() {
                 return Err(CliError::usage(
                     "--nodes names no node",

@@ -74,17 +74,23 @@ async fn list_teams(
             .any(|name| name == group.as_bytes())
     };
     let is_user = |member: &String| *member == user || member == EVERYBODY;
-    let mut roles = BTreeMap::new();
+    // The user's teams, each with the text of its membership column.
+    let mut memberships = BTreeMap::new();
     let mut shown = BTreeSet::new();
     for (name, team) in &config.teams {
         let is_default = config.default_teams.get(&user) == Some(name);
         if team.members.iter().any(is_user) || team.groups.iter().any(is_in_group) {
-            roles.insert(name.clone(), if is_default { "default" } else { "yes" });
+            memberships.insert(name.clone(), if is_default { "default" } else { "yes" });
             shown.extend(config.lineage(name).map(|(name, _)| name.clone()));
         }
     }
     config.teams.retain(|name, _| shown.contains(name));
-    Ok(team::list(&context.printer, &config, &views, Some(&roles)))
+    Ok(team::list(
+        &context.printer,
+        &config,
+        &views,
+        Some(&memberships),
+    ))
 }
 
 pub(super) fn flag_error(error: ValidationError) -> CliError {
@@ -148,6 +154,7 @@ fn change_qos(config: &mut SiteConfig, action: &QosAction) -> Result<(), CliErro
     }
 }
 
+/// The configuration was valid before the deletion, so any error now is a reference to the deleted entry.
 fn check_unused(config: &SiteConfig, deleted: &str) -> Result<(), CliError> {
     let fields = Vec::from_iter(config.validate().into_iter().map(|error| error.field));
     if fields.is_empty() {
@@ -216,7 +223,7 @@ pub(super) async fn edit_config(
 }
 
 async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult {
-    let mut kept = Vec::new();
+    let mut kept_unlisted = Vec::new();
     let mut code = 0;
     let output = match action {
         ConfigAction::Export => {
@@ -241,26 +248,27 @@ async fn run_config(context: &CommandContext, action: ConfigAction) -> CliResult
             let client = context.client()?;
             let (before, _) = client.config().await?;
             let (after, unlisted) = desired_config(&args, &text, &before)?;
-            kept = unlisted;
+            kept_unlisted = unlisted;
             warnings::about_change(&client, &before, &after).await;
             let changes = site::changes(&before, &after);
+            // Like diff(1), exit with 1 if there are differences.
             code = if changes.is_empty() { 0 } else { exit::FAILED };
             team::changes(&changes)
         }
         ConfigAction::Apply(args) => {
             let text = read_site_file(&args.file)?;
             let mut replace = |config: &mut SiteConfig| {
-                (*config, kept) = desired_config(&args, &text, config)?;
+                (*config, kept_unlisted) = desired_config(&args, &text, config)?;
                 Ok(())
             };
             edit_config(context, &mut replace).await?
         }
     };
     context.printer.print(&output)?;
-    if !kept.is_empty() {
+    if !kept_unlisted.is_empty() {
         note(&format!(
             "not in the file, and kept without --prune: {}",
-            abbreviate(&kept)
+            abbreviate(&kept_unlisted)
         ));
     }
     Ok(code)
@@ -304,6 +312,7 @@ fn read_site_file(path: &Path) -> Result<String, CliError> {
         Box::new(std::fs::File::open(path).map_err(|error| invalid_file(path, &error))?)
     };
     let mut bytes = Vec::new();
+    // Read one byte over the limit, so that an oversized file is detected.
     input
         .take(MAX_FILE_BYTES as u64 + 1)
         .read_to_end(&mut bytes)

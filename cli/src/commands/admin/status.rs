@@ -21,8 +21,12 @@ pub(crate) async fn report(context: &CommandContext, args: &ReportArgs) -> CliRe
     let output = if args.by == "queue" {
         if until_ms.is_some() {
             let hint = "add --by team, or drop --until";
-            return Err(CliError::usage("the report by queue ends now", hint));
+            return Err(CliError::usage(
+                "the report by queue always ends at the current time",
+                hint,
+            ));
         }
+        // `ago` is always set, because the parser rejects a start in the future.
         let report = client.report(args.since.ago.unwrap_or_default()).await?;
         ledger::report(&context.printer, &report)
     } else {

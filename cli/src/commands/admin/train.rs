@@ -20,7 +20,7 @@ fn read_results(dir: &Path) -> Result<(TrainingResult, Vec<u8>), CliError> {
     let training = serde_json::from_slice(&read(TrainingResult::FILE)?).map_err(|e| {
         CliError::local(
             format!("cannot parse the output of {TRAINER}: {e}"),
-            "install the version of it that belongs to this berth",
+            "install the version that matches this berth",
         )
     })?;
     Ok((training, read(TrainingResult::CANDIDATE)?))
@@ -46,23 +46,27 @@ pub(super) async fn run(
         command.arg("--candidate").arg(file);
     }
     if !context.printer.is_human_readable() {
+        // The trainer's report would corrupt machine-readable output.
         command.stdout(Stdio::null());
     }
     let status = tokio::task::spawn_blocking(move || command.status())
         .await
         .map_err(|e| CliError::local(format!("{TRAINER}: {e}"), "try again"))?;
     if !status.map_err(|e| CliError::file(&program, e))?.success() {
+        // The trainer has printed its own error.
         return Ok(exit::FAILED);
     }
 
     let (training, artifact) = read_results(scratch.path())?;
     let mut text = "nothing was changed".to_owned();
     if !dry_run {
+        // A winning candidate is loaded and put on trial, and any other is dropped. Only the last message is shown.
         for change in &training.changes(artifact) {
             text = client
                 .change_policy(change, &training.summary, &context.user())
                 .await?;
         }
+        // The policy has changed by now, so a failure to store the replay does not fail the command.
         if let Some(replay) = training.replay
             && let Err(error) = client.record_replay(replay).await
         {

@@ -15,7 +15,7 @@ pub(crate) async fn run(context: &CommandContext, args: &WhatIfArgs) -> CliResul
         OutputFormat::Json => "json",
         OutputFormat::Yaml | OutputFormat::Name | OutputFormat::Csv => {
             return Err(CliError::usage(
-                "what-if answers with a table or JSON",
+                "what-if can only print a table or JSON",
                 "use -o table or -o json",
             ));
         }
@@ -26,6 +26,7 @@ pub(crate) async fn run(context: &CommandContext, args: &WhatIfArgs) -> CliResul
     };
     let jobs = args.submit.iter().map(|path| read_single_job(path, &[]));
     let jobs: Vec<JobSpec> = jobs.collect::<Result<_, _>>()?;
+    // The scratch directory holds the simulator's input, so it must live until the simulator exits.
     let (mut command, _scratch) = simulator_command(client.as_ref(), args, &jobs, output).await?;
     let status = command.status().await;
     status

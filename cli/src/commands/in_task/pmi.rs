@@ -11,6 +11,8 @@ use crate::pmi::PmiServer;
 
 /// The stack size of each rank's connection thread.
 const STACK_BYTES: usize = 128 << 10;
+/// The server needs a connection's rank only for PMI-2. PMI-1 clients state their own.
+const UNUSED_RANK: u32 = 0;
 
 /// Parses an environment variable that is set for every task of a gang.
 pub(crate) fn required_env<T: std::str::FromStr>(name: &str) -> Result<T, CliError> {
@@ -22,7 +24,7 @@ pub(crate) fn required_env<T: std::str::FromStr>(name: &str) -> Result<T, CliErr
     })
 }
 
-/// Serves the tasks of this job for as long as its first one runs.
+/// Serves the ranks of this job until the process is stopped along with the job's first task.
 pub(crate) fn serve() -> CliResult {
     let host: String = required_env("MASTER_ADDR")?;
     let port: u16 = required_env("MASTER_PORT")?;
@@ -34,9 +36,9 @@ pub(crate) fn serve() -> CliResult {
     loop {
         let (stream, _) = listener.accept()?;
         let server = Arc::clone(&server);
-        // PMI-1 clients state their own rank. A client that disconnects reports its own error.
+        // The result is ignored, because a client that disconnects reports its own error.
         std::thread::Builder::new()
             .stack_size(STACK_BYTES)
-            .spawn(move || server.serve(0, &stream))?;
+            .spawn(move || server.serve(UNUSED_RANK, &stream))?;
     }
 }

@@ -28,6 +28,7 @@ pub(crate) async fn run(context: &CommandContext, args: &[String]) -> CliResult 
     let Some((host, command)) = split_host_and_command(args) else {
         return Err(CliError::usage("no host", "as for ssh: HOST COMMAND"));
     };
+    // `BERTH_HOSTS` is in rank order.
     let Some(rank) = hosts.split(',').position(|name| name == host) else {
         let message = format!("no worker of job {id} is on `{host}`");
         let hint = format!("the workers' hosts are {hosts}");
@@ -39,6 +40,7 @@ pub(crate) async fn run(context: &CommandContext, args: &[String]) -> CliResult 
     let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     let job = wait_until_started(&client, find(&client, &id).await?, Some(rank)).await?;
     let target = task_target(&job, running_attempt(&job)?, rank);
+    // An empty command starts a shell.
     let mut begin = Begin::default();
     if !command.is_empty() {
         // `ssh` joins the words, too, and leaves them to a shell.
@@ -57,6 +59,7 @@ fn split_host_and_command(args: &[String]) -> Option<(&str, &[String])> {
     Some((host, skip_options(rest)?))
 }
 
+/// Returns the arguments after any leading options, or `None` if an option lacks its value.
 fn skip_options(args: &[String]) -> Option<&[String]> {
     let mut rest = args;
     while let [option, after @ ..] = rest

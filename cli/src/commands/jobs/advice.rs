@@ -18,15 +18,15 @@ const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 const PAST_BEGIN_SLACK_MS: u64 = 60_000;
 const LIGHTNING_IMPORTS: [&str; 3] = ["import lightning", "from lightning", "pytorch_lightning"];
 
-/// Prints the first note of each kind for a job file that is in `directory` and was submitted from `submit_dir`.
-pub(super) fn print_all(workflow: &WorkflowSpec, submit_dir: &Path, directory: &Path) {
+/// Prints the first note of each kind for a job file that is in `file_dir` and was submitted from `submit_dir`.
+pub(super) fn print_all(workflow: &WorkflowSpec, submit_dir: &Path, file_dir: &Path) {
     if let [job] = workflow.jobs.as_slice()
         && job.spec.starts.begin_ms > now_ms()
     {
         let begin = rfc3339(job.spec.starts.begin_ms);
         note(&format!("it begins after {begin}"));
     }
-    print_first(workflow, |spec| work_dir_note(spec, submit_dir, directory));
+    print_first(workflow, |spec| work_dir_note(spec, submit_dir, file_dir));
     print_first(workflow, script_note);
     let mut dependants = workflow.jobs.iter().filter(|job| !job.after.is_empty());
     if dependants.any(|job| upload::for_job(&job.spec).is_some()) {
@@ -46,6 +46,7 @@ pub(super) fn print_value_notes(workflow: &WorkflowSpec) {
 
 fn past_begin_note(spec: &JobSpec) -> Option<String> {
     let begin_ms = spec.starts.begin_ms;
+    // 0 means that `begin` is not set.
     (begin_ms > 0 && begin_ms + PAST_BEGIN_SLACK_MS < now_ms()).then(|| {
         let begin = rfc3339(begin_ms);
         format!("note: `begin` is {begin}, which is past, so the job may start at once")
@@ -58,6 +59,7 @@ fn print_first(workflow: &WorkflowSpec, advice: impl Fn(&JobSpec) -> Option<Stri
     }
 }
 
+/// Notes an array parameter whose value looks like several options, but is passed as one argument.
 fn unsplit_parameter_note(spec: &JobSpec) -> Option<String> {
     let (name, value) = berth_template::find_unsplit_options(spec)?;
     Some(format!(
@@ -73,6 +75,7 @@ fn unexpanded_variable_note(spec: &JobSpec) -> Option<String> {
         let is_unexpanded = |found: &Placeholder<'_>| {
             let looks_like_variable =
                 found.has_dollar() && (placeholder::is_path(value) || found.raw == value);
+            // These three kinds of variable are expanded.
             let is_job_variable =
                 placeholder::is_word(value) && JOB_VARIABLES.contains(&found.name);
             let is_service_port = spec.service.is_some() && found.name == "BERTH_PORT";
@@ -107,6 +110,7 @@ fn read_script(path: &Path) -> Option<String> {
     Some(text)
 }
 
+/// Notes a command or script that would leave some of a worker's GPUs idle, in a job without a launcher.
 fn script_note(spec: &JobSpec) -> Option<String> {
     let is_multi_gpu = |group: &GroupSpec| {
         group.resources.devices() > 1 && group.launcher().is_none() && !group.is_server()
@@ -119,6 +123,7 @@ fn script_note(spec: &JobSpec) -> Option<String> {
         .filter_map(|name| read_script(&Path::new(&spec.work_dir).join(name)))
         .collect();
     let mentions = |part: &str| commands().chain(&scripts).any(|text| text.contains(part));
+    // `torchrun` starts the processes for a worker's GPUs itself.
     if !multi_gpu || mentions("torchrun") {
         return None;
     }
@@ -141,16 +146,16 @@ fn replaces_pythonpath(script: &str) -> bool {
 }
 
 /// Notes that a command's file is beside the job file, whereas the job starts in the submission directory.
-fn work_dir_note(spec: &JobSpec, submit_dir: &Path, directory: &Path) -> Option<String> {
+fn work_dir_note(spec: &JobSpec, submit_dir: &Path, file_dir: &Path) -> Option<String> {
     let has_work_dir = !spec.work_dir.is_empty() || upload::for_job(spec).is_some();
-    if has_work_dir || submit_dir == directory || named_file_in(spec, submit_dir).is_some() {
+    if has_work_dir || submit_dir == file_dir || named_file_in(spec, submit_dir).is_some() {
         return None;
     }
     Some(format!(
         "note: the job starts in {}, but `{}` is next to the job file: add --set work_dir={}, or `work_dir = \".\"` to the job file",
         submit_dir.display(),
-        named_file_in(spec, directory)?,
-        directory.display()
+        named_file_in(spec, file_dir)?,
+        file_dir.display()
     ))
 }
 

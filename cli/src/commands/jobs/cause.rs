@@ -12,6 +12,7 @@ use crate::console::{note, printable};
 pub(super) async fn failure_text(client: &Client, job: &JobView) -> String {
     let epoch = match root_cause::failed_attempt(job, None) {
         Some((epoch, _)) => Some(epoch),
+        // The job may be running again after a failed attempt.
         None => job.past.last().map(|past| past.epoch),
     };
     match root_cause::find(client, job, epoch).await {
@@ -27,6 +28,7 @@ pub(super) async fn print_failure(
     epoch: Option<Epoch>,
     shown_rank: Option<u32>,
 ) {
+    // Skip reading the logs if no worker failed, or if there is only the one output that was just shown.
     let is_only_worker = |(epoch, _)| count_with_output(job, epoch) == 1;
     if shown_rank.is_some() && root_cause::failed_attempt(job, epoch).is_none_or(is_only_worker) {
         return;
@@ -49,6 +51,7 @@ fn describe(job: &JobView, cause: &RootCause) -> String {
     });
     let id = display_id(job);
     let logs = format!("berth logs {id} --attempt {epoch}");
+    // A secondary failure is one that another worker's failure probably caused.
     let mut text = if cause.is_secondary {
         format!(
             "worker {rank}{location} lost a connection, and no other worker reported an error (`{logs} --all`); its last lines:"

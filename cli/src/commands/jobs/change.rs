@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_cli_shared::values::resolve_nodes;
-use berth_client::change::{self, requeue};
+use berth_client::change;
 use berth_client::lookup::{find, parse_elements, resolve_id};
 use berth_client::rerun::{RerunOptions, resubmit};
 use berth_client::{Client, Error};
@@ -33,9 +33,9 @@ enum RestartFrom {
 }
 
 /// `berth requeue`.
-pub(crate) async fn rerun(
+pub(crate) async fn requeue(
     context: &CommandContext,
-    jobs: &JobIdsArgs,
+    jobs: JobIdsArgs,
     hold: bool,
     fresh: bool,
 ) -> CliResult {
@@ -44,7 +44,7 @@ pub(crate) async fn rerun(
     } else {
         RestartFrom::Checkpoint
     };
-    let changes = vec![requeue(hold); jobs.ids.len()];
+    let changes = vec![change::requeue(hold); jobs.ids.len()];
     change_each(context, &jobs.ids, changes, restart_from).await
 }
 
@@ -59,11 +59,11 @@ pub(crate) async fn hold(
     } else {
         change::hold()
     };
-    change(context, &jobs.ids, hold).await
+    apply(context, &jobs.ids, hold).await
 }
 
 /// Applies the same change to each job, as `berth release` does.
-pub(crate) async fn change(context: &CommandContext, ids: &[String], change: Change) -> CliResult {
+pub(crate) async fn apply(context: &CommandContext, ids: &[String], change: Change) -> CliResult {
     let changes = vec![change; ids.len()];
     change_each(context, ids, changes, RestartFrom::Checkpoint).await
 }
@@ -92,6 +92,7 @@ async fn change_each(
                 return Err(CliError::usage(message, "cancel it first, or drop --fresh"));
             }
             match (client.change(id, change.clone(), &user).await, &change) {
+                // A finished job cannot be requeued, so it is submitted again under a new id.
                 (Err(Error::Api(error)), Change::Requeue(options))
                     if error.reason == "JOB_FINISHED" =>
                 {
@@ -107,6 +108,8 @@ async fn change_each(
     report.finish("changed", "id")
 }
 
+/// Returns the new job's id and a message. `resubmitted` maps old ids to new ones, so that jobs that are resubmitted
+/// together keep their dependencies on each other.
 async fn resubmit_finished(
     client: &Client,
     id: JobId,
@@ -131,6 +134,7 @@ async fn resubmit_finished(
         ),
     };
     let new_label = match spec.array.map(|array| array.indices) {
+        // An array with a single element is named as that element.
         Some(indices) if indices.index_at(1).is_none() => format!("job {new_id}_{indices}"),
         Some(indices) => format!("array {new_id}, with the elements {indices}"),
         None => format!("job {new_id}"),
@@ -155,6 +159,7 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
     };
     let client = context.client()?;
     let mut jobs = Vec::new();
+    // `--after ''` gives one entry with an empty name, and clears the dependencies.
     for after in args.after.iter().filter(|after| !after.name.is_empty()) {
         jobs.push(JobDependency {
             job: resolve_id(&client, &after.name).await?,
@@ -162,12 +167,13 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
         });
     }
     let mut queues = args.queue.into_iter();
-    let revision = PendingJobUpdate {
+    let pending_update = PendingJobUpdate {
         after: (!args.after.is_empty()).then_some(DependencyUpdate {
             jobs,
             one_of: args.after_one_of,
             delay_ms: 0,
         }),
+        // 0 lets the job start immediately.
         begin_ms: args.begin.map(|ms| if ms > now_ms() { ms } else { 0 }),
         queue: queues.next(),
         other_queues: queues.collect(),
@@ -182,9 +188,10 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
     };
     let mut update = JobUpdate {
         array_limit: args.array_limit,
-        ..JobUpdate::new(amendment, revision)
+        ..JobUpdate::new(amendment, pending_update)
     };
 
+    // Each job needs its own change, because `+2h` is relative to its current limit.
     let mut changes = Vec::new();
     for id in &args.ids {
         if let Some(limit) = args.time {
@@ -200,18 +207,18 @@ pub(crate) async fn time_limit(
     context: &CommandContext,
     id: String,
     limit: NewTimeLimit,
-    yes: bool,
+    assume_yes: bool,
 ) -> CliResult {
-    let limit_ms = resolve_time_limit(&context.client()?, &id, limit, yes).await?;
-    change(context, &[id], Change::TimeLimitMs(limit_ms)).await
+    let limit_ms = resolve_time_limit(&context.client()?, &id, limit, assume_yes).await?;
+    apply(context, &[id], Change::TimeLimitMs(limit_ms)).await
 }
 
-/// Returns the new total limit in milliseconds. Asks for confirmation if it would end the job at once.
+/// Returns the new total limit in milliseconds, or 0 for none. Asks for confirmation if it would end the job at once.
 async fn resolve_time_limit(
     client: &Client,
     id: &str,
     limit: NewTimeLimit,
-    yes: bool,
+    assume_yes: bool,
 ) -> Result<u64, CliError> {
     let (job, may_have_run) = match unmaterialised_element(client, id).await? {
         Some((element, array)) => {
@@ -226,8 +233,8 @@ async fn resolve_time_limit(
         let message = format!("job {} has no time limit to add to", display_id(&job));
         CliError::usage(message, "give the total limit, without +")
     })?;
-    let may_end = !yes && limit_ms > 0 && may_have_run;
-    if may_end
+    let should_check_overrun = !assume_yes && limit_ms > 0 && may_have_run;
+    if should_check_overrun
         && let Some(message) = overrun_warning(client, &job, limit_ms).await?
         && !confirm(&format!("{message}. Continue?"))?
     {
@@ -253,7 +260,8 @@ async fn overrun_warning(
             array: Some(job.id),
             ..JobFilter::placed()
         };
-        let elements = client.list_all(&filter, true).await?.jobs;
+        let outlines = true;
+        let elements = client.list_all(&filter, outlines).await?.jobs;
         labels.extend(elements.iter().filter(|job| is_over(job)).map(display_id));
     } else if is_over(job) {
         labels.push(display_id(job));
@@ -279,6 +287,7 @@ async fn unmaterialised_element(
     };
     let job = client.job(array).await?;
     let offset_of = |index| job.spec.array.as_ref()?.indices.position(index);
+    // Elements become jobs in order.
     let created = job.array.as_ref().map_or(u32::MAX, |array| array.jobs);
     let Some(offset) = indices.index_at(0).and_then(offset_of) else {
         return Ok(None);
@@ -326,7 +335,7 @@ async fn cancel_one(
     client: &Client,
     id: &str,
     user: &str,
-    yes: bool,
+    assume_yes: bool,
 ) -> Result<(JobId, String), CliError> {
     if let Some((array, indices)) = parse_elements(id) {
         let ranges = indices.ranges().iter().map(Into::into).collect();
@@ -337,6 +346,7 @@ async fn cancel_one(
     if let Ok(number) = id.parse::<u64>() {
         match client.cancel(JobId(number), user).await {
             Ok(text) => return Ok((JobId(number), text)),
+            // The number may be the prefix of an id, or a name.
             Err(error) if error.is_api_error(ErrorKind::NotFound) => {}
             Err(error) => return Err(error.into()),
         }
@@ -344,7 +354,8 @@ async fn cancel_one(
 
     let job = find(client, id).await?;
     // Without a terminal, the answer is no.
-    let is_confirmed = yes || confirm(&format!("cancel job {} ({})?", job.id, job.spec.name))?;
+    let is_confirmed =
+        assume_yes || confirm(&format!("cancel job {} ({})?", job.id, job.spec.name))?;
     if !is_confirmed {
         return Err(CliError::NotFound {
             message: format!(

@@ -19,7 +19,7 @@ const EXCLUDED_NAMES: [&str; 6] = ["PATH", "PWD", "OLDPWD", "HOME", "SHELL", "TM
 const EXCLUDED_PREFIXES: [&str; 5] = ["_", "CONDA_", "MAMBA_", "BERTH_", "SLURM_"];
 
 /// Returns this process's environment, skipping variables that are not UTF-8.
-pub(super) fn current() -> EnvVars {
+pub(super) fn submitter_env() -> EnvVars {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
@@ -28,11 +28,12 @@ pub(super) fn current() -> EnvVars {
 /// Warns about variables that the jobs will lack. Does so in every output format, because scripts that submit sweeps
 /// need it most.
 pub(super) fn warn_of_missing<'a>(specs: impl IntoIterator<Item = &'a JobSpec>) {
-    let submitter = current();
+    let submitter = submitter_env();
     let mut missing = MissingEnv::default();
     for spec in specs {
         let upload = super::upload::for_job(spec).map_or("", |upload| &upload.directory);
         let directory = Path::new(upload).join(&spec.work_dir);
+        // The callback reads the scripts that the job's command names.
         missing.add(spec, &submitter, &mut |name| {
             let path = directory.join(name);
             if !path.is_file() {
@@ -81,7 +82,7 @@ pub(super) fn inherit_virtual_env(spec: &mut JobSpec, submitter: &EnvVars) {
 /// Recognises variables such as `CUDA_HOME` and `LD_LIBRARY_PATH` that Conda packages set on activation: path lists
 /// with an entry under `prefix`.
 fn is_set_by_conda(name: &str, value: &str, prefix: &str) -> bool {
-    // The prefix may be a system directory such as `/usr`.
+    // A system directory such as `/usr` (two components, with the root) would also match unrelated variables.
     let is_dedicated = Path::new(prefix).components().count() > 2 && prefix != "/usr/local";
     let has_prefix = |start: &str| name.starts_with(start);
     let is_excluded =
@@ -118,6 +119,11 @@ mod tests {
         assert_eq!(inherited("", &venv_first), both);
         let conda_first = format!("{both} PATH=/e/c/bin:/e/v/bin");
         assert_eq!(inherited("", &conda_first), "CONDA_PREFIX=/e/c");
+    }
+
+    #[test]
+    fn job_with_its_own_environment_inherits_none() {
+        let both = "CONDA_PREFIX=/e/c VIRTUAL_ENV=/e/v";
         assert_eq!(inherited("VIRTUAL_ENV=/own", both), "VIRTUAL_ENV=/own");
     }
 
@@ -129,6 +135,10 @@ mod tests {
             inherited("JAVA_HOME=/own", submitter),
             "CONDA_PREFIX=/e/c CUDA_HOME=/e/c JAVA_HOME=/own LD_LIBRARY_PATH=/e/c/lib:/opt/lib:"
         );
+    }
+
+    #[test]
+    fn paths_under_a_system_prefix_are_not_inherited() {
         assert_eq!(
             inherited("", "CONDA_PREFIX=/usr A=/usr/a"),
             "CONDA_PREFIX=/usr"

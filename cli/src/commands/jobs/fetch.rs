@@ -58,7 +58,7 @@ fn report(context: &CommandContext, args: &FetchArgs, fetched: &FetchSummary) ->
         .printer
         .print_message(&text, value, &files.join(" "))?;
     if fetched.missed > 0 {
-        let hint = "the lines above say what, and why";
+        let hint = "the lines above say what was skipped, and why";
         return Err(CliError::local("not everything was fetched", hint));
     }
     Ok(0)

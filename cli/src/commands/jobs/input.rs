@@ -20,20 +20,22 @@ pub(super) fn open() -> std::io::Result<Option<ReplayableInput>> {
     let stdin = std::io::stdin();
     let file = File::from(stdin.as_fd().try_clone_to_owned()?);
     let metadata = file.metadata()?;
-    let is_null = |null: std::fs::Metadata| null.rdev() == metadata.rdev();
+    let is_same_device = |other: std::fs::Metadata| other.rdev() == metadata.rdev();
     let is_unusable = if stdin.is_terminal() {
         // A background process would be stopped for reading the terminal.
         rustix::termios::tcgetpgrp(&stdin) != Ok(rustix::process::getpgrp())
     } else {
+        // `nohup`, for one, leaves standard input open for writing only.
         metadata.is_dir()
             || fcntl_getfl(&file)?.contains(OFlags::WRONLY)
-            || std::fs::metadata("/dev/null").is_ok_and(is_null)
+            || std::fs::metadata("/dev/null").is_ok_and(is_same_device)
     };
     if is_unusable {
         return Ok(None);
     }
     match ReplayableInput::new(file) {
         Ok(source) => Ok(Some(source)),
+        // A job can usually do without the terminal, but not without data that is piped to it.
         Err(error) if stdin.is_terminal() => {
             note(&format!("terminal input is not forwarded: {error}"));
             Ok(None)

@@ -1,17 +1,17 @@
-//! Commands that inspect jobs (`jobs`, `job`, `why` and `workflow`), and the exit code for a job's outcome.
+//! Commands that inspect jobs: `jobs`, `job`, `why` and `workflow`.
 
 use std::io::{IsTerminal, Write};
 
 use berth_client::Client;
 use berth_client::lookup::{TeamFilter, find, is_hidden, list_for_teams};
 use berth_job::summary::{parse_state, state_name};
-use berth_types::{FinalOutcome, JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
+use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE_SIZE};
 
 use super::cause;
 use crate::args::JobsArgs;
 use crate::console::note;
 use crate::context::CommandContext;
-use crate::failure::{CliError, CliResult, exit};
+use crate::failure::{CliError, CliResult};
 use crate::show::job::detail;
 use crate::show::time::now_ms;
 use crate::show::{CommandOutput, OutputFormat, cluster, job, ledger, metrics, workflow};
@@ -107,6 +107,7 @@ async fn report_omitted(
     shown: usize,
     next: Option<u64>,
 ) -> Result<(), CliError> {
+    // An array's pending elements become jobs only gradually, and cannot be listed before that.
     if let Some(array) = filter.array
         && let Some(counts) = client.job(array).await?.array
         && counts.pending > 0
@@ -117,6 +118,7 @@ async fn report_omitted(
         ));
     }
 
+    // A full table may have no page token: see `page_for_table`.
     let is_full = next.is_some() || shown >= filter.limit as usize;
     if is_full {
         let (omitted, is_lower_bound) = count_omitted(client, filter, teams, shown).await?;
@@ -161,6 +163,7 @@ async fn count_omitted(
     shown: usize,
 ) -> Result<(u64, bool), CliError> {
     let minus_shown = |count: u64| count.saturating_sub(shown as u64);
+    // The cluster's totals are cheaper than a scan, but apply only to the whole list.
     if is_unfiltered(filter, teams) && filter.page_token.is_none() {
         let counts = client.status().await?.jobs;
         let matching = counts
@@ -214,8 +217,8 @@ fn build_filter(context: &CommandContext, args: &JobsArgs) -> Result<JobFilter, 
     })
 }
 
-/// Lists placed jobs, then pending jobs in queue order, then finished ones if requested. Only the first page has placed
-/// jobs.
+/// Lists placed jobs (those that hold nodes), then pending jobs in queue order, then finished ones if requested. Only
+/// the first page has placed jobs.
 async fn page_for_table(
     client: &Client,
     filter: &JobFilter,
@@ -227,15 +230,15 @@ async fn page_for_table(
         in_queue_order: false,
         ..filter.clone()
     };
-    let is_first = filter.page_token.is_none();
+    let is_first_page = filter.page_token.is_none();
     let mut jobs = Vec::new();
-    if is_first {
+    if is_first_page {
         (jobs, _) = list_for_teams(client, &placed, teams).await?;
     }
     let placed_count = u32::try_from(jobs.len()).unwrap_or(u32::MAX);
     let remaining = filter.limit.saturating_sub(placed_count);
     if remaining == 0 {
-        // No page token is returned: one into the placed jobs could not be told from one into the pending jobs.
+        // Return no page token, because the next call would apply it to the pending jobs, not the placed ones.
         let pending_filter = JobFilter {
             states: vec![JobState::Pending],
             finished: false,
@@ -263,7 +266,7 @@ async fn page_for_table(
     let (mut more, next) = list_for_teams(client, &others, teams).await?;
     // A job may have ended or been requeued since the first query.
     more.retain(|job| jobs.iter().all(|other| other.id != job.id));
-    if is_first {
+    if is_first_page {
         // A job that was placed between the two queries is in neither result.
         let (mut newly_placed, _) = list_for_teams(client, &placed, teams).await?;
         newly_placed.retain(|job| jobs.iter().chain(&more).all(|other| other.id != job.id));
@@ -352,27 +355,11 @@ pub(crate) async fn workflow(context: &CommandContext, id: &str) -> CliResult {
     Ok(0)
 }
 
-/// Maps a job's outcome to an exit code.
-pub(crate) fn exit_code(job: &JobView) -> u8 {
-    match &job.outcome {
-        Some(FinalOutcome::Completed) => 0,
-        Some(FinalOutcome::Failed { code: -1 }) => exit::NOT_STARTED,
-        // Exit codes have eight bits, and a failure must not be truncated to 0.
-        Some(FinalOutcome::Failed { code }) => match u8::try_from(code & 0xff) {
-            Ok(0) | Err(_) => exit::FAILED,
-            Ok(code) => code,
-        },
-        Some(FinalOutcome::Cancelled) => exit::CANCELLED,
-        Some(FinalOutcome::TimedOut) => exit::TIMED_OUT,
-        Some(FinalOutcome::NodeLost | FinalOutcome::Rejected) | None => exit::NO_CODE,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use berth_types::JobSpec;
+    use berth_types::{FinalOutcome, JobSpec};
 
     use super::*;
 
@@ -381,24 +368,6 @@ mod tests {
             state: JobState::Completed,
             outcome,
             ..JobView::new(JobId(id), Arc::new(JobSpec::default()))
-        }
-    }
-
-    #[test]
-    fn job_outcome_maps_to_exit_code() {
-        for (outcome, code) in [
-            (Some(FinalOutcome::Completed), 0),
-            (Some(FinalOutcome::Failed { code: 3 }), 3),
-            (Some(FinalOutcome::Failed { code: 137 }), 137),
-            (Some(FinalOutcome::Failed { code: -1 }), 126),
-            (Some(FinalOutcome::Failed { code: 256 }), 1),
-            (Some(FinalOutcome::Cancelled), 143),
-            (Some(FinalOutcome::TimedOut), 124),
-            (Some(FinalOutcome::NodeLost), 125),
-            (Some(FinalOutcome::Rejected), 125),
-            (None, 125),
-        ] {
-            assert_eq!(exit_code(&job(1, outcome)), code, "{outcome:?}");
         }
     }
 

@@ -105,7 +105,7 @@ async fn print_worker(
     tail: Option<u64>,
     sink: &mut (impl OutputSink + Clone),
 ) -> Result<(), Error> {
-    // A role may wait for another one for many minutes.
+    // Wait for the worker before following it: with roles, it may start many minutes after the others.
     let is_newest = request
         .attempt
         .is_none_or(|epoch| Some(Epoch(epoch)) == newest_attempt(job));
@@ -152,6 +152,7 @@ async fn print_all_workers(
                 note(&format!("worker {rank}: {error}"));
                 result = Err(Error::Api(error));
             }
+            // Other errors, such as a closed standard output, affect all workers alike.
             other => other?,
         }
     }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::failure::CliError;
 use crate::submitter::read_document;
 
-/// The file's name that means standard input.
+/// The file name that stands for standard input.
 const STDIN: &str = "-";
 
 pub(super) fn current_dir() -> Result<PathBuf, CliError> {
@@ -50,7 +50,7 @@ pub(crate) fn read_single_job(path: &Path, overrides: &[String]) -> Result<JobSp
 pub(super) fn read_workflow(
     path: &Path,
     overrides: &[String],
-    key: Option<Uuid>,
+    idempotency_key: Option<Uuid>,
 ) -> Result<WorkflowSpec, CliError> {
     let from_stdin = path == Path::new(STDIN);
     let (name, contents) = if from_stdin {
@@ -67,13 +67,14 @@ pub(super) fn read_workflow(
     };
     let format = match JobFileFormat::from_path(path) {
         Some(format) => format,
+        // A batch script, with its options in `#SBATCH` lines.
         None if bytes.starts_with(b"#!") => {
             return berth_slurm_commands::script_workflow(path, bytes, overrides);
         }
         None if from_stdin => JobFileFormat::guess(&bytes),
         None => {
             return Err(CliError::usage(
-                format!("{name}: neither .toml nor .yaml, and no script"),
+                format!("{name}: neither .toml nor .yaml, nor a script"),
                 "rename it, or pass it on standard input: `berth submit - < FILE`",
             ));
         }
@@ -84,7 +85,13 @@ pub(super) fn read_workflow(
         Some(stem) if !from_stdin => stem.to_owned(),
         _ => "job".to_owned(),
     };
-    read_document(document, overrides, &name, (job_name, key), directory)
+    read_document(
+        document,
+        overrides,
+        &name,
+        (job_name, idempotency_key),
+        directory,
+    )
 }
 
 /// Reads up to one byte over the limit, so that an oversized file is detected.

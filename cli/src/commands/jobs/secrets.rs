@@ -56,6 +56,8 @@ pub(crate) async fn run(context: &CommandContext, args: SecretArgs) -> CliResult
             client.delete_secret(request).await?.text
         }
         SecretAction::NewKey { file } => {
+            // Adding a key replaces the file. Resolve any symlink first and restore the owner afterwards, so that the
+            // master can still read it if root runs this.
             let file = file.canonicalize().unwrap_or(file);
             let owner = file.metadata().ok().map(|metadata| metadata.uid());
             berth_tls::add_sealing_key(&file)?;
@@ -120,6 +122,7 @@ fn prompt_without_echo(name: &str) -> io::Result<Vec<u8>> {
     let stdin = io::stdin();
     let original = tcgetattr(&stdin)?;
     let mut no_echo = original.clone();
+    // Only the final newline is echoed, so that later output starts on its own line.
     no_echo.local_modes = (no_echo.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
     tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
     let mut line = Vec::new();

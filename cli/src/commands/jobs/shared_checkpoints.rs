@@ -12,6 +12,7 @@ use crate::console::note;
 
 /// The jobs are accepted already, so their submitter does not wait long for a note.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A path that contains one of these variables differs for each job or array.
 const UNIQUE_VARIABLES: [&str; 7] = [
     "BERTH_JOB_ID",
     "BERTH_ARRAY_ID",
@@ -35,6 +36,7 @@ pub(super) async fn warn(client: &Client, submitted: Vec<(JobId, &JobSpec)>) {
     let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, unfinished_patterns(client, *first)).await;
     let others = lookup.ok().flatten().unwrap_or_default();
     let overlapping = shared.iter().find_map(|(id, _, pattern)| {
+        // The list includes the submitted jobs, so comparing ids keeps a job from matching itself.
         let mut earlier = others.iter().filter(|(other, _)| other < id);
         let (other, _) = earlier.find(|(_, path)| overlap(pattern, path))?;
         Some((id, other))
@@ -73,6 +75,7 @@ fn shared_pattern(spec: &JobSpec) -> Option<PathBuf> {
     let directory = if pattern.starts_with(['/', '~']) {
         String::new()
     } else if upload::for_job(spec).is_some() {
+        // Each job works in its own copy of an upload.
         return None;
     } else if spec.work_dir.is_empty() {
         spec.origin.as_ref()?.directory.clone()

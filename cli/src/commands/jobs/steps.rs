@@ -1,4 +1,5 @@
-//! Commands that work in running jobs: `run`, `shell` and `forward`.
+//! `berth run` and `berth shell`. Both can start a step, which is an additional program in a running job. Outside a
+//! job, `berth run` submits a new one instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +11,20 @@ use berth_client::attach::{
     ProgramExit, StepConnection, StepControl, new_step_id, running_attempt, task_target,
     wait_until_started,
 };
-use berth_client::follow::{OutputRanks, follow_to_end, warning, watch_warnings};
-use berth_client::lookup::{find, is_hidden};
-use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
-use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI, TerminalSpec};
+use berth_client::follow::{warning, watch_warnings};
+use berth_client::lookup::find;
+use berth_proto::v1::{AttachTo, Begin, StepOf};
+use berth_types::{AttemptPhase, JobId, JobSpec, JobView, MILLI, TerminalSpec};
 
-use super::list::exit_code as job_code;
-use super::submit;
-use crate::args::{ForwardArgs, RunArgs, ShellArgs, parse_time_limit};
+use super::{outcome, submit};
+use crate::args::{RunArgs, ShellArgs, parse_time_limit};
 use crate::console::{note, note_in_raw_mode, write_output};
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult, exit};
 use crate::step::enclosing::EnclosingResources;
 use crate::step::guard::{GuardedStep, StepGuard};
 use crate::step::ranks::{NativeStep, RankResources, exit_code};
-use crate::step::{forward as ports, outage, terminal};
+use crate::step::{outage, terminal};
 
 /// A shell's exit code for a program that does not exist.
 pub(crate) const EXIT_PROGRAM_NOT_FOUND: u8 = 127;
@@ -34,6 +34,9 @@ const ALLOCATION_VARIABLE: &str = "BERTH_ALLOCATION";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The wait before a job's pending reason is printed.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
+const FINAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The rank of the worker that `--pty` attaches to.
+const PTY_RANK: u32 = 0;
 /// Prefixes of variables that depend on a program's placement, and so are not inherited from the caller.
 const PLACEMENT_PREFIXES: [&str; 9] = [
     "BERTH_",
@@ -65,6 +68,7 @@ impl TerminalMode {
 pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     let is_set = |name: &str| std::env::var_os(name).is_some();
     let mut job = args.job.clone();
+    // Inside an allocation or another step, the command becomes a step of that job, as with `srun`.
     if job.is_none() && (is_set(ALLOCATION_VARIABLE) || is_set(ID_VARIABLE)) {
         job = std::env::var("BERTH_JOB_ID").ok();
     }
@@ -83,6 +87,7 @@ fn is_inside_job(id: &str) -> bool {
 async fn run_step(context: &CommandContext, id: &str, args: RunArgs) -> CliResult {
     check_flags(&args)?;
     let client = context.client_for_job(id)?;
+    // A job's own script must not fail because the masters are briefly unreachable.
     if is_inside_job(id) {
         outage::wait_through_outages(&client);
     }
@@ -99,7 +104,7 @@ async fn run_step(context: &CommandContext, id: &str, args: RunArgs) -> CliResul
             command: args.command,
             ..Begin::default()
         };
-        let target = task_target(&job, attempt, 0);
+        let target = task_target(&job, attempt, PTY_RANK);
         return exec_in_task(context, &client, target, begin, TerminalMode::Always).await;
     }
 
@@ -141,6 +146,7 @@ fn step_program(job: &JobView, command: Vec<String>) -> Begin {
             begin.work_dir = dir.display().to_string();
         }
     } else {
+        // Check the step's command, rather than the job's, for variables that it will lack.
         let mut spec = JobSpec::clone(&job.spec);
         for group in &mut spec.groups {
             group.command.clone_from(&begin.command);
@@ -150,6 +156,7 @@ fn step_program(job: &JobView, command: Vec<String>) -> Begin {
     begin
 }
 
+/// `RANK` is matched exactly, since as a prefix it would also match unrelated names.
 fn depends_on_placement(variable: &str) -> bool {
     let mut prefixes = PLACEMENT_PREFIXES.iter();
     variable == "RANK" || prefixes.any(|prefix| variable.starts_with(prefix))
@@ -184,9 +191,9 @@ fn rank_resources(spec: &JobSpec, args: &RunArgs, ranks: u32) -> Result<RankReso
     // Ranks are equal, so the worker with the fewest GPUs decides.
     let fewest = group.and_then(|group| spec.uneven_gpus(group)?.pop());
     let worker_gpus = fewest.unwrap_or(even_gpus);
-    // CPUs allocated in proportion to GPUs vary by node, so they are not counted.
-    let counted = resources.filter(|r| !r.cpus_by_gpus);
-    let worker_millicpu = counted.map_or(0, |r| r.millicpu);
+    // CPUs allocated in proportion to GPUs vary by node, so the step reserves none of them.
+    let with_fixed_cpus = resources.filter(|r| !r.cpus_by_gpus);
+    let worker_millicpu = with_fixed_cpus.map_or(0, |r| r.millicpu);
 
     let ranks = ranks.max(1);
     let too_large = |option: &str, text: &str, max: String| {
@@ -206,7 +213,7 @@ fn rank_resources(spec: &JobSpec, args: &RunArgs, ranks: u32) -> Result<RankReso
         }
     };
     let millicpu = match &args.cpus {
-        _ if counted.is_none() => 0,
+        _ if with_fixed_cpus.is_none() => 0,
         // CPUs are divided in proportion to GPUs, so that programs on different GPUs run side by side.
         None if args.gpus.is_some() && worker_gpus > 0 => {
             (worker_millicpu / worker_gpus * gpus).min(worker_millicpu / ranks)
@@ -221,6 +228,7 @@ fn rank_resources(spec: &JobSpec, args: &RunArgs, ranks: u32) -> Result<RankReso
                 .ok_or_else(|| too_large("cpus", text, format!("{max} CPUs each")))?
         }
     };
+    // With more ranks than GPUs, the default share rounds down to none, which the user must ask for explicitly.
     if gpus == 0 && worker_gpus > 0 && args.gpus.is_none() {
         let message = format!("{ranks} processes on each worker, which has {worker_gpus} GPUs");
         let hint = "start fewer with -n, or add --gpus 0 or --overlap";
@@ -286,7 +294,7 @@ fn report_exit(ended: &ProgramExit) -> u8 {
     exit_code(ended.code)
 }
 
-/// Forwards input and output until the program exits or the user disconnects.
+/// Forwards input and output until the program exits or the user disconnects. `begin` is `None` if it already runs.
 async fn attach(
     context: &CommandContext,
     client: &Client,
@@ -296,6 +304,7 @@ async fn attach(
     mode: TerminalMode,
 ) -> Result<ProgramExit, CliError> {
     outage::wait_through_outages(client);
+    // The guard stops the step if this process dies.
     let mut guard = StepGuard::start(context);
     guard.watch(&GuardedStep {
         job: target.job,
@@ -367,19 +376,20 @@ async fn run_interactive(context: &CommandContext, args: RunArgs) -> CliResult {
     };
     let Some(attempt) = &started.attempt else {
         note(&format!("job {job}: {}", started.reason_text));
-        return Ok(job_code(&started));
+        return Ok(outcome::exit_code(&started));
     };
 
     let step = StepOf {
         id,
         ..StepOf::default()
     };
-    let target = task_target(&started, attempt, 0);
+    let target = task_target(&started, attempt, PTY_RANK);
     let ended = tokio::select! {
         ended = attach(context, &client, target, step, None, TerminalMode::Always) => ended,
         never = watch_warnings(&client, job, note_in_raw_mode) => match never {},
     };
-    let last = tokio::time::timeout(REPORT_AFTER, client.job(job)).await;
+    // An eviction or a hold may have ended the session before its warning was printed.
+    let last = tokio::time::timeout(FINAL_LOOKUP_TIMEOUT, client.job(job)).await;
     if let Ok(Ok(view)) = last
         && let Some(text) = warning(&view)
     {
@@ -403,65 +413,5 @@ async fn wait_while_pending(client: &Client, id: JobId) -> Result<JobView, CliEr
             note(&format!("job {id} waits: {reported}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn dashboard_port(job: &JobView, attempt: &Attempt) -> Result<u16, CliError> {
-    let number = job.spec.dashboard_port();
-    // The number is a position among the attempt's allocated ports, counted from 1, or else the port itself.
-    let allocated =
-        number.and_then(|number| attempt.ports.get(usize::from(number).checked_sub(1)?));
-    allocated.copied().or(number).ok_or_else(|| {
-        let message = format!("job {} does not say where its dashboard is", job.id);
-        let hint = "give its port, or set `dashboard` in the job file";
-        CliError::usage(message, hint)
-    })
-}
-
-/// `berth forward`.
-pub(crate) async fn forward(context: &CommandContext, args: &ForwardArgs) -> CliResult {
-    let client = context.client()?;
-    let requested = find(&client, &args.id).await?;
-    let job = client.resolve_replica(requested).await?;
-    let attempt = running_attempt(&job)?;
-    // The masters would deny access only at the first connection.
-    if is_hidden(&job) {
-        let id = job.id;
-        let owner = &job.spec.user;
-        return Err(CliError::local(
-            format!("job {id} is {owner}'s"),
-            format!("ask {owner} or an admin"),
-        ));
-    }
-
-    let remote_port = |job: &JobView, attempt: &Attempt| match args.port {
-        Some(port) => Ok(port.remote),
-        None => dashboard_port(job, attempt),
-    };
-    let remote = remote_port(&job, attempt)?;
-    let local = args.port.and_then(|port| port.local);
-    // After a restart the job is elsewhere, and its dashboard may have another port.
-    let target = async || {
-        let job = client.job(job.id).await?;
-        let attempt = running_attempt(&job)?;
-        let remote = remote_port(&job, attempt)?;
-        Ok(AttachTo {
-            target: Some(Target::Port(remote.into())),
-            ..task_target(&job, attempt, args.rank)
-        })
-    };
-    let listener = ports::listen(local.unwrap_or(remote), local.is_some()).await?;
-    let address = listener.local_addr()?;
-    note(&format!(
-        "port {remote} of job {} is reachable at http://{address} until Ctrl-C",
-        job.id
-    ));
-    tokio::select! {
-        error = ports::serve(&client, listener, &target) => Err(error),
-        _ = tokio::signal::ctrl_c() => Ok(0),
-        Ok(_) = follow_to_end(&client, job.id, None::<&mut Vec<u8>>, OutputRanks::First) => {
-            note(&format!("job {} has ended", job.id));
-            Ok(0)
-        }
     }
 }

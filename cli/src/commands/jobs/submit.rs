@@ -19,8 +19,8 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
-use super::list::exit_code;
 use super::logs::StdioSink;
+use super::outcome::exit_code;
 use super::read::{current_dir, directory_of, read_workflow};
 use super::validate::show_specs;
 use super::{advice, cause, environment, input, shared_checkpoints, upload};
@@ -32,6 +32,7 @@ use crate::failure::{CliError, CliResult, exit};
 use crate::show::CommandOutput;
 use crate::submitter::{COMMAND_LINE, read_document};
 
+/// Follows "Submitted job N" if the idempotency key matched an earlier submission.
 const DUPLICATE_SUFFIX: &str = " before, under the same key";
 
 /// `berth submit FILE`.
@@ -41,6 +42,7 @@ pub(crate) async fn submit(context: &CommandContext, args: SubmitArgs) -> CliRes
         args.accounting.apply(spec);
     }
     let submit_dir = current_dir()?;
+    // Batch scripts get their directory and environment by Slurm's rules instead.
     for spec in specs_mut(&mut workflow).filter(|spec| spec.batch.is_none()) {
         inherit_submitter_context(spec, &submit_dir);
     }
@@ -93,13 +95,13 @@ async fn wait_for_all(
     client: &Client,
     workflow: &WorkflowSpec,
     accepted: &AcceptedWorkflow,
-    logs: bool,
+    shows_output: bool,
 ) -> CliResult {
     let mut code = 0;
     let mut skipped = BTreeSet::new();
     for (job, id) in workflow.jobs.iter().zip(&accepted.jobs) {
         if job.spec.service.is_some() {
-            if logs {
+            if shows_output {
                 note(&format!("`berth logs -f {id}` shows what a replica prints"));
             }
             code = code.max(services::wait(client, *id).await?);
@@ -109,13 +111,14 @@ async fn wait_for_all(
             continue;
         }
         let is_array = job.spec.array.is_some();
-        if logs && is_array {
+        if shows_output && is_array {
             explain_array_logs(*id);
         }
-        let ranks = (logs && !is_array).then_some(OutputRanks::First);
+        let ranks = (shows_output && !is_array).then_some(OutputRanks::First);
         let Some(ended) = wait(context, client, *id, ranks, None).await? else {
             return Ok(exit::INTERRUPTED);
         };
+        // A job that was to run only after a failure, which did not happen, does not fail the workflow.
         if accepted.jobs.len() > 1 && was_skipped(&ended, &skipped) {
             skipped.insert(ended.id);
         } else {
@@ -206,6 +209,7 @@ pub(crate) async fn submit_command(
 
 /// Translates the flags of `berth run` into job-file keys.
 fn keys_from_flags(args: &RunArgs) -> Value {
+    // Text that is not a number is passed on for the job-file reader to interpret or reject.
     let number = |text: &str| match text.parse::<f64>() {
         Ok(number) => Value::from(number),
         Err(_) => Value::from(text),
@@ -290,7 +294,8 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     }
 
     let input = input::open().map_err(|error| {
-        let hint = "it is kept in a temporary file: set TMPDIR, or run without it by `< /dev/null`";
+        let hint =
+            "it is kept in a temporary file: set TMPDIR, or add `< /dev/null` to run without input";
         CliError::local(format!("standard input cannot be passed on: {error}"), hint)
     })?;
     if input.is_some() {
@@ -300,12 +305,12 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
     note(&format!("job {id}"));
     advice::print_script_notes(&spec);
     // With a head worker, or in an allocation, the other workers only serve the first.
-    let workers = if spec.min_workers() > 1 && !spec.has_head() && !spec.tasks.allocation {
+    let ranks = if spec.min_workers() > 1 && !spec.has_head() && !spec.tasks.allocation {
         OutputRanks::All
     } else {
         OutputRanks::First
     };
-    match wait(context, &client, id, Some(workers), input.as_ref()).await {
+    match wait(context, &client, id, Some(ranks), input.as_ref()).await {
         // End the job like a program whose output pipe has closed, as in `berth run … | head -1`.
         Err(CliError::OutputClosed) => {
             client.cancel(id, &context.user()).await?;
@@ -319,7 +324,7 @@ pub(crate) async fn run(context: &CommandContext, args: RunArgs) -> CliResult {
 /// environment, unless the job sets its own.
 fn inherit_submitter_context(spec: &mut JobSpec, directory: &Path) {
     set_origin(spec, directory);
-    environment::inherit_virtual_env(spec, &environment::current());
+    environment::inherit_virtual_env(spec, &environment::submitter_env());
 }
 
 /// Records the submitter's umask and directory. The directory is the default working directory on nodes that have it.
@@ -361,15 +366,16 @@ fn announce(
 }
 
 /// Waits for the job to end and reports its outcome. On Ctrl-C, returns `None` and leaves the job running.
+/// Meanwhile, prints the output of `ranks` and forwards `input`, if they are given.
 async fn wait(
     context: &CommandContext,
     client: &Client,
     id: JobId,
-    workers: Option<OutputRanks>,
+    ranks: Option<OutputRanks>,
     input: Option<&ReplayableInput>,
 ) -> Result<Option<JobView>, CliError> {
     crate::step::outage::wait_through_outages(client);
-    let logs = workers.is_some();
+    let shows_output = ranks.is_some();
     let forwarding = async {
         match input {
             Some(source) => input::forward(context, client, id, source).await,
@@ -377,8 +383,9 @@ async fn wait(
         }
     };
     let mut terminal = StdioSink::default();
+    let sink = shows_output.then_some(&mut terminal);
     let job = tokio::select! {
-        job = follow_to_end(client, id, logs.then_some(&mut terminal), workers.unwrap_or(OutputRanks::First)) => job?,
+        job = follow_to_end(client, id, sink, ranks.unwrap_or(OutputRanks::First)) => job?,
         error = forwarding => return Err(error),
         never = watch_warnings(client, id, note) => match never {},
         _ = tokio::signal::ctrl_c() => {
@@ -389,19 +396,21 @@ async fn wait(
 
     let code = exit_code(&job);
     let outcome = job.outcome.as_ref().map(outcome_text).unwrap_or_default();
-    if !context.printer.is_human_readable() && !logs {
+    // If the job's output was shown, only a failure is reported.
+    if !context.printer.is_human_readable() && !shows_output {
         context
             .printer
             .print_message("", full(&job), &id.to_string())?;
-    } else if code != 0 || !logs {
+    } else if code != 0 || !shows_output {
         note(&format!("Job {id}: {outcome}"));
         if !job.reason_text.is_empty() && code != 0 {
             note(&format!("reason: {}", job.reason_text));
         }
         let is_single_worker = job.spec.min_workers() == 1;
         let only_first_was_shown =
-            logs && (workers == Some(OutputRanks::First) || is_single_worker);
-        cause::print_failure(client, &job, None, only_first_was_shown.then_some(0)).await;
+            shows_output && (ranks == Some(OutputRanks::First) || is_single_worker);
+        let shown_rank = only_first_was_shown.then_some(0);
+        cause::print_failure(client, &job, None, shown_rank).await;
     }
     Ok(Some(job))
 }

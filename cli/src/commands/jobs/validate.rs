@@ -15,7 +15,8 @@ pub(crate) fn validate(context: &CommandContext, args: &ValidateArgs) -> CliResu
     let workflow = read_workflow(&args.file, &args.set, None)?;
     if context.printer.is_human_readable() {
         advice::print_value_notes(&workflow);
-        let submitter = environment::current();
+        // Inherit variables as `berth submit` would, so that they are not reported as missing.
+        let submitter = environment::submitter_env();
         let mut specs = Vec::new();
         for job in &workflow.jobs {
             let mut spec = JobSpec::clone(&job.spec);

@@ -8,7 +8,7 @@ use berth_client::lookup::{find, is_hidden};
 use berth_job::summary::{display_id, state_name};
 use berth_types::JobView;
 
-use super::list::exit_code;
+use super::outcome::exit_code;
 use crate::args::WaitArgs;
 use crate::commands::services;
 use crate::console::{note, printable};
@@ -27,7 +27,8 @@ pub(crate) async fn run(context: &CommandContext, args: &WaitArgs) -> CliResult 
     if jobs.iter().all(|job| job.service.is_none()) {
         return wait_for_all(context, &client, jobs, args).await;
     }
-    // A signal handler stays installed, so it must also cover the jobs after a service.
+    // Waiting for a service exits with a code on a signal. A handler cannot be uninstalled, so it must also cover the
+    // jobs after the service.
     tokio::select! {
     outcome = wait_for_all(context, &client, jobs, args) => outcome,
     _ = shutdown_signal()? => Ok(exit::INTERRUPTED),
@@ -52,18 +53,19 @@ async fn wait_for_all(
 
     let mut code = 0;
     for job in jobs {
+        // A service does not finish, so wait until it is ready instead.
         if job.service.is_some() && !job.state.is_final() {
-            code = code.max(services::follow(client, job.id).await?);
+            code = code.max(services::wait_until_ready(client, job.id).await?);
             continue;
         }
         if args.each && job.array.is_some() {
             let mut elements = FinishedElements::new(&job);
             while let Some(element) = elements.next(client).await? {
-                print(finish_output(client, &element, args).await)?;
+                print(fetch_and_describe(client, &element, args).await)?;
             }
         }
         let job = follow_to_end(client, job.id, None::<&mut Vec<u8>>, OutputRanks::First).await?;
-        print(finish_output(client, &job, args).await)?;
+        print(fetch_and_describe(client, &job, args).await)?;
         if code == 0 {
             code = exit_code(&job);
         }
@@ -75,7 +77,7 @@ async fn wait_for_all(
 }
 
 /// Describes a finished job, after downloading its files if `--fetch` is given.
-async fn finish_output(client: &Client, job: &JobView, args: &WaitArgs) -> CommandOutput {
+async fn fetch_and_describe(client: &Client, job: &JobView, args: &WaitArgs) -> CommandOutput {
     let mut value = berth_job::json::summary(job);
     let is_fetched_by_element = args.each && job.array.is_some();
     if let Some(folder) = &args.fetch
@@ -87,6 +89,7 @@ async fn finish_output(client: &Client, job: &JobView, args: &WaitArgs) -> Comma
             force: true,
         };
         value["fetched_to"] = options.dest.display().to_string().into();
+        // `drop` discards the reports of skipped files.
         if let Err(error) = fetch(client, job, &options, drop).await {
             note(&format!("job {}: {error}", display_id(job)));
             value["fetch_error"] = error.to_string().into();

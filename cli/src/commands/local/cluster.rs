@@ -11,8 +11,8 @@ use crate::args::{DevArgs, DownArgs, UpArgs};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
-use crate::local::cluster::{self, LocalClusterSpec, RunningCluster, TaskHandling};
-use crate::local::daemons::{self, LocalAgentSettings, LocalMasterSettings};
+use crate::local::cluster::{self, ANY_PORT, LocalClusterSpec, RunningCluster, TaskHandling};
+use crate::local::daemons::{self, LocalAgentSettings, LocalMasterSettings, MasterOverride};
 use crate::local::{gpus, layout};
 use crate::process::shutdown_signal;
 
@@ -24,28 +24,35 @@ const DEV_READY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const DEFAULT_SIMULATED_GPUS: u32 = 2;
 
 fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliError> {
-    let simulates = args.agents.is_some_and(|agents| agents != 1)
+    // Real GPUs can belong to only one agent, so any other number of agents implies simulated ones.
+    let wants_simulated_gpus = args.agents.is_some_and(|agents| agents != 1)
         || args.gpus_per_agent.is_some()
         || args.gpu_model.is_some()
         || args.gpu_memory.is_some();
-    let uses_real_gpus = !simulates && !LocalClusterFile::exists(dir) && gpus::has_real()?;
-    let default_count = if uses_real_gpus { 1 } else { 3 };
-    let masters = args.masters.unwrap_or(default_count);
+    // An existing cluster keeps its configuration, so there is no need to probe the driver.
+    let uses_real_gpus =
+        !wants_simulated_gpus && !LocalClusterFile::exists(dir) && gpus::has_real()?;
+    let (default_masters, default_agents) = if uses_real_gpus { (1, 1) } else { (3, 3) };
+    let masters = args.masters.unwrap_or(default_masters);
     if !matches!(masters, 1 | 3 | 5) {
         let hint = "1, 3 or 5: an even number tolerates no more failures";
         return Err(CliError::usage(format!("{masters} masters"), hint));
     }
 
-    let mut settings = Vec::new();
+    let mut overrides = Vec::new();
     if let Some(hosts) = &args.webhooks {
         let hosts = Vec::from_iter(hosts.iter().filter(|host| !host.is_empty()).cloned());
-        settings.push(("messages", "hosts", toml::Value::from(hosts)));
+        overrides.push(MasterOverride {
+            table: "messages",
+            key: "hosts",
+            value: hosts.into(),
+        });
     }
     let defaults = LocalAgentSettings::default();
     Ok(LocalClusterSpec {
         masters,
-        first_port: 0,
-        agents: args.agents.unwrap_or(default_count),
+        first_port: ANY_PORT,
+        agents: args.agents.unwrap_or(default_agents),
         name_by_address: args.name_by_address,
         master: LocalMasterSettings {
             policy: args.policy.clone(),
@@ -59,7 +66,7 @@ fn spec_from_args(args: &UpArgs, dir: &Path) -> Result<LocalClusterSpec, CliErro
             memory: args.memory_per_agent.clone(),
         },
         invited: args.invite.clone(),
-        settings,
+        overrides,
     })
 }
 
@@ -109,6 +116,7 @@ pub(crate) async fn up(context: &CommandContext, args: &UpArgs) -> CliResult {
     Ok(0)
 }
 
+/// Guests are the local users who were given access with `--invite`.
 fn warn_about_guests(started: &RunningCluster, addresses: &str) {
     let guests = daemons::guests(&started.dir, &started.cluster.masters).join(", ");
     if !guests.is_empty() {
@@ -198,6 +206,7 @@ pub(crate) async fn dev(context: &CommandContext, args: &DevArgs) -> CliResult {
         _ = shutdown => Ok(0),
     };
     cluster::stop(dir, TaskHandling::Stop)?;
+    // Dropping `scratch` would leave read-only contents behind.
     layout::remove_tree(scratch.path()).map_err(|e| CliError::file(scratch.path(), e))?;
     result
 }

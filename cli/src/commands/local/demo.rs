@@ -8,7 +8,7 @@ use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
 use crate::local::cluster::{self, LocalClusterSpec, TaskHandling};
-use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings};
+use crate::local::daemons::{LocalAgentSettings, LocalMasterSettings, MasterOverride};
 use crate::local::layout;
 use crate::process::shutdown_signal;
 use crate::simulated;
@@ -17,6 +17,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_JOBS_PER_NODE: u32 = 2;
 
 pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult {
+    // Install the handlers first, so that no signal kills this process and orphans the daemons.
     let shutdown = shutdown_signal()?;
     let scratch = berth_host::private_temp_dir("berth-demo-")?;
     let dir = scratch.path();
@@ -29,8 +30,12 @@ pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult 
             gpus: Some(DEFAULT_SIMULATED_GPUS),
             ..LocalAgentSettings::default()
         },
-        // With thousands of simulated nodes, each reports only rarely.
-        settings: vec![("timeouts", "node", "2m".into())],
+        // With thousands of simulated nodes, each reports only rarely, and must not be declared lost meanwhile.
+        overrides: vec![MasterOverride {
+            table: "timeouts",
+            key: "node",
+            value: "2m".into(),
+        }],
         ..LocalClusterSpec::default()
     };
     let mut started = cluster::start(dir, &spec)?;
@@ -58,7 +63,7 @@ pub(crate) async fn run(context: &CommandContext, args: &DemoArgs) -> CliResult 
         ));
         let jobs = args.jobs.unwrap_or(DEFAULT_JOBS_PER_NODE * args.nodes);
         tokio::select! {
-            error = simulated::run(demo_context.address()?, args.nodes, jobs) => Err(error),
+            result = simulated::run(demo_context.address()?, args.nodes, jobs) => result.map(|never| match never {}),
             outcome = berth_ui::run(&demo_context, &ui) => outcome,
         }
     };

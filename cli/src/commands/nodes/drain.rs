@@ -22,13 +22,14 @@ pub(crate) async fn run(context: &CommandContext, drain: &DrainArgs) -> CliResul
         match affected_jobs(&client, &drain.nodes).await {
             Ok(jobs) if jobs.is_empty() => {}
             Ok(jobs) => {
-                let mut err = std::io::stderr().lock();
-                err.write_all(summary(&context.printer, &jobs).as_bytes())?;
-                if should_confirm && !confirm_eviction(&mut err)? {
-                    writeln!(err, "nothing was changed")?;
+                let mut stderr = std::io::stderr().lock();
+                stderr.write_all(summary(&context.printer, &jobs).as_bytes())?;
+                if should_confirm && !confirm_eviction(&mut stderr)? {
+                    writeln!(stderr, "nothing was changed")?;
                     return Ok(exit::FAILED);
                 }
             }
+            // The user cannot confirm evictions that could not be listed.
             Err(error) if should_confirm => return Err(error),
             // The drain call will report the error, if it persists.
             Err(_) => {}
@@ -56,9 +57,9 @@ async fn affected_jobs(client: &Client, lists: &[String]) -> Result<Vec<JobView>
     Ok(jobs)
 }
 
-fn confirm_eviction(err: &mut impl Write) -> Result<bool, CliError> {
-    write!(err, "evict them? [y/N] ")?;
-    err.flush()?;
+fn confirm_eviction(stderr: &mut impl Write) -> Result<bool, CliError> {
+    write!(stderr, "evict them? [y/N] ")?;
+    stderr.flush()?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))

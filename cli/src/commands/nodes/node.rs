@@ -38,6 +38,7 @@ pub(crate) async fn run(context: &CommandContext, args: NodeArgs) -> CliResult {
             cancel,
         } => {
             let request = v1::RebootRequest {
+                // Filled in for each node.
                 name: String::new(),
                 at_once: *at_once,
                 evict: *evict,
@@ -51,7 +52,7 @@ pub(crate) async fn run(context: &CommandContext, args: NodeArgs) -> CliResult {
 }
 
 async fn show(context: &CommandContext, client: &Client, name: Option<String>) -> CliResult {
-    let mut name = name.ok_or_else(|| CliError::usage("no node is named", "berth node NAME"))?;
+    let mut name = name.ok_or_else(|| CliError::usage("no node was given", "berth node NAME"))?;
     node_names::resolve(client, std::slice::from_mut(&mut name)).await?;
     let view = find_by_prefix(&name, client.nodes().await?)?;
     let output = node::detail(&context.printer, &view);
@@ -91,11 +92,11 @@ enum NodeOperation<'a> {
 async fn apply_to_nodes(
     context: &CommandContext,
     client: &Client,
-    lists: &[String],
+    hostlists: &[String],
     change: &NodeOperation<'_>,
 ) -> CliResult {
     let mut report = BatchReport::new(context.printer);
-    for name in resolve_nodes(client, lists).await? {
+    for name in resolve_nodes(client, hostlists).await? {
         let mut record = |result: Result<String, Error>| {
             report.record(result.map(|text| (&name, text)).map_err(CliError::from))
         };

@@ -16,6 +16,7 @@ use crate::process::shutdown_signal;
 /// A report to the masters that takes longer than this is outdated.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// `option` is the flag that gave the address. With `replaces`, takes the socket over from a running gateway.
 async fn open_listener(
     option: &str,
     address: SocketAddr,
@@ -40,6 +41,7 @@ fn default_url(address: SocketAddr, has_tls: bool) -> String {
     }
 }
 
+/// Returns `None` if no certificate is given, which is allowed only on loopback.
 fn load_tls(args: &GatewayArgs) -> Result<Option<PublicAcceptor>, CliError> {
     if let (Some(chain), Some(key)) = (&args.cert, &args.cert_key) {
         let hint = "give --cert the chain of certificates and --cert-key its key, both in PEM";
@@ -93,6 +95,7 @@ pub(crate) async fn run(context: &CommandContext, args: GatewayArgs) -> CliResul
         );
     };
     let second_signal = async {
+        // Every subscriber sees every signal, so the first one here is that which starts the drain.
         shutdown_signal()?.await;
         shutdown_signal()?.await;
         Ok(0)
@@ -107,6 +110,7 @@ pub(crate) async fn run(context: &CommandContext, args: GatewayArgs) -> CliResul
             serve_metrics,
             berth_tls::renew_forever(client.dialler(), || address.masters.clone())
         );
+        // The gateway keeps running even if there are no metrics to serve and no certificate to renew.
         std::future::pending().await
     };
     tokio::select! {

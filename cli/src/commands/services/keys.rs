@@ -1,4 +1,4 @@
-//! `berth key`. Masters get only the hash of a key.
+//! `berth key`: manages API keys for services. Keys are generated here, and the masters get only their hashes.
 
 use berth_client::Client;
 use berth_types::AccessKey;
@@ -30,6 +30,7 @@ pub(crate) async fn run(context: &CommandContext, args: KeyArgs) -> CliResult {
                 let hint = "leave it out for a key that never expires";
                 return Err(CliError::usage("--expires is 0", hint));
             }
+            // A service may be given as `USER/NAME`, but a key stores only the name.
             let user_prefix = format!("{user}/");
             let services = services
                 .iter()
@@ -70,7 +71,7 @@ async fn create(
     key.sha256 = berth_gateway::hash_key(&secret);
     client.change_key(&key).await?;
 
-    // An older master drops the fields that it does not know.
+    // An older master drops the fields that it does not know. The key would then grant too much, so delete it again.
     let lost_restrictions = |stored: &AccessKey| stored.name == key.name && !stored.is_restricted();
     if key.is_restricted() && client.keys(&key.user).await?.iter().any(lost_restrictions) {
         key.sha256.clear();

@@ -28,10 +28,10 @@ pub(super) async fn list(context: &CommandContext) -> CliResult {
     Ok(0)
 }
 
-/// Waits until all placeable replicas are ready and the service has replaced its predecessor, or until it ends.
+/// Like [`wait_until_ready`], but also returns on a termination signal.
 pub(super) async fn wait(client: &Client, id: JobId) -> CliResult {
     tokio::select! {
-        outcome = follow(client, id) => outcome,
+        outcome = wait_until_ready(client, id) => outcome,
         _ = shutdown_signal()? => Ok(exit::INTERRUPTED),
     }
 }
@@ -49,8 +49,9 @@ fn report_once(replica: &ReplicaView, reported: &mut BTreeSet<String>) {
     }
 }
 
-/// Like [`wait`], but leaves signals to the caller.
-pub(super) async fn follow(client: &Client, id: JobId) -> CliResult {
+/// Waits until all placeable replicas are ready and the service has replaced its predecessor, which is an earlier
+/// submission under the same name. Fails if the service ends first.
+pub(super) async fn wait_until_ready(client: &Client, id: JobId) -> CliResult {
     let mut reported = BTreeSet::new();
     let mut stable_since = Instant::now();
     loop {
@@ -74,6 +75,7 @@ pub(super) async fn follow(client: &Client, id: JobId) -> CliResult {
         };
         let is_starting = |replica: &ReplicaView| replica.state == ReplicaState::Starting;
         let ready = service.ready().count();
+        // The timeout runs only while some replicas serve and none is starting, so that the rest must lack a node.
         if ready == 0 || service.replicas.iter().any(is_starting) {
             stable_since = Instant::now();
         }

@@ -30,7 +30,8 @@ pub(crate) async fn explain(client: &Client, workflow: &WorkflowSpec, ids: &[Job
         let Ok(job) = client.job(*id).await else {
             return;
         };
-        if submitted.spec.time_limit_ms == 0 && job.spec.time_limit_ms > 0 {
+        let has_imposed_limit = submitted.spec.time_limit_ms == 0 && job.spec.time_limit_ms > 0;
+        if has_imposed_limit {
             note(&format!(
                 "note: service {id} ends after {}, the time limit of its queue, team or QOS; submit it again before then",
                 exact_duration(job.spec.time_limit_ms)

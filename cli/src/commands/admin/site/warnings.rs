@@ -13,17 +13,17 @@ fn warn(text: &str) {
     note(&format!("warning: {text}"));
 }
 
-/// Warns if the accounts of a queue or reservation are not teams.
-pub(crate) async fn warn_about_accounts(client: &Client, owner: &str, accounts: &[String]) {
+/// Warns if `accounts` are not teams. `subject` names the queue or reservation that lists them.
+pub(crate) async fn warn_about_accounts(client: &Client, subject: &str, accounts: &[String]) {
     // Older masters have no such call, and no teams to recommend.
     if !accounts.is_empty()
         && let Ok((config, _)) = client.config().await
     {
-        check_accounts(&config, owner, accounts);
+        check_accounts(&config, subject, accounts);
     }
 }
 
-fn check_accounts(config: &SiteConfig, owner: &str, accounts: &[String]) {
+fn check_accounts(config: &SiteConfig, subject: &str, accounts: &[String]) {
     let unknown: Vec<_> = accounts
         .iter()
         .filter(|name| !config.teams.contains_key(*name))
@@ -34,11 +34,11 @@ fn check_accounts(config: &SiteConfig, owner: &str, accounts: &[String]) {
     }
     if config.teams.is_empty() {
         warn(&format!(
-            "there are no teams, so anybody can name the accounts of {owner}; `berth team set` creates a team with members"
+            "there are no teams, so anybody can name the accounts of {subject}; `berth team set` creates a team with members"
         ));
     } else {
         warn(&format!(
-            "{owner} names accounts that are not teams: {}",
+            "{subject} names accounts that are not teams: {}",
             abbreviate(&unknown)
         ));
     }
@@ -53,6 +53,7 @@ fn changed_entries<'c, T: PartialEq>(
         .filter(|(name, entry)| before.get(*name) != Some(entry))
 }
 
+/// Warns about the entries that differ in `after`. Unchanged ones are skipped, so that warnings do not repeat.
 pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &SiteConfig) {
     if before.teams.is_empty() && !after.teams.is_empty() {
         warn(
@@ -106,6 +107,7 @@ pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &S
     check_hardware(client, models.collect(), nodes).await;
 }
 
+/// Warns about GPU models and node names that the cluster does not have. Silent if its nodes cannot be listed.
 async fn check_hardware(client: &Client, models: BTreeSet<&str>, mut nodes: BTreeSet<String>) {
     if models.is_empty() && nodes.is_empty() {
         return;

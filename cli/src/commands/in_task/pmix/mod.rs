@@ -161,6 +161,7 @@ fn serve(event_rx: &Receiver<PmixEvent>, workers: &WorkerLinks, mut running: usi
             PmixEvent::FenceEntered(data, fence) => {
                 fence.release(workers.all_gather(data).map_err(peer_lost_error)?)
             }
+            // An abort is a failure even if its code is 0.
             PmixEvent::Aborted(code) => return Ok((code as u8).max(exit::FAILED)),
             // The other ranks would wait for ever for a rank that has not finalised.
             PmixEvent::Exited(rank, 0) if connected.contains(&rank) => {

@@ -64,6 +64,7 @@ impl WorkerLinks {
     }
 }
 
+/// Checks the key that a worker presents, and returns the worker's index.
 fn read_handshake(mut stream: &TcpStream, key: &str) -> io::Result<u32> {
     let mut presented_key = vec![0; key.len()];
     let mut index = [0; 4];
@@ -79,6 +80,7 @@ fn read_handshake(mut stream: &TcpStream, key: &str) -> io::Result<u32> {
     }
 }
 
+/// Writes `data` with a length prefix.
 fn send(mut stream: &TcpStream, data: &[u8]) -> io::Result<()> {
     stream.write_all(&(data.len() as u64).to_be_bytes())?;
     stream.write_all(data)
@@ -106,18 +108,25 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = ("127.0.0.1", listener.local_addr().unwrap().port());
         let join = |index: u32, key: &str| WorkerLinks::join(address, index, key).unwrap();
-        let third = join(2, "key");
-        let second = join(1, "key");
+        // The workers connect out of order, and a stranger with the wrong key claims index 1.
+        let worker_2 = join(2, "key");
+        let worker_1 = join(1, "key");
         let stranger = join(1, "yek");
         drop(stranger);
-        let late = join(3, "key");
-        let first = WorkerLinks::accept(listener, 4, "key").unwrap();
+        let worker_3 = join(3, "key");
+        let root = WorkerLinks::accept(listener, 4, "key").unwrap();
         std::thread::scope(|scope| {
-            for (worker, data) in [(&first, "a"), (&second, ""), (&third, "cc"), (&late, "d")] {
+            for (worker, data) in [
+                (&root, "a"),
+                (&worker_1, ""),
+                (&worker_2, "cc"),
+                (&worker_3, "d"),
+            ] {
                 scope.spawn(move || assert_eq!(worker.all_gather(data.into()).unwrap(), b"accd"));
             }
         });
-        drop(second);
-        assert!(first.all_gather(Vec::new()).is_err());
+
+        drop(worker_1);
+        assert!(root.all_gather(Vec::new()).is_err());
     }
 }
