@@ -47,6 +47,7 @@ struct NoConnection(String);
 #[derive(Default)]
 struct FailedRound {
     last_error: String,
+    /// The last error that a master itself sent, as opposed to a transport error.
     api_error: Option<ApiError>,
     /// True if a master timed out or responded, even with "unavailable".
     is_any_alive: bool,
@@ -102,10 +103,11 @@ type CallAttempt<'a> =
 pub struct Client {
     addresses: Vec<String>,
     dialler: MasterDialler,
+    /// The open connection to each of `addresses`.
     channels: Mutex<Vec<Option<Connection>>>,
     /// The user to act for, as the web UI does.
     on_behalf_of: Option<http::HeaderValue>,
-    /// The master that answered last.
+    /// The index of the master to try first. It changes only when that master fails.
     current: AtomicUsize,
     timeout: Duration,
     /// A lower bound on the cluster version.
@@ -114,14 +116,14 @@ pub struct Client {
     outage_hook: OnceLock<fn(&Error)>,
     has_reported_outage: AtomicBool,
     has_waited: AtomicBool,
-    /// Held while dialling, so that the links of a step share one connection.
+    /// Held while dialling if `outage_hook` is set, so that a step's many concurrent calls share one connection.
     dial_lock: tokio::sync::Mutex<()>,
     /// A file with the leader's address, for when no master in `addresses` is left.
     leader_file: Option<PathBuf>,
 }
 
 impl Client {
-    /// True if the masters are on this machine.
+    /// True if any master has a loopback address.
     pub fn is_on_loopback(&self) -> bool {
         let prefixes = ["127.", "localhost", "[::1]"];
         self.addresses.iter().any(|address| {
@@ -174,7 +176,7 @@ impl Client {
     pub fn for_user(&self, name: &str) -> Result<Self, Error> {
         let user = name
             .parse()
-            .map_err(|_| Error::invalid("this is no name", "sign in as somebody else"))?;
+            .map_err(|_| Error::invalid("this is not a valid name", "sign in as somebody else"))?;
         Ok(Self {
             channels: Mutex::new(self.channels().clone()),
             current: AtomicUsize::new(self.current.load(Ordering::Relaxed)),
@@ -203,10 +205,10 @@ impl Client {
         let mut undialled = (0..masters).map(|offset| (first + offset) % masters);
         let mut dials = FuturesUnordered::new();
         let mut last_error = String::new();
-        let mut left = masters;
+        let mut candidates_left = masters;
         let deadline = tokio::time::sleep(timeout);
         tokio::pin!(deadline);
-        while left > 0 {
+        while candidates_left > 0 {
             if let Some(master) = undialled.next() {
                 let address = &self.addresses[master];
                 dials.push(async move {
@@ -214,7 +216,7 @@ impl Client {
                     (master, dial.await)
                 });
             }
-            let has_dialled_all = dials.len() == left;
+            let has_dialled_all = dials.len() == candidates_left;
             tokio::select! {
                 Some((master, dialled)) = dials.next() => match dialled {
                     Ok(channel) => {
@@ -224,7 +226,7 @@ impl Client {
                     }
                     Err(error) => {
                         last_error = berth_tls::describe_failure(&error);
-                        left -= 1;
+                        candidates_left -= 1;
                     }
                 },
                 () = tokio::time::sleep(HEAD_START), if !has_dialled_all => {}
@@ -316,6 +318,7 @@ impl Client {
                     on_outage(&error);
                 }
             }
+            // The pause grows with the length of the outage.
             let pause = (start.elapsed() / 4).clamp(MAX_RETRY_BACKOFF, MAX_OUTAGE_BACKOFF);
             tokio::time::sleep(pause).await;
         }
@@ -355,6 +358,7 @@ impl Client {
             } else {
                 self.timeout.min(NO_MASTER_TIMEOUT)
             };
+            // With an outage hook, `call_through_outages` does the retrying, with longer pauses.
             if self.outage_hook.get().is_some() || start.elapsed() + pause > limit {
                 let unreachable = Error::Unreachable {
                     addresses: self.addresses.clone(),
@@ -401,6 +405,7 @@ impl Client {
                         return ControlFlow::Break(Err(error.into()));
                     }
                     round.last_error = error.message.clone();
+                    // Only a master adds details. A status without them comes from the transport.
                     if !status.details().is_empty() {
                         round.is_any_alive = true;
                         round.api_error = Some(error);

@@ -45,7 +45,7 @@ impl EventStream {
                 self.next_seq = event.seq + 1;
                 return Ok(ClusterEvent::try_from(event)?);
             }
-            // A stream that ends or breaks has lost its master; the next one goes on where it ended.
+            // A stream that ends or breaks has lost its master. The next one resumes at `next_seq`.
             self.stream = None;
             tokio::time::sleep(REOPEN_AFTER).await;
         }
@@ -54,6 +54,7 @@ impl EventStream {
 
 /// The time of the oldest event that masters still have, if they have dropped older ones.
 pub async fn retained_since_ms(client: &Client) -> Result<Option<u64>, Error> {
+    // Sequence numbers start at 1.
     let oldest = first_event_from(client, 1).await?;
     Ok(oldest
         .filter(|event| event.seq > 1)

@@ -31,6 +31,7 @@ impl StagedFiles {
     /// Removes and returns the files that the job wrote. The rest predate it, so they are unchanged from the upload.
     fn take_written(&mut self, job: &JobView) -> Vec<PathBuf> {
         let is_written = |name: &mut PathBuf| match self.staging.path().join(name).metadata() {
+            // The archive keeps modification times in whole seconds.
             Ok(metadata) => metadata.mtime().unsigned_abs() > job.submitted_ms / 1_000,
             Err(_) => true,
         };
@@ -85,7 +86,7 @@ struct FetchState<'a, F> {
     seen_paths: BTreeSet<PathBuf>,
 }
 
-/// Downloads the files that match a job's `download` patterns.
+/// Downloads the files that match a job's `download` patterns. `on_missed` receives each part that is skipped.
 pub async fn fetch(
     client: &Client,
     job: &JobView,
@@ -118,6 +119,7 @@ pub async fn fetch(
     match &job.spec.array {
         None => fetch_job(client, job, &options.dest, &mut fetch).await?,
         Some(array) => {
+            // Elements that did not complete may have been resubmitted as new arrays.
             let later = match job.state {
                 JobState::Completed => Vec::new(),
                 _ => later_runs(client, job).await?,
@@ -145,7 +147,8 @@ pub async fn fetch(
     Ok(summary)
 }
 
-/// The element of the newest run that has completed it, or else of the newest that has started it.
+/// Returns an array's element from the newest of the `later` reruns that completed it, else from the newest that
+/// started it, else from `array` itself.
 async fn newest_run(
     client: &Client,
     array: &JobView,
@@ -154,6 +157,7 @@ async fn newest_run(
 ) -> Result<JobView, Error> {
     let id_in = |run: &JobView| {
         let position = run.spec.array.as_ref()?.indices.position(index)?;
+        // The ids of the elements follow that of their array.
         Some(JobId(run.id.0 + 1 + u64::from(position)))
     };
     let mut started: Option<JobView> = None;
@@ -171,6 +175,7 @@ async fn newest_run(
     }
 }
 
+/// Fetches the files of one job or array element: first those of its latest attempt, then those of earlier ones.
 async fn fetch_job(
     client: &Client,
     job: &JobView,
@@ -196,6 +201,7 @@ async fn fetch_job(
     let mut seen = BTreeSet::new();
     let ranks = ranks_to_fetch(&nodes, fetch.options.rank, &mut seen);
     for &rank in &ranks {
+        // A node's failure is only a miss, unless it is the sole node and has sent nothing.
         let mut received = match receive(client, job.id, None, rank, dest).await {
             Err(error) if ranks.len() > 1 => {
                 fetch.record_miss(FetchMiss::Worker(rank, error));
@@ -223,7 +229,7 @@ async fn fetch_job(
     earlier
 }
 
-/// Returns one rank for each node that is not `seen` yet.
+/// Returns one rank for each node that is not `seen` yet, and adds those nodes to `seen`.
 fn ranks_to_fetch(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>) -> Vec<u32> {
     let mut ranks = Vec::new();
     for (rank, node) in (0u32..).zip(nodes) {
@@ -281,7 +287,7 @@ async fn fetch_earlier_attempts(
             }
             fetch.uploaded.push(received);
             let note = format!(
-                "{} has the files of {attempt} that a later one wrote anew",
+                "{} has the files of {attempt} that a later one rewrote",
                 aside.display()
             );
             if has_older && !fetch.summary.notes.contains(&note) {
@@ -292,7 +298,7 @@ async fn fetch_earlier_attempts(
     Ok(())
 }
 
-/// True for a copy that a fetch has made in a working directory which the nodes share.
+/// True for a file that a fetch has created. A node sends those back if it shares the destination directory.
 fn is_fetched_copy(name: &Path, array: Option<JobId>) -> bool {
     let element = array.map(|array| format!("{array}_"));
     let dirs = name.parent().into_iter().flatten();
@@ -308,6 +314,7 @@ impl<F: FnMut(FetchMiss)> FetchState<'_, F> {
         (self.on_missed)(missed);
     }
 
+    /// Installs the unchanged uploaded files, except those that the job has rewritten on any node.
     fn install_uploaded(&mut self, dest: &Path) -> Result<(), Error> {
         let written = std::mem::take(&mut self.seen_paths);
         for staged in std::mem::take(&mut self.uploaded) {
@@ -404,6 +411,7 @@ async fn receive(
             Err(status) => break Some(from_status(&status).into()),
         };
         if writer.write_all(&chunk.data).is_err() {
+            // The unpacker has stopped, and its error is collected below.
             break None;
         }
     };
@@ -418,7 +426,7 @@ async fn receive(
     })
 }
 
-/// Extracts regular files below `dir`, and ignores anything else that a node might send.
+/// Extracts regular files below `dir` and outside `.git`, and ignores anything else that a node might send.
 fn unpack(archive: impl io::Read, dir: &Path, names: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;

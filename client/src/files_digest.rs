@@ -56,6 +56,7 @@ pub fn service_digest(spec: &JobSpec, job_file: &Path) -> Option<u64> {
         }
     }
 
+    // Hash only the metadata, since these files include model weights.
     for path in files.iter().filter_map(|path| path.canonicalize().ok()) {
         if path != job_file
             && let Ok(file) = path.metadata()
@@ -67,7 +68,8 @@ pub fn service_digest(spec: &JobSpec, job_file: &Path) -> Option<u64> {
     Some(u64::from_be_bytes(*hasher.finalize().first_chunk()?))
 }
 
-/// The words of a job's commands, variables, datasets and mounts, except the targets of redirections.
+/// Returns everything that may be a path: the words of a job's commands, variables, datasets and mounts, except the
+/// targets of redirections.
 fn named_paths(spec: &JobSpec) -> BTreeSet<&str> {
     let commands = spec.groups.iter().flat_map(|group| &group.command);
     let images = spec.setup.iter().flat_map(|environment| &environment.image);
@@ -109,7 +111,8 @@ fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf
         && let Some((dir, depth)) = queue.pop_front()
     {
         if dir.join("pyvenv.cfg").exists() || dir.join("conda-meta").exists() {
-            // Upgrading a server's package rewrites its script there.
+            // A Python environment is not scanned. Its `bin` stands in for it, since upgrading a server's package
+            // rewrites the script there.
             files.insert(dir.join("bin"));
             continue;
         }
@@ -123,6 +126,7 @@ fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf
             if name.as_encoded_bytes().starts_with(b".") || name == "node_modules" {
                 continue;
             }
+            // `is_dir` follows symbolic links, and the first test saves its system call for regular files.
             if entry.file_type().is_ok_and(|kind| !kind.is_file()) && path.is_dir() {
                 if depth < MAX_DEPTH || path.join("__init__.py").exists() {
                     queue.push_back((path, depth + 1));

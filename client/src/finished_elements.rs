@@ -27,6 +27,7 @@ pub struct FinishedElements {
 impl FinishedElements {
     pub fn new(array: &JobView) -> Self {
         let count = array.spec.array.as_ref().map_or(0, |spec| spec.len());
+        // The ids of the elements follow that of their array.
         let ids = (1..=u64::from(count)).map(|offset| JobId(array.id.0 + offset));
         Self {
             array: array.id,
@@ -58,10 +59,12 @@ impl FinishedElements {
         }
     }
 
+    /// Adds to `to_check` the element of the next event or, when opening the stream, all remaining ones that exist.
     async fn wait_for_event(&mut self, client: &Client) -> Result<(), Error> {
         let Some(events) = &mut self.events else {
             // Watch before reading the array, so that no event in between is missed.
-            self.events = Some(client.watch(0, None).await?);
+            let from_now = 0;
+            self.events = Some(client.watch(from_now, None).await?);
             let array = client.job(self.array).await?;
             let created = array.array.map_or(0, |view| view.jobs);
             let last_created = JobId(self.array.0 + u64::from(created));

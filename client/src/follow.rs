@@ -1,4 +1,4 @@
-//! Follows a job and its output until the job ends.
+//! Follows a job, its output and its warnings until the job ends.
 
 use std::convert::Infallible;
 use std::sync::Mutex;
@@ -23,7 +23,9 @@ const LOGS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const EARLY_RETRY_INTERVAL: Duration = Duration::from_millis(3);
 const EARLY_TRIES: u32 = 10;
 const FIRST_EPOCH: Epoch = Epoch(1);
-/// How often missing output is requested again after its attempt has ended.
+/// The sequence number that makes a watch start at the next event.
+const FROM_NOW: u64 = 0;
+/// How many times missing output is requested again after its attempt has ended.
 const MAX_LATE_TRIES: u32 = 100;
 
 /// The workers whose output is shown.
@@ -42,6 +44,7 @@ pub async fn follow_to_end(
     mut sink: Option<&mut impl OutputSink>,
     ranks: OutputRanks,
 ) -> Result<JobView, Error> {
+    // The last attempt whose output has been shown; none so far.
     let mut shown = Epoch(0);
     if let Some(sink) = sink.as_deref_mut()
         && ranks == OutputRanks::First
@@ -118,9 +121,10 @@ async fn copy_eagerly(
     id: JobId,
     sink: &mut impl OutputSink,
 ) -> Result<bool, Error> {
+    let rank = 0;
     for _ in 0..EARLY_TRIES {
         let copied = tokio::select! {
-            copied = copy(client, attempt_request(id, FIRST_EPOCH, 0), sink) => copied,
+            copied = copy(client, attempt_request(id, FIRST_EPOCH, rank), sink) => copied,
             lost = wait_for_node_loss(client, id, FIRST_EPOCH) => {
                 lost.map(|()| sink.notice(OutputNotice::NodeLost(id, FIRST_EPOCH)))
             }
@@ -163,7 +167,8 @@ async fn copy_workers(
 ) -> Result<(), Error> {
     let workers = workers::count_with_output(job, epoch);
     if ranks == OutputRanks::First || workers == 1 {
-        return copy_attempt(client, job.id, epoch, 0, sink).await;
+        let rank = 0;
+        return copy_attempt(client, job.id, epoch, rank, sink).await;
     }
     if workers > MAX_FOLLOWED {
         sink.notice(OutputNotice::TooManyWorkers(job.id, workers));
@@ -227,7 +232,7 @@ struct JobWatcher {
 impl JobWatcher {
     async fn open(client: &Client, id: JobId) -> Result<Self, Error> {
         Ok(Self {
-            stream: Some(client.watch(0, Some(id)).await?),
+            stream: Some(client.watch(FROM_NOW, Some(id)).await?),
         })
     }
 
@@ -235,7 +240,7 @@ impl JobWatcher {
     async fn wait(&mut self, client: &Client, id: JobId) -> Result<(), Error> {
         let Some(stream) = &mut self.stream else {
             // Return after reopening, so that the caller polls for anything missed.
-            self.stream = Some(client.watch(0, Some(id)).await?);
+            self.stream = Some(client.watch(FROM_NOW, Some(id)).await?);
             return Ok(());
         };
         match tokio::time::timeout(POLL_INTERVAL, stream.message()).await {
@@ -247,7 +252,7 @@ impl JobWatcher {
                 self.stream = None;
                 tokio::time::sleep(LOGS_RETRY_INTERVAL).await;
             }
-            Err(_) => {}
+            Err(_timed_out) => {}
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use crate::error::Error;
 
 /// Pause before a stream that broke is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
-/// How often in a row a stream is reopened after breaking without delivering data.
+/// How many times in a row a stream is reopened after breaking without delivering data.
 const MAX_IDLE_BREAKS: u32 = 25;
 /// The size of the first read from a file's end. It grows up to `MAX_TAIL_BYTES`, since a progress bar may be one long
 /// line.
@@ -91,7 +91,7 @@ pub fn never_started(job: &JobView, epoch: Epoch) -> Option<String> {
     ))
 }
 
-/// A request for the output of one rank of an attempt, from its start to its end.
+/// A request for both stdout and stderr of one rank of an attempt, from start to end.
 pub(crate) fn attempt_request(job: JobId, attempt: Epoch, rank: u32) -> LogsRequest {
     LogsRequest {
         job: job.0,
@@ -116,6 +116,7 @@ pub async fn copy(
         let mut streams = SelectAll::new();
         for remaining in progress.remaining_requests(request) {
             let stream = client.logs(&remaining).await?;
+            // When a request for both files is split, the one that has delivered nothing may not exist.
             let is_silent_file =
                 remaining.stream != request.stream && remaining.tail_bytes.is_some();
             if is_silent_file {
@@ -131,7 +132,7 @@ pub async fn copy(
                     if let Some(source) = &chunk.source
                         && request.attempt.is_none()
                     {
-                        // After a break the output goes on in the same attempt, even if a newer one has started.
+                        // After a break, resume the same attempt, even if a newer one has started.
                         request.attempt = Some(source.attempt);
                     }
                     let data = progress.new_part(&chunk);
@@ -149,6 +150,7 @@ pub async fn copy(
         if error.kind != ErrorKind::Unavailable || idle_breaks > MAX_IDLE_BREAKS {
             return Err(error.into());
         }
+        // Report each pause once, and not for a break that a single reconnection repairs.
         if idle_breaks == 1 {
             sink.notice(OutputNotice::Paused(error));
         }
@@ -164,7 +166,7 @@ fn ignore_missing(stream: Streaming<LogChunk>) -> BoxStream<'static, Result<LogC
     }))
 }
 
-/// Copies the last lines of standard output and of standard error, or of the one that is asked for, and what follows.
+/// Like [`copy`], but starts at the last `lines` lines of each requested file.
 pub async fn copy_last_lines(
     client: &Client,
     mut request: LogsRequest,
@@ -245,7 +247,7 @@ struct CopyProgress {
 }
 
 impl CopyProgress {
-    /// The part of a chunk that was not copied yet.
+    /// Returns the part of a chunk that was not copied yet, and counts it as copied.
     fn new_part<'c>(&mut self, chunk: &'c LogChunk) -> &'c [u8] {
         let next = if is_stderr(chunk) {
             &mut self.stderr
@@ -320,6 +322,7 @@ mod tests {
         };
         take(&mut progress, &chunk(LogStream::Stdout, 0, "hello "));
         take(&mut progress, &chunk(LogStream::Stderr, 0, "oops"));
+        // Both files resume at the end of the shorter, "oops", so part of stdout arrives again.
         assert_eq!(progress.resume_offset(), 4);
         take(&mut progress, &chunk(LogStream::Stdout, 4, "o world"));
         take(&mut progress, &chunk(LogStream::Stderr, 4, "!"));
@@ -344,6 +347,7 @@ mod tests {
         let mut progress = CopyProgress::default();
         assert_eq!(progress.remaining_requests(both), [both]);
 
+        // Only stdout has delivered data, up to offset 100 + 4.
         progress.new_part(&chunk(Stdout, 100, "tail"));
         assert_eq!(
             progress.remaining_requests(both),
@@ -354,6 +358,7 @@ mod tests {
             [from(Stdout, 104)]
         );
 
+        // Once both have, a single request resumes at the lower offset, 50 + 4.
         progress.new_part(&chunk(Stderr, 50, "oops"));
         assert_eq!(progress.remaining_requests(both), [from(Unspecified, 54)]);
     }

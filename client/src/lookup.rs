@@ -37,6 +37,7 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
             hint: format!("its elements are {}", spec.indices),
         });
     };
+    // Elements become jobs in order, and `view.jobs` counts those that have.
     let was_a_job = job.array.as_ref().is_some_and(|view| position < view.jobs);
     let never_started = || Error::NotFound {
         message: format!("element {index} of array {array} was cancelled before it started"),
@@ -62,14 +63,14 @@ pub async fn resolve_id(client: &Client, text: &str) -> Result<JobId, Error> {
     }
 }
 
-/// True for another user's job, of which the masters show only an outline.
+/// True for another user's job. The masters show only its outline, which is recognised by having nothing to run.
 pub fn is_hidden(job: &JobView) -> bool {
     job.spec.launcher.is_none()
         && !job.spec.has_roles()
         && job.spec.groups.iter().all(|group| group.command.is_empty())
 }
 
-/// Finds a job by id, id prefix or name.
+/// Finds a job by id, id prefix, name, name prefix or array element, such as `7_3`.
 pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobView, Error>> {
     Box::pin(async move {
         if let Some((array, indices)) = parse_elements(text)
@@ -208,7 +209,7 @@ impl TeamFilter {
     }
 }
 
-/// Lists up to `filter.limit` jobs, over several pages if necessary.
+/// Lists up to `filter.limit` jobs, over several pages if necessary. Also returns the token of the next page.
 pub async fn list_up_to_limit(
     client: &Client,
     filter: &JobFilter,
@@ -275,20 +276,32 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn unique_prefix_matches_and_ambiguous_prefix_lists_candidates() {
+    fn unique_prefix_matches() {
         let unique = choose("4", vec![job(42, "a")], false);
         assert_eq!(unique.unwrap().id, JobId(42));
+    }
+
+    #[test]
+    fn exact_name_beats_name_and_id_prefixes() {
         let exact = choose("digits", vec![job(7, "digits-2"), job(8, "digits")], false);
         assert_eq!(exact.unwrap().id, JobId(8));
-        // A number is a name, too.
         let year = choose("2024", vec![job(20_241, "a"), job(7, "2024")], false);
         assert_eq!(year.unwrap().id, JobId(7));
-        let ambiguous = choose("4", vec![job(42, "a"), job(43, "b")], true).unwrap_err();
+    }
+
+    #[test]
+    fn ambiguous_prefix_lists_candidates() {
+        let has_more = true;
+        let ambiguous = choose("4", vec![job(42, "a"), job(43, "b")], has_more).unwrap_err();
         assert_eq!(
             ambiguous.to_string(),
             "`4` matches several jobs: 42 (a), 43 (b), …"
         );
         assert!(matches!(ambiguous, Error::NotFound { .. }));
+    }
+
+    #[test]
+    fn unmatched_text_is_named_in_the_error() {
         let none = choose("9", Vec::new(), false).unwrap_err();
         assert!(none.to_string().contains("no job `9`"));
     }

@@ -1,5 +1,5 @@
-//! Loopback addresses as node names. On a single machine, tasks find addresses in `SLURMD_NODENAME` and their node
-//! lists.
+//! Accepts loopback addresses in place of node names. On a single-machine cluster, `SLURMD_NODENAME` and a task's node
+//! lists hold addresses, which scripts then pass back as names.
 
 use std::net::IpAddr;
 

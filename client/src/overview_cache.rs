@@ -7,7 +7,7 @@ use berth_proto::v1::{GetOverviewRequest, JobName, NodeTiles, Overview};
 use crate::client::Client;
 use crate::error::Error;
 
-/// The number of nodes whose readings each refresh fetches, round-robin.
+/// Besides the changed nodes, each refresh fetches this many others, round-robin, to update their readings.
 const NODES_PER_REFRESH: u32 = 250;
 /// Job names are pruned once there are this many more than twice the running jobs.
 const SPARE_JOB_NAMES: u64 = 1_000;
@@ -48,6 +48,7 @@ impl OverviewCache {
         }
         self.jobs.append(&mut update.jobs);
         self.last = update;
+        // Advance past the nodes that were just fetched, and wrap around at the end.
         let mut later = self.nodes.range(self.next_node..);
         self.next_node = later
             .nth(NODES_PER_REFRESH as usize)

@@ -25,7 +25,7 @@ const ON_BEHALF_REJECTIONS: [&str; 5] = [
 
 const SUBMIT_HINT: &str = "`berth submit` runs its file once more";
 
-/// `ID-SUBMIT_TIME_MS` of the job or array that a requeued job continues.
+/// The environment variable with `ID-SUBMIT_TIME_MS` of the first job or array in a chain of reruns.
 const REQUEUE_OF: &str = "BERTH_REQUEUE_OF";
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,6 +71,7 @@ pub async fn resubmit(
         None => job.spec.as_submitted(),
     };
     if let Some(array) = &mut spec.array {
+        // The rerun's tasks see the id and size of the original array.
         array.part_of = Some(array.identity(job.element.map_or(job.id, |element| element.array)));
         array.indices = match job.element {
             Some(element) => IndexRanges::from_sorted([element.index]),
@@ -89,8 +90,9 @@ pub async fn resubmit(
             ..CheckpointInheritance::default()
         })
     });
-    set_first_run(&mut spec, job, fresh);
+    set_requeue_variable(&mut spec, job, fresh);
 
+    // The original's begin time and workflow do not carry over.
     spec.starts.held = held;
     spec.starts.begin_ms = 0;
     spec.starts.workflow = String::new();
@@ -119,6 +121,7 @@ async fn rerun_dependencies(
             None => dependency.job,
         };
         match dependency.when {
+            // A rerun may hold only part of an array, so an element-wise dependency (`Each`) waits for whole runs.
             DependencyKind::Ok | DependencyKind::Each => {
                 for run in replacement_runs(client, job).await? {
                     dependencies.push(JobDependency {
@@ -133,8 +136,8 @@ async fn rerun_dependencies(
     Ok(dependencies)
 }
 
-/// Lets the Python hooks find the checkpoints that a framework has saved without registering them.
-fn set_first_run(spec: &mut JobSpec, ended: &JobView, fresh: bool) {
+/// Sets [`REQUEUE_OF`], by which the Python hooks find checkpoints that a framework saved without registering them.
+fn set_requeue_variable(spec: &mut JobSpec, ended: &JobView, fresh: bool) {
     if fresh {
         spec.env.remove(REQUEUE_OF);
     } else if spec.service.is_none() && spec.batch.is_none() && spec.pods.is_none() {
@@ -156,7 +159,7 @@ async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Resul
     if certificate.is_none_or(|leaf| leaf.identity.name == *owner) {
         return client.submit_new(spec).await.map(|(id, _)| id);
     }
-    // Masters that lack this call would ignore for whom the job is submitted.
+    // A version check: masters that lack this call would ignore on whose behalf the job is submitted.
     let result = match client.caller().await {
         Ok(_) => client.for_user(owner)?.submit_new(spec).await,
         Err(error) => Err(error),
@@ -286,7 +289,7 @@ async fn unfinished_indices(
     let later = later_runs(client, array).await?;
     for run in &later {
         if !run.state.is_final() {
-            let message = format!("array {} runs elements of it again already", run.id);
+            let message = format!("array {} is rerunning elements of it already", run.id);
             return Err(Error::invalid(message, "wait for its end, or cancel it"));
         }
         done.extend(verified_completed(client, run).await?);
@@ -365,6 +368,7 @@ async fn later_jobs(
     let mut runs = Vec::new();
     loop {
         let (jobs, next) = client.list(&filter).await?;
+        // Finished jobs are listed by their end, latest first, and a rerun ends after the job that it repeats.
         let reached_first = jobs
             .iter()
             .any(|job| job.id == first.id && job.state.is_final());

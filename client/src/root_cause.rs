@@ -89,9 +89,10 @@ pub fn find<'a>(
     })
 }
 
-/// Looks for the worker that `first`, the first to fail, has lost. Falls back to `first` itself.
+/// Looks for the worker whose loss made `first`, the first reported failure, fail. Falls back to `first` itself.
 async fn search_peers(client: &Client, job: &JobView, first: RootCause) -> RootCause {
     let epoch = first.epoch;
+    // `ranks` and `tails` are parallel, with `first` at index 0.
     let mut ranks = vec![first.rank];
     let mut reads = Vec::new();
     for rank in 0..workers::count_with_output(job, epoch).min(MAX_FOLLOWED) {
@@ -106,6 +107,7 @@ async fn search_peers(client: &Client, job: &JobView, first: RootCause) -> RootC
     let mut culprit = find_culprit(&tails);
     let mut is_secondary = false;
     if culprit.is_none() && find_error_line(&tails[0]).is_none() {
+        // Standard error explains nothing, so try standard output.
         let read_stdout = |rank: u32| stdout_tail(client, job, epoch, rank);
         culprit = find_culprit(&join_all(ranks.iter().copied().map(read_stdout)).await);
         is_secondary = culprit.is_none() && ranks.len() > 1;
@@ -120,8 +122,9 @@ async fn search_peers(client: &Client, job: &JobView, first: RootCause) -> RootC
 }
 
 /// Returns the index of the first tail with an error, or else with an alarm word. Lines that all workers printed are
-/// ignored, since they were survived.
+/// ignored, since they single out none.
 fn find_culprit(tails: &[Vec<String>]) -> Option<usize> {
+    // Ranks and timestamps differ between workers' copies of the same line.
     let without_digits = |line: &String| line.replace(|c: char| c.is_ascii_digit(), "");
     let common = tails
         .iter()
@@ -184,6 +187,7 @@ fn last_lines(lines: &[String], count: usize) -> &[String] {
     &lines[lines.len().saturating_sub(count)..]
 }
 
+/// Returns the last lines, preceded by the error line if they do not include it.
 fn excerpt(lines: &[String]) -> Vec<String> {
     let from = lines.len().saturating_sub(EXCERPT_LINES);
     let mut shown = match find_error_line(lines) {
@@ -209,10 +213,12 @@ mod tests {
             peer,
             "torch.distributed.elastic.multiprocessing.errors.ChildFailedError: ",
         ];
-        lines.extend(["  time : today"; 12]);
+        lines.extend(["  time : today"; EXCERPT_LINES + 2]);
         let lines: Vec<String> = lines.into_iter().map(String::from).collect();
         assert_eq!(excerpt(&lines)[..3], [error, "…", "  time : today"]);
+        // Neither the lost peer nor the launcher's summary counts as the error.
         assert_eq!(find_error_line(&lines[2..]), None);
+        // Short output is kept whole.
         assert_eq!(excerpt(&lines[..3]), lines[..3]);
     }
 

@@ -63,6 +63,7 @@ impl Client {
             if cannot_downgrade && version > self.version.load(Ordering::Relaxed) {
                 let request = v1::SubmitRequest::new(key.as_u128(), spec).for_version(version);
                 match self.send_submit(request).await {
+                    // Fall back to checking the version in a separate call, below.
                     Err(Error::Api(error))
                         if VERSION_REJECTIONS.contains(&error.reason.as_str()) => {}
                     response => return response,
@@ -77,6 +78,7 @@ impl Client {
             }
             let mut required = spec.min_cluster_version();
             if berth_template::needs_full_expansion(&spec) {
+                // Older masters would expand the job's placeholders wrongly.
                 required = required.max(RELEASE_0_3);
             }
             self.require_version(required).await?;
@@ -90,7 +92,7 @@ impl Client {
         Ok((JobId(response.job), response.duplicate))
     }
 
-    /// Submits a job under a new key.
+    /// Like [`Self::submit`], under a new key.
     pub async fn submit_new(&self, spec: &JobSpec) -> Result<(JobId, bool), Error> {
         self.with_new_key(async |key| self.submit(key, spec).await)
             .await
@@ -114,7 +116,7 @@ impl Client {
         key: uuid::Uuid,
         workflow: &WorkflowSpec,
     ) -> Result<AcceptedWorkflow, Error> {
-        // Masters of every version take a single job that names no other.
+        // A lone job without dependencies is a plain submission, which masters of every version accept.
         if let [job] = workflow.jobs.as_slice()
             && workflow.name.is_empty()
             && job.after.is_empty()
@@ -147,6 +149,7 @@ impl Client {
     async fn wait_for_version(&self, version: u32) -> Result<u32, Error> {
         let start = Instant::now();
         let mut current = self.version.load(Ordering::Relaxed);
+        // A cached version below 0.3 is always refreshed, since it decides whether specs are downgraded.
         while current < version.max(RELEASE_0_3) {
             current = self.status().await?.cluster_version;
             self.version.store(current, Ordering::Relaxed);
@@ -166,7 +169,7 @@ impl Client {
             return Ok(());
         }
         let message =
-            "some masters are too old for this job, or were not there since the cluster started";
+            "some masters are too old for this job, or have been absent since the cluster started";
         let hint = "upgrade every master, or start it; then it works at once";
         let kind = ErrorKind::FailedPrecondition;
         Err(ApiError::new(kind, "CLUSTER_NOT_UPGRADED", message, hint).into())

@@ -25,6 +25,8 @@ use crate::{Client, Error, lookup};
 /// The cluster version of release 0.1.0.
 const OLD_VERSION: u32 = 4;
 
+const MASTER_IDS: [u64; 3] = [1, 2, 3];
+
 /// A cluster whose first answer to each removal is lost.
 struct LossyCluster {
     members: Mutex<Vec<u64>>,
@@ -137,7 +139,7 @@ async fn serve_cluster(version: u32, jobs: Option<RejectingJobs>) -> String {
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = incoming.local_addr().unwrap().to_string();
     let cluster = ClusterServer::new(LossyCluster {
-        members: Mutex::new(vec![1, 2, 3]),
+        members: Mutex::new(MASTER_IDS.to_vec()),
         version,
     });
     let mut server = Server::builder().add_service(cluster);
@@ -176,7 +178,7 @@ async fn unreachable_masters_are_dialled_in_parallel() {
     addresses.push(serve_old_cluster().await);
     // Dialling them in sequence would use up the whole timeout.
     let client = Client::new(addresses, Duration::from_secs(6));
-    assert_eq!(client.masters().await.unwrap().len(), 3);
+    assert_eq!(client.masters().await.unwrap().len(), MASTER_IDS.len());
 }
 
 #[tokio::test]
@@ -188,7 +190,7 @@ async fn frozen_masters_share_one_timeout() {
     }
     let addresses = frozen.iter().map(|f| f.local_addr().unwrap().to_string());
     let client = Client::new(addresses.collect(), Duration::from_millis(300));
-    // With 6 s for each it would be 18 s.
+    // Giving each master the full `TRY_TIMEOUT` of 6 s would take 18 s.
     let failed = tokio::time::timeout(Duration::from_secs(10), client.masters());
     let error = failed.await.unwrap().unwrap_err();
     assert!(
@@ -202,6 +204,7 @@ async fn master_removal_succeeds_despite_a_lost_response() {
     let client = Client::new(vec![serve_old_cluster().await], Duration::from_secs(10));
     let removed = client.remove_master(2).await.unwrap();
     assert_eq!(removed, "master 2 is removed");
+    // A master that was already gone before the call is still an error.
     let unknown = client.remove_master(2).await.unwrap_err();
     assert!(unknown.is_api_error(ErrorKind::NotFound), "{unknown}");
 }
@@ -213,6 +216,7 @@ async fn old_masters_get_no_job_with_unknown_fields() {
         setup: Some(Arc::default()),
         ..JobSpec::default()
     };
+    // No jobs are served, so both fail. The message shows whether the client withheld the job.
     for (spec, is_withheld) in [(with_environment, true), (JobSpec::default(), false)] {
         let message = client.submit_new(&spec).await.unwrap_err().to_string();
         assert_eq!(message.contains("too old"), is_withheld, "{message}");
@@ -222,6 +226,7 @@ async fn old_masters_get_no_job_with_unknown_fields() {
 #[tokio::test]
 async fn submission_is_retried_unversioned_only_on_an_upgraded_cluster() {
     let mut spec = JobSpec {
+        // This setting needs release 0.3.
         accounting: Some(Arc::default()),
         ..JobSpec::default()
     };
@@ -264,7 +269,7 @@ async fn threads_share_a_client_whose_first_master_is_gone() {
         })
     };
     for task in (0..8).map(call).collect::<Vec<_>>() {
-        assert_eq!(task.await.unwrap(), 3);
+        assert_eq!(task.await.unwrap(), MASTER_IDS.len());
     }
 }
 

@@ -86,7 +86,8 @@ fn check_ignore_files(dir: &Path) -> Result<(), Error> {
 }
 
 impl UploadListing {
-    /// Walks a directory by its `.gitignore` and `.berthignore`. Stops as soon as it has found too much for an upload.
+    /// Lists a directory, honouring `.gitignore` and `.berthignore`. Stops early, without an error, once it has found
+    /// too much for an upload; [`Self::check_size`] reports that.
     pub fn scan(root: &Path) -> Result<Self, Error> {
         let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
             return Err(Error::invalid(
@@ -96,6 +97,7 @@ impl UploadListing {
         };
         let in_git = repository_of(&root).is_some();
         let mut walk = WalkBuilder::new(&root);
+        // Include dotfiles, and disregard `.ignore` files. Global and parent rules apply only within a repository.
         walk.hidden(false)
             .ignore(false)
             .git_global(in_git)
@@ -172,6 +174,7 @@ impl UploadListing {
             .iter()
             .map(|(name, _)| name.as_path())
             .collect();
+        // One more than the maximum is enough to make `check_size` fail.
         let files = forced_includes::find(&self.root, &listed, MAX_FILES + 1, &mut self.warnings);
         let names = files.iter().flat_map(|file| file.ancestors());
         let names = names.filter(|name| *name != Path::new("") && !listed.contains(name));
@@ -184,13 +187,13 @@ impl UploadListing {
         Ok(())
     }
 
-    /// Regular files below the root, with their bytes.
+    /// Yields the relative path and size of each regular file.
     pub fn files(&self) -> impl Iterator<Item = (&Path, u64)> {
         let entries = self.entries.iter();
         entries.filter_map(|(name, size)| Some((name.as_path(), (*size)?)))
     }
 
-    /// Refuses what is too large for an upload.
+    /// Fails if the listing has too many bytes or entries for an upload.
     pub fn check_size(&self) -> Result<(), Error> {
         if self.bytes > MAX_UPLOAD_BYTES || self.entries.len() > MAX_FILES {
             Err(too_large())
@@ -220,6 +223,7 @@ impl UploadListing {
         Ok(())
     }
 
+    /// Writes the entries to a tar archive in a temporary file.
     fn pack(&self) -> Result<File, Error> {
         let mut archive = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
         for (name, _) in &self.entries {
@@ -289,6 +293,7 @@ async fn missing_ranges(
     index_hash: &str,
 ) -> Result<Vec<ChunkRange>, Error> {
     let mut hashes: Vec<String> = ranges.keys().cloned().collect();
+    // The index is always sent. Asking about it only marks a stored copy as recently used.
     hashes.push(index_hash.to_owned());
     let mut missing = Vec::new();
     for batch in hashes.chunks(MAX_QUERY_CHUNKS) {

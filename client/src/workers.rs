@@ -38,7 +38,7 @@ fn is_shared_file(pattern: &str) -> bool {
     !pattern.is_empty() && !pattern.split('%').skip(1).any(is_rank_placeholder)
 }
 
-/// A carriage return counts too, since a progress bar begins anew after each.
+/// A carriage return counts too, since a progress bar is redrawn after each.
 fn is_line_end(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
@@ -74,6 +74,7 @@ impl<'a, S: OutputSink> LabelledSink<'a, S> {
         }
     }
 
+    /// Writes the first `bytes` of a stream's pending output as labelled lines, and terminates the last.
     fn flush_lines(&mut self, stderr: bool, bytes: usize) -> io::Result<()> {
         let lines: Vec<u8> = self.pending(stderr).drain(..bytes).collect();
         let label = format!("{}: ", self.rank);
@@ -92,6 +93,7 @@ impl<'a, S: OutputSink> LabelledSink<'a, S> {
     }
 }
 
+/// A clone starts without pending output, which would otherwise be written twice.
 impl<S: OutputSink> Clone for LabelledSink<'_, S> {
     fn clone(&self) -> Self {
         Self::new(self.sink, self.rank)
@@ -115,6 +117,7 @@ impl<S: OutputSink> OutputSink for LabelledSink<'_, S> {
             notice,
             OutputNotice::NeverStarted(_) | OutputNotice::Paused(_)
         );
+        // Rank 0 speaks for all, so that such a notice appears only once.
         if self.rank == 0 || !concerns_all_ranks {
             self.sink().notice(notice);
         }

@@ -26,7 +26,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct TestClient {
     channels: Vec<Channel>,
-    /// Index of the master that last answered successfully.
+    /// Index of the master that last answered successfully, modulo the number of masters.
     preferred: AtomicUsize,
 }
 
@@ -106,10 +106,10 @@ impl TestClient {
     }
 
     /// Lists jobs, fetching all pages.
-    pub async fn jobs(&self, finished: bool) -> anyhow::Result<Vec<v1::Job>> {
+    pub async fn jobs(&self, include_finished: bool) -> anyhow::Result<Vec<v1::Job>> {
         let mut jobs = Vec::new();
         let mut request = v1::ListJobsRequest {
-            finished,
+            finished: include_finished,
             // A page must arrive within `REQUEST_TIMEOUT`, even with large jobs on a busy machine.
             page_size: 100,
             ..Default::default()
@@ -163,6 +163,7 @@ impl TestClient {
                 }
                 return;
             }
+            // Open a stream of future events. The check that follows covers anything that happened before it.
             tokio::time::sleep(pause).await;
             let mut jobs = JobsClient::new(self.channel(self.preferred.load(Ordering::Relaxed)));
             let opening = jobs.watch(v1::WatchRequest {
@@ -355,6 +356,7 @@ fn is_transient(status: &Status) -> bool {
             | Code::Cancelled
             | Code::Aborted
             | Code::ResourceExhausted
+            // tonic may report a broken connection with this code.
             | Code::Unknown
     )
 }

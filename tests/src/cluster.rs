@@ -215,8 +215,13 @@ impl TestCluster {
                 |node: &&v1::Node| node.connected && node.state() == v1::NodeState::Ready;
             // A node that registered before the masters agreed on a version reports its capabilities only in its next
             // heartbeat.
-            let takes_all = |node: &&v1::Node| node.spec.iter().any(|spec| spec.takes_services);
-            let ready = nodes.iter().filter(is_ready).filter(takes_all).count();
+            let has_capabilities =
+                |node: &&v1::Node| node.spec.iter().any(|spec| spec.takes_services);
+            let ready = nodes
+                .iter()
+                .filter(is_ready)
+                .filter(has_capabilities)
+                .count();
             if ready >= self.agents.len() {
                 Ok(Ok(()))
             } else {
@@ -373,8 +378,8 @@ impl TestCluster {
         }
     }
 
-    /// Cuts the power to these masters together, and returns how many files and directories that changed. Requires
-    /// `ClusterOptions::faulty_disks`.
+    /// Cuts the power to these masters together, and returns the number of files and directories that lost changes.
+    /// Requires `ClusterOptions::faulty_disks`.
     pub fn cut_power(&mut self, ids: &[u64], seed: u64) -> anyhow::Result<usize> {
         for id in ids {
             self.kill_master(*id);
@@ -402,7 +407,7 @@ impl TestCluster {
         self.masters.remove(&id);
     }
 
-    // --- agents ---
+    // --- agents, partitions and reconfiguration ---
 
     fn prepare_agent(&mut self, index: usize) -> anyhow::Result<()> {
         let name = format!("n{}", index + 1);
@@ -465,7 +470,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Kills an agent with SIGKILL. Its keeper and tasks keep running.
+    /// Kills an agent with SIGKILL. Its tasks keep running, as does the keeper process that supervises them.
     pub fn kill_agent(&mut self, index: usize) {
         if let Some(mut daemon) = self.agents[index].daemon.take() {
             daemon.kill();
@@ -484,6 +489,7 @@ impl TestCluster {
     pub fn kill_node(&mut self, index: usize) {
         self.kill_agent(index);
         let dir = &self.agents[index].data_dir;
+        // Repeat until none is left, since a process may fork between the scan and the kill.
         loop {
             let remaining = procfs::belonging_to(dir);
             if remaining.is_empty() {
@@ -496,7 +502,7 @@ impl TestCluster {
         }
     }
 
-    /// Cuts an agent off from all masters.
+    /// Cuts an agent off from all masters. Does nothing without `ClusterOptions::proxied`.
     pub fn partition_agent(&self, index: usize) {
         if let Some(network) = &self.network {
             for id in self.masters.keys() {
@@ -505,7 +511,7 @@ impl TestCluster {
         }
     }
 
-    /// Cuts a master off from the other masters.
+    /// Cuts a master off from the other masters. Does nothing without `ClusterOptions::proxied`.
     pub fn partition_master(&self, id: u64) {
         if let Some(network) = &self.network {
             for other in self.masters.keys().filter(|other| **other != id) {
@@ -562,9 +568,12 @@ impl TestCluster {
     pub async fn berth_at(&self, addresses: &str, args: &[&str]) -> anyhow::Result<CliOutput> {
         let mut command = self.berth_command(addresses, args);
         let run = tokio::task::spawn_blocking(move || command.output());
-        let joined = tokio::time::timeout(TIMEOUT, run)
-            .await
-            .with_context(|| format!("`berth {}` still runs after {TIMEOUT:?}", args.join(" ")))?;
+        let joined = tokio::time::timeout(TIMEOUT, run).await.with_context(|| {
+            format!(
+                "`berth {}` is still running after {TIMEOUT:?}",
+                args.join(" ")
+            )
+        })?;
         let output = joined??;
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Ok(CliOutput {
@@ -626,6 +635,7 @@ impl TestCluster {
 
     fn task_for_pid(&self, pid: i32) -> Option<LiveTask> {
         let environment = procfs::environment(pid);
+        // The socket's path tells which agent, if any of this cluster's, started the process.
         let socket = Path::new(environment.get("BERTH_SOCKET")?);
         let agent = self
             .agents

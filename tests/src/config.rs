@@ -30,7 +30,9 @@ pub(crate) struct MasterConfigFile<'a> {
     pub(crate) listen: &'a str,
     /// Ids and advertised addresses of the initial masters.
     pub(crate) masters: &'a [(u64, String)],
+    /// Whether the master joins a running cluster instead of bootstrapping one.
     pub(crate) join: bool,
+    /// Whether to keep the production timeouts. Otherwise they are raised, so that a busy machine triggers none.
     pub(crate) short_detectors: bool,
     pub(crate) settings: &'a MasterSettings,
 }
@@ -65,6 +67,7 @@ impl Default for MasterSettings {
 impl MasterConfigFile<'_> {
     pub(crate) fn to_toml(&self) -> String {
         let settings = self.settings;
+        // `check_every` makes the master check its invariants every so many log entries.
         let mut text = format!(
             "id = {}\ndata_dir = {:?}\nlisten = {:?}\nstorage = {:?}\ncheck_every = 100\n",
             self.id, self.data_dir, self.listen, settings.storage
@@ -83,7 +86,7 @@ impl MasterConfigFile<'_> {
         if !self.short_detectors {
             timeouts.extend([("node", "2m"), ("lease", "2m")]);
             if self.masters.len() > 1 {
-                // Not any longer, because a new cluster waits this long for its first election.
+                // These stay fairly short, because a new cluster waits this long for its first election.
                 timeouts.extend([("election", "2s"), ("heartbeat", "200ms")]);
             }
         }
@@ -110,6 +113,7 @@ pub(crate) struct AgentConfigFile<'a> {
     pub(crate) nvml_library: Option<&'a Path>,
     pub(crate) port_first: u16,
     pub(crate) port_count: u16,
+    /// Whether to keep the production timeout for a silent master.
     pub(crate) short_detectors: bool,
 }
 
@@ -124,6 +128,7 @@ impl AgentConfigFile<'_> {
         if !self.short_detectors {
             text.push_str("silence = \"1m\"\n");
         }
+        // A top-level key must precede the first table.
         if self.nvml_library.is_some() {
             text.push_str("gpus = \"auto\"\n");
         }

@@ -27,6 +27,11 @@ const ARRAY_SIZE: u32 = 3;
 /// Pause between one client's submissions.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(150);
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A round's kill comes after a random delay below this.
+const MAX_KILL_DELAY_MS: u64 = 1_000;
+/// The range of the time for which a victim stays down.
+const MIN_DOWNTIME_MS: u64 = 300;
+const MAX_DOWNTIME_MS: u64 = 1_500;
 /// Time within which the cluster must be ready after the victim restarts.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A job that has not ended this long after the last round counts as lost.
@@ -168,6 +173,7 @@ async fn generate_load(
     let mut count = 0_usize;
     let mut previous = None;
     while !stop.load(Ordering::Relaxed) {
+        // Cycles through all tenths of a second, out of order and at a different phase for each client.
         let work = format!("sleep 0.{}", (count * 7 + number) % 10);
         // Allow many restarts, since a job's node may be killed repeatedly.
         let spec = spec::shell(&format!("load-{number}-{count}"), &ledger.script(&work));
@@ -212,7 +218,7 @@ impl FinishCounter {
             };
             ensure!(
                 first.seq == self.next_seq,
-                "events {} to {} are gone before they were read",
+                "events {} to {} were gone before they were read",
                 self.next_seq,
                 first.seq
             );
@@ -228,7 +234,7 @@ impl FinishCounter {
     }
 }
 
-/// Counts events until `stop` is set and none remain.
+/// Counts events until `stop` is set and none remain. This runs during the rounds, since masters drop old events.
 async fn follow_events(client: TestClient, stop: Arc<AtomicBool>) -> anyhow::Result<FinishCounter> {
     let mut finishes = FinishCounter {
         client,
@@ -247,7 +253,9 @@ async fn follow_events(client: TestClient, stop: Arc<AtomicBool>) -> anyhow::Res
 
 enum KillTarget {
     Master(u64),
+    /// Only the agent's process. Its tasks keep running.
     Agent(usize),
+    /// The agent and all its tasks.
     Node(usize),
 }
 
@@ -258,7 +266,7 @@ async fn run_round(
     acknowledged: &Acknowledgements,
 ) -> anyhow::Result<KillRound> {
     let started = Instant::now();
-    tokio::time::sleep(Duration::from_millis(rng.below(1_000))).await;
+    tokio::time::sleep(Duration::from_millis(rng.below(MAX_KILL_DELAY_MS))).await;
     let (victim, killed) = choose_victim(cluster, rng).await?;
     match victim {
         KillTarget::Master(id) => cluster.kill_master(id),
@@ -266,7 +274,8 @@ async fn run_round(
         KillTarget::Node(agent) => cluster.kill_node(agent),
     }
 
-    tokio::time::sleep(Duration::from_millis(300 + rng.below(1_200))).await;
+    let downtime_ms = MIN_DOWNTIME_MS + rng.below(MAX_DOWNTIME_MS - MIN_DOWNTIME_MS);
+    tokio::time::sleep(Duration::from_millis(downtime_ms)).await;
     match victim {
         KillTarget::Master(id) => cluster.start_master(id)?,
         KillTarget::Agent(agent) | KillTarget::Node(agent) => cluster.start_agent(agent)?,
@@ -289,6 +298,7 @@ async fn run_round(
     })
 }
 
+/// Picks an agent, a node, the leader or a follower with equal probability, and describes it.
 async fn choose_victim(
     cluster: &TestCluster,
     rng: &mut SeededRng,

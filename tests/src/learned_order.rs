@@ -69,6 +69,7 @@ pub async fn verify_short_job_first(
     let (explanation, _) = wait::until(description, TIMEOUT, async || {
         let output = cluster.berth(&["why", &long.to_string()]).await;
         let explanation = output.map_err(|error| error.to_string())?.stdout;
+        // This phrase shows that the estimate comes from the history of similar jobs.
         if explanation.contains("of this user and name") {
             Ok(explanation)
         } else {

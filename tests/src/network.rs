@@ -19,6 +19,7 @@ pub fn isolate() -> anyhow::Result<()> {
     }
     let exe = std::env::current_exe()?;
     let is_test = exe.parent().is_some_and(|dir| dir.ends_with("deps"));
+    // Nextest runs each test in its own process, and selects it with `--exact`.
     ensure!(
         !is_test || std::env::args().any(|arg| arg == "--exact"),
         "this test needs a process of its own. hint: run it with `cargo nextest run`"

@@ -52,6 +52,7 @@ impl PortAllocator {
                 continue;
             }
             let candidates = first..first + count;
+            // Search backwards, so that the next try starts after the last port that is taken.
             match candidates.clone().rev().find(|port| !self.is_free(*port)) {
                 Some(taken) => self.next = taken + 1,
                 None => {
@@ -82,7 +83,8 @@ pub fn loopback(port: u16) -> String {
 /// Extracts the port from `host:port`.
 pub fn parse_port(address: &str) -> anyhow::Result<u16> {
     let (_, port) = address.rsplit_once(':').context("address without a port")?;
-    port.parse().with_context(|| format!("`{port}` is no port"))
+    port.parse()
+        .with_context(|| format!("`{port}` is not a port"))
 }
 
 #[cfg(test)]
@@ -95,6 +97,7 @@ mod tests {
         let first = ports.allocate_range(10).unwrap();
         let _taken = TcpListener::bind(("127.0.0.1", first + 10)).unwrap();
         let second = ports.allocate_range(5).unwrap();
+        // The second range follows the bound port, unless the allocator has wrapped around.
         assert!(second > first + 10 || second + 5 <= first);
         assert_ne!(ports.allocate().unwrap(), ports.allocate().unwrap());
     }

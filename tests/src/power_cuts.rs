@@ -24,6 +24,8 @@ use crate::{lock, spec, wait};
 const CLIENTS: usize = 4;
 /// Pause between one client's submissions.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(20);
+/// Each cut comes after a random delay below this.
+const MAX_CUT_DELAY_MS: u64 = 1_200;
 /// Time within which the cluster must accept jobs after power returns.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Small enough that snapshots and log compaction happen between power cuts.
@@ -63,7 +65,7 @@ enum LastRequest {
 
 type AcknowledgedJobs = Arc<Mutex<BTreeMap<u64, LastRequest>>>;
 
-/// Runs the power cuts on a new cluster.
+/// Runs the power cuts on a new cluster. `on_progress` receives the number of cuts so far.
 ///
 /// # Errors
 /// If a master does not restart or the cluster accepts no jobs. Lost jobs are listed in the report instead.
@@ -110,7 +112,7 @@ async fn run_cuts(
     let mut rng = SeededRng::new(options.seed);
     let mut report = PowerCutReport::default();
     for number in 1..=options.cuts {
-        tokio::time::sleep(Duration::from_millis(rng.below(1_200))).await;
+        tokio::time::sleep(Duration::from_millis(rng.below(MAX_CUT_DELAY_MS))).await;
         let masters: Vec<u64> = cluster.masters.keys().copied().collect();
         // One cut in three hits a single master.
         let victims = match rng.choose(&masters) {
@@ -118,11 +120,11 @@ async fn run_cuts(
             _ => masters,
         };
         report.changed += cluster.cut_power(&victims, options.seed ^ number as u64)?;
-        let before = lock(&acknowledged).len();
+        let jobs_at_cut = lock(&acknowledged).len();
         for id in victims {
             cluster.start_master(id)?;
         }
-        wait_for_recovery(cluster, &mut load, &acknowledged, before)
+        wait_for_recovery(cluster, &mut load, &acknowledged, jobs_at_cut)
             .await
             .with_context(|| format!("after cut {number}"))?;
         report.cuts = number;
@@ -155,13 +157,14 @@ async fn wait_for_recovery(
     cluster: &mut TestCluster,
     load: &mut JoinSet<anyhow::Result<()>>,
     acknowledged: &AcknowledgedJobs,
-    before: usize,
+    jobs_at_cut: usize,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     cluster.wait_ready().await?;
     wait::until("jobs are accepted again", RECOVERY_TIMEOUT, async || {
         let count = lock(acknowledged).len();
-        if count > before + CLIENTS {
+        // Each client may still record one acknowledgement from before the cut.
+        if count > jobs_at_cut + CLIENTS {
             Ok(())
         } else {
             Err(format!("{count} jobs after {:?}", started.elapsed()))

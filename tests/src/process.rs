@@ -1,4 +1,5 @@
-//! Starts daemons in their own process groups, logs their output to files, and signals them by PID.
+//! Starts daemons in their own process groups, logs their output to files, and signals them by PID. Also handles the
+//! signals that interrupt the harness itself.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;

@@ -12,6 +12,13 @@ const MAX_EXEC_POLLS: u32 = 50;
 /// The state of an established connection in `/proc/net/tcp`.
 const TCP_ESTABLISHED: &str = "01";
 
+// Fields of `/proc/PID/stat`, counted from 1 as in proc(5).
+const STATE_FIELD: usize = 3;
+const PARENT_FIELD: usize = 4;
+const GROUP_FIELD: usize = 5;
+const USER_TICKS_FIELD: usize = 14;
+const SYSTEM_TICKS_FIELD: usize = 15;
+
 /// A process that is not a zombie. Zombies do nothing and hold no resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveProcess {
@@ -23,24 +30,24 @@ pub struct LiveProcess {
     pub command: Vec<String>,
 }
 
-/// Returns field `number` of `/proc/PID/stat`, counted from 1 as in proc(5). It must be at least 3.
+/// Returns field `number` of `/proc/PID/stat`, which must be `STATE_FIELD` or a later one.
 fn stat_field(stat: &str, number: usize) -> Option<&str> {
     // The second field is a name in parentheses, which may hold anything.
     let (_, rest) = stat.rsplit_once(") ")?;
-    rest.split(' ').nth(number - 3)
+    rest.split(' ').nth(number - STATE_FIELD)
 }
 
 /// Reads one process; `None` if it is gone or a zombie.
 pub fn read_process(pid: i32) -> Option<LiveProcess> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let state = stat_field(&stat, 3)?;
+    let state = stat_field(&stat, STATE_FIELD)?;
     if matches!(state, "Z" | "X") {
         return None;
     }
     Some(LiveProcess {
         pid,
-        parent: stat_field(&stat, 4)?.parse().ok()?,
-        group: stat_field(&stat, 5)?.parse().ok()?,
+        parent: stat_field(&stat, PARENT_FIELD)?.parse().ok()?,
+        group: stat_field(&stat, GROUP_FIELD)?.parse().ok()?,
         command: split_nul(&fs::read(format!("/proc/{pid}/cmdline")).ok()?),
     })
 }
@@ -52,8 +59,8 @@ pub fn is_alive(pid: i32) -> bool {
 /// CPU time that a process has used so far, in clock ticks (hundredths of a second), user and system.
 pub fn cpu_ticks(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let user: u64 = stat_field(&stat, 14)?.parse().ok()?;
-    let system: u64 = stat_field(&stat, 15)?.parse().ok()?;
+    let user: u64 = stat_field(&stat, USER_TICKS_FIELD)?.parse().ok()?;
+    let system: u64 = stat_field(&stat, SYSTEM_TICKS_FIELD)?.parse().ok()?;
     Some(user + system)
 }
 
@@ -163,6 +170,7 @@ fn mentions(process: &LiveProcess, needle: &str) -> bool {
             .any(|(key, value)| key.starts_with("BERTH_") && value.contains(needle))
 }
 
+/// Returns `pid` and its ancestors.
 fn ancestors(parents: &BTreeMap<i32, i32>, pid: i32) -> BTreeSet<i32> {
     let mut seen = BTreeSet::new();
     let mut current = pid;

@@ -113,6 +113,7 @@ impl ProxyNetwork {
         }
     }
 
+    /// Copies one direction of a connection until it ends, pausing while the link is cut.
     async fn pump(
         &self,
         mut input: OwnedReadHalf,
@@ -145,6 +146,7 @@ impl ProxyNetwork {
         }
     }
 
+    /// Finds the master or agent that has opened a connection; `None` for a client.
     async fn identify_peer(&self, peer: SocketAddr, local: SocketAddr) -> Option<LinkEnd> {
         let deadline = tokio::time::Instant::now() + PEER_LOOKUP_TIMEOUT;
         loop {
@@ -212,18 +214,23 @@ mod tests {
         drop(free);
         let backend = start_echo_server().await;
         network.start_proxy(1, listen, backend).await.unwrap();
+        // This process plays agent 0.
         let pid = std::process::id().cast_signed();
         network.register_pid(LinkEnd::Agent(0), pid);
 
         let mut stream = TcpStream::connect(listen).await.unwrap();
         stream.write_all(b"a").await.unwrap();
         assert!(receives_echo(&mut stream).await);
+
+        // A cut silences both open and new connections.
         network.cut(LinkEnd::Agent(0), LinkEnd::Master(1));
         stream.write_all(b"b").await.unwrap();
         assert!(!receives_echo(&mut stream).await);
         let mut second = TcpStream::connect(listen).await.unwrap();
         second.write_all(b"c").await.unwrap();
         assert!(!receives_echo(&mut second).await);
+
+        // Healing delivers the data that was held.
         network.heal();
         assert!(receives_echo(&mut stream).await);
         assert!(receives_echo(&mut second).await);

@@ -16,7 +16,8 @@ use crate::failure::CliError;
 /// A what-if response lists only this many jobs, the most affected.
 const MAX_WHAT_IF_JOBS: usize = 50;
 
-pub(super) async fn handle(
+/// Performs the action at the path `segments` below `api/`. Most respond with a message for the user.
+pub(super) async fn perform(
     server: &UiServer,
     caller: &SessionUser,
     segments: &[&str],
@@ -31,7 +32,8 @@ pub(super) async fn handle(
         ["jobs", id, "release"] => client.change(parse_job_id(id)?, release(), user).await?,
         ["jobs", id, "requeue"] => {
             let id = parse_job_id(id)?;
-            client.change(id, requeue(false), user).await?
+            let then_hold = false;
+            client.change(id, requeue(then_hold), user).await?
         }
         ["jobs", id, "scale"] => {
             let min = params
@@ -69,6 +71,7 @@ pub(super) async fn handle(
     Ok(json!({ "text": text }))
 }
 
+/// Builds the job that a what-if request adds, if it gives a number of GPUs.
 fn hypothetical_job(
     caller: &SessionUser,
     params: &RequestParams,
@@ -98,6 +101,7 @@ fn hypothetical_job(
     }))
 }
 
+/// Runs the simulator of `berth what-if` with the requested changes, and returns its JSON result.
 async fn what_if(
     server: &UiServer,
     caller: &SessionUser,
@@ -110,10 +114,10 @@ async fn what_if(
             "try again in a moment",
         ));
     };
-    let template = params.text("like").unwrap_or_default();
+    let template_node = params.text("like").unwrap_or_default();
     let args = WhatIfArgs {
         add_nodes: match params.number::<u32>("add")? {
-            Some(count) => vec![format!("{template}={count}")],
+            Some(count) => vec![format!("{template_node}={count}")],
             None => Vec::new(),
         },
         drain: Vec::from_iter(params.string("drain")),
@@ -121,7 +125,7 @@ async fn what_if(
         limit: MAX_WHAT_IF_JOBS as u32,
         ..WhatIfArgs::default()
     };
-    // A policy's options can name files and hosts of this machine.
+    // Refuse policy options, which could name files and hosts that only this server can reach.
     if args
         .policy
         .as_ref()

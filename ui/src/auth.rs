@@ -23,6 +23,8 @@ use crate::failure::CliError;
 const SESSION_KEY_HEADER: &str = "berth-key";
 const PROXY_SECRET_HEADER: &str = "berth-proxy-secret";
 const MIN_SECRET_BYTES: usize = 16;
+/// The permission bits for users other than a file's owner and group.
+const OTHERS_MODE_BITS: u32 = 0o007;
 /// How long a user's role is cached. The masters still authorise every call.
 const ROLE_TTL: Duration = Duration::from_secs(5);
 /// How long an inactive user's client is kept.
@@ -43,6 +45,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Clone)]
 pub(super) struct SessionUser {
     pub(super) name: String,
+    /// A guest has the server's own role, `Page`.
     pub(super) role: Role,
     /// A client that calls the masters on this user's behalf.
     pub(super) client: Arc<Client>,
@@ -55,9 +58,11 @@ pub(super) enum UiAuthenticator {
 
 /// Signs in the browsers of the one user who runs the server.
 pub(super) struct LinkAuthenticator {
+    /// The address on which the server listens.
     address: SocketAddr,
     owner: String,
     role: Role,
+    /// The tokens of links that have not been used yet.
     tokens: Mutex<BTreeSet<SecretHash>>,
     session_keys: Mutex<BTreeSet<SecretHash>>,
 }
@@ -67,6 +72,7 @@ pub(super) struct ProxyAuthenticator {
     secret: SecretHash,
     user_header: String,
     admits_guests: bool,
+    /// Users by name, each with the time at which their role was fetched.
     user_cache: Mutex<BTreeMap<String, (Instant, SessionUser)>>,
 }
 
@@ -91,6 +97,7 @@ fn forbidden(message: &str, hint: &str) -> UiError {
     UiError::new(StatusCode::FORBIDDEN, message, hint)
 }
 
+/// Rejects API calls that come from another site.
 pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), UiError> {
     let header = |name: &str| single_header(headers, name);
     let hosts = [header("host"), header("x-forwarded-host")];
@@ -99,6 +106,7 @@ pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), UiError> {
         (None, Some(origin)) => origin
             .split_once("://")
             .is_some_and(|(_, host)| hosts.contains(&Some(host))),
+        // Without either header, only the `SESSION_KEY_HEADER` check below applies.
         (None, None) => true,
     };
     if is_same_origin && headers.contains_key(SESSION_KEY_HEADER) {
@@ -120,7 +128,7 @@ fn random_token() -> Option<String> {
 fn read_secret(file: &Path) -> Result<SecretHash, CliError> {
     let failed = |error| CliError::file(file, error);
     let secret = std::fs::read_to_string(file).map_err(failed)?;
-    let is_exposed = file.metadata().map_err(failed)?.permissions().mode() & 0o007 != 0;
+    let is_exposed = file.metadata().map_err(failed)?.permissions().mode() & OTHERS_MODE_BITS != 0;
     if is_exposed || secret.trim().len() < MIN_SECRET_BYTES {
         let message = format!(
             "{}: others can read it, or it has fewer than {MIN_SECRET_BYTES} characters",
@@ -160,6 +168,7 @@ impl UiAuthenticator {
                 session_keys: Mutex::default(),
             }));
         };
+        // Guests use the server's own identity, so a local admin must not admit them.
         let is_local_admin = identity.name.is_empty();
         if identity.role() != Role::Page && (!is_local_admin || args.guests) {
             let hint = "`berth token create --role page --name NAME`, then `berth join` with it and give --tls-dir";
@@ -184,8 +193,8 @@ impl UiAuthenticator {
         Some(token)
     }
 
-    /// Exchanges a token for a session key. Other local accounts are refused, because they may have seen the token on
-    /// the browser's command line.
+    /// Exchanges a token for a session key. Other local accounts except root are refused, because they may have seen
+    /// the token on the browser's command line.
     pub(super) fn redeem_token(
         &self,
         params: &RequestParams,

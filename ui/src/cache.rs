@@ -22,9 +22,10 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(5);
 
 struct CachedResponse {
     fetched_at: Instant,
+    /// The sequence number of the cluster's next event at the time of the fetch.
     next_event: u64,
     latency: Duration,
-    /// The lower of the last two calls' latencies.
+    /// The lower of the last two calls' latencies, so that one slow call does not extend the lifetime.
     steady_latency: Duration,
     body: CacheableBody,
 }

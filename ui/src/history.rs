@@ -22,24 +22,36 @@ const MIN_CACHE_TTL: Duration = Duration::from_secs(2);
 /// The cache's lifetime as a multiple of the last refresh's duration.
 const CACHE_TTL_FACTOR: u32 = 50;
 
+/// The finished jobs that the cache holds.
+#[derive(Clone, Copy)]
+struct CacheCoverage {
+    /// Jobs that ended before this time were not fetched.
+    from_ms: u64,
+    /// The cluster's count of finished jobs at the last refresh. The next one skips that many.
+    finished_jobs: u64,
+}
+
 #[derive(Default)]
 pub(super) struct AllocationHistory {
     /// Attempts by job id and epoch.
     attempts: BTreeMap<(u64, u32), Holding>,
-    /// The cache holds the jobs that ended after this time (ms), up to this count of finished jobs.
-    coverage: Option<(u64, u64)>,
+    coverage: Option<CacheCoverage>,
     expires: Option<Instant>,
     /// Whether attempts were dropped because the cache was full.
     is_truncated: bool,
 }
 
 impl AllocationHistory {
+    /// Brings the cache up to date. Fetches everything again if it does not reach back to `from_ms`.
     async fn refresh(&mut self, client: &Client, from_ms: u64, now_ms: u64) -> Result<(), UiError> {
-        let coverage = self.coverage.filter(|(since_ms, _)| *since_ms <= from_ms);
+        let coverage = self.coverage.filter(|covered| covered.from_ms <= from_ms);
         if coverage.is_some() && self.expires.is_some_and(|expires| expires > Instant::now()) {
             return Ok(());
         }
-        let (from_ms, after_finished) = coverage.unwrap_or((from_ms, 0));
+        let (from_ms, after_finished) = match coverage {
+            Some(covered) => (covered.from_ms, covered.finished_jobs),
+            None => (from_ms, 0),
+        };
         let mut request = ListHoldingsRequest {
             from_ms,
             after_finished,
@@ -50,6 +62,7 @@ impl AllocationHistory {
         let mut fetched = Vec::new();
         while fetched.len() < MAX_CACHED_ATTEMPTS {
             let page = client.gpu_allocations(request).await?;
+            // Keep the first page's count, so that the next refresh covers the jobs that finish meanwhile.
             finished.get_or_insert(page.finished);
             fetched.extend(page.attempts);
             request.page_token = page.next_page_token;
@@ -69,9 +82,13 @@ impl AllocationHistory {
         while self.attempts.len() > MAX_CACHED_ATTEMPTS {
             self.attempts.pop_first();
         }
-        self.coverage = finished.map(|finished| (from_ms, finished));
+        self.coverage = finished.map(|finished_jobs| CacheCoverage {
+            from_ms,
+            finished_jobs,
+        });
         let ttl = match coverage {
             Some(_) => MIN_CACHE_TTL.max(start.elapsed() * CACHE_TTL_FACTOR),
+            // A full fetch says nothing about the cost of the incremental ones that follow.
             None => MIN_CACHE_TTL,
         };
         self.expires = Some(Instant::now() + ttl);
@@ -150,15 +167,21 @@ fn timeline_bars<'a>(
     bars
 }
 
-pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
+/// Returns the timeline for one page of nodes, and the wait statistics of the same period.
+pub(super) async fn timeline(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
     let hours = params.number("hours")?.unwrap_or(DEFAULT_HOURS);
-    let first = params.number("first")?.unwrap_or(0);
-    let tiles = tiles::current(server).await?;
+    let first_row = params.number("first")?.unwrap_or(0);
+    let tiles = tiles::refresh_and_lock(server).await?;
     let nodes = gpu_nodes(&tiles, params.text("node").unwrap_or_default());
     let now_ms = tiles.last.time_ms;
+    // Other queries need this lock, so release it before the slow refresh.
     drop(tiles);
     let count = nodes.len();
-    let page: Vec<_> = nodes.into_iter().skip(first).take(NODES_PER_PAGE).collect();
+    let page: Vec<_> = nodes
+        .into_iter()
+        .skip(first_row)
+        .take(NODES_PER_PAGE)
+        .collect();
 
     let from_ms = now_ms.saturating_sub(MAX_HOURS.min(hours) * HOUR_MS);
     let mut history = server.history.lock().await;

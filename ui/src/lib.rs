@@ -77,6 +77,7 @@ async fn route(
         _ => full_path,
     };
     let Some(path) = below_prefix.strip_prefix('/') else {
+        // The page's relative URLs need the trailing slash.
         return Ok(Redirect::temporary(&format!("{full_path}/")).into_response());
     };
     let Some(endpoint) = path.strip_prefix("api/") else {
@@ -97,7 +98,7 @@ async fn route(
 
     let params = RequestParams::from_query(head.uri.query());
     let reply_body = match (head.method, &segments[..]) {
-        (Method::GET, ["tiles"]) => tiles::handle(server, &params).await?,
+        (Method::GET, ["tiles"]) => tiles::changes(server, &params).await?,
         (Method::GET, ["jobs", id, "logs"]) => return logs::follow(user, id, &params).await,
         (Method::GET, _) => {
             // Every role sees the same queues and teams, so all viewers share one cached answer.
@@ -106,8 +107,8 @@ async fn route(
                 "teams" => (String::new(), head.uri.to_string()),
                 _ => (user.name.clone(), head.uri.to_string()),
             };
-            let next_event = tiles::current(server).await?.last.next_event;
-            let read = queries::handle(server, &user, &segments, &params);
+            let next_event = tiles::refresh_and_lock(server).await?.last.next_event;
+            let read = queries::answer(server, &user, &segments, &params);
             server.cache.get_or_fetch(key, next_event, read).await?
         }
         (Method::POST, ["jobs", id, "shell"]) => {
@@ -115,7 +116,8 @@ async fn route(
         }
         (Method::POST, _) => {
             let params = RequestParams::from_body(body).await?;
-            let result = actions::handle(server, &user, &segments, &params).await;
+            let result = actions::perform(server, &user, &segments, &params).await;
+            // Keystrokes in a shell are frequent, and change nothing that is cached.
             if segments[0] != "shells" {
                 server.cache.invalidate(&user.name);
             }
@@ -148,6 +150,7 @@ async fn listen(args: &UiArgs) -> Result<TcpListener, CliError> {
             hint,
         ));
     }
+    // A reverse proxy expects the server on a fixed port.
     let may_use_any_port = args.listen.is_none() && args.proxy_secret.is_none();
     let listener = match TcpListener::bind(address).await {
         Err(_) if may_use_any_port => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
@@ -256,6 +259,7 @@ async fn listen_and_serve(context: &CommandContext, args: &UiArgs) -> CliResult 
     );
     let renewing = async {
         berth_tls::renew_forever(client.dialler(), || address.masters.clone()).await;
+        // Without TLS there is nothing to renew, and that must not stop the server.
         std::future::pending().await
     };
     tokio::select! {

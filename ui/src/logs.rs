@@ -22,16 +22,19 @@ use super::reply::{RequestParams, UiError, event_stream, parse_job_id};
 
 /// The total bytes read from the ends of all ranks' logs.
 const TAIL_BYTES: u64 = 1 << 20;
+/// Replaces `TAIL_BYTES` during a search.
 const SEARCH_TAIL_BYTES: u64 = 256 << 20;
+/// A longer line keeps only its end.
 const MAX_LINE_BYTES: usize = 4_096;
 /// The oldest lines are dropped if a browser falls further behind than this.
 const MAX_QUEUED_LINES: usize = 5_000;
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Rank, whether it is standard error, text, and whether the line is complete. An incomplete line is replaced by the
-/// next of its stream.
+/// A line as the browser receives it: rank, whether it is standard error, text, and whether it is complete. An
+/// incomplete line is replaced by the next of its stream.
 type LogLine = (u32, bool, String, bool);
 
+/// Splits one rank's output into lines, and queues those that match the search.
 struct LineSink {
     rank: u32,
     /// The search term, in lower case.
@@ -77,6 +80,7 @@ impl OutputSink for LineSink {
     }
 }
 
+/// Responds with an event stream of a job's output: by default that of all ranks of its latest attempt.
 pub(super) async fn follow(
     user: SessionUser,
     id: &str,
@@ -148,6 +152,7 @@ async fn stream_logs(
     let send = async {
         while !sender.is_closed() {
             tokio::time::sleep(SEND_INTERVAL).await;
+            // Reserve first, so that lines stay in the bounded queue while the browser is slow.
             if let Ok(permit) = sender.reserve().await
                 && !lock(&queue).is_empty()
             {

@@ -25,12 +25,13 @@ pub(super) struct NodeListCache {
 }
 
 /// The nodes whose ids the query lists in `ids`. Unknown ids are skipped, because a node can be removed at any time.
-pub(super) async fn handle(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
+pub(super) async fn details(server: &UiServer, params: &RequestParams) -> Result<Value, UiError> {
     let ids = params.text("ids").unwrap_or_default().split(',');
     let ids: BTreeSet<u32> = ids
         .filter_map(|id| id.parse().ok())
         .take(MAX_NODES_PER_RESPONSE)
         .collect();
+    // The lock is held during the fetch, so that concurrent requests share one call.
     let mut list = server.nodes.lock().await;
     let start = Instant::now();
     if list.expires.is_none_or(|expires| expires <= start) {

@@ -25,7 +25,9 @@ const JOBS_PER_PAGE: u32 = 30;
 const MAX_JOBS_PER_CHART: usize = 24;
 const DEFAULT_REPORT_HOURS: u32 = 24;
 
-pub(super) async fn handle(
+/// Answers the query at the path `segments` below `api/`. Data that all viewers share is read with the server's own
+/// client, and the rest with the user's.
+pub(super) async fn answer(
     server: &UiServer,
     user: &SessionUser,
     segments: &[&str],
@@ -61,12 +63,12 @@ pub(super) async fn handle(
         ["groups"] => list_groups(client, params).await?,
         ["groups", id] => group_detail(client, parse_job_id(id)?).await?,
         ["services"] => client.services().await?.iter().map(summary).collect(),
-        ["nodes"] => nodes::handle(server, params).await?,
+        ["nodes"] => nodes::details(server, params).await?,
         ["queues"] => queue::list(JSON_PRINTER, &server.client.queues().await?).json,
         ["queues", "running"] => running_by_queue(&server.client).await?,
         ["teams"] => teams(&server.client).await?,
         ["teams", "usage"] => team_usage(&server.client, params).await?,
-        ["history"] => history::handle(server, params).await?,
+        ["history"] => history::timeline(server, params).await?,
         ["report"] => {
             let hours = params.number("hours")?.unwrap_or(DEFAULT_REPORT_HOURS);
             let report = client.report(Duration::from_hours(hours.into())).await?;
@@ -135,6 +137,7 @@ async fn list_jobs(client: &Client, params: &RequestParams) -> Result<Value, UiE
     };
     let (jobs, next) = client.list(&filter).await?;
     let jobs: Vec<_> = jobs.iter().map(summary).collect();
+    // The token is sent as a string, since a JavaScript number cannot hold every `u64`.
     Ok(json!({ "jobs": jobs, "next": next.map(|token| token.to_string()) }))
 }
 
@@ -174,7 +177,7 @@ async fn job_detail(client: &Client, id: JobId) -> Result<Value, UiError> {
     Ok(value)
 }
 
-/// Arrays and workflows among the newest jobs.
+/// Lists the "groups" among the newest jobs: each array, and one job of each workflow.
 async fn list_groups(client: &Client, params: &RequestParams) -> Result<Value, UiError> {
     let mut workflows = BTreeSet::new();
     let mut groups = Vec::new();

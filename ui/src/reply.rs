@@ -115,6 +115,7 @@ impl RequestParams {
         self.0.get(key)?.as_str().filter(|text| !text.is_empty())
     }
 
+    /// Like [`Self::text`], but owned.
     pub(super) fn string(&self, key: &str) -> Option<String> {
         self.text(key).map(str::to_owned)
     }
@@ -159,6 +160,7 @@ impl CacheableBody {
         Self {
             content_type,
             gzipped: gzip(&plain, level),
+            // The tag is weak, since the plain and compressed bodies share it.
             etag: format!("W/\"{hash:x}\""),
             plain,
         }
@@ -206,6 +208,7 @@ pub(super) fn event_stream(values: impl Stream<Item = Value> + Send + 'static) -
         .map(Ok::<_, Infallible>);
     let headers = [
         ("content-type", "text/event-stream"),
+        // Turns off nginx's response buffering.
         ("x-accel-buffering", "no"),
     ];
     (headers, Body::from_stream(lines)).into_response()

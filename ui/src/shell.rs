@@ -36,7 +36,7 @@ fn terminal_size(params: &RequestParams) -> Result<Option<TerminalSize>, UiError
 
 impl ShellSessions {
     /// Forwards a resize or keystrokes. Waits for the shell to consume input, which applies backpressure to the
-    /// browser.
+    /// browser. Returns an empty message, since there is nothing to tell the user.
     pub(super) async fn send(
         &self,
         user: &SessionUser,
@@ -59,6 +59,7 @@ impl ShellSessions {
     }
 }
 
+/// Starts a shell in a job's task, and responds with its event stream.
 pub(super) async fn open(
     server: &Arc<UiServer>,
     user: SessionUser,
@@ -114,9 +115,10 @@ async fn run_shell(
             }
         }
         handle.send(StepControl::Cancel);
+        // Keep the connection running, so that it delivers the cancellation.
         std::future::pending().await
     };
-    let buffer = |data: &[u8], _| {
+    let buffer = |data: &[u8], _is_stderr| {
         let mut output = lock(&output);
         output.extend(data);
         let surplus = output.len().saturating_sub(MAX_BUFFERED_BYTES);

@@ -1,4 +1,6 @@
-//! The I/O driver of a [`HostLink`]: the connection to one host of a step, which reconnects whenever it breaks.
+//! Runs a step (a program alongside a task) over a connection that is reopened whenever it breaks.
+//!
+//! [`HostLink`] holds the protocol's state, and this module does its I/O. The "host" is the node's end of the step.
 
 use std::time::{Duration, Instant};
 
@@ -47,6 +49,7 @@ pub struct StepHandle {
     pub ready: watch::Receiver<Option<v1::Ready>>,
     /// The bytes of input that the program has consumed. A sender must stay within `WINDOW_BYTES` of this.
     pub consumed: watch::Receiver<u64>,
+    /// True from the host's `Ready` message until the connection breaks.
     pub connected: watch::Receiver<bool>,
 }
 
@@ -109,6 +112,7 @@ impl StepConnection {
             let should_reconnect =
                 self.link
                     .on_broken(now_ms, api_error.as_deref(), self.step.start);
+            // Only an error response from a master can be final.
             if !should_reconnect && let Some(error) = api_error {
                 return Err(Error::Api(error));
             }
@@ -123,6 +127,7 @@ impl StepConnection {
         output: &mut impl FnMut(&[u8], bool),
     ) -> Result<Option<ProgramExit>, Error> {
         let step = StepOf {
+            // A reconnection must not create the step again, or its program could run twice.
             start: self.step.start && self.link.can_create_host(),
             ..self.step.clone()
         };
@@ -176,6 +181,7 @@ impl StepConnection {
             effects.extend(self.link.on_message(kind.into()));
         }
         let bytes = self.link.read_bytes();
+        // Sending wakes the watchers even if the value is the same.
         if *self.consumed.borrow() != bytes {
             self.consumed.send_replace(bytes);
         }

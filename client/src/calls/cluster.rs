@@ -12,6 +12,9 @@ use tonic::Streaming;
 use crate::client::{Client, MasterChannel};
 use crate::error::Error;
 
+/// The lifetime of a join token that is redeemed at once.
+const SINGLE_USE_TOKEN_MS: u64 = 60_000;
+
 impl Client {
     /// Returns a summary of the cluster.
     pub fn status(&self) -> BoxFuture<'_, Result<StatusView, Error>> {
@@ -35,7 +38,7 @@ impl Client {
         Ok(views.collect::<Result<_, _>>()?)
     }
 
-    /// Adds a master to the cluster, optionally in place of another.
+    /// Adds a master to the cluster, optionally in place of another. Returns a message for the user.
     pub async fn add_master(
         &self,
         id: u64,
@@ -50,6 +53,7 @@ impl Client {
         Ok(self.unary(rpc::CLUSTER_ADD_MASTER, request).await?.text)
     }
 
+    /// Removes a master from the cluster. Returns a message for the user.
     pub async fn remove_master(&self, id: u64) -> Result<String, Error> {
         let was_member = self.masters().await?.iter().any(|m| m.id.0 == id);
         let request = v1::RemoveMasterRequest { id };
@@ -70,13 +74,13 @@ impl Client {
         self.unary(rpc::SECURITY_CREATE_TOKEN, request).await
     }
 
-    /// Has a node's certificate signing request signed, which requires an admin. Returns the certificate followed by
+    /// Obtains a node's certificate for its signing `request`; only an admin may. Returns the certificate followed by
     /// the CA certificates, all in DER.
     pub async fn certify_node(&self, name: &str, request: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
         let single_use = v1::CreateTokenRequest {
             role: v1::Role::Node.into(),
             name: name.to_owned(),
-            lifetime_ms: 60_000,
+            lifetime_ms: SINGLE_USE_TOKEN_MS,
             uses: 1,
         };
         let join = v1::JoinRequest {

@@ -21,7 +21,7 @@ const YIELD_EVERY: usize = 64;
 pub struct JobListing {
     /// The jobs that are not in `briefs`.
     pub jobs: Vec<JobView>,
-    /// Empty unless [`JobFilter::briefs`] is set.
+    /// Jobs in abbreviated form. Empty unless [`JobFilter::briefs`] is set.
     pub briefs: Vec<JobBrief>,
 }
 
@@ -86,7 +86,7 @@ impl Client {
         }
     }
 
-    /// A page whose jobs are still encoded.
+    /// Fetches one page of a list, without decoding its jobs.
     pub async fn page(&self, request: v1::ListJobsRequest) -> Result<JobPage, Error> {
         self.unary(rpc::JOBS_LIST_PAGE, request).await
     }

@@ -1,4 +1,4 @@
-//! Calls about nodes.
+//! Calls about nodes. Those that change a node return a message for the user.
 
 use berth_proto::{rpc, v1};
 use berth_types::NodeView;
@@ -21,7 +21,7 @@ impl Client {
         })
     }
 
-    /// Takes a node out of service.
+    /// Takes a node out of service. With `evict`, its running jobs are stopped and restart elsewhere.
     pub async fn drain(&self, name: &str, reason: &str, evict: bool) -> Result<String, Error> {
         let request = v1::DrainRequest {
             name: name.to_owned(),
@@ -60,7 +60,7 @@ impl Client {
         Ok(self.unary(rpc::NODES_REMOVE, request).await?.text)
     }
 
-    /// Takes a node, or one of its GPUs, out of service.
+    /// Takes a node, or one of its GPUs, out of service until [`Self::return_to_service`].
     pub async fn quarantine(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! Calls about queues, teams and the learned policy.
+//! Calls about queues, teams, reservations and the learned policy. A returned `String` is a message for the user.
 
 use berth_proto::{rpc, v1};
 use berth_types::{

@@ -21,13 +21,13 @@ impl Client {
         Ok(call.await?.into())
     }
 
-    /// Adds a key, or deletes it if it has no hash.
+    /// Adds an access key, or deletes it if it has no hash.
     pub async fn change_key(&self, key: &AccessKey) -> Result<(), Error> {
         let call = self.unary(rpc::SERVICES_CHANGE_KEY, v1::AccessKey::from(key));
         call.await.map(drop)
     }
 
-    /// The keys of a user, without their hashes.
+    /// Lists a user's access keys, without their hashes.
     pub async fn keys(&self, user: &str) -> Result<Vec<AccessKey>, Error> {
         let request = v1::ListKeysRequest {
             user: user.to_owned(),

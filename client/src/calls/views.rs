@@ -14,7 +14,7 @@ impl Client {
             .await
     }
 
-    /// The cluster's GPUs, or those that have changed.
+    /// Returns the state of the cluster's GPUs, or only the changes since the version in `request`.
     pub async fn overview(&self, request: v1::GetOverviewRequest) -> Result<v1::Overview, Error> {
         self.unary(rpc::VIEWS_GET_OVERVIEW, request).await
     }
@@ -33,7 +33,7 @@ impl Client {
         self.unary(rpc::VIEWS_LIST_HOLDINGS, request).await
     }
 
-    /// Sets a user's notification preferences, and returns a message for the user.
+    /// Sets a user's notification preferences; `None` unsubscribes. Returns a message for the user.
     pub async fn subscribe(
         &self,
         user: &str,

@@ -1,5 +1,5 @@
 //! Files that are uploaded although `.gitignore` excludes them: those that git tracks, and those that a `!` rule in
-//! `.berthignore` includes.
+//! `.berthignore` includes. Also warns about unused `!` rules and empty submodules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -60,7 +60,7 @@ fn tracked_by_git(root: &Path, warnings: &mut Vec<String>) -> BTreeSet<PathBuf> 
             if super::repository_of(root).is_some() {
                 let error = message.lines().next().unwrap_or_default();
                 warnings.push(format!(
-                    "files that git tracks and ignores stay behind, since git does not list them: {error}"
+                    "files that git tracks and ignores are not uploaded, since git cannot list them: {error}"
                 ));
             }
             return BTreeSet::new();
@@ -136,6 +136,7 @@ fn include_roots(
     warnings: &mut Vec<String>,
 ) -> BTreeSet<PathBuf> {
     let text = std::fs::read_to_string(root.join(dir).join(".berthignore")).unwrap_or_default();
+    // The file may begin with a byte order mark.
     let rules = text
         .trim_start_matches('\u{feff}')
         .lines()
@@ -146,7 +147,7 @@ fn include_roots(
         let has_prefix = prefix != Path::new("");
         let leads_nowhere = !has_prefix || !root.join(dir).join(&prefix).exists();
         if leads_nowhere && !matches_any(dir, rule, listed) {
-            warnings.push(format!("`!{rule}` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name"));
+            warnings.push(format!("`!{rule}` in .berthignore includes nothing; for files in an ignored directory, begin the rule with its name"));
         }
         if has_prefix {
             starts.insert(dir.join(prefix));
@@ -169,6 +170,7 @@ fn matches_any(dir: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
     let matcher = builder
         .add_line(None, rule)
         .and_then(|builder| builder.build());
+    // Treat every name as a directory, so that a rule with a trailing slash can match too.
     let is_dir = true;
     matcher.is_ok_and(|matcher| names.any(|name| matcher.matched(name, is_dir).is_ignore()))
 }
@@ -266,7 +268,7 @@ mod tests {
         let dir = sample_repository();
         let listing = UploadListing::scan(dir.path()).unwrap();
         let expected = [
-            "`!*.csv` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name",
+            "`!*.csv` in .berthignore includes nothing; for files in an ignored directory, begin the rule with its name",
             "ignored is uploaded as a symbolic link, without its target",
             "the submodule apex is empty; `git submodule update --init` fills it",
         ];

@@ -31,6 +31,7 @@ impl SkewedClock {
 
     /// Sets the offset from the host's clock. Positive values are ahead.
     pub fn set_offset(&self, offset_ms: i64) -> io::Result<()> {
+        // Replace the file atomically, since the process reads it whenever it reads the clock.
         let temp_file = self.offset_file.with_extension("part");
         std::fs::write(&temp_file, offset_ms.to_string())?;
         std::fs::rename(&temp_file, &self.offset_file)

@@ -22,6 +22,7 @@ const PAGE_BYTES: usize = 4_096;
 #[derive(Debug)]
 pub struct FaultyDisk {
     root: PathBuf,
+    /// The directory with a copy of everything that has been synced.
     shadow: PathBuf,
 }
 
@@ -30,6 +31,7 @@ pub struct FaultyDisk {
 enum WriteOutcome {
     Lost,
     Kept,
+    /// Partly written. For directory entries, this is the same as `Kept`.
     Torn,
 }
 
@@ -98,7 +100,8 @@ impl FaultyDisk {
         Ok(())
     }
 
-    /// Cuts the power, and returns how many files and directories that changed. No process may still be using the disk.
+    /// Cuts the power, and returns the number of files and directories that lost changes. No process may still be using
+    /// the disk.
     pub fn cut_power(&self, seed: u64) -> io::Result<usize> {
         let mut cut = PowerCut {
             shadow: &self.shadow,
@@ -120,11 +123,13 @@ impl FaultyDisk {
     }
 }
 
+/// Builds the tree that survives a power cut, from the synced and the live one.
 struct PowerCut<'a> {
     shadow: &'a Path,
     /// Paths that existed at the time of the cut, by shadow key.
     live_paths: BTreeMap<String, PathBuf>,
     rng: ChaCha8Rng,
+    /// The number of files and directories that have lost changes so far.
     changed: usize,
 }
 
@@ -176,6 +181,7 @@ impl PowerCut<'_> {
             }
         }
         for line in names {
+            // The format is that of `shadow::entry_line`.
             let mut parts = line.splitn(3, ' ');
             match (parts.next(), parts.next(), parts.next()) {
                 (Some(key), Some("d"), Some(name)) => self.recover_dir(key, &to.join(name))?,

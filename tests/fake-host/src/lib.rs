@@ -19,6 +19,7 @@ const PRELOAD_ENV: &str = "LD_PRELOAD";
 fn library_path() -> std::io::Result<PathBuf> {
     let exe = std::env::current_exe()?;
     let name = "libberth_fake_host.so";
+    // The executable is in Cargo's profile directory or just below it, as in `deps`.
     exe.ancestors()
         .skip(1)
         .take(3)

@@ -34,6 +34,7 @@ impl HangingMount {
         Ok(())
     }
 
+    /// True once the process has accessed a path on the mount.
     pub fn has_blocked_call(&self) -> bool {
         self.dir.with_extension(BLOCKED_MARKER).exists()
     }

@@ -58,6 +58,7 @@ impl ScenarioPlayer {
 pub fn library_path() -> Result<PathBuf, String> {
     let exe = std::env::current_exe().map_err(|e| format!("this program: {e}"))?;
     let name = "libberth_fake_nvml.so";
+    // The executable is in Cargo's profile directory or just below it, as in `deps`.
     exe.ancestors()
         .skip(1)
         .take(3)

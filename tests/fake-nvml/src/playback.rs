@@ -27,8 +27,10 @@ pub struct ActiveScenario {
     pub start: SystemTime,
 }
 
+/// The files that [`open_device`] keeps open, by GPU index.
 static OPEN_DEVICES: Mutex<BTreeMap<u32, File>> = Mutex::new(BTreeMap::new());
 static CURRENT: RwLock<Option<Arc<ActiveScenario>>> = RwLock::new(None);
+/// When the file was last checked, counted from `LOADED_AT`.
 static LAST_RELOAD_MS: AtomicU64 = AtomicU64::new(0);
 static LOADED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
@@ -38,7 +40,7 @@ impl ActiveScenario {
         elapsed.unwrap_or_default().as_secs_f64()
     }
 
-    /// The GPU behind a handle.
+    /// Returns the index and GPU behind a handle. Handles count from 1.
     pub fn gpu(&self, device: c::nvmlDevice_t) -> Option<(u32, &FakeGpu)> {
         let index = u32::try_from((device as usize).checked_sub(1)?).ok()?;
         Some((index, self.scenario.gpu.get(index as usize)?))
@@ -54,11 +56,11 @@ impl ActiveScenario {
     }
 }
 
-/// Returns the active scenario.
+/// Returns the active scenario, reloading it if its file has changed.
 ///
 /// # Errors
 /// `NVML_ERROR_UNKNOWN` if no scenario could be loaded. The reason is printed to standard error.
-pub fn current() -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
+pub fn active_scenario() -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
     let now_ms = u64::try_from(LOADED_AT.elapsed().as_millis()).unwrap_or(u64::MAX);
     let last_reload_ms = LAST_RELOAD_MS.load(Ordering::Relaxed);
     if now_ms < last_reload_ms.saturating_add(RELOAD_INTERVAL_MS)
@@ -124,12 +126,12 @@ pub fn device_file(scenario: &Path, gpu: u32) -> PathBuf {
 /// Begins a call that takes no GPU, blocking while the scenario makes it hang.
 ///
 /// # Errors
-/// See [`current`].
+/// See [`active_scenario`].
 pub fn begin_call(call: &str) -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
     block_while_hanging(call, None)
 }
 
-/// Begins a call on a GPU, blocking while the scenario makes it hang.
+/// Begins a call on a GPU, blocking while the scenario makes it hang. Returns the scenario and the GPU's index.
 ///
 /// # Errors
 /// The NVML status if the GPU is unknown, is lost, needs a reset or does not support the call.
@@ -137,7 +139,7 @@ pub fn begin_gpu_call(
     call: &str,
     device: c::nvmlDevice_t,
 ) -> Result<(Arc<ActiveScenario>, u32), c::nvmlReturn_t> {
-    let active = current()?;
+    let active = active_scenario()?;
     let (index, _) = active
         .gpu(device)
         .ok_or(c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT)?;
@@ -165,7 +167,7 @@ fn block_while_hanging(
     gpu: Option<u32>,
 ) -> Result<Arc<ActiveScenario>, c::nvmlReturn_t> {
     loop {
-        let active = current()?;
+        let active = active_scenario()?;
         if !active.is_hanging(call, gpu) {
             return Ok(active);
         }

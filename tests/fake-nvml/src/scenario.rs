@@ -130,10 +130,10 @@ const HEALTHY_READINGS: &[(&str, f64)] = &[
     ("nvlink_replay", 3.0),
     ("nvlink_recovery", 1.0),
     ("mig_mode", 0.0),
-    ("fabric_state", 3.0),
-    ("fabric_clique", -1.0),
+    ("fabric_state", 3.0),   // completed
+    ("fabric_clique", -1.0), // none
     ("compute_mode", 0.0),
-    ("numa_node_id", -1.0),
+    ("numa_node_id", -1.0), // none
 ];
 
 const MIB: f64 = 1_048_576.0;
@@ -462,6 +462,10 @@ mod tests {
             let text = scenario.to_toml().unwrap();
             assert_eq!(NvmlScenario::parse(&text).unwrap(), scenario);
         }
+    }
+
+    #[test]
+    fn healthy_gpu_has_every_reading() {
         let names: Vec<&str> = HEALTHY_READINGS.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, READING_NAMES);
     }

@@ -30,6 +30,7 @@ async fn main() -> anyhow::Result<ExitCode> {
             .map(|name| FrameworkExample::by_name(name))
             .collect::<anyhow::Result<_>>()?
     };
+    // This re-executes the program in a network namespace, so it must precede any output.
     FrameworkExample::isolate(&examples)?;
 
     let mut code = ExitCode::SUCCESS;

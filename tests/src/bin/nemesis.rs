@@ -20,6 +20,8 @@ const DETECTION_BOUND: Duration = Duration::from_secs(5);
 const TASK_RESTART_BOUND: Duration = Duration::from_secs(1);
 /// Bound on the p99 time from the leader's death to the next accepted write.
 const NEXT_WRITE_BOUND: Duration = Duration::from_secs(1);
+/// The default of `--node-kills` when `--leader-kills` is given.
+const DEFAULT_NODE_KILLS: usize = 10;
 
 /// Kills, freezes, cuts off and tears masters and agents on this machine, and says what held.
 ///
@@ -98,6 +100,7 @@ impl FaultPlan {
             && args.power_cuts.is_none()
             && args.scenarios.is_none();
         if no_flags {
+            // A short run of every kind of fault.
             return Ok(Self {
                 rounds: 3,
                 leader_kills: 5,
@@ -107,7 +110,11 @@ impl FaultPlan {
                 scenarios: scenario::ALL.iter().collect(),
             });
         }
-        let default_node_kills = if args.leader_kills.is_some() { 10 } else { 0 };
+        let default_node_kills = if args.leader_kills.is_some() {
+            DEFAULT_NODE_KILLS
+        } else {
+            0
+        };
         let scenarios = match &args.scenarios {
             None => Vec::new(),
             Some(names) if names.is_empty() => scenario::ALL.iter().collect(),
@@ -150,6 +157,7 @@ fn run(args: &Args) -> anyhow::Result<bool> {
     run_until_signal(run_all(args, &FaultPlan::from_args(args)?))
 }
 
+/// Injects the planned faults, prints the results, and returns whether every invariant and bound held.
 async fn run_all(args: &Args, plan: &FaultPlan) -> anyhow::Result<bool> {
     let mut passed = true;
     let mut report = serde_json::Map::new();
@@ -301,7 +309,7 @@ fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
         ("failed", format_jobs(&report.failed)),
         ("counted twice", format_jobs(&report.twice)),
         (
-            "counted without having come to the end",
+            "counted without having reached the end",
             format_jobs(&report.unfounded),
         ),
         (
@@ -310,7 +318,7 @@ fn print_rounds(done: &[KillRound], report: &KillRoundsReport) {
         ),
         ("job ids given out twice", report.repeated.to_string()),
         (
-            "ends that died with their node and ran again",
+            "ran again because their end was lost with their node",
             report.ran_again.to_string(),
         ),
     ];

@@ -1,4 +1,6 @@
 //! The examples that `make frameworks` runs.
+//!
+//! `held.py SCRIPT` runs a short script and then stays alive, which gives the test time to kill a node.
 
 use super::{ExpectedRecovery, ForwardedPort, FrameworkExample, NodeLayout};
 
@@ -30,7 +32,7 @@ const MPI_OVERRIDES: &[&str] = &[
     "env.OMPI_ALLOW_RUN_AS_ROOT=1",
     "env.OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1",
 ];
-/// Makes workers so large that two do not fit on one node.
+/// Makes workers so large that two do not fit on one node, which has 16 CPUs.
 const ONE_PER_NODE: &[&str] = &["gpus=1", "cpus=9", "env.OMP_NUM_THREADS=1"];
 /// Accelerate would call the device `cpu:0`, onto which `torch.load` cannot load.
 const ACCELERATE_ON_CPU: &[&str] = &[
@@ -53,6 +55,7 @@ pub const EXAMPLES: &[FrameworkExample] = &[
         dir: "dask",
         environment: "dask",
         overrides: &["gpus=1"],
+        // The squares of 0 to 99.
         final_output: "sum of squares 328350 by 3 workers",
         endless_overrides: &["command=python dask_sums.py"],
         recovery: ExpectedRecovery::ReplacesWorker("summed by 3 workers"),
@@ -71,6 +74,7 @@ pub const EXAMPLES: &[FrameworkExample] = &[
     },
     FrameworkExample {
         name: "mpich",
+        // This environment includes MPICH.
         environment: "horovod",
         overrides: &["launcher=mpich", "gpus=2"],
         ..MPI_DEFAULTS

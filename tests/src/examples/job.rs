@@ -32,6 +32,7 @@ pub(super) struct ObservedJob {
 }
 
 impl ObservedJob {
+    /// The number of the current attempt; 0 if there is none.
     pub(super) fn epoch(&self) -> u32 {
         self.job.attempt.as_ref().map_or(0, |attempt| attempt.epoch)
     }
@@ -116,6 +117,7 @@ impl ExampleJob {
             Ok(observed) if !condition(&observed) && observed.job.ended_ms.is_none() => {
                 Err(describe(&observed))
             }
+            // Stop polling: the condition holds, the job has ended, or it cannot be observed.
             last => Ok(last),
         };
         let (last, _) = wait::until(description, TIMEOUT, check).await?;
@@ -180,6 +182,7 @@ impl ExampleJob {
         let job = cluster.client()?.job(self.id).await?;
         let masters = cluster.addresses().join(",");
         let mut forward = cluster.berth_command(&masters, &["forward", &self.id.to_string()]);
+        // Without a port, `berth forward` uses the job's dashboard.
         if matches!(port, ForwardedPort::Master) {
             let attempt = job.attempt.context("the job is not running")?;
             forward.arg(attempt.master_port.to_string());

@@ -28,6 +28,7 @@ pub struct FrameworkExample {
     pub name: &'static str,
     dir: &'static str,
     job_file: &'static str,
+    /// The Python environment in `.deps/frameworks` that the job needs; empty for none.
     environment: &'static str,
     /// `--set` overrides for the job file. GPUs are simulated, so programs must not try to use them.
     overrides: &'static [&'static str],
@@ -40,14 +41,16 @@ pub struct FrameworkExample {
     /// `tests/frameworks/endless`.
     endless_overrides: &'static [&'static str],
     recovery: ExpectedRecovery,
+    /// Whether to check that the job saves a checkpoint when it is requeued.
     checkpoints_on_request: bool,
-    /// The port to which `outside.py` connects.
+    /// The port to which `outside.py`, a client outside the cluster, connects.
     client_port: Option<ForwardedPort>,
     nodes: NodeLayout,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum ForwardedPort {
+    /// The framework's rendezvous port on rank 0, not that of a Berth master.
     Master,
     Dashboard,
 }
@@ -83,7 +86,7 @@ fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Installs the named environment on first use, and returns its directory.
+/// Installs the named environment on first use, and returns its directory. An empty name gives an empty path.
 pub fn install_environment(name: &str) -> anyhow::Result<PathBuf> {
     if name.is_empty() {
         return Ok(PathBuf::new());
@@ -139,6 +142,7 @@ async fn start_with_layout(
     };
     let mut cluster = TestCluster::prepare(options).await?;
     for (index, agent) in cluster.agents.iter().enumerate() {
+        // 127.0.0.11, 127.0.0.12 and so on.
         let address = format!("127.0.0.1{}", index + 1);
         let labels = match index {
             0 => "[labels]\nsite = \"cloud\"\n",
@@ -178,6 +182,7 @@ impl FrameworkExample {
 
         let mut overrides = [ENDLESS_OVERRIDES, self.endless_overrides].concat();
         if self.checkpoints_on_request {
+            // Turn off periodic checkpoints, so that only a request can produce one.
             overrides.push("env.SAVE_STEPS=1000000");
         }
         let job = self.submit(cluster, &installed, &overrides).await?;
@@ -221,6 +226,7 @@ impl FrameworkExample {
         let job = self.submit(cluster, &installed, &overrides).await?;
         let is_running = |observed: &ObservedJob| observed.job.state() == JobState::Running;
         job.wait_until(cluster, "runs", is_running).await?;
+        // Let the framework get part of the way through its start-up.
         tokio::time::sleep(Duration::from_secs(2)).await;
         job.cancel(cluster).await.map(drop)
     }
@@ -246,6 +252,7 @@ impl FrameworkExample {
                 );
             }
         }
+        // The next run must not resume from this one's files.
         discard_outputs(&installed.dir)?;
         Ok(started.elapsed())
     }
@@ -261,6 +268,7 @@ impl FrameworkExample {
         ExampleJob::submit(cluster, &installed.dir.join(self.job_file), &overrides).await
     }
 
+    /// Installs the example's environment, copies its files into the cluster's directory, and builds it there.
     fn install(&self, cluster: &TestCluster) -> anyhow::Result<InstalledExample> {
         let environment = install_environment(self.environment)?;
         let dir = cluster.dir().join(self.name);
@@ -331,6 +339,7 @@ mod tests {
                 .lines()
                 .filter(|line| !line.starts_with('#') && !line.is_empty());
             let roles = text.matches("[[groups]]").count();
+            // The top-level settings get six lines too.
             assert!(lines.count() <= 6 * (1 + roles), "{}", example.name);
         }
     }

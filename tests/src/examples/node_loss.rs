@@ -9,6 +9,9 @@ use super::discard_outputs;
 use super::job::{ExampleJob, ObservedJob};
 use crate::cluster::TestCluster;
 
+/// A job is requeued only after this many steps, so that it has progress to lose.
+const STEPS_BEFORE_REQUEUE: u64 = 5;
+
 /// What a framework does when a node is lost.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExpectedRecovery {
@@ -21,6 +24,7 @@ pub(super) enum ExpectedRecovery {
     ReplacesWorker(&'static str),
     /// The framework rolls back to its own checkpoint within the attempt, and prints the step after `restored`.
     RollsBack {
+        /// Printed once the framework has a checkpoint.
         saved: &'static str,
         restored: &'static str,
     },
@@ -28,7 +32,8 @@ pub(super) enum ExpectedRecovery {
     RerunsTask,
 }
 
-/// Returns the last rank that is not on rank 0's node, and the node to kill.
+/// Returns the last rank that is not on rank 0's node, and the node to kill: the one that wrote a checkpoint if there
+/// is one, and otherwise that rank's.
 fn choose_victim(before: &ObservedJob) -> anyhow::Result<(usize, &String)> {
     let ObservedJob { job, nodes, .. } = before;
     let remote_rank = nodes
@@ -78,6 +83,7 @@ impl ExpectedRecovery {
         let agent = cluster.agent_index(lost)?;
         cluster.kill_node(agent);
         if matches!(self, Self::Resumes(_)) {
+            // Leave only Berth's copy of the checkpoint to resume from.
             discard_outputs(dir)?;
         }
         // All nodes share this machine, so the others could otherwise read the lost node's disk.
@@ -93,7 +99,8 @@ impl ExpectedRecovery {
                 let (after, step) = wait_for_resume(cluster, job, before, text).await?;
                 let from = before.node_count();
                 let to = after.node_count();
-                let summary = format!("goes on from step {step}, on {to} nodes after {from}");
+                let summary =
+                    format!("continues from step {step}, on {to} nodes (previously {from})");
                 (after, summary)
             }
             Self::Restarts => {
@@ -102,7 +109,7 @@ impl ExpectedRecovery {
             }
             Self::ReplacesWorker(text) => {
                 let after = wait_for_full_round(cluster, job, &placed, text).await?;
-                (after, "goes on with a new worker".to_owned())
+                (after, "continues with a new worker".to_owned())
             }
             Self::RollsBack { restored, .. } => {
                 let step =
@@ -110,7 +117,7 @@ impl ExpectedRecovery {
                 let after = job
                     .wait_until(cluster, "restores", |observed| step(observed) > 0)
                     .await?;
-                let summary = format!("goes on from step {} with a new worker", step(&after));
+                let summary = format!("continues from step {} with a new worker", step(&after));
                 (after, summary)
             }
             Self::RerunsTask => {
@@ -137,7 +144,9 @@ pub(super) async fn verify_requeue(
     text: &str,
 ) -> anyhow::Result<u64> {
     let before = job
-        .wait_until(cluster, "reports steps", |observed| observed.step() > 5)
+        .wait_until(cluster, "reports steps", |observed| {
+            observed.step() > STEPS_BEFORE_REQUEUE
+        })
         .await?;
     ensure!(
         before.job.checkpoints.is_empty(),
@@ -154,7 +163,8 @@ pub(super) async fn verify_requeue(
     Ok(step)
 }
 
-/// Waits until a later attempt has resumed from a registered checkpoint and has passed all earlier attempts.
+/// Waits until a later attempt has resumed from a registered checkpoint and has overtaken all earlier attempts. Also
+/// returns the step from which it resumed.
 async fn wait_for_resume(
     cluster: &TestCluster,
     job: ExampleJob,

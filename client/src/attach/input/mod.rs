@@ -1,4 +1,5 @@
-//! Forwards standard input to rank 0 of a job, through the masters, to the step that the job's origin names.
+//! Forwards standard input to rank 0 of a job. It travels through the masters to a step (a program run alongside the
+//! task) whose id is in the job's spec.
 //!
 //! Each attempt receives the whole input. After a broken connection, sending resumes at the offset that the step
 //! reports.
@@ -40,6 +41,7 @@ enum FeedError {
     Transient,
     /// An error, with its message.
     Failed(String),
+    /// The node's agent does not know the step.
     NoStep,
     Unreadable(std::io::Error),
 }
@@ -52,6 +54,7 @@ pub async fn forward_stdin(
     source: &ReplayableInput,
     warn: impl Fn(&str),
 ) -> InputError {
+    // The last attempt that has all the input that it wants. Epochs start at 1.
     let mut fed_epoch = Epoch(0);
     let mut pause = MIN_POLL_INTERVAL;
     let mut failing_since: Option<Instant> = None;
@@ -127,6 +130,7 @@ async fn feed(
         let offset = next.filter(|next| next + CHUNK_BYTES as u64 <= consumed + WINDOW_BYTES);
         tokio::select! {
             chunk = source.chunk_at(offset.unwrap_or(0)), if offset.is_some() => {
+                // The guard disables this branch without an offset, so the 0 is never used.
                 let chunk = chunk.map_err(FeedError::Unreadable)?;
                 next = (!chunk.last).then_some(chunk.offset + chunk.data.len() as u64);
                 send(&outbox, to_step::Kind::Typed(chunk)).await;
@@ -157,7 +161,7 @@ impl From<Error> for FeedError {
         match &error {
             Error::Api(api) => match api.reason.as_str() {
                 "NO_SUCH_TARGET" | "OLD_AGENT" => Self::NoStep,
-                // Rank 0 has ended, and others run on.
+                // Rank 0 has ended, while other ranks are still running.
                 "NOT_RUNNING" => Self::Transient,
                 _ => Self::Failed(error.to_string()),
             },

@@ -29,10 +29,12 @@ struct InputExtent {
 /// A job's standard input, readable at any offset.
 #[derive(Debug)]
 pub struct ReplayableInput {
+    /// The input itself, or the temporary file to which it is spooled.
     file: File,
+    /// The position in `file` at which the input begins.
     start: u64,
     extent: watch::Receiver<InputExtent>,
-    /// The highest offset that has been read.
+    /// The highest offset that the job has been given, which limits how far a stream is read ahead.
     read_bytes: Arc<AtomicU64>,
 }
 
@@ -101,6 +103,7 @@ impl ReplayableInput {
             .map_err(io::Error::other)?
             .clone();
         let length = extent.bytes.saturating_sub(offset).min(CHUNK_BYTES as u64);
+        // Deliver the data that preceded an error before the error itself.
         if length == 0
             && let Some(error) = extent.error
         {

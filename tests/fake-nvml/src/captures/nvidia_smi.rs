@@ -78,6 +78,7 @@ pub(super) fn parse_scenario(log: &SmiEntry, full_text: &str) -> Result<NvmlScen
     })
 }
 
+/// `profiles` yields the MIG profile names of all GPUs in order, and each instance consumes one.
 fn parse_gpu<'a>(entry: &SmiEntry, profiles: &mut impl Iterator<Item = &'a str>) -> FakeGpu {
     let numbers = NUMERIC_READINGS.iter().map(|(name, factor, paths)| {
         let number = entry.number(paths).map(|number| number * factor);
@@ -132,6 +133,7 @@ fn throttle_mask(gpu: &SmiEntry) -> Option<f64> {
     let paths =
         "clocks_event_reasons|clocks_throttle_reasons|Clocks Event Reasons|Clocks Throttle Reasons";
     let reasons = &gpu.find_all(paths).into_iter().next()?.children;
+    // The text format nests some reasons below another.
     let nested = reasons.iter().flat_map(|reason| &reason.children);
     let active = reasons
         .iter()
@@ -175,11 +177,12 @@ fn ecc_totals(gpu: &SmiEntry) -> [(&'static str, Option<f64>); 4] {
 fn parse_processes(gpu: &SmiEntry) -> Vec<FakeProcess> {
     let mut processes = Vec::new();
     for entry in gpu.find_all("processes/process_info|Processes/Process ID") {
+        // In the text format, the PID is the entry's own value.
         let Some(pid) = entry.number("pid").or_else(|| entry.numeric_value()) else {
             continue;
         };
         let memory = entry.number("used_memory|Used GPU Memory");
-        // `C+G` is in both of NVML's lists.
+        // A process of type `C+G` is in both NVML's compute list and its graphics list.
         for list in entry.text("type|Type").unwrap_or("C").split('+') {
             processes.push(FakeProcess {
                 pid: pid as u32,
@@ -203,6 +206,7 @@ fn parse_mig<'a>(
     // Fallback if the profile is unknown: an instance has one copy engine per slice.
     let engines =
         "device_attributes/shared/copy_engine_count|Device Attributes/Shared/Copy Engine count";
+    // The profile `1c.3g.40gb` has one compute slice and three GPU slices.
     let profile_slices = |unit| {
         let mut parts = profile?.split('.');
         parts.find_map(|part| part.strip_suffix(unit)?.parse().ok())

@@ -62,7 +62,7 @@ const READINGS: &[(&str, &str)] = &[
 pub(super) fn parse_scenario(text: &str) -> Result<NvmlScenario, String> {
     let report: Value = serde_json::from_str(text).map_err(|e| e.to_string())?;
     if report["berth_hardware_report"] != 1 {
-        return Err("this is no hardware report of version 1".into());
+        return Err("this is not a hardware report of version 1".into());
     }
     let gpus = report["gpus"].as_array().into_iter().flatten();
     let version = report["driver"]["version"].as_str();
@@ -90,6 +90,7 @@ fn parse_gpu(entry: &Value) -> FakeGpu {
     );
     let numa_node = flag(&identity["shares_memory"], GPU_NUMA_NODE, NO_NUMA_NODE);
     let others = [
+        // Any clique id that is not negative stands for a fabric that spans several nodes.
         ("fabric_clique", reading.get("nvlink_domain").map(|_| 0.0)),
         ("fabric_state", fabric_state),
         ("compute_mode", compute_mode),
@@ -110,6 +111,7 @@ fn parse_gpu(entry: &Value) -> FakeGpu {
     if reading["processes"].is_null() {
         unsupported.push("nvmlDeviceGetComputeRunningProcesses_v3".to_owned());
     }
+    // A reported fault applies from second 0.
     let since_start = |condition| (reading["condition"] == condition).then_some(0.0);
     FakeGpu {
         name: identity["name"].as_str().unwrap_or_default().into(),

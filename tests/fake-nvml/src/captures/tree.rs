@@ -58,7 +58,8 @@ pub(super) fn parse_xml(text: &str) -> Result<SmiEntry, String> {
     Ok(entry(document.map_err(|e| e.to_string())?.root_element()))
 }
 
-/// Stops at a line that starts with `#`, which begins the next output in a combined capture.
+/// Parses what follows the `==NVSMI LOG==` banner, skipping the rest of that line. Stops at a line that starts with
+/// `#`, which begins the next output in a combined capture.
 pub(super) fn parse_text(text: &str) -> SmiEntry {
     let mut lines = text
         .lines()
@@ -80,6 +81,7 @@ fn parse_indented<'a>(
     let mut entries = Vec::new();
     while let Some(line) = lines.next_if(|line| indent(line) >= min_indent) {
         let (name, value) = match line.strip_prefix("GPU ") {
+            // Give a GPU's heading the name that it has in XML.
             Some(bus_id) => ("gpu", bus_id),
             None => line.split_once(" : ").unwrap_or((line, "")),
         };

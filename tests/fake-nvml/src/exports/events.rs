@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, OK, gpu_handle, put, query_gpu, status};
+use super::{INVALID, NO_MIG_INSTANCE, OK, gpu_handle, put, query_gpu, status};
 use crate::playback::{self, ActiveScenario};
 
 /// How often a waiting call checks for a due event.
@@ -17,9 +17,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 type EventSet = Mutex<EventSetState>;
 
 struct EventSetState {
+    /// Indices of the GPUs that are registered with this set.
     gpus: BTreeSet<u32>,
     /// Start time of the scenario that `since_s` and `delivered` refer to.
     scenario_start: SystemTime,
+    /// Events before this scenario time predate the set, and are not delivered.
     since_s: f64,
     /// Indices of the events already returned.
     delivered: BTreeSet<usize>,
@@ -123,8 +125,8 @@ pub unsafe extern "C" fn nvmlEventSetWait_v2(
                 device: gpu_handle(gpu),
                 eventType: u64::from(c::nvmlEventTypeXidCriticalError),
                 eventData: xid,
-                gpuInstanceId: c_uint::MAX,
-                computeInstanceId: c_uint::MAX,
+                gpuInstanceId: NO_MIG_INSTANCE,
+                computeInstanceId: NO_MIG_INSTANCE,
             };
             // SAFETY: passes on the caller's pointer.
             return unsafe { put(data, Ok(event)) };

@@ -33,6 +33,7 @@ pub unsafe extern "C" fn nvmlDeviceGetNvLinkState(
     out: *mut c::nvmlEnableState_t,
 ) -> c::nvmlReturn_t {
     let result = query_link("nvmlDeviceGetNvLinkState", device, link, |_, _, nvlink| {
+        // The links that are down are the first ones.
         Ok(c::nvmlEnableState_t::from(link >= nvlink.down))
     });
     // SAFETY: passes on the caller's pointer.
@@ -48,7 +49,7 @@ pub unsafe extern "C" fn nvmlDeviceGetNvLinkRemotePciInfo_v2(
     let call = "nvmlDeviceGetNvLinkRemotePciInfo_v2";
     let result = query_link(call, device, link, |_, _, nvlink| {
         if nvlink.switch {
-            return Ok(pci_info(0, SWITCH_BUS));
+            return Ok(pci_info(SWITCH_BUS));
         }
         if nvlink.peers.is_empty() {
             return Err(NOT_SUPPORTED);

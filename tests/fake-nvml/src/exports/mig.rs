@@ -1,4 +1,4 @@
-//! MIG mode and instance queries.
+//! Multi-Instance GPU (MIG) mode and instance queries.
 
 use std::ffi::c_uint;
 
@@ -31,6 +31,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMigMode(
 ) -> c::nvmlReturn_t {
     let result = query_gpu("nvmlDeviceGetMigMode", device, |active, _, gpu| {
         let mode = current_value(active, gpu, "mig_mode")? as c_uint;
+        // The mode is 0 or 1, and a pending change flips it.
         let next = if gpu.mig_changes { 1 - mode } else { mode };
         Ok((mode, next))
     });
@@ -84,6 +85,7 @@ pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
     };
     let result = query_gpu("nvmlDeviceGetAttributes_v2", parent, |_, _, gpu| {
         let mig = gpu.mig.get(number).ok_or(NOT_FOUND)?;
+        // The scenario sets only slices and memory. The engine counts are the same for every instance.
         Ok(c::nvmlDeviceAttributes_t {
             multiprocessorCount: 16,
             sharedCopyEngineCount: 1,
@@ -100,6 +102,7 @@ pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
     unsafe { put(attributes, result) }
 }
 
+/// Numbers each GPU's instances from 1.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetGpuInstanceId(
     device: c::nvmlDevice_t,
@@ -110,6 +113,7 @@ pub unsafe extern "C" fn nvmlDeviceGetGpuInstanceId(
     unsafe { put(id, result.ok_or(INVALID)) }
 }
 
+/// Always 0, since each simulated GPU instance has a single compute instance.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetComputeInstanceId(
     device: c::nvmlDevice_t,

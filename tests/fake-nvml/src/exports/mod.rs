@@ -29,6 +29,14 @@ const NOT_SUPPORTED: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_SUPPORT
 const INVALID: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT;
 const NOT_FOUND: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
 
+/// NVML's instance id for something that is not on a MIG instance.
+const NO_MIG_INSTANCE: c_uint = c_uint::MAX;
+/// PCI ids, with NVIDIA's vendor id in the low half.
+const H100_DEVICE_ID: u32 = 0x2330_10de;
+const H100_SUBSYSTEM_ID: u32 = 0x16c1_10de;
+const FIRST_GPU_BUS: u32 = 0x0a;
+const GPU_BUS_STRIDE: u32 = 0x10;
+
 /// Returns the NVML status of a call without an out-pointer.
 fn status<T>(result: NvmlResult<T>) -> c::nvmlReturn_t {
     result.err().unwrap_or(OK)
@@ -68,7 +76,7 @@ unsafe fn put_c_string(
     OK
 }
 
-/// Applies the scenario's faults for `call`, then runs `query` on the GPU.
+/// Applies the scenario's faults for `call`, then runs `query` with the GPU's index and description.
 fn query_gpu<T>(
     call: &str,
     device: c::nvmlDevice_t,
@@ -97,11 +105,11 @@ fn gpu_handle(index: u32) -> c::nvmlDevice_t {
 }
 
 fn gpu_pci_info(index: u32) -> c::nvmlPciInfo_t {
-    let bus = 0x0a + index * 0x10;
-    pci_info(0, bus)
+    pci_info(FIRST_GPU_BUS + index * GPU_BUS_STRIDE)
 }
 
-fn pci_info(domain: u32, bus: u32) -> c::nvmlPciInfo_t {
+fn pci_info(bus: u32) -> c::nvmlPciInfo_t {
+    let domain: u32 = 0;
     let bus_id = format!("{domain:08X}:{bus:02X}:00.0");
     let legacy_bus_id = format!("{domain:04X}:{bus:02X}:00.0");
     let mut info = c::nvmlPciInfo_t {
@@ -109,8 +117,8 @@ fn pci_info(domain: u32, bus: u32) -> c::nvmlPciInfo_t {
         domain,
         bus,
         device: 0,
-        pciDeviceId: 0x2330_10de,
-        pciSubSystemId: 0x16c1_10de,
+        pciDeviceId: H100_DEVICE_ID,
+        pciSubSystemId: H100_SUBSYSTEM_ID,
         busId: [0; 32],
     };
     for (to, from) in info.busId.iter_mut().zip(bus_id.bytes()) {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, NvmlResult, OK, mig, query_gpu};
+use super::{INVALID, NO_MIG_INSTANCE, NvmlResult, OK, mig, query_gpu};
 use crate::scenario::is_within;
 
 /// NVML's value for unknown process memory.
@@ -30,6 +30,7 @@ fn list_processes(
             return Ok(Vec::new());
         }
         let seconds = active.elapsed_s();
+        // As with a real driver, a process leaves the list when it exits. One from a capture never ran on this host.
         let exists = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
         let running = gpu.process.iter().filter(|p| {
             p.is_graphics == is_graphics
@@ -39,8 +40,8 @@ fn list_processes(
         let infos = running.map(|p| c::nvmlProcessInfo_t {
             pid: p.pid,
             usedGpuMemory: p.memory.unwrap_or(NOT_AVAILABLE),
-            gpuInstanceId: c_uint::MAX,
-            computeInstanceId: c_uint::MAX,
+            gpuInstanceId: NO_MIG_INSTANCE,
+            computeInstanceId: NO_MIG_INSTANCE,
         });
         Ok(infos.collect())
     })

@@ -10,7 +10,7 @@ use super::{INVALID, NOT_SUPPORTED, OK, current_value, mig, put, query_gpu, read
 const SAMPLING_PERIOD_US: c_uint = 167_000;
 
 /// Defines NVML functions that each return one named reading.
-macro_rules! numbers {
+macro_rules! scalar_getters {
     ($($function:ident: $type:ty = $name:literal;)*) => {$(
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $function(
@@ -24,7 +24,7 @@ macro_rules! numbers {
     )*};
 }
 
-numbers! {
+scalar_getters! {
     nvmlDeviceGetPowerUsage: c_uint = "power_mw";
     nvmlDeviceGetEnforcedPowerLimit: c_uint = "power_limit_mw";
     nvmlDeviceGetTotalEnergyConsumption: u64 = "energy_mj";
@@ -107,6 +107,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     let (device, instance) = mig::resolve_parent(device);
     let result = query_gpu("nvmlDeviceGetMemoryInfo_v2", device, |active, _, gpu| {
         if let Some(number) = instance {
+            // A scenario has no readings for MIG instances, so their memory is always free.
             let total = gpu.mig.get(number).ok_or(INVALID)?.memory_mib << 20;
             return Ok(c::nvmlMemory_v2_t {
                 version,
@@ -254,6 +255,7 @@ pub unsafe extern "C" fn nvmlDeviceGetViolationStatus(
     };
     let result = query_gpu("nvmlDeviceGetViolationStatus", device, |active, _, gpu| {
         Ok(c::nvmlViolationTime_t {
+            // In microseconds.
             referenceTime: (active.elapsed_s() * 1e6) as u64,
             violationTime: current_value(active, gpu, name)? as u64,
         })

@@ -1,4 +1,4 @@
-//! Initialisation, shutdown, versions and device enumeration.
+//! Initialisation, shutdown and versions, and each device's identity and place in the system.
 
 use std::ffi::{c_char, c_int, c_uint, c_ulong};
 
@@ -54,6 +54,7 @@ pub unsafe extern "C" fn nvmlSystemGetNVMLVersion(
     version: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
+    // NVML's version is CUDA's major version followed by the driver's.
     let result = playback::begin_call("nvmlSystemGetNVMLVersion")
         .map(|active| format!("12.{}", active.scenario.driver_version));
     // SAFETY: passes on the caller's buffer.

@@ -1,5 +1,5 @@
 //! The demo's steps: train without interruption, train again while the leader and a node are killed, then compare the
-//! weights.
+//! weights. It also shows the learned job order and, on a second cluster, a throttling GPU.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -18,7 +18,12 @@ use crate::{Args, DemoTimeline, TrainingRun};
 /// Required accuracy on held-out images.
 const MIN_ACCURACY: f64 = 0.95;
 const RANKS: usize = 4;
-/// GPUs that remain after a node is killed.
+/// The fractions of the training steps after which the leader and the node are killed.
+const LEADER_KILL_PROGRESS: f64 = 0.3;
+const NODE_KILL_PROGRESS: f64 = 0.6;
+/// The jobs from which the policy learns. One in five is long.
+const SAMPLE_JOBS: usize = 20;
+/// GPUs that remain after a node is killed: two on each of the other two.
 const SURVIVING_GPUS: u32 = 4;
 /// Generous limit for waits that the demo measures but does not bound.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,12 +99,16 @@ async fn train_with_failures(
         training.job
     ));
     let submitted = Instant::now();
-    let step = training.wait_for_progress(cluster, &client, 0.3).await?;
+    let step = training
+        .wait_for_progress(cluster, &client, LEADER_KILL_PROGRESS)
+        .await?;
     timeline.log(&format!("step {step} of {}", args.steps));
 
     kill_leader(cluster, &training, timeline).await?;
     let client = live_masters_client(cluster)?;
-    training.wait_for_progress(cluster, &client, 0.6).await?;
+    training
+        .wait_for_progress(cluster, &client, NODE_KILL_PROGRESS)
+        .await?;
     kill_node(cluster, &client, &training, timeline).await?;
 
     let (status, outcome) = training.wait_for_completion(&client).await?;
@@ -127,13 +136,14 @@ async fn show_learned_order(
     cluster: &mut TestCluster,
     timeline: &DemoTimeline,
 ) -> anyhow::Result<()> {
+    // Restart the old leader, so that a majority survives the next kill.
     let mut dead: Vec<u64> = cluster.masters.keys().copied().collect();
     dead.retain(|id| cluster.masters[id].daemon.is_none());
     for id in dead {
         cluster.start_master(id)?;
     }
     let client = cluster.client()?;
-    learned_order::run_sample_jobs(&client, 20).await?;
+    learned_order::run_sample_jobs(&client, SAMPLE_JOBS).await?;
     timeline
         .log("4 jobs `pretrain` and 16 jobs `evaluate` have run; nobody said how long they take");
     learned_order::wait_for_state_export().await;
@@ -149,8 +159,10 @@ async fn show_learned_order(
     Ok(())
 }
 
+/// The uninterrupted run with which the other is compared.
 struct ReferenceRun {
     outcome: TrainingResult,
+    /// Zero if the result was read from a file.
     elapsed: Duration,
 }
 
@@ -222,7 +234,7 @@ async fn kill_leader(
         tasks.iter().all(|task| procfs::is_alive(task.pid)),
         "a rank died with the leader"
     );
-    timeline.log("all 4 ranks train on, as the same processes");
+    timeline.log("all 4 ranks keep training, in the same processes");
     Ok(())
 }
 
@@ -254,7 +266,7 @@ async fn kill_node(
         .wait_node(&name, NodeState::Lost, connected, TIMEOUT)
         .await?;
     let detected = killed.elapsed();
-    timeline.log(&format!("{name} is known as lost"));
+    timeline.log(&format!("{name} is known to be lost"));
 
     let has_new_step = async || match training.last_step(cluster, epoch + 1) {
         0 => Err("no step yet".to_owned()),
@@ -270,7 +282,7 @@ async fn kill_node(
         "it trains again on {nodes}, from the checkpoint of step {resumed}"
     ));
 
-    timeline.record_duration("death of a node until it is known as lost", detected);
+    timeline.record_duration("death of a node until it is known to be lost", detected);
     timeline.record_duration("death of a node until the first new step", recovery_time);
     let redone = reached.saturating_sub(resumed);
     let steps = format!("{redone} ({reached} reached, {resumed} saved)");

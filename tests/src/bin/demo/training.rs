@@ -24,7 +24,8 @@ impl TrainingResult {
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("cannot read {}", path.display()))?;
-        serde_json::from_str(&text).with_context(|| format!("{} is no result", path.display()))
+        serde_json::from_str(&text)
+            .with_context(|| format!("{} is not a valid result", path.display()))
     }
 }
 
@@ -93,7 +94,7 @@ impl TrainingRun {
         Ok(step)
     }
 
-    /// Returns the last step that rank 0 logged in an attempt, on whichever node it ran.
+    /// Returns the last step that rank 0 logged in an attempt, on whichever node it ran; 0 if it has logged none.
     pub(crate) fn last_step(&self, cluster: &TestCluster, epoch: u32) -> u64 {
         let file = format!("tasks/{}/{epoch}/0/stdout.log", self.job);
         let logs = cluster
@@ -118,7 +119,7 @@ impl TrainingRun {
         let outcome = TrainingResult::read(&self.out_dir.join("result.json"))?;
         ensure!(
             outcome.steps == self.steps,
-            "{} steps were made",
+            "{} steps were completed",
             outcome.steps
         );
         Ok((status, outcome))
