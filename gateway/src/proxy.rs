@@ -39,12 +39,12 @@ pub(crate) struct UpstreamRequest {
     pub(crate) alias: Option<String>,
     /// The replica named in the affinity cookie.
     pub(crate) cookie_replica: Option<JobId>,
-    /// Whether to try the next replica after a 404.
+    /// The request refers to state that only one replica has, so a 404 is retried at the next replica.
     pub(crate) is_follow_up: bool,
 }
 
 /// Removes hop-by-hop headers (RFC 9110, section 7.6.1), except those needed for a protocol upgrade.
-fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
+fn drop_hop_headers(headers: &mut HeaderMap, is_upgrade: bool) {
     // Most messages have none, and one pass is cheaper than a lookup for each.
     let is_hop = |name: &HeaderName| {
         matches!(
@@ -56,7 +56,7 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
         return;
     }
     headers.remove(TRANSFER_ENCODING);
-    if upgrades {
+    if is_upgrade {
         return;
     }
     headers.remove(UPGRADE);
@@ -64,6 +64,7 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
         && let Ok(names) = connection.to_str()
     {
         for name in names.split(',').map(str::trim) {
+            // A client must not be able to strip the gateway's `x-forwarded-*` headers by listing them here.
             if !name.starts_with("x-") && !name.starts_with("X-") {
                 headers.remove(name);
             }
@@ -102,7 +103,8 @@ fn prepare_request(request: &mut Request<UpstreamBody>, is_websocket: bool) -> P
     Protocol::Http1
 }
 
-/// Sends the request to a replica and relays the response.
+/// Sends the request to a replica and relays the response. `prefix` is the part of the client's path that named the
+/// service, or empty.
 pub(crate) async fn forward(
     mut active: ActiveRequest,
     mut outgoing: Box<UpstreamRequest>,
@@ -115,6 +117,7 @@ pub(crate) async fn forward(
         .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let upgrade = is_websocket.then(|| hyper::upgrade::on(&mut *request));
     let protocol = prepare_request(request, is_websocket);
+    // Only `rewrite_location` needs the host.
     let host = if prefix.is_empty() {
         None
     } else {
@@ -140,7 +143,7 @@ pub(crate) async fn forward(
     if let Some(session) = headers.get(&affinity::MCP_SESSION) {
         active.pin_id(session.as_bytes());
     }
-    // A server that sets a cookie keeps a session.
+    // Browsers stay on one replica. So does any client that gets a cookie, since the server then keeps a session.
     if let Some(replica) = &active.replica
         && Some(replica.job) != pinned
         && (is_browser || headers.contains_key(SET_COOKIE))
@@ -162,7 +165,8 @@ pub(crate) async fn forward(
 /// Relays a WebSocket in both directions. The request stays in flight until the socket closes.
 fn spawn_tunnel(mut active: ActiveRequest, client: OnUpgrade, upstream: OnUpgrade) {
     active.record_first_byte();
-    active.record_response(false);
+    let is_stream = false;
+    active.record_response(is_stream);
     active.outcome = ReplicaOutcome::Served;
     tokio::spawn(async move {
         if let Ok((client, upstream)) = tokio::try_join!(client, upstream) {
@@ -195,6 +199,7 @@ fn rename_model(request: &mut Request<UpstreamBody>, payload: &RequestPayload, n
     }
 }
 
+/// Returns `None` if the body is streamed, since that can be sent only once.
 fn try_clone_request(request: &Request<UpstreamBody>) -> Option<Request<UpstreamBody>> {
     let Either::Left(body) = request.body() else {
         return None;
@@ -222,7 +227,7 @@ fn set_authority(request: &mut Request<UpstreamBody>, address: &str, protocol: P
     }
 }
 
-/// Sends the request, retrying only as long as no replica can have started on it.
+/// Sends the request. Retries only if no replica can have started on it, or if a follow-up request gets a 404.
 async fn send(
     active: &mut ActiveRequest,
     outgoing: Box<UpstreamRequest>,
@@ -232,18 +237,19 @@ async fn send(
     let alias = outgoing.alias.as_deref();
     let mut is_renamed = false;
     loop {
-        let (replica, name) = active.await_replica(alias).await?;
+        let (replica, model_name) = active.await_replica(alias).await?;
         let (mut connection, is_new) =
             if let Some(idle) = replica.take_idle(protocol, Instant::now()).await {
                 (idle, false)
             } else if let Ok(connection) = Box::pin(replica.connect(protocol)).await {
                 (connection, true)
             } else {
-                active.retry(true);
+                let is_unreachable = true;
+                active.retry(is_unreachable);
                 continue;
             };
 
-        if let Some(name) = &name {
+        if let Some(name) = &model_name {
             rename_model(&mut request, &outgoing.payload, name);
             is_renamed = true;
         } else if is_renamed && let Some(alias) = alias {
@@ -289,6 +295,7 @@ async fn send(
     }
 }
 
+/// Sets the request's outcome, and returns the error for the client.
 fn connection_error(active: &mut ActiveRequest, job: JobId, error: &hyper::Error) -> GatewayError {
     // A truncated request body is the client's fault.
     active.outcome = if error.is_user() {

@@ -47,7 +47,7 @@ pub(crate) struct RelayBody {
     active: ActiveRequest,
     /// `None` for an error response, and once the outcome is recorded.
     inspector: Option<ResponseInspector>,
-    /// The request may have created something that later ones refer to.
+    /// The request's method is not read-only, so it may have created something that later requests refer to.
     may_create: bool,
     is_stream: bool,
     has_data: bool,
@@ -87,6 +87,7 @@ impl RelayBody {
         relayed
     }
 
+    /// Records the time to the first byte and the first token, and pins any new IDs in `data` to this replica.
     fn observe(&mut self, data: &[u8]) {
         let Some(inspector) = &mut self.inspector else {
             return;
@@ -109,24 +110,26 @@ impl RelayBody {
         }
     }
 
-    /// Also runs when the body is dropped early, because clients close a stream at its last event.
+    /// Only the first call has an effect.
     fn record_outcome(&mut self, outcome: ReplicaOutcome) {
         let Some(inspector) = self.inspector.take() else {
             return;
         };
         let summary = inspector.summary();
-        // A stored response states its usage whenever it is retrieved.
+        // A stored response repeats its usage whenever it is retrieved, which must not be counted again.
         if self.may_create {
             self.active.tokens = summary.tokens;
         }
         self.active.outcome = match summary.error {
             Some(is_client_error) if is_client_error => ReplicaOutcome::Invalid,
             Some(_) => ReplicaOutcome::Failed,
+            // Clients often close a stream at its last event, before the body has ended.
             None if outcome == ReplicaOutcome::Abandoned && summary.is_done => {
                 ReplicaOutcome::Served
             }
             None => outcome,
         };
+        // The response had no first token, so its latency has not been recorded yet.
         if self.active.outcome == ReplicaOutcome::Served && !inspector.has_begun() {
             self.active.record_response(self.is_stream);
         }

@@ -1,4 +1,4 @@
-//! Accepts and serves client connections.
+//! The gateway's shared state and its server loop: receives routes, accepts client connections, and drains them.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -36,6 +36,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(75);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait of a request for the first routes after a start.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a draining gateway waits for the first request on a connection that it has already accepted.
+const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -63,8 +65,9 @@ pub struct Gateway {
     /// Triggers an immediate report when a request is waiting for a replica.
     pub(crate) report_now: Arc<Notify>,
     reported_at: Mutex<Instant>,
-    /// The time of the report that the current routes answered. `None` until a leader has answered.
+    /// When the current routes were requested: the leader sends them in reply to a report. `None` until it has.
     routes_as_of: watch::Sender<Option<Instant>>,
+    /// True from the start of a shutdown. The health check then fails, but requests are still served.
     stopping: watch::Sender<bool>,
 }
 
@@ -104,6 +107,7 @@ impl Gateway {
         Err(GatewayError::unavailable("no_leader", message))
     }
 
+    /// Makes a request wait briefly if the gateway has just started and has no routes yet.
     pub(crate) async fn await_routes(&self, arrived: Instant) -> Result<(), GatewayError> {
         if self.routes_as_of.borrow().is_some() {
             return Ok(());
@@ -211,6 +215,7 @@ impl Gateway {
 
         drop(listener);
         closing.send_replace(true);
+        // Each connection holds a receiver. WebSockets outlive their connections, so they are awaited separately.
         closing.closed().await;
         self.drained(None).await;
     }
@@ -283,7 +288,7 @@ impl Gateway {
         // A shutdown would drop a connection whose first request is still on its way.
         tokio::select! {
             _ = connection.as_mut() => return,
-            _ = Box::pin(timeout(REFRESH_TIMEOUT, first_request.notified())) => {}
+            _ = Box::pin(timeout(FIRST_REQUEST_GRACE, first_request.notified())) => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;

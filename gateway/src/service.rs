@@ -24,7 +24,7 @@ use crate::replica::{ConnectionPool, ReplicaConnection, lock};
 /// How often queued requests advance the balancer's clock.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Metric labels, indexed by [`berth_routing::LatencyVerdict`].
+/// Metric labels, indexed by [`berth_routing::LatencyVerdict`]. `left` means that the client disconnected.
 pub(crate) const VERDICT_LABELS: [&str; 4] = ["in_time", "late", "failed", "left"];
 
 /// Converts `time` to the load balancers' clock.
@@ -40,8 +40,8 @@ pub(crate) struct RoutingState {
     waiters: BTreeMap<RequestTicket, Arc<Notify>>,
     ticked_at: Micros,
     /// Finished requests since start-up, indexed like [`VERDICT_LABELS`].
-    pub(crate) verdict_counts: [u64; 4],
-    /// Unreported token usage by API key name.
+    pub(crate) verdict_counts: [u64; VERDICT_LABELS.len()],
+    /// Unreported token usage by API key name. Requests without a key count under the empty name.
     usage: BTreeMap<String, TokenCounts>,
 }
 
@@ -55,6 +55,7 @@ impl RoutingState {
         }
     }
 
+    /// The connections to the newest ready replica.
     pub(crate) fn ready_replica(&self) -> Option<Arc<ConnectionPool>> {
         let newest = self.balancer.route().endpoints.last()?;
         self.replicas.get(&(newest.job, newest.epoch)).cloned()
@@ -64,7 +65,9 @@ impl RoutingState {
 pub(crate) struct RoutedService {
     pub(crate) name: ServiceName,
     pub(crate) state: Mutex<RoutingState>,
+    /// Seconds from a request's arrival to the first byte of its response body.
     pub(crate) first_byte: Histogram,
+    /// Seconds until the moment that [`ActiveRequest::record_response`] records.
     pub(crate) latency: Histogram,
     pub(crate) model_cards: tokio::sync::Mutex<ModelCardCache>,
     /// Triggers an immediate report to the leader.
@@ -85,6 +88,7 @@ impl RoutedService {
         }
     }
 
+    /// Applies a new route. Pools of removed replicas stay until a report finds them unused.
     pub(crate) fn update(&self, route: ServiceRoute) {
         let mut state = lock(&self.state);
         for endpoint in &route.endpoints {
@@ -111,13 +115,13 @@ impl RoutedService {
     pub(crate) fn report(&self, report: &mut GatewayReport) {
         let mut state = lock(&self.state);
         let now = Instant::now();
-        let offset = report.holds.len();
+        let first_own_entry = report.holds.len();
         let counts = state.balancer.report(micros(now), &mut report.holds);
         state.wake_decided();
 
         // Keep only the pools of the replicas that the balancer has just reported.
         let mut pools = std::mem::take(&mut state.replicas);
-        for endpoint in &report.holds[offset..] {
+        for endpoint in &report.holds[first_own_entry..] {
             if let Some((attempt, pool)) = pools.remove_entry(&(endpoint.job, endpoint.epoch)) {
                 pool.close_idle(now);
                 state.replicas.insert(attempt, pool);
@@ -150,7 +154,7 @@ impl RoutedService {
         let (code, message) = match reason {
             RejectReason::QueueFull => (
                 "too_many_waiting",
-                format!("{MAX_QUEUED} requests wait for a replica of {name}"),
+                format!("{MAX_QUEUED} requests are waiting for a replica of {name}"),
             ),
             RejectReason::NoReplica => ("no_replica", format!("no replica of {name} is ready")),
             RejectReason::Overloaded => (
@@ -158,7 +162,7 @@ impl RoutedService {
                 format!("the replicas of {name} have stayed busy"),
             ),
         };
-        GatewayError::unavailable(code, format!("{message}; `berth why {short}` tells why"))
+        GatewayError::unavailable(code, format!("{message}; `berth why {short}` explains why"))
     }
 }
 
@@ -173,7 +177,9 @@ pub(crate) struct ActiveRequest {
     pub(crate) replica: Option<Arc<ConnectionPool>>,
     /// Returned to the pool if the response completes.
     pub(crate) connection: Option<ReplicaConnection>,
+    /// The response has been read to its end.
     pub(crate) is_complete: bool,
+    /// Starts as `Abandoned`, which is right for a request that is dropped before it has a result.
     pub(crate) outcome: ReplicaOutcome,
     /// Input and output token counts, as reported in the response.
     pub(crate) tokens: Option<(u64, u64)>,
@@ -189,6 +195,7 @@ impl ActiveRequest {
         let mut state = lock(&service.state);
         let (ticket, decision) = state.balancer.arrive(micros(arrived), info);
         state.wake_decided();
+        // The leader must hear of the first waiting request at once, so that it can start a replica.
         if state.balancer.queued() == 1 && state.balancer.route().endpoints.is_empty() {
             service.report_now.notify_one();
         }
@@ -315,6 +322,7 @@ impl Drop for ActiveRequest {
         state.verdict_counts[verdict as usize] += 1;
         state.waiters.remove(&self.ticket);
         state.wake_decided();
+        // Only a request that was sent to a replica counts as usage.
         if self.replica.is_some() {
             let (input, output) = self.tokens.unwrap_or_default();
             let tokens = TokenCounts {

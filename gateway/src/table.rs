@@ -71,6 +71,7 @@ impl RoutingTable {
         self.removed
             .retain(|service| Arc::strong_count(service) > 1 || service.has_usage());
         for service in previous.into_values().flat_map(BTreeMap::into_values) {
+            // With an empty route, no further request is sent to the service's replicas.
             service.update(ServiceRoute::default());
             self.removed.push(service);
         }
@@ -149,14 +150,15 @@ impl RoutingTable {
         Err(self.not_found(caller, "service_not_found", &problem))
     }
 
-    /// Finds the service that issued one of `ids`.
+    /// Finds the service that issued one of `ids`, the hashes of the response and session IDs in a request.
     pub(crate) fn find_by_id(&self, caller: &CallerKey, ids: &[u64]) -> Option<Arc<RoutedService>> {
         self.visible_to(caller)
             .find(|service| lock(&service.state).balancer.knows_any_id(ids))
             .cloned()
     }
 
-    /// Resolves `model` to exactly one service. Service names take precedence over listed models.
+    /// Resolves `model` to exactly one service. Service names take precedence over listed models. Without a `model`,
+    /// the caller must have access to exactly one service.
     pub(crate) fn find_by_model(
         &self,
         caller: &CallerKey,

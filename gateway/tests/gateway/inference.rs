@@ -44,6 +44,7 @@ async fn model_name_is_rewritten_per_replica_in_body_and_query() {
         ("POST /services/ada/chat/v2/rerank", body),
         ("GET /v1/realtime?a=b&model=ada%2Fchat", ""),
     ] {
+        // Repeat the request, so that each replica can have a turn.
         for _ in 0..2 {
             let client = gateway.request(line, "", body).await;
             let until = if body.is_empty() { "\r\n\r\n" } else { "}" };
@@ -57,6 +58,8 @@ async fn model_name_is_rewritten_per_replica_in_body_and_query() {
             assert!(client.read_rest().await.ends_with("ok"));
         }
     }
+
+    // Other paths are not routed by model.
     let unknown = gateway.fetch("POST /elsewhere", "", "{}").await;
     assert!(unknown.starts_with("HTTP/1.1 404"), "{unknown}");
 }
@@ -68,6 +71,7 @@ async fn model_list_includes_replica_metadata() {
     let cards = r#"{"data":[{"id":"org/chat-7b","max_model_len":4096}]}"#;
     answer(&replica, &json_response(200, cards)).await;
     let list = client.read_rest().await;
+    // The model is listed under its own name and under the service's.
     assert_eq!(list.matches(r#""max_model_len":4096"#).count(), 2);
 }
 
@@ -88,6 +92,7 @@ async fn follow_up_reaches_replica_with_its_state_through_any_gateway() {
     let (home, _) = answer_at_either(replicas, "}", &created).await;
     client.read_rest().await;
 
+    // The gateway that relayed the ID finds it in a body or a path.
     let follow_up = r#"{"model":"chat","previous_response_id":"resp_12345678"}"#;
     for (line, body, until) in [
         ("POST /v1/responses", follow_up, "}"),
@@ -99,7 +104,7 @@ async fn follow_up_reaches_replica_with_its_state_through_any_gateway() {
         client.read_rest().await;
     }
 
-    // A gateway that has not seen the id tries the next replica after a 404.
+    // A gateway that has not seen the ID tries the next replica after a 404.
     let other_gateway = TestGateway::start(routes).await;
     let client = other_gateway
         .request("POST /v1/responses", "", follow_up)
@@ -127,6 +132,8 @@ async fn browser_gets_affinity_cookie_and_api_client_does_not() {
     };
     let (_, cookie) = visit("accept: application/json\r\n").await;
     assert_eq!(cookie, None);
+
+    // A browser gets the cookie once, and then stays on its replica.
     let (home, cookie) = visit("accept: text/html,*/*\r\n").await;
     let header = format!("cookie: a=1; {}\r\n", cookie.unwrap());
     for _ in 0..3 {
@@ -144,12 +151,16 @@ async fn stream_is_judged_by_first_token_and_embedded_error() {
         .request("POST /v1/responses", "", r#"{"stream":true}"#)
         .await;
     let (mut server, _) = accept_request(&replica).await;
+
+    // This event carries no token, so the request misses its latency target, `within_ms`.
     let created = format!("{SSE_HEAD}data: {{\"type\":\"response.created\"}}\n\n");
     server.send(&created).await;
     client.read_until("created").await;
     gateway
         .wait_for_report(|report| report.counts.iter().any(|counts| counts.missed == 1))
         .await;
+
+    // An error event fails the request, although its status was 200.
     server
         .send("data: {\"error\": {\"code\": 500}}\n\ndata: [DONE]\n\n")
         .await;

@@ -1,5 +1,5 @@
 //! Tests the gateway between scripted clients and replicas on raw TCP connections.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+#![allow(clippy::unwrap_used)] // Test helpers may panic, as tests do.
 
 mod inference;
 mod restart;
@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The method and path of a request to the service `ada/chat`.
 const CHAT: &str = "GET /services/ada/chat/x";
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok";
 
@@ -40,6 +41,7 @@ impl RawPeer {
     }
 
     async fn read_rest(mut self) -> String {
+        // No test sends a NUL, so this reads to the end of the stream.
         self.read_until("\0").await
     }
 }
@@ -76,6 +78,7 @@ async fn accept_proxied_request(replica: &TcpListener) -> (RawPeer, String) {
     }
 }
 
+/// A route for `USER/NAME` that lists the model `org/NAME-7b`. Its time limits are too long for a test to reach.
 fn route(name: &str, replicas: &[SocketAddr]) -> ServiceRoute {
     let (user, name) = name.split_once('/').unwrap();
     let endpoint = |address: &SocketAddr| ReplicaEndpoint {
@@ -138,6 +141,7 @@ impl TestGateway {
         (gateway, replica)
     }
 
+    /// Also installs three API keys of the user `ada`: `secret`, `scoped` (for `chat` only) and `expired`.
     fn set_routes(&self, routes: Vec<ServiceRoute>) {
         let key = AccessKey {
             user: "ada".into(),
@@ -168,6 +172,7 @@ impl TestGateway {
         peer
     }
 
+    /// Sends a request. `line` is its method and path.
     async fn request(&self, line: &str, headers: &str, body: &str) -> RawPeer {
         let length = body.len();
         self.send_raw(&format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}")).await
@@ -199,6 +204,7 @@ impl TestGateway {
 #[tokio::test]
 async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
     let (gateway, replica) = TestGateway::with_replica().await;
+    // The path keeps its encoding, and the client cannot forge its address.
     let line = "GET /services/ada/chat/a%2Fb?c=d";
     let forged = "x-forwarded-for: 10.0.0.1\r\n";
     let mut client = gateway.request(line, forged, "").await;
@@ -206,6 +212,7 @@ async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
     assert!(head.starts_with("GET /a%2Fb?c=d "), "{head}");
     assert!(head.contains("x-forwarded-for: 127.0.0.1\r\n"), "{head}");
 
+    // The first chunk is relayed before the response ends, even though the route is gone.
     gateway.set_routes(Vec::new());
     server
         .send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n")
@@ -213,6 +220,7 @@ async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
     assert!(client.read_until("first").await.starts_with("HTTP/1.1 200"));
     assert_eq!(gateway.inner.report().holds[0].open, 1);
 
+    // The client's disconnect closes the connection to the replica.
     drop(client);
     assert_eq!(server.read_rest().await, "");
     gateway
@@ -250,20 +258,23 @@ async fn replica_with_fewest_in_flight_requests_is_chosen() {
 #[tokio::test]
 async fn queued_requests_are_reported_and_time_out() {
     let gateway = TestGateway::start(vec![route("ada/chat", &[])]).await;
-    let stays = gateway.request(CHAT, "", "").await;
-    let leaves = gateway.request(CHAT, "", "").await;
+    let patient_client = gateway.request(CHAT, "", "").await;
+    let impatient_client = gateway.request(CHAT, "", "").await;
     gateway
         .wait_for_report(|report| report.counts.iter().any(|counts| counts.held == 2))
         .await;
-    drop(leaves);
+    drop(impatient_client);
     gateway
         .wait_for_report(|report| report.counts[0].held == 1)
         .await;
+
+    // The remaining request is served once a replica appears.
     let (replica, address) = listen().await;
     gateway.set_routes(vec![route("ada/chat", &[address])]);
     answer(&replica, OK).await;
-    assert!(stays.read_rest().await.ends_with("ok"));
+    assert!(patient_client.read_rest().await.ends_with("ok"));
 
+    // A request that waits for longer than `hold_ms` is refused.
     gateway.set_routes(vec![ServiceRoute {
         hold_ms: 1,
         ..route("ada/chat", &[])
@@ -276,6 +287,7 @@ async fn queued_requests_are_reported_and_time_out() {
 
 #[tokio::test]
 async fn request_is_retried_only_if_it_cannot_have_started() {
+    // This socket does not listen, so a request routed to it is retried at the other replica.
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let (replica, address) = listen().await;
@@ -288,6 +300,8 @@ async fn request_is_retried_only_if_it_cannot_have_started() {
         server.send(OK).await;
         assert!(client.read_rest().await.ends_with("ok"));
     }
+
+    // A replica that hangs up after reading the request may have started on it.
     let client = gateway.request(CHAT, "", "").await;
     drop(accept_request(&replica).await);
     assert!(client.read_rest().await.starts_with("HTTP/1.1 502"));
@@ -333,6 +347,7 @@ async fn model_selects_service_and_is_renamed_for_its_server() {
     assert!(unknown.starts_with("HTTP/1.1 404"), "{unknown}");
     assert!(unknown.contains("ada/chat, bob/code"), "{unknown}");
 
+    // The gateway's own endpoints list the services too.
     let models = gateway.fetch("GET /v1/models", "", "").await;
     assert!(models.contains("\"chat\""), "{models}");
     assert!(models.contains("\"org/code-7b\""), "{models}");
@@ -366,6 +381,8 @@ async fn key_grants_only_owner_services_and_is_not_forwarded() {
         assert_eq!(status_code(&response), status, "{line}: {response}");
         assert!(!response.contains("code-7b"), "{line}: {response}");
     }
+
+    // Neither header that carries the key reaches the replica.
     let twice = format!("{key}x-api-key: secret\r\n");
     let _client = gateway.request(CHAT, &twice, "").await;
     let (_, head) = accept_proxied_request(&replica).await;
@@ -390,6 +407,8 @@ async fn restricted_key_is_limited_by_scope_and_expiry() {
         let lists_both = response.contains("available: ada/chat, ada/code");
         assert!(!lists_both, "{line}: {response}");
     }
+
+    // With the gateway's key in `berth-key`, the server's own credential is forwarded.
     let headers = "berth-key: scoped\r\nauthorization: Bearer its-own\r\n";
     let _client = gateway.request(CHAT, headers, "").await;
     let (_, head) = accept_request(&replica).await;
@@ -404,6 +423,7 @@ async fn new_service_is_found_after_next_route_update() {
     let RawPeer(mut client) = gateway.request(CHAT, "", "").await;
     let early = timeout(Duration::from_millis(50), client.read_u8()).await;
     assert!(early.is_err(), "the request should wait for newer routes");
+    // Routes count as newer only if they answer a report made after the request arrived.
     gateway.inner.report();
     gateway.set_routes(vec![route("ada/chat", &[address])]);
     let (_, head) = accept_request(&replica).await;
@@ -413,6 +433,7 @@ async fn new_service_is_found_after_next_route_update() {
 #[tokio::test]
 async fn oversized_and_foreign_origin_requests_are_rejected() {
     let gateway = TestGateway::start(vec![route("ada/chat", &[])]).await;
+    // The limits are 64 KiB of headers and 128 MiB of body. Without keys, only local hosts and origins are served.
     let long = format!("x: {}\r\n", "y".repeat(70_000));
     for (headers, status) in [
         ("host: localhost\r\ncontent-length: 200000000\r\n", "413"),
@@ -445,6 +466,7 @@ async fn cross_origin_request_with_key_is_allowed_and_cookies_are_joined() {
     let gateway = TestGateway::start_with_keys(vec![route("ada/chat", &[address])]).await;
     let origin = "origin: https://example.org\r\n";
     let allowed = "access-control-allow-origin: https://example.org";
+    // A preflight request needs no key.
     let preflight = format!("{origin}access-control-request-method: POST\r\n");
     let response = gateway
         .fetch("OPTIONS /v1/completions", &preflight, "")
@@ -468,6 +490,7 @@ async fn throttled_request_counts_as_late_at_its_concurrency() {
     let second = gateway.request(CHAT, "", "").await;
     answer(&replica, &OK.replace("200 OK", "429 Too Many Requests")).await;
     second.read_rest().await;
+    // Bucket 1 counts the requests sent at a concurrency of two.
     let is_late =
         |counts: &RequestCounts| counts.answered.get(1).is_some_and(|level| level.late == 1);
     gateway

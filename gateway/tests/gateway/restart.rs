@@ -12,10 +12,11 @@ struct RunningGateway {
     task: JoinHandle<()>,
 }
 
+/// When a new gateway takes the socket from the previous one.
 #[derive(PartialEq)]
 enum Handover {
     IfStopping,
-    Replace,
+    Always,
 }
 
 /// Starts a gateway that routes `ada/chat` to `replica`.
@@ -24,7 +25,7 @@ async fn start(
     handover: Handover,
     replica: SocketAddr,
 ) -> std::io::Result<RunningGateway> {
-    let listener = HandoverListener::open("listen", address, handover == Handover::Replace).await?;
+    let listener = HandoverListener::open("listen", address, handover == Handover::Always).await?;
     let routes = vec![route("ada/chat", &[replica])];
     let gateway = TestGateway::new(listener.address()?, false, routes);
     let (stop, stopped) = oneshot::channel();
@@ -44,21 +45,23 @@ async fn start_first(replica: SocketAddr) -> RunningGateway {
 
 #[tokio::test]
 async fn stopping_gateway_serves_until_handover_and_waits_for_websockets() {
-    let (replica, address) = listen().await;
-    let old = start_first(address).await;
+    let (replica, replica_address) = listen().await;
+    let old = start_first(replica_address).await;
     let gateway = old.gateway;
     let (mut socket, mut server) = gateway.open_websocket(&replica).await;
     let health = async || status_code(&gateway.fetch("GET /health", "", "").await).to_owned();
-    let too_early = start(gateway.address, Handover::IfStopping, address).await;
+    let too_early = start(gateway.address, Handover::IfStopping, replica_address).await;
     assert!(too_early.is_err(), "a running gateway keeps its socket");
 
+    // A stopping gateway fails its health check, but still serves.
     old.stop.send(()).unwrap();
     while health().await != "503" {}
     let client = gateway.request(CHAT, "", "").await;
     answer(&replica, OK).await;
     assert!(client.read_rest().await.ends_with("ok"));
 
-    let _successor = start(gateway.address, Handover::IfStopping, address)
+    // After the handover, the old gateway runs until its WebSocket closes.
+    let _successor = start(gateway.address, Handover::IfStopping, replica_address)
         .await
         .unwrap();
     while health().await != "200" {}
@@ -71,9 +74,9 @@ async fn stopping_gateway_serves_until_handover_and_waits_for_websockets() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handover_refuses_and_drops_no_connection() {
-    let (_replica, address) = listen().await;
-    let mut running = start_first(address).await;
+async fn no_connection_is_refused_or_dropped_during_handover() {
+    let (_replica, replica_address) = listen().await;
+    let mut running = start_first(replica_address).await;
     let gateway = running.gateway.clone();
     let (stop_client, mut stop_signal) = oneshot::channel();
     let client = tokio::spawn(async move {
@@ -83,7 +86,7 @@ async fn handover_refuses_and_drops_no_connection() {
         }
     });
     for _ in 0..10 {
-        let successor = start(running.gateway.address, Handover::Replace, address).await;
+        let successor = start(running.gateway.address, Handover::Always, replica_address).await;
         let old = std::mem::replace(&mut running, successor.unwrap());
         timeout(TIMEOUT, old.task).await.unwrap().unwrap();
     }

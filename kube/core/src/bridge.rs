@@ -7,42 +7,32 @@ use std::sync::Arc;
 
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::pods::{
-    OwnerResult, PodJob, PodNode, PodQuery, PodReport, PodStop, PodStopKind, PodSync, PodTask,
-    PodTransition, PodUpdate,
+    PodJob, PodNode, PodQuery, PodReport, PodStop, PodStopKind, PodSync, PodTask,
 };
-use berth_types::{ApiError, JobId, JobSpec, Rank, TaskKey, TopologyLayer};
+use berth_types::{JobId, JobSpec, TopologyLayer};
 use serde_json::Value;
 
 use crate::cache::{MultiIndex, ObjectCache, insert_or_remove};
 use crate::devices::ChosenDevices;
-use crate::explain::{PendingReason, PodExplanations};
+use crate::explain::PodExplanations;
 use crate::inter_pod::TopologyView;
 use crate::kubelets::KubeletTracker;
 use crate::pod_request::PodSelector;
 use crate::read::node::TOPOLOGY_LABELS;
-use crate::read::owner::{UNREADABLE, WorkloadOwner};
-use crate::read::pod::{MAX_REASON_BYTES, Pod};
+use crate::read::pod::MAX_REASON_BYTES;
 use crate::read::workload::{GangId, GangKey};
 use crate::read::{NamespacedName, ObjectKind};
+use crate::reports::split_report;
 use crate::reserved::PodFootprints;
+use crate::retries::{InFlightWrite, PodErrors, WriteTarget};
 use crate::steer::SteeredNodes;
-use crate::write::{ApiCall, ApiVerb, CallOutcome};
+use crate::write::ApiCall;
 
-/// The base interval. Every ten jobs add a millisecond.
 const SWEEP_INTERVAL_MS: u64 = 2_000;
+/// A sweep visits every job, so its interval grows by a millisecond for this many jobs.
+const JOBS_PER_EXTRA_MS: u64 = 10;
 /// Selectors outlive their pods. Otherwise each pod in a series would update every node twice.
 const SELECTOR_TTL_MS: u64 = 600_000;
-/// A write is repeated if no watch has shown its effect within this time.
-const WATCH_TIMEOUT_MS: u64 = 10_000;
-/// The base delay before retrying after a refusal.
-const BACKOFF_MS: u64 = 5_000;
-const MAX_BACKOFF_DOUBLINGS: u32 = 6;
-/// How often a failed fetch of an owner is repeated.
-const MAX_FETCH_RETRIES: u32 = 2;
-/// This many consecutive API server errors count as a refusal, since a webhook may be down permanently.
-const MAX_FAILURES: u32 = 15;
-/// Keeps a report well below the size of a log entry.
-const MAX_REPORT_BYTES: usize = 256 << 10;
 
 /// Configures which pods and GPUs Berth schedules.
 #[derive(Clone, Debug)]
@@ -90,6 +80,7 @@ impl Default for BridgeSettings {
 }
 
 impl BridgeSettings {
+    /// True if a pod spec names one of Berth's scheduler names.
     pub(crate) fn schedules(&self, spec: &Value) -> bool {
         self.scheduler_names
             .iter()
@@ -122,28 +113,7 @@ pub struct BridgeStats {
     pub rejecting_nodes: usize,
 }
 
-/// Suppresses repeats of a write while the object's resource version is unchanged.
-pub(crate) struct InFlightWrite {
-    version: String,
-    verb: ApiVerb,
-    until_ms: u64,
-}
-
-/// A pod's error counts and retry state.
-#[derive(Default)]
-pub(crate) struct PodErrors {
-    failures: u32,
-    refusals: u32,
-    /// The pod's gang exceeds the cluster or a limit.
-    pub(crate) is_too_large: bool,
-    /// Set once adding the finalizer was refused. The API server refuses every patch of a claim whose parameters were
-    /// sent with unsorted keys.
-    pub(crate) lacks_finalizer: bool,
-    /// The time until which the pod is not placed, and why.
-    backoff: Option<(u64, PendingReason)>,
-}
-
-/// The bridge's decision logic. Its state only saves work or tracks deadlines.
+/// The bridge's decision logic. Its state only saves work or tracks deadlines, so a restart may safely lose it.
 #[derive(Default)]
 pub struct Bridge {
     pub(crate) settings: BridgeSettings,
@@ -154,17 +124,19 @@ pub struct Bridge {
     /// See [`PodSync::knows_workloads`].
     pub(crate) supports_workloads: bool,
     cluster_version: u32,
+    /// The cluster version with which the cluster was created.
     initial_version: u32,
     /// For jobs awaiting their owner's result, the time since which no pod of the workload has run.
     pub(crate) idle_since_ms: BTreeMap<JobId, u64>,
     /// Jobs by namespace and workload.
-    pub(crate) workloads: MultiIndex<NamespacedName, JobId>,
+    pub(crate) jobs_by_workload: MultiIndex<NamespacedName, JobId>,
     /// By a task's pod UID, the time since which its placement has been kept for another pod. `None` once it is
     /// released.
     pub(crate) kept_since_ms: BTreeMap<String, Option<u64>>,
     pub(crate) kubelets: KubeletTracker,
     /// Job and rank by pod UID.
     ranks: BTreeMap<String, (JobId, usize)>,
+    /// The masters' view of each node, by name.
     pub(crate) agents: BTreeMap<String, PodNode>,
     /// Selectors by hash, with the time of their last use.
     pub(crate) selectors: BTreeMap<u64, (PodSelector, u64)>,
@@ -172,23 +144,24 @@ pub struct Bridge {
     pub(crate) topologies: BTreeMap<u64, TopologyView>,
     /// By selector hash, for the selectors of steered jobs.
     pub(crate) steered_nodes: BTreeMap<u64, SteeredNodes>,
-    /// Jobs that once got a placement violating their inter-pod constraints.
-    pub(crate) misplaced: BTreeSet<JobId>,
+    /// Jobs that once got a placement violating their inter-pod constraints. They are always [steered](crate::steer).
+    pub(crate) misplaced_jobs: BTreeSet<JobId>,
     /// The selectors by rank as the masters know them, for jobs with [subgroups](crate::subgroups).
     pub(crate) subgroups: BTreeMap<JobId, Vec<u64>>,
     /// The UIDs of tasks that have not ended, by node.
     pub(crate) placed: MultiIndex<String>,
     /// Nodes that offer [replicas](crate::replicas) under the name of whole GPUs.
-    pub(crate) replicated: BTreeSet<String>,
+    pub(crate) replicated_nodes: BTreeSet<String>,
     /// Nodes that offer [slices](crate::slices) of GPUs.
-    pub(crate) sliced: BTreeSet<String>,
+    pub(crate) sliced_nodes: BTreeSet<String>,
     pub(crate) chosen_devices: ChosenDevices,
     pub(crate) footprints: PodFootprints,
     /// Pods that were found to fit, by node. They count there before a watch shows them bound.
     pub(crate) assumed: MultiIndex<String>,
     /// By node, the selectors that did not fit next to Berth's other pods, and the earliest time that each may match
     /// again.
-    pub(crate) avoided: BTreeMap<String, BTreeMap<u64, u64>>,
+    pub(crate) avoided_selectors: BTreeMap<String, BTreeMap<u64, u64>>,
+    /// The UIDs of pods whose binding the API server has accepted in a dry run.
     pub(crate) dry_run_passed: BTreeSet<String>,
     /// When each pending job was first seen waiting while the rest of its gang ran.
     pub(crate) incomplete_since_ms: BTreeMap<JobId, u64>,
@@ -198,13 +171,15 @@ pub struct Bridge {
     pub(crate) last_serial: BTreeMap<u64, (String, u64)>,
     /// Placed jobs that wait for volumes.
     pub(crate) awaiting_volumes: BTreeSet<JobId>,
-    /// Keyed by the object, and by whether the write is informational.
-    in_flight: BTreeMap<(ObjectKind, NamespacedName, bool), InFlightWrite>,
+    pub(crate) in_flight: BTreeMap<WriteTarget, InFlightWrite>,
+    /// Keyed by pod UID.
     pub(crate) pod_errors: BTreeMap<String, PodErrors>,
     pub(crate) explanations: PodExplanations,
-    next_sweep_ms: u64,
+    pub(crate) next_sweep_ms: u64,
+
+    // The output of the decision in progress.
     pub(crate) report: PodReport,
-    writes: Vec<ApiCall>,
+    pub(crate) writes: Vec<ApiCall>,
     /// New jobs, each with the creation time of its newest pod.
     pub(crate) submissions: Vec<(u64, JobSpec)>,
 }
@@ -264,11 +239,12 @@ impl Bridge {
     }
 
     /// Applies the leader's response and reconciles. `now_ms` is Unix time, and must never decrease.
-    pub fn decide(&mut self, now_ms: u64, work: PodSync) -> BridgeActions {
+    pub fn decide(&mut self, now_ms: u64, sync: PodSync) -> BridgeActions {
         self.now_ms = now_ms;
-        self.apply_work(work);
-        self.explanations.are_due = now_ms >= self.next_sweep_ms;
-        if self.explanations.are_due {
+        self.apply_sync(sync);
+        let is_sweep_due = now_ms >= self.next_sweep_ms;
+        self.explanations.are_due = is_sweep_due;
+        if is_sweep_due {
             self.sweep();
         }
         self.propagate_changes();
@@ -278,7 +254,7 @@ impl Bridge {
         self.record_footprints();
 
         for id in take(&mut self.cache.dirty.jobs) {
-            self.evict_borrowers(id);
+            self.reconcile_lenders(id);
             self.reconcile_job(id);
             self.refresh_steering(id);
         }
@@ -288,6 +264,7 @@ impl Bridge {
         for name in take(&mut self.cache.dirty.claims) {
             self.reconcile_claim(&name);
         }
+        // Nodes come last, since the steps above register selectors and mark nodes as dirty.
         if take(&mut self.cache.dirty.all_nodes) {
             self.cache.dirty.nodes.extend(self.agents.keys().cloned());
         }
@@ -327,158 +304,44 @@ impl Bridge {
         }
     }
 
-    /// Records that the masters rejected a submitted job.
-    pub fn on_rejected(&mut self, spec: &JobSpec, error: &ApiError) {
-        let reason = PendingReason::from_rejection(spec, error);
-        for pod in spec.pods.iter().flat_map(|pods| &pods.members) {
-            let errors = self.pod_errors.entry(pod.uid.clone()).or_default();
-            errors.is_too_large |= ["JOB_NEVER_FITS", "QUEUE_REFUSES"].contains(&&*error.reason);
-            errors.backoff = Some((self.next_sweep_ms + BACKOFF_MS, reason.clone()));
-        }
-    }
-
-    /// Records the result of a write.
-    pub fn on_outcome(&mut self, write: ApiCall, outcome: CallOutcome) {
-        let key = (write.kind, write.name, write.is_informational);
-        if let Some(sent) = self.in_flight.get_mut(&key)
-            && sent.version == write.resource_version
-        {
-            let awaits_watch = !write.kind.is_fetched()
-                && matches!(
-                    outcome,
-                    CallOutcome::Done | CallOutcome::Conflict | CallOutcome::Missing
-                );
-            sent.until_ms = if awaits_watch {
-                self.now_ms + WATCH_TIMEOUT_MS
-            } else {
-                self.next_sweep_ms
-            };
-        }
-        if write.is_informational {
-            return;
-        }
-        if write.kind.is_fetched() {
-            return self.on_owner_fetched(write.kind, write.pod_uid, outcome);
-        }
-
-        let reason = match outcome {
-            CallOutcome::Missing if write.verb == ApiVerb::Get => {
-                return self.cache.mark_deleted(write.pod_uid);
-            }
-            CallOutcome::Done if write.verb == ApiVerb::TryBind => {
-                if let Some(sent) = self.in_flight.get(&key)
-                    && sent.verb == ApiVerb::TryBind
-                {
-                    self.in_flight.remove(&key);
-                }
-                self.cache.dirty.pods.insert(write.pod_uid.clone());
-                self.dry_run_passed.insert(write.pod_uid);
-                return;
-            }
-            CallOutcome::Refused(_)
-                if write.verb == ApiVerb::Patch && write.kind == ObjectKind::Claim =>
-            {
-                let errors = self.pod_errors.entry(write.pod_uid).or_default();
-                errors.lacks_finalizer = true;
-                return;
-            }
-            CallOutcome::Refused(reason) => reason,
-            CallOutcome::Failed(reason) => {
-                let errors = self.pod_errors.entry(write.pod_uid.clone()).or_default();
-                errors.failures += 1;
-                if errors.failures < MAX_FAILURES {
-                    return;
-                }
-                reason
-            }
-            _ => return,
-        };
-        let reason = PendingReason::waiting(format!("the API server refuses: {reason}"));
-        self.back_off(&write.pod_uid, reason);
-    }
-
-    /// Records the ConfigMap that declares a gang. If it cannot be fetched, the driver starts alone.
-    fn on_owner_fetched(&mut self, kind: ObjectKind, uid: String, outcome: CallOutcome) {
-        let Some(driver) = self.cache.pods.get(&uid).filter(|pod| pod.is_alive()) else {
-            return;
-        };
-        let failures = &mut self.pod_errors.entry(uid).or_default().failures;
-        let config_map = match outcome {
-            CallOutcome::Found(config_map) => config_map,
-            CallOutcome::Failed(_) if *failures < MAX_FETCH_RETRIES => {
-                *failures += 1;
-                return;
-            }
-            CallOutcome::Failed(_) | CallOutcome::Refused(_) => Value::Null,
-            _ => return,
-        };
-        let owner = match kind.adapter().read(&config_map, &self.settings) {
-            Ok(owner) => owner,
-            Err(_) => Some(WorkloadOwner {
-                unsupported: Some(UNREADABLE),
-                ..WorkloadOwner::default()
-            }),
-        };
-        let key = (kind, (driver.namespace.clone(), driver.name.clone()));
-        self.cache.set_workload(key, owner);
-    }
-
-    /// Delays the pod's next placement, twice as long each time, up to five minutes.
-    pub(crate) fn back_off(&mut self, uid: &str, reason: PendingReason) {
-        let errors = self.pod_errors.entry(uid.into()).or_default();
-        errors.refusals += 1;
-        let delay_ms = BACKOFF_MS << errors.refusals.min(MAX_BACKOFF_DOUBLINGS);
-        errors.backoff = Some((self.now_ms + delay_ms, reason));
-    }
-
-    /// The reason for a pod's backoff, while that lasts.
-    pub(crate) fn active_backoff(&self, pod: &Pod) -> Option<&PendingReason> {
-        let (until_ms, reason) = self.pod_errors.get(&pod.uid)?.backoff.as_ref()?;
-        (self.now_ms < *until_ms).then_some(reason)
-    }
-
-    /// True if the gang of these pods was found to exceed the cluster or a limit.
-    pub(crate) fn is_too_large(&self, pods: &[Arc<Pod>]) -> bool {
-        pods.iter()
-            .filter_map(|pod| self.pod_errors.get(&pod.uid))
-            .any(|errors| errors.is_too_large)
-    }
-
-    fn apply_work(&mut self, mut work: PodSync) {
+    fn apply_sync(&mut self, mut sync: PodSync) {
         self.query = PodQuery {
-            changed_after: work.version,
-            reasons_from: work.more_reasons,
+            changed_after: sync.version,
+            reasons_from: sync.more_reasons,
         };
-        self.cache.dirty.all_nodes |= self.supports_workloads != work.knows_workloads;
-        self.supports_workloads = work.knows_workloads;
-        self.cache.dirty.all_nodes |= self.cluster_version != work.cluster_version;
-        self.cluster_version = work.cluster_version;
-        self.initial_version = work.initial_version;
+        // What is reported about a node depends on what the masters support.
+        self.cache.dirty.all_nodes |= self.supports_workloads != sync.knows_workloads;
+        self.supports_workloads = sync.knows_workloads;
+        self.cache.dirty.all_nodes |= self.cluster_version != sync.cluster_version;
+        self.cluster_version = sync.cluster_version;
+        self.initial_version = sync.initial_version;
 
-        work.jobs.retain(|job| job.cluster == self.settings.cluster);
-        let jobs: BTreeMap<_, _> = work.jobs.into_iter().map(|job| (job.id, job)).collect();
-        if work.is_whole {
-            work.ended
+        sync.jobs.retain(|job| job.cluster == self.settings.cluster);
+        let jobs: BTreeMap<_, _> = sync.jobs.into_iter().map(|job| (job.id, job)).collect();
+        if sync.is_whole {
+            // A full sync lists only unfinished jobs, so all others have ended.
+            sync.ended
                 .extend(self.jobs.keys().filter(|id| !jobs.contains_key(id)));
             self.agents.clear();
         }
-        for id in work.ended {
+        for id in sync.ended {
             self.set_job(id, None);
         }
         for (id, job) in jobs {
             self.set_job(id, Some(job));
         }
-        for node in work.nodes {
+        for node in sync.nodes {
             self.cache.dirty.nodes.insert(node.name.clone());
             self.agents.insert(node.name.clone(), node);
         }
-        for (id, code, text) in work.reasons {
+        for (id, code, text) in sync.reasons {
             if self.jobs.contains_key(&id) {
                 self.explanations.reasons.insert(id, (code, text));
             }
         }
     }
 
+    /// Stores a job and indexes its tasks, or removes it if `job` is `None`.
     fn set_job(&mut self, id: JobId, mut job: Option<PodJob>) {
         let submitted_selectors = job.as_mut().and_then(crate::subgroups::merge);
         insert_or_remove(&mut self.subgroups, id, submitted_selectors);
@@ -501,12 +364,13 @@ impl Bridge {
                 self.kept_since_ms.remove(uid);
                 self.cache.dirty.nodes.insert(task.node.clone());
             }
+            // The pod may already be in another job.
             if self.ranks.get(uid) == Some(&(id, rank)) {
                 self.ranks.remove(uid);
             }
             self.cache.dirty.pods.insert(uid.clone());
         }
-        self.workloads.remove(&workload_name(&previous), &id);
+        self.jobs_by_workload.remove(&workload_name(&previous), &id);
         let is_pending = |job: &PodJob| job.tasks.iter().all(|task| task.node.is_empty());
         if is_pending(&previous) && !job.as_ref().is_some_and(is_pending) {
             self.end_steering(job.as_ref().unwrap_or(&previous));
@@ -514,7 +378,7 @@ impl Bridge {
 
         let Some(job) = job else { return };
         if !job.workload.is_empty() {
-            self.workloads.insert(&workload_name(&job), &id);
+            self.jobs_by_workload.insert(&workload_name(&job), &id);
         }
         for (rank, task) in job.tasks.iter().enumerate() {
             self.ranks.insert(task.pod.uid.clone(), (id, rank));
@@ -530,7 +394,9 @@ impl Bridge {
         self.sweep_kubelets();
         let now_ms = self.now_ms;
         let cache = &mut self.cache;
-        self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS + self.jobs.len() as u64 / 10;
+        self.next_sweep_ms =
+            now_ms + SWEEP_INTERVAL_MS + self.jobs.len() as u64 / JOBS_PER_EXTRA_MS;
+        // Fetch the pending reasons again from the first job, unless their pages are still arriving.
         self.query.reasons_from = self.query.reasons_from.or(self.jobs.keys().next().copied());
         let finished = cache
             .deleted
@@ -543,14 +409,17 @@ impl Bridge {
         // Revisit everything that is unsettled.
         cache.dirty.pods.extend(cache.pending.iter().cloned());
         cache.dirty.jobs.extend(self.jobs.keys());
-        cache.dirty.nodes.extend(self.avoided.keys().cloned());
+        cache
+            .dirty
+            .nodes
+            .extend(self.avoided_selectors.keys().cloned());
         for agent in self.agents.values().filter(|agent| agent.is_lost) {
             cache.dirty.nodes.insert(agent.name.clone());
         }
         let expired = self
             .in_flight
             .extract_if(.., |_, sent| sent.until_ms <= now_ms);
-        for ((kind, name, _), _) in expired {
+        for (WriteTarget { kind, name, .. }, _) in expired {
             if kind == ObjectKind::Claim {
                 cache.dirty.claims.insert(name);
             }
@@ -564,7 +433,7 @@ impl Bridge {
         let now_ms = self.now_ms;
         let cache = &mut self.cache;
         let owners = self
-            .workloads
+            .jobs_by_workload
             .keys()
             .filter_map(|(_, workload)| GangKey::parse(workload));
         let identities = BTreeSet::from_iter(owners.map(|key| key.identity));
@@ -599,7 +468,7 @@ impl Bridge {
             .retain(|(id, _), _| self.jobs.contains_key(id));
         self.idle_since_ms
             .retain(|id, _| self.jobs.contains_key(id));
-        self.misplaced.retain(|id| self.jobs.contains_key(id));
+        self.misplaced_jobs.retain(|id| self.jobs.contains_key(id));
     }
 
     /// True if the masters know owners' results, GPU slices, and what other schedulers use.
@@ -608,7 +477,7 @@ impl Bridge {
     }
 
     /// The value of a setting that is on by default only for clusters that began with 0.5.0 or later.
-    pub(crate) fn is_enabled(&self, setting: Option<bool>) -> bool {
+    pub(crate) fn setting_or_default(&self, setting: Option<bool>) -> bool {
         setting.unwrap_or(self.initial_version >= RELEASE_0_5)
     }
 
@@ -623,7 +492,7 @@ impl Bridge {
         Some((job, job.tasks.get(*rank)?))
     }
 
-    /// Like `task_of`, but only while the task holds a placement.
+    /// Like `task_of`, but only while the task holds a placement. A pod that is stuck in termination has none.
     pub(crate) fn placement_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
         let (job, task) = self.task_of(uid)?;
         if task.node.is_empty() || task.has_ended {
@@ -633,40 +502,6 @@ impl Bridge {
             Some(pod) if self.is_stuck(pod) => None,
             _ => Some((job, task)),
         }
-    }
-
-    /// Returns the last write to this version of an object, if no watch has shown its effect yet.
-    pub(crate) fn in_flight_verb(
-        &self,
-        kind: ObjectKind,
-        name: NamespacedName,
-        version: &str,
-    ) -> Option<ApiVerb> {
-        let sent = self.in_flight.get(&(kind, name, false))?;
-        (sent.version == version).then_some(sent.verb)
-    }
-
-    pub(crate) fn is_in_flight(&self, verb: ApiVerb, pod: &Pod) -> bool {
-        let name = (pod.namespace.clone(), pod.name.clone());
-        self.in_flight_verb(ObjectKind::Pod, name, &pod.resource_version) == Some(verb)
-    }
-
-    /// Queues a write, unless another to the same version of its object is in flight.
-    pub(crate) fn send(&mut self, mut write: ApiCall) {
-        let key = (write.kind, write.name.clone(), write.is_informational);
-        if let Some(sent) = self.in_flight.get(&key)
-            && sent.version == write.resource_version
-        {
-            return;
-        }
-        let sent = InFlightWrite {
-            version: write.resource_version.clone(),
-            verb: write.verb,
-            until_ms: u64::MAX,
-        };
-        self.in_flight.insert(key, sent);
-        self.warn_of_ignored(&mut write);
-        self.writes.push(write);
     }
 
     pub(crate) fn stop_job(&mut self, job: &PodJob, kind: PodStopKind, mut reason: String) {
@@ -682,80 +517,4 @@ impl Bridge {
 
 fn workload_name(job: &PodJob) -> NamespacedName {
     (job.namespace.clone(), job.workload.gang.clone())
-}
-
-/// Builds the reports that make the masters forget all pods and kubelets. Running pods continue without placements.
-pub fn removal_reports(work: &PodSync) -> Vec<PodReport> {
-    let nodes = work.nodes.iter().filter(|node| node.kubelet.is_some());
-    let mut report = PodReport {
-        kubelets: nodes.map(|node| (node.name.clone(), None)).collect(),
-        ..PodReport::default()
-    };
-    for pod_job in &work.jobs {
-        let job = pod_job.id;
-        let epoch = pod_job.epoch;
-        if pod_job.owner_result == Some(OwnerResult::Pending) {
-            report.owner_results.insert(job, OwnerResult::Unknown);
-        }
-        report.stops.push(PodStop {
-            job,
-            epoch,
-            kind: PodStopKind::Withdraw,
-            reason: "the bridge was removed".into(),
-        });
-        for rank in (0..pod_job.tasks.len() as u32).map(Rank) {
-            report.tasks.push(PodUpdate {
-                uid: String::new(),
-                key: TaskKey { job, epoch, rank },
-                step: PodTransition::Left,
-                at_ms: None,
-                reason: String::new(),
-            });
-        }
-    }
-    split_report(report)
-}
-
-#[derive(Default)]
-struct ReportParts {
-    reports: Vec<PodReport>,
-    free_bytes: usize,
-}
-
-impl ReportParts {
-    /// Returns the part that takes an item of this size.
-    fn reserve_bytes(&mut self, bytes: usize) -> &mut PodReport {
-        if bytes > self.free_bytes {
-            self.reports.push(PodReport::default());
-            self.free_bytes = MAX_REPORT_BYTES;
-        }
-        self.free_bytes = self.free_bytes.saturating_sub(bytes);
-        self.reports.last_mut().expect("the first item adds a part")
-    }
-}
-
-/// Splits a report into parts of about `MAX_REPORT_BYTES`, using an estimated size for each item.
-fn split_report(report: PodReport) -> Vec<PodReport> {
-    let mut parts = ReportParts::default();
-    for (node, status) in report.kubelets {
-        let selectors = status.as_ref().map_or(0, |status| status.selectors.len());
-        let part = parts.reserve_bytes(1_200 + 10 * selectors);
-        part.kubelets.push((node, status));
-    }
-    for stop in report.stops {
-        parts.reserve_bytes(500).stops.push(stop);
-    }
-    for takeover in report.takeovers {
-        parts.reserve_bytes(600).takeovers.push(takeover);
-    }
-    for (job, is_protected) in report.protected {
-        parts.reserve_bytes(20).protected.insert(job, is_protected);
-    }
-    for (job, result) in report.owner_results {
-        parts.reserve_bytes(20).owner_results.insert(job, result);
-    }
-    for update in report.tasks {
-        parts.reserve_bytes(500).tasks.push(update);
-    }
-    parts.reports
 }

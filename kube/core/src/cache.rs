@@ -91,7 +91,9 @@ pub(crate) struct ObjectCache {
     pub(crate) pods: BTreeMap<String, Arc<Pod>>,
     /// UIDs of deleted pods, which stay in `pods` until their jobs end.
     pub(crate) deleted: BTreeSet<String>,
+    /// UIDs of the pods that wait for Berth to bind them.
     pub(crate) pending: BTreeSet<String>,
+    /// Pod UIDs, by gang.
     pub(crate) gangs: MultiIndex<GangId>,
     /// The pods that [have inter-pod constraints](Pod::has_inter_pod_constraints), by gang.
     pub(crate) constrained: MultiIndex<GangId>,
@@ -108,7 +110,7 @@ pub(crate) struct ObjectCache {
     pub(crate) bound: MultiIndex<String>,
     pub(crate) nodes: BTreeMap<String, KubeNode>,
     /// Each ResourceSlice's node and devices, by slice name.
-    pub(crate) slices: BTreeMap<String, (String, Vec<DraDevice>)>,
+    pub(crate) resource_slices: BTreeMap<String, (String, Vec<DraDevice>)>,
     pub(crate) slices_by_node: MultiIndex<String>,
     slices_by_pool: MultiIndex<String>,
     pub(crate) classes: BTreeMap<String, DeviceClass>,
@@ -118,9 +120,10 @@ pub(crate) struct ObjectCache {
     pub(crate) claimants: MultiIndex<NamespacedName>,
     /// Claims by [holder](ResourceClaim::holders).
     pub(crate) claims_by_holder: MultiIndex<String, NamespacedName>,
+    /// Claims by the devices allocated to them.
     pub(crate) allocated: MultiIndex<DeviceId, NamespacedName>,
     pub(crate) volumes: VolumeCache,
-    pub(crate) workloads: BTreeMap<(ObjectKind, NamespacedName), WorkloadOwner>,
+    pub(crate) owners: BTreeMap<(ObjectKind, NamespacedName), WorkloadOwner>,
     pub(crate) results: OwnerResults,
     /// The selectors of PodDisruptionBudgets.
     pub(crate) budgets: BTreeMap<NamespacedName, SelectorTerms>,
@@ -145,6 +148,7 @@ fn topology_state(pod: &Pod) -> Option<(bool, &PodLabels)> {
 }
 
 impl ObjectCache {
+    /// Applies a watch event. If `exists` is false, `object` is the last state of a deleted object.
     pub(crate) fn apply_event(
         &mut self,
         kind: ObjectKind,
@@ -153,6 +157,7 @@ impl ObjectCache {
         settings: &BridgeSettings,
     ) {
         let meta = &object["metadata"];
+        // Pods go by UID, since a replacement may reuse its predecessor's name.
         let id = match kind {
             ObjectKind::Pod => &meta["uid"],
             _ => &meta["name"],
@@ -161,8 +166,9 @@ impl ObjectCache {
         // Apply the final state first: a pod's deletion event may be the first to show how it ended.
         self.set_object(kind, name.clone(), Some(object), settings);
         if !exists {
+            // An owner that is deleted without a result was aborted. If it was unreadable, its result is unknown.
             if kind.rules().has_result
-                && let Some(owner) = self.workloads.get(&(kind, name.clone()))
+                && let Some(owner) = self.owners.get(&(kind, name.clone()))
                 && owner.unsupported != Some(UNREADABLE)
             {
                 self.results.abort(owner);
@@ -188,6 +194,7 @@ impl ObjectCache {
         }
     }
 
+    /// Stores an object, or removes it if `object` is `None`. Records an error if it cannot be read.
     fn set_object(
         &mut self,
         kind: ObjectKind,
@@ -215,7 +222,7 @@ impl ObjectCache {
             .collect()
     }
 
-    /// True if a pod's cached state is outdated or missing, and so is no reason to stop anything.
+    /// True if a pod's latest version cannot be read. Its cached state must then not cause anything to be stopped.
     pub(crate) fn is_pod_unreadable(&self, namespace: &str, uid: &str) -> bool {
         self.unreadable
             .contains_key(&(ObjectKind::Pod, (namespace.into(), uid.into())))
@@ -268,7 +275,7 @@ impl ObjectCache {
             ObjectKind::Slice => {
                 let slice = api::parse(object)?.map(|slice| DraDevice::read_slice(slice, settings));
                 self.index_slice(&name, false);
-                insert_or_remove(&mut self.slices, name.clone(), slice);
+                insert_or_remove(&mut self.resource_slices, name.clone(), slice);
                 self.index_slice(&name, true);
             }
             ObjectKind::DeviceClass => {
@@ -279,9 +286,9 @@ impl ObjectCache {
             ObjectKind::DisruptionBudget => self.set_budget((namespace, name), object)?,
             _ => {
                 let key = (namespace, name);
-                if let Err(error) = self.set_owner(kind, key.clone(), object, settings) {
+                if let Err(error) = self.read_owner(kind, key.clone(), object, settings) {
                     // Pending pods wait with this reason, while the owner keeps its identity and so its placements.
-                    let owner = self.workloads.entry((kind, key)).or_default();
+                    let owner = self.owners.entry((kind, key)).or_default();
                     owner.unsupported = Some(UNREADABLE);
                     return Err(error);
                 }
@@ -290,7 +297,7 @@ impl ObjectCache {
         Ok(())
     }
 
-    fn set_owner(
+    fn read_owner(
         &mut self,
         kind: ObjectKind,
         name: NamespacedName,
@@ -303,7 +310,7 @@ impl ObjectCache {
             .filter(|hints| *hints != SchedulingHints::default());
         let owner = object.map_or(Ok(None), |owner| kind.adapter().read(owner, settings))?;
         insert_or_remove(&mut self.hints, (kind, name.clone()), hints);
-        self.set_workload((kind, name), owner);
+        self.set_owner((kind, name), owner);
         Ok(())
     }
 
@@ -366,6 +373,7 @@ impl ObjectCache {
             part: key.part.into(),
             restart,
         };
+        // IDs are ordered by `restart` last, so this range covers all its values.
         let gangs = self.gangs.0.range(id(String::new())..id(char::MAX.into()));
         self.pods_by_uid(gangs.flat_map(|(_, uids)| uids))
     }
@@ -375,6 +383,7 @@ impl ObjectCache {
         name: NamespacedName,
         budget: Option<&Value>,
     ) -> serde_json::Result<()> {
+        // A budget without a selector covers no pod, while an empty selector covers all.
         let selector = budget
             .map(|budget| &budget["spec"]["selector"])
             .filter(|selector| selector.is_object());
@@ -386,12 +395,13 @@ impl ObjectCache {
         Ok(())
     }
 
-    pub(crate) fn set_workload(
+    /// Stores or removes an owner, tracks its result, and marks its gangs as dirty.
+    pub(crate) fn set_owner(
         &mut self,
         key: (ObjectKind, NamespacedName),
-        workload: Option<WorkloadOwner>,
+        owner: Option<WorkloadOwner>,
     ) {
-        if self.workloads.get(&key) == workload.as_ref() {
+        if self.owners.get(&key) == owner.as_ref() {
             return;
         }
         let (kind, (namespace, name)) = key.clone();
@@ -403,24 +413,25 @@ impl ObjectCache {
             restart: String::new(),
         };
         let has_ended =
-            kind.rules().has_result && workload.as_ref().is_none_or(|owner| owner.is_inactive);
+            kind.rules().has_result && owner.as_ref().is_none_or(|owner| owner.is_inactive);
         for (id, pods) in self.gangs.0.range(&first..) {
             if id.kind != kind || id.namespace != first.namespace || id.name != first.name {
                 break;
             }
             self.dirty.gangs.insert(id.clone());
             if has_ended {
+                // The pods' jobs must report the owner's result.
                 self.dirty.pods.extend(pods.iter().cloned());
             }
         }
         if kind.rules().has_result {
-            self.results
-                .update(self.workloads.get(&key), workload.as_ref());
+            self.results.update(self.owners.get(&key), owner.as_ref());
         }
-        insert_or_remove(&mut self.workloads, key, workload);
+        insert_or_remove(&mut self.owners, key, owner);
     }
 
     fn set_pod(&mut self, mut pod: Pod) {
+        // A topology that the owner requires couples the pod too, which `Pod::read` cannot see.
         let has_topology = self
             .hints_of(&pod)
             .any(|hints| !hints.topologies.is_empty());
@@ -431,14 +442,15 @@ impl ObjectCache {
         let previous = self.pods.remove(&pod.uid);
         if let Some(previous) = &previous {
             self.index_pod(previous, false);
+            // No watch reports the deletion of a driver's ConfigMap, so forget it when the driver ends.
             if pod.termination.is_some()
                 && let Some(member) = &previous.member
                 && member.config_map.is_some()
             {
                 let name = (previous.namespace.clone(), previous.name.clone());
-                self.set_workload((member.gang.kind, name), None);
+                self.set_owner((member.gang.kind, name), None);
             }
-            // A deletion afterwards does not change how it has ended.
+            // A later deletion does not change how the pod ended.
             pod.termination = previous.termination.clone().or(pod.termination);
         }
         self.index_pod(&pod, true);
@@ -529,7 +541,7 @@ impl ObjectCache {
         for device in claim.devices.iter().flatten() {
             self.allocated.set(device, name, is_present);
             for slice in self.slices_by_pool.lookup(&device.pool) {
-                if let Some((node, _)) = self.slices.get(slice) {
+                if let Some((node, _)) = self.resource_slices.get(slice) {
                     self.dirty.nodes.insert(node.clone());
                 }
             }
@@ -537,10 +549,11 @@ impl ObjectCache {
     }
 
     fn index_slice(&mut self, name: &String, is_present: bool) {
-        if let Some((node, devices)) = self.slices.get(name) {
+        if let Some((node, devices)) = self.resource_slices.get(name) {
             self.slices_by_node.set(node, name, is_present);
             self.dirty.nodes.insert(node.clone());
             if let Some(device) = devices.first() {
+                // All devices of a ResourceSlice are in one pool.
                 self.slices_by_pool.set(&device.id.pool, name, is_present);
             }
         }

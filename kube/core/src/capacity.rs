@@ -1,6 +1,6 @@
 //! The resources by which the bridge estimates where pods fit.
 
-/// Ordered by GPUs first.
+/// An amount of each resource. GPUs come first, so that they dominate the derived order.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ResourceVector {
     pub(crate) gpus: u64,
@@ -31,7 +31,7 @@ impl ResourceVector {
 /// A node's free resources, depending on which pods leave it.
 pub(crate) struct FreeCapacity {
     pub(crate) now: ResourceVector,
-    /// Without Berth's jobs.
+    /// If all of Berth's jobs ended.
     pub(crate) without_jobs: ResourceVector,
     /// With only system pods left.
     pub(crate) when_empty: ResourceVector,

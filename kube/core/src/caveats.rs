@@ -19,7 +19,9 @@ impl Bridge {
         let node = self
             .placement_of(&pod.uid)
             .and_then(|(_, task)| self.cache.nodes.get(&task.node));
-        if let Some(key) = node.and_then(|node| pod.request.rules.untolerated_soft_taint(node)) {
+        if let Some(key) =
+            node.and_then(|node| pod.request.node_constraints.untolerated_soft_taint(node))
+        {
             caveats.push(format!(
                 "its node's taint {key}:PreferNoSchedule (use NoSchedule)"
             ));

@@ -1,5 +1,8 @@
-//! Allocates a pod's DRA claims to its task's GPUs and to [other devices](crate::devices), and frees them before the
-//! task ends.
+//! Allocates a pod's ResourceClaims (Dynamic Resource Allocation, DRA) to its task's GPUs and to
+//! [other devices](crate::devices), and frees them before the task ends.
+//!
+//! If a pod requests GPUs as an extended resource, such as `nvidia.com/gpu`, on a node without a device plugin, the
+//! bridge *generates* a claim for it and maps the pod's containers to that claim.
 
 use berth_types::pods::PodTask;
 use serde_json::{Value, json};
@@ -21,18 +24,18 @@ use crate::write::{ApiCall, ApiVerb};
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 
 /// Maps each container to a request in the bridge's generated claim. An init container reuses the GPUs of a
-/// long-running container with the same count.
+/// long-running container with the same count. Returns `None` if there is no such container.
 pub(crate) fn request_mappings(pod: &Pod) -> Option<Vec<Value>> {
     let containers = &pod.request.gpu_containers;
     let mut mappings = Vec::new();
     for container in containers {
-        let host = std::iter::once(container)
+        let gpu_owner = std::iter::once(container)
             .chain(containers)
             .find(|other| other.is_long_running && other.count == container.count)?;
         mappings.push(json!({
             "containerName": container.container,
             "resourceName": container.resource,
-            "requestName": host.container,
+            "requestName": gpu_owner.container,
         }));
     }
     Some(mappings)
@@ -81,6 +84,7 @@ impl Bridge {
         };
         let needs_mapping = node.as_ref().is_some_and(|node| !node.has_plugin)
             && !pod.request.gpu_containers.is_empty();
+        // This also clears a mapping left by an earlier placement.
         if pod.has_extended_claim != needs_mapping {
             let status = needs_mapping.then(|| extended_claim_status(pod));
             let patch = json!({ "extendedResourceClaimStatus": status });
@@ -109,21 +113,12 @@ impl Bridge {
                 && self
                     .lender(&name, claim)
                     .is_some_and(|(_, lender)| lender.pod.uid != pod.uid);
-            let mut gpus = DevicePicks::new();
-            for request in requests.iter().filter(|request| request.is_gpu && !is_lent) {
-                let request = if request.filters.is_empty() {
-                    request
-                } else {
-                    self.device_inventory(&task.node, TakenBy::ForeignPods)
-                        .gpu_alternative(request)?
-                };
-                for _ in 0..request.count.unwrap_or(0) {
-                    let gpu = task_gpus
-                        .next()
-                        .ok_or("a ResourceClaim requests more GPUs than were allocated")?;
-                    gpus.push((request.name.clone(), available_device(&node, *gpu)?));
-                }
-            }
+            // The GPUs of a lent claim belong to another pod's task.
+            let gpus = if is_lent {
+                DevicePicks::new()
+            } else {
+                self.assign_gpus(task, &node, requests, &mut task_gpus)?
+            };
             if let Some(write) = self.reserve_claim(pod, &task.node, &name, claim, gpus)? {
                 writes.push(write);
             }
@@ -131,12 +126,39 @@ impl Bridge {
                 borrowed = Some(name);
             }
         }
+        // The task has GPUs left over, which were meant for a claim that another pod allocated first.
         if let Some((_, name)) = borrowed
             && task_gpus.next().is_some()
         {
             return Err(format!("the ResourceClaim {name} has other GPUs"));
         }
         Ok(writes)
+    }
+
+    /// Takes GPUs from `task_gpus` for each whole-GPU request of a claim.
+    fn assign_gpus(
+        &self,
+        task: &PodTask,
+        node: &JoinedNode,
+        requests: &[DeviceRequest],
+        task_gpus: &mut std::slice::Iter<'_, u16>,
+    ) -> Result<DevicePicks, String> {
+        let mut gpus = DevicePicks::new();
+        for request in requests.iter().filter(|request| request.is_gpu) {
+            let request = if request.filters.is_empty() {
+                request
+            } else {
+                self.device_inventory(&task.node, TakenBy::ForeignPods)
+                    .gpu_alternative(request)?
+            };
+            for _ in 0..request.count.unwrap_or(0) {
+                let gpu = task_gpus
+                    .next()
+                    .ok_or("a ResourceClaim requests more GPUs than were allocated")?;
+                gpus.push((request.name.clone(), available_device(node, *gpu)?));
+            }
+        }
+        Ok(gpus)
     }
 
     /// Returns the next write that allocates a claim, with the GPUs in `results`, and reserves it for a pod.
@@ -177,7 +199,7 @@ impl Bridge {
         Ok(Some(write(ApiVerb::PatchStatus, body)))
     }
 
-    /// The claim has no finalizer, so it is deleted with its pod even if the bridge is gone.
+    /// Creates a pod's generated claim. It has no finalizer, so it is deleted with its pod even if the bridge is gone.
     fn create_claim(&self, pod: &Pod, (namespace, name): NamespacedName) -> ApiCall {
         let class = &self.settings.device_class;
         let containers = pod.request.gpu_containers.iter();
@@ -253,8 +275,8 @@ impl Bridge {
             })
     }
 
-    /// Returns the message to write to an unbound, unplaced pod before its GPUs are freed, or `None` if it has none.
-    /// The claims' versions distinguish it from earlier marks.
+    /// Returns the *mark* of an unbound, unplaced pod: the message to write to it before its GPUs are freed. The
+    /// claims' versions distinguish it from earlier marks. Returns `None` if the pod holds no allocated claim.
     pub(crate) fn release_mark(&self, pod: &Pod) -> Option<String> {
         let held = self.cache.claims_held_by(pod);
         let allocated = held.filter(|claim| claim.devices.is_some());
@@ -285,8 +307,8 @@ impl Bridge {
         let holders = self.cache.pods_by_uid(claim.holders());
         for pod in holders.filter(|pod| self.must_release(pod, claim)) {
             let (_, message) = &pod.scheduled_condition;
-            // Fencing takes a placement away without a mark, so a binding may be in flight. Any write to the pod makes
-            // that fail.
+            // Fencing a node takes a placement away without a write to the pod, so a binding may be in flight. Writing
+            // the mark first makes that binding fail.
             if self.placement_of(&pod.uid).is_none()
                 && pod.termination.is_none()
                 && let Some(mark) = self.release_mark(pod)

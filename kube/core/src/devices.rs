@@ -26,6 +26,7 @@ pub(crate) struct DeviceInventory<'b> {
     bridge: &'b Bridge,
     devices: Vec<&'b DraDevice>,
     taken: BTreeSet<&'b DeviceId>,
+    /// False only if the node's agent is known to manage no GPU, which leaves the GPUs free for VFIO passthrough.
     agent_has_gpus: bool,
 }
 
@@ -42,6 +43,7 @@ impl<'b> DeviceInventory<'b> {
 
     /// True if the masters may give this device, or the GPU that it is part of, to a job.
     fn overlaps_gpu(&self, device: &DraDevice) -> bool {
+        // A device without a UUID may be part of any GPU.
         device.id.driver == self.bridge.settings.driver
             && (self.agent_has_gpus || !device.is_vfio)
             && self
@@ -121,7 +123,7 @@ impl<'b> DeviceInventory<'b> {
         }
     }
 
-    /// Picks devices whose shared attribute has the value `shared`.
+    /// Picks free devices for each request. A request with a shared attribute takes only those with the value `shared`.
     fn pick(
         &self,
         candidates: &[(&DeviceRequest, Vec<&'b DraDevice>)],
@@ -136,6 +138,7 @@ impl<'b> DeviceInventory<'b> {
                         shared.is_some() && device.properties.get(path) == shared
                     })
             });
+            // A request without a count needs all matching devices, and at least one.
             let count = request
                 .count
                 .map_or(matching.len().max(1), |count| count as usize);
@@ -153,11 +156,12 @@ impl<'b> DeviceInventory<'b> {
     /// Allocates one claim's devices other than whole GPUs.
     pub(crate) fn allocate(&mut self, requests: &[DeviceRequest]) -> Result<DevicePicks, String> {
         let others: Vec<_> = requests.iter().filter(|request| !request.is_gpu).collect();
-        self.allocate_first(&[], &others)
+        self.try_alternatives(&[], &others)
     }
 
-    /// Tries the alternatives of the `remaining` requests in order. If all fail, returns the last error.
-    fn allocate_first(
+    /// Tries the alternatives of the `remaining` requests in order, given those already `settled` on for the earlier
+    /// requests. If all fail, returns the last error.
+    fn try_alternatives(
         &mut self,
         settled: &[&DeviceRequest],
         remaining: &[&DeviceRequest],
@@ -167,7 +171,7 @@ impl<'b> DeviceInventory<'b> {
         };
         let mut result = Err(String::new());
         for alternative in next.alternatives() {
-            result = self.allocate_first(&[settled, &[alternative]].concat(), rest);
+            result = self.try_alternatives(&[settled, &[alternative]].concat(), rest);
             if result.is_ok() {
                 break;
             }
@@ -175,7 +179,7 @@ impl<'b> DeviceInventory<'b> {
         result
     }
 
-    /// The request with the fewest candidates chooses first.
+    /// Allocates one combination of alternatives. The request with the fewest candidates chooses first.
     fn allocate_exact(&mut self, requests: &[&DeviceRequest]) -> Result<DevicePicks, String> {
         let mut candidates: Vec<_> = requests
             .iter()
@@ -197,6 +201,7 @@ impl<'b> DeviceInventory<'b> {
             .find_map(|value| self.pick(&candidates, Some(value)).ok());
         let picks = match agreed {
             Some(picks) => picks,
+            // Either no attribute must be shared, or this fails and names the shortage.
             None => self.pick(&candidates, None)?,
         };
         self.taken.extend(picks.iter().map(|(_, id)| *id));
@@ -271,6 +276,7 @@ impl Bridge {
         if requests.iter().all(|request| request.is_gpu) {
             return Ok(Vec::new());
         }
+        // A pod that has taken over a kept placement does not yield to the reservations of other kept placements.
         let mut inventory = match self.placement_of(&pod.uid) {
             Some((job, task)) if !task.pod.is_late => self.unreserved_devices(node, Some(job.id)),
             _ => self.device_inventory(node, TakenBy::AnyPod),
@@ -290,6 +296,7 @@ impl Bridge {
         users.any(|user| !user.node.is_empty())
     }
 
+    /// Records the devices for a pod's unallocated claims. Fails if too few are free, or an earlier choice was lost.
     fn choose_for(&mut self, pod: &Pod, node: &String) -> Result<(), String> {
         for name in pod.claim_names() {
             let Some(claim) = self.cache.claims.get(&name) else {

@@ -1,5 +1,5 @@
-//! Explains why a pod is pending, for `kubectl describe pod`. Explanations are written only during sweeps, so most pods
-//! are bound before they get one.
+//! Explains why a pod is pending and which of its settings Berth ignores, for `kubectl describe pod`. Explanations are
+//! written only during the periodic sweeps, so most pods are bound before they get one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,17 +33,21 @@ pub(crate) struct PendingReason {
 #[derive(Clone)]
 pub(crate) struct NodeSummary {
     has_match: bool,
+    /// Text to append to a message, such as `; 3 nodes: cordoned`.
     pub(crate) details: String,
 }
 
 #[derive(Default)]
 pub(crate) struct PodExplanations {
+    /// True during a decision that includes a sweep.
     pub(crate) are_due: bool,
     /// The leader's reason code and text for each pending job.
     pub(crate) reasons: BTreeMap<JobId, (String, String)>,
     /// The results of `node_summary` in this sweep, by selector hash.
     node_summaries: BTreeMap<u64, NodeSummary>,
+    /// The explanations to write at the end of this decision.
     updates: Vec<(Arc<Pod>, PendingReason)>,
+    /// When each pod's explanation was last written, by UID.
     written_ms: BTreeMap<String, u64>,
 }
 
@@ -72,7 +76,7 @@ impl PendingReason {
     pub(crate) fn from_rejection(spec: &JobSpec, error: &ApiError) -> Self {
         let never_fits = error.reason == "JOB_NEVER_FITS";
         let concerns = |name: &str| error.fields.iter().any(|(field, ..)| field == name);
-        // The fields and their hints are those of a job file.
+        // Keep only the problems: the field names and hints refer to a job file, which a pod does not have.
         let details = if never_fits {
             let problems = error.fields.iter().map(|(_, problem, ..)| problem.as_str());
             problems.collect::<Vec<_>>().join("; ")
@@ -89,6 +93,7 @@ impl PendingReason {
                 spec.min_workers()
             );
         }
+        // More nodes would not help a job that exceeds its queue's limit.
         if never_fits && !concerns("queue") {
             Self::unschedulable(text)
         } else {
@@ -105,11 +110,12 @@ impl PendingReason {
 }
 
 impl Bridge {
+    /// Queues an update of the pod's condition. Does nothing outside a sweep.
     pub(crate) fn explain(&mut self, pod: &Arc<Pod>, pending: &PendingReason) {
         let state = &mut self.explanations;
         let (reason, text) = &pod.scheduled_condition;
         if !state.are_due
-            || pod.uid.is_empty()
+            || pod.is_stand_in()
             || (reason == pending.reason && *text == pending.text)
         {
             return;
@@ -127,6 +133,7 @@ impl Bridge {
         }
     }
 
+    /// Explains a pending job: by a pod that matches no node, or else by the leader's reason.
     pub(crate) fn explain_job(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
         if !self.explanations.are_due {
             return;
@@ -148,6 +155,7 @@ impl Bridge {
             return;
         };
         let reason = match code.as_str() {
+            // The leader has no reason to report.
             "None" => return,
             code if CAPACITY_CODES.contains(&code) => UNSCHEDULABLE,
             _ => WAITING,
@@ -163,6 +171,7 @@ impl Bridge {
     fn ignored_settings(&self, pod: &Pod) -> BTreeSet<String> {
         let queue = self.accounting(pod).queue;
         let mut ignored = BTreeSet::new();
+        // A pod's default queue is named after its namespace.
         let queue = queue.as_ref().unwrap_or(&pod.namespace);
         for hints in self.cache.hints_of(pod) {
             ignored.extend(hints.ignored.iter().cloned());
@@ -212,6 +221,7 @@ impl Bridge {
         }
     }
 
+    /// Counts the nodes by the reason why they do not match the selector `id`.
     pub(crate) fn node_summary(&mut self, id: u64) -> NodeSummary {
         if let Some(cached) = self.explanations.node_summaries.get(&id) {
             return cached.clone();
@@ -219,11 +229,11 @@ impl Bridge {
         let mut counts = BTreeMap::<String, u32>::new();
         let mut has_match = false;
         for (name, node) in &self.cache.nodes {
-            // Most nodes are ruled out before their pods are counted.
+            // Check labels and taints first, since `joined_node` has to sum up the node's pods.
             let refusal = self.selector(id).and_then(|selector| {
                 if self.agents.contains_key(name) {
                     selector
-                        .rules
+                        .node_constraints
                         .mismatch_reason(node)
                         .or_else(|| self.joined_node(name)?.exclusion_reason(id, selector))
                 } else {

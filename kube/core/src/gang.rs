@@ -3,6 +3,9 @@
 //! A gang's first job has the gang's minimum size, including pods that do not exist yet. Later pods [take
 //! over](crate::takeover) its placements. If no placement is left, the pods that the gang is missing form a second job,
 //! and each pod beyond its size becomes its own job.
+//!
+//! All of this happens per [stage](GangStage). A *late* role is one whose pods are created only once others run. Until
+//! then, stand-ins built from its template take their places.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +15,7 @@ use berth_types::pods::{MAX_PODS, PodJob, PodStopKind};
 use serde_json::Value;
 
 use crate::Bridge;
+use crate::adapter::GangStage;
 use crate::explain::PendingReason;
 use crate::min_resources::is_placeholder;
 use crate::pod_request::PodRequest;
@@ -38,6 +42,7 @@ struct StageCensus {
     unassigned: Vec<Arc<Pod>>,
     /// The number of pods at the end of `unassigned` that exceed their role's size.
     surplus: usize,
+    /// The jobs that wait for a placement.
     queued: BTreeMap<JobId, Arc<PodJob>>,
     placed: BTreeMap<JobId, Arc<PodJob>>,
     /// The number of pods that have a lasting placement or have finished.
@@ -50,7 +55,7 @@ struct StageCensus {
     evicted: Option<JobId>,
     /// The encoded gang key, or empty if the masters keep no placements for later pods.
     workload: String,
-    /// Pods that do not exist yet.
+    /// Stand-ins for pods that do not exist yet.
     expected: Vec<(Arc<Pod>, PodRequest)>,
 }
 
@@ -77,6 +82,7 @@ impl StageCensus {
             (
                 replica_of(pod).map(|(name, _)| name.clone()),
                 pod.request.created_ms,
+                // Shorter names come first, so that `worker-2` precedes `worker-10`.
                 pod.name.len(),
                 pod.name.clone(),
             )
@@ -84,7 +90,7 @@ impl StageCensus {
         let Some(owner) = owner.filter(|owner| !owner.roles.is_empty()) else {
             return;
         };
-        // Surplus workers must not take the place of the master.
+        // Surplus workers must not take the place of another role, such as a PyTorchJob's master.
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
         let surplus = Vec::from_iter(self.unassigned.extract_if(.., |pod| {
             let count = counts.entry(pod.role().into()).or_default();
@@ -112,7 +118,7 @@ fn member_count(job: &PodJob) -> usize {
         .count()
 }
 
-/// Counts the pods that have succeeded in the run of the live ones. A group's name may have served an earlier run.
+/// Counts the succeeded pods that belong to the same run as the live ones. An earlier run may have had the same name.
 fn succeeded_in_current_run(pods: &[Arc<Pod>]) -> u64 {
     let live = pods.iter().filter(|pod| pod.is_alive());
     let oldest_ms = live.clone().map(|pod| pod.request.created_ms).min();
@@ -131,20 +137,22 @@ fn succeeded_in_current_run(pods: &[Arc<Pod>]) -> u64 {
 }
 
 impl Bridge {
+    /// Sorts a gang's pods into stages, and submits or stops each stage's jobs as needed.
     pub(crate) fn reconcile_gang(&mut self, id: &GangId) {
         let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
         for pod in Vec::from_iter(self.cache.gang_pods(id).cloned()) {
             if let Some((kind, name)) = self.unread_config_map(&pod) {
                 let object = (kind, (pod.namespace.clone(), name.clone()));
+                // The object's version is unknown, so the pod's UID serves to suppress repeats.
                 let fetch = ApiCall::new(ApiVerb::Get, object, (&pod.uid, &pod.uid), Value::Null);
                 self.send(fetch);
             }
             let Some(member) = &pod.member else { continue };
             match self.stage_of(&pod, member) {
-                Ok((stage, size)) => {
-                    let (min_size, pods) = stages.entry(stage).or_default();
+                Ok(stage) => {
+                    let (min_size, pods) = stages.entry(stage.name).or_default();
                     if pod.is_alive() {
-                        *min_size = size.max(*min_size);
+                        *min_size = stage.min_size.max(*min_size);
                     }
                     pods.push(pod);
                 }
@@ -159,6 +167,7 @@ impl Bridge {
         }
     }
 
+    /// The owner kind and ConfigMap name of a live Spark driver whose ConfigMap has yet to be fetched.
     fn unread_config_map<'p>(&self, pod: &'p Pod) -> Option<(ObjectKind, &'p String)> {
         let member = pod.member.as_ref()?;
         let kind = member.gang.kind;
@@ -199,18 +208,21 @@ impl Bridge {
         let is_sequential = is_too_large && owner.is_some_and(|owner| owner.may_be_sequential);
         let key = GangKey::new(id, stage, &identity);
         let mut census = self.take_census(id, pods);
-        let mut kept = Vec::new();
-        if self.supports_workloads && (size > 1 || id.kind != ObjectKind::Pod) {
+        let mut kept_roles = Vec::new();
+        let is_standalone = size <= 1 && id.kind == ObjectKind::Pod;
+        if self.supports_workloads && !is_standalone {
             census.workload = key.encode();
-            kept = self.reuse_placements(id, &mut census, size);
+            kept_roles = self.reuse_placements(id, &mut census, size);
         }
 
+        // Unlike `submit_surplus`, this names the workload in the job, so that its placement can be kept.
         if size == 1 && census.unassigned.len() == 1 && id.kind.rules().keeps_single_placement {
             return self.submit_gang(id, census, 1, JobPurpose::Start);
         }
         if size <= 1 && self.starts_with_placeholders(id, &census) {
             return self.submit_missing(id, census, 1);
         }
+        // An elastic workload that can never fit as a whole starts pod by pod.
         if size <= 1 || (is_too_large && id.kind.rules().is_elastic) {
             return self.submit_surplus(id, census);
         }
@@ -220,7 +232,8 @@ impl Bridge {
         let is_present =
             |pod: &Pod| pod.is_alive() || (census.present > 0 && pod.termination.is_some());
         late.retain(|(role, _)| {
-            !kept.contains(role) && !pods.iter().any(|pod| pod.role() == role && is_present(pod))
+            !kept_roles.contains(role)
+                && !pods.iter().any(|pod| pod.role() == role && is_present(pod))
         });
         for (role, count) in late {
             if census.present > 0 || !self.supports_workloads || is_sequential {
@@ -258,6 +271,7 @@ impl Bridge {
             &census.queued,
         );
         census.present += kept.len() as u64;
+        // Remember the size of a complete gang for `has_grown`.
         if census.is_coupled && (1..=census.present).contains(&size) {
             self.complete_sizes
                 .insert((id.clone(), census.workload.clone()), size);
@@ -278,16 +292,17 @@ impl Bridge {
 
     /// Schedules the pods beyond a gang's size.
     fn submit_surplus(&mut self, id: &GangId, mut census: StageCensus) {
+        // Pods that the group's `minResources` cover take over placeholders, or else go ahead in the queue.
         let has_reserved = |job: &Arc<PodJob>| job.tasks.iter().any(is_placeholder);
         if !census.unassigned.is_empty() && census.placed.values().any(has_reserved) {
             let has_placeholders =
                 self.take_placeholders(&id.namespace, &census.workload, &mut census.unassigned);
             let covered = self.covered_count(id, &census.unassigned);
-            let first = self.submissions.len();
+            let first_new = self.submissions.len();
             let pods = census.unassigned.drain(..covered).collect();
             self.submit_individually(id, pods, JobPurpose::CompleteGang);
             // Placeholders that are left will be released for these jobs, so they need no victims.
-            for (_, spec) in &mut self.submissions[first..] {
+            for (_, spec) in &mut self.submissions[first_new..] {
                 if let Some(pods) = &mut spec.pods {
                     Arc::make_mut(pods).never_preempts |= has_placeholders;
                 }
@@ -359,8 +374,8 @@ impl Bridge {
         }
     }
 
-    /// Returns the stage that a pod starts with, and that stage's minimum size.
-    fn stage_of(&self, pod: &Pod, member: &GangMember) -> Result<(String, u64), PendingReason> {
+    /// Returns the stage that a pod starts with.
+    fn stage_of(&self, pod: &Pod, member: &GangMember) -> Result<GangStage, PendingReason> {
         let GangId {
             kind,
             namespace,
@@ -378,19 +393,25 @@ impl Bridge {
         let is_owner_overdue = owner.is_none()
             && kind.rules().starts_without_owner
             && pod.request.created_ms + OWNER_WAIT_MS <= self.now_ms;
-        let (stage, size) = if !member.is_coupled {
-            (String::new(), 1)
+        let stage = if !member.is_coupled {
+            GangStage::ALONE
         } else if let Some(stage) = kind.adapter().separate_stage(member, owner) {
             stage
         } else if is_owner_overdue {
-            (String::new(), 1)
+            GangStage::ALONE
         } else if let Some(owner) = owner
             && let Some(role) = owner.roles.get(&member.role)
         {
             let size = member.size.or(owner.stage_size(&role.stage));
-            (role.stage.clone(), size.unwrap_or(1))
-        } else if let Some(size) = owner.and_then(|owner| owner.size).or(member.size) {
-            (String::new(), size)
+            GangStage {
+                name: role.stage.clone(),
+                min_size: size.unwrap_or(1),
+            }
+        } else if let Some(min_size) = owner.and_then(|owner| owner.default_size).or(member.size) {
+            GangStage {
+                name: String::new(),
+                min_size,
+            }
         } else {
             let (api, plural, _) = kind.resource();
             return Err(PendingReason::waiting(format!(
@@ -398,10 +419,14 @@ impl Bridge {
             )));
         };
 
+        let size = stage.min_size;
         if size <= MAX_PODS as u64 {
-            Ok((stage, size))
+            Ok(stage)
         } else if kind.rules().is_elastic {
-            Ok((stage, 1))
+            Ok(GangStage {
+                min_size: 1,
+                ..stage
+            })
         } else {
             Err(PendingReason::unsupported(format!(
                 "a gang of {size} pods: at most {MAX_PODS}. With the annotation berth/gang: \"false\" each starts by itself"
@@ -454,6 +479,7 @@ impl Bridge {
     /// Submits, withdraws or evicts jobs for a gang that is `missing` pods short of its size.
     fn submit_missing(&mut self, id: &GangId, mut census: StageCensus, mut missing: usize) {
         let has_grown = self.has_grown(id, &census);
+        // A gang that was scaled up keeps working while its new pods wait. One that has lost pods does not.
         let is_stalled = census.is_coupled && !has_grown;
         if let Some(evicted) = census.evicted
             && is_stalled
@@ -465,7 +491,8 @@ impl Bridge {
             }
             return;
         }
-        // Otherwise a gang scaled beyond the free capacity would wait for its own pods to end.
+        // Uncoupled pods join one by one. Otherwise a gang scaled beyond the free capacity would wait for its own pods
+        // to end.
         if census.present > 0 && !census.is_coupled {
             let purpose = census.purpose();
             return self.submit_individually(id, census.unassigned, purpose);
@@ -473,6 +500,7 @@ impl Bridge {
 
         let queued: usize = census.queued.values().map(|job| job.tasks.len()).sum();
         if census.present > 0 && self.now_ms >= census.newest_ms + MISSING_PODS_WAIT_MS {
+            // No more pods are expected, so go ahead with those that exist.
             missing = missing.min(census.unassigned.len() + queued).max(1);
         } else if census.present > 0 && queued > 0 && census.unassigned.len() + queued < missing {
             // Replacements stay in the queue until the next ones exist.
@@ -538,6 +566,7 @@ impl Bridge {
         mut count: usize,
         purpose: JobPurpose,
     ) {
+        // With too few pods, all that is left to do is to explain.
         if census.unassigned.len() + census.expected.len() < count && !self.explanations.are_due {
             return;
         }
@@ -560,9 +589,11 @@ impl Bridge {
             }
         }
 
+        // Stand-ins never form a job on their own.
         if !ready.is_empty() {
             ready.extend(census.expected);
         }
+        // A gang's first job also reserves the rest of its group's `minResources`.
         if census.present == 0 && !census.workload.is_empty() && ready.len() >= count {
             let first: Vec<_> = ready[..count]
                 .iter()

@@ -23,11 +23,12 @@ use crate::read::workload::GangId;
 #[derive(Default, PartialEq, Serialize)]
 pub(crate) struct InterPodConstraints {
     pub(crate) affinity: PodAffinityRules,
-    pub(crate) together: BTreeSet<RequiredTopology>,
+    #[serde(rename = "together")]
+    pub(crate) colocation: BTreeSet<RequiredTopology>,
     /// The widened anti-affinity terms of bound pods that select this pod, each followed by the terms that exempt it.
     /// They separate its selector from those of pods with other labels, yet stay stable as bound pods come and go.
     pub(crate) repelled_by: Vec<PodAffinityTerm>,
-    /// For each term, whether it selects the pod itself. Labels are otherwise no part of a selector.
+    /// For each term, whether it selects the pod itself. Labels are not otherwise part of a selector.
     selects_itself: Vec<bool>,
     /// The gang and the pod's number of unshared GPUs, if any pod of the gang has inter-pod constraints. No other gang
     /// then shares the selector.
@@ -41,7 +42,7 @@ fn serialize_debug<S: Serializer>(gang: &Option<(GangId, u32)>, out: S) -> Resul
     out.collect_str(&format_args!("{gang:?}"))
 }
 
-/// A message about a node, and the topology key that completes it.
+/// The start of a message about a node, and the topology key to append to it.
 pub(crate) type TopologyViolation<'s> = (&'static str, &'s str);
 
 /// The topology domains of the pods that affect one selector.
@@ -62,9 +63,10 @@ impl PodSelector {
         self.inter_pod != InterPodConstraints::default()
     }
 
+    /// The pod's Job within its JobSet, if that Job needs a topology domain to itself.
     pub(crate) fn exclusive_job(&self) -> Option<&str> {
         self.inter_pod
-            .together
+            .colocation
             .iter()
             .find_map(RequiredTopology::exclusive_job)
     }
@@ -76,11 +78,13 @@ impl PodSelector {
         let is_unknown = (self.inter_pod.is_expected || other.inter_pod.is_expected)
             && self.exclusive_job() == other.exclusive_job();
         let InterPodConstraints {
-            affinity, together, ..
+            affinity,
+            colocation,
+            ..
         } = &other.inter_pod;
         let mut other_terms = affinity.affinity_terms.iter();
         let has_same_key = other_terms.any(|other| other.key == term.key)
-            || together.iter().any(|topology| topology.key == term.key);
+            || colocation.iter().any(|topology| topology.key == term.key);
         if has_same_key {
             is_unknown || term.matches(other.load.labels())
         } else {
@@ -102,11 +106,13 @@ impl PodSelector {
     fn spread_domains<'n>(&self, node: &'n KubeNode) -> impl Iterator<Item = Option<&'n String>> {
         let constraints = &self.inter_pod.affinity.spread;
         constraints.iter().map(move |spread| {
+            // As in kube-scheduler, a node counts only if it has the topology keys of all constraints.
             let is_eligible = constraints
                 .iter()
                 .all(|spread| node.domain(&spread.term.key).is_some())
-                && (!spread.honours_affinity || self.rules.selects(node))
-                && (!spread.honours_taints || self.rules.untolerated_taint(node).is_none());
+                && (!spread.honours_affinity || self.node_constraints.selects(node))
+                && (!spread.honours_taints
+                    || self.node_constraints.untolerated_taint(node).is_none());
             if is_eligible {
                 node.domain(&spread.term.key)
             } else {
@@ -127,6 +133,7 @@ impl TopologyView {
         }
     }
 
+    /// Counts a pod on `node` towards the selector's spread, and towards each affinity term that `attracts` accepts.
     fn count_pod(
         &mut self,
         selector: &PodSelector,
@@ -152,13 +159,14 @@ impl TopologyView {
         }
     }
 
+    /// Records the domain of `node` for each required topology that a pod there `shares` with the selector.
     fn add_required_domains(
         &mut self,
         selector: &PodSelector,
         node: &KubeNode,
         shares: impl Fn(&RequiredTopology) -> bool,
     ) {
-        for (topology, domains) in selector.inter_pod.together.iter().zip(&mut self.required) {
+        for (topology, domains) in selector.inter_pod.colocation.iter().zip(&mut self.required) {
             if shares(topology)
                 && let Some(domain) = node.domain(&topology.key)
             {
@@ -181,7 +189,7 @@ impl TopologyView {
         });
         self.add_required_domains(selector, node, |topology| {
             !topology.key.starts_with(WITHIN_KEY_PREFIX)
-                && other.inter_pod.together.contains(topology)
+                && other.inter_pod.colocation.contains(topology)
         });
     }
 
@@ -192,7 +200,9 @@ impl TopologyView {
         node: &KubeNode,
     ) -> Option<TopologyViolation<'s>> {
         let InterPodConstraints {
-            affinity, together, ..
+            affinity,
+            colocation,
+            ..
         } = &selector.inter_pod;
         let is_in = |key: &str, domains: &BTreeSet<String>| {
             node.domain(key)
@@ -204,16 +214,17 @@ impl TopologyView {
             .chain(affinity.spread.iter().map(|spread| &spread.term));
         let mut keys = terms
             .map(|term| &term.key)
-            .chain(together.iter().map(|topology| &topology.key));
+            .chain(colocation.iter().map(|topology| &topology.key));
         if let Some(key) = keys.find(|key| node.domain(key).is_none()) {
             return Some(("no topology label ", key));
         }
-        for (RequiredTopology { key, .. }, domains) in together.iter().zip(&self.required) {
+        for (RequiredTopology { key, .. }, domains) in colocation.iter().zip(&self.required) {
             if !domains.is_empty() && !is_in(key, domains) {
                 return Some(("its labels do not put it into the gang's domain for ", key));
             }
         }
         for (term, domains) in affinity.affinity_terms.iter().zip(&self.affinity) {
+            // The first of several pods that attract each other may go anywhere.
             let is_first = domains.is_empty() && selector.has_affinity_to(term, selector);
             if !is_first && !is_in(&term.key, domains) {
                 return Some(("no pod that podAffinity asks for shares its ", &term.key));
@@ -260,18 +271,20 @@ impl Bridge {
             .collect()
     }
 
+    /// `gpus` is the number of the pod's GPUs outside shared claims.
     pub(crate) fn inter_pod_constraints(&self, pod: &Pod, gpus: u32) -> InterPodConstraints {
-        let together = self.required_topologies(pod);
+        let colocation = self.required_topologies(pod);
         let is_constrained = |gang: &&GangId| {
             pod.has_inter_pod_constraints()
-                || !together.is_empty()
+                || !colocation.is_empty()
                 || self.cache.constrained.contains_key(gang)
         };
         let gang = pod
             .gang()
             .filter(is_constrained)
             .map(|gang| (gang.clone(), gpus));
-        // A selector that changes costs its job its queue position, and these are distinct enough already.
+        // A job loses its queue position if its selector changes, so leave `repelled_by` empty where the gang or the
+        // pod's own terms already set the selector apart.
         let is_distinct = gang.is_some() || !pod.affinity.anti_terms.is_empty();
         let labels = pod.load.labels();
         let mut repelled_by = Vec::new();
@@ -283,19 +296,19 @@ impl Bridge {
         }
         InterPodConstraints {
             affinity: pod.affinity.clone(),
-            together,
+            colocation,
             selects_itself: pod
                 .affinity
                 .terms()
                 .map(|term| term.matches(labels))
                 .collect(),
             repelled_by,
-            is_expected: pod.uid.is_empty() && (gang.is_some() || pod.has_inter_pod_constraints()),
+            is_expected: pod.is_stand_in() && (gang.is_some() || pod.has_inter_pod_constraints()),
             gang,
         }
     }
 
-    /// Builds a selector's view from the bound pods and the `assumed` ones.
+    /// Builds a selector's view from the bound pods and the `assumed` ones, which are about to be bound.
     pub(crate) fn topology_view(
         &self,
         selector: &PodSelector,
@@ -303,21 +316,7 @@ impl Bridge {
     ) -> TopologyView {
         let cache = &self.cache;
         let InterPodConstraints { affinity, gang, .. } = &selector.inter_pod;
-        let mut view = TopologyView {
-            affinity: vec![BTreeSet::new(); affinity.affinity_terms.len()],
-            required: vec![BTreeSet::new(); selector.inter_pod.together.len()],
-            spread: vec![BTreeMap::new(); affinity.spread.len()],
-            ..TopologyView::default()
-        };
-        if !affinity.spread.is_empty() {
-            for node in cache.nodes.values() {
-                for (counts, domain) in view.spread.iter_mut().zip(selector.spread_domains(node)) {
-                    if let Some(domain) = domain {
-                        counts.insert(domain.clone(), 0);
-                    }
-                }
-            }
-        }
+        let mut view = self.empty_view(selector);
 
         let gang = gang.as_ref().map(|(gang, _)| gang);
         // Without terms, only the pod's gang and the pods whose anti-affinity selects it matter.
@@ -340,10 +339,12 @@ impl Bridge {
             let Some(node) = cache.nodes.get(node) else {
                 continue;
             };
+            // A pod that is being deleted still repels others, but no longer attracts them or counts in a spread.
             view.exclude(affinity, pod.load.labels(), node);
             view.exclude(&pod.affinity, selector.load.labels(), node);
             if !pod.is_deleting {
                 let is_sibling = gang.is_some() && pod.gang() == gang;
+                // Pods that select each other do not follow a launcher that merely has their labels.
                 let is_bystander = |term: &PodAffinityTerm| {
                     is_sibling
                         && !pod.has_inter_pod_constraints()
@@ -355,6 +356,27 @@ impl Bridge {
                 view.add_required_domains(selector, node, |topology| {
                     is_sibling && self.required_topologies(pod).contains(topology)
                 });
+            }
+        }
+        view
+    }
+
+    /// A view without pods. It lists every eligible spread domain, since empty domains count towards the skew.
+    fn empty_view(&self, selector: &PodSelector) -> TopologyView {
+        let affinity = &selector.inter_pod.affinity;
+        let mut view = TopologyView {
+            affinity: vec![BTreeSet::new(); affinity.affinity_terms.len()],
+            required: vec![BTreeSet::new(); selector.inter_pod.colocation.len()],
+            spread: vec![BTreeMap::new(); affinity.spread.len()],
+            ..TopologyView::default()
+        };
+        if !affinity.spread.is_empty() {
+            for node in self.cache.nodes.values() {
+                for (counts, domain) in view.spread.iter_mut().zip(selector.spread_domains(node)) {
+                    if let Some(domain) = domain {
+                        counts.insert(domain.clone(), 0);
+                    }
+                }
             }
         }
         view
@@ -406,6 +428,7 @@ impl Bridge {
             let mut terms = self.cache.all_anti_affinity.keys();
             terms.any(|term| term.matches(pod.load.labels()))
         };
+        // The GPU count has no bearing on whether a pod has constraints, so 0 will do.
         if !placed.iter().any(|(_, pod)| {
             is_repelled(pod) || self.inter_pod_constraints(pod, 0) != InterPodConstraints::default()
         }) {
@@ -416,10 +439,13 @@ impl Bridge {
         for (task, pod) in placed {
             let mut selector = self.current_selector(pod, task)?;
             let InterPodConstraints {
-                affinity, together, ..
+                affinity,
+                colocation,
+                ..
             } = &mut selector.inter_pod;
+            // The masters enforce `berth/within` among the pods of one job.
             if job.tasks.len() > 1 {
-                together.retain(|topology| !topology.key.starts_with(WITHIN_KEY_PREFIX));
+                colocation.retain(|topology| !topology.key.starts_with(WITHIN_KEY_PREFIX));
             }
             // The placement was made for the gang's whole spread, and late pods come in any order.
             if task.pod.is_late {

@@ -1,9 +1,11 @@
 //! Turns a job's placements into bindings and deletions, and its pods' states into task updates for the masters.
 //!
 //! ```text
-//! placed --every pod fits--> volumes and claims --all of them--> bound --> over, claims free --> the task ends
-//!    `--stopping, never bound--> marked, so that no binding is still on its way --claims free-----^
+//! placed --every pod fits--> volumes and claims --all ready--> bound --> ended, claims freed --> the task ends
+//!    `--stopping, never bound--> marked, so that a binding in flight fails --claims freed-----------^
 //! ```
+//!
+//! A *vacant* task has no pod yet, and a *late* pod has [taken over](crate::takeover) a task that was already placed.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -21,8 +23,8 @@ use crate::read::amounts::PodConflict;
 use crate::read::pod::{Pod, PodTermination};
 use crate::write::{ApiCall, ApiVerb};
 
-/// How long a gang avoids a node that cannot hold all its pods. The delay is needed because any one of them would fit
-/// at once.
+/// How long a gang avoids a node that cannot hold all its pods. Without a minimum, the node would match again at once,
+/// since any one of the pods fits.
 const AVOID_FULL_NODE_MS: u64 = 30_000;
 
 pub(crate) type TaskPod<'j> = (&'j PodTask, &'j Arc<Pod>);
@@ -73,6 +75,7 @@ impl Bridge {
         }
         let pairs: Vec<_> = job.tasks.iter().zip(&pods).collect();
         if job.tasks.iter().all(|task| task.node.is_empty()) {
+            // The job is still pending. It is withdrawn if its pods no longer match it.
             let mut existing = pairs.iter().filter(|(task, _)| !task.pod.is_vacant);
             let unchanged =
                 existing.try_for_each(|(task, pod)| self.check_request_unchanged(pod, task));
@@ -83,6 +86,7 @@ impl Bridge {
         }
 
         self.report_owner_result(&job, &pods);
+        // The preemptor has started elsewhere, so an eviction that has not cost a pod yet can be cancelled.
         if job.may_resume && !self.has_eviction_begun(&pairs) {
             return self.stop_job(&job, PodStopKind::Resume, String::new());
         }
@@ -95,6 +99,7 @@ impl Bridge {
 
     /// Advances each unfinished task of a placed job, and reports its state changes.
     fn advance_tasks(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
+        // These are the same for all tasks, and most calls need neither.
         let peers = OnceCell::new();
         let deletion = OnceCell::new();
         for (rank, pair @ (task, pod)) in job.tasks.iter().zip(pods).enumerate() {
@@ -105,14 +110,14 @@ impl Bridge {
                 self.start_late_pod(job, rank, pair);
             }
             self.check_kubelet(job, pair);
-            let Some(end) = self.task_update(job, pair) else {
+            let Some(update) = self.advance_task(job, pair) else {
                 continue;
             };
-            if pod.termination.is_some() && self.keeps_placement(job, rank, end.step, &peers) {
+            if pod.termination.is_some() && self.keeps_placement(job, rank, update.step, &peers) {
                 continue;
             }
 
-            let step = match end.step {
+            let step = match update.step {
                 PodTransition::Left => *deletion.get_or_init(|| self.deletion_step(job, pods)),
                 step => step,
             };
@@ -124,8 +129,10 @@ impl Bridge {
                     rank: Rank(rank as u32),
                 },
                 step,
-                at_ms: if was_kept { None } else { end.at_ms },
-                reason: end.reason,
+                // A placement that was kept for a replacement ends now, rather than when its pod did.
+                at_ms: if was_kept { None } else { update.at_ms },
+                reason: update.reason,
+                // Only the tasks of a workload can change pods, so only they need the UID as a guard.
                 uid: if job.workload.is_empty() {
                     String::new()
                 } else {
@@ -164,7 +171,8 @@ impl Bridge {
         let Err(reason) = self.advance_binding(job, &to_bind) else {
             return true;
         };
-        // This fails if the watches are behind, and another bridge has bound the gang.
+        // The job is retried only once a watch shows a mark. If the watches are behind and another bridge has bound
+        // the gang, these writes fail and the gang keeps running.
         for (_, pod) in pairs.filter(is_unbound) {
             self.mark_abandoned(job, pod, &reason);
         }
@@ -186,7 +194,8 @@ impl Bridge {
         }
     }
 
-    /// Returns a task's pod. A pod missing from the cache may still exist, so it is fetched directly.
+    /// Returns a task's pod, or a dummy for a vacant or ended task that has none. A pod missing from the cache may
+    /// still exist, so this queues a request for it and returns `None`.
     fn pod_of(&mut self, job: &PodJob, task: &PodTask) -> Option<Arc<Pod>> {
         if task.pod.is_vacant {
             return Some(Arc::new(Pod {
@@ -204,6 +213,7 @@ impl Bridge {
         }
         let name = (job.namespace.clone(), task.pod.name.clone());
         let object = (ObjectKind::Pod, name);
+        // The pod's version is unknown, so its UID serves to suppress repeats.
         self.send(ApiCall::new(ApiVerb::Get, object, (uid, uid), Value::Null));
         None
     }
@@ -228,7 +238,7 @@ impl Bridge {
             .copied()
             .collect();
         if let Err(reason) = self.check_inter_pod_constraints(job, &to_bind) {
-            self.misplaced.insert(job.id);
+            self.misplaced_jobs.insert(job.id);
             return Err(reason);
         }
 
@@ -297,10 +307,11 @@ impl Bridge {
             .joined_node(node)
             .ok_or("Kubernetes no longer has it")?;
         let is_other = |pod: &Pod| pairs.iter().all(|(_, member)| member.uid != pod.uid);
-        let mut now = joined.load(is_other);
-        let mut later =
+        let mut load_now = joined.load(is_other);
+        // The load once the terminating pods have left, and kept placements have their pods.
+        let mut load_later =
             joined.load(|pod| is_other(pod) && (!pod.is_deleting || self.is_stuck(pod)));
-        later.add(&self.reserved_for_other_jobs(pairs).unwrap_or_default());
+        load_later.add(&self.reserved_for_other_jobs(pairs).unwrap_or_default());
 
         let mut fits = true;
         for (index, (task, pod)) in pairs.iter().enumerate() {
@@ -320,7 +331,7 @@ impl Bridge {
                 self.back_off(&pod.uid, PendingReason::unsupported(reason.clone()));
                 return Err(reason);
             }
-            if let Some(reason) = joined.shortage(&pod.load, &later) {
+            if let Some(reason) = joined.shortage(&pod.load, &load_later) {
                 let cause = match index {
                     0 => FilledBy::OtherPods,
                     _ => FilledBy::OwnGang,
@@ -328,9 +339,9 @@ impl Bridge {
                 self.avoid_node(task, cause);
                 return Err(reason);
             }
-            fits &= joined.shortage(&pod.load, &now).is_none();
-            now.add(&pod.load);
-            later.add(&pod.load);
+            fits &= joined.shortage(&pod.load, &load_now).is_none();
+            load_now.add(&pod.load);
+            load_later.add(&pod.load);
         }
 
         for (_, pod) in pairs {
@@ -350,13 +361,13 @@ impl Bridge {
             FilledBy::OwnGang => self.now_ms + AVOID_FULL_NODE_MS,
             FilledBy::OtherPods => 0,
         };
-        let avoided = self.avoided.entry(task.node.clone()).or_default();
+        let avoided = self.avoided_selectors.entry(task.node.clone()).or_default();
         avoided.insert(task.pod.selector, until_ms);
         self.cache.dirty.nodes.insert(task.node.clone());
     }
 
-    /// Advances a placed task, and returns any state change that the masters do not know yet.
-    fn task_update(&mut self, job: &PodJob, (task, pod): TaskPod) -> Option<PodTermination> {
+    /// Advances a placed task. Returns any state change that the masters do not know yet, including the pod's start.
+    fn advance_task(&mut self, job: &PodJob, (task, pod): TaskPod) -> Option<PodTermination> {
         let is_bound = pod.bound_attempt == Some((job.id, job.epoch)) || pod.node == task.node;
         let end = match (&pod.termination, &job.stop) {
             (Some(end), _) if is_bound || task.runs => end.clone(),
@@ -400,6 +411,7 @@ impl Bridge {
                 });
             }
         };
+        // The task holds its GPUs until its claims are freed and no other pod shares them.
         (self.has_no_claims(pod) && self.borrowers(task).is_empty()).then_some(end)
     }
 
@@ -413,6 +425,7 @@ impl Bridge {
             && job.tasks.iter().filter(|task| !task.has_ended).count() > 1
             && self.agents.get(&task.node).is_some_and(|agent| {
                 let kubelet = agent.kubelet.as_ref();
+                // A cordon only keeps new pods away. A node that is closed for another reason must be emptied.
                 !agent.is_closed || kubelet.is_some_and(|kubelet| kubelet.is_cordoned)
             })
             && !self.blocks_higher_priority((task, pod))

@@ -16,6 +16,7 @@ use crate::read::pod::Pod;
 
 const ANTI_AFFINITY_REASON: &str = "it has a pod that podAntiAffinity rules out";
 
+/// A node as both Kubernetes and the masters see it. *Foreign* pods are those that hold no placement of Berth's there.
 pub(crate) struct JoinedNode<'b> {
     bridge: &'b Bridge,
     pub(crate) node: &'b KubeNode,
@@ -41,7 +42,7 @@ impl Bridge {
         let agent = self.agents.get(name)?;
         let mut foreign_load = PodLoad::default();
         let mut has_plugin = node.plugin_gpus > 0 || node.has_renamed_replicas;
-        let is_replicated = self.replicated.contains(name);
+        let is_replicated = self.replicated_nodes.contains(name);
         let mut system_load = PodLoad::default();
         for pod in self.pods_bound_to(name) {
             let amounts = &pod.load.amounts;
@@ -100,7 +101,7 @@ impl Bridge {
             self.cache
                 .slices_by_node
                 .lookup(node)
-                .filter_map(|name| self.cache.slices.get(name))
+                .filter_map(|name| self.cache.resource_slices.get(name))
                 .map(|(_, devices)| devices)
         };
         let is_newest = |device: &DraDevice| {
@@ -115,6 +116,7 @@ impl Bridge {
             .collect()
     }
 
+    /// True if the device is allocated to a claim whose holders all lack a placement or should have terminated.
     pub(crate) fn is_claimed_by_others(&self, device: &DraDevice) -> bool {
         let pods = &self.cache.pods;
         let is_foreign = |uid: &String| {
@@ -136,6 +138,7 @@ impl Bridge {
             .unwrap_or_default()
     }
 
+    /// Finds the DRA device of each of the agent's GPUs.
     fn match_gpu_devices<'b>(
         agent: &PodNode,
         published: &[&'b DraDevice],
@@ -145,8 +148,9 @@ impl Bridge {
             .copied()
             .filter(|device| device.is_whole_gpu)
             .collect();
+        // Shorter names come first, so that `gpu-2` precedes `gpu-10`.
         gpus.sort_by_key(|gpu| (gpu.id.name.len(), &gpu.id.name));
-        // Matching by order is only meaningful if no device is missing.
+        // GPUs declared in a configuration have no real UUIDs, so they are matched by order, if no device is missing.
         if agent.declares_gpus && gpus.len() == agent.gpus.len() {
             return gpus.into_iter().map(Some).collect();
         }
@@ -158,14 +162,15 @@ impl Bridge {
         agent.gpus.iter().map(|gpu| with_uuid(&gpu.uuid)).collect()
     }
 
+    /// Stops avoiding the node where it has room again, reports any change to the masters, and evicts orphaned pods.
     pub(crate) fn reconcile_node(&mut self, name: &String) {
-        if let Some(mut avoided) = self.avoided.remove(name)
+        if let Some(mut avoided) = self.avoided_selectors.remove(name)
             && !avoided.is_empty()
             && let Some(node) = self.joined_node(name)
         {
             let shortage = |id: u64| node.current_shortage(self.selector(id)?);
             avoided.retain(|id, until_ms| self.now_ms < *until_ms || shortage(*id).is_some());
-            self.avoided.insert(name.clone(), avoided);
+            self.avoided_selectors.insert(name.clone(), avoided);
         }
 
         let Some(agent) = self.agents.get(name) else {
@@ -228,6 +233,7 @@ impl JoinedNode<'_> {
             Some(PodConflict::AntiAffinity) => return Some(ANTI_AFFINITY_REASON.into()),
             None => {}
         }
+        // Without a device plugin, GPUs come from DRA and are not among the node's allocatable resources.
         let is_counted =
             |name| self.has_plugin || !self.bridge.settings.gpu_resources.contains(name);
         let mut amounts = requested.amounts.iter();
@@ -255,7 +261,11 @@ impl JoinedNode<'_> {
         let mut devices = self
             .bridge
             .device_inventory(&self.node.name, TakenBy::ForeignPods);
-        if devices.allocation_error(selector.shared.values()).is_some() {
+        // Shared claims are allocated once, and the others once for each pod.
+        if devices
+            .allocation_error(selector.shared_claims.values())
+            .is_some()
+        {
             return 0;
         }
         let mut count = 0;
@@ -290,14 +300,14 @@ impl JoinedNode<'_> {
     }
 
     fn device_shortage(&self, selector: &PodSelector, taken_by: TakenBy) -> Option<String> {
-        if selector.shared.is_empty() && selector.devices.is_empty() {
+        if selector.shared_claims.is_empty() && selector.devices.is_empty() {
             return None;
         }
         let mut inventory = match taken_by {
             TakenBy::AnyPod => self.bridge.unreserved_devices(&self.node.name, None),
             TakenBy::ForeignPods => self.bridge.device_inventory(&self.node.name, taken_by),
         };
-        inventory.allocation_error(selector.shared.values().chain(&selector.devices))
+        inventory.allocation_error(selector.shared_claims.values().chain(&selector.devices))
     }
 
     /// Explains why a pod with `selector` does not fit alongside the node's pods and kept placements.
@@ -310,13 +320,13 @@ impl JoinedNode<'_> {
 
     /// Explains why the node would not match `selector` even if Berth's pods left it.
     pub(crate) fn mismatch_reason(&self, selector: &PodSelector) -> Option<String> {
-        if let Some(reason) = selector.rules.mismatch_reason(self.node) {
+        if let Some(reason) = selector.node_constraints.mismatch_reason(self.node) {
             return Some(reason);
         }
         if self.bridge.active_rejection(&self.node.name).is_some() {
             return Some("its kubelet has failed to start a pod lately".into());
         }
-        for (name, nodes) in &selector.joined {
+        for (name, nodes) in &selector.borrowed_claims {
             if !nodes.matches_node(self.node) {
                 return Some(format!(
                     "the ResourceClaim {name} is in use on another node (a ResourceClaimTemplate gives each pod its own)"
@@ -359,13 +369,15 @@ impl JoinedNode<'_> {
         {
             return Some(ANTI_AFFINITY_REASON.into());
         }
-        if !self.bridge.avoided.get(&self.node.name)?.contains_key(&id) {
+        let avoided = self.bridge.avoided_selectors.get(&self.node.name)?;
+        if !avoided.contains_key(&id) {
             return None;
         }
         self.current_shortage(selector)
             .or_else(|| Some("no room for a gang or the users of a claim a moment ago".into()))
     }
 
+    /// Explains why the node cannot provide GPUs in the way that a pod requests them.
     fn gpu_mismatch(&self, gpus: &GpuRequestMode) -> Option<String> {
         let classes = &self.bridge.cache.classes;
         let class = classes.get(&self.bridge.settings.device_class);
@@ -402,7 +414,7 @@ impl JoinedNode<'_> {
                     "its GPUs need a claim, since the DeviceClass has no extendedResourceName {name}"
                 )
             }
-            (GpuRequestMode::Counted(_, false), false) => {
+            (GpuRequestMode::Counted(_, can_use_claim), false) if !can_use_claim => {
                 "under DRA an init container needs as many GPUs as one of the others".into()
             }
             _ => return None,
@@ -462,12 +474,14 @@ impl JoinedNode<'_> {
         Some((0..whole().count().min(MAX_GPUS) as u16).collect())
     }
 
+    /// The GPUs that the masters must not allocate, because Kubernetes withholds them or has given them to others.
     fn taken_gpus(&self) -> Vec<u16> {
         if let Some(all) = self.ambiguous_gpus() {
             return all;
         }
         let mut gpus = Vec::from_iter(0..self.agent.gpus.len() as u16);
         if self.is_replicated {
+            // The plugin may hand out a replica of any GPU.
             return gpus;
         }
         let previous = self
@@ -480,7 +494,7 @@ impl JoinedNode<'_> {
             let remaining = names
                 .map(|name| self.remaining(name, &self.foreign_load))
                 .fold(0, u64::saturating_add);
-            // Only their number is known. Prefer idle GPUs, then those that were reported before.
+            // Only the number of taken GPUs is known. Prefer idle GPUs, then those that were reported before.
             gpus.sort_by_key(|gpu| {
                 let is_used = self.agent.gpus[usize::from(*gpu)].is_used;
                 (is_used, !previous.contains(gpu))
@@ -520,6 +534,7 @@ impl JoinedNode<'_> {
             .collect()
     }
 
+    /// What would become free if all foreign pods other than system pods ended.
     fn foreign_use(&self, taken: &[u16]) -> ForeignUsage {
         if !self.bridge.has_release_0_5() {
             return ForeignUsage::default();
@@ -560,6 +575,7 @@ impl JoinedNode<'_> {
                 self.remaining(name, &self.foreign_load)
             }
         };
+        // Older masters do not accept cordons, rejections or topology.
         let is_supported = self.bridge.supports_workloads;
         let taken_gpus = self.taken_gpus();
         KubeletStatus {

@@ -18,6 +18,7 @@ const TIMEOUT_DOUBLINGS: u32 = 3;
 const PULL_TIMEOUT_FACTOR: u64 = 4;
 /// How long an owner's pods avoid a node whose kubelet could not start one because of its spec.
 const OWNER_BACKOFF_MS: u64 = 300_000;
+/// How long after its backoff a node's rejections are forgotten, so that the doubling starts over.
 const REJECTION_TTL_MS: u64 = 3_600_000;
 /// A terminating pod is stuck this long after its grace period.
 const STUCK_AFTER_MS: u64 = 300_000;
@@ -58,6 +59,7 @@ impl Bridge {
         (self.now_ms < entry.until_ms).then_some(&entry.last_reason)
     }
 
+    /// The nodes that this pod avoids, because their kubelets recently failed to start a similar one.
     pub(crate) fn rejected_by(&self, pod: &Pod) -> Vec<String> {
         match self.kubelets.avoided_nodes.get(&similarity_key(pod)) {
             Some(nodes) => nodes.keys().cloned().collect(),
@@ -87,9 +89,13 @@ impl Bridge {
     pub(crate) fn check_kubelet(&mut self, job: &PodJob, (task, pod): TaskPod) {
         if let Some(end) = &pod.termination {
             match end.rejection {
-                Some(RejectionScope::Any) => self.record_rejection((task, pod), &end.reason, 0),
+                Some(RejectionScope::Any) => {
+                    let min_doublings = 0;
+                    self.record_rejection((task, pod), &end.reason, min_doublings);
+                }
                 Some(RejectionScope::Similar) => {
                     self.avoid_node_for_owner((task, pod));
+                    // A replacement would be rejected there too.
                     self.release_placement(job.id, task);
                 }
                 None => {}
@@ -101,7 +107,8 @@ impl Bridge {
         if job.stop.is_none()
             && let Some(reason) = self.check_start_timeout(pod)
         {
-            // One user's wrong image or missing Secret must not close nodes to others.
+            // Blame the node only if the kubelet gives no reason. One user's wrong image or missing Secret must not
+            // close nodes to others.
             match pod.stall_reason.as_deref() {
                 Some(UNKNOWN_STALL_REASON) => {
                     self.record_rejection((task, pod), &reason, TIMEOUT_DOUBLINGS)
@@ -142,7 +149,7 @@ impl Bridge {
         ))
     }
 
-    /// Applies the start timeout to pods that a fence or a restore has left without a job.
+    /// Applies the start timeout to pods that lost their job when their node was fenced or the masters were restored.
     fn check_orphans(&mut self) {
         let orphans = self.cache.pods.values().filter(|pod| {
             pod.stall_reason.is_some()
@@ -163,6 +170,7 @@ impl Bridge {
         nodes.insert(task.node.clone(), self.now_ms + OWNER_BACKOFF_MS);
     }
 
+    /// Closes the task's node to all pods for a backoff period.
     fn record_rejection(&mut self, (task, pod): TaskPod, reason: &str, min_doublings: u32) {
         let rejections = &mut self.kubelets.rejections;
         let entry = rejections.entry(task.node.clone()).or_default();

@@ -10,6 +10,12 @@
 //! Start reading at `bridge`. `gang` creates jobs, `job` carries them out, and `joined_node` describes nodes.
 //! `adapter` has the rules for each kind of owner.
 //!
+//! Terms:
+//!
+//! - A *gang* is a set of pods that start together, and its *owner* the object that declares it, such as a JobSet.
+//! - A *placement* is the node and resources that the masters have allocated to one pod's task.
+//! - A *selector* holds a pod's requirements on a node. The masters know only its hash, and which nodes match it.
+//!
 //! Invariant: a pod is in at most one job, is bound only to a placement that it holds, and has its GPUs to itself.
 
 mod adapter;
@@ -30,7 +36,9 @@ mod owner_result;
 mod pod_request;
 mod read;
 mod replicas;
+mod reports;
 mod reserved;
+mod retries;
 mod shared_claims;
 mod slices;
 mod steer;
@@ -41,6 +49,7 @@ mod vacancy;
 mod volumes;
 mod write;
 
-pub use bridge::{Bridge, BridgeActions, BridgeSettings, BridgeStats, removal_reports};
+pub use bridge::{Bridge, BridgeActions, BridgeSettings, BridgeStats};
 pub use read::ObjectKind;
+pub use reports::removal_reports;
 pub use write::{ApiCall, ApiVerb, CallOutcome};

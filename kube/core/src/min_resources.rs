@@ -18,7 +18,7 @@ use crate::read::pod::Pod;
 use crate::read::workload::{GangId, GangKey};
 use crate::vacancy::STUCK_PENDING_MS;
 
-/// The real pods of a PodGroup have no role.
+/// Cannot clash with a real role, since the pods of a PodGroup have none.
 const PLACEHOLDER_ROLE: &str = "min-resources";
 /// Limits the placeholders of a group that reserves only CPUs and memory.
 const MAX_CPU_PLACEHOLDERS: u64 = 64;
@@ -29,8 +29,8 @@ pub(crate) fn is_placeholder(task: &PodTask) -> bool {
     task.pod.role == PLACEHOLDER_ROLE
 }
 
-/// Returns true if a pod would use all of a placeholder that other pods need. Memory is not compared, because
-/// `minResources` often omit its overhead.
+/// Returns true if a pod has a placeholder's size. A smaller pod would waste resources reserved for others. Memory is
+/// not compared, because `minResources` often omit its overhead.
 pub(crate) fn fills_placeholder(task: &PodTask, request: PodRequest) -> bool {
     task.gpus.len() == request.gpus as usize
         && task.slice_milligpu == request.slice_milligpu
@@ -44,7 +44,7 @@ impl Bridge {
         id: &GangId,
         pods: impl IntoIterator<Item = &'p Arc<Pod>>,
     ) -> ResourceAmounts {
-        let is_enabled = self.is_enabled(self.settings.reserve_min_resources);
+        let is_enabled = self.setting_or_default(self.settings.reserve_min_resources);
         let mut remaining = match self.owner(id.kind, &id.namespace, &id.name) {
             Some(group) if is_enabled && !group.min_resources.is_empty() => {
                 group.min_resources.clone()
@@ -101,6 +101,7 @@ impl Bridge {
         if !self.supports_workloads || self.is_too_large(first) {
             return None;
         }
+        // Choose by UID, so that the placeholders do not depend on the order of the pods.
         let sibling = first.iter().min_by_key(|pod| &pod.uid)?;
 
         let mut requests = BTreeMap::new();
@@ -119,9 +120,10 @@ impl Bridge {
 
         let mut pod =
             Pod::from_template(&template, PLACEHOLDER_ROLE, sibling, &self.settings).ok()?;
-        // A driver without GPUs often selects other nodes than its executors with GPUs do.
-        if tolerations.is_empty() || !sibling.request.gpu_containers.is_empty() {
-            pod.request.rules = sibling.request.rules.clone();
+        // A driver without GPUs often selects different nodes from its executors with GPUs.
+        let reserves_gpus = !tolerations.is_empty();
+        if !reserves_gpus || !sibling.request.gpu_containers.is_empty() {
+            pod.request.node_constraints = sibling.request.node_constraints.clone();
         }
         let request = self.register_request(&pod).ok()?;
         Some(vec![(Arc::new(pod), request); count as usize])
@@ -135,7 +137,7 @@ impl Bridge {
     ) -> Result<(), String> {
         let first: Vec<_> = pods
             .iter()
-            .filter(|pod| !pod.uid.is_empty())
+            .filter(|pod| !pod.is_stand_in())
             .cloned()
             .collect();
         let expected = first
@@ -153,7 +155,7 @@ impl Bridge {
         }
     }
 
-    /// How many of a placed job's placeholders are still needed for pods that have no job yet.
+    /// How many of a placed job's placeholders are still needed for pods that have no job yet. `None` releases all.
     pub(crate) fn needed_placeholders(&self, job: &PodJob, key: &GangKey<'_>) -> Option<usize> {
         let placeholder = job.tasks.iter().find(|task| is_placeholder(task))?;
         let assigned: Vec<_> = self
@@ -162,7 +164,7 @@ impl Bridge {
             .filter(|pod| pod.is_alive())
             .filter(|pod| !pod.is_pending() || self.task_of(&pod.uid).is_some())
             .collect();
-        // The placeholders may be what keeps such a pod from fitting.
+        // If a pod has been pending for long, the placeholders may be what keeps it from fitting.
         let is_stuck = |pod: &&Arc<Pod>| {
             pod.is_pending()
                 && self.placement_of(&pod.uid).is_none()

@@ -32,7 +32,8 @@ impl OwnerResults {
         current: Option<&WorkloadOwner>,
     ) {
         if let Some(owner) = previous {
-            // The owner may have finished while a watch was interrupted.
+            // Treat the previous version as deleted; the block below undoes that if the owner still exists. Its result
+            // is unknown, since it may have finished while a watch was interrupted.
             self.conclude(owner, Unknown);
             self.deleted_ms.insert(owner.identity.clone(), None);
         }
@@ -56,12 +57,14 @@ impl OwnerResults {
         self.conclude(owner, Aborted);
     }
 
+    /// Sets an owner's result, unless it already has one.
     fn conclude(&mut self, owner: &WorkloadOwner, result: OwnerResult) {
         if let Some(entry @ Pending) = self.by_identity.get_mut(&owner.identity) {
             *entry = result;
         }
     }
 
+    /// Forgets the results of deleted owners that have no job left, once `RETENTION_MS` has passed.
     pub(crate) fn sweep(&mut self, now_ms: u64, has_job: impl Fn(&str) -> bool) {
         let expired = self.deleted_ms.extract_if(.., |identity, since_ms| {
             let since_ms = *since_ms.get_or_insert(now_ms);
@@ -96,7 +99,8 @@ impl Bridge {
             .zip(pods)
             .filter(|(task, _)| !task.pod.is_vacant)
             .map(|(_, pod)| pod);
-        // A restarted bridge cannot read a deleted pod's owner. It goes by the other pods, unless those are all bare.
+        // A restarted bridge does not know a deleted pod's owner. It skips that pod, unless the others are all bare,
+        // that is, without a controller.
         let has_owner = existing.clone().any(|pod| {
             pod.member
                 .as_ref()
@@ -129,6 +133,7 @@ impl Bridge {
             kind if kind.rules().is_group => self.group_result(job, pods),
             kind => self.result_of(&kind.adapter().result_identity(&job.namespace, &key)),
         };
+        // A job whose pods have all ended must not wait for its owner for ever.
         if result == Pending
             && job.tasks.iter().all(|task| task.has_ended)
             && self.is_workload_idle(job, &key)
@@ -165,6 +170,7 @@ impl Bridge {
         match self.result_of(key.identity) {
             Succeeded => PodTransition::Dismissed,
             Failed | Aborted => PodTransition::Aborted,
+            // The workload continues without the deleted pod.
             _ if pods.iter().any(|pod| pod.is_running && pod.is_alive()) => {
                 PodTransition::Dismissed
             }

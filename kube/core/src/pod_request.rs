@@ -17,11 +17,12 @@ use crate::inter_pod::InterPodConstraints;
 use crate::read::amounts::PodLoad;
 use crate::read::claim::{DeviceRequest, whole_gpu_count};
 use crate::read::node_constraints::{NodeConstraints, SelectorTerms};
-use crate::read::pod::Pod;
+use crate::read::pod::{ClaimRef, Pod};
 use crate::read::volume::VolumeRequest;
 use crate::subgroups::SUBGROUP_BITS;
 use crate::volumes::VolumeClaimState;
 
+/// How a pod requests its GPUs.
 #[derive(Serialize)]
 pub(crate) enum GpuRequestMode {
     None,
@@ -31,15 +32,19 @@ pub(crate) enum GpuRequestMode {
     Claimed,
     /// As [replicas](crate::replicas), which count in the pod's load.
     Replicas {
+        /// The replicas have a resource name of their own, such as `nvidia.com/gpu.shared`.
         is_renamed: bool,
     },
 }
 
 /// The requirements on a node that the bridge evaluates for a pod. Masters know only the selector's hash and the
 /// matching nodes, so a cordon updates one node and no job.
+///
+/// The hash is that of the serialised form, so the serialised names must not change.
 #[derive(Serialize)]
 pub(crate) struct PodSelector {
-    pub(crate) rules: NodeConstraints,
+    #[serde(rename = "rules")]
+    pub(crate) node_constraints: NodeConstraints,
     pub(crate) gpus: GpuRequestMode,
     /// Excludes CPUs, memory and whole GPUs.
     pub(crate) load: PodLoad,
@@ -50,11 +55,11 @@ pub(crate) struct PodSelector {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) devices: Vec<Arc<[DeviceRequest]>>,
     /// Unallocated claims shared with other pods of the gang, by name.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) shared: BTreeMap<String, Arc<[DeviceRequest]>>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", rename = "shared")]
+    pub(crate) shared_claims: BTreeMap<String, Arc<[DeviceRequest]>>,
     /// Claims already allocated for other pods, by name, with their node selectors.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) joined: BTreeMap<String, SelectorTerms>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", rename = "joined")]
+    pub(crate) borrowed_claims: BTreeMap<String, SelectorTerms>,
     #[serde(skip_serializing_if = "is_default", rename = "ties")]
     pub(crate) inter_pod: InterPodConstraints,
     /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
@@ -71,7 +76,7 @@ pub(crate) struct PodSelector {
     pub(crate) slice_milligpu: u32,
 }
 
-/// Released bridges hash the names as a list.
+/// Serialises the names as a list, so that the hash equals that of earlier releases.
 fn serialise_accounting<S: serde::Serializer>(
     names: &PodAccounting,
     serializer: S,
@@ -87,6 +92,7 @@ fn is_default<T: Default + PartialEq>(field: &T) -> bool {
 /// A pod's request as the masters see it. All pods of a worker group have the same one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PodRequest {
+    /// The hash of the pod's [`PodSelector`].
     pub(crate) selector: u64,
     pub(crate) gpus: u32,
     pub(crate) slice_milligpu: u32,
@@ -94,6 +100,17 @@ pub(crate) struct PodRequest {
     pub(crate) mem_bytes: u64,
 }
 
+/// The result of [`Bridge::build_selector`].
+pub(crate) struct PodRequirements {
+    pub(crate) selector: PodSelector,
+    /// The whole GPUs to request from the masters. Excludes those of borrowed claims.
+    pub(crate) gpus: u32,
+    /// A message, if one of the pod's volumes is not ready yet.
+    pending_volume: Option<String>,
+}
+
+/// Fails unless the pod is pending and still fits its task. A pod that took the task over may exceed it, since webhooks
+/// add sidecars to the template from which the task was sized.
 fn check_still_pending(pod: &Pod, task: &PodTask) -> Result<(), String> {
     let amounts = &pod.load.amounts;
     let millicpu = amounts.millicpu();
@@ -112,11 +129,8 @@ fn check_still_pending(pod: &Pod, task: &PodTask) -> Result<(), String> {
 }
 
 impl Bridge {
-    /// Returns the pod's selector, its GPU count, and a message if one of its volumes is not ready yet.
-    pub(crate) fn build_selector(
-        &self,
-        pod: &Pod,
-    ) -> Result<(PodSelector, u32, Option<String>), PendingReason> {
+    /// Computes what a pod requires of a node, or the reason why it cannot be placed yet.
+    pub(crate) fn build_selector(&self, pod: &Pod) -> Result<PodRequirements, PendingReason> {
         if let Some(reason) = &pod.request.unsupported {
             return Err(PendingReason::unsupported(reason.clone()));
         }
@@ -127,32 +141,34 @@ impl Bridge {
             .iter()
             .map(|claim| self.claim_requests(pod, claim))
             .collect::<Result<_, _>>()?;
-        let (gpus, mut count) = self.gpu_request(pod, &claims)?;
+        let (gpu_mode, mut gpus) = self.gpu_request(pod, &claims)?;
         let mut selector = PodSelector {
-            rules: pod.request.rules.clone(),
-            gpus,
+            node_constraints: pod.request.node_constraints.clone(),
+            gpus: gpu_mode,
             load: pod.load.clone(),
             volume_requests: Vec::new(),
             devices: Vec::new(),
-            shared: BTreeMap::new(),
-            joined: BTreeMap::new(),
+            shared_claims: BTreeMap::new(),
+            borrowed_claims: BTreeMap::new(),
             inter_pod: InterPodConstraints::default(),
             accounting: self.accounting(pod),
             rejected_by: self.rejected_by(pod),
             slice_milligpu: 0,
         };
-        count -= self.add_claims(&mut selector, pod, claims)? as u32;
-        let shared: u64 = selector
-            .shared
+        gpus -= self.add_claims(&mut selector, pod, claims)? as u32;
+        let shared_gpus: u64 = selector
+            .shared_claims
             .values()
             .map(|requests| whole_gpu_count(requests))
             .sum();
-        selector.inter_pod = self.inter_pod_constraints(pod, count - shared as u32);
+        selector.inter_pod = self.inter_pod_constraints(pod, gpus - shared_gpus as u32);
 
         let mut pending_volume = None;
         for state in self.cache.volumes.claim_states(pod)? {
             match state {
-                VolumeClaimState::Bound(nodes) => selector.rules.volumes.push(nodes.clone()),
+                VolumeClaimState::Bound(nodes) => {
+                    selector.node_constraints.volumes.push(nodes.clone())
+                }
                 VolumeClaimState::AwaitingNode(_, claim) => {
                     selector.volume_requests.push(claim.request.clone())
                 }
@@ -171,13 +187,17 @@ impl Bridge {
                 && (are_replicas || !self.settings.gpu_resources.contains(name))
         });
         selector.slice_milligpu = self.slice_milligpu(pod, &selector);
-        Ok((selector, count, pending_volume))
+        Ok(PodRequirements {
+            selector,
+            gpus,
+            pending_volume,
+        })
     }
 
     fn check_group_exists(&self, pod: &Pod) -> Result<(), PendingReason> {
         if let Some((kind, name)) = pod.member.as_ref().and_then(|member| member.group.as_ref())
             && kind.rules().must_exist
-            && !pod.uid.is_empty()
+            && !pod.is_stand_in()
             && self.owner(*kind, &pod.namespace, name).is_none()
         {
             return Err(PendingReason::waiting(format!(
@@ -195,8 +215,8 @@ impl Bridge {
         claims: Vec<Arc<[DeviceRequest]>>,
     ) -> Result<u64, PendingReason> {
         let mut borrowed = 0;
-        for (name, requests) in pod.request.claims.iter().zip(claims) {
-            let existing = name.as_ref().ok().and_then(|name| {
+        for (reference, requests) in pod.request.claims.iter().zip(claims) {
+            let existing = reference.created_name().and_then(|name| {
                 let key = (pod.namespace.clone(), name.clone());
                 self.cache.claims.get_key_value(&key)
             });
@@ -206,12 +226,12 @@ impl Bridge {
                 Some((key @ (_, name), claim)) if claim.is_allocated_for_others(&pod.uid) => {
                     self.check_can_share(pod, key, claim)?;
                     selector
-                        .joined
+                        .borrowed_claims
                         .insert(name.clone(), claim.node_selector.clone());
                     borrowed += whole_gpu_count(&requests);
                 }
                 Some(((_, name), _)) if self.is_shared_in_gang(pod, name) => {
-                    selector.shared.insert(name.clone(), requests);
+                    selector.shared_claims.insert(name.clone(), requests);
                 }
                 _ if requests.iter().all(is_plain_gpu) => {}
                 _ => selector.devices.push(requests),
@@ -220,6 +240,7 @@ impl Bridge {
         Ok(borrowed)
     }
 
+    /// A pod's queue, team and QOS. Each comes from the pod itself, or else from its owners or its driver.
     pub(crate) fn accounting(&self, pod: &Pod) -> PodAccounting {
         let driver = pod
             .gang()
@@ -247,7 +268,11 @@ impl Bridge {
 
     /// Computes a pod's request, and registers its selector so that nodes are matched against it.
     pub(crate) fn register_request(&mut self, pod: &Pod) -> Result<PodRequest, PendingReason> {
-        let (selector, count, pending_volume) = self.build_selector(pod)?;
+        let PodRequirements {
+            selector,
+            gpus,
+            pending_volume,
+        } = self.build_selector(pod)?;
         if let Some(reason) = pending_volume {
             return Err(PendingReason::waiting(reason));
         }
@@ -268,7 +293,7 @@ impl Bridge {
         self.selectors.insert(hash, (selector, self.now_ms));
         Ok(PodRequest {
             selector: hash,
-            gpus: count,
+            gpus,
             slice_milligpu,
             millicpu: pod.load.amounts.millicpu(),
             mem_bytes: pod.load.amounts.amount("memory"),
@@ -299,10 +324,10 @@ impl Bridge {
     ) -> Result<PodSelector, String> {
         check_still_pending(pod, task)?;
         let describe = |reason: PendingReason| format!("pod {}: {}", task.pod.name, reason.text);
-        let (selector, ..) = self.build_selector(pod).map_err(describe)?;
-        Ok(selector)
+        Ok(self.build_selector(pod).map_err(describe)?.selector)
     }
 
+    /// Returns how a pod requests GPUs, and the number of whole GPUs.
     fn gpu_request(
         &self,
         pod: &Pod,
@@ -319,7 +344,7 @@ impl Bridge {
             names.find(|name| name.starts_with("deviceclass.resource.kubernetes.io/"))
         {
             return Err(PendingReason::unsupported(format!(
-                "{name} is not supported: ask by a ResourceClaimTemplate"
+                "{name} is not supported: use a ResourceClaimTemplate"
             )));
         }
         if count > MAX_GPUS as u64 {
@@ -352,20 +377,21 @@ impl Bridge {
             .filter(|container| container.is_long_running)
             .map(|container| container.count)
             .sum();
+        // A generated claim covers only the long-running containers, whose GPUs the init containers must reuse.
         let can_use_claim = request_mappings(pod).is_some() && long_running == count;
         let mode = GpuRequestMode::Counted(resource.clone(), can_use_claim);
         Ok((mode, count as u32))
     }
 
-    /// Returns a claim's device requests. `claim` is `Ok` with the claim's name, or `Err` with its template's name.
+    /// Returns a claim's device requests. A stand-in uses the template's, while a real pod waits for its claim.
     fn claim_requests(
         &self,
         pod: &Pod,
-        claim: &Result<String, String>,
+        claim: &ClaimRef,
     ) -> Result<Arc<[DeviceRequest]>, PendingReason> {
-        let (Ok(name) | Err(name)) = claim;
+        let (ClaimRef::Created(name) | ClaimRef::Template(name)) = claim;
         let key = (pod.namespace.clone(), name.clone());
-        let requests = if claim.is_ok() {
+        let requests = if matches!(claim, ClaimRef::Created(_)) {
             match self.cache.claims.get(&key) {
                 Some(claim) if !claim.is_deleting => &claim.requests,
                 _ => {
@@ -374,7 +400,7 @@ impl Bridge {
                 }
             }
         } else if let Some(template) = self.cache.claim_templates.get(&key)
-            && pod.uid.is_empty()
+            && pod.is_stand_in()
         {
             template
         } else {
@@ -400,6 +426,7 @@ impl Bridge {
                         "the DeviceClass {class} does not exist"
                     )));
                 }
+                // The masters choose whole GPUs, so the selectors of their class are never evaluated.
                 Some(Err(problem)) if !is_gpu => {
                     return Err(unsupported("DeviceClass", class, problem));
                 }

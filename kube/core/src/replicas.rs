@@ -9,9 +9,10 @@ use crate::read::pod::Pod;
 use crate::{Bridge, BridgeSettings};
 
 impl BridgeSettings {
-    /// True if `amounts` includes replicas under the name that `renameByDefault` gives them.
+    /// True if `amounts` includes replicas named like `nvidia.com/gpu.shared`, as with the plugin's `renameByDefault`.
     pub(crate) fn has_renamed_replicas(&self, amounts: &ResourceAmounts) -> bool {
         let is_gpu = |name: &str| self.gpu_resources.iter().any(|gpu| gpu == name);
+        // An admin may have configured the `.shared` name itself to count as whole GPUs.
         amounts
             .names()
             .any(|name| name.strip_suffix(".shared").is_some_and(is_gpu) && !is_gpu(name))
@@ -23,9 +24,9 @@ impl Bridge {
     pub(crate) fn update_replicated_nodes(&mut self) {
         for name in &self.cache.dirty.nodes {
             if self.offers_replicas(name) {
-                self.replicated.insert(name.clone());
+                self.replicated_nodes.insert(name.clone());
             } else {
-                self.replicated.remove(name);
+                self.replicated_nodes.remove(name);
             }
         }
     }
@@ -38,7 +39,7 @@ impl Bridge {
         if node.plugin_gpus <= gpus {
             return false;
         }
-        // The label needs GPU Feature Discovery, which is optional.
+        // The label comes from NVIDIA's GPU Feature Discovery, which is optional. Without it, go by the counts.
         let label = node.labels.get("nvidia.com/gpu.replicas");
         match label.and_then(|count| count.parse::<u64>().ok()) {
             Some(replicas) => replicas > 1,
@@ -62,12 +63,16 @@ impl Bridge {
         if pod.request.gpu_containers.is_empty() {
             return false;
         }
+        // A placed pod keeps what it was placed with, even if the nodes have changed since.
         if let Some((_, task)) = self.placement_of(&pod.uid) {
             return task.gpus.is_empty();
         }
         let nodes = &self.cache.nodes;
-        let rules = &pod.request.rules;
-        let mut replicated = self.replicated.iter().filter_map(|name| nodes.get(name));
+        let rules = &pod.request.node_constraints;
+        let mut replicated = self
+            .replicated_nodes
+            .iter()
+            .filter_map(|name| nodes.get(name));
         let mut allowed = nodes.values().filter(|node| rules.normally_allows(node));
         replicated.any(|node| rules.normally_allows(node))
             && !allowed.any(|node| self.offers_whole_gpus(node))

@@ -1,6 +1,6 @@
-//! Reserves resources that the masters do not track for [kept placements](crate::takeover): host ports, extended
-//! resources and [non-GPU devices](crate::devices). Only new jobs yield, so two kept placements never wait for each
-//! other.
+//! Reserves resources that the masters do not track for [kept placements](crate::takeover), which wait for a pod to be
+//! created: host ports, extended resources and [non-GPU devices](crate::devices). Only new jobs yield to these
+//! reservations, so two kept placements never wait for each other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,8 +41,10 @@ impl Bridge {
         let changed = ids.iter().filter_map(|id| self.jobs.get(id));
         for job in Vec::from_iter(changed.filter(|job| !job.workload.is_empty()).cloned()) {
             for group in job.tasks.chunk_by(|a, b| a.pod.selector == b.pod.selector) {
-                let key = (job.id, group[0].pod.selector);
-                if !group[0].node.is_empty()
+                let first = &group[0];
+                let key = (job.id, first.pod.selector);
+                let is_placed = !first.node.is_empty();
+                if is_placed
                     && !self.footprints.contains_key(&key)
                     && let Some(footprint) = self.group_footprint(&job, group)
                 {
@@ -52,8 +54,8 @@ impl Bridge {
         }
     }
 
-    /// A restarted bridge does not have the group's selector, so it falls back to one of the group's pods, then to the
-    /// template.
+    /// The footprint of tasks with one selector. A restarted bridge does not have that selector, so it falls back to
+    /// one of the group's pods, then to the template.
     fn group_footprint(&mut self, job: &PodJob, group: &[PodTask]) -> Option<PodFootprint> {
         if let Some(selector) = self.selector(group[0].pod.selector) {
             return Some(PodFootprint::from_selector(selector));
@@ -62,11 +64,11 @@ impl Bridge {
             let pod = self.cache.pods.get(&task.pod.uid);
             pod.filter(|pod| pod.member.is_some())
         };
-        if let Some((selector, ..)) = group
+        if let Some(requirements) = group
             .iter()
             .find_map(|task| self.build_selector(pod_of(task)?).ok())
         {
-            return Some(PodFootprint::from_selector(&selector));
+            return Some(PodFootprint::from_selector(&requirements.selector));
         }
         let present: Vec<_> = job.tasks.iter().filter_map(pod_of).cloned().collect();
         let key = GangKey::parse(&job.workload.gang)?;
@@ -92,6 +94,7 @@ impl Bridge {
         if !lacks_pod || job.stop.is_some() || self.is_released(task) || !self.is_reusable(task) {
             return false;
         }
+        // A job reserves nothing until the pods that it was submitted with have been found to fit.
         let mut initial = job.tasks.iter().filter(|task| !task.pod.is_late);
         let has_begun = initial.all(|task| !self.is_unaccounted(task));
         // A task that only lends its GPUs has no deadline, and reserves nothing.
@@ -120,7 +123,8 @@ impl Bridge {
         load
     }
 
-    /// The load that these pods of one job must leave free on their node. `None` once the job has begun to start there.
+    /// The load that these pods of one job must leave free on their node. `None` if nothing is reserved, or if the job
+    /// has begun to start and so no longer yields.
     pub(crate) fn reserved_for_other_jobs(&self, placed: &[TaskPod]) -> Option<PodLoad> {
         let (_, first) = placed.first()?;
         let (job, task) = self.task_of(&first.uid)?;
@@ -147,6 +151,7 @@ impl Bridge {
             // Skip a task whose previous pod's devices still count as taken.
             if chosen.is_none_or(|pods| !pods.contains_key(uid)) {
                 for requests in &footprint.claims {
+                    // This marks the devices as taken. If too few are free, there is nothing to reserve.
                     _ = devices.allocate(requests);
                 }
             }

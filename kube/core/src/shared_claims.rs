@@ -1,8 +1,8 @@
 //! ResourceClaims that several pods use. Those pods run on one node, and the claim is freed after the last of them.
 //!
-//! One task, the *lender*, holds the GPUs of such a claim, and the other pods ask the masters for none. That task lasts
-//! as long as any of them has the claim, so the GPUs stay allocated and count towards a quota. If it must stop, they
-//! are all evicted. A replacement that names the claim takes that task over.
+//! One task, the *lender*, holds the GPUs of such a claim, and the other pods, the *borrowers*, ask the masters for
+//! none. That task lasts as long as any of them has the claim, so the GPUs stay allocated and count towards a quota. If
+//! it must stop, they are all evicted. A replacement that names the claim takes that task over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl Bridge {
 
     /// True if a claim is yet to be allocated, for this pod and others of its gang.
     pub(crate) fn is_shared_in_gang(&self, pod: &Pod, claim: &str) -> bool {
-        !pod.uid.is_empty()
+        !pod.is_stand_in()
             && pod.is_coupled()
             && self
                 .other_claimants(pod, claim)
@@ -65,7 +65,7 @@ impl Bridge {
 
     /// The resources that a pod needs besides the GPUs of its shared claims. `None` if the pod cannot start.
     fn unshared_demand(&self, pod: &Pod) -> Option<ResourceVector> {
-        let (_, gpus, _) = self.build_selector(pod).ok()?;
+        let gpus = self.build_selector(pod).ok()?.gpus;
         let shared = self
             .unallocated_shared_claims(pod)
             .map(ResourceClaim::supported_requests);
@@ -120,8 +120,10 @@ impl Bridge {
         let Some(selector) = self.selector(task.pod.selector) else {
             return Ok(());
         };
+        // A job's epoch counts its attempts.
         let may_relocate =
             job.tasks.len() == 1 && !task.pod.is_late && job.epoch.0 <= MAX_RELOCATION_ATTEMPTS;
+        // On its own node, the pod is already part of the load, so it needs nothing extra.
         if !may_relocate
             || self.unallocated_shared_claims(pod).next().is_none()
             || !self.has_no_claims(pod)
@@ -152,7 +154,7 @@ impl Bridge {
             return Ok(());
         }
         for node in full {
-            let avoided = self.avoided.entry(node.clone()).or_default();
+            let avoided = self.avoided_selectors.entry(node.clone()).or_default();
             let until_ms = avoided.entry(task.pod.selector).or_default();
             *until_ms = (self.now_ms + AVOID_NODE_MS).max(*until_ms);
             self.cache.dirty.nodes.insert(node);
@@ -185,7 +187,7 @@ impl Bridge {
             })
     }
 
-    /// The task that holds this GPU for a claim. A deleted pod no longer says which claims it had.
+    /// The task that holds this GPU for a claim. Its pod need not be among the claim's holders.
     pub(crate) fn lender_of_gpu(
         &self,
         name: &NamespacedName,
@@ -205,6 +207,7 @@ impl Bridge {
                 // A replacement has the task before the claim is reserved for it, and may be released again.
                 let is_inherited = task.pod.is_late && claim.generated_for.is_none();
                 match self.cache.pods.get(&task.pod.uid) {
+                    // A deleted pod no longer says which claims it had, so any ended pod may be the lender.
                     Some(pod) if pod.termination.is_some() => true,
                     Some(pod) => is_inherited && pod.claim_names().any(|named| named == *name),
                     None => !task.pod.is_vacant || is_inherited,
@@ -226,6 +229,7 @@ impl Bridge {
             .holders()
             .iter()
             .find_map(|uid| self.placement_of(uid))?;
+        // An allocation lists its GPUs first, and one task holds them all.
         let first = claim.devices.as_ref()?.first()?;
         let gpu = self
             .gpu_devices(&task.node)
@@ -266,7 +270,7 @@ impl Bridge {
             .collect()
     }
 
-    /// True if a pod names every claim to which a task lends GPUs, and asks for as many as are left.
+    /// True if a pod names every claim to which a task lends GPUs, and requests exactly the task's other GPUs.
     pub(crate) fn has_gpus_for(&self, task: &PodTask, pod: &Pod, request: PodRequest) -> bool {
         let lent = self.lent_claims(task);
         let gpus: u64 = lent
@@ -280,8 +284,8 @@ impl Bridge {
                 .all(|name| pod.claim_names().any(|named| named == *name))
     }
 
-    /// Finds another pod with the same selector that will allocate `claim`, including pods submitted in the current
-    /// decision.
+    /// Finds another pod with the same selector and no lower priority that will allocate `claim`, including pods
+    /// submitted in the current decision.
     pub(crate) fn first_claimant<'b>(
         &'b self,
         pod: &'b Pod,
@@ -334,8 +338,8 @@ impl Bridge {
         )))
     }
 
-    /// Evicts the pods that use the GPUs of a stopping job.
-    pub(crate) fn evict_borrowers(&mut self, id: JobId) {
+    /// Evicts the pods that use the GPUs of a stopping job, and frees the other devices of terminated lenders.
+    pub(crate) fn reconcile_lenders(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(&id).cloned() else {
             return;
         };

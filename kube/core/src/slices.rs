@@ -1,4 +1,4 @@
-//! Computes a pod's quota charge for GPUs that the masters do not place.
+//! Computes a pod's quota charge for *slices*: GPUs and parts of GPUs that Kubernetes allocates, not the masters.
 //!
 //! A MIG instance or an AMD partition counts as one GPU, as it does for native jobs, and so does a VFIO device. A
 //! time-sliced or MPS replica counts as its share of one. The node is not known yet, so the largest share on any node
@@ -12,12 +12,14 @@ use crate::read::node::{DraDevice, KubeNode};
 use crate::read::pod::Pod;
 use crate::{Bridge, BridgeSettings};
 
+/// In thousandths of a GPU.
 const WHOLE_GPU: u64 = MILLI as u64;
 
 impl BridgeSettings {
     /// True for an extended resource that counts GPUs, their partitions, or replicas of either.
     pub(crate) fn is_gpu_or_slice(&self, resource: &str) -> bool {
         let name = resource.trim_end_matches(".shared");
+        // AMD's partitions are named like `amd.com/cpx_nps4`.
         self.gpu_resources
             .iter()
             .any(|gpu| gpu == name || gpu == resource)
@@ -28,7 +30,7 @@ impl BridgeSettings {
 
 impl Bridge {
     pub(crate) fn charges_slices(&self) -> bool {
-        self.has_release_0_5() && self.is_enabled(self.settings.charge_gpu_slices)
+        self.has_release_0_5() && self.setting_or_default(self.settings.charge_gpu_slices)
     }
 
     /// A node's MIG and VFIO devices under DRA.
@@ -43,13 +45,13 @@ impl Bridge {
         for name in &self.cache.dirty.nodes {
             let node = self.cache.nodes.get(name);
             let mut resources = node.into_iter().flat_map(|node| node.capacity.names());
-            let has_slices = self.replicated.contains(name)
+            let has_slices = self.replicated_nodes.contains(name)
                 || resources.any(|resource| resource.ends_with(".shared"))
                 || self.slice_devices(name).next().is_some();
             if has_slices {
-                self.sliced.insert(name.clone());
+                self.sliced_nodes.insert(name.clone());
             } else {
-                self.sliced.remove(name);
+                self.sliced_nodes.remove(name);
             }
         }
     }
@@ -60,10 +62,11 @@ impl Bridge {
         let count = node.capacity.amount(resource);
         let is_gpu = self.settings.gpu_resources.iter().any(|gpu| gpu == name);
         let is_renamed = name != resource;
-        let has_replicas = is_renamed || (is_gpu && self.replicated.contains(&node.name));
+        let has_replicas = is_renamed || (is_gpu && self.replicated_nodes.contains(&node.name));
         if count == 0 || !has_replicas {
             return None;
         }
+        // Take the number of replicas per GPU from the node's label, or else from the agent's GPU count.
         let label = node.labels.get(&format!("{name}.replicas"));
         let mut replicas = label
             .and_then(|text| text.parse::<u64>().ok())
@@ -74,6 +77,7 @@ impl Bridge {
         {
             replicas = count.checked_div(agent.gpus.len() as u64);
         }
+        // The upper bound makes every replica cost at least a thousandth.
         Some(WHOLE_GPU / replicas.unwrap_or(1).clamp(1, WHOLE_GPU))
     }
 
@@ -97,10 +101,10 @@ impl Bridge {
             return 0;
         }
         let nodes = || {
-            self.sliced
+            self.sliced_nodes
                 .iter()
                 .filter_map(|name| self.cache.nodes.get(name))
-                .filter(|node| selector.rules.normally_allows(node))
+                .filter(|node| selector.node_constraints.normally_allows(node))
         };
         let claim_milligpu = |requests: &[DeviceRequest]| {
             let counts = requests.iter().filter_map(|request| {
@@ -125,7 +129,7 @@ impl Bridge {
             sum = sum.saturating_add(claim_milligpu(requests));
         }
         // The pods of a gang split the charge for a claim that they share.
-        for (name, requests) in &selector.shared {
+        for (name, requests) in &selector.shared_claims {
             let milligpu = claim_milligpu(requests);
             if milligpu > 0 {
                 let key = (pod.namespace.clone(), name.clone());

@@ -20,8 +20,10 @@ use crate::read::claim::whole_gpu_count;
 use crate::read::node::{HOSTNAME, KubeNode, WITHIN_KEY_PREFIX};
 use crate::subgroups::{self, MAX_PER_NODE, SpreadSubgroup, SubgroupsBySelector};
 
-/// The interval between searches for one job. Each steered selector adds 5 %.
+/// The base interval between searches for one job.
 const REPLAN_MS: u64 = 2_000;
+/// Limits the total cost of searching: this many steered selectors add another `REPLAN_MS` to the interval.
+const SELECTORS_PER_INTERVAL: u64 = 20;
 /// How often the search rotates to the next free domain. The masters may withhold nodes, as for a reservation.
 const FREE_ROTATION_MS: u64 = 30_000;
 /// How often the search rotates to the next domain if all are busy.
@@ -35,13 +37,16 @@ type SelectorsByNode = BTreeMap<String, BTreeSet<u64>>;
 /// The nodes that a selector matches while its job waits.
 pub(crate) struct SteeredNodes {
     pub(crate) nodes: SelectorsByNode,
+    /// When the job was first steered.
     since_ms: u64,
+    /// When `nodes` was last computed.
     planned_ms: u64,
 }
 
 /// The settings that a job needs for the constraints among its pods to hold.
 #[derive(Default)]
 pub(crate) struct SteeringPlan {
+    /// The kind of domain within which the masters must keep the whole job.
     pub(crate) within: Option<TopologyScope>,
     /// The subgroups of each spread group, by group index.
     pub(crate) subgroups: BTreeMap<usize, SubgroupsBySelector>,
@@ -50,6 +55,7 @@ pub(crate) struct SteeringPlan {
 }
 
 impl SteeringPlan {
+    /// Lets each group use the hosts that it has in `draft`, and any others that cannot break a constraint.
     fn from_arrangement(
         groups: &[PodGroupDemand],
         hosts: &[SteeringHost],
@@ -71,7 +77,10 @@ impl SteeringPlan {
             let view = &draft.views[group_index];
             for (index, host) in hosts.iter().enumerate() {
                 let id = match draft.pod_counts.get(&(group_index, index)) {
-                    Some(&per_node) if group.is_scattered && group.selector.shared.is_empty() => {
+                    // A scattered group needs an exact number of pods on each host, which takes subgroups.
+                    Some(&per_node)
+                        if group.is_scattered && group.selector.shared_claims.is_empty() =>
+                    {
                         let id = subgroups::subgroup_selector(group.id, ordinal, per_node);
                         let subgroups = steering.subgroups.entry(group.index).or_default();
                         subgroups
@@ -80,6 +89,7 @@ impl SteeringPlan {
                             .pods += per_node as usize;
                         id
                     }
+                    // Moving such a group to another host would invalidate the arrangement.
                     None if group.is_scattered || is_followed => continue,
                     None if view.violation(group.selector, host.node).is_some() => continue,
                     _ => group.id,
@@ -98,9 +108,11 @@ impl SteeringPlan {
     }
 }
 
+/// The pods of a job that have equal requests.
 struct PodGroupDemand<'b> {
     /// The index among the job's groups.
     index: usize,
+    /// The hash of `selector`.
     id: u64,
     selector: &'b PodSelector,
     count: u64,
@@ -138,7 +150,9 @@ struct Arrangement {
 struct ArrangementSearch<'b> {
     groups: &'b [PodGroupDemand<'b>],
     hosts: &'b [SteeringHost<'b>],
+    /// The most pods of a scattered group that one node may get.
     per_node: u32,
+    /// How many of the best candidates to try last. It grows as the job waits, so that other domains get a turn.
     rotation: usize,
     tries_left: u32,
 }
@@ -150,8 +164,8 @@ fn shared_keys<'s>(
 ) -> impl Iterator<Item = &'s String> {
     let terms = &pod.inter_pod.affinity.affinity_terms;
     let near = terms.iter().filter(|term| pod.has_affinity_to(term, other));
-    let together = &pod.inter_pod.together;
-    let topologies = together.intersection(&other.inter_pod.together);
+    let colocation = &pod.inter_pod.colocation;
+    let topologies = colocation.intersection(&other.inter_pod.colocation);
     near.map(|term| &term.key)
         .chain(topologies.map(|topology| &topology.key))
 }
@@ -182,7 +196,7 @@ fn rotate<T>(items: &mut [T], rotation: usize) {
 }
 
 impl ArrangementSearch<'_> {
-    /// The sets of hosts that can hold a group, one for each combination of domains.
+    /// The sets of hosts that can hold a group, one for each combination of domains, ranked by free GPUs.
     fn candidates(&self, group_index: usize, draft: &Arrangement) -> Vec<Vec<HostSlots>> {
         let group = &self.groups[group_index];
         let view = &draft.views[group_index];
@@ -206,6 +220,7 @@ impl ArrangementSearch<'_> {
             if group.is_scattered {
                 pods = pods.min(self.per_node.into());
             }
+            // A host that violates a spread now may become valid as other hosts fill up, so `fill` checks those.
             if pods > 0
                 && (group.is_scattered || view.violation(group.selector, host.node).is_none())
             {
@@ -280,6 +295,7 @@ impl ArrangementSearch<'_> {
 }
 
 impl Bridge {
+    /// The groups of a gang with inter-pod constraints, in the order in which they are arranged.
     fn constrained_groups(&self, requests: &[(PodRequest, u64)]) -> Vec<PodGroupDemand<'_>> {
         let scatters = |pod: &PodSelector, other: &PodSelector| {
             let mut terms = pod.inter_pod.affinity.spreading_terms();
@@ -324,7 +340,7 @@ impl Bridge {
 
         let mut claims = BTreeSet::new();
         for group in &mut groups {
-            for (name, requests) in &group.selector.shared {
+            for (name, requests) in &group.selector.shared_claims {
                 let is_first_user = claims.insert(name);
                 if is_first_user {
                     group.shared_gpus += whole_gpu_count(requests);
@@ -344,6 +360,7 @@ impl Bridge {
         }
         let labels = &self.settings.topology_labels;
         let (layer, _) = labels.iter().find(|(_, label)| label == key)?;
+        // On some nodes, another label of the same layer may take precedence.
         let agrees = |node: &KubeNode| {
             node.labels
                 .get(key)
@@ -436,7 +453,7 @@ impl Bridge {
             .min_by_key(|steering| !steering.matches_submitted(submitted))
     }
 
-    /// Steers a job, given each group's request and size. Once the masters have the job, `job` is its ID and
+    /// Steers a job, given each group's request and number of pods. Once the masters have the job, `job` is its ID and
     /// `submitted` holds its pods' selectors.
     pub(crate) fn steer(
         &mut self,
@@ -444,6 +461,7 @@ impl Bridge {
         job: Option<JobId>,
         submitted: &[u64],
     ) -> Result<SteeringPlan, PendingReason> {
+        // A single pod has no others to be arranged with.
         if matches!(requests, [(_, 1)]) {
             return Ok(SteeringPlan::default());
         }
@@ -470,7 +488,8 @@ impl Bridge {
             .filter_map(|key| self.within_for_key(key))
             .collect();
         let within = layers.iter().min().copied();
-        if job.is_none_or(|id| !self.misplaced.contains(&id))
+        // No search is needed if the masters can enforce everything, unless they have already misplaced the job.
+        if job.is_none_or(|id| !self.misplaced_jobs.contains(&id))
             && layers.len() == keys.len()
             && groups.iter().all(|group| !group.is_scattered)
         {
@@ -527,7 +546,8 @@ impl Bridge {
             Some(job) if !self.topologies.is_empty() && is_pending(job) => Arc::clone(job),
             _ => return,
         };
-        let pause_ms = REPLAN_MS + REPLAN_MS * self.steered_nodes.len() as u64 / 20;
+        let pause_ms =
+            REPLAN_MS + REPLAN_MS * self.steered_nodes.len() as u64 / SELECTORS_PER_INTERVAL;
         let steered = job
             .tasks
             .iter()

@@ -8,8 +8,13 @@ use std::collections::BTreeMap;
 
 use berth_types::pods::{PodJob, PodTask};
 
-/// Set in the hash of every selector that may have subgroups. All other hashes are odd too.
+/// The bits that name a subgroup. All are set in the hash of a selector that may have subgroups. Every selector's hash
+/// is odd, so a clear bit 0 marks a subgroup.
 pub(crate) const SUBGROUP_BITS: u64 = 0x3ff;
+/// Bits 1 to 4 hold the number of pods per node, minus one.
+const PER_NODE_SHIFT: u32 = 1;
+/// Bits 5 to 9 hold the group's ordinal.
+const ORDINAL_SHIFT: u32 = 5;
 /// The maximum number of pods of a spread group on one node. The count takes four of the `SUBGROUP_BITS`.
 pub(crate) const MAX_PER_NODE: u32 = 16;
 
@@ -24,8 +29,8 @@ pub(crate) type SubgroupsBySelector = BTreeMap<u64, SpreadSubgroup>;
 
 /// The selector of a subgroup. `ordinal` distinguishes a job's groups that have the same selector.
 pub(crate) fn subgroup_selector(selector: u64, ordinal: usize, per_node: u32) -> u64 {
-    // Bit 0 stays clear to mark a subgroup, bits 1 to 4 hold the count, and the bits above them the ordinal.
-    match ((ordinal as u64) << 5) | (u64::from(per_node - 1) << 1) {
+    match ((ordinal as u64) << ORDINAL_SHIFT) | (u64::from(per_node - 1) << PER_NODE_SHIFT) {
+        // The first group's subgroup with one pod per node goes by the selector's own hash.
         0 => selector,
         bits => (selector & !SUBGROUP_BITS) | bits,
     }

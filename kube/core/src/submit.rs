@@ -27,11 +27,12 @@ const SERIAL_WAIT_MS: u64 = 2_000;
 pub(crate) enum JobPurpose {
     /// Starts a gang, or pods beyond its size.
     Start,
-    /// Adds the pods that a placed gang is missing.
+    /// Adds the pods that a placed gang is missing. Such a job goes ahead of others of its priority.
     CompleteGang,
 }
 
-/// Lists a job's members for the masters. A pod that does not exist yet gets a UID derived from the first of `pods`.
+/// Lists a job's members, each given with its selector, for the masters. A pod that does not exist yet gets a UID
+/// derived from the first of `pods`.
 fn pod_refs(
     members: Vec<(u64, &Pod)>,
     pods: &[(Arc<Pod>, PodRequest)],
@@ -42,15 +43,16 @@ fn pod_refs(
         .enumerate()
         .map(|(rank, (selector, pod))| PodRef {
             name: pod.name.clone(),
-            uid: if pod.uid.is_empty() {
+            uid: if pod.is_stand_in() {
                 let (first, _) = &pods[0];
                 format!("{}/{rank}", first.uid)
             } else {
                 pod.uid.clone()
             },
             selector,
+            // Roles matter only for takeovers, which need a workload.
             role: if workload.is_empty() { "" } else { pod.role() }.into(),
-            is_vacant: pod.uid.is_empty(),
+            is_vacant: pod.is_stand_in(),
             is_late: false,
         })
         .collect()
@@ -61,7 +63,8 @@ fn group_by_request(
 ) -> Result<Vec<(PodRequest, Vec<&Pod>)>, PendingReason> {
     let mut groups = Vec::<(PodRequest, Vec<&Pod>)>::new();
     for (pod, request) in pods {
-        // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
+        // The masters can keep pods on separate nodes only within one group. So pods that need this, for a host port or
+        // anti-affinity, share a group even if their CPUs or memory differ.
         let needs_own_node = pod.load.needs_own_node();
         let is_compatible = |other: &PodRequest| {
             other == request
@@ -96,13 +99,15 @@ fn merge_name(
     let first = common.get_or_insert_with(|| name.clone());
     if *first != name {
         return Err(PendingReason::unsupported(format!(
-            "{key} is both `{first:.60}` and `{name:.60}` in its gang: give all pods the same"
+            "{key} is both `{first:.60}` and `{name:.60}` in its gang: give all pods the same value"
         )));
     }
     Ok(())
 }
 
 impl Bridge {
+    /// Queues one job for `pods`, or defers them to the next decision if they must wait for a previous pod. `workload`
+    /// is the encoded gang key, or empty if no later pod may take over the job's placements.
     pub(crate) fn submit(
         &mut self,
         id: &GangId,
@@ -173,10 +178,10 @@ impl Bridge {
                 continue;
             };
             for name in pod.created_claims() {
-                if selector.joined.contains_key(name) {
+                if selector.borrowed_claims.contains_key(name) {
                     continue;
                 }
-                // Otherwise each pod would preempt for all of the claim's GPUs.
+                // Wait for the claim's first user. Otherwise each pod would preempt for all of the claim's GPUs.
                 if !seen.contains_key(name)
                     && let Some(first) = self.first_claimant(pod, name, *request)
                 {
@@ -185,7 +190,7 @@ impl Bridge {
                         first.name
                     )));
                 }
-                let shared = selector.shared.get(name);
+                let shared = selector.shared_claims.get(name);
                 let was_shared = seen.insert(name.clone(), shared.is_some());
                 match (was_shared, shared) {
                     (None, _) => {}
@@ -250,8 +255,8 @@ impl Bridge {
         Ok(common)
     }
 
-    /// Replicas are submitted one at a time if they have mutual anti-affinity, are spread, share a claim, or each need
-    /// an existing volume. Otherwise the masters would put them on one node, and back off after each attempt.
+    /// Equal pods are submitted one at a time if they have mutual anti-affinity, are spread, share a claim, or each
+    /// need an existing volume. Otherwise the masters would put them on one node, and back off after each attempt.
     fn is_submitted_serially(&self, pod: &Pod, request: &PodRequest) -> bool {
         let mut spreading_terms = pod.affinity.spreading_terms();
         let is_shared = |claim: &String| self.other_claimants(pod, claim).next().is_some();
@@ -267,7 +272,8 @@ impl Bridge {
                 .is_some_and(needs_existing_volume)
     }
 
-    /// A serially submitted pod without a pending predecessor becomes the one that the next waits for.
+    /// True while a serially submitted pod waits for its predecessor. If none is pending, records this pod as the
+    /// predecessor of the next.
     fn must_wait_for_previous(&mut self, pod: &Pod, request: &PodRequest) -> bool {
         if !self.is_submitted_serially(pod, request) {
             return false;
@@ -307,6 +313,7 @@ impl Bridge {
                 slice_milligpu: request.slice_milligpu,
                 millicpu: request.millicpu,
                 mem_bytes: request.mem_bytes,
+                // 0 means no limit.
                 per_node: per_node.filter(|limit| *limit < workers).unwrap_or(0),
                 ..WorkerResources::default()
             },
@@ -327,7 +334,7 @@ impl Bridge {
         let nodes = self.agents.keys().filter_map(|name| self.joined_node(name));
         let suitable = nodes.filter(|node| node.mismatch_reason(selector).is_none());
 
-        // No pod is preempted for a replica, so only the free ones count, if they are enough.
+        // No pod is preempted for a time-sliced or MPS replica, so only the free ones count, if they are enough.
         if matches!(selector.gpus, GpuRequestMode::Replicas { .. }) && volume_requests.is_empty() {
             let free = Vec::from_iter(suitable.clone().map(|node| {
                 node.max_pods_beside(selector, &node.load(|_| true))

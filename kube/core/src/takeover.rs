@@ -1,12 +1,13 @@
 //! A gang's placements outlive its pods: they are kept for pods that are yet to be created, and for replacements.
 //!
 //! ```text
-//! vacant, or its pod has failed --a pod of that role fits--> taken over --> bound by itself
-//!    |                                                          `--cannot be bound--> marked, and let go
-//!    `--no pod will come, the node will not do, or the time is up--> the task ends <------'
+//! vacant, or its pod has failed --a pod of that role fits--> taken over --> bound on its own
+//!    |                                                          `--cannot be bound--> marked and released
+//!    `--no pod will come, the node is unusable, or the time is up--> the task ends <------'
 //! ```
 //!
-//! A pod that finds no placement kept for it becomes a job of its own. [`vacancy`](crate::vacancy) has the deadlines.
+//! A task is *vacant* if it has no pod, and *late* once a pod has taken it over. A pod that finds no placement kept for
+//! it becomes a job of its own. [`vacancy`](crate::vacancy) has the deadlines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ impl Bridge {
         name: &str,
     ) -> Option<&WorkloadOwner> {
         self.cache
-            .workloads
+            .owners
             .get(&(kind, (namespace.into(), name.into())))
     }
 
@@ -75,7 +76,8 @@ impl Bridge {
                 key.name
             ))
         };
-        let real = present.iter().filter(|pod| !pod.uid.is_empty());
+        let real = present.iter().filter(|pod| !pod.is_stand_in());
+        // The stand-in inherits this pod's tolerations. Prefer one with devices, and break ties in a stable way.
         let sibling = real
             .min_by_key(|pod| (pod.claim_names().next().is_none(), &pod.uid))
             .ok_or_else(no_template)?;
@@ -96,16 +98,17 @@ impl Bridge {
         Ok((Arc::new(pod), request))
     }
 
-    /// Checks that the pods which a pending job expects would still make the same requests.
+    /// Fails if a pending job must be withdrawn because of its owner, its size, or the pods that it still expects.
     pub(crate) fn check_expected_pods(
         &mut self,
         job: &PodJob,
         pods: &[Arc<Pod>],
     ) -> Result<(), String> {
+        // A job of one vacant task was submitted ahead of a replacement pod.
         if let [task] = &job.tasks[..]
             && task.pod.is_vacant
         {
-            return self.check_placeholder_needed(job, task);
+            return self.check_replacement_needed(job, task);
         }
         let has_placeholders = job.tasks.iter().any(is_placeholder);
         if let Some(key) = GangKey::parse(&job.workload.gang) {
@@ -159,13 +162,16 @@ impl Bridge {
         let node = self.cache.nodes.get(&task.node);
         let is_open = agent.is_some_and(|agent| !agent.is_closed)
             && node.is_some_and(|node| node.is_ready && !node.is_cordoned);
+        // A pod took this placement over, could not be bound there, and left it vacant again.
         let was_abandoned = task.pod.is_vacant && task.pod.is_late;
         is_open && !was_abandoned && !task.has_ended && self.active_rejection(&task.node).is_none()
     }
 
     /// The jobs of a workload that are not stopping.
     fn active_jobs(&self, namespace: &str, workload: &str) -> impl Iterator<Item = &Arc<PodJob>> {
-        let ids = self.workloads.lookup(&(namespace.into(), workload.into()));
+        let ids = self
+            .jobs_by_workload
+            .lookup(&(namespace.into(), workload.into()));
         ids.filter_map(|id| self.jobs.get(id))
             .filter(|job| job.stop.is_none())
     }
@@ -179,6 +185,7 @@ impl Bridge {
                 .tasks
                 .iter()
                 .filter(|task| !task.pod.is_late && !task.pod.is_vacant && !task.has_ended);
+            // While one of its first pods is unbound, the job may still give up all its placements.
             let has_begun = initial.all(|task| pod(task).is_some_and(|pod| !pod.is_pending()));
             for (rank, task) in job.tasks.iter().enumerate() {
                 let is_free = match pod(task) {
@@ -233,14 +240,14 @@ impl Bridge {
         }
 
         let mut roles = Vec::new();
-        let mut unmatched = Vec::new();
+        let mut unmatched_roles = Vec::new();
         for pod in std::mem::take(unassigned) {
             let Some(request) = self.takeover_request(&kept, &pod) else {
                 unassigned.push(pod);
                 continue;
             };
             let Some(index) = self.best_placement(&kept, &pod, request) else {
-                unmatched.push(pod.role().to_owned());
+                unmatched_roles.push(pod.role().to_owned());
                 unassigned.push(pod);
                 continue;
             };
@@ -262,8 +269,8 @@ impl Bridge {
         for KeptPlacement { job, rank, is_free } in kept {
             let task = &job.tasks[rank];
             let role = &task.pod.role;
-            if let Some(index) = unmatched.iter().position(|other| other == role) {
-                unmatched.swap_remove(index);
+            if let Some(index) = unmatched_roles.iter().position(|other| other == role) {
+                unmatched_roles.swap_remove(index);
                 self.release_placement(job.id, task);
                 continue;
             }
@@ -342,6 +349,7 @@ impl Bridge {
             .find(|index| self.fits_placement(&kept[*index], pod, request))
     }
 
+    /// Stops keeping a placement, so that its task ends when the job is next reconciled.
     pub(crate) fn release_placement(&mut self, job: JobId, task: &PodTask) {
         self.kept_since_ms.insert(task.pod.uid.clone(), None);
         self.cache.dirty.jobs.insert(job);
@@ -358,6 +366,7 @@ impl Bridge {
             return false;
         }
         let node = self.joined_node(&kept.task().node);
+        // A pod that has already given up one of this job's placements does not get another.
         let released = released_uid(pod);
         node.zip(self.selector(request.selector))
             .is_some_and(|(node, selector)| node.mismatch_reason(selector).is_none())

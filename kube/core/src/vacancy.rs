@@ -21,16 +21,24 @@ pub(crate) const JOB_BACKOFF_WAIT_MS: u64 = 660_000;
 const READINESS_WAIT_MS: u64 = 1_800_000;
 /// A pod that has been pending this long is assumed to lack capacity.
 pub(crate) const STUCK_PENDING_MS: u64 = 10_000;
-/// How long to wait for the masters to accept a placeholder.
+/// How long to wait for the masters to accept the job for a replacement.
 const SUBMISSION_WAIT_MS: u64 = 2_000;
+
+/// The numbers of a role's pods that have no placement.
+#[derive(Default)]
+struct WaitingPods {
+    total: u64,
+    /// Those that are already in a job.
+    queued: u64,
+}
 
 /// The live pods of a job's gang, including those in other jobs or in no job.
 #[derive(Default)]
 pub(crate) struct GangPeers {
     /// The pods with a node or a placement, by role.
     placed: BTreeMap<String, Vec<Arc<Pod>>>,
-    /// For each unplaced pod, by role, whether it is already in a job.
-    waiting: BTreeMap<String, Vec<bool>>,
+    /// Keyed by role.
+    waiting: BTreeMap<String, WaitingPods>,
     /// A pod of another stage finds no capacity, perhaps because of this stage's placements.
     is_other_stage_stuck: bool,
     /// The UIDs of the job's [placeholders](crate::min_resources) that have no pod and are still needed.
@@ -69,7 +77,8 @@ impl Bridge {
                     && pod.request.created_ms + STUCK_PENDING_MS <= self.now_ms;
             } else if pod.node.is_empty() && self.placement_of(&pod.uid).is_none() {
                 let waiting = peers.waiting.entry(pod.role().into()).or_default();
-                waiting.push(self.task_of(&pod.uid).is_some());
+                waiting.total += 1;
+                waiting.queued += u64::from(self.task_of(&pod.uid).is_some());
             } else {
                 let placed = peers.placed.entry(pod.role().into()).or_default();
                 placed.push(Arc::clone(pod));
@@ -99,7 +108,7 @@ impl Bridge {
             return Some(unfinished.saturating_sub(placed));
         }
         let size = owner
-            .and_then(|owner| owner.size)
+            .and_then(|owner| owner.default_size)
             .or_else(|| peers.declared_size())?;
         Some(size.saturating_sub(peers.placed_count()))
     }
@@ -126,6 +135,7 @@ impl Bridge {
             return has_placed_pods.then_some(REPLACEMENT_WAIT_MS);
         }
         if rules.is_owned_by_pod {
+            // For such a gang, `part` is the driver's UID.
             let driver = self.cache.pods.get(key.part)?;
             return driver.is_alive().then_some(late_pod_timeout_ms);
         }
@@ -135,7 +145,7 @@ impl Bridge {
             return None;
         }
         if !has_placed_pods {
-            // A rolling update may run more groups than the set has.
+            // The whole gang may be restarting, unless it is an extra group that a rolling update has finished with.
             let is_surplus = match (owner.group_count, key.part.parse::<u64>()) {
                 (Some(groups), Ok(index)) => index >= groups,
                 _ => false,
@@ -161,7 +171,8 @@ impl Bridge {
         Some(self.now_ms - since_ms?)
     }
 
-    /// True while a task whose pod has ended with `step` keeps its placement.
+    /// True while a task whose pod has ended with `step` keeps its placement. Also reports the vacancy to the masters,
+    /// or requests another placement if this one is unusable.
     pub(crate) fn keeps_placement(
         &mut self,
         job: &PodJob,
@@ -181,13 +192,13 @@ impl Bridge {
             return false;
         };
         if !self.is_reusable(task) {
-            // End the task only once its placeholder is queued. Otherwise another job would take the quota that it
-            // frees.
-            let is_submitting = self.submit_placeholder(job, task, peers).is_some();
+            // End the task only once the replacement's job is queued. Otherwise another job would take the quota that
+            // it frees.
+            let is_submitting = self.submit_replacement(job, task, peers).is_some();
             return is_submitting && kept_ms < SUBMISSION_WAIT_MS;
         }
         if task.runs {
-            // Report to the masters that nothing runs in this placement.
+            // A takeover by the same pod tells the masters that nothing runs in this placement.
             self.report_takeover(job, rank, task.pod.clone());
         }
         kept_ms < timeout_ms
@@ -195,7 +206,7 @@ impl Bridge {
 
     /// Requests another placement before the controller has created the replacement pod. A pod of the same role stands
     /// in for it. Returns `None` if nothing was submitted.
-    fn submit_placeholder(
+    fn submit_replacement(
         &mut self,
         job: &PodJob,
         task: &PodTask,
@@ -204,10 +215,11 @@ impl Bridge {
         let uid = format!("{}/next", task.pod.uid);
         let role = &task.pod.role;
         let sibling = peers.first_placed(role)?;
+        // A group may never get a replacement, and an elastic workload keeps running without one.
         let id = sibling
             .gang()
             .filter(|id| !id.kind.rules().is_group && !id.kind.rules().is_elastic)?;
-        let waiting = peers.waiting.get(role).map_or(0, Vec::len) as u64;
+        let waiting = peers.waiting.get(role).map_or(0, |pods| pods.total);
         let has_replacement = waiting >= self.unplaced_count(job, task, peers)?;
         if task.pod.is_vacant || has_replacement || self.task_of(&uid).is_some() {
             return None;
@@ -219,26 +231,30 @@ impl Bridge {
         self.submit(id, &members, JobPurpose::CompleteGang, &job.workload.gang)
             .ok()?;
 
+        // The job was built for the sibling, so turn its task into a vacant one.
         let (_, spec) = self.submissions.get_mut(index)?;
         let pods = Arc::make_mut(spec.pods.as_mut()?);
         // The replacement may never come.
         pods.never_preempts = true;
         let pod = pods.members.first_mut()?;
+        // Truncated to stay within Kubernetes' limit of 253 bytes.
         pod.name = format!("{:.200}-replacement", task.pod.name);
         pod.uid = uid;
         pod.is_vacant = true;
         Some(())
     }
 
-    /// Fails if a pending placeholder is no longer needed.
-    pub(crate) fn check_placeholder_needed(
+    /// Fails if a pending job from `submit_replacement` is no longer needed.
+    pub(crate) fn check_replacement_needed(
         &mut self,
         job: &PodJob,
         task: &PodTask,
     ) -> Result<(), String> {
         let peers = self.peers(job);
-        let waiting = peers.waiting.get(&task.pod.role).into_iter().flatten();
-        let queued = waiting.filter(|is_queued| **is_queued).count() as u64;
+        let queued = peers
+            .waiting
+            .get(&task.pod.role)
+            .map_or(0, |pods| pods.queued);
         if queued >= self.unplaced_count(job, task, &peers).unwrap_or(0) {
             return Err("the replacement has a job of its own, or is not needed".into());
         }

@@ -30,6 +30,7 @@ const UNCHECKED_LIMIT: &str = "its node's limit of attached CSI volumes (if one 
 #[derive(Default)]
 pub(crate) struct VolumeCache {
     by_name: BTreeMap<String, PersistentVolume>,
+    /// The names of the volumes that are available to any claim.
     free: BTreeSet<String>,
     /// Volume names, by the claim that they are reserved for.
     by_claim: MultiIndex<NamespacedName>,
@@ -40,10 +41,19 @@ pub(crate) struct VolumeCache {
 }
 
 pub(crate) enum VolumeClaimState<'v> {
+    /// Carries the volume's node affinity.
     Bound(&'v SelectorTerms),
+    /// The claim gets a volume once its pod has a node.
     AwaitingNode(NamespacedName, &'v VolumeClaim),
     /// The volume is being bound or provisioned. Carries a message for the user.
     Pending(NamespacedName, String),
+}
+
+/// A volume that is being bound or provisioned for a placed pod.
+struct PendingVolume<'p> {
+    claim: NamespacedName,
+    reason: String,
+    pod: &'p Pod,
 }
 
 impl VolumeCache {
@@ -55,6 +65,7 @@ impl VolumeCache {
         dirty: &mut DirtySet,
     ) {
         let previous = self.by_name.remove(&name);
+        // Remove the previous version from the index, then add the new one.
         for (version, is_present) in [(&previous, false), (&volume, true)] {
             let Some(volume) = version else { continue };
             if let Some((claim, _)) = &volume.claim_ref {
@@ -126,6 +137,7 @@ impl VolumeCache {
             .collect()
     }
 
+    /// For an ephemeral volume, `owner` is the UID of the pod that must own the claim.
     fn claim_state(
         &self,
         name: NamespacedName,
@@ -144,7 +156,11 @@ impl VolumeCache {
         let storage = &claim.request.storage;
         let class = self.classes.get(&storage.class);
 
-        if storage.access.iter().any(|mode| mode == "ReadWriteOncePod") {
+        if storage
+            .access_modes
+            .iter()
+            .any(|mode| mode == "ReadWriteOncePod")
+        {
             let problem = "is ReadWriteOncePod, which is not supported: use ReadWriteOnce";
             Err(PendingReason::unsupported(describe(problem)))
         } else if claim.is_deleting {
@@ -306,6 +322,7 @@ fn prebind_volume(
     )
 }
 
+/// Asks the claim's provisioner to create a volume for `node`.
 fn select_node(node: &KubeNode, name: &NamespacedName, claim: &VolumeClaim, pod: &Pod) -> ApiCall {
     let annotations = json!({ SELECTED_NODE: node.name });
     let body = json!({ "metadata": { "resourceVersion": claim.resource_version, "annotations": annotations } });
@@ -335,8 +352,8 @@ impl Bridge {
         for (task, pod) in placed {
             for state in volumes.claim_states(pod).map_err(|reason| reason.text)? {
                 match (state, self.cache.nodes.get(&task.node)) {
-                    (VolumeClaimState::Pending(name, reason), _) => {
-                        pending.push((name, reason, *pod))
+                    (VolumeClaimState::Pending(claim, reason), _) => {
+                        pending.push(PendingVolume { claim, reason, pod })
                     }
                     (VolumeClaimState::AwaitingNode(name, claim), Some(node)) => {
                         // If pods share a claim, the first one determines the node.
@@ -356,6 +373,7 @@ impl Bridge {
             }
         }
 
+        // Each pod was found to fit on its own, so the gang's other pods have taken the volumes.
         for (task, _) in &shortages {
             self.avoid_node(task, FilledBy::OwnGang);
         }
@@ -363,22 +381,7 @@ impl Bridge {
             return Err(format!("node {}: {reason}", task.node));
         }
 
-        for (name, reason, pod) in &pending {
-            let Some(claim) = self.cache.volumes.claims.get_mut(name) else {
-                continue;
-            };
-            let since_ms = *claim.awaited_since_ms.get_or_insert(self.now_ms);
-            if since_ms + MAX_VOLUME_WAIT_MS <= self.now_ms {
-                return Err(format!("pod {}: {reason}", pod.name));
-            }
-        }
-        if let Some((_, reason, _)) = pending.first() {
-            let reason =
-                PendingReason::waiting(format!("job {} has a placement, and {reason}", job.id));
-            for (_, pod) in placed {
-                self.explain(pod, &reason);
-            }
-        }
+        self.wait_for_volumes(job, placed, &pending)?;
 
         let are_all_bound = writes.is_empty() && pending.is_empty();
         if !are_all_bound {
@@ -388,5 +391,31 @@ impl Bridge {
             self.send(write);
         }
         Ok(are_all_bound)
+    }
+
+    /// Tells a job's pods which volume they wait for, or fails if one has taken too long.
+    fn wait_for_volumes(
+        &mut self,
+        job: &PodJob,
+        placed: &[TaskPod],
+        pending: &[PendingVolume],
+    ) -> Result<(), String> {
+        for PendingVolume { claim, reason, pod } in pending {
+            let Some(claim) = self.cache.volumes.claims.get_mut(claim) else {
+                continue;
+            };
+            let since_ms = *claim.awaited_since_ms.get_or_insert(self.now_ms);
+            if since_ms + MAX_VOLUME_WAIT_MS <= self.now_ms {
+                return Err(format!("pod {}: {reason}", pod.name));
+            }
+        }
+        if let Some(PendingVolume { reason, .. }) = pending.first() {
+            let reason =
+                PendingReason::waiting(format!("job {} has a placement, and {reason}", job.id));
+            for (_, pod) in placed {
+                self.explain(pod, &reason);
+            }
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The trait through which the bridge handles every kind of owner.
+//! The trait through which the bridge handles every kind of *owner*: an object that creates or groups pods.
 
 use std::sync::Arc;
 
@@ -50,12 +50,12 @@ pub(crate) trait OwnerAdapter {
     /// Adds what this kind's fields and annotations ask for in any pod.
     fn amend_hints(&self, _pod: &api::Pod, _hints: &mut SchedulingHints) {}
 
-    /// The stage and minimum size of a pod that does not start with its owner's other pods.
+    /// The stage of a pod that does not start with its owner's other pods.
     fn separate_stage(
         &self,
         _member: &GangMember,
         _owner: Option<&WorkloadOwner>,
-    ) -> Option<(String, u64)> {
+    ) -> Option<GangStage> {
         None
     }
 
@@ -71,20 +71,35 @@ pub(crate) trait OwnerAdapter {
         0
     }
 
-    /// How many pods to expect of a role that is created late.
+    /// How many pods to expect of a role that is created only once the stage's other pods run.
     fn late_count(&self, unfinished: u64, _stage_size: u64) -> u64 {
         unfinished
     }
 
-    /// The identity of the object whose result is that of a gang.
+    /// The identity of the object whose success or failure decides a gang's result.
     fn result_identity(&self, _namespace: &str, key: &GangKey<'_>) -> String {
         key.identity.into()
     }
 
-    /// The identity of the object whose result is that of a pod's workload, unless it is the controller's UID.
+    /// Like `result_identity`, for a single pod. `None` selects the UID of the pod's controller.
     fn result_source(&self, _meta: &api::Metadata) -> Option<String> {
         None
     }
+}
+
+/// The pods of a gang that start together.
+pub(crate) struct GangStage {
+    /// Empty for a gang's default stage.
+    pub(crate) name: String,
+    pub(crate) min_size: u64,
+}
+
+impl GangStage {
+    /// The stage of a pod that waits for no other.
+    pub(crate) const ALONE: Self = Self {
+        name: String::new(),
+        min_size: 1,
+    };
 }
 
 /// How a kind's controller behaves.
@@ -123,10 +138,13 @@ pub(crate) struct OwnerRules {
 /// Decides between the gangs that a pod could be in. The first variant wins, and then the first kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum GangPrecedence {
-    /// An owner that knows stages or subgroups, which a group cannot express.
+    /// A JobSet or LeaderWorkerSet. These define stages or subgroups, which a group cannot express.
     Set,
+    /// A PodGroup object.
     Group,
+    /// A group that only its pods' metadata declares.
     InlineGroup,
+    /// A workload of Kubeflow, Ray or Spark.
     Operator,
     /// A built-in controller, which may be working for an operator.
     BuiltIn,

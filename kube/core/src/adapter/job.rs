@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::job_set::is_exclusive;
-use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
+use super::{GangMembership, GangPrecedence, GangStage, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::owner::{
     Object, WorkloadOwner, leader_and_workers, objects, read_as, read_status,
@@ -58,9 +58,9 @@ impl OwnerAdapter for JobAdapter {
         &self,
         member: &GangMember,
         owner: Option<&WorkloadOwner>,
-    ) -> Option<(String, u64)> {
+    ) -> Option<GangStage> {
         // Pods that run in waves cannot depend on each other, so each starts alone.
-        (owner?.runs_in_waves && !member.is_forced).then(|| (String::new(), 1))
+        (owner?.runs_in_waves && !member.is_forced).then_some(GangStage::ALONE)
     }
 }
 
@@ -75,7 +75,7 @@ impl Job {
         let parallelism = self.parallelism.unwrap_or(1);
         match self.completions {
             Some(completions) => parallelism.min(completions.saturating_sub(done)),
-            // No pod is created after the first success.
+            // Without `completions`, no pod is created after the first success, so none may wait for others.
             None if done > 0 => 1,
             None => parallelism,
         }
@@ -94,11 +94,13 @@ fn count_indices(list: &str) -> u64 {
 fn read_job(job: Object<Job>, status: &BatchJobStatus) -> WorkloadOwner {
     let spec = job.spec;
     let wave_size = spec.concurrent_pods(0);
+    // A failed index has used up its retries, so it will not run again either.
     let size = spec.concurrent_pods(status.succeeded + count_indices(&status.failed_indexes));
     WorkloadOwner {
-        size: Some(size),
+        default_size: Some(size),
         runs_in_waves: spec.completions.is_some_and(|total| total > wave_size),
         is_inactive: spec.suspend,
+        // A JobSet's exclusive Job creates its other pods only once the first is bound.
         roles: if is_exclusive(|key| job.metadata.annotations.contains_key(key)) {
             leader_and_workers(size, spec.template)
         } else {

@@ -1,4 +1,7 @@
 //! JobSet, and Kubeflow's TrainJob, which creates one.
+//!
+//! Each replicated job is a role of the JobSet's gang. An *exclusive* Job, which gets a topology domain to itself, has
+//! two roles of its own instead: a leader, and workers that are created once the leader is bound.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,10 +74,11 @@ impl OwnerAdapter for JobSetAdapter {
         let role = role_for_index(index);
         let jobs = label(pod, "replicatedjob-replicas").and_then(|count| count.parse::<u64>().ok());
         if jobs.is_none_or(|jobs| jobs <= MAX_EXCLUSIVE_JOBS)
-            && let Some(joint) = in_set(format!("{job}.{role}"))
+            && let Some(membership) = in_set(format!("{job}.{role}"))
         {
-            return Some(joint);
+            return Some(membership);
         }
+        // There are too many exclusive Jobs for one gang, so each is a gang of its own.
         Some(GangMembership {
             part: owner.uid.clone(),
             role,
@@ -125,6 +129,7 @@ impl OwnerAdapter for JobSetAdapter {
             .filter(|pod| pod.role() == role_name && !pod.is_deleting);
         let succeeded = in_role.clone().filter(|pod| pod.has_succeeded());
         let alive = in_role.filter(|pod| pod.is_alive()).count() as u64;
+        // The status omits the pods of unfinished Jobs, while `pods` omits deleted ones. Live pods are never finished.
         role.succeeded
             .max(succeeded.count() as u64)
             .min(role.count.saturating_sub(alive))
@@ -185,17 +190,18 @@ impl ReplicatedJob {
         awaited.join(",")
     }
 
-    /// Splits the role `whole` into a leader and workers per exclusive Job. Unless `is_joint`, each Job is a stage.
+    /// Splits the role `whole` into a leader and workers per exclusive Job. `key` is the topology's node label.
     fn exclusive_roles(
         &self,
         key: &str,
         whole: &WorkloadRole,
-        is_joint: bool,
+        start_together: bool,
     ) -> Vec<(String, WorkloadRole)> {
         let spec = &self.template.spec;
         let mut roles = Vec::new();
         for index in 0..self.replicas.unwrap_or(1) {
             let job = format!("{}.{index}", self.name);
+            // Add the annotations that the controller will give the workers, so that their stand-ins match them.
             let meta = &spec.template["metadata"];
             let mut annotations = meta["annotations"].as_object().cloned().unwrap_or_default();
             annotations.insert(EXCLUSIVE_TOPOLOGY.into(), key.into());
@@ -211,7 +217,7 @@ impl ReplicatedJob {
                 "metadata": { "labels": meta["labels"], "annotations": annotations },
                 "spec": spec.template["spec"],
             });
-            let stage = if is_joint { &whole.stage } else { &job };
+            let stage = if start_together { &whole.stage } else { &job };
             for (name, mut role) in leader_and_workers(spec.concurrent_pods(0), template) {
                 role.stage.clone_from(stage);
                 role.count = role.count.min(whole.count);
@@ -254,6 +260,7 @@ fn read_job_set(
             .filter(|dependency| dependency.status == "Ready")
             .find_map(|dependency| stages.get(&dependency.name));
         if joined_stage.is_none() && is_in_order {
+            // With `InOrder`, each role waits for the previous one to be ready.
             joined_stage = stages.values().next();
         }
         let pods = |jobs| job.template.spec.concurrent_pods(0).saturating_mul(jobs);
@@ -266,20 +273,20 @@ fn read_job_set(
             job: None,
             late_template: joined_stage.map(|_| job.template.spec.template.clone()),
         };
-        // A template lacks the anti-affinity that keeps late Jobs apart.
         let key = job.exclusive_key(&object.metadata);
-        let is_joint = fit_one_gang && joined_stage.is_none();
-        if key.is_none() || is_joint {
+        // Exclusive Jobs that are created late start separately: a template lacks the anti-affinity between them.
+        let start_together = fit_one_gang && joined_stage.is_none();
+        if key.is_none() || start_together {
             stages.insert(&job.name, role.stage.clone());
         }
         if let Some(key) = key {
-            roles.extend(job.exclusive_roles(key, &role, is_joint));
+            roles.extend(job.exclusive_roles(key, &role, start_together));
         } else {
             roles.insert(job.name.clone(), role);
         }
     }
     WorkloadOwner {
-        size: Some(1),
+        default_size: Some(1),
         roles,
         may_be_sequential: is_in_order,
         is_inactive: set.suspend,

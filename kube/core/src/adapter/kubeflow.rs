@@ -37,6 +37,7 @@ impl OwnerAdapter for KubeflowAdapter {
             has_result: true,
             has_strict_roles: true,
             leaves_pending_pods: true,
+            // An MPIJob's launcher is run by a batch Job, whose controller backs off.
             backs_off: *self == Self::Mpi,
             ..OwnerRules::default()
         }
@@ -77,6 +78,7 @@ pub(super) fn is_mpi_pod(pod: &api::Pod) -> bool {
         == Some("mpi-operator")
 }
 
+/// Makes a role of each replica type. If the job sets a minimum number of pods, the gang has fewer workers.
 fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwner {
     let parts = Vec::from_iter(job.replica_specs);
     let parts = gang_parts(parts, |(_, part)| &part.template, settings);
@@ -96,7 +98,7 @@ fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwn
     for (name, part) in parts {
         let name = name.to_lowercase();
         let mut count = part.replicas.unwrap_or(1);
-        // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
+        // A minimum that equals the number of workers is taken to exclude the launcher, so all workers are needed.
         let omits_launcher = has_launcher && min_pods == Some(count);
         if let Some(min_pods) = min_pods
             && name == "worker"
@@ -104,12 +106,12 @@ fn read_training_job(job: TrainingJob, settings: &BridgeSettings) -> WorkloadOwn
         {
             count = count.min(min_pods.saturating_sub(non_workers));
         }
-        // Whether the launcher waits for the workers depends on the operator and its settings.
+        // Depending on the operator and its settings, the launcher may be created only once the workers are ready.
         let late_template = (name == "launcher").then_some(part.template);
         roles.insert(name, WorkloadRole::new(count, late_template));
     }
     WorkloadOwner {
-        size: Some(1),
+        default_size: Some(1),
         roles,
         is_inactive: job.run_policy.suspend,
         ..WorkloadOwner::default()

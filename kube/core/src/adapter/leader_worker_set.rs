@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
+use super::{GangMembership, GangPrecedence, GangStage, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::api;
 use crate::read::hints::{ACCOUNTING_KEYS, SchedulingHints};
@@ -67,6 +67,7 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
     }
 
     fn amend_member(&self, pod: &api::Pod, member: &mut GangMember) {
+        // The old and new pods of a group in a rolling update must not count as one gang.
         if let Some(revision) = label(pod, "template-revision-hash") {
             member.gang.restart.push_str(&revision);
         }
@@ -76,19 +77,22 @@ impl OwnerAdapter for LeaderWorkerSetAdapter {
         &self,
         member: &GangMember,
         owner: Option<&WorkloadOwner>,
-    ) -> Option<(String, u64)> {
+    ) -> Option<GangStage> {
         if !owner?.is_leader_separate {
             return None;
         }
-        let size = match member.size {
+        let min_size = match member.size {
             Some(group_size) if member.role == "worker" => group_size.saturating_sub(1),
             _ => 1,
         };
-        Some((member.role.clone(), size))
+        Some(GangStage {
+            name: member.role.clone(),
+            min_size,
+        })
     }
 
     fn late_count(&self, _unfinished: u64, stage_size: u64) -> u64 {
-        // A leader gets the workers of its own revision.
+        // A leader gets the workers of its own revision, whose size may differ from that in the set's current spec.
         stage_size.saturating_sub(1)
     }
 }
@@ -131,13 +135,15 @@ fn read_leader_worker_set(
         leader_template.as_ref().unwrap_or(&worker_template),
         &worker_template,
     ];
+    let identity = admission_digest(size, &templates, settings);
+    let scheduled_by_berth = gang_parts(templates, |template| *template, settings);
     let mut workload = WorkloadOwner {
-        identity: admission_digest(size, &templates, settings),
-        is_leader_separate: gang_parts(templates, |template| *template, settings).len() == 1,
+        identity,
+        is_leader_separate: scheduled_by_berth.len() == 1,
         group_count: spec.replicas,
         ..WorkloadOwner::default()
     };
-    // With an exclusive topology, the controller copies the domain of the leader's node into the workers.
+    // With an exclusive topology, the workers are created once the leader is bound, to be given its node's domain.
     let has_late_workers = spec.startup_policy == "LeaderReady"
         || metadata.annotations.contains_key(EXCLUSIVE_TOPOLOGY);
     if has_late_workers && !workload.is_leader_separate {

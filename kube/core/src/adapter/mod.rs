@@ -15,7 +15,7 @@
 
 mod interface;
 
-pub(crate) use interface::{GangMembership, GangPrecedence, OwnerAdapter, OwnerRules};
+pub(crate) use interface::{GangMembership, GangPrecedence, GangStage, OwnerAdapter, OwnerRules};
 
 /// Defines [`ObjectKind`] from rows of the form `Kind (API group, plural, version) => adapter`. The first row that
 /// uses a module declares it, with `in mod name` before the arrow.

@@ -55,6 +55,7 @@ objects! {
 
 #[derive(PartialEq)]
 pub(super) enum PodGroupAdapter {
+    /// Kubernetes' own PodGroup, which pods name in `spec.schedulingGroup`.
     Native,
     /// A custom resource, which pods name in a label or annotation.
     Custom,
@@ -84,7 +85,7 @@ impl OwnerAdapter for PodGroupAdapter {
     ) -> serde_json::Result<SchedulingHints> {
         let spec = Object::<PodGroup>::deserialize(object)?.spec;
         let mut metadata = api::metadata_of(object)?;
-        // Volcano fills in `default`.
+        // Treat `spec.queue` like Volcano's queue annotation. Volcano fills in `default` if the user chose none.
         if let Some(queue) = spec.queue
             && !["", "default"].contains(&queue.as_str())
         {
@@ -108,6 +109,7 @@ impl OwnerAdapter for PodGroupAdapter {
     }
 
     fn amend_hints(&self, pod: &api::Pod, hints: &mut SchedulingHints) {
+        // `berth/gang: "false"` takes the pod out of its PodGroup, which the user may not expect.
         if *self == Self::Native
             && pod.spec.scheduling_group.pod_group_name.is_some()
             && let Some(gang) = pod.metadata.annotations.get("berth/gang")
@@ -147,7 +149,7 @@ fn read_pod_group(Object { spec, .. }: Object<PodGroup>) -> WorkloadOwner {
             .is_some_and(|field| !field.is_null() && field["mode"] != "soft")
     };
     WorkloadOwner {
-        size: Some(min_size.unwrap_or(1)),
+        default_size: Some(min_size.unwrap_or(1)),
         unsupported: UNSUPPORTED_FIELDS.into_iter().find(is_required),
         min_resources: ResourceAmounts::read(spec.min_resources.iter().flatten()),
         ..WorkloadOwner::default()

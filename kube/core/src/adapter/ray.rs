@@ -11,6 +11,7 @@ use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts, objects, read_
 use crate::read::workload::{GangKey, GangMember, controller_name, metadata_value};
 use crate::read::{api, string_or_empty};
 
+/// The value of the label `ray.io/group` on a head pod.
 const RAY_HEAD: &str = "headgroup";
 
 objects! {
@@ -48,6 +49,7 @@ impl OwnerAdapter for RayClusterAdapter {
     }
 
     fn membership(&self, kind: ObjectKind, pod: &api::Pod) -> Option<GangMembership> {
+        // The MPI operator's labels take precedence over the pod's controller.
         if is_mpi_pod(pod) {
             return None;
         }
@@ -107,6 +109,7 @@ fn ray_identity(namespace: &str, cluster: &str) -> String {
 
 fn read_ray_cluster(ray: RayCluster, settings: &BridgeSettings) -> WorkloadOwner {
     let mut groups = ray.worker_group_specs;
+    // Treat the head as a group of one pod.
     groups.push(Replicas {
         group_name: RAY_HEAD.into(),
         min_replicas: Some(1),
@@ -118,6 +121,7 @@ fn read_ray_cluster(ray: RayCluster, settings: &BridgeSettings) -> WorkloadOwner
         let desired = if group.suspend {
             0
         } else if ray.enable_in_tree_autoscaling {
+            // The autoscaler varies `replicas`, so only the minimum must start together.
             min_replicas
         } else {
             group.replicas.unwrap_or(0).max(min_replicas)
@@ -131,7 +135,7 @@ fn read_ray_cluster(ray: RayCluster, settings: &BridgeSettings) -> WorkloadOwner
         roles.insert(group.group_name, role);
     }
     WorkloadOwner {
-        size: Some(1),
+        default_size: Some(1),
         roles,
         is_inactive: ray.suspend,
         ..WorkloadOwner::default()

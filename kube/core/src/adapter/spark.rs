@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{GangMembership, GangPrecedence, ObjectKind, OwnerAdapter, OwnerRules};
+use super::{GangMembership, GangPrecedence, GangStage, ObjectKind, OwnerAdapter, OwnerRules};
 use crate::BridgeSettings;
 use crate::read::api;
 use crate::read::owner::{WorkloadOwner, WorkloadRole, gang_parts};
@@ -44,12 +44,13 @@ impl OwnerAdapter for SparkAdapter {
         let meta = &pod.metadata;
         let role = metadata_value(pod, "spark-role")?;
         let owner = meta.controller();
-        let is_declared = meta
+        // The properties describe only the executors of the default resource profile, whose ID is 0.
+        let has_default_profile = meta
             .label_or_annotation("spark-exec-resourceprofile-id")
             .is_none_or(|profile| profile == "0");
         let (name, uid) = match role.as_str() {
             DRIVER if config_map_name(pod).is_some() => (&meta.name, &meta.uid),
-            EXECUTOR if owner.kind == "Pod" && is_declared => (&owner.name, &owner.uid),
+            EXECUTOR if owner.kind == "Pod" && has_default_profile => (&owner.name, &owner.uid),
             _ => return None,
         };
         Some(GangMembership {
@@ -73,12 +74,13 @@ impl OwnerAdapter for SparkAdapter {
         &self,
         member: &GangMember,
         owner: Option<&WorkloadOwner>,
-    ) -> Option<(String, u64)> {
+    ) -> Option<GangStage> {
         // Only the driver waits for others.
-        (owner.is_none() || !member.is_head).then(|| (String::new(), 1))
+        (owner.is_none() || !member.is_head).then_some(GangStage::ALONE)
     }
 
     fn result_identity(&self, _namespace: &str, key: &GangKey<'_>) -> String {
+        // This is the driver's UID. Its exit code is the application's result.
         key.part.into()
     }
 
@@ -184,6 +186,7 @@ impl SparkProperties {
         }
     }
 
+    /// The memory that Spark requests for an executor's pod: heap, overhead, PySpark and off-heap memory.
     fn executor_mebibytes(&self) -> u64 {
         let size = |key| self.mebibytes(key, MIB);
         let heap = size("executor.memory").unwrap_or(DEFAULT_HEAP_MIB);
@@ -197,11 +200,13 @@ impl SparkProperties {
             total = total.saturating_add(size("executor.pyspark.memory").unwrap_or(0));
         }
         if self.is_true("memory.offHeap.enabled") {
+            // Unlike the other sizes, this one is in bytes by default.
             total = total.saturating_add(self.mebibytes("memory.offHeap.size", 1).unwrap_or(0));
         }
         total
     }
 
+    /// Predicts the scheduling fields of the executor pods that the driver will create.
     fn executor_template(&self) -> Value {
         let cpus = self
             .get("kubernetes.executor.request.cores")

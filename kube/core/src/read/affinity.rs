@@ -22,7 +22,7 @@ pub(crate) struct PodAffinityTerm {
     /// `None` matches all namespaces.
     namespaces: Option<Vec<String>>,
     labels: SelectorTerms,
-    /// Whether the term also selects namespaces by label.
+    /// The term also selects namespaces by their labels, which the bridge does not know.
     #[serde(skip)]
     has_unknown_namespaces: bool,
 }
@@ -37,6 +37,7 @@ pub(crate) struct SpreadConstraint {
     pub(crate) honours_taints: bool,
 }
 
+/// A pod's required constraints. The serialised names are hashed into stored selectors, so they must not change.
 #[derive(Clone, Default, PartialEq, Serialize)]
 pub(crate) struct PodAffinityRules {
     #[serde(rename = "near")]
@@ -107,10 +108,11 @@ impl SpreadConstraint {
         if self.term.matches(pod) {
             count += 1;
         }
-        // With fewer than `min_domains` domains, the smallest count is taken to be 0.
-        let required = count.saturating_sub(self.max_skew);
-        required > 0
-            && (counts.len() < self.min_domains || counts.values().any(|other| *other < required))
+        // Every domain must have at least this many pods. With fewer than `min_domains` domains, Kubernetes takes the
+        // smallest count to be 0.
+        let min_count = count.saturating_sub(self.max_skew);
+        min_count > 0
+            && (counts.len() < self.min_domains || counts.values().any(|other| *other < min_count))
     }
 }
 
@@ -126,6 +128,7 @@ impl PodAffinityRules {
             term: read(term),
             max_skew: term.max_skew,
             min_domains: term.min_domains,
+            // By default, Kubernetes honours node affinity and ignores taints.
             honours_affinity: term.node_affinity_policy != "Ignore",
             honours_taints: term.node_taints_policy == "Honor",
         });

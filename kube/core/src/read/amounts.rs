@@ -31,6 +31,7 @@ pub(crate) struct HostPort {
 pub(crate) struct PodLoad {
     pub(crate) amounts: ResourceAmounts,
     ports: Vec<HostPort>,
+    /// Not summed. The serialised name is hashed into stored selectors, so it must not change.
     #[serde(rename = "shuns")]
     pub(crate) host_anti_affinity: Vec<PodAffinityTerm>,
     /// Excluded from the selector hash. Otherwise every pod of a StatefulSet would have its own request shape.
@@ -85,6 +86,7 @@ impl ResourceAmounts {
         Self::read(resources.requests.iter().chain(limits))
     }
 
+    /// Omits amounts of 0. An invalid or overflowing quantity becomes `u64::MAX`.
     pub(crate) fn read<'v>(list: impl IntoIterator<Item = (&'v String, &'v Value)>) -> Self {
         let pairs = list.into_iter().map(|(name, value)| {
             let scale = if name == "cpu" { MILLI_SCALE } else { 0 };
@@ -154,6 +156,7 @@ impl ResourceAmounts {
 }
 
 impl PodLoad {
+    /// Takes each resource's peak over the pod's life, including its init containers.
     pub(super) fn from_pod(pod: &api::Pod, affinity: &PodAffinityRules) -> Self {
         let spec = &pod.spec;
         let mut load = Self::default();
@@ -164,6 +167,7 @@ impl PodLoad {
             // A container that is being resized may still hold more than it requests.
             let mut statuses = pod.status.containers();
             if let Some(status) = statuses.find(|status| status.name == container.name) {
+                // The kubelet will never grant an infeasible resize, so only the allocated amounts count.
                 if resize.is_some_and(|resize| resize.reason == "Infeasible") {
                     amounts.retain(|name, _| name != "cpu" && name != "memory");
                 }
@@ -185,6 +189,7 @@ impl PodLoad {
         let pod_level = ResourceAmounts::read(&spec.resources.requests);
         peak.merge(&pod_level, |_, requested| requested);
         peak.merge(&ResourceAmounts::read(&spec.overhead), u64::saturating_add);
+        // A node's limit on its number of pods is one of its allocatable resources.
         peak.0.insert("pods".into(), 1);
         Self {
             amounts: peak,
@@ -247,6 +252,7 @@ impl PodLoad {
 
 impl HostPort {
     fn read(port: &api::Port, is_host_network: bool) -> Option<Self> {
+        // On the host network, every container port is a host port.
         let number = if is_host_network && port.host_port == 0 {
             port.container_port
         } else {

@@ -1,4 +1,5 @@
-//! Parses and evaluates the subset of CEL that DRA device selectors commonly use. Anything else is a parse error.
+//! Parses and evaluates the subset of the Common Expression Language (CEL) that device selectors in ResourceClaims
+//! commonly use. Anything else is a parse error.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -15,8 +16,12 @@ const MAX_DEPTH: usize = 16;
 const PRECEDENCE_LEVELS: [&[&str]; 3] =
     [&["||"], &["&&"], &["==", "!=", "<=", ">=", "<", ">", "in"]];
 const DEVICE_FIELDS: [&str; 3] = ["driver", "attributes", "capacity"];
+/// The number of segments in a path such as `attributes/DOMAIN`.
+const DOMAIN_PATH_LEN: usize = 2;
+/// The number of segments in a path such as `attributes/DOMAIN/NAME`.
+const PROPERTY_PATH_LEN: usize = 3;
 const UNARY_METHODS: [&str; 2] = ["lowerAscii", "upperAscii"];
-const METHODS: [&str; 6] = [
+const BINARY_METHODS: [&str; 6] = [
     "startsWith",
     "endsWith",
     "contains",
@@ -32,6 +37,7 @@ pub(crate) enum CelValue {
     Text(String),
     /// A Kubernetes quantity, in thousandths.
     Quantity(u64),
+    /// Kept as text, so versions can be tested for equality but not ordered.
     Version(String),
 }
 
@@ -41,7 +47,9 @@ pub(crate) type DeviceProperties = BTreeMap<String, CelValue>;
 #[derive(Clone)]
 enum Expr {
     Constant(CelValue),
+    /// The segments that follow `device`.
     Path(Vec<String>),
+    /// Tests whether the device has the property with this path.
     Has(String),
     List(Vec<Expr>),
     Matches(Box<Expr>, Regex),
@@ -104,9 +112,13 @@ impl<'s> CelParser<'s> {
         (self.next()? == token).then_some(())
     }
 
+    fn expr(&mut self) -> Option<Expr> {
+        self.binary(0)
+    }
+
     /// Parses an expression and its closing bracket.
     fn expr_until(&mut self, close: &str) -> Option<Expr> {
-        let expr = self.binary(0)?;
+        let expr = self.expr()?;
         self.expect(close)?;
         Some(expr)
     }
@@ -118,23 +130,28 @@ impl<'s> CelParser<'s> {
         }
     }
 
+    /// Parses an expression without binary operators. All recursion passes through here, so this limits the depth.
+    fn operand(&mut self) -> Option<Expr> {
+        if self.depth >= MAX_DEPTH {
+            return None;
+        }
+        self.depth += 1;
+        let expr = self.member();
+        self.depth -= 1;
+        expr
+    }
+
     /// Parses an expression whose operators have at least the precedence `level`.
     fn binary(&mut self, level: usize) -> Option<Expr> {
         let Some(operators) = PRECEDENCE_LEVELS.get(level) else {
-            if self.depth >= MAX_DEPTH {
-                return None;
-            }
-            self.depth += 1;
-            let expr = self.member();
-            self.depth -= 1;
-            return expr;
+            return self.operand();
         };
         let mut left = self.binary(level + 1)?;
         while let Some(operator) = operators.iter().find(|operator| self.eat(operator)) {
             left = match (*operator, left, self.binary(level + 1)?) {
                 // As in `"NAME" in device.attributes["DOMAIN"]`.
                 ("in", Expr::Constant(CelValue::Text(name)), Expr::Path(path))
-                    if path.len() == 2 =>
+                    if path.len() == DOMAIN_PATH_LEN =>
                 {
                     Expr::Has(format!("{}/{name}", path.join("/")))
                 }
@@ -145,12 +162,14 @@ impl<'s> CelParser<'s> {
         Some(left)
     }
 
+    /// Parses a primary expression with any field accesses and method calls that follow it.
     fn member(&mut self) -> Option<Expr> {
         let mut expr = self.primary()?;
         loop {
             let name = if self.eat("[") {
                 self.string_until("]")?
             } else if self.eat(".") {
+                // Optional access, `.?name`, is not supported.
                 self.next().filter(|name| *name != "?")?.to_owned()
             } else {
                 return Some(expr);
@@ -174,7 +193,7 @@ impl<'s> CelParser<'s> {
         } else if let Some(name) = UNARY_METHODS.into_iter().find(|method| *method == name) {
             self.expect(")")?;
             Some(Expr::Unary(name, target.into()))
-        } else if let Some(name) = METHODS.into_iter().find(|method| *method == name) {
+        } else if let Some(name) = BINARY_METHODS.into_iter().find(|method| *method == name) {
             let argument = self.expr_until(")")?;
             Some(Expr::Binary(name, target.into(), argument.into()))
         } else {
@@ -187,19 +206,19 @@ impl<'s> CelParser<'s> {
     fn primary(&mut self) -> Option<Expr> {
         Some(match self.next()? {
             "(" => self.expr_until(")")?,
-            "!" => Expr::Unary("!", self.binary(PRECEDENCE_LEVELS.len())?.into()),
+            "!" => Expr::Unary("!", self.operand()?.into()),
             "-" => Expr::Constant(CelValue::Int(-self.next()?.parse::<i64>().ok()?)),
             "[" => {
-                let mut items = vec![self.binary(0)?];
+                let mut items = vec![self.expr()?];
                 while self.eat(",") {
-                    items.push(self.binary(0)?);
+                    items.push(self.expr()?);
                 }
                 self.expect("]")?;
                 Expr::List(items)
             }
             "device" => Expr::Path(Vec::new()),
             "has" if self.eat("(") => match self.expr_until(")")? {
-                Expr::Path(path) if path.len() == 3 => Expr::Has(path.join("/")),
+                Expr::Path(path) if path.len() == PROPERTY_PATH_LEN => Expr::Has(path.join("/")),
                 _ => return None,
             },
             "quantity" if self.eat("(") => {
@@ -207,6 +226,7 @@ impl<'s> CelParser<'s> {
                 Expr::Constant(CelValue::Quantity(parse_quantity(&text, MILLI_SCALE)?))
             }
             word @ ("true" | "false") => Expr::Constant(CelValue::Bool(word == "true")),
+            // Escape sequences are not supported.
             text if text.starts_with(['"', '\'']) && !text.contains('\\') => {
                 Expr::Constant(CelValue::Text(text[1..text.len() - 1].into()))
             }
@@ -241,6 +261,7 @@ impl Expr {
             Self::Constant(value) => value.clone(),
             Self::Path(path) => properties.get(&path.join("/"))?.clone(),
             Self::Has(path) => CelValue::Bool(properties.contains_key(path)),
+            // A list is valid only after `in`, which is handled below.
             Self::List(_) => return None,
             Self::Matches(target, pattern) => match target.evaluate(properties)? {
                 CelValue::Text(text) => CelValue::Bool(pattern.is_match(&text)),
@@ -284,7 +305,7 @@ impl CelSelector {
         let unsupported = |token: &str| {
             format!(
                 "a CEL selector that Berth cannot evaluate at `{token:.40}`: use comparisons, &&, ||, !, in, has, quantity, matches, lowerAscii, {}",
-                METHODS.join(", ")
+                BINARY_METHODS.join(", ")
             )
         };
         let tokens = tokenise(source).map_err(unsupported)?;
@@ -298,7 +319,7 @@ impl CelSelector {
             position: 0,
             depth: 0,
         };
-        if let Some(expr) = parser.binary(0)
+        if let Some(expr) = parser.expr()
             && parser.next().is_none()
         {
             return Ok(Self {

@@ -1,4 +1,4 @@
-//! DRA ResourceClaims, ResourceClaimTemplates and DeviceClasses.
+//! Reads the objects of Dynamic Resource Allocation (DRA): ResourceClaims, ResourceClaimTemplates and DeviceClasses.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ pub(crate) fn refers_to(name: &str, request: &str) -> bool {
     name == request || request.split('/').next() == Some(name)
 }
 
-/// A claim's requests, or a message that names an unsupported feature and gives advice.
+/// A claim's requests, or an unsupported feature with advice. The message continues "not supported, since it has".
 pub(crate) type ClaimRequests = Result<Arc<[DeviceRequest]>, String>;
 
 pub(crate) fn whole_gpu_count(requests: &[DeviceRequest]) -> u64 {
@@ -81,6 +81,7 @@ pub(crate) struct ResourceClaim {
 pub(crate) struct DeviceClass {
     /// The class's `extendedResourceName`; empty if it has none.
     pub(crate) resource: String,
+    /// The class's selectors, or why Berth cannot evaluate one of them.
     pub(crate) filters: Result<Vec<CelSelector>, String>,
     pub(crate) config: Vec<Value>,
 }
@@ -100,6 +101,7 @@ fn read_first_available(
         .ok_or("a request of an unknown kind: use `exactly` or `firstAvailable`")??;
     for other in alternatives {
         let other = other?;
+        // The masters allocate the GPUs before an alternative is chosen, so their number must not depend on it.
         if other.is_gpu != first.is_gpu || (first.is_gpu && other.count != first.count) {
             return Err("firstAvailable with different numbers of whole GPUs: keep only alternatives with the same number".into());
         }
@@ -201,6 +203,7 @@ impl ResourceClaim {
             .unwrap_or_default();
         let devices = status.allocation.map(|allocation| {
             let results = allocation.devices.results.into_iter();
+            // Admin access takes no device away from others.
             results
                 .filter(|result| !result.admin_access)
                 .map(|result| DeviceId {

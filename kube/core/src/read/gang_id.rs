@@ -9,8 +9,8 @@ pub(crate) struct GangId {
     pub(crate) kind: ObjectKind,
     pub(crate) namespace: String,
     pub(crate) name: String,
-    /// Distinguishes the gangs of one object, and objects with the same name.
+    /// Distinguishes gangs with the same name. For example, a Job's UID or a LeaderWorkerSet's group index.
     pub(crate) part: String,
-    /// Changes when the controller replaces all pods.
+    /// Changes when the controller replaces all pods. For example, a JobSet's restart attempt.
     pub(crate) restart: String,
 }

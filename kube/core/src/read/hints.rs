@@ -87,8 +87,10 @@ const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
 /// A co-location constraint: the pods of a gang that have equal constraints share a topology domain.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) struct RequiredTopology {
+    /// The node label whose values name the domains.
     pub(crate) key: String,
-    /// Distinguishes sets of pods that may be in different domains. `None` stands for the pod's role.
+    /// Distinguishes sets of pods that may be in different domains. `None` stands for the pod's role, and the empty
+    /// name for the whole gang.
     pub(crate) set: Option<String>,
 }
 
@@ -105,6 +107,7 @@ pub(crate) struct SchedulingHints {
 }
 
 impl RequiredTopology {
+    /// The constraint of a JobSet's Job that has a domain to itself.
     pub(crate) fn exclusive(key: &str, job: &str) -> Self {
         Self {
             key: key.into(),
@@ -129,6 +132,7 @@ fn ignored_keys(meta: &api::Metadata, settings: &BridgeSettings) -> BTreeSet<Str
     let mut ignored = BTreeSet::new();
     for key in meta.labels.keys().chain(meta.annotations.keys()) {
         let mut prefixes = IGNORED_KEY_PREFIXES.iter();
+        // Queue keys are reported separately, and only if they name a different queue from the pod's.
         if let Some((_, advice)) = prefixes.find(|(prefix, _)| key.starts_with(prefix))
             && !advice.is_empty()
             && !FOREIGN_QUEUE_KEYS.contains(&key.as_str())
@@ -148,6 +152,7 @@ fn ignored_keys(meta: &api::Metadata, settings: &BridgeSettings) -> BTreeSet<Str
 }
 
 impl SchedulingHints {
+    /// Records that a hint has no effect, so that an event on the pod can say so.
     pub(crate) fn ignore(&mut self, note: impl Into<String>) {
         self.ignored.insert(note.into());
     }
@@ -204,6 +209,7 @@ impl SchedulingHints {
     pub(crate) fn from_owner(metadata: &api::Metadata, settings: &BridgeSettings) -> Self {
         let mut hints = Self::read(metadata, settings);
         let name = &metadata.name;
+        // Of Berth's own keys, pods inherit only the accounting ones.
         for key in metadata.annotations.keys() {
             if key.starts_with("berth/") && !ACCOUNTING_KEYS.contains(&key.as_str()) {
                 hints.ignore(format!("{key} on {name} (annotate the pod template)"));

@@ -27,6 +27,7 @@ pub(crate) fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
+/// Converts an RFC 3339 timestamp to Unix time. Returns `None` if it is absent, invalid, or not after the epoch.
 fn parse_timestamp_ms(timestamp: &Option<String>) -> Option<u64> {
     let time: jiff::Timestamp = timestamp.as_ref()?.parse().ok()?;
     u64::try_from(time.as_millisecond())

@@ -1,4 +1,4 @@
-//! Nodes, their topology, and the devices that DRA drivers publish for them.
+//! Nodes, their topology, and the devices that drivers publish for them through Dynamic Resource Allocation (DRA).
 
 use berth_types::TopologyLayer;
 
@@ -18,7 +18,7 @@ const PCI_ADDRESS_PATHS: [&str; 2] = [
     "attributes/gpu.nvidia.com/pcieBusID",
 ];
 
-/// The labels of NVIDIA's GPU Operator and Topograph, Google Cloud, AWS and Oracle Cloud.
+/// The labels of NVIDIA's GPU Operator and Topograph, Google Cloud, AWS and Oracle Cloud. Earlier ones win.
 pub(crate) const TOPOLOGY_LABELS: [(TopologyLayer, &str); 18] = [
     (TopologyLayer::Nvlink, "nvidia.com/gpu.clique"),
     (TopologyLayer::Nvlink, "accelerator.topograph.run/domain"),
@@ -63,6 +63,7 @@ pub(crate) struct KubeNode {
     pub(crate) labels: Labels,
     /// The node's topology domains, by layer name.
     pub(crate) topology: Labels,
+    /// The taints that exclude Berth's pods, including one for a cordon.
     pub(crate) taints: Vec<Taint>,
     /// The taints with effect `PreferNoSchedule`.
     pub(crate) soft_taints: Vec<Taint>,
@@ -72,6 +73,7 @@ pub(crate) struct KubeNode {
     pub(crate) capacity: ResourceAmounts,
     /// The number of GPUs that a device plugin advertises, healthy or not.
     pub(crate) plugin_gpus: u64,
+    /// The node offers time-sliced or MPS replicas under a name of their own, such as `nvidia.com/gpu.shared`.
     pub(crate) has_renamed_replicas: bool,
 }
 
@@ -141,7 +143,7 @@ impl KubeNode {
 }
 
 fn device_properties(device: &api::Device, driver: &str) -> DeviceProperties {
-    // A name without a domain belongs to the driver's.
+    // An unqualified name is in the driver's domain.
     let path = |table: &str, name: &str| {
         if name.contains('/') {
             format!("{table}/{name}")
@@ -200,13 +202,13 @@ impl DraDevice {
     ) -> (String, Vec<Self>) {
         let devices = spec.devices.into_iter().map(|device| {
             let properties = device_properties(&device, &spec.driver);
-            let text = |name: &str| match properties
+            let gpu_attribute = |name: &str| match properties
                 .get(&format!("attributes/{}/{name}", settings.driver))
             {
                 Some(CelValue::Text(text)) if !text.is_empty() => Some(text),
                 _ => None,
             };
-            let kind = text("type").map_or("", String::as_str);
+            let kind = gpu_attribute("type").map_or("", String::as_str);
             let is_mig = kind.starts_with("mig");
             let is_vfio = kind.starts_with("vfio");
             Self {
@@ -215,8 +217,8 @@ impl DraDevice {
                     name: device.name,
                     driver: spec.driver.clone(),
                 },
-                uuid: text("parentUUID")
-                    .or(text("uuid"))
+                uuid: gpu_attribute("parentUUID")
+                    .or(gpu_attribute("uuid"))
                     .cloned()
                     .unwrap_or_default(),
                 is_whole_gpu: spec.driver == settings.driver && !is_mig && !is_vfio,

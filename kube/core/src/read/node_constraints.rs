@@ -1,11 +1,11 @@
-//! Node selectors, affinity and tolerations.
+//! Label selectors for nodes, pods and volumes, taints and tolerations, and the node constraints built from them.
 
 use serde::Serialize;
 
 use super::api::{self, Labels};
 use super::node::KubeNode;
 
-/// Keeps kube-scheduler off Berth's nodes.
+/// Keeps kube-scheduler off Berth's nodes. Berth's pods need no toleration for it.
 const BERTH_ONLY_TAINT: &str = "berth/only";
 const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
@@ -33,9 +33,11 @@ pub(crate) struct Taint {
 /// A pod's constraints on the nodes that it can run on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct NodeConstraints {
+    /// The pod's `nodeSelector`.
     labels: Labels,
     affinity: SelectorTerms,
     tolerations: Vec<Taint>,
+    /// The node affinity of each of the pod's bound volumes.
     pub(crate) volumes: Vec<SelectorTerms>,
 }
 
@@ -58,6 +60,7 @@ impl SelectorRequirement {
     }
 
     fn read(requirement: &api::Requirement) -> Self {
+        // The requirements in a StorageClass's `allowedTopologies` have no operator.
         let operator = requirement.operator.as_deref().unwrap_or("In");
         Self::new(&requirement.key, operator, requirement.values.clone())
     }
@@ -92,6 +95,7 @@ impl SelectorTerms {
                 .match_expressions
                 .iter()
                 .chain(&term.match_label_expressions);
+            // The only field that Kubernetes allows here is the node's name.
             let names = term.match_fields.iter().map(|field| SelectorRequirement {
                 key: None,
                 ..SelectorRequirement::read(field)
@@ -116,6 +120,7 @@ impl SelectorTerms {
         match &volume.spec.node_affinity.required {
             Some(selector) => Self::any_of(&selector.node_selector_terms),
             None => Self::all_of(zones.map(|zones| {
+                // The label of a volume in several zones joins them with `__`.
                 SelectorRequirement::new(ZONE, "In", zones.split("__").map(String::from).collect())
             })),
         }
@@ -152,7 +157,7 @@ impl SelectorTerms {
         Self::all_of(requirements)
     }
 
-    /// Returns a copy with the values of every `NotIn` requirement removed.
+    /// Returns a copy with the values of every `NotIn` requirement removed, so that those exclude nothing.
     pub(super) fn widened(&self) -> Self {
         let mut wide = self.clone();
         for requirement in wide.0.iter_mut().flatten().flatten() {
@@ -172,6 +177,7 @@ impl SelectorTerms {
     }
 
     fn matches(&self, name: Option<&String>, labels: &Labels) -> bool {
+        // In Kubernetes, an empty term matches nothing.
         let term_matches = |term: &Vec<SelectorRequirement>| {
             !term.is_empty()
                 && term

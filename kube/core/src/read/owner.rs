@@ -9,25 +9,25 @@ use serde_json::Value;
 use super::amounts::ResourceAmounts;
 use crate::BridgeSettings;
 
-/// The problem of an owner that cannot be deserialised, as its pods report it.
+/// The value of [`WorkloadOwner::unsupported`] for an owner that cannot be deserialised.
 pub(crate) const UNREADABLE: &str = "a negative number or a value of the wrong type";
 
 /// The gang structure and status that an owning object declares.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct WorkloadOwner {
-    /// The gang size for pods whose role is not in `roles`.
-    pub(crate) size: Option<u64>,
+    /// The gang size for pods whose role is not in `roles`. `Some(1)` sets no minimum for them.
+    pub(crate) default_size: Option<u64>,
     pub(crate) roles: BTreeMap<String, WorkloadRole>,
     /// Changes when the object is recreated or its admitted requirements change. Pods take over only placements granted
     /// under the same identity.
     pub(crate) identity: String,
     /// Berth schedules either the leader or the workers of a group, but not both.
     pub(crate) is_leader_separate: bool,
-    /// The number of gangs, if their `part` is an index.
+    /// The number of a LeaderWorkerSet's groups. Each is a gang whose `part` is its index.
     pub(crate) group_count: Option<u64>,
     /// The owner has more completions than parallelism, so its pods cannot depend on each other.
     pub(crate) runs_in_waves: bool,
-    /// A role may have ended before the next one begins.
+    /// The roles start in order, so they can run one by one if they never fit together.
     pub(crate) may_be_sequential: bool,
     /// The owner is finished, suspended or being deleted, so it creates no more pods.
     pub(crate) is_inactive: bool,
@@ -35,6 +35,7 @@ pub(crate) struct WorkloadOwner {
     pub(crate) has_failed: bool,
     /// A PodGroup's `minResources`: the total for its pods, including those not yet created.
     pub(crate) min_resources: ResourceAmounts,
+    /// A field or problem that keeps the pods from starting. It continues the message "its owner has".
     pub(crate) unsupported: Option<&'static str>,
 }
 
@@ -79,19 +80,19 @@ objects! {
     struct Condition { r#type: String, status: String }
 }
 
-/// Keeps the parts whose pods belong to Berth's gang. If no template names the scheduler, a webhook is assumed to set
-/// it.
+/// Keeps the parts of an owner, such as its replica types, whose pods belong to Berth's gang. If no template names
+/// Berth as its scheduler, a webhook is assumed to set it.
 pub(crate) fn gang_parts<T>(
     mut parts: Vec<T>,
     template: fn(&T) -> &Value,
     settings: &BridgeSettings,
 ) -> Vec<T> {
     let uses_berth = |part: &T| settings.schedules(&template(part)["spec"]);
-    let is_named = parts.iter().any(uses_berth);
+    let any_uses_berth = parts.iter().any(uses_berth);
     parts.retain(|part| {
         let gang = template(part)["metadata"]["annotations"]["berth/gang"].as_str();
         let opts_out = gang.is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
-        (uses_berth(part) || !is_named) && !opts_out
+        (uses_berth(part) || !any_uses_berth) && !opts_out
     });
     parts
 }
@@ -122,6 +123,7 @@ pub(crate) fn read_as<'v, S: Default + Deserialize<'v>>(
     let uid = object.metadata.uid.clone();
 
     let mut workload = read(object);
+    // Append, since `read` may have put a digest of the owner's requirements there.
     workload.identity += &uid;
     workload.is_inactive |= is_inactive;
     workload.has_succeeded = has_succeeded;
@@ -146,6 +148,6 @@ impl WorkloadOwner {
     /// The number of pods of a stage that start together, if the owner declares it.
     pub(crate) fn stage_size(&self, stage: &str) -> Option<u64> {
         let counts = self.roles_in(stage).map(|(_, role)| role.count);
-        counts.reduce(u64::saturating_add).or(self.size)
+        counts.reduce(u64::saturating_add).or(self.default_size)
     }
 }

@@ -1,4 +1,4 @@
-//! Reads pods: the resources that any pod uses, and the scheduling requests of the pods that Berth schedules.
+//! Reads pods: the state and resource use of any pod, and the scheduling requests of those that Berth schedules.
 
 use std::collections::BTreeMap;
 
@@ -31,9 +31,12 @@ pub(crate) const UNKNOWN_STALL_REASON: &str = "Pending";
 pub(crate) const END_ROUNDING_MS: u64 = 999;
 /// Limits a reason that is reported to the masters.
 pub(crate) const MAX_REASON_BYTES: usize = 400;
+/// The exit code of a pod that failed although none of its containers did.
+const UNKNOWN_EXIT_CODE: i32 = -1;
 
 #[derive(Default)]
 pub(crate) struct Pod {
+    /// Empty for a [stand-in](Self::is_stand_in).
     pub(crate) uid: String,
     pub(crate) namespace: String,
     pub(crate) name: String,
@@ -43,6 +46,7 @@ pub(crate) struct Pod {
     /// The job attempt for which Berth bound the pod.
     pub(crate) bound_attempt: Option<(JobId, Epoch)>,
     pub(crate) is_deleting: bool,
+    /// When the grace period of a pod that is being deleted ends.
     pub(crate) grace_ends_ms: Option<u64>,
     pub(crate) is_running: bool,
     /// The waiting reason of a bound pod that has a container error or no running container.
@@ -59,6 +63,7 @@ pub(crate) struct Pod {
     pub(crate) request: SchedulingRequest,
     /// The reason and message of the `PodScheduled` condition.
     pub(crate) scheduled_condition: (String, String),
+    /// The pod has the condition `DisruptionTarget`.
     pub(crate) is_disrupted: bool,
     /// True for DaemonSet, static and `kube-system` pods, whose resources no job can expect to be freed.
     pub(crate) is_system: bool,
@@ -68,6 +73,7 @@ pub(crate) struct Pod {
 
 #[derive(Clone)]
 pub(crate) struct PodTermination {
+    /// The state change to report to the masters.
     pub(crate) step: PodTransition,
     pub(crate) at_ms: Option<u64>,
     pub(crate) reason: String,
@@ -79,6 +85,7 @@ pub(crate) struct PodTermination {
 #[derive(Clone, Copy)]
 pub(crate) enum RejectionScope {
     Any,
+    /// Pods of the same owner, or bare pods of the same namespace and image.
     Similar,
 }
 
@@ -91,25 +98,45 @@ pub(crate) struct GpuContainer {
     pub(crate) is_long_running: bool,
 }
 
+/// A pod's reference to a ResourceClaim.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ClaimRef {
+    /// The name of the claim.
+    Created(String),
+    /// The name of the template from which Kubernetes has yet to create the claim.
+    Template(String),
+}
+
+impl ClaimRef {
+    pub(crate) fn created_name(&self) -> Option<&String> {
+        match self {
+            Self::Created(name) => Some(name),
+            Self::Template(_) => None,
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct SchedulingRequest {
     pub(crate) created_ms: u64,
-    /// The UID of the pod's controller.
+    /// The UID of the pod's controller; empty if it has none.
     pub(crate) owner_uid: String,
     pub(crate) image: String,
     pub(crate) priority: i32,
     pub(crate) never_preempts: bool,
     pub(crate) grace_ms: u64,
+    /// The run time from `berth/expected`, or 0.
     pub(crate) expected_ms: u64,
+    /// From `berth/within`: the kind of domain that the whole gang must share.
     pub(crate) within: Option<TopologyScope>,
     pub(crate) is_gated: bool,
+    /// Why Berth cannot schedule the pod, with advice.
     pub(crate) unsupported: Option<String>,
-    pub(crate) rules: NodeConstraints,
+    pub(crate) node_constraints: NodeConstraints,
     pub(crate) hints: SchedulingHints,
     /// PersistentVolumeClaim names, each with whether it belongs to an ephemeral volume.
     pub(crate) volume_claims: BTreeMap<String, bool>,
-    /// ResourceClaims: `Ok` with the claim's name, or `Err` with its template's name until the claim is created.
-    pub(crate) claims: Vec<Result<String, String>>,
+    pub(crate) claims: Vec<ClaimRef>,
     pub(crate) gpu_containers: Vec<GpuContainer>,
 }
 
@@ -143,13 +170,14 @@ impl PodTermination {
             .max()
             .map(|ms| ms + END_ROUNDING_MS);
         let failed = states.find(|state| state.exit_code != 0);
+        // The exit code of a pod that was told to terminate says nothing about its work.
         let was_deleted_first = deleted_ms.is_some_and(|ms| at_ms.is_none_or(|at_ms| ms <= at_ms));
         let step = if was_deleted_first {
             PodTransition::Left
         } else if status.phase == "Succeeded" {
             PodTransition::Exited(0)
         } else {
-            PodTransition::Exited(failed.map_or(-1, |state| state.exit_code))
+            PodTransition::Exited(failed.map_or(UNKNOWN_EXIT_CODE, |state| state.exit_code))
         };
 
         let mut parts = vec![
@@ -242,21 +270,23 @@ fn unsupported_feature(pod: &api::Pod) -> Option<String> {
     None
 }
 
-/// See [`SchedulingRequest::claims`].
-fn read_claims(pod: &api::Pod) -> Vec<Result<String, String>> {
+fn read_claims(pod: &api::Pod) -> Vec<ClaimRef> {
     let statuses = &pod.status.resource_claim_statuses;
     let read = |claim: &api::PodClaim| {
         let status = statuses.iter().find(|status| status.name == claim.name);
         match (&claim.resource_claim_name, status) {
-            (Some(name), _) => Some(Ok(name.clone())),
-            (None, Some(status)) => status.resource_claim_name.clone().map(Ok),
-            (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
+            (Some(name), _) => Some(ClaimRef::Created(name.clone())),
+            // A status without a name means that no claim was needed.
+            (None, Some(status)) => status.resource_claim_name.clone().map(ClaimRef::Created),
+            (None, None) => Some(ClaimRef::Template(
+                claim.resource_claim_template_name.clone(),
+            )),
         }
     };
     let mut claims: Vec<_> = pod.spec.resource_claims.iter().filter_map(read).collect();
     claims.sort();
     // Each use of a template becomes a claim of its own.
-    claims.dedup_by(|claim, other| claim.is_ok() && claim == other);
+    claims.dedup_by(|claim, other| claim.created_name().is_some() && claim == other);
     claims
 }
 
@@ -313,7 +343,7 @@ impl SchedulingRequest {
             grace_ms: seconds_to_ms(spec.termination_grace_period_seconds),
             is_gated: !spec.scheduling_gates.is_empty(),
             unsupported: unsupported_feature(pod),
-            rules: NodeConstraints::read(spec),
+            node_constraints: NodeConstraints::read(spec),
             hints: SchedulingHints::from_pod(pod, settings),
             volume_claims: spec.volumes.iter().filter_map(volume).collect(),
             claims: read_claims(pod),
@@ -405,6 +435,7 @@ impl Pod {
             annotations: metadata.annotations,
             ..api::Metadata::default()
         };
+        // The gang comes from `sibling`. Nothing would lift a stand-in's gates, or create its ephemeral volumes.
         metadata.annotations.remove("berth/gang");
         spec.scheduling_gates.clear();
         spec.volumes.retain(|volume| volume.ephemeral.is_none());
@@ -426,8 +457,8 @@ impl Pod {
         if !pod.request.gpu_containers.is_empty() || !settings.schedules(&template["spec"]) {
             // Admission adds tolerations to pods that request GPUs, and to pods whose scheduler name it sets.
             pod.request
-                .rules
-                .add_tolerations_from(&sibling.request.rules);
+                .node_constraints
+                .add_tolerations_from(&sibling.request.node_constraints);
         }
         Ok(pod)
     }
@@ -491,6 +522,11 @@ impl Pod {
         self.affinity.terms().next().is_some() || !self.request.hints.topologies.is_empty()
     }
 
+    /// True for an object that represents a pod which does not exist, such as one that is yet to be created.
+    pub(crate) fn is_stand_in(&self) -> bool {
+        self.uid.is_empty()
+    }
+
     pub(crate) fn is_alive(&self) -> bool {
         self.termination.is_none() && !self.is_deleting
     }
@@ -522,7 +558,10 @@ impl Pod {
 
     /// The ResourceClaims that the pod references, except those that are yet to be made from a template.
     pub(crate) fn created_claims(&self) -> impl Iterator<Item = &String> {
-        self.request.claims.iter().flatten()
+        self.request
+            .claims
+            .iter()
+            .filter_map(ClaimRef::created_name)
     }
 
     /// The ResourceClaims that the pod references, plus the one that the bridge may generate for it.

@@ -1,4 +1,5 @@
-//! Detects from a container's environment, command and inline script whether its rendezvous involves other pods.
+//! Detects from a container's environment, command and inline script whether its rendezvous involves other pods. The
+//! rendezvous is how the processes of a distributed training run find each other.
 //!
 //! A value that cannot be determined is assumed to involve them: half a gang can deadlock, while a needless gang only
 //! waits longer.
@@ -91,6 +92,7 @@ fn parse_reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
 fn env_value(variable: &Variable) -> String {
     let field = variable.value_from["fieldRef"]["fieldPath"].as_str();
     match (&variable.value, field) {
+        // The pod's own address or name keeps a rendezvous within the pod, as `localhost` does.
         (_, Some("status.podIP" | "metadata.name")) => "localhost".into(),
         (Value::String(text), _) => text.trim().into(),
         _ => UNKNOWN.into(),
@@ -125,7 +127,12 @@ struct ShellVariables<'c> {
 }
 
 impl<'c> ShellVariables<'c> {
-    fn expand(&self, word: &str, depth: u32) -> String {
+    /// Expands a variable reference at the start of `word`.
+    fn expand(&self, word: &str) -> String {
+        self.expand_at_depth(word, 0)
+    }
+
+    fn expand_at_depth(&self, word: &str, depth: u32) -> String {
         if depth >= MAX_DEPTH {
             return word.into();
         }
@@ -138,7 +145,8 @@ impl<'c> ShellVariables<'c> {
             None if self.is_complete => default.unwrap_or(UNKNOWN),
             None => UNKNOWN,
         };
-        format!("{:.MAX_VALUE_CHARS$}{rest}", self.expand(value, depth + 1))
+        let value = self.expand_at_depth(value, depth + 1);
+        format!("{value:.MAX_VALUE_CHARS$}{rest}")
     }
 
     fn assign(&mut self, name: &'c str, value: &str) {
@@ -160,7 +168,7 @@ fn rendezvous_settings(
     };
     let mut settings = Vec::new();
     for variable in &container.env {
-        let value = variables.expand(&env_value(variable), 0);
+        let value = variables.expand(&env_value(variable));
         variables.assign(&variable.name, &value);
         if let Some(setting) = RendezvousSetting::from_name(&variable.name) {
             settings.push((setting, value));
@@ -168,17 +176,17 @@ fn rendezvous_settings(
     }
     for (index, word) in words.iter().enumerate() {
         let (name, value) = match (parse_reference(word), &words[index + 1..]) {
-            (Some((name, ..)), _) => (name, variables.expand(word, 0)),
+            (Some((name, ..)), _) => (name, variables.expand(word)),
             (None, [equals, value, ..]) if equals == "=" => {
-                let value = variables.expand(value, 0);
+                let value = variables.expand(value);
                 variables.assign(word, &value);
                 (word.as_str(), value)
             }
             (None, [value, ..]) if word.starts_with('-') => {
-                (word.as_str(), variables.expand(value, 0))
+                (word.as_str(), variables.expand(value))
             }
             // As in `export NAME` or `os.environ[NAME]`.
-            _ => (word.as_str(), variables.expand(&format!("${word}"), 0)),
+            _ => (word.as_str(), variables.expand(&format!("${word}"))),
         };
         // The URL `env://` only refers to `MASTER_ADDR`.
         if let Some(setting) = RendezvousSetting::from_name(name)
@@ -240,7 +248,9 @@ pub(crate) fn spans_pods(container: &Container) -> bool {
         _ if all_values(RendezvousSetting::Nodes, allows_one) == Some(false) => false,
         (None, _) if is_standalone || one_process == Some(true) => true,
         (_, Some(is_loopback)) => is_loopback && is_first_node,
+        // The node count is unknown, or a range that starts at one.
         (Some(false), None) => is_standalone && is_first_node,
+        // With neither a node count nor an address, any setting that might involve other pods counts.
         (None, None) => {
             is_first_node
                 && one_process.is_none()

@@ -17,12 +17,14 @@ pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 pub(crate) struct StorageSpec {
     pub(crate) class: String,
     bytes: u64,
-    pub(crate) access: Vec<String>,
-    /// `volumeMode` and `volumeAttributesClassName`.
-    form: [String; 2],
+    #[serde(rename = "access")]
+    pub(crate) access_modes: Vec<String>,
+    /// `volumeMode` and `volumeAttributesClassName`, which must both match exactly.
+    #[serde(rename = "form")]
+    mode_and_attributes: [String; 2],
 }
 
-/// The requirements of a claim that has no volume yet.
+/// The requirements of a claim that has no volume yet. The serialised form is hashed into stored selectors.
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct VolumeRequest {
     pub(crate) storage: StorageSpec,
@@ -52,7 +54,7 @@ pub(crate) struct VolumeClaim {
     /// The value of the [`SELECTED_NODE`] annotation, or empty.
     pub(crate) selected_node: String,
     pub(crate) request: VolumeRequest,
-    /// When a placement began to be held for this claim's pending volume.
+    /// When a placed pod began to wait for this claim's volume. The bridge sets this; it is not in the object.
     pub(crate) awaited_since_ms: Option<u64>,
 }
 
@@ -66,14 +68,15 @@ pub(crate) struct StorageClass {
 impl StorageSpec {
     fn read(volume: &api::Volume, amounts: &api::Quantities) -> Self {
         let api::Volume { metadata, spec, .. } = volume;
+        // In Kubernetes, this deprecated annotation takes precedence over the field.
         let legacy_class = metadata
             .annotations
             .get("volume.beta.kubernetes.io/storage-class");
         Self {
             class: legacy_class.unwrap_or(&spec.storage_class_name).clone(),
             bytes: ResourceAmounts::read(amounts).amount("storage"),
-            access: spec.access_modes.clone(),
-            form: [
+            access_modes: spec.access_modes.clone(),
+            mode_and_attributes: [
                 spec.volume_mode.clone(),
                 spec.volume_attributes_class_name.clone(),
             ],
@@ -104,11 +107,11 @@ impl PersistentVolume {
         let offered = &self.storage;
         let required = &request.storage;
         let is_compatible = offered.class == required.class
-            && offered.form == required.form
+            && offered.mode_and_attributes == required.mode_and_attributes
             && required
-                .access
+                .access_modes
                 .iter()
-                .all(|mode| offered.access.contains(mode))
+                .all(|mode| offered.access_modes.contains(mode))
             && request.labels.matches_labels(&self.labels);
         if !is_compatible {
             return None;

@@ -1,4 +1,5 @@
-//! Derives a pod's gang from the labels, annotations and owner references that each kind of controller sets.
+//! Derives a pod's gang from the labels, annotations and owner references that each kind of controller sets, and
+//! encodes the key under which the masters know the gang.
 
 use berth_types::host::truncate_utf8;
 
@@ -6,7 +7,10 @@ use super::ObjectKind;
 use super::api::{Metadata, Pod};
 pub(crate) use super::gang_id::GangId;
 
+/// The masters allow 1,024 bytes for the key together with the gang's queue, team and QOS.
 const MAX_KEY_BYTES: usize = 700;
+/// The API group, the plural of the kind, and the four strings of a [`GangKey`].
+const KEY_FIELDS: usize = 6;
 /// Keys that ask for a gang but do not define one. A pod that has only these is refused.
 const GANG_INTENT_KEYS: [&str; 3] = [
     "berth/gang",
@@ -43,7 +47,7 @@ impl<'a> GangKey<'a> {
     }
 
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        let mut fields = text.splitn(6, '/');
+        let mut fields = text.splitn(KEY_FIELDS, '/');
         Some(Self {
             kind: kind_for_resource(fields.next()?, fields.next()?)?,
             name: fields.next()?,
@@ -93,6 +97,7 @@ pub(crate) fn metadata_value(pod: &Pod, key: &str) -> Option<String> {
     pod.metadata.label_or_annotation(key).map(String::from)
 }
 
+/// Reads a gang's size from the label or annotation `key`. A missing value is an error.
 pub(crate) fn parse_size(pod: &Pod, key: &str) -> Result<Option<u64>, String> {
     let value = metadata_value(pod, key).unwrap_or_default();
     value
@@ -117,7 +122,7 @@ pub(crate) fn controller_name(pod: &Pod, kind: ObjectKind) -> Option<String> {
     (owner_api == api && owner.kind.to_lowercase() + "s" == plural).then(|| owner.name.clone())
 }
 
-/// The identity of the object whose result is that of a pod's workload. A bare pod stands for itself.
+/// The identity of the object whose success or failure decides a pod's result. Without a controller, that is the pod.
 pub(super) fn result_source(meta: &Metadata) -> String {
     ObjectKind::watched_and_fetched()
         .find_map(|kind| kind.adapter().result_source(meta))
@@ -141,7 +146,7 @@ impl GangMember {
             let mut keys = GANG_INTENT_KEYS.into_iter();
             return match keys.find(|key| metadata_value(pod, key).is_some()) {
                 Some(key) => Err(format!(
-                    "{key} makes no gang of this pod: name a PodGroup by the label scheduling.x-k8s.io/pod-group"
+                    "{key} does not define a gang for this pod: name a PodGroup by the label scheduling.x-k8s.io/pod-group"
                 )),
                 None => Ok(member),
             };
@@ -160,8 +165,8 @@ impl GangMember {
         Ok(member)
     }
 
-    /// Makes a single-pod gang. It gets the name that the pod shares with its replicas, because the policy learns by
-    /// job name.
+    /// Makes a single-pod gang. It gets the name that the pod shares with its replicas, because the scheduling policy
+    /// learns from earlier jobs of the same name.
     pub(super) fn standalone(pod: &Pod) -> Self {
         let meta = &pod.metadata;
         let owner = pod.metadata.controller();
@@ -170,6 +175,7 @@ impl GangMember {
         } else {
             &meta.name
         };
+        // A ReplicaSet is named after its Deployment, plus a hash that changes with every rollout.
         let hash = meta.label_or_annotation("pod-template-hash");
         let suffix = format!("-{}", hash.unwrap_or_default());
         Self {
