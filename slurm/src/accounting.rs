@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::host::CommandHost;
 use super::{SlurmResult, parse_args, print_result, query};
 
-/// Limits the tries of a change that conflicts with other admins' changes.
+/// How often a change is attempted while other admins keep changing the configuration.
 const MAX_TRIES: usize = 20;
 const REACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,7 +37,7 @@ pub(super) async fn fetch_config(host: &CommandHost) -> SlurmResult<SiteConfig> 
     Ok(config)
 }
 
-/// Changes the configuration atomically, and returns the new one. `None` from masters without teams.
+/// Changes the configuration atomically, and returns the new one. `None` if the masters predate teams.
 pub(super) async fn change_config<E: From<Error>>(
     client: &Client,
     change: impl Fn(&mut SiteConfig) -> Result<(), E>,
@@ -57,8 +57,8 @@ pub(super) async fn change_config<E: From<Error>>(
     }
 }
 
-/// Fetches the configuration, and expands Unix groups into team members. A group does not list the users whose primary
-/// group it is, so of those only the caller and users named in `words` are found.
+/// Fetches the configuration, and expands Unix groups into team members. A group's entry omits the users who have it as
+/// their primary group, so such users are found only if they are the caller or are named in `words`.
 async fn config_with_group_members(
     host: &CommandHost,
     words: &[String],
@@ -69,6 +69,7 @@ async fn config_with_group_members(
         .iter()
         .flat_map(|word| word.split(['=', ',']))
         .chain([caller.as_str()]);
+    // Lazy, so that no account is looked up unless some team has a group.
     let users =
         LazyCell::new(|| Vec::from_iter(names.filter_map(|name| User::from_name(name).ok()?)));
     for team in config.teams.values_mut() {

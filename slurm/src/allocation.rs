@@ -1,4 +1,5 @@
-//! Submits the job of `sbatch`, `salloc` or `srun`, and waits for its nodes on behalf of the last two.
+//! Submits the job of `sbatch`, `salloc` or `srun`. For the last two, also waits for the job's nodes, describes the
+//! allocation and releases it.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -34,6 +35,7 @@ const QUEUED_AFTER: Duration = Duration::from_millis(500);
 /// A job that has its nodes.
 pub(super) struct SlurmAllocation {
     pub(super) job: JobView,
+    /// The attempt that holds the nodes.
     pub(super) epoch: Epoch,
     pub(super) components: Vec<AllocationComponent>,
     /// The name of each worker's node.
@@ -42,8 +44,11 @@ pub(super) struct SlurmAllocation {
 
 /// Inlines the nodes listed in `--nodefile`, or in a `--nodelist` or `--exclude` that is a path.
 pub(super) fn with_nodefile(mut options: SlurmOptions) -> SlurmResult<SlurmOptions> {
-    for names in [&["nodelist", "nodefile"][..], &["exclude"]] {
-        let listed = options.last_of(names);
+    for (target, sources) in [
+        ("nodelist", &["nodelist", "nodefile"][..]),
+        ("exclude", &["exclude"][..]),
+    ] {
+        let listed = options.last_of(sources);
         let Some((_, file)) =
             listed.filter(|(name, text)| *name == "nodefile" || text.contains('/'))
         else {
@@ -51,7 +56,7 @@ pub(super) fn with_nodefile(mut options: SlurmOptions) -> SlurmResult<SlurmOptio
         };
         let text = berth_host::read_small_text(file)
             .or_else(|error| fail(format!("Unable to read the nodes in {file}: {error}")))?;
-        options = options.with(names[0], &parse_nodefile(&text).join(","));
+        options = options.with(target, &parse_nodefile(&text).join(","));
     }
     Ok(options)
 }
@@ -235,10 +240,11 @@ async fn poll_until_started(
     let mut has_reported_queued = false;
     loop {
         let job = client.job(id).await?;
-        // Masters reject only a job that waits for resources.
+        // Masters reject an immediate job only if it lacks resources, so the other reasons to wait are checked here.
         let is_blocked = ["JobHeld", "BeginTime", "Dependency", "Rejected"]
             .iter()
             .any(|reason| job.reason.starts_with(reason));
+        // Even the shortest timeout leaves the masters time to place the job.
         let is_late = job.attempt.is_none() && start.elapsed() > timeout.max(QUEUED_AFTER);
         if is_late || (job.spec.start_now && is_blocked) {
             return Ok(None);
@@ -309,6 +315,7 @@ impl SlurmAllocation {
         })
     }
 
+    /// Returns the `SLURM_*` variables that describe the job.
     pub(super) fn variables(&self) -> EnvMap {
         let mut env = slurm_env::variables(self.job.id, &self.job.spec, &self.components);
         if self.components.len() < 2 {
@@ -352,6 +359,7 @@ impl SlurmAllocation {
             _ = terminate.recv() => return fail(unreleased),
         };
         match result {
+            // A refusal is not an error, since the job may already have ended.
             Ok(_) | Err(Error::Api(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }

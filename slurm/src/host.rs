@@ -20,6 +20,7 @@ use crate::console::{note, printable};
 use crate::context::{CommandContext, GlobalArgs};
 use crate::show::time::now_ms;
 
+/// What a Slurm command knows about the process and the machine that it runs in.
 pub(super) struct CommandHost {
     /// The name under which the binary was invoked.
     pub(super) command: &'static str,
@@ -34,6 +35,7 @@ fn use_node_credentials(context: &mut CommandContext, env: &EnvMap) {
         return;
     };
     let sources = &mut context.sources;
+    // A local cluster's directory, from `BERTH_DIR`, already names its masters.
     if sources.env_dir.is_none() {
         sources.env_addr.get_or_insert_with(|| masters.clone());
     }
@@ -118,7 +120,7 @@ impl CommandHost {
         client
     }
 
-    /// Returns a client for calls that any job's certificate permits.
+    /// Returns a client for calls that need no particular identity. Inside a job it uses the job's certificate.
     pub(super) fn any_client(&self) -> SlurmResult<Client> {
         let job = self.env_var("BERTH_JOB_ID").unwrap_or_default();
         Ok(self.context.client_for_job(&job)?)
@@ -129,6 +131,7 @@ impl CommandHost {
         Ok(self.outage_tolerant(self.any_client()?))
     }
 
+    /// Prints each line on stderr, prefixed with the command's name.
     pub(super) fn info(&self, text: &str) {
         for line in text.lines() {
             note(&format!("{}: {}", self.command, printable(line)));
@@ -147,7 +150,8 @@ impl CommandHost {
         }
     }
 
-    /// Prints warnings that Slurm would not give, unless `--parsable` output shares a pipe with stderr.
+    /// Prints warnings that Slurm would not give. They are omitted if `--parsable` output shares a pipe with stderr,
+    /// where they would break the caller's parsing.
     pub(super) fn warn_caveats(&self, options: &SlurmOptions, caveats: &[String]) {
         if !(options.has("parsable") && stdout_shares_pipe_with_stderr()) {
             self.warn(caveats);
@@ -183,6 +187,7 @@ impl CommandHost {
             let host_and_port = master.rsplit("://").next().unwrap_or(master);
             host_and_port.to_socket_addrs()
         });
+        // Two nodes serve as a sample. The port is arbitrary, since only the route matters.
         let nodes = [nodes.last(), nodes.first()].into_iter().flatten();
         let lookups = masters.chain(nodes.map(|name| (name.as_str(), 1).to_socket_addrs()));
         let peers = lookups.filter_map(Result::ok).flatten();

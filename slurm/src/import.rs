@@ -47,13 +47,13 @@ pub(crate) async fn run(context: &CommandContext, args: ImportArgs) -> Result<u8
     if let Some(directory) = &args.nodes {
         write_nodes(&imported, directory)?;
     }
-    let kept = if args.apply {
+    let cluster_only = if args.apply {
         Some(apply(&context.client()?, &imported).await?)
     } else {
         None
     };
 
-    let output = view(&imported, kept.as_deref(), args.site_file);
+    let output = build_output(&imported, cluster_only.as_deref(), args.site_file);
     context.printer.print(&output)?;
     let closing = settings_with(&imported, ImportOutcome::KeptClosed);
     let keys: BTreeSet<_> = closing.iter().map(|setting| setting.key.as_str()).collect();
@@ -71,6 +71,7 @@ fn settings_with(imported: &ImportedSite, outcome: ImportOutcome) -> Vec<&Settin
     Vec::from_iter(settings.filter(|setting| setting.outcome == outcome))
 }
 
+/// Names the queues, teams and QOS, except for the built-in `default` queue.
 fn entity_names(config: &SiteConfig) -> BTreeSet<String> {
     let queues = config
         .queues
@@ -89,8 +90,8 @@ async fn apply(client: &Client, imported: &ImportedSite) -> Result<Vec<String>, 
         Ok::<_, CliError>(())
     };
     if let Some(config) = change_config(client, merge).await? {
-        let kept = &entity_names(&config) - &entity_names(&imported.config);
-        return Ok(Vec::from_iter(kept));
+        let cluster_only = &entity_names(&config) - &entity_names(&imported.config);
+        return Ok(Vec::from_iter(cluster_only));
     }
 
     // These masters predate teams, and take only changes to single queues.
@@ -100,6 +101,7 @@ async fn apply(client: &Client, imported: &ImportedSite) -> Result<Vec<String>, 
         return Err(CliError::local(message, "upgrade all masters first"));
     }
     for (name, mut change) in imported.queue_changes() {
+        // These masters lack `admins_raise`, so a cap is what keeps users from raising their priority.
         change.max_priority = Some(0);
         client.set_queue(name, &change).await?;
     }
@@ -109,6 +111,7 @@ async fn apply(client: &Client, imported: &ImportedSite) -> Result<Vec<String>, 
     Ok(Vec::new())
 }
 
+/// Renders a node's settings as TOML for its agent's configuration file.
 fn agent_settings(node: &ImportedNode) -> String {
     let mut table = toml::Table::new();
     if !node.rack.is_empty() {
@@ -140,7 +143,7 @@ fn format_setting(setting: &SettingReport) -> String {
     )
 }
 
-/// The settings of one outcome, under their notes. Those that need no attention appear only by their keys.
+/// Renders the settings of one outcome, grouped by note. Those that need no attention appear only as keys.
 fn render_section(settings: &[&SettingReport]) -> String {
     let mut keys = BTreeSet::new();
     let mut by_note = BTreeMap::<&str, String>::new();
@@ -186,7 +189,7 @@ fn render_agents(imported: &ImportedSite, format_block: fn(&str) -> String) -> S
     text
 }
 
-fn render_report(imported: &ImportedSite, kept: Option<&[String]>) -> String {
+fn render_report(imported: &ImportedSite, cluster_only: Option<&[String]>) -> String {
     let mut parts = Vec::new();
     for (heading, (_, outcome)) in HEADINGS.into_iter().zip(ImportOutcome::ALL) {
         let settings = settings_with(imported, outcome);
@@ -198,13 +201,13 @@ fn render_report(imported: &ImportedSite, kept: Option<&[String]>) -> String {
     if imported.config.queues.contains_key(DEFAULT_QUEUE) {
         parts.push("No partition is the default, so the queue `default` is closed.".to_owned());
     }
-    if let Some(kept) = kept.filter(|kept| !kept.is_empty()) {
+    if let Some(names) = cluster_only.filter(|names| !names.is_empty()) {
         parts.push(format!(
             "Not in these files, and still on the cluster: {}",
-            kept.join(", ")
+            names.join(", ")
         ));
     }
-    let verdict = if kept.is_some() {
+    let verdict = if cluster_only.is_some() {
         "Applied."
     } else {
         "Nothing was changed: add --apply."
@@ -215,10 +218,14 @@ fn render_report(imported: &ImportedSite, kept: Option<&[String]>) -> String {
     parts.iter().map(|part| as_comment(part)).collect()
 }
 
-/// Renders the import as a shell script. Other scripts parse it, so it keeps the headings of 0.3.0, and has uncommented
-/// TOML for the same sites as that release.
-fn render_script(imported: &ImportedSite, commands: &[String], kept: Option<&[String]>) -> String {
-    let heading = match kept {
+/// Renders the import as a shell script. Other scripts parse it, so it stays compatible with 0.3.0: the headings are
+/// the same, and the agents' TOML is not commented out if a node has a rack or a label other than its GPU type.
+fn render_script(
+    imported: &ImportedSite,
+    commands: &[String],
+    cluster_only: Option<&[String]>,
+) -> String {
+    let heading = match cluster_only {
         Some(_) => "These queues are made",
         None => "Queues, which --apply makes",
     };
@@ -233,15 +240,19 @@ fn render_script(imported: &ImportedSite, commands: &[String], kept: Option<&[St
         let blocks = render_agents(imported, |block| format!("\n# {block}"));
         text += &format!("\n: <<'# End of the agents.'{blocks}\n# End of the agents.\n");
     }
-    text += &render_report(imported, kept);
+    text += &render_report(imported, cluster_only);
     if !imported.losses.is_empty() {
         text += &as_comment(&format!("No counterpart:\n{}", imported.losses.join("\n")));
     }
     text
 }
 
-/// `kept` is `None` in a dry run.
-fn view(imported: &ImportedSite, kept: Option<&[String]>, as_site_file: bool) -> CommandOutput {
+/// `cluster_only` is the result of [`apply`], or `None` in a dry run.
+fn build_output(
+    imported: &ImportedSite,
+    cluster_only: Option<&[String]>,
+    as_site_file: bool,
+) -> CommandOutput {
     let config = berth_job::site::write(&imported.config);
     let nodes = imported.nodes.iter().map(|(name, node)| {
         json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks })
@@ -258,14 +269,14 @@ fn view(imported: &ImportedSite, kept: Option<&[String]>, as_site_file: bool) ->
         })
     });
     let text = match imported.commands() {
-        Some(commands) if !as_site_file => render_script(imported, &commands, kept),
+        Some(commands) if !as_site_file => render_script(imported, &commands, cluster_only),
         _ => format!(
             "{config}{}{}",
             render_agents(imported, as_comment),
-            render_report(imported, kept)
+            render_report(imported, cluster_only)
         ),
     };
-    // A script that makes a queue of each entry must not open the idle partitions.
+    // A script may create a queue for each entry, which must not open partitions that take no jobs in Slurm.
     let mut queues = imported.queue_changes();
     queues.retain(|name, _| !imported.idle_partitions.contains(*name));
     CommandOutput {
@@ -274,10 +285,10 @@ fn view(imported: &ImportedSite, kept: Option<&[String]>, as_site_file: bool) ->
             "queues": queues,
             "nodes": Vec::from_iter(nodes),
             "left": imported.losses,
-            "applied": kept.is_some(),
+            "applied": cluster_only.is_some(),
             "config": config,
             "settings": Vec::from_iter(settings),
-            "kept": kept.unwrap_or_default(),
+            "kept": cluster_only.unwrap_or_default(),
         }),
         names: queues.into_keys().map(str::to_owned).collect(),
     }

@@ -10,6 +10,7 @@ mod allocation;
 mod args;
 mod host;
 mod import;
+mod job_ids;
 mod nodes;
 mod query;
 mod relay;
@@ -42,9 +43,12 @@ pub use sbatch::workflow as script_workflow;
 /// The result of a command; by default, its exit code.
 type SlurmResult<T = u8> = Result<T, EarlyExit>;
 
+/// Why a command ends before it has done its work.
 #[derive(Debug)]
 enum EarlyExit {
+    /// An error that is printed in Slurm's style, and has its own exit code.
     Slurm(SlurmError),
+    /// An error from the cluster or this machine.
     Berth(CliError),
     /// The command has printed its help or version.
     HelpShown,
@@ -133,8 +137,8 @@ async fn run_command(name: &'static str, global: GlobalArgs, words: Vec<OsString
     }
 }
 
-/// Boxes a command's future. Not inlined, so that a command touches no stack for the other commands' futures: each new
-/// page costs a page fault.
+/// Boxes a command's future. If this were inlined, [`dispatch`] would reserve stack for the futures of all commands,
+/// and each new page costs a page fault.
 #[inline(never)]
 fn boxed<'a, F: Future<Output = SlurmResult> + 'a>(
     make: impl FnOnce() -> F,
@@ -157,6 +161,7 @@ fn dispatch<'a>(host: &'a CommandHost, words: &'a [String]) -> LocalBoxFuture<'a
         "sshare" => boxed(|| accounting::sshare(host, words)),
         "sreport" => boxed(|| accounting::sreport(host, words)),
         "sacctmgr" => boxed(|| accounting::sacctmgr(host, words)),
+        // The only other name is `TASKS_COMMAND`.
         _ => boxed(|| tasks::run(host)),
     }
 }

@@ -22,8 +22,8 @@ use crate::show::time::now_ms;
 
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
 
-/// Fetches the jobs that may match `selection`, including array elements. Finished jobs are listed only if they ended
-/// after `since_ms`.
+/// Fetches the jobs that may match `selection`, including array elements. A finished job is included only if it is
+/// selected by id, or if `since_ms` is given and the job ended after it.
 pub(super) async fn fetch_jobs(
     host: &CommandHost,
     selection: &JobSelection,
@@ -33,6 +33,7 @@ pub(super) async fn fetch_jobs(
     Ok(fetch_listing(host, selection, since_ms, detail).await?.jobs)
 }
 
+/// Like [`fetch_jobs`], but also returns the briefs that stand in for jobs at [`DetailLevel::Brief`].
 async fn fetch_listing(
     host: &CommandHost,
     selection: &JobSelection,
@@ -46,9 +47,9 @@ async fn fetch_listing(
     };
     if selection.ids.is_empty() {
         // A query over a period also matches jobs that have stopped running.
-        let is_placed = since_ms.is_none() && selection.states == ["RUNNING"];
+        let wants_only_placed = since_ms.is_none() && selection.states == ["RUNNING"];
         let filter = JobFilter {
-            states: if is_placed {
+            states: if wants_only_placed {
                 JobState::PLACED.into()
             } else {
                 Vec::new()
@@ -99,6 +100,7 @@ async fn job_with_elements(
     if job.array.is_some() {
         let mut filter = filter.clone();
         filter.array = Some(id);
+        // Listing since time 0 includes all finished elements.
         jobs = list_distinct(client, filter, Some(0), detail).await?.jobs;
     }
     jobs.push(job);
@@ -139,7 +141,7 @@ pub(super) async fn fetch_cluster(host: &CommandHost) -> SlurmResult<SlurmCluste
     })
 }
 
-/// Answers the options that ask for the names of fields or states.
+/// Prints the names of fields or states if an option asks for them, and then ends the command with `HelpShown`.
 pub(super) fn handle_field_help(options: &SlurmOptions, fields: &'static str) -> SlurmResult<()> {
     match options.last_of(&["helpformat", "helpFormat", "helpstate"]) {
         None => return Ok(()),
@@ -149,7 +151,7 @@ pub(super) fn handle_field_help(options: &SlurmOptions, fields: &'static str) ->
     Err(EarlyExit::HelpShown)
 }
 
-/// Prints once, or again and again for `--iterate`.
+/// Prints once, or at the interval of `--iterate`.
 async fn print_repeatedly(
     host: &CommandHost,
     options: &SlurmOptions,
@@ -193,7 +195,9 @@ pub(super) fn fail_unknown_job<T>() -> SlurmResult<T> {
     fail_bare(format!("slurm_load_jobs error: {reason}"))
 }
 
+/// Merges the command line with the `SQUEUE_*` variables, prints the result for `--verbose`, and checks `--nodelist`.
 async fn squeue_options(host: &CommandHost, explicit: &SlurmOptions) -> SlurmResult<SlurmOptions> {
+    // `SUFFIX:option` is for a variable whose name differs from its option's.
     let names =
         "account array format FORMAT2:Format NAMES:name partition qos sort states USERS:user";
     let options = SQUEUE
@@ -220,12 +224,13 @@ async fn render_squeue(
 ) -> SlurmResult<String> {
     let is_json = options.has("json");
     let is_state_query = options.has("only-job-state");
-    let is_final = |state: &&str| !matches!(*state, "PENDING" | "RUNNING");
-    let includes_ended = is_json || selection.states.iter().any(is_final);
+    let may_be_final = |state: &&str| !matches!(*state, "PENDING" | "RUNNING");
+    let includes_ended = is_json || selection.states.iter().any(may_be_final);
     let since_ms = includes_ended.then(|| now_ms() - MIN_JOB_AGE_MS);
     let detail = show::squeue::required_detail(options, selection);
     let JobListing { jobs, briefs } = fetch_listing(host, selection, since_ms, detail).await?;
 
+    // Slurm forgets a job after `MinJobAge`, and fails if the only job requested is unknown.
     let is_long_ago = |ms: u64| ms + MIN_JOB_AGE_MS < now_ms();
     let has_aged_out =
         |job: &JobView| job.state.is_final() && job.ended_ms.is_some_and(is_long_ago);
@@ -293,12 +298,14 @@ pub(super) async fn sacct(host: &CommandHost, words: &[String]) -> SlurmResult {
     let mut selection =
         JobSelection::from_options(&options, &requested_ids(&options, &rest)?, &display)?;
     let is_unscoped = selection.users.is_empty() && selection.ids.is_empty();
+    // As in Slurm, users other than root see only their own jobs by default.
     if is_unscoped && !options.has("allusers") && display.user != "root" {
         selection.users.push(display.user.clone());
     }
     let (since_ms, until_ms) = show::sacct::time_window(&selection, &options, &display)?;
     let jobs = fetch_jobs(host, &selection, Some(since_ms), DetailLevel::Steps).await?;
 
+    // Built again, now with the Unix accounts of the jobs' users.
     let display = host.display_context(&options, &jobs);
     let rows = job_rows(&jobs, options.has("array"));
     let rows = show::sacct::select_rows(rows, &selection, &options, &display)?;

@@ -1,5 +1,5 @@
-//! `srun` as a front end of the step engine: builds the plan that `berth-tasks` runs on each node. [`messages`] prints
-//! Slurm's messages and handles signals.
+//! `srun` as a front end of the step engine. It builds the plan for `berth-tasks`, which starts the tasks on each node
+//! and relays their streams. [`messages`] prints Slurm's messages and handles signals.
 
 mod messages;
 
@@ -18,7 +18,7 @@ use berth_types::{IndexRanges, JobSpec, MILLI, StepExit, StepRecord};
 
 use super::allocation::SlurmAllocation;
 use super::host::CommandHost;
-use super::tasks::EPILOG_TIMEOUT;
+use super::tasks::EPILOG_TIMEOUT_VARIABLE;
 use super::{SlurmResult, fail};
 use crate::step::driver::{self, PlacedStep, StepInvocation, StepLaunch, StepRunError};
 use crate::step::streams::{OutputStreams, spawn_input_reader};
@@ -27,7 +27,7 @@ use messages::SrunFrontEnd;
 
 /// Slurm's `NO_VAL`, which is the array index of a job outside an array.
 const NO_ARRAY_INDEX: u32 = u32::MAX - 1;
-/// Prefixes of the caller's variables that tasks do not inherit.
+/// Prefixes of the variables that describe the caller's own MPI rank or GPUs, and so would be wrong for its tasks.
 const UNINHERITED_PREFIXES: [&str; 5] = [
     "PMI_",
     "PMIX_RANK",
@@ -36,6 +36,7 @@ const UNINHERITED_PREFIXES: [&str; 5] = [
     "SLURM_GPUS_ON_NODE",
 ];
 
+/// A step that has been laid out, and is ready to run.
 pub(super) struct SrunStep<'a> {
     host: &'a CommandHost,
     client: &'a Client,
@@ -59,11 +60,13 @@ fn step_image(options: &SlurmOptions, spec: &JobSpec, directory: &str) -> Option
     let image = job::container_image(options, directory);
     let job_image = spec.setup.as_ref().and_then(|setup| setup.image.as_ref());
     let container = options.get("container-name").unwrap_or_default();
+    // Pyxis allows flags after the name, as in `NAME:exec`.
     let name = container.split(':').next().unwrap_or_default();
     let differs = match (&image, job_image) {
         (Some(step), Some(job)) => step.source != job.source || step.mounts != job.mounts,
         (Some(_), None) => true,
         (None, Some(_)) => false,
+        // A name alone refers to the image of an earlier step.
         (None, None) => !name.is_empty(),
     };
     if !differs {
@@ -89,7 +92,7 @@ impl<'a> SrunStep<'a> {
         let options = parts[0].options.clone();
         let caller = host.caller_context()?;
         if !matches!(options.get("mpi"), None | Some("none" | "pmi2")) && !uses_pmix(&options) {
-            return fail("invalid MPI type: there are none, pmix and pmi2");
+            return fail("invalid MPI type: the supported types are none, pmix and pmi2");
         }
         let directory = options.get("container-workdir").or(options.get("chdir"));
         Ok(Self {
@@ -106,9 +109,9 @@ impl<'a> SrunStep<'a> {
     }
 
     pub(super) async fn run(&self) -> SlurmResult<StepExit> {
-        let request = self.step_request()?;
-        let mut srun = SrunFrontEnd::new(self, request.spec.hosts_by_rank.clone());
-        let outcome = driver::run(&self.host.context, self.client, request, &mut srun).await;
+        let invocation = self.invocation()?;
+        let mut srun = SrunFrontEnd::new(self, invocation.config.hosts_by_rank.clone());
+        let outcome = driver::run(&self.host.context, self.client, invocation, &mut srun).await;
         srun.finish().await?;
         let reason = match outcome {
             Ok(exit) => return Ok(exit),
@@ -126,20 +129,10 @@ impl<'a> SrunStep<'a> {
         self.parts.iter().flat_map(|part| &part.slots)
     }
 
-    fn step_request(&self) -> SlurmResult<StepInvocation> {
-        let options = &self.options;
-        let parts = self.parts.clone();
-        // A dry run, so that invalid options are rejected before the step is recorded.
-        let workers = step::choose_all_workers(&parts, &BTreeSet::new())
-            .expect("`check_nodes` has found a worker for every slot");
-        let (tasks, _) = self.build_tasks(0, &workers)?;
-
-        let millis = |name: &str| {
-            options
-                .get(name)
-                .map(|seconds| u64::from(seconds.parse::<u32>().unwrap_or(0)) * 1_000)
-        };
-        let resources = self.slots().map(|slot| StepOf {
+    /// Returns what the step reserves on one node. Resources that are `None` or 0 bytes are shared with other steps.
+    fn node_request(&self, slot: &NodeSlot) -> StepOf {
+        StepOf {
+            // A step without GPUs must say so, since `None` would show it all of them.
             gpus: (slot.exclusive_gpus || slot.gpus == 0).then_some(slot.gpus),
             millicpu: slot.exclusive_cpus.then_some(slot.cpus * MILLI),
             task_millicpu: slot.job_cpus * MILLI,
@@ -151,13 +144,29 @@ impl<'a> SrunStep<'a> {
             task_mem_bytes: slot.job_mem_bytes,
             image: self.image.clone(),
             ..StepOf::default()
-        });
+        }
+    }
+
+    fn invocation(&self) -> SlurmResult<StepInvocation> {
+        let options = &self.options;
+        let parts = self.parts.clone();
+        // A dry run as step 0, so that invalid options are rejected before the step is recorded.
+        let workers = step::choose_all_workers(&parts, &BTreeSet::new())
+            .expect("`check_nodes` has found a worker for every slot");
+        let (tasks, _) = self.build_tasks(0, &workers)?;
+
+        // An option without a value counts as 0 seconds.
+        let millis = |name: &str| {
+            options
+                .get(name)
+                .map(|seconds| u64::from(seconds.parse::<u32>().unwrap_or(0)) * 1_000)
+        };
         let path = &self.parts[0].command[0];
         let program = path.rsplit('/').next().unwrap_or_default();
         let time_limit_ms = options.parse_with("time", values::time_limit)?.unwrap_or(0);
         Ok(StepInvocation {
             job: self.allocation.job.id,
-            spec: EngineConfig {
+            config: EngineConfig {
                 hosts_by_rank: tasks.iter().map(|task| task.node).collect(),
                 is_relayed: true,
                 on_failure: match options.get("kill-on-bad-exit") {
@@ -178,7 +187,7 @@ impl<'a> SrunStep<'a> {
                 }
             })),
             placer: Box::new(move |busy| step::choose_all_workers(&parts, busy)),
-            requests: resources.collect(),
+            requests: self.slots().map(|slot| self.node_request(slot)).collect(),
             record: StepRecord {
                 epoch: self.allocation.epoch,
                 name: options.get("job-name").unwrap_or(program).to_owned(),
@@ -193,6 +202,7 @@ impl<'a> SrunStep<'a> {
         })
     }
 
+    /// Builds each node's task plan and opens the streams of `srun`, once the step has its nodes and its number.
     fn launch(&self, placed: PlacedStep) -> SlurmResult<StepLaunch> {
         let hosts = self.hosts(&placed.workers);
         let options = &self.options;
@@ -225,9 +235,11 @@ impl<'a> SrunStep<'a> {
             (begin.clone(), Some(node_plan))
         });
 
+        // The tasks whose standard input, which is stream 0, comes through `srun`.
         let readers = tasks
             .iter()
             .filter(|task| !matches!(task.streams[0], StreamTarget::TaskFile(_)));
+        // Labels are as wide as the highest rank.
         let label_width = (options.has("label") && !options.has("pty"))
             .then(|| (tasks.len() - 1).to_string().len());
         let buffers_lines = tasks.len() > 1 && !options.has("unbuffered") && !options.has("pty");
@@ -296,6 +308,7 @@ impl<'a> SrunStep<'a> {
         self.image.is_some() || setup.is_some_and(|setup| setup.image.is_some())
     }
 
+    /// Returns the tasks of the step with this `number`, and the variables that they share.
     fn build_tasks(&self, number: u32, workers: &[u32]) -> SlurmResult<(Vec<StepTask>, EnvMap)> {
         let job = &self.allocation.job;
         let placement = StepPlacement {
@@ -307,6 +320,7 @@ impl<'a> SrunStep<'a> {
                 index: job.element.map_or(NO_ARRAY_INDEX, |element| element.index),
                 restarts: job.restarts,
                 step: Some(number),
+                // These three are filled in for each task.
                 rank: 0,
                 node_rank: 0,
                 node: "",
@@ -341,6 +355,7 @@ impl<'a> SrunStep<'a> {
                     *stream = StreamTarget::SharedFile(std::mem::take(file));
                 }
             }
+            // Only rank 0 gets the terminal.
             if self.options.has("pty") && rank > 0 {
                 task.streams
                     .fill(StreamTarget::TaskFile("/dev/null".to_owned()));
@@ -349,6 +364,7 @@ impl<'a> SrunStep<'a> {
         Ok((tasks, step::step_env(&self.parts, &placement)))
     }
 
+    /// True if output files are appended to. Without `--open-mode`, the job's setting applies.
     fn appends(&self) -> SlurmResult<bool> {
         let setup = self.allocation.job.spec.setup.as_ref();
         let job_appends = setup.is_some_and(|setup| setup.append);
@@ -367,8 +383,8 @@ impl<'a> SrunStep<'a> {
         }
         env.extend(variables);
         // The epilog timeout applies regardless of `--export`.
-        if let Some(timeout) = self.host.env_var(EPILOG_TIMEOUT) {
-            env.insert(EPILOG_TIMEOUT.to_owned(), timeout);
+        if let Some(timeout) = self.host.env_var(EPILOG_TIMEOUT_VARIABLE) {
+            env.insert(EPILOG_TIMEOUT_VARIABLE.to_owned(), timeout);
         }
         Ok(TaskPlan {
             job: self.allocation.job.id.0,
@@ -379,6 +395,7 @@ impl<'a> SrunStep<'a> {
             env,
             work_dir: self.directory.clone(),
             umask: self.umask,
+            // With `--propagate`, the limits travel in `env` instead.
             limits: if self.options.has("propagate") {
                 Default::default()
             } else {
@@ -395,10 +412,12 @@ impl<'a> SrunStep<'a> {
     }
 
     fn planned_task(&self, rank: u32, task: &StepTask, slot: &NodeSlot) -> PlannedTask {
+        // An empty name routes the stream through `srun`.
         let [input, output, error] = task.streams.clone().map(|stream| match stream {
             StreamTarget::TaskFile(file) => file,
             StreamTarget::Srun | StreamTarget::SharedFile(_) => String::new(),
         });
+        // Only a task's own variables override those of the image.
         let mut env = task.env.clone();
         for name in self.options.list("container-env") {
             if let Some(value) = self.env.get(name) {

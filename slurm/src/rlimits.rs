@@ -37,7 +37,7 @@ pub(super) fn raise(requested: impl Fn(&str) -> Option<u64>) {
     }
 }
 
-/// Sets the variables for the limits that `--propagate` names, and no others.
+/// Replaces the limit variables in `env` with those for the limits that `--propagate` names.
 pub(super) fn propagate(options: &SlurmOptions, env: &mut EnvMap) -> Result<(), SlurmError> {
     env.retain(|name, _| !name.starts_with(berth_host::limits::VARIABLE_PREFIX));
     let list = match options.get("propagate") {

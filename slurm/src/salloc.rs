@@ -53,6 +53,7 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     for component in &allocation.components {
         info(format!("Nodes {} are ready for job", component.host_list()));
     }
+    // The allocation outlives `salloc`, until it is cancelled or reaches its time limit.
     if options.has("no-shell") {
         return Ok(0);
     }
@@ -70,13 +71,15 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     };
     let exit = run_in_allocation(host, &allocation, &options, &command, revoked).await;
 
+    // The allocation is released even if the command could not be run.
     info(format!("Relinquishing job allocation {id}"));
     let recorded = *exit.as_ref().unwrap_or(&allocation::failure_exit());
     allocation.release(host, &client, recorded).await?;
     Ok(u8::try_from(exit?.shell_code()).unwrap_or(u8::MAX))
 }
 
-/// Runs the command with the job's variables.
+/// Runs the command with the job's variables. `revoked` completes when the job ends, which signals the command only
+/// with `--kill-command`.
 async fn run_in_allocation(
     host: &CommandHost,
     allocation: &SlurmAllocation,
@@ -99,7 +102,7 @@ async fn run_in_allocation(
         program.env("PATH", path);
     }
 
-    // Keyboard signals are meant for the command, so `salloc` ignores them.
+    // Keyboard signals are meant for the command, so `salloc` ignores them. `wait_for_grant` already catches SIGINT.
     let _quit = signal(SignalKind::quit())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -134,7 +137,7 @@ async fn run_in_allocation(
 }
 
 /// Returns `PATH` with this command's directory first, so that Berth's job ids never reach a Slurm that is still
-/// installed.
+/// installed. `None` if this command was itself found through `PATH`.
 fn path_override(host: &CommandHost) -> Option<String> {
     let argv0 = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let parent = argv0.parent().filter(|dir| !dir.as_os_str().is_empty())?;

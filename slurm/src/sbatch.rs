@@ -65,14 +65,17 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
             .or_else(|_| fail(format!("Unable to open file {file}")))?,
         (None, _) => read_limited(std::io::stdin().lock())?,
     };
+    // The job is named after the command's first word.
     if command.is_empty() {
         command.push(if wrap.is_some() { "wrap" } else { "sbatch" }.to_owned());
     }
     let (mut draft, after, options) = draft_from_script(host, text, &explicit, &[], &command)?;
+    // Only the masters can validate a job, so `--test-only` submits it held and then cancels it.
     draft.spec.starts.held |= options.has("test-only");
 
     let client = host.client()?;
-    upload::send(&client, [&mut draft.spec], true).await?;
+    let assume_yes = true;
+    upload::send(&client, [&mut draft.spec], assume_yes).await?;
     let submitted = allocation::submit(host, &client, draft, after).await;
     let (id, caveats) = submitted.map_err(|error| {
         allocation::submission_error(error, "Batch job submission failed", &options)
@@ -126,9 +129,10 @@ pub fn workflow(
     let (draft, mut after, _) = drafted.map_err(|exit| match exit {
         EarlyExit::Slurm(error) => CliError::usage(
             format!("{}: {}", file.display(), error.text),
-            "docs/jobs/slurm.md has what scripts may say",
+            "docs/jobs/slurm.md describes what scripts may contain",
         ),
         EarlyExit::Berth(failure) => failure,
+        // Like `HelpShown`, this ends the command with exit code 0.
         EarlyExit::HelpShown => CliError::OutputClosed,
     })?;
     host.warn(&draft.warnings);
@@ -137,7 +141,7 @@ pub fn workflow(
     Ok(allocation::single_job_workflow(draft.spec, after))
 }
 
-/// Returns the job, the names in its `after` key, and the job-wide options.
+/// Returns the job, the dependencies from its `#BERTH` lines, and the job-wide options.
 fn draft_from_script(
     host: &CommandHost,
     text: Vec<u8>,
@@ -153,9 +157,9 @@ fn draft_from_script(
         .chain(explicit)
         .chain([&inherited])
         .any(|options| options.has("ignore-pbs"));
-    let mut has_unread_lines = false;
+    let mut has_untranslated_lines = false;
     if !ignores_pbs {
-        has_unread_lines = !header.translate_pbs_lsf()?;
+        has_untranslated_lines = !header.translate_pbs_lsf()?;
     }
 
     // The command line overrides the environment, which overrides the script.
@@ -176,9 +180,10 @@ fn draft_from_script(
     let (base, after) = base_spec(&header.berth_toml, overrides, file, &caller.directory)?;
     let base_group = base.groups.first().cloned().unwrap_or_default();
     let mut draft = job::build_draft(base, AllocationKind::Script, &merged, command, &caller)?;
-    if has_unread_lines {
+    if has_untranslated_lines {
         draft.caveats.push(PBS_IGNORED_WARNING.to_owned());
     }
+    // Apply the `GROUP_KEYS` to every component.
     for group in &mut draft.spec.groups {
         group.node_labels = base_group.node_labels.clone();
         group.within = base_group.within;
@@ -205,20 +210,21 @@ fn draft_from_script(
 
 /// Applies `#BERTH` lines and overrides to the defaults of a Slurm job.
 fn base_spec(
-    keys: &str,
+    berth_toml: &str,
     overrides: &[String],
     file: &str,
     directory: &str,
 ) -> SlurmResult<(JobSpec, Vec<NamedDependency>)> {
     let defaults = job::default_spec();
-    if keys.trim().is_empty() && overrides.is_empty() {
+    if berth_toml.trim().is_empty() && overrides.is_empty() {
         return Ok((defaults, Vec::new()));
     }
     let invalid = |errors| CliError::JobFile {
         file: file.to_owned(),
         errors,
     };
-    let mut document = jobfile::parse(keys.as_bytes(), JobFileFormat::Toml).map_err(invalid)?;
+    let mut document =
+        jobfile::parse(berth_toml.as_bytes(), JobFileFormat::Toml).map_err(invalid)?;
     for assignment in overrides {
         jobfile::apply_override(&mut document, assignment).map_err(|error| invalid(vec![error]))?;
     }
@@ -236,11 +242,19 @@ fn base_spec(
 
     let has_restarts = document.has("/restart/max_restarts");
     let has_grace = document.has("/grace");
+    // These make the lines a complete job file. The script and its `#SBATCH` options replace them later.
     let placeholders = ["command=true".to_owned(), "gpus=1".to_owned()];
-    let origin = ("script".to_owned(), None);
-    let mut workflow = read_document(document, &placeholders, file, origin, directory.into())?;
+    let name_and_key = ("script".to_owned(), None);
+    let mut workflow = read_document(
+        document,
+        &placeholders,
+        file,
+        name_and_key,
+        directory.into(),
+    )?;
     let job = workflow.jobs.remove(0);
     let mut spec = Arc::unwrap_or_clone(job.spec);
+    // Keys that were not set get the defaults of a Slurm job, not those of a job file.
     if !has_restarts {
         spec.restart.max_restarts = defaults.restart.max_restarts;
     }
@@ -256,9 +270,11 @@ fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMa
     let mut caller_env = host.env.clone();
     environment::remove_parent_job_variables(&mut caller_env);
     let export_file = options.get("export-file");
+    // With `--export-file`, the caller's own variables are exported only on request.
     let default = if export_file.is_some() { "NIL" } else { "" };
     let mut env = environment::exported(options.get("export").unwrap_or(default), &caller_env);
     if let Some(name) = export_file {
+        // A number is an open file descriptor.
         let file = if name.parse::<u32>().is_ok() {
             format!("/dev/fd/{name}")
         } else {
@@ -269,6 +285,7 @@ fn exported_env(host: &CommandHost, options: &SlurmOptions) -> SlurmResult<EnvMa
             .map_err(|_| SlurmError::new(format!("Could not open user environment file {name}")))?;
         env.extend(parse_environ(&bytes));
     }
+    // `srun` in the script takes this as its default `--export`.
     if let Some(list) = options.get("export")
         && !environment::exported_names(list).is_empty()
     {

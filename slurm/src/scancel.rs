@@ -15,8 +15,10 @@ use berth_types::{ApiError, ErrorKind, JobId, JobView, SignalTarget};
 use futures_util::future::join_all;
 
 use super::host::CommandHost;
+use super::job_ids::{expand_job_ids, resolve_current_job};
 use super::{SlurmResult, fail, fail_bare, parse_args, query};
 
+/// The default signal. For a whole job it means cancellation.
 const KILL: u8 = 9;
 const MAX_CONCURRENT_CALLS: usize = 64;
 
@@ -32,19 +34,22 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     let signal = options.get("signal").map(parse_signal).transpose()?;
 
     let (selection, is_by_id) = parse_selection(host, options, &ids)?;
+    // Plain ids need no listing of jobs.
     let (targets, mut code) = if is_by_id && !options.has("interactive") {
         (selection.ids.clone(), 0)
     } else {
+        // A pending job can be cancelled, but has no processes to signal.
         let only_running = signal.is_some_and(|number| number != KILL);
         filter_targets(host, &selection, options, only_running).await?
     };
-    // A job's own certificate serves only if that job is the only target. No job has the id 0.
+    // A job's own certificate works only if that job is the sole target. No job has id 0, which selects the user's.
     let common_job = targets
         .iter()
         .map(|target| resolve_current_job(host, target))
         .reduce(|first, other| if first == other { first } else { JobId(0) });
     let client = host.client_for_job(common_job.unwrap_or_default())?;
 
+    // A job that has already ended is an error only if it was named by id for a signal.
     let may_be_gone = signal.is_none() || !is_by_id || options.has("quiet");
     for batch in targets.chunks(MAX_CONCURRENT_CALLS) {
         let calls = batch
@@ -103,7 +108,7 @@ fn parse_selection(
     Ok((selection, is_by_id))
 }
 
-/// The jobs and steps that pass the filters and that `--interactive` has confirmed, and the exit code so far.
+/// Returns the jobs and steps that pass the filters and that `--interactive` has confirmed, and the exit code so far.
 async fn filter_targets(
     host: &CommandHost,
     selection: &JobSelection,
@@ -117,6 +122,7 @@ async fn filter_targets(
     };
     let jobs = query::fetch_jobs(host, selection, None, detail).await?;
     let mut rows = live_rows(&jobs, selection, &host.display_context(options, &jobs));
+    // Skip jobs that are already cancelled, but still stopping.
     rows.retain(|row| row.sacct_state() != "CANCELLED");
     if only_running {
         rows.retain(|row| row.state() != "PENDING");
@@ -180,44 +186,6 @@ fn confirm(row: &SlurmRow<'_>, step: Option<u32>) -> SlurmResult<bool> {
     }
 }
 
-/// Returns the current job's id if `job_ref` is the array element that this process runs in, and otherwise the id in
-/// `job_ref`.
-pub(super) fn resolve_current_job(host: &CommandHost, job_ref: &SlurmJobRef) -> JobId {
-    if let Some(elements) = &job_ref.elements
-        && host.env_var("SLURM_ARRAY_JOB_ID") == Some(job_ref.job.to_string())
-        && host.env_var("SLURM_ARRAY_TASK_ID") == Some(elements.to_string())
-        && let Some(id) = host.env_var("BERTH_JOB_ID").and_then(|id| id.parse().ok())
-    {
-        return JobId(id);
-    }
-    job_ref.job
-}
-
-/// Returns the ids of the jobs that `job_ref` stands for, one per array element.
-pub(super) async fn expand_job_ids(
-    host: &CommandHost,
-    client: &Client,
-    job_ref: &SlurmJobRef,
-) -> Result<Vec<JobId>, Error> {
-    let id = resolve_current_job(host, job_ref);
-    let elements = match &job_ref.elements {
-        Some(elements) if id == job_ref.job => elements,
-        _ => return Ok(vec![id]),
-    };
-    let job = client.job(id).await?;
-    // The ids of an array's elements follow its own.
-    let element_id = |index| {
-        let position = job.spec.array.as_ref()?.indices.position(index)?;
-        Some(JobId(id.0 + 1 + u64::from(position)))
-    };
-    let ids: Vec<_> = elements.iter().filter_map(element_id).collect();
-    if ids.is_empty() {
-        let message = error_messages::UNKNOWN_JOB;
-        return Err(ApiError::new(ErrorKind::NotFound, "JOB_NOT_FOUND", message, "").into());
-    }
-    Ok(ids)
-}
-
 /// Returns the selected jobs that have not ended.
 pub(super) async fn live_targets(
     host: &CommandHost,
@@ -238,6 +206,7 @@ fn live_rows<'a>(
 ) -> Vec<SlurmRow<'a>> {
     let mut rows: Vec<_> = job_rows(jobs, false)
         .into_iter()
+        // The first component stands for a whole heterogeneous job.
         .filter(|row| !row.has_ended() && row.component.unwrap_or(0) == 0)
         .filter_map(|row| {
             let state = row.state();
@@ -320,7 +289,7 @@ async fn cancel_or_signal(
     }
 
     let id = resolve_current_job(host, job_ref);
-    // Masters take a second cancellation without complaint.
+    // Masters accept a second cancellation silently, so `--verbose` has to check for an ended job itself.
     if options.has("verbose") && client.job(id).await?.state.is_final() {
         let message = error_messages::JOB_FINISHED;
         return Err(

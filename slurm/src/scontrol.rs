@@ -63,7 +63,7 @@ const UNSUPPORTED_KEYWORDS: [(&str, &str); 7] = [
     ("reboot cancel_reboot power", "see `berth node reboot`"),
     (
         "getaddrs errnumstr",
-        "`berth jobs -o json` and `berth nodes -o json` have what is kept",
+        "`berth jobs -o json` and `berth nodes -o json` show all recorded details",
     ),
     (
         "listjobs liststeps",
@@ -72,6 +72,14 @@ const UNSUPPORTED_KEYWORDS: [(&str, &str); 7] = [
     ("top", "give your other jobs a Nice with `scontrol update`"),
     ("token notify", "see `berth token` and `berth notify`"),
 ];
+
+/// What `scontrol show` looks up in a listing of the cluster.
+#[derive(Clone, Copy)]
+enum ClusterEntity {
+    Nodes,
+    Partitions,
+    Reservations,
+}
 
 pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     let (options, words) = parse_args(&SCONTROL, words)?;
@@ -82,12 +90,14 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
         return read_commands(host, options).await;
     };
     match dispatch(host, word, rest, &options).await {
+        // `--quiet` hides the messages that have no `error:` prefix, but keeps their exit code.
         Err(EarlyExit::Slurm(error)) if error.is_bare && options.has("quiet") => {
             Ok(error.exit_code)
         }
         Err(EarlyExit::Berth(CliError::Api(error)))
             if error.kind == ErrorKind::PermissionDenied =>
         {
+            // As with other rejections, Berth's reason precedes Slurm's message.
             let reason = crate::describe_failure(&CliError::Api(error));
             fail(format!("{reason}\nAccess/permission denied"))
         }
@@ -133,7 +143,7 @@ async fn wait_job(host: &CommandHost, words: &[String]) -> SlurmResult {
         .first()
         .and_then(|id| values::SlurmJobRef::parse(id))
         .ok_or_else(|| SlurmError::new(error_messages::UNKNOWN_JOB))?;
-    let id = super::scancel::resolve_current_job(host, &job_ref);
+    let id = super::job_ids::resolve_current_job(host, &job_ref);
     let client = host.client_for_job(id)?;
     loop {
         match client.job(id).await?.state {
@@ -187,8 +197,12 @@ async fn dispatch(
 }
 
 fn reject_keyword(word: &str) -> SlurmResult {
+    const MIN_ABBREVIATION: usize = 3;
     for (keywords, hint) in UNSUPPORTED_KEYWORDS {
-        if keywords.split(' ').any(|name| abbreviates(word, name, 3)) {
+        if keywords
+            .split(' ')
+            .any(|name| abbreviates(word, name, MIN_ABBREVIATION))
+        {
             return fail(format!("Berth has no `scontrol {word}`: {hint}"));
         }
     }
@@ -198,7 +212,7 @@ fn reject_keyword(word: &str) -> SlurmResult {
 /// Runs `scontrol write batch_script`. Masters never disclose a script, so this works only inside the job itself.
 fn write_script(host: &CommandHost, words: &[String]) -> SlurmResult {
     let [kind, id, file @ ..] = words else {
-        return fail("Berth writes a `batch_script JOB [FILE]`, and no configuration");
+        return fail("Berth can write only `batch_script JOB [FILE]`, not the configuration");
     };
     let element = host
         .env_var("SLURM_ARRAY_JOB_ID")
@@ -226,6 +240,7 @@ fn write_script(host: &CommandHost, words: &[String]) -> SlurmResult {
     print_result(&format!("batch script for job {id} written to {file}\n"))
 }
 
+/// Reports the first master as up if any master answers.
 async fn ping(host: &CommandHost, options: &SlurmOptions) -> SlurmResult {
     let masters = host.context.address()?.masters;
     let name = masters
@@ -268,11 +283,11 @@ async fn show(host: &CommandHost, words: &[String], options: &SlurmOptions) -> S
     }
 
     let kind = if is("nodes", 1) || is("nodename", 1) {
-        "nodes"
+        ClusterEntity::Nodes
     } else if is("partitions", 1) || is("partitionname", 1) {
-        "partitions"
+        ClusterEntity::Partitions
     } else if is("reservations", 1) || is("reservationname", 1) {
-        "reservations"
+        ClusterEntity::Reservations
     } else {
         return fail_bare(format!("invalid entity:{entity} for keyword:show "));
     };
@@ -282,24 +297,25 @@ async fn show(host: &CommandHost, words: &[String], options: &SlurmOptions) -> S
     super::nodes::replace_addresses(&cluster.nodes, &mut names);
 
     if options.has("json") {
-        let records = match kind {
-            "nodes" => json::nodes(&cluster, &names)?,
-            "partitions" => json::partitions(&cluster, &names)?,
-            _ => json::reservations(&cluster, &names)?,
+        let (key, records) = match kind {
+            ClusterEntity::Nodes => ("nodes", json::nodes(&cluster, &names)?),
+            ClusterEntity::Partitions => ("partitions", json::partitions(&cluster, &names)?),
+            ClusterEntity::Reservations => ("reservations", json::reservations(&cluster, &names)?),
         };
-        return Ok(json::response(kind, records, &display));
+        return Ok(json::response(key, records, &display));
     }
     if options.has("verbose") {
         let time = display.format_time(cluster.now_ms);
         print(&format!("last_update_time={time}\n"))?;
     }
     Ok(match kind {
-        "nodes" => scontrol::nodes(&cluster, &names, options, &display)?,
-        "partitions" => scontrol::partitions(&cluster, &names, options)?,
-        _ => scontrol::reservations(&cluster, &names, options, &display)?,
+        ClusterEntity::Nodes => scontrol::nodes(&cluster, &names, options, &display)?,
+        ClusterEntity::Partitions => scontrol::partitions(&cluster, &names, options)?,
+        ClusterEntity::Reservations => scontrol::reservations(&cluster, &names, options, &display)?,
     })
 }
 
+/// Runs `show hostnames`, `show hostlistsorted` or `show hostlist`, whichever `entity` abbreviates.
 fn show_hosts(host: &CommandHost, entity: &str, argument: &str) -> SlurmResult<String> {
     let list = match argument {
         "" => host
@@ -343,7 +359,7 @@ async fn show_jobs(
         // Slurm keeps no record of elements that were cancelled while others still wait.
         .filter(|row| !row.is_cancelled || row.job.state != JobState::Pending)
         .filter_map(|row| selection.apply(row, "", &display))
-        // A caller who acts on the id of one element must not reach the whole array.
+        // The last element normally shows its array's id, but a caller who acts on that would reach the whole array.
         .map(|row| SlurmRow {
             is_last_element: row.is_last_element && (row.has_ended() || !names_elements),
             ..row

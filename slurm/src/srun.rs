@@ -14,8 +14,8 @@ use berth_types::{AllocationKind, ErrorKind, IndexRanges, JobId, JobView, StepEx
 
 use super::allocation::{self, SlurmAllocation};
 use super::host::CommandHost;
+use super::job_ids::{expand_job_ids, resolve_current_job};
 use super::relay::SrunStep;
-use super::scancel::{expand_job_ids, resolve_current_job};
 use super::{SlurmResult, fail, fail_bare, parse_args, print_result};
 
 /// Options that the programs after a `:` inherit.
@@ -41,11 +41,11 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     // Reject an invalid timeout before anything starts.
     super::tasks::epilog_timeout(&host.env)?;
 
-    let inherited = host
+    let enclosing_job = host
         .env_var("SLURM_JOB_ID")
         .or_else(|| host.env_var("SLURM_JOBID"))
         .filter(|id| !id.is_empty());
-    let exit = match options.get("jobid").map(str::to_owned).or(inherited) {
+    let exit = match options.get("jobid").map(str::to_owned).or(enclosing_job) {
         Some(id) => run_in_job(host, &id, programs).await?,
         None => run_in_new_job(host, programs).await?,
     };
@@ -72,6 +72,7 @@ fn parse_programs(words: &[String]) -> SlurmResult<Vec<SrunProgram>> {
             .last()
             .map(|previous| previous.options.only(INHERITED_OPTIONS))
             .unwrap_or_default();
+        // The step reads its shared options from the first program.
         if let Some(first) = programs.first_mut() {
             first.options = options.only(SHARED_OPTIONS).overridden_by(&first.options);
         }
@@ -83,7 +84,7 @@ fn parse_programs(words: &[String]) -> SlurmResult<Vec<SrunProgram>> {
     }
 }
 
-/// Returns the options that environment variables set. Those in `explicit` take precedence.
+/// Returns the options that environment variables set. A node list is left out if `explicit` has its own.
 fn options_from_env(
     explicit: &SlurmOptions,
     variable: &dyn Fn(&str) -> Option<String>,
@@ -139,6 +140,7 @@ async fn run_in_job(
 ) -> SlurmResult<StepExit> {
     let job_ref = SlurmJobRef::parse(id).ok_or_else(|| SlurmError::invalid_option("jobid"))?;
     let client = host.client_for_job(resolve_current_job(host, &job_ref))?;
+    // Inside an allocation, an outage of the masters must not fail the calling script.
     if host.env_var("SLURM_JOB_ID").is_some() {
         crate::step::outage::wait_through_outages(&client);
     }
@@ -151,12 +153,13 @@ async fn run_in_job(
         job => wait_until_started(&client, job?, None).await?,
     };
     if programs[0].options.has("test-only") {
-        return fail("--test-only is for a job of its own, and this would be a step");
+        return fail("--test-only applies only to a new job, and this would be a step");
     }
 
     let allocation = SlurmAllocation::from_job(&client, job).await?;
     let is_inside = host.env_var("SLURM_JOB_ID") == Some(allocation.job.id.to_string());
     let mut inherited = host.env.clone();
+    // With `--jobid`, the caller's variables may describe a different job.
     if !is_inside {
         environment::remove_parent_job_variables(&mut inherited);
     }
@@ -167,7 +170,7 @@ async fn run_in_job(
 
     for SrunProgram { options, .. } in &mut programs {
         host.log_options(std::slice::from_ref(options));
-        // `mpirun` passes options of its own.
+        // The options of `mpirun` are not the user's choice, so they get no warnings.
         if !options.has("external-launcher") {
             host.warn(&warnings::for_step(options));
         }
@@ -186,6 +189,7 @@ async fn resolve_job(
     let id = ids.last().copied().unwrap_or(job_ref.job);
     let job = client.job(id).await?;
     match &job.spec.array {
+        // The ids of an array's elements follow its own.
         Some(array) => client.job(JobId(job.id.0 + u64::from(array.len()))).await,
         None => Ok(job),
     }
@@ -214,6 +218,7 @@ async fn run_in_new_job(
         &programs[0].command[..1],
         &host.caller_context()?,
     )?;
+    // Only the masters can validate a job, so `--test-only` submits it held and then cancels it.
     draft.spec.starts.held |= merged[0].has("test-only");
     let client = host.context.client()?;
     let submitted = allocation::submit(host, &client, draft, Vec::new()).await;
@@ -227,22 +232,12 @@ async fn run_in_new_job(
     }
     let allocation = allocation::wait_for_grant(host, &client, id, &merged[0]).await?;
 
-    for SrunProgram { options, .. } in &mut programs {
-        if !options.has("exclusive") {
-            continue;
-        }
-        *options = std::mem::take(options).with("whole", "");
-        // With `--exclusive`, this option only selects nodes, and the step sees all their GPUs.
-        if options.has("gpus-per-socket") {
-            *options = std::mem::take(options).with("gpus-per-socket", "0");
-        }
-    }
-    // The time limit is the job's.
-    programs[0].options = std::mem::take(&mut programs[0].options).with("time", "0");
+    adapt_job_options_to_step(&mut programs);
     let mut env = host.env.clone();
     env.append(&mut allocation.variables());
     let exit = run_step(host, &client, &allocation, &programs, &env, env.clone()).await;
 
+    // The job normally ends with its step, and needs no release.
     if exit.is_err() {
         // Use a fresh client that does not wait out an outage: the user may want to leave, and the job ends even
         // without this call.
@@ -252,10 +247,27 @@ async fn run_in_new_job(
     } else if let Ok(exit) = exit
         && client.has_waited()
     {
-        // Masters that were restored from a backup may not know the step whose end ends the job.
+        // After an outage, the masters may have been restored from a backup that lacks the step.
         allocation.release(host, &client, exit).await?;
     }
     exit
+}
+
+/// Rewrites the options that were meant for a new job, and that would mean something else to its step.
+fn adapt_job_options_to_step(programs: &mut [SrunProgram]) {
+    for SrunProgram { options, .. } in programs.iter_mut() {
+        if !options.has("exclusive") {
+            continue;
+        }
+        // `--exclusive` gives a job whole nodes, but would limit a step to the CPUs of its tasks.
+        *options = std::mem::take(options).with("whole", "");
+        // With `--exclusive`, this option only selects nodes, and the step sees all their GPUs.
+        if options.has("gpus-per-socket") {
+            *options = std::mem::take(options).with("gpus-per-socket", "0");
+        }
+    }
+    // The job enforces the time limit, so the step has none.
+    programs[0].options = std::mem::take(&mut programs[0].options).with("time", "0");
 }
 
 /// Runs one step. Options are read from the variables in `inherited`, and the tasks get `env`.
@@ -268,7 +280,8 @@ async fn run_step(
     mut env: EnvMap,
 ) -> SlurmResult<StepExit> {
     let mut parts = Vec::new();
-    let mut used = Vec::new();
+    let mut used_groups = Vec::new();
+    // Each program runs in its own component ("het group"). If the job has only one, the programs divide its nodes.
     let shares_component = programs.len() > 1 && allocation.components.len() == 1;
     for (index, SrunProgram { options, command }) in programs.iter().enumerate() {
         if shares_component {
@@ -282,12 +295,12 @@ async fn run_step(
             None => vec![index],
         };
         for group in groups {
-            if used.contains(&group) {
+            if used_groups.contains(&group) {
                 return fail_bare("srun: fatal: Duplicate het groups in single srun not supported");
             }
             let part = lay_out_part(allocation, group, options, command, inherited)?;
             parts.push(part);
-            used.push(group);
+            used_groups.push(group);
         }
     }
 
@@ -298,7 +311,8 @@ async fn run_step(
     // Ranks follow the components, in whatever order those are named.
     if !shares_component {
         parts.sort_by_key(|part| part.candidates.iter().min().copied());
-        used.sort_unstable();
+        used_groups.sort_unstable();
+        // Step-wide options are read from the first part, which may now be a different one.
         parts[0].options = parts[0].options.clone().overridden_by(&step_wide);
     }
     check_nodes(allocation, &parts)?;
@@ -307,7 +321,7 @@ async fn run_step(
         &mut env,
         allocation.job.id,
         &allocation.job.spec,
-        (&allocation.components, &used),
+        (&allocation.components, &used_groups),
     );
     let options = parts[0].options.clone();
     let mut env = environment::exported(options.get("export").unwrap_or_default(), &env);
@@ -321,7 +335,7 @@ async fn run_step(
     exit
 }
 
-/// Runs the program of `--prolog` or `--epilog`, if there is one.
+/// Runs the program of `--prolog` or `--epilog`, if there is one. Its exit status is ignored.
 fn run_hook(name: &str, options: &SlurmOptions, args: &[String], env: &EnvMap) -> SlurmResult<()> {
     let Some(file) = options.get(name).filter(|file| *file != "none") else {
         return Ok(());
@@ -355,6 +369,7 @@ fn check_nodes(allocation: &SlurmAllocation, parts: &[StepPart]) -> SlurmResult<
     }
 }
 
+/// Prints the parts' warnings and, with `--verbose`, the job's nodes.
 fn log_parts(host: &CommandHost, allocation: &SlurmAllocation, parts: &[StepPart]) {
     let first = &parts[0].options;
     for part in parts {
@@ -377,6 +392,7 @@ fn log_parts(host: &CommandHost, allocation: &SlurmAllocation, parts: &[StepPart
     }
 }
 
+/// Lays out one program in the job's component with index `group`.
 fn lay_out_part(
     allocation: &SlurmAllocation,
     group: usize,

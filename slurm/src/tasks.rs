@@ -31,12 +31,13 @@ use process::SpawnedTask;
 
 /// How long recording a step's end may delay a job that is being stopped.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
-/// The variable of `srun` that limits a `--task-epilog`.
-pub(super) const EPILOG_TIMEOUT: &str = "BERTH_TASK_EPILOG_TIMEOUT";
+/// The environment variable of `srun` that limits the run time of a `--task-epilog`.
+pub(super) const EPILOG_TIMEOUT_VARIABLE: &str = "BERTH_TASK_EPILOG_TIMEOUT";
 
 enum LauncherEvent {
+    /// A message from `srun`.
     Message(Box<to_tasks::Kind>),
-    /// A task has exited, and all of its output has been forwarded.
+    /// The task with this rank has exited, and all of its output has been forwarded.
     Exited(u32, StepExit),
     /// A signal that the node sent to the whole process group.
     Signal(Signal),
@@ -52,6 +53,11 @@ fn send_to_srun(rank: u32, kind: from_tasks::Kind) {
     let _ = out.write_all(&frame).and_then(|()| out.flush());
 }
 
+/// Sends a message about the whole node. `srun` does not use its rank, but requires a valid one.
+fn send_node_message(kind: from_tasks::Kind) {
+    send_to_srun(0, kind);
+}
+
 pub(super) async fn run(host: &CommandHost) -> SlurmResult {
     let (events, mut inbox) = unbounded_channel();
     watch_signals(&events)?;
@@ -62,7 +68,7 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
         _ => None,
     };
     let Some(to_tasks::Kind::Plan(plan)) = first else {
-        return fail("`srun` starts this, and tells it what to run");
+        return fail("this is an internal command, which only `srun` should start");
     };
 
     let mut mpi = MpiServer::start(host, &plan);
@@ -72,7 +78,7 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
     let input = forward_input(readers.collect());
 
     let mut exits = Vec::new();
-    let mut is_stopped = false;
+    let mut was_terminated = false;
     while exits.len() < plan.tasks.len()
         && let Some(event) = inbox.recv().await
     {
@@ -86,7 +92,7 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
                 exits.push(exit);
             }
             LauncherEvent::Signal(signal) => {
-                is_stopped |= signal == Signal::TERM && !is_out_of_time(host);
+                was_terminated |= signal == Signal::TERM && !is_out_of_time(host);
                 for task in processes.values() {
                     task.forward_to_session(signal);
                 }
@@ -99,9 +105,10 @@ pub(super) async fn run(host: &CommandHost) -> SlurmResult {
         }
     }
 
-    if is_stopped {
+    if was_terminated {
         record_step_end(host, &plan, StepExit::combine(exits.into_iter())).await;
     }
+    // Remove the server's temporary files now, because the signal below kills this process too.
     drop(mpi);
     if getpgrp() == getpid() {
         // Kill any processes that the tasks left behind. `srun` has already received everything.
@@ -137,10 +144,11 @@ fn is_out_of_time(host: &CommandHost) -> bool {
     let deadline_s = host
         .env_var(DEADLINE_VARIABLE)
         .and_then(|text| text.parse::<u64>().ok());
+    // The deadline is in whole seconds, so the comparison allows a second of slack.
     deadline_s.is_some_and(|deadline_s| crate::show::time::now_ms() / 1_000 + 1 >= deadline_s)
 }
 
-/// Forwards the messages of `srun`, and then the end of input. `None` if a message is unknown, or nobody listens.
+/// Forwards the messages from `srun`, then the end of input. `None` after an unknown message or a closed channel.
 fn read_messages(events: &UnboundedSender<LauncherEvent>) -> Option<()> {
     let forward = |kind: to_tasks::Kind| events.send(LauncherEvent::Message(kind.into())).ok();
     let mut incoming = FrameDecoder::default();
@@ -170,7 +178,8 @@ fn forward_input(mut readers: Vec<std::fs::File>) -> std::sync::mpsc::Sender<Byt
     std::thread::spawn(move || {
         for chunk in chunks.iter().take_while(|chunk| !chunk.is_empty()) {
             readers.retain_mut(|reader| reader.write_all(&chunk).is_ok());
-            send_to_srun(0, from_tasks::Kind::Taken(chunk.len() as u64));
+            // `srun` limits how much unacknowledged input it sends.
+            send_node_message(from_tasks::Kind::Taken(chunk.len() as u64));
         }
     });
     input
@@ -191,14 +200,19 @@ async fn record_step_end(host: &CommandHost, plan: &TaskPlan, exit: StepExit) {
     }
 }
 
-/// Parses [`EPILOG_TIMEOUT`]. `None` if it is unset, empty or zero.
+/// Parses [`EPILOG_TIMEOUT_VARIABLE`]. `None` if it is unset, empty or zero.
 pub(super) fn epilog_timeout(env: &EnvMap) -> Result<Option<Duration>, SlurmError> {
-    let Some(text) = env.get(EPILOG_TIMEOUT).filter(|text| !text.is_empty()) else {
+    let Some(text) = env
+        .get(EPILOG_TIMEOUT_VARIABLE)
+        .filter(|text| !text.is_empty())
+    else {
         return Ok(None);
     };
     match berth_cli_shared::values::parse_duration(text) {
         Ok(timeout) if timeout.is_zero() => Ok(None),
         Ok(timeout) => Ok(Some(timeout)),
-        Err(reason) => Err(SlurmError::new(format!("{EPILOG_TIMEOUT}: {reason}"))),
+        Err(reason) => Err(SlurmError::new(format!(
+            "{EPILOG_TIMEOUT_VARIABLE}: {reason}"
+        ))),
     }
 }

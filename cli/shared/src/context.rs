@@ -59,7 +59,7 @@ pub struct CommandContext {
     pub sources: AddressSources,
     /// Prints results in the selected output format.
     pub printer: OutputPrinter,
-    /// The dialler used for the masters, if it has a certificate.
+    /// The first client's dialler, if it has a certificate. Kept in order to renew that certificate afterwards.
     pub dialler: OnceCell<MasterDialler>,
 }
 
@@ -97,6 +97,7 @@ impl CommandContext {
     /// be on the node.
     pub fn client_for_job(&self, job: &str) -> Result<Client, CliError> {
         let is_current = std::env::var("BERTH_JOB_ID").is_ok_and(|id| id == job);
+        // A flag may select another cluster, where the same id means a different job.
         let is_explicit = self.global.addr.is_some() || self.global.dir.is_some();
         if !is_current || is_explicit {
             return self.client();
@@ -109,6 +110,7 @@ impl CommandContext {
                 .with_dialler(MasterDialler::from_dir(&dir)?),
             _ => self.client()?,
         };
+        // The agent keeps the leader's address in this file, in case the masters have moved since the job started.
         let socket = std::env::var_os("BERTH_SOCKET");
         let leader_file = socket.map(|socket| Path::new(&socket).with_file_name(LEADER_FILE));
         Ok(client.with_leader_file(leader_file))

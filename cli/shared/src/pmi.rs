@@ -1,6 +1,8 @@
 //! A server for MPICH's process management interface (PMI-1 and PMI-2), used by `srun --mpi=pmi2` and the `pmi`
 //! launcher.
 //!
+//! Ranks publish values with `put`, and can read those of other nodes after a fence, which is a barrier of all ranks.
+//!
 //! A PMI-1 message is a line of space-separated `name=value` pairs. A PMI-2 message is a six-character length followed
 //! by `name=value;` pairs.
 
@@ -13,16 +15,18 @@ use berth_proto::v1::{TaskPlan, from_tasks};
 /// The width of the length that precedes a PMI-2 message.
 const LENGTH_BYTES: usize = 6;
 
-/// Serves the tasks of a step on one node, or all tasks of a gang.
+/// Serves the tasks of a step on one node or, for the `pmi` launcher, all tasks of a gang (ranks that start together).
 pub struct PmiServer {
     /// The name of the key-value space.
     pub name: String,
     /// The number of tasks on all nodes.
     pub size: usize,
+    /// The number of tasks that this server serves.
     local_size: usize,
     /// Carries fences and aborts to the step's caller. A gang has one server, and needs none.
     upstream: Option<fn(from_tasks::Kind)>,
     state: Mutex<PmiState>,
+    /// Notified when a fence completes or a node value is put.
     changed: Condvar,
 }
 
@@ -32,6 +36,7 @@ struct PmiState {
     node_values: HashMap<String, String>,
     /// Keys and values put on this node since the last fence, each terminated by NUL.
     pending_puts: String,
+    /// The number of local ranks that have entered the current fence.
     waiting: usize,
     completed_fences: u64,
 }
@@ -120,7 +125,7 @@ impl PmiServer {
         drop(self.changed.wait_while(state, is_pending));
     }
 
-    /// Ends a barrier, with the data that all hosts have put.
+    /// Completes a fence, with the data that all hosts have put.
     pub fn release(&self, data: &[u8]) {
         let text = String::from_utf8_lossy(data);
         let mut state = self.state();
@@ -132,7 +137,7 @@ impl PmiServer {
         self.changed.notify_all();
     }
 
-    /// Serves one task until it closes the connection.
+    /// Serves one task until it disconnects, aborts or sends a malformed message. Always returns `None`.
     pub fn serve(&self, rank: u32, mut stream: impl Read + Write + Copy) -> Option<()> {
         let mut reader = BufReader::new(stream);
         // Every connection starts in PMI-1, and may switch to PMI-2 in its handshake.
@@ -217,8 +222,9 @@ impl PmiServer {
         })
     }
 
+    /// Returns the response, or `None` to close the connection.
     fn handle_pmi2(&self, rank: u32, text: &str) -> Option<String> {
-        // `;;` escapes `;` in a value. The escape is restored in the response.
+        // `;;` escapes `;` in a value. It is hidden behind U+0001 while splitting, and restored in the response.
         let text = text.replace(";;", "\u{1}");
         let field = |name: &str| {
             text.split(';')
@@ -289,6 +295,7 @@ mod tests {
         let request = |line: &str| server.handle_pmi1(line).unwrap();
         assert!(request("cmd=initack pmiid=1").contains("cmd=set size=2\ncmd=set rank=1\n"));
         assert!(request("cmd=put kvsname=berth key=P0 value=tcp#10.0.0.1$5").contains("rc=0"));
+        // Both commands block the first rank until the second sends them too.
         for line in ["cmd=barrier_in", "cmd=finalize"] {
             std::thread::scope(|scope| {
                 let first = scope.spawn(|| request(line));
@@ -301,7 +308,17 @@ mod tests {
         }
         assert!(request("cmd=get kvsname=berth key=P0").ends_with("value=tcp#10.0.0.1$5"));
         assert!(request("cmd=get kvsname=berth key=P1").contains("rc=1"));
-        assert!(request("cmd=spawn nprocs=2").contains("rc=-1"));
+    }
+
+    #[test]
+    fn unknown_command_is_refused() {
+        let response = PmiServer::for_gang(2).handle_pmi1("cmd=spawn nprocs=2");
+        assert!(response.unwrap().contains("rc=-1"));
+    }
+
+    #[test]
+    fn abort_or_malformed_line_closes_the_connection() {
+        let server = PmiServer::for_gang(2);
         assert_eq!(server.handle_pmi1("cmd=abort exitcode=3"), None);
         assert_eq!(server.handle_pmi1("nonsense"), None);
     }

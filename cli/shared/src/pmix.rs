@@ -10,6 +10,7 @@ fn host_name(worker: usize) -> String {
     format!("worker{worker}")
 }
 
+/// Returns the attributes for starting a worker's server, which keeps its temporary files in `dir`.
 pub fn server_attributes(worker: usize, dir: &str) -> [(&'static str, PmixValue); 3] {
     [
         ("pmix.hname", PmixValue::text(host_name(worker))),
@@ -32,6 +33,7 @@ pub fn job_attributes(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static
         ("pmix.appnum", PmixValue::Number(0)),
         ("pmix.tmpdir", PmixValue::text(dir)),
         ("pmix.nsdir", PmixValue::text(dir)),
+        // The node and process maps. `raw:` marks a plain list, as opposed to a compressed one.
         ("pmix.nmap", PmixValue::text(format!("raw:{hosts}"))),
         ("pmix.pmap", PmixValue::text(format!("raw:{process_map}"))),
     ]

@@ -11,7 +11,11 @@ const MAX_LISTED_JOBS: usize = 20;
 
 /// Lists all jobs that have nodes allocated.
 pub async fn placed_jobs(client: &Client) -> Result<Vec<JobView>, Error> {
-    Ok(client.list_all(&JobFilter::placed(), true).await?.jobs)
+    let outlines_suffice = true;
+    let listing = client
+        .list_all(&JobFilter::placed(), outlines_suffice)
+        .await?;
+    Ok(listing.jobs)
 }
 
 /// Names the jobs that may still run on reserved nodes when the reservation begins.

@@ -1,4 +1,6 @@
 //! Lays out an `srun` step: how many tasks run on which of the job's nodes, and with which resources.
+//!
+//! A job has one worker on each of its nodes. In a [`SlurmLayout`], a count of 0 means that the option was not given.
 
 mod tasks;
 
@@ -81,10 +83,15 @@ struct StepLayouts {
 pub fn choose_all_workers(parts: &[StepPart], busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
     let mut chosen = Vec::new();
     for (index, part) in parts.iter().enumerate() {
-        let later = parts[index + 1..]
+        let pinned_later = parts[index + 1..]
             .iter()
             .flat_map(|part| &part.candidates[..part.pinned]);
-        let taken: BTreeSet<_> = busy.iter().chain(&chosen).chain(later).copied().collect();
+        let taken: BTreeSet<_> = busy
+            .iter()
+            .chain(&chosen)
+            .chain(pinned_later)
+            .copied()
+            .collect();
         chosen.extend(part.choose_workers(&taken)?);
     }
     Some(chosen)
@@ -112,11 +119,11 @@ pub fn on_fewest_nodes(
         return Ok(explicit.clone());
     }
     let task_cpus = first_positive(&[layout.cpus_per_task, component.layout.cpus_per_task]);
-    let on_node = match layout.tasks_per_node {
+    let tasks_per_node = match layout.tasks_per_node {
         0 => component.share.cpus / task_cpus.unwrap_or(1),
         tasks => tasks,
     };
-    let nodes = layout.tasks.div_ceil(on_node.max(1)).max(1);
+    let nodes = layout.tasks.div_ceil(tasks_per_node.max(1)).max(1);
     Ok(explicit.clone().with("nodes", &nodes.to_string()))
 }
 
@@ -131,6 +138,7 @@ impl StepPart {
         if chosen.len() < self.slots.len() || !chosen.starts_with(&self.candidates[..self.pinned]) {
             return None;
         }
+        // An arbitrary distribution keeps the order of `--nodelist`; all others follow the job's node order.
         if !is_arbitrary(&self.options) {
             chosen.sort_unstable();
         }
@@ -170,6 +178,7 @@ impl StepRequest<'_> {
         let mut nodes = self.node_count(&layouts, &part)?;
 
         if is_arbitrary(&options) && !listed.is_empty() {
+            // Each `--nodelist` entry places one task, and the list repeats if there are more tasks.
             let tasks = match layouts.explicit.tasks {
                 0 => listed.len(),
                 tasks => tasks as usize,
@@ -210,7 +219,7 @@ impl StepRequest<'_> {
         if let Some(warning) = tasks::unbound_warning(&part) {
             part.warnings.push(warning);
         }
-        self.check_uneven_gpus(part)
+        self.with_uneven_gpus(part)
     }
 
     /// Returns how many of its candidates the part would use, given enough tasks.
@@ -228,14 +237,16 @@ impl StepRequest<'_> {
         match (explicit.nodes, merged.nodes) {
             (0, 0) if pinned > 0 => Ok(pinned),
             (0, 0) => Ok(available),
+            // An inherited count is adjusted to the candidates, whereas an explicit one must be met.
             (0, inherited) => Ok(inherited.max(pinned).min(available)),
             (min, _) if min > available => Err(self.step_error(NODES_UNAVAILABLE)),
             (min, _) => Ok(explicit.max_nodes.clamp(min, available)),
         }
     }
 
-    /// Refuses a step that would wait for ever for GPUs that only fuller nodes have.
-    fn check_uneven_gpus(&self, mut part: StepPart) -> Result<StepPart, SlurmError> {
+    /// Records the job's GPUs by worker, if they differ. Refuses a step that needs more GPUs than a node has, since
+    /// it would wait for ever.
+    fn with_uneven_gpus(&self, mut part: StepPart) -> Result<StepPart, SlurmError> {
         let Some(gpus) = &self.component.uneven_gpus else {
             return Ok(part);
         };
@@ -257,13 +268,15 @@ impl StepRequest<'_> {
         let StepLayouts { merged, explicit } = layouts;
         let job = &self.component.layout;
         let by_task = merged.gpus_per_task > 0 || merged.tasks_per_gpu > 0;
-        let matches_job = nodes == self.component.node_count()
+        let inherits_job_total = nodes == self.component.node_count()
             && !job.whole_nodes
             && job.gpus_per_node == 0
             && !self.explicit.has("gres");
         let total = match explicit.gpus {
+            // With uneven GPUs, each node's count follows from its tasks, or from what the job has there.
             total if self.component.uneven_gpus.is_some() && (by_task || total == 0) => 0,
-            0 if matches_job && !by_task => job.gpus,
+            0 if inherits_job_total && !by_task => job.gpus,
+            // GPUs follow the tasks, so the total is rounded up to the same count on every node.
             total if by_task => total.div_ceil(nodes).saturating_mul(nodes),
             total => total,
         };
@@ -271,7 +284,7 @@ impl StepRequest<'_> {
         spread(total, nodes).map(move |gpus| gpus.max(total.min(1)))
     }
 
-    /// Sets the part's candidate workers. Returns the index among them of each `--nodelist` entry.
+    /// Sets the part's `candidates` and `pinned`. Returns the index among the candidates of each `--nodelist` entry.
     fn select_candidates(
         &self,
         options: &SlurmOptions,
@@ -323,6 +336,7 @@ impl StepRequest<'_> {
         let others: Vec<_> = (first.unwrap_or(0)..hosts.len())
             .filter(|node| !nodes.contains(node) && !excluded.contains(node))
             .collect();
+        // `--relative` fixes where the step starts, so it cannot move on to later nodes that are free.
         if first.is_some() && nodes.is_empty() {
             part.pinned = others.len().min(min_nodes(options)?);
         }
@@ -353,6 +367,7 @@ impl StepRequest<'_> {
         let by_node = merged.tasks_per_node.saturating_mul(*nodes);
         let counts_by_precedence = [
             explicit.tasks,
+            // The inherited task count was meant for the job's nodes, so with `--nodes` the count per node comes first.
             if explicit.nodes > 0 { by_node } else { 0 },
             merged.tasks,
             by_node,
@@ -379,6 +394,7 @@ impl StepRequest<'_> {
         tasks
     }
 
+    /// Returns the resources for `tasks` tasks on one node. `spread_gpus` is the node's part of a `--gpus` total, or 0.
     fn node_slot(
         &self,
         options: &SlurmOptions,
@@ -388,6 +404,7 @@ impl StepRequest<'_> {
     ) -> Result<NodeSlot, SlurmError> {
         let StepLayouts { merged, explicit } = layouts;
         let share = self.component.share;
+        // The daemons of `mpirun` see the job's whole share of the node, and take nothing from other steps.
         let is_launcher = options.has("external-launcher");
         let overlaps = is_launcher || options.has("overlap") || options.has("interactive");
 
@@ -418,6 +435,7 @@ impl StepRequest<'_> {
             return Err(self.step_error("More processors requested than permitted"));
         }
         let by_gpus = merged.cpus_per_gpu.saturating_mul(gpus);
+        // A step takes all of the job's CPUs on the node, unless an option limits it to what its tasks need.
         let is_exact = merged.cpus_per_task > 0
             || by_gpus > 0
             || options.has("exact")
@@ -432,6 +450,7 @@ impl StepRequest<'_> {
         if share.mem_bytes > 0 && explicit.mem_per_node_bytes > share.mem_bytes {
             return Err(self.step_error("Memory required by task is not available"));
         }
+        // GPUs that neither the job nor the step has requested, as on an exclusive node, are shared between steps.
         let job_requests_gpus = self.component.layout.node_share(1).gpus > 0;
         Ok(NodeSlot {
             tasks,
@@ -483,13 +502,14 @@ pub(crate) fn is_spread(options: &SlurmOptions) -> bool {
 /// Rejects values that no step could honour, before the job waits for its nodes.
 pub(crate) fn validate(options: &SlurmOptions) -> Result<(), SlurmError> {
     for name in ["immediate", "wait"] {
-        // The `--wait` of `sbatch` is a flag, which its variable sets with a word.
+        // For `sbatch`, `--wait` is a flag, which `SBATCH_WAIT` may set to `yes` or `true`.
         let text = options.get(name).unwrap_or_default().to_lowercase();
         if !["", "yes", "true"].contains(&text.as_str()) {
             options.number::<u32>(name)?;
         }
     }
     options.parse_with("kill-command", |name| match name {
+        // The signal is optional. Only validity matters here, not the value.
         "" => Some(0),
         _ => values::signal(name),
     })?;
@@ -503,6 +523,7 @@ pub(crate) fn validate(options: &SlurmOptions) -> Result<(), SlurmError> {
         }
     }
     options.parse_with("distribution", values::distribution)?;
+    // Binding task 0 to no GPUs checks only the syntax.
     tasks::gpu_binding(options, 0, 0).map(drop)
 }
 
@@ -529,6 +550,7 @@ fn distribute_tasks(
         .and_then(|size| size.parse().ok())
         .filter(|size| *size > 0);
     let node_level = distribution.split([':', ',']).next().unwrap_or_default();
+    // The number of consecutive tasks that a node gets in each round.
     let block_size = match node_level.to_lowercase().as_str() {
         "" | "*" | "block" | "pack" | "nopack" => u32::MAX,
         "cyclic" => 1,

@@ -12,6 +12,8 @@ use jiff::tz::TimeZone;
 
 /// The maximum length of an expanded host list.
 const MAX_NODES: usize = 1 << 16;
+/// Names with more ranges keep the order of [`hostlist::unfold`]. This bounds the recursion of [`expand_hostlist`].
+const MAX_REORDERED_RANGES: usize = 8;
 /// Linux's highest real-time signal.
 const MAX_SIGNAL: u8 = 64;
 /// Signal names in the order of their Linux numbers, starting at 1.
@@ -41,7 +43,7 @@ pub fn time_limit(text: &str) -> Option<u64> {
     Some(((days.unwrap_or(0) * 24 + hours) * 60 + minutes + seconds.div_ceil(60)) * 60_000)
 }
 
-/// Parses `500`, `2G` or `1GB` into bytes. A bare number is in MiB.
+/// Parses `500`, `2G` or `1GB` into bytes, rounded up to whole MiB. A bare number is in MiB.
 pub fn memory(text: &str) -> Option<u64> {
     let text = text.trim().to_uppercase();
     let (digits, unit) = split_before(&text, |c| !c.is_ascii_digit());
@@ -61,7 +63,7 @@ fn split_before(text: &str, is_match: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(is_match).unwrap_or(text.len()))
 }
 
-/// Parses `2` or `a100:2` into a model, which may be empty, and a count.
+/// Parses `2`, `a100` or `a100:2` into a model, which may be empty, and a count, which defaults to 1.
 pub fn gpus(text: &str) -> Option<(&str, u32)> {
     let text = text.trim();
     match text.rsplit_once(':') {
@@ -87,11 +89,11 @@ pub fn gres(text: &str) -> Option<(&str, u32)> {
     }
 }
 
-/// Parses `2`, `2-4`, `-4` or `1k` into a minimum and a maximum.
+/// Parses `2`, `2-4`, `-4` or `1k` (1,024) into a minimum and a maximum.
 pub fn range(text: &str) -> Option<(u32, u32)> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     let count = |text: &str| match text.trim().strip_suffix(['k', 'K']) {
-        Some(thousands) => thousands.parse::<u32>().ok()?.checked_mul(1_024),
+        Some(digits) => digits.parse::<u32>().ok()?.checked_mul(1_024),
         None => text.trim().parse().ok(),
     };
     let min = if min.is_empty() { 1 } else { count(min)? };
@@ -135,13 +137,15 @@ pub fn nodes(text: &str) -> Option<Vec<String>> {
 /// Expands a host list in Slurm's order: the last range of a name varies fastest, then the first, the second and so on.
 fn expand_hostlist(list: &str) -> Option<Vec<String>> {
     let plain = hostlist::unfold(list, MAX_NODES).ok()?;
-    let is_deep = |pattern: &str| (3..=8).contains(&pattern.matches('[').count());
-    if !split_outside_brackets(list).any(is_deep) {
+    // With one or two ranges, Slurm's order is the same as the plain one.
+    let needs_reordering =
+        |pattern: &str| (3..=MAX_REORDERED_RANGES).contains(&pattern.matches('[').count());
+    if !split_outside_brackets(list).any(needs_reordering) {
         return Some(plain);
     }
     let mut names = Vec::new();
     for pattern in split_outside_brackets(list) {
-        if !is_deep(pattern) {
+        if !needs_reordering(pattern) {
             names.extend(expand_hostlist(pattern)?);
             continue;
         }
@@ -176,7 +180,7 @@ pub fn distribution(text: &str) -> Option<String> {
     }
     let (levels, packing) = split_before(&text, |c| c == ',');
     let mut kinds = Vec::new();
-    // The levels are nodes, sockets and cores.
+    // Levels 0, 1 and 2 are nodes, sockets and cores. Cores default to the distribution over sockets.
     for (level, kind) in levels.split(':').enumerate() {
         kinds.push(match (level, kind) {
             (0, "*") => "block",
@@ -237,7 +241,7 @@ pub fn features(text: &str) -> Option<Vec<String>> {
     rest.is_empty().then_some(alternatives)
 }
 
-/// Has no files, and resolves every zone name to the caller's zone.
+/// Supplies the caller's zone to [`timestamp::parse`], whatever zone name it looks up. It provides no files.
 struct LocalZone<'a>(&'a TimeZone);
 
 impl SubmitterFiles for LocalZone<'_> {
@@ -266,6 +270,7 @@ pub fn timestamp(text: &str, now_ms: u64, zone: &TimeZone, nearest: TimeOccurren
         .or_else(|| time_of_day(&lowercase))
         .or_else(|| american_date(text, now_ms, zone))
         .unwrap_or_else(|| text.to_owned());
+    // The made-up zone name makes the parser ask `LocalZone` for the zone.
     let parsed = timestamp::parse(
         &format!("{normalised} Here/Local"),
         Duration::from_millis(now_ms),
@@ -277,6 +282,7 @@ pub fn timestamp(text: &str, now_ms: u64, zone: &TimeZone, nearest: TimeOccurren
 
 /// Converts `noon` or `4:30pm` to the 24-hour clock.
 fn time_of_day(text: &str) -> Option<String> {
+    // All of these are Slurm's keywords.
     let words = [
         ("midnight", 0),
         ("elevenses", 11),
@@ -318,7 +324,7 @@ fn local_date(unix_ms: u64, zone: &TimeZone) -> Option<Date> {
     Some(zone.to_datetime(instant).date())
 }
 
-/// Parses an offset such as `+2hours` or `-90`.
+/// Parses an offset such as `+2hours` or `-90`. The unit may be abbreviated, and defaults to seconds.
 fn offset_ms(text: &str) -> Option<i64> {
     let (number, unit) = split_before(text, |c| c.is_ascii_alphabetic());
     let units = [
@@ -337,6 +343,7 @@ fn offset_ms(text: &str) -> Option<i64> {
 fn american_date(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
     let (date, time) = text.split_once('-').unwrap_or((text, "00:00"));
     let digits = date.replace(['/', '.'], "");
+    // An ISO date such as `2026-12-24` also starts with four digits and a dash, and must not match.
     if !time.contains(':')
         || time.contains('-')
         || !digits.bytes().all(|byte| byte.is_ascii_digit())
@@ -364,6 +371,7 @@ pub struct SlurmJobRef {
     pub component: Option<usize>,
 }
 
+/// Shows the job and its elements, without the component or the step.
 impl std::fmt::Display for SlurmJobRef {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.elements {

@@ -11,6 +11,7 @@ pub fn defined_options(options: &SlurmOptions) -> String {
             ("verbose", _) => Some(options.verbosity().to_string()),
             (_, "") => Some("set".to_owned()),
             ("time" | "time-min", _) => values::time_limit(text)
+                // 0 means unlimited, which is shown as it was given.
                 .filter(|ms| *ms > 0)
                 .map(|ms| long_duration(ms / 1_000)),
             ("mem" | "mem-per-cpu" | "mem-per-gpu" | "tmp", _) => {

@@ -1,4 +1,4 @@
-//! Warnings about options that do not have Slurm's effect, where that can change a result.
+//! Warnings about options that behave differently from Slurm's in ways that can change a result.
 
 use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{AllocationKind, GroupSpec, JobSpec};
@@ -66,6 +66,7 @@ pub fn for_options(options: &SlurmOptions) -> Vec<String> {
     {
         warnings.push("--gres is ignored: --gpus-per-node applies".to_owned());
     }
+    // With `--exclusive`, the job gets all of a node's GPUs, however the sockets are counted.
     if options.has("gpus-per-socket") && !options.has("exclusive") && !options.has("quiet") {
         warnings.push(
             "--gpus-per-socket counts --sockets-per-node, not the sockets of the job's CPUs"
@@ -98,7 +99,7 @@ pub fn for_component(first: &SlurmOptions, later: &SlurmOptions) -> Vec<String> 
         .split_whitespace()
         .filter(|name| later.has(name) && first.get(name) != later.get(name))
         .map(|name| {
-            format!("--{name} is ignored after `:`: that of the first program applies to all")
+            format!("--{name} is ignored after `:`: the first program's value applies to all")
         })
         .collect()
 }
@@ -112,6 +113,7 @@ pub(crate) fn for_heterogeneous_job(spec: &JobSpec, options: &SlurmOptions) -> O
         Some(_) => {
             "Slurm rejects an array of heterogeneous jobs; here each element has all components"
         }
+        // A job that `srun` submits for its own step has no script to use the ids.
         None if options.has("quiet") || spec.is_held_for(AllocationKind::Step) => return None,
         None => "the components share one job id and end together: name one as ID+OFFSET",
     };
@@ -137,6 +139,7 @@ pub fn for_rounded_gpus(spec: &JobSpec) -> Vec<String> {
 
 fn rounding_warning(spec: &JobSpec, group: &GroupSpec) -> Option<String> {
     let layout = group.layout.as_deref()?;
+    // A job that asks for whole nodes expects all of their GPUs.
     if layout.whole_nodes {
         return None;
     }
@@ -160,6 +163,7 @@ fn rounding_warning(spec: &JobSpec, group: &GroupSpec) -> Option<String> {
         ));
     }
 
+    // Even where GPUs are divided unevenly, CPUs and memory are sized for the node with the most.
     let uniform_total = group.resources.devices().saturating_mul(nodes);
     let scales_with_gpus = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
     if allocated < uniform_total && scales_with_gpus {

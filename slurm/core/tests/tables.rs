@@ -1,6 +1,6 @@
 //! Table-driven tests of the options and directives that real scripts and clients use. Each must parse, or be rejected
 //! with advice.
-#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+#![allow(clippy::unwrap_used)] // test helpers may panic, as tests do
 
 #[path = "tables/import.rs"]
 mod import;
@@ -15,7 +15,7 @@ use berth_slurm::show::DisplayContext;
 use berth_slurm::{SlurmError, script, values};
 use berth_types::{AllocationKind, JobSpec};
 
-/// 08:00 UTC.
+/// 2027-01-15, 08:00 UTC.
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
@@ -38,6 +38,7 @@ fn parse_spec(lines: &str) -> Result<JobSpec, SlurmError> {
     Ok(parse_draft(lines)?.spec)
 }
 
+/// Builds the job for a script that has each of `lines` as an `#SBATCH` directive.
 fn parse_draft(lines: &str) -> Result<job::JobDraft, SlurmError> {
     let caller = CallerContext {
         user: "ada".into(),
@@ -62,14 +63,15 @@ fn parse_draft(lines: &str) -> Result<job::JobDraft, SlurmError> {
 
 #[test]
 fn directives_determine_per_node_resources() {
+    // A memory of 0 means that the directives request none.
     for (lines, (nodes, cpus, gpus, mem_mib)) in [
         (
             "--nodes=4 # four\n--ntasks-per-node 8\n--cpus-per-task=12\n--gres=gpu:h100:8",
-            (4, 96, 8, 0),
+            (4, 8 * 12, 8, 0),
         ),
         (
             "-N2 --tasks-per-node=4 --gpus-per-task=1 --mem-per-gpu=10G",
-            (2, 4, 4, 40_960),
+            (2, 4, 4, 4 * 10 * 1_024),
         ),
         (
             "-n 1 -c 4 --mem=954M -J dask-worker -A vision -p gpu -t 00:30:00",
@@ -77,7 +79,7 @@ fn directives_determine_per_node_resources() {
         ),
         (
             "--gpus-per-node=a100:4 --ntasks-per-gpu=1 --cpus-per-gpu=3 --mem-per-cpu=100",
-            (1, 12, 4, 1_200),
+            (1, 4 * 3, 4, 4 * 3 * 100),
         ),
         (
             "--array=0-5%2 --signal=USR2@90 --wckey=submitit --open-mode=append --mem=1GB",
@@ -115,8 +117,8 @@ fn time_limits_round_up_to_minutes() {
         ("90", 90),
         ("1:30", 2),
         ("2:00:00", 120),
-        ("1-0", 1_440),
-        ("1-2:03", 1_563),
+        ("1-0", 24 * 60),
+        ("1-2:03", 26 * 60 + 3),
         ("UNLIMITED", 0),
     ] {
         let spec = parse_spec(&format!("--time={text}")).unwrap();
@@ -164,7 +166,10 @@ fn commands_from_skypilot_dstack_and_scripts_parse() {
             .unwrap();
         assert!(table.parse(&words[1..]).is_ok(), "{call}");
     }
+}
 
+#[test]
+fn srun_takes_a_pyxis_image_and_leaves_later_options_to_the_command() {
     let line = "--container-image nvcr.io#nvidia/pytorch:24.07-py3 python -u train.py -n 2";
     let (options, command) = SRUN.parse(&words(line)).unwrap();
     assert_eq!(
@@ -172,13 +177,16 @@ fn commands_from_skypilot_dstack_and_scripts_parse() {
         "docker://nvcr.io/nvidia/pytorch:24.07-py3"
     );
     assert_eq!(command, words("python -u train.py -n 2"));
+}
 
+#[test]
+fn sbatch_parses_without_a_script() {
     let (options, _) = SBATCH.parse(&words("--parsable")).unwrap();
     assert!(options.has("parsable"));
 }
 
 #[test]
-fn timestamps_host_lists_and_distributions_parse_as_in_slurm() {
+fn begin_times_accept_slurm_keywords() {
     // The caller's clock shows 08:00.
     for (text, hours) in [
         ("noon", 4),
@@ -189,10 +197,18 @@ fn timestamps_host_lists_and_distributions_parse_as_in_slurm() {
         let spec = parse_spec(&format!("--begin={text}")).unwrap();
         assert_eq!(spec.starts.begin_ms, NOW_MS + hours * HOUR_MS, "{text}");
     }
+}
+
+#[test]
+fn host_lists_expand_in_slurm_order() {
     assert_eq!(
         values::nodes("x,a[0-1]b[2-3]c[4]"),
         Some(words("x a0b2c4 a1b2c4 a0b3c4 a1b3c4"))
     );
+}
+
+#[test]
+fn distributions_are_validated_and_get_their_defaults() {
     assert_eq!(
         values::distribution("*:*:*,Pack").as_deref(),
         Some("block:cyclic:cyclic,pack")

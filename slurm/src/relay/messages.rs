@@ -15,13 +15,14 @@ use crate::step::terminal;
 use crate::{EarlyExit, SlurmResult};
 
 /// A second interrupt within this time ends the step.
-const DOUBLE_INTERRUPT_MS: u64 = 1_000;
-const DOUBLE_INTERRUPT: Duration = Duration::from_millis(DOUBLE_INTERRUPT_MS);
+const DOUBLE_INTERRUPT_WINDOW: Duration = Duration::from_secs(1);
+/// How long interrupted tasks have before they are killed.
+const INTERRUPT_GRACE_MS: u64 = 1_000;
 const JOB_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct SrunFrontEnd<'a> {
     step: &'a SrunStep<'a>,
-    /// The step id, such as `7.0`.
+    /// The step id, such as `7.0`. Empty until the launch.
     id: String,
     nodes_by_rank: Vec<usize>,
     /// The job's worker on each node.
@@ -32,6 +33,7 @@ pub(super) struct SrunFrontEnd<'a> {
     /// The ranks that have exited.
     exited: BTreeSet<u32>,
     first_exit: Option<Instant>,
+    /// Held while a task has the terminal (`--pty`).
     raw_mode: Option<terminal::RawModeGuard>,
     has_reported_stop: bool,
     /// Why the tasks could not be launched.
@@ -46,6 +48,7 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
             self.raw_mode = terminal::RawModeGuard::enable();
         }
         self.step.launch(placed).map_err(|error| {
+            // The engine takes only a message, so the real error is kept for `finish`.
             self.launch_error = Some(error);
             "its tasks cannot be launched".to_owned()
         })
@@ -102,13 +105,13 @@ impl StepFrontEnd for SrunFrontEnd<'_> {
         let number = signal.as_raw().unsigned_abs();
         let is_second = self
             .last_interrupt
-            .is_some_and(|time| time.elapsed() < DOUBLE_INTERRUPT);
+            .is_some_and(|time| time.elapsed() < DOUBLE_INTERRUPT_WINDOW);
         match signal {
             Signal::USR1 | Signal::USR2 => Some(EngineInput::Signal(number, None)),
             Signal::INT if is_second || options.has("quit-on-interrupt") => {
                 host.info(&format!("sending Ctrl-C to StepId={}", self.id));
                 host.info("forcing job termination");
-                Some(EngineInput::Signal(number, Some(DOUBLE_INTERRUPT_MS)))
+                Some(EngineInput::Signal(number, Some(INTERRUPT_GRACE_MS)))
             }
             Signal::INT => {
                 self.last_interrupt = Some(Instant::now());
@@ -165,7 +168,7 @@ impl<'a> SrunFrontEnd<'a> {
         self.launch_error.map_or(Ok(()), Err)
     }
 
-    /// True if the job is stopping or has stopped. Reports the cause once.
+    /// True if the step's attempt is stopping or has ended; false if the masters do not answer. Reports the cause once.
     async fn report_if_job_stopping(&mut self) -> bool {
         let host = self.step.host;
         let allocation = self.step.allocation;
@@ -206,6 +209,7 @@ impl<'a> SrunFrontEnd<'a> {
         }
     }
 
+    /// Prints Slurm's message for a stopped step on stderr, at most once. It names the step's first node.
     fn report_stop(&mut self, cause: StopCause) {
         if self.has_reported_stop {
             return;
@@ -224,6 +228,7 @@ impl<'a> SrunFrontEnd<'a> {
         if self.raw_mode.is_some() || self.unreported.is_empty() {
             return;
         }
+        // The tasks may have failed only because their job is being stopped, so that is reported first.
         if !self.has_reported_stop {
             self.report_if_job_stopping().await;
         }

@@ -1,4 +1,6 @@
 //! The `scontrol` subcommands that modify jobs, nodes, partitions and reservations.
+//!
+//! The number passed with each keyword is the length of its shortest abbreviation.
 
 use berth_cli_shared::reservation::{overlap_warnings, placed_jobs};
 use berth_client::{Client, Error};
@@ -16,7 +18,8 @@ use berth_types::{
 
 use crate::console::{note, printable};
 use crate::host::CommandHost;
-use crate::scancel::{expand_job_ids, live_targets, resolve_current_job};
+use crate::job_ids::{expand_job_ids, resolve_current_job};
+use crate::scancel::live_targets;
 use crate::{SlurmResult, fail, fail_bare, print_result};
 
 /// Applies `action` to each job in `ids`, and reports those that the masters reject.
@@ -28,7 +31,7 @@ async fn apply_to_ids(
     let targets = SlurmJobRef::parse_list(ids)
         .map_err(|id| SlurmError::bare(format!("{} for job {id}", error_messages::UNKNOWN_JOB)))?;
     if targets.is_empty() {
-        return fail("no job is named");
+        return fail("no job was specified");
     }
     apply_to_targets(host, targets, action).await
 }
@@ -49,6 +52,7 @@ async fn apply_to_targets(
         };
         match result.await {
             Err(Error::Api(error)) => {
+                // Only Berth's message says why the queue refuses the job.
                 if error.reason == "QUEUE_REFUSES" {
                     host.error(&error.message);
                 }
@@ -70,6 +74,7 @@ pub(super) async fn hold_or_release(
     let user = host.context.user();
     let action = async |client: &Client, job| match client.change(job, change.clone(), &user).await
     {
+        // Releasing a job that is not held counts as success.
         Err(Error::Api(error)) if error.reason == "JOB_NOT_HELD" => Ok(()),
         result => result.map(drop),
     };
@@ -99,6 +104,7 @@ pub(super) async fn requeue(host: &CommandHost, words: &[String], hold: bool) ->
             completed + array.failed + array.cancelled + array.timed_out
         });
         if job.state.is_final() {
+            // This only explains why; the call below is rejected, and sets the exit code.
             host.error(SCRIPT_DROPPED);
         } else if ended > 0 {
             host.warn(&[format!(
@@ -234,6 +240,7 @@ async fn update_nodes(client: &Client, names: &str, mut settings: KeyValueArgs) 
     let nodes = client.nodes().await?;
     crate::nodes::replace_addresses(&nodes, &mut names);
     for name in &names {
+        // A health record without a GPU is about the node itself.
         let is_quarantined = nodes
             .iter()
             .filter(|node| node.spec.name == *name)
@@ -246,11 +253,13 @@ async fn update_nodes(client: &Client, names: &str, mut settings: KeyValueArgs) 
                 );
             }
             ("drain" | "down" | "fail", Some(reason)) => {
-                client.drain(name, reason, state == "down").await?
+                let evicts_jobs = state == "down";
+                client.drain(name, reason, evicts_jobs).await?
             }
             ("resume", _) if is_quarantined => client.return_to_service(name, None).await?,
             ("resume" | "undrain" | "idle", _) => {
                 let message = client.undrain(name).await?;
+                // The masters' reply is worth showing only if the node stays drained.
                 let is_drained =
                     |node: &NodeView| node.spec.name == *name && node.state == NodeState::Draining;
                 if client.nodes().await?.iter().any(is_drained) {
@@ -288,8 +297,9 @@ async fn update_reservation(
 
     let jobs = placed_jobs(client).await?;
     let display = host.display_context(&SlurmOptions::default(), &[]);
-    if let Some(count) = settings.apply_to_reservation(&mut reservation, &display)? {
-        let chosen = reservation.select_nodes(count, &client.nodes().await?, &jobs, &reservations);
+    if let Some(node_count) = settings.apply_to_reservation(&mut reservation, &display)? {
+        let chosen =
+            reservation.select_nodes(node_count, &client.nodes().await?, &jobs, &reservations);
         chosen.map_err(|error| SlurmError::new(error.to_string()))?;
     }
     if reservation.name.is_empty() {

@@ -1,4 +1,4 @@
-//! `scontrol create`, `update` and `delete` of a partition.
+//! `scontrol create`, `update` and `delete` of a partition, which is a queue in Berth.
 
 use berth_client::Client;
 use berth_slurm::settings::KeyValueArgs;
@@ -11,6 +11,7 @@ fn invalid_name<T>(prefix: &str) -> SlurmResult<T> {
     fail_bare(format!("{prefix}: Invalid partition name specified"))
 }
 
+/// Fails when creating a partition that exists, or updating one that does not.
 fn check_name(exists: bool, is_new: bool) -> SlurmResult<()> {
     match (exists, is_new) {
         (true, true) => invalid_name("Error creating the partition"),
@@ -25,6 +26,7 @@ fn close_default_queue(config: &mut SiteConfig) {
     queue.limits.state = QueueState::Closed;
 }
 
+/// Updates a partition, or creates it if `is_new` is set.
 pub(super) async fn update(
     client: &Client,
     name: &str,
@@ -32,12 +34,15 @@ pub(super) async fn update(
     is_new: bool,
 ) -> SlurmResult {
     let change = |config: &mut SiteConfig| -> SlurmResult<()> {
+        // The `default` queue exists even without an entry.
         let exists = name == DEFAULT_QUEUE || config.queues.contains_key(name);
         check_name(exists, is_new)?;
         let limits = &mut config.queues.entry(name.to_owned()).or_default().limits;
         let was_default = limits.is_default;
+        // As in Slurm, only admins may raise a job's priority in a new partition.
         limits.admins_raise |= is_new;
         settings.clone().apply_to_partition(limits)?;
+        // At most one queue is the default.
         if limits.is_default {
             for (other, queue) in &mut config.queues {
                 queue.limits.is_default = other == name;
@@ -59,6 +64,7 @@ pub(super) async fn update(
     let mut after = before.clone();
     settings.apply_to_partition(&mut after)?;
     let change = berth_slurm::partition::basic_change(&after);
+    // Refuse the whole update if the basic change would silently drop a part of it.
     if before.with_change(&change) != after {
         return fail("these masters do not know this setting: upgrade all of them first");
     }

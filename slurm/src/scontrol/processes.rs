@@ -66,6 +66,7 @@ pub(super) fn list_pids(words: &[String]) -> SlurmResult {
     print_result(&format!("{header}\n{lines}"))
 }
 
+/// Runs `scontrol pidinfo PID`, which shows when the process's job reaches its time limit.
 pub(super) async fn pid_info(host: &CommandHost, words: &[String]) -> SlurmResult {
     let Some((id, _)) = words.first().and_then(|pid| inspect(pid.parse().ok()?)) else {
         return fail("name a process of one of your jobs on this node");

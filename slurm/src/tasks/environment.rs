@@ -19,6 +19,8 @@ pub(super) fn for_task(node_env: &EnvMap, plan: &TaskPlan, task: &PlannedTask) -
     env
 }
 
+/// Variables that describe this node override those from `srun`, which may run elsewhere. So do an image's variables,
+/// as with pyxis. A few others only fill gaps, and the rest are dropped.
 fn merge_node_variables(env: &mut EnvMap, node_env: &EnvMap, plan: &TaskPlan) {
     for (name, value) in node_env {
         if SCRIPT_VARIABLES.contains(&name.as_str()) {
@@ -33,14 +35,15 @@ fn merge_node_variables(env: &mut EnvMap, node_env: &EnvMap, plan: &TaskPlan) {
         }
     }
 
-    // The node's `BASH_ENV` replaces the user's own, which is passed on under another name.
+    // The node's `BASH_ENV` is a prelude named `.bash_env`. It sources the user's own file from `BERTH_BASH_ENV`, which
+    // therefore must not be the prelude itself.
     if !plan.in_image
         && let Some(file) = plan.env.get("BASH_ENV")
         && !file.ends_with(".bash_env")
     {
         env.insert("BERTH_BASH_ENV".to_owned(), file.clone());
     }
-    // The first directory of the node's `PATH` stays first.
+    // The first directory of the node's `PATH` has Berth's Slurm commands, so it stays first.
     if let Some(commands_dir) = node_env.get("PATH").and_then(|path| path.split(':').next())
         && let Some(path) = env.get_mut("PATH")
     {
@@ -58,6 +61,7 @@ fn set_gpu_variables(env: &mut EnvMap, node_env: &EnvMap, task: &PlannedTask) {
     };
     let name_of = |index: &u32| step_gpus.get(*index as usize).copied();
     let task_gpus = Vec::from_iter(task.gpus.iter().filter_map(name_of)).join(",");
+    // The node may name its GPUs by UUID, but Slurm's variable holds only indices.
     let are_numbers = !task_gpus.is_empty() && !task_gpus.contains(char::is_alphabetic);
     if are_numbers {
         env.insert("SLURM_STEP_GPUS".to_owned(), step_gpus.join(","));

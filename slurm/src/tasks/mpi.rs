@@ -1,4 +1,5 @@
-//! MPI wire-up through PMI-2 or PMIx. Each node serves its own tasks, and `srun` relays fence data between nodes.
+//! Lets MPI ranks find each other through PMI-2 or PMIx. Each node serves its own tasks. At a fence, which is a barrier
+//! that also exchanges data, `srun` relays that data between the nodes.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,22 +11,23 @@ use std::sync::mpsc::{Sender, channel};
 use berth_proto::v1::{TaskPlan, from_tasks};
 use berth_slurm::environment::EnvMap;
 
-use super::send_to_srun;
+use super::send_node_message;
 use crate::host::CommandHost;
 use crate::pmi;
 use crate::pmix::{self, library::PmixEvent, library::PmixServer};
 
 const PMIX_SONAME: &str = "libpmix.so.2";
 const NO_PMIX_WARNING: &str =
-    "PMIx is not served, so each rank of an MPI would run alone; PMIX_LIBRARY names the library";
+    "PMIx is unavailable, so MPI ranks cannot find each other; set PMIX_LIBRARY to its library";
 
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
+#[expect(clippy::large_enum_variant, reason = "there is only one per process")]
 pub(super) enum MpiServer {
     None,
     Pmi(Arc<pmi::PmiServer>),
     Pmix {
         server: PmixServer,
-        fenced: Sender<Vec<u8>>,
+        /// Passes the data of all nodes to the thread that waits in a fence.
+        fence_data_tx: Sender<Vec<u8>>,
         /// Holds the library's sockets and shared memory.
         _dir: tempfile::TempDir,
     },
@@ -37,7 +39,7 @@ impl MpiServer {
     pub(super) fn start(host: &CommandHost, plan: &TaskPlan) -> Self {
         match plan.mpi.as_str() {
             "pmi2" => {
-                let server = pmi::PmiServer::for_step(plan, |kind| send_to_srun(0, kind));
+                let server = pmi::PmiServer::for_step(plan, send_node_message);
                 Self::Pmi(Arc::new(server))
             }
             "pmix" => serve_pmix(plan, &find_pmix_library(host, plan)).unwrap_or_else(|reason| {
@@ -83,7 +85,7 @@ impl MpiServer {
         match self {
             Self::None => {}
             Self::Pmi(server) => server.release(data),
-            Self::Pmix { fenced, .. } => _ = fenced.send(data.to_vec()),
+            Self::Pmix { fence_data_tx, .. } => _ = fence_data_tx.send(data.to_vec()),
         }
     }
 }
@@ -93,6 +95,7 @@ fn find_pmix_library(host: &CommandHost, plan: &TaskPlan) -> PathBuf {
     if let Some(file) = plan.env.get("PMIX_LIBRARY") {
         return PathBuf::from(file);
     }
+    // In an image, tasks get the image's `PATH`, which this process has too, instead of the one from `srun`.
     let env = if plan.in_image { &host.env } else { &plan.env };
     let dirs = env
         .get("PATH")
@@ -127,16 +130,17 @@ fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<MpiServer, String> {
         &pmix::job_attributes(&job, &path, &ranks_by_node),
     )?;
 
-    let (fenced, released) = channel();
+    let (fence_data_tx, fence_data_rx) = channel();
     std::thread::spawn(move || {
         for event in inbox {
             match event {
                 PmixEvent::Aborted(code) => {
-                    send_to_srun(0, from_tasks::Kind::Abort(code.unsigned_abs().max(1)))
+                    // An abort must fail the step, even with code 0.
+                    send_node_message(from_tasks::Kind::Abort(code.unsigned_abs().max(1)))
                 }
                 PmixEvent::FenceEntered(data, fence) => {
-                    send_to_srun(0, from_tasks::Kind::Fence(data.into()));
-                    fence.release(released.recv().unwrap_or_default());
+                    send_node_message(from_tasks::Kind::Fence(data.into()));
+                    fence.release(fence_data_rx.recv().unwrap_or_default());
                 }
                 _ => {}
             }
@@ -144,7 +148,7 @@ fn serve_pmix(plan: &TaskPlan, library: &Path) -> Result<MpiServer, String> {
     });
     Ok(MpiServer::Pmix {
         server,
-        fenced,
+        fence_data_tx,
         _dir: dir,
     })
 }

@@ -1,4 +1,4 @@
-//! The process of one task of a step: spawning it, forwarding its output, and collecting its exit status.
+//! The process of one task of a step: its prolog and epilog, spawning, output, signals and exit status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -29,11 +29,12 @@ use crate::step::streams::create_output_file;
 
 pub(super) const TASK_PID: &str = "SLURM_TASK_PID";
 const SCRIPT_CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
-/// The longest pause in output after a task exits. Other processes may keep its pipes open for ever.
+/// How long to wait for more output after a task exits. Other processes may keep its pipes open for ever.
 const DRAIN_TIMEOUT: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 200_000_000,
 };
+/// Keeps a leftover process that never stops writing from delaying the task's exit for ever.
 const MAX_CHUNKS_AFTER_EXIT: u32 = 32;
 const EPILOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -54,7 +55,9 @@ pub(super) struct SpawnedTask {
     pub(super) pid: Pid,
     /// Set once the process has been waited for, after which its pid may be reused.
     is_reaped: Arc<AtomicBool>,
+    /// The master side of the task's pseudo-terminal.
     terminal: Option<OwnedFd>,
+    /// Writes to the task's standard input, unless that is a file.
     pub(super) input: Option<File>,
 }
 
@@ -67,6 +70,7 @@ pub(super) fn start_all(
 ) -> BTreeMap<u32, SpawnedTask> {
     rustix::process::umask(rustix::fs::Mode::from_bits_truncate(plan.umask));
     crate::rlimits::raise(|name| plan.limits.get(name).copied());
+    // An image may lack the caller's directory, in which case its tasks stay in the current one.
     if let Err(error) = std::env::set_current_dir(&plan.work_dir)
         && !plan.in_image
     {
@@ -78,10 +82,10 @@ pub(super) fn start_all(
     }
 
     let mut processes = BTreeMap::new();
-    let mut opened = BTreeSet::new();
+    let mut opened_files = BTreeSet::new();
     for task in &plan.tasks {
         let env = environment::for_task(&host.env, plan, task);
-        match spawn_task(plan, task, env, mpi, &mut opened, events.clone()) {
+        match spawn_task(plan, task, env, mpi, &mut opened_files, events.clone()) {
             Ok(process) => {
                 processes.insert(task.rank, process);
             }
@@ -98,12 +102,13 @@ pub(super) fn start_all(
     processes
 }
 
+/// Runs the prolog and starts the task. A thread then forwards its output, runs the epilog and sends `Exited`.
 fn spawn_task<'a>(
     plan: &TaskPlan,
     task: &'a PlannedTask,
     mut env: EnvMap,
     mpi: &mut MpiServer,
-    opened: &mut BTreeSet<&'a str>,
+    opened_files: &mut BTreeSet<&'a str>,
     events: UnboundedSender<LauncherEvent>,
 ) -> Result<SpawnedTask, SpawnError> {
     if !plan.prolog.is_empty() {
@@ -124,7 +129,7 @@ fn spawn_task<'a>(
         crate::console::note(&format!("srun: warning: {warning}"));
     }
     command.args(args).env_clear().envs(&env);
-    let terminal = connect_stdio(&mut command, task, plan.append, opened)?;
+    let terminal = connect_stdio(&mut command, task, plan.append, opened_files)?;
     let mut child = berth_host::exec_with_pid(&mut command, name, TASK_PID)
         .and_then(|()| command.spawn())
         .map_err(with_context(&format!("execve(): {name}")))?;
@@ -176,28 +181,29 @@ fn epilog_command(plan: &TaskPlan, env: EnvMap, task_pid: u32) -> Option<Command
 }
 
 /// Runs a task epilog. A timeout kills only the epilog itself; its children end with the step.
+/// The error text continues the message "TaskEpilog failed".
 fn run_epilog(mut command: Command, timeout: Option<Duration>) -> Result<(), String> {
     let failed = |error| format!("to run: {error}");
     let mut child = command.spawn().map_err(failed)?;
     let start = Instant::now();
-    let mut killed = String::new();
+    let mut kill_note = String::new();
     while let Some(timeout) = timeout
         && child.try_wait().map_err(failed)?.is_none()
     {
         if start.elapsed() >= timeout {
             child.kill().map_err(failed)?;
-            killed = format!(", killed after {} s", timeout.as_secs_f64());
+            kill_note = format!(", killed after {} s", timeout.as_secs_f64());
             break;
         }
         std::thread::sleep(EPILOG_POLL_INTERVAL);
     }
     match child.wait().map_err(failed)?.into_raw() {
         0 => Ok(()),
-        status => Err(format!("status={status}{killed}")),
+        status => Err(format!("status={status}{kill_note}")),
     }
 }
 
-/// A task whose prolog fails does not start.
+/// Runs a task prolog, and applies its output to `env`. A task whose prolog fails does not start.
 fn run_prolog(file: &str, rank: u32, env: &mut EnvMap) -> io::Result<()> {
     let output = Command::new(file)
         .env_clear()
@@ -214,7 +220,7 @@ fn run_prolog(file: &str, rank: u32, env: &mut EnvMap) -> io::Result<()> {
     Ok(())
 }
 
-/// Slurm also looks in the working directory, after `PATH`.
+/// Searches `PATH` and then, as Slurm does, the working directory.
 fn find_executable(name: &str, env: &EnvMap) -> PathBuf {
     if name.contains('/') {
         return name.into();
@@ -234,7 +240,7 @@ fn connect_stdio<'a>(
     command: &mut Command,
     task: &'a PlannedTask,
     append: bool,
-    opened: &mut BTreeSet<&'a str>,
+    opened_files: &mut BTreeSet<&'a str>,
 ) -> Result<Option<OwnedFd>, SpawnError> {
     if let Some(size) = task.terminal {
         let master = terminal::open((size.rows, size.columns))
@@ -244,7 +250,7 @@ fn connect_stdio<'a>(
     }
     // Only the first stream that opens a file may truncate it.
     let mut create = |file: &'a str| {
-        let is_first = opened.insert(file);
+        let is_first = opened_files.insert(file);
         create_output_file(file, append || !is_first)
     };
     command
@@ -265,6 +271,7 @@ fn pipe_or_file<'a>(
     Ok(opened.into())
 }
 
+/// Forwards `outputs`, which are standard output and error, until the task has exited and they are drained.
 fn wait_for_exit(
     mut child: Child,
     rank: u32,
@@ -289,6 +296,7 @@ fn forward_output(mut output: File, is_reaped: &AtomicBool, send: impl Fn(Bytes)
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut late_chunks = 0;
     while late_chunks < MAX_CHUNKS_AFTER_EXIT {
+        // Read before polling, so that a timeout (`Ok(0)`) proves that nothing was left after the exit.
         let was_reaped = is_reaped.load(Ordering::Acquire);
         match poll(
             &mut [PollFd::new(&output, PollFlags::IN)],

@@ -46,6 +46,7 @@ impl StepMeter {
         let sampled_bytes = self.peak_bytes.load(Ordering::Relaxed);
         Some(HostUsage {
             cpu_ms: cpu_time.num_milliseconds().unsigned_abs(),
+            // The kernel's figure catches a peak of a single process between two samples.
             mem_peak_bytes: sampled_bytes.max(max_rss_kib << 10),
         })
     }

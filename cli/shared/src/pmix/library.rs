@@ -12,14 +12,20 @@ const NOT_SUPPORTED: c_int = -47;
 /// The operation is complete, and no callback follows.
 const OPERATION_SUCCEEDED: c_int = -157;
 const RANK_WILDCARD: u32 = u32::MAX - 1;
-const STRING: u16 = 3;
-const UINT32: u16 = 14;
+const TYPE_STRING: u16 = 3;
+const TYPE_UINT32: u16 = 14;
 const NAMESPACE_BYTES: usize = 256;
 const KEY_BYTES: usize = 512;
 
-type ReleaseCallback = unsafe extern "C" fn(*mut c_void);
-type FenceCallback =
-    unsafe extern "C" fn(c_int, *const u8, usize, *mut c_void, ReleaseCallback, *mut c_void);
+type ReleaseCallback = unsafe extern "C" fn(release_argument: *mut c_void);
+type FenceCallback = unsafe extern "C" fn(
+    status: c_int,
+    data: *const u8,
+    length: usize,
+    argument: *mut c_void,
+    release: ReleaseCallback,
+    release_argument: *mut c_void,
+);
 /// A null callback, which makes the call blocking.
 type NoCallback = *const c_void;
 
@@ -49,6 +55,7 @@ struct RawValue {
 union RawValueData {
     text: *const c_char,
     number: u32,
+    /// Makes the union as large as its largest member in C.
     padding: [usize; 3],
 }
 
@@ -114,6 +121,8 @@ fn send_event(event: PmixEvent) {
     }
 }
 
+// The library calls the next four functions on its own thread. Unused pointers are declared as `usize`.
+
 extern "C" fn on_connected(process: &RawProc, _: usize, _: usize, _: usize) -> c_int {
     send_event(PmixEvent::Connected(process.rank));
     OPERATION_SUCCEEDED
@@ -136,6 +145,7 @@ extern "C" fn on_abort(
     _argument: usize,
 ) -> c_int {
     send_event(PmixEvent::Aborted(code));
+    // This promises a callback that never comes, so the rank waits until it is stopped with the others.
     SUCCESS
 }
 
@@ -200,7 +210,7 @@ impl PmixServer {
             namespace: to_c_array(namespace),
         };
 
-        // `pmix_server_module_t`, with room for what later versions add.
+        // `pmix_server_module_t`: a table of callbacks in a fixed order, with room for what later versions add.
         let callbacks = Box::leak(Box::new([null::<c_void>(); 64]));
         callbacks[..4].copy_from_slice(&[
             on_connected as _,
@@ -256,20 +266,20 @@ impl PmixServer {
             },
         )?;
 
-        let mut next = null_mut();
+        let mut cursor = null_mut();
         let mut variables = Vec::new();
         // SAFETY: the standard's signature.
         self.call("PMIx_server_setup_fork", |setup: SetupForkFn| unsafe {
-            setup(&process, &mut next)
+            setup(&process, &mut cursor)
         })?;
         // SAFETY: the library has made a list of C strings that ends with a null pointer.
         unsafe {
-            while !next.is_null() && !(*next).is_null() {
-                let entry = CStr::from_ptr(*next).to_string_lossy();
+            while !cursor.is_null() && !(*cursor).is_null() {
+                let entry = CStr::from_ptr(*cursor).to_string_lossy();
                 if let Some((name, value)) = entry.split_once('=') {
                     variables.push((name.to_owned(), value.to_owned()));
                 }
-                next = next.add(1);
+                cursor = cursor.add(1);
             }
         }
         Ok(variables)
@@ -286,18 +296,18 @@ impl PmixServer {
     }
 }
 
-/// The result points into `values`.
+/// Converts attributes for the library. The result points into `values`, and must not outlive them.
 fn to_raw_infos(values: &[(&str, PmixValue)]) -> Vec<RawInfo> {
     let info = |(key, value): &(&str, PmixValue)| {
         let mut data = RawValueData { padding: [0; 3] };
         let kind = match value {
             PmixValue::Text(text) => {
                 data.text = text.as_ptr();
-                STRING
+                TYPE_STRING
             }
             PmixValue::Number(number) => {
                 data.number = *number;
-                UINT32
+                TYPE_UINT32
             }
         };
         RawInfo {

@@ -106,6 +106,7 @@ fn learned_stage_text(policy: &PolicyView) -> String {
     }
 }
 
+/// Names the policy, and reports how many planning rounds have run.
 fn planning_text(status: &StatusView) -> String {
     let policy = if status.policy.is_empty() {
         String::new()
@@ -117,6 +118,7 @@ fn planning_text(status: &StatusView) -> String {
     format!("{policy}{rounds} rounds, the last took {last_ms:.1} ms")
 }
 
+/// Renders the masters. `MATCHED` is the last Raft log index that each is known to have.
 pub fn masters(printer: &OutputPrinter, masters: &[MasterView]) -> CommandOutput {
     let rows = masters.iter().map(|master| {
         vec![
@@ -204,6 +206,7 @@ pub fn event(event: &ClusterEvent, nodes: &BTreeMap<NodeId, String>) -> CommandO
 pub fn why_pending(explanation: &WhyView) -> CommandOutput {
     let job = format!("{} ({})", explanation.job, state_name(explanation.state));
     let because = match explanation.reason.as_str() {
+        // `None` is Slurm's reason code for no particular reason.
         "" | "None" => explanation.text.clone(),
         reason => format!("{reason}: {}", explanation.text),
     };
@@ -247,6 +250,7 @@ pub fn why_pending(explanation: &WhyView) -> CommandOutput {
 
 fn expected_text(expected: ExpectedStart) -> String {
     let now_ms = now_ms();
+    // An estimate may already have passed, so every wait is shown as at least a second.
     let wait = |at_ms: u64| approx_duration(at_ms.saturating_sub(now_ms).max(1_000));
     let accuracy = match expected.between_ms {
         None => "by finished jobs, or else `expected` and time limits; no interval yet".to_owned(),

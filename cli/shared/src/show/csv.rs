@@ -55,6 +55,7 @@ fn items(value: &Value) -> &[Value] {
         Value::Object(fields) => fields,
         _ => return std::slice::from_ref(value),
     };
+    // An object that only wraps a list stands for that list.
     let content = Vec::from_iter(fields.iter().filter(|(key, _)| *key != "next_page_token"));
     if let [(_, Value::Array(list))] = content[..] {
         return list;
@@ -76,7 +77,7 @@ fn column_names(rows: &[Map<String, Value>]) -> Vec<String> {
     let all_keys = Map::from_iter(keys.map(|key| (key.clone(), Value::Null)));
     let mut columns = Vec::new();
     for key in all_keys.keys() {
-        // A key that is null in one row may be an object in another.
+        // A key that is null in one row may be an object in another. Its subkeys are then the only columns.
         let prefix = format!("{key}.");
         let has_subkeys = all_keys.keys().any(|other| other.starts_with(&prefix));
         let mut values = rows.iter().filter_map(|row| row.get(key));

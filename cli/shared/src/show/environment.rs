@@ -1,4 +1,4 @@
-//! Renders a job's environment (image, uploads, datasets, secrets), labelled with the job file's keys.
+//! Renders a job's launcher and environment (image, uploads, datasets, secrets), labelled with the job file's keys.
 
 use berth_types::JobSpec;
 
@@ -12,7 +12,8 @@ pub(super) fn launch_text(spec: &JobSpec) -> String {
     field_list(&[("launcher", or_empty(launcher)), ("watch", or_empty(watch))])
 }
 
-pub(super) fn text(spec: &JobSpec) -> String {
+/// Renders the environment section of `berth job`. Empty if the job has no such settings.
+pub(super) fn job_section(spec: &JobSpec) -> String {
     let Some(environment) = &spec.setup else {
         return String::new();
     };

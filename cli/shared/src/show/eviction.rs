@@ -7,7 +7,7 @@ use super::OutputPrinter;
 const MINUTE_MS: f64 = 60_000.0;
 const HOUR_MS: f64 = 3_600_000.0;
 
-/// True if the job's attempt is not already stopping. This includes a job that waits for another, lost node.
+/// True if the job has an attempt that is not already stopping, even if the job is fencing a lost node.
 pub fn has_work_to_lose(job: &JobView) -> bool {
     let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
     matches!(phase, Some(AttemptPhase::Starting | AttemptPhase::Running))
@@ -20,7 +20,7 @@ pub fn summary(printer: &OutputPrinter, jobs: &[JobView]) -> String {
             Some(ms) => format!(
                 "{:.1} min, {:.1} GPU-hours",
                 ms as f64 / MINUTE_MS,
-                gpu_hours(job)
+                unsaved_gpu_hours(job)
             ),
             None => "unknown".to_owned(),
         };
@@ -46,10 +46,11 @@ pub fn summary(printer: &OutputPrinter, jobs: &[JobView]) -> String {
     let mut lost = 0.0;
     let mut at_risk = 0.0;
     for job in jobs {
+        // A job that is asked to checkpoint before it stops loses its work only if that fails.
         if job.checkpoints_first {
-            at_risk += gpu_hours(job);
+            at_risk += unsaved_gpu_hours(job);
         } else {
-            lost += gpu_hours(job);
+            lost += unsaved_gpu_hours(job);
         }
     }
     let job_count = match jobs.len() {
@@ -76,6 +77,7 @@ fn consequence(job: &JobView) -> String {
     if job.spec.runs_once() {
         return "ends, and is not requeued".to_owned();
     }
+    // Checkpoints are listed newest first.
     let resume_point = match job.checkpoints.first() {
         Some(checkpoint) => format!("resumes from step {}", checkpoint.step),
         None => "starts from the beginning".to_owned(),
@@ -93,7 +95,7 @@ fn gpus(job: &JobView) -> f64 {
     milligpu as f64 / f64::from(MILLI)
 }
 
-fn gpu_hours(job: &JobView) -> f64 {
+fn unsaved_gpu_hours(job: &JobView) -> f64 {
     job.restart_cost_ms.unwrap_or(0) as f64 / HOUR_MS * gpus(job)
 }
 
@@ -118,6 +120,7 @@ mod tests {
 
     #[test]
     fn summary_lists_unsaved_work_by_job() {
+        // Each job has 1.5 GPUs, so two unsaved hours are 3 GPU-hours.
         let lost = JobView {
             restart_cost_ms: Some(7_200_000),
             checkpoints: Vec::new(),

@@ -28,6 +28,7 @@ pub(super) fn reason(node: &NodeView) -> String {
     let Some(first) = gpus.next() else {
         return String::new();
     };
+    // The history lists the newest change first.
     let cause = first.history.first().map_or("", |note| note.text.as_str());
     let gpu = first.gpu.unwrap_or_default();
     match gpus.count() {
@@ -44,7 +45,7 @@ pub(super) fn short_status(health: &HealthView) -> String {
     }
 }
 
-/// Returns the stage, score, strikes and time of the next test.
+/// Formats the stage, the score and strikes unless they are 0, and when or how the stage can end.
 pub(super) fn status_line(health: &HealthView) -> String {
     let mut text = health.stage.as_str().to_owned();
     if health.score > 0 {
@@ -126,6 +127,7 @@ fn condition_name(condition: GpuCondition) -> &'static str {
     }
 }
 
+/// A missing record is shown as a healthy one.
 pub(super) fn to_json(health: Option<&HealthView>) -> Value {
     let entry_json =
         |entry: &HealthLogEntry| json!({ "at": rfc3339(entry.at_ms), "text": entry.text });

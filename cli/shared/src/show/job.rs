@@ -11,7 +11,7 @@ use berth_template::shell_script;
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     ArrayView, Attempt, AttemptPhase, CheckpointRecord, Generation, GroupSpec, JobProgress,
-    JobState, JobView, NodeId, PastAttempt, TaskPhase, hostlist,
+    JobState, JobView, MILLI, NodeId, PastAttempt, TaskPhase, hostlist,
 };
 use serde_json::{Value, json};
 
@@ -110,6 +110,7 @@ fn node_list(job: &JobView, nodes: impl IntoIterator<Item = NodeId>) -> String {
 /// The node list of a job that holds nodes; otherwise the reason why it does not.
 fn nodes_or_reason(job: &JobView) -> String {
     let nodes = current_nodes(job);
+    // This reason is a warning about a running job, so it is shown beside the nodes.
     if job.reason == "IdleGpus" {
         return format!("{} ({})", node_list(job, nodes), job.reason);
     }
@@ -135,6 +136,7 @@ fn phase_text(job: &JobView, phase: &AttemptPhase) -> String {
     }
 }
 
+/// Renders `berth job`.
 pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOutput {
     let spec = &job.spec;
     let mut text = overview_text(job, now_ms);
@@ -148,23 +150,15 @@ pub fn detail(printer: &OutputPrinter, job: &JobView, now_ms: u64) -> CommandOut
         text.push_str(&field_list(&[("pods", members)]));
     }
     text.push_str(&environment::launch_text(spec));
-    text.push_str(&environment::text(spec));
-    text.push_str(&usage::text(job));
-    text.push_str(&service::text(printer, job));
+    text.push_str(&environment::job_section(spec));
+    text.push_str(&usage::job_section(job));
+    text.push_str(&service::job_section(printer, job));
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(printer, job, attempt));
     }
     text.push_str(&steps_text(printer, job, now_ms));
     text.push_str(&past_attempts_text(printer, job));
-    if !job.checkpoints.is_empty() {
-        text.push_str("\ncheckpoints\n");
-        let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
-        let mut headings = vec!["ATTEMPT", "STEP", "SIZE", "SAVED IN", "PATH"];
-        if !job.checkpoint_locations.is_empty() {
-            headings.extend(["ON NODE", "COPIED TO"]);
-        }
-        text.push_str(&printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]));
-    }
+    text.push_str(&checkpoints_text(printer, job));
     CommandOutput {
         text,
         json: full(job),
@@ -200,7 +194,7 @@ fn overview_text(job: &JobView, now_ms: u64) -> String {
     ])
 }
 
-/// Omits the limit for service replicas, which restart indefinitely.
+/// Omits the limit for service replicas, which restart indefinitely. A service shows its restarts in its own section.
 fn restarts_text(job: &JobView) -> String {
     match (&job.spec.service, job.replica_of) {
         (None, _) => format!("{} of {}", job.restarts, job.spec.restart.max_restarts),
@@ -229,7 +223,11 @@ fn progress_text(progress: &JobProgress) -> String {
 }
 
 fn quantity_text(thousandths: u64, unit: &str) -> String {
-    let plural = if thousandths == 1_000 { "" } else { "s" };
+    let plural = if thousandths == u64::from(MILLI) {
+        ""
+    } else {
+        "s"
+    };
     format!("{} {unit}{plural}", milli_text(thousandths))
 }
 
@@ -248,6 +246,7 @@ fn parameters_text(job: &JobView) -> String {
     join(job.parameters.iter().map(value), " ")
 }
 
+/// Formats a group like `worker: 4 x (1 GPU, 2 CPUs), gang: python3 train.py`.
 fn group_text(group: &GroupSpec) -> String {
     let resources = &group.resources;
     let size = if group.min_workers == group.max_workers {
@@ -311,6 +310,7 @@ fn attempt_text(printer: &OutputPrinter, job: &JobView, attempt: &Attempt) -> St
 
     let rows = attempt.tasks.iter().map(|task| {
         let placement = &task.placement;
+        // A whole GPU is shown by its index, and half of GPU 1 as `0.5*1`.
         let gpus = placement.gpus.iter().map(|share| match share.milligpu {
             1000 => share.gpu.to_string(),
             part => format!("{}*{}", milli_text(part.into()), share.gpu),
@@ -345,6 +345,7 @@ pub(crate) fn borrowed_text(job: &JobView) -> String {
     }
 }
 
+/// Describes the current members of a gang that can change without a restart.
 fn generation_text(generation: &Generation) -> String {
     let activity = match (generation.is_forming, &generation.loss) {
         (true, _) => "regroup",
@@ -426,6 +427,19 @@ fn past_attempt_row(job: &JobView, past: &PastAttempt) -> Vec<String> {
         node_list(job, nodes),
         end_text(job, &past.end),
     ]
+}
+
+fn checkpoints_text(printer: &OutputPrinter, job: &JobView) -> String {
+    if job.checkpoints.is_empty() {
+        return String::new();
+    }
+    let mut headings = vec!["ATTEMPT", "STEP", "SIZE", "SAVED IN", "PATH"];
+    if !job.checkpoint_locations.is_empty() {
+        headings.extend(["ON NODE", "COPIED TO"]);
+    }
+    let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
+    let table = printer.table(&headings, rows, &["ATTEMPT", "STEP", "SIZE", "SAVED IN"]);
+    format!("\ncheckpoints\n{table}")
 }
 
 fn checkpoint_row(job: &JobView, checkpoint: &CheckpointRecord) -> Vec<String> {

@@ -84,7 +84,7 @@ mod tests {
             "job.started job 7 `digits` starts as attempt 2 on 3 nodes with 3 tasks from step 100",
         ];
         assert_eq!(event_lines(u64::MAX), expected);
-        // Events that the masters still have are not duplicated.
+        // Events that the masters still have are not duplicated. The first two happened at the time of submission.
         assert!(event_lines(job.submitted_ms).is_empty());
         assert_eq!(event_lines(job.submitted_ms + 1), expected[..2]);
     }

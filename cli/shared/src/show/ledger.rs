@@ -38,14 +38,14 @@ pub fn for_job(printer: &OutputPrinter, ledger: &JobLedger) -> CommandOutput {
     let rows = ledger.classes.classes().map(|(class, time)| {
         vec![
             class.as_str().into(),
-            hours(time),
+            gpu_hours_text(time),
             percent(time, allocated),
             description(class).into(),
         ]
     });
     let total_row = vec![
         "held".into(),
-        hours(allocated),
+        gpu_hours_text(allocated),
         percent(allocated, allocated),
         String::new(),
     ];
@@ -55,13 +55,13 @@ pub fn for_job(printer: &OutputPrinter, ledger: &JobLedger) -> CommandOutput {
         &["GPU-HOURS", "SHARE"],
     );
     if ledger.borrowed > 0 {
-        let borrowed = hours(ledger.borrowed);
+        let borrowed = gpu_hours_text(ledger.borrowed);
         text.push_str(&format!(
             "\n{borrowed} GPU-hours were borrowed, and do not count towards quota or fair share\n"
         ));
     }
     if ledger.unsaved > 0 {
-        let unsaved = hours(ledger.unsaved);
+        let unsaved = gpu_hours_text(ledger.unsaved);
         text.push_str(&format!(
             "\n{unsaved} GPU-hours are not checkpointed yet: stopping the job now would lose them\n"
         ));
@@ -81,6 +81,7 @@ pub fn for_job(printer: &OutputPrinter, ledger: &JobLedger) -> CommandOutput {
 
 /// Renders `berth report`.
 pub fn report(printer: &OutputPrinter, report: &GoodputReport) -> CommandOutput {
+    // `others` is the time that has no row of its own.
     let mut total = report.others;
     let mut used = MeasuredUsage::default();
     let mut rows = Vec::new();
@@ -146,11 +147,12 @@ fn report_row(
     used: &MeasuredUsage,
 ) -> Vec<String> {
     let allocated = ledger.total();
+    // A `task_ms` of 0 means that no CPU usage was measured.
     let cpu_hours = (used.task_ms > 0).then(|| format!("{:.3}", used.held_cpu_ms as f64 / HOUR_MS));
     let mut row = vec![
         queue.to_owned(),
         user.to_owned(),
-        hours(allocated),
+        gpu_hours_text(allocated),
         percent(ledger[TimeClass::Productive], allocated),
         usage::percent(used.utilisation()),
         or_dash(used.gpu_mem_mean_bytes().map(bytes_text)),
@@ -196,7 +198,7 @@ fn gpu_seconds(time: u64) -> f64 {
     time as f64 / GPU_SECOND
 }
 
-fn hours(time: u64) -> String {
+fn gpu_hours_text(time: u64) -> String {
     format!("{:.3}", gpu_seconds(time) / 3_600.0)
 }
 

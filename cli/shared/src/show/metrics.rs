@@ -1,4 +1,4 @@
-//! Renders the metrics that jobs have reported.
+//! Renders the metrics that jobs have reported. The API and the JSON keys call them figures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ const MAX_COLUMNS: usize = 6;
 pub fn format_number(value: f64) -> String {
     match value.abs() {
         magnitude if !magnitude.is_finite() => "NaN".to_owned(),
+        // Whole numbers are shown in full while an `f64` holds all of their digits.
         magnitude if magnitude < 1e15 && value.fract() == 0.0 => format!("{value}"),
         100.0..1e6 => format!("{value:.1}"),
         0.01..100.0 => format!("{value:.4}"),
@@ -50,6 +51,7 @@ pub fn to_json(job: &JobCurves) -> Value {
         let seconds = rank.step_us.map(|us| us as f64 / 1e6);
         json!({ "rank": rank.rank, "step": rank.step, "step_seconds": seconds, "slow": rank.slow })
     });
+    // A service's traffic and replicas, minute by minute.
     let minutes = job.minutes.iter().map(|minute| {
         json!({
             "at": berth_job::timestamp::rfc3339(minute.at_ms),

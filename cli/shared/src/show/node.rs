@@ -10,6 +10,7 @@ use super::health;
 use super::printer::{CommandOutput, OutputPrinter, field_list, join, non_zero, or_empty};
 use super::time::{bytes_text, milli_text, rfc3339};
 
+/// Returns the node's state, or its health stage if that keeps an otherwise ready node out of service.
 fn state_name(node: &NodeView) -> &'static str {
     match node.state {
         NodeState::Ready => match health::for_node(node).map(|health| health.stage) {
@@ -85,7 +86,7 @@ fn reason(node: &NodeView) -> String {
     }
 }
 
-/// True if the node's agent has `only_pods`, with which it reserves the node for a user that cannot exist.
+/// True if the node runs only Kubernetes pods. Its agent then reserves it for a user name that cannot exist.
 pub fn refuses_native_jobs(node: &NodeView) -> bool {
     node.spec.admission.users == [berth_types::admission::PODS_ONLY_USER]
 }
@@ -146,6 +147,7 @@ pub fn list(printer: &OutputPrinter, nodes: &[NodeView]) -> CommandOutput {
                 node.spec.agent_version.clone(),
             ]);
         }
+        // Either part may be empty, which leaves a separator to trim.
         let notes = format!("{}; {}", reason(node), admission_text(node));
         row.push(notes.trim_matches([';', ' ']).to_owned());
         row

@@ -1,4 +1,6 @@
-//! Renders the learned policy's rollout, artifacts and per-job explanations.
+//! Renders the learned policy's rollout, artifacts (trained models) and per-job explanations.
+//!
+//! The configured policy is the one that decides wherever the learned policy does not.
 
 use berth_types::units::pluralise;
 use berth_types::{
@@ -70,6 +72,7 @@ pub fn rollout(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
     }
 }
 
+/// Counts the entries that the policy has learned, by subject.
 fn learned_state(policy: &PolicyView) -> String {
     let subjects = policy.learned.iter().map(|(subject, count)| {
         let entries = if *count == 1 { "entry" } else { "entries" };
@@ -143,6 +146,7 @@ fn placement_text(printer: &OutputPrinter, report: &PlacementReport) -> String {
             row.family.clone(),
             row.gpu_model.clone(),
             format!("{:.2}", row.speed),
+            // The standard deviation of the logarithm approximates the relative error.
             format!("±{:.0}%", 100.0 * row.log_sd),
             source,
         ]
@@ -296,7 +300,8 @@ pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> 
     } else {
         "configured policy"
     };
-    // The network scores sizes and GPU models, and some jobs have only one option.
+    // The neural network scores a job's possible sizes and GPU models. A job with only one option has no score.
+    // A score is the logarithm of a factor on the baseline's utility.
     let score = match explanation.configuration.as_str() {
         "" => String::new(),
         configuration => format!(

@@ -1,4 +1,4 @@
-//! Prints command output in the format that the user selected.
+//! Prints command output in the format that the user selected, and lays out tables and field lists.
 
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
@@ -159,6 +159,7 @@ impl OutputPrinter {
         for (index, line) in table.lines().enumerate() {
             let line = line.trim_end();
             if index == 0 && self.heading && self.colour {
+                // The heading is bold.
                 text.push_str(&format!("\x1b[1m{line}\x1b[0m\n"));
             } else {
                 text.push_str(line);
@@ -196,6 +197,7 @@ pub(super) fn non_zero<T: Default + PartialEq>(number: T) -> Option<T> {
 
 /// Formats aligned `name: value` lines, omitting empty values.
 pub fn field_list(fields: &[(&str, String)]) -> String {
+    // The extra column is for the colon.
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 1;
     fields
         .iter()

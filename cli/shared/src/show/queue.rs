@@ -34,13 +34,14 @@ const OPTIONAL_HEADINGS: [&str; 11] = [
     "ADMINS RAISE",
 ];
 
-fn settings(queue: &QueueView) -> Value {
+/// Returns the queue's settings under the keys of a site file.
+fn site_settings(queue: &QueueView) -> Value {
     let quota = queue.quota;
     let limits = queue.limits.clone();
     Value::from_iter(QueueConfig { quota, limits }.settings())
 }
 
-/// True if any limit other than `fair_share` differs from its default.
+/// True if any limit differs from its default. `fair_share` is stored with the limits, but restricts nothing.
 fn has_limits(queue: &QueueView) -> bool {
     let mut limits = queue.limits.clone();
     limits.fair_share = false;
@@ -63,7 +64,8 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
     if shows_limits {
         headings.extend(LIMIT_HEADINGS);
     }
-    let settings: Vec<_> = queues.iter().map(settings).collect();
+    let settings: Vec<_> = queues.iter().map(site_settings).collect();
+    // The cell of a missing setting is a dash.
     let is_set = |heading: &&str| {
         settings
             .iter()
@@ -73,6 +75,7 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
     headings.extend(&optional);
 
     let rows = queues.iter().zip(settings).map(|(queue, mut settings)| {
+        // The settings omit the default state, which should not appear as a dash.
         settings["state"] = queue.limits.state.name().into();
         let mut row = vec![
             queue.name.clone(),
@@ -100,6 +103,7 @@ pub fn list(printer: &OutputPrinter, queues: &[QueueView]) -> CommandOutput {
     }
 }
 
+/// Returns the cells for [`LIMIT_HEADINGS`].
 fn limit_cells(limits: &QueueLimits) -> [String; 5] {
     let duration = |ms: u64| non_zero(ms).map_or("none".to_owned(), exact_duration);
     let priority = match limits.max_priority {

@@ -56,8 +56,8 @@ pub fn list(printer: &OutputPrinter, jobs: &[JobView]) -> CommandOutput {
     }
 }
 
-/// Renders the service section of `berth job`.
-pub(super) fn text(printer: &OutputPrinter, job: &JobView) -> String {
+/// Renders the service section of `berth job`. For a replica, it only names the service.
+pub(super) fn job_section(printer: &OutputPrinter, job: &JobView) -> String {
     let (Some(spec), Some(service)) = (&job.spec.service, &job.service) else {
         return field_list(&[("service", or_empty(job.replica_of))]);
     };
@@ -101,6 +101,7 @@ pub(super) fn key_table(printer: &OutputPrinter, usage: &[KeyUsage]) -> String {
     }
     let rows = usage.iter().map(|entry| {
         let KeyUsage { key, tokens, .. } = entry;
+        // `counted` is the number of requests whose responses reported their tokens.
         let if_reported = |count: u64| match tokens.counted {
             0 => "-".to_owned(),
             _ => count.to_string(),

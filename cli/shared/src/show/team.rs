@@ -1,4 +1,6 @@
-//! Renders teams, QOS levels, usage by team, and changes to the site configuration.
+//! Renders teams, QOS levels, usage by team, and the site configuration and its changes.
+//!
+//! The JSON form is built first, and table cells are read from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +33,7 @@ fn total_hours(durations_ms: impl Iterator<Item = u64>) -> f64 {
     hours(durations_ms.fold(0, u64::saturating_add))
 }
 
+/// Returns an entry's settings under the keys of a site file.
 fn settings(entry: &impl SiteEntry) -> Value {
     Value::from_iter(entry.settings())
 }
@@ -114,6 +117,7 @@ pub fn list(
     if printer.is_wide() {
         headings.extend(WIDE_HEADINGS);
     }
+    // Other formats never show the table, so its rows are not built.
     let mut rows = Vec::new();
     if printer.is_human_readable() {
         rows.extend(tree.values().map(|team| team_row(printer, team)));
@@ -140,6 +144,7 @@ fn team_row(printer: &OutputPrinter, team: &Value) -> Vec<String> {
         team["used"].get("gpus").map_or("0".to_owned(), flag_text),
         flag_text(&settings["quota"]),
         flag_text(&settings["limit"]),
+        // The settings omit a default weight.
         flag_text(settings.get("weight").unwrap_or(&team["weight"])),
         flag_text(&team["pending"]),
         budget,
@@ -237,6 +242,7 @@ pub fn usage(printer: &OutputPrinter, config: &SiteConfig, usage: &TeamUsage) ->
     let rows = usage_rows(config, usage, &models);
     let total = total_hours(usage.rows.iter().map(|row| row.gpu_ms));
 
+    // The JSON rows already have every model. From here on, `models` selects only the table's columns.
     if !printer.is_wide() {
         models.clear();
     }

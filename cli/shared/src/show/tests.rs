@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::*;
 
+/// When every job was submitted: 2023-11-14T22:13:20Z.
 const T0: u64 = 1_700_000_000_000;
 
 fn printer(format: OutputFormat) -> OutputPrinter {
@@ -67,6 +68,8 @@ fn checkpoint() -> CheckpointRecord {
     }
 }
 
+/// A job with three tasks of half a GPU each. Its first attempt failed after 5 seconds, and its second started from a
+/// checkpoint 6 seconds after [`T0`].
 pub(crate) fn running(id: u64) -> JobView {
     let task = |rank: u32, node: u32| TaskRecord {
         placement: TaskPlacement {
@@ -150,6 +153,7 @@ fn failed(id: u64) -> JobView {
 
 #[test]
 fn job_list_resembles_squeue() {
+    // The running attempt is 71 - 6 = 65 seconds old. The other jobs show their request, 4 x 0.5 GPUs.
     let jobs = [running(7), pending(42), failed(8)];
     let view = job::list(&printer(OutputFormat::Table), &jobs, None, T0 + 71_000);
     let expected = "\
@@ -248,6 +252,10 @@ fn job_json_has_stable_keys_and_types() {
     assert_eq!(job["id"], "7");
     assert_eq!(job["gpus"], 1.5);
     assert_eq!(job["submitted_at"], "2023-11-14T22:13:20.000Z");
+}
+
+#[test]
+fn full_job_json_has_attempts_checkpoints_and_progress() {
     let full = berth_job::json::full(&running(7));
     assert_eq!(full["current_attempt"]["tasks"][2]["node"], "n3");
     assert_eq!(full["past_attempts"][0]["end"]["exit_code"], 137);
@@ -443,11 +451,14 @@ fn masters_are_listed_with_their_clock_skew() {
         clock_ahead_ms: Some(-86_400_900),
         ..master.clone()
     };
-    let old = MasterView {
+    let unknown_clock = MasterView {
         clock_ahead_ms: None,
         ..lagging.clone()
     };
-    let view = cluster::masters(&printer(OutputFormat::Table), &[master, lagging, old]);
+    let view = cluster::masters(
+        &printer(OutputFormat::Table),
+        &[master, lagging, unknown_clock],
+    );
     let expected = "\
 MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
      1  127.0.0.1:7600  leader    yes             12  ok
@@ -483,5 +494,6 @@ fn gpu_count_excludes_ended_pods() {
         code: -1,
         at_ms: T0,
     };
+    // The ended pod had half a GPU.
     assert_eq!(berth_job::summary::milligpu(&job), full_milligpu - 500);
 }

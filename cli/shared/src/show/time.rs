@@ -81,6 +81,6 @@ mod tests {
         }
         assert_eq!(bytes_text(512), "512 B");
         assert_eq!(bytes_text(256 << 20), "256 MiB");
-        assert_eq!(bytes_text(1_610_612_736), "1.5 GiB");
+        assert_eq!(bytes_text(1_536 << 20), "1.5 GiB");
     }
 }

@@ -14,6 +14,7 @@ pub(super) fn percent(share: Option<f64>) -> String {
     or_dash(share.map(|share| format!("{:.0}%", 100.0 * share)))
 }
 
+/// Formats energy in Wh or kWh. 0 means that it was not measured.
 pub(super) fn energy(millijoules: u64) -> String {
     if millijoules == 0 {
         return "-".to_owned();
@@ -64,7 +65,7 @@ pub(super) fn cells(job: &JobView, used: Option<MeasuredUsage>) -> [String; 4] {
 }
 
 /// Renders the usage section of `berth job`, with a suggested request.
-pub(super) fn text(job: &JobView) -> String {
+pub(super) fn job_section(job: &JobView) -> String {
     let Some(used) = total(job) else {
         return String::new();
     };
@@ -145,6 +146,8 @@ mod tests {
             cpu_ms: 0,
             mem_peak_bytes: 4 * GIB,
         });
+        // The advice is 1.25 times the higher of the sampled peak and the step's 4 GiB per task. It is withheld if the
+        // step's tasks together may have needed more.
         for (sampled_gib, tasks, expected) in
             [(1, 1, Some("5GiB")), (1, 4, None), (16, 4, Some("20GiB"))]
         {
@@ -170,6 +173,7 @@ mod tests {
 
     #[test]
     fn advice_requires_measurements_of_a_whole_run() {
+        // Two of the four GPUs were used, for one of four sampled GPU-hours, and 3 of the 32 CPUs.
         let used = MeasuredUsage {
             read_ms: 4 * HOUR_MS,
             busy_ms: HOUR_MS,
@@ -185,16 +189,21 @@ mod tests {
             let lines = suggestions.map(|item| format!("{} = {}", item.key, item.value));
             join(lines, ", ")
         };
+        // Per worker: the GPU that it used, twice its 1.5 CPUs and 1.25 times its memory; and twice the run time.
         assert_eq!(
             advice_text(FinalOutcome::Completed, used),
             r#"gpus = 1, cpus = 3, memory = "10GiB", time_limit = "120m""#
         );
+
+        // One second of samples, or a cancelled run, is not enough for advice.
         let barely_sampled = MeasuredUsage {
             read_ms: 1_000,
             ..MeasuredUsage::default()
         };
         assert_eq!(advice_text(FinalOutcome::TimedOut, barely_sampled), "");
         assert_eq!(advice_text(FinalOutcome::Cancelled, used), "");
+
+        // The cells show the measurements themselves.
         assert_eq!(
             cells(&finished(FinalOutcome::Completed, used), Some(used)),
             ["25%", "-", "9%", "8 GiB of 64 GiB"]

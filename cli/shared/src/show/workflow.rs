@@ -47,7 +47,7 @@ fn critical_path(jobs: &[JobView], now_ms: u64) -> (Vec<JobId>, u64) {
     (path, total_ms)
 }
 
-/// `jobs` must be sorted by id.
+/// Renders the jobs of one workflow, which must be sorted by id.
 pub fn render(printer: &OutputPrinter, jobs: &[JobView], now_ms: u64) -> CommandOutput {
     let (path, total_ms) = critical_path(jobs, now_ms);
     let on_path: BTreeSet<JobId> = path.iter().copied().collect();

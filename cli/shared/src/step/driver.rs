@@ -1,5 +1,8 @@
 //! Performs the step engine's I/O: connections, RPCs, streams and signals. A [`StepFrontEnd`] supplies the programs to
-//! run and words the messages.
+//! run and the wording of messages.
+//!
+//! A host is the process that runs a part of the step inside one of the job's workers, and is identified here by its
+//! index. It runs either one task or, in a relayed step, `berth-tasks`, which runs several. See `docs/design/steps.md`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -32,8 +35,7 @@ use crate::failure::CliError;
 /// A step as requested by a command.
 pub struct StepInvocation {
     pub job: JobId,
-    /// The step engine's settings.
-    pub spec: EngineConfig,
+    pub config: EngineConfig,
     /// Chooses the workers that host the step.
     pub placer: WorkerSelector,
     /// The resources and the image of each host.
@@ -98,30 +100,44 @@ pub enum StepRunError {
 
 enum DriverEvent {
     Engine(EngineInput),
-    /// Host index, data, and whether the data is standard error.
-    Output(usize, Vec<u8>, bool),
-    /// Host index, and the additional bytes of standard input that its task has read.
-    InputConsumed(usize, u64),
-    Closed(usize, Result<ProgramExit, Error>),
-    GaveUp(CliError),
+    Output {
+        host: usize,
+        data: Vec<u8>,
+        is_stderr: bool,
+    },
+    /// The host's task has read this many more bytes of standard input.
+    InputConsumed {
+        host: usize,
+        bytes: u64,
+    },
+    Closed {
+        host: usize,
+        end: Result<ProgramExit, Error>,
+    },
+    /// A termination signal could not reach any host in time.
+    SignalUndelivered(CliError),
 }
 
 struct StepDriver<'a, F> {
     context: &'a CommandContext,
     client: &'a Client,
     front_end: &'a mut F,
-    spec: EngineConfig,
+    config: EngineConfig,
     requests: Vec<StepOf>,
     gpus_per_host: Option<GpusPerHost>,
     record: StepRecord,
     fallback_number: Option<u32>,
     guard: StepGuard,
+    /// The step's identity and hosts, as `guard` needs them to clean up.
     guarded: GuardedStep,
+    /// The connection to each host.
     handles: Vec<StepHandle>,
-    incoming: BTreeMap<usize, FrameDecoder>,
-    /// Connections and calls. All report through `events`, which keeps a host's output before its end.
+    /// Reassembles the messages of `berth-tasks`, by host.
+    decoders: BTreeMap<usize, FrameDecoder>,
+    /// Connections and calls in progress. All report through `events`, so a host's output arrives before its end.
     pending: FuturesUnordered<LocalBoxFuture<'a, ()>>,
     events: mpsc::UnboundedSender<DriverEvent>,
+    /// The inputs that the engine has yet to process.
     inputs: VecDeque<EngineInput>,
     /// A closed channel until the step begins, like `signals`.
     stdin: mpsc::Receiver<Bytes>,
@@ -144,16 +160,18 @@ pub async fn run(
     let (events, event_rx) = mpsc::unbounded_channel();
     let (_, stdin) = mpsc::channel(1);
     let (_, signals) = mpsc::unbounded_channel();
-    let spec = EngineConfig {
+    let config = EngineConfig {
+        // Competing steps must retry at different times.
         seed: std::process::id().into(),
-        ..invocation.spec
+        ..invocation.config
     };
-    let engine = StepEngine::new(0, spec.clone(), invocation.placer);
+    // The engine's clock counts from the driver's start.
+    let engine = StepEngine::new(0, config.clone(), invocation.placer);
     let driver = StepDriver {
         context,
         client,
         front_end,
-        spec,
+        config,
         events,
         guard: StepGuard::start(context),
         guarded: GuardedStep {
@@ -167,7 +185,7 @@ pub async fn run(
         record: invocation.record,
         fallback_number: invocation.fallback_number,
         handles: Vec::new(),
-        incoming: BTreeMap::new(),
+        decoders: BTreeMap::new(),
         pending: FuturesUnordered::new(),
         inputs: [EngineInput::Tick].into(),
         stdin,
@@ -200,10 +218,12 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
                 .due_ms()
                 .and_then(|ms| start.checked_add(Duration::from_millis(ms)));
             let timer = tokio::time::sleep_until(due.unwrap_or(start).into());
+            // Standard input is read only as fast as the slowest host consumes it.
             let window_open = self
                 .unread_bytes
                 .values()
                 .all(|bytes| *bytes < WINDOW_BYTES);
+            // Signals and timers come first, so that a flood of output cannot delay them.
             tokio::select! {
                 biased;
                 Some(signal) = self.signals.recv() => self.on_signal(signal).await,
@@ -229,7 +249,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
                     self.inputs.push_back(EngineInput::BeginFailed(reason));
                 }
             }
-            EngineEffect::Signal(number) if self.spec.is_relayed => {
+            EngineEffect::Signal(number) if self.config.is_relayed => {
                 self.relay_to_all(&to_tasks::Kind::Signal(number))
             }
             EngineEffect::Signal(number) => self.send_to_all(|| StepControl::Signal(number)),
@@ -238,6 +258,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             }
             EngineEffect::Notify(notice) => self.front_end.report(notice).await,
             EngineEffect::RecordEnd(exit) => {
+                // If this process dies before the call succeeds, the guard records the same exit.
                 self.guarded.exit = Some(exit);
                 self.guard.watch(&self.guarded);
                 let context = self.context;
@@ -266,6 +287,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         }
     }
 
+    /// Runs `work` within the driver's loop, which then receives its event, if any.
     fn spawn(&self, work: impl Future<Output = Option<DriverEvent>> + 'a) {
         let events = self.events.clone();
         self.pending.push(Box::pin(async move {
@@ -275,11 +297,13 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         }));
     }
 
+    /// Starts a host on each worker, and forgets the hosts of any earlier try.
     fn open(&mut self, workers: Vec<u32>) {
         if let Some(gpus_per_host) = &self.gpus_per_host {
             let gpus = gpus_per_host(&workers);
             self.record.gpus = gpus.iter().sum();
             for (request, gpus) in self.requests.iter_mut().zip(gpus) {
+                // A request that shares all of the worker's GPUs stays that way.
                 if request.gpus.is_some() {
                     request.gpus = Some(gpus);
                 }
@@ -289,6 +313,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             .into_iter()
             .map(|worker| (worker, new_step_id()))
             .collect();
+        // The guard learns of the hosts before they exist, so that none can be left behind.
         self.guard.watch(&self.guarded);
         self.handles.clear();
         self.errors.clear();
@@ -305,14 +330,18 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             self.handles.push(handle.clone());
             let client = self.client;
             let events = self.events.clone();
-            let is_relayed = self.spec.is_relayed;
+            let is_relayed = self.config.is_relayed;
             self.spawn(async move {
                 let print = |data: &[u8], is_stderr| {
-                    _ = events.send(DriverEvent::Output(host, data.to_vec(), is_stderr))
+                    _ = events.send(DriverEvent::Output {
+                        host,
+                        data: data.to_vec(),
+                        is_stderr,
+                    })
                 };
                 let watching = watch_host(host, handle, is_relayed, &events);
                 let (end, ()) = tokio::join!(connection.run(client, print), watching);
-                Some(DriverEvent::Closed(host, end))
+                Some(DriverEvent::Closed { host, end })
             });
         }
     }
@@ -327,6 +356,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
             workers: self.workers(),
             ..self.record.clone()
         };
+        // With one host per task, a worker may appear several times in a row.
         record.workers.dedup();
         let client = self.client;
         let job = JobId(self.guarded.job);
@@ -339,6 +369,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         });
     }
 
+    /// Tells the hosts what to run, and starts to forward signals and standard input.
     fn begin(&mut self, number: u32) -> Result<(), String> {
         let mut enclosing = EnclosingResources::from_env(self.guarded.job);
         let workers = self.workers();
@@ -366,9 +397,13 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         self.unread_bytes = launch.stdin_hosts.iter().map(|&host| (host, 0)).collect();
         let programs = self.handles.iter().zip(launch.programs);
         for (host, (handle, (begin, plan))) in programs.enumerate() {
-            handle.send(StepControl::Begin(Box::new(begin), self.spec.time_limit_ms));
+            handle.send(StepControl::Begin(
+                Box::new(begin),
+                self.config.time_limit_ms,
+            ));
             match plan {
                 Some(plan) => relay(handle, to_tasks::Kind::Plan(plan)),
+                // Standard input stays open only for the hosts that read it.
                 None if self.unread_bytes.contains_key(&host) => {}
                 None => handle.send(StepControl::EndInput),
             }
@@ -390,25 +425,27 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
 
     async fn on_signal(&mut self, signal: Signal) {
         if signal == Signal::WINCH {
-            if self.spec.is_relayed {
+            if self.config.is_relayed {
+                // Only rank 0, on the first host, can have a terminal.
                 relay(&self.handles[0], to_tasks::Kind::Size(terminal::size()));
             }
         } else if let Some(input) = self.front_end.on_signal(signal).await {
             self.inputs.push_back(input);
             let undelivered = outage::undelivered_signal_error(signal, self.handles.clone());
-            self.spawn(undelivered.map(|failure| failure.map(DriverEvent::GaveUp)));
+            self.spawn(undelivered.map(|failure| failure.map(DriverEvent::SignalUndelivered)));
         }
     }
 
     /// Forwards a chunk of standard input. An empty chunk means end of input.
     fn on_stdin(&mut self, data: &Bytes) {
+        // Stop reading once no host takes input.
         if self.unread_bytes.is_empty() {
             self.stdin.close();
         }
         for (host, unread_bytes) in &mut self.unread_bytes {
             *unread_bytes += data.len() as u64;
             let handle = &self.handles[*host];
-            if self.spec.is_relayed {
+            if self.config.is_relayed {
                 relay(handle, to_tasks::Kind::Input(data.clone()));
             } else if data.is_empty() {
                 handle.send(StepControl::EndInput);
@@ -421,8 +458,13 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     fn on_event(&mut self, event: DriverEvent) -> Result<(), StepRunError> {
         match event {
             DriverEvent::Engine(input) => self.inputs.push_back(input),
-            DriverEvent::Output(host, data, is_stderr) => {
-                if !self.spec.is_relayed {
+            DriverEvent::Output {
+                host,
+                data,
+                is_stderr,
+            } => {
+                if !self.config.is_relayed {
+                    // Each host has one task, so its index is the rank.
                     self.print(host, is_stderr, &data);
                 } else if is_stderr {
                     // These are the diagnostics of `berth-tasks` itself. Its standard output carries the messages.
@@ -431,14 +473,17 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
                     self.on_relayed(host, &data)?;
                 }
             }
-            DriverEvent::InputConsumed(host, bytes) => self.on_input_consumed(host, bytes),
-            DriverEvent::Closed(host, end) => self.on_closed(host, end),
-            DriverEvent::GaveUp(failure) => return Err(StepRunError::Interrupted(failure)),
+            DriverEvent::InputConsumed { host, bytes } => self.on_input_consumed(host, bytes),
+            DriverEvent::Closed { host, end } => self.on_closed(host, end),
+            DriverEvent::SignalUndelivered(failure) => {
+                return Err(StepRunError::Interrupted(failure));
+            }
         }
         if let Some(error) = self.streams.as_mut().and_then(OutputStreams::take_error)
             && self.front_end.on_output_lost(&error)
         {
-            self.inputs.push_back(EngineInput::Abort(1));
+            let exit_code = crate::failure::exit::FAILED.into();
+            self.inputs.push_back(EngineInput::Abort(exit_code));
         }
         Ok(())
     }
@@ -459,17 +504,17 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
         let decode_error = |error| {
             StepRunError::Interrupted(CliError::local(
                 format!("node {host} of the step has sent {error}"),
-                "is `berth` there of the same version?",
+                "does that node have the same version of `berth`?",
             ))
         };
-        self.incoming.entry(host).or_default().push(data);
+        self.decoders.entry(host).or_default().push(data);
         loop {
-            let decoder = self.incoming.entry(host).or_default();
+            let decoder = self.decoders.entry(host).or_default();
             let Some(FromTasks { rank, kind }) = decoder.next_message().map_err(decode_error)?
             else {
                 return Ok(());
             };
-            let is_known_rank = (rank as usize) < self.spec.hosts_by_rank.len();
+            let is_known_rank = (rank as usize) < self.config.hosts_by_rank.len();
             if is_known_rank && let Some(kind) = kind {
                 self.on_task_message(host, rank, kind);
             }
@@ -499,7 +544,7 @@ impl<'a, F: StepFrontEnd> StepDriver<'a, F> {
     fn on_closed(&mut self, host: usize, end: Result<ProgramExit, Error>) {
         self.unread_bytes.remove(&host);
         if let Some(streams) = &mut self.streams {
-            for (rank, task_host) in self.spec.hosts_by_rank.iter().enumerate() {
+            for (rank, task_host) in self.config.hosts_by_rank.iter().enumerate() {
                 if *task_host == host {
                     streams.finish(rank);
                 }
@@ -536,6 +581,7 @@ async fn record_step(
     let steps = client.job(job).await.map_err(describe)?.steps;
     match steps.iter().find(|step| step.key == record.key) {
         Some(step) => Ok(step.number),
+        // A job keeps only a limited number of step records.
         None => Err("the job has too many concurrent steps".to_owned()),
     }
 }
@@ -548,14 +594,20 @@ async fn watch_host(
     events: &mpsc::UnboundedSender<DriverEvent>,
 ) {
     if let Ok(Some(ready)) = handle.ready.wait_for(Option::is_some).await.as_deref() {
-        let input = EngineInput::Ready(host, ready.signals.is_some());
+        // Older hosts neither count signals nor enforce time limits.
+        let enforces_time_limit = ready.signals.is_some();
+        let input = EngineInput::Ready(host, enforces_time_limit);
         let _ = events.send(DriverEvent::Engine(input));
     }
+    // In a relayed step, `berth-tasks` acknowledges input in its own messages instead.
     let mut consumed = 0;
     while !is_relayed && handle.consumed.changed().await.is_ok() {
         let bytes = *handle.consumed.borrow();
-        let additional = bytes.saturating_sub(consumed);
-        let _ = events.send(DriverEvent::InputConsumed(host, additional));
+        let event = DriverEvent::InputConsumed {
+            host,
+            bytes: bytes.saturating_sub(consumed),
+        };
+        let _ = events.send(event);
         consumed = bytes;
     }
 }

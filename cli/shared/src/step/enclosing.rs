@@ -10,9 +10,11 @@ const ENV_VAR: &str = "BERTH_STEP_HOLDS";
 /// Keeps the variable within Linux's size limit.
 const MAX_WORKERS: usize = 4_096;
 
-/// The GPUs and milli-CPUs of the enclosing steps, by worker.
+/// The resources of the enclosing steps, by worker.
 #[derive(Clone, Debug, Default)]
-pub struct EnclosingResources(pub(super) BTreeMap<u32, (u32, u32)>);
+pub struct EnclosingResources(pub(super) BTreeMap<u32, GpusAndMillicpu>);
+
+type GpusAndMillicpu = (u32, u32);
 
 impl EnclosingResources {
     /// Empty unless this process runs in a step of `job`.
@@ -31,8 +33,8 @@ impl EnclosingResources {
         Self(entries.collect())
     }
 
-    /// Returns the GPUs and milli-CPUs that the enclosing steps hold on `worker`.
-    pub(super) fn on_worker(&self, worker: u32) -> (u32, u32) {
+    /// Returns what the enclosing steps hold on `worker`.
+    pub(super) fn on_worker(&self, worker: u32) -> GpusAndMillicpu {
         self.0.get(&worker).copied().unwrap_or_default()
     }
 
@@ -42,6 +44,7 @@ impl EnclosingResources {
         *millicpu = millicpu.saturating_add(request.millicpu());
     }
 
+    /// Returns the name and value of the variable that passes these resources on to a step's tasks.
     pub(super) fn to_env_var(&self) -> (String, String) {
         let entries = self
             .0

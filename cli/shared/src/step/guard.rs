@@ -26,7 +26,7 @@ pub struct GuardedStep {
     pub job: u64,
     /// The job's attempt, if known.
     pub attempt: Option<u32>,
-    /// The worker and the id of each host.
+    /// The worker rank and the step id of each host, which is the process that runs the step on that worker.
     pub hosts: Vec<(u32, String)>,
     /// The key of the step's record. Empty for a shell, which has no record.
     pub key: String,
@@ -97,6 +97,7 @@ pub async fn serve(context: &CommandContext) -> CliResult {
         return Ok(0);
     };
     let client = context.client_for_job(&guarded.job.to_string())?;
+    // Wait through an outage silently, since nobody reads the guard's output.
     client.wait_for_masters(|_| {});
 
     let hosts = guarded.hosts.iter().map(|(rank, id)| {
@@ -124,7 +125,7 @@ pub async fn serve(context: &CommandContext) -> CliResult {
     Ok(0)
 }
 
-/// Closes the step's record. Masters refuse this once the job has ended, by when the record is already closed.
+/// Closes the step's record. Errors are ignored: masters refuse once the job has ended, which closes the record too.
 pub(super) async fn record_end(
     context: &CommandContext,
     client: &Client,
@@ -142,6 +143,7 @@ pub(super) async fn record_end(
     };
     let result = send(exit).await;
     if matches!(result, Err(Error::Api(error)) if error.reason == "CLUSTER_NOT_UPGRADED") {
+        // Older clusters cannot record that a step timed out.
         let compatible_exit = StepExit {
             timed_out: false,
             ..exit

@@ -19,6 +19,7 @@ const TERMINATION_SIGNALS: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP
 pub fn wait_through_outages(client: &Client) {
     client.wait_for_masters(|error| {
         let text = format!("berth: waiting for the cluster, while tasks run on: {error}");
+        // A task may have put the terminal into raw mode.
         if std::io::stderr().is_terminal() {
             note_in_raw_mode(&text);
         } else {
@@ -44,6 +45,6 @@ pub(crate) async fn undelivered_signal_error(
     }
     Some(CliError::local(
         "interrupted while the cluster cannot be reached",
-        "the tasks are stopped once it can",
+        "the tasks are stopped once it is reachable again",
     ))
 }

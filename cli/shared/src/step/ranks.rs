@@ -52,6 +52,7 @@ impl RankResources {
     fn ranks_per_worker(self, (gpus, millicpu): (u32, u32)) -> u32 {
         let fitting = |total: u32, allocated: u32, per_rank: u32| {
             let free = total.saturating_sub(allocated);
+            // A resource that the rank does not request sets no limit.
             free.checked_div(per_rank).unwrap_or(u32::MAX)
         };
         let by_gpus = fitting(self.worker_gpus, gpus, self.gpus);
@@ -94,9 +95,10 @@ impl NativeStep {
 
     /// Builds the error for ranks that would not fit even if only the enclosing steps were running.
     fn capacity_error(&self) -> CliError {
+        let nothing_allocated = (0, 0);
         let per_worker = self
             .resources
-            .map_or(0, |rank| rank.ranks_per_worker((0, 0)));
+            .map_or(0, |rank| rank.ranks_per_worker(nothing_allocated));
         if per_worker.saturating_mul(self.workers) >= self.ranks {
             let message = "this step needs CPUs or GPUs that the step around it holds, and would wait for ever";
             return CliError::usage(
@@ -129,7 +131,7 @@ impl NativeStep {
         let step = self.clone();
         StepInvocation {
             job: JobId(self.job),
-            spec: EngineConfig {
+            config: EngineConfig {
                 hosts_by_rank: (0..self.ranks as usize).collect(),
                 on_failure: OnFailure::StopWithFirstExit,
                 time_limit_ms: self.time_limit_ms,
@@ -150,7 +152,7 @@ impl NativeStep {
             },
             requests: vec![request; self.ranks as usize],
             // Older masters record no steps, and none are recorded during a job's grace period, when a script may still
-            // save its work.
+            // save its work. Such a step runs anyway, with this process's id as its number.
             fallback_number: Some(std::process::id()),
         }
     }
@@ -190,11 +192,17 @@ impl StepFrontEnd for NativeStep {
             };
             (begin, None)
         });
+        // Default tasks have all their streams connected to this process.
         let tasks = vec![StepTask::default(); self.ranks as usize];
+        // Labels are not padded.
+        let label_width = self.label.then_some(0);
+        let line_buffered = false;
+        let append = false;
         Ok(StepLaunch {
             programs: programs.collect(),
-            streams: OutputStreams::open(&tasks, self.label.then_some(0), false, false)?,
+            streams: OutputStreams::open(&tasks, label_width, line_buffered, append)?,
             input: spawn_input_reader(Some(&StreamTarget::Srun))?,
+            // Only rank 0 reads standard input.
             stdin_hosts: vec![0],
         })
     }
@@ -206,6 +214,7 @@ impl StepFrontEnd for NativeStep {
             ),
             StepNotice::Failed(failures) => {
                 for (rank, exit, mut reason) in failures {
+                    // With a single rank, the exit code of `berth run` already reports a plain failure.
                     if self.ranks > 1 {
                         if reason.is_empty() {
                             reason = format!("exited {}", exit.code);
@@ -228,6 +237,7 @@ impl StepFrontEnd for NativeStep {
         Some(EngineInput::Signal(signal.as_raw().unsigned_abs(), None))
     }
 
+    /// Lets the step run on without its output.
     fn on_output_lost(&self, error: &std::io::Error) -> bool {
         if error.kind() != std::io::ErrorKind::BrokenPipe {
             note(&format!("output is lost: {error}"));
@@ -236,7 +246,7 @@ impl StepFrontEnd for NativeStep {
     }
 }
 
-/// Converts an exit code to the range that a shell reports.
+/// Converts an exit code to the range that a shell reports. Any code outside it counts as a failure to start.
 pub fn exit_code(code: i32) -> u8 {
     u8::try_from(code).unwrap_or(crate::failure::exit::NOT_STARTED)
 }
@@ -271,11 +281,12 @@ mod tests {
         };
         let busy = BTreeSet::from([0]);
         let none = BTreeSet::new();
+        // An enclosing step holds three of the four GPUs of worker 0.
         let nested = |ranks| NativeStep {
             enclosing: EnclosingResources([(0, (3, 0))].into()),
             ..step(2, ranks, share(1, 4))
         };
-        // Columns: the step, the busy workers, and each rank's expected worker.
+        // Columns: the step (workers, ranks, GPUs per rank and per worker), the busy workers, and each rank's worker.
         let cases = [
             (step(2, 2, share(4, 4)), &none, Some(vec![0, 1])),
             (step(2, 4, share(1, 4)), &none, Some(vec![0, 0, 1, 1])),

@@ -16,14 +16,34 @@ use crate::options::SlurmOptions;
 pub const FIELDS: &str = include_str!("fields/job.txt");
 const STEP_FIELDS: &str = include_str!("fields/step.txt");
 /// One field on each line: its name, format letter, title and fixed value, if any.
-const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserName u USER\nAccount o ACCOUNT\nPriorityLong Y PRIORITY\nPriority y PRIORITY
-    Site S SITE\nAge A AGE 0\nage a AGE 0\nAssoc B ASSOC 0\nassoc b ASSOC 0\nFairshare F FAIRSHARE N/A\nfairshare f FAIRSHARE N/A\nJobSize J JOBSIZE 0
-    jobsize j JOBSIZE 0\nOfPartition P PARTITION 0\nofpartition p PARTITION 0\nQOS n QOSNAME\nOfQos Q QOS\nofqos q QOS N/A\nNice N NICE\nCluster c CLUSTER
-    Tres T TRES \"\"\ntres t TRES \"\"";
+const PRIORITY_FIELDS: &str = r#"JobArrayId i JOBID
+Partition r PARTITION
+UserName u USER
+Account o ACCOUNT
+PriorityLong Y PRIORITY
+Priority y PRIORITY
+Site S SITE
+Age A AGE 0
+age a AGE 0
+Assoc B ASSOC 0
+assoc b ASSOC 0
+Fairshare F FAIRSHARE N/A
+fairshare f FAIRSHARE N/A
+JobSize J JOBSIZE 0
+jobsize j JOBSIZE 0
+OfPartition P PARTITION 0
+ofpartition p PARTITION 0
+QOS n QOSNAME
+OfQos Q QOS
+ofqos q QOS N/A
+Nice N NICE
+Cluster c CLUSTER
+Tres T TRES ""
+tres t TRES """#;
 /// Slurm's `MinJobAge`: how long an ended job stays visible to `squeue`.
 pub const MIN_JOB_AGE_MS: u64 = 300_000;
 
-/// The fields that a job's outline lacks. No default format or sort order uses them.
+/// The fields that [`DetailLevel::Outline`] lacks. No default format or sort order uses them.
 const FULL_SPEC_FIELDS: [&str; 17] = [
     "Contiguous",
     "Network",
@@ -48,7 +68,7 @@ const FULL_SPEC_FIELDS: [&str; 17] = [
 const BRIEF_FIELDS: &str = "ArrayJobId ArrayTaskId JobArrayId JobId Name Nice NodeList NumNodes Partition Priority PriorityLong Reason
     ReasonList State StateCompact SubmitTime TimeLeft TimeLimit TimeUsed UserName";
 
-/// How much of each job a command needs.
+/// How much of each job a command must fetch, from the cheapest level to the most expensive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DetailLevel {
     /// A [`JobBrief`] where there is one, or else an outline.
@@ -63,6 +83,7 @@ pub enum DetailLevel {
 
 /// Returns the level of detail that `squeue` needs to show, sort and filter jobs.
 pub fn required_detail(options: &SlurmOptions, selection: &JobSelection) -> DetailLevel {
+    // An invalid format is reported later, when the table is rendered.
     let columns = columns(options).unwrap_or_default();
     let shown = columns.iter().filter_map(|column| Some(column.field?.name));
     let keys = format::sort_keys(FIELDS, sort_order(options));
@@ -105,6 +126,7 @@ fn columns(options: &SlurmOptions) -> Result<Vec<format::FormatColumn>, SlurmErr
 }
 
 fn sort_order(options: &SlurmOptions) -> &str {
+    // By start time, or else by partition, state and descending priority.
     let default = if options.has("start") { "S" } else { "P,t,-p" };
     options.get("sort").unwrap_or(default)
 }
@@ -119,6 +141,7 @@ fn filter_row<'a>(
     let state = row.state();
     let filters_by_state = !selection.states.is_empty();
     let is_recent = |ended_ms: u64| ended_ms + MIN_JOB_AGE_MS > context.now_ms;
+    // Unless `--states` says otherwise, ended jobs are hidden, and `--start` lists only pending ones.
     let is_shown = if row.has_ended() {
         filters_by_state && row.job.ended_ms.is_none_or(is_recent)
     } else {
@@ -130,10 +153,11 @@ fn filter_row<'a>(
     selection.apply(row, state, context)
 }
 
-/// Slurm's priorities include age and fair share. Here the planner's order breaks the ties instead.
+/// Returns the sort key among pending jobs of equal priority: the position in the planner's order, then arrival.
+/// Slurm's priorities include age and fair share; Berth's do not, so ties are common. `None` unless the job is pending.
 fn tie_breaker(row: &SlurmRow<'_>) -> Option<(u32, u64)> {
     let id = row.array_id().unwrap_or(row.job.id);
-    // Slurm has the newest first among those that it does not schedule.
+    // Slurm lists the newest first among the jobs that it is not trying to schedule.
     let is_queued = matches!(&*row.job.reason, "None" | "Priority" | "Resources");
     let by_arrival = if is_queued { id.0 } else { u64::MAX - id.0 };
     (row.state() == "PENDING").then_some((row.job.position.unwrap_or(u32::MAX), by_arrival))
@@ -180,7 +204,7 @@ enum LineSource<'a> {
 }
 
 impl LineSource<'_> {
-    /// All briefs share one view, because a view takes kilobytes.
+    /// Calls `read` with the line's row. Briefs are expanded into one shared `view`, because a view takes kilobytes.
     fn with_row<T>(self, view: &RefCell<JobView>, read: impl FnOnce(&SlurmRow<'_>) -> T) -> T {
         match self {
             Self::Row(row) => read(row),
@@ -302,9 +326,10 @@ pub(super) fn step_field(
     }
 }
 
-/// A job's priority is `SITE + QOS - NICE`. Slurm's other factors are off, and fair share orders jobs without a number.
+/// A job's priority is `SITE + QOS - NICE`. Slurm's other factors are off, and fair share only breaks ties.
 fn priority_field(row: &SlurmRow<'_>, context: &DisplayContext, name: &str) -> String {
     match name {
+        // A negative base priority is shown as `NICE` instead.
         "Site" => row.job.spec.base_priority().max(0).to_string(),
         _ => row.field(context, name),
     }

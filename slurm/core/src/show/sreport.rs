@@ -14,9 +14,19 @@ use crate::options::SlurmOptions;
 use crate::settings::{KeyValueArgs, abbreviates};
 use crate::{SlurmError, values};
 
-const FIELDS: &str = "Cluster|Clusters 9 Cluster\nAccount|Accounts 15 Account\nLogin 9 Login\nProper 15 Proper_Name\nTresName 14 TRES_Name\nUsed 8 Used\nEnergy 8 Energy";
+/// One field on each line: its names, column width and title.
+const FIELDS: &str = "\
+Cluster|Clusters 9 Cluster
+Account|Accounts 15 Account
+Login 9 Login
+Proper 15 Proper_Name
+TresName 14 TRES_Name
+Used 8 Used
+Energy 8 Energy";
 const SUPPORTED_REPORTS: &str = "Berth reports `cluster AccountUtilizationByUser`, `cluster UserUtilizationByAccount` and `user TopUsage`; for more, see `berth report`";
+/// The supported trackable resources, as Slurm calls them.
 const TRES: [&str; 2] = ["cpu", "gres/gpu"];
+const CPU_INDEX: usize = 0;
 const HOUR_MS: u64 = 3_600_000;
 const TIME_UNITS: [(&str, u64); 3] = [("Seconds", 1_000), ("Minutes", 60_000), ("Hours", HOUR_MS)];
 const DEFAULT_TOP_COUNT: usize = 10;
@@ -26,6 +36,7 @@ const MIN_USED_WIDTH: usize = 8;
 enum SreportKind {
     ByAccount,
     ByUser,
+    /// This many users with the highest usage.
     TopUsers(usize),
 }
 
@@ -37,13 +48,15 @@ pub struct SreportQuery {
     kind: SreportKind,
     /// The time unit's name, and its length in milliseconds.
     unit: (&'static str, u64),
-    /// Indexes into [`TRES`].
+    /// Indexes into [`TRES`]. Never empty; users are ranked by the first.
     tres: Vec<usize>,
     is_tree: bool,
     /// True if each user's usage is summed over accounts.
     is_grouped: bool,
+    /// A comma-separated filter, like `accounts`. Empty selects all.
     users: String,
     accounts: String,
+    /// The comma-separated columns. Empty selects the default ones.
     format: String,
 }
 
@@ -63,7 +76,7 @@ fn parse_tres(options: &SlurmOptions) -> Result<Vec<usize>, SlurmError> {
     let is_named =
         |index: &usize| matches_filter(&names, "all") || matches_filter(&names, TRES[*index]);
     Ok(if names.is_empty() {
-        vec![0]
+        vec![CPU_INDEX]
     } else {
         (0..TRES.len()).filter(is_named).collect()
     })
@@ -100,6 +113,8 @@ fn take_period(
 
 impl SreportQuery {
     /// Parses a command line. Fails on an unsupported report, condition, unit or TRES.
+    ///
+    /// The number after each keyword below is the length of its shortest abbreviation.
     pub fn parse(
         words: &[String],
         options: &SlurmOptions,
@@ -108,6 +123,7 @@ impl SreportQuery {
         let [group, name, rest @ ..] = words else {
             return Err(SlurmError::new(SUPPORTED_REPORTS));
         };
+        // A flag such as `Tree` gets an empty value, so that the next word is not taken as its value.
         let with_value = |word: &String| {
             if word.contains('=') {
                 word.clone()
@@ -165,6 +181,7 @@ impl SreportQuery {
                 .any(|(name, _)| matches_filter(&accounts, name))
     }
 
+    /// Sums the selected usage by account and user, in the report's order.
     fn sums<'a>(&self, config: &'a SiteConfig, usage: &'a TeamUsage) -> Vec<UsageSum<'a>> {
         let users = Vec::from_iter(self.users.split_terminator(','));
         let has_totals = self.kind == SreportKind::ByAccount && users.is_empty();
@@ -196,6 +213,7 @@ impl SreportQuery {
                 .map(|(name, _)| name.as_str())
                 .zip(0..)
                 .collect();
+            // Deleted teams are no longer in the tree, and go last.
             sums.sort_by_key(|((account, _), _)| order.get(account).copied().unwrap_or(usize::MAX));
         } else {
             sums.sort_by_key(|(_, ms)| Reverse(ms[self.tres[0]]));
@@ -224,6 +242,7 @@ impl SreportQuery {
             (self.from_ms, self.to_ms)
         };
         let start = context.format_time(from_ms);
+        // The heading shows the last second of the period, not its exclusive end.
         let end = context.format_time(to_ms - 1);
         let seconds = (to_ms - from_ms) / 1_000;
         let rule = "-".repeat(80);
@@ -271,6 +290,7 @@ impl SreportQuery {
         for (key, ms) in self.sums(config, usage) {
             rows.extend(self.tres.iter().map(|&index| (key, TRES[index], ms[index])));
         }
+        // The column is wide enough for seconds, whichever unit is shown.
         let used_width = rows
             .iter()
             .map(|(.., ms)| (ms / 1_000).to_string().len())

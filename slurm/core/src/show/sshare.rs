@@ -1,4 +1,6 @@
-//! `sshare` output. Usage is a team's average allocation, in thousandths of a GPU.
+//! `sshare` output: the shares and usage of teams or, on a cluster without teams, of queues.
+//!
+//! Usage is an average allocation, in thousandths of a GPU.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +14,23 @@ use super::{DisplayContext, format};
 use crate::SlurmError;
 use crate::options::SlurmOptions;
 
-pub const FIELDS: &str = "Account -20 Account\nUser 10 User\nRawShares 10 RawShares\nNormShares 11 NormShares\nRawUsage 11 RawUsage
-    NormUsage 11 NormUsage\nEffectvUsage 13 EffectvUsage\nFairShare 10 FairShare\nLevelFS 10 LevelFS\nCluster 10 Cluster\nPartition 12 Partition
-    GrpTRESMins 30 GrpTRESMins\nGrpTRESRaw 30 GrpTRESRaw\nTRESRunMins 30 TRESRunMins";
+/// One field on each line: its name, column width (negative if left-aligned) and title.
+pub const FIELDS: &str = "\
+Account -20 Account
+User 10 User
+RawShares 10 RawShares
+NormShares 11 NormShares
+RawUsage 11 RawUsage
+NormUsage 11 NormUsage
+EffectvUsage 13 EffectvUsage
+FairShare 10 FairShare
+LevelFS 10 LevelFS
+Cluster 10 Cluster
+Partition 12 Partition
+GrpTRESMins 30 GrpTRESMins
+GrpTRESRaw 30 GrpTRESRaw
+TRESRunMins 30 TRESRunMins";
+const MINUTE_MS: u64 = 60_000;
 
 /// Totals over a team's direct children and its own jobs, which compete with each other.
 #[derive(Clone, Copy, Default)]
@@ -40,6 +56,7 @@ fn sibling_totals<'c>(
         if config.teams.get(*name).is_some_and(has_members) {
             level.weights += 1;
         }
+        // A team's usage includes its children's, so the remainder comes from its own jobs.
         level.direct_usage = usage(name).saturating_sub(level.usage);
         level.usage += level.direct_usage;
     }
@@ -54,8 +71,8 @@ fn fraction(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-/// Ranks the teams that have members by usage per weight, from the top of the tree down. The first gets 1 and the last
-/// 1/N.
+/// Ranks the teams that have members by usage per weight, from the top of the tree down, as Slurm's Fair Tree does. The
+/// first gets 1 and the last 1/N.
 fn fair_share_ranks<'c>(
     config: &'c SiteConfig,
     levels: &BTreeMap<&str, SiblingTotals>,
@@ -118,6 +135,7 @@ pub fn render_teams(
     if users.is_empty() {
         users.push(&context.user);
     }
+    // `--users` filters by name, whereas `--Users` hides the teams' own rows, which have an empty user.
     let is_shown = |team: &str| !options.has("Users") && matches_filter(&accounts, team);
     let mut rows = associations(config, &users);
     rows.retain(|row| match row.user {
@@ -156,10 +174,10 @@ pub fn render_teams(
             ("FairShare", user, _) if !user.is_empty() => format!("{:.6}", ranks[row.account]),
             ("LevelFS", "", _) => format!("{:.6}", share / used),
             ("GrpTRESMins", "", Some((budget, _))) => {
-                format!("gres/gpu={}", budget.gpu_ms / 60_000)
+                format!("gres/gpu={}", budget.gpu_ms / MINUTE_MS)
             }
             ("GrpTRESRaw", "", Some((_, view))) => {
-                format!("gres/gpu={}", view.spent_gpu_ms / 60_000)
+                format!("gres/gpu={}", view.spent_gpu_ms / MINUTE_MS)
             }
             _ => String::new(),
         }
@@ -174,8 +192,10 @@ struct QueueRow<'a> {
     queue: &'a QueueView,
     /// Empty for the queue itself.
     user: &'a str,
+    /// The fraction that a queue is entitled to in the cluster, or a user in the queue.
     share: f64,
     usage: u64,
+    /// The fraction actually used, of the same whole as `share`.
     usage_fraction: f64,
 }
 
@@ -207,7 +227,7 @@ pub fn render_queues(
     context: &DisplayContext,
 ) -> Result<String, SlurmError> {
     let columns = columns(options)?;
-    // Snakemake uses this query to find the accounts that a user may name, and would reject all others.
+    // Snakemake uses this query to find a user's valid accounts. Given queues, it would reject every other account.
     let asks_for_members = columns
         .iter()
         .all(|column| ["Account", "User"].contains(&column.0.name));
@@ -221,6 +241,7 @@ pub fn render_queues(
         }
     };
     let weight = |queue: &QueueView| f64::from(queue.quota.weight);
+    // `served_per_mille` is relative to the queue's weight, so this product is proportional to its usage.
     let served = |queue: &QueueView| weight(queue) * queue.served_per_mille as f64;
     let total_weight: f64 = queues.iter().map(weight).sum();
     let total_served = queues.iter().map(served).sum::<f64>().max(1.0);

@@ -1,4 +1,4 @@
-//! Teams as Slurm's tree of associations.
+//! Presents teams as Slurm's tree of associations. Slurm calls a team an account.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,6 +62,7 @@ pub(super) fn default_teams(config: &SiteConfig) -> BTreeMap<&str, &str> {
     for (name, team) in &config.teams {
         for user in &team.members {
             let default = defaults.entry(user.as_str()).or_insert(name.as_str());
+            // A member of several teams has no default, unless the configuration names one below.
             if default != name {
                 *default = "";
             }

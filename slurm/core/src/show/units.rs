@@ -25,7 +25,7 @@ pub(crate) fn long_duration(seconds: u64) -> String {
     }
 }
 
-/// Formats like `03:04.567` below an hour, and otherwise like `long_duration`.
+/// Formats like `03:04.567` below an hour. Zero and longer times are formatted by `long_duration`.
 pub(super) fn cpu_time(ms: u64) -> String {
     match ms {
         1..3_600_000 => format!(
@@ -59,7 +59,7 @@ pub(crate) fn format_size(bytes: u64, keeps_mib: bool) -> String {
     format!("{amount}{unit}")
 }
 
-/// Formats a size in the unit that `--units` names.
+/// Formats a size in the unit that `--units` names. An unknown unit is scaled like `K`.
 pub(super) fn format_size_in(bytes: u64, unit: char) -> String {
     let unit = unit.to_ascii_uppercase();
     let shift = "KMGTP".find(unit).map_or(10, |index| 10 * (index + 1));

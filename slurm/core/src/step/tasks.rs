@@ -68,7 +68,7 @@ pub fn step_env(parts: &[StepPart], placement: &StepPlacement<'_>) -> EnvMap {
     set("SLURM_STEP_ID SLURM_STEPID", &step);
     set("SLURM_STEP_NODELIST", &hostlist::fold_in_order(&hosts));
     let options = parts.first().map(|part| &part.options);
-    // A step within this one would lack the list of an arbitrary distribution.
+    // An arbitrary distribution is not exported: a nested step would inherit it without its node list.
     if let Some(options) = options
         && !is_arbitrary(options)
         && let Some(distribution) = options.get("distribution").and_then(values::distribution)
@@ -85,6 +85,7 @@ pub fn step_env(parts: &[StepPart], placement: &StepPlacement<'_>) -> EnvMap {
     set("SLURM_STEP_NUM_NODES", &nodes);
     set("SLURM_STEP_NUM_TASKS", &tasks);
     set("SLURM_STEP_TASKS_PER_NODE", &by_node);
+    // These overwrite the job's variables with the step's values.
     if options.is_some_and(|options| !options.has("preserve-env") && !options.has("interactive")) {
         set("SLURM_NTASKS SLURM_NPROCS", &tasks);
         set("SLURM_NNODES", &nodes);
@@ -102,11 +103,11 @@ pub fn build_tasks(
     let mut first_node = 0;
     let slots = Vec::from_iter(slots_on(parts, placement.workers));
     for part in parts {
-        let mut ranks = vec![Vec::new(); part.slots.len()];
+        let mut ranks_by_slot = vec![Vec::new(); part.slots.len()];
         for (rank, slot) in (tasks.len()..).zip(&part.task_slots) {
-            ranks[*slot].push(rank.to_string());
+            ranks_by_slot[*slot].push(rank.to_string());
         }
-        let ranks: Vec<_> = ranks.iter().map(|on_node| on_node.join(",")).collect();
+        let rank_lists: Vec<_> = ranks_by_slot.iter().map(|ranks| ranks.join(",")).collect();
         let mut next_local_id = vec![0; part.slots.len()];
         for &index in &part.task_slots {
             let rank = saturating_u32(tasks.len());
@@ -120,7 +121,7 @@ pub fn build_tasks(
                 ("SLURM_PROCID", rank.to_string()),
                 ("SLURM_LOCALID", local_id.to_string()),
                 ("SLURM_NODEID", node.to_string()),
-                ("SLURM_GTIDS", ranks[index].clone()),
+                ("SLURM_GTIDS", rank_lists[index].clone()),
                 ("SLURM_CPUS_ON_NODE", slot.cpus.to_string()),
                 // Scripts and the daemons of `mpirun` look this value up in the node list.
                 ("SLURMD_NODENAME", placement.hosts[node].clone()),
@@ -172,7 +173,7 @@ fn option_env(options: &SlurmOptions) -> impl Iterator<Item = (&'static str, Str
         .filter_map(|(option, name)| Some((name, options.get(option)?.to_owned())))
 }
 
-/// A warning if a map or a mask leaves a task none of the step's GPUs.
+/// Returns a warning if `map_gpu` or `mask_gpu` leaves a task with none of the step's GPUs.
 pub(super) fn unbound_warning(part: &StepPart) -> Option<String> {
     let (name, text) = part.options.last_of(&["gpu-bind", "tres-bind"])?;
     if !text.contains("_gpu:") {
@@ -182,24 +183,26 @@ pub(super) fn unbound_warning(part: &StepPart) -> Option<String> {
         let is_unbound = |task| gpu_binding(&part.options, task, slot.gpus) == Ok(Vec::new());
         if (0..slot.tasks).any(is_unbound) {
             return Some(format!(
-                "--{name}={text} names a GPU that the step lacks, so a task sees all of the step's"
+                "--{name}={text} names a GPU that the step lacks, so a task sees all of the step's GPUs"
             ));
         }
     }
     None
 }
 
+/// Interprets the value of `--input`, `--output` or `--error` for one task.
 fn stream_target(
     pattern: Option<&str>,
-    values: OutputPlaceholders<'_>,
+    placeholders: OutputPlaceholders<'_>,
     directory: &str,
 ) -> Result<StreamTarget, SlurmError> {
     let dev_null = StreamTarget::TaskFile("/dev/null".to_owned());
     let pattern = match pattern.unwrap_or("all") {
         "all" | "ALL" | "-" => return Ok(StreamTarget::Srun),
         "none" | "NONE" => return Ok(dev_null),
+        // A number connects only the task of that rank.
         text if let Ok(rank) = text.parse::<u32>() => {
-            return Ok(if rank == values.rank {
+            return Ok(if rank == placeholders.rank {
                 StreamTarget::Srun
             } else {
                 dev_null
@@ -207,7 +210,7 @@ fn stream_target(
         }
         pattern => pattern,
     };
-    let name = values.fill(pattern).map_err(|unknown| {
+    let name = placeholders.fill(pattern).map_err(|unknown| {
         SlurmError::new(format!(
             "the name `{pattern}` has {unknown}, which stands for nothing"
         ))
@@ -217,7 +220,7 @@ fn stream_target(
         rank: u32::MAX,
         node_rank: u32::MAX,
         node: "",
-        ..values
+        ..placeholders
     };
     let file = job::absolute_path(&name, directory);
     Ok(if other_task.fill(pattern) == Ok(name) {
@@ -242,6 +245,7 @@ pub(super) fn gpu_binding(
         .trim_start_matches("verbose")
         .trim_start_matches(',');
     let invalid = || SlurmError::new(format!("Invalid --gpu-bind argument: {binding}"));
+    // Both bindings wrap round if the node has too few GPUs.
     let per_task = |count: u32| {
         (0..count.min(gpus))
             .map(|gpu| (local_id.wrapping_mul(count) + gpu) % gpus)
@@ -300,7 +304,8 @@ fn list_entry(list: &str, radix: u32, local_id: u32) -> Option<u64> {
     Some(entries[local_id as usize % entries.len()])
 }
 
-/// Replaces each task's program with its entry in a `--multi-prog` file, keeping its arguments.
+/// Replaces each task's program with its entry in a `--multi-prog` file, keeping its arguments. A line has the form
+/// `RANKS PROGRAM [ARG...]`, where `%t` is the task's rank and `%o` its offset within `RANKS`.
 ///
 /// # Errors
 /// Fails if a line is invalid, or a task has no entry.

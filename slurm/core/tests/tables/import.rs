@@ -3,12 +3,15 @@
 use berth_slurm::import::{self, ImportOutcome, ImportRequest, ImportedSite};
 use berth_types::{CalendarPeriod, QueueState, ResourceAmounts, SiteConfig};
 
+/// The first three lines of `slurm.conf`. The last is left open for more settings of partition `b`.
 const NODES: &str =
     "NodeName=n[1-2]\nPartitionName=a Nodes=ALL Default=YES\nPartitionName=b Nodes=ALL ";
+/// A line that makes Slurm enforce the limits of accounts and QOS.
 const ENFORCED: &str = "\nAccountingStorageEnforce=safe,qos";
+/// The first six lines of a `sacctmgr dump`.
 const DUMP: &str = "QOS - 'normal'\nQOS - 'low'\nCluster - 'c':QOS='normal'\nParent - 'root'\nAccount - 'lab':MaxJobs=2\nParent - 'lab'\n";
 
-/// Imports in-memory files as if they were in `/etc`.
+/// Imports in-memory files as if they were in `/etc`, and checks that every setting that is not imported has a note.
 fn import_files(files: &[(&str, &[u8])], losses: &str) -> Result<ImportedSite, String> {
     let find = |path: &str| {
         files
@@ -36,7 +39,8 @@ fn import_files(files: &[(&str, &[u8])], losses: &str) -> Result<ImportedSite, S
     Ok(imported)
 }
 
-/// `conf` continues the line of partition `b`, and `dump` follows the account `lab`.
+/// Imports [`NODES`] followed by `conf`, and [`DUMP`] followed by `dump`. An empty `dump` means no dump file, and `#`
+/// means just [`DUMP`]. `losses` has the keys for `--accept-loss`.
 fn import_site(conf: &str, dump: &str, losses: &str) -> Result<ImportedSite, String> {
     let conf = format!("{NODES}{conf}");
     let full_dump = format!("{DUMP}{dump}");
@@ -73,6 +77,8 @@ fn closed_entities(config: &SiteConfig) -> String {
 
 #[test]
 fn files_are_found_and_parsed_as_in_slurm() {
+    // Covers a byte order mark, CRLF, UTF-16, Latin-1, comments, continuation lines, escapes, mixed case, `DEFAULT`
+    // entries and nested includes.
     let conf = "\u{feff}ClusterName=Lab Licenses=matlab:4 # paid\r\ninclude %c/nodes.conf\r\nDefCpuPerGPU = 010\r\nNodeSet=fast Feature=ib\r\n\
         PartitionName=DEFAULT MaxTime=1-0 DefaultTime=2-0\r\npartitionname=gpu Nodes=fast \\ \r\n Default=YES Priority=3 Hidden=yes\r\n\
         Epilog=\"/etc/e\\#1\"\r\nAccountingStoragePass=secret\r\nPartitionName=all Nodes=ALL Default=1 State=drain \\";
@@ -93,17 +99,21 @@ fn files_are_found_and_parsed_as_in_slurm() {
 
         let gpu = &config.queues["gpu"].limits;
         assert_eq!(gpu.nodes.join(" "), "g01 g02");
+        // The last partition with `Default` wins, and `MaxTime` caps `DefaultTime`.
         assert!(!gpu.is_default);
         assert_eq!(gpu.default_time_ms, 24 * super::HOUR_MS);
+        // `010` is octal, and tiers start at 0 where Slurm's priorities start at 1.
         assert_eq!((gpu.cpus_per_gpu, gpu.tier), (8, 2));
 
         let all = &config.queues["all"].limits;
+        // The drained node `c1` is left out.
         assert_eq!(all.nodes.join(" "), "g01 g02 g03");
         assert!(all.is_default && all.admins_raise);
         assert_eq!(all.state, QueueState::Draining);
 
         let node = &nodes["g02"];
         assert_eq!([&node.rack, &node.hooks["epilog"]], ["leaf", "/etc/e#1"]);
+        // The labels hold the node's features, GPU type and upper switch.
         assert_eq!(
             Vec::from_iter(node.labels.values()),
             ["nvme,ib", "rtx4080s", "top"]
@@ -201,6 +211,10 @@ fn lost_restriction_closes_its_entity_until_the_loss_is_accepted() {
         let accepted = import_site(conf, dump, loss).unwrap();
         assert_eq!(closed_entities(&accepted.config), "", "{loss}");
     }
+}
+
+#[test]
+fn partition_without_nodes_is_closed() {
     assert_eq!(closed_entities(&import_config("Nodes=\"\"", "")), "b");
 }
 
@@ -216,11 +230,12 @@ fn associations_become_teams_and_overrides() {
     assert_eq!(team.weight, 7);
     assert_eq!(team.qos.join(" "), "low normal");
     assert_eq!(config.default_teams["ada"], "x");
+    // GPUs and CPUs are counted in thousandths.
     assert_eq!(
         team.limits.total,
         [
             ("gpus:rtx4080super".into(), 4_000),
-            ("memory".into(), 3 << 29)
+            ("memory".into(), 1_536 << 20)
         ]
         .into()
     );
@@ -255,6 +270,7 @@ fn preemption_follows_the_preempt_type() {
     let queues =
         |config: &SiteConfig| ["a", "b"].map(|name| config.queues[name].limits.preemptible);
 
+    // By QOS: `top` has no priority of its own, and is raised just above `high`, which it preempts.
     let by_qos = import_config(&conf("qos"), dump);
     assert_eq!(
         qos(&by_qos),
@@ -268,10 +284,12 @@ fn preemption_follows_the_preempt_type() {
     assert_eq!(queues(&by_qos), [None; 2]);
     assert_eq!(by_qos.qos["low"].preempted_by.concat(), "high");
 
+    // By partition: only `b` has `PreemptMode=OFF`.
     let by_tier = import_config(&conf("partition_prio"), dump);
     assert_eq!(qos(&by_tier), [(0, None); 4]);
     assert_eq!(queues(&by_tier), [Some(true), Some(false)]);
 
+    // Priorities cannot express two QOS that preempt each other.
     let cycle = import_config(&conf("qos"), "QOS - 'p':Preempt='q'\nQOS - 'q':Preempt='p'");
     assert_eq!(closed_entities(&cycle), "q");
 }
@@ -326,6 +344,8 @@ fn errors_name_the_line_and_the_fix() {
         let text = import_site(conf, dump, loss).unwrap_err();
         assert!(text.contains(error), "{text}");
     }
+
+    // A QOS table that lacks a required column.
     let files = [
         ("slurm.conf", NODES.as_bytes()),
         ("qos", b"Name|Priority\nhigh|5"),
@@ -351,8 +371,13 @@ fn each_command_has_the_restrictions_of_its_queue() {
         (ENFORCED, "--state closed"),
     ] {
         let commands = import_site(conf, "", "").unwrap().commands().unwrap();
+        // The second command is for partition `b`.
         assert!(commands[1].contains(flags), "{commands:?}");
     }
+}
+
+#[test]
+fn site_with_accounts_cannot_be_written_as_commands() {
     let with_accounts = import_site(ENFORCED, "User - 'ada'", "").unwrap();
     assert_eq!(with_accounts.commands(), None);
 }
@@ -368,6 +393,7 @@ fn daemon_settings_are_reported_only_if_they_restrict() {
 
 #[test]
 fn qos_lists_are_edited_as_in_coldfront_dumps() {
+    // Every account starts with the cluster's QOS, `normal`.
     for (specs, expected) in [
         ("QOS+=low,high", "high low normal"),
         ("QOS+=low:Fairshare=2:QOS+='high':", "high low normal"),

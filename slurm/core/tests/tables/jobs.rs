@@ -16,6 +16,7 @@ use berth_types::{
 
 use super::{HOUR_MS, NOW_MS, context, parse_draft, parse_spec, words};
 
+/// Parses a two-node job, and sizes its workers as the masters would.
 fn on_two_nodes(line: &str) -> JobSpec {
     let mut spec = parse_spec(&format!("-N2 {line}")).unwrap();
     let group = &mut spec.groups[0];
@@ -59,24 +60,33 @@ fn show_jobs(jobs: &[JobView]) -> String {
 
 #[test]
 fn job_gets_the_requested_gpus_or_a_warning() {
-    for (line, gpus, warnings) in [
+    for (line, gpus, warning_count) in [
         ("-G5", 5, 0),
         ("-n3 --gpus-per-task=2", 6, 0),
         ("-G6 --gpus-per-task=2", 6, 0),
         ("-n5 --ntasks-per-gpu=2", 3, 0),
+        // Three tasks on each node need two GPUs there, though three would do for all six.
         ("-n6 --ntasks-per-gpu=2", 4, 1),
+        // Both nodes allocate memory for three GPUs.
         ("-G5 --mem-per-gpu=1G", 5, 1),
+        // Only evenly spread tasks can have uneven GPUs.
         ("-G5 -m block,pack", 6, 1),
+        // Every node gets at least one GPU.
         ("-G1", 2, 1),
     ] {
         let spec = on_two_nodes(line);
         assert_eq!(spec.total_gpus(&spec.groups[0], 2), gpus, "{line}");
-        assert_eq!(warnings::for_rounded_gpus(&spec).len(), warnings, "{line}");
+        assert_eq!(
+            warnings::for_rounded_gpus(&spec).len(),
+            warning_count,
+            "{line}"
+        );
     }
 }
 
 #[test]
 fn step_takes_no_more_gpus_than_its_node_has() {
+    // The job has three GPUs on n1 (worker 0), and two on n2.
     let names = words("n1 n2");
     let components =
         AllocationComponent::for_job(&on_two_nodes("-G5 -n6"), &[2], names.iter().cloned());
@@ -121,11 +131,14 @@ fn sacct_warns_where_slurm_selects_other_jobs() {
         ..running(NOW_MS - 2 * HOUR_MS)
     }];
     for (line, count, warns) in [
+        // Slurm omits a job that was still held, unless it is named.
         ("-E 03:00", 1, true),
         ("-E 03:00 -j 7", 1, false),
         ("-E 05:00", 1, false),
         ("-s PD", 0, false),
+        // With `-j`, Slurm also matches past states.
         ("-s PD -j 7", 0, true),
+        // With `-s`, Slurm's end time defaults to the start time, not to now.
         ("-s R -S 05:00", 1, true),
         ("-s R -S 05:00 -E now", 1, false),
     ] {
@@ -149,11 +162,14 @@ fn sstat_warns_only_about_usage() {
 
 #[test]
 fn signal_waits_for_the_first_step_of_a_new_job() {
+    // A new job gets five seconds to start a step, and no more even if the caller's clock is behind.
     let mut job = running(NOW_MS);
     assert_eq!(signal::delay_ms(&job, NOW_MS + 2_000), Some(3_000));
     assert_eq!(signal::delay_ms(&job, NOW_MS - HOUR_MS), Some(5_000));
     assert_eq!(signal::delay_ms(&job, NOW_MS + HOUR_MS), None);
     assert!(signal::warning(&job).is_some());
+
+    // A step gets only one second to start its tasks.
     job.steps.push(StepRecord {
         epoch: Epoch(1),
         started_ms: NOW_MS,
@@ -185,6 +201,7 @@ fn heterogeneous_job_warns_about_its_shared_id() {
     let lines = "-n1\nhetjob\n-n2";
     assert!(parse_draft(lines).unwrap().caveats[0].contains("share one job id"));
     assert!(parse_draft(&format!("-a 0-1 {lines}")).unwrap().caveats[0].contains("array"));
+    // Both components show the same id.
     let text = show_jobs(&[pending(lines)]);
     assert_eq!(text.matches("HetJobIdSet=7\n").count(), 2);
 }

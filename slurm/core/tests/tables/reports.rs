@@ -10,12 +10,14 @@ use berth_types::{
 
 use super::{HOUR_MS, context, parse_spec, words};
 
+/// Runs `sreport` on fixed usage. A user's full name is the login name in upper case.
 fn sreport(line: &str) -> Result<String, berth_slurm::SlurmError> {
     let context = context();
     let mut config = SiteConfig::default();
     for (name, parent) in [("lab", ""), ("audio", "lab"), ("vision", "lab")] {
         config.teams.entry(name.into()).or_default().parent = parent.into();
     }
+    // Each row has a team, a user and GPU-hours. Every GPU comes with ten CPUs.
     let rows = [
         ("audio", "ada", 2),
         ("deleted", "cyd", 1),
@@ -71,6 +73,7 @@ fn sreport_defaults_to_yesterday_in_cpu_minutes() {
         lines[1],
         "Top 10 Users 2027-01-14T00:00:00 - 2027-01-14T23:59:59 (86400 secs)"
     );
+    // Bob's 40 CPU-hours are 2,400 minutes.
     assert_eq!(
         lines[6],
         "    berth       bob             BOB          vision     2400          "
@@ -118,14 +121,17 @@ fn fair_share_is_the_rank_in_the_tree() {
             .unwrap()
             .replace('\n', ";")
     };
+    // By usage per weight, lab (25) precedes ads (30). Within lab come audio (20), vision (25) and its own jobs (30).
     assert_eq!(
         shares("-nPU -o account,fairshare", &views),
         "ads|0.250000;lab|0.500000;audio|1.000000;vision|0.750000;"
     );
+    // Vision has 2 of the 4 shares within lab, whose own jobs have 1, and 50 of its usage of 100.
     assert_eq!(
         shares("-nP -A vision -o normshares,effectv,fairshare", &views),
         "0.500000|0.500000|;||0.750000;"
     );
+    // Without usage, all teams rank first.
     assert_eq!(shares("-nPU -o fairshare", &[]), "1.000000;".repeat(4));
 }
 
@@ -134,6 +140,7 @@ fn priority_factors_add_up() {
     let jobs = [(1, "--nice=-7"), (2, "--nice=3")]
         .map(|(id, line)| JobView::new(JobId(id), parse_spec(line).unwrap().into()));
     for (line, expected) in [
+        // A priority below 1 is shown as 1, because 0 means held.
         ("-h -o %i|%Y|%S|%Q|%N|%F", "1|7|7|0|0|N/A 2|1|0|0|3|N/A"),
         ("-h -S S -o %i", "2 1"),
         ("-w", "JOBID PARTITION PRIORITY SITE QOS Weights 1 1"),
@@ -146,21 +153,28 @@ fn priority_factors_add_up() {
     }
 }
 
+/// Returns the value that `scontrol show config` prints for `key`. `config` is `None` if no master has answered.
+fn config_value(config: Option<&SiteConfig>, key: &str) -> Option<String> {
+    let text = scontrol::config(&context(), config, &[]);
+    let line = text.lines().find(|line| line.starts_with(key))?;
+    line.split_once(" = ").map(|(_, value)| value.to_owned())
+}
+
 #[test]
 fn show_config_omits_unknown_settings() {
-    let value = |config: Option<&SiteConfig>, key: &str| {
-        let text = scontrol::config(&context(), config, &[]);
-        let line = text.lines().find(|line| line.starts_with(key))?;
-        line.split_once(" = ").map(|(_, value)| value.to_owned())
-    };
     for key in ["AccountingStorageEnforce", "ProctrackType"] {
-        assert_eq!(value(None, key), None);
+        assert_eq!(config_value(None, key), None);
     }
+    // Fixed settings are known without a master.
     let grace_ms = parse_spec("-n1").unwrap().grace_ms;
     assert_eq!(
-        value(None, "KillWait"),
+        config_value(None, "KillWait"),
         Some(format!("{} sec", grace_ms / 1_000))
     );
+}
+
+#[test]
+fn show_config_derives_enforcement_from_the_site() {
     for (file, enforced) in [
         ("", "none"),
         ("[qos.a]", "limits,qos"),
@@ -172,7 +186,7 @@ fn show_config_omits_unknown_settings() {
     ] {
         let config = berth_job::site::parse(file).unwrap();
         assert_eq!(
-            value(Some(&config), "AccountingStorageEnforce").unwrap(),
+            config_value(Some(&config), "AccountingStorageEnforce").unwrap(),
             enforced
         );
     }
@@ -220,11 +234,13 @@ fn sshare_without_teams_shows_queues_and_no_memberships() {
     queues[0].served_per_mille = 1_000;
     queues[0].averages = [("ada".into(), 100), ("bob".into(), 300)].into();
     for (line, expected) in [
+        // Ada has half of the shares and a quarter of the usage, so her FairShare is 2^(-0.25 / 0.5).
         (
             "-nP",
             "fair||1|0.500000|400|1.000000|; fair|ada|1|0.500000|100|0.250000|0.707107;plain||1|0.500000||0.000000|;",
         ),
         ("-nPUa -o user,rawusage", "ada|100;bob|300;"),
+        // Snakemake's query for valid accounts.
         ("-nU -o Account%256", ""),
     ] {
         assert_eq!(shares(line, &queues), expected, "{line}");
