@@ -22,6 +22,12 @@ const CLIENTS: usize = 16;
 const STREAMS: usize = 1_000;
 /// The last byte of every request and response, which occurs nowhere else in them.
 const TERMINATOR: u8 = b'}';
+// Positions in `/proc/PID/stat` and `/proc/PID/statm`, counted from 0.
+const STAT_USER_TICKS: usize = 13;
+const STAT_SYSTEM_TICKS: usize = 14;
+const STATM_RESIDENT_PAGES: usize = 1;
+const MICROS_PER_TICK: f64 = 1e4;
+const KIB_PER_PAGE: f64 = 4.0;
 
 type Connection = BufReader<TcpStream>;
 
@@ -32,13 +38,13 @@ fn listen(address: SocketAddr) -> TcpListener {
     socket.listen(4_096).unwrap()
 }
 
-fn any_port() -> (SocketAddr, TcpListener) {
+fn listen_on_free_port() -> (SocketAddr, TcpListener) {
     let listener = listen(([127, 0, 0, 1], 0).into());
     (listener.local_addr().unwrap(), listener)
 }
 
 fn free_address() -> SocketAddr {
-    let (address, _) = any_port();
+    let (address, _) = listen_on_free_port();
     address
 }
 
@@ -69,6 +75,7 @@ async fn run_gateway(address: SocketAddr, backend: String) {
         .await;
 }
 
+/// Answers each request with 500 bytes of JSON, or streams a chunk of 100 (0x64) bytes every 100 ms.
 async fn serve_backend(stream: TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let mut stream = BufReader::new(stream);
@@ -107,6 +114,7 @@ fn request(streaming: bool) -> String {
     )
 }
 
+/// Retries for five seconds, since the proxy may still be starting.
 async fn connect(address: SocketAddr) -> Connection {
     for _ in 0..500 {
         if let Ok(stream) = TcpStream::connect(address).await {
@@ -173,8 +181,10 @@ impl ProxyProcess {
 
     /// Adds one round to `samples`. `direct_us` is the median latency without a proxy.
     async fn measure(&self, direct_us: f64, samples: &mut ProxySamples) {
-        // `utime` plus `stime`, in ticks of 10 ms.
-        let cpu_us = || (self.proc_field("stat", 13) + self.proc_field("stat", 14)) * 1e4;
+        let cpu_us = || {
+            let user_ticks = self.proc_field("stat", STAT_USER_TICKS);
+            (user_ticks + self.proc_field("stat", STAT_SYSTEM_TICKS)) * MICROS_PER_TICK
+        };
         let before = cpu_us();
         let clients = (0..CLIENTS).map(|_| time_requests(self.address, REQUESTS / CLIENTS));
         JoinSet::from_iter(clients).join_all().await;
@@ -198,10 +208,10 @@ impl ProxyProcess {
                 .spawn(async move { while let Ok(1..) = connection.read(&mut [0; 512]).await {} });
         }
         let mut samples = Vec::new();
-        for seconds in [5, 10, 15] {
-            tokio::time::sleep(Duration::from_secs(seconds)).await;
-            // The resident set, in pages of 4 KiB.
-            samples.push(format!("{:.1}", self.proc_field("statm", 1) * 4.0 / 1024.0));
+        for pause_s in [5, 10, 15] {
+            tokio::time::sleep(Duration::from_secs(pause_s)).await;
+            let pages = self.proc_field("statm", STATM_RESIDENT_PAGES);
+            samples.push(format!("{:.1}", pages * KIB_PER_PAGE / 1024.0));
         }
         assert!(streams.try_join_next().is_none(), "a stream has ended");
         samples.join(", ")
@@ -247,7 +257,7 @@ async fn main() {
         return run_gateway(address.parse().unwrap(), backend.clone()).await;
     }
 
-    let (backend, listener) = any_port();
+    let (backend, listener) = listen_on_free_port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve_backend(stream));

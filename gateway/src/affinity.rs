@@ -1,4 +1,5 @@
-//! Extracts the ids, sessions and cookies that tie a request to the replica of an earlier one.
+//! Extracts the ids, sessions and cookies that tie a request to the replica of an earlier one, and the kind by which
+//! similar requests are grouped.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::RangeInclusive;
@@ -12,7 +13,7 @@ use crate::payload::RequestPayload;
 
 /// Names a session that the client has chosen.
 static SESSION_HEADER: HeaderName = HeaderName::from_static("berth-session");
-/// Names a session that an MCP server has begun.
+/// Names a session that a Model Context Protocol (MCP) server has begun.
 pub(crate) static MCP_SESSION: HeaderName = HeaderName::from_static("mcp-session-id");
 /// The maximum number of ids looked up per request.
 const MAX_IDS: usize = 8;
@@ -106,6 +107,7 @@ fn session_name<'r>(head: &'r Parts, payload: &'r RequestPayload) -> Option<&'r 
     if let Some(session) = &payload.session {
         return Some(session.as_bytes());
     }
+    // Gradio names its session in this query parameter, or at the end of its heartbeat path.
     let in_query = query_pairs(head).find(|(name, _)| *name == "session_hash");
     let (_, session) = in_query.or_else(|| head.uri.path().rsplit_once("/heartbeat/"))?;
     Some(session.as_bytes())

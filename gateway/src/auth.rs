@@ -13,6 +13,7 @@ use crate::replica::lock;
 use crate::server::Gateway;
 use crate::table::{CallerKey, RoutingTable};
 
+/// The headers that may carry a key. `berth-key` leaves the others free for a replica that checks its own key.
 static KEY_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("berth-key"),
     AUTHORIZATION,
@@ -36,7 +37,7 @@ fn key_from_header(table: &RoutingTable, value: &HeaderValue) -> Option<Arc<Acce
     table.key(value.to_str().ok()?.rsplit(' ').next()?)
 }
 
-/// A web page can reach loopback too, even under its own host name (DNS rebinding).
+/// Rejects requests from foreign web pages, which can reach loopback too, even under their own name (DNS rebinding).
 fn require_local(headers: &HeaderMap) -> Result<(), GatewayError> {
     let is_foreign = |name: HeaderName| headers.get(name).is_some_and(|value| !is_local(value));
     if is_foreign(HOST) || is_foreign(ORIGIN) {
@@ -60,8 +61,8 @@ impl Gateway {
         }
 
         let values = || KEY_HEADERS.iter().flat_map(|name| headers.get_all(name));
-        let count = values().count();
-        if count == 0 {
+        let value_count = values().count();
+        if value_count == 0 {
             return Err(missing_key());
         }
         let find = |table: &RoutingTable| {
@@ -75,7 +76,7 @@ impl Gateway {
         let is_key = |value: &HeaderValue| key_from_header(&table, value).is_some();
         for name in &KEY_HEADERS {
             // A lone value is the key that was just found, and needs no second lookup.
-            if count == 1 || headers.get_all(name).iter().any(is_key) {
+            if value_count == 1 || headers.get_all(name).iter().any(is_key) {
                 headers.remove(name);
             }
         }

@@ -27,7 +27,8 @@ pub(crate) fn is_local(value: &HeaderValue) -> bool {
     })
 }
 
-/// Answers a CORS preflight request. Preflights carry no key, so they must not wake a replica.
+/// Answers a CORS preflight, or returns `None` for any other request. Preflights carry no key, so they must not wake a
+/// replica.
 pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response<Body>> {
     if request.method() != Method::OPTIONS {
         return None;

@@ -47,14 +47,14 @@ pub(crate) fn router(table: Arc<Mutex<RoutingTable>>) -> Router {
         .with_state(table)
 }
 
-/// Rejects restricted keys. Replicas do not check keys, so their addresses would let a caller bypass a key's scope or
-/// expiry.
+/// Returns the caller's services, but rejects restricted keys. Replicas do not check keys, so their addresses would let
+/// a caller bypass a key's scope or expiry.
 fn visible_services(
     table: &Mutex<RoutingTable>,
     caller: &CallerKey,
 ) -> Result<Vec<Arc<RoutedService>>, GatewayError> {
     if caller.0.as_ref().is_some_and(|key| key.is_restricted()) {
-        let message = "this takes a key without a scope or an expiry";
+        let message = "this requires a key without a scope or an expiry";
         return Err(GatewayError::forbidden("restricted_key", message));
     }
     Ok(lock(table).visible_to(caller).cloned().collect())
@@ -110,50 +110,54 @@ fn labels(service: &RoutedService) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// A gauge's name, its help text and the function that reads it.
-type GaugeSpec = (&'static str, &'static str, fn(&RoutingState) -> u32);
+/// A metric with one value for each service.
+struct ServiceMetric<F> {
+    name: &'static str,
+    help: &'static str,
+    read: F,
+}
+
+type GaugeSpec = ServiceMetric<fn(&RoutingState) -> u32>;
+type HistogramSpec = ServiceMetric<fn(&RoutedService) -> &Histogram>;
 
 const GAUGES: [GaugeSpec; 4] = [
-    (
-        "berth_gateway_held_requests",
-        "Requests that wait for a replica",
-        |state| state.balancer.queued(),
-    ),
-    (
-        "berth_gateway_open_requests",
-        "In-flight requests at replicas",
-        |state| state.balancer.in_flight(),
-    ),
-    (
-        "berth_gateway_ready_replicas",
-        "Replicas that pass their readiness probe",
-        |state| state.balancer.route().endpoints.len() as u32,
-    ),
-    (
-        "berth_gateway_ejected_replicas",
-        "Ready replicas that are ejected because they fail requests",
-        |state| state.balancer.ejected(),
-    ),
+    GaugeSpec {
+        name: "berth_gateway_held_requests",
+        help: "Requests that wait for a replica",
+        read: |state| state.balancer.queued(),
+    },
+    GaugeSpec {
+        name: "berth_gateway_open_requests",
+        help: "In-flight requests at replicas",
+        read: |state| state.balancer.in_flight(),
+    },
+    GaugeSpec {
+        name: "berth_gateway_ready_replicas",
+        help: "Replicas that pass their readiness probe",
+        read: |state| state.balancer.route().endpoints.len() as u32,
+    },
+    GaugeSpec {
+        name: "berth_gateway_ejected_replicas",
+        help: "Ready replicas that are ejected because they fail requests",
+        read: |state| state.balancer.ejected(),
+    },
 ];
 
 const REQUEST_COUNTER_NAME: &str = "berth_gateway_requests";
 const REQUEST_COUNTER_HELP: &str =
     "Requests that ended `in_time`, `late` or `failed`, or whose client `left`";
 
-/// A histogram's name, its help text and the function that finds it.
-type HistogramSpec = (&'static str, &'static str, fn(&RoutedService) -> &Histogram);
-
 const HISTOGRAMS: [HistogramSpec; 2] = [
-    (
-        "berth_gateway_first_byte_seconds",
-        "Time from a request's arrival to the first byte of the response body",
-        |service| &service.first_byte,
-    ),
-    (
-        "berth_gateway_latency_seconds",
-        "What `target` is about: time to first token for streams, and queueing time for other requests",
-        |service| &service.latency,
-    ),
+    HistogramSpec {
+        name: "berth_gateway_first_byte_seconds",
+        help: "Time from a request's arrival to the first byte of the response body",
+        read: |service| &service.first_byte,
+    },
+    HistogramSpec {
+        name: "berth_gateway_latency_seconds",
+        help: "What `target` is about: time to first token for streams, and queueing time for other requests",
+        read: |service| &service.latency,
+    },
 ];
 
 /// Returns each metric's exported name, with any extra label, and its help text. docs/reference/metrics.md is generated
@@ -161,8 +165,8 @@ const HISTOGRAMS: [HistogramSpec; 2] = [
 pub fn metric_reference() -> Vec<(String, &'static str)> {
     let counter = format!("{REQUEST_COUNTER_NAME}_total{{end}}");
     let mut entries = vec![(counter, REQUEST_COUNTER_HELP)];
-    entries.extend(HISTOGRAMS.map(|(name, help, _)| (name.to_owned(), help)));
-    entries.extend(GAUGES.map(|(name, help, _)| (name.to_owned(), help)));
+    entries.extend(HISTOGRAMS.map(|metric| (metric.name.to_owned(), metric.help)));
+    entries.extend(GAUGES.map(|metric| (metric.name.to_owned(), metric.help)));
     entries
 }
 
@@ -182,14 +186,14 @@ impl Collector for ServiceCollector {
                 ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }
-        for (name, help, read) in GAUGES {
+        for GaugeSpec { name, help, read } in GAUGES {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for service in &self.0 {
                 let value = i64::from(read(&lock(&service.state)));
                 ConstGauge::new(value).encode(family.encode_family(&labels(service))?)?;
             }
         }
-        for (name, help, read) in HISTOGRAMS {
+        for HistogramSpec { name, help, read } in HISTOGRAMS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for service in &self.0 {
                 read(service).encode(family.encode_family(&labels(service))?)?;

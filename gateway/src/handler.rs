@@ -47,13 +47,14 @@ struct ResolvedRequest {
     service: Arc<RoutedService>,
     head: Parts,
     payload: RequestPayload,
-    /// The body, if it is streamed instead of buffered in `payload`.
-    stream: Option<Incoming>,
+    /// `None` if the body is buffered in `payload`.
+    streamed_body: Option<Incoming>,
+    /// The buffered body's reservation in the memory budget.
     permit: Option<OwnedSemaphorePermit>,
 }
 
 fn too_large() -> GatewayError {
-    let message = format!("a body has at most {} MiB", MAX_BODY_BYTES >> 20);
+    let message = format!("a body may have at most {} MiB", MAX_BODY_BYTES >> 20);
     GatewayError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message)
 }
 
@@ -83,6 +84,7 @@ async fn parse_payload(head: &Parts, bytes: &Bytes) -> Result<RequestPayload, St
     if bytes.len() as u64 <= SMALL_BODY_BYTES {
         return RequestPayload::parse(bytes, is_multipart);
     }
+    // Parsing a large body would stall the other requests on this thread.
     let bytes = bytes.clone();
     let parsed = tokio::task::spawn_blocking(move || RequestPayload::parse(&bytes, is_multipart));
     parsed.await.map_err(|error| error.to_string())?
@@ -111,7 +113,7 @@ fn named_service<'r>(
         return Ok(None);
     };
     let Some((user, name)) = header.to_str().unwrap_or_default().split_once('/') else {
-        let message = format!("`{SERVICE_HEADER}` is USER/NAME");
+        let message = format!("`{SERVICE_HEADER}` must be USER/NAME");
         return Err(bad_request("service_not_found", message));
     };
     Ok(Some(NamedService {
@@ -136,6 +138,7 @@ impl ResolvedRequest {
             let route = state.balancer.route();
             (!route.models.is_empty(), route.endpoints.len())
         };
+        // The service's own name is an alias for whichever model a replica has, so it does not restrict routing.
         let (alias, model) = match model {
             Some(name) if service.has_name(&name) => (Some(name), None),
             other => (None, other),
@@ -144,7 +147,9 @@ impl ResolvedRequest {
             kind: affinity::request_kind(&head),
             is_stream: payload.is_stream,
             prompt: if payload.is_chat || lists_models {
-                payload.prompt(replicas != 1)
+                // Prefix hashes only help to choose between replicas. A service with none yet may soon have several.
+                let with_hashes = replicas != 1;
+                payload.prompt(with_hashes)
             } else {
                 HashedPrompt::default()
             },
@@ -152,8 +157,9 @@ impl ResolvedRequest {
             affinity: affinity::from_request(&head, &payload, &service.name),
         };
 
-        let is_follow_up = self.stream.is_none() && affinity::is_follow_up(&head, &payload);
-        let body = match self.stream {
+        // Only a buffered body can be sent again to another replica.
+        let is_follow_up = self.streamed_body.is_none() && affinity::is_follow_up(&head, &payload);
+        let body = match self.streamed_body {
             Some(body) => Either::Right(Limited::new(body, MAX_BODY_BYTES)),
             None => Either::Left(Full::new(payload.bytes.clone())),
         };
@@ -170,10 +176,11 @@ impl ResolvedRequest {
 }
 
 impl Gateway {
+    /// Answers one request, turning errors into responses and adding CORS headers.
     pub(crate) async fn handle(
         self: Arc<Self>,
         request: Request<Incoming>,
-        client: HeaderValue,
+        client_ip: HeaderValue,
     ) -> GatewayResponse {
         let origin = request.headers().get(ORIGIN).filter(|origin| {
             // Foreign origins are allowed only where an API key controls access.
@@ -185,7 +192,7 @@ impl Gateway {
         {
             allowed.map(Either::Right)
         } else {
-            self.try_handle(request, client)
+            self.try_handle(request, client_ip)
                 .await
                 .unwrap_or_else(|error| error.into_http_response().map(Either::Right))
         };
@@ -198,18 +205,21 @@ impl Gateway {
     async fn try_handle(
         &self,
         request: Request<Incoming>,
-        client: HeaderValue,
+        client_ip: HeaderValue,
     ) -> Result<GatewayResponse, GatewayError> {
         let arrived = Instant::now();
         let (mut head, body) = request.into_parts();
+        // HTTP/2 names the host in the URI instead of a `Host` header.
         if let Some(authority) = head.uri.authority()
             && let Ok(host) = HeaderValue::from_str(authority.as_str())
         {
             head.headers.append(HOST, host);
         }
         let service_header = head.headers.remove(&SERVICE_HEADER);
+        // With the service header, `/health` is the service's own path, and needs a key like any other.
         if head.uri.path() == HEALTH_PATH && service_header.is_none() {
             self.check_health()?;
+            // Boxing the rare paths keeps the future of every other request small.
             return Ok(Box::pin(self.serve_builtin(CallerKey(None), head)).await);
         }
 
@@ -222,6 +232,7 @@ impl Gateway {
         let uri = head.uri.clone();
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
         let is_inference = target.starts_with("/v1/") && !target.starts_with("/v1/models");
+        // Inference servers also take POSTs outside `/v1/`, such as `/tokenize`.
         let may_name_model = is_inference || !head.method.is_safe();
         let named = named_service(target, service_header.as_ref())?;
         let (mut request, prefix) = match named {
@@ -239,7 +250,7 @@ impl Gateway {
             None => return Ok(Box::pin(self.serve_builtin(caller, head)).await),
         };
 
-        self.set_forwarded_headers(&mut request.head, client, prefix);
+        self.set_forwarded_headers(&mut request.head, client_ip, prefix);
         // The body counts against the memory budget until forwarding returns.
         let _permit = request.permit.take();
         let (active, outgoing) = request.admit(caller);
@@ -269,6 +280,7 @@ impl Gateway {
         };
         head.uri = uri.map_err(|error| bad_request("bad_path", error.to_string()))?;
 
+        // Even a large body is buffered if it may name a model, which affects routing and may need replacing.
         let may_name_model = || {
             (has_content_type(&head, "application/json") || has_content_type(&head, "multipart/"))
                 && head.uri.path().starts_with("/v1/")
@@ -278,9 +290,10 @@ impl Gateway {
             .size_hint()
             .exact()
             .is_some_and(|bytes| bytes <= SMALL_BODY_BYTES);
-        let (payload, stream, permit) = if is_small || may_name_model() {
+        let (payload, streamed_body, permit) = if is_small || may_name_model() {
             let (bytes, permit) = self.read_body(body).await?;
             let parsed = parse_payload(&head, &bytes).await;
+            // The service is already known, so a body that is not JSON is forwarded as it is.
             let payload = parsed.unwrap_or_else(|_| RequestPayload::opaque(bytes));
             (payload, None, permit)
         } else {
@@ -290,7 +303,7 @@ impl Gateway {
             service,
             head,
             payload,
-            stream,
+            streamed_body,
             permit,
         }))
     }
@@ -327,6 +340,7 @@ impl Gateway {
                 .await?
         };
 
+        // The replica gets only the path and query, without the gateway's own address.
         if head.uri.authority().is_some() {
             let target = head.uri.path_and_query().cloned();
             head.uri = target.map(Uri::from).unwrap_or_default();
@@ -335,19 +349,19 @@ impl Gateway {
             service,
             head,
             payload,
-            stream: None,
+            streamed_body: None,
             permit,
         }))
     }
 
     /// Overwrites the `X-Forwarded-*` headers, since a client's values cannot be trusted.
-    fn set_forwarded_headers(&self, head: &mut Parts, client: HeaderValue, prefix: &str) {
+    fn set_forwarded_headers(&self, head: &mut Parts, client_ip: HeaderValue, prefix: &str) {
         let scheme = HeaderValue::from_static(if self.options.tls.is_some() {
             "https"
         } else {
             "http"
         });
-        head.headers.insert(proxy::FORWARDED_FOR, client);
+        head.headers.insert(proxy::FORWARDED_FOR, client_ip);
         head.headers.insert(proxy::FORWARDED_PROTO, scheme);
         if !prefix.is_empty()
             && let Ok(value) = HeaderValue::from_str(prefix)
@@ -358,6 +372,7 @@ impl Gateway {
         }
     }
 
+    /// Reads the whole body into memory. Fails instead of waiting if the memory budget is exhausted.
     async fn read_body(&self, mut body: Incoming) -> Result<BufferedBody, GatewayError> {
         let mut buffer = BytesMut::new();
         let mut permit = None::<OwnedSemaphorePermit>;

@@ -29,7 +29,7 @@ const OPENING_EVENTS: [&str; 8] = [
     "content_block_start",
     "ping",
 ];
-/// Fields whose value a later request may name in its path or query.
+/// Fields whose value a later request may name in its path or query. [`ids`] matches their closing quote itself.
 const ID_FIELDS: [&[u8]; 7] = [
     b"\"id",
     b"\"event_id",
@@ -85,9 +85,11 @@ struct ReportedUsage {
 
 pub(crate) struct ResponseInspector {
     format: BodyFormat,
+    /// Whether the first token has arrived, or the first chunk of a body without events.
     has_begun: bool,
     /// The incomplete line, buffered only until a stream's first token.
     line: Vec<u8>,
+    /// The end of the body so far, up to twice [`TAIL_BYTES`].
     tail: Vec<u8>,
     /// Token counts from data that has left `tail`.
     usage: ReportedUsage,
@@ -129,7 +131,7 @@ pub(crate) fn ids(data: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The session in the URL with which an MCP server opens its stream of events.
+/// Returns the session id in the URL with which a Model Context Protocol (MCP) server opens its event stream.
 pub(crate) fn mcp_session(data: &[u8]) -> Option<&[u8]> {
     let url = data.strip_prefix(b"event: endpoint")?.trim_ascii_start();
     let line = url.split(|byte| b"\r\n".contains(byte)).next()?;
@@ -166,6 +168,7 @@ impl ResponseInspector {
             .get(CONTENT_TYPE)
             .map_or(&[][..], |value| value.as_bytes());
         let format = if headers.contains_key(CONTENT_ENCODING) {
+            // A compressed body cannot be inspected.
             BodyFormat::Other
         } else if content_type.starts_with(b"text/event-stream") {
             BodyFormat::ServerSentEvents
@@ -205,13 +208,7 @@ impl ResponseInspector {
     /// events.
     pub(crate) fn feed(&mut self, data: &[u8]) -> bool {
         if self.format != BodyFormat::Other {
-            for piece in data.chunks(TAIL_BYTES) {
-                if self.tail.len() + piece.len() > 2 * TAIL_BYTES {
-                    self.usage = self.reported_usage();
-                    self.tail.drain(..self.tail.len() - TAIL_BYTES);
-                }
-                self.tail.extend_from_slice(piece);
-            }
+            self.append_to_tail(data);
         }
 
         if self.has_begun {
@@ -227,6 +224,18 @@ impl ResponseInspector {
         self.has_begun
     }
 
+    fn append_to_tail(&mut self, data: &[u8]) {
+        for piece in data.chunks(TAIL_BYTES) {
+            if self.tail.len() + piece.len() > 2 * TAIL_BYTES {
+                // Some servers report input tokens at the start, so save any counts before their bytes are dropped.
+                self.usage = self.reported_usage();
+                self.tail.drain(..self.tail.len() - TAIL_BYTES);
+            }
+            self.tail.extend_from_slice(piece);
+        }
+    }
+
+    /// Returns true if `data` completes an event with generated content.
     fn scan_for_token(&mut self, data: &[u8]) -> bool {
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(piece);
@@ -237,6 +246,7 @@ impl ResponseInspector {
             let Some(event) = line.strip_prefix(b"data:") else {
                 continue;
             };
+            // An event that is not JSON becomes `null`, and so counts as a token.
             let event: Value = serde_json::from_slice(event).unwrap_or_default();
             let is_opening = event["type"]
                 .as_str()
@@ -349,6 +359,7 @@ mod tests {
 
         let embedding = r#"{"data":[],"usage":{"prompt_tokens":3,"total_tokens":3}}"#;
         assert_eq!(summarise(JSON, embedding).tokens, Some((3, 0)));
+        // The report has left the tail long before the body ends.
         let early = format!(
             r#"{{"usage":{{"prompt_tokens":3}},"ids":{:?}}}"#,
             [1; 9_000]
@@ -374,6 +385,10 @@ mod tests {
             Vec::from_iter(ids(body)),
             [&b"resp_1234"[..], b"0a1b2c3d4e"]
         );
+    }
+
+    #[test]
+    fn mcp_session_is_read_from_endpoint_event() {
         let opening = b"event: endpoint\r\ndata: /messages/?session_id=0a1b2c3d4e\r\n\r\n";
         assert_eq!(mcp_session(opening), Some(&b"0a1b2c3d4e"[..]));
     }

@@ -1,4 +1,4 @@
-//! Sends the gateway's counters to the leader and receives routes in return, one call at a time.
+//! Runs a gateway, and links it to the leader: sends counters and receives routes in return, one call at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,9 @@ struct Reporter<'g> {
     url: &'g str,
     serial: u64,
     usage: Vec<KeyUsage>,
+    /// The `serial` of the first report with this batch, by which the leader counts a repeated batch once.
     usage_serial: u64,
+    /// False while `usage` is waiting for a leader's answer.
     needs_new_batch: bool,
 }
 
@@ -48,6 +50,7 @@ impl Reporter<'_> {
 
     /// Sends the final report on a best-effort basis. Failing that, the leader expires this gateway after a while.
     async fn sign_off(mut self, client: &Client) {
+        // A report carries one batch, so repeat the unanswered one before sending the remaining usage.
         if !self.needs_new_batch {
             let _ = timeout(REPORT_INTERVAL, client.route(&self.next_report())).await;
             self.needs_new_batch = true;
@@ -58,7 +61,8 @@ impl Reporter<'_> {
     }
 }
 
-/// Serves until `shutdown` completes and all requests are answered. `log` receives messages for the operator.
+/// Serves until `shutdown` completes and all requests are answered. `client` connects to the masters, `url` is where
+/// users reach this gateway, and `log` receives messages for the operator.
 pub async fn run(
     gateway: Arc<Gateway>,
     listener: HandoverListener,
@@ -66,6 +70,7 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
     log: impl Fn(&str),
 ) {
+    // The lower half of a version 7 UUID has its random bits.
     let (_, id) = uuid::Uuid::now_v7().as_u64_pair();
     let mut reporter = Reporter {
         gateway: &gateway,
@@ -76,7 +81,7 @@ pub async fn run(
         usage_serial: 0,
         needs_new_batch: true,
     };
-    let link = async {
+    let report_loop = async {
         let mut is_failing = false;
         loop {
             let report = reporter.next_report();
@@ -95,6 +100,7 @@ pub async fn run(
                     ));
                     is_failing = true;
                 }
+                // Each outage is logged only once.
                 Err(_) => {}
             }
             let has_queued = report.counts.iter().any(|counts| counts.held > 0);
@@ -103,6 +109,7 @@ pub async fn run(
             } else {
                 REPORT_INTERVAL
             };
+            // Sleep until the next report is due, or is requested early.
             let _ = timeout(interval, gateway.report_now.notified()).await;
         }
     };
@@ -115,7 +122,7 @@ pub async fn run(
     };
     tokio::select! {
         () = Arc::clone(&gateway).serve(listener, shutdown) => {}
-        () = link => {}
+        () = report_loop => {}
         () = feed_watchdog() => {}
     }
     reporter.sign_off(client).await;

@@ -1,11 +1,13 @@
 //! A listening socket that outlasts the process, so that a restart refuses no connection.
 //!
-//! It is kept in two ways. systemd stores it between two runs of the unit. And a gateway offers it to a successor of
-//! the same account, at an abstract Unix socket that is named after the address:
+//! It is kept in two ways: systemd stores it between runs of the unit, and a running gateway offers it to a successor
+//! of the same user, over an abstract Unix socket named after the address:
 //!
 //! ```text
-//! successor: REPLACE or IF_STOPPING -->  <-- the socket
-//! successor: TAKEN, once it has routes -->  <-- end of stream; the predecessor accepts no more
+//! successor -> predecessor   REPLACE or IF_STOPPING
+//! successor <- predecessor   the listening socket
+//! successor -> predecessor   TAKEN, once the successor has routes
+//! successor <- predecessor   end of stream, once the predecessor no longer accepts connections
 //! ```
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
@@ -25,11 +27,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 const BACKLOG: u32 = 4_096;
+/// Requests the socket unconditionally.
 const REPLACE: u8 = b'r';
+/// Requests the socket only if the predecessor is shutting down.
 const IF_STOPPING: u8 = b's';
 const TAKEN: u8 = b't';
-/// A successor may be started right after the signal that stops its predecessor, and be faster than that.
-const SIGNAL_DELAY: Duration = Duration::from_secs(1);
+/// How long one process waits for the other's next step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of attempts to bind an address in use.
 const MAX_BIND_TRIES: u32 = 3;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -86,6 +90,7 @@ fn send_socket(stream: &UnixStream, socket: &TcpListener) -> io::Result<()> {
     let mut control = SendAncillaryBuffer::new(&mut space);
     let sockets = [socket.as_fd()];
     control.push(SendAncillaryMessage::ScmRights(&sockets));
+    // A stream socket passes descriptors only with at least one byte of data; see unix(7).
     let data = [IoSlice::new(&[0])];
     rustix::net::sendmsg(stream, &data, &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
@@ -111,7 +116,8 @@ async fn request_handover(address: SocketAddr, request: u8) -> Option<HandoverLi
     }
     stream.write_u8(request).await.ok()?;
     let received = stream.async_io(Interest::READABLE, || receive_socket(&stream));
-    let Ok(Ok(Some(socket))) = timeout(3 * SIGNAL_DELAY, received).await else {
+    // The predecessor may itself wait for two steps: the request, and its stop signal.
+    let Ok(Ok(Some(socket))) = timeout(3 * STEP_TIMEOUT, received).await else {
         return None;
     };
     Some(HandoverListener {
@@ -132,6 +138,7 @@ impl HandoverListener {
         {
             return Ok(socket.into());
         }
+        // Any socket that systemd has stored is unusable, for example because the address has changed.
         service::remove_socket(name);
         let mut tries = 1;
         let listener = loop {
@@ -145,6 +152,7 @@ impl HandoverListener {
             if let Some(listener) = request_handover(address, request).await {
                 break listener;
             }
+            // The predecessor may be just about to exit and free the address.
             tokio::time::sleep(BIND_RETRY_DELAY).await;
         };
         service::store_socket(name, listener.socket.as_fd());
@@ -164,9 +172,11 @@ impl HandoverListener {
             _ = predecessor.read_u8() => return,
             () = ready => {}
         }
+        // Otherwise systemd would stop the unit when the predecessor exits.
         service::become_main_process();
         let _ = predecessor.write_u8(TAKEN).await;
-        let _ = timeout(SIGNAL_DELAY, predecessor.read_u8()).await;
+        // The stream ends once the predecessor has released the control socket's name.
+        let _ = timeout(STEP_TIMEOUT, predecessor.read_u8()).await;
     }
 
     /// Completes when a successor has taken over the socket.
@@ -175,6 +185,7 @@ impl HandoverListener {
             .address()
             .and_then(|address| UnixListener::bind(control_path(address)));
         let Ok(control) = control else {
+            // No handover is possible, but the gateway must keep serving.
             return std::future::pending().await;
         };
         loop {
@@ -199,10 +210,11 @@ impl HandoverListener {
         if !is_trusted(successor) {
             return None;
         }
-        let request = timeout(SIGNAL_DELAY, successor.read_u8()).await.ok()?;
+        let request = timeout(STEP_TIMEOUT, successor.read_u8()).await.ok()?;
         if request.ok()? != REPLACE {
-            let stops = timeout(SIGNAL_DELAY, stopping.wait_for(|is_stopping| *is_stopping));
-            stops.await.ok()?.ok()?;
+            // A successor that is started right after the stop signal may get here before that signal is handled.
+            let stop_signal = timeout(STEP_TIMEOUT, stopping.wait_for(|is_stopping| *is_stopping));
+            stop_signal.await.ok()?.ok()?;
         }
         send_socket(successor, &self.socket).ok()?;
         (successor.read_u8().await.ok()? == TAKEN).then_some(())

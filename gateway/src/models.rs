@@ -42,7 +42,9 @@ async fn fetch_cards(replica: &ConnectionPool) -> Option<Vec<Value>> {
     Some(std::mem::take(list.get_mut("data")?.as_array_mut()?))
 }
 
+/// Returns the service's model cards, refreshing them first if they are stale and a replica is ready.
 async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
+    // The lock is held during the fetch, so that concurrent callers share one request.
     let mut cards = service.model_cards.lock().await;
     let replica = {
         let state = lock(&service.state);
@@ -55,6 +57,7 @@ async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
     if let Some(replica) = replica
         && cards.fetched_at.is_none_or(|at| at.elapsed() >= CACHE_TTL)
     {
+        // A failed fetch counts too, so that a slow replica does not delay every call.
         cards.fetched_at = Some(Instant::now());
         if let Ok(Some(entries)) = tokio::time::timeout(FETCH_TIMEOUT, fetch_cards(&replica)).await
         {
@@ -64,12 +67,13 @@ async fn cached_cards(service: &RoutedService) -> Arc<Vec<Value>> {
     Arc::clone(&cards.entries)
 }
 
-/// The service's own name stands for its first model.
+/// Builds the entry for `id` from the replica's card, if it has one. The service's own name stands for its first model.
 fn model_entry(id: &str, service: &RoutedService, cards: &[Value]) -> Value {
     let mut card = cards.iter().find(|card| card["id"] == id);
     if card.is_none() && service.has_name(id) {
         card = cards.first();
     }
+    // OpenAI's schema requires `created`, even if it is unknown.
     let mut entry = card
         .filter(|card| card.is_object())
         .cloned()
@@ -89,6 +93,7 @@ pub(crate) async fn list(
         .into_iter()
         .map(|service| async move { (cached_cards(&service).await, service) });
     let mut services = JoinSet::from_iter(fetches).join_all().await;
+    // The fetches finish in any order.
     services.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
 
     let mut data = Vec::new();

@@ -14,6 +14,7 @@ const BYTES_PER_TOKEN: usize = 4;
 /// Longer prompts are mostly inline images, whose bytes are not tokens.
 const MAX_PROMPT_TOKENS: usize = 1 << 18;
 
+/// The fields of a JSON body that affect routing. They stay raw, so that prompts are not copied.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RoutingFields<'b> {
@@ -45,6 +46,7 @@ pub(crate) struct RequestPayload {
     pub(crate) bytes: Bytes,
     pub(crate) model: Option<ModelField>,
     pub(crate) is_stream: bool,
+    /// Whether the body has `messages`.
     pub(crate) is_chat: bool,
     /// The byte ranges of the prompt's parts, in the order that chat templates use.
     prompt_spans: [Range<usize>; 6],
@@ -70,7 +72,7 @@ impl RequestPayload {
             });
         }
         let fields: RoutingFields<'_> = serde_json::from_slice(bytes)
-            .map_err(|error| format!("the body is no JSON object: {error}"))?;
+            .map_err(|error| format!("the body is not a JSON object: {error}"))?;
         // A raw value borrows from `bytes`, so its address gives its offset.
         let range = |raw: &RawValue| {
             let from = raw.get().as_ptr().addr() - bytes.as_ptr().addr();
@@ -166,6 +168,7 @@ impl ModelField {
         let name = if self.is_json {
             serde_json::Value::from(name).to_string()
         } else {
+            // A line break could end the form field and begin another.
             name.replace(['\r', '\n'], "")
         };
         let before = &body[..self.span.start];
@@ -194,7 +197,11 @@ mod tests {
         assert_eq!(parse_json(br#"{"input": "model"}"#).unwrap().model, None);
         assert!(parse_json(br#"{"model": 7}"#).is_err());
         assert!(parse_json(b"model=x").is_err());
+    }
 
+    #[test]
+    fn multipart_model_field_is_read_and_replaced() {
+        // The file named `model` must not be mistaken for the field.
         let form = b"--b\r\nContent-Disposition: form-data; name=\"file\"; filename=\"model\"\r\n\r\n\xff\r\n--b\r\nContent-Disposition: form-data; name=\"model\"\r\n\r\nears\r\n--b--\r\n";
         let payload = RequestPayload::parse(&Bytes::from_static(form), true).unwrap();
         let model = payload.model.unwrap();
@@ -215,6 +222,7 @@ mod tests {
         };
         let first = prompt("a", 1, "");
         let later = prompt("a", 3, r#""seed":7,"#);
+        // A turn has just over 1,000 bytes, at four bytes per token.
         assert!((250..270).contains(&first.tokens) && first.hashes.len() > 15);
         assert!(later.hashes.starts_with(&first.hashes) && later.hashes.len() > first.hashes.len());
         assert_ne!(prompt("b", 1, "").hashes[0], first.hashes[0]);

@@ -46,7 +46,7 @@ pub struct CampaignTotals {
     pub jobs_timed_out: u64,
     /// Attempts beyond each job's first.
     pub jobs_restarted: u64,
-    /// Generations beyond each attempt's first.
+    /// In-place resizes, which change a job's workers without restarting it.
     pub jobs_regrouped: u64,
     /// Processes started.
     pub processes: u64,
@@ -61,8 +61,8 @@ pub struct CampaignTotals {
 #[derive(Debug, Serialize)]
 pub struct SeedFailure {
     pub seed: u64,
-    /// A description of the violation.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub violation: String,
     /// The command line that reproduces the failure.
     pub command: String,
 }
@@ -111,6 +111,7 @@ impl CampaignTotals {
         }
 
         totals.virtual_seconds = virtual_ms / 1000;
+        // The lower bound avoids a division by zero.
         totals.seeds_per_second = totals.seeds as f64 / totals.seconds.max(0.001);
         totals.hash = format!("{:016x}", StableHasher::hash_value(&hashes));
         totals.failures = campaign
@@ -128,7 +129,7 @@ impl SeedFailure {
         let gang = gang.map_or(String::new(), |workers| format!(" --gang {workers}"));
         Self {
             seed,
-            what: outcome.failure().unwrap_or_default(),
+            violation: outcome.failure().unwrap_or_default(),
             command: format!("berth-sim chaos --seed {seed}{gang} --verbose"),
         }
     }
@@ -156,7 +157,7 @@ pub fn print(campaign: &ChaosCampaign, options: &ChaosOptions) -> anyhow::Result
     for outcome in campaign.failures() {
         let SeedFailure {
             seed,
-            what,
+            violation,
             command,
         } = SeedFailure::from_outcome(outcome, campaign.gang);
         if !log_printed && let SeedOutcome::Ran(report) = outcome {
@@ -165,7 +166,7 @@ pub fn print(campaign: &ChaosCampaign, options: &ChaosOptions) -> anyhow::Result
                 writeln!(out, "  {line}")?;
             }
         }
-        writeln!(out, "seed {seed} violated an invariant: {what}")?;
+        writeln!(out, "seed {seed} violated an invariant: {violation}")?;
         writeln!(out, "again: {command}\n")?;
     }
     writeln!(out, "{}", totals_table(&totals))?;

@@ -19,12 +19,17 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub struct WorkProgress(AtomicU32);
 
 impl WorkProgress {
+    /// The fraction is stored in thousandths, since there are no atomic floats.
     const SCALE: f64 = 1_000.0;
 
     pub fn set(&self, done: usize, total: usize) {
         let fraction = (done as f64 / total.max(1) as f64).min(1.0);
         self.0
             .store((fraction * Self::SCALE) as u32, Ordering::Relaxed);
+    }
+
+    fn set_complete(&self) {
+        self.set(1, 1);
     }
 
     fn fraction(&self) -> f64 {
@@ -53,7 +58,7 @@ pub(crate) struct ExperimentRunner {
 }
 
 impl ExperimentRunner {
-    /// Installs the handler of Ctrl-C, so a process calls this once.
+    /// Creates a runner and installs the Ctrl-C handler. Call this once per process.
     pub(crate) fn install(threads: usize, unit: &'static str) -> Self {
         Self {
             threads,
@@ -82,7 +87,7 @@ impl ExperimentRunner {
             if self.interrupt.is_set() {
                 return None;
             }
-            progress[index].set(1, 1);
+            progress[index].set_complete();
             Some(FinishedCase { case, result })
         };
         let total = cases.len() as u64;
@@ -107,7 +112,7 @@ impl ExperimentRunner {
         finished.into_iter().map(|run| run.result).collect()
     }
 
-    /// Like `run_all`, with each result under its case.
+    /// Like `run_all`, with the results keyed by case.
     pub(crate) fn run_keyed<C: Copy + Ord + Sync, T: Send>(
         &self,
         cases: &[C],
@@ -181,6 +186,7 @@ pub(crate) fn run_on_threads<T: Send>(
                 }
             });
         }
+        // The channel now disconnects when the last worker ends, which ends the loop below.
         drop(sender);
 
         loop {

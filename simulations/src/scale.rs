@@ -1,4 +1,7 @@
 //! `berth-sim scale`: compares autoscalers on a service's request trace.
+//!
+//! By default, a fluid model treats requests as a continuous flow. With `--lengths`, each request is simulated.
+//! The first half of the trace serves as history, and the second half is measured.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -62,15 +65,16 @@ pub struct ScaleOptions {
     pub server: ServerOptions,
 }
 
+/// Validates the options, reads the request counts, and prints notes about them.
 fn load_series(options: &ScaleOptions) -> anyhow::Result<RequestSeries> {
     ensure!(
         (0.01..=1_000.0).contains(&options.replicas),
-        "--replicas is from 0.01 to 1000"
+        "--replicas must be from 0.01 to 1000"
     );
     options.scaling.validate()?;
     ensure!(
         (1..=86_400).contains(&options.step.as_secs()),
-        "--step is from 1s to 1d"
+        "--step must be from 1s to 1d"
     );
 
     let mut series = requests::load(
@@ -118,15 +122,15 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
     let series = load_series(options)?;
     let network = ScalerNetwork::shipped();
     let lengths = options.lengths.as_deref().map(prompts::load).transpose()?;
-    let server = options.server.server()?;
+    let server = options.server.to_model()?;
 
-    let budget = options.scaling.missed / 100.0;
-    let workload = lengths.as_deref().map(|lengths| {
+    let miss_budget = options.scaling.missed / 100.0;
+    let request_workload = lengths.as_deref().map(|lengths| {
         let demand = ServiceDemand {
             replicas: options.replicas,
             startup: options.scaling.start.as_micros() as u64,
             ttft_target: options.server.within.as_micros() as u64,
-            miss_budget: budget,
+            miss_budget,
         };
         ServingWorkload::new(
             (&series.counts, series.step_s),
@@ -136,7 +140,7 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
             options.seed,
         )
     });
-    let load = if let Some(workload) = &workload {
+    let load = if let Some(workload) = &request_workload {
         workload.load().clone()
     } else {
         let ticks = spread_over_ticks(&series.counts, series.step_s, options.seed);
@@ -144,13 +148,13 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
             ticks,
             options.replicas,
             options.scaling.start.as_secs_f64(),
-            budget,
+            miss_budget,
         )
     };
 
     let runner = ExperimentRunner::install(options.jobs, "scalers");
     let outcomes = runner.run_all(&selected, |&(scaler, _)| {
-        let outcome = match &workload {
+        let outcome = match &request_workload {
             Some(workload) => workload.outcome(scaler, &network),
             None => evaluate_scaler(scaler, &load, &network, options.seed),
         };

@@ -39,14 +39,15 @@ pub struct ServerOptions {
 }
 
 impl ServerOptions {
-    pub(crate) fn server(&self) -> anyhow::Result<ServerModel> {
+    /// Fails if an option is out of range.
+    pub(crate) fn to_model(&self) -> anyhow::Result<ServerModel> {
         ensure!(
             (10..=10_000_000).contains(&self.token.as_micros()),
-            "--token is from 10us to 10s"
+            "--token must be from 10us to 10s"
         );
         ensure!(
             (1..=3_600_000).contains(&self.within.as_millis()),
-            "--within is from 1ms to 1h"
+            "--within must be from 1ms to 1h"
         );
         Ok(ServerModel {
             slots: self.slots,
@@ -71,11 +72,11 @@ impl ScalingOptions {
     pub(crate) fn validate(&self) -> anyhow::Result<()> {
         ensure!(
             (0.001..=50.0).contains(&self.missed),
-            "--missed is from 0.001 to 50 percent"
+            "--missed must be from 0.001 to 50 percent"
         );
         ensure!(
             (1..=3_600).contains(&self.start.as_secs()),
-            "--start is from 1s to 1h"
+            "--start must be from 1s to 1h"
         );
         Ok(())
     }
@@ -100,6 +101,7 @@ pub struct ServeOptions {
     pub server: ServerOptions,
 }
 
+/// Parses `COUNT` or `MIN-MAX` into a minimum and a maximum.
 fn parse_replica_range(text: &str) -> Option<(u32, u32)> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     let min = min.trim().parse().ok()?;
@@ -141,7 +143,7 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
         output::check_writable(path)?;
     }
 
-    let server = options.server.server()?;
+    let server = options.server.to_model()?;
     let requests = prompts::load(&options.file)?;
     let mut setup = ServingConfig {
         server,
@@ -151,6 +153,7 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
         startup: options.scaling.start.as_micros() as u64,
         ttft_target: options.server.within.as_micros() as u64,
         miss_budget: options.scaling.missed / 100.0,
+        // Clients never give up, and every request is measured.
         client_timeout: u64::MAX,
         from: 0,
         measured: 0..requests.last().map_or(0, |last| last.arrival) + 1,
@@ -162,14 +165,15 @@ pub fn run(options: &ServeOptions) -> anyhow::Result<()> {
 
     let mut text = format!("{TABLE_HEADER}\n");
     let mut metrics = Map::new();
-    let forecast = ScalerNetwork::zeros();
+    // With zero weights, the network leaves the autoscaler's forecast uncorrected.
+    let network = ScalerNetwork::zeros();
     for (name, router) in routers {
         setup.router = router;
         let outcome = simulate(
             &setup,
             requests.iter().cloned(),
             ServiceAutoscaler::default(),
-            |autoscaler, _, review| autoscaler.decide(review, Some(&forecast)).replicas,
+            |autoscaler, _, review| autoscaler.decide(review, Some(&network)).replicas,
         );
         text += &table_row(name, &outcome);
         metrics.insert(name.to_owned(), to_json(&outcome));

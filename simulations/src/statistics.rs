@@ -18,8 +18,10 @@ pub fn mean_or_zero(values: &[f64]) -> f64 {
 
 pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
-    let high = values.get(values.len() / 2)?;
-    Some((values[(values.len() - 1) / 2] + high) / 2.0)
+    // With an odd count, both are the same element.
+    let upper_middle = values.get(values.len() / 2)?;
+    let lower_middle = values[(values.len() - 1) / 2];
+    Some((lower_middle + upper_middle) / 2.0)
 }
 
 /// A mean with its 95 % confidence interval.

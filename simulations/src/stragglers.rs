@@ -22,6 +22,14 @@ const DETECTION_BATCH: u64 = 20;
 const MITIGATION_STEPS: u64 = 7_200;
 /// Healthy training time is split over gangs that each run this long.
 const HOURS_PER_GANG: u64 = 2;
+/// Ten gangs make up the 20 healthy hours of a threshold sweep.
+const HEALTHY_TUNING_SEEDS: Range<u64> = 0..10;
+
+// The bounds that the results must meet.
+const MIN_RECALL: f64 = 0.95;
+const MIN_PRECISION: f64 = 0.95;
+const MIN_DIAGNOSED: f64 = 0.9;
+const MIN_RECOVERED: f64 = 0.6;
 
 /// What to measure.
 #[derive(Clone, Debug, Args)]
@@ -57,6 +65,7 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
 
     let names = kinds.each_ref().map(|(name, _)| *name);
     let mut table = aligned_table(&[&["gangs of 64 ranks"], &names[..], &["bound"]].concat());
+    // Each kind of gang is a column. All have the same metrics, so the first supplies the labels and bounds.
     for (index, first) in measured[0].iter().enumerate() {
         let values = measured.iter().map(|rows| rows[index].text.as_str());
         let cells = [first.label.as_str()].into_iter().chain(values);
@@ -71,7 +80,7 @@ pub fn run(options: &StragglerOptions) -> anyhow::Result<ExitCode> {
 #[derive(Clone, Copy, Default)]
 struct TrialTotals {
     score: DetectionScore,
-    false_alarms: u32,
+    healthy_alarms: u32,
     mitigation: MitigationGain,
 }
 
@@ -120,7 +129,7 @@ fn measure(
         match trial {
             TrialKind::Detection => totals.score = trials.score_detection(seeds, thresholds),
             TrialKind::Healthy => {
-                totals.false_alarms = trials.count_false_alarms(seeds, HOURS_PER_GANG, thresholds)
+                totals.healthy_alarms = trials.count_false_alarms(seeds, HOURS_PER_GANG, thresholds)
             }
             TrialKind::Mitigation => {
                 totals.mitigation = trials.score_mitigation(seeds, MITIGATION_STEPS, thresholds)
@@ -134,7 +143,7 @@ fn measure(
     for (batch, totals) in batches.iter().zip(results) {
         let sum = &mut sums[batch.kind];
         sum.score += totals.score;
-        sum.false_alarms += totals.false_alarms;
+        sum.healthy_alarms += totals.healthy_alarms;
         sum.mitigation += totals.mitigation;
     }
     let hours = healthy_gangs * HOURS_PER_GANG;
@@ -166,22 +175,23 @@ fn metric_rows(totals: &TrialTotals, hours: u64) -> Vec<MetricRow> {
     let precision = 1.0 - ratio(score.false_alarms, score.alarms);
     let diagnosed = ratio(score.diagnosed, score.detected);
     let recovered = totals.mitigation.recovered_s / totals.mitigation.lost_s;
-    let per_ten_hours = f64::from(totals.false_alarms) * 10.0 / hours as f64;
+    let per_ten_hours = f64::from(totals.healthy_alarms) * 10.0 / hours as f64;
     vec![
         at_least(
             &format!("recall: found within {max_steps} steps"),
             ratio(score.detected, score.injected),
-            0.95,
+            MIN_RECALL,
         ),
         MetricRow {
             label: "steps until found, mean".into(),
             text: format!("{:.1}", mean_detection_steps(score)),
             bound: format!("at most {max_steps}"),
+            // A later alarm counts as a miss, so the mean is always within the bound.
             passed: true,
         },
-        at_least("precision: alarms that are right", precision, 0.95),
-        at_least("cause diagnosed correctly", diagnosed, 0.9),
-        at_least("lost time recovered", recovered, 0.6),
+        at_least("precision: alarms that are right", precision, MIN_PRECISION),
+        at_least("cause diagnosed correctly", diagnosed, MIN_DIAGNOSED),
+        at_least("lost time recovered", recovered, MIN_RECOVERED),
         MetricRow {
             label: format!("false alarms per 10 healthy hours ({hours} simulated)"),
             text: format!("{per_ten_hours:.2}"),
@@ -216,7 +226,8 @@ fn sweep_thresholds() -> anyhow::Result<ExitCode> {
                 };
                 let score = trials.score_detection(TUNING_SEEDS, thresholds);
                 let steps = mean_detection_steps(&score);
-                let healthy_alarms = trials.count_false_alarms(0..10, HOURS_PER_GANG, thresholds);
+                let healthy_alarms =
+                    trials.count_false_alarms(HEALTHY_TUNING_SEEDS, HOURS_PER_GANG, thresholds);
                 writeln!(
                     out,
                     "| {tolerated} | {log_odds} | {min_samples} | {} of {} | {steps:.1} | {} | {healthy_alarms} |",

@@ -1,4 +1,4 @@
-//! Parts of the clusters and jobs that experiments make up.
+//! Building blocks for synthetic clusters and workloads: GPUs, worker groups and random numbers.
 
 use berth_types::{GpuInfo, GroupSpec, WorkerResources};
 use rand_chacha::ChaCha8Rng;

@@ -1,4 +1,7 @@
 //! Tracks one service's requests at one gateway, from arrival until they are sent to a replica.
+//!
+//! A request is *queued* while it waits at the gateway, and *in flight* from being sent until it ends. An in-flight
+//! request is also *pending* until its response begins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +28,15 @@ const TRIAL_REQUESTS: u32 = 3;
 const PEER_LOAD_TTL: Micros = 5 * SECOND;
 /// Limits the search for the replica that has a follow-up request's state.
 const MAX_REPLICAS_TRIED: usize = 32;
+const REMEMBERED_AFFINITIES: usize = 65_536;
+
+/// How long a replica took to begin its response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResponseTiming {
+    pub(crate) waited: Micros,
+    /// The part of `waited` that counts against the latency target.
+    pub(crate) latency: Micros,
+}
 
 /// The state of a request that has been sent to a replica.
 #[derive(Clone, Copy, Debug)]
@@ -37,12 +49,14 @@ pub(crate) struct ReplicaAssignment {
     pub(crate) pending: u32,
     /// This request's part of [`ReplicaState::pending_tokens`], or `None` once it is no longer pending.
     pending_tokens: Option<u32>,
+    /// The request tests whether an ejected replica has recovered.
     pub(crate) is_probe: bool,
-    /// The time until the response began, and the part of it that counts against the latency target.
-    pub(crate) response: Option<(Micros, Micros)>,
+    /// `None` until the response begins.
+    pub(crate) response: Option<ResponseTiming>,
 }
 
 impl ReplicaAssignment {
+    /// Stops counting the request as pending at its replica. A second call does nothing.
     pub(crate) fn clear_pending(
         &mut self,
         class: usize,
@@ -57,6 +71,7 @@ impl ReplicaAssignment {
         }
     }
 
+    /// Removes the request from all of its replica's counters.
     pub(crate) fn release(mut self, class: usize, replicas: &mut BTreeMap<u32, ReplicaState>) {
         self.clear_pending(class, replicas);
         if let Some(replica) = replicas.get_mut(&self.replica) {
@@ -79,9 +94,12 @@ pub(crate) enum RequestStage {
 pub(crate) struct TrackedRequest {
     pub(crate) info: RequestInfo,
     pub(crate) arrived_at: Micros,
+    /// An index into [`RequestClasses::slots`].
     pub(crate) class: usize,
+    /// The request is too cheap to indicate a replica's capacity or health, like a monitor's poll.
     pub(crate) is_light: bool,
     pub(crate) stage: RequestStage,
+    /// The request has already been counted as late or failed.
     pub(crate) has_missed: bool,
     /// Replicas that turned out not to have this request's state.
     pub(crate) tried: Vec<u32>,
@@ -103,7 +121,7 @@ impl TrackedRequest {
 #[derive(Debug, Default)]
 pub struct LoadBalancer {
     pub(crate) route: ServiceRoute,
-    pub(crate) updated_at: Micros,
+    pub(crate) route_updated_at: Micros,
     /// Keyed by a local id that is never reused.
     pub(crate) replicas: BTreeMap<u32, ReplicaState>,
     last_replica_id: u32,
@@ -111,13 +129,14 @@ pub struct LoadBalancer {
     last_ticket: RequestTicket,
     /// Ordered by request class, then by age.
     pub(crate) queue: BTreeSet<(usize, RequestTicket)>,
+    /// Requests that have left the queue, and whose callers have not been told yet.
     decided: Vec<RequestTicket>,
     /// The last tick at which a replica had a request.
     busy_at: Micros,
     pub(crate) classes: RequestClasses,
     pub(crate) prefixes: PrefixIndex,
     /// Maps the hash of a response id or session to the replica that has its state.
-    pub(crate) affinities: RecentMap<u64, u32, 65_536>,
+    pub(crate) affinities: RecentMap<u64, u32, REMEMBERED_AFFINITIES>,
     /// Counters since the last report.
     pub(crate) counts: RequestCounts,
 }
@@ -129,6 +148,7 @@ impl LoadBalancer {
 
     /// Replaces the route. In-flight requests stay on their replicas.
     pub fn update(&mut self, now: Micros, route: ServiceRoute) {
+        // Replicas that have left the route stay unready. The others keep their ids, and are marked ready below.
         let mut ids = BTreeMap::new();
         for (id, replica) in &mut self.replicas {
             replica.is_ready = false;
@@ -136,6 +156,7 @@ impl LoadBalancer {
             ids.insert(replica.attempt, *id);
         }
 
+        // Under traffic, caches draw requests to the old replicas, so a new one needs a few steered to it.
         let has_traffic = self.last_ticket != RequestTicket::default();
         for endpoint in &route.endpoints {
             let attempt = (endpoint.job, endpoint.epoch);
@@ -156,7 +177,7 @@ impl LoadBalancer {
             replica.models.clone_from(&endpoint.models);
         }
         self.route = route;
-        self.updated_at = now;
+        self.route_updated_at = now;
         self.dispatch(now);
     }
 
@@ -185,6 +206,7 @@ impl LoadBalancer {
         (ticket, self.decision(ticket))
     }
 
+    /// Sends the request if it can, and otherwise queues or rejects it.
     fn enqueue(&mut self, now: Micros, ticket: RequestTicket, class: usize) {
         if self.queue.is_empty() {
             let sent = self.try_send(now, ticket, MeasuredLimit::Enforced);
@@ -202,6 +224,7 @@ impl LoadBalancer {
                 Err(_) => self.reject(class, ticket, RejectReason::QueueFull),
             }
         }
+        // The caller returns this request's decision itself, so `take_decided` must not repeat it.
         self.decided.retain(|decided| *decided != ticket);
     }
 
@@ -249,6 +272,7 @@ impl LoadBalancer {
             match self.try_send(now, ticket, MeasuredLimit::Enforced) {
                 Ok(()) => self.dequeue(class, ticket),
                 Err(ReplicaChoice::ClassFull) => continue,
+                // Only this request is blocked, so later ones of its class may overtake it.
                 Err(_) => {}
             }
             if let Some(next) = self.first_queued(class, RequestTicket(ticket.0 + 1)) {
@@ -257,6 +281,7 @@ impl LoadBalancer {
         }
     }
 
+    /// Assigns the request to a replica, or returns why it must wait. Does not remove it from the queue.
     fn try_send(
         &mut self,
         now: Micros,
@@ -268,6 +293,7 @@ impl LoadBalancer {
             ReplicaChoice::Replica { id, cached } => (id, cached),
             other => return Err(other),
         };
+        // A request that an id pins to this replica is not a probe, because its failure would not count.
         let may_probe = !self.knows_any_id(&request.info.affinity.ids);
 
         let request = self.requests.get_mut(&ticket).ok_or(ReplicaChoice::Wait)?;
@@ -297,6 +323,7 @@ impl LoadBalancer {
         replica.sent_tokens += u64::from(uncached);
         replica.last_ticket = self.last_ticket;
 
+        // With a single replica, there is no choice for prefixes to inform.
         if self.route.endpoints.len() > 1 {
             let sent = PrefixUse {
                 ticket,
@@ -342,6 +369,7 @@ impl LoadBalancer {
     /// Returns how long the oldest request has waited under `max_concurrency`. Returns `None` if no replica is
     /// reachable, so that other gateways do not yield to this one.
     pub(crate) fn oldest_wait(&self, now: Micros) -> Option<Micros> {
+        // The backoff is short, so look further back to catch a replica that keeps refusing connections.
         let is_reachable = |replica: &ReplicaState| {
             replica.is_ready && replica.unreachable_until <= now.saturating_sub(PEER_LOAD_TTL)
         };
@@ -438,6 +466,7 @@ impl LoadBalancer {
         };
         request.tried.push(assignment.replica);
         let request = self.requests.get(&ticket)?;
+        // If this replica issued the id, no other one can have the state.
         let is_known = |id| self.affinities.get(id) == Some(&assignment.replica);
         let has_another = request.tried.len() < MAX_REPLICAS_TRIED
             && !request.info.affinity.ids.iter().any(is_known)
@@ -451,7 +480,8 @@ impl LoadBalancer {
 
     /// Advances time: ends backoffs, and rejects requests that have waited too long.
     pub fn tick(&mut self, now: Micros) {
-        if now > self.updated_at + PEER_LOAD_TTL {
+        // Without news from the leader, forget the other gateways' load, so that it cannot block this one for ever.
+        if now > self.route_updated_at + PEER_LOAD_TTL {
             self.route.waited_ms = 0;
             for replica in self.replicas.values_mut() {
                 replica.remote_in_flight = 0;
@@ -462,12 +492,14 @@ impl LoadBalancer {
     }
 
     fn reject_overdue(&mut self, now: Micros) {
-        // A single-threaded server fails its readiness probe while it works on a long request.
+        // Unready replicas count too: a single-threaded server fails its readiness probe during a long request.
         let is_working = |replica: &ReplicaState| replica.concurrency() > 0;
+        // A request that waits at another gateway also shows that the replicas are busy.
         let is_busy = self.route.hold_ms > 0
             && (self.route.waited_ms > 0 || self.replicas.values().any(is_working));
         let (counted_from, max_wait, reason) = if is_busy {
             self.busy_at = now;
+            // The whole time since arrival counts.
             (0, MAX_BUSY_WAIT, RejectReason::Overloaded)
         } else {
             // The wait for a new replica begins when the last one has gone.

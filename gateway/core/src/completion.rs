@@ -2,7 +2,9 @@
 
 use berth_types::gateway::{BucketStats, CONCURRENCY_BUCKETS, ReplicaEndpoint, RequestCounts};
 
-use crate::balancer::{LoadBalancer, ReplicaAssignment, RequestStage, TrackedRequest};
+use crate::balancer::{
+    LoadBalancer, ReplicaAssignment, RequestStage, ResponseTiming, TrackedRequest,
+};
 use crate::replica::ReplicaState;
 use crate::{LatencyVerdict, Micros, ReplicaAffinity, ReplicaOutcome, RequestTicket, SECOND};
 
@@ -22,7 +24,7 @@ impl LoadBalancer {
 
     /// Records the first token of a stream, or the first byte of any other successful response. Returns the latency
     /// that counts against the target: the time since arrival for a stream, and otherwise the time queued at the
-    /// gateway and the replica.
+    /// gateway and the replica. Returns `None` if the request is not in flight, or its response was already recorded.
     pub fn record_response(
         &mut self,
         now: Micros,
@@ -42,7 +44,10 @@ impl LoadBalancer {
         let queued =
             self.classes.slots[request.class].record_response(assignment.pending, waited, target);
         let at_replica = if is_stream { waited } else { queued };
-        assignment.response = Some((waited, at_replica));
+        assignment.response = Some(ResponseTiming {
+            waited,
+            latency: at_replica,
+        });
         let latency = assignment.sent_at.saturating_sub(request.arrived_at) + at_replica;
         assignment.clear_pending(request.class, &mut self.replicas);
         if !request.is_light
@@ -104,7 +109,7 @@ impl LoadBalancer {
     }
 
     /// Turns an apparent client fault into a replica failure if the replica hangs, or is a canary that rejects requests
-    /// which others serve.
+    /// which others serve. Also updates the class's accept rate, against which canaries are judged.
     fn attribute_failure(
         &mut self,
         now: Micros,
@@ -133,7 +138,8 @@ impl LoadBalancer {
                 class.accept_rate += ACCEPT_RATE_WEIGHT * (sample - class.accept_rate);
                 false
             }
-            // A session that has moved may rightly be rejected.
+            // A canary that has answered nothing rejects what others accept. Requests with an affinity are exempt,
+            // since a session that has moved may rightly be rejected.
             ReplicaOutcome::Invalid => {
                 replica.answered_at.is_none()
                     && class.accept_rate > ACCEPT_RATE_THRESHOLD
@@ -155,14 +161,14 @@ impl LoadBalancer {
         sent: &ReplicaAssignment,
         outcome: ReplicaOutcome,
     ) {
-        let uses_state = self.knows_any_id(&request.info.affinity.ids);
-        // No other replica would get this request, so its failure does not set this one apart.
-        if outcome != ReplicaOutcome::Served && uses_state {
+        let is_pinned_by_id = self.knows_any_id(&request.info.affinity.ids);
+        // No other replica would get this request, so its failure does not show that this one is worse.
+        if outcome != ReplicaOutcome::Served && is_pinned_by_id {
             return;
         }
         let is_failure = match outcome {
             ReplicaOutcome::Failed => true,
-            // A replica with far less to do than the others is not unavailable because it is full.
+            // The replica may just be full. That is ruled out if its other requests were at most half its peers' load.
             ReplicaOutcome::Unavailable => {
                 let peer_load = self.peer_mean(sent.replica, |peer| f64::from(peer.concurrency()));
                 f64::from(sent.concurrency - 1) <= peer_load / 2.0
@@ -182,7 +188,7 @@ impl LoadBalancer {
             && let Some(replica) = self.replicas.get_mut(&sent.replica)
         {
             // A replica whose background work is polled is not idle.
-            if !request.is_light || uses_state {
+            if !request.is_light || is_pinned_by_id {
                 replica.succeeded = replica.succeeded.saturating_add(1);
             }
             if !request.is_light {
@@ -203,6 +209,7 @@ impl LoadBalancer {
         sum / count.max(1.0)
     }
 
+    /// Records the request's cost for its class, and tells the autoscaler whether its concurrency met the target.
     fn record_load(
         &mut self,
         now: Micros,
@@ -213,32 +220,34 @@ impl LoadBalancer {
         let elapsed = now.saturating_sub(sent.sent_at);
         let target = self.latency_target();
         let is_late = match (outcome, sent.response) {
+            // A refusal indicates overload only if the replica had other requests.
             (ReplicaOutcome::Throttled | ReplicaOutcome::Unavailable, _) => sent.concurrency > 1,
             (ReplicaOutcome::Abandoned, None) => elapsed > target,
-            (_, Some((_, latency))) => latency > target,
+            (_, Some(response)) => response.latency > target,
             (_, None) => false,
         };
         if matches!(outcome, ReplicaOutcome::Served | ReplicaOutcome::Abandoned)
-            && let Some((waited, _)) = sent.response
+            && let Some(response) = sent.response
         {
-            // A download or a WebSocket is open for long without being much work.
+            // Only a stream works until its end. A download or a WebSocket stays open without being much work.
             let work = if request.info.is_stream {
                 elapsed
             } else {
-                waited
+                response.waited
             };
             self.classes.slots[request.class].add_work(work);
         } else if !is_late {
+            // An error or an early disconnect says nothing about the replica's capacity.
             return;
         }
         if request.is_light {
             return;
         }
 
-        let level = CONCURRENCY_BUCKETS.partition_point(|from| *from <= sent.concurrency) - 1;
-        let levels = &mut self.counts.answered;
-        levels.resize(levels.len().max(level + 1), BucketStats::default());
-        let answered = &mut levels[level];
+        let index = CONCURRENCY_BUCKETS.partition_point(|from| *from <= sent.concurrency) - 1;
+        let buckets = &mut self.counts.answered;
+        buckets.resize(buckets.len().max(index + 1), BucketStats::default());
+        let answered = &mut buckets[index];
         answered.requests = answered.requests.saturating_add(1);
         if is_late {
             answered.late = answered.late.saturating_add(1);
@@ -246,8 +255,8 @@ impl LoadBalancer {
         answered.busy_us = answered.busy_us.saturating_add(elapsed);
     }
 
-    /// Returns and resets the counters, leaving the service name empty. Appends the replicas that this balancer may
-    /// still use to `endpoints`.
+    /// Advances time, then returns and resets the counters, leaving the service name empty. Appends the replicas that
+    /// this balancer may still use to `endpoints`.
     pub fn report(&mut self, now: Micros, endpoints: &mut Vec<ReplicaEndpoint>) -> RequestCounts {
         self.tick(now);
         self.classes.decay(now);
@@ -257,10 +266,12 @@ impl LoadBalancer {
             let is_waiting = match &mut request.stage {
                 RequestStage::Queued => true,
                 RequestStage::Sent(assignment) if assignment.response.is_none() => {
+                    // A long poll or a hung request must not hold its slot for ever.
                     let timeout = self.classes.slots[request.class].pending_timeout();
                     if now.saturating_sub(assignment.sent_at) > timeout {
                         assignment.clear_pending(request.class, &mut self.replicas);
                     }
+                    // A request without streaming may be running rather than waiting.
                     request.info.is_stream
                 }
                 RequestStage::Sent(_) | RequestStage::Rejected(_) => false,

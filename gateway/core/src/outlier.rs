@@ -21,9 +21,11 @@ const MAX_EJECTIONS: u32 = 8;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReplicaHealth {
-    failures: u32,
-    successes: u32,
+    consecutive_failures: u32,
+    consecutive_successes: u32,
+    /// An exponentially weighted moving average.
     pub(crate) error_rate: f64,
+    /// Recent ejections. Each one doubles the backoff.
     pub(crate) ejections: u32,
     /// The time of the next probe. `Some` while the replica is ejected.
     probe_at: Option<Micros>,
@@ -41,31 +43,32 @@ impl ReplicaHealth {
     }
 
     pub(crate) fn has_just_failed(&self) -> bool {
-        self.failures > 0
+        self.consecutive_failures > 0
     }
 
+    /// Ejects the replica, or keeps it ejected, until its next probe.
     pub(crate) fn back_off(&mut self, now: Micros) {
         let backoff = MIN_BACKOFF << self.ejections.saturating_sub(1);
         self.probe_at = Some(now + backoff.min(MAX_BACKOFF));
     }
 
     pub(crate) fn record_success(&mut self) {
-        self.failures = 0;
+        self.consecutive_failures = 0;
         self.probe_at = None;
         self.error_rate *= 1.0 - EWMA_WEIGHT;
-        self.successes = self.successes.wrapping_add(1);
-        if self.successes.is_multiple_of(RECOVERY_STREAK) {
+        self.consecutive_successes = self.consecutive_successes.wrapping_add(1);
+        if self.consecutive_successes.is_multiple_of(RECOVERY_STREAK) {
             self.ejections = self.ejections.saturating_sub(1);
         }
     }
 
     pub(crate) fn record_failure(&mut self, now: Micros, is_probe: bool, peer_error_rate: f64) {
-        self.failures = self.failures.saturating_add(1);
-        self.successes = 0;
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        self.consecutive_successes = 0;
         self.error_rate += EWMA_WEIGHT * (1.0 - self.error_rate);
         let is_outlier =
             self.error_rate > OUTLIER_ERROR_RATE.max(OUTLIER_PEER_FACTOR * peer_error_rate);
-        let is_unhealthy = self.failures >= EJECTION_STREAK || is_outlier;
+        let is_unhealthy = self.consecutive_failures >= EJECTION_STREAK || is_outlier;
         // Requests that were already in flight at an ejection do not prolong it.
         let is_new_evidence = is_probe || !self.is_ejected();
         if is_unhealthy && is_new_evidence {

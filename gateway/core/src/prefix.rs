@@ -70,6 +70,7 @@ impl PrefixIndex {
                 }
                 has_match = true;
             }
+            // If no replica has this prefix, none has a longer one.
             if !has_match {
                 break;
             }

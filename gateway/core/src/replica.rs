@@ -24,6 +24,7 @@ pub(crate) struct ReplicaState {
     pub(crate) pending_tokens: u64,
     /// Total uncached prompt tokens sent, which push older prompts out of the replica's cache.
     pub(crate) sent_tokens: u64,
+    /// The newest ticket at the time of the last request sent here. Ties go to the least recently used replica.
     pub(crate) last_ticket: RequestTicket,
     /// The end of the backoff after a refused connection.
     pub(crate) unreachable_until: Micros,
@@ -33,7 +34,7 @@ pub(crate) struct ReplicaState {
     pub(crate) trials_left: u32,
     /// When a rolling update began waiting for this replica to answer requests.
     pub(crate) canary_since: Option<Micros>,
-    /// When the replica last began or finished a response, excluding light requests.
+    /// When the replica last began or finished a response, excluding cheap requests such as polls.
     pub(crate) answered_at: Option<Micros>,
     /// Outcome counters since the last report.
     pub(crate) succeeded: u32,
@@ -60,6 +61,7 @@ impl ReplicaState {
         }
     }
 
+    /// Returns the replica's entry in a report to the leader, and resets its outcome counters.
     pub(crate) fn take_report(&mut self) -> ReplicaEndpoint {
         let (job, epoch) = self.attempt;
         ReplicaEndpoint {

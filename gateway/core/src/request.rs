@@ -46,7 +46,7 @@ pub enum RoutingDecision {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectReason {
-    /// [`MAX_QUEUED`](crate::MAX_QUEUED) requests wait already.
+    /// [`MAX_QUEUED`](crate::MAX_QUEUED) requests are already waiting.
     QueueFull,
     /// No replica became ready in time.
     NoReplica,

@@ -37,7 +37,9 @@ pub(crate) struct RequestClass {
     /// Requests between arrival and end.
     pub(crate) requests: u32,
     curve: ThroughputCurve,
+    /// The concurrency at which a replica's throughput stops growing; `None` until that has been seen.
     knee: Option<SaturationKnee>,
+    /// Requests per replica that may await their response; `None` for no limit.
     limit: Option<u32>,
     /// The lower bound of `limit` until saturation is seen.
     initial_limit: Option<u32>,
@@ -56,6 +58,7 @@ impl RequestClass {
         self.key.is_some_and(|(_, is_stream)| is_stream)
     }
 
+    /// Returns how often the limit has doubled after `silence` without a first response.
     fn doublings(&self, silence: Micros) -> u64 {
         let interval = if self.is_stream() {
             STREAM_DOUBLING_INTERVAL
@@ -84,17 +87,20 @@ impl RequestClass {
         }
     }
 
-    /// Records the time until a response, and returns the part probably spent in the replica's own queue.
+    /// Records the time until a response, and returns the part probably spent in the replica's own queue. The request
+    /// was one of `pending` when it was sent.
     pub(crate) fn record_response(
         &mut self,
         pending: u32,
         waited: Micros,
         target: Micros,
     ) -> Micros {
+        // The overflow class mixes unrelated requests, so it is not measured.
         if self.key.is_none() {
             return 0;
         }
         self.curve.record(pending, waited as f64 / SECOND as f64);
+        // Keep the limit that was reached while waiting for the first response.
         if self.responses == 0
             && let Some(limit) = self.initial_limit
         {
@@ -112,11 +118,12 @@ impl RequestClass {
         waited * u64::from(ahead) / u64::from(pending.max(1))
     }
 
+    /// Sets the limit to twice the knee or, until one is seen, to twice the highest measured concurrency.
     fn update_limit(&mut self, target: Micros) {
         self.knee = self.curve.knee();
         self.limit = match self.knee {
             Some(knee) => {
-                let target_floor = TARGET_SHARE * target as f64 / SECOND as f64 / knee.interval;
+                let target_floor = TARGET_SHARE * target as f64 / SECOND as f64 / knee.interval_s;
                 Some((2 * knee.pending).max(target_floor as u32))
             }
             None => self
@@ -130,7 +137,7 @@ impl RequestClass {
         let (Some(knee), Some(limit)) = (self.knee, self.limit) else {
             return MIN_PENDING_TIMEOUT;
         };
-        let typical_s = knee.interval * f64::from(limit);
+        let typical_s = knee.interval_s * f64::from(limit);
         MIN_PENDING_TIMEOUT.max((PENDING_TIMEOUT_FACTOR * typical_s * SECOND as f64) as Micros)
     }
 

@@ -29,26 +29,29 @@ struct LevelStats {
     samples: f64,
     /// The mean number of pending requests.
     pending: f64,
-    /// The mean time between responses, in seconds.
-    interval: f64,
+    /// The mean time between responses.
+    interval_s: f64,
+    /// The mean of its square, for the variance.
     interval_squared: f64,
 }
 
 impl LevelStats {
     fn standard_error(&self) -> f64 {
-        let variance = (self.interval_squared - self.interval.powi(2)).max(0.0);
-        ((variance + PRIOR_VARIANCE * self.interval.powi(2)) / self.samples).sqrt()
+        let variance = (self.interval_squared - self.interval_s.powi(2)).max(0.0);
+        ((variance + PRIOR_VARIANCE * self.interval_s.powi(2)) / self.samples).sqrt()
     }
 
+    /// Returns true if the `higher` level clearly has more throughput, so that this one is not saturated.
     fn is_slower_than(&self, higher: &Self) -> bool {
-        SATURATION_RATIO * self.interval > higher.interval + higher.standard_error()
+        SATURATION_RATIO * self.interval_s > higher.interval_s + higher.standard_error()
     }
 
+    /// Returns true if this level has nearly the throughput of the `higher` one, even allowing for noise.
     fn keeps_up_with(&self, higher: &Self) -> bool {
         let is_comparable = higher.pending >= MIN_PENDING_RATIO * self.pending
-            && higher.interval <= MAX_COST_RATIO * self.interval;
-        let interval_at_worst = self.interval + CONFIDENCE * self.standard_error();
-        let higher_at_best = higher.interval - CONFIDENCE * higher.standard_error();
+            && higher.interval_s <= MAX_COST_RATIO * self.interval_s;
+        let interval_at_worst = self.interval_s + CONFIDENCE * self.standard_error();
+        let higher_at_best = higher.interval_s - CONFIDENCE * higher.standard_error();
         is_comparable && SATURATION_RATIO * interval_at_worst <= higher_at_best
     }
 }
@@ -57,8 +60,8 @@ impl LevelStats {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct SaturationKnee {
     pub(crate) pending: u32,
-    /// Seconds between responses at saturation.
-    pub(crate) interval: f64,
+    /// The time between responses at saturation.
+    pub(crate) interval_s: f64,
 }
 
 /// Throughput by concurrency for one request class.
@@ -70,18 +73,19 @@ impl ThroughputCurve {
     pub(crate) fn record(&mut self, pending: u32, seconds: f64) {
         let index = pending.max(1).next_power_of_two().ilog2() as usize;
         let level = &mut self.0[index.min(LEVELS - 1)];
-        let interval = seconds / f64::from(pending.max(1));
+        let interval_s = seconds / f64::from(pending.max(1));
         level.samples = (level.samples + 1.0).min(WINDOW_SAMPLES);
+        // A plain mean until the window is full, and an exponential moving average from then on.
         level.pending += (f64::from(pending) - level.pending) / level.samples;
-        level.interval += (interval - level.interval) / level.samples;
-        level.interval_squared += (interval.powi(2) - level.interval_squared) / level.samples;
+        level.interval_s += (interval_s - level.interval_s) / level.samples;
+        level.interval_squared += (interval_s.powi(2) - level.interval_squared) / level.samples;
     }
 
     fn measured_levels(
         &self,
-        from: usize,
+        first_index: usize,
     ) -> impl DoubleEndedIterator<Item = (usize, &LevelStats)> {
-        let levels = self.0.iter().enumerate().skip(from);
+        let levels = self.0.iter().enumerate().skip(first_index);
         levels.filter(|(_, level)| level.samples >= MIN_LEVEL_SAMPLES)
     }
 
@@ -107,7 +111,7 @@ impl ThroughputCurve {
             if let Some(higher) = higher().find(|higher| level.keeps_up_with(higher)) {
                 knee = Some(SaturationKnee {
                     pending: 1 << index,
-                    interval: higher.interval,
+                    interval_s: higher.interval_s,
                 });
             }
         }

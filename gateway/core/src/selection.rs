@@ -74,13 +74,15 @@ impl LoadBalancer {
             .map(|(id, replica)| (*id, replica))
     }
 
+    /// Prefers a new or ejected replica that is due for a trial, then the request's pinned replica, then the cheapest.
     pub(crate) fn choose(
         &self,
         now: Micros,
         request: &TrackedRequest,
         measured_limit: MeasuredLimit,
     ) -> ReplicaChoice {
-        let waited = self.updated_at.saturating_sub(request.arrived_at);
+        // Yield to an older request at another gateway. Both waits are taken at the time when the route arrived.
+        let waited = self.route_updated_at.saturating_sub(request.arrived_at);
         if self.route.waited_ms.saturating_mul(1_000) > waited + YIELD_MARGIN {
             return ReplicaChoice::ClassFull;
         }
@@ -97,6 +99,7 @@ impl LoadBalancer {
         let has_healthy = reachable
             .clone()
             .any(|(_, replica)| !replica.health.is_ejected());
+        // If all replicas are ejected, trying them is better than serving nothing.
         let usable = |replica: &ReplicaState| !has_healthy || !replica.health.is_ejected();
 
         let pinned = self.pinned_replica(&request.info.affinity, &reachable, usable);
@@ -110,6 +113,7 @@ impl LoadBalancer {
         let trial = reachable.clone().find(|(_, replica)| {
             replica.needs_trial(now) && has_capacity(replica) && may_try(replica)
         });
+        // A light request, such as a poll, would not show whether the replica works.
         if !request.is_light
             && let Some((id, _)) = trial
         {
@@ -129,6 +133,7 @@ impl LoadBalancer {
         if let Some(choice) = self.cheapest(request, available) {
             return choice;
         }
+        // A free replica that does not suit this request may still suit the next one of its class.
         let is_restricted = request.info.model.is_some() || !request.tried.is_empty();
         if is_restricted && self.replicas.values().any(is_free) {
             ReplicaChoice::Wait
@@ -166,12 +171,12 @@ impl LoadBalancer {
         replica: &ReplicaState,
         min_concurrency: u32,
     ) -> u32 {
-        // The turns of a conversation do not overlap. A prefix that is in use is shared, and worth copying to an idle
-        // replica.
+        // The turns of one conversation do not overlap, so a prefix that is still in use must be shared, like a system
+        // prompt. It is worth copying to an idle replica.
         let is_shared = min_concurrency == 0 && self.requests.contains_key(&prefix.last_use.ticket);
-        let max = min_concurrency.saturating_add(min_concurrency / 2 + IMBALANCE_SLACK);
+        let max_load = min_concurrency.saturating_add(min_concurrency / 2 + IMBALANCE_SLACK);
         // A retry must not follow its prefix to the replica that has failed it.
-        if is_shared || replica.concurrency() > max || replica.health.has_just_failed() {
+        if is_shared || replica.concurrency() > max_load || replica.health.has_just_failed() {
             return 0;
         }
         let tokens_since = replica.sent_tokens - prefix.last_use.replica_tokens;

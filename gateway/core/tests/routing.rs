@@ -13,6 +13,12 @@ use berth_routing::{
 use berth_types::JobId;
 use berth_types::gateway::{ReplicaEndpoint, ServiceRoute};
 
+/// A request kind other than the default, which therefore gets its own class.
+const POLL_KIND: u64 = 7;
+/// The hash of an id in a replica's response.
+const ISSUED_ID: u64 = 77;
+
+/// Replicas are identified by their job ids, from 1.
 fn route(replicas: u64) -> ServiceRoute {
     let endpoint = |job| ReplicaEndpoint {
         job: JobId(job),
@@ -69,6 +75,7 @@ fn stream() -> RequestInfo {
     }
 }
 
+/// A request without streaming. Prompts with the same `name` share their prefixes.
 fn conversation(name: u64, tokens: u32) -> RequestInfo {
     let hashes = prefix_lengths(tokens)
         .map(|length| (name << 32) | u64::from(length))
@@ -86,10 +93,13 @@ struct SimulatedService {
     now: Micros,
     /// Whether each request streams, and its duration.
     requests: BTreeMap<RequestTicket, (bool, Micros)>,
+    /// The queue inside each replica.
     waiting: BTreeMap<u64, VecDeque<RequestTicket>>,
     /// End time, ticket and replica.
     running: BTreeSet<(Micros, RequestTicket, u64)>,
+    /// Completed requests by replica.
     served: BTreeMap<u64, usize>,
+    /// The peak length of the gateway's queue.
     max_queued: u32,
     rng_state: u64,
 }
@@ -188,6 +198,7 @@ impl SimulatedService {
 
 #[test]
 fn new_replicas_take_the_backlog() {
+    // Plain requests have no limit until saturation has been measured, so only they need a warm-up.
     for (request, warm_up) in [
         (stream(), 0),
         (stream(), 20),
@@ -202,6 +213,7 @@ fn new_replicas_take_the_backlog() {
         service.burst(200, &request, 2 * SECOND);
         service.balancer.update(service.now, route(4));
         service.settle();
+        // Spread evenly over 16 slots, the burst takes 25 s, and each replica serves 50 requests.
         assert!(service.finish() <= 32.0, "{request:?}");
         assert!(
             service.served.values().all(|count| *count >= 35),
@@ -218,6 +230,7 @@ fn silent_replica_gets_full_batch_but_not_whole_backlog() {
         for _ in 0..1_000 {
             service.arrive(0, request.clone());
         }
+        // The limit starts at 16, and doubles at most three times before the first response.
         assert_eq!(service.in_flight(), 16);
         service.tick(30 * SECOND);
         assert_eq!(service.in_flight(), 128);
@@ -246,9 +259,10 @@ fn measured_limit_preserves_throughput_for_varied_lengths() {
             }
             let ideal_s = (work / SECOND) as f64 / (2 * slots) as f64;
             let elapsed_s = service.finish();
+            // The last 30 s allow for the longest requests, which end after most slots have gone idle.
             assert!(
                 elapsed_s < 1.1 * ideal_s + 30.0,
-                "{slots} {request:?}: {elapsed_s} for {ideal_s}"
+                "{slots} slots, {request:?}: took {elapsed_s} s, ideally {ideal_s} s"
             );
         }
     }
@@ -269,7 +283,7 @@ fn polls_bypass_queue_and_count_as_light() {
     service.arrive(stream(), 2 * SECOND);
     service.finish();
     let poll = RequestInfo {
-        kind: 7,
+        kind: POLL_KIND,
         ..RequestInfo::default()
     };
     service.burst(100, &stream(), 2 * SECOND);
@@ -278,20 +292,25 @@ fn polls_bypass_queue_and_count_as_light() {
         round_trip(&mut service.balancer, service.now, poll.clone(), |_| Served);
     }
     let counts = service.balancer.report(service.now, &mut Vec::new());
+    // 101 streams and 10 polls. The first poll arrives before its class is known to be cheap.
     assert_eq!((counts.requests, counts.light), (111, 9));
 }
 
 #[test]
-fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
+fn waiting_streams_miss_target_once_and_before_they_end() {
     let mut service = SimulatedService::new(1, 2);
     service.burst(12, &stream(), 9 * SECOND);
     let during = service.balancer.report(3 * SECOND, &mut Vec::new());
-    assert_eq!(during.missed, 10);
+    assert_eq!(during.missed, 10, "all but the two that have a slot");
     service.finish();
     let after = service.balancer.report(service.now, &mut Vec::new());
     assert_eq!(after.missed, 0);
+}
 
+#[test]
+fn plain_requests_miss_target_only_by_queueing() {
     let mut service = SimulatedService::new(1, 4);
+    // Of 40 requests, 36 wait for a slot. The gateway notices more of them once it has measured saturation.
     for (burst, missed) in [
         (4, 0..=0),
         (4, 0..=0),
@@ -307,7 +326,7 @@ fn streams_miss_target_while_waiting_and_other_requests_only_by_queueing() {
 }
 
 #[test]
-fn queue_is_bounded_in_length_and_wait() {
+fn queue_without_replicas_is_bounded_in_length_and_wait() {
     let mut empty = balancer(route(0));
     let tickets: Vec<_> = (0..MAX_QUEUED)
         .map(|_| empty.arrive(0, RequestInfo::default()))
@@ -315,12 +334,16 @@ fn queue_is_bounded_in_length_and_wait() {
         .collect();
     let (_, overflow) = empty.arrive(0, RequestInfo::default());
     assert_eq!(overflow, Reject(QueueFull));
+    // The route holds requests for 60 s.
     empty.tick(59 * SECOND);
     assert_eq!(empty.take_decided().count(), 0);
     empty.tick(60 * SECOND);
     assert_eq!(Vec::from_iter(empty.take_decided()), tickets);
     assert_eq!(empty.decision(tickets[0]), Reject(NoReplica));
+}
 
+#[test]
+fn queue_behind_busy_replicas_is_bounded_in_length_and_wait() {
     // A full queue overrides the measured limit, but not `max_concurrency`.
     for (max_concurrency, last) in [(None, Queued), (Some(2), Reject(QueueFull))] {
         let mut busy = balancer(ServiceRoute {
@@ -331,6 +354,7 @@ fn queue_is_bounded_in_length_and_wait() {
             (0..3_000).map(|_| busy.arrive(0, stream())).unzip();
         assert_eq!(busy.queued() as usize, MAX_QUEUED);
         assert_eq!(decisions.last(), Some(&last));
+        // Requests wait for busy replicas for 15 minutes.
         busy.tick(899 * SECOND);
         assert_eq!(busy.queued() as usize, MAX_QUEUED);
         busy.tick(900 * SECOND);
@@ -342,6 +366,7 @@ fn queue_is_bounded_in_length_and_wait() {
 fn failing_replica_is_ejected_probed_and_restored() {
     for error in [Failed, Unavailable] {
         let mut service = balancer(route(3));
+        // Sends 1,000 requests over 100 s, and counts those that reach the first replica.
         let mut count_at_first = |from: u64, at_first: ReplicaOutcome| {
             let outcome = |job| if job == 1 { at_first } else { Served };
             let chosen = (from..from + 1_000).map(|number| {
@@ -350,7 +375,9 @@ fn failing_replica_is_ejected_probed_and_restored() {
             });
             chosen.filter(|job| *job == 1).count()
         };
+        // Three failures eject it, and then it gets only probes, at doubling intervals.
         assert!((5..10).contains(&count_at_first(0, error)));
+        // After a successful probe, it gets its third of the requests again.
         assert!(count_at_first(1_000, Served) > 200);
     }
 }
@@ -372,6 +399,7 @@ fn replica_failing_every_other_request_is_ejected() {
             sent_to_flaky += 1;
         }
     }
+    // Without ejection, it would get 1,000.
     assert!(sent_to_flaky < 60, "{sent_to_flaky}");
 }
 
@@ -400,6 +428,7 @@ fn conversation_stays_on_its_replica_unless_it_is_backlogged() {
         let chosen = round_trip(&mut service, 0, conversation(name, tokens), |_| Served);
         assert_eq!(chosen, homes[name as usize - 1]);
     }
+    // A long prompt stays pending at its replica, so the next turn is faster elsewhere.
     assert_eq!(send(&mut service, 0, conversation(2, 50_000)), homes[1]);
     assert_ne!(send(&mut service, 0, conversation(2, 4_100)), homes[1]);
 }
@@ -424,14 +453,15 @@ fn ids_cookies_and_sessions_pin_a_request_while_its_replica_is_ready() {
     };
     let mut service = balancer(route(1));
     let (ticket, _) = service.arrive(0, RequestInfo::default());
-    service.pin_id(ticket, 77);
+    service.pin_id(ticket, ISSUED_ID);
     let session = ReplicaAffinity {
         session: Some(5),
         ..ReplicaAffinity::default()
     };
     round_trip(&mut service, 0, pinned(&session), |_| Served);
     let id = ReplicaAffinity {
-        ids: vec![3, 77],
+        // An unknown id is ignored.
+        ids: vec![3, ISSUED_ID],
         ..ReplicaAffinity::default()
     };
     let cookie = ReplicaAffinity {
@@ -439,12 +469,14 @@ fn ids_cookies_and_sessions_pin_a_request_while_its_replica_is_ready() {
         ..ReplicaAffinity::default()
     };
 
+    // The requests stay on their replica when others join.
     let mut grown = route(9);
     service.update(0, grown.clone());
     for affinity in [&id, &cookie, &session] {
         assert_eq!(send(&mut service, 0, pinned(affinity)), 1);
     }
 
+    // Once it has left they move, and every gateway picks the same replica for the session.
     grown.endpoints.remove(0);
     service.update(0, grown.clone());
     for affinity in [&id, &cookie, &session] {
@@ -484,6 +516,8 @@ fn model_is_routed_to_replicas_that_list_it() {
         };
         assert_eq!(send(&mut service, 0, request), 3);
     }
+
+    // At a replica that lists `old`, any other model name is replaced by it.
     let (ticket, _) = service.arrive(0, RequestInfo::default());
     assert_eq!(service.replica_model_name(ticket, "chat"), Some("old"));
     assert_eq!(service.replica_model_name(ticket, "old"), None);
@@ -494,6 +528,7 @@ fn hung_replica_loses_conversation_and_gets_one_probe_at_a_time() {
     let mut service = balancer(route(2));
     let mut now = 0;
     let hung = round_trip(&mut service, 0, conversation(1, 900), |_| Served);
+    // The conversation moves away after one timeout. Two more make three in a row, which ejects the replica.
     for (request, expected_timeouts, ejected) in
         [(conversation(1, 900), 1, 0), (RequestInfo::default(), 2, 1)]
     {
@@ -512,6 +547,7 @@ fn hung_replica_loses_conversation_and_gets_one_probe_at_a_time() {
         assert_eq!(service.ejected(), ejected);
     }
 
+    // The first probe never ends, so no other is sent.
     let probes = (1..=9)
         .map(|minute| now + minute * 60 * SECOND)
         .map(|later| send(&mut service, later, RequestInfo::default()))
@@ -547,6 +583,7 @@ fn canary_is_ejected_for_failing_sessions_or_rejecting_valid_requests() {
 
 #[test]
 fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
+    // A route that carries the other gateway's in-flight requests and longest wait.
     let peer_route = |open, waited_ms| {
         let mut route = ServiceRoute {
             max_concurrency: Some(1),
@@ -573,7 +610,7 @@ fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
     assert_eq!(first.decision(newer), Queued);
     assert_eq!(chosen_replica(second.decision(older)), 1);
 
-    // Without further updates, the second gateway's load expires.
+    // Without further updates, the second gateway's load expires after 5 s.
     first.update(now, peer_route(1, 0));
     first.tick(now + 6 * SECOND);
     assert_eq!(chosen_replica(first.decision(newer)), 1);
@@ -583,12 +620,12 @@ fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
 fn polls_count_as_replica_use_only_with_known_id() {
     let mut service = balancer(route(1));
     let (ticket, _) = service.arrive(0, RequestInfo::default());
-    service.pin_id(ticket, 77);
+    service.pin_id(ticket, ISSUED_ID);
     service.record_response(SECOND, ticket, false);
     service.end(SECOND, ticket, Served);
     let mut successes_after_poll = |ids: Vec<u64>| {
         let mut poll = RequestInfo {
-            kind: 7,
+            kind: POLL_KIND,
             ..RequestInfo::default()
         };
         poll.affinity.ids = ids;
@@ -600,5 +637,5 @@ fn polls_count_as_replica_use_only_with_known_id() {
     // The first poll establishes that its class is light.
     successes_after_poll(vec![]);
     assert_eq!(successes_after_poll(vec![]), 0);
-    assert_eq!(successes_after_poll(vec![77]), 1);
+    assert_eq!(successes_after_poll(vec![ISSUED_ID]), 1);
 }

@@ -8,6 +8,8 @@
 //! Lines with status 2, 3 or 4 are parts of a job that has its own line. They are skipped, as are jobs that never ran.
 //! In concatenated logs, times are relative to the preceding `UnixStartTime`.
 
+use std::ops::RangeInclusive;
+
 use berth_types::WorkerResources;
 use berth_world::workload_sim::{RecordedEnd, RecordedRun};
 
@@ -46,6 +48,11 @@ const REQUESTED_TIME: usize = 8;
 const STATUS: usize = 10;
 const USER_ID: usize = 11;
 const QUEUE: usize = 14;
+
+// Values of the status field.
+const STATUS_FAILED: f64 = 0.0;
+const STATUS_PARTIAL: RangeInclusive<f64> = 2.0..=4.0;
+const STATUS_CANCELLED: f64 = 5.0;
 
 /// Sanity limit for numeric fields.
 const MAX_VALUE: f64 = 1e12;
@@ -96,7 +103,7 @@ fn parse_unix_start(comment: &str) -> Option<u64> {
 struct SwfRecord {
     location: InputLocation,
     values: [f64; FIELD_NAMES.len()],
-    /// The optional nineteenth field.
+    /// Frontier's GPU count, the optional nineteenth field. It is -1 for a job without GPUs.
     gpus: Option<f64>,
 }
 
@@ -162,7 +169,7 @@ impl SwfRecord {
         limits: &ClusterLimits,
     ) -> Result<Result<(InputLocation, RecordedJob), &'static str>, InputError> {
         let status = self.values[STATUS];
-        if (2.0..=4.0).contains(&status) {
+        if STATUS_PARTIAL.contains(&status) {
             return Ok(Err("part of a job that has a line of its own"));
         }
         let processors = match self.field(ALLOCATED_PROCESSORS) {
@@ -173,6 +180,7 @@ impl SwfRecord {
             return Ok(Err("it never ran"));
         };
 
+        // A job may have no GPUs, but it needs at least one processor.
         let (count, min_count) = match self.gpus {
             Some(gpus) => (gpus.max(0.0), 0.0),
             None => (processors, 1.0),
@@ -189,8 +197,8 @@ impl SwfRecord {
         };
 
         let end = match status {
-            0.0 => RecordedEnd::Failed,
-            5.0 => RecordedEnd::Cancelled,
+            STATUS_FAILED => RecordedEnd::Failed,
+            STATUS_CANCELLED => RecordedEnd::Cancelled,
             _ => RecordedEnd::Completed,
         };
         let id = |prefix: &str, index| match self.field(index) {
@@ -209,6 +217,7 @@ impl SwfRecord {
             times: LoggedTimes {
                 expected_ms: 0,
                 time_limit_ms: self.field_ms(REQUESTED_TIME)?.unwrap_or(0),
+                // The recorded wait is only reported, so an invalid one does not reject the job.
                 wait_ms: self.field_ms(WAIT_TIME).ok().flatten(),
             },
             truth: RecordedRun { run_ms, end },

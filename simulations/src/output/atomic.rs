@@ -10,7 +10,7 @@ use thiserror::Error;
 /// A file could not be written.
 #[derive(Debug, Error)]
 pub enum OutputError {
-    #[error("{}: the folder {} is not there; hint: create it first", path.display(), folder.display())]
+    #[error("{}: the folder {} does not exist; hint: create it first", path.display(), folder.display())]
     MissingFolder { path: PathBuf, folder: PathBuf },
     #[error("{}: this is a folder; hint: name a file in it", path.display())]
     IsFolder { path: PathBuf },
@@ -124,7 +124,11 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"first");
         let files = fs::read_dir(folder.path()).unwrap().count();
         assert_eq!(files, 1, "no temporary file is left");
+    }
 
+    #[test]
+    fn missing_folder_is_reported_with_hint() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
         let nowhere = folder.path().join("nowhere/out.json");
         let error = write(&nowhere, |_| Ok(())).expect_err("no such folder");
         assert!(

@@ -75,6 +75,7 @@ impl ProgressReporter {
         let remaining_ratio = (total as f64 - done).max(0.0) / done;
         let eta = match Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining_ratio) {
             Ok(eta) => HumanDuration(eta).to_string(),
+            // Without any progress, the ratio is not finite.
             Err(_) => "an unknown time".to_owned(),
         };
         let done = done as u64;

@@ -44,23 +44,23 @@ pub async fn serve(
             .with_service_name(SERVICE_NAME)
             .with_service_name("grpc.health.v1.Health")
     };
-    let invariant = "the descriptors were compiled with this binary";
+    let descriptors_are_valid = "the descriptors were compiled with this binary";
     // A snapshot can be as large as a master's response.
     let policy = v1::policy_server::PolicyServer::new(PolicyService(sessions))
         .max_decoding_message_size(MAX_RESPONSE_BYTES);
 
     // Disable Nagle's algorithm: responses are small, and callers block on them.
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let (close, closed) = oneshot::channel::<()>();
+    let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
     let server = Server::builder()
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(policy)
         .add_service(health_service)
-        .add_service(reflection().build_v1().expect(invariant))
+        .add_service(reflection().build_v1().expect(descriptors_are_valid))
         // Many clients support only v1alpha.
-        .add_service(reflection().build_v1alpha().expect(invariant))
+        .add_service(reflection().build_v1alpha().expect(descriptors_are_valid))
         .serve_with_incoming_shutdown(incoming, async {
-            let _ = closed.await;
+            let _ = shutdown_rx.await;
         });
 
     let mut server = std::pin::pin!(server);
@@ -68,10 +68,10 @@ pub async fn serve(
         result = &mut server => return result.context("the server has ended"),
         () = stop => {}
     }
-    let _ = close.send(());
+    let _ = shutdown_tx.send(());
     match tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await {
         Ok(result) => result.context("the server has ended"),
-        // Watch streams never end by themselves.
+        // The health service's watch streams never end by themselves, so a timeout is not an error.
         Err(_) => Ok(()),
     }
 }
@@ -106,6 +106,7 @@ fn to_response(decision: SessionDecision) -> v1::ProposeResponse {
         rejected: rejected
             .map(|(job, reason)| job_reason(*job, "", reason))
             .collect(),
+        // Another round may find more to do if this plan was cut short, or has returned jobs to the queue.
         again: plan.stats.truncated || plan.stats.evictions > 0,
         wake_ms: plan.wake_ms,
         round,

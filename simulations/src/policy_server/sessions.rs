@@ -44,6 +44,7 @@ impl SessionCache {
 struct SessionEntry {
     /// The value of `request_count` at the last use.
     last_used: u64,
+    /// `None` before the first round, and after the policy has panicked.
     session: Arc<AsyncMutex<Option<PolicySession>>>,
 }
 
@@ -117,6 +118,7 @@ impl PolicySessions {
     }
 
     fn build_policy(&self, name: &str) -> Result<Box<dyn Policy>, ApiError> {
+        // Only the operator's own policy may name files. Callers are not authenticated, and must not read any.
         let policy = if name == self.default_policy {
             workload::policy_by_name(name)
         } else {
@@ -151,7 +153,7 @@ impl PolicySession {
     fn decide(&mut self, query: PlanningRequest) -> Result<SessionDecision, ApiError> {
         let now_ms = query.now_ms;
         if now_ms < self.now_ms {
-            let problem = format!("{now_ms}, after {} in the call before", self.now_ms);
+            let problem = format!("{now_ms}, after {} in the previous call", self.now_ms);
             let hint = "time does not run backwards in a session; begin another one";
             let invalid = ValidationError::new("now_ms", problem, hint);
             return Err(ApiError::validation("INVALID_SNAPSHOT", vec![invalid]));

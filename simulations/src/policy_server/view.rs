@@ -13,6 +13,9 @@ use berth_types::{
     PastAttempt, TaskPhase, TaskRecord,
 };
 
+/// 2^64 divided by the golden ratio, which spreads consecutive round numbers over all bits of the seed.
+const ROUND_SEED_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// Builds the snapshot for one round of a session. `query` must have been validated.
 pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
     let now_ms = query.now_ms;
@@ -29,6 +32,7 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
         usage_until_ms: now_ms,
         ..Queue::default()
     };
+    // A state with any queue must have the default one. The caller may replace it below.
     if !query.queues.is_empty() {
         let default_queue = queue(Default::default());
         state.queues.insert(DEFAULT_QUEUE.into(), default_queue);
@@ -50,7 +54,7 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
     ClusterSnapshot {
         round,
         // The workload simulator derives its seeds in the same way.
-        seed: query.seed ^ round.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+        seed: query.seed ^ round.wrapping_mul(ROUND_SEED_MULTIPLIER),
         now_ms,
         state,
         estimates,
@@ -60,7 +64,9 @@ pub fn build_snapshot(query: PlanningRequest, round: u64) -> ClusterSnapshot {
 }
 
 fn to_node(node: ExternalNode) -> Node {
-    let mut record = Node::new(node.id, Arc::new(node.spec), 1, 0);
+    let incarnation = 1;
+    let registered_ms = 0;
+    let mut record = Node::new(node.id, Arc::new(node.spec), incarnation, registered_ms);
     record.drain = node.draining.then(|| NodeDrain {
         reason: "it is draining".to_owned(),
         evict: false,
@@ -68,6 +74,7 @@ fn to_node(node: ExternalNode) -> Node {
     record
 }
 
+/// Fields that callers do not report get placeholder values.
 fn to_job(reported: ExternalJob) -> Job {
     let mut job = Job::new(reported.id, Arc::new(reported.spec), reported.submitted_ms);
     job.not_before_ms = reported.not_before_ms;
@@ -126,6 +133,7 @@ fn to_job(reported: ExternalJob) -> Job {
     job
 }
 
+/// Returns `None` if the caller reported neither speeds nor anything about restarts.
 fn to_estimate(reported: &ExternalJob, now_ms: u64) -> Option<JobEstimate> {
     if reported.speeds.is_empty() && reported.restart_ms == 0 && reported.restarts == 0 {
         return None;
@@ -158,7 +166,7 @@ impl ReportedSpeeds {
         Self(reported)
     }
 
-    /// Units of work per second, see `ThroughputPoint` in `planning.proto`.
+    /// Returns units of work per second, as `KnownSpeed` in `planning.proto` defines them.
     fn per_s(&self, gpu_model: &str, workers: u32) -> Option<f64> {
         let for_model = |model: &str| {
             let has_model = |speed: &&ThroughputPoint| speed.gpu_model.eq_ignore_ascii_case(model);
@@ -166,6 +174,7 @@ impl ReportedSpeeds {
         };
         let mut sizes = for_model(gpu_model);
         if sizes.is_empty() {
+            // Entries without a model apply to all models that no entry names.
             sizes = for_model("");
         }
         let split = sizes.partition_point(|speed| speed.workers <= workers);

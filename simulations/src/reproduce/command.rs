@@ -25,9 +25,9 @@ const SIA_WORKLOADS: [&str; 6] = [
     "saturn/workload-3",
 ];
 /// Number of Sia workloads run with `--short`.
-const SIA_SHORT: usize = 1;
+const SHORT_SIA_WORKLOADS: usize = 1;
 /// Number of openb pod lists run with `--short`.
-const OPENB_SHORT: usize = 1;
+const SHORT_POD_LISTS: usize = 1;
 
 /// Seed for the errors in QSSF's estimates.
 const QUEUES_SEED: u64 = 1;
@@ -117,6 +117,7 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
     let untimed = untimed_tasks(options, &traces)?;
     let mut runner = ExperimentRunner::install(options.jobs, "results");
     let mut rows = run_tasks(&runner, &untimed);
+    // Timed tasks read the CPU clock of the whole process, so nothing may run beside them.
     runner.threads = 1;
     rows.extend(run_tasks(&runner, &timed_tasks(options, &traces)));
 
@@ -218,13 +219,13 @@ fn queue_tasks(traces: &Path, short: bool) -> Vec<MeasurementTask<'_>> {
 fn openb_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'_>>> {
     let published = Arc::new(openb::PublishedAllocations::read(traces)?);
     let lists = if short {
-        &openb::POD_LISTS[..OPENB_SHORT]
+        &openb::POD_LISTS[..SHORT_POD_LISTS]
     } else {
         &openb::POD_LISTS[..]
     };
     let mut tasks = Vec::new();
     for &list in lists {
-        for (policy, ..) in openb::POLICIES {
+        for policy in openb::POLICIES.map(|policy| policy.name) {
             let published = Arc::clone(&published);
             let rows = move || {
                 let cells = openb::measure(traces, &published, list, policy, &openb::SEEDS)?;
@@ -248,7 +249,7 @@ fn openb_row(cell: &openb::AllocationComparison) -> ReportRow {
 
 fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'_>>> {
     let workloads = if short {
-        &SIA_WORKLOADS[..SIA_SHORT]
+        &SIA_WORKLOADS[..SHORT_SIA_WORKLOADS]
     } else {
         &SIA_WORKLOADS[..]
     };
@@ -256,6 +257,7 @@ fn sia_tasks(traces: &Path, short: bool) -> anyhow::Result<Vec<MeasurementTask<'
     for (case, reference) in sia::cases(traces)? {
         let published = ["sia", "sia-oracle", "gavel", "pollux"].contains(&case.policy.as_str());
         let in_scope = case.cluster == "het64" && workloads.contains(&case.workload.as_str());
+        // A short run omits `pollux`, which is averaged over several runs.
         if !published || !in_scope || (short && case.policy == "pollux") {
             continue;
         }

@@ -16,6 +16,7 @@ use super::{preemption, simulate};
 const JOB_COUNT: usize = 400;
 const NODE_COUNT: usize = 8;
 const SEED: u64 = 1;
+/// The number of priority levels below that of urgent jobs.
 const LOWER_PRIORITIES: u64 = 1;
 const HOUR_MS: u64 = 3_600_000;
 

@@ -15,25 +15,47 @@ const DATASETS: u64 = 20;
 const FETCH_MS: u64 = 600_000;
 const MINUTE_MS: f64 = 60_000.0;
 const HOUR_MS: f64 = 3_600_000.0;
-/// Label, datasets cached per node, and whether the planner sees the caches.
-const VARIANTS: [(&str, usize, bool); 3] = [
-    ("no store", 0, false),
-    ("4 kept on each node", 4, false),
-    ("4 kept, and jobs placed by them", 4, true),
+/// The number of priority levels below that of urgent jobs.
+const LOWER_PRIORITIES: u64 = 1;
+
+struct CacheVariant {
+    label: &'static str,
+    /// Datasets cached per node.
+    capacity: usize,
+    /// Whether the planner sees what each node has cached.
+    is_reported: bool,
+}
+
+const VARIANTS: [CacheVariant; 3] = [
+    CacheVariant {
+        label: "no store",
+        capacity: 0,
+        is_reported: false,
+    },
+    CacheVariant {
+        label: "4 kept on each node",
+        capacity: 4,
+        is_reported: false,
+    },
+    CacheVariant {
+        label: "4 kept, and jobs placed near them",
+        capacity: 4,
+        is_reported: true,
+    },
 ];
 
 /// Runs all variants on the same workloads, one per seed. Each variant must fetch less than the previous one.
 pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
     let mut rows = Vec::new();
     let mut max_fetches = None;
-    for (variant, capacity, is_reported) in VARIANTS {
+    for variant in VARIANTS {
         let mut fetches = 0.0;
         let mut jobs = Vec::new();
         for seed in seeds.clone() {
             let cache = SimDatasetCache {
                 fetch_ms: FETCH_MS,
-                capacity,
-                is_reported,
+                capacity: variant.capacity,
+                is_reported: variant.is_reported,
             };
             let setting = setting(seed, cache);
             let outcome = simulate(&setting, "fifo")?;
@@ -41,7 +63,7 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
             jobs.extend(outcome.jobs);
         }
 
-        let label = format!("{variant}: fetches");
+        let label = format!("{}: fetches", variant.label);
         rows.push(match max_fetches {
             Some(bound) => ReportRow::at_most("datasets", label, fetches, bound),
             None => ReportRow::unchecked("datasets", label, fetches),
@@ -59,10 +81,10 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
         let mean_jct_minutes = jct_minutes.sum::<f64>() / jobs.len() as f64;
         for (metric, value) in [
             ("% of jobs that start without a fetch", hit_percent),
-            ("GPU-hours that wait for data", wait_hours.sum()),
+            ("GPU-hours spent waiting for data", wait_hours.sum()),
             ("minutes from submission to end", mean_jct_minutes),
         ] {
-            let label = format!("{variant}: {metric}");
+            let label = format!("{}: {metric}", variant.label);
             rows.push(ReportRow::unchecked("datasets", label, value));
         }
     }
@@ -70,7 +92,8 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
 }
 
 fn setting(seed: u64, cache: SimDatasetCache) -> SimSettings {
-    let mut setting = preemption::setting(seed, 1);
+    let mut setting = preemption::setting(seed, LOWER_PRIORITIES);
+    // Without other overheads, a job's start-up time is the time that it waits for data.
     setting.overheads = FamilyOverheads::default();
     setting.datasets = Some(cache);
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
@@ -97,6 +120,7 @@ mod tests {
     fn caching_saves_fetches_and_cache_aware_placement_saves_more() {
         let rows = super::rows(&(1..2)).unwrap();
         let passed = rows.iter().filter(|row| row.verdict == RowVerdict::Pass);
+        // Only the fetch counts of the second and third variants have a bound.
         assert_eq!(passed.count(), 2, "{rows:#?}");
     }
 }

@@ -1,4 +1,5 @@
-//! FGD's packing experiments: 13 pod lists, six policies and five recorded arrival orders.
+//! The packing experiments of fragmentation gradient descent (FGD) on Alibaba's `openb` trace: 13 pod lists, six
+//! policies and five recorded arrival orders.
 //!
 //! The metric is the percentage of GPUs that are allocated once the arrived pods request a given percentage of the
 //! cluster (the load), averaged over the arrival orders.
@@ -49,14 +50,47 @@ pub const SEEDS: [u64; 5] = [42, 43, 44, 45, 46];
 pub const LOADS: [u32; 3] = [95, 100, MAX_LOAD];
 const MAX_LOAD: u32 = 130;
 
-/// Berth's policy name, its published name, and the tolerance of the mean in percentage points.
-pub const POLICIES: [(&str, &str, f64); 6] = [
-    ("fgd", "06-FGD", 0.2),
-    ("best-fit", "05-BestFit", 0.2),
-    ("random", "01-Random", 0.3),
-    ("dot-product", "02-DotProd", 0.3),
-    ("gpu-packing", "04-GpuPacking", 0.5),
-    ("gpu-clustering", "03-GpuClustering", 0.5),
+/// A policy for which results were published.
+#[derive(Clone, Copy, Debug)]
+pub struct PublishedPolicy {
+    /// Berth's name for the policy.
+    pub name: &'static str,
+    pub published_name: &'static str,
+    /// Allowed deviation of the mean allocation, in percentage points.
+    pub tolerance: f64,
+}
+
+pub const POLICIES: [PublishedPolicy; 6] = [
+    PublishedPolicy {
+        name: "fgd",
+        published_name: "06-FGD",
+        tolerance: 0.2,
+    },
+    PublishedPolicy {
+        name: "best-fit",
+        published_name: "05-BestFit",
+        tolerance: 0.2,
+    },
+    PublishedPolicy {
+        name: "random",
+        published_name: "01-Random",
+        tolerance: 0.3,
+    },
+    PublishedPolicy {
+        name: "dot-product",
+        published_name: "02-DotProd",
+        tolerance: 0.3,
+    },
+    PublishedPolicy {
+        name: "gpu-packing",
+        published_name: "04-GpuPacking",
+        tolerance: 0.5,
+    },
+    PublishedPolicy {
+        name: "gpu-clustering",
+        published_name: "03-GpuClustering",
+        tolerance: 0.5,
+    },
 ];
 
 #[derive(Debug, Error)]
@@ -105,6 +139,7 @@ impl PackingExperiment {
     pub fn generate(traces: &Path, list: &str, seed: u64) -> Result<Self, InputError> {
         let path = pods_path(traces, list);
         let cluster = cluster::open("openb")?.cluster;
+        // The list is read twice, because an order can only be drawn once its pods are known.
         let no_arrivals = openb::ArrivalOrder::default();
         let typical_pods = openb::load_packing(InputSource::open(&path)?, &no_arrivals)?.typical;
         let nodes = cluster.nodes.len();
@@ -130,24 +165,24 @@ impl PackingExperiment {
         })
     }
 
-    /// Runs the experiment under the named policy, whose random choices use `seed`. Returns the allocation in percent
-    /// for each load from 0 to 130 that was reached.
-    pub fn run(&self, policy: &str, seed: u64) -> Result<BTreeMap<u32, f64>, OpenbError> {
+    /// Runs the experiment under the named policy. Returns the allocation in percent for each load from 0 to 130 that
+    /// was reached.
+    pub fn run(&self, policy: &str, policy_seed: u64) -> Result<BTreeMap<u32, f64>, OpenbError> {
         let mut instance =
             by_name_with_workload(policy, |path| std::fs::read(path), &self.workload)?;
-        self.run_with(&mut *instance, seed)
+        self.run_with(&mut *instance, policy_seed)
     }
 
     /// Like `run`, with an existing policy instance.
     pub fn run_with(
         &self,
         policy: &mut dyn Policy,
-        seed: u64,
+        policy_seed: u64,
     ) -> Result<BTreeMap<u32, f64>, OpenbError> {
         let name = policy.name().to_owned();
         let mut setting = SimSettings::new(Arc::clone(&self.cluster), Arc::clone(&self.trace));
         setting.guarantees = GuaranteeMode::Off;
-        setting.seed = seed;
+        setting.seed = policy_seed;
         let outcome =
             workload_sim::run(&setting, policy, &mut until_interrupted).map_err(|source| {
                 OpenbError::Run {
@@ -171,7 +206,7 @@ fn pods_path(traces: &Path, list: &str) -> PathBuf {
 /// FGD's published GPU allocations, in percent.
 #[derive(Clone, Debug, Default)]
 pub struct PublishedAllocations {
-    /// Keyed by list, published policy name and seed, then indexed by load.
+    /// Keyed by list, published policy name and seed, then indexed by load. NaN marks an empty cell.
     rows: BTreeMap<(String, String, u64), Vec<f64>>,
 }
 
@@ -239,23 +274,21 @@ pub fn compare_runs(
     policy: &str,
     runs: &[(u64, BTreeMap<u32, f64>)],
 ) -> Vec<AllocationComparison> {
-    let Some(&(policy, published_name, tolerance)) =
-        POLICIES.iter().find(|(name, ..)| *name == policy)
-    else {
+    let Some(policy) = POLICIES.iter().find(|entry| entry.name == policy) else {
         return Vec::new();
     };
     let compare_at = |&load: &u32| {
         let measured = runs.iter().map(|(_, by_load)| by_load.get(&load).copied());
         let reference = runs
             .iter()
-            .map(|(seed, _)| published.allocation_at(list, published_name, *seed, load));
+            .map(|(seed, _)| published.allocation_at(list, policy.published_name, *seed, load));
         Some(AllocationComparison {
             list: list.to_owned(),
-            policy,
+            policy: policy.name,
             load,
             measured: mean(&measured.collect::<Option<Vec<_>>>()?)?,
             published: mean(&reference.collect::<Option<Vec<_>>>()?)?,
-            tolerance,
+            tolerance: policy.tolerance,
         })
     };
     LOADS.iter().filter_map(compare_at).collect()

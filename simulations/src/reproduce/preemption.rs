@@ -37,7 +37,7 @@ const VARIANTS: [TimingVariant; 2] = [
         loss_aware: "fifo:preempt=yes,patience=0",
     },
     TimingVariant {
-        label: "once that pays",
+        label: "once it pays off",
         is_delayed: true,
         priority_only: "fifo:preempt=yes,victims=lowest",
         loss_aware: "fifo:preempt=yes",
@@ -49,6 +49,7 @@ pub const SEEDS: Range<u64> = 1..6;
 const MAX_LOSS_RATIO: f64 = 0.5;
 const NODES: usize = 32;
 const GPUS_PER_NODE: u16 = 8;
+const GPU_MEMORY_GIB: u64 = 32;
 /// All other jobs have a lower priority.
 const URGENT_PRIORITY: i32 = 10;
 /// Checkpoint and restart costs.
@@ -88,9 +89,10 @@ pub fn rows(seeds: &Range<u64>) -> anyhow::Result<Vec<ReportRow>> {
             rows.extend(baseline.rows(&format!("{prefix}, by priority alone")));
             rows.extend(loss_aware.rows(&format!("{prefix}, by what is lost")));
 
-            let label = format!("{prefix}: lost by what is lost, of that by priority alone");
+            let label = format!("{prefix}: total by what is lost, relative to by priority alone");
             let ratio = loss_aware.total_hours() / baseline.total_hours();
-            // With more priorities there are fewer victims of the lowest to choose from, and evictions cascade.
+            // With more priorities there are fewer victims of the lowest to choose from, and immediate evictions
+            // cascade, so that case has no bound.
             rows.push(if levels == 1 || variant.is_delayed {
                 ReportRow::at_most("preemption", label, ratio, MAX_LOSS_RATIO)
             } else {
@@ -141,6 +143,7 @@ impl PreemptionLoss {
             }
         }
         for job in outcome.jobs.iter().filter(|job| job.restarts > 0) {
+            // Each start gets an equal part of the cost, and the first one is not caused by preemption.
             let startup_cost = job.ledger[TimeClass::Startup] / u64::from(job.restarts + 1);
             self.rework_hours += job.ledger[TimeClass::Rework] as f64 / MILLIGPU_MS_PER_GPU_HOUR;
             self.restart_hours +=
@@ -187,6 +190,7 @@ fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
     let spec = JobSpec {
         name: format!("family-{}", job.family),
         user: format!("user-{}", job.user),
+        // One family in ten is urgent.
         priority: match job.family % 10 {
             0 => URGENT_PRIORITY,
             lower => (lower % levels) as i32,
@@ -212,7 +216,7 @@ fn to_trace_job(number: u64, job: &GeneratedJob, levels: u64) -> TraceJob {
 fn node(index: usize) -> NodeSpec {
     let name = format!("n{index}");
     NodeSpec {
-        gpus: node_gpus(GPUS_PER_NODE, &format!("{name}/"), "v100", 32),
+        gpus: node_gpus(GPUS_PER_NODE, &format!("{name}/"), "v100", GPU_MEMORY_GIB),
         millicpu: 96_000,
         mem_bytes: 512 << 30,
         name,

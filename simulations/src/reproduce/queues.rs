@@ -1,4 +1,5 @@
-//! Compares FIFO, SJF, SRTF and QSSF on Philly's virtual clusters and on Venus, as Helios does.
+//! Compares four queueing policies on Philly's virtual clusters and on Venus, as Helios does: FIFO, shortest job first
+//! (SJF), shortest remaining time first (SRTF) and quasi-shortest service first (QSSF).
 //!
 //! Source: Hu et al., "Characterization and prediction of deep learning workloads in large-scale GPU datacenters", SC
 //! 2021, section 4.2, and its artifact (S-Lab-System-Group/HeliosArtifact, `framework/QSSF Service`). The setup is
@@ -34,6 +35,9 @@ use crate::input::InputSource;
 use crate::load::{self, ClusterLimits, LoadOptions, LoadedTrace, TraceFormat};
 
 const GPUS_PER_NODE: u64 = 8;
+const ONE_GPU_FAMILY: &str = "one";
+const ONE_NODE_FAMILY: &str = "node";
+const MULTI_NODE_FAMILY: &str = "more";
 /// The most by which a job's run time may differ between Philly's two lists.
 const DUPLICATE_TOLERANCE_MS: u64 = 2_000;
 /// FIFO's published mean completion time on Venus.
@@ -98,7 +102,8 @@ pub const PHILLY_JCT_S: [(&str, [f64; 4]); 9] = [
     ("0e4a51", [233_539.0, 168_747.0, 146_023.0, 196_886.0]),
 ];
 
-/// Published mean completion and queueing times over all eleven virtual clusters of Philly.
+/// Published mean completion and queueing times over all eleven virtual clusters of Philly, in the order of
+/// [`POLICIES`].
 pub const PHILLY_OVERALL_S: [(f64, f64); 4] = [
     (86_072.0, 56_531.0),
     (34_272.0, 4_731.0),
@@ -177,6 +182,7 @@ pub fn philly(traces: &Path, seed: u64) -> anyhow::Result<Vec<QueueingResult>> {
 pub fn venus(traces: &Path, load: f64, seed: u64) -> anyhow::Result<Vec<QueueingResult>> {
     let path = traces.join("helios-venus-2020/jobs.csv.gz");
     let mut cluster = cluster::open("venus")?.cluster;
+    // The job list names no virtual clusters, so remove the labels that divide the nodes among them.
     for node in &mut cluster.nodes {
         node.labels.clear();
     }
@@ -285,6 +291,7 @@ fn philly_jobs(traces: &Path) -> anyhow::Result<BTreeMap<String, Vec<TraceJob>>>
             &LoadOptions::default(),
             &limits,
         )?;
+        // These join `seen` only after the whole file, because similar jobs within one list are not duplicates.
         let mut new_jobs = Vec::new();
         for job in with_unix_times(loaded, file) {
             let seconds = job.submit_ms / 1_000;
@@ -348,12 +355,13 @@ fn requested_milligpu(spec: &JobSpec) -> u64 {
 
 /// Builds a simulation with the published eviction costs for each job size.
 fn setting(cluster: SimCluster, name: &str, mut jobs: Vec<TraceJob>) -> SimSettings {
+    // Overheads are set by job family, so each size class becomes a family.
     for job in &mut jobs {
         let gpus = requested_milligpu(&job.spec) / u64::from(MILLI);
         let size = match gpus {
-            0..=1 => "one",
-            2..=GPUS_PER_NODE => "node",
-            _ => "more",
+            0..=1 => ONE_GPU_FAMILY,
+            2..=GPUS_PER_NODE => ONE_NODE_FAMILY,
+            _ => MULTI_NODE_FAMILY,
         };
         let labels = &mut Arc::make_mut(&mut job.spec).labels;
         labels.insert("family".to_owned(), size.to_owned());
@@ -365,7 +373,11 @@ fn setting(cluster: SimCluster, name: &str, mut jobs: Vec<TraceJob>) -> SimSetti
     let mut setting = SimSettings::new(Arc::new(cluster), Arc::new(trace));
     setting.guarantees = GuaranteeMode::Off;
     let mut overheads = FamilyOverheads::default();
-    for (size, restart_ms) in [("one", 7_000), ("node", 30_000), ("more", 60_000)] {
+    for (size, restart_ms) in [
+        (ONE_GPU_FAMILY, 7_000),
+        (ONE_NODE_FAMILY, 30_000),
+        (MULTI_NODE_FAMILY, 60_000),
+    ] {
         let overhead = JobOverhead {
             restart_ms,
             ..JobOverhead::default()
@@ -410,6 +422,7 @@ fn with_noisy_estimates(trace: &WorkloadTrace, seed: u64) -> WorkloadTrace {
     let mut trace = trace.clone();
     for job in &mut trace.jobs {
         if let JobTruth::Rigid(truth) = &job.truth {
+            // An expected duration of 0 would mean that there is no estimate.
             let expected_ms = (truth.run_ms as f64 * sample_error_factor(&mut rng)).max(1.0) as u64;
             Arc::make_mut(&mut job.spec).expected_ms = expected_ms;
         }

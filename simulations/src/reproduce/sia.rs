@@ -1,4 +1,4 @@
-//! Compares the workload simulator with the Sia artifact's simulator.
+//! Compares the workload simulator with the simulator published with Sia (Subramanya et al., SOSP 2023).
 //!
 //! The artifact's results are in the traces folder: `sia-2023/REFERENCE.csv` has a row for each cluster, workload and
 //! policy, and `sia-2023/reference/` has per-job results.
@@ -25,6 +25,9 @@ use crate::statistics::{mean_or_zero, median};
 const MEAN_TOLERANCE: f64 = 0.05;
 /// Allowed relative deviation of everything else.
 const DEFAULT_TOLERANCE: f64 = 0.10;
+// The intervals between scheduling rounds.
+const ROUND_MS: u64 = 60_000;
+const GAVEL_ROUND_MS: u64 = 360_000;
 
 /// Identifies one row of the reference results.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,18 +141,19 @@ pub fn cases(traces: &Path) -> anyhow::Result<Vec<(SiaCase, SiaMetrics)>> {
 /// Maps a policy name from the reference to the loader options, the round length in milliseconds and Berth's policy.
 pub fn policy_setup(policy: &str) -> anyhow::Result<(SiaOptions, u64, &'static str)> {
     Ok(match policy {
-        "sia" => (SiaOptions::default(), 60_000, "sia"),
-        "flow" => (SiaOptions::default(), 60_000, "flow"),
-        "learned" => (SiaOptions::default(), 60_000, "learned"),
-        "sia-oracle" => (with_knowledge(SpeedKnowledge::Seeded), 60_000, "sia"),
-        "sia-true" => (with_knowledge(SpeedKnowledge::Oracle), 60_000, "sia"),
-        "gavel" => (SiaOptions::rigid(), 360_000, "gavel"),
+        "sia" => (SiaOptions::default(), ROUND_MS, "sia"),
+        "flow" => (SiaOptions::default(), ROUND_MS, "flow"),
+        "learned" => (SiaOptions::default(), ROUND_MS, "learned"),
+        // The reference's "oracle" only has a throughput model fitted in advance. `sia-true` knows the true speeds.
+        "sia-oracle" => (with_knowledge(SpeedKnowledge::Seeded), ROUND_MS, "sia"),
+        "sia-true" => (with_knowledge(SpeedKnowledge::Oracle), ROUND_MS, "sia"),
+        "gavel" => (SiaOptions::rigid(), GAVEL_ROUND_MS, "gavel"),
         "pollux" => (
             SiaOptions {
                 tuning: BatchTuning::Pooled,
                 ..SiaOptions::default()
             },
-            60_000,
+            ROUND_MS,
             "pollux",
         ),
         other => bail!("no case is run under `{other}`"),
@@ -182,7 +186,8 @@ pub fn setting(case: &SiaCase, traces: &Path) -> anyhow::Result<SimSettings> {
 /// the longest job happens to get, which says nothing about the policy.
 pub const POLLUX_REPEATS: u64 = 3;
 
-/// Runs a case and compares it with the reference. For `pollux`, averages several runs with seeds from 0.
+/// Runs a case and compares it with the reference. For `pollux`, averages several runs with seeds from 0, and keeps
+/// the per-job results of the first.
 pub fn measure(
     case: &SiaCase,
     reference: SiaMetrics,

@@ -1,4 +1,4 @@
-//! Builds the input of a planning round directly, without a log.
+//! Builds the input of a planning round directly, without applying commands to the state machine.
 //!
 //! `policy/benches/round.rs` includes this file by its path, so it must use nothing else of this crate.
 
@@ -13,6 +13,8 @@ use berth_types::{
 };
 
 pub(super) const GPUS_PER_NODE: u16 = 8;
+/// When every node registered and every job was submitted.
+const START_MS: u64 = 0;
 const FIRST_PORT: u16 = 20_000;
 
 pub(super) struct SnapshotBuilder {
@@ -41,18 +43,19 @@ impl SnapshotBuilder {
             port_count: 1_000,
             ..NodeSpec::default()
         };
-        let node = Node::new(id, Arc::new(spec), 1, 0);
+        let incarnation = 1;
+        let node = Node::new(id, Arc::new(spec), incarnation, START_MS);
         self.state.nodes.insert(id, Arc::new(node));
     }
 
     pub(super) fn add_pending(&mut self, spec: JobSpec) {
-        let job = Job::new(self.next_job_id(), Arc::new(spec), 0);
+        let job = Job::new(self.next_job_id(), Arc::new(spec), START_MS);
         self.state.jobs.insert(job.id, Arc::new(job));
     }
 
     /// Adds a job whose one worker holds a whole GPU.
     pub(super) fn add_running(&mut self, spec: JobSpec, node: NodeId, gpu: u16, since_ms: u64) {
-        let mut job = Job::new(self.next_job_id(), Arc::new(spec), 0);
+        let mut job = Job::new(self.next_job_id(), Arc::new(spec), START_MS);
         let placement = TaskPlacement {
             rank: Rank(0),
             group: 0,

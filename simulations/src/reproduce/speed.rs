@@ -31,9 +31,13 @@ const MAX_SIA_CPU_S: f64 = 1.1;
 const MAX_VENUS_CPU_S: f64 = 5.0;
 /// Limit for one round at the design point, the largest cluster size.
 const MAX_ROUND_CPU_S: f64 = 1.0;
-/// Cluster sizes for timing rounds. Each has ten pending jobs per node.
+/// Cluster sizes for timing rounds.
 const NODE_COUNTS: [u32; 3] = [100, 1_000, MAX_NODES];
 const MAX_NODES: u32 = 10_000;
+const PENDING_JOBS_PER_NODE: u64 = 10;
+const GPU_MEMORY_GIB: u64 = 80;
+/// Keeps a ratio finite if a round was too fast to measure.
+const MIN_DIVISOR_S: f64 = 1e-9;
 /// Limit on the cost per node in the largest cluster, relative to the smallest.
 const MAX_GROWTH: f64 = 1.5;
 /// Repetitions, of which the fastest counts: memory contention can only slow a run down.
@@ -118,12 +122,12 @@ pub fn rounds(plot_path: Option<&Path>) -> anyhow::Result<Vec<ReportRow>> {
     for (&(_, previous_s), &(nodes, cpu_s)) in points.iter().zip(&points[1..]) {
         let label =
             format!("a round with {nodes} nodes, times as long as with a tenth of nodes and jobs");
-        let ratio = cpu_s / previous_s.max(1e-9);
+        let ratio = cpu_s / previous_s.max(MIN_DIVISOR_S);
         rows.push(ReportRow::unchecked("speed", label, ratio));
     }
     if let [(first_nodes, first_s), .., (last_nodes, last_s)] = points[..] {
-        let label = format!("the time for each of {last_nodes} nodes, of that with {first_nodes}");
-        let growth = (last_s / last_nodes) / (first_s / first_nodes).max(1e-9);
+        let label = format!("time per node with {last_nodes} nodes, relative to {first_nodes}");
+        let growth = (last_s / last_nodes) / (first_s / first_nodes).max(MIN_DIVISOR_S);
         rows.push(ReportRow::at_most("speed", label, growth, MAX_GROWTH));
     }
 
@@ -146,40 +150,43 @@ fn median_round_cpu_s(nodes: u32) -> anyhow::Result<f64> {
     median(cpu_s).context("no round was timed")
 }
 
-/// Plots round time per node as SVG. A flat line means linear scaling.
+/// Plots round time per node as SVG, from pairs of node count and CPU seconds. A flat line means linear scaling.
 fn plot_scaling(points: &[(f64, f64)]) -> anyhow::Result<String> {
     let per_node = points.iter().map(|(nodes, s)| (*nodes, s * 1e6 / nodes));
     let per_node: Vec<(f64, f64)> = per_node.collect();
-    let top = per_node.iter().map(|&(_, us)| us).fold(0.0, f64::max);
+    let max_us = per_node.iter().map(|&(_, us)| us).fold(0.0, f64::max);
+    let y_axis_max = (max_us * 1.5).max(1.0);
     log_chart(
         "A planning round of best-fit, every GPU held, ten jobs waiting for each node",
         [
             "nodes of 8 GPUs (logarithmic)",
             "microseconds of CPU for each node",
         ],
-        (top * 1.5).max(1.0),
+        y_axis_max,
         &[("best-fit".to_owned(), per_node)],
     )
 }
 
 fn pending_count(nodes: u32) -> u64 {
-    u64::from(nodes) * 10
+    u64::from(nodes) * PENDING_JOBS_PER_NODE
 }
 
 /// Builds a snapshot with every GPU allocated and a backlog of pending jobs.
 fn full_cluster(nodes: u32) -> ClusterSnapshot {
+    let started_ms = 0;
+    let now_ms = 3_600_000;
     let mut builder = SnapshotBuilder::new();
     for id in (1..=nodes).map(NodeId) {
-        let gpus = node_gpus(GPUS_PER_NODE, &format!("{id}-"), "a100", 80);
+        let gpus = node_gpus(GPUS_PER_NODE, &format!("{id}-"), "a100", GPU_MEMORY_GIB);
         builder.add_node(id, String::new(), gpus);
         for gpu in 0..GPUS_PER_NODE {
-            builder.add_running(job_spec(1), id, gpu, 0);
+            builder.add_running(job_spec(1), id, gpu, started_ms);
         }
     }
     for (_, gpus) in (0..pending_count(nodes)).zip(REQUESTED_GPUS.into_iter().cycle()) {
         builder.add_pending(job_spec(gpus));
     }
-    builder.finish(3_600_000)
+    builder.finish(now_ms)
 }
 
 fn job_spec(gpus: u32) -> JobSpec {

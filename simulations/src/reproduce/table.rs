@@ -205,35 +205,17 @@ mod tests {
 
     #[test]
     fn verdict_follows_tolerance() {
+        use MetricTolerance::{Absolute, AtMost, Relative, Unchecked};
         for (measured, reference, tolerance, verdict) in [
-            (
-                95.1,
-                Some(95.0),
-                MetricTolerance::Absolute(0.2),
-                RowVerdict::Pass,
-            ),
-            (
-                95.3,
-                Some(95.0),
-                MetricTolerance::Absolute(0.2),
-                RowVerdict::Fail,
-            ),
-            (
-                0.95,
-                Some(1.0),
-                MetricTolerance::Relative(0.051),
-                RowVerdict::Pass,
-            ),
-            (
-                0.90,
-                Some(1.0),
-                MetricTolerance::Relative(0.05),
-                RowVerdict::Fail,
-            ),
-            (1.0, Some(1.1), MetricTolerance::AtMost, RowVerdict::Pass),
-            (1.2, Some(1.1), MetricTolerance::AtMost, RowVerdict::Fail),
-            (1.0, None, MetricTolerance::Absolute(1.0), RowVerdict::Fail),
-            (1.0, None, MetricTolerance::Unchecked, RowVerdict::Unchecked),
+            (95.1, Some(95.0), Absolute(0.2), RowVerdict::Pass),
+            (95.3, Some(95.0), Absolute(0.2), RowVerdict::Fail),
+            (0.95, Some(1.0), Relative(0.051), RowVerdict::Pass),
+            (0.90, Some(1.0), Relative(0.05), RowVerdict::Fail),
+            (1.0, Some(1.1), AtMost, RowVerdict::Pass),
+            (1.2, Some(1.1), AtMost, RowVerdict::Fail),
+            // A checked value fails without a reference.
+            (1.0, None, Absolute(1.0), RowVerdict::Fail),
+            (1.0, None, Unchecked, RowVerdict::Unchecked),
         ] {
             let row = ReportRow::new("x", String::new(), measured, reference, tolerance);
             assert_eq!(row.verdict, verdict, "{row:?}");

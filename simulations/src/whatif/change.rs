@@ -57,13 +57,14 @@ impl ClusterChange {
     pub fn from_options(options: &WhatIfOptions, state: &State) -> anyhow::Result<Self> {
         let mut change = Self::default();
         for add in &options.add_nodes {
+            // The first matching node stands for its whole pool or class.
             let template = matching_nodes(state, &add.template)?[0];
             for _ in 0..add.count {
                 let mut spec = NodeSpec::clone(&template.spec);
                 spec.name = format!("added-{}", change.added.len() + 1);
                 ensure!(
                     state.node_named(&spec.name).is_none(),
-                    "--add-nodes: a node is called `{}` already",
+                    "--add-nodes: a node is already called `{}`",
                     spec.name
                 );
                 change.added.push(spec);
@@ -137,7 +138,7 @@ fn read_spec(path: &Path) -> anyhow::Result<JobSpec> {
     let file = path.display();
     let text = std::fs::read_to_string(path).with_context(|| format!("{file}: cannot be read"))?;
     let spec: JobSpec = serde_json::from_str(&text)
-        .with_context(|| format!("{file}: not a job's specification as JSON"))?;
+        .with_context(|| format!("{file}: not a job specification in JSON"))?;
     let errors: Vec<String> = spec.validate().iter().map(ToString::to_string).collect();
     ensure!(errors.is_empty(), "{file}: {}", errors.join("; "));
     Ok(spec)

@@ -84,14 +84,15 @@ pub fn run(options: &WhatIfOptions) -> anyhow::Result<()> {
 pub fn evaluate(options: &WhatIfOptions, snapshot: &ClusterBackup) -> anyhow::Result<WhatIfReport> {
     let change = ClusterChange::from_options(options, &snapshot.state)?;
     let policy = options.policy.as_ref().unwrap_or(&options.current_policy);
-    let now = WhatIfScenario::new(snapshot, &ClusterChange::default(), &options.costs);
+    let baseline = WhatIfScenario::new(snapshot, &ClusterChange::default(), &options.costs);
     let changed = WhatIfScenario::new(snapshot, &change, &options.costs);
-    let mut bar = ProgressReporter::new((now.jobs.len() + changed.jobs.len()) as u64, "jobs");
+    let mut bar = ProgressReporter::new((baseline.jobs.len() + changed.jobs.len()) as u64, "jobs");
 
-    let mut simulate = |scenario: WhatIfScenario, policy_name: &str, offset: usize| {
+    // Both runs share one progress bar, so the second continues from the first one's job count.
+    let mut simulate = |scenario: WhatIfScenario, policy_name: &str, jobs_done: usize| {
         let mut policy = registry::by_name(policy_name)?;
         let mut on_progress = |progress: SimProgress| {
-            bar.set_done((offset + progress.finished) as u64);
+            bar.set_done((jobs_done + progress.finished) as u64);
             ControlFlow::Continue(())
         };
         let outcome = workload_sim::run(&scenario.setting, &mut *policy, &mut on_progress)
@@ -102,9 +103,9 @@ pub fn evaluate(options: &WhatIfOptions, snapshot: &ClusterBackup) -> anyhow::Re
             outcome,
         })
     };
-    let now_run = simulate(now, &options.current_policy, 0)?;
-    let changed_run = simulate(changed, policy, now_run.scenario.jobs.len())?;
+    let baseline_run = simulate(baseline, &options.current_policy, 0)?;
+    let changed_run = simulate(changed, policy, baseline_run.scenario.jobs.len())?;
 
     let assumptions = assumptions(&changed_run.scenario, snapshot, &options.costs);
-    Ok(WhatIfReport::new(&now_run, &changed_run, assumptions))
+    Ok(WhatIfReport::new(&baseline_run, &changed_run, assumptions))
 }

@@ -18,6 +18,8 @@ use crate::output::table::terminal_table;
 use crate::statistics::mean;
 
 const MS_PER_SECOND: f64 = 1_000.0;
+/// A shorter wait counts as an immediate start.
+const MIN_WAIT_S: f64 = 1.0;
 
 /// The predicted effect of a change. Times are in seconds from now.
 #[derive(Clone, Debug, Serialize)]
@@ -76,7 +78,7 @@ pub struct JobComparison {
     pub end_changed_s: Option<f64>,
 }
 
-/// Seconds until each job of a scenario starts and ends.
+/// Seconds until each job of a scenario starts and ends; `None` if it never does.
 struct JobTimes {
     wait_s: Vec<Option<f64>>,
     end_s: Vec<Option<f64>>,
@@ -86,6 +88,7 @@ impl JobTimes {
     fn from_run(run: &ScenarioRun) -> Self {
         let scenario = &run.scenario;
         let from_now = |at_ms: u64| at_ms.saturating_sub(scenario.now_ms) as f64 / MS_PER_SECOND;
+        // The remaining entries are the replicas of services.
         let jobs = || run.outcome.jobs.iter().take(scenario.jobs.len());
         Self {
             wait_s: jobs().map(|job| job.first_start_ms.map(from_now)).collect(),
@@ -104,7 +107,7 @@ impl JobTimes {
             policy: run.policy.clone(),
             gpus: run.scenario.milligpu as f64 / f64::from(MILLI),
             waiting: pending()
-                .filter(|wait| wait.is_none_or(|s| s >= 1.0))
+                .filter(|wait| wait.is_none_or(|s| s >= MIN_WAIT_S))
                 .count(),
             never: pending().filter(Option::is_none).count(),
             mean_wait_s: mean(&waits),
@@ -123,6 +126,7 @@ impl ScenarioSummary {
     fn format_mean(&self, seconds: Option<f64>) -> String {
         let text = format_seconds(seconds);
         match (seconds, self.never) {
+            // There are no jobs to average, so "never" would be wrong.
             (None, 0) => "-".to_owned(),
             (Some(_), 1..) => format!("{text}, without those that never start"),
             _ => text,
@@ -131,9 +135,9 @@ impl ScenarioSummary {
 }
 
 impl WhatIfReport {
-    /// Compares two simulated scenarios. The jobs of `now` must be a prefix of those of `changed`.
-    pub fn new(now: &ScenarioRun, changed: &ScenarioRun, assumptions: Vec<String>) -> Self {
-        let before = JobTimes::from_run(now);
+    /// Compares two simulated scenarios. The jobs of `baseline` must be a prefix of those of `changed`.
+    pub fn new(baseline: &ScenarioRun, changed: &ScenarioRun, assumptions: Vec<String>) -> Self {
+        let before = JobTimes::from_run(baseline);
         let after = JobTimes::from_run(changed);
         let mut jobs: Vec<JobComparison> = changed
             .scenario
@@ -159,10 +163,10 @@ impl WhatIfReport {
                 .then(a.job.cmp(&b.job))
         });
         Self {
-            now: before.summary(now),
+            now: before.summary(baseline),
             changed: after.summary(changed),
             jobs,
-            services: services::compare(now, changed),
+            services: services::compare(baseline, changed),
             assumptions,
         }
     }
@@ -335,7 +339,7 @@ fn format_replicas(replicas: ReplicaSummary) -> String {
     let unplaced = wanted - replicas.placed;
     if unplaced > 0 {
         format!("{wanted}, of which {unplaced} cannot be placed")
-    } else if replicas.wait_s >= 1.0 {
+    } else if replicas.wait_s >= MIN_WAIT_S {
         let wait = format_seconds(Some(replicas.wait_s));
         format!("{wanted}, all placed in {wait}")
     } else {

@@ -28,6 +28,8 @@ const OVERRUN_PERCENT: u64 = 10;
 const MIN_REMAINING_MS: u64 = 1_000;
 /// The slowdown of jobs that the simulation's time limit allows for.
 const MAX_SLOWDOWN: u64 = 10;
+/// The run time of a service's replica, which never ends.
+const ENDLESS_RUN_MS: u64 = u64::MAX;
 
 /// The source of a job's duration estimate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,6 +102,7 @@ impl WhatIfScenario {
             }
         }
         let now_ms = builder.now_ms();
+        // The horizon sums all run times, so it must be computed before the endless replicas are added.
         let until_ms = builder.horizon_ms();
         let mut replicas = BTreeMap::new();
         for (name, service) in services::desired(state, change) {
@@ -165,6 +168,7 @@ impl ScenarioNodes {
                 nodes.drained.push(spec.name.clone());
             }
             nodes.specs.push(spec);
+            // The simulator numbers its nodes from 1, in this order.
             let number = u32::try_from(nodes.specs.len()).unwrap_or(u32::MAX);
             nodes.ids.insert(node.id, NodeId(number));
         }
@@ -227,6 +231,7 @@ struct ScenarioBuilder<'s> {
     /// The cluster time at which the simulation's clock starts.
     origin_ms: u64,
     trace: Vec<TraceJob>,
+    /// The trace index and placement of each job or replica that is already running.
     placed: Vec<(usize, Vec<TaskPlacement>)>,
     jobs: Vec<ScenarioJob>,
 }
@@ -245,6 +250,7 @@ impl<'s> ScenarioBuilder<'s> {
         }
     }
 
+    /// The time of the snapshot on the simulation's clock.
     fn now_ms(&self) -> u64 {
         self.snapshot.now_ms.saturating_sub(self.origin_ms)
     }
@@ -263,6 +269,7 @@ impl<'s> ScenarioBuilder<'s> {
         };
         let mut after = self.translate_dependencies(&rule_source.waits_for);
 
+        // 0 means that any number of elements may run at once.
         let limit = array
             .and_then(|array| array.array.as_ref())
             .map_or(0, |progress| progress.limit);
@@ -286,6 +293,7 @@ impl<'s> ScenarioBuilder<'s> {
         StartRules {
             after,
             held,
+            // If any one dependency sufficed, an element could bypass the one that models the limit.
             one_of: limit == 0 && rule_source.spec.starts.one_of,
             begin_ms: job.not_before_ms.saturating_sub(self.origin_ms),
             ..StartRules::default()
@@ -297,6 +305,7 @@ impl<'s> ScenarioBuilder<'s> {
         let mut translated = Vec::new();
         for dependency in waits_for {
             let when = match dependency.when {
+                // Simulated elements are independent jobs, so an element-wise dependency waits for the whole array.
                 DependencyKind::Each => DependencyKind::Ok,
                 when => when,
             };
@@ -316,30 +325,23 @@ impl<'s> ScenarioBuilder<'s> {
 
     /// Adds a job from the snapshot. Submission times are clamped to follow id order, even if clocks disagreed.
     fn add_existing(&mut self, job: &Job, node_ids: &BTreeMap<NodeId, NodeId>) {
-        let latest = self.trace.last().map_or(0, |previous| previous.submit_ms);
+        let previous_submit_ms = self.trace.last().map_or(0, |previous| previous.submit_ms);
         let submit_ms = job
             .submitted_ms
             .saturating_sub(self.origin_ms)
-            .clamp(latest, self.now_ms().max(latest));
+            .clamp(previous_submit_ms, self.now_ms().max(previous_submit_ms));
         let (total_ms, source) = estimate_work_ms(self.snapshot, job);
         let placement = current_placement(job, node_ids);
         let running = placement.is_some();
         let mut spec = Arc::clone(&job.spec);
-        // Simulated jobs train equally well at every size, but the real job may not.
+        // Simulated jobs train equally well at every size, but the real job may not. So it borrows GPUs only if it has
+        // opted in, or already resizes in place.
         if job.may_borrow() && spec.borrow.is_none() && job.generation().is_none() {
             Arc::make_mut(&mut spec).borrow = Some(false);
         }
 
         let ClusterBackup { state, speeds, .. } = self.snapshot;
-        let resumes = match &job.attempt {
-            Some(attempt) => attempt.resumed_step.is_some(),
-            None => !job.checkpoints.is_empty(),
-        };
-        let mut done_ms = if resumes {
-            past_work_ms(speeds, state, job)
-        } else {
-            0.0
-        };
+        let mut done_ms = checkpointed_work_ms(self.snapshot, job);
         if running && let Some(attempt) = &job.attempt {
             let age_ms = self.snapshot.now_ms.saturating_sub(attempt.started_ms);
             let nodes = attempt.tasks.iter().map(|task| task.placement.node);
@@ -393,6 +395,7 @@ impl<'s> ScenarioBuilder<'s> {
     }
 
     fn add_hypothetical(&mut self, spec: Arc<JobSpec>) {
+        // The record only serves to look up an estimate, so its id is a placeholder.
         let job = Job::new(JobId(0), Arc::clone(&spec), self.snapshot.now_ms);
         let (total_ms, source) = estimate_work_ms(self.snapshot, &job);
         self.push(self.now_ms(), Arc::clone(&spec), total_ms);
@@ -420,6 +423,7 @@ impl<'s> ScenarioBuilder<'s> {
         run_times.fold(last_begin_ms, u64::saturating_add)
     }
 
+    /// Adds a service's replicas, keeping existing ones in place, and returns their trace indices.
     fn add_replicas(
         &mut self,
         service: &DesiredService<'_>,
@@ -434,7 +438,7 @@ impl<'s> ScenarioBuilder<'s> {
             if let Some(tasks) = existing.next() {
                 self.placed.push((index, tasks));
             }
-            self.push(self.now_ms(), Arc::clone(&service.spec), u64::MAX);
+            self.push(self.now_ms(), Arc::clone(&service.spec), ENDLESS_RUN_MS);
         }
         indices
     }
@@ -475,6 +479,19 @@ fn estimate_work_ms(snapshot: &ClusterBackup, job: &Job) -> (u64, DurationSource
     (ms.max(MIN_REMAINING_MS), source)
 }
 
+/// Returns the work of a job's past attempts, which counts only if the job resumes from a checkpoint.
+fn checkpointed_work_ms(snapshot: &ClusterBackup, job: &Job) -> f64 {
+    let resumes = match &job.attempt {
+        Some(attempt) => attempt.resumed_step.is_some(),
+        None => !job.checkpoints.is_empty(),
+    };
+    if resumes {
+        past_work_ms(&snapshot.speeds, &snapshot.state, job)
+    } else {
+        0.0
+    }
+}
+
 fn remaining_ms(total_ms: u64, done_ms: u64) -> u64 {
     let overrun_ms = done_ms / 100 * OVERRUN_PERCENT;
     total_ms
@@ -505,8 +522,10 @@ mod tests {
     #[test]
     fn overrunning_job_keeps_some_remaining_time() {
         assert_eq!(remaining_ms(100_000, 30_000), 70_000);
+        // Near or past the prediction, a tenth of the completed work remains.
         assert_eq!(remaining_ms(100_000, 99_000), 9_900);
         assert_eq!(remaining_ms(100_000, 1_000_000), 100_000);
+        // At least a second always remains.
         assert_eq!(remaining_ms(100, 0), 1_000);
     }
 }

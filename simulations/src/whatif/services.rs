@@ -70,6 +70,7 @@ pub(super) fn parse_replica_count(
     }
 }
 
+/// Turns a service's spec into that of an ordinary job that may start at once and has no time limit.
 fn replica_spec(service: &JobSpec) -> Arc<JobSpec> {
     Arc::new(JobSpec {
         service: None,
@@ -93,6 +94,7 @@ pub(super) fn desired<'s>(
     };
     let mut services = BTreeMap::new();
     for name in state.services.keys() {
+        // The last version is the current one.
         if let Some((job, service)) = state.service_versions(name).pop() {
             let current = DesiredService {
                 spec: replica_spec(&job.spec),
@@ -108,6 +110,7 @@ pub(super) fn desired<'s>(
             continue;
         };
         let name = ServiceName::from_spec(spec);
+        // An update keeps the current replica count, but starts at least one replica.
         let count = services.get(&name).map_or(1, |old| old.count.max(1));
         let submitted = DesiredService {
             spec: replica_spec(spec),
@@ -124,7 +127,7 @@ pub(super) fn desired<'s>(
 }
 
 /// Compares every service that exists after the change.
-pub(super) fn compare(now: &ScenarioRun, changed: &ScenarioRun) -> Vec<ServiceComparison> {
+pub(super) fn compare(baseline: &ScenarioRun, changed: &ScenarioRun) -> Vec<ServiceComparison> {
     let summarise = |run: &ScenarioRun, name: &ServiceName| {
         let indices = run.scenario.replicas.get(name).cloned().unwrap_or_default();
         let replicas = &run.outcome.jobs[indices];
@@ -138,7 +141,7 @@ pub(super) fn compare(now: &ScenarioRun, changed: &ScenarioRun) -> Vec<ServiceCo
     };
     let comparison = |name: &ServiceName| ServiceComparison {
         service: name.to_string(),
-        now: summarise(now, name),
+        now: summarise(baseline, name),
         changed: summarise(changed, name),
     };
     changed.scenario.replicas.keys().map(comparison).collect()

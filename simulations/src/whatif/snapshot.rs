@@ -41,6 +41,7 @@ impl ClusterBackup {
             }
         }
         Ok(Self {
+            // The backup's clock may be behind the one that stamped the state.
             now_ms: info.created_unix_ms.max(state.time_ms),
             state,
             history,

@@ -65,6 +65,7 @@ impl RelativeGpuSpeeds {
     pub fn job_speed(&self, state: &State, spec: &JobSpec, tasks: &[NodeId]) -> f64 {
         let nodes = tasks.iter().filter_map(|node| state.nodes.get(node));
         let speeds = nodes.map(|node| self.node_speed(&node.spec));
+        // A gang's workers synchronise, so the slowest one sets the pace.
         let slowest = speeds.reduce(f64::min).unwrap_or(1.0);
         slowest * speedup(spec, u32::try_from(tasks.len()).unwrap_or(u32::MAX))
     }
@@ -126,6 +127,7 @@ mod tests {
     #[test]
     fn lookup_matches_long_driver_names() {
         let file = cluster::open("sia-het64").unwrap().cluster;
+        // The speeds are those in `clusters/sia-het64.toml`.
         let cases = [
             ("a100", Some(2.4)),
             ("NVIDIA A100-SXM4-80GB", Some(2.4)),

@@ -64,6 +64,7 @@ fn pending_jobs_get_cheapest_nodes_and_idle_nodes_are_released() {
     // The first job fills the existing node, so the two-node gang needs both remaining cheap nodes.
     let jobs = [(0, 4, 7_200), (60, 8, 600), (20_000, 1, 10)];
     let scaled = run(CLUSTER, &jobs, "autoscale+fifo");
+    // The gang arrives at 60 s, waits 300 s for its nodes to boot, and runs for 600 s.
     assert_eq!(
         ends_s(&scaled),
         [Some(7_200), Some(60 + 300 + 600), Some(20_010)]
@@ -72,7 +73,7 @@ fn pending_jobs_get_cheapest_nodes_and_idle_nodes_are_released() {
     assert_eq!((expensive.peak_nodes, expensive.granted), (0, 0));
     let cheap = pool_usage(&scaled, "cheap");
     assert_eq!((cheap.peak_nodes, cheap.granted), (3, 2));
-    // Two nodes for boot, run and ten idle minutes.
+    // The initial node for the whole run, and two more for their boot, the gang's run and ten idle minutes.
     assert_eq!(cheap.node_ms, (20_010 + 2 * (300 + 600 + 600)) * 1_000);
 
     let fixed = run(CLUSTER, &jobs, "fifo");
@@ -81,6 +82,7 @@ fn pending_jobs_get_cheapest_nodes_and_idle_nodes_are_released() {
 
 #[test]
 fn gang_larger_than_cheap_pool_uses_both_pools() {
+    // The gang needs six nodes, and runs for 100 s once the cheap ones have taken 300 s to boot.
     let outcome = run(CLUSTER, &[(0, 24, 100)], "autoscale:idle=60+fifo");
     assert_eq!(ends_s(&outcome), [Some(400)], "the slower boot counts");
     let peak_nodes: Vec<u32> = outcome.nodes.iter().map(|usage| usage.peak_nodes).collect();
@@ -96,7 +98,8 @@ fn scale_up_waits_for_next_scan() {
         .iter()
         .filter_map(|job| job.first_start_ms)
         .collect();
-    // The first scan requests nothing. The next one, 30 s later, sees all three pending jobs.
+    // The first scan requests nothing. The next one, 30 s later, sees all three pending jobs, and requests one
+    // expensive node (120 s to boot) and two cheap ones (300 s).
     assert_eq!(starts, [0, 150_000, 330_000, 330_000]);
 }
 
@@ -125,7 +128,10 @@ fn learned_idle_timeout_releases_nodes_sooner() {
     };
     let fixed = node_ms("autoscale+fifo");
     let learned = node_ms("autoscale:learn=yes+fifo");
-    assert!(learned * 10 < fixed * 9, "{learned} of {fixed}");
+    assert!(
+        learned * 10 < fixed * 9,
+        "expected to save a tenth: {learned} ms against {fixed} ms"
+    );
 }
 
 const CONSOLIDATE: &str = "autoscale:consolidate=yes+fifo";
@@ -139,7 +145,7 @@ const CHECKPOINTING: JobOverhead = JobOverhead {
 
 #[test]
 fn jobs_are_consolidated_once_node_cost_exceeds_migration_cost() {
-    // After the second job ends, the other two fit on one node.
+    // After the second job ends, the other two fit on one node. Only a job with checkpoints is worth moving.
     let jobs = [(0, 2, 20_000), (0, 2, 1_200), (10, 2, 20_000)];
     for (overhead, moves) in [(CHECKPOINTING, 1), (JobOverhead::NO_CHECKPOINTS, 0)] {
         let mut setting = setting(CLUSTER, &jobs);
@@ -148,6 +154,7 @@ fn jobs_are_consolidated_once_node_cost_exceeds_migration_cost() {
         let consolidated = simulate(&setting, CONSOLIDATE);
         assert_eq!((baseline.evictions, consolidated.evictions), (0, moves));
         let saved_ms = total_node_ms(&baseline) - total_node_ms(&consolidated);
+        // A move frees one node for most of the remaining 18,800 s.
         assert_eq!(saved_ms > 17_000_000, moves > 0, "{saved_ms}");
     }
 }
@@ -158,6 +165,7 @@ fn consolidation_does_not_split_single_node_gang() {
     let jobs = [(0, 3, 40_000), (0, 2, 40_000), (0, 3, 40_000)];
     let mut setting = setting(CLUSTER, &jobs);
     setting.overheads.default = CHECKPOINTING;
+    // Split each job into workers of one GPU.
     for job in &mut Arc::make_mut(&mut setting.trace).jobs {
         let group = &mut Arc::make_mut(&mut job.spec).groups[0];
         let workers = group.resources.milligpu / 1_000;

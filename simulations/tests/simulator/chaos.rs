@@ -26,7 +26,7 @@ fn assert_invariants_hold(seeds: Range<u64>) -> CampaignTotals {
     let failures: Vec<String> = totals
         .failures
         .iter()
-        .map(|failure| format!("{}\n  again: {}", failure.what, failure.command))
+        .map(|failure| format!("{}\n  to reproduce: {}", failure.violation, failure.command))
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     totals
@@ -35,6 +35,7 @@ fn assert_invariants_hold(seeds: Range<u64>) -> CampaignTotals {
 #[test]
 fn invariants_hold_in_twenty_seeds() {
     let totals = assert_invariants_hold(80..100);
+    // Guard against a campaign that passes because it injects few kinds of fault, or runs few jobs.
     assert!(totals.faults.len() >= 15, "{:?}", totals.faults);
     assert!(totals.jobs_completed > 100 && totals.jobs_restarted > 10);
 }
@@ -42,7 +43,7 @@ fn invariants_hold_in_twenty_seeds() {
 mod full_size {
     use super::*;
 
-    /// Seed 199 has a gang of 1,024. `make soak` runs a thousand new seeds.
+    /// Seed 199 has a gang of 1,024 workers. `make soak` runs a thousand new seeds.
     #[test]
     fn invariants_hold_in_150_seeds() {
         let totals = assert_invariants_hold(100..250);

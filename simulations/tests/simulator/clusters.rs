@@ -59,17 +59,24 @@ fn pools_become_nodes_with_gpus_racks_and_labels() {
         .map(|(k, v)| format!("{k}={v}"))
         .collect();
     assert_eq!(labels, ["pod=pod1", "pool=big", "zone=north"]);
+}
 
+#[test]
+fn growable_pool_has_spare_nodes_and_limits() {
+    let file = cluster::read("small.toml", SMALL).unwrap();
     let pool = &file.pools[0];
     assert_eq!((pool.nodes.clone(), pool.max_nodes), (0..3, 9));
     let spare = &file.cluster.spare_nodes;
-    assert_eq!(spare.len(), 6);
+    assert_eq!(spare.len(), 9 - 3);
     assert_eq!(spare[0].name, "big-0003");
     assert_eq!(spare[0].rack, "rack2", "spare nodes follow initial ones");
     let limits = &file.cluster.pools[0];
     assert_eq!((limits.min_nodes, limits.quota_nodes), (1, Some(7)));
     assert_eq!((limits.boot_ms, limits.denied_per_mille), (180_000, 250));
-    assert_eq!((pool.boot_delay_ms, pool.mtbf_ms), (180_000, 2_592_000_000));
+    assert_eq!(
+        (pool.boot_delay_ms, pool.mtbf_ms),
+        (180_000, 30 * 24 * HOUR_MS)
+    );
 }
 
 #[test]
@@ -78,7 +85,7 @@ fn oversubscribed_uplinks_slow_cross_rack_traffic() {
     let text = SMALL.replace("racks_per_pod = 1\n", keys);
     let cluster = parse_cluster(&text);
     assert_eq!(cluster.network_slowdown(&[0, 1]), 1.0, "in one rack");
-    assert_eq!(cluster.network_slowdown(&[0, 2]), 3.0, "across pods");
+    assert_eq!(cluster.network_slowdown(&[0, 2]), 2.0 * 1.5, "across pods");
 }
 
 #[test]
@@ -177,7 +184,7 @@ fn cluster_without_pools_or_with_unknown_name_is_rejected() {
 }
 
 #[test]
-fn sia_clusters_are_self_contained() {
+fn sia_clusters_open_without_trace_files() {
     for (name, nodes) in [("sia-het64", 11), ("sia-hom64-t4", 16)] {
         let cluster = cluster::open(name).unwrap().cluster;
         assert_eq!(cluster.nodes.len(), nodes, "{name}");

@@ -1,4 +1,5 @@
-//! `berth-sim gains` on a workload whose gains are known.
+//! Tests `berth-sim gains` on a workload whose gains are known. Each row of its report has a claimed gain, the measured
+//! one and a verdict.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,7 @@ use crate::support::{CSV_HEADER, assert_contains, write};
 const CLUSTER: &str =
     "[gpu_models.a]\n[[pools]]\nname = 'p'\ngpu = 'a'\nnodes = 4\ngpus_per_node = 2\n";
 
-/// Runs `berth-sim gains` in `folder`, and returns its report.
+/// Runs `berth-sim gains` in `folder`, and returns its report. `growing_percent` of the jobs may borrow idle GPUs.
 fn report(folder: &Path, growing_percent: u32) -> String {
     let arguments = format!(
         "gains --format berth-csv --trace jobs.csv --cluster c.toml --report r.md \
@@ -30,12 +31,14 @@ mod full_size {
     fn latency_gain_on_idle_cluster_comes_only_from_borrowed_gpus() {
         let folder = tempfile::tempdir().unwrap();
         let mut jobs = CSV_HEADER.to_owned();
+        // Jobs of one hour, two hours apart, so that none ever waits.
         for id in 0..4 {
             jobs += &format!("{id},{},u,f,1,3600,completed,0\n", id * 7_200);
         }
         write(folder.path(), "c.toml", CLUSTER);
         write(folder.path(), "jobs.csv", &jobs);
 
+        // A job that borrows runs 1.6 times as fast, which saves 37 % of its time.
         let borrowing = report(folder.path(), 100);
         assert_contains(&borrowing, "| 27 % less latency | 37 % | met |");
         assert_contains(
@@ -45,14 +48,15 @@ mod full_size {
         assert_contains(&borrowing, "r-load.svg");
         assert!(folder.path().join("r-load.svg").exists());
 
+        // Without borrowing, latency is unchanged, and a hyperparameter search gains mostly from early stopping.
         let fixed = report(folder.path(), 0);
-        let percent = |claim: &str| {
+        let measured_percent = |claim: &str| {
             let row = fixed.lines().find(|line| line.contains(claim)).unwrap();
             let cell = row.split('|').nth(2).unwrap();
             cell.trim_end_matches("% ").trim().parse::<i32>().unwrap()
         };
-        assert!(percent("less time for a search") > 70, "{fixed}");
-        assert!(percent("stops trials early").abs() < 15, "{fixed}");
+        assert!(measured_percent("less time for a search") > 70, "{fixed}");
+        assert!(measured_percent("stops trials early").abs() < 15, "{fixed}");
         assert_contains(&fixed, "| 27 % less latency | 0 % | falls short |");
     }
 }

@@ -19,6 +19,7 @@ fn eight_gpus() -> String {
 #[test]
 fn preemption_loses_no_work_for_any_checkpoint_behaviour() {
     for policy in ["learned", "srtf:preempt=yes", "las:queues=600"] {
+        // Job 0 needs 20,000 s. It may be preempted only if it saves checkpoints and can be requeued.
         for (behaviour, restarts) in [
             ("--own-schedule 100", 1.0),
             ("--no-requeue 100", 0.0),
@@ -37,15 +38,18 @@ fn preemption_loses_no_work_for_any_checkpoint_behaviour() {
 fn earlier_job_wait_is_bounded_regardless_of_later_sweep_size() {
     for policy in ["learned", "sjf"] {
         for size in [100, 1_000] {
+            // One job fills the node for 300 s. A long job queues behind it, followed by a sweep of shorter ones.
             let mut jobs =
                 "0,0,u,before,8,300,completed,300\n1,5,u,long,2,90000,completed,90000\n".to_owned();
             for id in 2..size {
+                // Run times are scattered between 900 and 1,500 s.
                 let run_s = 900 + id * 37 % 600;
                 jobs += &format!("{id},20,u,sweep,1,{run_s},completed,1000\n");
             }
             let options = format!("--policy {policy} --per-job jobs.out --checkpoint-every never");
             let run = report(&eight_gpus(), &jobs, &options);
 
+            // The long job may be overtaken for two hours. After that, it waits only for jobs that are already running.
             let fifo_start_s = 300.0;
             let max_delay_s = 7_200.0;
             let longest_s = 1_500.0;
@@ -71,6 +75,7 @@ impl Policy for ViolationProbe {
 
     fn propose(&mut self, view: &ClusterSnapshot, rng: &mut ChaCha8Rng) -> Proposal {
         let mut unguarded = view.clone();
+        // The planner enforces no guarantees at older cluster versions.
         unguarded.state.cluster_version = GUARANTEES_SINCE - 1;
         let by_name = |name| berth_baselines::by_name(name).expect("the policy exists");
         for name in ["fifo:backfill=greedy", "sjf", "srtf:preempt=yes"] {
@@ -88,6 +93,8 @@ impl Policy for ViolationProbe {
 #[test]
 fn checkers_detect_each_violated_guarantee() {
     const URGENT_GANG: usize = 10;
+    // An overloaded node, with an urgent gang that small jobs can overtake, a second user who arrives late, and
+    // estimates for only half of the jobs.
     let mut jobs = CSV_HEADER.to_owned();
     for id in 0..90usize {
         let submit_s = id * 50;

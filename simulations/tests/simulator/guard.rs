@@ -1,4 +1,5 @@
-//! Tests that the guard keeps the learned policy as good as the heuristic, even with adversarial weights.
+//! Tests the learned policy with adversarial weights: it must break no invariant, and its guard must keep it as good as
+//! the heuristic `flow`.
 
 use std::sync::Arc;
 use std::thread;
@@ -26,14 +27,35 @@ use crate::support::gpu_workers;
 const ROUND_MS: u64 = 60_000;
 const JOBS: u64 = 120;
 const MEAN_ARRIVAL_GAP_MS: f64 = 200_000.0;
-/// GPU model, seconds per sample, node count and GPUs per node.
-const POOLS: [(&str, f64, usize, u16); 2] = [("a100", 0.002, 2, 8), ("t4", 0.006, 3, 4)];
+
+struct GpuPool {
+    model: &'static str,
+    /// Seconds to compute one sample.
+    sample_s: f64,
+    nodes: usize,
+    gpus_per_node: u16,
+}
+
+const POOLS: [GpuPool; 2] = [
+    GpuPool {
+        model: "a100",
+        sample_s: 0.002,
+        nodes: 2,
+        gpus_per_node: 8,
+    },
+    GpuPool {
+        model: "t4",
+        sample_s: 0.006,
+        nodes: 3,
+        gpus_per_node: 4,
+    },
+];
 /// Application sizes, in hours of training on one A100.
 const SIZES: [f64; 4] = [0.3, 1.0, 3.0, 8.0];
 
 /// Builds an application that trains for `size` hours on one A100, with diminishing returns from more GPUs.
 fn application(size: f64) -> Arc<TrainingApplication> {
-    let profile = |&(model, sample_s, _, gpus_per_node): &(&str, f64, usize, u16)| {
+    let profile = |pool: &GpuPool| {
         let curve = |nodes: u32, gpus: u32| {
             let synchronise_s = match (nodes, gpus) {
                 (1, 1) => 0.0,
@@ -41,7 +63,7 @@ fn application(size: f64) -> Arc<TrainingApplication> {
                 _ => 0.08,
             };
             let time = |samples: u32| MeasuredStepTime {
-                step_s: 0.01 + sample_s * f64::from(samples) + synchronise_s,
+                step_s: 0.01 + pool.sample_s * f64::from(samples) + synchronise_s,
                 synchronise_s,
             };
             let points = [8, 64, 256].map(|samples| (samples, time(samples)));
@@ -49,8 +71,8 @@ fn application(size: f64) -> Arc<TrainingApplication> {
         };
         let spans = (1..=4).flat_map(|nodes| (nodes..=32).map(move |gpus| (nodes, gpus)));
         Arc::new(ThroughputProfile {
-            gpu_model: model.into(),
-            gpus_per_node: gpus_per_node.into(),
+            gpu_model: pool.model.into(),
+            gpus_per_node: pool.gpus_per_node.into(),
             max_nodes: 4,
             min_local_batch: 8,
             max_local_batch: 256,
@@ -108,20 +130,22 @@ fn uniform(rng: &mut ChaCha8Rng) -> f64 {
     f64::from(rng.next_u32()) / f64::from(u32::MAX)
 }
 
-fn setting(count: u64) -> SimSettings {
+fn setting(job_count: u64) -> SimSettings {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let applications = SIZES.map(application);
     let mut at_ms = 0.0;
     let mut jobs = Vec::new();
-    for number in 0..count {
-        // Poisson arrivals, with sizes skewed towards the small applications.
+    for number in 0..job_count {
+        // Poisson arrivals, with sizes skewed towards the small applications. `uniform` may return 1, so 0.999 keeps
+        // the logarithm finite and 3.999 keeps the index in range.
         at_ms -= (1.0 - 0.999 * uniform(&mut rng)).ln() * MEAN_ARRIVAL_GAP_MS;
         let size = (uniform(&mut rng).powi(2) * 3.999) as usize;
         jobs.push(job(number, at_ms as u64, &applications[size]));
     }
 
-    let nodes = POOLS.iter().flat_map(|&(model, _, nodes, gpus)| {
-        (0..nodes).map(move |node| {
+    let nodes = POOLS.iter().flat_map(|pool| {
+        let model = pool.model;
+        (0..pool.nodes).map(move |node| {
             let gpu = |gpu: u16| GpuInfo {
                 uuid: format!("{model}-{node}-{gpu}"),
                 model: model.into(),
@@ -133,7 +157,7 @@ fn setting(count: u64) -> SimSettings {
                 name: format!("{model}-{node}"),
                 millicpu: 64_000,
                 mem_bytes: 1 << 38,
-                gpus: (0..gpus).map(gpu).collect(),
+                gpus: (0..pool.gpus_per_node).map(gpu).collect(),
                 ..NodeSpec::default()
             }
         })
@@ -183,6 +207,7 @@ fn mean_jct_s(outcome: &SimOutcome) -> f64 {
     times.sum::<u64>() as f64 / 1_000.0 / outcome.jobs.len() as f64
 }
 
+/// Rolls `network` out as the live model, and runs it under the guard.
 fn run_live(setting: &SimSettings, network: ScoringNetwork, stats: &FeatureStats) -> SimOutcome {
     let mut artifact = ModelArtifact::untrained();
     artifact.sizing = network;
@@ -236,12 +261,13 @@ fn adversarial_networks() -> Vec<(&'static str, ScoringNetwork)> {
 /// Runs without the guard. Set `DECISIONS` for a longer run.
 #[test]
 fn adversarial_weights_violate_no_invariant() {
-    let target = std::env::var("DECISIONS").map_or(1_000, |text| text.parse().expect("a number"));
+    let min_decisions =
+        std::env::var("DECISIONS").map_or(1_000, |text| text.parse().expect("a number"));
     let setting = setting(berth_testkit::seed_count(JOBS / 2, JOBS));
     let mut rng = ChaCha8Rng::seed_from_u64(11);
     let mut decisions = 0;
     let mut starts = 0;
-    while decisions < target {
+    while decisions < min_decisions {
         let mut networks = adversarial_networks();
         for (_, network) in &mut networks {
             // Perturb the weights differently each time, up to values that saturate every score.
@@ -294,6 +320,7 @@ mod full_size {
             let demotion = &outcome.demotion;
             println!("{name}: {ratio:.4} of the heuristic's mean JCT; {counters:?}; {demotion:?}");
             worst = f64::max(worst, ratio);
+            // These two are certain to be harmful, so the guard must take them out of service.
             if ["inverted", "NaN"].contains(&name) {
                 assert!(demotion.is_some(), "{name} was not demoted: {counters:?}");
             }

@@ -36,8 +36,10 @@ fn read_error(text: impl Into<Vec<u8>>) -> String {
     error.to_string()
 }
 
-/// Returns each job's key, worker count, milli-GPUs per worker and run time in seconds.
-fn jobs(loaded: &LoadedTrace) -> Vec<(&str, u32, u32, u64)> {
+/// A job's key, worker count, milli-GPUs per worker and run time in seconds.
+type JobRow<'l> = (&'l str, u32, u32, u64);
+
+fn jobs(loaded: &LoadedTrace) -> Vec<JobRow<'_>> {
     let jobs = loaded.trace.jobs.iter().map(|job| {
         let JobTruth::Rigid(rigid) = &job.truth else {
             panic!("{} has no recorded duration", job.key)
@@ -58,7 +60,8 @@ fn first_run_s(loaded: &LoadedTrace) -> u64 {
     run_s
 }
 
-const EXPECTED_JOBS: [(&str, u32, u32, u64); 3] = [
+/// The jobs of [`ROWS`], with one worker per node.
+const EXPECTED_JOBS: [JobRow<'static>; 3] = [
     ("41", 1, 4_000, 3_600),
     ("42", 2, 4_000, 93_600),
     ("43", 1, 0, 30),
@@ -70,7 +73,7 @@ fn file(header: &str, rows: &[&str]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Loads one job whose row is `7|ana|SUBMIT|START|END` followed by `fields`.
+/// Loads one job that ran for two hours. Its row is `7|ana|SUBMIT|START|END`, followed by `fields`.
 fn read_one_job(header: &str, fields: &str) -> LoadedTrace {
     let times = "2026-03-03T01:00:00|2026-03-03T01:00:00|2026-03-03T03:00:00";
     read(format!(
@@ -179,7 +182,7 @@ fn timestamps_support_zones_clock_changes_and_unix_time() {
         let header = "JobIDRaw|User|Submit|Start|End|State|AllocTRES";
         read(format!("{header}\n7|ana|{times}|COMPLETED|cpu=1\n"))
     };
-    // Times of day stay local to the site.
+    // Times of day stay local to the site, so both traces begin at 2026-01-31 08:00, read as UTC.
     for times in [
         "2026-01-31T08:00:00|2026-01-31T08:00:00|2026-01-31T09:00:00",
         "2026-01-31T08:00:00+0100|2026-01-31T08:00:00+0100|2026-01-31T09:00:00+0100",
@@ -188,7 +191,7 @@ fn timestamps_support_zones_clock_changes_and_unix_time() {
         assert_eq!(loaded.began_s, Some(1_769_846_400), "{times}");
         assert_eq!(first_run_s(&loaded), 3_600, "{times}");
     }
-    // The end of daylight saving time, with and without offsets.
+    // The job runs for 20 minutes, during which the clocks go back an hour.
     for times in [
         "2025-10-26T02:30:00+0200|2025-10-26T02:50:00+0200|2025-10-26T02:10:00+0100",
         "2025-10-26T02:30:00|2025-10-26T02:50:00|2025-10-26T02:10:00",
@@ -214,6 +217,7 @@ fn gpus_are_read_from_tres_and_gres_columns() {
         allocation("AllocGRES|NNodes", "gpu:a100:8(S:0-1)|2"),
         (2, 4_000)
     );
+    // Unlike `AllocGRES`, `ReqGRES` counts per node.
     assert_eq!(
         allocation("AllocTRES|ReqGRES", "cpu=16,node=2|gpu:4"),
         (2, 4_000)
@@ -222,7 +226,7 @@ fn gpus_are_read_from_tres_and_gres_columns() {
         allocation("ReqTRES|AllocTRES", "cpu=1,gres/gpu=2|cpu=16,node=1"),
         (1, 2_000)
     );
-    // A MIG slice is a seventh of a GPU.
+    // A MIG slice is a seventh of a GPU: 1g is 142 thousandths, and 3g is 428.
     assert_eq!(
         allocation("AllocTRES", "cpu=1,gres/gpu:a100_1g.5gb=2,gres/gpu=2"),
         (2, 142)
@@ -382,21 +386,28 @@ fn frontier_logs_take_gpus_from_extra_field() {
     let text = "; Version: 2.2\n; UnixStartTime: 1704067200\n\
         1 0 10 3600 2 -1 -1 2 7200 -1 1 3 1 -1 -1 -1 -1 -1 16 -1 frontier:excl:2x112\n\
         2 60 0 1800 112 -1 -1 112 3600 -1 1 4 1 -1 -1 -1 -1 -1 -1 -1 frontier:excl:1x112\n";
+    // The nineteenth field is 16 for the first job, and -1 for the second.
     assert_eq!(
         jobs(&read(text)),
         [("1", 2, 8_000, 3_600), ("2", 1, 0, 1_800)]
     );
 }
 
+/// A log with one job, submitted 5 s after `start_s`.
+fn swf_log(start_s: u32) -> String {
+    format!("; UnixStartTime: {start_s}\n1 5 0 60 4 -1 -1 4 -1 -1 1 7 -1 -1 -1 -1 -1 -1\n")
+}
+
 #[test]
 fn concatenated_swf_logs_keep_their_start_times() {
-    let row = |submit: u32| format!("1 {submit} 0 60 4 -1 -1 4 -1 -1 1 7 -1 -1 -1 -1 -1 -1\n");
-    let log = |start: u32| format!("; UnixStartTime: {start}\n{}", row(5));
-    let loaded = read(log(2_000_000) + &log(1_000_000));
+    let loaded = read(swf_log(2_000_000) + &swf_log(1_000_000));
     let submitted: Vec<u64> = loaded.trace.jobs.iter().map(|job| job.submit_ms).collect();
     assert_eq!(loaded.began_s, Some(1_000_005));
     assert_eq!(submitted, [0, 1_000_000_000]);
+}
 
-    let loaded = read(format!("{}1 soon 0\n", log(0)));
+#[test]
+fn malformed_swf_line_is_skipped() {
+    let loaded = read(format!("{}1 soon 0\n", swf_log(0)));
     assert_eq!((loaded.trace.jobs.len(), loaded.bad_rows.count), (1, 1));
 }

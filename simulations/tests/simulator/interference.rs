@@ -5,6 +5,8 @@ use berth_world::workload_sim::GpuInterference;
 
 use crate::support::{memory_source, parse_cluster};
 
+/// Steps per second in Gavel's format, by GPU model and `(job type, workers)`. `null` has the rate alone, and any other
+/// key has the rates of both jobs when they share a GPU.
 const TABLE: &str = r#"{
   "k80": { "('A', 1)": { "null": 0.0, "('B', 1)": [0.0, 0.0] } },
   "v100": {
@@ -44,18 +46,21 @@ fn relative_speed_is_colocated_rate_over_solo_rate() {
 
     let v100 = &parsed.by_gpu["Tesla-V100-SXM2"];
     let speed = |job: &str, neighbour: &str| v100.by_pair.get(&(job.into(), neighbour.into()));
-    assert_eq!(speed("A", "A"), Some(&0.5), "one worker, on one machine");
+    // The entries for two workers and for `v100_unconsolidated` are ignored.
+    assert_eq!(speed("A", "A"), Some(&0.5));
     assert_eq!(speed("A", "B"), Some(&0.8));
     assert_eq!(speed("B", "A"), Some(&0.5));
     assert_eq!(speed("A", "C"), Some(&0.5), "rates of 0 mean time slicing");
     assert_eq!(speed("B", "C"), Some(&1.0), "capped at the solo speed");
     assert_eq!(speed("C", "A"), None);
 
+    // An unmeasured pair gets the mean of the pairs that ran together: 0.5, 0.8, 0.5 and 1.
     let mean = v100.default;
-    assert!((mean - 0.7).abs() < 1e-12, "of 0.5, 0.8, 0.5 and 1: {mean}");
+    assert!((mean - 0.7).abs() < 1e-12, "{mean}");
+    // An unmeasured model gets the mean of the others: 0.8 on the V100 and 0.4 on the P100.
     let pair = ("A".to_owned(), "B".to_owned());
     let fallback = parsed.other_gpus.by_pair[&pair];
-    assert!((fallback - 0.6).abs() < 1e-12, "of 0.8 and 0.4: {fallback}");
+    assert!((fallback - 0.6).abs() < 1e-12, "{fallback}");
 }
 
 #[test]

@@ -66,6 +66,7 @@ fn interrupt(mut child: Child) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+/// Reads the mask of caught signals, `SigCgt` in proc_pid_status(5).
 fn handles_sigint(child: &Child) -> bool {
     let path = format!("/proc/{}/status", child.id());
     let status = std::fs::read_to_string(path).unwrap_or_default();
@@ -94,6 +95,7 @@ fn interrupted_comparison_reports_finished_runs() {
     let arguments = "compare --policies fifo,srtf:preempt=yes --seeds 50 -j 1 --report r.md";
     interrupt(spawn_long_run(folder.path(), arguments));
     let report = std::fs::read_to_string(folder.path().join("r.md")).unwrap();
+    // Two policies with 50 seeds each.
     assert_contains(&report, "of 100 runs are finished");
 }
 

@@ -41,8 +41,10 @@ fn read(
     load_unlimited(format, memory_source(name, bytes))
 }
 
-/// Returns each job's key, submission time, (workers, milli-GPUs per worker) and run time.
-fn jobs(loaded: &LoadedTrace) -> Vec<(&str, u64, (u32, u32), u64)> {
+/// A job's key, submission time in ms, (workers, milli-GPUs per worker) and run time in ms.
+type JobRow<'l> = (&'l str, u64, (u32, u32), u64);
+
+fn jobs(loaded: &LoadedTrace) -> Vec<JobRow<'_>> {
     let jobs = loaded.trace.jobs.iter().map(|job| {
         let group = &job.spec.groups[0];
         let JobTruth::Rigid(rigid) = job.truth else {
@@ -78,7 +80,7 @@ fn compression_is_detected_from_content() {
 #[test]
 fn philly_jobs_map_to_virtual_clusters() {
     let loaded = read(TraceFormat::Philly, "jobs.csv", PHILLY).unwrap();
-    assert_eq!(loaded.began_s, Some(1_507_528_915));
+    assert_eq!(loaded.began_s, Some(1_507_528_915), "2017-10-09 06:01:55");
     let expected = [
         ("6214e9-2", 0, (1, 2_000), 10_000),
         ("11cb48-1", 3_600_000, (1, 1_000), 66_000),
@@ -86,6 +88,10 @@ fn philly_jobs_map_to_virtual_clusters() {
     assert_eq!(jobs(&loaded), expected);
     assert_eq!(loaded.trace.jobs[0].spec.queue, "6214e9");
     assert!(loaded.trace.jobs[0].spec.groups[0].node_labels.is_empty());
+}
+
+#[test]
+fn derived_philly_list_loads() {
     let loaded = read(TraceFormat::Philly, "jobs.csv", PHILLY_DERIVED).unwrap();
     let (.., run_ms) = jobs(&loaded)[0];
     assert_eq!(run_ms, 3_613_015_000);
@@ -104,12 +110,14 @@ fn philly_jobs_are_confined_to_their_virtual_cluster() {
     let group = &loaded.trace.jobs[0].spec.groups[0];
     assert_eq!(group.node_labels["vc"], "6214e9");
 
-    // Two of three virtual clusters have no nodes, and a job is too large for the third.
+    // Jobs of virtual clusters without nodes are skipped, whatever their size.
     let rows = "11cb48,2017-08-14 23:27:00,1,5\ned69ec,2017-08-14 23:28:00,64,5\n";
     let loaded = open(&format!("{PHILLY_DERIVED}{rows}")).unwrap();
     let reason = "the cluster has no nodes of its virtual cluster";
     assert_eq!(loaded.skipped, [(reason, 2)]);
     assert_eq!((loaded.trace.jobs.len(), loaded.oversized), (1, 0));
+
+    // A job that is too large for its virtual cluster is an error.
     let error = open(&PHILLY_DERIVED.replace(",1,", ",64,")).unwrap_err();
     assert_contains(&error, "is larger than the cluster");
 }
@@ -120,10 +128,12 @@ fn gavel_duration_is_steps_over_rate() {
     let trace = folder.path().join("11cb48.trace");
     std::fs::write(&trace, GAVEL).unwrap();
     let open = || load_unlimited(TraceFormat::PhillyGavel, InputSource::open(&trace).unwrap());
+    // There is no table of rates yet, unless the loader finds the one among the recorded traces.
     if std::env::var_os("BERTH_TRACES").is_none() {
         assert_contains(&open().unwrap_err(), "name it with --profiles");
     }
 
+    // With a table beside the trace, 1,000 steps at 4 per second take 250 s.
     let rates = folder.path().join("gavel_v100_steps_per_s.csv");
     std::fs::write(&rates, "job_type,v100_steps_per_s\n\"ResNet-18\",4\n").unwrap();
     assert_eq!(
@@ -131,6 +141,7 @@ fn gavel_duration_is_steps_over_rate() {
         [("11cb48-1", 0, (1, 2_000), 250_000)]
     );
 
+    // The table lacks the job's type.
     std::fs::write(&rates, "job_type,v100_steps_per_s\nResNet-50,4\n").unwrap();
     let error = open().unwrap_err();
     assert_contains(
@@ -144,6 +155,7 @@ fn gavel_duration_is_steps_over_rate() {
 fn dlrm_instances_live_from_creation_to_deletion() {
     let loaded = read(TraceFormat::Dlrm, "instances.csv", DLRM).unwrap();
     let expected = [
+        // This instance is never deleted.
         ("i0", 0, (1, 1_000), u64::MAX),
         ("i1", 100_000, (1, 0), 150_000),
     ];
@@ -187,6 +199,7 @@ fn sacct_loads_jobs_and_skips_steps() {
     );
     let spec = &loaded.trace.jobs[0].spec;
     assert_eq!((spec.user.as_str(), spec.time_limit_ms), ("ann", 7_200_000));
+    // The job's 16 CPUs and 64 GiB are split over its two nodes.
     let resources = &spec.groups[0].resources;
     assert_eq!((resources.millicpu, resources.mem_bytes), (8_000, 32 << 30));
 }
@@ -202,206 +215,184 @@ fn berth_csv_keeps_families_and_fractional_gpus() {
     assert_eq!(loaded.trace.jobs[1].spec.name, "family12");
 }
 
-/// Format, valid text, substring to replace, replacement and expected error prefix.
-type ErrorCase = (
-    TraceFormat,
-    &'static str,
-    &'static str,
-    &'static str,
-    &'static str,
-);
+/// Text to replace in a valid file, its replacement, and the start of the expected error.
+type ErrorCase = (&'static str, &'static str, &'static str);
 
-const ERROR_CASES: &[ErrorCase] = &[
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "100.0",
-        "-100.0",
-        "x.csv:2: column `arrival_s`: `-100.0` is negative; hint: seconds",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "50.5",
-        "long",
-        "x.csv:2: column `service_sec`: `long` is not a number",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "50.5",
-        "",
-        "x.csv:2: column `service_sec`: empty",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "50.5",
-        "inf",
-        "x.csv:2: column `service_sec`: `inf` is not a number",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "50.5",
-        "1e300",
-        "x.csv:2: column `service_sec`: `1e300` seconds are over",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "b#1",
-        "a#0",
-        "x.csv:3: column `job_id`: job `a#0` was on line 2 already",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        ",12",
-        ",1.5",
-        "x.csv:3: column `gpu_count`: `1.5` is not possible",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        ",12",
-        "",
-        "x.csv:3: 3 fields where 4 are expected; hint: the row ends before column `gpu_count`",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        ",12",
-        ",12,9",
-        "x.csv:3: 5 fields where 4 are expected",
-    ),
-    (
-        TraceFormat::Helios,
-        HELIOS,
-        "gpu_count",
-        "gpus_count",
-        "x.csv:1: column `gpu_count`: this column is missing; hint: rename `gpus_count`",
-    ),
-    (
-        TraceFormat::Pai,
-        HELIOS,
-        HELIOS,
-        "",
-        "x.csv:1: the file is empty",
-    ),
-    (
-        TraceFormat::Philly,
-        PHILLY,
-        "2017-10-09 07:01:55",
-        "2017-13-09 07:01:55",
-        "x.csv:2: column `timestamp`: `2017-13-09 07:01:55` is not a date",
-    ),
-    (
-        TraceFormat::Philly,
-        PHILLY,
-        "66.0,1,",
-        "-66.0,1,",
-        "x.csv:2: column `duration`: `-66.0` is negative",
-    ),
-    (
-        TraceFormat::Dlrm,
-        DLRM,
-        "100,250",
-        "100,50",
-        "x.csv:3: column `deletion_time`: `50` is before creation_time",
-    ),
-    (
-        TraceFormat::Dlrm,
-        DLRM,
-        "i1",
-        "i0",
-        "x.csv:3: column `instance_sn`: job `i0` was on line 2 already",
-    ),
-    (
-        TraceFormat::Swf,
-        SWF,
-        "3 20 5 60",
-        "3 20 5 -60",
-        "x.csv:5: column `run time`: `-60` is negative",
-    ),
-    (
-        TraceFormat::Swf,
-        SWF,
-        "3 20",
-        "3 soon",
-        "x.csv:5: column `submit time`: `soon` is not a number",
-    ),
-    (
-        TraceFormat::Swf,
-        SWF,
-        "3 20 5 60 8",
-        "3 20 5 60",
-        "x.csv:5: 17 fields where 18 are expected",
-    ),
-    (
-        TraceFormat::Sacct,
-        SACCT,
-        "T01:01:00|COMPLETED|02",
-        "T00:00:30|COMPLETED|02",
-        "x.csv:2: column `End`: `2026-01-01T00:00:30` is out of order",
-    ),
-    (
-        TraceFormat::Sacct,
-        SACCT,
-        "gres/gpu=8",
-        "gres/gpu=many",
-        "x.csv:2: column `AllocTRES`",
-    ),
-    (
-        TraceFormat::Sacct,
-        SACCT,
-        "02:00:00",
-        "forever",
-        "x.csv:2: column `Timelimit`: `forever` is not a duration",
-    ),
-    (
-        TraceFormat::Sacct,
-        SACCT,
-        "AllocTRES",
-        "Alloc",
-        "x.csv:1: column `AllocTRES`: this column is missing",
-    ),
-    (
-        TraceFormat::BerthCsv,
-        BERTH_CSV,
-        "completed",
-        "done",
-        "x.csv:2: column `end`: `done` is not a final job state",
-    ),
-    (
-        TraceFormat::BerthCsv,
-        BERTH_CSV,
-        "0.5",
-        "1.5",
-        "x.csv:3: column `gpus`: `1.5` is not possible",
-    ),
-    (
-        TraceFormat::Genai,
-        GENAI,
-        "2024-11-15 16:57:50",
-        "yesterday",
-        "x.csv:2: column `gmt_create`: `yesterday` is not a date",
-    ),
-];
-
-#[test]
-fn errors_report_file_line_and_column() {
-    for (format, text, from, to, expected) in ERROR_CASES {
-        let corrupted = text.replacen(from, to, 1);
-        assert_ne!(&corrupted, text, "{from}");
-        let error = first_error(read(*format, "x.csv", corrupted)).expect(expected);
+#[track_caller]
+fn assert_errors(format: TraceFormat, valid: &str, cases: &[ErrorCase]) {
+    for &(from, to, expected) in cases {
+        let corrupted = valid.replacen(from, to, 1);
+        assert_ne!(corrupted, valid, "{from}");
+        let error = first_error(read(format, "x.csv", corrupted)).expect(expected);
         assert_starts_with(&error, expected);
         assert_contains(&error, "; hint: ");
     }
 }
 
 #[test]
+fn helios_errors_report_their_location() {
+    let cases = [
+        (
+            "100.0",
+            "-100.0",
+            "x.csv:2: column `arrival_s`: `-100.0` is negative; hint: seconds",
+        ),
+        (
+            "50.5",
+            "long",
+            "x.csv:2: column `service_sec`: `long` is not a number",
+        ),
+        ("50.5", "", "x.csv:2: column `service_sec`: empty"),
+        (
+            "50.5",
+            "inf",
+            "x.csv:2: column `service_sec`: `inf` is not a number",
+        ),
+        (
+            "50.5",
+            "1e300",
+            "x.csv:2: column `service_sec`: `1e300` seconds are over",
+        ),
+        (
+            "b#1",
+            "a#0",
+            "x.csv:3: column `job_id`: job `a#0` was on line 2 already",
+        ),
+        (
+            ",12",
+            ",1.5",
+            "x.csv:3: column `gpu_count`: `1.5` is not possible",
+        ),
+        (
+            ",12",
+            "",
+            "x.csv:3: 3 fields where 4 are expected; hint: the row ends before column `gpu_count`",
+        ),
+        (",12", ",12,9", "x.csv:3: 5 fields where 4 are expected"),
+        (
+            "gpu_count",
+            "gpus_count",
+            "x.csv:1: column `gpu_count`: this column is missing; hint: rename `gpus_count`",
+        ),
+    ];
+    assert_errors(TraceFormat::Helios, HELIOS, &cases);
+}
+
+#[test]
+fn empty_file_is_reported() {
+    let cases = [(HELIOS, "", "x.csv:1: the file is empty")];
+    assert_errors(TraceFormat::Pai, HELIOS, &cases);
+}
+
+#[test]
+fn philly_errors_report_their_location() {
+    let cases = [
+        (
+            "2017-10-09 07:01:55",
+            "2017-13-09 07:01:55",
+            "x.csv:2: column `timestamp`: `2017-13-09 07:01:55` is not a date",
+        ),
+        (
+            "66.0,1,",
+            "-66.0,1,",
+            "x.csv:2: column `duration`: `-66.0` is negative",
+        ),
+    ];
+    assert_errors(TraceFormat::Philly, PHILLY, &cases);
+}
+
+#[test]
+fn dlrm_errors_report_their_location() {
+    let cases = [
+        (
+            "100,250",
+            "100,50",
+            "x.csv:3: column `deletion_time`: `50` is before creation_time",
+        ),
+        (
+            "i1",
+            "i0",
+            "x.csv:3: column `instance_sn`: job `i0` was on line 2 already",
+        ),
+    ];
+    assert_errors(TraceFormat::Dlrm, DLRM, &cases);
+}
+
+#[test]
+fn swf_errors_report_their_location() {
+    let cases = [
+        (
+            "3 20 5 60",
+            "3 20 5 -60",
+            "x.csv:5: column `run time`: `-60` is negative",
+        ),
+        (
+            "3 20",
+            "3 soon",
+            "x.csv:5: column `submit time`: `soon` is not a number",
+        ),
+        (
+            "3 20 5 60 8",
+            "3 20 5 60",
+            "x.csv:5: 17 fields where 18 are expected",
+        ),
+    ];
+    assert_errors(TraceFormat::Swf, SWF, &cases);
+}
+
+#[test]
+fn sacct_errors_report_their_location() {
+    let cases = [
+        (
+            "T01:01:00|COMPLETED|02",
+            "T00:00:30|COMPLETED|02",
+            "x.csv:2: column `End`: `2026-01-01T00:00:30` is out of order",
+        ),
+        ("gres/gpu=8", "gres/gpu=many", "x.csv:2: column `AllocTRES`"),
+        (
+            "02:00:00",
+            "forever",
+            "x.csv:2: column `Timelimit`: `forever` is not a duration",
+        ),
+        (
+            "AllocTRES",
+            "Alloc",
+            "x.csv:1: column `AllocTRES`: this column is missing",
+        ),
+    ];
+    assert_errors(TraceFormat::Sacct, SACCT, &cases);
+}
+
+#[test]
+fn berth_csv_errors_report_their_location() {
+    let cases = [
+        (
+            "completed",
+            "done",
+            "x.csv:2: column `end`: `done` is not a final job state",
+        ),
+        (
+            "0.5",
+            "1.5",
+            "x.csv:3: column `gpus`: `1.5` is not possible",
+        ),
+    ];
+    assert_errors(TraceFormat::BerthCsv, BERTH_CSV, &cases);
+}
+
+#[test]
+fn genai_errors_report_their_location() {
+    let cases = [(
+        "2024-11-15 16:57:50",
+        "yesterday",
+        "x.csv:2: column `gmt_create`: `yesterday` is not a date",
+    )];
+    assert_errors(TraceFormat::Genai, GENAI, &cases);
+}
+
+#[test]
 fn truncated_gzip_is_reported() {
+    // Scattered durations keep the file from compressing to almost nothing.
     let rows: String = (0..5_000)
         .map(|n| format!("{n},{n}.5,{},1\n", n * 7_919 % 4_001))
         .collect();
@@ -426,7 +417,9 @@ fn oversized_job_is_rejected_or_skipped() {
         let source = memory_source("x.csv", text.as_bytes());
         load_within(TraceFormat::Helios, source, limits)
     };
-    let error = open(&limits).expect_err("88 GPUs").to_string();
+    let error = open(&limits)
+        .expect_err("88 GPUs exceed the cluster's 64")
+        .to_string();
     assert!(
         error.starts_with("x.csv:3: column `gpu_count`: job `b#1` is larger than the cluster: 11 x 8 GPUs where 5 fit"),
         "{error}"

@@ -1,4 +1,5 @@
-//! Tests clusters with many users: loading and reporting, backfill over whole runs, and fair share under overload.
+//! Tests clusters with many users: loading and reporting, backfill over whole runs, the choice of GPU models, and fair
+//! share under overload.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +9,12 @@ use serde_json::Value;
 use crate::run::{CLUSTER, job_metric, report, run_in};
 use crate::support::{CSV_HEADER, write};
 
-const NO_CHECKPOINTS: &str = "--per-job jobs.out --checkpoint-every never";
+const COMMON_OPTIONS: &str = "--per-job jobs.out --checkpoint-every never";
 
-fn cluster(count: u32, gpus: u32) -> String {
+fn cluster(nodes: u32, gpus_per_node: u32) -> String {
     CLUSTER
-        .replace("nodes = 1", &format!("nodes = {count}"))
-        .replace("per_node = 1", &format!("per_node = {gpus}"))
+        .replace("nodes = 1", &format!("nodes = {nodes}"))
+        .replace("per_node = 1", &format!("per_node = {gpus_per_node}"))
 }
 
 fn run_files(files: &[(&str, &str)], options: &str) -> Value {
@@ -21,7 +22,7 @@ fn run_files(files: &[(&str, &str)], options: &str) -> Value {
     for (name, text) in files {
         write(folder.path(), name, text);
     }
-    let options = format!("--trace jobs.csv --cluster c.toml {NO_CHECKPOINTS} {options}");
+    let options = format!("--trace jobs.csv --cluster c.toml {COMMON_OPTIONS} {options}");
     run_in(folder.path(), &options)
 }
 
@@ -31,26 +32,36 @@ fn run_trace(cluster: &str, trace: &str, policy: &str) -> Value {
     run_files(&files, &format!("--policy {policy}"))
 }
 
+/// On two GPUs, bo's gang waits for ann's job, and cy's short job could run meanwhile. Optional cells may be empty.
+const JOBS_WITH_LIMITS: &str = "\
+job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s,wait_s,max_gpus
+1,0,ann,a,1,1000,completed,,990,0,
+2,10,bo,b,2,100,completed,,,3000,
+3,20,cy,c,1,5,completed,,60,,
+";
+
 #[test]
-fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
-    let jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s,wait_s,max_gpus\n\
-        1,0,ann,a,1,1000,completed,,990,0,\n\
-        2,10,bo,b,2,100,completed,,,3000,\n\
-        3,20,cy,c,1,5,completed,,60,,\n";
+fn time_limits_in_trace_allow_backfill() {
     for (options, wait_s) in [
         ("fifo", 0.0),
         ("easy --no-guarantees", 0.0),
         ("fifo --time-limits expected", 0.0),
+        // cy's job waits from 20 s until the gang ends at 1,100 s.
         ("fifo --time-limits none", 1_080.0),
     ] {
-        let run = run_trace(&cluster(2, 1), jobs, options);
+        let run = run_trace(&cluster(2, 1), JOBS_WITH_LIMITS, options);
         assert_eq!(job_metric(&run, 2, "queue_s"), wait_s, "{options}");
     }
+}
 
-    let run = run_trace(&cluster(2, 1), jobs, "fifo");
+#[test]
+fn report_has_recorded_and_simulated_waits() {
+    let run = run_trace(&cluster(2, 1), JOBS_WITH_LIMITS, "fifo");
     // The first job ends in the grace period after its time limit.
     assert_eq!(job_metric(&run, 0, "end_s"), 1_000.0);
+    // The trace records waits of 0 and 3,000 s.
     assert_eq!(run["recorded_waits"]["mean_s"], 1_500.0);
+    // bo's gang waits for 990 s and runs for 100 s, so it takes 10.9 times its run time.
     assert_eq!(run["waits"]["by_width"]["2"]["mean_s"], 990.0);
     assert_eq!(run["waits"]["by_user"]["bo"]["bounded_slowdown"], 10.9);
     assert_eq!(run["waits"]["by_user"]["cy"]["bounded_slowdown"], 1.0);
@@ -59,23 +70,26 @@ fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
 #[test]
 fn users_are_assigned_jobs_in_bursts() {
     let jobs = String::from_iter((0..400).map(|id| format!("{id},{id},u,f,1,1,completed,0\n")));
-    let options = format!("--policy fifo --users 5 {NO_CHECKPOINTS}");
+    let options = format!("--policy fifo --users 5 {COMMON_OPTIONS}");
     let run = report(CLUSTER, &jobs, &options);
     let changes =
         (1..400).filter(|index| run["per_job"][index]["user"] != run["per_job"][index - 1]["user"]);
+    // Bursts of eight jobs on average make about 50 bursts, and some follow one of the same user.
     assert!((25..60).contains(&changes.count()));
     assert_eq!(run["waits"]["by_user"].as_object().unwrap().len(), 5);
 }
 
 #[test]
 fn easy_plus_plus_backfills_by_the_last_two_runtimes_and_multifactor_prefers_the_light_user() {
+    // Job 4 claims 9,000 s, although cy's earlier jobs took 10 s. Plain `easy` believes it, so the job waits from 500 s
+    // until ann's gang ends at 1,120 s.
     let jobs = "0,0,cy,c,1,10,completed,9000\n\
         1,0,cy,c,1,10,completed,9000\n\
         2,20,ann,a,1,1000,completed,1000\n\
         3,30,ann,b,2,100,completed,100\n\
         4,500,cy,c,1,10,completed,9000\n";
     for (policy, wait_s) in [("easy", 620.0), ("easy++", 0.0), ("multifactor", 0.0)] {
-        let options = format!("--policy {policy} --no-guarantees {NO_CHECKPOINTS}");
+        let options = format!("--policy {policy} --no-guarantees {COMMON_OPTIONS}");
         let run = report(&cluster(2, 1), jobs, &options);
         assert_eq!(job_metric(&run, 4, "queue_s"), wait_s, "{policy}");
     }
@@ -83,6 +97,7 @@ fn easy_plus_plus_backfills_by_the_last_two_runtimes_and_multifactor_prefers_the
 
 #[test]
 fn gang_behind_sweep_starts_before_max_delay() {
+    // The sweep runs without a time limit, and then with one.
     for limit_s in [0, 3_600] {
         let mut jobs = CSV_HEADER.replace("expected_s", "expected_s,time_limit_s");
         jobs += "600,5000,bo,gang,16,900,completed,,\n";
@@ -91,9 +106,15 @@ fn gang_behind_sweep_starts_before_max_delay() {
             jobs += &format!("{id},0,ann,sweep,1,{run_s},completed,,{limit_s}\n");
         }
         let run = run_trace(&cluster(2, 8), &jobs, "learned");
-        let gang_wait_s = job_metric(&run, 599, "queue_s");
+        // The report lists jobs in order of submission, so the gang is last.
+        let gang_index = 599;
+        let gang_wait_s = job_metric(&run, gang_index, "queue_s");
         let longest_run_s = 700.0;
-        assert!(gang_wait_s < 3.0 * longest_run_s, "{}", run["per_job"][599]);
+        assert!(
+            gang_wait_s < 3.0 * longest_run_s,
+            "{}",
+            run["per_job"][gang_index]
+        );
     }
 }
 
@@ -108,6 +129,7 @@ fn trace_saved_by_a_spreadsheet_gives_the_same_waits() {
         clean.replace("gpus", "GPUs"),
     ] {
         let run = run_trace(&cluster(1, 1), &jobs, "fifo");
+        // The second job waits from 10 s until the first ends at 100 s.
         assert_eq!(job_metric(&run, 1, "queue_s"), 90.0, "{jobs:?}");
     }
 }
@@ -126,9 +148,10 @@ fn long_gang_waits_for_fast_model_even_when_overdue() {
         1,10,bo,gang,16,80000,completed,80000\n\
         2,20,cy,c,1,60,completed,60\n\
         3,9000,cy,c,1,60,completed,60\n";
-    let options = format!("--policy learned --check {NO_CHECKPOINTS}");
+    let options = format!("--policy learned --check {COMMON_OPTIONS}");
     let run = report(TWO_MODELS, jobs, &options);
     assert_eq!(run["per_job"][1]["gpu_models"], "v100");
+    // The gang starts when job 0 frees the second fast node. The small jobs start on arrival.
     assert_eq!(
         [1, 2, 3].map(|job| job_metric(&run, job, "start_s")),
         [20_000.0, 20.0, 9_000.0]
@@ -137,11 +160,13 @@ fn long_gang_waits_for_fast_model_even_when_overdue() {
 
 #[test]
 fn slow_model_is_probed_by_one_short_job_and_no_long_job() {
+    // A probe runs a job on a model where its family's speed is unknown, which is too costly for a long job.
     for (run_s, probes) in [(200, 1), (20_000, 0)] {
         let family =
             (1..30).map(|id| format!("{id},{},bo,f,1,{run_s},completed,{run_s}\n", 5 * id * run_s));
+        // ann's job keeps a third of the cluster busy, since a nearly idle cluster does not probe.
         let jobs = "0,0,ann,a,8,4000000,completed,0\n".to_owned() + &String::from_iter(family);
-        let options = format!("--policy learned:weights=no {NO_CHECKPOINTS}");
+        let options = format!("--policy learned:weights=no {COMMON_OPTIONS}");
         let run = report(TWO_MODELS, &jobs, &options);
         let on_slow_model = (1..30).filter(|job| run["per_job"][job]["gpu_models"] == "k80");
         assert_eq!(on_slow_model.count(), probes);
@@ -151,6 +176,7 @@ fn slow_model_is_probed_by_one_short_job_and_no_long_job() {
 /// Returns each user's GPU time relative to an equal share, in a month in which all demand twice their share.
 fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
     const MONTH_S: f64 = 30.0 * 86_400.0;
+    // An equal share is a sixth of 64 GPUs.
     const DEMAND_GPUS_PER_USER: f64 = 21.0;
     // User, GPUs, mean run time, and the ratio of stated to true run time.
     let users = [

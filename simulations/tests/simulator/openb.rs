@@ -15,6 +15,7 @@ p1,1000,0,1,460,,LS,Running,5,25,5
 p3,2000,512,0,0,,BE,Pending,12,30,
 ";
 
+/// Node ranks and pod orders for the seeds 7 and 8. Both refer to their lists sorted by name.
 const ORDER: &str =
     "node_rank\t7\t1 2 0\npod_order\t7\t2 0 1 0\nnode_rank\t8\t0 1 2\npod_order\t8\t0\n";
 
@@ -84,7 +85,10 @@ fn nodes_register_in_rank_order() {
     let order = arrivals(ORDER, 7).unwrap();
     order.sort_nodes(&mut cluster).unwrap();
     let names: Vec<&str> = cluster.nodes.iter().map(|n| n.name.as_str()).collect();
-    assert_eq!(names, ["n2", "n0", "n1"], "ranks 1, 2, 0 by name");
+    // n0, n1 and n2 have the ranks 1, 2 and 0.
+    assert_eq!(names, ["n2", "n0", "n1"]);
+
+    // The ranks do not fit a cluster of another size.
     cluster.nodes.pop();
     assert_eq!(
         order.sort_nodes(&mut cluster).unwrap_err().to_string(),
@@ -134,6 +138,8 @@ fn unpublished_arrival_order_is_left_unchanged() {
     let mut order = arrivals(ORDER, 7).unwrap();
     let list = pods_in_order(&order).unwrap().typical;
     let before = order.clone();
-    assert!(!order.use_published_ranks(7, &list, 3_000));
+    let cluster_milligpu = 3_000;
+    let has_changed = order.use_published_ranks(7, &list, cluster_milligpu);
+    assert!(!has_changed);
     assert_eq!(order, before);
 }

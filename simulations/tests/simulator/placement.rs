@@ -36,6 +36,7 @@ fn setting(jobs: u32, interval_s: u32) -> SimSettings {
         let user = n % 3;
         let family = ["a", "b"][n as usize % 2];
         let gpus = [1, 2, 4, 1, 1][n as usize % 5];
+        // Run times are scattered between 60 and 80 minutes, and only family `b` states an estimate.
         let run_s = 3_600 + 97 * (n % 13);
         let expected_s = if n.is_multiple_of(2) { 0 } else { 3_600 };
         text +=
@@ -72,8 +73,9 @@ fn run(setting: &SimSettings, policy: &str) -> SimOutcome {
 }
 
 #[test]
-fn speed_tables_are_normalised_and_errors_name_the_file() {
+fn speeds_are_relative_to_family_mean() {
     let mut setting = setting(2, 1);
+    // A byte order mark, reordered columns, spaces and Windows line ends are all accepted.
     let table = "\u{feff}speed,family,gpu_model\r\n10,a,K80\r\n 30 ,a,v100\r\n";
     apply_speeds(table, &mut setting).unwrap();
     let expected = BTreeMap::from([
@@ -81,8 +83,13 @@ fn speed_tables_are_normalised_and_errors_name_the_file() {
         ("Tesla-V100".to_owned(), 1.5),
     ]);
     assert_eq!(setting.speeds.by_family["a"], expected);
+    // An unlisted family gets the speeds of a listed one.
     assert_eq!(setting.speeds.by_family["b"], expected);
+}
 
+#[test]
+fn speed_table_errors_name_the_file() {
+    let mut setting = setting(2, 1);
     for (rows, fragment) in [
         ("a,k80,0", "above 0"),
         ("a,k80,fast", "not a number"),
@@ -99,6 +106,7 @@ fn speed_tables_are_normalised_and_errors_name_the_file() {
 
 #[test]
 fn speed_aware_placement_beats_tightest_fit_and_keeps_guarantees() {
+    // The busier the cluster, the less choice of GPUs there is, and the smaller the gain.
     for (interval_s, max_ratio) in [(1_800, 0.75), (500, 0.97), (200, 1.02)] {
         let mut setting = setting(80, interval_s);
         let table = "family,gpu_model,speed\na,k80,1\na,v100,4\nb,k80,1.2\nb,v100,1\n";
@@ -109,7 +117,7 @@ fn speed_aware_placement_beats_tightest_fit_and_keeps_guarantees() {
         let tightest = mean_jct_s("learned:placement=tightest");
         assert!(
             learned < max_ratio * tightest,
-            "every {interval_s} s: {learned} {tightest}"
+            "jobs every {interval_s} s: learned {learned}, tightest {tightest}"
         );
     }
 }
@@ -118,6 +126,7 @@ fn speed_aware_placement_beats_tightest_fit_and_keeps_guarantees() {
 fn recorded_outages_are_replayed_and_failing_node_is_avoided() {
     let mut setting = setting(120, 3_600);
     let nodes = &mut Arc::make_mut(&mut setting.cluster).nodes;
+    // With a single GPU model, nodes differ only in their outages.
     for gpu in nodes.iter_mut().flat_map(|node| &mut node.gpus) {
         "Tesla-V100".clone_into(&mut gpu.model);
     }
@@ -127,7 +136,8 @@ fn recorded_outages_are_replayed_and_failing_node_is_avoided() {
         (0..20).map(|n| format!("{node},{},{}\n", 600 + 21_600 * n, 1_200 + 21_600 * n)),
     );
     let trace = with_file(&format!("node,start_s,end_s\n{rows}"), OutageTrace::read).unwrap();
-    assert_eq!(trace.apply(&mut setting), None);
+    let unknown_nodes_note = trace.apply(&mut setting);
+    assert_eq!(unknown_nodes_note, None);
 
     let restarts = |policy| {
         let jobs = run(&setting, policy).jobs;
@@ -135,6 +145,7 @@ fn recorded_outages_are_replayed_and_failing_node_is_avoided() {
     };
     let tightest = restarts("learned:placement=tightest");
     let learned = restarts("learned");
+    // Of the 20 outages, the learned placement suffers only the first few.
     assert!(tightest >= 10 && learned <= 2, "{tightest} {learned}");
 }
 

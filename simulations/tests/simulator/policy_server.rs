@@ -1,5 +1,5 @@
-//! Tests the policy server over gRPC. An external simulator that uses it must get the same schedule as the workload
-//! simulator.
+//! Tests the policy server. An external simulator that calls it over gRPC must get the same schedule as the workload
+//! simulator, invalid requests must name their field, and the plan for any valid request must apply.
 
 use std::sync::Arc;
 
@@ -103,16 +103,29 @@ fn setting() -> SimSettings {
     setting
 }
 
-/// Sorted GPU allocations: job, start, end, node and GPU.
-type GpuTimeline = Vec<(usize, u64, u64, u32, u32)>;
+/// A period in which a job holds a GPU.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GpuSpan {
+    job_index: usize,
+    start_ms: u64,
+    end_ms: u64,
+    node_id: u32,
+    gpu: u32,
+}
+
+/// Sorted, so that timelines can be compared.
+type GpuTimeline = Vec<GpuSpan>;
 
 fn reference_timeline(policy: &str) -> GpuTimeline {
     let outcome = simulate(&setting(), policy);
     assert_eq!(outcome.unfinished, 0);
-    let span = |span: &TimelineSpan| {
-        let node = span.node as u32 + 1;
-        let gpu = span.gpu.into();
-        (span.job, span.start_ms, span.end_ms, node, gpu)
+    let span = |span: &TimelineSpan| GpuSpan {
+        job_index: span.job,
+        start_ms: span.start_ms,
+        end_ms: span.end_ms,
+        // The timeline has node indices, and ids start at 1.
+        node_id: span.node as u32 + 1,
+        gpu: span.gpu.into(),
     };
     let mut timeline: GpuTimeline = outcome.timeline.iter().map(span).collect();
     timeline.sort_unstable();
@@ -126,6 +139,7 @@ struct ExternalSimulator {
     now_ms: u64,
     /// The fixed nodes, and the running and pending jobs.
     request: v1::ProposeRequest,
+    /// The number of [`JOBS`] submitted so far. A job's id is its index plus one.
     arrived: usize,
     timeline: GpuTimeline,
 }
@@ -242,9 +256,13 @@ impl ExternalSimulator {
         let since_ms = job.since_ms.expect("the job has started");
         for task in &job.tasks {
             for share in &task.gpus {
-                let index = job.id as usize - 1;
-                let span = (index, since_ms, self.now_ms, task.node, share.gpu);
-                self.timeline.push(span);
+                self.timeline.push(GpuSpan {
+                    job_index: job.id as usize - 1,
+                    start_ms: since_ms,
+                    end_ms: self.now_ms,
+                    node_id: task.node,
+                    gpu: share.gpu,
+                });
             }
         }
     }
@@ -266,10 +284,12 @@ async fn external_simulator_reproduces_workload_simulator_schedule() {
         assert_eq!(timeline, reference_timeline(policy), "{policy}");
         timelines.push(timeline);
     }
-    assert_ne!(timelines[0], timelines[1], "fifo and srtf differ here");
+    let [fifo, srtf, preemptive_srtf, las, _] = &timelines[..] else {
+        panic!("expected a timeline for each policy")
+    };
+    assert_ne!(fifo, srtf, "the workload must tell policies apart");
     // An eviction splits a job's spans, and `fifo` evicts nothing.
-    let evicted = |timeline: &GpuTimeline| timeline.len() > timelines[0].len();
-    assert!(evicted(&timelines[2]) && evicted(&timelines[3]));
+    assert!(preemptive_srtf.len() > fifo.len() && las.len() > fifo.len());
 }
 
 /// Two nodes of two GPUs, with one running and one pending job.
@@ -304,7 +324,7 @@ fn small_request() -> v1::ProposeRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_runs_every_policy_and_sessions_keep_state() {
+async fn every_policy_starts_the_pending_job() {
     let mut client = start_server("sia").await;
     for policy in NAMES {
         let request = v1::ProposeRequest {
@@ -320,7 +340,11 @@ async fn server_runs_every_policy_and_sessions_keep_state() {
             .collect();
         assert_eq!(starts, [2], "{policy}");
     }
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn each_session_keeps_its_own_policy_state_and_clock() {
+    let mut client = start_server("sia").await;
     let mut request = v1::ProposeRequest {
         session: "a".to_owned(),
         ..small_request()
@@ -337,6 +361,7 @@ async fn server_runs_every_policy_and_sessions_keep_state() {
     assert_eq!((second.round, second.bundles.len()), (2, 0));
     assert_eq!(second.wake_ms, Some(61_000));
 
+    // An earlier time is an error in the same session, but not in a new one.
     request.now_ms = 1999;
     let error = from_status(&propose(&request).await.expect_err("time ran backwards"));
     let (field, ..) = &error.fields[0];
@@ -355,6 +380,7 @@ type InvalidCase = (&'static str, fn(&mut v1::ProposeRequest));
 
 const INVALID_CASES: &[InvalidCase] = &[
     ("policy", |r| r.policy = "fifi".into()),
+    // A caller must not make the server read files.
     ("policy", |r| {
         r.policy = "learned:artifact=/etc/passwd".into()
     }),
@@ -444,7 +470,8 @@ const IGNORED_VIOLATIONS: [&str; 3] = ["PORT_MISSING", "JOBS_CONSERVED", "QUEUE_
 fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
     let query = PlanningRequest::try_from(request.clone()).expect("the request is well-formed");
     assert_eq!(query.validation_errors(), []);
-    let mut view = build_snapshot(query, 1);
+    let round = 1;
+    let mut view = build_snapshot(query, round);
     let violations = view.state.check().err().unwrap_or_default();
     let violations: Vec<_> = violations
         .iter()
@@ -535,6 +562,7 @@ proptest! {
     /// Includes jobs that already run on draining nodes or above a new queue limit.
     #[test]
     fn plans_for_valid_snapshots_always_apply(snapshot in any_snapshot()) {
+        // Place jobs while nothing drains and no queue has a limit, and then restore both.
         let mut before = snapshot.clone();
         before.queues.clear();
         before.nodes.iter_mut().for_each(|node| node.draining = false);
@@ -562,28 +590,32 @@ proptest! {
     #[test]
     fn boundary_values_are_rejected_or_planned(
         now_ms in boundary_value(),
-        values in prop::collection::vec(boundary_value(), 12),
+        values in prop::array::uniform12(boundary_value()),
         job_index in 0usize..2,
     ) {
+        let [
+            expected_ms, time_limit_ms, priority, submitted_ms, since_ms, not_before_ms,
+            ran_ms, restart_ms, restarts, workers, per_s, work_left,
+        ] = values;
         let mut request = small_request();
         request.now_ms = now_ms;
         let job = &mut request.jobs[job_index];
         let spec = job.spec.as_mut().unwrap();
-        spec.expected_ms = values[0];
-        spec.time_limit_ms = values[1];
-        spec.priority = values[2] as i32;
-        job.submitted_ms = values[3];
-        job.since_ms = Some(values[4]);
-        job.not_before_ms = values[5];
-        job.ran_ms = values[6];
-        job.restart_ms = values[7];
-        job.restarts = values[8] as u32;
+        spec.expected_ms = expected_ms;
+        spec.time_limit_ms = time_limit_ms;
+        spec.priority = priority as i32;
+        job.submitted_ms = submitted_ms;
+        job.since_ms = Some(since_ms);
+        job.not_before_ms = not_before_ms;
+        job.ran_ms = ran_ms;
+        job.restart_ms = restart_ms;
+        job.restarts = restarts as u32;
         job.speeds = vec![v1::KnownSpeed {
-            workers: values[9].max(1) as u32,
-            per_s: values[10].max(1) as f64,
+            workers: workers.max(1) as u32,
+            per_s: per_s.max(1) as f64,
             ..v1::KnownSpeed::default()
         }];
-        job.work_left = Some(values[11] as f64);
+        job.work_left = Some(work_left as f64);
         let query = PlanningRequest::try_from(request.clone()).unwrap();
         if query.validation_errors().is_empty() {
             for policy in NAMES.into_iter().chain(["fifo:preempt=yes", "srtf:preempt=yes"]) {

@@ -47,7 +47,8 @@ fn job(key: &str, submit_ms: u64, run_ms: u64) -> TraceJob {
     }
 }
 
-/// One job of each family finishes before two long and two short ones arrive.
+/// Jobs whose names differ only in their number form a family. One job of each family finishes before two long and two
+/// short ones arrive.
 fn trace() -> WorkloadTrace {
     WorkloadTrace {
         name: "families".into(),
@@ -80,6 +81,7 @@ fn family_history_predicts_short_jobs() {
     let by_arrival = [
         "long-0", "short-0", "long-1", "long-2", "short-1", "short-2",
     ];
+    // `long-1` is already running when the short jobs arrive, so they overtake it only by evicting it.
     let short_first = [
         "long-0", "short-0", "long-1", "short-1", "short-2", "long-2",
     ];

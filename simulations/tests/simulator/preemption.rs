@@ -15,6 +15,7 @@ mod full_size {
                 // Urgent jobs may start at once.
                 assert!(measured >= 0.0, "{row:?}");
             } else {
+                // Guard against a run that passes because nothing was evicted.
                 assert!(measured > 0.0, "{row:?}");
             }
         }

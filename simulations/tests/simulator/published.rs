@@ -1,5 +1,5 @@
-//! Tests traces in their publishers' original layouts. The columns, archives and gaps are authentic; the rows are
-//! synthetic.
+//! Tests loading traces in their publishers' original layouts, and detecting a trace's format. The columns, archives
+//! and gaps are authentic; the rows are synthetic.
 
 use berth_sim::input::{InputError, InputSource};
 use berth_sim::load::{ClusterLimits, LoadOptions, LoadedTrace, TraceFormat, detect_format, load};
@@ -71,7 +71,7 @@ fn read(format: TraceFormat, bytes: impl Into<Vec<u8>>) -> Result<LoadedTrace, I
     load_unlimited(format, InputSource::from_bytes("x", bytes)?)
 }
 
-/// Key, submission time, (workers, milli-GPUs per worker), run time and end state.
+/// Key, submission time in ms, (workers, milli-GPUs per worker), run time in ms and end state.
 type JobRow<'l> = (&'l str, u64, (u32, u32), u64, RecordedEnd);
 
 fn jobs(loaded: &LoadedTrace) -> Vec<JobRow<'_>> {
@@ -113,12 +113,15 @@ fn helios_loads_users_virtual_clusters_and_end_states() {
         ("74", 7_200_000, (1, 1_000), 7_000, Failed),
     ];
     assert_eq!(jobs(&loaded), expected);
-    assert_eq!(loaded.began_s, Some(1_590_998_400));
+    assert_eq!(loaded.began_s, Some(1_590_998_400), "2020-06-01 08:00:00");
     assert_eq!(loaded.skipped, [("a job without GPUs", 1)]);
     let spec = &loaded.trace.jobs[1].spec;
     assert_eq!((spec.user.as_str(), spec.queue.as_str()), ("uBob", "vcB"));
     assert_eq!(spec.name, "73");
+}
 
+#[test]
+fn helios_job_names_are_read_with_slashes_replaced() {
     let named = HELIOS
         .replace(",queue\n", ",jobname\n")
         .replace(",0\n", ",train/a\n");
@@ -142,6 +145,7 @@ fn helios_jobs_stay_in_their_virtual_cluster() {
 #[test]
 fn pai_keeps_fractional_gpus() {
     let loaded = read(TraceFormat::Pai, PAI).unwrap();
+    // `plan_gpu` is in percent of a GPU. Above 100, it is rounded up to whole GPUs.
     let expected = [
         ("j2-tensorflow", 0, (1, 250), 50_000, Failed),
         ("j1-worker", 600_000, (2, 500), 300_000, Completed),
@@ -157,6 +161,7 @@ fn pai_keeps_fractional_gpus() {
     ];
     assert_eq!(loaded.skipped, skipped);
 
+    // The same rows with a header, and in an archive.
     let archived = archive(&[("pai_task_table.csv", PAI)]);
     for other in [format!("{PAI_HEADER}{PAI}").into_bytes(), archived] {
         let other = read(TraceFormat::Pai, other).unwrap();
@@ -178,6 +183,7 @@ fn philly_jobs_keep_total_gpu_time_of_attempts() {
     ];
     assert_eq!(loaded.skipped, skipped);
 
+    // The same log in an archive, after another file.
     let archived = archive(&[
         ("cluster_machine_list", "m1,8, 24GB\n"),
         ("cluster_job_log", PHILLY),
@@ -235,6 +241,7 @@ fn truncated_archive_or_missing_member_is_reported() {
     assert_starts_with(&error, "x: the archive has no file pai_task_table.csv");
 
     let plain = uncompressed_archive(&[("pai_task_table.csv", PAI)]);
+    // Cut the archive within the member's 512-byte header, and twice after it.
     for length in [300, 700, 900] {
         let error = read(TraceFormat::Pai, &plain[..length]).unwrap_err();
         assert_contains(&error, "cut short or damaged");
@@ -256,8 +263,10 @@ fn gavel_json_rates_are_solo_v100_rates() {
         load(TraceFormat::PhillyGavel, source, &options, &limits)
     };
     let loaded = open(THROUGHPUTS, GAVEL).unwrap();
+    // 1,000 steps at 4 per second take 250 s.
     let expected = [("11cb48-1", 0, (1, 2_000), 250_000, Completed)];
     assert_eq!(jobs(&loaded), expected);
+    // A rate of 0 counts as unknown.
     let error = open(THROUGHPUTS, &GAVEL.replace("ResNet-18", "A3C")).expect_err("no rate");
     assert_contains(&error, "no rate is known for `A3C`");
 
@@ -270,6 +279,7 @@ fn gavel_json_rates_are_solo_v100_rates() {
             THROUGHPUTS.replace("v100", "a100"),
             "rates.json: key `v100`: no rates",
         ),
+        // Keys with a worker count belong to a different table of Gavel's.
         (
             THROUGHPUTS
                 .replace("\"A3C\": {", "\"('A3C', 1)\": {")

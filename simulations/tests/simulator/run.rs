@@ -76,11 +76,12 @@ fn eviction_costs_restart_and_loses_work_only_without_checkpoints() {
     };
     let defaults = run("");
     assert_eq!(job_metric(&defaults, 0, "restarts"), 1.0, "{defaults}");
-    // The job is asked to save before its eviction.
+    // The job is asked to save before its eviction, and a restart costs 30 s by default.
     assert_eq!(job_metric(&defaults, 0, "lost_gpu_s"), 0.0);
     assert_eq!(job_metric(&defaults, 0, "restart_gpu_s"), 30.0);
     assert_eq!(job_metric(&defaults, 0, "end_s"), 20_000.0 + 60.0 + 30.0);
 
+    // Without checkpoints, the first 40 minutes are lost. The guarantees would forbid this eviction.
     let no_checkpoints = run("--restart-cost 2m --checkpoint-every never --no-guarantees");
     assert_eq!(job_metric(&no_checkpoints, 0, "lost_gpu_s"), 2_400.0);
     assert_eq!(job_metric(&no_checkpoints, 0, "restart_gpu_s"), 120.0);
@@ -101,6 +102,7 @@ fn node_failure_loses_work_since_last_checkpoint() {
     let restarts = metric(&defaults, "restarts_per_job");
     let lost = metric(&defaults, "lost_gpu_hours");
     assert!(restarts > 1.0, "{defaults}");
+    // By default, jobs save every half hour, which bounds the loss per restart.
     assert!(lost > 0.0 && lost < 0.5 * restarts, "{defaults}");
     let free = run("--restart-cost 0s --checkpoint-every 0s");
     assert_eq!(free["lost_gpu_hours"], 0.0);
@@ -133,7 +135,7 @@ fn elastic_jobs_use_free_gpus() {
     let jct_s = job_metric(&report, 0, "jct_s");
     assert!(
         (880.0..920.0).contains(&jct_s),
-        "6.7 times as fast on 8: {jct_s}"
+        "expected 6,000 s of work to run 6.7 times as fast on 8 GPUs: {jct_s}"
     );
     assert_eq!(job_metric(&report, 1, "jct_s"), 6_000.0);
 }
@@ -142,7 +144,10 @@ fn four_node_cluster() -> String {
     CLUSTER.replace("nodes = 1\n", "nodes = 4\n")
 }
 
-/// Returns the completion time of an elastic job with 6,000 s of work, alone on the cluster.
+/// Returns the completion time of an elastic job of family `f` with 6,000 s of work, alone on up to four GPUs.
+///
+/// `steps` has the seconds per step by family (`usual` for any) and GPU model: to `compute`, and to synchronise within
+/// a node (`local`) and across nodes (`wide`).
 fn elastic_jct_s(cluster: &str, steps: Option<&str>) -> f64 {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", cluster);
@@ -172,7 +177,7 @@ fn elastic_speed_follows_family_step_times() {
     assert_eq!(
         elastic_jct_s(&cluster, Some(&named)),
         3_000.0,
-        "half of a step is waiting"
+        "half of each step is spent synchronising"
     );
 }
 
@@ -191,7 +196,7 @@ fn oversubscribed_uplinks_slow_elastic_jobs() {
     assert_eq!(
         elastic_jct_s(&oversubscribed, Some(steps)),
         6_000.0,
-        "three times as long to wait"
+        "synchronising takes three times as long, which cancels the speed-up"
     );
 }
 
@@ -216,6 +221,7 @@ fn generated_elastic_jobs_load_as_elastic() {
     };
     assert_eq!(count_elastic("0"), 0);
     let elastic = count_elastic("0.5");
+    // Whole families are elastic or not, so the count varies widely around 200.
     assert!((80..320).contains(&elastic), "{elastic} of 400");
 }
 
@@ -310,6 +316,7 @@ fn service_reports_unserved_requests() {
 #[test]
 fn packing_run_reports_allocation_at_each_load() {
     let folder = tempfile::tempdir().unwrap();
+    // 135 pods of one GPU arrive at 100 GPUs, which takes the load past the highest reported one, 130 %.
     let cluster = CLUSTER.replace("nodes = 1", "nodes = 100");
     write(folder.path(), "c.toml", &cluster);
     let numbers = |count: usize| {

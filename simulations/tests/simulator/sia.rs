@@ -43,6 +43,7 @@ fn load(rows: &str, options: &SiaOptions) -> Result<Vec<(String, u32, u32)>, Str
 
 /// Builds a minimal profile archive, passing each table through `change`.
 fn archive(change: impl Fn(&str, Vec<u8>) -> Vec<u8>) -> Vec<u8> {
+    // The validation table must cover at least the ten epochs of the application `ncf`.
     let epochs = "0.5,1.0,2.0\n".repeat(15);
     let tables = [
         (
@@ -81,6 +82,7 @@ fn profile_archive_loads() {
     let loaded = read_archive(&archive(|_, table| table)).unwrap();
     let profiles = &loaded["ncf"].profiles;
     assert_eq!(profiles.len(), 1);
+    // Sia's files call the T4 nodes `aws`.
     assert_eq!(&*profiles[0].gpu_model, "t4");
 }
 
@@ -121,6 +123,7 @@ proptest::proptest! {
 fn jobs_are_elastic_unless_the_policy_cannot_resize() {
     let row = "cifar10-0,107,cifar10,8,512\n";
     let name = || "cifar10-0".to_owned();
+    // The row asks for 8 workers, which only a rigid job keeps.
     assert_eq!(load(row, &SiaOptions::default()), Ok(vec![(name(), 1, 64)]));
     assert_eq!(load(row, &SiaOptions::rigid()), Ok(vec![(name(), 8, 8)]));
 }
@@ -165,6 +168,7 @@ fn errors_report_their_location() {
 fn corrupt_archive_error_names_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("profiles.tar.gz");
+    // A truncated gzip stream, plain text, and an empty file.
     for contents in [&b"\x1f\x8b\x08\x00cut"[..], b"no tar at all", b""] {
         std::fs::write(&path, contents).unwrap();
         let error = sia_profiles::read(&path, &GPU_TYPES).unwrap_err();

@@ -1,4 +1,4 @@
-//! A tree of teams under a month of overload, with every plan checked against its limits and budgets.
+//! Tests fair share, limits and budgets in a tree of teams, over a month of overload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,12 +28,40 @@ product = { weight = 2 }
 search = { parent = "product", members = ["search0", "search1"] }
 ads = { parent = "product", members = ["ads0"] }
 "#;
-/// Team, user count, mean GPU demand, and the job sizes for `MixedSizes`.
-const DEMAND: [(&str, u64, u64, [u64; 4]); 4] = [
-    ("vision", 3, 90, [1, 4, 8, 16]),
-    ("speech", 1, 90, [2, 2, 4, 4]),
-    ("search", 2, 70, [8, 8, 8, 16]),
-    ("ads", 1, 60, [1, 1, 2, 4]),
+
+struct TeamDemand {
+    team: &'static str,
+    users: u64,
+    mean_gpus: u64,
+    /// The GPU counts that jobs are drawn from under [`JobMix::MixedSizes`].
+    job_sizes: [u64; 4],
+}
+
+const DEMAND: [TeamDemand; 4] = [
+    TeamDemand {
+        team: "vision",
+        users: 3,
+        mean_gpus: 90,
+        job_sizes: [1, 4, 8, 16],
+    },
+    TeamDemand {
+        team: "speech",
+        users: 1,
+        mean_gpus: 90,
+        job_sizes: [2, 2, 4, 4],
+    },
+    TeamDemand {
+        team: "search",
+        users: 2,
+        mean_gpus: 70,
+        job_sizes: [8, 8, 8, 16],
+    },
+    TeamDemand {
+        team: "ads",
+        users: 1,
+        mean_gpus: 60,
+        job_sizes: [1, 1, 2, 4],
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -44,12 +72,14 @@ enum JobMix {
     MixedSizes,
 }
 
+/// Each job is named after its team.
 fn trace(mix: JobMix) -> String {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut rows = Vec::new();
-    for (team, users, demand, sizes) in DEMAND {
+    for demand in DEMAND {
+        let team = demand.team;
         let sizes = if mix == JobMix::MixedSizes {
-            sizes
+            demand.job_sizes
         } else {
             [8; 4]
         };
@@ -58,8 +88,9 @@ fn trace(mix: JobMix) -> String {
             let mut draw = |below: u64| rng.next_u64() % below;
             let gpus = sizes[draw(4) as usize];
             let run_s = 1_800 + draw(80_000);
-            rows.push((at_s, format!("{team}{},{team},{gpus},{run_s}", draw(users))));
-            at_s += gpus * run_s / demand;
+            let user = draw(demand.users);
+            rows.push((at_s, format!("{team}{user},{team},{gpus},{run_s}")));
+            at_s += gpus * run_s / demand.mean_gpus;
         }
     }
     rows.sort();
@@ -70,7 +101,7 @@ fn trace(mix: JobMix) -> String {
     text
 }
 
-/// Returns the mean number of GPUs allocated to each team.
+/// Returns the mean number of GPUs allocated to each team. If jobs ask for a model, keys look like `visiona100`.
 fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", CLUSTER);
@@ -97,6 +128,7 @@ fn mean_gpus(site: &str, policy: &str, mix: JobMix) -> BTreeMap<String, f64> {
     means
 }
 
+/// Asserts that each team's part of their combined usage is within 5 % of its share.
 #[expect(clippy::print_stdout, reason = "the figures of docs/benchmarks.md")]
 fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f64)]) {
     let total: f64 = shares.iter().map(|(team, _)| means[*team]).sum();
@@ -113,6 +145,7 @@ fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f
 
 fn assert_tree_is_fair(policy: &str, mix: JobMix) {
     let means = mean_gpus(TREE, policy, mix);
+    // Research gets 3/5 and splits it 2:1. Product gets 2/5 and splits it evenly.
     let shares = [
         ("vision", 0.4),
         ("speech", 0.2),
@@ -137,9 +170,10 @@ fn assert_limit_and_budget(policy: &str) {
     let means = mean_gpus(&site, policy, JobMix::WholeNodes);
     let shares = [("vision", 2.0 / 3.0), ("speech", 1.0 / 3.0)];
     assert_shares(policy, &means, &shares);
-    // Five weeks begin in the month, and jobs that have started finish.
+    // Five weekly budgets of 1,000 GPU-hours fall in the month, and jobs that have started may overrun them.
     let ads_gpu_hours = (MONTH_S / 3_600) as f64 * means["ads"];
     assert!((5_000.0..8_000.0).contains(&ads_gpu_hours), "{means:?}");
+    // Research stays near its limit of 60 GPUs, and search takes what ads cannot pay for.
     assert!(means["vision"] + means["speech"] > 48.0, "{means:?}");
     assert!(means["search"] > 45.0, "{means:?}");
 }
@@ -147,6 +181,7 @@ fn assert_limit_and_budget(policy: &str) {
 fn assert_models_are_fair(policy: &str) {
     let site = TREE.replace("weight = 3", "weight = { gpus = 3, 'gpus:h100' = 1 }");
     let means = mean_gpus(&site, policy, JobMix::WholeNodesByModel);
+    // Against product's weight of 2, research gets 3/5 of the A100s and 1/3 of the H100s.
     for (model, share) in [("a100", 0.6), ("h100", 1.0 / 3.0)] {
         let gpus = |team: &str| means[&format!("{team}{model}")];
         let by_parent = BTreeMap::from([

@@ -23,7 +23,7 @@ use clap::Parser;
 
 use crate::support::{assert_contains, gpu_workers, parse_cluster};
 
-/// Two racks of T4s, and a node of A100s.
+/// Two racks of 8 T4s each, and a node of 4 A100s.
 const CLUSTER: &str = r#"
 [gpu_models.t4]
 [gpu_models.a100]
@@ -45,6 +45,7 @@ gpus_per_node = 4
 "#;
 
 const HOUR_MS: u64 = 3_600_000;
+const SUBMIT_MS: u64 = 1_000;
 
 /// A gang of single-GPU workers, with an expected duration of one hour.
 fn job(name: &str, workers: RangeInclusive<u32>) -> JobSpec {
@@ -57,7 +58,7 @@ fn job(name: &str, workers: RangeInclusive<u32>) -> JobSpec {
     }
 }
 
-/// Submits `jobs`, starts those that fit at 1 s, and returns a snapshot from half an hour later.
+/// Submits `jobs`, starts those that fit, and returns a snapshot from half an hour later.
 fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
     let mut state = State {
         cluster_version: CLUSTER_VERSION,
@@ -68,7 +69,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
         index += 1;
         let entry = LogEntry {
             tag: ProposalTag::default(),
-            stamp_ms: 1_000,
+            stamp_ms: SUBMIT_MS,
             commands,
         };
         for result in apply(state, index, &entry).results {
@@ -90,7 +91,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
         .zip(jobs)
         .map(|(number, spec)| StateCommand::SubmitJob {
             // A version 7 UUID with the submission time.
-            key: (1_000 << 80) | (7 << 76) | (0b10 << 62) | number,
+            key: (u128::from(SUBMIT_MS) << 80) | (7 << 76) | (0b10 << 62) | number,
             hash: number,
             spec: Arc::new(spec.clone()),
         });
@@ -99,7 +100,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
     let view = ClusterSnapshot {
         round: 0,
         seed: 0,
-        now_ms: 1_000,
+        now_ms: SUBMIT_MS,
         state: state.clone(),
         estimates: Default::default(),
         pools: Default::default(),
@@ -116,12 +117,13 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
     ClusterBackup {
         speeds: RelativeGpuSpeeds::for_cluster(&state, &speed_source.cluster),
         state,
-        now_ms: 1_000 + HOUR_MS / 2,
+        now_ms: SUBMIT_MS + HOUR_MS / 2,
         history: RuntimeHistory::default(),
     }
 }
 
 fn what_if(snapshot: &ClusterBackup, change: &str) -> WhatIfReport {
+    // `--snapshot` is required, but `evaluate` does not read the file.
     let line = format!("berth-sim what-if --snapshot none {change}");
     let parsed = SimArgs::try_parse_from(line.split_whitespace()).expect("valid arguments");
     let Command::WhatIf(options) = parsed.command else {
@@ -175,7 +177,7 @@ fn added_nodes_start_pending_job_and_faster_ones_end_it_sooner() {
 
     let faster = what_if(&full, "--add-nodes fast=1");
     let end_s = find_job(&faster, "waits").end_changed_s.unwrap();
-    assert_eq!(end_s.round(), 3_600.0 / 2.4, "an A100 is 2.4 T4s");
+    assert_eq!(end_s.round(), 3_600.0 / 2.4, "an A100 is 2.4 times as fast");
     let assumptions = faster.assumptions.join("\n");
     assert_contains(&assumptions, "a100 2.40, t4 1.00");
     assert_contains(&assumptions, "needs 30s to restart");
@@ -195,15 +197,15 @@ fn resizing_policy_shortens_wait_only_if_jobs_opt_in() {
     let (gpu_models, _) = CLUSTER.split_once("[wiring]").unwrap();
     let small = gpu_models.to_owned()
         + "[[pools]]\nname = \"p\"\ngpu = \"t4\"\nnodes = 1\ngpus_per_node = 8\n";
-    let mut now = snapshot(&small, &[job("first", 1..=8), job("second", 1..=8)]);
-    let not_opted_in = what_if(&now, "--policy sia");
+    let mut backup = snapshot(&small, &[job("first", 1..=8), job("second", 1..=8)]);
+    let not_opted_in = what_if(&backup, "--policy sia");
     let second = find_job(&not_opted_in, "second");
     assert_eq!(second.wait_changed_s, second.wait_s, "no job has opted in");
 
     for id in [JobId(1), JobId(2)] {
-        Arc::make_mut(&mut Arc::make_mut(&mut now.state.jobs[&id]).spec).borrow = Some(true);
+        Arc::make_mut(&mut Arc::make_mut(&mut backup.state.jobs[&id]).spec).borrow = Some(true);
     }
-    let result = what_if(&now, "--policy sia");
+    let result = what_if(&backup, "--policy sia");
     let second = find_job(&result, "second");
     let wait_s = second.wait_s.unwrap();
     assert!(wait_s > 60.0, "the first job has all GPUs: {second:?}");
@@ -226,9 +228,9 @@ fn array_limits_dependencies_and_holds_are_respected() {
     });
     let mut held = job("held", 1..=1);
     held.starts.held = true;
-    let now = snapshot(CLUSTER, &[sweep, report, held]);
+    let backup = snapshot(CLUSTER, &[sweep, report, held]);
 
-    let result = what_if(&now, "--add-nodes plenty=4");
+    let result = what_if(&backup, "--add-nodes plenty=4");
     let elements: Vec<&JobComparison> = result
         .jobs
         .iter()
@@ -240,6 +242,7 @@ fn array_limits_dependencies_and_holds_are_respected() {
         .iter()
         .filter_map(|job| job.end_changed_s)
         .fold(0.0, f64::max);
+    // The eight pending elements run in four pairs of an hour each.
     assert!(
         last >= 4.0 * 3_600.0,
         "two at a time, however many nodes there are: {last}"
@@ -273,6 +276,8 @@ fn service_keeps_gpus_leaves_drained_nodes_and_can_be_resized() {
         ..job("chat", 4..=4)
     };
     let jobs = [chat, job("fits", 12..=12), job("large", 16..=16)];
+
+    // The two replicas hold 8 of the 20 GPUs, so the large job runs only if they stop.
     let with_large = snapshot(CLUSTER, &jobs);
     let unchanged = what_if(&with_large, "");
     let replicas = unchanged.services[0].changed;
@@ -285,8 +290,10 @@ fn service_keeps_gpus_leaves_drained_nodes_and_can_be_resized() {
 
     let without_large = snapshot(CLUSTER, &jobs[..2]);
     let replicas_after = |change: &str| what_if(&without_large, change).services[0].changed;
+    // Each of the five nodes has room for one replica, once the job has ended.
     let grown = replicas_after("--replicas u/chat=9");
     assert_eq!((grown.wanted, grown.placed), (9, 5));
     assert!(grown.wait_s > 1.0, "{grown:?}");
+    // Only the A100 node remains.
     assert_eq!(replicas_after("--drain plenty").placed, 1);
 }

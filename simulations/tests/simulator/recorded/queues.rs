@@ -1,4 +1,4 @@
-//! The published order of queueing policies holds on Philly; `berth-sim reproduce queues` measures Venus, too.
+//! Tests that queueing policies rank on Philly as published. `berth-sim reproduce queues` also measures Venus.
 #![allow(clippy::print_stdout)]
 
 use berth_sim::reproduce::queues::{self, POLICIES, QueueingResult};
@@ -45,7 +45,7 @@ fn assert_published_order(rows: &[QueueingResult]) {
 }
 
 /// Asserts that no policy loses to one that it clearly beat in the published results.
-fn assert_no_upset(rows: &[QueueingResult]) {
+fn assert_no_ranking_is_reversed(rows: &[QueueingResult]) {
     let beats = |jct_s: f64, other_s: f64| jct_s * (1.0 + TIE_MARGIN) < other_s;
     for winner in rows {
         for loser in rows {
@@ -67,12 +67,14 @@ mod published {
 
     #[test]
     fn philly_ranking_holds_in_each_virtual_cluster() {
-        let rows = queues::philly(&traces(), 1).unwrap();
+        let seed = 1;
+        let rows = queues::philly(&traces(), seed).unwrap();
         print_results(&rows);
+        // Each virtual cluster has a row per policy, and the totals come last.
         let (per_cluster, overall) = rows.split_at(rows.len() - POLICIES.len());
         assert_published_order(overall);
         for cluster_rows in per_cluster.chunks(POLICIES.len()) {
-            assert_no_upset(cluster_rows);
+            assert_no_ranking_is_reversed(cluster_rows);
         }
     }
 }

@@ -50,9 +50,10 @@ fn solo_run_time_is_lower_bound_for_reference_jobs() {
         if !is_selected {
             continue;
         }
+        // Each job runs alone on the cluster, so no schedule can finish it sooner.
         let outcome = workload_sim::run_solo(&setting(&case, &traces).unwrap());
         let metrics = outcome.metrics("alone", &case.workload);
-        assert_eq!(metrics.completed, 160);
+        assert_eq!(metrics.completed, 160, "all jobs of the workload");
         assert!(
             metrics.avg_jct_s / 3600.0 < 0.5 * reference.avg_jct_h,
             "{case:?}"
