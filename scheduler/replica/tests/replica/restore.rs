@@ -347,6 +347,8 @@ fn end_after_restore(
     let is_on_second = nodes.any(|node| node.name() == "n2" && node.jobs.contains_key(&job));
     let session = if is_on_second { 2 } else { 1 };
     cluster.reconnect_node(session, vec![(key, running())]);
+    // An orphan ends only once every node has reported.
+    cluster.reconnect_node(if is_on_second { 1 } else { 2 }, Vec::new());
     let exit = TaskExit {
         reason: reason.into(),
         ..berth_fixtures::exit(code, cluster.now_ms)
