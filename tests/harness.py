@@ -101,19 +101,19 @@ class Daemon:
 class Cluster(contextlib.ExitStack):
     """Masters `m1`, `m2`, ... and agents, from the PATH of `env`. They end with the block of `with`, and so do their tasks.
 
-    `short_detectors` is for tests about failures: lost nodes and leaders are detected as fast as in production. Otherwise the timeouts
+    `production_timeouts` is for tests about failures: lost nodes and leaders are detected as fast as in production. Otherwise the timeouts
     are so long that a busy machine loses neither.
     """
 
     host = "127.0.0.1"
 
     def __init__(
-        self, masters: int = 1, directory: Path | None = None, env: dict[str, str] | None = None, port: int = 0, short_detectors: bool = False
+        self, masters: int = 1, directory: Path | None = None, env: dict[str, str] | None = None, port: int = 0, production_timeouts: bool = False
     ) -> None:
         super().__init__()
         self.dir = self.logs = directory or Path(self.enter_context(tempfile.TemporaryDirectory(prefix="berth-")))
         self.dir.mkdir(exist_ok=True)
-        self.port, self.short_detectors = port or self._claim_ports(), short_detectors
+        self.port, self.production_timeouts = port or self._claim_ports(), production_timeouts
         self.addresses = [f"{self.host}:{self.port + index}" for index in range(masters)]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("BERTH_")}
         self.env = {**(env or inherited), "BERTH_ADDR": ",".join(self.addresses), "XDG_CONFIG_HOME": str(self.dir)}
@@ -155,7 +155,7 @@ class Cluster(contextlib.ExitStack):
         members = [{"id": number, "address": address} for number, address in enumerate(self.addresses, 1)]
         # A new cluster waits for the election timeout, too.
         timeouts = {"node": "2m", "lease": "2m", "election": "2s" if len(members) > 1 else None}
-        shared = {"masters": members, "timeouts": None if self.short_detectors else timeouts, **keys}
+        shared = {"masters": members, "timeouts": None if self.production_timeouts else timeouts, **keys}
         masters = []
         for number, address in enumerate(self.addresses, 1):
             config = toml({"id": number, "listen": address, "data_dir": (data or self.dir) / f"m{number}", **shared})
@@ -167,7 +167,7 @@ class Cluster(contextlib.ExitStack):
         """A key whose value is None is left out."""
         self.agents.add(name)
         usual = {"name": name, "masters": self.addresses, "data_dir": self.dir / name, "accounts": "agent", "metrics": "off"}
-        config = toml({**usual, "silence": None if self.short_detectors else "1m", **keys})
+        config = toml({**usual, "silence": None if self.production_timeouts else "1m", **keys})
         return self.start(name, "berth-agent", f"{config}\n{more}", **how)
 
     def start_nodes(self, count: int, **keys: Any) -> None:

@@ -19,7 +19,7 @@ pub struct OverviewCache {
     /// Job names by id. Includes at least the jobs that hold GPUs.
     pub jobs: BTreeMap<u64, JobName>,
     /// The last response, without its nodes and jobs.
-    pub last: Overview,
+    pub last_response: Overview,
     /// Counts the refreshes.
     pub serial: u64,
     /// The node at which the next refresh continues the round-robin.
@@ -30,7 +30,7 @@ impl OverviewCache {
     /// Fetches and applies the changes since the last refresh.
     pub async fn refresh(&mut self, client: &Client) -> Result<(), Error> {
         let request = GetOverviewRequest {
-            changed_after: self.last.version,
+            changed_after: self.last_response.version,
             more: NODES_PER_REFRESH,
             more_from: self.next_node,
         };
@@ -47,14 +47,14 @@ impl OverviewCache {
             }
         }
         self.jobs.append(&mut update.jobs);
-        self.last = update;
+        self.last_response = update;
         // Advance past the nodes that were just fetched, and wrap around at the end.
         let mut later = self.nodes.range(self.next_node..);
         self.next_node = later
             .nth(NODES_PER_REFRESH as usize)
             .map_or(0, |(id, _)| *id);
 
-        if self.jobs.len() as u64 > 2 * self.last.running + SPARE_JOB_NAMES {
+        if self.jobs.len() as u64 > 2 * self.last_response.running + SPARE_JOB_NAMES {
             let gpus = self.nodes.values().flat_map(|(_, node)| &node.gpus);
             let allocated: BTreeSet<_> = gpus.flat_map(|gpu| &gpu.jobs).collect();
             self.jobs.retain(|id, _| allocated.contains(id));

@@ -177,7 +177,7 @@ impl ResolvedRequest {
 
 impl Gateway {
     /// Answers one request, turning errors into responses and adding CORS headers.
-    pub(crate) async fn handle(
+    pub(crate) async fn handle_request(
         self: Arc<Self>,
         request: Request<Incoming>,
         client_ip: HeaderValue,
@@ -192,7 +192,7 @@ impl Gateway {
         {
             allowed.map(Either::Right)
         } else {
-            self.try_handle(request, client_ip)
+            self.try_handle_request(request, client_ip)
                 .await
                 .unwrap_or_else(|error| error.into_http_response().map(Either::Right))
         };
@@ -202,7 +202,7 @@ impl Gateway {
         response
     }
 
-    async fn try_handle(
+    async fn try_handle_request(
         &self,
         request: Request<Incoming>,
         client_ip: HeaderValue,

@@ -259,7 +259,7 @@ impl Gateway {
         let service = hyper::service::service_fn(|request| {
             first_request.notify_one();
             // The future is large. hyper would move it several times, and keep its memory for the connection's life.
-            let response = Box::pin(Arc::clone(self).handle(request, client.clone()));
+            let response = Box::pin(Arc::clone(self).handle_request(request, client.clone()));
             async move { Ok::<_, Infallible>(response.await) }
         });
 

@@ -180,7 +180,7 @@ fn gpu_advice(
     let gpus = requested.devices() * workers;
     let runtime_ms = last.ended_ms.saturating_sub(last.started_ms);
     // GPUs that were sampled for less than half of the run may have been busy in the rest.
-    let sampled_gpu_ms = last.usage.as_ref()?.read_ms;
+    let sampled_gpu_ms = last.usage.as_ref()?.sampled_ms;
     if 2 * sampled_gpu_ms < runtime_ms * u64::from(gpus) {
         return None;
     }

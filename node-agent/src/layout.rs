@@ -129,7 +129,7 @@ impl DataLayout {
     }
 
     /// The keeper's PID file, for operators and scripts.
-    pub fn keeper_pid(&self) -> PathBuf {
+    pub fn keeper_pid_file(&self) -> PathBuf {
         self.keeper_dir().join("pid")
     }
 

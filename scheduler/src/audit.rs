@@ -165,7 +165,7 @@ impl Drop for AuditRecord<'_> {
 impl AuditLog {
     /// Returns `None` if no audit log is configured.
     pub(crate) fn open(config: &MasterConfig) -> Result<Option<Self>, StartError> {
-        let Some(path) = config.people.audit_log.clone() else {
+        let Some(path) = config.users.audit_log.clone() else {
             return Ok(None);
         };
         // Fail at start-up if the file cannot be written.

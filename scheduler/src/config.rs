@@ -120,8 +120,8 @@ pub struct MasterConfig {
     /// Elastic node pools.
     pub pools: Vec<PoolSettings>,
     /// Accounts, secrets, uploads and the audit log.
-    pub people: UsersConfig,
-    pub messages: NotificationConfig,
+    pub users: UsersConfig,
+    pub notifications: NotificationConfig,
     /// Which warning signals take hardware out of service, and which are ignored.
     pub health: berth_state::health::HealthRules,
     /// How long finished jobs are kept.
@@ -263,8 +263,8 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         timeouts: read_timeouts(root.table("timeouts")),
         masters: read_masters(root.tables("masters"), has_tls),
         pools: pools::read(root.tables("pools")),
-        people: users::read(root),
-        messages: notifications::read(root.table("messages")),
+        users: users::read(root),
+        notifications: notifications::read(root.table("messages")),
         health: health::read(root.table("health")),
         history: HistoryRetention::read(root.table("history")),
         train_at: root

@@ -172,12 +172,12 @@ impl Master {
         };
         let acceptor = tls_acceptor(config)?;
         // The keys are reloaded on every use. Loading them here only reports a bad file early.
-        SealingKeys::load(config.people.secret_keys.as_deref(), None).map_err(|error| {
+        SealingKeys::load(config.users.secret_keys.as_deref(), None).map_err(|error| {
             let reason = berth_tls::describe_failure(&error);
             StartError::Setting(format!("`secret_keys`: {reason}"))
         })?;
         let audit = AuditLog::open(config)?;
-        let unix_socket = service::socket::listen(config.people.socket.as_deref())?;
+        let unix_socket = service::socket::listen(config.users.socket.as_deref())?;
 
         let (inbox, messages) = inbox();
         let (shared, threads) =
@@ -437,10 +437,10 @@ fn build_shared(
         dialler,
         acceptor,
         data_dir: Arc::from(config.data_dir.as_path()),
-        user_config: Arc::new(config.people.clone()),
-        notifications: Arc::new(config.messages.clone()),
-        hook: config.people.submit_hook.clone().map(SubmitHookRunner::new),
-        groups: GroupResolver::new(config.people.sends_accounts.clone()),
+        user_config: Arc::new(config.users.clone()),
+        notifications: Arc::new(config.notifications.clone()),
+        hook: config.users.submit_hook.clone().map(SubmitHookRunner::new),
+        groups: GroupResolver::new(config.users.sends_accounts.clone()),
         has_caught_up: Arc::default(),
         chunk_store: Arc::new(ChunkStore::new(config)),
         transfers: Arc::default(),

@@ -114,7 +114,7 @@ fn table_row(name: &str, outcome: &ServingOutcome) -> String {
         "{name:<14}  {:>11.3}  {:>10.3}  {:>8.2}  {:>12.1}  {:>13.3}  {:>6}\n",
         outcome.mean_ttft_s,
         outcome.p99_ttft_s,
-        100.0 * outcome.missed,
+        100.0 * outcome.miss_rate,
         100.0 * outcome.cache_hit_rate,
         outcome.replica_hours,
         outcome.starts
@@ -126,7 +126,7 @@ fn to_json(outcome: &ServingOutcome) -> Value {
         "requests": outcome.requests,
         "mean_first_token_seconds": outcome.mean_ttft_s,
         "p99_first_token_seconds": outcome.p99_ttft_s,
-        "missed": outcome.missed,
+        "missed": outcome.miss_rate,
         "cache_hits": outcome.cache_hit_rate,
         "replica_hours": outcome.replica_hours,
         "starts": outcome.starts,

@@ -95,7 +95,7 @@ async fn apply(client: &Client, imported: &ImportedSite) -> Result<Vec<String>, 
     }
 
     // These masters predate teams, and take only changes to single queues.
-    if imported.needs_teams() {
+    if imported.needs_full_config() {
         let message =
             "these masters cannot enforce the site's restrictions, so nothing was changed";
         return Err(CliError::local(message, "upgrade all masters first"));
@@ -278,7 +278,7 @@ fn build_output(
     };
     // A script may create a queue for each entry, which must not open partitions that take no jobs in Slurm.
     let mut queues = imported.queue_changes();
-    queues.retain(|name, _| !imported.idle_partitions.contains(*name));
+    queues.retain(|name, _| !imported.unusable_partitions.contains(*name));
     CommandOutput {
         text: printable_lines(text.trim_end()) + "\n",
         json: json!({

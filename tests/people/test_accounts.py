@@ -266,7 +266,7 @@ class OneHost(Scenario):
 
     @classmethod
     def setUpClass(cls):
-        cls.begin(tls=False, short_detectors=True, keys='socket = "OWN/berth.sock"\naccounts = "send"')
+        cls.begin(tls=False, production_timeouts=True, keys='socket = "OWN/berth.sock"\naccounts = "send"')
         cls.cluster.agent("n1", "account_rules.same_name = false")
 
     def test_callers_are_who_the_kernel_says(self):

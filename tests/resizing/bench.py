@@ -64,7 +64,7 @@ def pause(job: Job, pid: int, since: float) -> tuple[float, int]:
 
 def in_place() -> None:
     pauses: dict[str, list[tuple[float, int]]] = {}
-    with Cluster(short_detectors=True) as cluster:
+    with Cluster(production_timeouts=True) as cluster:
         command = f"python {ROOT}/examples/gang/train.py --width 2500 --steps 99999 --sleep 0.1 --log {{log}}"
         job = cluster.submit(command, workers=2, restart={"max_restarts": 99})
         pids = job.trains(2)
@@ -111,7 +111,7 @@ def silent_node(cluster: Cluster, command: str) -> None:
 
 
 def overhead() -> None:
-    with Cluster(short_detectors=True) as cluster:
+    with Cluster(production_timeouts=True) as cluster:
         job = cluster.submit(f"python {PROGRAMS}/overhead.py", workers=2)
         job.wait()
         print("steps of 100 ms that are never resized, beside a plain loop:", job.logs().strip())

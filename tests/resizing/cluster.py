@@ -32,8 +32,8 @@ class Step(NamedTuple):
 class Cluster(harness.Cluster):
     """Its directory is also where jobs work."""
 
-    def __init__(self, masters: int = 1, agents: int = 2, gpus: int = 2, policy: str = "fifo", short_detectors: bool = False) -> None:
-        super().__init__(masters, short_detectors=short_detectors)
+    def __init__(self, masters: int = 1, agents: int = 2, gpus: int = 2, policy: str = "fifo", production_timeouts: bool = False) -> None:
+        super().__init__(masters, production_timeouts=production_timeouts)
         self._jobs = 0
         try:
             self.start_masters({"policy": policy})

@@ -117,7 +117,7 @@ class Long(unittest.TestCase):
 
     def test_anybody_may_die_in_the_middle_of_a_change(self):
         dice = random.Random(1)
-        with Cluster(masters=3, short_detectors=True) as cluster:
+        with Cluster(masters=3, production_timeouts=True) as cluster:
             job = cluster.submit(f"{TRAIN} {SLOW} --steps 99999", workers=2, restart=MANY, checkpoint={"every": "1s"})
             pids = job.trains(2)
             for turn in range(30):

@@ -48,7 +48,7 @@ pub struct ClusterOptions {
     pub proxied: bool,
     /// Detect lost nodes and leaders as fast as in production: for tests about failures. Otherwise the timeouts are so
     /// long that a busy machine loses neither.
-    pub short_detectors: bool,
+    pub production_timeouts: bool,
     pub settings: MasterSettings,
     /// Parent of the cluster's directory; the system's temporary directory if `None`.
     pub dir: Option<PathBuf>,
@@ -65,7 +65,7 @@ impl Default for ClusterOptions {
             skewed_clocks: false,
             faulty_disks: false,
             proxied: false,
-            short_detectors: false,
+            production_timeouts: false,
             settings: MasterSettings::default(),
             dir: None,
         }
@@ -325,7 +325,7 @@ impl TestCluster {
             listen: &listen,
             masters: &masters,
             join,
-            short_detectors: self.options.short_detectors,
+            production_timeouts: self.options.production_timeouts,
             settings: &self.options.settings,
         };
         std::fs::write(&master.config, file.to_toml())
@@ -435,7 +435,7 @@ impl TestCluster {
             nvml_library: library.as_deref(),
             port_first,
             port_count: PORTS_PER_AGENT,
-            short_detectors: self.options.short_detectors,
+            production_timeouts: self.options.production_timeouts,
         };
         std::fs::write(&agent.config, file.to_toml())
             .with_context(|| format!("cannot write {}", agent.config.display()))?;

@@ -33,7 +33,7 @@ pub(crate) struct MasterConfigFile<'a> {
     /// Whether the master joins a running cluster instead of bootstrapping one.
     pub(crate) join: bool,
     /// Whether to keep the production timeouts. Otherwise they are raised, so that a busy machine triggers none.
-    pub(crate) short_detectors: bool,
+    pub(crate) production_timeouts: bool,
     pub(crate) settings: &'a MasterSettings,
 }
 
@@ -83,7 +83,7 @@ impl MasterConfigFile<'_> {
         }
 
         let mut timeouts = BTreeMap::new();
-        if !self.short_detectors {
+        if !self.production_timeouts {
             timeouts.extend([("node", "2m"), ("lease", "2m")]);
             if self.masters.len() > 1 {
                 // These stay fairly short, because a new cluster waits this long for its first election.
@@ -114,7 +114,7 @@ pub(crate) struct AgentConfigFile<'a> {
     pub(crate) port_first: u16,
     pub(crate) port_count: u16,
     /// Whether to keep the production timeout for a silent master.
-    pub(crate) short_detectors: bool,
+    pub(crate) production_timeouts: bool,
 }
 
 impl AgentConfigFile<'_> {
@@ -125,7 +125,7 @@ impl AgentConfigFile<'_> {
              accounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{port_last}\"\n",
             self.name, self.data_dir, self.masters, self.cpus, self.port_first
         );
-        if !self.short_detectors {
+        if !self.production_timeouts {
             text.push_str("silence = \"1m\"\n");
         }
         // A top-level key must precede the first table.

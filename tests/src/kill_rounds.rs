@@ -110,7 +110,7 @@ pub async fn run(
 ) -> anyhow::Result<KillRoundsReport> {
     let cluster_options = ClusterOptions {
         dir: options.dir.clone(),
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     };
     let mut cluster = TestCluster::start(cluster_options).await?;

@@ -83,7 +83,7 @@ pub async fn run(
             ..MasterSettings::default()
         },
         dir: options.dir.clone(),
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     };
     let mut cluster = TestCluster::start(cluster_options).await?;

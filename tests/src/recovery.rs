@@ -66,7 +66,7 @@ pub async fn measure_leader_kills(
         agents: 1,
         gpus: 1,
         dir,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     };
     let mut cluster = TestCluster::start(options).await?;
@@ -270,7 +270,7 @@ pub async fn measure_node_kills(
 ) -> anyhow::Result<NodeLossTimes> {
     let options = ClusterOptions {
         dir,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     };
     let mut cluster = TestCluster::start(options).await?;
@@ -350,7 +350,7 @@ pub async fn measure_task_kills(
 ) -> anyhow::Result<LatencySamples> {
     let options = ClusterOptions {
         dir,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     };
     let mut cluster = TestCluster::start(options).await?;

@@ -173,7 +173,7 @@ pub(super) async fn timeline(server: &UiServer, params: &RequestParams) -> Resul
     let first_row = params.number("first")?.unwrap_or(0);
     let tiles = tiles::refresh_and_lock(server).await?;
     let nodes = gpu_nodes(&tiles, params.text("node").unwrap_or_default());
-    let now_ms = tiles.last.time_ms;
+    let now_ms = tiles.last_response.time_ms;
     // Other queries need this lock, so release it before the slow refresh.
     drop(tiles);
     let count = nodes.len();

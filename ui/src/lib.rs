@@ -107,7 +107,10 @@ async fn route(
                 "teams" => (String::new(), head.uri.to_string()),
                 _ => (user.name.clone(), head.uri.to_string()),
             };
-            let next_event = tiles::refresh_and_lock(server).await?.last.next_event;
+            let next_event = tiles::refresh_and_lock(server)
+                .await?
+                .last_response
+                .next_event;
             let read = queries::answer(server, &user, &segments, &params);
             server.cache.get_or_fetch(key, next_event, read).await?
         }

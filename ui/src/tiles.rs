@@ -132,10 +132,10 @@ pub(super) async fn changes(
         count: overview.nodes.len(),
         nodes,
         jobs,
-        waiting: overview.last.waiting,
-        running: overview.last.running,
-        time_ms: overview.last.time_ms,
-        alarm: &overview.last.alarm,
+        waiting: overview.last_response.waiting,
+        running: overview.last_response.running,
+        time_ms: overview.last_response.time_ms,
+        alarm: &overview.last_response.alarm,
     };
     let text = serde_json::to_string(&delta).unwrap_or_default();
     Ok(CacheableBody::json(text))

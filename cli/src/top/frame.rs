@@ -108,9 +108,9 @@ fn cluster_summary(overview: &OverviewCache) -> String {
         "nodes: {}; GPUs: {allocated} of {} allocated; jobs: {} running, {} pending  {}",
         overview.nodes.len(),
         gpus().count(),
-        overview.last.running,
-        overview.last.waiting,
-        printable(&overview.last.alarm)
+        overview.last_response.running,
+        overview.last_response.waiting,
+        printable(&overview.last_response.alarm)
     )
 }
 

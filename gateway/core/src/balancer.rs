@@ -170,7 +170,7 @@ impl LoadBalancer {
             });
             replica.attempt = attempt;
             replica.is_ready = true;
-            replica.remote_in_flight = endpoint.open;
+            replica.remote_in_flight = endpoint.in_flight;
             replica.canary_since = endpoint
                 .is_canary
                 .then(|| replica.canary_since.unwrap_or(now));

@@ -67,7 +67,7 @@ impl ReplicaState {
         ReplicaEndpoint {
             job,
             epoch,
-            open: self.in_flight,
+            in_flight: self.in_flight,
             succeeded: std::mem::take(&mut self.succeeded),
             failed: std::mem::take(&mut self.failed),
             ejections: self.health.ejections,

@@ -590,7 +590,7 @@ fn gateways_share_max_concurrency_by_age_and_drop_stale_peer_load() {
             waited_ms,
             ..route(1)
         };
-        route.endpoints[0].open = open;
+        route.endpoints[0].in_flight = open;
         route
     };
     let mut first = balancer(peer_route(0, 0));

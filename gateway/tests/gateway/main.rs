@@ -218,7 +218,7 @@ async fn stream_is_relayed_immediately_outlives_route_and_ends_with_client() {
         .send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n")
         .await;
     assert!(client.read_until("first").await.starts_with("HTTP/1.1 200"));
-    assert_eq!(gateway.inner.report().holds[0].open, 1);
+    assert_eq!(gateway.inner.report().holds[0].in_flight, 1);
 
     // The client's disconnect closes the connection to the replica.
     drop(client);
@@ -236,7 +236,7 @@ async fn client_disconnect_before_first_byte_reaches_replica() {
     drop(client);
     assert_eq!(server.read_rest().await, "{}");
     gateway
-        .wait_for_report(|report| report.holds[0].open == 0)
+        .wait_for_report(|report| report.holds[0].in_flight == 0)
         .await;
 }
 
@@ -453,10 +453,10 @@ async fn websocket_counts_as_in_flight_until_closed() {
     let (mut client, mut server) = gateway.open_websocket(&replica).await;
     client.send("ping").await;
     assert_eq!(server.read_until("ping").await, "ping");
-    assert_eq!(gateway.inner.report().holds[0].open, 1);
+    assert_eq!(gateway.inner.report().holds[0].in_flight, 1);
     drop((client, server));
     gateway
-        .wait_for_report(|report| report.holds[0].open == 0)
+        .wait_for_report(|report| report.holds[0].in_flight == 0)
         .await;
 }
 

@@ -82,7 +82,7 @@ fn base_summary(job: &JobView) -> Value {
         "usage": usage_value(usage::total(job).as_ref()),
         "figures": Value::from_iter(metrics.map(|(name, metric)| (name.clone(), metric.value()))),
         "workflow": job.spec.starts.workflow,
-        "expected_start_at": job.expected.map(|expected| rfc3339(expected.at_ms)),
+        "expected_start_at": job.expected_start.map(|expected| rfc3339(expected.at_ms)),
     })
 }
 

@@ -11,14 +11,14 @@ pub fn usage_value(usage: Option<&MeasuredUsage>) -> Value {
         return Value::Null;
     };
     let non_zero = |amount: u64| (amount > 0).then_some(amount);
-    // The `read_ms` fields and `task_ms` are the time that the samples cover.
-    let has_gpu_memory = usage.gpu_mem_read_ms > 0;
+    // The `sampled_ms` fields and `task_ms` are the time that the samples cover.
+    let has_gpu_memory = usage.gpu_mem_sampled_ms > 0;
     let has_cpu = usage.task_ms > 0;
     json!({
         "gpu_utilisation": usage.utilisation(),
-        "gpu_utilisation_peak": (usage.read_ms > 0).then(|| f64::from(usage.peak_pct) / 100.0),
+        "gpu_utilisation_peak": (usage.sampled_ms > 0).then(|| f64::from(usage.peak_pct) / 100.0),
         "gpu_utilisation_shared": usage.shared_utilisation(),
-        "gpu_seconds_read": seconds(usage.read_ms.saturating_add(usage.shared_read_ms)),
+        "gpu_seconds_read": seconds(usage.sampled_ms.saturating_add(usage.shared_sampled_ms)),
         "gpu_memory_mean_bytes": usage.gpu_mem_mean_bytes(),
         "gpu_memory_peak_bytes": has_gpu_memory.then_some(usage.gpu_mem_peak_bytes),
         "gpu_memory_total_bytes": non_zero(usage.gpu_mem_total_bytes),

@@ -100,10 +100,10 @@ impl LauncherFile {
     pub(super) fn template(&self) -> LauncherSpec {
         LauncherSpec {
             name: self.name.clone(),
-            drops: self.drops.clone(),
+            stripped_words: self.drops.clone(),
             prepare: self.prepare.clone(),
-            first: self.first.clone(),
-            each: self.each.clone(),
+            head_script: self.first.clone(),
+            worker_script: self.each.clone(),
             ready: self.ready.clone(),
             command: self.command.clone(),
             ssh: self.ssh,

@@ -1,7 +1,7 @@
 //! Generates the script that each worker of a launcher runs. The scripts use bash, which can probe TCP ports.
 //!
-//! Some launchers, such as Ray's, have a head: the first worker starts a service (`first`) and runs the job's command,
-//! and every worker joins that service (`each`).
+//! Some launchers, such as Ray's, have a head: the first worker starts a service (`head_script`) and runs the job's
+//! command, and every worker joins that service (`worker_script`).
 
 use berth_types::{GroupSpec, LauncherSpec, MILLI};
 
@@ -45,7 +45,7 @@ pub(crate) fn worker_command(
 ) -> Vec<String> {
     let mut script = ScriptExpander::new(values);
     // Launchers that take a whole command, rather than a Python script, can leave its prefix in place.
-    let takes_script = launcher.drops.iter().any(|word| word == "python");
+    let takes_script = launcher.stripped_words.iter().any(|word| word == "python");
     let (prefix, rest) = if takes_script {
         prefix::split(&group.command, values).unzip()
     } else {
@@ -91,7 +91,7 @@ impl WorkerScript<'_> {
             let ready = self.expand(non_empty_or(&launcher.ready, DEFAULT_READY_CHECK));
             lines.push(format!("ready() {{ {}\n}}", ready.trim()));
             if !is_first_group || self.group.has_head() {
-                let join = self.expand(non_empty_or(&launcher.each, "sleep infinity"));
+                let join = self.expand(non_empty_or(&launcher.worker_script, "sleep infinity"));
                 let serve = format!("until ready; do sleep 0.2; done\n{}", join.trim());
                 if !self.group.has_head() {
                     // The head is in another group, so these workers only serve it.
@@ -103,10 +103,10 @@ impl WorkerScript<'_> {
                     "if [ $BERTH_GROUP_RANK != 0 ]; then\n{serve}\nexit\nfi"
                 ));
             }
-            lines.push(self.in_background(&launcher.first));
+            lines.push(self.in_background(&launcher.head_script));
             lines.push(AWAIT_SERVICE.to_owned());
-            if !launcher.each.is_empty() {
-                lines.push(self.in_background(&launcher.each));
+            if !launcher.worker_script.is_empty() {
+                lines.push(self.in_background(&launcher.worker_script));
             }
         }
 
@@ -180,7 +180,7 @@ fn user_command(
 ) -> String {
     if let Some(text) = shell_script(command) {
         let mut text = text.trim();
-        for word in &launcher.drops {
+        for word in &launcher.stripped_words {
             if let Some(rest) = text.strip_prefix(word.as_str())
                 && rest.starts_with(char::is_whitespace)
             {
@@ -190,7 +190,7 @@ fn user_command(
         return script.expand(&resume::expand_in_script(text, values));
     }
     let mut words = command;
-    for dropped in &launcher.drops {
+    for dropped in &launcher.stripped_words {
         // An entry may have several words. It is kept if no command would remain.
         let count = dropped.split(' ').count();
         if words.len() > count && words[..count].iter().eq(dropped.split(' ')) {

@@ -121,7 +121,7 @@ pub struct Bridge {
     pub(crate) cache: ObjectCache,
     query: PodQuery,
     pub(crate) jobs: BTreeMap<JobId, Arc<PodJob>>,
-    /// See [`PodSync::knows_workloads`].
+    /// See [`PodSync::supports_workloads`].
     pub(crate) supports_workloads: bool,
     cluster_version: u32,
     /// The cluster version with which the cluster was created.
@@ -310,8 +310,8 @@ impl Bridge {
             reasons_from: sync.more_reasons,
         };
         // What is reported about a node depends on what the masters support.
-        self.cache.dirty.all_nodes |= self.supports_workloads != sync.knows_workloads;
-        self.supports_workloads = sync.knows_workloads;
+        self.cache.dirty.all_nodes |= self.supports_workloads != sync.supports_workloads;
+        self.supports_workloads = sync.supports_workloads;
         self.cache.dirty.all_nodes |= self.cluster_version != sync.cluster_version;
         self.cluster_version = sync.cluster_version;
         self.initial_version = sync.initial_version;

@@ -165,7 +165,7 @@ impl Bridge {
             return false;
         }
         let needs_binding = |(task, pod): &TaskPod| {
-            !task.runs && !task.has_ended && pod.bound_attempt != Some((job.id, job.epoch))
+            !task.is_running && !task.has_ended && pod.bound_attempt != Some((job.id, job.epoch))
         };
         let to_bind: Vec<_> = pairs.clone().filter(needs_binding).collect();
         let Err(reason) = self.advance_binding(job, &to_bind) else {
@@ -370,7 +370,7 @@ impl Bridge {
     fn advance_task(&mut self, job: &PodJob, (task, pod): TaskPod) -> Option<PodTermination> {
         let is_bound = pod.bound_attempt == Some((job.id, job.epoch)) || pod.node == task.node;
         let end = match (&pod.termination, &job.stop) {
-            (Some(end), _) if is_bound || task.runs => end.clone(),
+            (Some(end), _) if is_bound || task.is_running => end.clone(),
             (Some(_), _) => PodTermination::DELETED,
             // Another scheduler bound the pod, so it counts as a foreign pod.
             (None, _) if !is_bound && !pod.node.is_empty() => {
@@ -405,7 +405,7 @@ impl Bridge {
                         }
                     }
                 }
-                return (pod.is_running && !task.runs).then_some(PodTermination {
+                return (pod.is_running && !task.is_running).then_some(PodTermination {
                     step: PodTransition::Runs,
                     ..PodTermination::DELETED
                 });

@@ -349,7 +349,7 @@ impl Bridge {
             }
             let pod = self.cache.pods.get(&task.pod.uid);
             let has_terminated = pod.is_some_and(|pod| pod.termination.is_some());
-            let is_in_takeover = task.pod.is_late && !task.runs;
+            let is_in_takeover = task.pod.is_late && !task.is_running;
             if !has_terminated && !is_in_takeover && job.stop.is_none() {
                 continue;
             }

@@ -397,7 +397,7 @@ impl Bridge {
                 epoch: job.epoch,
                 rank: Rank(rank as u32),
             },
-            before: job.tasks[rank].pod.uid.clone(),
+            previous_uid: job.tasks[rank].pod.uid.clone(),
             pod,
         });
     }

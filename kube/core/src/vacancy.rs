@@ -197,7 +197,7 @@ impl Bridge {
             let is_submitting = self.submit_replacement(job, task, peers).is_some();
             return is_submitting && kept_ms < SUBMISSION_WAIT_MS;
         }
-        if task.runs {
+        if task.is_running {
             // A takeover by the same pod tells the masters that nothing runs in this placement.
             self.report_takeover(job, rank, task.pod.clone());
         }

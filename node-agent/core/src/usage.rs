@@ -56,16 +56,16 @@ impl UsageMeter {
                 self.busy_gpus.insert(gpu);
             }
             if sample.is_alone {
-                usage.read_ms = sample.span_ms;
+                usage.sampled_ms = sample.span_ms;
                 usage.busy_ms = busy_ms;
                 usage.peak_pct = percent as u32;
             } else {
-                usage.shared_read_ms = sample.span_ms;
+                usage.shared_sampled_ms = sample.span_ms;
                 usage.shared_busy_ms = busy_ms;
             }
         }
         if let Some(bytes) = sample.mem_bytes {
-            usage.gpu_mem_read_ms = sample.span_ms;
+            usage.gpu_mem_sampled_ms = sample.span_ms;
             usage.gpu_mem_mib_ms = (bytes >> 20).saturating_mul(sample.span_ms);
             usage.gpu_mem_peak_bytes = bytes;
             usage.gpu_mem_total_bytes = sample.digest.mem_total_bytes.unwrap_or(0);

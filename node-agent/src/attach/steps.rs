@@ -101,16 +101,16 @@ pub(crate) fn spawn_request(
         })?;
 
     // Switching accounts and pinning CPUs must happen before the exec.
-    let needs_setup = manifest.account().is_some() || !manifest.entry.cpus.is_empty();
+    let needs_setup = manifest.account().is_some() || !manifest.exec_setup.cpus.is_empty();
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
         args: host_args(&socket, terminal_idle),
         env,
-        entry: needs_setup.then(|| ExecSetup {
+        exec_setup: needs_setup.then(|| ExecSetup {
             work_dir: work_dir.clone(),
             output: Some(["/dev/null"; 2].map(String::from)),
-            ..manifest.entry.clone()
+            ..manifest.exec_setup.clone()
         }),
         work_dir,
         // The keeper ignores these three for a step.

@@ -172,7 +172,7 @@ impl TargetLookup {
             let mut env: Vec<_> = serde_json::from_slice(&file).ok()?;
             let container = serde_json::to_string(container).ok()?;
             env.push((container::CONTAINER_VARIABLE.to_owned(), container));
-            Some((env, manifest.entry.work_dir.clone()))
+            Some((env, manifest.exec_setup.work_dir.clone()))
         };
         // With per-user accounts, a task without a uid runs as root. Another user's process must not pass for it.
         let root_uid = self.preparer.accounts.is_per_user().then_some(0);

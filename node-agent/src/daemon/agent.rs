@@ -365,7 +365,7 @@ impl Agent {
             }
             // A prolog runs before any manifest is written, so fall back to what the leader sent.
             let owner = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
-                Ok(manifest) => Ok((manifest.entry.account, manifest.entry.umask)),
+                Ok(manifest) => Ok((manifest.exec_setup.account, manifest.exec_setup.umask)),
                 Err(_) => preparer
                     .accounts
                     .resolve(&user, sent_account.as_ref())
@@ -519,7 +519,7 @@ fn node_spec(
             .clone(),
         admission: NodeAdmission {
             users: preparer.accounts.allowed_users().to_vec(),
-            abilities,
+            capabilities: abilities,
             ..config.node.admission.clone()
         },
         ..config.node.clone()

@@ -255,7 +255,7 @@ fn as_job_account<T>(
     let account = match TaskManifest::load_for_attempt(&preparer.layout, job, epoch) {
         // Where tasks run as the agent, no manifest is needed to know the account.
         Err(_) if !preparer.accounts.is_per_user() => Ok(None),
-        loaded => loaded.map(|manifest| manifest.entry.account),
+        loaded => loaded.map(|manifest| manifest.exec_setup.account),
     };
     account
         .and_then(|account| as_account(account.as_ref(), work))

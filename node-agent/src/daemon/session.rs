@@ -148,7 +148,7 @@ impl Agent {
 
         self.preparer.cache.leader.send_replace(address.clone());
         // Masters of version 0.1.0 complain about unknown messages, so send this only if needed.
-        if self.node.admission.abilities.datasets
+        if self.node.admission.capabilities.datasets
             || !self.preparer.cache.contents().items.is_empty()
         {
             self.report_cache_contents();

@@ -55,7 +55,7 @@ impl Agent {
         // Checking here is cheaper than waking a thread.
         if TaskManifest::exists(&self.layout, key) {
             let layout = self.layout.clone();
-            crate::blocking::spawn(move || output::close(&layout, key));
+            crate::blocking::spawn(move || output::record_end_offsets(&layout, key));
         }
         for task_mounts in self.preparer.task_mounts() {
             if task_mounts.path(key).exists() {

@@ -42,7 +42,7 @@ pub(crate) fn wrap_request(
     request: SpawnRequest,
     has_input: bool,
 ) -> SpawnRequest {
-    let Some(setup) = request.entry else {
+    let Some(setup) = request.exec_setup else {
         return request;
     };
     let spec = TrampolineSpec {
@@ -71,7 +71,7 @@ pub(crate) fn wrap_request(
         work_dir: "/".to_owned(),
         // The keeper opens files in this directory with its own privileges, so it must not be one that a user controls.
         task_dir: layout.keeper_dir().display().to_string(),
-        entry: None,
+        exec_setup: None,
         ..request
     }
 }

@@ -214,7 +214,7 @@ impl TaskConfinement {
         limits: &CgroupLimits,
     ) -> Result<Option<File>, String> {
         // With a `cover`, a private `/dev` hides the devices instead of the cgroup's filter.
-        let denied_devices: &[String] = match &request.entry {
+        let denied_devices: &[String] = match &request.exec_setup {
             Some(setup) if setup.cover.is_empty() => &setup.hidden,
             _ => &[],
         };

@@ -95,8 +95,8 @@ pub struct SpawnRequest {
     pub memo: Vec<u8>,
     /// Pre-exec setup, which supersedes `work_dir` and the log files. Since version 5: an older keeper would ignore it,
     /// and must never be sent one.
-    #[serde(default)]
-    pub entry: Option<ExecSetup>,
+    #[serde(default, rename = "entry")]
+    pub exec_setup: Option<ExecSetup>,
 }
 
 /// A reply or notification from the keeper.

@@ -259,7 +259,8 @@ impl Keeper {
         epoll::add(&keeper.epoll, &keeper.listener, token, EventFlags::IN)
             .map_err(KeeperError::io("poll the socket"))?;
         let pid = std::process::id().to_string();
-        std::fs::write(keeper.layout.keeper_pid(), pid).map_err(KeeperError::io("write pid"))?;
+        std::fs::write(keeper.layout.keeper_pid_file(), pid)
+            .map_err(KeeperError::io("write pid"))?;
         Ok(keeper)
     }
 

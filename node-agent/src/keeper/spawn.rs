@@ -33,7 +33,7 @@ pub fn spawn(
         .try_clone()
         .map_err(|e| node_fault(format!("no file for stdin: {e}")))?;
     let account = request
-        .entry
+        .exec_setup
         .as_ref()
         .and_then(|setup| setup.account.as_ref());
     // Diagnosing a failure reads the user's files, so it is done under their account.
@@ -43,7 +43,7 @@ pub fn spawn(
     };
     let mut command = build_command(request, cgroup_procs, request.fence).map_err(failed)?;
     // A pre-exec setup would open the output files itself.
-    if request.entry.is_none() {
+    if request.exec_setup.is_none() {
         let dir = Path::new(&request.task_dir);
         let open_log = |name: &str| {
             let path = dir.join(name);
@@ -88,7 +88,7 @@ pub(super) fn build_command(
     if fence {
         enter::kill_on_parent_exit(&mut command);
     }
-    match &request.entry {
+    match &request.exec_setup {
         Some(setup) => setup.apply(&mut command)?,
         None => {
             command.current_dir(&request.work_dir);
@@ -109,7 +109,7 @@ fn spawn_failure(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitReco
         node_fault,
         usage: None,
     };
-    if let Some(setup) = &request.entry
+    if let Some(setup) = &request.exec_setup
         && let Some((reason, node_fault)) = setup.describe_failure(error)
     {
         return record(NO_EXIT_CODE, reason, node_fault);

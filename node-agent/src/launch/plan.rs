@@ -113,7 +113,7 @@ impl LaunchPlan {
     ) -> Result<Self, PrepareError> {
         let origin = legacy::origin(launch);
         let mut manifest = std::mem::take(&mut resources.manifest);
-        manifest.entry.cpus =
+        manifest.exec_setup.cpus =
             node.cores
                 .affinity_for(&visible_gpus(launch), launch.millicpu, &node.gpu_numa);
         assign_gpus(launch, node, &resources.device_files, &mut manifest)?;
@@ -139,7 +139,7 @@ impl LaunchPlan {
         }
         if let Some(container) = &manifest.container {
             let has_tty = matches!(stdin, StdinSource::Terminal(_));
-            let dir = &manifest.entry.work_dir;
+            let dir = &manifest.exec_setup.work_dir;
             // Only the container can tell whether the program is missing, so it prints the message itself.
             let if_missing = not_found_message.take();
             (command, env) = container.wrap(&command, env, dir, has_tty, if_missing.as_deref());
@@ -154,7 +154,7 @@ impl LaunchPlan {
             needs_manifest: manifest.account().is_some()
                 || manifest.input.is_some()
                 || node.gpu_files.is_some()
-                || !manifest.entry.cpus.is_empty()
+                || !manifest.exec_setup.cpus.is_empty()
                 || launch.batch.is_some()
                 || launch.setup.is_some(),
             manifest,
@@ -185,11 +185,11 @@ impl LaunchPlan {
             program: program.display().to_string(),
             args,
             env: self.env.into_iter().collect(),
-            work_dir: self.manifest.entry.work_dir.clone(),
+            work_dir: self.manifest.exec_setup.work_dir.clone(),
             task_dir: node.layout.task_dir(self.key).display().to_string(),
             fence: false,
             memo: Vec::new(),
-            entry: self.needs_manifest.then_some(self.manifest.entry),
+            exec_setup: self.needs_manifest.then_some(self.manifest.exec_setup),
         };
         match self.stdin {
             // The trampoline starts the process that feeds stdin, and then becomes the program.
@@ -220,10 +220,10 @@ fn assign_gpus(
     manifest: &mut TaskManifest,
 ) -> Result<(), PrepareError> {
     if let Some(files) = &node.gpu_files {
-        manifest.entry.hidden = hidden_devices(launch, files, device_files)?;
+        manifest.exec_setup.hidden = hidden_devices(launch, files, device_files)?;
         if node.uses_private_dev {
             // A non-empty `cover` is what selects a private `/dev`.
-            manifest.entry.cover = node.layout.cover_file().display().to_string();
+            manifest.exec_setup.cover = node.layout.cover_file().display().to_string();
         }
     }
     // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
@@ -287,7 +287,8 @@ fn cuda_ordinals(
     manifest: &TaskManifest,
 ) -> Vec<String> {
     let container = manifest.container.as_ref();
-    if manifest.entry.hidden.is_empty() && container.is_none_or(ContainerSpec::has_all_devices) {
+    if manifest.exec_setup.hidden.is_empty() && container.is_none_or(ContainerSpec::has_all_devices)
+    {
         node.cuda_ordinals.clone()
     } else {
         ordinals_within_job(launch, node)
@@ -372,7 +373,7 @@ fn environment(
             Some(_) => ordinals_within_job(launch, node),
             None => cuda_ordinals(launch, node, manifest),
         },
-        work_dir: manifest.entry.work_dir.clone(),
+        work_dir: manifest.exec_setup.work_dir.clone(),
         now_s: resources.now_s,
         uid_gid: resources.uid_gid,
         etc_hosts: resources.etc_hosts.clone(),
@@ -387,7 +388,7 @@ fn environment(
         env.insert("ROCR_VISIBLE_DEVICES".into(), devices);
     }
     // A process forked from a standby cannot enter the mount namespace that bind mounts need.
-    if node.standby == Some(Ok(())) && manifest.entry.binds.is_empty() {
+    if node.standby == Some(Ok(())) && manifest.exec_setup.binds.is_empty() {
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
         env.insert(
             python::STANDBY_VARIABLE.into(),

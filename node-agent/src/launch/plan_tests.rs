@@ -47,7 +47,7 @@ fn case(changes: &[InputChange]) -> PlanInputs {
         },
         resources: PreparedResources::default(),
     };
-    case.resources.manifest.entry.work_dir = "/work".into();
+    case.resources.manifest.exec_setup.work_dir = "/work".into();
     for change in changes {
         change(&mut case);
     }
@@ -69,7 +69,7 @@ fn origin(case: &mut PlanInputs) -> &mut SubmitContext {
 }
 
 fn account(case: &mut PlanInputs) {
-    case.resources.manifest.entry = ExecSetup::for_account(Some(&UnixAccount {
+    case.resources.manifest.exec_setup = ExecSetup::for_account(Some(&UnixAccount {
         name: "ada".into(),
         uid: 1000,
         home: "/home/ada".into(),
@@ -257,7 +257,7 @@ fn spawn_request_names_program_or_its_wrapper() {
         assert_eq!(command, ["train", "it's $HOME"], "{row}");
         assert_eq!(wrapper.join(" "), *prefix, "{row}");
         assert_eq!(request.program, *program, "{row}");
-        assert_eq!(request.entry.is_some(), *has_entry, "{row}");
+        assert_eq!(request.exec_setup.is_some(), *has_entry, "{row}");
     }
 }
 
@@ -271,7 +271,7 @@ fn manifest_records_input_step() {
 
 #[test]
 fn gpus_outside_the_job_are_hidden() {
-    let hidden = |changes| request(changes).entry.unwrap().hidden;
+    let hidden = |changes| request(changes).exec_setup.unwrap().hidden;
     assert_eq!(
         hidden(&[hide_gpus, second_gpu]),
         ["/dev/nvidia4", "/dev/nvidia6"]
@@ -344,7 +344,7 @@ fn cuda_ordinals_are_relative_to_visible_gpus() {
     ];
     for (changes, hidden, visible) in rows {
         let plan = plan(changes).unwrap();
-        assert_eq!(plan.manifest.entry.hidden, *hidden);
+        assert_eq!(plan.manifest.exec_setup.hidden, *hidden);
         assert_eq!(plan.env["CUDA_VISIBLE_DEVICES"], *visible);
     }
 }

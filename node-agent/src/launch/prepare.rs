@@ -177,7 +177,7 @@ impl TaskPreparer {
             warn_of_missing_virtualenvs(launch, &mut warnings);
             let work_dir = choose_work_dir(launch, &mut warnings)?;
             let mode = match account {
-                Some(_) => 0o777 & !manifest.entry.umask,
+                Some(_) => 0o777 & !manifest.exec_setup.umask,
                 None => MODE_BY_AGENT_UMASK,
             };
             let in_data_dir = launch.checkpoint_dir.is_empty();
@@ -185,7 +185,7 @@ impl TaskPreparer {
             Ok(work_dir)
         });
         let work_dir = work_dir.map_err(PrepareError::node_error).flatten()?;
-        manifest.entry.work_dir = work_dir.unwrap_or_else(|| task_dir.display().to_string());
+        manifest.exec_setup.work_dir = work_dir.unwrap_or_else(|| task_dir.display().to_string());
 
         let (resume, damaged) = self.copies.choose_resume_checkpoint(launch, account)?;
         let mut prepared = PreparedTask {
@@ -203,7 +203,7 @@ impl TaskPreparer {
         for warning in &warnings {
             manifest::log_notice(&self.layout, key, warning);
         }
-        prepared.work_dir.clone_from(&manifest.entry.work_dir);
+        prepared.work_dir.clone_from(&manifest.exec_setup.work_dir);
         Ok(collect_resources(launch, prepared, manifest))
     }
 
@@ -229,7 +229,7 @@ impl TaskPreparer {
             ["stdout.log", "stderr.log"].map(|name| task_dir.join(name).display().to_string()),
         );
         let manifest = TaskManifest {
-            entry,
+            exec_setup: entry,
             ..TaskManifest::default()
         };
         if let Some(attempt) = task_dir.parent()

@@ -35,13 +35,13 @@ impl TaskPreparer {
                 .cache
                 .unpack(&launch.user, upload, &job_dir, manifest.account())
                 .map_err(|error| error.with_subject("the upload"))?;
-            manifest.entry.work_dir = unpacked.display().to_string();
+            manifest.exec_setup.work_dir = unpacked.display().to_string();
         }
 
         // Output paths are relative to the submit directory, unless the job has a working directory of its own.
         let mut output_base = legacy::origin(launch).directory;
         if output_base.is_empty() || !launch.work_dir.is_empty() || setup.upload.is_some() {
-            output_base.clone_from(&manifest.entry.work_dir);
+            output_base.clone_from(&manifest.exec_setup.work_dir);
         }
         output::redirect(launch, setup, Path::new(&output_base), manifest)?;
 
@@ -169,7 +169,7 @@ impl TaskPreparer {
         // Mount the whole data directory, because the task socket in it is recreated when the agent restarts.
         let mut paths = vec![
             self.layout.root().to_owned(),
-            (&manifest.entry.work_dir).into(),
+            (&manifest.exec_setup.work_dir).into(),
             (&prepared.checkpoint_dir).into(),
         ];
         if let Some(checkpoint) = &prepared.resume {

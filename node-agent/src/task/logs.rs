@@ -397,7 +397,7 @@ fn open_range(
     layout.task_dir(key).metadata().map_err(|_| None)?;
     let manifest = TaskManifest::load(layout, key).map_err(|_| None)?;
     let open = |path: &Path| as_account(manifest.account(), || open_regular(path)).flatten();
-    let (index, path) = match (stream, &manifest.entry.output) {
+    let (index, path) = match (stream, &manifest.exec_setup.output) {
         // Both streams share one file, which is sent as standard output.
         (LogStream::Stderr, Some([stdout, stderr])) if stderr == stdout => {
             let file = open(stdout.as_ref()).map_err(|_| None)?;

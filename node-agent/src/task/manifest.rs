@@ -25,7 +25,8 @@ pub(crate) const STDERR: usize = 1;
 #[serde(default)]
 pub(crate) struct TaskManifest {
     /// What is set up between fork and exec: the account, working directory, output files and devices.
-    pub(crate) entry: ExecSetup,
+    #[serde(rename = "entry")]
+    pub(crate) exec_setup: ExecSetup,
     /// Offsets at which the task's output begins in the stdout and stderr files.
     pub(crate) output_from: [u64; 2],
     /// Offsets at which the task's output ends. `None` until the task has ended.
@@ -104,7 +105,7 @@ impl TaskManifest {
     }
 
     pub(crate) fn account(&self) -> Option<&UnixAccount> {
-        self.entry.account.as_ref()
+        self.exec_setup.account.as_ref()
     }
 
     pub(crate) fn uid(&self) -> Option<u32> {
@@ -115,7 +116,7 @@ impl TaskManifest {
 /// Opens the task's stderr file for appending. May block.
 pub(crate) fn open_error_log(layout: &DataLayout, key: TaskKey) -> io::Result<File> {
     let manifest = TaskManifest::load(layout, key)?;
-    let path = match &manifest.entry.output {
+    let path = match &manifest.exec_setup.output {
         Some([_, stderr]) => Path::new(stderr).to_owned(),
         None => layout.task_dir(key).join("stderr.log"),
     };

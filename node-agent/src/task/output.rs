@@ -53,10 +53,10 @@ pub(crate) fn redirect(
         let prepared = as_account(manifest.account(), || {
             // Users cannot create the directory in advance if its name contains the job id.
             if let Some(dir) = path.parent() {
-                let mode = 0o777 & !manifest.entry.umask;
+                let mode = 0o777 & !manifest.exec_setup.umask;
                 DirBuilder::new().recursive(true).mode(mode).create(dir)?;
             }
-            let file = create(&path, manifest.account().map(|_| manifest.entry.umask))?;
+            let file = create(&path, manifest.account().map(|_| manifest.exec_setup.umask))?;
             // A device such as `/dev/null` has no length, and is not truncated.
             if !file.metadata()?.is_file() {
                 return Ok((0, String::new()));
@@ -76,7 +76,7 @@ pub(crate) fn redirect(
         })?;
         manifest.output_from[stream] = length;
         manifest.emptied_by[stream] = job;
-        if let Some(output) = &mut manifest.entry.output {
+        if let Some(output) = &mut manifest.exec_setup.output {
             output[stream] = path;
         }
     }
@@ -98,11 +98,11 @@ fn is_first_writer(launch: &LaunchTask, pattern: &str) -> bool {
 }
 
 /// Records where an ended task's output stops, because later attempts and jobs may append to the same files.
-pub(crate) fn close(layout: &DataLayout, key: TaskKey) {
+pub(crate) fn record_end_offsets(layout: &DataLayout, key: TaskKey) {
     let Ok(mut manifest) = TaskManifest::load(layout, key) else {
         return;
     };
-    let Some(files) = &manifest.entry.output else {
+    let Some(files) = &manifest.exec_setup.output else {
         return;
     };
     let is_default = |file: &String| Path::new(file).starts_with(layout.task_dir(key));

@@ -83,7 +83,7 @@ fn write_archive(manifest: &TaskManifest, out: impl Write) -> io::Result<()> {
             "no results of this task are left on its node",
         ));
     }
-    let root = Path::new(&manifest.entry.work_dir).canonicalize()?;
+    let root = Path::new(&manifest.exec_setup.work_dir).canonicalize()?;
     let filter = DownloadFilter::new(&root, &manifest.download).map_err(io::Error::other)?;
     // Skip symlinks that match no pattern: they may lead to a whole dataset.
     let link_filter = filter.clone();

@@ -134,14 +134,14 @@ impl ScratchDirs {
                 ensure_root_owned(parent)?;
                 directories::ensure_dir(&shm, MODE_SHARED)?;
                 let bind = [shm.display().to_string(), SHM.to_owned()];
-                manifest.entry.binds.push(bind);
+                manifest.exec_setup.binds.push(bind);
             }
         }
         let tmp = attempt_dir.join("tmp");
         if self.has_tmp && should_bind(&tmp, TMP) {
             directories::create_owned(&tmp, manifest.account())?;
             let bind = [tmp.display().to_string(), TMP.to_owned()];
-            manifest.entry.binds.push(bind);
+            manifest.exec_setup.binds.push(bind);
         }
 
         // Created last, because its existence tells the attempt's other tasks that the mounts above are decided.

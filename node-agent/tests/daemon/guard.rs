@@ -47,7 +47,7 @@ impl TestKeeper {
     fn start_task(&self, key: TaskKey, script: &str, lease_ms: u64) {
         let task_dir = self.task_dir(key).display().to_string();
         let spawn = SpawnRequest {
-            entry: None,
+            exec_setup: None,
             key,
             program: "/bin/sh".into(),
             args: ["sh", "-c", script].map(String::from).into(),

@@ -125,7 +125,7 @@ pub enum ScalingReason {
     /// No request has come for a while, and none is expected.
     Idle,
     /// Requests have queued and missed the target for a while.
-    BacklogState,
+    Backlog,
     /// With fewer replicas, requests kept missing the target even without a lasting queue.
     Misses,
 }
@@ -241,7 +241,7 @@ impl ReplicaScaler {
             && needed > replicas
         {
             replicas = needed;
-            decision.reason = ScalingReason::BacklogState;
+            decision.reason = ScalingReason::Backlog;
         }
 
         // A service that is already at zero stays there until a request arrives, without waiting for the timeout.

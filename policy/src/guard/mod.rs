@@ -115,14 +115,14 @@ impl PolicyGuard {
         if let Some(policy) = &mut self.current {
             policy.learned.set_scope(self.scope);
             if let Some(approval) = approval {
-                policy.set_approved(approval.current, view.now_ms);
+                policy.set_approved(approval.is_live_approved, view.now_ms);
                 is_configured_idle = policy.decides_alone(view);
             }
         }
         if let Some(policy) = &mut self.candidate {
             policy.learned.set_scope(self.scope);
             if let Some(approval) = approval {
-                policy.set_approved(approval.candidate, view.now_ms);
+                policy.set_approved(approval.is_candidate_approved, view.now_ms);
             }
         }
 
@@ -204,8 +204,8 @@ impl Policy for PolicyGuard {
         let is_accepted = |policy: &GuardedPolicy| policy.accepted_ms.is_some();
         proposal.approval = Some(GuardApproval {
             serial: rollout.serial,
-            current: self.current.as_ref().is_some_and(is_accepted),
-            candidate: self.candidate.as_ref().is_some_and(is_accepted),
+            is_live_approved: self.current.as_ref().is_some_and(is_accepted),
+            is_candidate_approved: self.candidate.as_ref().is_some_and(is_accepted),
         });
         proposal
     }
@@ -435,7 +435,8 @@ impl GuardedPolicy {
         for (id, explanation) in &mut explanations {
             let job = context.view.state.jobs.get(id);
             explanation.artifact.clone_from(&self.artifact);
-            explanation.counted = fallback.is_none() && job.is_some_and(|job| context.covers(job));
+            explanation.was_applied =
+                fallback.is_none() && job.is_some_and(|job| context.covers(job));
         }
         let verdict = GuardVerdict {
             serial: self.serial,

@@ -20,11 +20,11 @@ pub fn contributions(
             features.push(PolicyFeature {
                 name: (*name).to_owned(),
                 value: f64::from(*value),
-                moved: contribution,
+                contribution,
             });
         }
     }
-    features.sort_by(|a, b| b.moved.abs().total_cmp(&a.moved.abs()));
+    features.sort_by(|a, b| b.contribution.abs().total_cmp(&a.contribution.abs()));
     features
 }
 
@@ -49,7 +49,7 @@ mod tests {
         // This feature has no weight, so it is omitted however far it is from the mean.
         row[index("keeps")] = 9.0;
         let parts = contributions(&NAMES, &weights, &row, Some(&stats));
-        let parts: Vec<(&str, f64)> = parts.iter().map(|p| (&*p.name, p.moved)).collect();
+        let parts: Vec<(&str, f64)> = parts.iter().map(|p| (&*p.name, p.contribution)).collect();
         assert_eq!(parts, [("gpus", -3.0), ("speed", 0.5)]);
     }
 }

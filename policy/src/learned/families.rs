@@ -165,7 +165,7 @@ impl FamilyProfiles {
             monitor.last_progress = job.progress.as_deref().copied();
             monitor.is_rate_reported = false;
         }
-        if !monitor.is_usage_recorded && is_warmed_up(usage.read_ms, job) {
+        if !monitor.is_usage_recorded && is_warmed_up(usage.sampled_ms, job) {
             monitor.is_usage_recorded = true;
             self.profiles.entry_mut(monitor.profile_key).learn(&usage);
         }
@@ -209,7 +209,9 @@ impl FamilyProfiles {
         now: &MeasuredUsage,
         first: &MeasuredUsage,
     ) -> Option<f64> {
-        let read_ms = now.shared_read_ms.saturating_sub(first.shared_read_ms);
+        let read_ms = now
+            .shared_sampled_ms
+            .saturating_sub(first.shared_sampled_ms);
         if !is_warmed_up(read_ms, job) {
             return None;
         }
@@ -273,9 +275,9 @@ impl FamilyProfiles {
         let typical = self.profiles.get(key).and_then(|profile| profile.gpu);
         let (family_busy, family_peak) = typical.unzip();
         // The newest attempt that had its GPUs to itself for a while.
-        let solo = usages(job).find(|usage| usage.read_ms > 0);
+        let solo = usages(job).find(|usage| usage.sampled_ms > 0);
         let utilisation = match solo.and_then(|usage| usage.utilisation()) {
-            Some(busy) if solo.is_some_and(|usage| is_warmed_up(usage.read_ms, job)) => busy,
+            Some(busy) if solo.is_some_and(|usage| is_warmed_up(usage.sampled_ms, job)) => busy,
             // A job that is still starting up may yet become as busy as its family.
             Some(busy) => family_busy?.max(busy),
             None => family_busy?,

@@ -222,7 +222,7 @@ pub(super) fn checkpoints_on_stop(view: &ClusterSnapshot, job: &Job) -> bool {
 }
 
 /// True if the job can be expected to save its work when it is stopped.
-pub(super) fn has_checkpointed(view: &ClusterSnapshot, job: &Job) -> bool {
+pub(super) fn saves_work_on_stop(view: &ClusterSnapshot, job: &Job) -> bool {
     if job.checkpoints.is_empty() {
         // A job that reports its steps would also have reported a checkpoint.
         job.progress.is_none() && checkpoints_on_stop(view, job)
@@ -234,7 +234,7 @@ pub(super) fn has_checkpointed(view: &ClusterSnapshot, job: &Job) -> bool {
 /// Returns when the job's minimum runtime ends, or `None` if a stop would not save its work.
 fn protected_until_ms(view: &ClusterSnapshot, job: &Job) -> Option<u64> {
     let attempt = job.attempt.as_ref()?;
-    if !has_checkpointed(view, job) {
+    if !saves_work_on_stop(view, job) {
         return None;
     }
     let evictions = job

@@ -11,7 +11,7 @@ use crate::v1;
 
 convert! {
     ReplicaEndpoint: From<v1::Endpoint> {
-        job, epoch, address, open, models, succeeded, failed, ejections, is_canary,
+        job, epoch, address, in_flight as open, models, succeeded, failed, ejections, is_canary,
     }
 }
 

@@ -86,7 +86,7 @@ convert! { HealthLogEntry: TryFrom<v1::HealthNote> { at_ms, text } }
 
 convert! {
     HealthView: TryFrom<v1::Health> {
-        gpu, stage, score, strikes, until_ms, by_hand, evidence, history,
+        gpu, stage, score, strikes, until_ms, needs_operator as by_hand, evidence, history,
     }
 }
 

@@ -27,11 +27,11 @@ impl From<&NodeSpec> for v1::NodeSpec {
             metrics: spec.metrics.clone(),
             counted: spec.counted.as_map().clone(),
             users: spec.admission.users.clone(),
-            takes_files: spec.admission.abilities.files,
-            takes_images: spec.admission.abilities.images,
-            takes_datasets: spec.admission.abilities.datasets,
-            takes_services: spec.admission.abilities.services,
-            takes_scripts: spec.admission.abilities.scripts,
+            takes_files: spec.admission.capabilities.files,
+            takes_images: spec.admission.capabilities.images,
+            takes_datasets: spec.admission.capabilities.datasets,
+            takes_services: spec.admission.capabilities.services,
+            takes_scripts: spec.admission.capabilities.scripts,
             only_pods: spec.admission.only_pods,
         }
     }
@@ -63,7 +63,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                 only_pods: wire.only_pods,
                 // The masters fill these in from the status of the node's kubelet.
                 pod_selectors: Vec::new(),
-                abilities: AgentCapabilities {
+                capabilities: AgentCapabilities {
                     files: wire.takes_files,
                     images: wire.takes_images,
                     datasets: wire.takes_datasets,

@@ -92,7 +92,7 @@ impl TryFrom<v1::PodNews> for PodUpdate {
 convert! {
     PodTakeover: TryFrom<v1::PodTakeover> |value, wire| {
         key: required,
-        before,
+        previous_uid as before,
         pod: required = decode_valid_pod(wire.pod)?,
     }
 }
@@ -175,7 +175,7 @@ convert! {
 convert! {
     PodTask: TryFrom<v1::PodTask> {
         pod: required,
-        millicpu, mem_bytes, node, gpus, slice_milligpu, runs, has_ended,
+        millicpu, mem_bytes, node, gpus, slice_milligpu, is_running as runs, has_ended,
     }
 }
 
@@ -196,7 +196,7 @@ impl TryFrom<Response> for v1::PodWork {
         Ok(Self {
             version: sync.version,
             is_whole: sync.is_whole,
-            knows_workloads: sync.knows_workloads,
+            knows_workloads: sync.supports_workloads,
             cluster_version: sync.cluster_version,
             initial_version: sync.initial_version,
             jobs: sync.jobs.into_wire(),
@@ -216,7 +216,7 @@ impl TryFrom<v1::PodWork> for PodSync {
         Ok(Self {
             version: wire.version,
             is_whole: wire.is_whole,
-            knows_workloads: wire.knows_workloads,
+            supports_workloads: wire.knows_workloads,
             cluster_version: wire.cluster_version,
             initial_version: wire.initial_version,
             jobs: decode_list(wire.jobs, "jobs")?,

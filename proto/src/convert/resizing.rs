@@ -17,7 +17,8 @@ convert! {
 
 convert! {
     Generation: TryFrom<v1::Generation> {
-        number, members, newcomers, joining, leaving, is_forming, loss, survives, is_full,
+        number, members, newcomers, joining, leaving, is_forming, loss, survives_loss as survives,
+        refuses_newcomers as is_full,
         is_final, since_ms, joining_ms, pause_ms,
     }
 }
@@ -33,7 +34,7 @@ pub(super) fn encode_membership(key: &TaskKey, membership: &MembershipReport) ->
         key: Some(key.into()),
         generation: membership.generation,
         port: membership.port.into(),
-        survives: membership.survives,
+        survives: membership.survives_loss,
         pause_ms: membership.pause_ms,
     }
 }
@@ -42,7 +43,7 @@ pub(super) fn decode_membership(wire: v1::Membership) -> Result<TaskEvent, Decod
     let membership = MembershipReport {
         generation: wire.generation,
         port: decode_u16(wire.port, "membership.port")?,
-        survives: wire.survives,
+        survives_loss: wire.survives,
         pause_ms: wire.pause_ms,
     };
     let key = required(wire.key, "membership.key")?;

@@ -81,7 +81,7 @@ convert! {
         since_ms, user, reason,
         before = wire.before.map(TryInto::try_into).transpose()?,
         artifacts,
-        tally: or_default,
+        stats as tally: or_default,
         trial, learned, replay,
     }
     flatten placement: PlacementReport { speeds, degraded, runtime_errors }
@@ -168,11 +168,11 @@ impl TryFrom<v1::ExplainPolicyRequest> for Request {
     }
 }
 
-convert! { PolicyFeature: From<v1::PolicyFeature> { name, value, moved } }
+convert! { PolicyFeature: From<v1::PolicyFeature> { name, value, contribution as moved } }
 
 convert! {
     PolicyExplanation: From<v1::PolicyExplanation> {
-        job, at_ms, artifact, learned, configured, counted, configuration, score, features,
+        job, at_ms, artifact, learned, configured, was_applied as counted, configuration, score, features,
     }
 }
 

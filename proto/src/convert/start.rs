@@ -12,10 +12,10 @@ convert! { field LauncherSpec as v1::Launcher }
 impl From<&LauncherSpec> for v1::Launcher {
     fn from(spec: &LauncherSpec) -> Self {
         let template = Template {
-            drops: spec.drops.clone(),
+            drops: spec.stripped_words.clone(),
             prepare: spec.prepare.clone(),
-            first: spec.first.clone(),
-            each: spec.each.clone(),
+            first: spec.head_script.clone(),
+            each: spec.worker_script.clone(),
             ready: spec.ready.clone(),
             command: spec.command.clone(),
             ssh: spec.ssh,
@@ -39,10 +39,10 @@ impl TryFrom<v1::Launcher> for LauncherSpec {
         };
         Ok(Self {
             name: wire.name,
-            drops: template.drops,
+            stripped_words: template.drops,
             prepare: template.prepare,
-            first: template.first,
-            each: template.each,
+            head_script: template.first,
+            worker_script: template.each,
             ready: template.ready,
             command: template.command,
             ssh: template.ssh,

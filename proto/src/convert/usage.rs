@@ -6,7 +6,9 @@ use crate::v1;
 
 convert! {
     MeasuredUsage: From<v1::Usage> {
-        read_ms, busy_ms, peak_pct, busy_gpus, shared_read_ms, shared_busy_ms, gpu_mem_read_ms,
+        sampled_ms as read_ms, busy_ms, peak_pct, busy_gpus,
+        shared_sampled_ms as shared_read_ms, shared_busy_ms,
+        gpu_mem_sampled_ms as gpu_mem_read_ms,
         gpu_mem_mib_ms, gpu_mem_peak_bytes, gpu_mem_total_bytes, energy_mj, task_ms, cpu_ms,
         held_cpu_ms, mem_peak_bytes,
     }

@@ -27,7 +27,8 @@ pub struct AgentCapabilities {
 pub struct NodeAdmission {
     /// Users whose jobs the node accepts; all users if empty.
     pub users: Vec<String>,
-    pub abilities: AgentCapabilities,
+    #[serde(rename = "abilities")]
+    pub capabilities: AgentCapabilities,
     /// The node accepts only pods, because a Kubernetes device plugin hands out its GPUs.
     #[serde(default)]
     pub only_pods: bool,
@@ -42,7 +43,8 @@ pub struct AdmissionNeeds {
     /// The job's user, if some node is restricted to that user. Otherwise empty, so that equal jobs of different users
     /// are planned as one request shape.
     pub user: String,
-    pub abilities: AgentCapabilities,
+    #[serde(rename = "abilities")]
+    pub capabilities: AgentCapabilities,
     /// The [selector](crate::pods::PodRef::selector) of the job's pods; 0 without pods.
     #[serde(default)]
     pub pod_selector: u64,
@@ -58,14 +60,14 @@ impl NodeAdmission {
     /// True if both nodes accept the same jobs, ignoring pod selectors.
     pub fn admits_same_jobs(&self, other: &Self) -> bool {
         self.users == other.users
-            && self.abilities == other.abilities
+            && self.capabilities == other.capabilities
             && self.only_pods == other.only_pods
     }
 
     /// Returns why the node rejects a job with these needs, or `None` if it accepts the job.
     pub fn rejection_reason(&self, needs: &AdmissionNeeds) -> Option<&'static str> {
-        let supported = self.abilities;
-        let required = needs.abilities;
+        let supported = self.capabilities;
+        let required = needs.capabilities;
         if needs.outside_queue {
             Some("the requested nodes have left the job's queue or reservation")
         } else if needs.pod_selector != 0 {

@@ -45,7 +45,8 @@ pub struct ReplicaEndpoint {
     /// `host:port`; empty in a report.
     pub address: String,
     /// In-flight requests: of the reporting gateway in a report, and of all other gateways in a route.
-    pub open: u32,
+    #[serde(rename = "open")]
+    pub in_flight: u32,
     /// In a route: the replica's models, if they differ from the service's.
     #[serde(default)]
     pub models: Vec<String>,

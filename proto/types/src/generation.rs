@@ -29,9 +29,11 @@ pub struct Generation {
     /// Set while training is stalled because a member was lost and the others have not regrouped.
     pub loss: Option<AttemptEnd>,
     /// Every member has the full training state, so the attempt survives the loss of one.
-    pub survives: bool,
+    #[serde(rename = "survives")]
+    pub survives_loss: bool,
     /// A newcomer has failed, so the attempt accepts no more.
-    pub is_full: bool,
+    #[serde(rename = "is_full")]
+    pub refuses_newcomers: bool,
     /// A member has finished, so membership is frozen.
     pub is_final: bool,
     /// When this record last changed.
@@ -109,8 +111,9 @@ pub struct MembershipReport {
     pub generation: u32,
     /// The rendezvous port, in case this task becomes rank 0.
     pub port: u16,
-    /// See [`Generation::survives`].
-    pub survives: bool,
+    /// See [`Generation::survives_loss`].
+    #[serde(rename = "survives")]
+    pub survives_loss: bool,
     /// How long entering the generation paused training.
     pub pause_ms: u64,
 }
@@ -141,7 +144,8 @@ pub struct BorrowedGpus {
     /// When `milligpu` last changed.
     pub since_ms: u64,
     /// Milli-GPU-milliseconds borrowed before `since_ms`, over all attempts.
-    pub before: u64,
+    #[serde(rename = "before")]
+    pub earlier_milligpu_ms: u64,
 }
 
 impl BorrowedGpus {
@@ -149,6 +153,6 @@ impl BorrowedGpus {
     pub fn total_until(&self, now_ms: u64) -> u64 {
         let elapsed_ms = now_ms.saturating_sub(self.since_ms);
         let current = self.milligpu.saturating_mul(elapsed_ms);
-        self.before.saturating_add(current)
+        self.earlier_milligpu_ms.saturating_add(current)
     }
 }

@@ -276,10 +276,11 @@ pub struct HealthView {
     pub score: u32,
     /// The number of quarantines, reduced by time spent healthy.
     pub strikes: u32,
-    /// When the next test is due; 0 if the hardware is in service or `by_hand` is set.
+    /// When the next test is due; 0 if the hardware is in service or `needs_operator` is set.
     pub until_ms: u64,
     /// Only an operator can return the hardware to service.
-    pub by_hand: bool,
+    #[serde(rename = "by_hand")]
+    pub needs_operator: bool,
     /// Newest evidence first.
     pub evidence: Vec<HealthLogEntry>,
     /// Changes of stage, newest first.

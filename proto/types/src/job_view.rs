@@ -181,8 +181,8 @@ pub struct JobView {
     #[serde(default, rename = "figures")]
     pub metrics: BTreeMap<String, MetricValue>,
     /// The policy's estimate of the start time.
-    #[serde(default)]
-    pub expected: Option<ExpectedStart>,
+    #[serde(default, rename = "expected")]
+    pub expected_start: Option<ExpectedStart>,
     /// Thousandths of GPUs borrowed beyond the job's minimum.
     #[serde(default, rename = "lent_milligpu")]
     pub borrowed_milligpu: u64,
@@ -231,7 +231,7 @@ impl JobView {
             replica_of: None,
             borrowed_milligpu: 0,
             metrics: BTreeMap::new(),
-            expected: None,
+            expected_start: None,
             steps: Vec::new(),
             cancelled_by: String::new(),
             position: None,

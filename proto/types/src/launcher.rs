@@ -17,13 +17,16 @@ pub struct LauncherSpec {
     /// Display name; has no effect on behaviour.
     pub name: String,
     /// Leading words to strip from the command, such as `python` before a script.
-    pub drops: Vec<String>,
+    #[serde(rename = "drops")]
+    pub stripped_words: Vec<String>,
     /// Runs at the start of each worker's script, to set up variables and files.
     pub prepare: String,
     /// Starts a head service on the first worker. If set, the command runs only on that worker.
-    pub first: String,
+    #[serde(rename = "first")]
+    pub head_script: String,
     /// Runs on every worker once `ready` succeeds.
-    pub each: String,
+    #[serde(rename = "each")]
+    pub worker_script: String,
     /// Succeeds once the head service is usable. If empty, readiness means that something listens on `MASTER_PORT`.
     pub ready: String,
     /// Wraps the job's command, which replaces `{command}`.
@@ -35,14 +38,14 @@ pub struct LauncherSpec {
 impl LauncherSpec {
     /// True if the first worker runs the command, and the others serve it.
     pub fn has_head(&self) -> bool {
-        !self.first.is_empty()
+        !self.head_script.is_empty()
     }
 
     fn scripts(&self) -> [&String; 5] {
         [
             &self.prepare,
-            &self.first,
-            &self.each,
+            &self.head_script,
+            &self.worker_script,
             &self.ready,
             &self.command,
         ]
@@ -58,7 +61,7 @@ impl LauncherSpec {
     /// Validates the launcher's name and scripts, independently of any job.
     pub(crate) fn validate_text(&self, errors: &mut Vec<ValidationError>) {
         validate_name("launcher.name", &self.name, errors);
-        let texts = || self.scripts().into_iter().chain(&self.drops);
+        let texts = || self.scripts().into_iter().chain(&self.stripped_words);
         // One extra byte per text, so that empty ones count too.
         let bytes: usize = texts().map(|text| text.len() + 1).sum();
         if bytes > MAX_TEMPLATE_BYTES {
@@ -69,7 +72,7 @@ impl LauncherSpec {
         if texts().any(|text| text.contains('\0')) {
             errors.reject("launcher", "contains a NUL byte", "remove it");
         }
-        if !self.has_head() && (!self.each.is_empty() || !self.ready.is_empty()) {
+        if !self.has_head() && (!self.worker_script.is_empty() || !self.ready.is_empty()) {
             let problem = "`each` and `ready` belong to `first`, which is not there";
             errors.reject("launcher", problem, "add `first`, or drop them");
         }

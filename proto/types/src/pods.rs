@@ -166,7 +166,8 @@ pub struct PodReport {
 pub struct PodTakeover {
     pub key: TaskKey,
     /// The UID of the task's current pod. The takeover is ignored if this does not match.
-    pub before: String,
+    #[serde(rename = "before")]
+    pub previous_uid: String,
     /// The task's selector and role stay as they are.
     pub pod: PodRef,
 }
@@ -250,8 +251,8 @@ pub struct PodSync {
     /// The first job of the next page of `reasons`.
     pub more_reasons: Option<JobId>,
     /// The cluster version allows workloads, takeovers, cordons, topology and disruption budgets.
-    #[serde(default)]
-    pub knows_workloads: bool,
+    #[serde(default, rename = "knows_workloads")]
+    pub supports_workloads: bool,
     /// Tells a bridge what it may report. 0 from masters before release 0.5.0.
     #[serde(default)]
     pub cluster_version: u32,
@@ -304,7 +305,8 @@ pub struct PodTask {
     /// Indices of the allocated GPUs.
     pub gpus: Vec<u16>,
     /// The log records the task as running.
-    pub runs: bool,
+    #[serde(rename = "runs")]
+    pub is_running: bool,
     /// The log records the task as ended.
     pub has_ended: bool,
     /// See [`WorkerResources::slice_milligpu`](crate::WorkerResources::slice_milligpu).
@@ -369,7 +371,7 @@ impl PodReport {
         }
     }
 
-    /// True if the report uses a feature that needs [`PodSync::knows_workloads`].
+    /// True if the report uses a feature that needs [`PodSync::supports_workloads`].
     fn needs_workloads(&self) -> bool {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
         let has_newer_status = kubelets.any(|kubelet| {
@@ -386,7 +388,7 @@ impl PodReport {
 }
 
 impl JobPods {
-    /// True if the pods use a feature that needs [`PodSync::knows_workloads`].
+    /// True if the pods use a feature that needs [`PodSync::supports_workloads`].
     pub(crate) fn needs_workloads(&self) -> bool {
         let has_workload_fields =
             |pod: &PodRef| !pod.role.is_empty() || pod.is_vacant || pod.is_late;

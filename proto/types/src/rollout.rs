@@ -225,8 +225,9 @@ pub struct PolicyView {
     /// Artifacts in load order, without their files. Clients see the shipped artifact first.
     pub artifacts: Vec<PolicyArtifact>,
     /// Statistics since the last change, or since this leader was elected.
-    pub tally: PolicyStats,
-    /// The running trial. If set, `tally` describes its candidate.
+    #[serde(rename = "tally")]
+    pub stats: PolicyStats,
+    /// The running trial. If set, `stats` describes its candidate.
     #[serde(default)]
     pub trial: Option<PolicyTrial>,
     /// The number of entries in the learned state, by subject.
@@ -268,7 +269,8 @@ pub struct PolicyExplanation {
     /// The configured policy's decision in the same round.
     pub configured: String,
     /// The learned policy's decision was the one applied.
-    pub counted: bool,
+    #[serde(rename = "counted")]
+    pub was_applied: bool,
     /// The scored configuration, such as `4 x a100`.
     pub configuration: String,
     /// Natural logarithm of the factor by which the network scaled the configuration's utility.
@@ -284,7 +286,8 @@ pub struct PolicyFeature {
     pub name: String,
     pub value: f64,
     /// How much lower the score would be if the feature had its typical value in training.
-    pub moved: f64,
+    #[serde(rename = "moved")]
+    pub contribution: f64,
 }
 
 #[cfg(test)]

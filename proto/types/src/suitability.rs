@@ -302,7 +302,7 @@ mod tests {
                 Some(NodeMismatch::Name),
             ),
             (
-                |g| g.needs.abilities.images = true,
+                |g| g.needs.capabilities.images = true,
                 Some(NodeMismatch::Admission(no_images)),
             ),
             (

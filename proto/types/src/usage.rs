@@ -7,19 +7,22 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeasuredUsage {
     /// Sampled time on exclusively allocated GPUs.
-    pub read_ms: u64,
-    /// The part of `read_ms` with a kernel running.
+    #[serde(rename = "read_ms")]
+    pub sampled_ms: u64,
+    /// The part of `sampled_ms` with a kernel running.
     pub busy_ms: u64,
     /// The highest utilisation of any exclusively allocated GPU.
     pub peak_pct: u32,
     /// GPUs on which a kernel ever ran.
     pub busy_gpus: u32,
     /// Sampled time on shared GPUs, for which the driver reports only the combined activity of all jobs.
-    pub shared_read_ms: u64,
-    /// The part of `shared_read_ms` with any job's kernel running.
+    #[serde(rename = "shared_read_ms")]
+    pub shared_sampled_ms: u64,
+    /// The part of `shared_sampled_ms` with any job's kernel running.
     pub shared_busy_ms: u64,
     /// Time over which GPU memory was sampled.
-    pub gpu_mem_read_ms: u64,
+    #[serde(rename = "gpu_mem_read_ms")]
+    pub gpu_mem_sampled_ms: u64,
     /// GPU memory integrated over that time, in MiB-milliseconds.
     pub gpu_mem_mib_ms: u64,
     /// Peak memory use on any one GPU.
@@ -63,11 +66,11 @@ impl MeasuredUsage {
     /// Accumulates later samples.
     pub fn add(&mut self, other: &MeasuredUsage) {
         for (sum, delta) in [
-            (&mut self.read_ms, other.read_ms),
+            (&mut self.sampled_ms, other.sampled_ms),
             (&mut self.busy_ms, other.busy_ms),
-            (&mut self.shared_read_ms, other.shared_read_ms),
+            (&mut self.shared_sampled_ms, other.shared_sampled_ms),
             (&mut self.shared_busy_ms, other.shared_busy_ms),
-            (&mut self.gpu_mem_read_ms, other.gpu_mem_read_ms),
+            (&mut self.gpu_mem_sampled_ms, other.gpu_mem_sampled_ms),
             (&mut self.gpu_mem_mib_ms, other.gpu_mem_mib_ms),
             (&mut self.energy_mj, other.energy_mj),
             (&mut self.task_ms, other.task_ms),
@@ -85,17 +88,17 @@ impl MeasuredUsage {
 
     /// Mean utilisation of exclusively allocated GPUs, from 0 to 1.
     pub fn utilisation(&self) -> Option<f64> {
-        ratio(self.busy_ms, self.read_ms)
+        ratio(self.busy_ms, self.sampled_ms)
     }
 
     /// Mean utilisation of shared GPUs, from 0 to 1.
     pub fn shared_utilisation(&self) -> Option<f64> {
-        ratio(self.shared_busy_ms, self.shared_read_ms)
+        ratio(self.shared_busy_ms, self.shared_sampled_ms)
     }
 
     /// Mean memory use per GPU.
     pub fn gpu_mem_mean_bytes(&self) -> Option<u64> {
-        let mib = self.gpu_mem_mib_ms.checked_div(self.gpu_mem_read_ms)?;
+        let mib = self.gpu_mem_mib_ms.checked_div(self.gpu_mem_sampled_ms)?;
         Some(mib.saturating_mul(1 << 20))
     }
 

@@ -65,9 +65,9 @@ pub struct GuardApproval {
     /// The serial of the rollout that this applies to.
     pub serial: u64,
     /// True if the live network passed.
-    pub current: bool,
+    pub is_live_approved: bool,
     /// True if the candidate network passed.
-    pub candidate: bool,
+    pub is_candidate_approved: bool,
 }
 
 /// A key of [`LearnedState`] and its new value.

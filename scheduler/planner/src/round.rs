@@ -72,7 +72,7 @@ pub(crate) struct SchedulingRound<'a> {
     pub(crate) capacity: ClusterCapacity,
     pub(crate) queues: QueueAccounts<'a>,
     /// Jobs of over-quota queues, cheapest to evict first. Computed on first use.
-    pub(crate) borrowers: Option<Vec<&'a Job>>,
+    pub(crate) over_quota_jobs: Option<Vec<&'a Job>>,
     /// The cache that `capacity` was taken from, and returns to when the round ends.
     pub(crate) cache: &'a mut CapacityCache,
     pub(crate) shapes: ShapeTable<'a>,
@@ -137,7 +137,7 @@ impl<'a> SchedulingRound<'a> {
         Self {
             capacity: cache.take(&view.state),
             queues: QueueAccounts::with_index(&view.state, index),
-            borrowers: None,
+            over_quota_jobs: None,
             cache,
             view,
             limits,

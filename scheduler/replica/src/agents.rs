@@ -100,7 +100,7 @@ pub(super) struct AgentTracker {
     pods_on_gpus: BTreeMap<NodeId, BTreeMap<u16, pod_usage::PodOnGpu>>,
     metrics: metrics::MetricBuffers,
     /// Earlier GPU readings, for detecting changes.
-    gpu_watches: BTreeMap<NodeId, HealthMonitor>,
+    health_monitors: BTreeMap<NodeId, HealthMonitor>,
     telemetry: GpuTelemetry,
     step_rates: StepRateTracker,
     estimator: JobEstimator,
@@ -241,7 +241,7 @@ impl AgentTracker {
     pub(super) fn on_changes(&mut self, changes: &EntryChanges) {
         for change in &changes.nodes {
             if change.after.is_none() {
-                self.gpu_watches.remove(&change.id);
+                self.health_monitors.remove(&change.id);
                 self.telemetry.remove(&change.id);
             }
             if change.before.as_ref().map(|node| node.state)

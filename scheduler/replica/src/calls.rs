@@ -398,7 +398,7 @@ impl Leader<'_> {
                 "shorten its texts",
             );
             call.origin.respond(Response::Error(error), out);
-        } else if command.since() > self.state.cluster_version {
+        } else if command.min_cluster_version() > self.state.cluster_version {
             // Right after a cluster starts, its masters are still exchanging their versions.
             call.deadline_ms = call.deadline_ms.min(self.clock.steady_ms + UPGRADE_WAIT_MS);
             self.calls.park(call);

@@ -307,7 +307,7 @@ impl Replica {
 
     /// Whether every master can apply `SetTime`, and the wall clock is plausible.
     fn may_set_time(&self) -> bool {
-        let since = Command::SetTime { now_ms: 0 }.since();
+        let since = Command::SetTime { now_ms: 0 }.min_cluster_version();
         self.state.cluster_version >= since && self.clock.wall_ms() >= MIN_VALID_TIME_MS
     }
 

@@ -257,7 +257,7 @@ fn render_spec(
         max_index: whole.max_index,
     };
     // Arrays from before cluster version 8 paste their parameters into commands as text.
-    let rendered = if status.has_values {
+    let rendered = if status.follows_v8_rules {
         berth_template::expand_job(spec, instance)
     } else {
         berth_template::expand_legacy(&job.spec, &array.parameters(element.index))

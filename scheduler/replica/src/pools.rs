@@ -87,7 +87,7 @@ pub enum ProviderRequest {
 #[derive(Default)]
 pub(super) struct PoolManager {
     /// No node is removed before this time.
-    settled_ms: u64,
+    removals_from_ms: u64,
     /// Each pool's size in the last snapshot that the policy got.
     sizes_seen_by_policy: BTreeMap<String, u32>,
     /// The policy's target size for each pool that is to grow.
@@ -167,7 +167,7 @@ impl PoolManager {
             .map(|pool| (pool.name.clone(), PoolRoster::default()));
         let mut pools = Self {
             rosters: rosters.collect(),
-            settled_ms: now_ms + SETTLE_MS,
+            removals_from_ms: now_ms + SETTLE_MS,
             ..Self::default()
         };
         for change in state.nodes.insertions() {
@@ -289,7 +289,7 @@ impl PoolManager {
             return Vec::new();
         }
         self.targets.remove(&pool.name);
-        if now_ms < self.settled_ms {
+        if now_ms < self.removals_from_ms {
             return Vec::new();
         }
         let members = self.members(pool, state, now_ms);
@@ -304,7 +304,7 @@ impl PoolManager {
         self.expire_launches(pool, now_ms);
 
         let members = self.members(pool, state, now_ms);
-        if now_ms >= self.settled_ms {
+        if now_ms >= self.removals_from_ms {
             self.terminate_unneeded(pool, &members, state, now_ms);
         }
         let due = self

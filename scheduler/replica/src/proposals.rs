@@ -80,7 +80,7 @@ impl ProposalQueue {
 
     /// Like `push`, but returns whether the command was queued.
     pub(super) fn try_push(&mut self, command: Command, waiter: Option<PendingCall>) -> bool {
-        let is_supported = command.since() <= self.cluster_version;
+        let is_supported = command.min_cluster_version() <= self.cluster_version;
         let bytes = codec::command_bytes(&command);
         let is_queued = is_supported && bytes <= max_bytes(&command);
         if is_queued {

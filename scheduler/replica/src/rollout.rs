@@ -125,13 +125,13 @@ impl Leader<'_> {
             since_ms: rollout.since_ms,
             user: rollout.user.clone(),
             reason: rollout.reason.clone(),
-            before: rollout.before.last().cloned(),
+            before: rollout.previous_stages.last().cloned(),
             artifacts: rollout
                 .artifacts
                 .iter()
                 .map(|artifact| without_file(artifact))
                 .collect(),
-            tally: self
+            stats: self
                 .current_stats()
                 .map_or_else(PolicyStats::default, |stats| stats.tally.clone()),
             trial: rollout.trial.clone(),

@@ -212,7 +212,7 @@ impl ReadSnapshot {
         let service = job
             .service
             .as_ref()
-            .filter(|service| service.begun.is_some())?;
+            .filter(|service| service.start_order.is_some())?;
         let view = query::job_view(&self.state, job, None);
         let mut details = view.service?;
         self.add_service_data(job, &mut details);
@@ -271,7 +271,7 @@ fn start_timeout_command(job: &Job, now_ms: u64) -> Option<ServiceCommand> {
     }
     let timeout = exact_duration(timeout_ms);
     let detail = replica
-        .unready
+        .unready_reason
         .as_deref()
         .unwrap_or("no readiness check was answered");
     let reason = format!("not ready within its `start_timeout` of {timeout}: {detail}");

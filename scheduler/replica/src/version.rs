@@ -2,7 +2,7 @@
 //!
 //! A master stops for good on a command from a newer binary, so none is proposed before all masters can read it. Each
 //! follower reports its version to the leader. Once none is behind, a log entry raises the cluster version, which
-//! enables the commands gated by [`Command::since`]. Masters are upgraded one by one, in any order.
+//! enables the commands gated by [`Command::min_cluster_version`]. Masters are upgraded one by one, in any order.
 
 use std::collections::BTreeMap;
 

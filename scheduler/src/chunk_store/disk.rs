@@ -49,7 +49,7 @@ impl ChunkStore {
     pub(crate) fn new(config: &MasterConfig) -> Self {
         Self {
             dir: config.data_dir.join("uploads"),
-            capacity_bytes: config.people.upload_space_bytes,
+            capacity_bytes: config.users.upload_space_bytes,
             min_free_bytes: MIN_FREE_BYTES.saturating_add(config.disk_reserve_bytes.unwrap_or(0)),
             used_bytes: AtomicU64::new(0),
         }

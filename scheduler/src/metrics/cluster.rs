@@ -249,7 +249,7 @@ fn register_policy(registry: &mut Registry, policy: &PolicyView) {
     }
     register(registry, &table::POLICY_MODE, mode);
 
-    let stats = &policy.tally;
+    let stats = &policy.stats;
     counter(registry, &table::POLICY_DECISIONS, stats.decisions);
     let fallbacks = Family::<Labels, Counter>::default();
     for (reason, count) in &stats.fallbacks {

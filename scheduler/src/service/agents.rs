@@ -48,7 +48,7 @@ impl v1::agents_server::Agents for AgentsService {
         // A node that accepts only certain users' jobs is treated as run by a user.
         let is_personal = !hello.spec.admission.users.is_empty();
         let (datasets, updates) = watch::channel(None);
-        if hello.spec.admission.abilities.datasets {
+        if hello.spec.admission.capabilities.datasets {
             tokio::spawn(record_datasets(self.0.clone(), node.clone(), updates));
         }
         check_identity(caller.as_deref(), &node).map_err(|e| to_status(&e))?;

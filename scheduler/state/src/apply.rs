@@ -137,7 +137,7 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> ApplyOutput {
         transition.propagate_changes();
         transition.state.update_charges();
     }
-    transition.into_applied(results)
+    transition.into_output(results)
 }
 
 fn affects_node_availability(command: &Command) -> bool {
@@ -212,7 +212,7 @@ impl Transition<'_> {
             Command::SetWindow(reservation) => self.set_node_reservation(reservation).into(),
             Command::DeleteWindow(name) => self.delete_node_reservation(name).into(),
             Command::RecordPods(report) => self.record_pods(report).into(),
-            Command::OrderNode(node, order) => self.apply_node_order(*node, *order).into(),
+            Command::OrderNode(node, order) => self.apply_node_command(*node, *order).into(),
             Command::ApplyConfig(config, revision) => self.apply_config(config, *revision).into(),
             Command::RenewWindows => self.renew_node_reservations(),
             Command::RecordOperation(step) => self.record_operation(step).into(),
@@ -231,7 +231,9 @@ impl Transition<'_> {
                 epoch,
                 note,
                 text,
-            } => self.record_step_rate(*job, *epoch, *note, text).into(),
+            } => self
+                .record_straggler_event(*job, *epoch, *note, text)
+                .into(),
             Command::RecordStraggling { job, waited } => {
                 self.record_straggling(*job, *waited).into()
             }

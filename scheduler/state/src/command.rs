@@ -331,7 +331,7 @@ pub struct RegroupCommand {
 pub enum RegroupStep {
     /// All tasks have reported that they can regroup.
     Open {
-        /// See [`Generation::survives`](berth_types::Generation::survives).
+        /// See [`Generation::survives_loss`](berth_types::Generation::survives_loss).
         survives: bool,
     },
     /// These tasks are ready, and become members of the next generation.
@@ -494,7 +494,7 @@ fn config_since(config: &SiteConfig) -> u32 {
 
 impl Command {
     /// Returns the first cluster version at which the command may be proposed. Older binaries cannot apply it.
-    pub fn since(&self) -> u32 {
+    pub fn min_cluster_version(&self) -> u32 {
         match self {
             // The version of these commands depends on their contents.
             Command::ApplyConfig(config, _) => config_since(config),
@@ -503,7 +503,7 @@ impl Command {
             Command::RecordHealth { findings, .. } => {
                 findings.iter().map(finding_since).max().unwrap_or(2)
             }
-            Command::Serve(command) => command.since(),
+            Command::Serve(command) => command.min_cluster_version(),
             Command::IssueCertificate { identity, .. }
             | Command::RevokeCertificates { identity } => identity.role.min_cluster_version(),
             Command::SubmitJob { spec, .. } => spec.min_cluster_version().max(1),
@@ -558,7 +558,7 @@ impl Command {
 }
 
 impl ServiceCommand {
-    fn since(&self) -> u32 {
+    fn min_cluster_version(&self) -> u32 {
         match self {
             Self::ChangeKey(key) if key.is_restricted() => REQUESTS_SINCE,
             Self::RecordRoleReadiness(..)

@@ -99,7 +99,7 @@ fn base_view(job: &Job, state: JobState) -> JobView {
         parameters: BTreeMap::new(),
         service: None,
         borrowed_milligpu: 0,
-        expected: None,
+        expected_start: None,
         position: None,
     }
 }
@@ -158,7 +158,7 @@ fn array_view(job: &Job) -> Option<ArrayView> {
         cancelled: ended.cancelled,
         timed_out: ended.timed_out,
         limit: status.limit,
-        jobs: status.next,
+        jobs: status.next_position,
         skipped: status.skipped.clone(),
     })
 }

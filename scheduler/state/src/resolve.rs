@@ -212,7 +212,7 @@ pub(crate) fn renewed_spec(
         JobKind::Service => job
             .service
             .as_ref()
-            .is_none_or(|service| service.begun.is_some()),
+            .is_none_or(|service| service.start_order.is_some()),
     };
     if has_started {
         new.time_limit_ms = spec.time_limit_ms;

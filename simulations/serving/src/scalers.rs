@@ -253,7 +253,7 @@ impl<'l> ServingWorkload<'l> {
 fn to_fluid_outcome(outcome: &ServingOutcome) -> ScalingOutcome {
     ScalingOutcome {
         replica_hours: outcome.replica_hours,
-        miss_rate: outcome.missed,
+        miss_rate: outcome.miss_rate,
         starts: outcome.starts,
     }
 }
@@ -267,7 +267,7 @@ fn tune_to_budget(
     run: impl Fn(f64) -> ServingOutcome,
 ) -> ScalingOutcome {
     // Positive above the budget. The floor keeps the logarithm finite for a run without misses.
-    let excess = |outcome: &ServingOutcome| (outcome.missed / budget).max(1e-3).ln();
+    let excess = |outcome: &ServingOutcome| (outcome.miss_rate / budget).max(1e-3).ln();
     // Where the budget lies between two runs, from 0 at `over` to 1 at `under`.
     let crossing = |over: &ServingOutcome, under: &ServingOutcome| {
         excess(over) / (excess(over) - excess(under))

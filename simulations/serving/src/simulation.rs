@@ -65,7 +65,7 @@ pub struct ServingConfig {
 pub struct ServingOutcome {
     pub requests: u64,
     /// Share of requests whose first token was late or never came.
-    pub missed: f64,
+    pub miss_rate: f64,
     /// Includes starting and draining replicas.
     pub replica_hours: f64,
     /// Number of replicas started.
@@ -266,7 +266,7 @@ impl ServingRun<'_> {
         let counts = self.balancer.report(self.now, &mut self.endpoints);
         autoscaler.record_report(&counts);
         autoscaler.sample(
-            self.endpoints.iter().map(|replica| replica.open),
+            self.endpoints.iter().map(|replica| replica.in_flight),
             counts.held,
         );
         // A waiting request scales the service up from zero without waiting for the next tick.
@@ -314,7 +314,7 @@ impl ServingRun<'_> {
             below * 100 >= answered * 99
         });
         ServingOutcome {
-            missed: (self.outcome.requests - self.in_time) as f64
+            miss_rate: (self.outcome.requests - self.in_time) as f64
                 / self.outcome.requests.max(1) as f64,
             mean_ttft_s: self.outcome.mean_ttft_s / answered.max(1) as f64,
             p99_ttft_s: p99_bucket

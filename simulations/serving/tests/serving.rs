@@ -94,7 +94,7 @@ fn lone_request_waits_for_prefill_unless_cached() {
     assert!(is_near(outcome.mean_ttft_s, 0.2049 / 2.0), "{outcome:?}");
     assert!(is_near(outcome.cache_hit_rate, 0.5), "{outcome:?}");
     assert!(is_near(outcome.replica_hours, 1.0), "{outcome:?}");
-    assert_eq!(outcome.missed, 0.0);
+    assert_eq!(outcome.miss_rate, 0.0);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn replicas_follow_load_regardless_of_history() {
             requests.retain(|request| request.arrival < seconds.end * SECOND);
             let outcome = run_reactive(&config((1, 16), seconds.clone()), requests);
             let mean_replicas = outcome.replica_hours * 3_600.0 / seconds.count() as f64;
-            (mean_replicas, outcome.missed)
+            (mean_replicas, outcome.miss_rate)
         };
         // The autoscaler gets the first 300 s of the day and of the evening to settle.
         let (replicas, missed) = during(900..1_500);
@@ -166,7 +166,7 @@ fn serial_server_capacity_matches_its_completion_rate() {
     for (rate, lengths) in [(1.5, Equal), (6.0, Equal), (6.0, Random), (20.0, Random)] {
         let (outcome, capacity) = on_serial_server(rate, 2_000, lengths);
         assert!((105.0..125.0).contains(&capacity), "{rate}: {capacity}");
-        assert!(outcome.missed < 0.01, "{rate}: {outcome:?}");
+        assert!(outcome.miss_rate < 0.01, "{rate}: {outcome:?}");
     }
 }
 
@@ -174,7 +174,7 @@ fn serial_server_capacity_matches_its_completion_rate() {
 fn sustained_misses_add_replicas_without_a_backlog() {
     // The load fills three replicas, and a request misses if it waits at all.
     let (outcome, _) = on_serial_server(6.0, 100, OutputLengths::Random);
-    assert!(outcome.missed < 0.02, "{outcome:?}");
+    assert!(outcome.miss_rate < 0.02, "{outcome:?}");
     // A third of an hour is measured.
     let mean_replicas = 3.0 * outcome.replica_hours;
     assert!(mean_replicas < 11.0, "{outcome:?}");
@@ -291,7 +291,7 @@ fn new_leader_keeps_replicas_until_it_has_seen_the_load() {
         ..config((1, 8), 0..60)
     };
     let outcome = run_reactive(&config, requests);
-    assert_eq!((outcome.starts, outcome.missed), (0, 0.0));
+    assert_eq!((outcome.starts, outcome.miss_rate), (0, 0.0));
 }
 
 #[test]

@@ -205,7 +205,7 @@ impl PreparedWorkload {
         // An arrival order also fixes the order of the nodes, which decides ties in placement.
         if let (Some(path), Some(seed)) = (&options.arrivals, options.arrival_seed) {
             let mut arrivals = ArrivalOrder::read(InputSource::open(path)?, seed)?;
-            if arrivals.use_published_ranks(seed, &loaded.typical, cluster.milligpu()) {
+            if arrivals.use_published_ranks(seed, &loaded.typical_specs, cluster.milligpu()) {
                 notes.push(RANKS_NOTE.to_owned());
             }
             arrivals.sort_nodes(&mut cluster)?;
@@ -221,7 +221,8 @@ impl PreparedWorkload {
         workload.notes = notes;
         workload.recorded_waits = WaitReport::recorded(&workload.config.trace, &loaded.waits_ms);
         workload.config.faults = faults;
-        workload.typical = TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec));
+        workload.typical =
+            TypicalWorkload::from_specs(loaded.typical_specs.iter().map(|spec| &**spec));
         workload.packing = load_options.arrivals.is_some();
         workload.apply_interference(options)?;
         if let Some(interval) = options.round.or(default_round) {

@@ -46,7 +46,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     let wait = table.optional_column("wait_s");
 
     let mut max_workers: HashMap<String, u32> = HashMap::new();
-    let mut builder = TraceBuilder::new(limits).columns("job_id", "gpus");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("job_id", "gpus");
     while let Some(row) = table.next_row()? {
         let end = parse_end(&row, state)?;
         let mut workers = parse_workers(&row, gpus, limits)?;
@@ -66,7 +66,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
             queue: "default".into(),
             workers,
             accounting: None,
-            virtual_cluster: false,
+            is_virtual_cluster: false,
             times: LoggedTimes {
                 expected_ms: optional_ms(Some(expected))?.unwrap_or(0),
                 time_limit_ms: optional_ms(time_limit.as_ref())?.unwrap_or(0),
@@ -143,7 +143,7 @@ fn parse_workers(
     if gpus > 0.0 && gpus < 1.0 && milligpu >= 1.0 {
         return Ok((1, gpu_resources(milligpu as u32)));
     }
-    Ok(limits.workers(row.count(column, MAX_GPUS)?))
+    Ok(limits.split_gpus(row.count(column, MAX_GPUS)?))
 }
 
 /// Writes generated jobs, with a `max_gpus` column if any is elastic. Periodically passes the number of rows written to

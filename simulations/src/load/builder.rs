@@ -25,7 +25,7 @@ pub struct LoadedTrace {
     /// Other caveats that affect how the results should be read.
     pub remarks: Vec<String>,
     /// The jobs from which packing policies learn the typical resource requests; empty if the format has none.
-    pub typical: Vec<Arc<JobSpec>>,
+    pub typical_specs: Vec<Arc<JobSpec>>,
     /// The recorded waits, by job key.
     pub waits_ms: HashMap<String, u64>,
 }
@@ -60,7 +60,7 @@ pub struct RecordedJob {
     /// The number of workers, and the resources of each.
     pub workers: (u32, WorkerResources),
     /// True if the queue is a virtual cluster with dedicated nodes.
-    pub virtual_cluster: bool,
+    pub is_virtual_cluster: bool,
     pub times: LoggedTimes,
     /// The recorded duration and outcome.
     pub truth: RecordedRun,
@@ -136,7 +136,7 @@ impl<'l> TraceBuilder<'l> {
     }
 
     /// Names the columns of a job's id and size for errors; empty where there is none.
-    pub fn columns(mut self, id: &'static str, size: &'static str) -> Self {
+    pub fn with_error_columns(mut self, id: &'static str, size: &'static str) -> Self {
         self.id_column = id;
         self.size_column = size;
         self
@@ -206,7 +206,7 @@ impl<'l> TraceBuilder<'l> {
     ) -> Result<(), InputError> {
         let (count, resources) = job.workers;
         let mut node_labels = BTreeMap::new();
-        if job.virtual_cluster
+        if job.is_virtual_cluster
             && let Some(clusters) = self.limits.label_values(VIRTUAL_CLUSTER_LABEL)
         {
             if !clusters.contains(&job.queue) {
@@ -368,7 +368,7 @@ impl<'l> TraceBuilder<'l> {
             skipped: self.skipped,
             bad_rows: self.bad_rows,
             remarks: Vec::new(),
-            typical: Vec::new(),
+            typical_specs: Vec::new(),
             waits_ms: self.waits_ms,
         }
     }

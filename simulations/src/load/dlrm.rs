@@ -29,7 +29,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     let created = table.column("creation_time")?;
     let deleted = table.column("deletion_time")?;
 
-    let mut builder = TraceBuilder::new(limits).columns("instance_sn", "gpu_request");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("instance_sn", "gpu_request");
     while let Some(row) = table.next_row()? {
         let submit_ms = row.optional_seconds_as_ms(&created)?.unwrap_or(0);
         let run_ms = match row.optional_seconds_as_ms(&deleted)? {
@@ -57,7 +57,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
             queue: "default".into(),
             workers: (1, resources),
             accounting: None,
-            virtual_cluster: false,
+            is_virtual_cluster: false,
             family: String::new(),
             times: Default::default(),
             truth: RecordedRun {

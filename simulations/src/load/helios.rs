@@ -47,7 +47,7 @@ fn load_published(
     // Despite its name, this column holds the time in the queue.
     let wait = table.optional_column("queue");
 
-    let mut builder = TraceBuilder::new(limits).columns("job_id", "gpu_num");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("job_id", "gpu_num");
     while let Some(row) = table.next_row()? {
         let gpus = row.count(&gpu_count, MAX_GPUS)?;
         if gpus == 0 {
@@ -64,8 +64,8 @@ fn load_published(
             user: row.text(&user)?.to_owned(),
             queue: row.text(&vc)?.to_owned(),
             accounting: None,
-            virtual_cluster: true,
-            workers: limits.workers(gpus),
+            is_virtual_cluster: true,
+            workers: limits.split_gpus(gpus),
             // The family becomes the job's name, which cannot contain a slash.
             family: family.replace('/', "_"),
             times: LoggedTimes {
@@ -95,7 +95,7 @@ pub(super) fn load_reduced(
     let arrival = table.column("arrival_s")?;
     let duration = table.column("service_sec")?;
     let gpus = table.column("gpu_count")?;
-    let mut builder = TraceBuilder::new(limits).columns("job_id", "gpu_count");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("job_id", "gpu_count");
     while let Some(row) = table.next_row()? {
         let job = RecordedJob {
             key: row.text(&id)?.to_owned(),
@@ -103,8 +103,8 @@ pub(super) fn load_reduced(
             user: "unknown".into(),
             queue: "default".into(),
             accounting: None,
-            virtual_cluster: false,
-            workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
+            is_virtual_cluster: false,
+            workers: limits.split_gpus(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),
             times: LoggedTimes::default(),
             truth: RecordedRun {

@@ -104,12 +104,12 @@ impl ClusterLimits {
     }
 
     /// Splits `count` processors into workers. Processors are GPUs if the cluster has any, and otherwise CPUs.
-    pub fn processors(&self, count: u32) -> (u32, WorkerResources) {
+    pub fn split_processors(&self, count: u32) -> (u32, WorkerResources) {
         let has_gpus = self.distinct_nodes().any(|node| !node.gpus.is_empty());
         let cpus = self.distinct_nodes().map(|node| node.millicpu / MILLI);
         let cpus_per_node = cpus.max().unwrap_or(0);
         if has_gpus || cpus_per_node == 0 {
-            return self.workers(count);
+            return self.split_gpus(count);
         }
         let (worker_count, cpus_each) = split_into_workers(count, cpus_per_node);
         let resources = WorkerResources {
@@ -126,7 +126,7 @@ impl ClusterLimits {
 
     /// Splits whole GPUs into workers: one worker if they fit on a node, and otherwise the largest equal workers that
     /// divide a node. This consolidates small jobs on one node, as the traced clusters did.
-    pub fn workers(&self, gpus: u32) -> (u32, WorkerResources) {
+    pub fn split_gpus(&self, gpus: u32) -> (u32, WorkerResources) {
         let (worker_count, gpus_each) = split_into_workers(gpus, self.gpus_per_node);
         (worker_count, gpu_resources(gpus_each.saturating_mul(MILLI)))
     }

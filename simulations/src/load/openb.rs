@@ -239,7 +239,7 @@ fn parse<N: FromStr>(
 /// Loads pods at their recorded times. Fails for a list without times, which needs an arrival order.
 pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, InputError> {
     let name = source.stem();
-    let mut builder = TraceBuilder::new(limits).columns("name", "num_gpu");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("name", "num_gpu");
     for pod in read_pods(source)? {
         let Some(times) = pod.times else {
             let hint = "give an order with --arrivals and --arrival-seed";
@@ -261,9 +261,9 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     Ok(builder.finish(&name, TimeOrigin::FirstSubmission, None))
 }
 
-/// Loads pods in an arrival order, for a packing run. [`LoadedTrace::typical`] gets each listed pod once, which is the
-/// distribution by which FGD measures fragmentation. A pod that fits no node still arrives, and is then rejected: two
-/// in `gpuspec10` request more CPUs than nodes of their model have.
+/// Loads pods in an arrival order, for a packing run. [`LoadedTrace::typical_specs`] gets each listed pod once, which
+/// is the distribution by which FGD measures fragmentation. A pod that fits no node still arrives, and is then
+/// rejected: two in `gpuspec10` request more CPUs than nodes of their model have.
 pub fn load_packing(
     source: InputSource,
     arrivals: &ArrivalOrder,
@@ -283,7 +283,7 @@ pub fn load_packing(
 
     let mut arrival_counts = vec![0u32; pods.len()];
     let limits = ClusterLimits::unlimited();
-    let mut builder = TraceBuilder::new(&limits).columns("name", "num_gpu");
+    let mut builder = TraceBuilder::new(&limits).with_error_columns("name", "num_gpu");
     for (position, &index) in (0u64..).zip(&arrivals.order) {
         let Some(pod) = pods.get(index) else {
             let message = format!("pod {index} where the list has {}", pods.len());
@@ -304,7 +304,7 @@ pub fn load_packing(
         builder.push(pod.location.clone(), arrival)?;
     }
     Ok(LoadedTrace {
-        typical: specs,
+        typical_specs: specs,
         ..builder.finish(&name, TimeOrigin::Kept, None)
     })
 }

@@ -84,7 +84,7 @@ fn load_published(
         ended: table.column("end_time")?,
         gpus: table.column("plan_gpu")?,
     };
-    let mut builder = TraceBuilder::new(limits).columns("job_name", "plan_gpu");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("job_name", "plan_gpu");
     while let Some(row) = table.next_row()? {
         builder.push_or_skip(row.location(), parse_task(&row, &columns)?)?;
     }
@@ -124,7 +124,7 @@ fn parse_task(row: &TableRow<'_>, columns: &TaskColumns) -> Result<JobOrSkipReas
         user: "unknown".into(),
         queue: "default".into(),
         accounting: None,
-        virtual_cluster: false,
+        is_virtual_cluster: false,
         workers: (instances, gpu_resources(milligpu)),
         family: String::new(),
         times: Default::default(),

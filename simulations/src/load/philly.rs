@@ -31,7 +31,7 @@ pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTra
     let vc = table.column(vc_name)?;
     let gpus = table.column("num_gpus")?;
 
-    let mut builder = TraceBuilder::new(limits).columns("", "num_gpus");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("", "num_gpus");
     while let Some(row) = table.next_row()? {
         let location = row.location();
         let queue = row.text(&vc)?;
@@ -42,8 +42,8 @@ pub fn load(mut source: InputSource, limits: &ClusterLimits) -> Result<LoadedTra
             user: "unknown".into(),
             queue: queue.to_owned(),
             accounting: None,
-            virtual_cluster: true,
-            workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
+            is_virtual_cluster: true,
+            workers: limits.split_gpus(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),
             times: Default::default(),
             truth: RecordedRun {

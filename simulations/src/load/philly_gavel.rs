@@ -58,7 +58,7 @@ pub fn read(
     let arrival = table.column("arrival_time")?;
     let gpus = table.column("scale_factor")?;
 
-    let mut builder = TraceBuilder::new(limits).columns("", "scale_factor");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("", "scale_factor");
     while let Some(row) = table.next_row()? {
         let location = row.location();
         let family = row.text(&kind)?;
@@ -80,9 +80,9 @@ pub fn read(
             submit_ms: row.seconds_as_ms(&arrival)?,
             user: "unknown".into(),
             queue: name.clone(),
-            workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
+            workers: limits.split_gpus(row.count(&gpus, MAX_GPUS)?),
             accounting: None,
-            virtual_cluster: true,
+            is_virtual_cluster: true,
             family: family.to_owned(),
             times: Default::default(),
             truth: RecordedRun {

@@ -197,8 +197,8 @@ impl Job {
             user: self.user.unwrap_or_else(|| "unknown".into()),
             queue: self.vc,
             accounting: None,
-            virtual_cluster: true,
-            workers: limits.workers(u32::try_from(max_gpus).unwrap_or(u32::MAX)),
+            is_virtual_cluster: true,
+            workers: limits.split_gpus(u32::try_from(max_gpus).unwrap_or(u32::MAX)),
             times: Default::default(),
             truth: RecordedRun {
                 run_ms: gpu_s.saturating_mul(1000) / max_gpus as u64,

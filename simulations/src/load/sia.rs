@@ -90,7 +90,7 @@ pub fn read(
     let name = source.stem();
     let mut table = TableReader::open(source, TableDialect::CSV)?;
     let columns = SiaColumns::from_table(&table)?;
-    let mut builder = TraceBuilder::new(limits).columns("name", "");
+    let mut builder = TraceBuilder::new(limits).with_error_columns("name", "");
     while let Some(row) = table.next_row()? {
         let job = columns.parse_job(&row, applications, options)?;
         builder.push(row.location(), job)?;

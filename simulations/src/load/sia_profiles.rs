@@ -272,7 +272,7 @@ fn read_application(
     }
     Ok(TrainingApplication {
         name: app.to_owned(),
-        epochs: progress_by_epoch,
+        epoch_ends: progress_by_epoch,
         noise,
         restart_ms: constants.restart_s * 1000,
         state_bytes: constants.parameters * constants.bytes_per_parameter,

@@ -68,7 +68,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
     let mut lines = LineReader::new(source);
     let file = lines.file().clone();
     let mut builder = TraceBuilder::new(limits)
-        .columns("job number", "allocated processors")
+        .with_error_columns("job number", "allocated processors")
         .lenient();
     let mut start_s = None;
     while let Some((number, line)) = lines.next_line()? {
@@ -191,9 +191,9 @@ impl SwfRecord {
             return Err(location.error(message, "a whole number, 1 or more"));
         }
         let workers = match self.gpus {
-            Some(gpus) if gpus > 0.0 => limits.workers(count as u32),
+            Some(gpus) if gpus > 0.0 => limits.split_gpus(count as u32),
             Some(_) => (1, WorkerResources::default()),
-            None => limits.processors(count as u32),
+            None => limits.split_processors(count as u32),
         };
 
         let end = match status {
@@ -212,7 +212,7 @@ impl SwfRecord {
             queue: id("queue", QUEUE),
             workers,
             accounting: None,
-            virtual_cluster: false,
+            is_virtual_cluster: false,
             family: String::new(),
             times: LoggedTimes {
                 expected_ms: 0,

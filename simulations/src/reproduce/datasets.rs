@@ -106,8 +106,8 @@ fn setting(seed: u64, cache: SimDatasetCache) -> SimSettings {
         }));
     }
     for node in &mut Arc::make_mut(&mut setting.cluster).nodes {
-        node.admission.abilities.files = true;
-        node.admission.abilities.datasets = true;
+        node.admission.capabilities.files = true;
+        node.admission.capabilities.datasets = true;
     }
     setting
 }

@@ -131,7 +131,7 @@ impl PackingExperiment {
             openb::ArrivalOrder::read(InputSource::open(&traces.join(orders))?, seed)?;
         let cluster = cluster::open("openb")?.cluster;
         let loaded = openb::load_packing(InputSource::open(&pods_path(traces, list))?, &arrivals)?;
-        arrivals.use_published_ranks(seed, &loaded.typical, cluster.milligpu());
+        arrivals.use_published_ranks(seed, &loaded.typical_specs, cluster.milligpu());
         Self::from_loaded(list, seed, cluster, &arrivals, loaded)
     }
 
@@ -141,7 +141,8 @@ impl PackingExperiment {
         let cluster = cluster::open("openb")?.cluster;
         // The list is read twice, because an order can only be drawn once its pods are known.
         let no_arrivals = openb::ArrivalOrder::default();
-        let typical_pods = openb::load_packing(InputSource::open(&path)?, &no_arrivals)?.typical;
+        let typical_pods =
+            openb::load_packing(InputSource::open(&path)?, &no_arrivals)?.typical_specs;
         let nodes = cluster.nodes.len();
         let arrivals = openb::ArrivalOrder::draw(seed, &typical_pods, cluster.milligpu(), nodes);
         let loaded = openb::load_packing(InputSource::open(&path)?, &arrivals)?;
@@ -159,7 +160,7 @@ impl PackingExperiment {
         Ok(Self {
             list: list.to_owned(),
             seed,
-            workload: TypicalWorkload::from_specs(loaded.typical.iter().map(|spec| &**spec)),
+            workload: TypicalWorkload::from_specs(loaded.typical_specs.iter().map(|spec| &**spec)),
             cluster: Arc::new(cluster),
             trace: Arc::new(loaded.trace),
         })

@@ -205,7 +205,7 @@ fn expand_arrays(state: &State) -> Vec<Arc<Job>> {
             continue;
         };
         let spec = element_spec(&job.spec);
-        let remaining = (progress.next..array.len())
+        let remaining = (progress.next_position..array.len())
             .filter(|position| progress.skipped.position(*position).is_none());
         jobs.extend(remaining.filter_map(|position| {
             let index = array.indices.index_at(position)?;

@@ -91,7 +91,7 @@ fn application(size: f64) -> Arc<TrainingApplication> {
     let updates = size * 3600.0 / 0.138;
     Arc::new(TrainingApplication {
         name: format!("app-{size}"),
-        epochs: (1..=10)
+        epoch_ends: (1..=10)
             .map(|tenth| updates * f64::from(tenth) / 10.0)
             .collect(),
         noise: vec![(64, vec![noise; 10]), (2048, vec![noise; 10])],

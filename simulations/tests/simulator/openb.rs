@@ -61,7 +61,7 @@ fn arrival_order_may_repeat_pods_and_pods_never_end() {
     let jobs = &loaded.trace.jobs;
     let keys: Vec<&str> = jobs.iter().map(|job| job.key.as_str()).collect();
     assert_eq!(keys, ["p3", "p1", "p2", "p1.2"], "indexed in name order");
-    assert_eq!(loaded.typical.len(), 3, "repeats are not counted");
+    assert_eq!(loaded.typical_specs.len(), 3, "repeats are not counted");
     assert!(jobs.is_sorted_by(|a, b| a.submit_ms < b.submit_ms));
     for job in jobs {
         assert!(job.spec.start_now);
@@ -136,7 +136,7 @@ fn pod_list_errors_report_their_location() {
 #[test]
 fn unpublished_arrival_order_is_left_unchanged() {
     let mut order = arrivals(ORDER, 7).unwrap();
-    let list = pods_in_order(&order).unwrap().typical;
+    let list = pods_in_order(&order).unwrap().typical_specs;
     let before = order.clone();
     let cluster_milligpu = 3_000;
     let has_changed = order.use_published_ranks(7, &list, cluster_milligpu);

@@ -20,7 +20,7 @@ fn applications() -> Applications {
     };
     let application = TrainingApplication {
         name: "cifar10".to_owned(),
-        epochs: vec![1.0],
+        epoch_ends: vec![1.0],
         noise: vec![(128, vec![noise]), (4096, vec![noise])],
         slowdown: 1.0,
         ..TrainingApplication::default()

@@ -80,7 +80,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> ClusterBackup {
     let registrations = parse_cluster(cluster).nodes.into_iter().map(|mut spec| {
         spec.port_first = 20_000;
         spec.port_count = 1_000;
-        spec.admission.abilities.services = true;
+        spec.admission.capabilities.services = true;
         StateCommand::RegisterNode {
             spec: Arc::new(spec),
             incarnation: 1,

@@ -182,7 +182,7 @@ fn varied(applications: &Applications, random: &mut ScalingRng) -> Applications 
     let varied = applications.iter().map(|(name, known)| {
         let mut application = (**known).clone();
         let length = (0.3 * random.normal()).exp();
-        for end in &mut application.epochs {
+        for end in &mut application.epoch_ends {
             *end *= length;
         }
         let start = (0.3 * random.normal()).exp();

@@ -56,7 +56,7 @@ pub struct ImportedSite {
     /// Omits settings that concern only Slurm's daemons.
     pub losses: Vec<String>,
     /// Partitions that are not `UP` in Slurm, or have no nodes.
-    pub idle_partitions: BTreeSet<String>,
+    pub unusable_partitions: BTreeSet<String>,
     /// Whether queues have fair share, if the files say so.
     fair_share: Option<bool>,
 }
@@ -81,7 +81,7 @@ struct SiteImporter<'a> {
     nodes: BTreeMap<String, ImportedNode>,
     /// Nodes on which Slurm starts no jobs.
     closed_nodes: BTreeSet<String>,
-    idle_partitions: BTreeSet<String>,
+    unusable_partitions: BTreeSet<String>,
 }
 
 /// Reads and converts a site's files.
@@ -98,7 +98,7 @@ pub fn import(request: &ImportRequest, read: FileReader<'_>) -> Result<ImportedS
         config: SiteConfig::default(),
         nodes: BTreeMap::new(),
         closed_nodes: BTreeSet::new(),
-        idle_partitions: BTreeSet::new(),
+        unusable_partitions: BTreeSet::new(),
     };
     let loss_report = losses::LossReport::new(&files);
     importer.read_rules(&mut files)?;
@@ -119,8 +119,8 @@ pub fn import(request: &ImportRequest, read: FileReader<'_>) -> Result<ImportedS
     Ok(ImportedSite {
         config: importer.config,
         nodes: importer.nodes,
-        losses: loss_report.render(&importer.idle_partitions),
-        idle_partitions: importer.idle_partitions,
+        losses: loss_report.render(&importer.unusable_partitions),
+        unusable_partitions: importer.unusable_partitions,
         settings: importer.ledger.finish()?,
         fair_share: importer.rules.fair_share,
     })
@@ -200,7 +200,7 @@ impl ImportedSite {
     }
 
     /// True if [`Self::queue_changes`] would omit a restriction, so that the whole configuration must be applied.
-    pub fn needs_teams(&self) -> bool {
+    pub fn needs_full_config(&self) -> bool {
         let restricts = |limits: &QueueLimits| {
             limits.state != QueueState::Open
                 || limits.preemptible == Some(true)

@@ -185,7 +185,8 @@ pub struct FakeGpu {
     pub process: Vec<FakeProcess>,
     pub mig: Vec<FakeMigDevice>,
     /// Whether a change of MIG mode is pending until the next reset.
-    pub mig_changes: bool,
+    #[serde(rename = "mig_changes")]
+    pub has_pending_mig_change: bool,
 }
 
 /// A value over time.
@@ -306,7 +307,7 @@ impl Default for FakeGpu {
             reset_from: None,
             process: Vec::new(),
             mig: Vec::new(),
-            mig_changes: false,
+            has_pending_mig_change: false,
         }
     }
 }

@@ -115,19 +115,19 @@ pub fn isolated_environment(name: &str) -> anyhow::Result<PathBuf> {
 
 /// Starts three nodes that have distinct addresses, as real hosts do.
 pub async fn start_cluster() -> anyhow::Result<TestCluster> {
-    let short_detectors = false;
-    start_with_layout(NodeLayout::Uniform(3), short_detectors).await
+    let production_timeouts = false;
+    start_with_layout(NodeLayout::Uniform(3), production_timeouts).await
 }
 
 /// Like [`start_cluster`], for tests that lose nodes.
-pub async fn start_cluster_with_short_detectors() -> anyhow::Result<TestCluster> {
-    let short_detectors = true;
-    start_with_layout(NodeLayout::Uniform(3), short_detectors).await
+pub async fn start_cluster_with_production_timeouts() -> anyhow::Result<TestCluster> {
+    let production_timeouts = true;
+    start_with_layout(NodeLayout::Uniform(3), production_timeouts).await
 }
 
 async fn start_with_layout(
     nodes: NodeLayout,
-    short_detectors: bool,
+    production_timeouts: bool,
 ) -> anyhow::Result<TestCluster> {
     let (agents, gpus) = match nodes {
         NodeLayout::Uniform(agents) => (agents, 2),
@@ -137,7 +137,7 @@ async fn start_with_layout(
         masters: 1,
         agents,
         gpus,
-        short_detectors,
+        production_timeouts,
         ..ClusterOptions::default()
     };
     let mut cluster = TestCluster::prepare(options).await?;
@@ -171,8 +171,8 @@ impl FrameworkExample {
 
     /// Starts a cluster with the nodes that this example needs.
     pub async fn start_cluster(&self) -> anyhow::Result<TestCluster> {
-        let short_detectors = true;
-        start_with_layout(self.nodes, short_detectors).await
+        let production_timeouts = true;
+        start_with_layout(self.nodes, production_timeouts).await
     }
 
     /// Runs the example to completion. Then runs it again, kills a node, and cancels the job once it has recovered.

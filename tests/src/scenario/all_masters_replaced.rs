@@ -17,7 +17,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         masters: INITIAL_MASTERS.len() as u64,
         agents: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

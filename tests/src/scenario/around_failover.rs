@@ -17,7 +17,7 @@ const JOBS: usize = 80;
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 2,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -20,7 +20,7 @@ const RECONCILE_WAIT: Duration = Duration::from_secs(5);
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 3,
         proxied: true,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
         skewed_clocks: true,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -32,7 +32,7 @@ const MAX_MESSAGE_CHARS: usize = 90;
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

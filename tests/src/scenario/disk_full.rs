@@ -24,7 +24,7 @@ const VICTIM: u64 = 1;
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 0,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 0,
         faulty_disks: true,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

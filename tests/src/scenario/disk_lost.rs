@@ -46,7 +46,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
         masters: 1,
         agents: 4,
         gpus: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

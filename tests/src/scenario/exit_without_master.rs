@@ -14,7 +14,7 @@ use crate::spec::{self, JobSpecExt};
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

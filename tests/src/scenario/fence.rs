@@ -25,7 +25,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
             timeouts: vec![("node", "2s"), ("lease", "4s"), ("fence_margin", "2s")],
             ..MasterSettings::default()
         },
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

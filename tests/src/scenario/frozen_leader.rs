@@ -19,7 +19,7 @@ use crate::spec;
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

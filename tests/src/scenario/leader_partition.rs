@@ -21,7 +21,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
         proxied: true,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

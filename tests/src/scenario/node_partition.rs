@@ -19,7 +19,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 2,
         proxied: true,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

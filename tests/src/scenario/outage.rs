@@ -47,7 +47,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 2,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
             policy: Some("autoscale:scan=1,idle=3,consolidate=yes+fifo"),
             ..MasterSettings::default()
         },
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -18,7 +18,7 @@ const JOBS: usize = 20;
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 2,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -20,7 +20,7 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(8);
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 2,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

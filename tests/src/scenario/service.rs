@@ -28,7 +28,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     };
     ClusterOptions {
         settings,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
             timeouts: vec![("node", "2s"), ("lease", "2s"), ("fence_margin", "1s")],
             ..MasterSettings::default()
         },
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

@@ -26,7 +26,7 @@ enum KillTarget {
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
         agents: 1,
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     }
 }

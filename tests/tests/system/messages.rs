@@ -50,7 +50,11 @@ fn start_webhook(status: Arc<AtomicU16>) -> (String, mpsc::Receiver<WebhookReque
 }
 
 /// Starts a cluster whose user subscribes to failure and node notifications, by both webhook and mail.
-async fn subscribed_cluster(origin: &str, sendmail: &Path, short_detectors: bool) -> TestCluster {
+async fn subscribed_cluster(
+    origin: &str,
+    sendmail: &Path,
+    production_timeouts: bool,
+) -> TestCluster {
     std::fs::write(sendmail, "#!/bin/sh\n{ echo \"$@\"; cat; } >> \"$0.out\"\n").unwrap();
     std::fs::set_permissions(sendmail, PermissionsExt::from_mode(0o755)).unwrap();
     let settings = MasterSettings {
@@ -60,7 +64,7 @@ async fn subscribed_cluster(origin: &str, sendmail: &Path, short_detectors: bool
     let options = ClusterOptions {
         agents: 1,
         settings,
-        short_detectors,
+        production_timeouts,
         ..ClusterOptions::default()
     };
     let cluster = TestCluster::start(options).await.unwrap();
@@ -77,8 +81,8 @@ async fn notification_survives_failover_and_failing_receiver() {
     let (origin, requests) = start_webhook(Arc::clone(&status));
     let mail_dir = tempfile::tempdir().unwrap();
     let sendmail = mail_dir.path().join("sendmail");
-    let short_detectors = true;
-    let mut cluster = subscribed_cluster(&origin, &sendmail, short_detectors).await;
+    let production_timeouts = true;
+    let mut cluster = subscribed_cluster(&origin, &sendmail, production_timeouts).await;
     let disallowed = ["notify", "set", "--to", "http://127.0.0.1:1/"];
     let refused = run_cli(&cluster, &disallowed).await;
     assert!(refused.stderr.contains("messages.hosts"), "{refused:?}");
@@ -127,8 +131,8 @@ mod smoke {
         let (origin, requests) = start_webhook(Arc::new(AtomicU16::new(HTTP_NO_CONTENT)));
         let dir = tempfile::tempdir().unwrap();
         let sendmail = dir.path().join("sendmail");
-        let short_detectors = false;
-        let cluster = subscribed_cluster(&origin, &sendmail, short_detectors).await;
+        let production_timeouts = false;
+        let cluster = subscribed_cluster(&origin, &sendmail, production_timeouts).await;
         let file = dir.path().join("sweep.toml");
         let job = "command = '[ {lr} = 0.1 ] || { echo ValueError: diverged; echo closing >&2; exit 1; }'\n\
                    parameters.lr = [0.1, 0.5]\nrestart.max_restarts = 0";

@@ -54,7 +54,7 @@ pub(super) fn status_line(health: &HealthView) -> String {
     if health.strikes > 0 {
         text.push_str(&format!(", strikes {}", health.strikes));
     }
-    if health.by_hand {
+    if health.needs_operator {
         text.push_str(", until `berth node return`");
     } else if health.until_ms > 0 {
         let until = rfc3339(health.until_ms);
@@ -139,7 +139,7 @@ pub(super) fn to_json(health: Option<&HealthView>) -> Value {
         "score": health.score,
         "strikes": health.strikes,
         "until": until,
-        "by_hand": health.by_hand,
+        "by_hand": health.needs_operator,
         "evidence": Vec::from_iter(health.evidence.iter().map(entry_json)),
         "history": Vec::from_iter(health.history.iter().map(entry_json)),
     })

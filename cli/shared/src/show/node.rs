@@ -108,7 +108,7 @@ fn admission_text(node: &NodeView) -> String {
 
 /// Lists the job-file features that the node supports.
 fn capabilities(node: &NodeView) -> Vec<&'static str> {
-    let supports = node.spec.admission.abilities;
+    let supports = node.spec.admission.capabilities;
     let flags = [
         (supports.files, "files"),
         (supports.images, "images"),

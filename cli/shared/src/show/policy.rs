@@ -19,7 +19,7 @@ const SHOWN_DAYS: usize = 7;
 
 /// Renders the rollout stage and the learned policy's statistics.
 pub fn rollout(printer: &OutputPrinter, policy: &PolicyView) -> CommandOutput {
-    let stats = &policy.tally;
+    let stats = &policy.stats;
     let candidate = policy.trial.as_ref().map(|trial| {
         let stage = &trial.stage;
         let since = rfc3339(trial.since_ms);
@@ -196,7 +196,7 @@ fn decision_stats_text(printer: &OutputPrinter, policy: &PolicyView) -> String {
         jobs,
         differing,
         regret,
-    } = &policy.tally;
+    } = &policy.stats;
     if *decisions == 0 {
         return String::new();
     }
@@ -295,7 +295,7 @@ fn artifact_json(artifact: &PolicyArtifact) -> Value {
 
 /// Explains the learned policy's decision for a job, with each feature's contribution.
 pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> CommandOutput {
-    let decided_by = if explanation.counted {
+    let decided_by = if explanation.was_applied {
         "learned policy"
     } else {
         "configured policy"
@@ -324,7 +324,7 @@ pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> 
         text.push_str(&feature_table(printer, explanation));
     }
     let features = explanation.features.iter().map(
-        |feature| json!({ "name": feature.name, "value": feature.value, "moved": feature.moved }),
+        |feature| json!({ "name": feature.name, "value": feature.value, "moved": feature.contribution }),
     );
     CommandOutput {
         text,
@@ -333,7 +333,7 @@ pub fn explanation(printer: &OutputPrinter, explanation: &PolicyExplanation) -> 
             "decided": rfc3339(explanation.at_ms),
             "learned": explanation.learned,
             "configured": explanation.configured,
-            "learned_counted": explanation.counted,
+            "learned_counted": explanation.was_applied,
             "artifact": explanation.artifact,
             "configuration": explanation.configuration,
             "score": explanation.score,
@@ -351,10 +351,14 @@ fn feature_table(printer: &OutputPrinter, explanation: &PolicyExplanation) -> St
     let mut rows = Vec::new();
     for feature in features {
         let value = format!("{:.3}", feature.value);
-        rows.push(row(&feature.name, value, feature.moved));
+        rows.push(row(&feature.name, value, feature.contribution));
     }
     // The base value is the score with every feature at its typical value. It makes the column sum to the score.
-    let base_value = explanation.score - features.iter().map(|feature| feature.moved).sum::<f64>();
+    let base_value = explanation.score
+        - features
+            .iter()
+            .map(|feature| feature.contribution)
+            .sum::<f64>();
     rows.push(row("(base value)", String::new(), base_value));
     let headings = ["FEATURE", "VALUE", "CONTRIBUTION"];
     printer.table(&headings, rows, &["VALUE", "CONTRIBUTION"])

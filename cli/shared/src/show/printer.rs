@@ -89,7 +89,7 @@ impl OutputPrinter {
     }
 
     /// Prints `output` as a stream item if `is_stream`, and otherwise as a complete document.
-    pub fn print_item_or_page(
+    pub fn print_item_or_document(
         &self,
         output: &CommandOutput,
         is_stream: bool,

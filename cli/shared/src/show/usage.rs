@@ -58,7 +58,7 @@ pub(super) fn cells(job: &JobView, used: Option<MeasuredUsage>) -> [String; 4] {
     let used = used.unwrap_or_default();
     [
         percent(used.utilisation()),
-        or_dash((used.gpu_mem_read_ms > 0).then(|| gpu_memory_peak(&used))),
+        or_dash((used.gpu_mem_sampled_ms > 0).then(|| gpu_memory_peak(&used))),
         percent(used.cpu_utilisation()),
         or_dash(memory_peak(job, &used)),
     ]
@@ -175,7 +175,7 @@ mod tests {
     fn advice_requires_measurements_of_a_whole_run() {
         // Two of the four GPUs were used, for one of four sampled GPU-hours, and 3 of the 32 CPUs.
         let used = MeasuredUsage {
-            read_ms: 4 * HOUR_MS,
+            sampled_ms: 4 * HOUR_MS,
             busy_ms: HOUR_MS,
             busy_gpus: 2,
             task_ms: 2 * HOUR_MS,
@@ -197,7 +197,7 @@ mod tests {
 
         // One second of samples, or a cancelled run, is not enough for advice.
         let barely_sampled = MeasuredUsage {
-            read_ms: 1_000,
+            sampled_ms: 1_000,
             ..MeasuredUsage::default()
         };
         assert_eq!(advice_text(FinalOutcome::TimedOut, barely_sampled), "");

@@ -61,7 +61,9 @@ pub(crate) async fn list(context: &CommandContext, args: &JobsArgs) -> CliResult
         if args.watch && is_human && std::io::stdout().is_terminal() {
             std::io::stdout().write_all(CLEAR_SCREEN.as_bytes())?;
         }
-        context.printer.print_item_or_page(&output, args.watch)?;
+        context
+            .printer
+            .print_item_or_document(&output, args.watch)?;
         if is_human && !args.watch {
             report_omitted(&client, &filter, teams, jobs.len(), next).await?;
             if metrics::has_hidden_metrics(&context.printer, &jobs) {

@@ -10,7 +10,7 @@ use super::{TRICKY_VALUES, expand_first, list, run, shell, sweep};
 fn with_launcher(command: &str, mut spec: JobSpec) -> JobSpec {
     spec.launcher = Some(Arc::new(LauncherSpec {
         name: "print".into(),
-        drops: list(&["go on", "python"]),
+        stripped_words: list(&["go on", "python"]),
         command: command.into(),
         ..LauncherSpec::default()
     }));
@@ -56,7 +56,7 @@ fn head_runs_command_once_service_is_ready() {
     spec.launcher = Some(Arc::new(LauncherSpec {
         name: "cluster".into(),
         prepare: "echo prepare".into(),
-        first: "true".into(),
+        head_script: "true".into(),
         ready: "echo ready".into(),
         ..LauncherSpec::default()
     }));

@@ -161,7 +161,7 @@ fn device_plugin_pod_is_bound_unless_its_device_is_double_allocated() {
 #[test]
 fn uncreated_pods_are_sized_by_claim_templates() {
     let mut fixture = fixture_with_nics();
-    fixture.work.knows_workloads = true;
+    fixture.work.supports_workloads = true;
     for class in ["nic", "gpu.nvidia.com"] {
         let spec = claim(json!({ "deviceClassName": class, "count": 2 }));
         fixture.put_spec(ObjectKind::ClaimTemplate, class, spec);
@@ -257,7 +257,7 @@ fn gpu_with_allocated_vfio_device_is_withheld() {
 /// Creates a leader whose worker does not exist yet. The leader is bound to `node`, or pending if that is empty.
 fn fixture_with_leader(worker: &Value, node: &str) -> BridgeFixture {
     let mut fixture = fixture_with_nics();
-    fixture.work.knows_workloads = true;
+    fixture.work.supports_workloads = true;
     let all_nics = claim(json!({ "count": 3 }));
     fixture.put(ObjectKind::ClaimTemplate, "c", json!({ "spec": all_nics }));
     fixture.put(ObjectKind::Claim, "c", all_nics);
@@ -321,7 +321,7 @@ fn failed_pods_adapter_is_reserved_while_placement_is_kept() {
     ] {
         let mut fixture = fixture_with_nics();
         let worker = pod_requesting(json!({ "rdma/hca": "1" }));
-        fixture.work.knows_workloads = true;
+        fixture.work.supports_workloads = true;
         fixture.put_gang(2, &["a"], json!({}));
         fixture.put_gang(2, &["b"], worker.clone());
         let mut gang = fixture.place_job(1);

@@ -215,7 +215,7 @@ impl BridgeFixture {
         self.now_ms += 3_000;
         // A response lists only changes, so each is delivered once. What the masters support stays the same.
         let work = std::mem::take(&mut self.work);
-        self.work.knows_workloads = work.knows_workloads;
+        self.work.supports_workloads = work.supports_workloads;
         let decision = self.bridge.decide(self.now_ms, work);
         for spec in &decision.submissions {
             assert_eq!(spec.validate(), []);

@@ -233,13 +233,13 @@ fn only_one_sharer_requests_the_claims_gpus() {
 /// The gang of `a` and `b` shares the claim, and `a`, whose task has the GPUs, has failed. The bridge has restarted.
 fn with_failed_lender() -> (SharedClaim, PodJob) {
     let mut shared = SharedClaim::new(GPU_CLASS);
-    shared.fixture.work.knows_workloads = true;
+    shared.fixture.work.supports_workloads = true;
     shared.fixture.put_gang(2, &["a", "b"], pod_with_claim("c"));
     let job = shared.fixture.place_job(1);
     shared.settle();
 
     shared.restart_bridge();
-    shared.fixture.work.knows_workloads = true;
+    shared.fixture.work.supports_workloads = true;
     shared.fixture.work.jobs.push(job.clone());
     for (name, phase) in [("a", "Failed"), ("b", "Pending")] {
         let pod = merged(pod_with_claim("c"), &in_phase(phase));

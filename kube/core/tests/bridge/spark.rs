@@ -33,7 +33,7 @@ fn running(pod: Value) -> Value {
 /// Creates a driver, and answers the bridge's ConfigMap lookups with `outcomes`.
 fn fixture_after_lookups(outcomes: Vec<CallOutcome>) -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
-    fixture.work.knows_workloads = true;
+    fixture.work.supports_workloads = true;
     fixture.put_pod("d", driver(CONFIG_MAP));
     for outcome in outcomes {
         let mut decision = fixture.decide();

@@ -31,7 +31,7 @@ impl ZonedCluster {
     fn new(names: &str) -> Self {
         let mut fixture = BridgeFixture::new();
         let agent_template = fixture.work.nodes[0].clone();
-        fixture.work.knows_workloads = true;
+        fixture.work.supports_workloads = true;
         // An empty Node is not ready, which takes the fixture's own node out of use.
         fixture.put(ObjectKind::Node, "n1", json!({}));
         let capacity = json!({ "cpu": "8", "pods": "110", GPU: "4" });
@@ -176,7 +176,7 @@ fn topology_is_delegated_only_to_masters_that_support_it() {
     ];
     for case in cases {
         let mut cluster = ZonedCluster::new("x1 y1 y2");
-        cluster.fixture.work.knows_workloads = case.is_supported;
+        cluster.fixture.work.supports_workloads = case.is_supported;
         cluster.put_pair(annotated_worker(REQUIRED_TOPOLOGY, CLIQUE));
         let spec = cluster.next_submission();
         let domain = cluster.kubelets["x1"].topology.get("nvlink");

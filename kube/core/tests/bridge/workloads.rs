@@ -22,7 +22,7 @@ const GRACE_END_MS: u64 = 30_000;
 /// A fixture whose masters can keep placements for later pods.
 fn workload_fixture() -> BridgeFixture {
     let mut fixture = BridgeFixture::new();
-    fixture.work.knows_workloads = true;
+    fixture.work.supports_workloads = true;
     fixture
 }
 
@@ -61,7 +61,7 @@ fn gang_with(pod_b: Value) -> (BridgeFixture, PodJob) {
     set_parallelism(&mut fixture, 2);
     fixture.put_pods(&["a", "b"], job_pod());
     fixture.place_job(1);
-    fixture.work.jobs[0].tasks[0].runs = true;
+    fixture.work.jobs[0].tasks[0].is_running = true;
     fixture.put_pod("a", bound_pod(json!({ "phase": "Running" })));
     fixture.put_pod("b", pod_b);
     let job = fixture.work.jobs[0].clone();
@@ -253,7 +253,7 @@ fn gang_is_evicted_on_start_timeout_unless_init_container_runs() {
 fn disruption_budgets_are_reported_to_masters_that_support_them() {
     for (app, is_supported, count) in [("w", true, 1), ("other", true, 0), ("w", false, 0)] {
         let (mut fixture, _) = gang_with(bound_pod(json!({})));
-        fixture.work.knows_workloads = is_supported;
+        fixture.work.supports_workloads = is_supported;
         fixture.put_spec(
             ObjectKind::DisruptionBudget,
             "b",
@@ -282,7 +282,7 @@ fn gang_restarts_on_all_of_its_placements_or_none() {
     for (has_lost_one, takeovers, sizes) in [(false, 2, vec![]), (true, 0, vec![2])] {
         let (mut fixture, _) = gang_with(bound_pod(json!({ "phase": "Failed" })));
         fixture.work.jobs[0].tasks[1].has_ended = has_lost_one;
-        fixture.work.jobs[0].tasks[0].runs = false;
+        fixture.work.jobs[0].tasks[0].is_running = false;
         fixture.put_pod("a", bound_pod(json!({ "phase": "Failed" })));
         fixture.put_pods(&["c", "d"], job_pod());
         let decision = fixture.decide();
@@ -416,7 +416,7 @@ fn overdue_pods_gpu_is_withheld_before_its_task_ends() {
     let (mut fixture, _) = gang_with(merged(bound_pod(json!({ "phase": "Running" })), &deleted));
     let task = &mut fixture.work.jobs[0].tasks[1];
     task.gpus = vec![3];
-    task.runs = true;
+    task.is_running = true;
     let mut claim = allocated_claim(&["gpu-0"]);
     claim["status"]["reservedFor"] = json!([{ "uid": "b" }]);
     fixture.put(ObjectKind::Claim, "gpu", claim);

@@ -115,7 +115,7 @@ fn missing_process_list_allows_sharing_but_attributes_no_memory() {
         agent.step(gpu(0, unlisted(job)));
     }
     let UsageReport { usage, idle_ms } = request_usage(&mut agent)[&2];
-    assert_eq!(usage.shared_read_ms, 1_000);
+    assert_eq!(usage.shared_sampled_ms, 1_000);
     assert_eq!(usage.gpu_mem_mean_bytes(), None);
     assert_eq!(idle_ms, 0, "a GPU that encodes video is not idle");
 }

@@ -132,7 +132,7 @@ fn checkpoint_owner(
     record: &CheckpointRecord,
 ) -> Option<UnixAccount> {
     if let Ok(manifest) = TaskManifest::load_for_attempt(layout, job, record.epoch) {
-        return manifest.entry.account;
+        return manifest.exec_setup.account;
     }
     let dir = Path::new(&record.path)
         .ancestors()

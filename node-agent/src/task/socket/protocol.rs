@@ -232,7 +232,7 @@ pub(super) fn to_core_input(key: TaskKey, rank: u32, message: FromTask) -> Optio
             MembershipReport {
                 generation,
                 port,
-                survives,
+                survives_loss: survives,
                 pause_ms,
             },
         )),

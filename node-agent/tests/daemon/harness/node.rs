@@ -115,7 +115,7 @@ impl TestNode {
     }
 
     pub(crate) fn keeper_pid(&self) -> u32 {
-        let text = std::fs::read_to_string(self.layout().keeper_pid()).unwrap();
+        let text = std::fs::read_to_string(self.layout().keeper_pid_file()).unwrap();
         text.parse().unwrap()
     }
 

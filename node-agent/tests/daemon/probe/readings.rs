@@ -333,7 +333,7 @@ fn recovery_action_determines_gpu_condition() {
 fn pending_mig_disable_requires_reset() {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.set_reading(0, "mig_mode", 1.0);
-    scenario.gpu[0].mig_changes = true;
+    scenario.gpu[0].has_pending_mig_change = true;
     let reading = TestProbe::fake(&scenario).next_reading(0);
     assert_eq!(reading.condition, GpuCondition::ResetRequired);
 }

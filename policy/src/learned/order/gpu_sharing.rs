@@ -159,14 +159,14 @@ impl<'v> OrderingRound<'v, '_> {
         let guest_can_stop = |guest: &Job| {
             let is_on_trial = view.now_ms < started_ms(guest) + TRIAL_PERIOD_MS;
             can_restart_losslessly(view, guest)
-                && (victims::has_checkpointed(view, guest) || is_on_trial)
+                && (victims::saves_work_on_stop(view, guest) || is_on_trial)
         };
         let is_guest = started_ms(job) > started_ms(other);
         if is_guest {
             return guest_can_stop(job);
         }
         can_restart_losslessly(view, job)
-            && victims::has_checkpointed(view, job)
+            && victims::saves_work_on_stop(view, job)
             && !guest_can_stop(other)
     }
 

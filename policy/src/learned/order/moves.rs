@@ -36,7 +36,7 @@ impl<'v> OrderingRound<'v, '_> {
             };
             // A checkpoint or another job's end can enable the move without triggering a round. The longer a job has
             // gone without a checkpoint, the less likely one is.
-            let unsaved_ms = if victims::has_checkpointed(view, job) {
+            let unsaved_ms = if victims::saves_work_on_stop(view, job) {
                 0
             } else {
                 duration::worked_ms(job, view.now_ms)
@@ -62,7 +62,7 @@ impl<'v> OrderingRound<'v, '_> {
         let has_whole_gpus = groups.all(|group| group.resources.milligpu % MILLI == 0);
         let regroups_in_place = job.generation().is_some();
         has_whole_gpus
-            && (job.progress.is_some() || victims::has_checkpointed(self.view, job))
+            && (job.progress.is_some() || victims::saves_work_on_stop(self.view, job))
             && job.kind().runs_to_completion()
             && !regroups_in_place
             && job.borrowed_milligpu() == 0

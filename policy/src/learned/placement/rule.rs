@@ -11,7 +11,7 @@ use super::price::gpu_price;
 use super::speeds::{self, SpeedEstimate};
 use super::{CURRENT_PLACEMENT, LearnedPlacer};
 use crate::duration;
-use crate::learned::victims::has_checkpointed;
+use crate::learned::victims::saves_work_on_stop;
 
 const DAY_S: f64 = 86_400.0;
 /// Assumed runtime of a job without any estimate.
@@ -202,7 +202,7 @@ impl<'e> PlacementEvaluation<'e> {
             speeds: available.supply.iter().map(speed).collect(),
         };
 
-        let keeps_work = has_checkpointed(view, job) || job.kind().is_stateless();
+        let keeps_work = saves_work_on_stop(view, job) || job.kind().is_stateless();
         for (index, placement) in available.placements.iter().enumerate() {
             let candidate = evaluation.cost_placement(placer, index, placement, keeps_work);
             evaluation.candidates.push(candidate);

@@ -374,7 +374,7 @@ fn service_starts_at_once_on_a_node_that_a_long_backlog_cannot_use() {
     let mut harness = cluster(&[0; 12]);
     let mut backend = lab::node("backend", 0, "a100");
     backend.millicpu = 8_000;
-    backend.admission.abilities.services = true;
+    backend.admission.capabilities.services = true;
     harness.cluster.add_node(backend);
     for _ in 0..300 {
         harness.submit(1, |spec| request_cpus(spec, 63));

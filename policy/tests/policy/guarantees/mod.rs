@@ -50,7 +50,7 @@ impl PolicyHarness {
         let mut cluster = TestCluster::new();
         for (number, gpus) in nodes.iter().enumerate() {
             let mut node = lab::node(&format!("n{number}"), *gpus, "a100");
-            node.admission.abilities.scripts = true;
+            node.admission.capabilities.scripts = true;
             cluster.add_node(node);
         }
         Self {

@@ -72,12 +72,12 @@ fn shadow_mode_records_decisions_without_applying_them() {
     master.advance(DECISION_INTERVAL_MS);
     assert_eq!(master.workers(job), 4, "sized by `fifo`");
     let status = policy_status(&mut master);
-    assert!(status.tally.decisions > 0);
-    assert!(status.tally.differing > 0, "{:?}", status.tally);
+    assert!(status.stats.decisions > 0);
+    assert!(status.stats.differing > 0, "{:?}", status.stats);
     let Response::PolicyExplained(explanation) = master.call(Request::ExplainPolicy { job }) else {
         panic!("the policy has no decision for the job");
     };
-    assert!(!explanation.counted, "the decision was not applied");
+    assert!(!explanation.was_applied, "the decision was not applied");
     assert_eq!(explanation.artifact, SHIPPED_ARTIFACT);
 }
 
@@ -102,14 +102,14 @@ fn stats_cover_only_jobs_in_scope_since_the_last_change() {
     set_mode(&mut master, PolicyMode::Shadow);
     submit_elastic(&mut master, "gpt", "default");
     master.advance(2 * DECISION_INTERVAL_MS);
-    assert!(policy_status(&mut master).tally.jobs > 0);
+    assert!(policy_status(&mut master).stats.jobs > 0);
 
     let trial = PolicyMode::Canary(CanaryScope::Queue("trial".into()));
     set_mode(&mut master, trial);
-    assert_eq!(policy_status(&mut master).tally.jobs, 0);
+    assert_eq!(policy_status(&mut master).stats.jobs, 0);
     submit_elastic(&mut master, "bert", "default");
     master.advance(2 * DECISION_INTERVAL_MS);
-    let stats = policy_status(&mut master).tally;
+    let stats = policy_status(&mut master).stats;
     assert!(stats.decisions > 0);
     assert_eq!(stats.jobs, 0, "no job is in `trial`");
     assert_eq!(stats.differing, 0);
@@ -151,7 +151,7 @@ fn rounds_start_elastic_jobs_and_background_passes_resize_them() {
     master.advance(8 * DECISION_INTERVAL_MS);
     // The planner lends nothing to a job that reports its speed, so only a background pass lets it grow.
     assert_eq!(master.workers(first), 4);
-    let stats = policy_status(&mut master).tally;
+    let stats = policy_status(&mut master).stats;
     assert!(
         stats.decisions > 0 && stats.fallbacks.is_empty(),
         "{stats:?}"
@@ -184,7 +184,7 @@ fn assert_demotes_nan_weights(mut master: TestMaster) {
     let status = policy_status(&mut master);
     assert_eq!(status.stage.mode, PolicyMode::Shadow);
     // The guard demotes a policy after five fallbacks.
-    assert!(status.tally.fallbacks["not_finite"] >= 5);
+    assert!(status.stats.fallbacks["not_finite"] >= 5);
     let texts = event_texts(&master, "policy.demoted");
     assert!(
         matches!(&texts[..], [text] if text.contains("not_finite 5")),
@@ -241,7 +241,7 @@ fn deadline_applies_only_to_the_learned_policys_own_time() {
         let job = submit_elastic(&mut master, "bert", "default");
         master.advance(5_000);
         assert_eq!(master.workers(job), workers);
-        let fallbacks = policy_status(&mut master).tally.fallbacks;
+        let fallbacks = policy_status(&mut master).stats.fallbacks;
         assert_eq!(fallbacks.contains_key("deadline"), misses_deadline);
     }
 }

@@ -18,16 +18,16 @@ fn shareable_job(name: &str) -> JobSpec {
 fn record_usage(harness: &mut LearnedHarness, job: JobId, percent: u64, gib: u64) {
     let record = &harness.cluster.state.jobs[&job];
     let mut usage = MeasuredUsage {
-        gpu_mem_read_ms: SAMPLE_MS,
+        gpu_mem_sampled_ms: SAMPLE_MS,
         gpu_mem_peak_bytes: gib << 30,
         ..MeasuredUsage::default()
     };
     let busy_ms = SAMPLE_MS * percent / 100;
     if harness.cluster.state.sharing_partner(record).is_some() {
-        usage.shared_read_ms = SAMPLE_MS;
+        usage.shared_sampled_ms = SAMPLE_MS;
         usage.shared_busy_ms = busy_ms;
     } else {
-        usage.read_ms = SAMPLE_MS;
+        usage.sampled_ms = SAMPLE_MS;
         usage.busy_ms = busy_ms;
     }
     let report = (job, record.epoch, UsageReport { usage, idle_ms: 0 });

@@ -43,7 +43,7 @@ fn two_rack_cluster(nodes: usize) -> RoundCluster {
         spec.rack = format!("r{}", index % 2);
         if index == 3 {
             spec.labels.insert("disk".into(), "fast".into());
-            spec.admission.abilities.files = true;
+            spec.admission.capabilities.files = true;
         }
         cluster.add_node(spec);
     }

@@ -41,8 +41,8 @@ pub(super) fn with_nodes(nodes: &[(&str, u64, u16)]) -> LearnedHarness {
     let mut harness = LearnedHarness::new(&[]);
     for (index, (model, gib, gpus)) in nodes.iter().enumerate() {
         let mut spec = node(index, *gpus);
-        spec.admission.abilities.scripts = true;
-        spec.admission.abilities.services = true;
+        spec.admission.capabilities.scripts = true;
+        spec.admission.capabilities.services = true;
         for gpu in &mut spec.gpus {
             gpu.model = (*model).to_owned();
             gpu.mem_bytes = gib << 30;
@@ -226,9 +226,9 @@ fn step_rates_overrule_the_data_sheet() {
 
 fn report_peak_memory(harness: &mut LearnedHarness, job: JobId, gib: u64) {
     let usage = MeasuredUsage {
-        read_ms: HOUR_MS,
+        sampled_ms: HOUR_MS,
         busy_ms: HOUR_MS,
-        gpu_mem_read_ms: HOUR_MS,
+        gpu_mem_sampled_ms: HOUR_MS,
         gpu_mem_peak_bytes: gib << 30,
         ..MeasuredUsage::default()
     };

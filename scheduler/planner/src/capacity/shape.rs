@@ -84,7 +84,7 @@ impl GpuMatch {
 
 impl RequestShape<'_> {
     /// True if every group can run on nodes of this class.
-    pub(crate) fn matches_class(&self, class: u32) -> bool {
+    pub(crate) fn suits_all_groups(&self, class: u32) -> bool {
         self.matches
             .iter()
             .all(|by_class| by_class[class as usize] != GpuMatch::No)

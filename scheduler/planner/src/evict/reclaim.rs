@@ -394,13 +394,13 @@ impl<'a> SchedulingRound<'a> {
     /// Returns the over-quota jobs on nodes that match the shape, cheapest first. A job is included only if its queue
     /// still exceeds its quota without the earlier ones.
     fn over_quota_victims(&mut self, shape: ShapeId) -> Vec<&'a Job> {
-        if self.borrowers.is_none() {
-            self.borrowers = Some(self.find_over_quota_jobs());
+        if self.over_quota_jobs.is_none() {
+            self.over_quota_jobs = Some(self.find_over_quota_jobs());
         }
         let classes: Vec<u32> = self.shapes.get(shape).classes().collect();
         let mut excess_by_queue = BTreeMap::new();
         let mut chosen = Vec::new();
-        for job in self.borrowers.iter().flatten() {
+        for job in self.over_quota_jobs.iter().flatten() {
             let job_classes = self.capacity.classes_of(&live_placements(job));
             let is_relevant = job_classes.iter().any(|c| classes.binary_search(c).is_ok());
             if !is_relevant

@@ -286,7 +286,7 @@ pub(crate) fn best_node<'c>(
 ) -> Option<(&'c NodeCapacity, u16)> {
     let (whole, node_index) = shape
         .classes()
-        .filter(|&class| shape.matches_class(class))
+        .filter(|&class| shape.suits_all_groups(class))
         .filter_map(|class| {
             let by_whole = &capacity.free.by_whole_gpus[class as usize];
             by_whole.at_least(by_whole.max_free_gpus()?).next()

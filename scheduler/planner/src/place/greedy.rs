@@ -130,7 +130,7 @@ impl<'t, 'a> GreedySearch<'t, 'a> {
         // Each class lists its nodes in the order of this key, so the first fit in a class is its best.
         let mut best: Option<((u16, u32), Vec<AssignedWorkers>)> = None;
         for class in (0u32..).take(self.capacity.classes.len()) {
-            if !self.shape.matches_class(class) {
+            if !self.shape.suits_all_groups(class) {
                 continue;
             }
             let free = self.capacity.free_for(class, self.mask);

@@ -214,7 +214,7 @@ impl<'a> SchedulingRound<'a> {
         {
             return false;
         }
-        let counted = &teams.headroom.allocated(scope).hosts;
+        let counted = &teams.headroom.allocated(scope).workers_by_node;
         let nodes = self.capacity.nodes.iter().map(|node| node.id);
         let others = Vec::from_iter(nodes.filter(|node| !counted.contains_key(node)));
         self.checks += others.len() as u64;

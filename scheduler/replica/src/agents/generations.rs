@@ -84,7 +84,7 @@ impl RegroupTracker {
             // The first generation opens once every task has reported. It survives a loss only if all of them can.
             let mut survives = true;
             for task in &attempt.tasks {
-                survives &= self.membership(job, task.placement.rank)?.survives;
+                survives &= self.membership(job, task.placement.rank)?.survives_loss;
             }
             return job.may_regroup().then_some(RegroupStep::Open { survives });
         };
@@ -172,7 +172,7 @@ impl RegroupTracker {
 
 /// Whether leaving workers have failed to finish a step within the job's grace period. The others then lose that step.
 fn are_leavers_overdue(job: &Job, generation: &Generation, now_ms: u64) -> bool {
-    generation.survives
+    generation.survives_loss
         && !generation.leaving.is_empty()
         && now_ms >= generation.since_ms.saturating_add(job.spec.grace_ms)
 }
@@ -188,7 +188,7 @@ fn timeout_reason(
         && job.lacks_workers()
         && !state.nominations.contains_key(&job.id);
     let (since_ms, limit_ms, reason) = if generation.is_forming {
-        let limit_ms = if !generation.survives && !generation.leaving.is_empty() {
+        let limit_ms = if !generation.survives_loss && !generation.leaving.is_empty() {
             LEAVE_TIMEOUT_MS.max(job.spec.grace_ms)
         } else {
             REGROUP_TIMEOUT_MS

@@ -103,7 +103,7 @@ impl Leader<'_> {
             }
         }
 
-        let watch = self.agents.gpu_watches.entry(node).or_default();
+        let watch = self.agents.health_monitors.entry(node).or_default();
         let mut findings = watch.observe(&digests, &GpuContext::for_node(self.state, node));
         if self.state.cluster_version < DRIVER_ADVICE_SINCE {
             findings.retain_mut(downgrade_finding);
@@ -143,7 +143,7 @@ impl AgentTracker {
     /// Drops the readings of GPUs that a re-registered node no longer offers.
     pub(super) fn trim_readings(&mut self, state: &State, name: &str) {
         if let Some(node) = state.node_named(name)
-            && let Some(watch) = self.gpu_watches.get_mut(&node.id)
+            && let Some(watch) = self.health_monitors.get_mut(&node.id)
         {
             watch.trim(node.spec.gpus.len());
             let remaining = watch.newest().cloned().collect();

@@ -246,7 +246,7 @@ pub(super) fn queue_stops(state: &State, node: &Node, session: &mut NodeSession)
     let mut added = false;
     for key in &node.orphans {
         let orphan = state.restored.orphans.get(&key.job);
-        if orphan.is_some_and(|orphan| orphan.stops) {
+        if orphan.is_some_and(|orphan| orphan.is_stopping) {
             added |= session.queue_tombstone(key.job, key.epoch);
         }
     }

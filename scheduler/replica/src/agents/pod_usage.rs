@@ -44,12 +44,12 @@ impl PodOnGpu {
         };
         if let Some(percent) = digest.util_pct.map(|percent| percent.min(100)) {
             self.was_busy |= percent > 0;
-            usage.read_ms = elapsed_ms;
+            usage.sampled_ms = elapsed_ms;
             usage.busy_ms = elapsed_ms * percent / 100;
             usage.peak_pct = percent as u32;
         }
         if let Some(bytes) = digest.mem_used_bytes {
-            usage.gpu_mem_read_ms = elapsed_ms;
+            usage.gpu_mem_sampled_ms = elapsed_ms;
             usage.gpu_mem_mib_ms = (bytes >> 20).saturating_mul(elapsed_ms);
             usage.gpu_mem_peak_bytes = bytes;
             usage.gpu_mem_total_bytes = digest.mem_total_bytes.unwrap_or(0);

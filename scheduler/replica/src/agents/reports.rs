@@ -169,7 +169,7 @@ impl Leader<'_> {
                 }
                 TaskEvent::NotResumed(TaskKey { job, epoch, .. }) => {
                     let command = Command::RecordFreshStart { job, epoch };
-                    if command.since() <= self.state.cluster_version {
+                    if command.min_cluster_version() <= self.state.cluster_version {
                         self.proposals.push(command, None);
                     }
                 }

@@ -129,7 +129,7 @@ fn supported_spec(mut spec: Arc<NodeSpec>, cluster_version: u32) -> Arc<NodeSpec
         Arc::make_mut(&mut spec).admission = NodeAdmission::default();
     }
     if cluster_version < RELEASE_0_3 {
-        let abilities = &mut Arc::make_mut(&mut spec).admission.abilities;
+        let abilities = &mut Arc::make_mut(&mut spec).admission.capabilities;
         abilities.services = false;
         abilities.scripts = false;
     }

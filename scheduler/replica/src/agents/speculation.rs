@@ -173,7 +173,7 @@ fn copy_lost_task<'s>(
     if !may_copy(state, attempt) {
         return None;
     }
-    job.lost.iter().find_map(|&rank| {
+    job.lost_tasks.iter().find_map(|&rank| {
         // A copy that is stopping still holds its resources.
         let copy = state.speculation(job.id, rank);
         if copy.is_some_and(SpeculativeCopy::is_live) {

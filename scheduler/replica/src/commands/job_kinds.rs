@@ -71,7 +71,7 @@ fn change_error(job: &Job, change: &JobChange) -> Option<ApiError> {
         | JobKind::Replica => None,
         JobKind::Service => {
             let is_hold = matches!(change, JobChange::Hold | JobChange::Requeue { hold: true });
-            let is_active = job.service.as_ref()?.begun.is_some();
+            let is_active = job.service.as_ref()?.start_order.is_some();
             if !is_hold || !is_active {
                 return None;
             }

@@ -64,8 +64,9 @@ impl PoolManager {
                     self.launching.insert(name.clone(), wait);
                 }
                 InstancePhase::Terminating => {
-                    // A new leader removes nothing before `settled_ms`, since lost nodes may be reconnecting.
-                    self.terminating.add(&pool.name, name, self.settled_ms);
+                    // A new leader removes nothing before `removals_from_ms`, since lost nodes may be reconnecting.
+                    self.terminating
+                        .add(&pool.name, name, self.removals_from_ms);
                 }
                 InstancePhase::Booting | InstancePhase::Draining => {}
             }

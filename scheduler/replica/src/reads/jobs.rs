@@ -58,7 +58,7 @@ impl ReadSnapshot {
             view.reason_text = explanation.text;
         }
         view.position = self.order.position(queued_job);
-        view.expected = match self.start_estimates.get(&queued_job.id) {
+        view.expected_start = match self.start_estimates.get(&queued_job.id) {
             Some(estimate) if queued_job.is_pending() => {
                 self.credible_estimate(job, estimate.expected)
             }

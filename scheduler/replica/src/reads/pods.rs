@@ -41,7 +41,7 @@ impl Leader<'_> {
         let mut sync = query::pod_work(self.state, baseline.as_ref());
         baselines.response_count += 1;
         // Each leader has its own base, so a version from an earlier leader matches no baseline.
-        sync.version = self.changes.base + baselines.response_count;
+        sync.version = self.changes.base_version + baselines.response_count;
         baselines.insert(sync.version, self.state.clone());
 
         if let Some(from) = request.reasons_from {

@@ -28,7 +28,7 @@ const TENURE_SHIFT: u32 = 32;
 #[derive(Default)]
 pub(crate) struct ChangeTracker {
     /// The first version of this leader's tenure, so that versions from earlier leaders are not mistaken for its own.
-    pub(super) base: u64,
+    pub(super) base_version: u64,
     pub(super) versions: NodeVersions,
     pub(super) bridges: super::pods::BridgeBaselines,
 }
@@ -46,13 +46,15 @@ impl ChangeTracker {
     /// again within the same term after it corrects the cluster's time.
     pub(crate) fn new(term: u64, tenure: u8) -> Self {
         Self {
-            base: (term << TERM_SHIFT) + (u64::from(tenure) << TENURE_SHIFT),
+            base_version: (term << TERM_SHIFT) + (u64::from(tenure) << TENURE_SHIFT),
             ..Self::default()
         }
     }
 
     pub(super) fn start_tracking(&mut self) {
-        self.versions.span.get_or_insert((self.base, self.base));
+        self.versions
+            .span
+            .get_or_insert((self.base_version, self.base_version));
     }
 
     /// Starts a new version, in which the `touched` nodes and those that `events` name have changed.

@@ -19,7 +19,7 @@ pub(super) fn scaling_reason(decision: &ScalingDecision, params: &ScalingParams)
         ScalingReason::Idle => {
             return "no request has come for a while, and none is expected".to_owned();
         }
-        ScalingReason::BacklogState => {
+        ScalingReason::Backlog => {
             return "requests keep queueing and missing the target".to_owned();
         }
         ScalingReason::Misses => {
@@ -78,7 +78,7 @@ pub(super) fn scaling_evidence(load: &ServiceLoadView, spec: &ServiceSpec) -> Ve
 
     let decided_by = match decision.reason {
         // The reason above explains these in full.
-        ScalingReason::Idle | ScalingReason::BacklogState | ScalingReason::Misses => return lines,
+        ScalingReason::Idle | ScalingReason::Backlog | ScalingReason::Misses => return lines,
         ScalingReason::Learned => "the learned policy".to_owned(),
         ScalingReason::Rule => "the learned policy is not live, so the reactive rule".to_owned(),
         ScalingReason::Guard => {

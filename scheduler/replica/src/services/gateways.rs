@@ -93,7 +93,7 @@ impl GatewayTracker {
         let holds = report
             .holds
             .iter()
-            .map(|hold| ((hold.job, hold.epoch), hold.open));
+            .map(|hold| ((hold.job, hold.epoch), hold.in_flight));
         let queues = report.counts.iter().map(|counts| {
             let queue = GatewayQueue {
                 requests: counts.held,
@@ -127,7 +127,7 @@ impl GatewayTracker {
             let queues = fresh.filter_map(|other| other.queues.get(&route.service));
             route.waited_ms = queues.map(|queue| queue.waited_ms).max().unwrap_or(0);
             for endpoint in &mut route.endpoints {
-                endpoint.open = self.open_requests(endpoint.job);
+                endpoint.in_flight = self.open_requests(endpoint.job);
                 if let Some(caller) = &mut caller {
                     let attempt = (endpoint.job, endpoint.epoch);
                     caller.holds.entry(attempt).or_default();

@@ -149,7 +149,7 @@ impl ServiceLoad {
         match (last.capacity, last.decision.reason) {
             (_, ScalingReason::Idle) => Some(0),
             // The service is overloaded, so the load that it serves understates the need.
-            (_, ScalingReason::BacklogState | ScalingReason::Misses) => None,
+            (_, ScalingReason::Backlog | ScalingReason::Misses) => None,
             (None, _) => (!self.has_traffic()).then_some(0),
             (Some(capacity), _) => {
                 // The decision may assume headroom that was never seen, so convert it to the measured capacity.
@@ -380,7 +380,7 @@ impl Leader<'_> {
         // While two versions share the load, the measured capacity fits neither, so do not scale down on it.
         let is_rolling = versions
             .iter()
-            .any(|(_, older)| older.begun < service.begun);
+            .any(|(_, older)| older.start_order < service.start_order);
         let min_replicas = if is_rolling && !self.is_stalled(name) {
             service.desired
         } else {

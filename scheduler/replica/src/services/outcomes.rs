@@ -65,7 +65,7 @@ impl OutcomesByReplica {
                 _ => continue,
             };
             let outcome = self.entry(job, now_ms);
-            if endpoint.open > 0 || endpoint.succeeded > 0 || endpoint.failed > 0 {
+            if endpoint.in_flight > 0 || endpoint.succeeded > 0 || endpoint.failed > 0 {
                 outcome.last_used_ms = now_ms;
             }
             outcome.succeeded += u64::from(endpoint.succeeded);

@@ -210,13 +210,13 @@ fn replica_too_busy_for_its_probe_finishes_its_request_first() {
         fixture.submit("chat", 1..=1, 2);
         // Occupy the remaining GPUs, so that no successor can start.
         fixture.cluster.submit(gang(2));
-        fixture.advance(6, |endpoint| endpoint.open = 1);
+        fixture.advance(6, |endpoint| endpoint.in_flight = 1);
         let busy = fixture.endpoints.clone();
         fixture.report_probe(ProbeStatus::Dead("no answer".into()));
         for _ in 0..60 {
             // The replica is no longer routed to, but the gateway still reports its open request.
             fixture.endpoints.clone_from(&busy);
-            fixture.advance(1, |endpoint| endpoint.open = 1);
+            fixture.advance(1, |endpoint| endpoint.in_flight = 1);
         }
         assert!(fixture.ready().is_empty());
         assert!(fixture.cluster.job(FIRST_REPLICA).past.is_empty());
@@ -238,7 +238,7 @@ fn only_idle_replica_above_minimum_yields_gpus_to_service_with_queued_requests()
     fixture.advance(10, |_| ());
     assert_eq!(fixture.ready(), [(2, 1), (4, 1)], "no request is queued");
     let keep_spare_busy = |endpoint: &mut ReplicaEndpoint| {
-        endpoint.open = if endpoint.job > spare { 1 } else { 0 };
+        endpoint.in_flight = if endpoint.job > spare { 1 } else { 0 };
     };
     fixture.advance(1, keep_spare_busy);
     fixture.queued_service = Some("asked");
@@ -283,9 +283,9 @@ fn repeated_usage_batch_counts_once() {
 fn frozen_replica_gets_successor_while_its_request_is_open() {
     let mut fixture = GatewayFixture::new();
     let service = fixture.submit("chat", 1..=1, 1);
-    fixture.advance(6, |endpoint| endpoint.open = 1);
+    fixture.advance(6, |endpoint| endpoint.in_flight = 1);
     let endpoints = vec![ReplicaEndpoint {
-        open: 1,
+        in_flight: 1,
         ..fixture.endpoints[0].clone()
     }];
     fixture.report_probe(ProbeStatus::Dead("no answer".into()));

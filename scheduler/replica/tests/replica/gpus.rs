@@ -61,7 +61,10 @@ fn gpu_occupied_by_foreign_process_is_quarantined_until_free() {
     }
     let health = &node_view(&mut cluster, "n1").health;
     let gpu = health.iter().find(|entry| entry.gpu == Some(1)).unwrap();
-    assert_eq!((gpu.stage, gpu.by_hand), (HealthStage::Quarantined, false));
+    assert_eq!(
+        (gpu.stage, gpu.needs_operator),
+        (HealthStage::Quarantined, false)
+    );
     let evidence: Vec<&str> = gpu.evidence.iter().map(|note| note.text.as_str()).collect();
     assert_eq!(evidence, [reason], "no duplicates");
     let job = cluster.submit(gang(2));

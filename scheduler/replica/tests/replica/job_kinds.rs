@@ -96,8 +96,8 @@ impl ReplicaCluster {
         let mut cluster = Self::new(1);
         for (session, name) in [(1, "n1"), (2, "n2")] {
             let mut node = node(name);
-            node.admission.abilities.scripts = true;
-            node.admission.abilities.services = true;
+            node.admission.capabilities.scripts = true;
+            node.admission.capabilities.services = true;
             cluster.connect_as(session, node, FIRST_BOOT, Vec::new());
         }
         let kubelet = KubeletStatus {

@@ -316,7 +316,7 @@ fn exclusive_script_is_resized_for_replacement_node() {
     cluster.set_nodes("lab", "n3");
     let mut larger = node("n3");
     larger.gpus.extend(node("more").gpus);
-    larger.admission.abilities.scripts = true;
+    larger.admission.capabilities.scripts = true;
     cluster.connect_as(3, larger, FIRST_BOOT, Vec::new());
     assert_eq!(cluster.placements(job), "lab/n3");
     // The script takes all four GPUs of the new node.

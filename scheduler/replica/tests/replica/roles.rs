@@ -30,7 +30,7 @@ fn role(spec: &mut JobSpec, group: usize) -> &mut RoleSpec {
 
 fn connect(cluster: &mut ReplicaCluster, session: u64, tasks: Vec<(TaskKey, TaskInventory)>) {
     let mut node = node("n1");
-    node.admission.abilities.services = true;
+    node.admission.capabilities.services = true;
     cluster.connect_as(session, node, FIRST_BOOT, tasks);
 }
 

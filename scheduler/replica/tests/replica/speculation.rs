@@ -242,7 +242,7 @@ fn restored_attempt_restarts_instead_of_replacing_lost_task() {
     cluster.report(kept, survivor, running());
     cluster.report(lost, task_key(job, 1, 1), running());
     cluster.connect(lost, &format!("n{lost}"), SECOND_BOOT, Vec::new());
-    assert_eq!(cluster.state().jobs[&job].lost.len(), 1);
+    assert_eq!(cluster.state().jobs[&job].lost_tasks.len(), 1);
 
     // The restore adds a third node, which has room for a replacement.
     let mut sweep = SweepFixture {

@@ -43,7 +43,7 @@ impl<'a> Transition<'a> {
         }
     }
 
-    pub(super) fn into_applied(self, results: Vec<CommandResult>) -> ApplyOutput {
+    pub(super) fn into_output(self, results: Vec<CommandResult>) -> ApplyOutput {
         ApplyOutput {
             results,
             events: self.events,

@@ -20,7 +20,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let mut seen = BTreeSet::new();
     for (identity, certificate) in &records.newest {
         let serial = certificate.serial;
-        let was_issued = (1..=records.issued).contains(&serial);
+        let was_issued = (1..=records.last_serial).contains(&serial);
         let is_unique = seen.insert(serial);
         report.expect(was_issued && is_unique, "CERTIFICATE_SERIAL", || {
             format!("certificate {serial} of {identity} was not given, or twice")
@@ -31,16 +31,20 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         });
     }
     for (id, token) in &records.tokens {
-        report.expect((1..=token.uses).contains(&token.used), "TOKEN_USES", || {
-            format!(
-                "token {id:x} was used {} times of {}",
-                token.used, token.uses
-            )
-        });
+        report.expect(
+            (1..=token.max_uses).contains(&token.used),
+            "TOKEN_USES",
+            || {
+                format!(
+                    "token {id:x} was used {} times of {}",
+                    token.used, token.max_uses
+                )
+            },
+        );
     }
     for (identity, revocation) in &records.revoked {
         let through = revocation.through;
-        report.expect(through <= records.issued, "REVOCATION", || {
+        report.expect(through <= records.last_serial, "REVOCATION", || {
             format!("certificates of {identity} up to {through} are revoked")
         });
     }

@@ -29,7 +29,7 @@ pub(super) fn check(state: &State, rebuilt: &State, report: &mut ViolationReport
                 )
             });
             let ended: u32 = progress.ended.iter().sum();
-            let total = progress.left + progress.live + ended;
+            let total = progress.uncreated + progress.live + ended;
             report.expect(total == spec.len(), "ARRAY_ELEMENTS", || {
                 format!("array {id} of {} elements accounts for {total}", spec.len())
             });

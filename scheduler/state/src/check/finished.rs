@@ -10,7 +10,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         issued = issued.saturating_sub(end.saturating_sub(*first));
     }
     let arrays = state.jobs.values().filter_map(|job| job.array.as_ref());
-    let uncreated: u64 = arrays.map(|array| u64::from(array.left)).sum();
+    let uncreated: u64 = arrays.map(|array| u64::from(array.uncreated)).sum();
     let unfinished = state.jobs.len() as u64;
     let finished = state.finished;
     let accounted = unfinished

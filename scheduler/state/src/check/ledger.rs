@@ -39,7 +39,7 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
         format!("job {missing:?} holds GPUs that no account tells of")
     });
 
-    let mut by_hour = state.hours.before;
+    let mut by_hour = state.hours.dropped;
     for row in state.hours.rows.values() {
         by_hour.add(row);
     }

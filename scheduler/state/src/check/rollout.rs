@@ -10,7 +10,12 @@ use crate::{MAX_ENDED_USAGE, State};
 pub(super) fn check(state: &State, report: &mut ViolationReport) {
     let rollout = &*state.rollout;
     let trial = rollout.trial.iter().map(|trial| &trial.stage);
-    for stage in rollout.before.iter().chain([&rollout.stage]).chain(trial) {
+    for stage in rollout
+        .previous_stages
+        .iter()
+        .chain([&rollout.stage])
+        .chain(trial)
+    {
         let artifact = &stage.artifact;
         report.expect(rollout.has_artifact(artifact), "POLICY_ARTIFACT", || {
             format!("there is no artifact {artifact} of the learned policy")
@@ -27,11 +32,11 @@ pub(super) fn check(state: &State, report: &mut ViolationReport) {
     });
     let sizes = rollout.artifacts.iter().map(|artifact| artifact.file.len());
     let is_bounded = rollout.artifacts.len() <= MAX_ARTIFACTS
-        && rollout.before.len() <= MAX_STAGES
+        && rollout.previous_stages.len() <= MAX_STAGES
         && sizes.max().unwrap_or(0) <= MAX_ARTIFACT_BYTES;
     report.expect(is_bounded, "POLICY_BOUNDS", || {
         let artifacts = rollout.artifacts.len();
-        let before = rollout.before.len();
+        let before = rollout.previous_stages.len();
         format!("{artifacts} artifacts and {before} stages of the learned policy")
     });
 }

@@ -38,7 +38,7 @@ fn group_v7(group: &GroupSpec) -> impl Serialize {
         group.resources.gpu_mem_bytes,
         group.resources.ports,
     ));
-    let abilities = group.needs.abilities;
+    let abilities = group.needs.capabilities;
     let abilities = as_record((abilities.files, abilities.images, abilities.datasets));
     let workers = (
         &group.name,

@@ -591,14 +591,14 @@ impl HealthRecord {
         let cooldown = cooldown_policy(gpu);
         let newest_first = |log: &[HealthLogEntry]| log.iter().rev().cloned().collect();
         let has_no_timer = self.stage.is_usable() || self.until_ms == UNTIL_RETURNED;
-        let by_hand = !self.stage.is_usable() && has_no_timer && !self.is_occupied();
+        let needs_operator = !self.stage.is_usable() && has_no_timer && !self.is_occupied();
         HealthView {
             gpu,
             stage: self.stage,
             score: self.score(now_ms),
             strikes: self.strikes(now_ms, cooldown),
             until_ms: if has_no_timer { 0 } else { self.until_ms },
-            by_hand,
+            needs_operator,
             evidence: newest_first(&self.evidence),
             history: newest_first(&self.changes),
         }

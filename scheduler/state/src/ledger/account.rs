@@ -49,7 +49,8 @@ pub struct JobAccount {
     /// The time at which the work after that step began.
     safe_ms: u64,
     /// The last measured time from placement to the first step.
-    start_ms: u64,
+    #[serde(rename = "start_ms")]
+    startup_ms: u64,
 }
 
 /// The GPUs allocated to the current attempt.
@@ -116,7 +117,7 @@ impl JobAccount {
         let began_ms = done_ms.saturating_sub(took_ms).max(self.safe_ms);
         settled.extend(self.settle_range(self.safe_ms, began_ms, TimeClass::Startup));
         if let Some(allocation) = self.allocation {
-            self.start_ms = began_ms.saturating_sub(allocation.since_ms);
+            self.startup_ms = began_ms.saturating_sub(allocation.since_ms);
         }
         self.safe_ms = began_ms;
         self.stage = AttemptStage::Working;
@@ -318,12 +319,12 @@ impl JobAccount {
     /// Returns the time that a restart would cost: the work since the last checkpoint, plus another startup.
     pub fn restart_cost_ms(&self, now_ms: u64) -> u64 {
         let unsaved_ms = now_ms.saturating_sub(self.safe_ms);
-        unsaved_ms.saturating_add(self.start_ms)
+        unsaved_ms.saturating_add(self.startup_ms)
     }
 
     /// Returns the last measured startup time, which a restart costs in addition to lost work.
     pub fn startup_ms(&self) -> u64 {
-        self.start_ms
+        self.startup_ms
     }
 
     /// Returns the ledger as if it were settled now, and the part that is not settled yet. Open work counts as

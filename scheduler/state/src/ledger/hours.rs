@@ -45,15 +45,16 @@ pub struct HourlyLedger {
     #[serde(with = "persistent::map")]
     pub rows: OrdMap<HourKey, GoodputLedger>,
     /// The sum of all dropped rows.
-    pub before: GoodputLedger,
+    #[serde(rename = "before")]
+    pub dropped: GoodputLedger,
     /// The total of finished jobs. With the accounts of unfinished jobs, it equals the kept plus the dropped rows.
     pub finished: GoodputLedger,
     /// Measured usage, by the hour in which it was recorded.
     #[serde(default, with = "persistent::map")]
     pub usage: OrdMap<HourKey, Arc<MeasuredUsage>>,
     /// Requests to services, by the hour in which they were recorded, service and API key.
-    #[serde(default, with = "persistent::map")]
-    pub keys: OrdMap<(u64, ServiceName, String), TokenCounts>,
+    #[serde(default, with = "persistent::map", rename = "keys")]
+    pub requests: OrdMap<(u64, ServiceName, String), TokenCounts>,
 }
 
 impl HourlyLedger {
@@ -63,7 +64,7 @@ impl HourlyLedger {
         for &(class, work) in settled {
             let (expired, mut rest) = work.split(oldest_hour * HOUR_MS);
             if let Some(expired) = expired {
-                self.before
+                self.dropped
                     .add(&GoodputLedger::from([(class, expired.amount)]));
             }
             while let Some(work) = rest {
@@ -81,7 +82,7 @@ impl HourlyLedger {
         while let Some((row, ledger)) = self.rows.get_min()
             && (self.rows.len() > MAX_ROWS || row.hour < oldest_hour)
         {
-            self.before.add(ledger);
+            self.dropped.add(ledger);
             self.rows.remove(&row.clone());
         }
     }
@@ -100,11 +101,11 @@ impl HourlyLedger {
     /// Adds request counts to the current hour.
     pub fn record_requests(&mut self, now_ms: u64, usage: &KeyUsage) {
         let row = (now_ms / HOUR_MS, usage.service.clone(), usage.key.clone());
-        self.keys.entry(row).or_default().add(&usage.tokens);
-        while let Some((row @ (hour, ..), _)) = self.keys.get_min()
-            && (self.keys.len() > MAX_ROWS || *hour < first_hour(now_ms))
+        self.requests.entry(row).or_default().add(&usage.tokens);
+        while let Some((row @ (hour, ..), _)) = self.requests.get_min()
+            && (self.requests.len() > MAX_ROWS || *hour < first_hour(now_ms))
         {
-            self.keys.remove(&row.clone());
+            self.requests.remove(&row.clone());
         }
     }
 }

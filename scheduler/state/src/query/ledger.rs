@@ -39,7 +39,7 @@ pub fn finished_ledger(finished: &FinishedJob) -> Option<JobLedger> {
         job: finished.job.id,
         classes: finished.ledger?,
         unsaved: 0,
-        borrowed: borrowed.map_or(0, |borrowed| borrowed.before),
+        borrowed: borrowed.map_or(0, |borrowed| borrowed.earlier_milligpu_ms),
     })
 }
 
@@ -105,7 +105,7 @@ pub fn goodput_report(state: &State, last_ms: u64, now_ms: u64) -> GoodputReport
 fn key_usage(state: &State, first_hour: u64) -> Vec<KeyUsage> {
     let mut sums: BTreeMap<(&ServiceName, &str), TokenCounts> = BTreeMap::new();
     let from = (first_hour, ServiceName::default(), String::new());
-    for ((_, service, key), tokens) in state.hours.keys.range(from..) {
+    for ((_, service, key), tokens) in state.hours.requests.range(from..) {
         sums.entry((service, key)).or_default().add(tokens);
     }
     let mut rows: Vec<_> = sums

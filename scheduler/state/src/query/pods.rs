@@ -11,7 +11,7 @@ use crate::{Job, JobKind, Node, State};
 pub fn pod_work(state: &State, before: Option<&State>) -> PodSync {
     let mut work = PodSync {
         is_whole: before.is_none(),
-        knows_workloads: state.keeps_requests(),
+        supports_workloads: state.keeps_requests(),
         cluster_version: state.cluster_version,
         initial_version: state.initial_version,
         ..PodSync::default()
@@ -71,7 +71,7 @@ fn pod_job(state: &State, job: &Job) -> Option<PodJob> {
         let node = state.nodes.get(&placement.node);
         task.node = node.map_or("(removed)", |node| node.name()).to_owned();
         task.gpus = placement.gpus.iter().map(|share| share.gpu).collect();
-        task.runs = matches!(record.phase, TaskPhase::Running { .. });
+        task.is_running = matches!(record.phase, TaskPhase::Running { .. });
         task.has_ended = matches!(record.phase, TaskPhase::Ended { .. });
     }
 

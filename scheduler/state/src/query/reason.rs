@@ -48,7 +48,7 @@ pub(super) fn job_reason(
         return with_code(code, text);
     }
     if let Some(service) = &job.service
-        && service.begun.is_some()
+        && service.start_order.is_some()
     {
         let (code, text) = super::services::reason(state, job, service);
         return with_code(code, text);

@@ -48,9 +48,9 @@ fn replica_view(state: &State, job: &Job) -> ReplicaView {
         }
         Some(_) if status.was_ready => (
             ReplicaState::NotReady,
-            status.unready.or(state.replacement_reason(job)),
+            status.unready_reason.or(state.replacement_reason(job)),
         ),
-        Some(_) => (ReplicaState::Starting, status.unready),
+        Some(_) => (ReplicaState::Starting, status.unready_reason),
     };
     let text = text.unwrap_or_else(|| {
         let (_, text) = super::reason::job_reason(state, job, None);

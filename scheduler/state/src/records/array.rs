@@ -21,11 +21,13 @@ const MAX_NAMED_FAILURES: usize = 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrayStatus {
     /// Elements before this position have become jobs, or never will.
-    pub next: u32,
+    #[serde(rename = "next")]
+    pub next_position: u32,
     /// The later positions whose elements were cancelled, or have become jobs out of order.
     pub skipped: IndexRanges,
     /// Elements that have yet to become jobs.
-    pub left: u32,
+    #[serde(rename = "left")]
+    pub uncreated: u32,
     /// Elements that are unfinished jobs.
     pub live: u32,
     /// Live elements that have an attempt.
@@ -33,28 +35,31 @@ pub struct ArrayStatus {
     /// Finished elements, indexed by [`outcome_class`].
     pub ended: [u32; 4],
     /// The largest exit code of the failed elements; 0 while none has failed with a code.
-    pub code: i32,
+    #[serde(rename = "code")]
+    pub max_exit_code: i32,
     /// The maximum number of elements placed at a time; 0 for no limit.
     pub limit: u32,
     /// Arrays on which this one depends element by element, with their indices.
-    pub each: Vec<(JobId, IndexRanges)>,
+    #[serde(rename = "each")]
+    pub elementwise_dependencies: Vec<(JobId, IndexRanges)>,
     /// True if the whole array was cancelled.
-    pub stops: bool,
+    #[serde(rename = "stops")]
+    pub is_cancelled: bool,
     /// True if the array was submitted at cluster version 8 or later. Older arrays paste their parameters into commands
     /// as text, and keep their old rules for exit codes, so that old logs replay as they did.
-    #[serde(default)]
-    pub has_values: bool,
+    #[serde(default, rename = "has_values")]
+    pub follows_v8_rules: bool,
     /// Indices of the first elements that failed or ran out of time, ascending.
-    #[serde(default)]
-    pub failed: Vec<u32>,
+    #[serde(default, rename = "failed")]
+    pub first_failures: Vec<u32>,
     /// True once an element has been held. Until then, there is no need to scan the elements for holds.
-    #[serde(default)]
-    pub has_held: bool,
+    #[serde(default, rename = "has_held")]
+    pub may_have_holds: bool,
 }
 
 impl ArrayStatus {
     pub fn is_finished(&self) -> bool {
-        self.left == 0 && self.live == 0
+        self.uncreated == 0 && self.live == 0
     }
 
     /// True if one more element may become a job.
@@ -64,7 +69,7 @@ impl ArrayStatus {
 
     /// Counts the elements without an attempt, whether or not they have become jobs.
     pub(crate) fn waiting_count(&self) -> u32 {
-        self.left + self.live.saturating_sub(self.placed)
+        self.uncreated + self.live.saturating_sub(self.placed)
     }
 
     pub(crate) fn ended_counts(&self) -> OutcomeCounts<u32> {
@@ -87,10 +92,12 @@ impl ArrayStatus {
 
     fn failure_outcome(&self) -> FinalOutcome {
         // Elements that were lost or rejected have no exit code, and reporting code 0 would look like success.
-        if self.code == 0 && self.has_values {
+        if self.max_exit_code == 0 && self.follows_v8_rules {
             FinalOutcome::NodeLost
         } else {
-            FinalOutcome::Failed { code: self.code }
+            FinalOutcome::Failed {
+                code: self.max_exit_code,
+            }
         }
     }
 
@@ -110,8 +117,8 @@ impl ArrayStatus {
 
     /// Formats the indices of the failed elements, as far as they are recorded.
     pub(crate) fn failed_indices(&self) -> String {
-        let indices = IndexRanges::from_sorted(self.failed.iter().copied());
-        if self.failed.len() < self.failures() as usize {
+        let indices = IndexRanges::from_sorted(self.first_failures.iter().copied());
+        if self.first_failures.len() < self.failures() as usize {
             format!("{indices} and more")
         } else {
             indices.to_string()
@@ -135,7 +142,7 @@ impl ArrayStatus {
             return "no element has ended".to_owned();
         }
         let text = parts.join(", ");
-        if self.failed.is_empty() {
+        if self.first_failures.is_empty() {
             text
         } else {
             format!("{text}; failed: {failed_list}")
@@ -151,9 +158,9 @@ impl ArrayStatus {
     /// Remembers an element's index for the summary, if it has failed or run out of time.
     pub(crate) fn record_failure(&mut self, index: u32, outcome: FinalOutcome) {
         let has_failed = !matches!(outcome, FinalOutcome::Completed | FinalOutcome::Cancelled);
-        if has_failed && self.failed.len() < MAX_NAMED_FAILURES {
-            let slot = self.failed.partition_point(|other| *other < index);
-            self.failed.insert(slot, index);
+        if has_failed && self.first_failures.len() < MAX_NAMED_FAILURES {
+            let slot = self.first_failures.partition_point(|other| *other < index);
+            self.first_failures.insert(slot, index);
         }
     }
 
@@ -164,11 +171,11 @@ impl ArrayStatus {
         }
         if let FinalOutcome::Failed { code: exit_code } = outcome {
             // An element that could not start has a negative code, which would lose against the initial 0.
-            let replaces_initial = self.code == 0 && self.has_values;
-            self.code = if replaces_initial {
+            let replaces_initial = self.max_exit_code == 0 && self.follows_v8_rules;
+            self.max_exit_code = if replaces_initial {
                 exit_code
             } else {
-                self.code.max(exit_code)
+                self.max_exit_code.max(exit_code)
             };
         }
     }
@@ -250,7 +257,7 @@ impl State {
         };
         let status = job.array.as_ref();
         status.is_some_and(|status| {
-            position >= status.next && status.skipped.position(position).is_none()
+            position >= status.next_position && status.skipped.position(position).is_none()
         })
     }
 }

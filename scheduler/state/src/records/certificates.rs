@@ -19,7 +19,8 @@ pub type Revocations = OrdMap<Arc<CertIdentity>, Revocation>;
 #[serde(rename = "Certificates")]
 pub struct CertificateRegistry {
     /// The last serial number issued. Serial 0 is for certificates issued outside the log.
-    pub issued: u64,
+    #[serde(rename = "issued")]
+    pub last_serial: u64,
     /// The newest certificate of each identity.
     #[serde(with = "persistent::map")]
     pub newest: OrdMap<Arc<CertIdentity>, CertificateRecord>,
@@ -46,7 +47,8 @@ pub struct TokenUse {
     /// The number of uses so far.
     pub used: u32,
     /// The number of uses allowed.
-    pub uses: u32,
+    #[serde(rename = "uses")]
+    pub max_uses: u32,
     pub expires_ms: u64,
 }
 

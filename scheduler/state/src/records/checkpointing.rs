@@ -14,7 +14,8 @@ pub struct CheckpointStatus {
     /// When the current attempt's newest checkpoint was recorded.
     pub saved_ms: Option<u64>,
     /// If set, the current attempt stops at its next checkpoint, for this reason.
-    pub stops_for: Option<String>,
+    #[serde(rename = "stops_for")]
+    pub pending_stop_reason: Option<String>,
     /// True while a checkpoint request is open. The attempt's GPUs may then be nominated for other jobs.
     pub is_requested: bool,
     /// True if a request has timed out, so the job is assumed to checkpoint only on its own schedule.

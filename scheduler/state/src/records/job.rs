@@ -70,8 +70,8 @@ pub struct Job {
     #[serde(default)]
     pub short_runs: u32,
     /// Tasks of the current attempt that were lost with their nodes, and must run elsewhere while the others continue.
-    #[serde(default)]
-    pub lost: BTreeSet<Rank>,
+    #[serde(default, rename = "lost")]
+    pub lost_tasks: BTreeSet<Rank>,
     /// The parameter values of an array element, kept here so that the history has them once the array is gone.
     #[serde(default)]
     pub parameters: Option<Arc<BTreeMap<String, String>>>,
@@ -94,11 +94,11 @@ pub struct Job {
     #[serde(default, rename = "curves")]
     pub metrics: Option<Arc<JobMetricSeries>>,
     /// True once the owner has been notified of a long wait.
-    #[serde(default)]
-    pub wait_sent: bool,
+    #[serde(default, rename = "wait_sent")]
+    pub is_wait_notified: bool,
     /// The last attempt for which the owner was notified of idle GPUs.
-    #[serde(default)]
-    pub idle_sent: Epoch,
+    #[serde(default, rename = "idle_sent")]
+    pub idle_notified_epoch: Epoch,
     /// The GPUs borrowed beyond the job's minimum size.
     #[serde(default, rename = "loan")]
     pub borrowed: Option<Box<BorrowedGpus>>,
@@ -238,7 +238,7 @@ impl Job {
             hold: None,
             waits_for: Vec::new(),
             short_runs: 0,
-            lost: BTreeSet::new(),
+            lost_tasks: BTreeSet::new(),
             parameters: None,
             task_counts: TaskCounts::default(),
             uncounted_ms: 0,
@@ -246,8 +246,8 @@ impl Job {
             service: None,
             replica: None,
             metrics: None,
-            wait_sent: false,
-            idle_sent: Epoch(0),
+            is_wait_notified: false,
+            idle_notified_epoch: Epoch(0),
             borrowed: None,
             failed_regroups: 0,
             batch: None,
@@ -283,7 +283,7 @@ impl Job {
         if let Some(failure) = self.failure.as_deref() {
             return Some(failure.clone());
         }
-        let index = usize::try_from(self.lost.first()?.0).ok()?;
+        let index = usize::try_from(self.lost_tasks.first()?.0).ok()?;
         let node = self.attempt.as_ref()?.tasks.get(index)?.placement.node;
         Some(AttemptEnd::NodeLost { node })
     }
@@ -326,14 +326,14 @@ impl Job {
     /// elsewhere, so it counts as running even while it stops. See [`crate::State::job_state`].
     pub fn state(&self) -> JobState {
         match &self.array {
-            Some(array) if array.stops => return JobState::Stopping,
+            Some(array) if array.is_cancelled => return JobState::Stopping,
             Some(array) if array.placed > 0 => return JobState::Running,
             _ => {}
         }
         match &self.service {
             Some(service) if service.end.is_some() => return JobState::Stopping,
             Some(service) if service.has_been_ready() => return JobState::Running,
-            Some(service) if service.begun.is_some() => return JobState::Starting,
+            Some(service) if service.start_order.is_some() => return JobState::Starting,
             _ => {}
         }
         match (&self.attempt, &self.fencing) {

@@ -57,6 +57,6 @@ impl State {
         let since_ms = job.submitted_ms.max(job.spec.starts.begin_ms);
         let is_due = since_ms.saturating_add(settings.wait_ms) <= now_ms;
         let is_waiting = job.first_started_ms.is_none() && job.waits_for.is_empty();
-        is_due && is_waiting && job.hold.is_none() && !job.wait_sent
+        is_due && is_waiting && job.hold.is_none() && !job.is_wait_notified
     }
 }

@@ -253,7 +253,7 @@ impl State {
         }
         if let Some(job) = self.job_mut(id) {
             let borrowed = job.borrowed.get_or_insert_default();
-            borrowed.before = borrowed.total_until(now_ms);
+            borrowed.earlier_milligpu_ms = borrowed.total_until(now_ms);
             borrowed.since_ms = now_ms;
             borrowed.milligpu = milligpu;
         }

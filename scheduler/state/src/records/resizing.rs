@@ -93,8 +93,8 @@ impl Job {
             return false;
         };
         // Former workers keep their task records, so their number is bounded.
-        let can_grow =
-            !generation.is_full && attempt.tasks.len() - attempt.size() < MAX_FORMER_TASKS;
+        let can_grow = !generation.refuses_newcomers
+            && attempt.tasks.len() - attempt.size() < MAX_FORMER_TASKS;
         attempt.phase == AttemptPhase::Running
             && !generation.is_forming
             && !generation.is_final

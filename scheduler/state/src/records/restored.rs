@@ -48,7 +48,8 @@ pub struct OrphanAttempt {
     /// The first failure, or the reason for stopping.
     pub end: Option<AttemptEnd>,
     /// True while the tasks are being stopped.
-    pub stops: bool,
+    #[serde(rename = "stops")]
+    pub is_stopping: bool,
     /// True if the end of rank 0 stops the other tasks.
     pub allocation: bool,
 }
@@ -109,7 +110,7 @@ impl State {
     /// The state that users see. Unlike [`Job::state`], it tells whether an orphan is stopping.
     pub fn job_state(&self, job: &Job) -> JobState {
         match self.restored.orphans.get(&job.id) {
-            Some(orphan) if orphan.stops && orphan.end.is_some() => JobState::Stopping,
+            Some(orphan) if orphan.is_stopping && orphan.end.is_some() => JobState::Stopping,
             _ => job.state(),
         }
     }
@@ -231,7 +232,7 @@ impl State {
         Some(Attempt {
             epoch: job.epoch,
             phase: match &orphan.end {
-                Some(end) if orphan.stops => AttemptPhase::Stopping(end.clone()),
+                Some(end) if orphan.is_stopping => AttemptPhase::Stopping(end.clone()),
                 _ => AttemptPhase::Running,
             },
             tasks: (0..=last_rank).map(Rank).map(record).collect(),

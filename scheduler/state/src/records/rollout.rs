@@ -21,7 +21,8 @@ pub struct PolicyRollout {
     /// The reason for the last change.
     pub reason: String,
     /// The stages that rollbacks return to, newest last.
-    pub before: Vec<PolicyStage>,
+    #[serde(rename = "before")]
+    pub previous_stages: Vec<PolicyStage>,
     /// The artifacts, in the order in which they were loaded.
     pub artifacts: Vec<Arc<PolicyArtifact>>,
     /// The candidate that is being tried.

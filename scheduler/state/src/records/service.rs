@@ -16,7 +16,8 @@ use crate::command::RELEASE_0_5;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
     /// Orders the versions of a service: the last to begin takes over. `None` while the version is blocked.
-    pub begun: Option<u64>,
+    #[serde(rename = "begun")]
+    pub start_order: Option<u64>,
     /// The number of replicas that the load needs.
     #[serde(rename = "wanted")]
     pub desired: u32,
@@ -52,7 +53,8 @@ pub struct ReplicaStatus {
     /// True once the current attempt has passed its readiness probe.
     pub was_ready: bool,
     /// The reason why the readiness probe fails now, if it does.
-    pub unready: Option<String>,
+    #[serde(rename = "unready")]
+    pub unready_reason: Option<String>,
     /// True if a replacement has been requested.
     pub is_outdated: bool,
     /// The models that the current attempt lists.
@@ -106,7 +108,8 @@ impl Job {
     pub fn is_serving(&self) -> bool {
         let is_running = self.attempt_phase() == Some(&AttemptPhase::Running);
         let replica = self.replica.as_ref();
-        let is_ready = replica.is_some_and(|status| status.was_ready && status.unready.is_none());
+        let is_ready =
+            replica.is_some_and(|status| status.was_ready && status.unready_reason.is_none());
         is_running && is_ready && self.fencing.is_none()
     }
 
@@ -147,9 +150,9 @@ impl State {
         let mut versions: Vec<_> = ids
             .filter_map(|id| self.jobs.get(id))
             .filter_map(|job| Some((job, job.service.as_deref()?)))
-            .filter(|(_, service)| service.begun.is_some() && service.end.is_none())
+            .filter(|(_, service)| service.start_order.is_some() && service.end.is_none())
             .collect();
-        versions.sort_by_key(|(_, service)| service.begun);
+        versions.sort_by_key(|(_, service)| service.start_order);
         versions
     }
 

@@ -55,7 +55,7 @@ impl JobConcern {
                     && job.spec.speculation == Some(true)
                     && (job.task_counts.live() as usize) < attempt.tasks.len()
             }
-            Self::LostTasks => is_running && !job.lost.is_empty(),
+            Self::LostTasks => is_running && !job.lost_tasks.is_empty(),
             Self::RoleStart => {
                 job.spec.has_roles()
                     && !matches!(attempt.phase, AttemptPhase::Stopping(_))
@@ -85,7 +85,7 @@ impl JobConcern {
 fn may_notify_of_wait(job: &Job) -> bool {
     let notify = job.spec.notify.as_ref();
     let is_requested = notify.is_some_and(|notify| notify.on.contains(&NotifyTrigger::Wait));
-    is_requested && job.first_started_ms.is_none() && !job.wait_sent
+    is_requested && job.first_started_ms.is_none() && !job.is_wait_notified
 }
 
 /// The indexed fields of a job, before or after a log entry.
@@ -126,7 +126,7 @@ impl Summarise for Job {
             state: self.state(),
             attempt: self.attempt.as_ref().map(|attempt| attempt.epoch),
             deadline_ms,
-            elements_left: self.array.as_ref().map_or(0, |array| array.left),
+            elements_left: self.array.as_ref().map_or(0, |array| array.uncreated),
             concerns: concerns.map(JobConcern::bit).sum(),
         }
     }

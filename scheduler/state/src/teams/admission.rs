@@ -309,7 +309,10 @@ impl State {
             {
                 capacity.adjust_charge(job, false);
                 // An array counts for the elements that are not jobs yet. The others are visited individually.
-                requested.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
+                requested.submitted += job
+                    .array
+                    .as_ref()
+                    .map_or(1, |array| u64::from(array.uncreated));
             }
         }
         Some(capacity.excess_if_added(moved, &requested)?.to_error(self))

@@ -250,7 +250,9 @@ impl State {
         let is_placed = job.attempt.is_some() || nomination.is_some();
         let submitted = if job.kind().counts_as_submission() && self.limits_submissions(spec) {
             // An array counts for the elements that are not jobs yet. The others have their own charges.
-            job.array.as_ref().map_or(1, |array| u64::from(array.left))
+            job.array
+                .as_ref()
+                .map_or(1, |array| u64::from(array.uncreated))
         } else {
             0
         };

@@ -281,7 +281,8 @@ impl<'a> TeamCapacity<'a> {
             Some(_) if let Some(charge) = self.state.teams.charges.get(&job.id) => &charge.running,
             _ => return self.excess_if_added(&job.spec, requested),
         };
-        let has_new_nodes = || requested.nodes_shared_with(running) < requested.hosts.len() as u64;
+        let has_new_nodes =
+            || requested.nodes_shared_with(running) < requested.workers_by_node.len() as u64;
         self.first_excess(&job.spec, requested, |resource| {
             requested.get(resource) > running.get(resource)
                 || (resource == TrackedResource::Nodes && has_new_nodes())

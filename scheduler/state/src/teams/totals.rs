@@ -27,7 +27,8 @@ pub struct ResourceTotals {
     /// passes, yet `committed` can derive the remaining GPU time from them.
     timed: (u64, u128),
     /// Under a limit of nodes, the workers on each node. A node counts once, however many jobs share it.
-    pub hosts: BTreeMap<NodeId, u64>,
+    #[serde(rename = "hosts")]
+    pub workers_by_node: BTreeMap<NodeId, u64>,
 }
 
 impl ResourceTotals {
@@ -40,7 +41,7 @@ impl ResourceTotals {
         jobs: 0,
         submitted: 0,
         timed: (0, 0),
-        hosts: BTreeMap::new(),
+        workers_by_node: BTreeMap::new(),
     };
 
     /// Returns a job's request wherever it is placed, given the number of workers of each group.
@@ -88,7 +89,7 @@ impl ResourceTotals {
                 if counts_nodes {
                     // The worker is counted under its node instead.
                     sum.nodes -= 1;
-                    *sum.hosts.entry(placement.node).or_default() += 1;
+                    *sum.workers_by_node.entry(placement.node).or_default() += 1;
                 }
             }
             if !state.teams.tree.models.is_empty()
@@ -159,7 +160,7 @@ impl ResourceTotals {
             TrackedResource::Model(model) => self.models.get(model).copied().unwrap_or(0),
             TrackedResource::Cpus => self.millicpu,
             TrackedResource::Memory => self.mem_bytes,
-            TrackedResource::Nodes => self.nodes + self.hosts.len() as u64,
+            TrackedResource::Nodes => self.nodes + self.workers_by_node.len() as u64,
             TrackedResource::Jobs => self.jobs,
             TrackedResource::Submitted => self.submitted,
         }
@@ -167,9 +168,9 @@ impl ResourceTotals {
 
     /// Counts the nodes that are also in `other`.
     pub(super) fn nodes_shared_with(&self, other: &Self) -> u64 {
-        self.hosts
+        self.workers_by_node
             .keys()
-            .filter(|node| other.hosts.contains_key(node))
+            .filter(|node| other.workers_by_node.contains_key(node))
             .count() as u64
     }
 
@@ -196,10 +197,13 @@ impl ResourceTotals {
             deadlines.saturating_sub(part_deadlines)
         };
 
-        for (node, workers) in &part.hosts {
-            match apply(self.hosts.get(node).copied().unwrap_or(0), *workers) {
-                0 => self.hosts.remove(node),
-                sum => self.hosts.insert(*node, sum),
+        for (node, workers) in &part.workers_by_node {
+            match apply(
+                self.workers_by_node.get(node).copied().unwrap_or(0),
+                *workers,
+            ) {
+                0 => self.workers_by_node.remove(node),
+                sum => self.workers_by_node.insert(*node, sum),
             };
         }
         for (model, amount) in &part.models {

@@ -101,7 +101,7 @@ fn set_reservation(until_ms: u64) -> Command {
 
 fn register_node() -> Command {
     let mut spec = make::node("n1", 4);
-    spec.admission.abilities.scripts = true;
+    spec.admission.capabilities.scripts = true;
     make::register(spec, 1)
 }
 
@@ -131,7 +131,7 @@ fn batch_commands_require_their_cluster_version() {
         } else {
             RELEASE_0_3
         };
-        assert_eq!(command.since(), since, "{name}");
+        assert_eq!(command.min_cluster_version(), since, "{name}");
     }
 }
 
@@ -194,7 +194,7 @@ fn step_timeout_requires_its_cluster_version() {
         ..StepExit::from_signal(15)
     };
     let command = change_job(JobChange::EndStep("one".into(), exit));
-    assert_eq!(command.since(), GUARANTEES_SINCE);
+    assert_eq!(command.min_cluster_version(), GUARANTEES_SINCE);
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn job_starts_only_if_it_can_meet_its_deadline() {
             batch.deadline_ms = NOW + left_ms;
             batch.min_time_ms = min_time_ms;
         }
-        assert_eq!(submission.since(), REQUESTS_SINCE);
+        assert_eq!(submission.min_cluster_version(), REQUESTS_SINCE);
 
         let mut state = build_state(CLUSTER_VERSION, [register_node(), submission]);
         // The pending job (epoch 0) can be expired exactly if it cannot start.

@@ -108,7 +108,7 @@ fn token_is_limited_by_uses_and_expiry() {
     fixture.now_ms += HOUR_MS;
     let expired = fixture.issue(&node("c"), pattern_token(9, 1));
     assert_eq!(expired, Err(Rejection::TokenExpired));
-    assert_eq!(fixture.state.certificates.issued, 2);
+    assert_eq!(fixture.state.certificates.last_serial, 2);
 }
 
 #[test]

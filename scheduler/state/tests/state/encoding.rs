@@ -104,7 +104,9 @@ fn check_golden(golden: GoldenFile) {
     for (name, command) in commands() {
         // Newer commands are never written in the format of 0.1.0, which would drop fields.
         let has_new_field = crate::usage::commands().iter().any(|(new, _)| *new == name);
-        if layout == RecordLayout::Fixed && (command.since() >= RELEASE_0_3 || has_new_field) {
+        if layout == RecordLayout::Fixed
+            && (command.min_cluster_version() >= RELEASE_0_3 || has_new_field)
+        {
             variants.push(berth_codec::to_vec(layout, &command)[0]);
             continue;
         }

@@ -55,7 +55,7 @@ fn register_node(users: &[&str], has_runtime: bool) -> Command {
     let mut spec = make::node("n1", 4);
     spec.admission = NodeAdmission {
         users: users.iter().map(ToString::to_string).collect(),
-        abilities: AgentCapabilities {
+        capabilities: AgentCapabilities {
             files: true,
             images: has_runtime,
             datasets: true,
@@ -123,7 +123,7 @@ fn environment_commands_require_cluster_version_7() {
         report_datasets(),
         submit("ada", Some("docker://a")),
     ] {
-        assert_eq!(command.since(), VERSION, "{command:?}");
+        assert_eq!(command.min_cluster_version(), VERSION, "{command:?}");
     }
 }
 

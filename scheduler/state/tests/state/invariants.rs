@@ -78,7 +78,7 @@ const CASES: &[CorruptionCase] = &[
     ("INDEXES", |s| {
         Arc::make_mut(&mut job(s, 1).spec).time_limit_ms = 7
     }),
-    ("INDEXES", |s| _ = job(s, 7).lost.insert(Rank(0))),
+    ("INDEXES", |s| _ = job(s, 7).lost_tasks.insert(Rank(0))),
     ("PENDING_INDEX", |s| {
         let key = s.jobs[&JobId(4)].pending_key();
         s.pending.remove(&key);

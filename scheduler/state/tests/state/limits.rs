@@ -91,7 +91,7 @@ fn placeholders_and_launchers_without_a_command_require_version_8() {
         spec.groups[0].command.clear();
         spec.launcher = Some(Arc::new(LauncherSpec {
             name: "l".into(),
-            first: "serve".into(),
+            head_script: "serve".into(),
             ..LauncherSpec::default()
         }));
     };

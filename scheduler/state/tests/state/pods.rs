@@ -141,7 +141,7 @@ fn pod_commands_require_their_cluster_version() {
             "RecordPods.Takeover" => REQUESTS_SINCE,
             _ => RELEASE_0_5,
         };
-        assert_eq!(command.since(), since, "{name}");
+        assert_eq!(command.min_cluster_version(), since, "{name}");
     }
 }
 
@@ -249,7 +249,7 @@ fn bridge_receives_only_changes() {
     assert_eq!(
         query::pod_work(&before, Some(&before)),
         PodSync {
-            knows_workloads: true,
+            supports_workloads: true,
             cluster_version: CLUSTER_VERSION,
             initial_version: CLUSTER_VERSION,
             ..PodSync::default()
@@ -273,7 +273,7 @@ fn takeover(before: &str, uid: &str) -> Command {
     report(|report| {
         report.takeovers.push(PodTakeover {
             key: make::first_task(JOB),
-            before: before.into(),
+            previous_uid: before.into(),
             pod,
         })
     })
@@ -329,7 +329,7 @@ fn task_runs_only_while_its_pod_does() {
         pod_update(PodTransition::Runs),
     ];
     let runs = [1, 2, 3, 4].map(|count| {
-        query::pod_work(&placed_then(steps[..count].to_vec()), None).jobs[0].tasks[0].runs
+        query::pod_work(&placed_then(steps[..count].to_vec()), None).jobs[0].tasks[0].is_running
     });
     assert_eq!(runs, [true, false, false, true]);
 }

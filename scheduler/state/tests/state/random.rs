@@ -605,7 +605,7 @@ fn certificate_command(state: &State, now_ms: u64, seed: CommandSeed) -> Command
             exact: seed.a.is_multiple_of(2),
         }),
         _ => CertificateGrant::Renewal {
-            serial: u64::from(seed.c) % (state.certificates.issued + 1),
+            serial: u64::from(seed.c) % (state.certificates.last_serial + 1),
         },
     };
     Command::IssueCertificate {

@@ -135,7 +135,7 @@ fn orphan_holds_a_gpu_that_returns_after_the_restore() {
 #[test]
 fn recovery_commands_require_their_cluster_version() {
     assert_eq!(
-        commands().map(|(_, command)| command.since()),
+        commands().map(|(_, command)| command.min_cluster_version()),
         [GUARANTEES_SINCE; 3]
     );
 }

@@ -134,7 +134,7 @@ fn assert_rejected(state: &mut State, command: Command) {
 #[test]
 fn revision_commands_require_their_cluster_version() {
     for (name, command) in commands() {
-        assert_eq!(command.since(), RELEASE_0_3, "{name}");
+        assert_eq!(command.min_cluster_version(), RELEASE_0_3, "{name}");
     }
 }
 

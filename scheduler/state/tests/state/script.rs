@@ -306,7 +306,7 @@ impl LifecycleScript {
         spec.millicpu = args.milli("cpu", 16.0);
         spec.mem_bytes = args.number("mem", 64u64) * GIB;
         spec.port_count = args.number("ports", 100);
-        spec.admission.abilities.services = args.flag("services");
+        spec.admission.capabilities.services = args.flag("services");
         spec.rack = args.option("rack").unwrap_or("").to_owned();
         for gpu in &mut spec.gpus {
             gpu.model = args.option("model").unwrap_or("a100").to_owned();

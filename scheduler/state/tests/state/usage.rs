@@ -43,11 +43,11 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
 /// Reports ten seconds of readings from a GPU that was busy for three, with a mean of 1 GiB of memory in use.
 pub(crate) fn usage_report(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
     let usage = MeasuredUsage {
-        read_ms: 10_000,
+        sampled_ms: 10_000,
         busy_ms: 3_000,
         peak_pct: 80,
         busy_gpus: 1,
-        gpu_mem_read_ms: 10_000,
+        gpu_mem_sampled_ms: 10_000,
         gpu_mem_mib_ms: 1_024 * 10_000,
         gpu_mem_peak_bytes: 2 * GIB,
         gpu_mem_total_bytes: 40 * GIB,
@@ -99,7 +99,7 @@ fn usage_is_stored_with_attempt_and_reported() {
     let attempt = &finished[0].job.past[0];
     let usage = *attempt.usage.clone().expect("the attempt has usage");
     // Two reports count.
-    assert_eq!(usage.read_ms, 20_000);
+    assert_eq!(usage.sampled_ms, 20_000);
     assert_eq!(usage.utilisation(), Some(0.3));
     assert_eq!(usage.gpu_mem_mean_bytes(), Some(GIB));
     // Five seconds of CPU time in the 20 that the task ran.

@@ -51,10 +51,10 @@ pub(crate) fn sample_command() -> (&'static str, Command) {
     spec.dashboard = Some(1);
     spec.launcher = Some(Arc::new(LauncherSpec {
         name: "l".into(),
-        drops: vec!["d".into()],
+        stripped_words: vec!["d".into()],
         prepare: "p".into(),
-        first: "f".into(),
-        each: "e".into(),
+        head_script: "f".into(),
+        worker_script: "e".into(),
         ready: "r".into(),
         command: "c".into(),
         ssh: true,

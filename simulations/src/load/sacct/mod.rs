@@ -51,7 +51,7 @@ pub fn load(source: InputSource, limits: &ClusterLimits) -> Result<LoadedTrace, 
         layout: read_header(&mut lines)?,
         parser: JobParser::new(limits),
         builder: TraceBuilder::new(limits)
-            .columns("JobIDRaw", "AllocTRES")
+            .with_error_columns("JobIDRaw", "AllocTRES")
             .lenient(),
         partial: None,
     };
@@ -315,7 +315,7 @@ impl<'l> JobParser<'l> {
             queue: name_or_unknown(queue.split(',').next().unwrap_or_default()),
             workers: allocation.workers(self.limits, self.resolve_models(&allocation.models)),
             accounting: accounting(optional(columns.account), optional(columns.qos)),
-            virtual_cluster: false,
+            is_virtual_cluster: false,
             family: String::new(),
             times,
             truth: RecordedRun { run_ms, end },

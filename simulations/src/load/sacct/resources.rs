@@ -146,7 +146,7 @@ impl SacctResources {
                 let milligpu = to_u32(gpus / self.nodes).saturating_mul(MILLI);
                 (to_u32(self.nodes), gpu_resources(milligpu))
             } else {
-                limits.workers(to_u32(gpus))
+                limits.split_gpus(to_u32(gpus))
             }
         } else if let Some(mean_milligpu) = self.mig_milligpu.checked_div(self.mig_instances) {
             (

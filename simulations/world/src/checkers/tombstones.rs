@@ -36,7 +36,7 @@ impl StopChecker {
         let had_recent_contact = silence_ms < KEEPER_DELAY_BOUND_MS;
         // The agent checks the lease before it handles the directive that ends a silence.
         let lease_lapsing = silence_ms >= LEASE_HALF_MS
-            || (had_recent_contact && machine.silence_ms >= LEASE_HALF_MS);
+            || (had_recent_contact && machine.last_silence_ms >= LEASE_HALF_MS);
         if process.dying || machine.is_shutting_down || (is_fence_job && lease_lapsing) {
             return Ok(());
         }
@@ -57,7 +57,7 @@ impl StopChecker {
 /// Whether the task was started after the restored backup, and the cluster has not decided to stop it.
 pub(super) fn is_running_orphan(state: &State, key: TaskKey) -> bool {
     let orphan = state.restored.orphans.get(&key.job);
-    state.may_be_orphan(key.job, key.epoch) && orphan.is_none_or(|orphan| !orphan.stops)
+    state.may_be_orphan(key.job, key.epoch) && orphan.is_none_or(|orphan| !orphan.is_stopping)
 }
 
 /// True if the state wants this task to run on this node, or does not know its job.

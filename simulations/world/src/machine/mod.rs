@@ -54,13 +54,13 @@ pub(crate) struct SimMachine {
     /// was out of contact throughout.
     pub(crate) configured_hosts: Vec<usize>,
     /// Chooses the master that the agent tries next.
-    pub(crate) route: MasterSelector,
+    pub(crate) master_selector: MasterSelector,
     /// Since when the agent has been out of contact without knowing any current master.
     pub(crate) stranded_since_ms: Option<u64>,
     /// The virtual time at which the last accepted directive arrived.
     pub(crate) last_directive_ms: u64,
     /// Length of the silence that the last directive ended.
-    pub(crate) silence_ms: u64,
+    pub(crate) last_silence_ms: u64,
     /// Every task that was ever started here.
     pub(crate) spawned: BTreeSet<TaskKey>,
     /// The ground truth about how this machine's processes ended.
@@ -97,10 +97,10 @@ impl SimMachine {
             session: None,
             configured_hosts: (0..hosts).collect(),
             // A placeholder until `load_masters`.
-            route: MasterSelector::new(Vec::new(), &KnownMasters::default(), 0),
+            master_selector: MasterSelector::new(Vec::new(), &KnownMasters::default(), 0),
             stranded_since_ms: None,
             last_directive_ms: 0,
-            silence_ms: 0,
+            last_silence_ms: 0,
             spawned: BTreeSet::new(),
             exits: BTreeMap::new(),
         }
@@ -114,7 +114,7 @@ impl SimMachine {
             .map(|host| MasterHost::address(*host).address);
         let learned = self.masters.clone().if_same_cluster(self.fence);
         let seed = self.number as u64 + self.agent_boot;
-        self.route = MasterSelector::new(configured.collect(), &learned, seed);
+        self.master_selector = MasterSelector::new(configured.collect(), &learned, seed);
     }
 
     /// The checkpoint copies that the agent reports holding for other machines.
@@ -127,25 +127,26 @@ impl SimMachine {
 
     /// Stores the master addresses sent by a leader, and starts using them.
     pub(crate) fn learn_masters(&mut self, learned: KnownMasters) {
-        self.route.learn(&learned);
+        self.master_selector.learn(&learned);
         self.masters = learned;
     }
 
     /// The host to connect to next. `None` if no host has the chosen address.
     pub(crate) fn next_host(&mut self) -> Option<usize> {
-        let address = self.route.choose()?;
+        let address = self.master_selector.choose()?;
         MasterHost::number_at(&MasterInfo { address })
     }
 
     /// Records that `host` was unreachable, or that the stream to it broke.
     pub(crate) fn on_connection_lost(&mut self, host: usize) {
-        self.route.on_failure(&MasterHost::address(host).address);
+        self.master_selector
+            .on_failure(&MasterHost::address(host).address);
     }
 
     pub(crate) fn on_redirect(&mut self, from: usize, leader: Option<usize>) {
         let leader = leader.map(|host| MasterHost::address(host).address);
         let from = MasterHost::address(from).address;
-        self.route
+        self.master_selector
             .on_redirect(&from, leader.as_deref().unwrap_or_default());
     }
 }

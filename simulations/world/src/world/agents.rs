@@ -98,14 +98,14 @@ impl ChaosSim<'_> {
 
     /// Powers the machine off and schedules its restart.
     pub(crate) fn switch_off(&mut self, index: usize) {
-        self.lose_machine(index);
+        self.cut_power(index);
         let pause = self.rng.fault.in_range(MACHINE_DOWNTIME_MS);
         self.calendar
             .schedule_in(pause, ChaosEvent::MachineStarts(index));
     }
 
     /// Cuts the power, which kills the agent, the keeper and all processes.
-    pub(crate) fn lose_machine(&mut self, index: usize) {
+    pub(crate) fn cut_power(&mut self, index: usize) {
         let machine = &mut self.machines[index];
         if !machine.has_power {
             return;
@@ -123,7 +123,7 @@ impl ChaosSim<'_> {
         if let Some(session) = session {
             // Nothing closes the connection, so the master only notices when its keepalive fails.
             let is_silent = true;
-            self.agent_end_lost(session, is_silent);
+            self.abort_agent_end(session, is_silent);
         }
     }
 
@@ -171,7 +171,7 @@ impl ChaosSim<'_> {
         let session = machine.session.take();
         self.log_event(Actor::Machine(index), "loses its agent", [0; 4]);
         if let Some(session) = session {
-            self.agent_end_lost(session, false);
+            self.abort_agent_end(session, false);
         }
     }
 
@@ -210,8 +210,8 @@ impl ChaosSim<'_> {
             let silence_ms = now - machine.last_directive_ms;
             // The effects of a long silence may still be in flight when two directives arrive back to back.
             let is_back_to_back = silence_ms < KEEPER_DELAY_BOUND_MS;
-            if !is_back_to_back || silence_ms > machine.silence_ms {
-                machine.silence_ms = silence_ms;
+            if !is_back_to_back || silence_ms > machine.last_silence_ms {
+                machine.last_silence_ms = silence_ms;
             }
             machine.last_directive_ms = now;
         }
@@ -321,7 +321,7 @@ impl ChaosSim<'_> {
         if let Some(stream) = self.streams.open.get(&session) {
             machine.on_connection_lost(stream.host);
         }
-        self.agent_end_lost(session, false);
+        self.abort_agent_end(session, false);
     }
 
     /// Copies a checkpoint, which succeeds if any of its holders has power.

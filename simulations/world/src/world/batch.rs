@@ -26,7 +26,7 @@ pub(super) fn add_batch_jobs(workload: &mut ChaosWorkload, nodes: &mut [NodeSpec
         return;
     }
     for node in nodes {
-        node.admission.abilities.scripts = true;
+        node.admission.capabilities.scripts = true;
     }
     for job in workload.jobs.iter_mut().step_by(2) {
         let other_queues = QUEUES[1..3].iter().map(ToString::to_string).collect();

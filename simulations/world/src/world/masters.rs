@@ -120,7 +120,7 @@ impl ChaosSim<'_> {
             [lost as u64, 0, 0, 0],
         );
         for session in sessions {
-            self.host_end_lost(session);
+            self.abort_master_end(session);
         }
     }
 
@@ -270,7 +270,7 @@ impl ChaosSim<'_> {
                 reason,
                 leader,
                 ..
-            } => self.close_agent(session, &reason, leader),
+            } => self.close_from_master(session, &reason, leader),
             Effect::AskPolicy { round, view } => self.run_policy(master, round, &view),
             Effect::Reply { id, response } => self.reply(host_index, id, response),
             Effect::AppendHistory(jobs, _) => self.append_history(master, jobs),

@@ -248,7 +248,10 @@ impl ChaosSim<'_> {
     ) -> CheckResult {
         if let Request::ReportPods(report) = request {
             for takeover in &report.takeovers {
-                let text = format!("{} takes over from {}", takeover.pod.uid, takeover.before);
+                let text = format!(
+                    "{} takes over from {}",
+                    takeover.pod.uid, takeover.previous_uid
+                );
                 self.log_text(
                     Actor::World,
                     "bridge {} reports",

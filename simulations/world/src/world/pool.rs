@@ -151,7 +151,7 @@ impl ChaosSim<'_> {
             self.record_violation("only an idle instance is deleted", name);
         }
         self.pool.instances.remove(&machine);
-        self.lose_machine(machine);
+        self.cut_power(machine);
         self.machines[machine].keeper = SimKeeper::default();
         self.machines[machine].copies.clear();
     }

@@ -240,7 +240,7 @@ fn job_restarts_after_whole_cluster_loses_power() {
     for mut sim in clusters() {
         let (job, _) = sim.start(|_| ());
         (0..MASTERS).for_each(|host| sim.crash_master(host));
-        (0..MACHINES).for_each(|machine| sim.lose_machine(machine));
+        (0..MACHINES).for_each(|machine| sim.cut_power(machine));
         sim.run_for(1_000);
         (0..MASTERS).for_each(|host| sim.on_master_starts(host));
         (0..MACHINES).for_each(|machine| sim.on_machine_starts(machine));

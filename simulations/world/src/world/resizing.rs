@@ -186,7 +186,7 @@ impl ChaosSim<'_> {
         let membership = MembershipReport {
             generation,
             port: 1,
-            survives,
+            survives_loss: survives,
             pause_ms: 20,
         };
         self.send_to_agent(boot.machine, AgentInput::Membership(key, membership));

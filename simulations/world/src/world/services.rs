@@ -101,7 +101,7 @@ impl GatewayModel {
             .map(|((job, epoch), open)| ReplicaEndpoint {
                 job,
                 epoch,
-                open,
+                in_flight: open,
                 ..endpoint_stats(job, now_ms)
             })
             .collect()

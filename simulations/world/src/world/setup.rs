@@ -52,7 +52,7 @@ impl<'p> ChaosSim<'p> {
             workload.add_gang(options.gang, &mut nodes);
         }
         for node in &mut nodes {
-            node.admission.abilities.services = true;
+            node.admission.capabilities.services = true;
         }
 
         let mut sim = ChaosSim::empty(options, workload, policies, verbose);

@@ -196,7 +196,12 @@ impl ChaosSim<'_> {
     }
 
     /// Closes a stream from the master's side, naming the leader if it is known.
-    pub(crate) fn close_agent(&mut self, session: u64, reason: &str, leader: Option<MasterInfo>) {
+    pub(crate) fn close_from_master(
+        &mut self,
+        session: u64,
+        reason: &str,
+        leader: Option<MasterInfo>,
+    ) {
         let hint = leader.as_ref().and_then(MasterHost::number_at);
         self.send_from_master(session, StreamFrame::Close(hint));
         let Some(stream) = self.streams.open.get_mut(&session) else {
@@ -215,7 +220,7 @@ impl ChaosSim<'_> {
     }
 
     /// Closes the end of a crashed master. The agent notices soon if the link works, and otherwise by keepalive.
-    pub(crate) fn host_end_lost(&mut self, session: u64) {
+    pub(crate) fn abort_master_end(&mut self, session: u64) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };
@@ -233,7 +238,7 @@ impl ChaosSim<'_> {
     }
 
     /// Closes the agent's end. With `silent`, the machine itself is gone, so the master notices only by keepalive.
-    pub(crate) fn agent_end_lost(&mut self, session: u64, silent: bool) {
+    pub(crate) fn abort_agent_end(&mut self, session: u64, silent: bool) {
         let Some(stream) = self.streams.open.get_mut(&session) else {
             return;
         };

@@ -140,7 +140,7 @@ impl SiteImporter<'_> {
         members: BTreeSet<String>,
     ) -> BTreeSet<String> {
         if members.is_empty() || state != QueueState::Open {
-            self.idle_partitions.insert(name.to_owned());
+            self.unusable_partitions.insert(name.to_owned());
         }
         &members - &self.closed_nodes
     }

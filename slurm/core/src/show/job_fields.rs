@@ -96,7 +96,7 @@ impl SlurmRow<'_> {
             return None;
         }
         let begin_ms = self.job.spec.starts.begin_ms;
-        match self.job.expected {
+        match self.job.expected_start {
             Some(estimate) => Some(estimate.at_ms),
             None => (begin_ms > 0).then_some(begin_ms),
         }

@@ -111,7 +111,7 @@ fn parse_gpu<'a>(entry: &SmiEntry, profiles: &mut impl Iterator<Item = &'a str>)
             .into_iter()
             .filter_map(|instance| parse_mig(instance, profiles))
             .collect(),
-        mig_changes: current_mig != pending_mig,
+        has_pending_mig_change: current_mig != pending_mig,
         ..FakeGpu::default()
     }
 }

@@ -123,7 +123,7 @@ fn parse_gpu(entry: &Value) -> FakeGpu {
         lost_from: since_start("lost"),
         reset_from: since_start("reset_required"),
         mig: instances.map(parse_mig).collect(),
-        mig_changes: reading["mig"]["enabled"] != reading["mig"]["pending"],
+        has_pending_mig_change: reading["mig"]["enabled"] != reading["mig"]["pending"],
         ..FakeGpu::default()
     }
 }

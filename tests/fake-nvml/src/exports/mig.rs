@@ -32,7 +32,11 @@ pub unsafe extern "C" fn nvmlDeviceGetMigMode(
     let result = query_gpu("nvmlDeviceGetMigMode", device, |active, _, gpu| {
         let mode = current_value(active, gpu, "mig_mode")? as c_uint;
         // The mode is 0 or 1, and a pending change flips it.
-        let next = if gpu.mig_changes { 1 - mode } else { mode };
+        let next = if gpu.has_pending_mig_change {
+            1 - mode
+        } else {
+            mode
+        };
         Ok((mode, next))
     });
     // SAFETY: passes on the caller's pointers.

@@ -42,7 +42,7 @@ pub(crate) async fn run_demo(args: &Args) -> anyhow::Result<()> {
             policy: Some("learned"),
             ..MasterSettings::default()
         },
-        short_detectors: true,
+        production_timeouts: true,
         ..ClusterOptions::default()
     })
     .await?;

@@ -177,7 +177,7 @@ async fn finished_job_shows_its_last_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_reports_lost_node() {
-    let mut cluster = super::cluster_with_short_detectors().await;
+    let mut cluster = super::cluster_with_production_timeouts().await;
     cluster.kill_agent(1);
     let script = r#"till 'berth node n2 | grep -qi lost'; berth doctor || echo "exit $?""#;
     let expected = ["n1: driver", "simulated", "error", "n2", "fix:", "exit 1"];

@@ -22,9 +22,9 @@ use crate::harness::{
     FAILED, NOT_FOUND, run_cli, run_json, run_ok, single_master, small_cluster, wait_state,
 };
 
-async fn cluster_with_short_detectors() -> TestCluster {
+async fn cluster_with_production_timeouts() -> TestCluster {
     let options = ClusterOptions {
-        short_detectors: true,
+        production_timeouts: true,
         ..single_master(2)
     };
     TestCluster::start(options).await.unwrap()
@@ -370,7 +370,7 @@ async fn read_commands_support_names_tails_filters_and_completion() {
 /// code.
 #[tokio::test]
 async fn run_continues_after_node_loss() {
-    let mut cluster = cluster_with_short_detectors().await;
+    let mut cluster = cluster_with_production_timeouts().await;
     let client = cluster.client().unwrap();
     let script = "echo attempt $BERTH_ATTEMPT; [ $BERTH_ATTEMPT != 1 ] || sleep 600; exit 5";
     let addresses = cluster.addresses().join(",");

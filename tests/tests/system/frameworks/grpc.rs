@@ -35,7 +35,7 @@ fn destroy_node(cluster: &mut TestCluster, name: &str, work_dir: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn torchrun_workflow_survives_scaling_and_node_loss() {
     let environment = examples::isolated_environment("training").unwrap();
-    let mut cluster = examples::start_cluster_with_short_detectors()
+    let mut cluster = examples::start_cluster_with_production_timeouts()
         .await
         .unwrap();
     let client = cluster.client().unwrap();

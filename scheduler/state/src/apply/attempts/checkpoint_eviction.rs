@@ -39,7 +39,7 @@ impl Transition<'_> {
         let text = format!("is asked for a checkpoint: {reason}");
         self.job_event("job.save_requested", id, &text);
         if let Some(status) = self.checkpoint_status_mut(id) {
-            status.stops_for = Some(reason);
+            status.pending_stop_reason = Some(reason);
             status.is_requested = true;
         }
         if let Some(attempt) = self.state.job(id).and_then(|job| job.attempt.as_ref()) {
@@ -67,7 +67,7 @@ impl Transition<'_> {
         if trains_on && status.is_requested {
             return;
         }
-        if let Some(reason) = status.stops_for.take() {
+        if let Some(reason) = status.pending_stop_reason.take() {
             self.stop_at_checkpoint(id, reason);
             self.advance_attempt(id);
         }
@@ -97,7 +97,7 @@ impl Transition<'_> {
             // A program whose files are only watched just runs on. One that reads the task socket already expects to be
             // stopped: after a late checkpoint it may wait for that, or exit 0. So its stop stays pending.
             if is_watched {
-                status.stops_for = None;
+                status.pending_stop_reason = None;
             }
         }
         self.drop_nominations_if(|nomination| nomination.waits_for.contains(&(id, epoch)));
@@ -156,7 +156,7 @@ impl CheckpointStatus {
     /// Clears the per-attempt fields when the attempt stops or ends.
     pub(super) fn reset_request(&mut self) {
         self.saved_ms = None;
-        self.stops_for = None;
+        self.pending_stop_reason = None;
         self.is_requested = false;
     }
 }

@@ -139,7 +139,7 @@ fn charge_usage(state: &mut State, id: JobId, attempt: &Attempt) {
 /// Clears what a job records only about its current attempt.
 fn clear_attempt_status(job: &mut Job, now: u64) {
     job.failure = None;
-    job.lost.clear();
+    job.lost_tasks.clear();
     job.readiness.clear();
     job.idle_warned_ms = None;
     if let Some(status) = &mut job.checkpointing {

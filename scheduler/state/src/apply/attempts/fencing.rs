@@ -238,7 +238,7 @@ fn cost_based_wait(state: &State, job: &Job, node: NodeId) -> Option<LostNodeWai
     let has_copies = state.speculations_of(job.id).next().is_some();
     let survives_loss = job
         .generation()
-        .is_some_and(|generation| generation.survives);
+        .is_some_and(|generation| generation.survives_loss);
     if state.cluster_version < COST_BASED_WAIT_SINCE || !is_running || has_copies || survives_loss {
         return None;
     }

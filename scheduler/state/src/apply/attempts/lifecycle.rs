@@ -338,7 +338,7 @@ fn reset_for_start(job: &mut Job, epoch: Epoch, now: u64) {
     }
     if let Some(replica) = &mut job.replica {
         replica.was_ready = false;
-        replica.unready = None;
+        replica.unready_reason = None;
         replica.is_outdated = false;
         replica.models.clear();
     }

@@ -33,7 +33,7 @@ impl Transition<'_> {
     /// Adds a point to the job's chart of GPU utilisation, over both exclusive and shared GPUs.
     pub(in crate::apply) fn record_gpu_utilisation(&mut self, id: JobId, usage: &MeasuredUsage) {
         let busy_ms = usage.busy_ms.saturating_add(usage.shared_busy_ms);
-        let sampled_ms = usage.read_ms.saturating_add(usage.shared_read_ms);
+        let sampled_ms = usage.sampled_ms.saturating_add(usage.shared_sampled_ms);
         if sampled_ms == 0 || self.state.cluster_version < METRICS_SINCE {
             return;
         }

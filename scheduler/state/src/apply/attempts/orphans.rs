@@ -104,7 +104,7 @@ impl Transition<'_> {
         };
         let orphan = OrphanAttempt {
             started_ms,
-            stops: end.is_some(),
+            is_stopping: end.is_some(),
             end,
             allocation: task.allocation,
             ..OrphanAttempt::default()
@@ -267,11 +267,11 @@ impl Transition<'_> {
 
         let fails_gang = failure.is_some() && !task.independent;
         let ends_allocation = orphan.allocation && key.rank == Rank(0);
-        orphan.stops |= fails_gang || ends_allocation;
+        orphan.is_stopping |= fails_gang || ends_allocation;
         if orphan.end.is_none() {
             orphan.end = failure;
         }
-        if orphan.stops {
+        if orphan.is_stopping {
             // Settle the end now, so that the exits of the tasks being stopped do not count as failures.
             orphan.end.get_or_insert(AttemptEnd::Completed);
         }
@@ -286,9 +286,9 @@ impl Transition<'_> {
 
     pub(in crate::apply) fn stop_orphan(&mut self, id: JobId, end: AttemptEnd) {
         if let Some(orphan) = self.orphan_mut(id)
-            && !orphan.stops
+            && !orphan.is_stopping
         {
-            orphan.stops = true;
+            orphan.is_stopping = true;
             orphan.end = Some(end);
             self.advance_orphan(id);
         }
@@ -299,7 +299,7 @@ impl Transition<'_> {
         if let Some(orphan) = self.orphan_mut(id)
             && orphan.end != Some(AttemptEnd::Cancelled)
         {
-            orphan.stops = true;
+            orphan.is_stopping = true;
             orphan.end = Some(AttemptEnd::Cancelled);
             self.emit_cancelling_event(id, user);
             self.advance_orphan(id);
@@ -322,7 +322,7 @@ impl Transition<'_> {
     fn advance_orphan(&mut self, id: JobId) -> Option<()> {
         let orphan = Arc::clone(self.state.restored.orphans.get(&id)?);
         let mut live = orphan.tasks.values().filter(|task| task.is_live());
-        if orphan.stops {
+        if orphan.is_stopping {
             self.touched_nodes
                 .extend(live.clone().map(OrphanTask::node));
         }

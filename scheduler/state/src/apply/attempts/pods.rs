@@ -84,15 +84,22 @@ impl Transition<'_> {
         }
     }
 
-    /// Moves a task's placement from the pod with UID `before` to `pod`. A vacant `pod` is a placeholder that keeps the
-    /// placement for a later one.
-    fn take_over_task(&mut self, PodTakeover { key, before, pod }: &PodTakeover) {
-        let is_same_pod = pod.uid == *before;
+    /// Moves a task's placement from the pod with UID `previous_uid` to `pod`. A vacant `pod` is a placeholder that
+    /// keeps the placement for a later one.
+    fn take_over_task(
+        &mut self,
+        PodTakeover {
+            key,
+            previous_uid,
+            pod,
+        }: &PodTakeover,
+    ) {
+        let is_same_pod = pod.uid == *previous_uid;
         let is_unclaimed = is_same_pod || !self.state.pods.contains_key(&pod.uid);
         let Some((node, old)) = self.live_pod(*key) else {
             return;
         };
-        if !pod.is_valid() || !is_unclaimed || old.uid != *before {
+        if !pod.is_valid() || !is_unclaimed || old.uid != *previous_uid {
             return;
         }
 
@@ -112,7 +119,7 @@ impl Transition<'_> {
             ..pod.clone()
         };
         self.set_task_phase(key.job, key.rank, |_| TaskPhase::Assigned);
-        self.state.pods.remove(before);
+        self.state.pods.remove(previous_uid);
         self.state.pods.insert(pod.uid.clone(), key.job);
         self.amend_pods(key.job, |pods| {
             pods.members[key.rank.0 as usize].clone_from(&member);

@@ -71,7 +71,7 @@ impl Transition<'_> {
             attempt.generation = Some(Box::new(Generation {
                 number: 1,
                 members: ranks.collect(),
-                survives: survives_losses,
+                survives_loss: survives_losses,
                 since_ms,
                 ..Generation::default()
             }));
@@ -272,7 +272,7 @@ impl Transition<'_> {
         self.drop_join_nomination(id);
         self.update_generation(id, |generation| {
             generation.joining.clear();
-            generation.is_full = true;
+            generation.refuses_newcomers = true;
         });
         let text = format!(
             "takes no more workers in place: {}",
@@ -420,7 +420,7 @@ fn can_survive_loss(job: &Job, generation: &Generation, end: &AttemptEnd) -> boo
         _ => job.node_faults < MAX_NODE_FAULTS,
     };
     let is_steady = !generation.is_forming && !generation.is_final && job.fencing.is_none();
-    is_within_budget && is_steady && generation.survives && generation.members.len() > 1
+    is_within_budget && is_steady && generation.survives_loss && generation.members.len() > 1
 }
 
 /// True if the loss of a member counts towards `max_restarts`. If the member was forked from a standby (a warm
@@ -434,5 +434,5 @@ fn is_job_failure(job: &Job, end: &AttemptEnd) -> bool {
 
 /// True if a task was removed from the generation, or is leaving one that survives losses.
 pub(super) fn is_expendable(generation: &Generation, rank: Rank) -> bool {
-    generation.has_removed(rank) || (generation.survives && generation.leaving.contains(&rank))
+    generation.has_removed(rank) || (generation.survives_loss && generation.leaving.contains(&rank))
 }

@@ -103,7 +103,7 @@ impl Transition<'_> {
         let reason = truncate_reason(reason);
         if role == CopyRole::Alone {
             if let Some(record) = self.state.job_mut(job) {
-                record.lost.remove(&rank);
+                record.lost_tasks.remove(&rank);
             }
             let text = format!("runs task {rank} on node {name} now: {reason}");
             self.job_event("job.replaced", job, &text);
@@ -369,7 +369,7 @@ fn check_speculation(
     let task = task_of(job, placement.rank).ok_or("there is no such task")?;
     let group = job.spec.groups.get(usize::from(placement.group));
     let is_independent = group.is_some_and(|group| !group.gang);
-    let is_lost = job.lost.contains(&placement.rank);
+    let is_lost = job.lost_tasks.contains(&placement.rank);
     let is_requested = is_lost || job.spec.speculation == Some(true);
     let may_duplicate = job.spec.restart.on_lost_node == LostNodePolicy::Restart;
     if !is_requested || !may_duplicate {

@@ -8,7 +8,7 @@ use crate::apply::transition::{Transition, is_stopping, require_attempt, truncat
 use crate::command::{StragglerDelay, StragglerEvent};
 
 impl Transition<'_> {
-    pub(in crate::apply) fn record_step_rate(
+    pub(in crate::apply) fn record_straggler_event(
         &mut self,
         job: JobId,
         epoch: Epoch,

@@ -318,7 +318,7 @@ impl Transition<'_> {
             return;
         };
         if may_move && matches!(end, AttemptEnd::NodeLost { .. }) {
-            job.lost.insert(rank);
+            job.lost_tasks.insert(rank);
         } else if job.failure.is_none() {
             job.failure = Some(Box::new(end));
         }

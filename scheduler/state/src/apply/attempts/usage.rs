@@ -92,7 +92,7 @@ impl Transition<'_> {
         id: JobId,
         usage: Option<&MeasuredUsage>,
     ) {
-        if let Some(usage) = usage.filter(|usage| usage.gpu_mem_read_ms > 0) {
+        if let Some(usage) = usage.filter(|usage| usage.gpu_mem_sampled_ms > 0) {
             self.state.ended_usage.push_back(Arc::new((id, *usage)));
             if self.state.ended_usage.len() > MAX_ENDED_USAGE {
                 self.state.ended_usage.pop_front();

@@ -61,9 +61,9 @@ impl Transition<'_> {
         if let Some((id, used)) = token {
             records.tokens.insert(id, used);
         }
-        records.issued = records.issued.saturating_add(1);
+        records.last_serial = records.last_serial.saturating_add(1);
         let certificate = CertificateRecord {
-            serial: records.issued,
+            serial: records.last_serial,
             issued_ms: now,
             expires_ms: now.saturating_add(lifetime_ms.clamp(MIN_LIFETIME_MS, MAX_LIFETIME_MS)),
         };
@@ -98,10 +98,10 @@ impl Transition<'_> {
         // A token's first use fixes its limit.
         let usage = records.tokens.get(&token.id).copied().unwrap_or(TokenUse {
             used: 0,
-            uses: token.uses,
+            max_uses: token.uses,
             expires_ms: token.expires_ms,
         });
-        if usage.used >= usage.uses {
+        if usage.used >= usage.max_uses {
             return Err(Rejection::TokenUsed);
         }
         // A token for a pattern of names must not let its holder take over someone else's identity.
@@ -142,7 +142,7 @@ impl Transition<'_> {
         self.prune_certificates();
         let until_ms = now.saturating_add(REVOCATION_TTL_MS);
         let records = &mut self.state.certificates;
-        let through = records.issued;
+        let through = records.last_serial;
         let revocation = Revocation { through, until_ms };
         records
             .revoked

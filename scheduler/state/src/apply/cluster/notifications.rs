@@ -25,7 +25,7 @@ fn first_failed(job: &Job) -> Option<JobId> {
     let (Some(progress), Some(array)) = (&job.array, &job.spec.array) else {
         return Some(job.id);
     };
-    let position = array.indices.position(*progress.failed.first()?)?;
+    let position = array.indices.position(*progress.first_failures.first()?)?;
     Some(job.element_at(position))
 }
 
@@ -33,7 +33,7 @@ fn first_failed(job: &Job) -> Option<JobId> {
 /// everybody can read those.
 fn with_failed_elements(job: &Job, outcome: FinalOutcome) -> Option<String> {
     let (progress, array) = job.array.as_ref().zip(job.spec.array.as_ref())?;
-    if !progress.is_finished() || progress.failed.is_empty() {
+    if !progress.is_finished() || progress.first_failures.is_empty() {
         return None;
     }
     let element = |index: &u32| {
@@ -108,7 +108,7 @@ impl Transition<'_> {
                     let text = format!("has not started after {waited}: {reason}");
                     self.notify_owner(*job, &[NotifyTrigger::Wait], "job.waiting", &text);
                     if let Some(job) = self.state.job_mut(*job) {
-                        job.wait_sent = true;
+                        job.is_wait_notified = true;
                     }
                 }
             }
@@ -278,7 +278,7 @@ impl Transition<'_> {
             settings.is_some_and(|settings| is_warned || idle_ms >= settings.idle_ms.max(1));
         let parent = job.parent().unwrap_or(id);
         let epoch = job.epoch;
-        let is_unsent = |job: &Arc<Job>| job.idle_sent < epoch;
+        let is_unsent = |job: &Arc<Job>| job.idle_notified_epoch < epoch;
         if !is_due || !self.state.job(parent).is_some_and(is_unsent) {
             return;
         }
@@ -290,7 +290,7 @@ impl Transition<'_> {
         }
         self.notify_owner(id, &[NotifyTrigger::Idle], "job.idle", &text);
         if let Some(job) = self.state.job_mut(parent) {
-            job.idle_sent = epoch;
+            job.idle_notified_epoch = epoch;
         }
     }
 

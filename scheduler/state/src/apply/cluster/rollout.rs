@@ -72,7 +72,10 @@ impl Transition<'_> {
                 self.drop_candidate(&trial.stage.artifact, reason, user);
             }
             PolicyChange::RollBack => {
-                let previous = rollout.before.pop().ok_or(Rejection::NothingToRollBack)?;
+                let previous = rollout
+                    .previous_stages
+                    .pop()
+                    .ok_or(Rejection::NothingToRollBack)?;
                 self.enter_stage(rollout, previous, "policy.changed", reason, user);
             }
         }
@@ -92,10 +95,10 @@ impl Transition<'_> {
             let is_configured =
                 rollout.serial == 0 && user.is_empty() && self.state.cluster_version >= USAGE_SINCE;
             if !is_configured {
-                rollout.before.push(rollout.stage.clone());
+                rollout.previous_stages.push(rollout.stage.clone());
             }
-            let excess = rollout.before.len().saturating_sub(MAX_STAGES);
-            rollout.before.drain(..excess);
+            let excess = rollout.previous_stages.len().saturating_sub(MAX_STAGES);
+            rollout.previous_stages.drain(..excess);
             self.enter_stage(rollout, stage, "policy.changed", reason, user);
         } else if let Some(trial) = rollout.trial {
             self.drop_candidate(&trial.stage.artifact, reason, user);
@@ -123,14 +126,16 @@ impl Transition<'_> {
         if serial != rollout.serial || !rollout.stage.mode.decides() {
             return Err(Rejection::StaleDemotion);
         }
-        rollout.before.retain(|stage| !stage.mode.decides());
+        rollout
+            .previous_stages
+            .retain(|stage| !stage.mode.decides());
         let stage = PolicyStage {
             mode: PolicyMode::Shadow,
             ..rollout.stage.clone()
         };
         // A rollback to the same stage would do nothing.
-        while rollout.before.last() == Some(&stage) {
-            rollout.before.pop();
+        while rollout.previous_stages.last() == Some(&stage) {
+            rollout.previous_stages.pop();
         }
         self.enter_stage(rollout, stage, "policy.demoted", reason, "");
         Ok(())
@@ -189,7 +194,7 @@ fn load_artifact(
         if let Some(index) = oldest {
             let removed = rollout.artifacts.remove(index);
             rollout
-                .before
+                .previous_stages
                 .retain(|stage| stage.artifact != removed.version);
         }
     }

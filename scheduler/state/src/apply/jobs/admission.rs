@@ -19,11 +19,12 @@ impl Transition<'_> {
             .map(JobEnvironment::required_capabilities);
         let mut needs = AdmissionNeeds {
             user: user.cloned().unwrap_or_default(),
-            abilities: abilities.unwrap_or_default(),
+            capabilities: abilities.unwrap_or_default(),
             ..AdmissionNeeds::default()
         };
-        needs.abilities.services = JobKind::from_spec(spec).serves_requests() || spec.has_roles();
-        needs.abilities.scripts = JobKind::from_spec(spec).is_slurm();
+        needs.capabilities.services =
+            JobKind::from_spec(spec).serves_requests() || spec.has_roles();
+        needs.capabilities.scripts = JobKind::from_spec(spec).is_slurm();
 
         let mut spec = spec
             .without_payload()

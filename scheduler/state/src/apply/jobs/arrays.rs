@@ -33,10 +33,10 @@ impl Transition<'_> {
             Some((after.job, other.spec.array.as_ref()?.indices.clone()))
         };
         Some(Box::new(ArrayStatus {
-            left: array.len(),
+            uncreated: array.len(),
             limit: array.limit,
-            each: per_element.filter_map(indices).collect(),
-            has_values: self.state.cluster_version >= TEMPLATES_SINCE,
+            elementwise_dependencies: per_element.filter_map(indices).collect(),
+            follows_v8_rules: self.state.cluster_version >= TEMPLATES_SINCE,
             ..ArrayStatus::default()
         }))
     }
@@ -52,11 +52,11 @@ impl Transition<'_> {
         let is_blocked = !array.waits_for.is_empty()
             || array.hold.is_some()
             || array.spec.unpinned_image().is_some();
-        if is_blocked || status.left == 0 {
+        if is_blocked || status.uncreated == 0 {
             return;
         }
         // Held elements cannot start, so they do not count as ready. Counting them takes a scan, hence the flag.
-        let held = if status.has_held {
+        let held = if status.may_have_holds {
             count_held(self.state, &array)
         } else {
             0
@@ -79,9 +79,9 @@ impl Transition<'_> {
         let needs_more = |status: &ArrayStatus| {
             ready_count(status) < MAX_READY_ELEMENTS && status.is_below_limit()
         };
-        while status.left > 0 && needs_more(&status) {
-            let position = status.next;
-            status.next = status.next.saturating_add(1);
+        while status.uncreated > 0 && needs_more(&status) {
+            let position = status.next_position;
+            status.next_position = status.next_position.saturating_add(1);
             if status.skipped.position(position).is_some() {
                 continue;
             }
@@ -92,7 +92,7 @@ impl Transition<'_> {
                 self.materialise_element(&array, &shared_spec, &mut status, position, index);
             created.push((element, element_dependencies(&status, index)));
         }
-        if status.next >= spec.len() {
+        if status.next_position >= spec.len() {
             status.skipped = IndexRanges::default();
         }
 
@@ -114,7 +114,7 @@ impl Transition<'_> {
         position: u32,
         index: u32,
     ) -> JobId {
-        status.left -= 1;
+        status.uncreated -= 1;
         status.live += 1;
         let id = array.element_at(position);
         let mut job = Job::new(id, Arc::clone(spec), array.submitted_ms);
@@ -124,7 +124,7 @@ impl Transition<'_> {
         });
         job.not_before_ms = array.not_before_ms;
         job.unblocked_ms = array.unblocked_ms;
-        if status.has_values
+        if status.follows_v8_rules
             && let Some(array_spec) = &array.spec.array
             && !array_spec.axes.is_empty()
         {
@@ -274,12 +274,12 @@ impl Transition<'_> {
         let (Some(spec), Some(status)) = (&array.spec.array, &array.array) else {
             return;
         };
-        let has_unplaced = status.left > 0 || status.live > status.placed;
+        let has_unplaced = status.uncreated > 0 || status.live > status.placed;
         if spec.max_failures == 0 || status.failures() < spec.max_failures || !has_unplaced {
             return;
         }
         let unstarted = element_ids(self.state, &array, has_never_started);
-        if unstarted.is_empty() && status.left == 0 {
+        if unstarted.is_empty() && status.uncreated == 0 {
             return;
         }
 
@@ -292,7 +292,7 @@ impl Transition<'_> {
         let mut positions = self.cancel_materialised(&array, "", |position| {
             unstarted.binary_search(&array.element_at(position)).is_ok()
         });
-        positions.extend(status.next..spec.len());
+        positions.extend(status.next_position..spec.len());
         self.skip_elements(id, positions);
     }
 
@@ -302,12 +302,15 @@ impl Transition<'_> {
             return;
         };
         let count = array.spec.array.as_ref().map_or(0, |spec| spec.len());
-        let next = array.array.as_ref().map_or(0, |status| status.next);
+        let next = array
+            .array
+            .as_ref()
+            .map_or(0, |status| status.next_position);
         let text = format!("is being cancelled{}", by_user(user));
         self.job_event("job.cancelling", id, &text);
         let status = self.state.job_mut(id).and_then(|job| job.array.as_mut());
         if let Some(status) = status {
-            status.stops = true;
+            status.is_cancelled = true;
         }
         let mut positions = self.cancel_materialised(&array, user, |_| true);
         positions.extend(next..count);
@@ -337,7 +340,7 @@ impl Transition<'_> {
 
         let text = format!("elements {indices} are being cancelled{}", by_user(user));
         self.job_event("job.cancelling", id, &text);
-        let is_unexpanded = |position: &u32| *position >= status.next;
+        let is_unexpanded = |position: &u32| *position >= status.next_position;
         let is_selected = |position: u32| positions.binary_search(&position).is_ok();
         let mut waiting = self.cancel_materialised(&array, user, is_selected);
         waiting.extend(positions.iter().copied().filter(is_unexpanded));
@@ -383,7 +386,7 @@ impl Transition<'_> {
         self.state.remove_pending(element);
         self.update_parent_array(element, |status| {
             status.live = status.live.saturating_sub(1);
-            status.left = status.left.saturating_add(1);
+            status.uncreated = status.uncreated.saturating_add(1);
         });
         self.state.unindex_job(element);
         self.state.jobs.remove(&element);
@@ -407,10 +410,10 @@ impl Transition<'_> {
         }
         let mut skipped: Vec<u32> = status.skipped.iter().chain(new.iter().copied()).collect();
         skipped.sort_unstable();
-        status.left = status.left.saturating_sub(count);
+        status.uncreated = status.uncreated.saturating_sub(count);
         status.count_ended(FinalOutcome::Cancelled, count);
-        if status.left == 0 {
-            status.next = total.unwrap_or(status.next);
+        if status.uncreated == 0 {
+            status.next_position = total.unwrap_or(status.next_position);
             status.skipped = IndexRanges::default();
         } else {
             status.skipped = IndexRanges::from_sorted(skipped);
@@ -452,13 +455,16 @@ fn count_held(state: &State, array: &Job) -> u32 {
 
 /// The elements of other arrays that element `index` depends on through `each`.
 fn element_dependencies(status: &ArrayStatus, index: u32) -> Vec<JobDependency> {
-    let dependencies = status.each.iter().filter_map(|(array, indices)| {
-        let position = indices.position(index)?;
-        // Element ids follow their array's id, as in `Job::element_at`.
-        Some(JobDependency {
-            job: JobId(array.0.saturating_add(1).saturating_add(position.into())),
-            when: DependencyKind::Ok,
-        })
-    });
+    let dependencies = status
+        .elementwise_dependencies
+        .iter()
+        .filter_map(|(array, indices)| {
+            let position = indices.position(index)?;
+            // Element ids follow their array's id, as in `Job::element_at`.
+            Some(JobDependency {
+                job: JobId(array.0.saturating_add(1).saturating_add(position.into())),
+                when: DependencyKind::Ok,
+            })
+        });
     dependencies.collect()
 }

@@ -34,7 +34,7 @@ impl Transition<'_> {
             job.set_hold(hold);
         }
         if self.state.cluster_version >= RELEASE_0_3 {
-            self.update_parent_array(id, |progress| progress.has_held = true);
+            self.update_parent_array(id, |progress| progress.may_have_holds = true);
         }
     }
 
@@ -65,7 +65,7 @@ impl Transition<'_> {
             }
             JobKind::Service => {
                 let service = job.service.as_ref();
-                !is_running && service.is_none_or(|service| service.begun.is_none())
+                !is_running && service.is_none_or(|service| service.start_order.is_none())
             }
         };
         if !can_hold {

@@ -272,7 +272,7 @@ impl Transition<'_> {
             // The new dependencies replace all earlier ones, including unsatisfiable and element-wise ones.
             job.hold.take_if(|hold| hold.cause == HoldCause::Unmet);
             if let Some(progress) = &mut job.array {
-                progress.each.clear();
+                progress.elementwise_dependencies.clear();
             }
             if !job.waits_for.is_empty() {
                 self.record_unblocked(id);
@@ -315,7 +315,7 @@ impl Transition<'_> {
             if seen.insert(other.id) {
                 stack.extend(other.waits_for.iter().map(|dep| dep.job));
                 if let Some(progress) = &other.array {
-                    stack.extend(progress.each.iter().map(|(id, _)| *id));
+                    stack.extend(progress.elementwise_dependencies.iter().map(|(id, _)| *id));
                 }
                 let elements = self.state.jobs.range(other.id..=other.last_element());
                 stack.extend(elements.map(|(id, _)| *id));

@@ -27,7 +27,7 @@ impl State {
 
 impl Transition<'_> {
     /// Applies a maintenance order. The leader repeats orders until they are applied, so outdated ones are ignored.
-    pub(in crate::apply) fn apply_node_order(
+    pub(in crate::apply) fn apply_node_command(
         &mut self,
         id: NodeId,
         order: NodeCommand,

@@ -122,7 +122,7 @@ impl Transition<'_> {
         }
         if let Some(service) = self.service_mut(new.id) {
             *service = ServiceStatus {
-                begun: service.begun,
+                start_order: service.start_order,
                 settings_hash: service.settings_hash,
                 desired: inherited_count(&old.spec, before.desired, &new.spec),
                 ..before.clone()

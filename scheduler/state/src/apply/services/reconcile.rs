@@ -222,7 +222,7 @@ impl Transition<'_> {
             if service.replicas.is_empty() {
                 self.finish_job(id, *outcome, reason.clone());
             }
-        } else if service.begun.is_none() && job.is_unblocked() {
+        } else if service.start_order.is_none() && job.is_unblocked() {
             self.begin_version(&job, spec, name);
         }
     }
@@ -248,7 +248,7 @@ impl Transition<'_> {
         // Event numbers order the versions, even those that begin at the same time.
         let begun = self.state.next_event;
         if let Some(service) = self.service_mut(job.id) {
-            service.begun = Some(begun);
+            service.start_order = Some(begun);
             service.desired = desired.max(spec.min_replicas).min(spec.max_replicas);
         }
         let text = match previous {

@@ -97,11 +97,11 @@ impl Transition<'_> {
                 status.was_ready = true;
                 status.is_unresponsive = false;
             }
-            status.unready.clone_from(&unready);
+            status.unready_reason.clone_from(&unready);
         }
         self.mark_service_due(id);
 
-        let was_passing = before.was_ready && before.unready.is_none();
+        let was_passing = before.was_ready && before.unready_reason.is_none();
         match (readiness, unready) {
             (ProbeStatus::Ready(models), _) if !was_passing => {
                 let took_ms = self.now().saturating_sub(attempt.started_ms);
@@ -132,7 +132,7 @@ impl Transition<'_> {
         }
         let status = self.replica_mut(id).ok_or(Rejection::NotAService(id))?;
         // A replica that is ready again has recovered in the meantime.
-        status.is_unresponsive = status.unready.is_some();
+        status.is_unresponsive = status.unready_reason.is_some();
         self.mark_service_due(id);
         Ok(())
     }

@@ -32,7 +32,7 @@ impl LifecycleScript {
         if let Some(array) = &job.array {
             out += &format!(
                 " array {} to come, {} live, {} placed",
-                array.left, array.live, array.placed
+                array.uncreated, array.live, array.placed
             );
         }
         if let Some(hold) = &job.hold {

@@ -11,7 +11,7 @@ use super::profile::ThroughputProfile;
 pub struct TrainingApplication {
     pub name: String,
     /// Cumulative progress at the end of each epoch, in equivalent updates at the initial batch size.
-    pub epochs: Vec<f64>,
+    pub epoch_ends: Vec<f64>,
     /// Gradient statistics by batch size (ascending) and epoch.
     pub noise: Vec<(u32, Vec<GradientNoise>)>,
     /// The true cost of a restart after a change of placement.
@@ -50,7 +50,7 @@ impl TrainingApplication {
         if epoch == 0 {
             return 0.0;
         }
-        self.epochs.get(epoch - 1).copied().unwrap_or(0.0)
+        self.epoch_ends.get(epoch - 1).copied().unwrap_or(0.0)
     }
 
     /// Gradient statistics in `epoch`, interpolated between the nearest measured batch sizes.
@@ -103,7 +103,7 @@ mod tests {
     fn application() -> TrainingApplication {
         TrainingApplication {
             name: "synthetic".into(),
-            epochs: vec![10.0, 30.0],
+            epoch_ends: vec![10.0, 30.0],
             noise: vec![
                 (100, vec![noise(1.0), noise(2.0)]),
                 (200, vec![noise(3.0), noise(4.0)]),

@@ -140,7 +140,7 @@ pub(super) fn best_solo_run(job: &AdaptiveModel, choices: &[SimAllocation]) -> O
         ledger: GoodputLedger::default(),
         gpu_models: Vec::new(),
     };
-    for epoch in 0..application.epochs.len() {
+    for epoch in 0..application.epoch_ends.len() {
         let speed = |allocation: &SimAllocation| {
             let first = allocation.nodes.first()?;
             let configuration = WorkerConfiguration {

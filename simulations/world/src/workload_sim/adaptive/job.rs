@@ -199,7 +199,7 @@ impl AdaptiveJob {
                 self.epoch += 1;
                 self.epoch_ms = 0;
                 self.progress = self.spec.application.epoch_start(self.epoch);
-                if self.epoch >= self.spec.application.epochs.len() {
+                if self.epoch >= self.spec.application.epoch_ends.len() {
                     // With fixed rounds, a finished job holds its GPUs until the round ends.
                     self.spent[TimeClass::Idle] += left_ms;
                     return true;
@@ -223,7 +223,7 @@ impl AdaptiveJob {
         let initial_batch = f64::from(application.initial_batch());
         let models = application.profiles.iter().zip(&self.by_model);
         let total = match self.spec.knowledge {
-            SpeedKnowledge::Oracle => application.epochs.last(),
+            SpeedKnowledge::Oracle => application.epoch_ends.last(),
             SpeedKnowledge::Learned | SpeedKnowledge::Seeded => None,
         };
         TrainingHistory {

@@ -44,7 +44,7 @@ fn application() -> Arc<TrainingApplication> {
     };
     Arc::new(TrainingApplication {
         name: "synthetic".into(),
-        epochs: vec![100.0, 300.0],
+        epoch_ends: vec![100.0, 300.0],
         noise: vec![(16, vec![noiseless; 2]), (256, vec![noiseless; 2])],
         restart_ms: 30_000,
         estimated_restart_ms: 20_000,

@@ -139,7 +139,7 @@ impl UsageGauge {
         let busy_ms = (read_ms as f64 * busy) as u64;
         let bytes = (reference_bytes as f64 * self.need.memory) as u64;
         let memory = MeasuredUsage {
-            gpu_mem_read_ms: read_ms,
+            gpu_mem_sampled_ms: read_ms,
             gpu_mem_mib_ms: (bytes >> 20) * read_ms,
             gpu_mem_peak_bytes: bytes,
             gpu_mem_total_bytes: total_bytes,
@@ -147,14 +147,14 @@ impl UsageGauge {
         };
         match self.colocated {
             None => MeasuredUsage {
-                read_ms,
+                sampled_ms: read_ms,
                 busy_ms,
                 peak_pct: (100.0 * busy) as u32,
                 ..memory
             },
             // On a shared GPU, utilisation covers both jobs, so it is reported separately.
             Some(_) => MeasuredUsage {
-                shared_read_ms: read_ms,
+                shared_sampled_ms: read_ms,
                 shared_busy_ms: busy_ms,
                 ..memory
             },
