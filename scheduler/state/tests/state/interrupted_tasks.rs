@@ -67,6 +67,29 @@ fn group_stopped_by_its_node_does_not_complete_the_job() {
     }
 }
 
+#[test]
+fn job_cancelled_while_it_stops_at_its_time_limit_does_not_resume() {
+    for (version, expected) in [
+        (RELEASE_0_5, None),
+        (RELEASE_0_5 - 1, Some((JobState::Pending, 0))),
+    ] {
+        let mut script = four_nodes();
+        script.state.cluster_version = version;
+        let lines = [
+            "submit chain limit=1000 again=yes",
+            "start 1 n1:0",
+            "running 1",
+            "checkpoint 1 100",
+            "+1000",
+            "expire 1",
+            "cancel 1",
+            "exit 1 143",
+        ];
+        run(&mut script, &lines);
+        assert_eq!(state_and_restarts(&script), expected, "{version}");
+    }
+}
+
 /// Two independent tasks on n1 and n2.
 fn sweep() -> LifecycleScript {
     let mut script = four_nodes();

@@ -13,7 +13,7 @@ use crate::apply::Rejection;
 use crate::apply::scale::resized_text;
 use crate::apply::transition::{Transition, truncate_reason};
 use crate::checkpoint::copies::reachable_checkpoints;
-use crate::command::{Eviction, JobStart};
+use crate::command::{Eviction, JobStart, RELEASE_0_5};
 use crate::{Job, JobEvent, JobKind, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
@@ -240,8 +240,13 @@ impl Transition<'_> {
         } else if let Some(attempt) = &job.attempt {
             let is_already_ending = match attempt.phase {
                 AttemptPhase::Stopping(AttemptEnd::Cancelled) => true,
-                // A replica restarts after its time limit, so it still has to be cancelled.
-                AttemptPhase::Stopping(AttemptEnd::TimedOut) => job.kind().runs_to_completion(),
+                // A replica restarts after its time limit, so it still has to be cancelled. So does a job that may resume,
+                // even without a checkpoint, since it can save one while it stops.
+                AttemptPhase::Stopping(AttemptEnd::TimedOut) => {
+                    let may_resume = job.spec.restart.after_time_limit == Some(true)
+                        && self.state.cluster_version >= RELEASE_0_5;
+                    job.kind().runs_to_completion() && !may_resume
+                }
                 AttemptPhase::Starting | AttemptPhase::Running | AttemptPhase::Stopping(_) => false,
             };
             if !is_already_ending {
