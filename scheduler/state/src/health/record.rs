@@ -466,10 +466,9 @@ impl HealthRecord {
     }
 
     /// Takes the hardware out of service until an operator returns it.
-    pub(crate) fn quarantine_by_hand(&mut self, reason: &str, now_ms: u64) {
-        let text = format!("taken out of service by hand: {reason}");
+    pub(crate) fn quarantine_until_returned(&mut self, text: &str, now_ms: u64) {
         self.until_ms = UNTIL_RETURNED;
-        self.set_stage(HealthStage::Quarantined, &text, now_ms);
+        self.set_stage(HealthStage::Quarantined, text, now_ms);
     }
 
     /// Handles an operator's request to return the hardware. Returns true if it must pass a test first. A test in

@@ -8,6 +8,7 @@ mod copies;
 mod encoding;
 mod environments;
 mod epochs;
+mod health;
 mod interrupted_tasks;
 mod invariants;
 mod keys;

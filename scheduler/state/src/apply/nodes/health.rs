@@ -22,6 +22,7 @@ use crate::apply::Rejection;
 use crate::apply::attempts::completion::may_run_again;
 use crate::apply::attempts::lifecycle::will_run_again;
 use crate::apply::transition::{Transition, is_ended, is_stopping, truncate_reason};
+use crate::command::RELEASE_0_5;
 use crate::health::{HealthEffect, HealthRecord, cooldown_policy};
 
 /// Health points per loss of contact. The seventh within hours quarantines the node; fewer may be the network's fault.
@@ -73,10 +74,15 @@ impl Transition<'_> {
                 }
             }
             HealthEffect::Machine(reason) => {
+                let text = if version >= RELEASE_0_5 {
+                    reason.clone()
+                } else {
+                    format!("taken out of service by hand: {reason}")
+                };
                 // This fault needs an operator, so the quarantine has no timer, like one that an operator orders.
                 let machine = self.health_mut(node, None);
                 machine.log_evidence(&reason, now);
-                machine.quarantine_by_hand(&reason, now);
+                machine.quarantine_until_returned(&text, now);
                 self.on_health_changed(node, None, &reason);
             }
         }
@@ -180,9 +186,9 @@ impl Transition<'_> {
         match order {
             HealthOrder::Quarantine { reason } => {
                 let reason = truncate_reason(reason);
-                let health = self.health_mut(node, gpu);
-                health.quarantine_by_hand(&reason, now);
                 let text = format!("taken out of service by hand: {reason}");
+                let health = self.health_mut(node, gpu);
+                health.quarantine_until_returned(&text, now);
                 self.on_health_changed(node, gpu, &text);
             }
             HealthOrder::Return => {
