@@ -1,5 +1,6 @@
 //! Fills gaps in the history from other masters: after a snapshot was installed, and at every start.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ pub(crate) async fn fill(
     let mut backoff = MIN_BACKOFF;
     loop {
         let target = *expected_seq.borrow_and_update();
-        let mut empty_replies = 0;
+        let mut lacking_masters = BTreeSet::new();
         while let Some((from, to)) = find_gap(&tasks, lost_through, target).await {
             let others: Vec<_> = masters
                 .borrow()
@@ -53,21 +54,24 @@ pub(crate) async fn fill(
                 Ok(records) if !records.is_empty() => {
                     info!(master = %id, from, records = records.len(), "fetched finished jobs");
                     if import(&tasks, records).await {
-                        empty_replies = 0;
+                        lacking_masters.clear();
                         backoff = MIN_BACKOFF;
                         continue;
                     }
                 }
-                Ok(_) => empty_replies += 1,
+                Ok(_) => {
+                    lacking_masters.insert(*id);
+                }
                 Err(status) => {
                     debug!(master = %id, error = status.message(), "cannot fetch finished jobs");
                 }
             }
 
-            if empty_replies >= others.len() {
+            // A master that has not answered may still have the records.
+            if others.iter().all(|(id, _)| lacking_masters.contains(id)) {
                 warn!(from, to, "no master has these finished jobs any more");
                 lost_through = to;
-                empty_replies = 0;
+                lacking_masters.clear();
                 continue;
             }
             peer_index += 1;
