@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_api::{Request as ApiRequest, Response as ApiResponse};
-use berth_proto::step::WINDOW_BYTES;
+use berth_proto::step::{CHUNK_BYTES, WINDOW_BYTES};
 use berth_proto::to_status;
 use berth_proto::v1::attach_request::Kind as AttachKind;
 use berth_proto::v1::attach_to::Target;
@@ -143,21 +143,34 @@ async fn relay_to_agent(
         };
         // An empty frame tells the agent that the caller's input has ended.
         let end = data.is_empty();
-        let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        let Ok(permits) = credit.acquire_many(bytes).await else {
+        let is_sent = send_data(&outbox, pipe_id, &credit, data).await;
+        if !is_sent || end {
             return;
+        }
+    }
+}
+
+/// Sends `data` in chunks, since a frame larger than the window would never get its credit. Returns false if the agent
+/// is gone.
+async fn send_data(outbox: &WeakOutbox, pipe_id: u64, credit: &Semaphore, mut data: Bytes) -> bool {
+    let end = data.is_empty();
+    loop {
+        let chunk = data.split_to(data.len().min(CHUNK_BYTES));
+        let bytes = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
+        let Ok(permits) = credit.acquire_many(bytes).await else {
+            return false;
         };
         // The permits come back only when the agent grants new credit.
         permits.forget();
         let frame = Kind::PipeData(v1::PipeData {
             pipe_id,
-            data,
+            data: chunk,
             end,
             ..v1::PipeData::default()
         });
-        let is_sent = send_raw(&outbox, frame).await;
-        if !is_sent || end {
-            return;
+        let is_sent = send_raw(outbox, frame).await;
+        if !is_sent || data.is_empty() {
+            return is_sent;
         }
     }
 }
@@ -294,7 +307,29 @@ impl Drop for PipeRelay {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::sessions::{self, ToAgent};
+
+    #[test]
+    fn frame_larger_than_the_window_is_sent_as_credit_arrives() {
+        let (outbox, mut frames) = sessions::outbox();
+        let weak = outbox.downgrade();
+        let credit = Semaphore::new(CHUNK_BYTES);
+        let data = Bytes::from(vec![7; CHUNK_BYTES + 1]);
+        let mut sending = Box::pin(send_data(&weak, 1, &credit, data));
+        assert_eq!(sending.as_mut().now_or_never(), None);
+        credit.add_permits(1);
+        assert_eq!(sending.now_or_never(), Some(true));
+
+        let mut sizes = Vec::new();
+        while let Ok(ToAgent::Raw(Kind::PipeData(frame))) = frames.try_recv() {
+            assert!(!frame.end);
+            sizes.push(frame.data.len());
+        }
+        assert_eq!(sizes, [CHUNK_BYTES, 1]);
+    }
 
     #[test]
     fn missing_target_is_refused_before_a_pipe_is_registered() {
