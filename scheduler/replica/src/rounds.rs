@@ -113,16 +113,6 @@ impl RoundScheduler {
         self.is_requested = true;
     }
 
-    /// Wraps a bundle from outside any round in a plan. No round starts until that plan has been applied.
-    pub(super) fn single_bundle_plan(&mut self, bundle: PlanBundle) -> Command {
-        self.plan_id += 1;
-        self.in_flight += 1;
-        Command::ApplyPlan {
-            plan: self.plan_id,
-            bundles: vec![bundle],
-        }
-    }
-
     fn is_due(&self, now_ms: u64, tick_ms: u64) -> bool {
         let is_idle = self.running.is_none() && self.in_flight == 0;
         let is_requested =
@@ -312,8 +302,8 @@ impl Leader<'_> {
         self.propose_bundles(plan.bundles);
     }
 
-    /// Proposes a plan's bundles, in commands of about [`MAX_PLAN_BYTES`].
-    fn propose_bundles(&mut self, bundles: Vec<PlanBundle>) {
+    /// Proposes a plan's bundles, in commands of about [`MAX_PLAN_BYTES`]. No round starts until they are applied.
+    pub(super) fn propose_bundles(&mut self, bundles: Vec<PlanBundle>) {
         let rounds = &mut *self.rounds;
         if bundles.is_empty() {
             rounds.arrivals_ms = rounds.arrivals_ms.max(self.now_ms + ARRIVALS_PAUSE_MS);

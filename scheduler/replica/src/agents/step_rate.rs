@@ -245,8 +245,7 @@ impl Leader<'_> {
             tracker.timers.set(*id, monitor.next_poll_ms(history));
             // Propose the move last, because events of a stopping attempt are dropped.
             if let Some(bundle) = relocation {
-                self.proposals
-                    .push(self.rounds.single_bundle_plan(bundle), None);
+                self.propose_bundles(vec![bundle]);
             }
         }
 
