@@ -19,7 +19,7 @@ const BATCH_KEYS: usize = 1_000;
 
 type ChangeSink<'a> = &'a mut dyn FnMut(Vec<KeyChange>) -> Result<(), StoreError>;
 
-struct CopyError {
+struct ReadFailure {
     /// The key at which copying stopped.
     from: Vec<u8>,
     error: StoreError,
@@ -87,14 +87,16 @@ fn check_free_space(dir: &Path, needed: u64) -> Result<(), StoreError> {
 
 fn copy(sled: &SledEngine, dir: &Path, cache_bytes: u64, member: PeerId) -> Result<(), StoreError> {
     let mut changelog = Changelog::create(dir)?;
-    copy_forwards(sled, KeySpace::Log, &mut |batch| changelog.append(&batch))
-        .map_err(|failure| failure.error)?;
+    let failure = copy_forwards(sled, KeySpace::Log, &mut |batch| changelog.append(&batch))?;
+    if let Some(failure) = failure {
+        return Err(failure.error);
+    }
     changelog.sync()?;
 
     let history_path = dir.join(HISTORY_FILE);
     let history = RedbEngine::open(&history_path, OpenMode::Create, cache_bytes, member)?;
     let sink: ChangeSink<'_> = &mut |batch| history.apply(KeySpace::History, batch);
-    if let Err(CopyError { from, error }) = copy_forwards(sled, KeySpace::History, sink) {
+    if let Some(ReadFailure { from, error }) = copy_forwards(sled, KeySpace::History, sink)? {
         // Salvage what follows the damage by reading from the end. The records in the gap are fetched from other
         // masters once this one runs.
         tracing::warn!(%error, "some finished jobs are unreadable");
@@ -103,25 +105,26 @@ fn copy(sled: &SledEngine, dir: &Path, cache_bytes: u64, member: PeerId) -> Resu
     history.flush()
 }
 
-/// Passes all pairs of a key space to `sink` in batches.
+/// Passes all pairs of a key space to `sink` in batches, up to the first unreadable batch, whose failure it returns.
+/// Fails only if `sink` does.
 fn copy_forwards(
     sled: &SledEngine,
     space: KeySpace,
     sink: ChangeSink<'_>,
-) -> Result<(), CopyError> {
+) -> Result<Option<ReadFailure>, StoreError> {
     let mut from = Vec::new();
     loop {
         let pairs = match sled.range(space, KeyRange::forwards(&from, &[u8::MAX], BATCH_KEYS)) {
             Ok(pairs) => pairs,
-            Err(error) => return Err(CopyError { from, error }),
+            Err(error) => return Ok(Some(ReadFailure { from, error })),
         };
         let Some((last, _)) = pairs.last() else {
-            return Ok(());
+            return Ok(None);
         };
         // Appending a zero gives the smallest key after `last`.
         let next = [&last[..], &[0]].concat();
         let changes = pairs.into_iter().map(|(k, v)| (k, Some(v))).collect();
-        sink(changes).map_err(|error| CopyError { from, error })?;
+        sink(changes)?;
         from = next;
     }
 }
