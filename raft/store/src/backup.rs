@@ -68,7 +68,8 @@ pub struct BackupInfo {
     pub bytes: u64,
 }
 
-/// Atomically and durably writes a backup of `snapshot` and the current history.
+/// Atomically and durably writes a backup of `snapshot` and `history`. If jobs may finish meanwhile, `history` must be
+/// a view that hides them.
 pub fn backup(
     path: &Path,
     cluster: &str,
@@ -76,7 +77,6 @@ pub fn backup(
     snapshot: &RaftSnapshot,
     history: &dyn HistoryStore,
 ) -> Result<BackupInfo, StoreError> {
-    // Jobs may finish while the backup is written, so only the records that exist now are included.
     let last_seq = history.last_seq();
     let header = BackupHeader {
         cluster: cluster.to_owned(),
