@@ -237,7 +237,7 @@ impl Policy for PolicyGuard {
             && policy.accepted_ms.is_some()
         {
             return policy
-                .catch_panic(|policy| policy.learned.estimate_starts(view))
+                .catch_panic(view, |policy| policy.learned.estimate_starts(view))
                 .unwrap_or(None);
         }
         // `None` leaves the previous estimates in place, whereas an empty set clears them.
@@ -382,7 +382,7 @@ impl GuardedPolicy {
         if context.view.now_ms < self.suspended_until_ms {
             return None;
         }
-        self.catch_panic(|policy| {
+        self.catch_panic(context.view, |policy| {
             decision::run_learned(
                 &mut policy.learned,
                 &mut policy.order,
@@ -394,11 +394,17 @@ impl GuardedPolicy {
         .unwrap_or(Some(Err(FallbackReason::Panic)))
     }
 
-    fn catch_panic<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, FallbackReason> {
+    fn catch_panic<T>(
+        &mut self,
+        view: &ClusterSnapshot,
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> Result<T, FallbackReason> {
         catch_unwind(AssertUnwindSafe(|| work(self))).map_err(|_| {
             // The panic may have left the policy's state inconsistent.
             let artifact = self.loaded.clone().unwrap_or_else(ModelArtifact::untrained);
             self.learned = LearnedPolicy::from_artifact(&artifact, FamilyPriors::default());
+            // Without the stored state, the next export would overwrite what the cluster has learned.
+            self.learned.restore_state(&view.state.learned_state);
             self.dry_run = Planner::new();
             FallbackReason::Panic
         })
@@ -413,7 +419,7 @@ impl GuardedPolicy {
     ) -> (Option<CheckedDecision>, Option<GuardVerdict>) {
         let now_ms = context.view.now_ms;
         let decision = unchecked.and_then(|unchecked| {
-            self.catch_panic(|policy| {
+            self.catch_panic(context.view, |policy| {
                 let learned = &policy.learned;
                 let card = policy.loaded.as_ref().map(|artifact| &artifact.card);
                 let planner = &mut policy.dry_run;
