@@ -180,12 +180,44 @@ pub async fn copy_last_lines(
             continue;
         }
         request.stream = stream.into();
-        request.offset = last_lines_offset(client, &mut request, lines).await?;
+        match last_lines_offset(client, &mut request, lines).await {
+            Ok(offset) => request.offset = offset,
+            Err(error) => {
+                allow_discarded_stream(client, request, requested, error).await?;
+                continue;
+            }
+        }
         let mut sink = sink.clone();
-        copies.push(async move { copy(client, request, &mut sink).await });
+        copies.push(async move {
+            match copy(client, request, &mut sink).await {
+                Ok(()) => Ok(()),
+                Err(error) => allow_discarded_stream(client, request, requested, error).await,
+            }
+        });
     }
     futures_util::future::try_join_all(copies).await?;
     Ok(())
+}
+
+/// Ignores the error from one of two requested streams if the job sends that stream to `/dev/null`.
+async fn allow_discarded_stream(
+    client: &Client,
+    request: LogsRequest,
+    requested: LogStream,
+    error: Error,
+) -> Result<(), Error> {
+    if requested != LogStream::Unspecified || !error.is_api_error(ErrorKind::NotFound) {
+        return Err(error);
+    }
+    // A lost or replaced file gives the same kind of error, but it also fails a request for both streams.
+    let both = LogsRequest {
+        stream: requested.into(),
+        tail_bytes: Some(0),
+        offset: 0,
+        follow: false,
+        ..request
+    };
+    copy(client, both, &mut Vec::<u8>::new()).await
 }
 
 /// Returns the offset of a file's last lines, and pins `request` to the attempt that was read.

@@ -366,6 +366,17 @@ async fn read_commands_support_names_tails_filters_and_completion() {
     assert_eq!(String::from_utf8_lossy(&completions.stdout), "n1\nn2");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tail_skips_a_discarded_stream() {
+    let cluster = small_cluster().await;
+    let client = cluster.client().unwrap();
+    let text = "command = \"seq 1 5\"\nerror = \"/dev/null\"\n";
+    let id = submit(&cluster, "quiet.toml", text).await;
+    wait_state(&client, id.parse().unwrap(), JobState::Completed).await;
+    let tail = run_ok(&cluster, &["logs", &id, "--tail", "2"]).await;
+    assert_eq!(tail, "4\n5\n");
+}
+
 /// The first attempt's output is lost with its node. `berth run` shows the next attempt's output and exits with its
 /// code.
 #[tokio::test]
