@@ -36,16 +36,10 @@ pub(crate) fn find(program: &str, path: &str, work_dir: &Path) -> Result<PathBuf
     // A file that cannot be executed is reported only if no later directory has one that can.
     let mut blocked = None;
     for dir in path.split(':') {
-        // An empty entry means the working directory.
-        let dir = if dir.is_empty() {
-            work_dir
-        } else {
-            Path::new(dir)
-        };
-        let file = dir.join(program);
+        // An empty or relative entry starts at the task's working directory, not the agent's.
+        let file = work_dir.join(dir).join(program);
         match classify(&file) {
-            FileKind::Executable if file.is_absolute() => return Ok(file),
-            FileKind::Executable => return Ok(work_dir.join(file)),
+            FileKind::Executable => return Ok(file),
             FileKind::NotExecutable(reason) => blocked = Some(not_executable(&file, reason)),
             FileKind::Absent => {}
         }
@@ -118,6 +112,10 @@ mod tests {
         let find = |program| find(program, &path, &work);
         assert_eq!(find("good"), Ok(bin.join("good")));
         assert_eq!(find("./train.py"), Ok(work.join("./train.py")));
+
+        // In a relative or empty entry of `PATH`.
+        assert_eq!(super::find("good", "bin", dir.path()), Ok(bin.join("good")));
+        assert_eq!(super::find("good", "/absent:", &bin), Ok(bin.join("good")));
 
         // In `PATH`, but not executable.
         let plain = find("plain").unwrap_err();
