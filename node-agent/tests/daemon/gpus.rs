@@ -253,14 +253,16 @@ async fn driver_hang_affects_only_its_gpu() {
     master
         .launch([
             on_gpu(key(1, 1, 0), 0, "true"),
-            on_gpu(key(2, 1, 0), 1, "true"),
+            on_gpu(key(2, 1, 0), 1, "echo started"),
         ])
         .await;
     assert_eq!(master.wait_ended(key(1, 1, 0)).await.code, 0);
+    tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(machine.node.stdout(key(2, 1, 0)).is_empty());
     scenario.hang.clear();
     machine.play(&scenario);
     assert_eq!(master.wait_ended(key(2, 1, 0)).await.code, 0);
+    assert_eq!(machine.node.stdout(key(2, 1, 0)), "started\n");
     assert_eq!(master.registration_count(), 1, "the agent reconnected");
 }
 
