@@ -38,6 +38,7 @@ impl DirectiveParts {
         let mut last = v1::Directive::from(&directive);
         let next = v1::Directive {
             stop: take(&mut last.stop),
+            stop_notes: take(&mut last.stop_notes),
             stop_tasks: take(&mut last.stop_tasks),
             notices: take(&mut last.notices),
             forget: take(&mut last.forget),
@@ -97,6 +98,7 @@ impl Iterator for DirectiveParts {
         let last = take(&mut self.last);
         Some(v1::Directive {
             stop: part.stop,
+            stop_notes: part.stop_notes,
             stop_tasks: part.stop_tasks,
             notices: part.notices,
             forget: part.forget,

@@ -4,7 +4,7 @@
 use berth_agent_protocol::{Directive, LaunchTask, Tombstone};
 use berth_proto::convert::DirectiveParts;
 use berth_proto::{MAX_RESPONSE_BYTES, v1};
-use berth_types::{Epoch, GpuShare, JobId, LostNodePolicy, Rank, TaskKey};
+use berth_types::{Epoch, GpuShare, JobId, LostNodePolicy, Rank, StopCause, StopNotice, TaskKey};
 use prost::Message;
 
 /// Twice the size that the splitter aims for.
@@ -83,6 +83,11 @@ fn directive(launch: Vec<LaunchTask>) -> Directive {
         lease_ms: 8_000,
         launch,
         stop: vec![tombstone],
+        stop_notes: vec![StopNotice {
+            job: JobId(1),
+            epoch: Epoch(1),
+            cause: StopCause::TimeLimit,
+        }],
         forget: vec![key(1, 0)],
         show_stacks: vec![key(2, 0)],
         ..Directive::default()
@@ -110,6 +115,7 @@ fn large_gang_stays_below_message_limit() {
             assert_eq!(part.applied, directive.applied);
             assert_eq!(part.lease_ms, directive.lease_ms);
             assert_eq!(part.stop.is_empty(), index != 0, "stops are sent first");
+            assert_eq!(part.stop_notes.is_empty(), index != 0);
             assert_eq!(part.forget.is_empty(), index != 0);
             assert_eq!(part.show_stacks.is_empty(), index != last);
             received.extend(part.launch);
