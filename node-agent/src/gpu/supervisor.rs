@@ -339,7 +339,10 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
         let mut silent_at = Instant::now() + self.settings.deadline;
         loop {
             tokio::select! {
-                _ = check_timer.tick(), if checks.is_empty() && self.stuck.len() < MAX_STUCK_CHILDREN => {
+                _ = check_timer.tick(), if checks.is_empty() => {
+                    if self.count_stuck() >= MAX_STUCK_CHILDREN {
+                        continue;
+                    }
                     for gpu in &self.released {
                         checks.spawn(self.settings.clone().check_reset(*gpu));
                     }
@@ -435,14 +438,16 @@ impl<N: Fn(ProbeUpdate) + Send + 'static> ProbeSupervisor<N> {
 
     /// Waits until fewer than `MAX_STUCK_CHILDREN` killed children remain.
     async fn reap_stuck(&mut self) {
-        loop {
-            self.stuck
-                .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-            if self.stuck.len() < MAX_STUCK_CHILDREN {
-                return;
-            }
+        while self.count_stuck() >= MAX_STUCK_CHILDREN {
             sleep(REAP_TIMEOUT).await;
         }
+    }
+
+    /// Reaps the killed children that have exited, and counts the rest.
+    fn count_stuck(&mut self) -> usize {
+        self.stuck
+            .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        self.stuck.len()
     }
 }
 
