@@ -314,17 +314,6 @@ impl AgentCore {
         self.tasks.get(&key)?.pid()
     }
 
-    /// True if the agent has this task and it has not ended, so it may still produce output.
-    pub fn may_write(&self, key: TaskKey) -> bool {
-        self.tasks.get(&key).is_some_and(|task| match task.phase {
-            LocalPhase::Waiting(_)
-            | LocalPhase::Preparing(_)
-            | LocalPhase::Spawning(..)
-            | LocalPhase::Running { .. } => true,
-            LocalPhase::Recording(_) | LocalPhase::Leaving { .. } | LocalPhase::Ended(_) => false,
-        })
-    }
-
     /// The other tasks of a task's attempt, each with whether it still waits to be prepared.
     pub fn siblings(&self, key: TaskKey) -> impl Iterator<Item = (TaskKey, bool)> {
         self.attempt_tasks((key.job, key.epoch))
