@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use berth_agent_protocol::TaskEvent;
-use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskKey};
+use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskInventory, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::AgentEffect;
@@ -41,6 +41,18 @@ pub(crate) struct HealthTracker {
 }
 
 impl HealthTracker {
+    /// The state that an inventory shows. A task that ran stays `Running` while its exit is withheld.
+    pub(crate) fn visible_state(&self, key: TaskKey, state: TaskInventory) -> TaskInventory {
+        if let Some(withheld) = self.withheld.get(&key)
+            && let TaskInventory::Ended(exit) = &state
+            && withheld.started_ms < exit.at_ms
+        {
+            let since_ms = withheld.started_ms;
+            return TaskInventory::Running { since_ms };
+        }
+        state
+    }
+
     /// Forgets the GPUs from this index on.
     pub(crate) fn forget_from(&mut self, first: u16) {
         self.digests.retain(|gpu, _| *gpu < first);
@@ -62,6 +74,8 @@ struct PendingCheck {
 #[derive(Clone, Copy, Debug)]
 struct WithheldExit {
     since_ms: u64,
+    /// When the task started, or the time of its exit if it never ran.
+    started_ms: u64,
     /// Sequence number of the driver check that the exit waits for.
     driver_check: Option<u64>,
 }
@@ -227,6 +241,7 @@ impl AgentCore {
         }
         let mut withheld = WithheldExit {
             since_ms: self.gpus.now_ms,
+            started_ms,
             driver_check: None,
         };
         // A negative code means that the task never ran, and so never opened the driver.

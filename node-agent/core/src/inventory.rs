@@ -38,7 +38,8 @@ impl AgentCore {
             for report in task.metrics.take_reports(INVENTORY_POINTS) {
                 events.push(TaskEvent::Metrics(*key, report));
             }
-            events.push(TaskEvent::State(*key, truncate_reason(task.inventory())));
+            let state = self.health.visible_state(*key, task.inventory());
+            events.push(TaskEvent::State(*key, truncate_reason(state)));
         }
         events.extend(self.resizing_events());
         events.extend(self.gpu_events());

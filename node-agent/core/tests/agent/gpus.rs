@@ -7,9 +7,14 @@ use berth_agent_core::{
     AgentConfig, AgentCore, AgentEffect, AgentInput, Fence, GpuObservation, ObservedProcess,
 };
 use berth_agent_protocol::{LaunchTask, TaskEvent};
-use berth_types::{GpuCondition, GpuDigest, GpuEvent, GpuShare, HealthCheck, TaskKey};
+use berth_types::{
+    GpuCondition, GpuDigest, GpuEvent, GpuShare, HealthCheck, TaskInventory, TaskKey,
+};
 
-use crate::harness::{TestAgent, events, exit, key, launch, persisted_exits, prepares, tombstone};
+use crate::harness::{
+    SPAWNED_AT_MS, TestAgent, events, exit, key, launch, persisted_exits, prepares, reported_exit,
+    states, tombstone,
+};
 
 const GIB: u64 = 1 << 30;
 /// The oldest poll that [`describe`] accepts.
@@ -435,6 +440,28 @@ fn task_waiting_for_gpu_can_be_stopped() {
     let exits = persisted_exits(&agent.send(|d| d.stop.push(tombstone(2, 1))));
     assert!(exits[0].reason.starts_with("never started: stopped"));
     assert!(!prepares_after(&mut agent, idle(LATE_POLL)));
+}
+
+#[test]
+fn inventory_hides_an_exit_until_the_driver_is_checked() {
+    let mut agent = agent_with_two_gpus();
+    let task = key(1, 1, 0);
+    agent.run_task(on_gpu(task, 0));
+    assert_eq!(states(&agent.step(exit(task, 1))), []);
+
+    // The tombstone of an unknown job causes a full inventory.
+    let running = TaskInventory::Running {
+        since_ms: SPAWNED_AT_MS,
+    };
+    assert_eq!(states(&agent.stop(tombstone(9, 1))), [(task, running)]);
+
+    agent.step(gpu(0, idle(LATE_POLL)));
+    let effects = agent.step(AgentInput::DriverChecked {
+        check: 1,
+        fault: Some("version mismatch".into()),
+    });
+    let (_, reported) = reported_exit(&effects);
+    assert!(reported.node_fault);
 }
 
 #[test]
