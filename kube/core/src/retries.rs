@@ -154,6 +154,10 @@ impl Bridge {
                 self.dry_run_passed.insert(write.pod_uid);
                 return;
             }
+            // Only a binding resets the count, since other calls may succeed while one keeps failing.
+            CallOutcome::Done if write.verb == ApiVerb::Bind => {
+                return self.reset_failures(&write.pod_uid);
+            }
             // Such a patch adds the finalizer. The claim is then allocated without one.
             CallOutcome::Refused(_)
                 if write.verb == ApiVerb::Patch && write.kind == ObjectKind::Claim =>
@@ -175,6 +179,12 @@ impl Bridge {
         };
         let reason = PendingReason::waiting(format!("the API server refuses: {reason}"));
         self.back_off(&write.pod_uid, reason);
+    }
+
+    fn reset_failures(&mut self, uid: &str) {
+        if let Some(errors) = self.pod_errors.get_mut(uid) {
+            errors.failures = 0;
+        }
     }
 
     /// Records the ConfigMap that declares a Spark driver's gang. If it cannot be fetched, the driver starts alone.

@@ -222,6 +222,25 @@ fn refused_binding_releases_placement_and_backs_off() {
 }
 
 #[test]
+fn errors_before_a_binding_do_not_count_against_an_eviction() {
+    let (mut fixture, stopping) = fixture_with_placed_pod();
+    let binding = fixture.decide().writes.remove(0);
+    let failed = CallOutcome::Failed("timeout".into());
+    // One more error would count as a refusal.
+    for _ in 0..14 {
+        fixture.bridge.on_outcome(binding.clone(), failed.clone());
+    }
+    fixture.bridge.on_outcome(binding, CallOutcome::Done);
+    fixture.put_pod("a", in_phase("Running"));
+
+    fixture.work.jobs.push(stopping);
+    let mark = fixture.decide().writes.remove(0);
+    fixture.bridge.on_outcome(mark, failed);
+    // The mark is retried. After a refusal, the pod would be deleted without it.
+    assert_eq!(verbs(&fixture.decide()), [(ApiVerb::PatchStatus, "a")]);
+}
+
+#[test]
 fn no_pod_of_a_gang_is_bound_while_one_would_be_refused() {
     for (second, verb) in [
         (CallOutcome::Done, ApiVerb::Bind),
