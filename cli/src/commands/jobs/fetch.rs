@@ -18,6 +18,7 @@ pub(crate) async fn run(context: &CommandContext, args: &FetchArgs) -> CliResult
         rank: args.rank,
         force: args.force,
     };
+    let report_skipped = |skipped| note(&skipped_text(skipped));
     let fetched = fetch(&client, &job, &options, report_skipped).await?;
     for text in &fetched.notes {
         note(&format!("note: {text}"));
@@ -25,8 +26,8 @@ pub(crate) async fn run(context: &CommandContext, args: &FetchArgs) -> CliResult
     report(context, args, &fetched)
 }
 
-fn report_skipped(skipped: FetchMiss) {
-    note(&match skipped {
+pub(super) fn skipped_text(skipped: FetchMiss) -> String {
+    match skipped {
         FetchMiss::Element(name, error) => format!("{name}: {error}"),
         FetchMiss::Worker(rank, error) => format!("worker {rank}: {error}"),
         FetchMiss::Differs(rank, path) => format!(
@@ -37,7 +38,7 @@ fn report_skipped(skipped: FetchMiss) {
             "{} already exists with different content: add --force, or --to DIRECTORY",
             path.display()
         ),
-    });
+    }
 }
 
 fn report(context: &CommandContext, args: &FetchArgs, fetched: &FetchSummary) -> CliResult {

@@ -8,6 +8,7 @@ use berth_client::lookup::{find, is_hidden};
 use berth_job::summary::{display_id, state_name};
 use berth_types::JobView;
 
+use super::fetch::skipped_text;
 use super::outcome::exit_code;
 use crate::args::WaitArgs;
 use crate::commands::services;
@@ -89,9 +90,10 @@ async fn fetch_and_describe(client: &Client, job: &JobView, args: &WaitArgs) -> 
             force: true,
         };
         value["fetched_to"] = options.dest.display().to_string().into();
-        // `drop` discards the reports of skipped files.
-        if let Err(error) = fetch(client, job, &options, drop).await {
-            note(&format!("job {}: {error}", display_id(job)));
+        let id = display_id(job);
+        let report_skipped = |skipped| note(&format!("job {id}: {}", skipped_text(skipped)));
+        if let Err(error) = fetch(client, job, &options, report_skipped).await {
+            note(&format!("job {id}: {error}"));
             value["fetch_error"] = error.to_string().into();
         }
     }
