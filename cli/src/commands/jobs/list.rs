@@ -151,10 +151,13 @@ async fn report_omitted(
     Ok(())
 }
 
-/// True if the list is not filtered by team, state, user, queue or name.
+/// True if the list is not filtered by team, state, user, queue, name or array.
 fn is_unfiltered(filter: &JobFilter, teams: &TeamFilter) -> bool {
     let texts = [&filter.user, &filter.queue, &filter.name_prefix];
-    teams.matches_all() && filter.states.is_empty() && texts.iter().all(|text| text.is_none())
+    teams.matches_all()
+        && filter.states.is_empty()
+        && filter.array.is_none()
+        && texts.iter().all(|text| text.is_none())
 }
 
 /// Returns the number of matching jobs that are not shown, and whether it is only a lower bound.
@@ -371,6 +374,17 @@ mod tests {
             outcome,
             ..JobView::new(JobId(id), Arc::new(JobSpec::default()))
         }
+    }
+
+    #[test]
+    fn list_of_an_array_is_not_counted_from_cluster_totals() {
+        let teams = TeamFilter::default();
+        let one_array = JobFilter {
+            array: Some(JobId(7)),
+            ..JobFilter::default()
+        };
+        assert!(is_unfiltered(&JobFilter::default(), &teams));
+        assert!(!is_unfiltered(&one_array, &teams));
     }
 
     #[test]
