@@ -406,7 +406,7 @@ pub(crate) fn start_joining_master(dir: &Path, id: u64) -> Result<MasterEntry, C
     let paths = layout::master(&dir, id);
     let settings = LocalMasterSettings {
         policy: daemons::master_setting(&dir, &cluster.masters, "policy"),
-        storage: None,
+        storage: daemons::master_setting(&dir, &cluster.masters, "storage"),
     };
     daemons::write_master(
         &paths,
