@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::printer::OutputPrinter;
 use super::time::{bytes_text, rfc3339};
+use crate::console::printable;
 
 /// Returns a GPU's health record, or `None` if it has never been unhealthy.
 pub(super) fn for_gpu(node: &NodeView, gpu: usize) -> Option<&HealthView> {
@@ -79,7 +80,7 @@ pub(super) fn detail(node: &NodeView) -> String {
         for (name, notes) in [("evidence", &health.evidence), ("history", &health.history)] {
             for note in notes {
                 let time = rfc3339(note.at_ms);
-                text.push_str(&format!("  {name:<9} {time}  {}\n", note.text));
+                text.push_str(&format!("  {name:<9} {time}  {}\n", printable(&note.text)));
             }
         }
     }

@@ -143,7 +143,7 @@ pub fn list(printer: &OutputPrinter, nodes: &[NodeView]) -> CommandOutput {
             row.extend([
                 node.spec.address.clone(),
                 node.spec.rack.clone(),
-                rfc3339(node.since_ms),
+                rfc3339(state_since_ms(node)),
                 node.spec.agent_version.clone(),
             ]);
         }
@@ -254,7 +254,7 @@ fn to_json(node: &NodeView) -> Value {
         "reason": node.reason,
         "health": health::to_json(health::for_node(node)),
         "gpus_out_of_service": health::unusable_gpus(node).count(),
-        "since": rfc3339(node.since_ms),
+        "since": rfc3339(state_since_ms(node)),
         "connected": node.connected,
         "address": spec.address,
         "rack": spec.rack,

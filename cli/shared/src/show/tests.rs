@@ -6,10 +6,10 @@ use std::sync::Arc;
 use berth_api::{MasterView, WhyView};
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, CheckpointLocations, CheckpointRecord, ClusterEvent, Epoch,
-    FinalOutcome, GpuInfo, GpuShare, GroupSpec, IsolationKind, JobId, JobProgress, JobSpec,
-    JobState, JobView, MasterId, MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView,
-    PastAttempt, QueueQuota, QueueView, Rank, TaskIsolation, TaskPhase, TaskPlacement, TaskRecord,
-    WorkerResources,
+    FinalOutcome, GpuInfo, GpuShare, GroupSpec, HealthLogEntry, HealthStage, HealthView,
+    IsolationKind, JobId, JobProgress, JobSpec, JobState, JobView, MasterId, MasterInfo, NO_LIMIT,
+    NodeId, NodeSpec, NodeState, NodeView, PastAttempt, QueueQuota, QueueView, Rank, TaskIsolation,
+    TaskPhase, TaskPlacement, TaskRecord, WorkerResources,
 };
 use serde_json::Value;
 
@@ -359,6 +359,28 @@ fn unreported_gpu_memory_is_shown_as_unknown() {
     let detail = node::detail(&printer(OutputFormat::Table), &node);
     assert!(detail.text.contains("unknown") && !detail.text.contains("0 B"));
     assert_eq!(detail.json["gpus"][0]["memory_bytes"], Value::Null);
+}
+
+#[test]
+fn quarantined_node_shows_the_time_and_a_printable_cause() {
+    let mut node = node();
+    node.state = NodeState::Ready;
+    node.health.push(HealthView {
+        stage: HealthStage::Quarantined,
+        history: vec![HealthLogEntry {
+            at_ms: T0 + 7_000,
+            text: "fan\x1b[2J".into(),
+        }],
+        ..HealthView::default()
+    });
+    let since = "2023-11-14T22:13:27";
+
+    let CommandOutput { text, json, .. } = node::detail(&printer(OutputFormat::Table), &node);
+    assert!(text.contains("fan\u{fffd}[2J"), "{text}");
+    assert!(!text.contains('\x1b'), "{text}");
+    assert!(json["since"].as_str().unwrap().starts_with(since), "{json}");
+    let list = node::list(&printer(OutputFormat::Wide), &[node]).text;
+    assert!(list.contains(since), "{list}");
 }
 
 #[test]
