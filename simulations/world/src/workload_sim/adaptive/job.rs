@@ -294,6 +294,7 @@ impl JobBehaviour for AdaptiveJob {
             self.tune_batch();
         }
         self.running = true;
+        self.speed_factor = 1.0;
         self.at_ms = now_ms;
         self.spent = GoodputLedger::default();
         self.epoch_ms = 0;

@@ -122,6 +122,17 @@ fn job_finishes_inside_a_fixed_round() {
 }
 
 #[test]
+fn slowdown_ends_with_its_attempt() {
+    let mut job = new_job(adaptive());
+    job.on_start(&gpus_on(NodeId(1), 1), 0);
+    job.on_speed(0.5, 0);
+    job.on_stop(0, SimStopReason::NodeLost);
+    job.on_start(&gpus_on(NodeId(2), 1), 60_000);
+    // 30 s of loading and 300 s of training at full speed.
+    assert_eq!(job.advance(900_000).unwrap().at_ms, 390_000);
+}
+
+#[test]
 fn event_driven_job_finishes_at_the_same_time() {
     let mut job = new_job(adaptive());
     job.on_start(&gpus_on(NodeId(1), 1), 60_000);
