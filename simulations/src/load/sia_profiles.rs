@@ -319,8 +319,11 @@ fn read_validation(
                 variance: row.number(&variance)?,
             });
         }
-        // A batch size of 0 is invalid too, and has the same remedy.
-        if rows.len() < constants.epoch_count || batch == 0 {
+        if batch == 0 {
+            let message = "the batch size in the file's name is 0";
+            return Err(InputLocation::file(table.file()).error(message, REFETCH_HINT));
+        }
+        if rows.len() < constants.epoch_count {
             let found = rows.len();
             let expected = constants.epoch_count;
             let message = format!("{found} epochs where {expected} are expected");
