@@ -38,10 +38,10 @@ pub struct StragglerOptions {
     #[arg(long, default_value_t = 1000)]
     pub gangs: u64,
     /// Hours of healthy training, for measuring false alarms.
-    #[arg(long, default_value_t = 40)]
+    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u64).range(1..))]
     pub hours: u64,
     /// Number of gangs for measuring mitigation.
-    #[arg(long, visible_alias = "mitigated", default_value_t = 100)]
+    #[arg(long, visible_alias = "mitigated", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub cured: u64,
     /// Sweep the detection thresholds on the gangs used to tune them, and print each result.
     #[arg(long)]
