@@ -267,7 +267,7 @@ impl<'s> ScenarioBuilder<'s> {
             Some(array) if !state.jobs.contains_key(&job.id) => array,
             _ => job,
         };
-        let mut after = self.translate_dependencies(&rule_source.waits_for);
+        let mut after = self.translate_dependencies(rule_source);
 
         // 0 means that any number of elements may run at once.
         let limit = array
@@ -301,9 +301,9 @@ impl<'s> ScenarioBuilder<'s> {
     }
 
     /// Rewrites dependencies with the simulation's job ids. An array is replaced by its last elements.
-    fn translate_dependencies(&self, waits_for: &[JobDependency]) -> Vec<JobDependency> {
+    fn translate_dependencies(&self, job: &Job) -> Vec<JobDependency> {
         let mut translated = Vec::new();
-        for dependency in waits_for {
+        for dependency in &job.waits_for {
             let when = match dependency.when {
                 // Simulated elements are independent jobs, so an element-wise dependency waits for the whole array.
                 DependencyKind::Each => DependencyKind::Ok,
@@ -317,7 +317,13 @@ impl<'s> ScenarioBuilder<'s> {
                 translated.push(depend_on(index));
             }
             if let Some(elements) = self.elements.get(&dependency.job) {
-                translated.extend(elements.iter().rev().take(MAX_DEPENDENCIES).map(depend_on));
+                // With `one_of`, the first element to end would release the job, so the last stands for the array.
+                let count = if job.spec.starts.one_of && when != DependencyKind::Started {
+                    1
+                } else {
+                    MAX_DEPENDENCIES
+                };
+                translated.extend(elements.iter().rev().take(count).map(depend_on));
             }
         }
         translated

@@ -228,7 +228,10 @@ fn array_limits_dependencies_and_holds_are_respected() {
     });
     let mut held = job("held", 1..=1);
     held.starts.held = true;
-    let backup = snapshot(CLUSTER, &[sweep, report, held]);
+    let mut either = job("either", 1..=1);
+    either.starts.after.clone_from(&report.starts.after);
+    either.starts.one_of = true;
+    let backup = snapshot(CLUSTER, &[sweep, report, held, either]);
 
     let result = what_if(&backup, "--add-nodes plenty=4");
     let elements: Vec<&JobComparison> = result
@@ -251,6 +254,11 @@ fn array_limits_dependencies_and_holds_are_respected() {
     assert!(
         report_start_s >= last,
         "the report waits for the whole array"
+    );
+    let either_start_s = find_job(&result, "either").wait_changed_s.unwrap();
+    assert!(
+        either_start_s >= 4.0 * 3_600.0,
+        "the first element does not satisfy `one_of`: {either_start_s}"
     );
     assert_eq!(find_job(&result, "held").wait_s, None);
 }
