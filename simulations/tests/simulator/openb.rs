@@ -79,7 +79,7 @@ fn nodes_register_in_rank_order() {
         ..NodeSpec::default()
     };
     let mut cluster = SimCluster {
-        nodes: ["n2", "n0", "n1"].map(named).to_vec(),
+        nodes: ["n1", "n0", "n2"].map(named).to_vec(),
         ..SimCluster::default()
     };
     let order = arrivals(ORDER, 7).unwrap();
