@@ -273,8 +273,7 @@ fn hidden_devices(
     let files_of = |gpu: u16| files.get(usize::from(gpu))?.as_ref();
     let allowed: Option<Vec<&Vec<String>>> =
         accessible_gpus(launch).into_iter().map(files_of).collect();
-    let unknown =
-        "the node cannot start it: the driver has not reported the device files of its GPUs";
+    let unknown = "the node cannot start it: the driver has not told the device files of its GPUs";
     let allowed = allowed.ok_or_else(|| PrepareError::node_error(unknown))?;
     let is_foreign = |file: &&String| !allowed.iter().any(|files| files.contains(file));
     Ok(present.iter().filter(is_foreign).cloned().collect())
