@@ -98,6 +98,17 @@ fn retirement_is_updated_when_either_master_is_removed() {
 }
 
 #[test]
+fn node_that_registers_during_its_termination_takes_no_work() {
+    let register = |name: &str| Command::RegisterNode {
+        spec: make::node(name, 2).into(),
+        incarnation: 1,
+    };
+    let state = state_after(&[terminate(), register("burst-0"), register("burst-1")]);
+    assert!(!state.node_named("burst-0").unwrap().is_schedulable());
+    assert!(state.node_named("burst-1").unwrap().is_schedulable());
+}
+
+#[test]
 fn restore_cancels_retirements_and_terminations() {
     let mut state = state_after(&[retire(1, Some(2)), terminate()]);
     state.restore(1_000);

@@ -16,6 +16,7 @@ use berth_types::{
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, is_stopping, truncate_reason};
 use crate::command::REQUESTS_SINCE;
+use crate::operations::InstancePhase;
 use crate::reboot::RebootStage;
 use crate::{Job, Node, NodeEvent, ResourceClaim, State};
 
@@ -37,11 +38,27 @@ impl Transition<'_> {
             return Err(Rejection::BadNode(errors));
         }
         match self.state.node_ids.get(&spec.name).copied() {
-            Some(id) => {
-                self.reregister_node(id, spec, incarnation);
-                Ok(())
-            }
-            None => self.add_node(spec, incarnation),
+            Some(id) => self.reregister_node(id, spec, incarnation),
+            None => self.add_node(spec, incarnation)?,
+        }
+        self.drain_if_terminating(&spec.name);
+        Ok(())
+    }
+
+    /// Drains a node whose instance may be deleted already. A drain by the leader could come after the next plan.
+    fn drain_if_terminating(&mut self, name: &str) {
+        let instance = self.state.operations.instances.get(name);
+        if self.state.cluster_version >= RELEASE_0_5
+            && instance.is_some_and(|instance| instance.phase == InstancePhase::Terminating)
+            && let Some(node) = self.state.node_named(name)
+            && node.drain.is_none()
+        {
+            let id = node.id;
+            let drain = NodeDrain {
+                reason: NodeDrain::SCALE_DOWN.to_owned(),
+                evict: false,
+            };
+            self.change_drain(id, Some(drain));
         }
     }
 
