@@ -31,7 +31,7 @@ pub struct Generation {
     /// Every member has the full training state, so the attempt survives the loss of one.
     #[serde(rename = "survives")]
     pub survives_loss: bool,
-    /// A newcomer has failed, so the attempt accepts no more.
+    /// The attempt accepts no more newcomers, because one has failed or the cluster was restored.
     #[serde(rename = "is_full")]
     pub refuses_newcomers: bool,
     /// A member has finished, so membership is frozen.

@@ -211,6 +211,27 @@ fn failed_joining_worker_costs_no_restart_and_stops_growth() {
     assert_eq!(cluster.state.jobs[&job].restarts, 0);
 }
 
+/// The lost cluster may have started rank 2 of the first attempt after the backup.
+#[test]
+fn restored_attempt_gets_no_new_ranks() {
+    for opens_before_backup in [true, false] {
+        let (mut cluster, job) = start_elastic_job(2, 2, |_| ());
+        if opens_before_backup {
+            regroup(&mut cluster, job, RegroupStep::Open { survives: true });
+        }
+        cluster.state.restore(1_000);
+        if !opens_before_backup {
+            regroup(&mut cluster, job, RegroupStep::Open { survives: true });
+        }
+        assert!(generation(&cluster, job).refuses_newcomers);
+
+        exit_task(&mut cluster, job, 1, SIGKILL_EXIT);
+        run_round(&mut cluster);
+        assert!(generation(&cluster, job).joining.is_empty());
+        assert_eq!(cluster.state.jobs[&job].state(), JobState::Stopping);
+    }
+}
+
 #[test]
 fn only_consecutive_regroup_failures_are_counted() {
     let (mut cluster, job) = start_regrouping_job(4, 4);

@@ -136,8 +136,17 @@ impl State {
 
         self.track_changes();
         for id in self.active.clone() {
-            if let Some(job) = self.job_mut(id).filter(|job| job.spec.tasks.allocation) {
+            let Some(job) = self.job_mut(id) else {
+                continue;
+            };
+            if job.spec.tasks.allocation {
                 job.skip_step_numbers();
+            }
+            // The lost cluster may have started the attempt's next ranks already.
+            if let Some(attempt) = &mut job.attempt
+                && let Some(generation) = &mut attempt.generation
+            {
+                generation.refuses_newcomers = true;
             }
         }
         self.start_restore_grace();

@@ -24,7 +24,7 @@ use crate::apply::plan::check_nominated_tasks;
 use crate::apply::transition::{
     Transition, is_ended, is_running, require_attempt, task_of, truncate_reason,
 };
-use crate::command::{Eviction, JobStart, RegroupCommand, RegroupStep};
+use crate::command::{Eviction, JobStart, RELEASE_0_5, RegroupCommand, RegroupStep};
 use crate::{Job, ResourceClaim, TaskCounts, milligpu_of};
 
 impl Transition<'_> {
@@ -63,15 +63,24 @@ impl Transition<'_> {
         Some((job, job.generation()?))
     }
 
+    /// True if the attempt comes from a backup. The lost cluster may have started its next ranks, so it must not grow.
+    fn is_restored_attempt(&self, id: JobId) -> bool {
+        let job = self.state.job(id);
+        self.state.cluster_version >= RELEASE_0_5
+            && job.is_some_and(|job| self.state.predates_restore(job.epoch))
+    }
+
     /// Makes all tasks members of the first generation.
     fn open_generation(&mut self, id: JobId, survives_losses: bool) {
         let since_ms = self.now();
+        let refuses_newcomers = self.is_restored_attempt(id);
         if let Some(attempt) = self.attempt_of_mut(id) {
             let ranks = attempt.tasks.iter().map(|task| task.placement.rank);
             attempt.generation = Some(Box::new(Generation {
                 number: 1,
                 members: ranks.collect(),
                 survives_loss: survives_losses,
+                refuses_newcomers,
                 since_ms,
                 ..Generation::default()
             }));
@@ -132,7 +141,7 @@ impl Transition<'_> {
             check_nominated_tasks(self.state, job, &nomination.placements).is_ok()
         });
         self.drop_nomination(id);
-        if is_valid {
+        if is_valid && !self.is_restored_attempt(id) {
             self.add_joining_tasks(id, &nomination.placements);
             self.state.update_borrowed(id);
         }
