@@ -149,6 +149,7 @@ pub async fn kill_leader(
 
     let daemon = cluster.master(leader)?.daemon.as_ref();
     let pid = daemon.context("the leader is not running")?.pid();
+    // Only send the signal here. `kill_master` cleans up after the measurement.
     let killed_at = Instant::now();
     process::kill(pid);
 
@@ -156,6 +157,7 @@ pub async fn kill_leader(
     let survivors = cluster.masters.len() - 1;
     let mut next_write = None;
     let mut in_flight = BTreeMap::new();
+    // A timeout is reported below, once the writers have stopped.
     let _ = tokio::time::timeout(FAILOVER_TIMEOUT, async {
         while next_write.is_none() || in_flight.len() < survivors {
             let Some(write) = writes.recv().await else {
@@ -303,8 +305,9 @@ async fn kill_nodes(
         let name = cluster.agents[victim].name.clone();
         let killed_at = Instant::now();
         cluster.kill_node(victim);
+        let connected = false;
         client
-            .wait_node(&name, NodeState::Lost, false, WAIT_TIMEOUT)
+            .wait_node(&name, NodeState::Lost, connected, WAIT_TIMEOUT)
             .await?;
         times.detected.add(killed_at.elapsed());
         wait_for_restart(&ledger, job, epoch).await?;
@@ -319,8 +322,9 @@ async fn kill_nodes(
             "the gang was placed on a node that is dead"
         );
         cluster.start_agent(victim)?;
+        let connected = true;
         client
-            .wait_node(&name, NodeState::Ready, true, WAIT_TIMEOUT)
+            .wait_node(&name, NodeState::Ready, connected, WAIT_TIMEOUT)
             .await?;
     }
     Ok(times)
@@ -369,6 +373,7 @@ async fn kill_tasks(
     let gang = spec::shell("gang", &ledger.endless_script())
         .gpus(1)
         .workers(GANG_SIZE);
+    // Six workers fill the default cluster: three nodes with two GPUs each.
     let all_nodes_job = spec::shell("well", "true").gpus(1).workers(6);
     for done in 0..kills {
         // Use a new job each time, because restarts after the first are subject to the job's backoff.

@@ -26,7 +26,7 @@ impl LatencySamples {
         self.sorted.insert(index, time);
     }
 
-    /// Returns the nearest-rank quantile, without interpolation. `fraction` is between 0 and 1.
+    /// Returns the nearest-rank quantile, or zero if there are no samples. `fraction` is between 0 and 1.
     pub fn quantile(&self, fraction: f64) -> Duration {
         let rank = (fraction * self.sorted.len() as f64).ceil() as usize;
         let index = rank.saturating_sub(1);

@@ -12,7 +12,7 @@ use crate::cluster::TestCluster;
 use crate::process::DaemonProcess;
 use crate::wait;
 
-/// A fake model server, run as `python3 FILE PORT VERSION`.
+/// A fake model server, run as `python3 FILE PORT VERSION [TOKENS]`. Every token names the replica's job and `VERSION`.
 pub const SERVER_SCRIPT: &str = include_str!("tokens.py");
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Delay between the first requests of two clients.

@@ -66,7 +66,7 @@ pub async fn run(cluster: &mut TestCluster, log: &dyn Fn(&str)) -> anyhow::Resul
         .await?;
     wait_running(&client, first).await?;
     set_readings(cluster, [GpuCondition::Throttled, GpuCondition::Busy])?;
-    log("a job runs on both GPUs, and the driver holds GPU 0 at 60 % of its clock for heat");
+    log("a job runs on both GPUs, and the driver holds GPU 0 at 60 % of its clock because of heat");
     let (policy, _) = poll("the policy knows the slow GPU", TIMEOUT, async || {
         let output = cluster.berth(&["policy"]).await?.stdout;
         ensure!(output.contains("thermal throttling"), "{output}");

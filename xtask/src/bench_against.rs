@@ -132,7 +132,7 @@ fn resolve_commit(commit: &str) -> anyhow::Result<String> {
         .context("cannot start git")?;
     ensure!(
         output.status.success(),
-        "`{commit}` is no commit of this repository; hint: `git log --oneline` lists them"
+        "`{commit}` is not a commit of this repository; hint: `git log --oneline` lists them"
     );
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
@@ -165,8 +165,10 @@ fn build_commit(hash: &str, target: &Path) -> anyhow::Result<PathBuf> {
     Ok(bin_dir)
 }
 
-/// Both builds share the target directory, and so third-party crates. Cargo would mistake the commit's own crates for
-/// those of the working tree, unless their profile differs: these arguments spell out a default.
+/// Returns cargo arguments that keep a commit's build apart from the working tree's.
+///
+/// Both use one target directory, to share third-party crates. Cargo would confuse their workspace crates unless the
+/// profiles differ, so these arguments set an option explicitly to its default.
 fn isolation_args(source: &Path) -> anyhow::Result<Vec<String>> {
     let output = tools::cargo()
         .args(["metadata", "--format-version", "1", "--no-deps"])
@@ -188,7 +190,7 @@ fn build(tree: &Path, target: &Path, args: &[String], bin_dir: &Path) -> anyhow:
         .args(["--release", "--locked", "--bins", "--target-dir"])
         .arg(target);
     build.args(BINARIES.iter().flat_map(|(krate, _)| ["-p", krate]));
-    // Earlier commits keep line tables, which changes no speed and would build every dependency again.
+    // Earlier commits enable line tables, which do not affect speed but would force every dependency to be rebuilt.
     build.env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     build.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo");
     must_succeed(build)?;
@@ -226,6 +228,7 @@ fn measure(bin_dir: &Path, args: &[&str]) -> anyhow::Result<Value> {
     serde_json::from_slice(&output.stdout).with_context(|| format!("{bench:?} printed no JSON"))
 }
 
+/// Formats a metric's median and range for both versions, and the ratio of the medians.
 fn row(metric: &BenchMetric, baseline: &[Value], candidate: &[Value]) -> anyhow::Result<String> {
     let summary = |results: &[Value]| {
         let mut values: Vec<f64> = results.iter().map(metric.read).collect::<Option<_>>()?;
@@ -236,7 +239,7 @@ fn row(metric: &BenchMetric, baseline: &[Value], candidate: &[Value]) -> anyhow:
         Some((median, format!("{median:.0} ({min:.0} to {max:.0})")))
     };
     let name = metric.name;
-    let missing = || format!("`berth bench` did not tell {}", name.trim());
+    let missing = || format!("`berth bench` did not report {}", name.trim());
     let (before, before_text) = summary(baseline).with_context(missing)?;
     let (after, after_text) = summary(candidate).with_context(missing)?;
     let is_worse = if metric.higher_is_better {
@@ -277,6 +280,7 @@ mod tests {
             normalised(row(rate, &rates(&[900, 100, 200]), &rates(&[100, 200]))),
             "trivial jobs a second 200 (100 to 900) 150 (100 to 200) 0.75 worse"
         );
+        // Memory is averaged over the masters, and lower is better.
         let master = |bytes: u32| json!({ "bytes_per_job_at_100000": bytes });
         let masters = |a, b| [json!({ "masters": [master(a), master(b)] })];
         let memory = normalised(row(
@@ -288,6 +292,7 @@ mod tests {
             memory.ends_with("20 (20 to 20) 15 (15 to 15) 0.75"),
             "{memory}"
         );
+        // A run that lacks the metric is an error.
         assert!(row(rate, &rates(&[1]), &[json!({})]).is_err());
     }
 }

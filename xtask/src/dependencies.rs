@@ -1,4 +1,6 @@
 //! Checks the dependency graph from `cargo metadata` against the rules in [`crate::layering`].
+//!
+//! Messages call a dependency between workspace crates an arrow. A PURE crate has no I/O, clock or threads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -115,12 +117,13 @@ impl DependencyGraph {
                 continue;
             };
             let to = target.name.as_str();
+            // A crate's dependency on itself crosses no layer.
             if target.in_workspace && to != name {
                 let allowed_in_tests =
                     *kind == EdgeKind::Dev && (is_pure(to) || TEST_ONLY.contains(&to));
                 if !allowed.contains(&to) && !allowed_in_tests {
                     violations.insert(format!(
-                        "{name} -> {to} ({kind:?} dependency) is no allowed arrow"
+                        "{name} -> {to} ({kind:?} dependency) is not an allowed arrow"
                     ));
                 }
             } else if let Some((_, owners)) =
@@ -128,7 +131,7 @@ impl DependencyGraph {
                 && !owners.contains(&name.as_str())
             {
                 violations.insert(format!(
-                    "{name} -> {to}: only {} may know it",
+                    "{name} -> {to}: only {} may depend on it",
                     owners.join(", ")
                 ));
             }
@@ -167,6 +170,7 @@ impl DependencyGraph {
         }
     }
 
+    /// Formats the chain of dependencies that leads to `to`.
     fn path(&self, to: &str, came_from: &BTreeMap<&str, &str>) -> String {
         let mut names = vec![self.name(to)];
         let mut current = to;
@@ -233,12 +237,12 @@ mod tests {
         let violations = violations_for(&[("berth-types", "berth-state", None)]);
         assert_eq!(
             violations,
-            ["berth-types -> berth-state (Normal dependency) is no allowed arrow"]
+            ["berth-types -> berth-state (Normal dependency) is not an allowed arrow"]
         );
         let build = violations_for(&[("berth-cli", "berth-state", Some("build"))]);
         assert_eq!(
             build,
-            ["berth-cli -> berth-state (Build dependency) is no allowed arrow"]
+            ["berth-cli -> berth-state (Build dependency) is not an allowed arrow"]
         );
     }
 
@@ -255,7 +259,7 @@ mod tests {
         let violations = violations_for(&[("berth-state", "berth-agent", Some("dev"))]);
         assert_eq!(
             violations,
-            ["berth-state -> berth-agent (Dev dependency) is no allowed arrow"]
+            ["berth-state -> berth-agent (Dev dependency) is not an allowed arrow"]
         );
         let unrestricted = [
             ("berth-tests", "berth-agent", None),
@@ -301,7 +305,7 @@ mod tests {
         );
         assert_eq!(
             violations_for(&[("berth-scheduler", "sled", None)]),
-            ["berth-scheduler -> sled: only berth-raft-store may know it"]
+            ["berth-scheduler -> sled: only berth-raft-store may depend on it"]
         );
     }
 }

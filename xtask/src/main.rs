@@ -1,7 +1,7 @@
 //! Repository checks and build tasks, called by the Makefile: `make check` runs the lints, and CI the rest.
 //!
 //! Start at [`XtaskCommand`]. Each check has one entry point that returns the violations it found; [`steps`] runs the
-//! checks and prints the results. [`layering::PURE`] lists the crates that must stay PURE.
+//! checks and prints the results. [`layering::PURE`] lists the PURE crates, which must have no I/O, clock or threads.
 #![allow(clippy::print_stdout, clippy::print_stderr)] // command-line tool
 
 mod bench_against;

@@ -52,7 +52,7 @@ pub(crate) fn build_all() -> anyhow::Result<()> {
     // Remove wheels of earlier versions.
     let _ = std::fs::remove_dir_all(&wheels);
     build_wheel(&bin_dir, &wheels)?;
-    println!("{}", only_file(&wheels)?.display());
+    println!("{}", find_wheel(&wheels)?.display());
 
     let mut total_bytes = 0;
     for (_, name) in BINARIES {
@@ -81,9 +81,9 @@ pub(crate) fn build_wheel(bin_dir: &Path, out: &Path) -> anyhow::Result<()> {
     audit
         .args(["-m", "auditwheel", "repair", "--wheel-dir"])
         .arg(out)
-        .arg(only_file(&scratch)?);
+        .arg(find_wheel(&scratch)?);
     // patchelf is in the virtual environment's `bin` directory.
-    let dir = python.parent().context("a program lies in a folder")?;
+    let dir = python.parent().context("the program is not in a folder")?;
     audit.env("PATH", tools::path_with_prefix(dir)?);
     run_quietly(audit)?;
     std::fs::remove_dir_all(&scratch)?;
@@ -94,6 +94,7 @@ pub(crate) fn build_wheel(bin_dir: &Path, out: &Path) -> anyhow::Result<()> {
 fn ensure_venv() -> anyhow::Result<PathBuf> {
     let venv = layering::root().join(".deps/wheel");
     let python = venv.join("bin/python");
+    // The stamp's name includes the versions, so changing one recreates the environment.
     let stamp = venv.join(WHEEL_TOOLS.join(","));
     if stamp.exists() {
         return Ok(python);
@@ -112,7 +113,8 @@ fn ensure_venv() -> anyhow::Result<PathBuf> {
     Ok(python)
 }
 
-fn only_file(dir: &Path) -> anyhow::Result<PathBuf> {
+/// Returns the wheel in `dir`, which must contain nothing else.
+fn find_wheel(dir: &Path) -> anyhow::Result<PathBuf> {
     let mut files = std::fs::read_dir(dir)?;
     let first = files.next().context("there is no wheel")??;
     Ok(first.path())

@@ -1,4 +1,5 @@
 //! Runs the steps of `cargo xtask ci`, and reports the duration and failures of each.
+//! Also builds and starts the test programs that need the daemons, such as `nemesis`.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -22,6 +23,7 @@ pub(crate) const TIDY: CheckStep = CheckStep {
     name: "tidy",
     check: tidy::check,
 };
+/// Checks the dependencies ("arrows") between crates.
 pub(crate) const ARROWS: CheckStep = CheckStep {
     name: "arrows",
     check: dependencies::check,
@@ -163,6 +165,7 @@ fn deny() -> anyhow::Result<Vec<String>> {
     run_check(&mut command, "cargo deny found something; see above")
 }
 
+/// Runs a tool that prints its own findings. If it fails, `failure_message` is the only violation.
 fn run_check(command: &mut Command, failure_message: &str) -> anyhow::Result<Vec<String>> {
     let status = command
         .status()

@@ -14,7 +14,7 @@ pub(crate) struct CargoTool {
     version: &'static str,
     /// Whether any version that is already installed may be used.
     accepts_any_version: bool,
-    features: &'static [&'static str],
+    feature_args: &'static [&'static str],
 }
 
 /// Checks licences and bans. Its output and configuration vary between versions. The Makefile pins the same version.
@@ -22,7 +22,7 @@ pub(crate) const DENY: CargoTool = CargoTool {
     name: "cargo-deny",
     version: "0.19.0",
     accepts_any_version: false,
-    features: &["--no-default-features"],
+    feature_args: &["--no-default-features"],
 };
 
 /// Runs the tests, one process each.
@@ -30,7 +30,7 @@ pub(crate) const NEXTEST: CargoTool = CargoTool {
     name: "cargo-nextest",
     version: "0.9.143",
     accepts_any_version: true,
-    features: &["--no-default-features", "--features", "default-no-update"],
+    feature_args: &["--no-default-features", "--features", "default-no-update"],
 };
 
 /// Makes Debian packages; its metadata keys change with versions.
@@ -38,7 +38,7 @@ pub(crate) const DEB: CargoTool = CargoTool {
     name: "cargo-deb",
     version: "3.8.0",
     accepts_any_version: false,
-    features: &["--no-default-features", "--features", "gzip"],
+    feature_args: &["--no-default-features", "--features", "gzip"],
 };
 
 /// Returns a command for the cargo that started this process, run in the repository root.
@@ -87,6 +87,7 @@ impl CargoTool {
     pub(crate) fn ensure_installed(&self) -> anyhow::Result<PathBuf> {
         let tools_dir = root().join(".deps/tools");
         let installed = tools_dir.join("bin").join(self.name);
+        // The bare name is looked up in `PATH`.
         for candidate in [installed.clone(), PathBuf::from(self.name)] {
             if self.is_usable(&candidate) {
                 return Ok(candidate);
@@ -102,7 +103,7 @@ impl CargoTool {
         install
             .args(["install", "--locked", "--force", "--root"])
             .arg(&tools_dir)
-            .args(self.features)
+            .args(self.feature_args)
             .arg(&package)
             // Optimise for build time: cargo-deny runs in a second either way.
             .envs([
@@ -130,6 +131,7 @@ impl CargoTool {
             .output();
         let Ok(output) = output else { return false };
         let text = String::from_utf8_lossy(&output.stdout);
+        // The output starts with `NAME VERSION`.
         let is_pinned_version = text.split_whitespace().nth(1) == Some(self.version);
         output.status.success() && (self.accepts_any_version || is_pinned_version)
     }

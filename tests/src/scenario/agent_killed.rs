@@ -34,6 +34,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let short = client.submit(&short).await?;
     wait_running(&client, short).await?;
 
+    // While the agent is down, the short task exits and the endless one must keep running.
     cluster.kill_agent(task.agent);
     let connected = false;
     client
@@ -46,13 +47,17 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     wait_for("the short task ends without its agent", TIMEOUT, has_ended).await?;
     ensure!(procfs::is_alive(task.pid), "the task died with its agent");
 
+    // The new agent must report the exit that it missed, and adopt the other task.
     cluster.start_agent(task.agent)?;
     let reconnect_time = wait_node_ready(&client, &name, heal_deadline).await?;
-    metrics.record_time("agent back after its start", reconnect_time);
+    metrics.record_time(
+        "time from the agent's start until it is back",
+        reconnect_time,
+    );
     let (status, report_time) = client
         .wait_state(short, JobState::Completed, heal_deadline)
         .await?;
-    metrics.record_time("end in between known after that", report_time);
+    metrics.record_time("further time until the missed end is known", report_time);
     ensure_attempt(&status, 1)?;
 
     let (status, _) = client

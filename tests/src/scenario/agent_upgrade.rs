@@ -31,12 +31,15 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
 
     let started = Instant::now();
     cluster.stop_agent(task.agent).await?;
-    metrics.record_time("agent ended after SIGTERM", started.elapsed());
+    metrics.record_time("time from SIGTERM until the agent ends", started.elapsed());
     ensure!(procfs::is_alive(task.pid), "the task died with its agent");
 
     cluster.start_agent(task.agent)?;
     let reconnect_time = wait_node_ready(&client, &name, heal_deadline).await?;
-    metrics.record_time("agent back after its start", reconnect_time);
+    metrics.record_time(
+        "time from the agent's start until it is back",
+        reconnect_time,
+    );
     let (status, _) = client
         .wait_state(job, JobState::Running, heal_deadline)
         .await?;
@@ -49,7 +52,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let events = client.events().await?;
     ensure!(
         !events.iter().any(|event| event.kind == "node.lost"),
-        "the node counted as lost meanwhile"
+        "the node was counted as lost during the restart"
     );
     cancel_job(cluster, &client, job).await?;
     wait_idle(&client, heal_deadline).await?;

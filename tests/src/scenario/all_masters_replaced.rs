@@ -41,7 +41,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         members.retain(|member| *member != old);
         let removal = wait_for_voters(&cluster.client()?, &members).await;
         removal.with_context(|| format!("after `masters remove {old}`: {}", output.stderr))?;
-        let label = format!("{new} is there instead of {old}; removing took");
+        let label = format!("time to remove master {old} after adding {new}");
         metrics.record_time(&label, started.elapsed());
         cluster.forget_master(old);
     }
@@ -52,7 +52,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let elapsed = run_probe_job(cluster, "leader-dead")
         .await
         .context("the agent does not find the new leader")?;
-    metrics.record_time("a job is done after the leader's death after", elapsed);
+    metrics.record_time("time to finish a job after the leader's death", elapsed);
     cluster.start_master(leader)?;
 
     cluster.kill_agent(0);
@@ -60,7 +60,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let elapsed = run_probe_job(cluster, "agent-restarted")
         .await
         .context("the restarted agent does not find any master")?;
-    metrics.record_time("a job is done after the agent's start after", elapsed);
+    metrics.record_time("time to finish a job after the agent's start", elapsed);
     Ok(metrics)
 }
 

@@ -36,6 +36,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         jobs.push(client.submit(&job).await?);
     }
     let ended_count = || ledger.counts("end").len();
+    // Kill the leader once the first tasks have ended, so that others end during the election.
     wait_for("some tasks end", TIMEOUT, || ended_count() >= JOBS / 8).await?;
 
     let leader = client.leader().await?;
@@ -44,7 +45,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let killed = Instant::now();
     metrics.record("ended before the kill", format!("{before} of {JOBS}"));
     client.leader().await?;
-    metrics.record_time("new leader known after", killed.elapsed());
+    metrics.record_time("time until a new leader is known", killed.elapsed());
 
     wait_for("all tasks end", TIMEOUT, || ended_count() >= JOBS).await?;
     let ended = Instant::now();
@@ -56,7 +57,10 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         let attempts = status.past.len();
         ensure!(attempts == 1, "job {job} had {attempts} attempts");
     }
-    metrics.record_time("all known as completed after their end", ended.elapsed());
+    metrics.record_time(
+        "time from the last end until all are known as completed",
+        ended.elapsed(),
+    );
     let has_duplicates = ledger.counts("end").values().any(|count| *count > 1);
     ensure!(!has_duplicates, "a task ended twice");
     ensure!(ledger.counts("start").len() == JOBS, "a task ran twice");
@@ -67,6 +71,6 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let (_, caught_up) = master_client(cluster, leader)?
         .wait_state(jobs[JOBS - 1], JobState::Completed, heal_deadline)
         .await?;
-    metrics.record_time("killed master answers again after", caught_up);
+    metrics.record_time("time until the killed master answers again", caught_up);
     Ok(metrics)
 }

@@ -31,7 +31,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let file = cluster.dir().join("backup").display().to_string();
     let before = submit_and_back_up(cluster, &ledger, &file, &mut metrics).await?;
     // This job is not in the backup.
-    let (unknown, unknown_task) =
+    let (later_job, later_task) =
         start_endless(cluster, &cluster.client()?, &ledger, |job| job).await?;
 
     destroy_and_restore(cluster, &file, &mut metrics).await?;
@@ -41,27 +41,28 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     }
     tokio::time::sleep(RECONCILE_WAIT).await;
     ensure!(
-        procfs::is_alive(unknown_task.pid),
-        "a task that the backup does not know was stopped"
+        procfs::is_alive(later_task.pid),
+        "a task that is not in the backup was stopped"
     );
     ensure_same_task(cluster, before.task)?;
     ensure_state(&client, before.running, JobState::Running).await?;
     ensure_state(&client, before.pending, JobState::Pending).await?;
 
-    ensure_fresh_id(cluster, &client, unknown).await?;
-    ensure_state(&client, unknown, JobState::Running).await?;
+    ensure_fresh_id(cluster, &client, later_job).await?;
+    ensure_state(&client, later_job, JobState::Running).await?;
     ensure!(
-        procfs::is_alive(unknown_task.pid),
-        "a new job has stopped job {unknown}"
+        procfs::is_alive(later_task.pid),
+        "a new job has stopped job {later_job}"
     );
 
-    client.cancel(unknown).await?;
+    // The restored master must control both tasks, whether or not their jobs were in the backup.
+    client.cancel(later_job).await?;
     client
-        .wait_state(unknown, JobState::Cancelled, TIMEOUT)
+        .wait_state(later_job, JobState::Cancelled, TIMEOUT)
         .await?;
     ensure!(
-        !procfs::is_alive(unknown_task.pid),
-        "job {unknown} is cancelled and runs on"
+        !procfs::is_alive(later_task.pid),
+        "job {later_job} is cancelled but still running"
     );
     client.cancel(before.running).await?;
     client
@@ -72,13 +73,17 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         )
         .await?;
     let unfinished = [before.running, before.pending];
-    metrics.record("jobs back", before.finished.len() + unfinished.len());
+    metrics.record(
+        "jobs brought back",
+        before.finished.len() + unfinished.len(),
+    );
     Ok(metrics)
 }
 
 struct BackedUpJobs {
     finished: Vec<u64>,
     running: u64,
+    /// The process of the `running` job.
     task: LiveTask,
     pending: u64,
 }
@@ -104,7 +109,7 @@ async fn submit_and_back_up(
     let started = Instant::now();
     run_berth(cluster, &["backup", file]).await?;
     metrics.record_time("backup", started.elapsed());
-    metrics.record("bytes of the backup", std::fs::metadata(file)?.len());
+    metrics.record("backup size in bytes", std::fs::metadata(file)?.len());
     Ok(BackedUpJobs {
         finished,
         running,
@@ -134,31 +139,31 @@ async fn destroy_and_restore(
     cluster.start_master(1)?;
     let client = cluster.client()?;
     client.leader().await?;
-    metrics.record_time("restored: a leader answers after", started.elapsed());
+    metrics.record_time("time until the restored leader answers", started.elapsed());
     wait_node_ready(&client, "n1", TIMEOUT)
         .await
         .context("the agent did not find the restored master")?;
-    metrics.record_time("the agent is back after", started.elapsed());
+    metrics.record_time("time until the agent is back", started.elapsed());
     Ok(())
 }
 
-/// Checks that a new job runs, under an id that the old cluster never issued.
+/// Checks that a new job runs, under an id above `later_job`, which is the last that the old cluster issued.
 async fn ensure_fresh_id(
     cluster: &TestCluster,
     client: &TestClient,
-    unknown: u64,
+    later_job: u64,
 ) -> anyhow::Result<()> {
     let ledger = TaskLedger::new(cluster.dir(), "fresh");
     let job_spec = spec::shell("new", &ledger.script("true"));
     let new = client.submit(&job_spec).await?;
-    ensure!(new > unknown, "the id {new} was issued before");
+    ensure!(new > later_job, "the id {new} was issued before");
     wait_completed(client, new)
         .await
-        .with_context(|| format!("job {unknown} of the old cluster still runs"))?;
+        .with_context(|| format!("job {later_job} of the old cluster still runs"))?;
     let ends = ledger.entries_for(new, "end").len();
     ensure!(
         ends == 1,
-        "job {new} counts as completed, but came to its end {ends} times"
+        "job {new} counts as completed, but ended {ends} times"
     );
     Ok(())
 }

@@ -54,6 +54,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     let nodes = client.nodes().await?;
     let is_quarantined = nodes.iter().any(|node| {
         let name = node.spec.as_ref().map_or("", |spec| spec.name.as_str());
+        // The record without a GPU describes the node as a whole.
         let node_health = node.health.iter().find(|health| health.gpu.is_none());
         name == "n1" && node_health.is_some_and(|h| h.stage() == v1::HealthStage::Quarantined)
     });

@@ -1,5 +1,5 @@
-//! A node is unreachable for a few seconds under a gang without checkpoints. Other schedulers restart the gang from
-//! scratch.
+//! A node is unreachable for a few seconds under a gang without checkpoints. The gang must wait for it, where other
+//! schedulers restart from scratch. If the node is really dead, the gang must restart elsewhere after a while.
 
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use crate::ledger::TaskLedger;
 use crate::procfs;
 use crate::spec::{self, JobSpecExt};
 
+/// Long enough for the node to be marked as lost, but not for the gang to give up on it.
 const PARTITION_TIME: Duration = Duration::from_secs(7);
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -46,7 +47,7 @@ async fn start_gang(client: &TestClient, ledger: &TaskLedger) -> anyhow::Result<
     let job = client.submit(&gang).await?;
     wait_running(client, job).await?;
     let both_progress = || ledger.counts("step").values().filter(|n| **n > 10).count() == 2;
-    wait_for("both workers make steps", TIMEOUT, both_progress).await?;
+    wait_for("both workers complete steps", TIMEOUT, both_progress).await?;
     Ok(job)
 }
 
@@ -66,29 +67,29 @@ async fn partition_briefly(
     cluster.partition_agent(victim);
     let cut_at = Instant::now();
     wait_node_lost(&client, &name, heal_deadline).await?;
-    metrics.record_time("lost after the cut", cut_at.elapsed());
+    metrics.record_time("time from the cut until the node is lost", cut_at.elapsed());
     let explanation = run_berth(cluster, &["why", &job.to_string()]).await?;
     ensure!(
         explanation.contains(&format!("{name} is lost: waits for its return until")),
-        "`berth why` does not say what is waited for: {explanation}"
+        "`berth why` does not say what the job is waiting for: {explanation}"
     );
     tokio::time::sleep(PARTITION_TIME.saturating_sub(cut_at.elapsed())).await;
 
     let steps = ledger.entries().len();
     cluster.heal();
-    metrics.record_time("cut for", cut_at.elapsed());
+    metrics.record_time("duration of the cut", cut_at.elapsed());
     let (status, resume_time) = client
         .wait_state(job, JobState::Running, heal_deadline)
         .await?;
-    metrics.record_time("goes on after the heal", resume_time);
+    metrics.record_time("time to continue after healing", resume_time);
     let has_progressed = || ledger.entries().len() > steps + 20;
-    wait_for("steps go on", TIMEOUT, has_progressed).await?;
+    wait_for("the steps continue", TIMEOUT, has_progressed).await?;
     ensure_attempt(&status, 1)?;
     let starts = ledger.entries_for(job, "start").len();
     ensure!(starts == 2, "2 workers started {starts} times");
     ensure!(
         cluster.tasks_of(job) == before,
-        "other processes than before: {:?}",
+        "the processes differ from before: {:?}",
         cluster.tasks_of(job)
     );
     cancel_job(cluster, &client, job).await?;
@@ -109,14 +110,21 @@ async fn lose_node(
 
     cluster.kill_node(victim);
     let killed = Instant::now();
+    // Two workers, in each of two attempts.
     let has_restarted = || ledger.entries_for(job, "start").len() == 4;
     wait_for("the gang starts elsewhere", TIMEOUT, has_restarted).await?;
-    metrics.record_time("starts elsewhere after the node died", killed.elapsed());
+    metrics.record_time(
+        "time to start elsewhere after the node died",
+        killed.elapsed(),
+    );
     let status = wait_running(&client, job).await?;
     ensure_attempt(&status, 2)?;
     let starts = ledger.entries_for(job, "start");
     for entry in starts.iter().filter(|entry| entry.task.epoch == 1) {
-        ensure!(!procfs::is_alive(entry.pid), "an old copy lives: {entry:?}");
+        ensure!(
+            !procfs::is_alive(entry.pid),
+            "an old copy is still alive: {entry:?}"
+        );
     }
     cancel_job(cluster, &client, job).await?;
     wait_idle(&client, options.deadline(HEAL_BOUND)).await?;

@@ -19,6 +19,7 @@ const HOUR_MS: i64 = 60 * MINUTE_MS;
 const DAY_MS: i64 = 24 * HOUR_MS;
 /// The job runs for only minutes, so only a skewed clock could reach this limit.
 const TIME_LIMIT_MS: u64 = 1_800_000;
+/// The first cluster version that tolerates clock skew.
 const MIN_CLUSTER_VERSION: u32 = 5;
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -41,11 +42,15 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     };
     let (job, task) = start_endless(cluster, &client, &ledger, limited).await?;
 
+    // A leader whose clock disagrees with those of the other masters must step down.
     for offset_ms in [DAY_MS, HOUR_MS, -DAY_MS] {
         let old = client.leader().await?;
         cluster.set_clock_offset(old, offset_ms)?;
         let new_leader = wait_for_new_leader(&client, old).await?;
-        let label = format!("leads instead of a clock {} min off", offset_ms / MINUTE_MS);
+        let label = format!(
+            "new leader after a clock is {} min off",
+            offset_ms / MINUTE_MS
+        );
         metrics.record(&label, new_leader);
         wait_for_skew_report(cluster, old, offset_ms).await?;
         // Restart the master with its clock still skewed, as after a reboot.
@@ -63,7 +68,10 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         }
         let skewed_at = Instant::now();
         wait_for_cluster_time(&client, offset_ms).await?;
-        metrics.record_time("the cluster's time follows all clocks", skewed_at.elapsed());
+        metrics.record_time(
+            "delay until the cluster's time follows all clocks",
+            skewed_at.elapsed(),
+        );
         check_jobs(cluster, &client, task).await?;
     }
     let status = client.job(job).await?;

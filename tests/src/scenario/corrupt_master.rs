@@ -40,6 +40,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    // Give the log some entries to lose.
     for _ in 0..20 {
         client.submit(&spec::shell("before", "true")).await?;
     }
@@ -64,6 +65,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         metrics.record(label, message);
     }
 
+    // The two healthy masters still form a quorum.
     let after = client.submit(&spec::shell("after", "true")).await?;
     wait_completed(&client, after).await?;
     replace_master(cluster, victim, &mut metrics).await?;
@@ -106,7 +108,10 @@ async fn replace_master(
     let client = cluster.client()?;
     let members: Vec<u64> = cluster.masters.keys().copied().collect();
     wait_for_voters(&client, &members).await?;
-    metrics.record_time("replaced: three voters again after", started.elapsed());
+    metrics.record_time(
+        "time until the replacement restores three voters",
+        started.elapsed(),
+    );
 
     // With another master down, a quorum needs the new master's vote.
     let leader = client.leader().await?;
@@ -150,6 +155,7 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Zeroes the second half of a file's data, as if the disk had lost its write cache.
 fn tear(path: &Path) -> io::Result<()> {
     let mut bytes = fs::read(path)?;
+    // Trailing zeros do not count as data, since zeroing them would damage nothing.
     let used = bytes
         .iter()
         .rposition(|byte| *byte != 0)

@@ -99,6 +99,7 @@ async fn elect_victim(cluster: &mut TestCluster) -> anyhow::Result<()> {
             return Ok(());
         }
         cluster.stop_master(leader).await?;
+        // Wait for a successor, so that the stopped master cannot win again.
         cluster.client()?.leader().await?;
         cluster.start_master(leader)?;
         cluster.wait_ready().await?;

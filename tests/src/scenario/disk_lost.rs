@@ -74,27 +74,31 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     // With a checkpoint a restart is cheap, so the job does not wait for the node.
     let deadline = options.deadline(HEAL_BOUND);
     let (status, _) = wait_attempt(&client, job, SECOND_ATTEMPT, deadline).await?;
-    metrics.record_time("runs elsewhere after its machine died", died.elapsed());
+    metrics.record_time(
+        "time to run elsewhere after the machine died",
+        died.elapsed(),
+    );
     let has_steps = |rank| {
         logged_steps(&log, "step", rank, SECOND_ATTEMPT).is_ok_and(|steps| !steps.is_empty())
     };
     let both_progress = |_: &v1::Job| has_steps(0) && has_steps(1);
     client
-        .wait(job, "makes steps", TIMEOUT, both_progress)
+        .wait(job, "completes steps", TIMEOUT, both_progress)
         .await?;
 
     let resumed = resume_step(&log)?;
     ensure!(
         resumed >= safe_step,
-        "step {safe_step} had a copy, but it goes on from {resumed}: {}",
+        "step {safe_step} had a copy, but the job resumed from {resumed}: {}",
         job_summary(&status)
     );
     let repeated = done.saturating_sub(resumed);
+    // At most one interval may be lost, plus the step that was in progress.
     ensure!(
         repeated <= CHECKPOINT_INTERVAL + 1,
         "{repeated} of {done} steps were lost, with a copy every {CHECKPOINT_INTERVAL}"
     );
-    metrics.record("steps done when it died", done);
+    metrics.record("steps done when the node died", done);
     metrics.record("steps done again", repeated);
 
     // Later checkpoints must be copied too.
@@ -105,7 +109,10 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     cancel_job(cluster, &client, job).await?;
     wait_idle(&client, TIMEOUT).await?;
     let cleanup_time = wait_for("no copy is left", TIMEOUT, || copy_count(cluster) == 0).await?;
-    metrics.record_time("copies deleted after the job's end", cleanup_time);
+    metrics.record_time(
+        "time to delete the copies after the job's end",
+        cleanup_time,
+    );
     Ok(metrics)
 }
 

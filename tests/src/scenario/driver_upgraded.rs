@@ -29,6 +29,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let job = client.submit(&job).await?;
     wait_running(&client, job).await?;
 
+    // Break the driver, then let the job fail. It allows no restarts, so it is requeued only if the node is blamed.
     let mut scenario = NvmlScenario::healthy(1);
     scenario.version_mismatch = true;
     cluster.play_nvml(0, &scenario)?;

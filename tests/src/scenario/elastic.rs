@@ -14,6 +14,9 @@ use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
 
+/// The size that `examples/elastic/job.toml` asks for, which fills both nodes.
+const INITIAL_WORKERS: usize = 4;
+const WORKERS_PER_NODE: usize = 2;
 /// Enough steps for the job to outlast all changes.
 const STEPS: u64 = 400;
 /// The job sums consecutive integers from 1, this many in each step.
@@ -28,6 +31,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
         agents: 2,
         gpus: 2,
         settings: MasterSettings {
+            // `patience` is the longest that the policy delays a preemption, in seconds.
             policy: Some("fifo:preempt=yes,patience=1"),
             ..MasterSettings::default()
         },
@@ -39,17 +43,20 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let job = submit(cluster, STEPS, &[]).await?;
-    wait_for_size(&client, job, 1, 4, TIMEOUT).await?;
+    // Every change below starts a new attempt.
+    let mut epoch = 1;
+    wait_for_size(&client, job, epoch, INITIAL_WORKERS, TIMEOUT).await?;
     wait_for_progress(cluster, job).await?;
 
     let id = job.to_string();
     let deadline = options.deadline(RESIZE_BOUND);
-    for (epoch, workers, label) in [
-        (2, 2, "4 workers to 2, until all run again"),
-        (3, 4, "2 workers to 4"),
-        (4, 2, "4 workers to 2, once more"),
+    for (workers, label) in [
+        (2, "4 workers to 2, until all run again"),
+        (4, "2 workers to 4"),
+        (2, "4 workers to 2, once more"),
     ] {
         run_berth(cluster, &["scale", &id, &workers.to_string()]).await?;
+        epoch += 1;
         let elapsed = wait_for_size(&client, job, epoch, workers, deadline).await?;
         metrics.record_time(label, elapsed);
         wait_for_progress(cluster, job).await?;
@@ -57,8 +64,9 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
 
     let node = &cluster.agents[first_task(cluster, job)?.agent].name;
     run_berth(cluster, &["drain", node, "--evict"]).await?;
-    let elapsed = wait_for_size(&client, job, 5, 2, deadline).await?;
-    metrics.record_time("off a node that drains", elapsed);
+    epoch += 1;
+    let elapsed = wait_for_size(&client, job, epoch, WORKERS_PER_NODE, deadline).await?;
+    metrics.record_time("time to move off a draining node", elapsed);
     wait_for_progress(cluster, job).await?;
 
     // The remaining node is full, so this job must preempt.
@@ -68,8 +76,9 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let (_, elapsed) = client
         .wait_state(urgent, JobState::Running, TIMEOUT)
         .await?;
-    metrics.record_time("a more urgent job runs in its place", elapsed);
-    wait_for_size(&client, job, 6, 2, TIMEOUT).await?;
+    metrics.record_time("time until a more urgent job runs in its place", elapsed);
+    epoch += 1;
+    wait_for_size(&client, job, epoch, WORKERS_PER_NODE, TIMEOUT).await?;
 
     let status = wait_completed(&client, job).await?;
     ensure!(
@@ -126,7 +135,7 @@ async fn wait_for_size(
 async fn wait_for_progress(cluster: &TestCluster, job: u64) -> anyhow::Result<()> {
     let target = logged_lines(cluster, job).len() + STEPS_BETWEEN_CHANGES;
     let enough = || logged_lines(cluster, job).len() >= target;
-    wait_for("the job goes on", TIMEOUT, enough).await?;
+    wait_for("the job continues", TIMEOUT, enough).await?;
     Ok(())
 }
 

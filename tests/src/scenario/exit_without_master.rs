@@ -55,7 +55,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         .wait_state(failing, JobState::Failed, heal_deadline)
         .await?;
     metrics.record_time(
-        "end known after a leader was there",
+        "time from having a leader until both ends are known",
         success_delay + failure_delay,
     );
     let outcome = status.outcome.unwrap_or_default();
@@ -65,6 +65,6 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     );
     ensure!(ledger.counts("start").len() == 2, "a task ran twice");
     let release_time = wait_idle(&client, heal_deadline).await?;
-    metrics.record_time("every slot free after that", release_time);
+    metrics.record_time("further time until every slot is free", release_time);
     Ok(metrics)
 }

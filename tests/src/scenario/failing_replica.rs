@@ -1,4 +1,5 @@
-//! One of three replicas passes its probe and fails every request.
+//! One of three replicas passes its probe and fails every request. The gateway must soon stop routing to it, the
+//! replica must be restarted, and the usage report must count all requests.
 
 use anyhow::ensure;
 use serde_json::json;
@@ -40,6 +41,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     let mut metrics = ScenarioMetrics::default();
     let (_gateway, address) = streams::start_gateway(cluster).await?;
     std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER_SCRIPT)?;
+    // The server's version is called `only`, and it streams one token per response.
     let command = "exec python3 tokens.py $BERTH_PORT only 1";
     let file = json!({
         "kind": "service", "name": SERVICE, "command": command, "replicas": 3, "ready": "/health",
@@ -49,17 +51,19 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     run_berth(cluster, &["submit", "--wait", "chat.json"]).await?;
     let broken = wait_for_replicas(cluster, 3, None).await?.remove(0).id;
     streams::wait_for_routes(&address, 3).await?;
+    // The fake server fails all requests while this file exists.
     std::fs::write(cluster.dir().join(format!("broken-{broken}")), "")?;
 
     let clients: JoinSet<_> = (0..CLIENTS)
         .map(|_| count_failures(address.clone()))
         .collect();
     let failed: usize = clients.join_all().await.into_iter().sum();
+    // At least one request must fail, or the broken replica was never tried.
     ensure!(
         (1..FAILURE_LIMIT).contains(&failed),
         "{failed} of {REQUESTS} requests failed"
     );
-    metrics.record("failed requests of 1,000", failed);
+    metrics.record("failed requests out of 1,000", failed);
 
     poll("the broken replica is restarted", TIMEOUT, async || {
         streams::post_completion(&address, SERVICE).await;

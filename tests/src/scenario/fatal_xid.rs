@@ -18,6 +18,7 @@ const GPUS: u32 = 8;
 /// "Fallen off the bus" in NVIDIA's catalogue. Only a reboot recovers the GPU.
 const FATAL_XID: u64 = 79;
 const RESTART_BOUND: Duration = Duration::from_secs(3);
+const SECOND_ATTEMPT: u32 = 2;
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -32,6 +33,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let gang = spec::shell("gang", "sleep 600").workers(2).gpus(1);
+    // With no restarts allowed, the gang runs again only if the GPU is blamed.
     let job = client.submit(&gang.max_restarts(0)).await?;
     let status = wait_running(&client, job).await?;
     let bad_gpu = first_gpu(&status)?;
@@ -43,11 +45,12 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         xid: FATAL_XID,
     });
     cluster.play_nvml(0, &scenario)?;
-    let (status, elapsed) = wait_attempt(&client, job, 2, options.deadline(RESTART_BOUND)).await?;
+    let deadline = options.deadline(RESTART_BOUND);
+    let (status, elapsed) = wait_attempt(&client, job, SECOND_ATTEMPT, deadline).await?;
     metrics.record_time("fatal XID to gang restarted", elapsed);
     check_restart(&status, bad_gpu)?;
 
-    // Five GPUs are free, so the sixth job must wait.
+    // Of eight GPUs, the gang has two and one is quarantined, so the sixth job must wait.
     let mut singles = Vec::new();
     for number in 0..6 {
         let single = spec::shell(&format!("single-{number}"), "sleep 600").gpus(1);
@@ -78,7 +81,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         allocated_gpus(&status) == [bad_gpu],
         "the sixth job does not run on the returned GPU"
     );
-    metrics.record_time("returned GPU tested and used", elapsed);
+    metrics.record_time("time until the returned GPU is tested and used", elapsed);
     for job in singles.into_iter().chain([job]) {
         cancel_job(cluster, &client, job).await?;
     }

@@ -22,6 +22,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
         agents: 2,
         proxied: true,
         settings: MasterSettings {
+            // The node kills its task after `lease`. The masters wait `fence_margin` longer before they restart it.
             timeouts: vec![("node", "2s"), ("lease", "4s"), ("fence_margin", "2s")],
             ..MasterSettings::default()
         },
@@ -57,7 +58,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     cluster.partition_agent(old.agent);
     let cut_at = Instant::now();
     client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
-    metrics.record_time("waits for the fence after the cut", cut_at.elapsed());
+    metrics.record_time("time from the cut until fencing starts", cut_at.elapsed());
 
     let mut exit_time = None;
     // No poll may find both copies alive, even if the new one is only starting.
@@ -66,6 +67,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         if exit_time.is_none() && !procfs::is_alive(old.pid) {
             exit_time = Some(cut_at.elapsed());
         }
+        // Also stop polling at two copies, so that the check below reports them.
         let has_new_copy = copies.len() > 1 || copies.iter().any(|task| task.epoch == 2);
         ensure!(has_new_copy, "{copies:?}");
         Ok(copies)
@@ -73,8 +75,14 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     .await?;
     ensure!(copies.len() == 1, "two copies are alive: {copies:?}");
     let exit_time = exit_time.context("the old copy was never seen to end")?;
-    metrics.record_time("old copy ended by its lease after the cut", exit_time);
-    metrics.record_time("new copy runs after the cut", cut_at.elapsed());
+    metrics.record_time(
+        "time from the cut until the lease ends the old copy",
+        exit_time,
+    );
+    metrics.record_time(
+        "time from the cut until the new copy runs",
+        cut_at.elapsed(),
+    );
     poll("the new copy logs its start", TIMEOUT, async || {
         let starts = ledger.entries_for(job, "start");
         ensure!(starts.len() == 2, "{starts:?}");

@@ -1,5 +1,5 @@
 //! The `fence` lost-node rule without a working agent: the agent is frozen while a task exits, or killed while the
-//! keeper is also frozen or killed.
+//! keeper (the process that supervises the node's tasks) is also frozen or killed.
 
 use std::time::{Duration, Instant};
 
@@ -68,13 +68,17 @@ async fn exit_while_frozen(
     let exited = wait_for("the task ends", TIMEOUT, has_exited).await;
     client.wait_state(job, JobState::Fencing, TIMEOUT).await?;
     tokio::time::sleep(FREEZE_TIME.saturating_sub(started.elapsed())).await;
+    // Thaw the agent before returning an error from the wait for the task.
     process::thaw(agent_pid);
     exited?;
 
     let (status, report_time) = client
         .wait_state(job, JobState::Completed, options.deadline(HEAL_BOUND))
         .await?;
-    metrics.record_time("an end is known after the agent woke up", report_time);
+    metrics.record_time(
+        "time from waking the agent until the end is known",
+        report_time,
+    );
     ensure_attempt(&status, 1)?;
     let starts = ledger.entries_for(job, "start").len();
     ensure!(starts == 1, "the finished task started {starts} times");
@@ -97,6 +101,7 @@ async fn lose_agent_and_keeper(
 ) -> anyhow::Result<()> {
     let name = format!("{fault:?}").to_lowercase();
     let ledger = TaskLedger::new(cluster.dir(), &format!("keeper-{name}"));
+    // `setsid` puts the child beyond the reach of a signal to the task's process group.
     let script = format!("setsid sleep 3600 & {}", ledger.endless_script());
     let job = spec::shell("stays", &script).on_lost_node(LostNodeRule::Fence);
     let job = client.submit(&job).await?;
@@ -122,9 +127,12 @@ async fn lose_agent_and_keeper(
     if fault == KeeperFault::Frozen {
         process::thaw(keeper);
     }
-    metrics.record_time(&format!("the task is gone, keeper {name}"), exit_time?);
+    metrics.record_time(
+        &format!("time until the task is gone (keeper {name})"),
+        exit_time?,
+    );
     moved?;
-    metrics.record_time("it runs elsewhere after that", started.elapsed());
+    metrics.record_time("time until the job runs elsewhere", started.elapsed());
 
     cancel_job(cluster, client, job).await?;
     cluster.start_agent(agent)?;

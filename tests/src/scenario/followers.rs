@@ -40,6 +40,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
         wait_completed(&clients[index % clients.len()], *job).await?;
     }
 
+    // Submit, watch and cancel one job, each through a different master.
     let endless = clients[0]
         .submit(&spec::shell("endless", "sleep 3600"))
         .await?;
@@ -49,6 +50,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
         .wait_state(endless, JobState::Cancelled, TIMEOUT)
         .await?;
 
+    // One job per round, and the cancelled one.
     let expected = ROUNDS + 1;
     let include_finished = true;
     for client in &clients {

@@ -1,4 +1,5 @@
-//! The leader is frozen, as by a long pause of its machine, and resumes believing that it still leads.
+//! The leader is frozen, as by a long pause of its machine, and resumes believing that it still leads. No write may be
+//! lost or applied twice.
 
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,9 @@ use crate::cluster::{ClusterOptions, TestCluster};
 use crate::ledger::TaskLedger;
 use crate::process;
 use crate::spec;
+
+/// Long enough for a call to the frozen leader to outlast the freeze.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -39,8 +43,7 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
 
     process::freeze(pid);
     let frozen_at = Instant::now();
-    let in_flight =
-        client::submit_once(old_leader.channel(0), &key, &spec, Duration::from_secs(20));
+    let in_flight = client::submit_once(old_leader.channel(0), &key, &spec, SUBMIT_TIMEOUT);
     let failover = async {
         let new_job = others.submit(&spec::shell("elsewhere", "true")).await?;
         let next_write = frozen_at.elapsed();
@@ -61,7 +64,7 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
         .context("the old leader does not know what happened while it was frozen")?;
     ensure!(status.id == new_job, "got job {}, not {new_job}", status.id);
     metrics.record_time(
-        "the old leader answers rightly after the thaw",
+        "time from the thaw until the old leader answers correctly",
         thawed_at.elapsed(),
     );
 
@@ -69,13 +72,15 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
         // An acknowledged job must run, whichever master acknowledged it.
         wait_completed(&others, accepted.job).await?;
     }
+    // Whether or not the first call took effect, a retry with its key must leave exactly one job.
     let retried = others.submit_with_key(&key, &spec).await?;
     wait_completed(&others, retried).await?;
-    let jobs = others.jobs(true).await?;
+    let include_finished = true;
+    let jobs = others.jobs(include_finished).await?;
     let created = jobs
         .iter()
         .filter(|job| job.spec.as_ref().is_some_and(|s| s.name == spec.name));
-    ensure!(created.count() == 1, "one key made several jobs");
+    ensure!(created.count() == 1, "one key created several jobs");
     ensure_same_task(cluster, task)?;
     cancel_job(cluster, &all_masters, job).await?;
     Ok(metrics)

@@ -68,6 +68,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     metrics.record("evidence", &forecast.text);
     ensure!(status.restarts == 0, "the move was charged to the job");
 
+    // The GPU now fails for good. The job has left it, so there must be no third attempt.
     let mut dying = degrading_gpu(bad_gpu);
     dying.event.push(XidEvent {
         at: 0.0,

@@ -30,6 +30,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 fn set_utilisation(cluster: &mut TestCluster, percent: f64) -> anyhow::Result<()> {
     let mut scenario = NvmlScenario::healthy(1);
     scenario.set_reading(0, "gpu_util", percent);
+    // A GPU that decodes video never counts as idle.
     scenario.set_reading(0, "decoder_util", 0.0);
     cluster.play_nvml(0, &scenario)
 }
@@ -41,11 +42,12 @@ fn light_job(script: &str) -> JobSpec {
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    // A first run gives jobs of this name a record of low utilisation.
     set_utilisation(cluster, 30.0)?;
     let first = client.submit(&light_job("sleep 6")).await?;
     wait_completed(&client, first).await?;
     let report = berth_json(cluster, &["job", &first.to_string()]).await?;
-    // The first reading may predate the change of scenario.
+    // Expect 30 % or somewhat more, because the first reading may predate the change of scenario.
     let utilisation = report["usage"]["gpu_utilisation"].as_f64().unwrap_or(0.0);
     ensure!((0.29..0.5).contains(&utilisation), "{report}");
     let memory_peak = report["usage"]["memory_peak_bytes"].as_u64().unwrap_or(0);
@@ -53,6 +55,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let advice = &report["better_request"][0];
     ensure!(advice["key"] == "share_gpus", "{report}");
 
+    // With sharing enabled, two such jobs run on the only GPU.
     let mut args = vec!["queue", "set", "default"];
     args.extend(["--share-gpus", "user", "--idle-limit", "6s"]);
     run_berth(cluster, &args).await?;
@@ -70,6 +73,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     );
     cancel_job(cluster, &client, pair[0]).await?;
 
+    // The remaining job stops using the GPU.
     set_utilisation(cluster, 0.0)?;
     let (_, elapsed) = client
         .wait_state(pair[1], JobState::Pending, TIMEOUT)

@@ -23,6 +23,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    // The job is restarted only after this timeout, which leaves time to check the stacks first.
     let gang = TrainingGang::start(&client, u64::MAX, |job| {
         let timeout = "berth.hang-timeout-ms".to_owned();
         job.labels.insert(timeout, "12000".into());
@@ -33,12 +34,13 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let since = stragglers::next_event_seq(&client).await?;
     gang.rank_io[BLOCKED_RANK].delay_input(Duration::from_secs(86_400));
     let stalled_at = Instant::now();
+    // `job.hangs` reports the detection. `job.hung` follows when the timeout ends the attempt.
     gang.wait_for_event(&client, "job.hangs", since, TIMEOUT)
         .await?;
     let detection_time = stalled_at.elapsed();
     // Allow a fourth step, because the one in progress still completes.
     let bound = STEP_TIME * 4 + Duration::from_secs(5);
-    options.record_bounded(&mut metrics, "found after", detection_time, bound)?;
+    options.record_bounded(&mut metrics, "time to find the hang", detection_time, bound)?;
     let has_stacks = || count_logged_stacks(cluster, gang.job) == stragglers::RANKS;
     wait_for("every rank's stack is in its log", TIMEOUT, has_stacks).await?;
 
@@ -51,7 +53,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         .await?;
     ensure!(status.restarts == 1, "the hang must count as one restart");
     gang.wait_for_step(&client, CHECKPOINTED_STEP + 5).await?;
-    metrics.record_time("steps again after", stalled_at.elapsed());
+    metrics.record_time("time until steps resume", stalled_at.elapsed());
     cancel_job(cluster, &client, gang.job).await?;
     wait_idle(&client, TIMEOUT).await?;
     Ok(metrics)

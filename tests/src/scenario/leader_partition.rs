@@ -50,7 +50,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let (_, run_time) = majority
         .wait_state(new_job, JobState::Completed, TIMEOUT)
         .await?;
-    metrics.record_time("a new job is done on the other side after", run_time);
+    metrics.record_time("time to finish a new job on the other side", run_time);
 
     cluster.heal();
     let healed_at = Instant::now();
@@ -64,7 +64,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     })
     .await?;
     metrics.record_time(
-        "the old leader answers rightly after the heal",
+        "time from healing until the old leader answers correctly",
         healed_at.elapsed(),
     );
     ensure_same_task(cluster, task)?;

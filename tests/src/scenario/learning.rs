@@ -19,11 +19,13 @@ use crate::learned_order;
 /// jobs.
 const GPUS: u32 = 1;
 const HISTORY_JOBS: usize = 80;
+const MIN_REPLAYED_JOBS: u64 = HISTORY_JOBS as u64 / 2;
 /// Time for restarted masters to elect a leader. Without a leader, training is skipped.
 const ELECTION_WAIT: Duration = Duration::from_secs(12);
 
 pub(super) fn cluster_options() -> ClusterOptions {
     let settings = MasterSettings {
+        // The minimum time that a candidate spends in shadow mode, and again as a canary.
         timeouts: vec![("trial", "1s")],
         ..MasterSettings::default()
     };
@@ -47,7 +49,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     })
     .await?;
     ensure!(first.contains("goes to shadow"), "{first}");
-    metrics.record("the night's candidate", first);
+    metrics.record("the nightly candidate", first);
 
     let started = Instant::now();
     while berth_json(cluster, &["policy"]).await?["mode"] != "live" {
@@ -59,6 +61,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         learned_order::run_sample_jobs(&client, 10).await?;
     }
     let events = policy_events(&client).await?;
+    // One event for each mode: shadow, canary and live.
     ensure!(
         events.len() == 3 && events[1].contains("goes to canary"),
         "{events:?}"
@@ -68,14 +71,16 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let before = berth_json(cluster, &["policy"]).await?;
     let fifo_s = before["replay"]["simulated_fifo_s"].as_f64().unwrap_or(0.0);
     ensure!(
-        replayed_jobs(&before) >= 40 && fifo_s > 0.0,
+        replayed_jobs(&before) >= MIN_REPLAYED_JOBS && fifo_s > 0.0,
         "the nightly replay is not shown: {before}"
     );
 
+    // The next leader must order jobs by what this one has learned.
     learned_order::wait_for_state_export().await;
     cluster.kill_master(client.leader().await?);
     learned_order::verify_short_job_first(cluster, &client, GPUS).await?;
 
+    // A candidate that does worse on the history must be dropped, and leave the live policy unchanged.
     learned_order::run_sample_jobs(&client, HISTORY_JOBS / 2).await?;
     let verdict = submit_harmful_candidate(cluster).await?;
     ensure!(verdict["wins"] == false, "{verdict}");
@@ -103,6 +108,7 @@ async fn schedule_training(cluster: &mut TestCluster, delay: Duration) -> anyhow
     for id in &ids {
         cluster.kill_master(*id);
     }
+    // Add a second, because `%T` drops the fraction.
     let date = Command::new("date")
         .args(["-d", &format!("+{} seconds", delay.as_secs() + 1), "+%T"])
         .output()?;
@@ -122,8 +128,8 @@ async fn submit_harmful_candidate(cluster: &TestCluster) -> anyhow::Result<Value
     for (_, weights) in artifact.order.tensors_mut() {
         weights.fill(0.0);
     }
-    // `size` is -1 and `mean` at least -4, so the score spans its whole range over predictions of 1 to 30 s. After a
-    // short history, predictions are far above the true runtimes.
+    // For these jobs, the feature `size` is -1 and `mean` is at least -4. With these weights, the score spans its whole
+    // range over predicted runtimes of 1 to 30 s: after a short history, predictions are far above the true runtimes.
     for (weight, name) in artifact.order.linear.iter_mut().zip(urgency::NAMES) {
         *weight = match name {
             "mean" => 2.5,

@@ -27,6 +27,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let stop = Arc::new(AtomicBool::new(false));
     let load = tokio::spawn(generate_load(cluster.client()?, stop.clone()));
     let outcome = change_membership(cluster, &mut metrics).await;
+    // Stop the load before returning an error from the changes.
     stop.store(true, Ordering::Relaxed);
     let submitted = load.await?;
     outcome?;
@@ -54,11 +55,12 @@ async fn change_membership(
     metrics: &mut ScenarioMetrics,
 ) -> anyhow::Result<()> {
     let client = cluster.client()?;
+    // Grow from three masters to five.
     for new in [4, 5] {
         let address = cluster.start_joining_master(new).await?;
         run_berth(cluster, &["masters", "add", &new.to_string(), &address]).await?;
         let elapsed = wait_for_voters(&client, &(1..=new).collect::<Vec<_>>()).await?;
-        metrics.record_time(&format!("master {new} votes after"), elapsed);
+        metrics.record_time(&format!("time until master {new} votes"), elapsed);
     }
 
     let leader = client.leader().await?;
@@ -66,7 +68,7 @@ async fn change_membership(
     let mut remaining: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
     // The load client still lists the departing master, so keep its process until the removal is complete.
     let elapsed = wait_for_voters(&cluster.client()?, &remaining).await?;
-    metrics.record_time(&format!("the leader ({leader}) is removed after"), elapsed);
+    metrics.record_time(&format!("time to remove the leader ({leader})"), elapsed);
     cluster.forget_master(leader);
 
     let leader = cluster.client()?.leader().await?;
@@ -77,7 +79,7 @@ async fn change_membership(
     remaining.push(replacement);
     let elapsed = wait_for_voters(&cluster.client()?, &remaining).await?;
     metrics.record_time(
-        &format!("the next leader ({leader}) is replaced after"),
+        &format!("time to replace the next leader ({leader})"),
         elapsed,
     );
     cluster.forget_master(leader);

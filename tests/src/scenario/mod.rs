@@ -66,7 +66,8 @@ use crate::stats;
 pub const HEAL_BOUND: Duration = Duration::from_secs(5);
 /// Generous limit for waits without a guaranteed bound, such as for a job's own work on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// Replaces every guaranteed bound in untimed runs. Less than the minute after which an agent ends a step by itself.
+/// Replaces every guaranteed bound in untimed runs. It is under a minute, because an agent then ends an abandoned step
+/// by itself, which would hide a failure to clean up.
 const UNTIMED_DEADLINE: Duration = Duration::from_secs(50);
 
 #[derive(Clone, Debug, Default)]
@@ -165,53 +166,53 @@ macro_rules! scenarios {
 
 scenarios! {
     "short-jobs-around-failover": around_failover, start,
-        "jobs end while the leader is killed: each ends well, once, and holds nothing";
+        "jobs end while the leader is killed: each ends successfully, only once, and holds no resources";
     "job-ends-without-master": exit_without_master, start,
-        "jobs end while no master runs: their ends are known as soon as there is one";
+        "jobs end while no master runs: their ends are known as soon as a master returns";
     "agent-killed-under-task": agent_killed, start,
-        "the agent is killed and restarted: the same process goes on, and an end in between is not lost";
+        "the agent is killed and restarted: the same process continues, and a task's end in between is not lost";
     "agent-away-and-back": node_partition, start,
         "a node is cut off until it is lost: the job restarts elsewhere, the old copy ends on contact";
     "node-away-briefly": brief_partition, start,
-        "a node is cut off for 7 s under a gang that saves nothing: no step is lost; a dead one is not waited for much longer";
+        "a node is cut off for 7 s under a gang that saves nothing: no step is lost; the gang does not wait much longer for a dead node";
     "agent-upgrade-restart": agent_upgrade, start,
         "the agent is stopped and started again: its task does not notice";
     "torn-master": corrupt_master, start,
         "a master's files are torn or emptied: it does not vote, says what is wrong, and is replaced";
     "lost-node-fence": fence, start,
-        "rule fence: the cut-off copy is gone before the new one starts";
+        "the fence rule: the cut-off copy is gone before the new one starts";
     "lost-node-fence-alone": fence_without_agent, start,
-        "rule fence without the agent's help: an end while it is frozen counts, and no copy outlives agent and keeper";
+        "the fence rule without the agent's help: a task that ends while it is frozen counts as ended, and no copy outlives agent and keeper";
     "lost-node-wait": wait_rule, start,
-        "rule wait: nothing restarts until the node returns or an operator fences it";
+        "the wait rule: nothing restarts until the node returns or an operator fences it";
     "leader-cut-off": leader_partition, start,
-        "the leader is cut off from the other masters: they go on without it, and it follows when it is back";
+        "the leader is cut off from the other masters: they continue without it, and it follows when it is back";
     "leader-frozen": frozen_leader, start,
-        "the leader is frozen and wakes up: it takes nothing back that happened meanwhile";
+        "the leader is frozen and wakes up: it undoes nothing that happened meanwhile";
     "disk-hangs": disk_hangs, start,
-        "the leader's disk takes nothing for 5 s: the next write is accepted within 2 s, and the master follows afterwards";
+        "the leader's disk accepts no writes for 5 s: the next write is accepted within 2 s, and the master follows afterwards";
     "disk-full": disk_full, prepare,
-        "the leader's disk is nearly full: another one leads, and the master goes on once there is room";
+        "the leader's disk is nearly full: another master leads, and the old one continues once there is room";
     "power-cut": power_cut, start,
-        "everything dies at once and comes back: every acknowledged job goes on";
+        "everything dies at once and comes back: every acknowledged job continues";
     "backup-and-restore": backup, start,
         "all masters are destroyed: a restored one knows every job and kills no task";
     "restored-elsewhere": restored_elsewhere, start,
-        "all masters are restored on other addresses: agents find them without a restart, and what runs goes on";
+        "all masters are restored on other addresses: agents find them without a restart, and running jobs continue";
     "quorum-lost": quorum_lost, start,
         "one master's directory is left: a cluster on new addresses is made from it, and no job is lost or runs twice";
     "reboots": reboots, prepare,
-        "a node shuts down and reboots under a training: it saves on the way out each time, and no step is done twice";
+        "a node shuts down and reboots under a training job: it saves during each shutdown, and no step is done twice";
     "driver-upgraded": driver_upgraded, start,
-        "the driver is upgraded under the only agent: its job is not charged, and runs once the driver is whole";
+        "the driver is upgraded under the only agent: its job is not charged, and runs once the driver is repaired";
     "followers": followers, start,
-        "reads and writes through every master: nobody misses its own write";
+        "reads and writes through every master: no client misses its own write";
     "members": membership, start,
         "masters are added, removed and replaced while jobs are submitted";
     "all-masters-replaced": all_masters_replaced, start,
-        "every master is replaced while an agent stays as it is: it finds the new ones, also when it is started again";
+        "every master is replaced while an agent stays unchanged: it finds the new ones, even after a restart";
     "fatal-xid": fatal_xid, start,
-        "a GPU reports a fatal error under a gang: it goes on elsewhere within 3 s, and nothing is placed on that GPU";
+        "a GPU reports a fatal error under a gang: the gang continues elsewhere within 3 s, and nothing is placed on that GPU";
     "gpu-failing-soon": gpu_failure_forecast, start,
         "a GPU shows that it will fail: its job moves at its next checkpoint, before the GPU dies";
     "gpu-vanished": vanished_gpu, start,
@@ -229,11 +230,11 @@ scenarios! {
     "elastic": elastic, start,
         "a job shrinks, grows, moves off a node that drains and makes room for an urgent one: no step is lost or done twice";
     "disk-lost": disk_lost, start,
-        "a gang saves on its node's own disk, and that machine dies with it: it goes on elsewhere from a copy";
+        "a gang saves on its node's own disk, and that machine dies with it: the gang continues elsewhere from a copy";
     "pool": pool, prepare,
-        "a pool without nodes: a gang gets those that it needs, once, they go when they idle, and jobs move together for that";
+        "a pool without nodes: a gang gets exactly the nodes it needs, idle nodes are released, and jobs move together to free a node";
     "late-task": speculative_copy, start,
-        "the last task of a sweep gets nowhere on its node: a copy elsewhere has its result, and the original is stopped";
+        "the last task of a sweep gets nowhere on its node: a copy elsewhere delivers its result, and the original is stopped";
     "steps": steps, start,
         "programs that were started in a running job outlive the leader and the agents, and end when their caller is killed";
     "outage": outage, start,
@@ -253,11 +254,11 @@ scenarios! {
     "sharing": gpu_sharing, start,
         "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
     "service": service, start,
-        "a service is updated, rolled back, scaled, evicted and loses its leader under streams: none is cut but on a dead node";
+        "a service is updated, rolled back, scaled, evicted and loses its leader under streams: no stream is cut except on a dead node";
     "failing-replica": failing_replica, start,
         "one of three replicas fails every request: under 2 % of 1,000 requests fail, it is restarted, and the report has their tokens";
     "wrong-clock": clock_skew, start,
-        "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
+        "masters' clocks are set wrong by an hour and a day, singly and together: submissions continue, and no limit or back-off is affected";
 }
 
 /// Looks up a scenario. The error for an unknown name lists the valid ones.

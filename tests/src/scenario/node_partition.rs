@@ -35,11 +35,14 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     cluster.partition_agent(old.agent);
     let cut_at = Instant::now();
     wait_node_lost(&client, &name, heal_deadline).await?;
-    metrics.record_time("lost after the cut", cut_at.elapsed());
+    metrics.record_time("time from the cut until the node is lost", cut_at.elapsed());
     let has_restarted = || ledger.entries_for(job, "start").len() == 2;
     // The job has no checkpoint, so it waits briefly for the node to return.
     wait_for("a new copy runs elsewhere", TIMEOUT, has_restarted).await?;
-    metrics.record_time("new copy runs after the cut", cut_at.elapsed());
+    metrics.record_time(
+        "time from the cut until the new copy runs",
+        cut_at.elapsed(),
+    );
     ensure!(
         procfs::is_alive(old.pid),
         "the isolated copy ended before the partition healed"
@@ -54,7 +57,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     cluster.heal();
     let has_exited = || !procfs::is_alive(old.pid);
     let exit_time = wait_for("the old copy ends", heal_deadline, has_exited).await?;
-    metrics.record_time("old copy gone after the heal", exit_time);
+    metrics.record_time("time from healing until the old copy is gone", exit_time);
     wait_node_ready(&client, &name, heal_deadline).await?;
     let status = wait_running(&client, job).await?;
     ensure_attempt(&status, 2)?;

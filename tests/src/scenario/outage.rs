@@ -16,8 +16,8 @@ use crate::process;
 use crate::rng::SeededRng;
 use crate::streams::{self, StreamingLoad, is_complete};
 
-/// Prints numbered lines until the file `$2` exists, then more output than any window can buffer. Copies it to
-/// `$1.RANK`.
+/// Prints numbered lines until the file `$2` exists, then more output than flow control can buffer. Copies the output
+/// to `$1.RANK`, and exits with 7 once all ranks have printed theirs.
 const TASK_SCRIPT: &str = r#"
 { n=0; until [ -e $2 ]; do echo $((n += 1)); sleep 0.2; done; seq -f %0100g 9000; } | tee -a $1.$SLURM_PROCID
 touch $1.$SLURM_PROCID.done
@@ -26,6 +26,8 @@ exit 7
 "#;
 /// Runs three steps: one spans the outage, one ends during it, and one starts during it. `$1` is the prefix of their
 /// files, and the other arguments form the command that starts a step.
+///
+/// The test creates the file `away` when the masters are down, and `back` when they have been restored.
 const STEPS_SCRIPT: &str = r#"
 name=$1; shift; start="$* --overlap --label"
 step() { $start -n $1 sh task $name-$2 $3 > $name-$2.out; echo $? >> $name-$2.code; }
@@ -39,6 +41,7 @@ const JOB_NAMES: [&str; 2] = ["script", "allocation"];
 const FAULT_TIME: Duration = Duration::from_millis(800);
 const FAULTS: u32 = 4;
 const OUTAGE_TIME: Duration = Duration::from_secs(10);
+const STREAMING_CLIENTS: u32 = 2;
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     run_with(cluster, FAULTS, OUTAGE_TIME).await
@@ -52,6 +55,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     }
 }
 
+/// Injects `faults` brief faults, stops all masters for `outage`, and finally restores them from a backup.
 pub(super) async fn run_with(
     cluster: &mut TestCluster,
     faults: u32,
@@ -70,7 +74,7 @@ pub(super) async fn run_with(
         ["spans.0", "spans.1", "ends.0"].into_iter().all(all_have)
     })
     .await?;
-    let load = StreamingLoad::start(&address, service::SERVICE, 2);
+    let load = StreamingLoad::start(&address, service::SERVICE, STREAMING_CLIENTS);
     inject_faults(cluster, faults).await?;
 
     for id in 1..=3 {
@@ -104,9 +108,10 @@ pub(super) async fn run_with(
     let truncated = responses.iter().find(|response| !is_complete(response));
     ensure!(
         truncated.is_none() && !responses.is_empty(),
-        "of {} streams, one is cut: {truncated:?}",
+        "one of {} streams was cut: {truncated:?}",
         responses.len()
     );
+    // Each start adds an empty line, which is one byte.
     let starts = std::fs::read(dir.join("replicas"))?.len();
     ensure!(starts == 2, "2 replicas started {starts} times");
     run_berth(cluster, &["cancel", "--yes", service::SERVICE]).await?;
@@ -168,6 +173,7 @@ async fn inject_faults(cluster: &mut TestCluster, faults: u32) -> anyhow::Result
             }
             2 => restart_master(cluster, leader).await?,
             _ => {
+                // One of the two masters that come after the leader in the cycle 1, 2, 3.
                 let follower = (leader + rng.below(2)) % 3 + 1;
                 restart_master(cluster, follower).await?;
             }
@@ -183,7 +189,7 @@ async fn restart_master(cluster: &mut TestCluster, id: u64) -> anyhow::Result<()
     cluster.start_master(id)
 }
 
-/// Checks that the job completes in its first attempt, with one record per step.
+/// Checks that the job completes in its first attempt, and that its three steps have the exit code of `TASK_SCRIPT`.
 async fn check_records(client: &TestClient, name: &str, id: u64) -> anyhow::Result<()> {
     wait_completed(client, id).await?;
     let job = client.job(id).await?;
@@ -216,7 +222,7 @@ fn check_output(cluster: &TestCluster, name: &str) -> anyhow::Result<()> {
         let ran_once = printed.lines().filter(|line| line.len() == 100).count() == 9_000;
         ensure!(
             ran_once && received.eq(printed.lines()) && code == "7\n",
-            "rank {rank} of {name}-{step} has other output, or code {code}"
+            "rank {rank} of {name}-{step} has the wrong output or exit code: {code}"
         );
     }
     Ok(())

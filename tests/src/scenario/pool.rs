@@ -31,6 +31,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
         masters: 1,
         agents: 0,
         settings: MasterSettings {
+            // Check every second, and release a node after three idle seconds.
             policy: Some("autoscale:scan=1,idle=3,consolidate=yes+fifo"),
             ..MasterSettings::default()
         },
@@ -47,19 +48,23 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let client = cluster.client()?;
     ensure!(client.nodes().await?.is_empty(), "the pool is not empty");
 
+    // Pool nodes have two GPUs each.
     let gang = client
         .submit(&spec::shell("gang", GANG_SCRIPT).workers(4).gpus(1))
         .await?;
     let (_, elapsed) = client.wait_state(gang, JobState::Running, TIMEOUT).await?;
     metrics.record_time(
-        "submission to a gang that runs on nodes that were not there",
+        "time from submission until a gang runs on new nodes",
         elapsed,
     );
     let nodes = client.nodes().await?.len();
     ensure!(nodes == 2, "{nodes} nodes for a gang that needs 2");
-    metrics.record("nodes that came for a gang of 4 GPUs", nodes);
+    metrics.record("nodes added for a gang of 4 GPUs", nodes);
     wait_completed(&client, gang).await?;
-    metrics.record_time("idle nodes given back", wait_for_size(&client, 0).await?);
+    metrics.record_time(
+        "time to give back idle nodes",
+        wait_for_size(&client, 0).await?,
+    );
 
     let single = client
         .submit(&spec::shell("single", "sleep 600").gpus(1))
@@ -70,13 +75,15 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let nodes = connected_nodes(&client).await?;
     ensure!(nodes == 1, "{nodes} nodes for two jobs of one GPU");
 
+    // A third job needs a second node. Cancelling the first job then leaves both nodes half empty.
     let separate = submit_elastic(cluster).await?;
     wait_running(&client, separate).await?;
     cancel_job(cluster, &client, single).await?;
     let elapsed = wait_for_size(&client, 1).await?;
-    metrics.record_time("two nodes with a job each, until one has both", elapsed);
+    metrics.record_time("time to move two nodes' jobs onto one", elapsed);
     let first = wait_running(&client, colocated).await?;
     let second = wait_running(&client, separate).await?;
+    // One job is still in attempt 1, and the other is in attempt 2.
     ensure!(
         latest_epoch(&first) + latest_epoch(&second) == 3,
         "exactly one of the jobs must move, once"

@@ -31,6 +31,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let (job, task) = start_endless(cluster, &client, &ledger, |job| job).await?;
     let mut jobs = Vec::new();
     for index in 0..JOBS {
+        // Runtimes of one to two seconds, so that the power cut finds these jobs unfinished.
         let work = format!("sleep 1.{}", index % 10);
         let short = spec::shell("short", &ledger.script(&work));
         jobs.push(client.submit(&short).await?);
@@ -58,7 +59,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     })
     .await?;
     metrics.record_time(
-        "running jobs run again after the cluster is up",
+        "time to run jobs again after the cluster is up",
         ready_at.elapsed(),
     );
 
@@ -66,7 +67,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         wait_completed(&client, *short).await?;
     }
     metrics.record(
-        "acknowledged jobs that ended well",
+        "acknowledged jobs that ended successfully",
         format!("{} of {JOBS}", jobs.len()),
     );
     let status = wait_running(&client, job).await?;

@@ -31,6 +31,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let finished = client.submit(&short).await?;
     wait_completed(&client, finished).await?;
     let (running, task) = start_endless(cluster, &client, &ledger, |job| job.gpus(2)).await?;
+    // Both GPUs are taken.
     let pending = client.submit(&short).await?;
 
     // Only the leader is sure to have every entry.
@@ -48,6 +49,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let file = cluster.dir().join("backup").display().to_string();
     let data = cluster.master(survivor)?.data_dir.display().to_string();
     let backup = ["backup", &file, "--data-dir", &data];
+    // The backup must be refused while the survivor is still running.
     let premature = cluster.berth(&backup).await?;
     ensure!(
         premature.code != Some(0),
@@ -59,7 +61,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     cluster.update_agent_masters(0)?;
     let client = cluster.client()?;
     wait_node_ready(&client, "n1", TIMEOUT).await?;
-    metrics.record_time("the cluster is back after", started.elapsed());
+    metrics.record_time("time until the cluster is back", started.elapsed());
 
     wait_completed(&client, finished).await?;
     wait_running(&client, running).await?;

@@ -32,6 +32,7 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
         let args = ["queue", "set", queue, "--quota", "2", "--limit", "4"];
         run_berth(cluster, &args).await?;
     }
+    // The guest takes all four GPUs: its own two, and the owner's.
     let mut guests = Vec::new();
     for _ in 0..2 {
         let (job, _) = start_endless(cluster, &client, &ledger, |spec| {
@@ -51,7 +52,7 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     let owner = spec::shell("owner", &ledger.endless_script());
     let owner = client.submit(&owner.in_queue("owner").gpus(2)).await?;
     wait_running(&client, owner).await?;
-    let label = "the owner's job runs after";
+    let label = "time until the owner's job runs";
     options.record_bounded(&mut metrics, label, started.elapsed(), RECLAIM_BOUND)?;
     let states = [client.job(guests[0]).await?, client.job(guests[1]).await?];
     let running = states.iter().filter(|job| job.state() == JobState::Running);
@@ -68,6 +69,7 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     cancel_job(cluster, &client, owner).await?;
     wait_running(&client, preempted).await?;
 
+    // The guest is back at its limit, which `berth why` reports under Slurm's reason code, `QOSGrpGRES`.
     let over_limit = spec::shell("above", "true").in_queue("guest").gpus(1);
     let over_limit = client.submit(&over_limit).await?;
     let explanation = run_berth(cluster, &["why", &over_limit.to_string()]).await?;

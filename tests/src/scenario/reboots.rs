@@ -14,6 +14,8 @@ use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
 const SHUTDOWNS: u32 = 3;
+/// Growth of the step log that shows progress: a few lines.
+const PROGRESS_BYTES: u64 = 20;
 
 /// Logs one line per step, and checkpoints only on request.
 const TRAINING_SCRIPT: &str = r#"
@@ -37,6 +39,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     }
 }
 
+/// Installs a hook that only creates the file `reboot.asked`.
 fn install_reboot_hook(cluster: &TestCluster) -> anyhow::Result<()> {
     let hook = cluster.dir().join("reboot");
     std::fs::write(&hook, "#!/bin/sh\ntouch \"$0.asked\"\n")?;
@@ -65,6 +68,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     }
     wait_for_progress(cluster, &client, job, SHUTDOWNS + 1).await?;
 
+    // An operator's reboot drains the node, and leaves the current attempt running.
     run_berth(cluster, &["node", "reboot", "n1"]).await?;
     let connected = true;
     client
@@ -99,7 +103,8 @@ async fn wait_for_progress(
     wait_attempt(client, job, attempt, TIMEOUT).await?;
     let log_size = || std::fs::metadata(cluster.dir().join("steps")).map_or(0, |file| file.len());
     let before = log_size();
-    wait_for("the job makes steps", TIMEOUT, || log_size() > before + 20).await?;
+    let has_progressed = || log_size() > before + PROGRESS_BYTES;
+    wait_for("the job completes steps", TIMEOUT, has_progressed).await?;
     Ok(())
 }
 

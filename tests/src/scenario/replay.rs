@@ -13,7 +13,7 @@ use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::MasterSettings;
 use crate::spec::{self, JobSpecExt};
 
-/// A replay that ignored the user limit would be off by more than a third.
+/// Relative error of the mean completion time. A replay that ignored the user limit would be off by more than a third.
 const MAX_ERROR: f64 = 0.1;
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -93,6 +93,7 @@ async fn replay_backup(cluster: &TestCluster) -> anyhow::Result<f64> {
         .output()?;
     let stderr = String::from_utf8_lossy(&replay.stderr);
     ensure!(replay.status.success(), "{stderr}");
+    // The simulator must also print the recorded time, for comparison.
     ensure!(stderr.contains("s recorded"), "{stderr}");
     let report: Value = serde_json::from_slice(&replay.stdout)?;
     Ok(report["avg_jct_s"].as_f64().unwrap_or(0.0))

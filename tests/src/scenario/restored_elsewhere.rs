@@ -46,7 +46,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         cluster.update_agent_masters(agent)?;
     }
     wait_for_agents(&client).await?;
-    metrics.record_time("both agents are back after", started.elapsed());
+    metrics.record_time("time until both agents are back", started.elapsed());
     for (job, task) in &running {
         wait_running(&client, *job).await?;
         ensure_same_task(cluster, *task)?;

@@ -15,6 +15,8 @@ use crate::streams::{self, StreamingLoad, is_complete};
 
 pub(super) const SERVICE: &str = "chat";
 const CLIENTS: u32 = 8;
+/// The load must exceed this many streams for the absence of truncation to mean anything.
+const MIN_STREAMS: usize = 30;
 
 pub(super) struct ReadyReplica {
     pub(super) id: String,
@@ -33,6 +35,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     }
 }
 
+/// Creates or updates the service, with two replicas that run `command`, and waits for the rollout.
 pub(super) async fn submit(cluster: &TestCluster, command: &str) -> anyhow::Result<CliOutput> {
     let file = json!({
         "kind": "service", "name": SERVICE, "command": command, "gpus": 1, "replicas": 2, "ready": "/health",
@@ -80,20 +83,23 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
         "replicas share a node"
     );
 
+    // Planned changes must not truncate any stream.
     let load = StreamingLoad::start(&address, SERVICE, CLIENTS);
     update_and_roll_back(cluster, &address, &mut metrics).await?;
     disrupt(cluster).await?;
     let responses = load.stop().await;
     let truncated = responses.iter().find(|response| !is_complete(response));
     ensure!(
-        truncated.is_none() && responses.len() > 30,
-        "of {} streams, one is cut: {truncated:?}",
+        truncated.is_none() && responses.len() > MIN_STREAMS,
+        "one of {} streams was cut: {truncated:?}",
         responses.len()
     );
     metrics.record("streams, none of them cut", responses.len());
 
+    // A node failure may truncate only the streams of its own replica, at most one per client.
     let load = StreamingLoad::start(&address, SERVICE, CLIENTS);
     let ReadyReplica { id, node } = wait_for_replicas(cluster, 2, None).await?.remove(0);
+    // Let all clients start streaming.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill_node(cluster.agent_index(&node)?);
     wait_for_replicas(cluster, 2, Some(&node)).await?;
@@ -102,9 +108,9 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     let was_on_victim = |response: &String| response.contains(&format!("replica {id} "));
     ensure!(
         (1..=CLIENTS as usize).contains(&truncated.len()) && truncated.iter().all(was_on_victim),
-        "replica {id} has died, and these are cut: {truncated:?}"
+        "replica {id} died, and these streams were cut: {truncated:?}"
     );
-    metrics.record("streams that a dead node cuts, of 8", truncated.len());
+    metrics.record("streams cut by a dead node, out of 8", truncated.len());
 
     run_berth(cluster, &["cancel", "--yes", SERVICE]).await?;
     wait_idle(&cluster.client()?, TIMEOUT).await?;
@@ -120,7 +126,7 @@ async fn update_and_roll_back(
     submit(cluster, "exec python3 tokens.py $BERTH_PORT second")
         .await?
         .ok()?;
-    metrics.record_time("an update of two replicas", started.elapsed());
+    metrics.record_time("time to update two replicas", started.elapsed());
     let broken = submit(cluster, "echo no such model; exit 3").await?;
     ensure!(
         broken.code != Some(0) && broken.stderr.contains("rolled back"),
@@ -140,6 +146,7 @@ async fn disrupt(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cluster.kill_master(client.leader().await?);
     let node = wait_for_replicas(cluster, 2, None).await?.remove(0).node;
 
+    // This job needs both GPUs of the replica's node.
     let mut urgent = spec::shell("urgent", "true").gpus(2);
     urgent.priority = 10;
     urgent.groups[0].nodes = vec![node];

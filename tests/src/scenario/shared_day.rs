@@ -13,13 +13,22 @@ use crate::spec::{self, JobSpecExt};
 
 const JOBS: u64 = 90;
 const ARRIVAL_GAP: Duration = Duration::from_secs(2);
-/// User, workers, GPUs per worker, and typical runtime in milliseconds. The total demand roughly fills the cluster.
-const USERS: [(&str, u32, u32, u64); 5] = [
-    ("sweep", 1, 1, 3_000),
-    ("tune", 1, 2, 6_000),
-    ("long", 1, 1, 16_000),
-    ("gang", 2, 2, 6_000),
-    ("wide", 3, 2, 4_000),
+
+struct UserProfile {
+    name: &'static str,
+    workers: u32,
+    gpus_per_worker: u32,
+    typical_run_ms: u64,
+}
+
+/// The total demand roughly fills the cluster.
+#[rustfmt::skip]
+const USERS: &[UserProfile] = &[
+    UserProfile { name: "sweep", workers: 1, gpus_per_worker: 1, typical_run_ms: 3_000 },
+    UserProfile { name: "tune", workers: 1, gpus_per_worker: 2, typical_run_ms: 6_000 },
+    UserProfile { name: "long", workers: 1, gpus_per_worker: 1, typical_run_ms: 16_000 },
+    UserProfile { name: "gang", workers: 2, gpus_per_worker: 2, typical_run_ms: 6_000 },
+    UserProfile { name: "wide", workers: 3, gpus_per_worker: 2, typical_run_ms: 4_000 },
 ];
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -36,6 +45,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 }
 
 pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> ScenarioResult {
+    // At this speed, 15 s correspond to two hours.
     run_berth(cluster, &["queue", "set", "default", "--max-delay", "15s"]).await?;
     let client = cluster.client()?;
     let mut jobs = Vec::new();
@@ -43,16 +53,19 @@ pub(super) async fn run(cluster: &TestCluster, options: &ScenarioOptions) -> Sce
     for number in 0..JOBS {
         arrivals.tick().await;
         // Users take turns to submit three jobs: a plain one, one with a runtime estimate, and one with a time limit.
-        let (user, workers, gpus, typical_ms) = USERS[(number / 3) as usize % USERS.len()];
+        let user = &USERS[(number / 3) as usize % USERS.len()];
+        let typical_ms = user.typical_run_ms;
         // A stride of 37 scatters the runtimes over 50 to 150 % of the typical one.
         let percent = 50 + (number * 37) % 100;
         let run_ms = typical_ms * percent / 100;
         let script = format!("sleep {}", run_ms as f64 / 1000.0);
         let spec = JobSpec {
-            user: user.to_owned(),
+            user: user.name.to_owned(),
             expected_ms: if number % 3 == 1 { typical_ms } else { 0 },
             time_limit_ms: if number % 3 == 2 { 10 * typical_ms } else { 0 },
-            ..spec::shell("train", &script).workers(workers).gpus(gpus)
+            ..spec::shell("train", &script)
+                .workers(user.workers)
+                .gpus(user.gpus_per_worker)
         };
         jobs.push(client.submit(&spec).await?);
     }

@@ -32,7 +32,7 @@ pub(super) async fn run(cluster: &TestCluster, _: &ScenarioOptions) -> ScenarioR
     let job = client.submit(&sweep.max_restarts(0)).await?;
 
     let (status, elapsed) = client.wait_state(job, JobState::Completed, TIMEOUT).await?;
-    metrics.record_time("a sweep with a task that never ends took", elapsed);
+    metrics.record_time("duration of a sweep with a task that never ends", elapsed);
     ensure!(
         status.past.len() == 1 && status.restarts == 0,
         "one attempt was expected: {}",

@@ -17,9 +17,11 @@ use crate::spec::{self, JobSpecExt};
 /// Lines that each program prints.
 const LINES: usize = 60;
 const LINE_DELAY_S: &str = "0.1";
+/// An arbitrary failure code, which must reach the shell's caller.
+const SHELL_EXIT_CODE: u8 = 7;
 /// Delay before each kill.
 const KILL_INTERVAL: Duration = Duration::from_millis(1_200);
-/// Time within which a killed caller's guard must stop the program.
+/// Time within which a program must end after its caller is killed.
 const CLEANUP_BOUND: Duration = Duration::from_secs(8);
 
 pub(super) fn cluster_options() -> ClusterOptions {
@@ -29,7 +31,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
     }
 }
 
-/// Returns a script that counts to standard output and to `file`, then exits with `code`.
+/// Returns a script that counts to standard output and to `file.RANK`, then exits with `code`.
 fn counting_script(file: &Path, code: u8) -> String {
     format!(
         "for i in $(seq {LINES}); do echo line-$i; echo $i >> {}.${{RANK:-0}}; sleep {LINE_DELAY_S}; done; exit {code}",
@@ -77,12 +79,16 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let id = job.to_string();
 
     survive_kills(cluster, &client, &id).await?;
+    // Three programs printed: the shell, and the two ranks of the step.
     metrics.record(
         "lines of programs that outlived leader and agents",
         3 * LINES,
     );
     let cleanup_time = kill_caller(cluster, options, &id).await?;
-    metrics.record_time("a program ends after its caller was killed", cleanup_time);
+    metrics.record_time(
+        "time for a program to end after its caller is killed",
+        cleanup_time,
+    );
     client.cancel(job).await?;
     wait_idle(&client, TIMEOUT).await?;
     Ok(metrics)
@@ -96,7 +102,7 @@ async fn survive_kills(
 ) -> anyhow::Result<()> {
     let shell_log = cluster.dir().join("alone");
     let step_log = cluster.dir().join("together");
-    let script = counting_script(&shell_log, 7);
+    let script = counting_script(&shell_log, SHELL_EXIT_CODE);
     let shell = spawn_berth(cluster, &["shell", id, "--", "sh", "-c", &script])?;
     let script = counting_script(&step_log, 0);
     let step = spawn_berth(
@@ -115,12 +121,13 @@ async fn survive_kills(
     cluster.start_master(leader)?;
 
     let expected: Vec<usize> = (1..=LINES).collect();
-    let shell_lines = printed_numbers(shell, 7).await?;
+    let shell_lines = printed_numbers(shell, i32::from(SHELL_EXIT_CODE)).await?;
     ensure!(shell_lines == expected, "the shell printed {shell_lines:?}");
     let mut step_lines = printed_numbers(step, 0).await?;
     step_lines.sort_unstable();
     let twice: Vec<usize> = (1..=LINES).flat_map(|line| [line, line]).collect();
     ensure!(step_lines == twice, "two ranks printed {step_lines:?}");
+    // A program that had been started again would have counted twice in its file.
     for file in [
         shell_log.with_extension("0"),
         step_log.with_extension("0"),

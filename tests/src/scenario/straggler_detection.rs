@@ -26,6 +26,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
     let gang = TrainingGang::start(&client, u64::MAX, |job| {
+        // Turn mitigation off, so that each slowdown lasts until the test ends it.
         job.labels.insert("berth.cure-slow".into(), "0".into());
     })
     .await?;
@@ -49,7 +50,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
         let max_steps = DETECTION_STEPS * u64::from(options.tolerance());
         ensure!(steps <= max_steps, "{steps} steps until {event}");
         metrics.record(
-            &format!("{}: named after", slowdown.name()),
+            &format!("{}: delay until the rank is named", slowdown.name()),
             format!("{steps} steps"),
         );
 

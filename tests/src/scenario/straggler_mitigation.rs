@@ -19,6 +19,30 @@ const SLOW_STEPS: u64 = 5;
 /// Fraction of the lost step rate that must be recovered on an idle host.
 const MIN_RECOVERED: f64 = 0.6;
 
+struct MitigationCase {
+    slowdown: SlowdownKind,
+    rank: usize,
+    /// Whether the rank leaves its node, which takes a second attempt.
+    moves: bool,
+    /// Part of the text of the event that announces the mitigation.
+    event_text: &'static str,
+}
+
+const CASES: [MitigationCase; 2] = [
+    MitigationCase {
+        slowdown: SlowdownKind::Pauses,
+        rank: 2,
+        moves: false,
+        event_text: "less of each batch",
+    },
+    MitigationCase {
+        slowdown: SlowdownKind::Network,
+        rank: 3,
+        moves: true,
+        event_text: "moves away",
+    },
+];
+
 pub(super) fn cluster_options() -> ClusterOptions {
     TrainingGang::cluster_options()
 }
@@ -26,26 +50,24 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
-    // `epoch` is the attempt that runs after the mitigation, and `mitigation` is a part of the event's text.
-    for (slowdown, rank, epoch, mitigation) in [
-        (SlowdownKind::Pauses, 2, 1, "less of each batch"),
-        (SlowdownKind::Network, 3, 2, "moves away"),
-    ] {
+    for case in CASES {
         let gang = TrainingGang::start(&client, u64::MAX, |_| ()).await?;
         gang.wait_for_step(&client, WARM_UP_STEPS).await?;
         let baseline = gang.measure_step_rate(&client, MEASURED_STEPS).await?;
 
         let since = stragglers::next_event_seq(&client).await?;
-        let node = gang.task(cluster, rank)?.agent;
-        let guard = gang.slow_down(cluster, rank, slowdown)?;
+        let node = gang.task(cluster, case.rank)?.agent;
+        let guard = gang.slow_down(cluster, case.rank, case.slowdown)?;
         let slow = gang.measure_step_rate(&client, SLOW_STEPS).await?;
         let event = gang
             .wait_for_event(&client, "job.cured", since, TIMEOUT)
             .await?;
+        let mitigation = case.event_text;
         ensure!(
             event.contains(mitigation),
             "expected the mitigation `{mitigation}`: {event}"
         );
+        let epoch = if case.moves { 2 } else { 1 };
         let is_resumed = |status: &v1::Job| latest_epoch(status) == epoch;
         client
             .wait(gang.job, "goes on", TIMEOUT, is_resumed)
@@ -59,7 +81,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
 
         let tasks = cluster.tasks_of(gang.job);
         let uses_node = tasks.iter().any(|task| task.agent == node);
-        let should_stay = epoch == 1;
+        let should_stay = !case.moves;
         ensure!(
             uses_node == should_stay,
             "{mitigation}, but the slow rank's node is in use: {uses_node}"
@@ -69,7 +91,7 @@ pub(super) async fn run(cluster: &mut TestCluster, options: &ScenarioOptions) ->
             "{baseline:.2} steps/s, {slow:.2} in trouble, {after:.2} cured: {:.0} %",
             recovered * 100.0
         );
-        metrics.record(&format!("{}: {mitigation}", slowdown.name()), text);
+        metrics.record(&format!("{}: {mitigation}", case.slowdown.name()), text);
         ensure!(
             recovered >= MIN_RECOVERED / f64::from(options.tolerance()),
             "only {:.0} % of the lost step rate was recovered",

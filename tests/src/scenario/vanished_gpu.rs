@@ -11,6 +11,7 @@ use crate::cluster::{ClusterOptions, TestCluster};
 use crate::spec::{self, JobSpecExt};
 
 const GPUS: u32 = 4;
+const SECOND_ATTEMPT: u32 = 2;
 
 pub(super) fn cluster_options() -> ClusterOptions {
     ClusterOptions {
@@ -24,6 +25,7 @@ pub(super) fn cluster_options() -> ClusterOptions {
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let mut metrics = ScenarioMetrics::default();
     let client = cluster.client()?;
+    // With no restarts allowed, the job runs again only if the GPU is blamed.
     let job = spec::shell("unaware", "sleep 600").gpus(1).max_restarts(0);
     let job = client.submit(&job).await?;
     let status = wait_running(&client, job).await?;
@@ -33,7 +35,7 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
     scenario.gpu = vec![scenario.gpu[0].clone(); GPUS as usize];
     scenario.gpu[lost_gpu as usize].lost_from = Some(0.0);
     cluster.play_nvml(0, &scenario)?;
-    let (status, elapsed) = wait_attempt(&client, job, 2, TIMEOUT).await?;
+    let (status, elapsed) = wait_attempt(&client, job, SECOND_ATTEMPT, TIMEOUT).await?;
     metrics.record_time("GPU gone to job running elsewhere", elapsed);
     ensure!(
         !allocated_gpus(&status).contains(&lost_gpu),

@@ -1,4 +1,5 @@
-//! The `wait` lost-node rule: nothing restarts until the node returns or an operator fences it.
+//! The `wait` lost-node rule: a job stays in the state `Fencing` until its node returns, or until an operator fences
+//! the node, which declares its tasks dead.
 
 use std::time::{Duration, Instant};
 
@@ -65,7 +66,7 @@ async fn node_returns(
     let (status, resume_time) = client
         .wait_state(job, JobState::Running, heal_deadline)
         .await?;
-    metrics.record_time("runs again after the heal", resume_time);
+    metrics.record_time("time to run again after healing", resume_time);
     ensure_attempt(&status, 1)?;
     ensure_same_task(cluster, task)?;
     cancel_job(cluster, client, job).await?;
@@ -94,7 +95,7 @@ async fn operator_fences(
     let status = client.job(job).await?;
     ensure!(
         status.state() == JobState::Fencing && cluster.tasks_of(job).is_empty(),
-        "nobody fenced the node, but the job went on: {}",
+        "nobody fenced the node, but the job continued: {}",
         job_summary(&status)
     );
 
@@ -103,7 +104,10 @@ async fn operator_fences(
     let (status, _) = client
         .wait_state(job, JobState::Running, heal_deadline)
         .await?;
-    metrics.record_time("runs elsewhere after `node fence`", fenced_at.elapsed());
+    metrics.record_time(
+        "time to run elsewhere after `node fence`",
+        fenced_at.elapsed(),
+    );
     ensure_attempt(&status, 2)?;
     ensure!(
         sole_task(cluster, job)?.agent != task.agent,

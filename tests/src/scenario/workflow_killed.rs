@@ -33,10 +33,12 @@ pub(super) fn cluster_options() -> ClusterOptions {
 
 pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> ScenarioResult {
     let client = cluster.client()?;
+    // A chain of jobs whose first is held, so that none of them runs.
     let link = |n: usize| format!("[jobs.j{n}]\nafter = 'j{}'\n", n - 1);
     let chain: String = (1..JOBS).map(link).collect();
     let text = format!("command = 'true'\n[jobs.j0]\nhold = true\n{chain}");
     std::fs::write(cluster.dir().join("chain.toml"), text)?;
+    // Submit twice: once to warm up, and once to time a submission.
     run_berth(cluster, &["submit", "chain.toml"]).await?;
     let started = Instant::now();
     run_berth(cluster, &["submit", "chain.toml"]).await?;
@@ -50,17 +52,21 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
             let args = ["submit", "chain.toml", "--key", &key];
             let delay = submit_time * eighths / 8;
             run_and_kill(cluster, &client, &args, target, delay).await?;
+            // Adds 1 if the interrupted submission took effect.
             accepted += count_workflows(&client).await? - submitted;
             // Whatever happened, a retry with the same key must leave exactly one complete workflow.
             run_berth(cluster, &args).await?;
             submitted += 1;
             let count = count_workflows(&client).await?;
-            ensure!(count == submitted, "{count} workflows of {submitted}");
+            ensure!(
+                count == submitted,
+                "{count} workflows instead of {submitted}"
+            );
         }
     }
 
     let mut metrics = ScenarioMetrics::default();
-    metrics.record_time("a submission takes", submit_time);
+    metrics.record_time("duration of a submission", submit_time);
     let kills = 2 * KILL_POINTS.len();
     metrics.record(
         "accepted in spite of the kill",
@@ -96,7 +102,8 @@ async fn run_and_kill(
 /// Counts the workflows, and fails if any is incomplete.
 async fn count_workflows(client: &TestClient) -> anyhow::Result<usize> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-    for job in client.jobs(true).await? {
+    let include_finished = true;
+    for job in client.jobs(include_finished).await? {
         let starts = job.spec.and_then(|spec| spec.starts).unwrap_or_default();
         *counts.entry(starts.workflow).or_default() += 1;
     }

@@ -39,6 +39,7 @@ pub(super) fn is_supported() -> bool {
     fs::create_dir(&cgroup).is_ok() && fs::remove_dir(&cgroup).is_ok()
 }
 
+/// Returns the time that a process has spent on a CPU, which is the first field of its `schedstat`.
 pub(super) fn cpu_time(pid: i32) -> Option<Duration> {
     let text = fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
     let ns = text.split(' ').next()?.parse().ok()?;
@@ -46,7 +47,7 @@ pub(super) fn cpu_time(pid: i32) -> Option<Duration> {
 }
 
 impl CpuQuotaGuard {
-    /// Limits a process to a fraction of one core.
+    /// Limits a process to a fraction of one core. Returns `None` if the host forbids it, or the process is gone.
     pub(super) fn apply(pid: i32, cores: f64) -> Option<Self> {
         let root = cgroup_root()?;
         let is_v1 = root.ends_with("cpu");
@@ -65,6 +66,7 @@ impl CpuQuotaGuard {
 
         let cgroup = root.join(format!("berth-quota-{pid}"));
         fs::create_dir(&cgroup).ok()?;
+        // Create the guard first, so that a failed write below still removes the cgroup.
         let quota = Self {
             cgroup,
             original,

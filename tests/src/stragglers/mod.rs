@@ -31,6 +31,8 @@ pub const STEP_TIME: Duration = Duration::from_millis(SAMPLE_MS * SAMPLES_PER_RA
 const TIMEOUT: Duration = Duration::from_secs(120);
 const SLOW_INPUT_DELAY: Duration = Duration::from_millis(300);
 const SLOW_LINK_BYTES_PER_S: u64 = 160 << 10;
+const BURST_STOP_TIME: Duration = Duration::from_millis(30);
+const BURST_RUN_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlowdownKind {
@@ -100,11 +102,11 @@ impl TrainingGang {
         }
     }
 
-    /// Submits the gang, after `customize` has edited its spec, and waits for its first step.
+    /// Submits the gang, after `customise` has edited its spec, and waits for its first step.
     pub async fn start(
         client: &TestClient,
         steps: u64,
-        customize: impl FnOnce(&mut v1::JobSpec),
+        customise: impl FnOnce(&mut v1::JobSpec),
     ) -> anyhow::Result<Self> {
         let mut rank_io = Vec::new();
         for _ in 0..RANKS {
@@ -127,7 +129,7 @@ impl TrainingGang {
             set_env(&format!("STORAGE_PORT_{rank}"), io.storage_port.into());
             set_env(&format!("LINK_PORT_{rank}"), io.link_port.into());
         }
-        customize(&mut job);
+        customise(&mut job);
 
         let job = client.submit(&job).await?;
         let gang = Self { rank_io, job };
@@ -147,6 +149,7 @@ impl TrainingGang {
 
     /// Returns steps per second, measured over the next `steps` steps.
     pub async fn measure_step_rate(&self, client: &TestClient, steps: u64) -> anyhow::Result<f64> {
+        // Start the clock at a step boundary.
         let from = self.current_step(client).await? + 1;
         self.wait_for_step(client, from).await?;
         let elapsed = self.wait_for_step(client, from + steps).await?;
@@ -224,6 +227,7 @@ impl TrainingGang {
 #[derive(Debug)]
 pub struct SlowdownGuard<'g> {
     rank_io: &'g [RankIo],
+    /// Tells the thread that maintains a CPU slowdown to exit.
     stop: Arc<AtomicBool>,
 }
 
@@ -249,14 +253,13 @@ impl SlowdownGuard<'_> {
     fn stop_in_bursts(&mut self, pid: Pid) {
         let stop = Arc::clone(&self.stop);
         std::thread::spawn(move || {
-            let pause = |ms| std::thread::sleep(Duration::from_millis(ms));
             while !stop.load(Ordering::Relaxed) {
                 if kill_process(pid, Signal::STOP).is_err() {
                     return;
                 }
-                pause(30);
+                std::thread::sleep(BURST_STOP_TIME);
                 let _ = kill_process(pid, Signal::CONT);
-                pause(20);
+                std::thread::sleep(BURST_RUN_TIME);
             }
         });
     }
@@ -273,6 +276,7 @@ impl Drop for SlowdownGuard<'_> {
     }
 }
 
+/// Returns the sequence number that the cluster's next event will have.
 pub async fn next_event_seq(client: &TestClient) -> anyhow::Result<u64> {
     let newest = client.events().await?.last().map_or(0, |event| event.seq);
     Ok(newest + 1)

@@ -26,6 +26,7 @@ pub struct RankIo {
 
 #[derive(Debug)]
 struct IoSettings {
+    /// A multiple of the normal length.
     sample_length: AtomicU64,
     input_delay_ms: AtomicU64,
     throttle: Mutex<Option<LinkThrottle>>,
@@ -136,7 +137,8 @@ async fn serve_batches(mut rank: TcpStream, settings: Arc<IoSettings>) {
     }
 }
 
-/// Relays a connection whose first line gives the source node and the target address. Only outgoing data is throttled.
+/// Relays a rank's connection to rank 0, the root. Its first line gives the source node and the root's address. Only
+/// outgoing data is throttled.
 async fn relay(rank: TcpStream, settings: Arc<IoSettings>) {
     let (from_rank, mut to_rank) = rank.into_split();
     let mut from_rank = BufReader::with_capacity(CHUNK_BYTES, from_rank);

@@ -26,9 +26,10 @@ fn resources(request: &mut v1::SubmitRequest) -> &mut v1::Resources {
     group(request).resources.get_or_insert_default()
 }
 
+/// The cases that exceed the cluster assume `small_cluster`: two nodes with two GPUs each.
 const INVALID_SUBMISSIONS: &[InvalidCase] = &[
     ("no key", "key", |r| r.key.clear()),
-    ("no UUID", "key", |r| r.key = "mine".into()),
+    ("a key that is not a UUID", "key", |r| r.key = "mine".into()),
     ("a UUID of version 4", "key", |r| {
         r.key = "7c9e6679-7425-40de-944b-e07fc1f90ae7".into()
     }),
@@ -40,12 +41,14 @@ const INVALID_SUBMISSIONS: &[InvalidCase] = &[
     ("a name with a control character", "name", |r| {
         job(r).name = "a\u{1b}[2J".into()
     }),
-    ("a role that waits for no group", "after", |r| {
+    ("a role that waits for an unknown group", "after", |r| {
         group(r).role.get_or_insert_default().after = vec!["none".into()]
     }),
-    ("a role without time to start", "start_timeout", |r| {
-        group(r).role.get_or_insert_default().start_timeout_ms = Some(0)
-    }),
+    (
+        "a role with a start timeout of zero",
+        "start_timeout",
+        |r| group(r).role.get_or_insert_default().start_timeout_ms = Some(0),
+    ),
     ("no group", "groups", |r| job(r).groups.clear()),
     ("a thousand groups", "groups", |r| {
         let template = group(r).clone();
@@ -60,10 +63,14 @@ const INVALID_SUBMISSIONS: &[InvalidCase] = &[
     ("no workers", "groups[0].min_workers", |r| {
         group(r).min_workers = 0
     }),
-    ("most below least", "groups[0].max_workers", |r| {
-        group(r).min_workers = 4;
-        group(r).max_workers = Some(3);
-    }),
+    (
+        "a maximum below the minimum",
+        "groups[0].max_workers",
+        |r| {
+            group(r).min_workers = 4;
+            group(r).max_workers = Some(3);
+        },
+    ),
     ("four billion workers", "groups", |r| {
         group(r).min_workers = u32::MAX
     }),
@@ -170,7 +177,7 @@ async fn invalid_submissions_name_the_field() {
 
     assert!(
         client.jobs(true).await.unwrap().is_empty(),
-        "a refused submission made a job"
+        "a refused submission created a job"
     );
     assert_eq!(
         client.events().await.unwrap().len(),
@@ -203,7 +210,7 @@ async fn oversized_message_is_rejected() {
     let client = cluster.client().unwrap();
     let mut jobs = JobsClient::new(client.channel(0));
     let mut request = submit_request("large");
-    let value = "x".repeat(2 << 20);
+    let value = "x".repeat(2 * berth_proto::MAX_REQUEST_BYTES);
     job(&mut request).env.insert("LARGE".into(), value);
     let error = expect_error("2 MiB", jobs.submit(request).await);
     assert_eq!(error.reason, "MESSAGE_TOO_LARGE", "{error:?}");
@@ -262,7 +269,7 @@ async fn unknown_jobs_nodes_and_masters_are_not_found() {
         assert_eq!(error.kind, ErrorKind::NotFound, "{error:?}");
     }
     let after = client.status().await.unwrap();
-    assert_eq!(members(&before), members(&after));
+    assert_eq!(term_and_members(&before), term_and_members(&after));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -288,14 +295,14 @@ async fn invalid_ids_and_addresses_are_rejected() {
         assert_eq!(named_field, field, "{error:?}");
     }
     let after = client.status().await.unwrap();
-    assert_eq!(members(&before), members(&after));
+    assert_eq!(term_and_members(&before), term_and_members(&after));
 }
 
-/// Returns the Raft term and the masters' ids.
-fn members(status: &v1::StatusResponse) -> (u64, Vec<u64>) {
+fn term_and_members(status: &v1::StatusResponse) -> (u64, Vec<u64>) {
     (status.term, status.masters.iter().map(|m| m.id).collect())
 }
 
+/// A streaming call may report its error either at once or in place of its first message.
 async fn first_chunk(
     response: Result<tonic::Response<tonic::Streaming<v1::LogChunk>>, Status>,
 ) -> Result<Option<v1::LogChunk>, Status> {

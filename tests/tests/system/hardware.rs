@@ -1,4 +1,5 @@
 //! Replays captures of healthy machines, which must offer their GPUs, run jobs and raise no health alarm.
+//! `berth-agent doctor --report` must itself produce a capture that can be replayed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,12 +27,14 @@ fn read_capture(name: &str) -> String {
 /// Plays a capture on a cluster, runs a job on its last GPU, and returns the node.
 pub(crate) async fn check_nvidia_capture(capture: &str) -> NodeView {
     let scenario = NvmlScenario::parse(capture).unwrap();
+    // A GPU that is partitioned with MIG counts once per instance.
     let devices: usize = scenario.gpu.iter().map(|gpu| gpu.mig.len().max(1)).sum();
     check_node(devices, |cluster| cluster.play_nvml(0, &scenario).unwrap()).await
 }
 
 /// Like `check_nvidia_capture`, for AMD GPUs in a copy of sysfs.
 pub(crate) async fn check_amd_sysfs(sysfs: &Path, devices: usize) -> NodeView {
+    // The library does not exist, so the agent finds no NVIDIA GPUs.
     let keys = format!(
         "sysfs = {sysfs:?}\ntelemetry.library = {:?}",
         sysfs.join("no-nvml.so")
@@ -44,6 +47,7 @@ pub(crate) async fn check_amd_sysfs(sysfs: &Path, devices: usize) -> NodeView {
 
 async fn check_node(devices: usize, prepare: impl FnOnce(&mut TestCluster)) -> NodeView {
     let options = ClusterOptions {
+        // This only turns GPU discovery on. `prepare` decides what the agent finds.
         nvml_gpus: Some(1),
         ..single_master(1)
     };
@@ -147,6 +151,7 @@ fn hardware_report_round_trips_and_omits_identifiers() {
         let output = doctor.env("FAKE_NVML_SCENARIO", scenario).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let mut report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        // The duration of a reading differs between runs.
         report["gpus"][0]["reading"]["took_us"] = 0.into();
         report.to_string()
     };
@@ -167,9 +172,11 @@ fn hardware_report_round_trips_and_omits_identifiers() {
             first.contains("NVIDIA") || first.contains("Tesla"),
             "{first}"
         );
+        // Parts of the fake GPUs' UUIDs, and of the process ids in `desktop.txt`.
         for identifier in ["fa4e0000", "419000"] {
             assert!(!first.contains(identifier), "{first}");
         }
+        // Replaying the report as a capture must yield the same report.
         std::fs::write(&file, &first).unwrap();
         assert_eq!(report(&file), first);
     }

@@ -62,6 +62,7 @@ mod smoke {
         let node = wait_for_node(&cluster, "the node is ready", is_ready).await;
         assert_eq!(node["isolation"]["kind"], "process-group");
 
+        // A failing health check drains the node only until it passes again.
         write_script(cluster.dir(), "health", "echo ib0 is down; exit 1");
         let node = wait_for_node(&cluster, "the node drains", is_draining).await;
         let reason = node["reason"].as_str().unwrap();
@@ -72,6 +73,7 @@ mod smoke {
         write_script(cluster.dir(), "health", "exit 0");
         wait_for_node(&cluster, "the node is back", is_ready).await;
 
+        // A failing prolog drains the node, and its job returns to the queue.
         write_script(cluster.dir(), "prolog", "echo scratch is full >&2; exit 1");
         let job = client.submit(&spec::shell("short", "true")).await.unwrap();
         let node = wait_for_node(&cluster, "the node drains", is_draining).await;

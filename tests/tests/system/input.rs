@@ -29,7 +29,7 @@ fn spawn_bash(cluster: &TestCluster, line: &str) -> Child {
     bash.spawn().unwrap()
 }
 
-/// Waits for `child`, asserts that it succeeded, and returns its standard output.
+/// Waits for `child`, asserts that it succeeded without a warning about its input, and returns its standard output.
 async fn wait_for_stdout(child: Child, label: &str) -> String {
     let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
     let output = output.expect(label).unwrap();
@@ -39,6 +39,7 @@ async fn wait_for_stdout(child: Child, label: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Waits until the job, `tee read`, has copied exactly `text` to the file `read`.
 async fn wait_until_read(cluster: &TestCluster, text: &str) {
     let file = cluster.dir().join("read");
     let matches = || std::fs::read_to_string(&file).is_ok_and(|read| read == text);
@@ -111,11 +112,14 @@ mod smoke {
                 "no newline",
             ),
             ("berth run wc -c <<< four", "5\n"),
+            // Empty, closed and write-only input.
             (": | berth run wc -c", "0\n"),
             (": > empty; berth run wc -c < empty", "0\n"),
             ("berth run wc -c <&-", "0\n"),
             ("berth run wc -c 0> written", "0\n"),
+            // A file that reports a size of 0, but has content.
             ("berth run cmp - /proc/version < /proc/version", ""),
+            // Endless input, which the job reads in part, ignores or closes.
             ("berth run sh -c 'head -c 9 | wc -c' < /dev/zero", "9\n"),
             ("yes | berth run head -1", "y\n"),
             ("yes | berth run sh -c 'sleep 1; echo unread'", "unread\n"),
@@ -128,6 +132,7 @@ mod smoke {
                 "yes | berth run -n 4 sh -c 'head -1; sleep $((RANK * 2))'",
                 "0: y\n",
             ),
+            // `berth run` must not swallow the lines that the loop has yet to read.
             (
                 "seq 3 > list; while read n; do berth run echo $n; done < list",
                 "1\n2\n3\n",

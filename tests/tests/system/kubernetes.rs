@@ -1,5 +1,5 @@
-//! The bridge on a real control plane. The tests are in `tests/kubernetes`, and `make kubernetes` adds those with a
-//! real kubelet.
+//! The Kubernetes bridge on a real control plane. The tests are in `tests/kubernetes`, and `make kubernetes` adds those
+//! with a real kubelet.
 
 use crate::script::{assert_passes, command};
 

@@ -43,12 +43,13 @@ command = "echo {cpus} && {command}"
     // The job exits with its command's code.
     assert_eq!(result.code, Some(7), "{result:?}");
     let server = run_cli(&cluster, &["logs", "job", "--rank", "0"]).await;
+    // The launcher's command echoes `{cpus}`.
     assert!(server.stdout.contains("2\n"), "{server:?}");
     let reader = run_cli(&cluster, &["logs", "job", "--rank", "1"]).await;
     assert_eq!(reader.stdout, "b'hello\\n'\n");
 }
 
-/// The second worker of `client` only serves its head, and `files` never exits.
+/// The job must complete although `files` and the second worker of `client` never exit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn roles_start_in_order_under_their_own_launchers() {
     let cluster = examples::start_cluster().await.unwrap();
@@ -83,11 +84,13 @@ command = """python3 -c "import urllib.request as r; r.urlretrieve('$URL', 'got-
     std::fs::write(&file, job).unwrap();
     run_ok(&cluster, &["submit", file.to_str().unwrap()]).await;
 
+    // Ranks count across roles, so rank 2 is the first worker of `client`.
     let followed = run_cli(&cluster, &["logs", "1", "--rank=2", "--follow"]).await;
     assert!(format!("{followed:?}").contains("fetched"), "{followed:?}");
     let result = run_cli(&cluster, &["wait", "1"]).await;
     assert_eq!(result.code, Some(0), "{result:?}");
     let read = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).ok();
+    // Within a role, `RANK` and `WORLD_SIZE` count only that role. Only its first worker runs the command.
     assert_eq!(read("got-0-of-2").as_deref(), Some("weights-1\n"));
     assert_eq!(read("got-1-of-2"), None);
 }

@@ -50,6 +50,7 @@ fn start_webhook(status: Arc<AtomicU16>) -> (String, mpsc::Receiver<WebhookReque
 }
 
 /// Starts a cluster whose user subscribes to failure and node notifications, by both webhook and mail.
+/// Writes a fake `sendmail`, which appends its arguments and input to `sendmail.out`.
 async fn subscribed_cluster(
     origin: &str,
     sendmail: &Path,
@@ -83,10 +84,12 @@ async fn notification_survives_failover_and_failing_receiver() {
     let sendmail = mail_dir.path().join("sendmail");
     let production_timeouts = true;
     let mut cluster = subscribed_cluster(&origin, &sendmail, production_timeouts).await;
+    // Webhooks may only go to the configured hosts.
     let disallowed = ["notify", "set", "--to", "http://127.0.0.1:1/"];
     let refused = run_cli(&cluster, &disallowed).await;
     assert!(refused.stderr.contains("messages.hosts"), "{refused:?}");
 
+    // Job 1 succeeds, which sends nothing. Job 2 fails, and its name must be escaped, or Slack would alert everyone.
     run_cli(&cluster, &["run", "true"]).await;
     let failing_run = ["run", "--name", "<!channel>", "false"];
     assert_eq!(run_cli(&cluster, &failing_run).await.code, Some(1));
@@ -96,6 +99,7 @@ async fn notification_survives_failover_and_failing_receiver() {
     let text = first.body["text"].as_str().unwrap();
     assert!(text.contains("&lt;!channel&gt;"), "{text}");
 
+    // The receiver has refused every delivery so far, so the next leader must send the same notification again.
     let leader = cluster.client().unwrap().leader().await.unwrap();
     cluster.kill_master(leader);
     status.store(HTTP_NO_CONTENT, Ordering::SeqCst);
@@ -116,6 +120,7 @@ async fn notification_survives_failover_and_failing_receiver() {
     let expected = "-i -- ada@example.org\nTo: ada@example.org\nSubject: Berth: job 2 `<!channel>`";
     // The killed leader may already have begun to send this mail.
     assert!(mails.contains(expected), "{mails}");
+    // A webhook's path may be a secret, so only its origin is shown.
     let output = run_cli(&cluster, &["notify"]).await.stdout;
     assert!(
         output.contains(&origin) && !output.contains("secret"),

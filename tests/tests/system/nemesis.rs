@@ -80,6 +80,7 @@ async fn terminating_nemesis_stops_its_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let logs = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nemesis"));
+    // Far more kills than can finish before the signal.
     command
         .args(["--task-kills", "1000", "--dir"])
         .arg(dir.path());

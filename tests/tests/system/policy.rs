@@ -1,4 +1,6 @@
 //! Rolls the learned policy out on a live cluster (off, shadow, canary, live) and back.
+//!
+//! In shadow mode, its decisions are only recorded. As a canary, it decides for a subset of the jobs.
 
 use berth_proto::v1::JobState;
 use berth_tests::{ClusterOptions, TestCluster};
@@ -61,8 +63,10 @@ async fn learned_policy_rolls_out_in_stages_and_rolls_back() {
     }
     assert_eq!(granted_workers(&cluster, "default").await, 2);
     let events = run_ok(&cluster, &["events"]).await;
+    // Three stages forward, and three back.
     assert_eq!(events.matches("policy.changed").count(), 6, "{events}");
 
+    // Invalid commands: the arguments, the exit code, and a part of the error.
     let job_file = cluster.dir().join("elastic.toml").display().to_string();
     let failures: [(&[&str], i32, &str); 4] = [
         (&["rollback"], FAILED, "nothing to roll back to"),

@@ -27,6 +27,7 @@ async fn run_suite(module: &str) {
         .output()
         .unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
+    // A pattern that matches no test must not count as a pass.
     assert!(
         output.status.success() && !stderr.contains("Ran 0"),
         "{stderr}"

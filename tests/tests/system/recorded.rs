@@ -28,6 +28,7 @@ async fn nvidia_machines_offer_gpus_and_stay_healthy() {
         assert_eq!(gpus.len(), count, "{file}");
         assert_eq!(gpus[0].model, model, "{file}");
         assert!(gpus.iter().all(|gpu| gpu.mem_bytes > (1 << 30)), "{file}");
+        // Only the Grace Blackwell machines belong to an NVLink domain that spans nodes.
         let domain = node.spec.labels.get("nvlink");
         let expects_domain = model.starts_with("gb");
         assert_eq!(domain.is_some(), expects_domain, "{file}: {domain:?}");
@@ -37,8 +38,10 @@ async fn nvidia_machines_offer_gpus_and_stay_healthy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn amd_machines_offer_gpus_and_stay_healthy() {
     let traces = std::env::var("BERTH_TRACES").unwrap();
+    // `subdir` is where in sysfs the archive belongs.
     for (file, subdir, count, model) in [
         ("topo-mi210-xgmi-pcie", "class/kfd/kfd/topology", 8, "mi210"),
+        // In CPX mode, each GPU appears as eight devices. This capture has 63 of them.
         ("topo-mi300-cpx", "class/kfd/kfd", 63, "mi300x-1of8"),
     ] {
         let sysfs = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Jobs left pending by an earlier release must run as they would have under it. `tests/released` holds the fixtures
-//! and describes how they were recorded.
+//! Compatibility with earlier releases: their pending jobs, their clients' calls and their Slurm imports must work as
+//! they did. `tests/released` holds the fixtures and describes how they were recorded.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,6 +8,7 @@ use berth_tests::binaries::TestBinaries;
 use berth_tests::examples::install_environment;
 use berth_tests::scratch::ScratchDir;
 
+/// Commit of the first release.
 pub(crate) const FIRST_RELEASE: &str = "1d2f392";
 /// Commits of the later releases.
 pub(crate) const RELEASES: [&str; 3] = ["539a154", "9fb97b12", "499c9899"];
@@ -17,6 +18,7 @@ pub(crate) fn fixtures_dir() -> PathBuf {
 }
 
 /// Runs a release's jobs on the current binaries, and compares the results with the recording.
+/// `args` says where the jobs come from: `directory`, `backup`, or `client` and the path of a released CLI.
 pub(crate) fn check_release(release: &str, args: &[&str]) {
     run_script("check.py", &[fixtures_dir().join(release)], args);
 }

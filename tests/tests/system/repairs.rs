@@ -16,11 +16,13 @@ async fn runbooks_repair_cluster_while_job_runs() {
     let mut ports = PortAllocator::new();
     let bin_dir = TestBinaries::find().unwrap().berth.with_file_name("");
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/runbooks"));
+    // The master's port before and after it changes its address.
     for _ in 0..2 {
         command.arg(ports.allocate().unwrap().to_string());
     }
     command.current_dir(dir.path());
     command.env("PATH", format!("{}:/usr/bin:/bin", bin_dir.display()));
+    // The script advances this clock to make the certificates expire.
     SkewedClock::new(dir.path())
         .attach_to(&mut command)
         .unwrap();

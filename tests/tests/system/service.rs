@@ -1,4 +1,4 @@
-//! Tests the daemons' systemd notifications: readiness, watchdog and shutdown.
+//! Tests the daemons' systemd notifications (readiness, watchdog and shutdown), and the unit settings that they need.
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter, Read, Write};
@@ -113,6 +113,7 @@ impl SupervisedDaemon {
     }
 
     fn assert_feeds_watchdog(&self) {
+        // Skip any other messages, then require several heartbeats in a row, each within the timeout.
         self.listener.wait_for("WATCHDOG=1");
         for _ in 0..4 {
             let message = self.listener.receive(WATCHDOG_TIMEOUT).unwrap();
@@ -200,6 +201,7 @@ async fn agent_feeds_watchdog_from_main_loop() {
     // The agent is ready even without a master, since it may have tasks to supervise.
     agent.listener.wait_for("READY=1");
     agent.assert_feeds_watchdog();
+    // Once a master starts, the agent's loop logs the connection and stalls.
     agent.block_log();
     let master = start_master(&cluster, 1);
     agent.assert_watchdog_expires();

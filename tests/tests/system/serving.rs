@@ -10,6 +10,9 @@ use berth_tests::cluster::{CliOutput, TestCluster};
 use berth_tests::{examples, streams, wait};
 use serde_json::Value;
 
+/// Limit on the prompt tokens that three replicas compute, relative to a single replica.
+const MAX_TOKEN_RATIO: f64 = 1.2;
+
 async fn run_example(cluster: &TestCluster) -> anyhow::Result<()> {
     let environment = examples::install_environment("serving")?;
     let (_gateway, address) = streams::start_gateway(cluster).await?;
@@ -79,6 +82,7 @@ async fn check_scale_from_zero(
     Ok(())
 }
 
+/// Checks that conversations return to the replica that has cached their prompt, so that little is computed twice.
 async fn check_cache_affinity(
     cluster: &TestCluster,
     python: &Path,
@@ -87,7 +91,7 @@ async fn check_cache_affinity(
     let one = computed_tokens(cluster, python, address, 1).await?;
     let three = computed_tokens(cluster, python, address, 3).await?;
     ensure!(
-        three <= 1.2 * one,
+        three <= MAX_TOKEN_RATIO * one,
         "conversations take {three} prompt tokens on three replicas, and {one} on one"
     );
     writeln!(
@@ -104,6 +108,7 @@ async fn computed_tokens(
     address: &str,
     replicas: u64,
 ) -> anyhow::Result<f64> {
+    // Scale to zero first, to empty the caches.
     for count in [0, replicas] {
         cluster
             .berth(&["scale", "chat", &count.to_string()])

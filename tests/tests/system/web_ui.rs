@@ -5,6 +5,7 @@ use berth_tests::examples;
 use crate::script::{assert_passes, command, search_path};
 
 fn run_node_test(file: &str) {
+    // This environment provides oauth2-proxy.
     let sign_in = examples::install_environment("sign-in").unwrap();
     let path = format!("{}/bin:{}", sign_in.display(), search_path());
     let args = ["--test", "--test-reporter=spec", file];

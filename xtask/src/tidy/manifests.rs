@@ -1,5 +1,5 @@
 //! Checks manifests: each dependency states a reason, each crate inherits the workspace lints, and each PURE crate has
-//! the clippy bans.
+//! the clippy bans that keep I/O, clocks and threads out of it.
 
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,7 @@ pub(super) fn check(root: &Path, files: &[PathBuf]) -> anyhow::Result<Vec<String
     let mut violations = unexplained_dependencies(&read(Path::new("Cargo.toml"))?);
     for (name, directory) in PURE {
         let path = Path::new(directory).join("clippy.toml");
+        // A missing file is reported as lacking every ban.
         let text = read(&path).unwrap_or_default();
         let missing = missing_bans(&text)?;
         if !missing.is_empty() {
@@ -102,10 +103,10 @@ mod tests {
 
     #[test]
     fn dependency_without_reason_is_reported() {
-        let manifest = "[package]\nname = \"x\"\n[workspace.dependencies]\nours = { path = \"ours\" }\nwhy = \"1\"\nserde = \"1\" # JSON\n[profile.dev]\ndebug = 1\n";
+        let manifest = "[package]\nname = \"x\"\n[workspace.dependencies]\nours = { path = \"ours\" }\nrand = \"1\"\nserde = \"1\" # JSON\n[profile.dev]\ndebug = 1\n";
         assert_eq!(
             unexplained_dependencies(manifest),
-            ["Cargo.toml:5: say in a comment why why is here"]
+            ["Cargo.toml:5: say in a comment why rand is here"]
         );
     }
 

@@ -48,7 +48,7 @@ fn check_file(root: &Path, file: &Path, violations: &mut Vec<String>) -> anyhow:
     let path = root.join(file);
     if has_vague_name(file) {
         violations.push(format!(
-            "{name}: a name that says nothing; name the concept inside"
+            "{name}: this name says nothing; name it after the concept inside"
         ));
     }
     let bytes = std::fs::metadata(&path)
@@ -56,7 +56,7 @@ fn check_file(root: &Path, file: &Path, violations: &mut Vec<String>) -> anyhow:
         .len();
     if bytes > MAX_FILE_BYTES {
         violations.push(format!(
-            "{name}: {bytes} bytes; at most {MAX_FILE_BYTES} are committed"
+            "{name}: {bytes} bytes; at most {MAX_FILE_BYTES} may be committed"
         ));
         return Ok(());
     }

@@ -60,6 +60,7 @@ fn parse_pins(text: &str) -> BTreeMap<&str, Vec<&str>> {
 fn check_names(pins: &str, records: &[SerdeRecord]) -> Vec<String> {
     let mut violations = Vec::new();
     for (name, fields) in parse_pins(pins) {
+        // Later releases may append fields, so only the leading ones must match.
         let is_pinned = |record: &&SerdeRecord| record.fields.iter().take(fields.len()).eq(&fields);
         let named = records.iter().filter(|record| record.name == name);
         let (pinned, others): (Vec<_>, Vec<_>) = named.partition(is_pinned);
@@ -73,7 +74,7 @@ fn check_names(pins: &str, records: &[SerdeRecord]) -> Vec<String> {
         // Only one record may have the name, even if several begin with the pinned fields.
         for record in others.iter().chain(pinned.iter().skip(1)) {
             violations.push(format!(
-                "{}: the codec takes `{name}` for the record of 0.1.0 with that name; give this one another \
+                "{}: the codec mistakes `{name}` for the record of 0.1.0 with that name; give this one another \
                  with #[serde(rename = \"...\")]",
                 record.location
             ));
@@ -84,6 +85,7 @@ fn check_names(pins: &str, records: &[SerdeRecord]) -> Vec<String> {
 
 /// Returns a violation unless the codec's table has exactly the pinned names and field counts.
 fn check_table(pins: &str, table: &str) -> Option<String> {
+    // Render each pin as the source line that the table must have for it.
     let pinned = parse_pins(pins).into_iter().map(|(name, fields)| {
         let (name, variant) = name.split_once("::").unwrap_or((name, ""));
         format!("({name:?}, {variant:?}, {}),", fields.len())
@@ -120,8 +122,8 @@ struct RecordCollector<'a> {
 impl RecordCollector<'_> {
     fn add_record(&mut self, name: String, ident: &Ident, fields: &Fields) {
         if let Fields::Named(_) = fields {
-            let serialized = fields.iter().filter(|field| !is_skipped(&field.attrs));
-            let names = serialized.filter_map(|field| field.ident.as_ref());
+            let serialised = fields.iter().filter(|field| !is_skipped(&field.attrs));
+            let names = serialised.filter_map(|field| field.ident.as_ref());
             self.records.push(SerdeRecord {
                 name,
                 fields: names.map(Ident::to_string).collect(),
@@ -248,7 +250,9 @@ mod tests {
             with_both.len() == 1 && with_both[0].starts_with("a.rs:2"),
             "{with_both:?}"
         );
+        // Without the original type, its absence is a second violation.
         assert_eq!(violations(&format!("{REPLY} {new}")).len(), 2);
+        // A type that serde never sees may have any name.
         let unencoded = "mod web { struct Service { port: u16 } }";
         assert_eq!(violations(&format!("{REPLY} {old} {unencoded}")), [""; 0]);
     }

@@ -1,4 +1,5 @@
-//! Checks Rust sources for size limits, crate docs, leftover markers, and attributes that lift a PURE crate's bans.
+//! Checks Rust sources for size limits, crate docs, leftover markers, and attributes that lift a PURE crate's bans on
+//! I/O, clocks and threads.
 
 use std::path::Path;
 
@@ -173,8 +174,10 @@ impl<'ast> Visit<'ast> for SourceVisitor {
     fn visit_attribute(&mut self, node: &'ast syn::Attribute) {
         let line = node.span().start().line;
         if node.path().is_ident("ignore") {
-            self.violations
-                .push((line, "#[ignore]: a test runs or goes".to_owned()));
+            self.violations.push((
+                line,
+                "#[ignore]: a test must either run or be removed".to_owned(),
+            ));
         }
         let allows_lint = node.path().is_ident("allow") || node.path().is_ident("expect");
         let lifts_ban = allows_lint && tokens_of(node).contains("disallowed_");
@@ -220,6 +223,7 @@ mod tests {
 
     #[test]
     fn long_files_and_functions_are_reported() {
+        // The signature and the closing brace count as two more lines.
         let body = "    let _ = 1;\n".repeat(MAX_FUNCTION_LINES);
         let long = format!("impl A {{\n  fn long() {{\n{body}  }}\n}}\n");
         assert_eq!(
@@ -259,9 +263,10 @@ mod tests {
             [
                 "2: todo! is left over",
                 "3: dbg! is left over",
-                "5: #[ignore]: a test runs or goes"
+                "5: #[ignore]: a test must either run or be removed"
             ]
         );
+        // Only whole words are markers.
         let marked = format!("# {} later\n# prefix{0}\n", MARKERS[1]);
         assert_eq!(find_markers(&marked).len(), 1);
     }

@@ -1,4 +1,6 @@
 //! Checks that a crate has at most one integration test binary, and that its manifest disables no existing tests.
+//!
+//! Every test binary is linked separately, which slows the build.
 
 use std::path::{Path, PathBuf};
 

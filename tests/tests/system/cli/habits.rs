@@ -1,4 +1,7 @@
 //! Shell workflows that users bring from other schedulers.
+//!
+//! The scripts name jobs by id. Ids count from 1, and an array takes one for itself and one for each element.
+//! Requeueing a job that has ended creates a new job.
 
 use std::process::Command;
 
@@ -38,6 +41,8 @@ async fn assert_prints(cluster: &TestCluster, script: &str, expected: &[&str]) -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_and_paths_behave_as_in_a_shell() {
     let cluster = small_cluster().await;
+    // In turn: commands run in bash, output directories are created, the active virtualenv is used, and `2M` is
+    // rejected because it could mean minutes or months.
     let script = r#"echo 'SIZE=large' > settings
         job bash.toml 'command = "source ./settings; [[ $SIZE == l* ]] && echo size=$SIZE"'; berth submit bash.toml --logs
         job out.toml 'command = "echo deep"' 'array = "3-4"' 'output = "runs/%a/out"'; berth submit out.toml --wait; cat runs/4/out
@@ -51,6 +56,7 @@ async fn commands_and_paths_behave_as_in_a_shell() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fetch_includes_results_of_earlier_attempts() {
     let cluster = small_cluster().await;
+    // The first attempt is evicted. Both attempts write `out/log`, so the earlier version is fetched into `attempt-1`.
     let script = r#"mkdir code; cd code
         mkdir out; echo old > out/part-1; touch -d yesterday out/part-1
         echo 'sleep 1; echo $BERTH_ATTEMPT | tee out/part-$BERTH_ATTEMPT > out/log; echo $BERTH_NODE_NAME
@@ -68,6 +74,7 @@ async fn fetch_includes_results_of_earlier_attempts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_failed_worker_is_shown() {
     let cluster = small_cluster().await;
+    // Rank 2 fails once all three ranks have started. `run`, `logs`, `why` and `job` must each show its error.
     let script = r#"echo 'echo here is $RANK; touch $RANK; until [ -f 0 -a -f 1 -a -f 2 ]; do sleep 0.05; done
         [ $RANK != 2 ] || { echo no memory left >&2; exit 9; }; exec sleep 600' > work
         berth run -n 3 -c 0.1 sh work || echo "exit $?"
@@ -82,6 +89,8 @@ async fn first_failed_worker_is_shown() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn array_elements_are_throttled_cancelled_and_requeued() {
     let cluster = small_cluster().await;
+    // An element fails unless its input file exists, and two failures cancel the rest. Job 11 reruns element 1, and
+    // job 13 the remaining ones. The second array checks that `berth why` names the throttle.
     let script = r#"job a.toml 'command = "echo of $BERTH_ARRAY_COUNT in $BERTH_ARRAY_ID; cat in-$BERTH_ARRAY_INDEX"' 'array = "0-8%1"' 'max_failures = 2'
         touch in-0; berth submit a.toml --wait || true; berth job 1
         echo mended > in-1; berth requeue 1_1; till 'berth logs 11_1 2>&1 | grep -B1 mended'
@@ -102,6 +111,8 @@ async fn array_elements_are_throttled_cancelled_and_requeued() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn array_and_its_reruns_act_as_one_job() {
     let cluster = small_cluster().await;
+    // `sum` (job 5) depends on the array `map` (job 1), of which two elements fail. Job 6 reruns only one of them,
+    // which does not satisfy the dependency. Once the other is rerun too, `sum` completes as job 10.
     let script = r#"mkdir code; cd code; job sum.toml 'command = "true"' 'after = "map"'
         job map.toml "command = 'echo half > r; [ -f $PWD/ok-\$BERTH_ARRAY_INDEX ] && echo whole > r'" 'array = "0-2"' 'upload = "."' 'download = "r"'
         touch ok-0; berth submit map.toml --set hold=true; berth submit sum.toml; berth release 1; till 'is 5 cancelled'
@@ -117,6 +128,7 @@ async fn array_and_its_reruns_act_as_one_job() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_limit_signal_is_sent_once_and_spares_the_shell() {
     let cluster = small_cluster().await;
+    // The signal is due 3,594 s before the one-hour limit, so 6 s after the start.
     let script = r#"echo 'n=0; trap "n=\$((n + 1))" USR1; until [ $n != 0 ]; do sleep 0.05; done; sleep 1; sleep 0.1; echo heard $n' > save
         job s.toml 'command = "trap \"echo cleaned\" EXIT; berth run sh save; echo done"' 'allocation = true' 'time_limit = "1h"' 'signal = "USR1@3594s"'
         berth submit s.toml --logs"#;
@@ -126,6 +138,7 @@ async fn time_limit_signal_is_sent_once_and_spares_the_shell() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requeued_jobs_keep_their_dependencies() {
     let cluster = small_cluster().await;
+    // Jobs 1 and 2 are requeued as 3 and 4. If 4 did not wait for 3, it would read the old data.
     let script = r#"job prepare.toml 'command = "[ -f mended ] && sleep 1 && echo new > data"'; job train.toml 'command = "cat data"'
         echo old > data; berth submit prepare.toml --set hold=true; berth submit train.toml --set after=1; berth release 1
         till 'is 2 cancelled'; touch mended; berth requeue 1 2; till 'is 4 completed'; echo "trained on $(berth logs 4)""#;
@@ -135,6 +148,7 @@ async fn requeued_jobs_keep_their_dependencies() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncated_job_list_shows_head_of_queue() {
     let cluster = small_cluster().await;
+    // Each job needs the whole cluster, and the table shows at most 100.
     let script = r#"job all.toml 'command = "sleep 600"' 'workers = 2' 'workers_per_node = 1' 'gpus = 2'
         for n in $(seq 105); do berth submit all.toml --set name=j$n > /dev/null; done; berth jobs"#;
     let table = assert_prints(&cluster, script, &[" j1 ", " j2 ", " j3 "]).await;
@@ -144,6 +158,8 @@ async fn truncated_job_list_shows_head_of_queue() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn steps_start_immediately_and_run_concurrently() {
     let cluster = small_cluster().await;
+    // First, 30 elements each start a step as their first action. Then two steps wait for each other, so they
+    // finish only if they run at the same time.
     let script = r#"job a.toml 'allocation = true' 'array = "1-30"' 'command = "berth run true"'; berth submit a.toml --wait
         echo 'echo $BERTH_CPUS CPU $OMP_NUM_THREADS; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
         job b.toml 'allocation = true' 'gpus = 2' 'command = "for n in 1 2; do berth run -n 1 -g 1 sh meet & done; wait; echo met"'
@@ -155,6 +171,8 @@ async fn steps_start_immediately_and_run_concurrently() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resume_arguments_need_a_checkpoint_and_unread_one_is_reported() {
     let cluster = small_cluster().await;
+    // Job 1 gets `--from PATH` only in its second attempt, and the space in the path must survive. Job 2 restarts
+    // without reading its checkpoint, which must raise an event.
     let script = r#"echo 'echo "got <$*>"; [ $BERTH_ATTEMPT = 2 ] && exec cat "$2"; mkdir -p out; echo weights > out/$NAME; exec sleep 600' > train
         job r.toml 'command = "sh train {resume}"' 'checkpoint = { watch = "out/a b", resume = "--from {path}" }' 'env.NAME = "a b"'
         sed -i 's/out\/\$NAME/"&"/' train; berth submit r.toml; till 'berth job 1 | grep -q ^checkpoints'
@@ -192,6 +210,8 @@ const CHECKPOINT_THEN_FAIL: &str = r#"echo 'out=out$BERTH_ARRAY_INDEX; [ -z "$1"
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requeued_job_resumes_from_checkpoint_on_another_node() {
+    // Line by line: the first run; a requeue on the other node, without the original files; requeues that are refused
+    // while job 3 is held; a requeue from the beginning; and a misspelt placeholder.
     let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out/*"'; berth drain n2; berth submit a.toml --logs || true
         berth undrain n2; berth drain n1; rm -r out; berth requeue 1; till 'is 2 failed'; berth logs 2
         berth requeue 1 --hold; berth requeue 1 || berth requeue 3 --fresh || berth release 3; till 'is 3 failed'; berth logs 3
@@ -214,6 +234,7 @@ async fn requeued_job_resumes_from_checkpoint_on_another_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requeued_elements_resume_from_their_latest_run() {
+    // Element 1 runs once more than element 0 (as job 4), so it is 100 steps ahead in job 6.
     let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out$BERTH_ARRAY_INDEX/*"' 'array = "0-1"'; berth submit a.toml --wait || true
         berth requeue 1_1; till 'is 4 failed'; berth requeue 1; till 'is 6 failed'; berth logs 6_0; berth logs 6_1"#;
     let expected = ["of 2 of its elements", "from 100", "from 200"];
@@ -232,6 +253,7 @@ async fn pending_batch_scripts_survive_key_rotation() {
     options.settings.extra_toml = format!("secret_keys = {keys:?}\n");
     let cluster = TestCluster::start(options).await.unwrap();
 
+    // `sed -i 2d` drops the old key. That is an error before the scripts are resealed, and harmless afterwards.
     let script = r#"berth slurm install slurm; PATH=$PWD/slurm:$PATH
         sbatch --hold --wrap 'echo plain'; sbatch --hold --array 4 --wrap 'echo element'
         berth secret new-key $keys; cp $keys both; sed -i 2d $keys; berth secret reseal || cp both $keys
@@ -273,6 +295,7 @@ fn metrics_token_is_written_to_given_tls_dir() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peak_memory_covers_steps_their_children_and_daemons() {
     let cluster = small_cluster().await;
+    // Three processes hold 50 MiB each: a daemon, a background child and a foreground child.
     let script = r#"berth slurm install bin; PATH=$PWD/bin:$PATH
         printf 'import os, time\nheld = b"x" * (50 << 20)\nwhile not os.path.exists("seen"): time.sleep(0.1)' > hold.py
         echo '(setsid python3 hold.py &); python3 hold.py & python3 hold.py; wait' > three
@@ -294,12 +317,14 @@ async fn submissions_warn_about_unforwarded_variables() {
         berth run --set 'env_from_submitter=["FOLD"]' sh go.sh"#;
     let script = format!("export PYTHONPATH='{SDK_DIR}'\n{script}");
     let text = assert_prints(&cluster, &script, &["fold <>", "fold <3>"]).await;
+    // One warning from each of the five commands that do not forward the variable.
     assert_eq!(text.matches("\"FOLD\"").count(), 5, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_limit_that_would_end_elements_or_service_needs_confirmation() {
     let cluster = small_cluster().await;
+    // A limit of 1 ms has already passed, so it is refused without `--yes`. The service is job 8.
     let script = r#"job a.toml 'command = "sleep 600"' 'array = "0-5%2"' 'time_limit = "1h"'; berth submit a.toml
         till 'is 1_0 running && is 1_1 running'
         berth time-limit 1 1ms || berth update 1 --time 1ms || berth time-limit 1_1 1ms || berth time-limit 1 30m
@@ -320,6 +345,8 @@ async fn time_limit_that_would_end_elements_or_service_needs_confirmation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reservations_prefer_free_nodes_and_report_overlapping_jobs() {
     let cluster = small_cluster().await;
+    // n1 is busy indefinitely and n2 for 30 minutes, so the future reservations `a` and `b` pick n2. Moving `b` to n1
+    // overlaps one job, and `c`, which starts now, overlaps both jobs on n2.
     let script = r#"berth slurm install bin; PATH=$PWD/bin:$PATH
         job a.toml 'command = "sleep 600"'; berth submit a.toml --set nodes=n1 --set array=7-7
         for _ in 1 2; do berth submit a.toml --set nodes=n2 --set time_limit=30m; done
@@ -345,6 +372,7 @@ mod smoke {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn uploads_follow_git_ignore_rules() {
         let cluster = small_cluster().await;
+        // Of the files that git ignores, only `kept.cfg` (tracked) and `cache/vocab` (see `.berthignore`) are uploaded.
         let script = r#"mkdir -p code/cache; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
         echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
         export XDG_CONFIG_HOME=$PWD/../config; mkdir -p ../config/git; echo token > ../config/git/ignore; touch token
@@ -356,6 +384,8 @@ mod smoke {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn time_limits_can_change_and_signalled_job_restarts() {
         let cluster = small_cluster().await;
+        // First, the queue's limits are enforced, and job 1's time limit is raised and then cut. The second job's
+        // signal is due after 3 s, and stays pending until the job installs a handler, which checkpoints and exits.
         let script = r#"berth queue set brief --time-limit 1h --max-priority 3
         job q.toml 'command = "sleep 600"' 'queue = "brief"'
         berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true

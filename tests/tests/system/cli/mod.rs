@@ -45,12 +45,14 @@ async fn assert_fails(cluster: &TestCluster, args: &[&str], code: i32, expected:
     }
 }
 
+/// Writes a file into `dir`, and returns its path.
 fn job_file(dir: &Path, name: &str, text: &str) -> String {
     let path = dir.join(name);
     std::fs::write(&path, text).unwrap();
     path.display().to_string()
 }
 
+/// Writes and submits a job file, and returns the job's id.
 async fn submit(cluster: &TestCluster, name: &str, text: &str) -> String {
     let file = job_file(cluster.dir(), name, text);
     run_ok(cluster, &["submit", &file, "--parsable"])
@@ -125,6 +127,7 @@ async fn cluster_commands_report_masters_status_and_events() {
         &["9", "hint: "],
     )
     .await;
+    // Followers serve commands too.
     for follower in masters.iter().filter(|master| master["leader"] == false) {
         let address = follower["address"].as_str().unwrap();
         let args = ["job", &job.to_string()];
@@ -146,6 +149,7 @@ async fn exact_id_wins_and_ambiguous_name_cancels_nothing() {
     // An exact id takes precedence over a prefix of `10` and `11`.
     assert_eq!(run_json(&cluster, &["job", "1"]).await["id"], "1");
     client.cancel(1).await.unwrap();
+    // `name-1` is one job's name, and also a prefix of `name-10`.
     let cancelled = run_cli(&cluster, &["cancel", "name-1"]).await;
     assert_ne!(cancelled.code, Some(0), "{cancelled:?}");
     let job = client.job(ids[10]).await.unwrap();
@@ -173,12 +177,14 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
             "name = \"{name}\"\ncommand = \"exec sleep 600\"\ngpus = 2\ncpus = 0.1\nexpected = \"1h\"\n"
         )
     };
+    // Two one-hour jobs fill both nodes, and a third waits.
     let first = submit(&cluster, "first.toml", &text("first")).await;
     let second = submit(&cluster, "second.toml", &text("second")).await;
     wait_running(&client, &first).await;
     wait_running(&client, &second).await;
     let pending = submit(&cluster, "waits.toml", &text("waits")).await;
 
+    // With a third node, the pending job would start at once.
     let grown = run_json(&cluster, &["what-if", "--add-nodes", "a100x2=1"]).await;
     let wait_s = job_field(&grown, "wait_s", &pending).as_f64().unwrap();
     assert!(
@@ -190,6 +196,7 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
     assert_eq!(grown["now"]["gpus"], 4.0);
     assert_eq!(grown["changed"]["gpus"], 6.0);
 
+    // With both nodes drained, it would never start.
     let drained = run_json(&cluster, &["what-if", "--drain", "n[1-2]"]).await;
     let changed_wait = job_field(&drained, "wait_changed_s", &pending);
     assert!(changed_wait.is_null(), "{drained}");
@@ -199,6 +206,7 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
         .unwrap();
     assert!(end_s > 3_000.0, "running jobs must finish: {drained}");
 
+    // A hypothetical job has no id.
     let file = job_file(cluster.dir(), "new.toml", &text("new"));
     let args = ["what-if", "--submit", &file, "--policy", "srtf"];
     let new = run_json(&cluster, &args).await;
@@ -211,10 +219,12 @@ async fn what_if_answers_from_a_live_cluster_and_changes_nothing() {
         "{table}"
     );
 
+    // The error for an unknown node type or policy suggests a valid one.
     let nodes = ["what-if", "--add-nodes", "h100x8=1"];
     assert_fails(&cluster, &nodes, FAILED, &["h100x8", "a100x2"]).await;
     let policy = ["what-if", "--policy", "strf"];
     assert_fails(&cluster, &policy, FAILED, &["srtf"]).await;
+    // None of the questions has changed the cluster.
     assert_eq!(client.nodes().await.unwrap().len(), 2);
     assert_eq!(client.jobs(true).await.unwrap().len(), 3);
 }
@@ -226,7 +236,7 @@ async fn job_table_lists_running_jobs_first() {
     let text = "command = \"sleep 600\"\ngpus = 2\n";
     let running = submit(&cluster, "runs.toml", text).await;
     wait_running(&client, &running).await;
-    // Needs more GPUs than are free.
+    // This job needs more GPUs than are free. Submit it four times, as jobs 2 to 5; no form may print a warning.
     let too_large = "command = \"true\"\nworkers = 2\ngpus = 2\n";
     let file = job_file(cluster.dir(), "waits.toml", too_large);
     for args in [
@@ -290,6 +300,7 @@ async fn run_inherits_stdin_directory_and_virtualenv() {
         command
     };
 
+    // Only rank 0 receives the input.
     let stdout = run_piped(run(&["-n2", "-c0.1", "cat"]), b"first\nsecond\n").await;
     assert_eq!(stdout, "0: first\n0: second\n");
 
@@ -305,6 +316,7 @@ async fn run_inherits_stdin_directory_and_virtualenv() {
     let count = std::fs::read_to_string(work_dir.join("count")).unwrap();
     assert_eq!(count.trim(), (3 << 20).to_string(), "{stderr}");
 
+    // Programs are looked up in the caller's virtualenv.
     let mut command = run(&["tool"]);
     let venv = work_dir.join("venv");
     command.env("VIRTUAL_ENV", &venv);
@@ -334,17 +346,20 @@ async fn read_commands_support_names_tails_filters_and_completion() {
     let tail = run_ok(&cluster, &["logs", &id, "--stdout", "--tail-bytes", "3"]).await;
     assert_eq!(tail, "00\n");
 
+    // Events can be filtered by age.
     let recent = run_ok(&cluster, &["events", "--since", "5m"]).await;
     assert!(recent.contains("job.finished"), "{recent}");
     assert_eq!(recent, run_ok(&cluster, &["events"]).await);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(run_ok(&cluster, &["events", "--since", "1ms"]).await, "");
 
+    // A job that never started has no logs, and the error says why.
     let typo = submit(&cluster, "typo.toml", "command = [\"trian\"]\n").await;
     wait_state(&client, typo.parse().unwrap(), JobState::Failed).await;
     let expected = ["never started", "command not found: `trian`"];
     assert_fails(&cluster, &["logs", &typo], NOT_FOUND, &expected).await;
 
+    // Listings stop at 100 jobs, except with `-o name`.
     for _ in 0..120 {
         let job = spec::shell("many", "sleep 600");
         client.submit(&job).await.unwrap();
@@ -356,6 +371,7 @@ async fn read_commands_support_names_tails_filters_and_completion() {
     let notice = run_cli(&cluster, &["jobs"]).await.stderr;
     assert!(notice.contains("20 jobs are left out"), "{notice}");
 
+    // Ask for the completions of `berth drain n`, as bash would.
     let mut shell = cluster.berth_command("", &["--", "berth", "drain", "n"]);
     shell
         .env("BERTH_ADDR", cluster.addresses().join(","))

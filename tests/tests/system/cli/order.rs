@@ -19,7 +19,9 @@ async fn workflow_exit_code_ignores_skipped_jobs() {
     let file = job_file(cluster.dir(), "handled.toml", text);
     let preview = run_json(&cluster, &["submit", &file, "--dry-run"]).await;
     assert_eq!(preview["jobs"][1]["after"][0], "train:failed");
+    // `train` succeeds, so `alarm` and `page` are skipped.
     run_ok(&cluster, &["submit", &file, "--wait"]).await;
+    // If `train` cannot be started, the workflow exits with the code for that, 126.
     let bad_dir = "jobs.train.work_dir=/no/such/directory";
     let args = ["submit", &file, "--wait", "--set", bad_dir];
     let output = run_cli(&cluster, &args).await;
@@ -114,6 +116,7 @@ max_restarts = 0
         let logs = run_ok(&cluster, &["logs", &element(2)]).await;
         assert_eq!(logs, "index 2 lr\n");
 
+        // Cancel running and pending elements together, which leaves only element 6.
         run_ok(&cluster, &["limit", &id, "3"]).await;
         run_ok(&cluster, &["cancel", &format!("{id}_[1,3-5]")]).await;
         wait_for_output(&cluster, &["job", &element(6), "-o", "json"], is_running).await;
@@ -160,6 +163,7 @@ if_unmet = "hold"
         assert_eq!(report["state"], "completed", "{report}");
         assert_eq!(run_ok(&cluster, &["logs", "report"]).await, "data\n");
 
+        // `train` did not fail, so `alarm` is held until it is released.
         let explanation = run_ok(&cluster, &["why", "alarm"]).await;
         assert!(
             explanation.contains("depends on its failure"),

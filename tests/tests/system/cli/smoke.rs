@@ -58,6 +58,7 @@ async fn job_is_submitted_inspected_and_cancelled() {
     assert_report_matches_ledger(&cluster, &id).await;
 }
 
+/// Asserts that the GPU time by class adds up to the total, and that the report agrees with the job's own accounts.
 /// Job `id` must be the only one that has used a GPU.
 async fn assert_report_matches_ledger(cluster: &TestCluster, id: &str) {
     let ledger = run_json(cluster, &["job", id, "--ledger"]).await;
@@ -83,6 +84,7 @@ async fn waiting_forwards_output_and_exit_code() {
     let followed = run_cli(&cluster, &["logs", "ends", "-f"]).await;
     assert_eq!(followed.stdout, "line 1\nline 2\nline 3\n");
 
+    // `berth run` exits as a shell would: with the code, 128 plus the signal, or 126 or 127 if it cannot start.
     let run = run_cli(&cluster, &["run", "sh", "-c", "echo ran; exit 3"]).await;
     assert_eq!(run.code, Some(3), "{}", run.stderr);
     assert_eq!(run.stdout, "ran\n");
@@ -98,7 +100,8 @@ async fn waiting_forwards_output_and_exit_code() {
     let args = ["submit", &file, "--key", &key, "--parsable"];
     let first = run_ok(&cluster, &args).await;
     let second = run_ok(&cluster, &args).await;
-    assert_eq!(first, second, "the same key makes one job");
+    assert_eq!(first, second, "the same key must create only one job");
+    // Job files may also be YAML.
     let text = "name: short\ncommand: [\"true\"]\n";
     let yaml = job_file(cluster.dir(), "short.yaml", text);
     run_ok(&cluster, &["submit", &yaml, "--wait"]).await;
@@ -119,6 +122,7 @@ async fn nodes_drain_and_pending_jobs_are_explained() {
     let table = run_ok(&cluster, &["nodes"]).await;
     assert!(table.contains("2 a100 (simulated)"), "{table}");
 
+    // A job waits because all nodes are draining.
     run_ok(&cluster, &["drain", "n[1-2]", "--reason", "new disks"]).await;
     let node = client.node("n2").await.unwrap();
     assert_eq!(node.state(), NodeState::Draining);
@@ -130,6 +134,7 @@ async fn nodes_drain_and_pending_jobs_are_explained() {
     run_ok(&cluster, &["undrain", "n1", "n2"]).await;
     wait_state(&client, id.parse().unwrap(), JobState::Completed).await;
 
+    // A job waits because all four GPUs are taken.
     let wide = "name = \"wide\"\nworkers = 4\ngpus = 1\ncommand = \"exec sleep 600\"\n";
     let wide = submit(&cluster, "wide.toml", wide).await;
     wait_running(&client, &wide).await;
@@ -139,6 +144,7 @@ async fn nodes_drain_and_pending_jobs_are_explained() {
     })
     .await;
 
+    // Only a lost node can be fenced, and only a known one drained.
     let expected = ["not marked lost", "hint: "];
     assert_fails(&cluster, &["node", "fence", "n1"], FAILED, &expected).await;
     assert_fails(&cluster, &["drain", "n9"], NOT_FOUND, &["n9"]).await;
@@ -153,6 +159,7 @@ async fn errors_have_hints_and_exit_codes() {
         let job = spec::shell(&format!("job-{index}"), "true");
         client.submit(&job).await.unwrap();
     }
+    // Unknown and ambiguous names.
     assert_fails(&cluster, &["job", "4711"], NOT_FOUND, &["4711", "hint: "]).await;
     assert_fails(&cluster, &["cancel", "4711"], NOT_FOUND, &["4711"]).await;
     assert_fails(&cluster, &["logs", "4711"], NOT_FOUND, &["4711"]).await;
@@ -163,6 +170,7 @@ async fn errors_have_hints_and_exit_codes() {
     }
     assert_fails(&cluster, &["job", "twin"], NOT_FOUND, &["twin"]).await;
 
+    // Invalid job files.
     let unknown = job_file(dir, "unknown.toml", "comand = \"true\"\ngpus = -1\n");
     let expected = ["comand", "`command`", "gpus"];
     assert_fails(&cluster, &["submit", &unknown], USAGE, &expected).await;
@@ -174,6 +182,7 @@ async fn errors_have_hints_and_exit_codes() {
     let absent = "absent.toml";
     assert_fails(&cluster, &["submit", absent], FAILED, &[absent]).await;
 
+    // Invalid command lines, and an address without a master.
     let expected = ["sleeping", "hint: "];
     assert_fails(&cluster, &["jobs", "--state", "sleeping"], USAGE, &expected).await;
     let typo = run_cli(&cluster, &["jbos"]).await;
@@ -187,5 +196,6 @@ async fn errors_have_hints_and_exit_codes() {
         unreachable.stderr
     );
     let jobs = client.jobs(true).await.unwrap();
-    assert_eq!(jobs.len(), 14, "a refused submission made a job");
+    // The 12 numbered jobs and the twins.
+    assert_eq!(jobs.len(), 14, "a refused submission created a job");
 }

@@ -18,6 +18,7 @@ async fn workflow_submission_is_atomic_and_idempotent() {
     let text = "cpus = 0.1\nenv.DATA = 'full'\n[jobs.1]\ncommand = 'sleep 0.3; echo 1 >> order'\n\
         [jobs.2]\ncommand = 'echo 2 $DATA $LR >> order'\nenv.LR = 0.1\nafter = [1]\n";
     let file = job_file(cluster.dir(), "flow.toml", text);
+    // An error in the second job must reject the first too.
     for (invalid, expected) in [
         ("jobs.2.gpus=99", "jobs.2."),
         ("jobs.2.after=nobody", "`nobody`"),
@@ -37,6 +38,7 @@ async fn workflow_submission_is_atomic_and_idempotent() {
     assert_eq!(read(cluster.dir(), "order"), "1\n2 full 0.1\n");
     let retry = run_json(&cluster, &["submit", &file, "--key", &key]).await;
     assert_eq!(retry["duplicate"], true);
+    // The retry returns the same workflow, whose jobs have the ids 2 and 3.
     assert_eq!(retry["jobs"][1]["id"], "3");
     assert_eq!(client.jobs(true).await.unwrap().len(), 3);
 }
@@ -64,6 +66,7 @@ async fn dependency_name_resolves_to_same_users_job() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_elements_receive_and_show_their_parameters() {
     let cluster = small_cluster().await;
+    // The launcher prints each argument in brackets, which shows how the parameters were quoted.
     let launcher = "about = 'a'\ncommand = \"printf '[%s]' {min_workers} {command}\"";
     job_file(cluster.dir(), "print.toml", launcher);
     let text = r#"

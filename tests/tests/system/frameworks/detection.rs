@@ -36,7 +36,7 @@ fn install_frameworks() -> PathBuf {
     dir
 }
 
-/// Starts two nodes that have distinct addresses, as real hosts do.
+/// Starts two nodes that have distinct addresses, as real hosts do: 127.0.0.11 and 127.0.0.12.
 async fn start_cluster() -> TestCluster {
     let mut cluster = TestCluster::prepare(single_master(AGENTS)).await.unwrap();
     for (index, agent) in cluster.agents.iter().enumerate() {
@@ -83,7 +83,7 @@ async fn frameworks_detect_rank_and_world_size() {
     let rank_info =
         |rank: u32, size: u32, local: u32| json!({ "rank": rank, "size": size, "local": local });
     // Rank 0 may be on either node, but all ranks must agree on its address.
-    let with_main = |ranks: &[Value], rank, local| {
+    let info_with_address = |ranks: &[Value], rank, local| {
         let main = ranks[0]["lightning"]["main"].clone();
         assert!(main == "127.0.0.11" || main == "127.0.0.12", "{main}");
         let mut info = rank_info(rank, RANKS, local);
@@ -94,7 +94,7 @@ async fn frameworks_detect_rank_and_world_size() {
     // By default each rank sees only its own GPU, so its local rank is 0.
     let ranks = detect(&cluster, &dir, &[]).await;
     for (rank, detected) in (0..).zip(&ranks) {
-        let expected = with_main(&ranks, rank, 0);
+        let expected = info_with_address(&ranks, rank, 0);
         assert_eq!(detected["lightning"], expected);
         assert_eq!(detected["jax"], expected);
         assert_eq!(detected["accelerate"], rank_info(rank, RANKS, 0));
@@ -102,7 +102,7 @@ async fn frameworks_detect_rank_and_world_size() {
     // With node binding each rank sees all of its node's GPUs, and picks one by local rank.
     let ranks = detect(&cluster, &dir, &["gpu_binding=node"]).await;
     for (rank, detected) in (0..).zip(&ranks) {
-        let expected = with_main(&ranks, rank, rank % 2);
+        let expected = info_with_address(&ranks, rank, rank % 2);
         assert_eq!(detected["lightning"], expected);
         assert_eq!(detected["jax"], expected);
         assert_eq!(detected["accelerate"], rank_info(rank, RANKS, rank % 2));

@@ -10,7 +10,12 @@ use berth_tests::{TestCluster, examples};
 const TIMEOUT: Duration = Duration::from_secs(200);
 /// The workflow's jobs prepare, train and evaluate, in that order.
 const TRAINING_JOB: u64 = 2;
+const EVALUATION_JOB: u64 = 3;
+const SCALED_WORKERS: usize = 2;
+/// Steps between two checkpoints of `train.py`, which runs 400 in all.
+const CHECKPOINT_INTERVAL: u64 = 20;
 
+/// Returns the number of the current attempt, or 0 if there is none.
 fn epoch(job: &Job) -> u32 {
     job.attempt.as_ref().map_or(0, |attempt| attempt.epoch)
 }
@@ -50,6 +55,7 @@ async fn torchrun_workflow_survives_scaling_and_node_loss() {
         let output = Command::new(environment.join("bin/python"))
             .arg(dir.join("client.py"))
             .args(args)
+            // `PAUSE` slows each step, so that training outlasts the scaling and the node loss.
             .envs([("BERTH_ADDR", address.as_str()), ("PAUSE", "0.15")])
             .envs([("BERTH_SOURCES", &repo), ("CONDA_PREFIX", &environment)])
             .output()
@@ -64,7 +70,8 @@ async fn torchrun_workflow_survives_scaling_and_node_loss() {
         .wait(TRAINING_JOB, "has saved", TIMEOUT, has_saved)
         .await
         .unwrap();
-    python(&["scale", "2", "2"]);
+    let training_id = TRAINING_JOB.to_string();
+    python(&["scale", &training_id, &SCALED_WORKERS.to_string()]);
     let has_saved_again = |job: &Job| epoch(job) > epoch(&initial) && has_saved(job);
     let (scaled, _) = client
         .wait(TRAINING_JOB, "has saved again", TIMEOUT, has_saved_again)
@@ -76,20 +83,22 @@ async fn torchrun_workflow_survives_scaling_and_node_loss() {
         .wait_state(TRAINING_JOB, JobState::Completed, TIMEOUT)
         .await
         .unwrap();
+    // One attempt at the original size, one after scaling, and at least one after the node loss.
     let sizes: Vec<usize> = finished.past.iter().map(|past| past.nodes.len()).collect();
     assert!(sizes.len() > 2, "{sizes:?}");
     assert_eq!(sizes[0], 4);
-    assert!(sizes[1..].iter().all(|size| *size == 2), "{sizes:?}");
+    assert!(sizes[1..].iter().all(|n| *n == SCALED_WORKERS), "{sizes:?}");
+    // The stored command is as submitted, without the launcher's wrapping.
     assert_eq!(finished.spec.unwrap().groups[0].command, ["train.py"]);
     let resumed = finished.past.last().unwrap().resumed_step.unwrap();
-    let log = python(&["wait", "2"]);
-    assert!(
-        resumed >= 40 && log.contains(&format!("rank 0 of 2 starts at step {resumed}\n")),
-        "{resumed}: {log}"
-    );
+    let log = python(&["wait", &training_id]);
+    // Each of the first two attempts saved at least one checkpoint.
+    assert!(resumed >= 2 * CHECKPOINT_INTERVAL, "{resumed}: {log}");
+    let start_line = format!("rank 0 of {SCALED_WORKERS} starts at step {resumed}\n");
+    assert!(log.contains(&start_line), "{resumed}: {log}");
 
-    let result = python(&["wait", "3"]);
+    let result = python(&["wait", &EVALUATION_JOB.to_string()]);
     let score = result.strip_prefix("step 400: ").expect(&result);
-    let correct: u32 = score.split(' ').next().unwrap().parse().expect(&result);
-    assert!(correct > 93, "{result}");
+    let accuracy_percent: u32 = score.split(' ').next().unwrap().parse().expect(&result);
+    assert!(accuracy_percent > 93, "{result}");
 }

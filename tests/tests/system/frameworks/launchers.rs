@@ -4,6 +4,7 @@ use berth_tests::examples::{self, FrameworkExample};
 
 use crate::harness::run_cli;
 
+/// Installs an example's framework, enters a network namespace, and then starts and cancels the example.
 async fn run_example(name: &str) {
     FrameworkExample::isolate(&[FrameworkExample::by_name(name).unwrap()]).unwrap();
     crate::launchers::run_example(name).await;
@@ -32,12 +33,15 @@ async fn early_rank_exit_ends_pmix_job() {
     let cluster = examples::start_cluster().await.unwrap();
     for (exit_call, code) in [
         ("world.Abort(7)", 7),
+        // Leaving without `MPI_Finalize` is a failure, even with code 0.
         ("os._exit(0)", 1),
+        // 128 plus SIGABRT.
         ("os.abort()", 134),
     ] {
         let program = format!(
             "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {exit_call}"
         );
+        // Two workers with one MPI rank per GPU, so rank 3 is the last.
         let flags = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0";
         let mut args: Vec<&str> = flags.split(' ').collect();
         args.extend(["--set", &venv_setting, "python", "-c", &program]);

@@ -1,4 +1,5 @@
-//! Standbys and in-place resizing, on real daemons. The tests themselves are in `tests/resizing`.
+//! Standbys (Python processes warmed up for a restart) and in-place resizing, on real daemons. The tests are
+//! in `tests/resizing`.
 
 fn run_suite(environment: &str, class: &str) {
     super::run_unittest("resizing", environment, class);

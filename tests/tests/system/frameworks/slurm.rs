@@ -1,4 +1,4 @@
-//! Third-party Slurm clients, and steps in container images.
+//! Third-party Slurm clients, and steps with time limits or in container images. The tests are in `tests/slurm`.
 
 use berth_tests::examples::install_environment;
 

@@ -16,10 +16,10 @@ use berth_tests::binaries::TestBinaries;
 use page::{FencedBlock, ManualPage};
 use shell::BashSession;
 
-/// Defines a test for each executable page, and lists the pages in `RUN`.
+/// Defines a test for each executable page, and lists the pages in `EXECUTED_PAGES`. The README's test is in `smoke`.
 macro_rules! pages_that_run {
     ($($test:ident: $path:literal,)*) => {
-        const RUN: &[&str] = &["README.md", $($path),*];
+        const EXECUTED_PAGES: &[&str] = &["README.md", $($path),*];
         $(#[test]
         fn $test() {
             follow(&ManualPage::read($path));
@@ -35,7 +35,7 @@ pages_that_run! {
 
 /// Follows a page's instructions in one shell, with an empty home directory.
 fn follow(page: &ManualPage) {
-    // Pages use fixed ports, so a lock keeps out test runs from other checkouts.
+    // Pages use fixed ports. Locking the shared temporary directory keeps out even test runs from other checkouts.
     let _lock = page.text.contains("127.0.0.1:").then(|| {
         let lock = File::open(std::env::temp_dir()).unwrap();
         lock.lock().unwrap();
@@ -73,12 +73,15 @@ fn claim_holds(claim: &str) -> bool {
 #[test]
 fn every_start_page_with_a_block_is_run() {
     for page in page::all_pages() {
-        let is_run = RUN.iter().any(|path| page.path == Path::new(path));
+        let is_run = EXECUTED_PAGES
+            .iter()
+            .any(|path| page.path == Path::new(path));
         let must_run = page.path.starts_with("docs/start") && !page.blocks.is_empty();
         assert!(is_run || !must_run, "no test runs {}", page.path.display());
     }
 }
 
+/// Also true for `site.toml`, which the same test validates with another command.
 fn is_job_file(block: &FencedBlock) -> bool {
     let is_configuration = matches!(block.file_name(), Some("agent.toml" | "scheduler.toml"));
     match block.language.as_str() {
@@ -114,11 +117,13 @@ fn every_job_file_is_valid() {
             checked += 1;
         }
     }
+    // Guards against passing only because no block was recognised.
     assert!(checked >= 10, "only {checked} job files were found");
 }
 
 #[test]
 fn configuration_snippets_are_valid() {
+    // The required keys, which the snippets leave out.
     const AGENT_BASE: &str = "masters = ['127.0.0.1:7600']\ndata_dir = '/var/lib/berth-agent'\n";
     const MASTER_BASE: &str = "id = 1\nlisten = '127.0.0.1:7600'\ndata_dir = '/var/lib/berth-scheduler'\n\
                           masters = [{ id = 1, address = '127.0.0.1:7600' }]\n";

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
+/// The pages outside `docs`.
 const EXTRA_PAGES: [&str; 5] = [
     "README.md",
     "ARCHITECTURE.md",
@@ -103,6 +104,7 @@ pub(super) fn files_below(path: &Path) -> Vec<PathBuf> {
         Ok(entries) => entries
             .flat_map(|entry| files_below(&entry.unwrap().path()))
             .collect(),
+        // Not a directory.
         Err(_) => vec![path],
     }
 }

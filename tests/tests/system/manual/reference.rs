@@ -122,6 +122,7 @@ fn configuration_table(file: &str) -> String {
     let mut table = "| key | value | meaning |\n| --- | --- | --- |\n".to_owned();
     let mut prefix = String::new();
     let lines = text.lines().map(|line| line.trim_start_matches('#'));
+    // A space after `#` marks prose, as opposed to a setting that is commented out.
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with(' ')) {
         let (setting, meaning) = line
             .split_once(" # ")

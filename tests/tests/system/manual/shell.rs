@@ -48,6 +48,7 @@ impl BashSession {
         }
     }
 
+    /// Runs a command and waits for it. A non-zero exit code is not an error; failing to finish is.
     pub(super) fn run(&mut self, command: &str) -> Result<ShellOutput, String> {
         self.command_count += 1;
         let output_file = format!("output-{}", self.command_count);
@@ -71,7 +72,7 @@ impl BashSession {
         let output = read(&output_file);
         // The status is incomplete after a timeout, or if bash itself has exited.
         if !status.ends_with('\n') {
-            return Err(format!("`{command}` does not end. It printed:\n{output}"));
+            return Err(format!("`{command}` did not end. It printed:\n{output}"));
         }
         let succeeded = status == "0\n";
         Ok(ShellOutput { succeeded, output })

@@ -1,4 +1,5 @@
 //! Builds the Debian packages, unpacks them into an empty root, and starts their daemons from there.
+//! Also checks the agent's systemd unit, and runs the multi-user tests of `tests/people` on the packages.
 
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
@@ -129,11 +130,13 @@ fn agent_package_installs_and_starts() {
         &[
             ("/var/lib/berth-agent", data.to_str().unwrap()),
             ("7600", &port),
+            // The test needs neither GPU discovery nor the fixed metrics port.
             ("gpus = \"auto\"", "metrics = \"off\""),
         ],
     );
     assert_config_is_valid(&binary, &root.join("etc/berth/agent.toml"));
     assert_daemon_starts(&binary, &config, dir.path());
+    // The keeper, which supervises tasks, outlives the agent by design.
     run_ok(
         Command::new(&binary)
             .args(["keeper-stop", "--dir"])
@@ -170,7 +173,9 @@ fn agent_unit_waits_for_dependencies_and_does_not_disturb_tasks() {
     ] {
         assert!(after.contains(&needed), "{needed}");
     }
+    // Tasks inherit the unit's settings. A rank that crashes must not dump its whole memory by default.
     assert!(unit.contains("\nLimitCORE=0:") && !unit.contains("\nProtectKernelLogs"));
+    // By default, logind would delete a task's shared memory when its user logs out of the node.
     let logind = read("logind.conf").unwrap();
     assert!(logind.contains("[Login]\nRemoveIPC=no"));
 }

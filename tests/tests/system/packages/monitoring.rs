@@ -128,7 +128,7 @@ impl PrometheusServer {
     }
 }
 
-/// The second scrape job keeps only one metric, because duplicate series would match twice.
+/// The `by-token` scrape job keeps only one metric, because queries would otherwise match every series twice.
 const KEEP_AGENT_INFO: &str =
     "metric_relabel_configs: [{source_labels: [__name__], regex: berth_agent_info, action: keep}]";
 
@@ -141,6 +141,7 @@ fn prometheus_config(cluster: &TestCluster) -> String {
     );
     let token = run_ok(create_token.arg(cluster.dir().join("tls")));
     std::fs::write(tls.join("token"), token.trim()).unwrap();
+    // Each daemon checks tokens against the file in its own TLS directory.
     for node in ["tls-n1", "tls-n2"] {
         let from = cluster.dir().join("tls/metrics-tokens");
         std::fs::copy(from, cluster.dir().join(node).join("metrics-tokens")).unwrap();
@@ -191,6 +192,7 @@ async fn prometheus_scrapes_cluster_and_dashboard_has_data() {
         let nodes = run_ok(&mut admin_command(&cluster, &["nodes", "-o", "json"]));
         nodes.matches("\"ready\"").count() == 2
     });
+    // The dashboard's team panels need a quota and a budget.
     let team = "team set vision --members * --quota 2 --budget 100/total";
     run_ok(admin_command(&cluster, &[]).args(team.split(' ')));
     // Two jobs run and one stays pending.

@@ -21,7 +21,7 @@ pub(crate) fn repo_root() -> PathBuf {
 
 pub(crate) fn run_ok(command: &mut Command) -> Output {
     let output = command.stdin(Stdio::null()).output();
-    let output = output.unwrap_or_else(|e| panic!("{command:?} does not start: {e}"));
+    let output = output.unwrap_or_else(|e| panic!("cannot start {command:?}: {e}"));
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}: {stderr}");
     output
@@ -34,6 +34,7 @@ pub(crate) fn build_package(krate: &str, out: &Path) -> PathBuf {
     let stamp = cached.with_extension("run");
     let lock = File::create(cached.with_extension("lock")).unwrap();
     lock.lock().unwrap();
+    // nextest runs each test in its own process, while `cargo test` runs them all in one.
     let this_run = std::env::var("NEXTEST_RUN_ID").unwrap_or(std::process::id().to_string());
     let is_fresh = std::fs::read_to_string(&stamp).is_ok_and(|run| run == this_run);
     if !is_fresh {
@@ -73,6 +74,7 @@ fn run_cargo_deb(krate: &str, file: &Path) {
             .args(["deb", "--no-build", "--fast", "--locked", "--offline"])
             .args(["--profile", profile])
             .args(match krate {
+                // This package has no crate of its own.
                 "berth-slurm" => vec!["-p", "berth-cli", "--variant", "slurm"],
                 _ => vec!["-p", krate],
             })

@@ -190,6 +190,7 @@ fn write_configs(cluster: &TwoHostCluster, tls: TlsMode) {
     std::fs::write(cluster.path("agent.toml"), text).unwrap();
 }
 
+/// Asserts that both daemons reject a configuration with a non-loopback address and no TLS.
 fn assert_tls_required(cluster: &TwoHostCluster) {
     write_configs(cluster, TlsMode::Off);
     for (binary, file) in [
@@ -236,6 +237,7 @@ fn check_user_permissions(cluster: &TwoHostCluster) {
 }
 
 fn check_revocation(cluster: &TwoHostCluster) {
+    // An unknown name is treated as a typo, unless `--unlisted` is given.
     let typo = ["cert", "revoke", "submitter", "adda"];
     let stderr = expect_exit(NOT_FOUND, cluster.as_admin().args(typo));
     assert!(stderr.contains("nothing was revoked"), "{stderr}");
@@ -280,6 +282,7 @@ mod namespaces {
         wait_for_node_state(&cluster, "gpu-02", "lost");
 
         agent.kill();
+        // The keeper, which supervises tasks, outlives the agent by design.
         let mut stop = Command::new(&binaries.agent);
         run_ok(
             stop.args(["keeper-stop", "--grace", "0s", "--dir"])

@@ -1,4 +1,4 @@
-//! Checks the packaged units with systemd's own tools.
+//! Checks the packaged units with systemd's own tools, and on a machine that boots systemd.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -35,6 +35,7 @@ fn units_pass_systemd_verify() {
             .output()
             .expect(NO_SYSTEMD);
         let stderr = String::from_utf8_lossy(&verify.stderr);
+        // Warnings do not change the exit code, but they name the file.
         assert!(
             verify.status.success() && !stderr.contains(&file),
             "{stderr}"
@@ -99,6 +100,7 @@ fn master_can_read_ca_key_created_by_root() {
         let meta = std::fs::metadata(path).unwrap();
         (meta.uid(), meta.gid(), mode(path))
     };
+    // The master's user can reach the key and the certificate, but not the admin's credentials.
     assert_eq!(mode(&etc.join("berth")) & 0o055, 0o055, "{stderr}");
     assert_eq!(ownership(&tls), (0, BERTH_UID, 0o710));
     assert_eq!(

@@ -14,7 +14,7 @@ fn pick<T: Copy>(table: &[(&str, T)], number: u64) -> T {
 }
 
 /// Derives a valid queue from three arbitrary numbers. Every field is listed, so that a new one does not compile until
-/// it is tested.
+/// it is tested. `min`, `max` and `flag` keep related fields consistent, such as a quota that is within its limit.
 fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> QueueConfig {
     let names = || vec![name.to_owned()];
     let flag = c % 2 == 0;
@@ -60,6 +60,7 @@ fn sample_queue(name: &str, [a, b, c]: [u64; 3], job_limit: ResourceAmounts) -> 
     }
 }
 
+/// Derives a valid site from three arbitrary numbers. Its queue, team and QOS are all called `name`.
 fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
     let names = || vec![name.to_owned()];
     let model = format!("gpus:{name}");
@@ -101,6 +102,7 @@ fn sample_config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteCon
         .map(|user| (user.clone(), name.into()))
         .collect();
     let qos = Qos {
+        // A quarter of any `i32` is within `MAX_QOS_PRIORITY`.
         priority: a as i32 / 4,
         per_team: limits.total.clone(),
         limits,
@@ -125,6 +127,7 @@ proptest! {
     fn exported_file_round_trips(
         name in NAME_PATTERN,
         users in prop::collection::btree_set(NAME_PATTERN, 0..30).prop_map(Vec::from_iter).prop_shuffle(),
+        // Numbers of every magnitude, round ones that are written with a larger unit, and the maximum.
         numbers in prop::array::uniform3(prop_oneof![
             (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift),
             (0..99u64, 0..44).prop_map(|(number, shift)| (number * 1_000) << shift),
@@ -171,6 +174,7 @@ fn all_errors_are_reported_with_their_lines() {
 fn flag_changes_only_named_resources() {
     let read = |keys: &str| site::parse(&format!("[teams.a]\n{keys}")).unwrap().teams["a"].clone();
     let mut team = read("limit = { cpus = 4, jobs = 2 }\nbudget = '10/week,strict=true'");
+    // A bare number means GPUs in a limit and GPU hours in a budget. `none` removes an entry.
     team.apply_flags(&[("limit", "8,jobs=none"), ("budget", "0.5")])
         .unwrap();
     assert_eq!(

@@ -32,6 +32,7 @@ async fn hook_can_reject_every_job_kind_and_sees_no_variables() {
         "{hook_input}"
     );
 
+    // The hook also checks an owner's changes to a job, but not an admin's.
     site.run_ok("ada submit job.toml --set gpus=1").await;
     site.assert_fails("ada scale 1 2", "one GPU each").await;
     site.run_ok("berth scale 1 2").await;
@@ -54,9 +55,11 @@ async fn amendments_are_checked_and_an_update_cannot_undo_them() {
     assert_eq!(job["state"], "pending");
     assert_eq!(job["spec"]["time_limit_seconds"], 3600.0);
 
+    // An amendment that cannot be applied to an existing job rejects the update.
     site.set_hook(r#"echo '{"node_labels": {"pool": "a"}}'"#);
     site.assert_fails("ada update 1 --name third", "submit a new job")
         .await;
+    // Hooks that fail or answer wrongly, each with a part of the error.
     for (script, expected) in [
         (
             r#"echo '{"queue": "short", "time_limit": "3h"}'"#,
@@ -92,6 +95,7 @@ async fn retry_returns_original_job_regardless_of_hook() {
     site.write("flow.toml", WORKFLOW);
     for file in ["job.toml", "flow.toml"] {
         let submit = format!("berth submit {file} --parsable --key {}", client::new_key());
+        // The comment is the hook's pid, so every run amends the job differently. Its child must not delay the answer.
         site.set_hook(r#"sleep 600 & echo "{\"comment\": \"$$\"}""#);
         let first = site.run_ok(&submit).await;
         assert_eq!(site.run_ok(&submit).await, first);
@@ -100,13 +104,15 @@ async fn retry_returns_original_job_regardless_of_hook() {
         site.set_hook(r#"echo '{"refuse": "no more"}'"#);
         assert_eq!(site.run_ok(&submit).await, first);
     }
+    // The single job, and the workflow's two.
     assert_eq!(site.run_ok("berth jobs -o name").await.lines().count(), 3);
 }
 
 #[tokio::test]
 async fn slow_hook_runs_once_per_submission_in_a_burst() {
     let site = TestSite::start(TlsMode::Off, Some("5s")).await;
-    // Two consecutive runs of the hook exceed the client's request timeout.
+    // At most 16 hooks run at once, so the 17th submission must wait for a turn. Two consecutive runs of the hook
+    // exceed the client's request timeout.
     site.set_hook("sleep 3.1");
     site.run_ok("seq 17 | xargs -P17 -I@ berth submit job.toml --timeout 100s")
         .await;

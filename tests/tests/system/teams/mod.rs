@@ -14,13 +14,16 @@ use serde_json::Value;
 
 use crate::harness::{TlsMode, single_master};
 
+/// How [`TestSite::run`] reports the exit code for a command that is not permitted.
+const NOT_PERMITTED_STATUS: &str = "status: 77";
+
 /// One master and one node. With TLS, `berth` runs as an admin, and the shell function `ada` runs it as a submitter.
 struct TestSite {
     cluster: TestCluster,
 }
 
 impl TestSite {
-    /// A submit hook is configured only if `hook_timeout` is given.
+    /// Also writes `job.toml`, a held job. A submit hook is configured only if `hook_timeout` is given.
     async fn start(tls: TlsMode, hook_timeout: Option<&str>) -> Self {
         let cluster = TestCluster::prepare(single_master(1)).await.unwrap();
         let mut site = Self { cluster };
@@ -85,6 +88,7 @@ impl TestSite {
         self.run(script).await.expect(script)
     }
 
+    /// Repeats a script until it succeeds.
     async fn wait_until(&self, script: &str) {
         wait::until(script, DEADLINE, async || self.run(script).await)
             .await
@@ -129,6 +133,7 @@ async fn owners_cannot_override_admin_holds_and_priorities() {
     site.assert_fails("ada release 1", "admin").await;
     site.assert_fails("ada update 1 --priority 5", "admin")
         .await;
+    // An admin may do both, and `--for-owner` places a hold that the owner may release.
     site.run_ok("berth update 1 --priority 5; berth hold --for-owner 1; ada release 1; berth hold 1; berth release 1").await;
 }
 
@@ -152,9 +157,11 @@ async fn job_requeued_by_admin_keeps_owner_and_team() {
         assert_eq!(job["user"], "bob");
         assert_eq!(job["spec"]["booking"]["account"], "vision");
         if tls == TlsMode::On {
+            // The audit log names bob as the submitter, and the admin under `via`.
             site.wait_until(r#"grep Jobs/Submit audit | grep '"who":"bob"' | grep '"via":"'"#)
                 .await;
-            site.assert_fails("ada requeue 1", "status: 77").await;
+            site.assert_fails("ada requeue 1", NOT_PERMITTED_STATUS)
+                .await;
             site.assert_fails(
                 "berth cert revoke submitter bob; berth requeue 1",
                 "cannot be resubmitted as its owner bob",
@@ -171,6 +178,7 @@ async fn team_filter_includes_subteams() {
         "for team in lab ads 'vision --parent lab'; do berth team set $team --members '*'; done",
     )
     .await;
+    // Job 1 belongs to `lab`, and jobs 2, 4 and 6 to its subteam. Listings show the newest first.
     for team in ["lab", "vision", "ads", "vision", "ads", "vision", "ads"] {
         site.run_ok(&format!("berth submit job.toml --team {team}"))
             .await;
@@ -234,12 +242,13 @@ async fn teams_and_usage_survive_a_restart_and_a_restore() {
     let before = snapshot(&site).await;
     let (usage, budget, _) = &before;
     let gpu_hours = &usage[0]["gpu_hours"];
+    // The job held one GPU for at least a second.
     assert!(gpu_hours.as_f64().unwrap() >= 1.0 / 3600.0, "{before:?}");
     assert_eq!(*gpu_hours, budget["spent_gpu_hours"]);
 
-    for restores in [false, true] {
+    for from_backup in [false, true] {
         site.cluster.kill_master(1);
-        if restores {
+        if from_backup {
             let master = site.cluster.master(1).unwrap();
             std::fs::remove_dir_all(&master.data_dir).unwrap();
             site.run_ok(&format!(
@@ -263,12 +272,13 @@ mod smoke {
     async fn site_file_applies_atomically_and_deletes_only_with_prune() {
         let site = TestSite::start(TlsMode::On, None).await;
         site.write("site.toml", SITE_FILE);
+        // Like `diff`, `config diff` exits with 1 if there are differences.
         site.assert_fails(
             "berth config diff site.toml",
             "status: 1\n+ default_teams.ada",
         )
         .await;
-        site.assert_fails("ada config apply site.toml", "status: 77")
+        site.assert_fails("ada config apply site.toml", NOT_PERMITTED_STATUS)
             .await;
         site.run_ok("berth config apply site.toml; berth config diff site.toml --prune")
             .await;
@@ -280,6 +290,7 @@ mod smoke {
             assert_eq!(site.run_ok(script).await, "no changes");
         }
 
+        // Pruning with an empty file, or deleting a team that is in use, fails and changes nothing.
         site.assert_fails("berth config apply /dev/null --prune", "the file is empty")
             .await;
         site.run_ok("ada submit job.toml").await;
@@ -290,11 +301,13 @@ mod smoke {
             .await;
         assert_eq!(site.run_ok("berth config export").await, exported);
 
+        // Concurrent changes to one team must not overwrite each other.
         site.run_ok("seq 8 | xargs -P8 -n1 berth team set research --add-members")
             .await;
         let teams = site.run_json("berth teams").await;
         let members = &teams["teams"][0]["settings"]["members"];
         assert_eq!(members.as_array().unwrap().len(), 8);
+        // An unknown GPU model is only a warning.
         let output = site
             .run_ok("berth qos set high --limit gpus:x9=1 2>&1")
             .await;
@@ -326,6 +339,7 @@ mod smoke {
             ..GroupSpec::default()
         });
 
+        // Act as the Kubernetes bridge, and report that n1 has room and matches the pod's selector.
         let mut pods = PodsClient::new(site.cluster.client().unwrap().channel(0));
         let kubelet = KubeletStatus {
             cluster: "k".into(),
@@ -347,6 +361,7 @@ mod smoke {
             .await
         };
 
+        // Pods are submitted as the user `kube:NAMESPACE`, who is not in any team yet.
         site.set_hook(r#"echo '{"comment": "seen"}'"#);
         site.run_ok("berth team set vision --members ada").await;
         let error = submit().await.unwrap_err();
