@@ -133,7 +133,7 @@ impl DemoTask {
         // The GPU time that the readings cover.
         let read_ms = step_count * STEP_MS * self.gpus.len() as u64;
         let usage = v1::Usage {
-            sampled_ms: read_ms,
+            read_ms,
             busy_ms: read_ms * self.util_pct(now_ms) / 100,
             peak_pct: self.util_pct(now_ms) as u32,
             busy_gpus: self.gpus.len() as u32,

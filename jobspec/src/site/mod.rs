@@ -52,7 +52,7 @@ impl fmt::Display for SiteFileErrors {
             write!(f, ", of which these are the first")?;
         }
         for LocatedError { line, error } in self.0.iter().take(MAX_SHOWN_ERRORS) {
-            match line {
+            match *line {
                 UNKNOWN_LINE => write!(f, "\n  {error}")?,
                 _ => write!(f, "\n  line {line}: {error}")?,
             }

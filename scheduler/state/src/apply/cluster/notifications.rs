@@ -54,7 +54,7 @@ fn with_failed_elements(job: &Job, outcome: FinalOutcome) -> Option<String> {
         }
     };
     let listed: Vec<_> = progress
-        .failed
+        .first_failures
         .iter()
         .take(MAX_LISTED_ELEMENTS)
         .map(element)
