@@ -218,7 +218,7 @@ scenarios! {
     "gpu-vanished": vanished_gpu, start,
         "a GPU disappears under a running job: it is noticed, and the job runs elsewhere";
     "slow-rank": straggler_detection, start,
-        "ranks of a training gang are slowed down in four ways: each is named within 10 steps, with the cause";
+        "ranks of a training gang are slowed down in five ways: each is named within 10 steps, with the cause";
     "slow-rank-cured": straggler_mitigation, start,
         "a slow rank gets less of each batch, one with a bad link moves: most of the lost pace comes back";
     "hang": hang, start,
