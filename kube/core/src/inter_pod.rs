@@ -14,7 +14,7 @@ use crate::Bridge;
 use crate::job::TaskPod;
 use crate::pod_request::PodSelector;
 use crate::read::affinity::{PodAffinityRules, PodAffinityTerm, PodLabels};
-use crate::read::hints::RequiredTopology;
+use crate::read::hints::{ColocatedPods, RequiredTopology};
 use crate::read::node::{HOSTNAME, KubeNode, WITHIN_KEY_PREFIX};
 use crate::read::pod::Pod;
 use crate::read::workload::GangId;
@@ -260,13 +260,16 @@ impl Bridge {
             .filter(|name| self.is_shared_in_gang(pod, name));
         let by_claims = shared.map(|name| RequiredTopology {
             key: HOSTNAME.into(),
-            set: Some(format!("ResourceClaim {name}")),
+            set: ColocatedPods::Named(format!("ResourceClaim {name}")),
         });
         hinted
             .chain(by_claims)
             .map(|RequiredTopology { key, set }| RequiredTopology {
                 key,
-                set: set.or_else(|| Some(pod.role().into())),
+                set: match set {
+                    ColocatedPods::SameRole => ColocatedPods::from_name(pod.role()),
+                    other => other,
+                },
             })
             .collect()
     }

@@ -12,7 +12,7 @@ use crate::Bridge;
 use crate::explain::PendingReason;
 use crate::pod_request::{GpuRequestMode, PodRequest, PodSelector};
 use crate::read::claim::whole_gpu_count;
-use crate::read::hints::ACCOUNTING_KEYS;
+use crate::read::hints::{QOS_KEY, QUEUE_KEY, TEAM_KEY};
 use crate::read::pod::Pod;
 use crate::read::workload::GangId;
 use crate::steer::SteeringPlan;
@@ -245,12 +245,11 @@ impl Bridge {
         pods: &[(Arc<Pod>, PodRequest)],
     ) -> Result<PodAccounting, PendingReason> {
         let mut common = PodAccounting::default();
-        let [queue_key, team_key, qos_key] = ACCOUNTING_KEYS;
         for (pod, _) in pods {
             let named = self.accounting(pod);
-            merge_name(queue_key, &mut common.queue, named.queue)?;
-            merge_name(team_key, &mut common.team, named.team)?;
-            merge_name(qos_key, &mut common.qos, named.qos)?;
+            merge_name(QUEUE_KEY, &mut common.queue, named.queue)?;
+            merge_name(TEAM_KEY, &mut common.team, named.team)?;
+            merge_name(QOS_KEY, &mut common.qos, named.qos)?;
         }
         Ok(common)
     }

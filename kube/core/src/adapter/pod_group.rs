@@ -10,7 +10,8 @@ use crate::BridgeSettings;
 use crate::read::amounts::ResourceAmounts;
 use crate::read::api::{self, Quantities};
 use crate::read::hints::{
-    PACKING_ADVICE, PRIORITY_ADVICE, RequiredTopology, SchedulingHints, VOLCANO_QUEUE,
+    ColocatedPods, PACKING_ADVICE, PRIORITY_ADVICE, RequiredTopology, SchedulingHints,
+    VOLCANO_QUEUE,
 };
 use crate::read::owner::{Object, WorkloadOwner, objects, read_as};
 use crate::read::workload::{GangMember, metadata_value};
@@ -96,7 +97,7 @@ impl OwnerAdapter for PodGroupAdapter {
         for topology in constraints.topology.unwrap_or_default() {
             hints.topologies.push(RequiredTopology {
                 key: topology.key.unwrap_or_default(),
-                set: Some(format!("PodGroup {}", metadata.name)),
+                set: ColocatedPods::Named(format!("PodGroup {}", metadata.name)),
             });
             hints.has_group_topology = true;
         }

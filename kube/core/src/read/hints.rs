@@ -1,16 +1,22 @@
 //! Scheduling hints in the labels and annotations of a pod or its owner, including hints for other schedulers that
 //! Berth ignores.
 
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use berth_types::pod_workload::PodAccounting;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
+use self::KeySupport::{Accepted, Ignored};
 use super::{ObjectKind, api};
 use crate::BridgeSettings;
 
-/// The label or annotation keys of [`PodAccounting`], in the same order.
-pub(crate) const ACCOUNTING_KEYS: [&str; 3] = ["berth/queue", "berth/team", "berth/qos"];
+pub(crate) const QUEUE_KEY: &str = "berth/queue";
+pub(crate) const TEAM_KEY: &str = "berth/team";
+pub(crate) const QOS_KEY: &str = "berth/qos";
+/// The label or annotation keys of [`PodAccounting`].
+pub(crate) const ACCOUNTING_KEYS: [&str; 3] = [QUEUE_KEY, TEAM_KEY, QOS_KEY];
 /// These keys have no effect as labels.
 const ANNOTATION_ONLY_KEYS: [&str; 3] = ["berth/gang", "berth/expected", "berth/within"];
 pub(crate) const VOLCANO_QUEUE: &str = "scheduling.volcano.sh/queue-name";
@@ -24,64 +30,89 @@ const FOREIGN_QUEUE_KEYS: [&str; 6] = [
 ];
 const PODSET_TOPOLOGY: &str = "kueue.x-k8s.io/podset-required-topology";
 const GANG_TOPOLOGY: &str = "kai.scheduler/topology-required-placement";
-/// The prefix of [`RequiredTopology::set`] for a Job with an exclusive topology domain.
+/// Starts the name of a [`ColocatedPods::ExclusiveJob`].
 const EXCLUSIVE_JOB_PREFIX: &str = "Job ";
 
 pub(crate) const PACKING_ADVICE: &str = "Berth places a gang as compactly as it can";
 pub(crate) const PRIORITY_ADVICE: &str = "set the pod's spec.priorityClassName";
-/// Key prefixes, each with advice for the user. The first match wins. Empty advice marks a key that is honoured or
-/// requests nothing.
-const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
-    ("kueue.x-k8s.io/podset-preferred-topology", PACKING_ADVICE),
+
+/// How Berth treats a label or annotation that is meant for another scheduler.
+enum KeySupport {
+    /// The key is honoured, or requests nothing.
+    Accepted,
+    /// The key has no effect. Holds advice for the user.
+    Ignored(&'static str),
+}
+
+/// The key prefixes of other schedulers. The longest match wins.
+const FOREIGN_KEY_PREFIXES: [(&str, KeySupport); 29] = [
+    // Kueue
+    (
+        "kueue.x-k8s.io/podset-preferred-topology",
+        Ignored(PACKING_ADVICE),
+    ),
     (
         "kueue.x-k8s.io/podset-slice-required-topology",
-        "make each slice a gang with a required topology",
+        Ignored("make each slice a gang with a required topology"),
     ),
-    ("kueue.x-k8s.io/priority-class", PRIORITY_ADVICE),
+    ("kueue.x-k8s.io/priority-class", Ignored(PRIORITY_ADVICE)),
     (
         "kueue.x-k8s.io/max-exec-time-seconds",
-        "set activeDeadlineSeconds",
+        Ignored("set activeDeadlineSeconds"),
     ),
-    ("priorityClassName", PRIORITY_ADVICE),
+    // KAI
+    ("priorityClassName", Ignored(PRIORITY_ADVICE)),
     (
         "pod-group-name",
-        "name a PodGroup by the label scheduling.x-k8s.io/pod-group",
+        Ignored("name a PodGroup by the label scheduling.x-k8s.io/pod-group"),
     ),
-    ("kai.scheduler/topology-preferred-placement", PACKING_ADVICE),
-    ("kai.scheduler/topology", ""),
+    (
+        "kai.scheduler/topology-preferred-placement",
+        Ignored(PACKING_ADVICE),
+    ),
+    ("kai.scheduler/topology", Accepted),
     (
         "kai.scheduler/segment-",
-        "make each segment a gang with a required topology",
+        Ignored("make each segment a gang with a required topology"),
     ),
     (
         "kai.scheduler/preemptibility",
-        "choose a QOS with berth/qos",
+        Ignored("choose a QOS with berth/qos"),
     ),
-    ("kai.scheduler/node-pool", "use a nodeSelector"),
-    ("kai.scheduler/", "only KAI reads it"),
-    ("volcano.sh/preemptable", "choose a QOS with berth/qos"),
-    ("volcano.sh/jdb-", "use a PodDisruptionBudget"),
+    ("kai.scheduler/node-pool", Ignored("use a nodeSelector")),
+    ("kai.scheduler/", Ignored("only KAI reads it")),
+    ("gpu-fraction-", Ignored("only KAI reads it")),
+    // Volcano
+    (
+        "volcano.sh/preemptable",
+        Ignored("choose a QOS with berth/qos"),
+    ),
+    ("volcano.sh/jdb-", Ignored("use a PodDisruptionBudget")),
     (
         "volcano.sh/numa-topology-policy",
-        "configure the kubelet's topology manager",
+        Ignored("configure the kubelet's topology manager"),
     ),
-    ("volcano.sh/network-topology-", "use berth/within"),
+    ("volcano.sh/network-topology-", Ignored("use berth/within")),
     (
         "volcano.sh/task-topology-",
-        "use a required podAffinity or podAntiAffinity",
+        Ignored("use a required podAffinity or podAntiAffinity"),
     ),
-    ("volcano.sh/task-priority", PRIORITY_ADVICE),
-    ("volcano.sh/task-", ""),
-    ("volcano.sh/job-", ""),
-    ("volcano.sh/template-uid", ""),
-    ("volcano.sh/", "only Volcano reads it"),
-    ("scheduling.volcano.sh/group-name", ""),
-    ("scheduling.volcano.sh/", "only Volcano reads it"),
-    ("yunikorn.apache.org/", "only YuniKorn reads it"),
-    ("nvidia.com/use-gpu", "use a nodeSelector"),
-    ("nvidia.com/nouse-gpu", "use a required nodeAffinity"),
-    ("hami.io/", "only HAMi reads it"),
-    ("gpu-fraction-", "only KAI reads it"),
+    ("volcano.sh/task-priority", Ignored(PRIORITY_ADVICE)),
+    ("volcano.sh/task-", Accepted),
+    ("volcano.sh/job-", Accepted),
+    ("volcano.sh/template-uid", Accepted),
+    ("volcano.sh/", Ignored("only Volcano reads it")),
+    ("scheduling.volcano.sh/group-name", Accepted),
+    ("scheduling.volcano.sh/", Ignored("only Volcano reads it")),
+    // YuniKorn
+    ("yunikorn.apache.org/", Ignored("only YuniKorn reads it")),
+    // HAMi
+    ("nvidia.com/use-gpu", Ignored("use a nodeSelector")),
+    (
+        "nvidia.com/nouse-gpu",
+        Ignored("use a required nodeAffinity"),
+    ),
+    ("hami.io/", Ignored("only HAMi reads it")),
 ];
 
 /// A co-location constraint: the pods of a gang that have equal constraints share a topology domain.
@@ -89,11 +120,70 @@ const IGNORED_KEY_PREFIXES: [(&str, &str); 29] = [
 pub(crate) struct RequiredTopology {
     /// The node label whose values name the domains.
     pub(crate) key: String,
-    /// Distinguishes sets of pods that may be in different domains. `None` stands for the pod's role, and the empty
-    /// name for the whole gang.
-    pub(crate) set: Option<String>,
+    pub(crate) set: ColocatedPods,
 }
 
+/// Which pods of a gang share a domain. Different sets may be in different domains.
+///
+/// Sets are compared and serialised by name, which is part of a selector's identity.
+#[derive(Clone)]
+pub(crate) enum ColocatedPods {
+    /// The pods with the same role. Replaced by the role's name once the pod is known.
+    SameRole,
+    WholeGang,
+    /// The pods of a JobSet's Job that has a domain to itself.
+    ExclusiveJob(String),
+    /// The pods of a role, a Kueue pod set group, a PodGroup or a shared claim.
+    Named(String),
+}
+
+impl ColocatedPods {
+    /// The inverse of [`Self::name`], so that a name from a user cannot stand for two different sets.
+    pub(crate) fn from_name(name: &str) -> Self {
+        match name.strip_prefix(EXCLUSIVE_JOB_PREFIX) {
+            Some(job) => Self::ExclusiveJob(job.into()),
+            None if name.is_empty() => Self::WholeGang,
+            None => Self::Named(name.into()),
+        }
+    }
+
+    fn name(&self) -> Option<Cow<'_, str>> {
+        match self {
+            Self::SameRole => None,
+            Self::WholeGang => Some(Cow::Borrowed("")),
+            Self::ExclusiveJob(job) => Some(Cow::Owned(format!("{EXCLUSIVE_JOB_PREFIX}{job}"))),
+            Self::Named(name) => Some(Cow::Borrowed(name.as_str())),
+        }
+    }
+}
+
+impl PartialEq for ColocatedPods {
+    fn eq(&self, other: &Self) -> bool {
+        self.name() == other.name()
+    }
+}
+
+impl Eq for ColocatedPods {}
+
+impl PartialOrd for ColocatedPods {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for ColocatedPods {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.name().cmp(&other.name())
+    }
+}
+
+impl Serialize for ColocatedPods {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        self.name().as_deref().serialize(out)
+    }
+}
+
+/// What a pod or its owner asks for in accounting and topology, and which of its requests Berth ignores.
 #[derive(Default, PartialEq)]
 pub(crate) struct SchedulingHints {
     pub(crate) accounting: PodAccounting,
@@ -111,18 +201,21 @@ impl RequiredTopology {
     pub(crate) fn exclusive(key: &str, job: &str) -> Self {
         Self {
             key: key.into(),
-            set: Some(format!("{EXCLUSIVE_JOB_PREFIX}{job}")),
+            set: ColocatedPods::ExclusiveJob(job.into()),
         }
     }
 
     pub(crate) fn exclusive_job(&self) -> Option<&str> {
-        self.set.as_ref()?.strip_prefix(EXCLUSIVE_JOB_PREFIX)
+        let ColocatedPods::ExclusiveJob(job) = &self.set else {
+            return None;
+        };
+        Some(job)
     }
 
     pub(super) fn whole_gang(key: String) -> Self {
         Self {
             key,
-            set: Some(String::new()),
+            set: ColocatedPods::WholeGang,
         }
     }
 }
@@ -131,10 +224,12 @@ impl RequiredTopology {
 fn ignored_keys(meta: &api::Metadata, settings: &BridgeSettings) -> BTreeSet<String> {
     let mut ignored = BTreeSet::new();
     for key in meta.labels.keys().chain(meta.annotations.keys()) {
-        let mut prefixes = IGNORED_KEY_PREFIXES.iter();
+        let longest_match = FOREIGN_KEY_PREFIXES
+            .iter()
+            .filter(|(prefix, _)| key.starts_with(prefix))
+            .max_by_key(|(prefix, _)| prefix.len());
         // Queue keys are reported separately, and only if they name a different queue from the pod's.
-        if let Some((_, advice)) = prefixes.find(|(prefix, _)| key.starts_with(prefix))
-            && !advice.is_empty()
+        if let Some((_, Ignored(advice))) = longest_match
             && !FOREIGN_QUEUE_KEYS.contains(&key.as_str())
             && !settings.queue_labels.contains(key)
         {
@@ -159,11 +254,14 @@ impl SchedulingHints {
 
     fn read(meta: &api::Metadata, settings: &BridgeSettings) -> Self {
         let value = |key: &str| meta.label_or_annotation(key).map(String::from);
-        let [queue, team, qos] = ACCOUNTING_KEYS.map(value);
-        let queue = queue.or_else(|| settings.queue_labels.iter().find_map(|key| value(key)));
+        let queue =
+            value(QUEUE_KEY).or_else(|| settings.queue_labels.iter().find_map(|key| value(key)));
         let podset = value(PODSET_TOPOLOGY).map(|key| RequiredTopology {
             key,
-            set: value("kueue.x-k8s.io/podset-group-name"),
+            set: match value("kueue.x-k8s.io/podset-group-name") {
+                Some(name) => ColocatedPods::from_name(&name),
+                None => ColocatedPods::SameRole,
+            },
         });
         let owner_keys =
             ObjectKind::watched_and_fetched().filter_map(|kind| kind.rules().topology_key);
@@ -172,7 +270,11 @@ impl SchedulingHints {
             .filter_map(value)
             .map(RequiredTopology::whole_gang);
         Self {
-            accounting: PodAccounting { queue, team, qos },
+            accounting: PodAccounting {
+                queue,
+                team: value(TEAM_KEY),
+                qos: value(QOS_KEY),
+            },
             topologies: gang.chain(podset).collect(),
             has_group_topology: false,
             foreign_queues: FOREIGN_QUEUE_KEYS

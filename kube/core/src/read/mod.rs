@@ -13,6 +13,7 @@ pub(crate) mod node_constraints;
 pub(crate) mod owner;
 pub(crate) mod pod;
 pub(crate) mod rendezvous;
+mod shell;
 pub(crate) mod volume;
 pub(crate) mod workload;
 

@@ -4,12 +4,10 @@
 //! A value that cannot be determined is assumed to involve them: half a gang can deadlock, while a needless gang only
 //! waits longer.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use serde_json::Value;
-
-use super::api::{Container, Variable};
+use super::api::Container;
+use super::shell::{ShellVariables, command_words, env_value, parse_reference};
 
 /// A container that mentions none of these has no rendezvous.
 const KEYWORDS: [&str; 7] = [
@@ -21,11 +19,6 @@ const KEYWORDS: [&str; 7] = [
     "machine_rank",
     "coordinator_address",
 ];
-/// Stands for a value that is known only at run time.
-const UNKNOWN: &str = "?";
-/// Bounds the expansion of variables that refer to each other.
-const MAX_DEPTH: u32 = 4;
-const MAX_VALUE_CHARS: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RendezvousSetting {
@@ -73,99 +66,12 @@ impl RendezvousSetting {
     }
 }
 
-/// Parses `$NAME`, `$(NAME)` or `${NAME:-DEFAULT}` at the start of a word. Returns the name, the default and the rest
-/// of the word.
-fn parse_reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
-    let word = word.strip_prefix('$')?;
-    let Some(inner) = word.strip_prefix(['{', '(']) else {
-        let end = word.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let (name, rest) = word.split_at(end.unwrap_or(word.len()));
-        return Some((name, None, rest));
-    };
-    let (inner, rest) = inner.split_once(['}', ')'])?;
-    Some(match inner.split_once(":-") {
-        Some((name, default)) => (name, Some(default), rest),
-        None => (inner, None, rest),
-    })
-}
-
-fn env_value(variable: &Variable) -> String {
-    let field = variable.value_from["fieldRef"]["fieldPath"].as_str();
-    match (&variable.value, field) {
-        // The pod's own address or name keeps a rendezvous within the pod, as `localhost` does.
-        (_, Some("status.podIP" | "metadata.name")) => "localhost".into(),
-        (Value::String(text), _) => text.trim().into(),
-        _ => UNKNOWN.into(),
-    }
-}
-
-/// The words of a command line or script, without comments and quotes. Each `=` and each end of a statement is a word.
-fn command_words(container: &Container) -> Vec<String> {
-    let parts = container.command.iter().chain(&container.args).map(|part| {
-        let lines = part
-            .lines()
-            .filter(|line| !line.trim_start().starts_with('#'));
-        Vec::from_iter(lines).join("\n")
-    });
-    let text = Vec::from_iter(parts)
-        .join(" ")
-        .replace("\\\n", " ")
-        .replace("$(hostname -i)", "localhost")
-        .replace(":=", ":-")
-        .replace(['"', '\''], "")
-        .replace(['[', ']', ','], " ")
-        .replace(['\n', ';', '&'], " ; ")
-        .replace('=', " = ");
-    text.split_whitespace().map(String::from).collect()
-}
-
-struct ShellVariables<'c> {
-    /// Values by name. A variable that is assigned different values is [`UNKNOWN`], since a script may branch.
-    values: BTreeMap<&'c str, String>,
-    /// True if no ConfigMap or Secret adds more variables.
-    is_complete: bool,
-}
-
-impl<'c> ShellVariables<'c> {
-    /// Expands a variable reference at the start of `word`.
-    fn expand(&self, word: &str) -> String {
-        self.expand_at_depth(word, 0)
-    }
-
-    fn expand_at_depth(&self, word: &str, depth: u32) -> String {
-        if depth >= MAX_DEPTH {
-            return word.into();
-        }
-        let Some((name, default, rest)) = parse_reference(word) else {
-            return word.into();
-        };
-        let value = match self.values.get(name) {
-            Some(value) => value,
-            None if name.eq_ignore_ascii_case("hostname") => "localhost",
-            None if self.is_complete => default.unwrap_or(UNKNOWN),
-            None => UNKNOWN,
-        };
-        let value = self.expand_at_depth(value, depth + 1);
-        format!("{value:.MAX_VALUE_CHARS$}{rest}")
-    }
-
-    fn assign(&mut self, name: &'c str, value: &str) {
-        let current = self.values.entry(name).or_insert_with(|| value.into());
-        if current != value {
-            *current = UNKNOWN.into();
-        }
-    }
-}
-
 /// Every rendezvous setting of a container, with its value.
 fn rendezvous_settings(
     container: &Container,
     words: &[String],
 ) -> Vec<(RendezvousSetting, String)> {
-    let mut variables = ShellVariables {
-        values: BTreeMap::new(),
-        is_complete: container.env_from.is_empty(),
-    };
+    let mut variables = ShellVariables::new(container);
     let mut settings = Vec::new();
     for variable in &container.env {
         let value = variables.expand(&env_value(variable));
@@ -235,7 +141,7 @@ pub(crate) fn spans_pods(container: &Container) -> bool {
     let one_node = all_values(RendezvousSetting::Nodes, is_one);
     let one_process = all_values(RendezvousSetting::WorldSize, is_one);
     let loopback = all_values(RendezvousSetting::Address, is_loopback);
-    let is_first_node = all_values(RendezvousSetting::NodeRank, |rank| rank == "0") != Some(false);
+    let is_first_node = all_values(RendezvousSetting::NodeRank, |rank| rank == "0").unwrap_or(true);
     let is_standalone = words.iter().any(|word| word == "--standalone")
         || container
             .env
@@ -243,22 +149,30 @@ pub(crate) fn spans_pods(container: &Container) -> bool {
             .any(|variable| variable.name == "PET_STANDALONE" && variable.value == "1");
 
     // A definite node count decides. Failing that, signs of a single process do, and then the address.
-    let is_local = match (one_node, loopback) {
-        (Some(true), _) => true,
-        _ if all_values(RendezvousSetting::Nodes, allows_one) == Some(false) => false,
-        (None, _) if is_standalone || one_process == Some(true) => true,
-        (_, Some(is_loopback)) => is_loopback && is_first_node,
-        // The node count is unknown, or a range that starts at one.
-        (Some(false), None) => is_standalone && is_first_node,
-        // With neither a node count nor an address, any setting that might involve other pods counts.
-        (None, None) => {
-            is_first_node
-                && one_process.is_none()
-                && container.env_from.is_empty()
-                && settings
-                    .iter()
-                    .all(|(setting, _)| *setting != RendezvousSetting::Other)
-        }
-    };
-    !is_local
+    if one_node == Some(true) {
+        return false;
+    }
+    if all_values(RendezvousSetting::Nodes, allows_one) == Some(false) {
+        return true;
+    }
+    // Any node count that remains is unknown, or a range that starts at one.
+    let has_node_count = one_node.is_some();
+    if !has_node_count && (is_standalone || one_process == Some(true)) {
+        return false;
+    }
+    if !is_first_node {
+        return true;
+    }
+    if let Some(is_loopback) = loopback {
+        return !is_loopback;
+    }
+    if has_node_count {
+        return !is_standalone;
+    }
+    // With neither a node count nor an address, any setting that might involve other pods counts.
+    one_process.is_some()
+        || !container.env_from.is_empty()
+        || settings
+            .iter()
+            .any(|(setting, _)| *setting == RendezvousSetting::Other)
 }
