@@ -136,7 +136,7 @@ fn full_name(user: &str) -> String {
 pub(super) async fn config_if_reachable(
     host: &CommandHost,
 ) -> (Option<SiteConfig>, Vec<TaskIsolation>) {
-    let nodes = async { host.any_client().ok()?.nodes().await.ok() };
+    let nodes = async { host.fail_fast_query_client().ok()?.nodes().await.ok() };
     let (config, nodes) = tokio::join!(
         timeout(REACHABLE_TIMEOUT, fetch_config(host)),
         timeout(REACHABLE_TIMEOUT, nodes)

@@ -42,51 +42,6 @@ pub(super) struct SlurmAllocation {
     pub(super) node_names: Vec<String>,
 }
 
-/// Inlines the nodes listed in `--nodefile`, or in a `--nodelist` or `--exclude` that is a path.
-pub(super) fn with_nodefile(mut options: SlurmOptions) -> SlurmResult<SlurmOptions> {
-    for (target, sources) in [
-        ("nodelist", &["nodelist", "nodefile"][..]),
-        ("exclude", &["exclude"][..]),
-    ] {
-        let listed = options.last_of(sources);
-        let Some((_, file)) =
-            listed.filter(|(name, text)| *name == "nodefile" || text.contains('/'))
-        else {
-            continue;
-        };
-        let text = berth_host::read_small_text(file)
-            .or_else(|error| fail(format!("Unable to read the nodes in {file}: {error}")))?;
-        options = options.with(target, &parse_nodefile(&text).join(","));
-    }
-    Ok(options)
-}
-
-/// Lists the nodes in a file, in which `#` starts a comment and `node*3` repeats a node.
-fn parse_nodefile(text: &str) -> Vec<&str> {
-    let words = text
-        .lines()
-        .filter_map(|line| line.split('#').next())
-        .flat_map(str::split_whitespace)
-        .flat_map(|word| word.split(','));
-    let mut nodes = Vec::new();
-    for word in words {
-        if let Some((node, times)) = word.split_once('*')
-            && let Ok(times) = times.parse::<u16>()
-        {
-            nodes.extend(std::iter::repeat_n(node, times.into()));
-        } else if !word.is_empty() {
-            nodes.push(word);
-        }
-    }
-    nodes
-}
-
-/// Merges the options of all components. Those of earlier components take precedence.
-pub(super) fn job_wide_options(components: &[SlurmOptions]) -> SlurmOptions {
-    let last_to_first = components.iter().rev();
-    last_to_first.fold(SlurmOptions::default(), SlurmOptions::overridden_by)
-}
-
 pub(super) fn single_job_workflow(spec: JobSpec, after: Vec<NamedDependency>) -> WorkflowSpec {
     WorkflowSpec {
         name: String::new(),
@@ -115,22 +70,17 @@ pub(super) fn dependencies(draft: &JobDraft) -> Vec<NamedDependency> {
     after
 }
 
-/// Resolves node addresses to names, and drops `--tmp` if no node declares scratch space.
-async fn fit_to_nodes(client: &Client, draft: &mut JobDraft) -> Result<(), Error> {
-    let mut ignores_tmp = false;
-    if draft.has_tmp {
-        let nodes = client.nodes().await?;
-        ignores_tmp = nodes.iter().all(|node| node.spec.counted.get(SCRATCH) == 0);
+/// Drops `--tmp` if no node declares scratch space.
+async fn drop_unsupported_tmp(client: &Client, draft: &mut JobDraft) -> Result<(), Error> {
+    if !draft.has_tmp {
+        return Ok(());
     }
-    if ignores_tmp {
+    let nodes = client.nodes().await?;
+    if nodes.iter().all(|node| node.spec.counted.get(SCRATCH) == 0) {
         draft
             .caveats
             .push("--tmp is ignored: no node declares `scratch`".to_owned());
-    }
-    for group in &mut draft.spec.groups {
-        super::nodes::resolve(client, &mut group.nodes).await?;
-        super::nodes::resolve(client, &mut group.exclude_nodes).await?;
-        if ignores_tmp {
+        for group in &mut draft.spec.groups {
             let counted = group.resources.counted.as_map().clone().into_iter();
             group.resources.counted = counted.filter(|(name, _)| name != SCRATCH).collect();
         }
@@ -151,10 +101,14 @@ pub(super) async fn submit(
     mut after: Vec<NamedDependency>,
 ) -> Result<(JobId, Vec<String>), Error> {
     host.warn(&draft.warnings);
-    fit_to_nodes(client, &mut draft).await?;
+    drop_unsupported_tmp(client, &mut draft).await?;
+    for group in &mut draft.spec.groups {
+        super::nodes::resolve(client, &mut group.nodes).await?;
+        super::nodes::resolve(client, &mut group.exclude_nodes).await?;
+    }
     after.extend(dependencies(&draft));
     let mut workflow = single_job_workflow(draft.spec, after);
-    let accepted = match client.submit_workflow(None, &workflow).await {
+    let result = match client.submit_workflow(None, &workflow).await {
         // Slurm, too, runs a job whose mail it cannot send.
         Err(Error::Api(error)) if rejects_only_notifications(&error) => {
             // Warn only on a terminal: clients parse the job id from stdout and stderr merged.
@@ -164,9 +118,9 @@ pub(super) async fn submit(
             Arc::make_mut(&mut workflow.jobs[0].spec).notify = None;
             client.submit_workflow(None, &workflow).await
         }
-        accepted => accepted,
+        result => result,
     };
-    let id = accepted?.jobs[0];
+    let id = result?.jobs[0];
     // The job is already accepted, so a failure of this lookup is ignored.
     if warnings::may_round_gpus(&workflow.jobs[0].spec)
         && let Ok(job) = client.job(id).await
@@ -178,14 +132,14 @@ pub(super) async fn submit(
 
 /// Formats Berth's reason, followed by `prefix` and Slurm's message for it.
 pub(super) fn submission_error(error: Error, prefix: &str, options: &SlurmOptions) -> SlurmError {
-    let (message, partition) = match &error {
+    let (message, partition_message) = match &error {
         Error::Api(error) => (
             error_messages::for_submission(error),
             error_messages::for_unknown_partition(error),
         ),
         _ => (error_messages::UNREACHABLE, None),
     };
-    let reason = partition.unwrap_or_default() + &describe_failure(&error.into());
+    let reason = partition_message.unwrap_or_default() + &describe_failure(&error.into());
     if options.has("test-only") {
         SlurmError::bare(format!("{reason}\nallocation failure: {message}"))
     } else {

@@ -107,7 +107,7 @@ impl CommandHost {
         Ok(self.outage_tolerant(self.context.client_for_job(&job.to_string())?))
     }
 
-    /// Returns a client with the user's certificate.
+    /// Returns a client with the user's certificate. Inside a task it tolerates outages.
     pub(super) fn client(&self) -> SlurmResult<Client> {
         Ok(self.outage_tolerant(self.context.client()?))
     }
@@ -121,14 +121,16 @@ impl CommandHost {
     }
 
     /// Returns a client for calls that need no particular identity. Inside a job it uses the job's certificate.
-    pub(super) fn any_client(&self) -> SlurmResult<Client> {
-        let job = self.env_var("BERTH_JOB_ID").unwrap_or_default();
-        Ok(self.context.client_for_job(&job)?)
+    pub(super) fn fail_fast_query_client(&self) -> SlurmResult<Client> {
+        match self.env_var("BERTH_JOB_ID") {
+            Some(job) => Ok(self.context.client_for_job(&job)?),
+            None => Ok(self.context.client()?),
+        }
     }
 
-    /// Like [`Self::any_client`], but tolerates outages inside a task.
+    /// Like [`Self::fail_fast_query_client`], but tolerates outages inside a task.
     pub(super) fn query_client(&self) -> SlurmResult<Client> {
-        Ok(self.outage_tolerant(self.any_client()?))
+        Ok(self.outage_tolerant(self.fail_fast_query_client()?))
     }
 
     /// Prints each line on stderr, prefixed with the command's name.

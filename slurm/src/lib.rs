@@ -11,6 +11,7 @@ mod args;
 mod host;
 mod import;
 mod job_ids;
+mod job_options;
 mod nodes;
 mod query;
 mod relay;

@@ -21,7 +21,7 @@ pub(super) async fn resolve_filter(
     let Some(mut names) = options.parse_with(filter, values::nodes)? else {
         return Ok(options);
     };
-    resolve(&host.any_client()?, &mut names).await?;
+    resolve(&host.fail_fast_query_client()?, &mut names).await?;
     Ok(options.with(filter, &names.join(",")))
 }
 
@@ -33,7 +33,7 @@ pub(super) async fn resolve_settings(
     for list in settings.node_lists() {
         let mut names = values::nodes(list).unwrap_or_default();
         if names.iter().any(|name| is_loopback_address(name)) {
-            resolve(&host.any_client()?, &mut names).await?;
+            resolve(&host.fail_fast_query_client()?, &mut names).await?;
             *list = names.join(",");
         }
     }

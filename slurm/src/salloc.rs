@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::allocation::{self, SlurmAllocation};
 use super::host::CommandHost;
+use super::job_options::{job_wide_options, with_nodefile};
 use super::{SlurmResult, fail, parse_components};
 
 pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
@@ -20,9 +21,9 @@ pub(super) async fn run(host: &CommandHost, words: &[String]) -> SlurmResult {
     let inherited = SALLOC.parse_env("SALLOC_", ALLOCATION_VARIABLES, &|name| host.env_var(name));
     let merged = explicit
         .iter()
-        .map(|options| allocation::with_nodefile(inherited.clone().overridden_by(options)))
+        .map(|options| with_nodefile(inherited.clone().overridden_by(options)))
         .collect::<SlurmResult<Vec<_>>>()?;
-    let options = allocation::job_wide_options(&merged);
+    let options = job_wide_options(&merged);
     let name = if options.has("no-shell") {
         "no-shell"
     } else {

@@ -21,6 +21,7 @@ use berth_types::{
 };
 
 use super::host::{CommandHost, parse_environ};
+use super::job_options::{job_wide_options, with_nodefile};
 use super::{EarlyExit, SlurmResult, allocation, fail, parse_components, print};
 use crate::context::GlobalArgs;
 use crate::failure::CliError;
@@ -170,9 +171,9 @@ fn draft_from_script(
         let component = from_script
             .overridden_by(&inherited)
             .overridden_by(&from_args);
-        merged.push(allocation::with_nodefile(component)?);
+        merged.push(with_nodefile(component)?);
     }
-    let options = allocation::job_wide_options(&merged);
+    let options = job_wide_options(&merged);
     host.log_options(&merged);
 
     let caller = host.caller_context()?;

@@ -247,7 +247,7 @@ async fn ping(host: &CommandHost, options: &SlurmOptions) -> SlurmResult {
         .first()
         .and_then(|master| master.rsplit_once(':'))
         .map_or("", |(name, _)| name);
-    let is_up = host.any_client()?.queues().await.is_ok();
+    let is_up = host.fail_fast_query_client()?.queues().await.is_ok();
     let state = if is_up { "UP" } else { "DOWN" };
     let text = if options.has("json") {
         let record = serde_json::json!({"hostname": name, "pinged": state, "responding": is_up});

@@ -15,6 +15,7 @@ use berth_types::{AllocationKind, ErrorKind, IndexRanges, JobId, JobView, StepEx
 use super::allocation::{self, SlurmAllocation};
 use super::host::CommandHost;
 use super::job_ids::{expand_job_ids, resolve_current_job};
+use super::job_options::with_nodefile;
 use super::relay::SrunStep;
 use super::{SlurmResult, fail, fail_bare, parse_args, print_result};
 
@@ -119,7 +120,7 @@ async fn apply_constraint(
     let Some(features) = options.parse_with("constraint", values::features)? else {
         return Ok(options.clone());
     };
-    let options = allocation::with_nodefile(options.clone())?;
+    let options = with_nodefile(options.clone())?;
     let nodes = client.nodes().await?;
     let lacking = nodes.iter().filter(|node| {
         allocation.node_names.contains(&node.spec.name)
@@ -206,7 +207,7 @@ async fn run_in_new_job(
         let options = options_from_env(&program.options, &variable)
             .overridden_by(&inherited)
             .overridden_by(&program.options);
-        merged.push(allocation::with_nodefile(options)?);
+        merged.push(with_nodefile(options)?);
     }
     host.log_options(&merged);
 
@@ -416,12 +417,12 @@ fn lay_out_part(
             env.get(name).or(suffixed).cloned()
         }
     };
-    let inherited = allocation::with_nodefile(options_from_env(explicit, &variable))?;
+    let inherited = with_nodefile(options_from_env(explicit, &variable))?;
     let request = StepRequest {
         job: allocation.job.id,
         component,
         names: &allocation.node_names[component.first_rank as usize..][..component.hosts.len()],
-        explicit: &allocation::with_nodefile(explicit.clone())?,
+        explicit: &with_nodefile(explicit.clone())?,
         inherited: &inherited,
     };
     Ok(request.lay_out(command.to_vec())?)
