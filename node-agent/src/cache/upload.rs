@@ -17,6 +17,8 @@ use crate::task::directories;
 impl NodeCache {
     /// Unpacks the upload and returns the working directory. A later attempt reuses the directory as the earlier one
     /// left it.
+    ///
+    /// `user` is the Berth user whose chunks the leader holds. `account` is the Unix account that will own the files.
     pub(crate) fn unpack(
         &self,
         user: &str,
@@ -24,26 +26,27 @@ impl NodeCache {
         job_dir: &Path,
         account: Option<&UnixAccount>,
     ) -> Result<PathBuf, PrepareError> {
-        let root = job_dir.join(format!("work-{:.8}", upload.sha256));
-        let partial = root.join("part");
-        let dir = root.join("upload");
-        let name = format!("upload:{}", upload.sha256);
+        let owned_dir = job_dir.join(format!("work-{:.8}", upload.sha256));
+        let staging_dir = owned_dir.join("part");
+        let work_dir = owned_dir.join("upload");
+        let item_name = format!("upload:{}", upload.sha256);
         // Holding the item's lock also keeps the job's tasks from unpacking at the same time.
-        let guard = self.obtain_item(name, Some(&upload.sha256), |destination| {
+        let guard = self.obtain_item(item_name, Some(&upload.sha256), |destination| {
             self.download_chunks(user, upload, destination)
         })?;
-        directories::create_owned(&root, account).map_err(disk_error)?;
+        directories::create_owned(&owned_dir, account).map_err(disk_error)?;
         let archive = File::open(guard.path()).map_err(disk_error)?;
+        // The archive and the directory are under the user's control, so write with only their permissions.
         let unpacked = as_account(account, || {
-            if dir.exists() {
+            if work_dir.exists() {
                 return Ok(());
             }
-            directories::remove(&partial)?;
-            tar::Archive::new(BufReader::new(archive)).unpack(&partial)?;
-            std::fs::rename(&partial, &dir)
+            directories::remove(&staging_dir)?;
+            tar::Archive::new(BufReader::new(archive)).unpack(&staging_dir)?;
+            std::fs::rename(&staging_dir, &work_dir)
         });
         unpacked.flatten().map_err(PrepareError::job_error)?;
-        Ok(dir)
+        Ok(work_dir)
     }
 
     /// Downloads the archive from the leader: first the index chunk, and then the chunks that it lists.
@@ -53,8 +56,9 @@ impl NodeCache {
         upload: &DirectoryUpload,
         destination: &Path,
     ) -> Result<(), PrepareError> {
-        let mut remaining = upload.bytes.min(MAX_UPLOAD_BYTES);
-        self.store.evict_to_fit(remaining, remaining)?;
+        let mut remaining_bytes = upload.bytes.min(MAX_UPLOAD_BYTES);
+        // Nothing is written yet, so the whole archive must fit both in the store and in the free disk space.
+        self.store.evict_to_fit(remaining_bytes, remaining_bytes)?;
         let get_chunks = |names: &[String]| {
             let names = v1::ChunkNames {
                 user: user.to_owned(),
@@ -68,7 +72,7 @@ impl NodeCache {
         let index = get_chunks(std::slice::from_ref(&upload.index))?.concat();
         for names in chunk::parse_index(&index).chunks(MAX_GET_CHUNKS) {
             for data in get_chunks(names)? {
-                remaining = remaining
+                remaining_bytes = remaining_bytes
                     .checked_sub(data.len() as u64)
                     .ok_or_else(|| PrepareError::job_error("it is larger than the job says"))?;
                 file.write_all(&data).map_err(disk_error)?;

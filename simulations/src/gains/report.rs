@@ -21,12 +21,16 @@ const DOUBLING_SPEEDUP: f64 = 1.6;
 type TrialResults = BTreeMap<GainsTrial, TrialResult>;
 type StressLimits = BTreeMap<(ComparedScheduler, StressAxis), StressLimit>;
 
+struct MeasuredGain {
+    text: String,
+    meets_claim: bool,
+}
+
 /// A row of the table.
 struct ClaimedGain {
     claim: &'static str,
-    /// The formatted value, and whether it meets the claim. `None` if jobs did not finish, or a limit is outside the
-    /// search range.
-    measured: Option<(String, bool)>,
+    /// `None` if jobs did not finish, or a limit is outside the search range.
+    measured: Option<MeasuredGain>,
     definition: String,
     /// The value follows mostly from [`DOUBLING_SPEEDUP`], which no run has measured.
     is_assumed: bool,
@@ -38,7 +42,10 @@ impl ClaimedGain {
         Self {
             claim,
             // Adding zero turns -0 into 0.
-            measured: measured.map(|gain| (format!("{:.0} %", gain.round() + 0.0), gain >= target)),
+            measured: measured.map(|gain| MeasuredGain {
+                text: format!("{:.0} %", gain.round() + 0.0),
+                meets_claim: gain >= target,
+            }),
             definition: definition.to_owned(),
             is_assumed: false,
         }
@@ -47,9 +54,9 @@ impl ClaimedGain {
     fn row(&self) -> String {
         let (measured, verdict) = match &self.measured {
             None => ("-", "not measured"),
-            Some((measured, false)) => (measured.as_str(), "falls short"),
-            Some((measured, true)) if self.is_assumed => (measured.as_str(), "assumed, not shown"),
-            Some((measured, true)) => (measured.as_str(), "met"),
+            Some(gain) if !gain.meets_claim => (gain.text.as_str(), "falls short"),
+            Some(gain) if self.is_assumed => (gain.text.as_str(), "assumed, not shown"),
+            Some(gain) => (gain.text.as_str(), "met"),
         };
         markdown_row(&[self.claim, measured, verdict])
     }
@@ -63,7 +70,7 @@ fn reduction(plain: Option<f64>, berth: Option<f64>) -> Option<f64> {
 fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedGain> {
     let plain = results[&GainsTrial::Recorded(Plain)];
     let berth = results[&GainsTrial::Recorded(Berth)];
-    let limit = |side, axis| limits[&(side, axis)].percent.map(f64::from);
+    let limit = |scheduler, axis| limits[&(scheduler, axis)].percent.map(f64::from);
     let reduction_at = |axis| reduction(limit(Plain, axis), limit(Berth, axis));
     let (_, max_load) = StressAxis::Load.range();
     let (_, min_nodes) = StressAxis::Nodes.range();
@@ -106,7 +113,8 @@ fn workload_gains(results: &TrialResults, limits: &StressLimits) -> Vec<ClaimedG
 
 /// The gains in hyperparameter search time, with early stopping under Berth only and under both schedulers.
 fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
-    let hours = |side, stopping| results[&GainsTrial::Search(side, stopping)].mean_search_hours;
+    let hours =
+        |scheduler, stopping| results[&GainsTrial::Search(scheduler, stopping)].mean_search_hours;
     let berth_hours = hours(Berth, EarlyStopping::On);
     let definition = format!(
         "Mean duration of {SEARCHES} hyperparameter searches among the other jobs, each with {TRIALS} one-hour trials on {WORKERS} \
@@ -130,18 +138,19 @@ fn search_gains(results: &TrialResults) -> [ClaimedGain; 2] {
 }
 
 /// The speed of a job that runs alone, relative to one node without faults.
-fn speed(results: &TrialResults, side: ComparedScheduler, nodes: u32) -> Option<f64> {
+fn speed(results: &TrialResults, scheduler: ComparedScheduler, nodes: u32) -> Option<f64> {
     // The simulated job has the same duration at every size, so it measures only losses. The speedup is assumed.
-    let hours = results[&GainsTrial::Gang(side, nodes)].mean_completion_hours?;
+    let hours = results[&GainsTrial::Gang(scheduler, nodes)].mean_completion_hours?;
     let efficiency = (GANG_DAYS * 24) as f64 / hours;
     Some(efficiency * DOUBLING_SPEEDUP.powf(f64::from(nodes).log2()))
 }
 
 fn scaling_gains(results: &TrialResults) -> [ClaimedGain; 2] {
-    let ratio = |side, nodes, base_nodes| {
-        Some(speed(results, side, nodes)? / speed(results, side, base_nodes)?)
+    let ratio = |scheduler, nodes, base_nodes| {
+        Some(speed(results, scheduler, nodes)? / speed(results, scheduler, base_nodes)?)
     };
-    let loss = |side| ratio(side, 8, 4).map(|speedup| 100.0 * (1.0 - speedup / 2.0));
+    let loss = |scheduler| ratio(scheduler, 8, 4).map(|speedup| 100.0 * (1.0 - speedup / 2.0));
+    let assumed_loss = 100.0 * (1.0 - DOUBLING_SPEEDUP / 2.0);
     let losses = loss(Berth).zip(loss(Plain));
     let speedup = ratio(Berth, 8, 1);
     [
@@ -149,17 +158,23 @@ fn scaling_gains(results: &TrialResults) -> [ClaimedGain; 2] {
             claim: "no loss of efficiency from 4 to 8 nodes",
             measured: losses.map(|(berth, plain)| {
                 let text = format!("{berth:.1} % lost (plain: {plain:.1} %)");
-                (text, berth <= 0.0)
+                MeasuredGain {
+                    text,
+                    meets_claim: berth <= 0.0,
+                }
             }),
             definition: format!(
                 "Per-node speed of one job that runs alone for {GANG_DAYS} days. Twice the nodes are assumed to be {DOUBLING_SPEEDUP} times \
-                 as fast, which alone loses 20 %. Only the losses to faults and slow GPUs are simulated."
+                 as fast, which alone loses {assumed_loss:.0} %. Only the losses to faults and slow GPUs are simulated."
             ),
             is_assumed: true,
         },
         ClaimedGain {
             claim: "3 to 12 times the speed of one node",
-            measured: speedup.map(|speedup| (format!("{speedup:.1} times"), speedup >= 3.0)),
+            measured: speedup.map(|speedup| MeasuredGain {
+                text: format!("{speedup:.1} times"),
+                meets_claim: speedup >= 3.0,
+            }),
             definition: "The same job on 8 nodes and on one, under the same assumption.".to_owned(),
             is_assumed: true,
         },
@@ -181,21 +196,25 @@ fn describe_setup(bench: &GainsBench<'_>) -> String {
     });
     let changes = options.resizing.changes.to_possible_value();
     format!(
-        "## What is simulated\n\nEverything: {} recorded jobs over {:.1} days on {} GPUs, run through Berth's own state machine \
+        "## What is simulated\n\nEverything: {jobs} recorded jobs over {span_days:.1} days on {gpus} GPUs, run through Berth's own state machine \
          and planner. Nothing here has run on a GPU. Only the costs of standby restarts and in-place resizes were measured on real \
-         processes, on CPUs (`make restarts`).\n\n- Plain (the baseline): first come, first served with backfill, fixed job sizes \
+         processes, on CPUs (`make restarts`).\n\n\
+         - Plain (the baseline): first come, first served with backfill, fixed job sizes \
          and restarts from periodic checkpoints. Services get a static partition, sized in hindsight to miss 1 % of requests. The \
-         baseline also detects slow GPUs.\n- Berth: `{}` with GPU lending, `--changes {}`, and autoscaled services. {} % of the \
-         jobs are assumed to be {DOUBLING_SPEEDUP} times as fast with twice their GPUs.\n- On both sides {}.\n- Faults are {faults}. This \
-         is one random sample of them, with seed {}.\n",
-        config.trace.jobs.len(),
-        days(bench.span_ms.end - bench.span_ms.start),
-        config.cluster.milligpu() / 1_000,
-        bench.options.policy,
-        changes.as_ref().map_or("", |value| value.get_name()),
-        options.resizing.growing,
-        options.costs,
-        bench.options.seed
+         baseline also detects slow GPUs.\n\
+         - Berth: `{policy}` with GPU lending, `--changes {changes}`, and autoscaled services. {growing} % of the \
+         jobs are assumed to be {DOUBLING_SPEEDUP} times as fast with twice their GPUs.\n\
+         - On both sides {costs}.\n\
+         - Faults are {faults}. This \
+         is one random sample of them, with seed {seed}.\n",
+        jobs = config.trace.jobs.len(),
+        span_days = days(bench.span_ms.end - bench.span_ms.start),
+        gpus = config.cluster.milligpu() / 1_000,
+        policy = bench.options.policy,
+        changes = changes.as_ref().map_or("", |value| value.get_name()),
+        growing = options.resizing.growing,
+        costs = options.costs,
+        seed = bench.options.seed
     )
 }
 
@@ -209,37 +228,47 @@ fn comparison_table(results: &TrialResults) -> String {
         "GPU-hours of services",
         "requests missed",
     ]);
-    for side in [Plain, Berth] {
-        let result = results[&GainsTrial::Recorded(side)];
-        let services = result
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
+    for scheduler in [Plain, Berth] {
+        let result = results[&GainsTrial::Recorded(scheduler)];
+        let service_hours = result
             .services
-            .map(|usage| format!("{:.0} | {:.2} %", usage.gpu_hours, 100.0 * usage.miss_rate));
+            .map(|usage| format!("{:.0}", usage.gpu_hours));
+        let missed = result
+            .services
+            .map(|usage| format!("{:.2} %", 100.0 * usage.miss_rate));
         let completion = result
             .mean_completion_hours
             .map(|hours| format!("{hours:.2}"));
-        text += &format!(
-            "| {side:?} | {} | {:.1} % | {:.0} | {:.0} | {} |\n",
-            completion.as_deref().unwrap_or("-"),
-            100.0 * result.utilisation,
-            result.gpu_hours_of_jobs,
-            result.gpu_hours_lost,
-            services.as_deref().unwrap_or("- | -")
-        );
+        text += &markdown_row(&[
+            format!("{scheduler:?}"),
+            or_dash(completion),
+            format!("{:.1} %", 100.0 * result.utilisation),
+            format!("{:.0}", result.gpu_hours_of_jobs),
+            format!("{:.0}", result.gpu_hours_lost),
+            or_dash(service_hours),
+            or_dash(missed),
+        ]);
     }
     text
 }
 
 fn draw_plots(results: &TrialResults, limits: &StressLimits) -> anyhow::Result<[SvgPlot; 3]> {
     let curves = |axis| {
-        [Plain, Berth].map(|side| (format!("{side:?}"), limits[&(side, axis)].points.clone()))
+        [Plain, Berth].map(|scheduler| {
+            (
+                format!("{scheduler:?}"),
+                limits[&(scheduler, axis)].points.clone(),
+            )
+        })
     };
     let load = curves(StressAxis::Load);
     let nodes = curves(StressAxis::Nodes);
-    let speeds = [Plain, Berth].map(|side| {
+    let speeds = [Plain, Berth].map(|scheduler| {
         let points = GANG_NODES
             .iter()
-            .filter_map(|nodes| Some((f64::from(*nodes), speed(results, side, *nodes)?)));
-        (format!("{side:?}"), points.collect())
+            .filter_map(|nodes| Some((f64::from(*nodes), speed(results, scheduler, *nodes)?)));
+        (format!("{scheduler:?}"), points.collect())
     });
     let draw = |name: &str, title: &str, x_label: &str, y_label: &str, curves: &[NamedSeries]| {
         anyhow::Ok(SvgPlot {

@@ -12,7 +12,7 @@ use crate::args::{MastersAction, MastersArgs};
 use crate::console::note;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult};
-use crate::local::cluster::{remove_master, start_joining_master};
+use crate::local::cluster as local_cluster;
 use crate::show::cluster;
 
 /// How long the old master may stay a member once the new one is a voter.
@@ -47,7 +47,7 @@ pub(crate) async fn run(context: &CommandContext, args: MastersArgs) -> CliResul
 async fn remove(context: &CommandContext, client: &Client, id: u64) -> Result<(), CliError> {
     let text = client.remove_master(id).await?;
     if let Some(dir) = local_cluster_dir(context, id)? {
-        remove_master(&dir, id)?;
+        local_cluster::remove_master(&dir, id)?;
     }
     let value = json!({ "id": id.to_string(), "text": text });
     context.printer.print_message(&text, value, &id.to_string())
@@ -57,40 +57,39 @@ async fn remove(context: &CommandContext, client: &Client, id: u64) -> Result<()
 async fn replace(
     context: &CommandContext,
     client: &Client,
-    id: u64,
+    old_id: u64,
     new_id: Option<u64>,
     address: Option<String>,
 ) -> Result<(), CliError> {
     let masters = client.masters().await?;
-    let Some(old) = masters.iter().find(|m| m.id.0 == id) else {
+    let Some(old_master) = masters.iter().find(|m| m.id.0 == old_id) else {
         return Err(CliError::NotFound {
-            message: format!("there is no master {id}"),
+            message: format!("there is no master {old_id}"),
             hint: "`berth masters` lists all of them".into(),
         });
     };
-    let largest = masters.iter().map(|m| m.id.0).max().unwrap_or(id);
-    let new = new_id.unwrap_or(largest + 1);
-    let local_dir = local_cluster_dir(context, id)?;
+    let largest = masters.iter().map(|m| m.id.0).max().unwrap_or(old_id);
+    let new_id = new_id.unwrap_or(largest + 1);
+    let local_dir = local_cluster_dir(context, old_id)?;
     let address = match (address, &local_dir) {
         (Some(address), _) => address,
-        (None, Some(dir)) => start_joining_master(dir, new)?.address,
-        (None, None) => old.info.address.clone(),
+        (None, Some(dir)) => local_cluster::start_joining_master(dir, new_id)?.address,
+        (None, None) => old_master.info.address.clone(),
     };
 
-    let text = client.add_master(new, &address, Some(id)).await?;
+    let text = client.add_master(new_id, &address, Some(old_id)).await?;
     if let Some(dir) = &local_dir {
-        wait_until_replaced(client, id, new).await?;
-        remove_master(dir, id)?;
+        complete_replacement(client, old_id, new_id).await?;
+        local_cluster::remove_master(dir, old_id)?;
     } else {
         note(&format!(
-            "start the new master at {address} with `id = {new}`, `join = true` and the running masters as `[[masters]]` in its configuration"
+            "start the new master at {address} with `id = {new_id}`, `join = true` and the running masters as `[[masters]]` in its configuration"
         ));
     }
-    let value =
-        json!({ "old": id.to_string(), "id": new.to_string(), "address": address, "text": text });
+    let value = json!({ "old": old_id.to_string(), "id": new_id.to_string(), "address": address, "text": text });
     context
         .printer
-        .print_message(&text, value, &new.to_string())
+        .print_message(&text, value, &new_id.to_string())
 }
 
 /// The local cluster's directory, if the master is one of its processes.
@@ -102,22 +101,21 @@ fn local_cluster_dir(context: &CommandContext, id: u64) -> Result<Option<PathBuf
     Ok(cluster.masters.iter().any(|m| m.id == id).then_some(dir))
 }
 
-/// Waits until the new master is a voter and the old one has left.
-async fn wait_until_replaced(client: &Client, old: u64, new: u64) -> Result<(), CliError> {
+/// Waits until the new master is a voter and the old one has left. Removes the old one from Raft if it lingers.
+async fn complete_replacement(client: &Client, old_id: u64, new_id: u64) -> Result<(), CliError> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut voter_since = None;
     loop {
         let masters = client.masters().await?;
-        let is_voter = masters.iter().any(|m| m.id.0 == new && m.voter);
-        if is_voter && !masters.iter().any(|m| m.id.0 == old) {
+        let is_voter = masters.iter().any(|m| m.id.0 == new_id && m.voter);
+        if is_voter && !masters.iter().any(|m| m.id.0 == old_id) {
             return Ok(());
         }
-        // Below cluster version 18, a new leader forgets the replacement, so remove an old master that lingers.
-        let since = *voter_since.get_or_insert_with(Instant::now);
+        // Before release 0.5 (`RELEASE_0_5`), a new leader forgets the replacement and never removes the old master.
         if !is_voter {
             voter_since = None;
-        } else if since.elapsed() > HANDOVER_TIMEOUT {
-            match client.remove_master(old).await {
+        } else if voter_since.get_or_insert_with(Instant::now).elapsed() > HANDOVER_TIMEOUT {
+            match client.remove_master(old_id).await {
                 Ok(_) => {}
                 // The leader has just removed it itself.
                 Err(error) if error.is_api_error(ErrorKind::NotFound) => {}
@@ -128,7 +126,7 @@ async fn wait_until_replaced(client: &Client, old: u64, new: u64) -> Result<(), 
         if Instant::now() > deadline {
             let seconds = CATCH_UP_TIMEOUT.as_secs();
             return Err(CliError::local(
-                format!("master {new} has not caught up after {seconds} s"),
+                format!("master {new_id} has not caught up after {seconds} s"),
                 "look at `berth masters` and at its log; it keeps catching up in the background",
             ));
         }

@@ -4,8 +4,8 @@ use berth_planner::estimate::WorkerConfiguration;
 
 use super::master::{TestMaster, gang};
 
-fn master_with(policy: &str, nodes: &[u16]) -> TestMaster {
-    TestMaster::new(crate::policy(policy), nodes)
+fn master_with(policy: &str, gpus_per_node: &[u16]) -> TestMaster {
+    TestMaster::new(crate::policy(policy), gpus_per_node)
 }
 
 #[test]
@@ -17,8 +17,11 @@ fn estimate_matches_the_speed_that_a_job_reports() {
     master.submit(gang("other", 4, 4));
     master.advance(1_000);
 
-    let view = master.last_snapshot.take().expect("a round has run");
-    let estimate = view.estimates.get(&job).expect("the job has an estimate");
+    let snapshot = master.last_snapshot.take().expect("a round has run");
+    let estimate = snapshot
+        .estimates
+        .get(&job)
+        .expect("the job has an estimate");
     let speed = estimate.speed.as_ref().expect("the speed was measured");
     let configuration = |nodes, workers| WorkerConfiguration {
         gpu_model: "a100",
@@ -33,27 +36,51 @@ fn estimate_matches_the_speed_that_a_job_reports() {
     assert!(smaller.is_none_or(|smaller| smaller < goodput));
     assert!(speed.goodput(&configuration(2, 4)).unwrap() > goodput);
     assert!(!estimate.is_starting);
-    let record = estimate.history.as_ref().expect("progress was reported");
+    let history = estimate.history.as_ref().expect("progress was reported");
     let elapsed_s = 41.0;
-    assert!((record.progress / true_speed / elapsed_s - 1.0).abs() < 0.05);
-    assert_eq!(view.estimates.len(), 1, "a pending job has no estimate");
+    assert!((history.progress / true_speed / elapsed_s - 1.0).abs() < 0.05);
+    assert_eq!(snapshot.estimates.len(), 1, "a pending job has no estimate");
 }
 
 #[test]
-fn flow_grows_a_reporting_job_while_gpus_help() {
+fn flow_gives_a_lone_job_its_largest_size() {
+    struct Case {
+        reports: bool,
+        borrow: bool,
+        initial_workers: usize,
+    }
     // A job that may not be resized starts at its largest size. A job without reports grows by borrowing.
-    for (reports, borrow, initial, expected) in
-        [(true, true, 1, 4), (true, false, 4, 4), (false, true, 1, 4)]
-    {
+    let cases = [
+        Case {
+            reports: true,
+            borrow: true,
+            initial_workers: 1,
+        },
+        Case {
+            reports: true,
+            borrow: false,
+            initial_workers: 4,
+        },
+        Case {
+            reports: false,
+            borrow: true,
+            initial_workers: 1,
+        },
+    ];
+    for case in cases {
         let mut master = master_with("flow", &[4]);
-        master.reports_progress = reports;
+        master.reports_progress = case.reports;
         let mut spec = gang("bert-1", 1, 4);
-        spec.borrow = Some(borrow);
+        spec.borrow = Some(case.borrow);
         let job = master.submit(spec);
         master.advance(5_000);
-        assert_eq!(master.workers(job), initial, "before any measurement");
+        assert_eq!(
+            master.workers(job),
+            case.initial_workers,
+            "before any measurement"
+        );
         master.advance(180_000);
-        assert_eq!(master.workers(job), expected, "reports: {reports}");
+        assert_eq!(master.workers(job), 4, "reports: {}", case.reports);
     }
 }
 

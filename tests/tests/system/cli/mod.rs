@@ -1,7 +1,7 @@
 //! End-to-end tests of the CLI's human-readable and machine-readable output.
 
+mod compound_jobs;
 mod habits;
-mod order;
 mod smoke;
 mod written;
 

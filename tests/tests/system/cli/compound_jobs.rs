@@ -14,8 +14,17 @@ use crate::harness::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workflow_exit_code_ignores_skipped_jobs() {
     let cluster = small_cluster().await;
-    let text = "command = 'true'\ncpus = 0.1\nrestart.max_restarts = 0\n[jobs.train]\narray = '0-1'\n\
-        [jobs.alarm]\nafter = 'train:failed'\n[jobs.page]\nafter = 'alarm'";
+    let text = r#"
+command = "true"
+cpus = 0.1
+restart.max_restarts = 0
+[jobs.train]
+array = "0-1"
+[jobs.alarm]
+after = "train:failed"
+[jobs.page]
+after = "alarm"
+"#;
     let file = job_file(cluster.dir(), "handled.toml", text);
     let preview = run_json(&cluster, &["submit", &file, "--dry-run"]).await;
     assert_eq!(preview["jobs"][1]["after"][0], "train:failed");
@@ -74,7 +83,13 @@ async fn step_waits_for_worker_with_slow_prolog() {
     }
     cluster.start_all().await.unwrap();
     let text = format!(
-        "allocation = true\nworkers = 2\ngpus = 2\ncommand = '{} run echo here'\nrestart.max_restarts = 0\n",
+        r#"
+allocation = true
+workers = 2
+gpus = 2
+command = "{} run echo here"
+restart.max_restarts = 0
+"#,
         cluster.binaries().berth.display()
     );
     let file = job_file(cluster.dir(), "allocation.toml", &text);
@@ -84,6 +99,7 @@ async fn step_waits_for_worker_with_slow_prolog() {
     }
 }
 
+/// The tests that `make test` runs too. `.config/nextest.toml` selects them by this module's name.
 mod smoke {
     use super::*;
 
@@ -99,7 +115,7 @@ mod smoke {
 name = "sweep"
 array = "1-6%2"
 cpus = 0.1
-command = "echo index $BERTH_ARRAY_INDEX lr $LR; test $BERTH_ARRAY_INDEX != 2 || exit 5; exec sleep 600"
+command = "echo index $BERTH_ARRAY_INDEX; test $BERTH_ARRAY_INDEX != 2 || exit 5; exec sleep 600"
 [restart]
 max_restarts = 0
 "#;
@@ -114,7 +130,7 @@ max_restarts = 0
         let failed = run_json(&cluster, &["job", &element(2)]).await;
         assert_eq!(failed["outcome"]["exit_code"], 5);
         let logs = run_ok(&cluster, &["logs", &element(2)]).await;
-        assert_eq!(logs, "index 2 lr\n");
+        assert_eq!(logs, "index 2\n");
 
         // Cancel running and pending elements together, which leaves only element 6.
         run_ok(&cluster, &["limit", &id, "3"]).await;
