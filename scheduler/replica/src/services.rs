@@ -46,8 +46,9 @@ pub(crate) struct ServiceManager {
     outcomes: OutcomesByReplica,
     usage: KeyUsageBuffer,
     polled_ms: u64,
-    /// When replicas were last stopped to free GPUs for each service.
-    released_ms: BTreeMap<ServiceName, u64>,
+    /// When replicas were last released to free GPUs for each service. No more are released for it until
+    /// `release_idle_replicas` expires its entry, after `RELEASE_EVERY_MS`.
+    release_cooldowns: BTreeMap<ServiceName, u64>,
     /// A cache for reads, which each gateway report and tick clears.
     view: OnceCell<Arc<ServicesView>>,
 }

@@ -65,7 +65,7 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
 
 /// The idle replicas to release so that `waiting` fits; empty if they do not suffice. Only its group with the most GPUs
 /// per worker is considered. `spare` is how many replicas each service can lose.
-pub(super) fn select_victims<'s>(
+pub(super) fn select_for_release<'s>(
     state: &State,
     waiting: &Job,
     idle: &[&'s Job],
@@ -123,14 +123,14 @@ impl Leader<'_> {
         let state = self.state;
         let now_ms = self.clock.steady_ms;
         self.services
-            .released_ms
+            .release_cooldowns
             .retain(|_, at_ms| now_ms.abs_diff(*at_ms) < RELEASE_EVERY_MS);
         if state.cluster_version < REQUESTS_SINCE {
             return;
         }
         for name in state.services.keys() {
             if self.services.gateways.queued_requests(name) == 0
-                || self.services.released_ms.contains_key(name)
+                || self.services.release_cooldowns.contains_key(name)
             {
                 continue;
             }
@@ -147,7 +147,7 @@ impl Leader<'_> {
                     && (!needs_quota || job.spec.queue == waiting.spec.queue)
                     && state.is_preemptible(&job.spec) != Some(false)
             });
-            let victims = select_victims(state, waiting, &idle, spare);
+            let victims = select_for_release(state, waiting, &idle, spare);
             let chosen: Vec<_> = victims.iter().map(|replica| replica.id).collect();
             for replica in &chosen {
                 let command = ServiceCommand::Release {
@@ -157,7 +157,7 @@ impl Leader<'_> {
                 self.proposals.push(Command::Serve(command), None);
             }
             if !chosen.is_empty() {
-                self.services.released_ms.insert(name.clone(), now_ms);
+                self.services.release_cooldowns.insert(name.clone(), now_ms);
                 // Handle one service per call, so that the next does not count on the same replicas.
                 return;
             }
