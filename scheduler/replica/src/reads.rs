@@ -120,7 +120,7 @@ impl PreparedRead {
             }
             Request::ListJobs(filter) => lists::cost(state, filter),
             Request::ListNodes | Request::Overview(_) => ReadCost::for_records(state.nodes.len()),
-            Request::ListMessages { .. } => ReadCost::for_records(state.outbox.waiting.len()),
+            Request::ListMessages { .. } => ReadCost::for_records(state.outbox.unsent.len()),
             Request::ListHoldings(_)
             | Request::Report { .. }
             | Request::GetTeamUsage { .. }

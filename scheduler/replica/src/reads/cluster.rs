@@ -69,7 +69,7 @@ impl ReadSnapshot {
     }
 
     fn notifications_after(&self, after: u64) -> Response {
-        let later = self.state.outbox.waiting.range(after.saturating_add(1)..);
+        let later = self.state.outbox.unsent.range(after.saturating_add(1)..);
         let page = later.take(MAX_PAGE_SIZE as usize);
         Response::Messages(
             page.map(|(_, notification)| notification.as_ref().clone())

@@ -18,9 +18,9 @@ pub struct NotificationOutbox {
     /// Every user who has requested notifications, even for a single job.
     #[serde(with = "persistent::map")]
     pub users: OrdMap<String, SubscriptionView>,
-    /// Unsent notifications by id.
-    #[serde(with = "persistent::map")]
-    pub waiting: OrdMap<u64, Arc<Notification>>,
+    /// Keyed by id.
+    #[serde(rename = "waiting", with = "persistent::map")]
+    pub unsent: OrdMap<u64, Arc<Notification>>,
     #[serde(rename = "numbered")]
     pub last_id: u64,
 }

@@ -79,7 +79,7 @@ fn apply_all(script: &mut LifecycleScript, commands: Vec<Command>) -> ApplyOutpu
 
 /// Returns the kind and job of each unsent notification.
 fn queued(script: &LifecycleScript) -> Vec<String> {
-    let waiting = script.state.outbox.waiting.values();
+    let waiting = script.state.outbox.unsent.values();
     waiting
         .map(|message| format!("{} {}", message.kind, message.job.unwrap_or(JobId(0))))
         .collect()

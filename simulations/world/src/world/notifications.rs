@@ -118,7 +118,7 @@ impl ChaosSim<'_> {
 
     /// Checks notifications and recorded metrics once all jobs have ended.
     pub(super) fn check_notifications(&self) -> CheckResult {
-        let waiting = self.latest.state.outbox.waiting.values().map(Arc::as_ref);
+        let waiting = self.latest.state.outbox.unsent.values().map(Arc::as_ref);
         let unseen = waiting.filter(|message| !self.sender.seen.contains_key(&message.id));
         let messages: Vec<_> = self.sender.seen.values().chain(unseen).collect();
         for job in self.checkers.finished.all().map(|done| &done.job) {

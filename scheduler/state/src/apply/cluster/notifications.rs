@@ -150,7 +150,7 @@ impl Transition<'_> {
     /// Takes a notification out of the outbox. An empty `error` means that it was delivered.
     fn record_delivery(&mut self, id: u64, error: &str) {
         let now = self.now();
-        let Some(notification) = self.state.outbox.waiting.remove(&id) else {
+        let Some(notification) = self.state.outbox.unsent.remove(&id) else {
             return;
         };
         if let Some(subscription) = self.subscription_mut(&notification.user) {
@@ -186,7 +186,7 @@ impl Transition<'_> {
                 None
             };
         for address in addresses {
-            let is_full = self.state.outbox.waiting.len() >= MAX_NOTIFICATIONS;
+            let is_full = self.state.outbox.unsent.len() >= MAX_NOTIFICATIONS;
             let Some(subscription) = self.subscription_mut(user) else {
                 return;
             };
@@ -209,7 +209,7 @@ impl Transition<'_> {
                 failed_job,
             };
             outbox
-                .waiting
+                .unsent
                 .insert(notification.id, Arc::new(notification));
         }
     }
