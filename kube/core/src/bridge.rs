@@ -307,7 +307,7 @@ impl Bridge {
     fn apply_sync(&mut self, mut sync: PodSync) {
         self.query = PodQuery {
             changed_after: sync.version,
-            reasons_from: sync.more_reasons,
+            reasons_from: sync.next_reasons_from,
         };
         // What is reported about a node depends on what the masters support.
         self.cache.dirty.all_nodes |= self.supports_workloads != sync.supports_workloads;
@@ -334,9 +334,9 @@ impl Bridge {
             self.cache.dirty.nodes.insert(node.name.clone());
             self.agents.insert(node.name.clone(), node);
         }
-        for (id, code, text) in sync.reasons {
-            if self.jobs.contains_key(&id) {
-                self.explanations.reasons.insert(id, (code, text));
+        for reason in sync.reasons {
+            if self.jobs.contains_key(&reason.job) {
+                self.explanations.reasons.insert(reason.job, reason);
             }
         }
     }

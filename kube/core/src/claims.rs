@@ -292,7 +292,7 @@ impl Bridge {
         let placement = self.placement_of(&pod.uid);
         let is_ours = pod.member.is_some() || placement.is_some() || claim.generated_for.is_some();
         let is_released = placement.is_none_or(|(job, task)| {
-            (job.stop.is_some() || task.pod.is_late) && abandon_reason(pod, job).is_some()
+            (job.stop.is_some() || task.pod.took_over) && abandon_reason(pod, job).is_some()
         });
         is_ours && (pod.termination.is_some() || (pod.node.is_empty() && is_released))
     }

@@ -278,7 +278,7 @@ impl Bridge {
         }
         // A pod that has taken over a kept placement does not yield to the reservations of other kept placements.
         let mut inventory = match self.placement_of(&pod.uid) {
-            Some((job, task)) if !task.pod.is_late => self.unreserved_devices(node, Some(job.id)),
+            Some((job, task)) if !task.pod.took_over => self.unreserved_devices(node, Some(job.id)),
             _ => self.device_inventory(node, TakenBy::AnyPod),
         };
         inventory.allocate(requests)

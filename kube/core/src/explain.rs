@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::pods::PodJob;
+use berth_types::pods::{PodJob, PodWaitReason};
 use berth_types::{ApiError, JobId, JobSpec};
 
 use crate::Bridge;
@@ -42,7 +42,7 @@ pub(crate) struct PodExplanations {
     /// True during a decision that includes a sweep.
     pub(crate) are_due: bool,
     /// The leader's reason code and text for each pending job.
-    pub(crate) reasons: BTreeMap<JobId, (String, String)>,
+    pub(crate) reasons: BTreeMap<JobId, PodWaitReason>,
     /// The results of `node_summary` in this sweep, by selector hash.
     node_summaries: BTreeMap<u64, NodeSummary>,
     /// The explanations to write at the end of this decision.
@@ -151,7 +151,10 @@ impl Bridge {
             }
         }
 
-        let Some((code, cause)) = self.explanations.reasons.get(&id).cloned() else {
+        let Some(PodWaitReason {
+            code, text: cause, ..
+        }) = self.explanations.reasons.get(&id).cloned()
+        else {
             return;
         };
         let reason = match code.as_str() {

@@ -451,7 +451,7 @@ impl Bridge {
                 colocation.retain(|topology| !topology.key.starts_with(WITHIN_KEY_PREFIX));
             }
             // The placement was made for the gang's whole spread, and late pods come in any order.
-            if task.pod.is_late {
+            if task.pod.took_over {
                 affinity.spread.clear();
             }
             // `check_node_fit` checks host anti-affinity, and has advice for a gang that cannot meet it.

@@ -106,7 +106,7 @@ impl Bridge {
             if task.has_ended {
                 continue;
             }
-            if task.pod.is_late && job.stop.is_none() && is_unbound(&pair) {
+            if task.pod.took_over && job.stop.is_none() && is_unbound(&pair) {
                 self.start_late_pod(job, rank, pair);
             }
             self.check_kubelet(job, pair);
@@ -156,7 +156,7 @@ impl Bridge {
         let pairs = pairs
             .iter()
             .copied()
-            .filter(|(task, _)| !task.pod.is_late && !task.pod.is_vacant);
+            .filter(|(task, _)| !task.pod.took_over && !task.pod.is_vacant);
         if !pairs.clone().any(|pair| is_unbound(&pair)) {
             return true;
         }
@@ -268,7 +268,8 @@ impl Bridge {
                 self.send(write);
             }
             // An admission policy might refuse one pod of a gang.
-            if job.tasks.len() > 1 && !task.pod.is_late && !self.dry_run_passed.contains(&pod.uid) {
+            if job.tasks.len() > 1 && !task.pod.took_over && !self.dry_run_passed.contains(&pod.uid)
+            {
                 is_ready = false;
                 self.send(ApiCall {
                     verb: ApiVerb::TryBind,

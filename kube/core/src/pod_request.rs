@@ -118,7 +118,7 @@ fn check_still_pending(pod: &Pod, task: &PodTask) -> Result<(), String> {
         "is gone"
     } else if !pod.is_pending() {
         "is no longer pending"
-    } else if !task.pod.is_late
+    } else if !task.pod.took_over
         && (millicpu > task.millicpu || amounts.amount("memory") > task.mem_bytes)
     {
         "requests more resources now"

@@ -85,7 +85,7 @@ impl Bridge {
 
     /// True if a task's placement waits for a pod whose load its node does not count yet.
     fn is_kept(&self, job: &PodJob, task: &PodTask) -> bool {
-        let is_in_takeover = task.pod.is_late && self.is_unaccounted(task);
+        let is_in_takeover = task.pod.took_over && self.is_unaccounted(task);
         let lacks_pod = match self.cache.pods.get(&task.pod.uid) {
             Some(pod) if pod.termination.is_some() => !pod.has_succeeded(),
             Some(_) => is_in_takeover,
@@ -95,7 +95,7 @@ impl Bridge {
             return false;
         }
         // A job reserves nothing until the pods that it was submitted with have been found to fit.
-        let mut initial = job.tasks.iter().filter(|task| !task.pod.is_late);
+        let mut initial = job.tasks.iter().filter(|task| !task.pod.took_over);
         let has_begun = initial.all(|task| !self.is_unaccounted(task));
         // A task that only lends its GPUs has no deadline, and reserves nothing.
         has_begun && (is_in_takeover || self.borrowers(task).is_empty())
@@ -132,7 +132,7 @@ impl Bridge {
             let pod = self.cache.pods.get(&task.pod.uid);
             pod.is_some_and(|pod| !pod.node.is_empty())
         };
-        if task.pod.is_late || !self.is_unaccounted(task) {
+        if task.pod.took_over || !self.is_unaccounted(task) {
             return None;
         }
         let load = self.reserved_load(&task.node, Some(job.id));

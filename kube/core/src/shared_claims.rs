@@ -122,7 +122,7 @@ impl Bridge {
         };
         // A job's epoch counts its attempts.
         let may_relocate =
-            job.tasks.len() == 1 && !task.pod.is_late && job.epoch.0 <= MAX_RELOCATION_ATTEMPTS;
+            job.tasks.len() == 1 && !task.pod.took_over && job.epoch.0 <= MAX_RELOCATION_ATTEMPTS;
         // On its own node, the pod is already part of the load, so it needs nothing extra.
         if !may_relocate
             || self.unallocated_shared_claims(pod).next().is_none()
@@ -175,10 +175,10 @@ impl Bridge {
             .iter()
             .take_while(|other| other.pod.uid != pod.uid);
         let mut siblings = earlier
-            .filter(|other| !other.pod.is_late && !other.has_ended)
+            .filter(|other| !other.pod.took_over && !other.has_ended)
             .filter_map(|other| self.cache.pods.get(&other.pod.uid));
         let (_, claim_name) = name;
-        !task.pod.is_late
+        !task.pod.took_over
             && self.is_shared_in_gang(pod, claim_name)
             && siblings.any(|sibling| {
                 sibling.is_pending()
@@ -205,7 +205,7 @@ impl Bridge {
             .filter_map(|uid| self.placement_of(uid))
             .filter(|(_, task)| {
                 // A replacement has the task before the claim is reserved for it, and may be released again.
-                let is_inherited = task.pod.is_late && claim.generated_for.is_none();
+                let is_inherited = task.pod.took_over && claim.generated_for.is_none();
                 match self.cache.pods.get(&task.pod.uid) {
                     // A deleted pod no longer says which claims it had, so any ended pod may be the lender.
                     Some(pod) if pod.termination.is_some() => true,
@@ -349,7 +349,7 @@ impl Bridge {
             }
             let pod = self.cache.pods.get(&task.pod.uid);
             let has_terminated = pod.is_some_and(|pod| pod.termination.is_some());
-            let is_in_takeover = task.pod.is_late && !task.is_running;
+            let is_in_takeover = task.pod.took_over && !task.is_running;
             if !has_terminated && !is_in_takeover && job.stop.is_none() {
                 continue;
             }

@@ -53,7 +53,7 @@ fn pod_refs(
             // Roles matter only for takeovers, which need a workload.
             role: if workload.is_empty() { "" } else { pod.role() }.into(),
             is_vacant: pod.is_stand_in(),
-            is_late: false,
+            took_over: false,
         })
         .collect()
 }

@@ -113,8 +113,9 @@ impl Bridge {
         let has_placeholders = job.tasks.iter().any(is_placeholder);
         if let Some(key) = GangKey::parse(&job.workload.gang) {
             let reason = self.explanations.reasons.get(&job.id);
-            let never_fits = reason
-                .is_some_and(|(code, _)| code == "ReqNodeNotAvail" || code == "BadConstraints");
+            let never_fits = reason.is_some_and(|reason| {
+                reason.code == "ReqNodeNotAvail" || reason.code == "BadConstraints"
+            });
             let can_start_singly = key.kind.rules().is_elastic || has_placeholders;
             if never_fits && can_start_singly && pods.len() > 1 {
                 for pod in pods {
@@ -163,7 +164,7 @@ impl Bridge {
         let is_open = agent.is_some_and(|agent| !agent.is_closed)
             && node.is_some_and(|node| node.is_ready && !node.is_cordoned);
         // A pod took this placement over, could not be bound there, and left it vacant again.
-        let was_abandoned = task.pod.is_vacant && task.pod.is_late;
+        let was_abandoned = task.pod.is_vacant && task.pod.took_over;
         is_open && !was_abandoned && !task.has_ended && self.active_rejection(&task.node).is_none()
     }
 
@@ -184,7 +185,7 @@ impl Bridge {
             let mut initial = job
                 .tasks
                 .iter()
-                .filter(|task| !task.pod.is_late && !task.pod.is_vacant && !task.has_ended);
+                .filter(|task| !task.pod.took_over && !task.pod.is_vacant && !task.has_ended);
             // While one of its first pods is unbound, the job may still give up all its placements.
             let has_begun = initial.all(|task| pod(task).is_some_and(|pod| !pod.is_pending()));
             for (rank, task) in job.tasks.iter().enumerate() {
@@ -384,7 +385,7 @@ impl Bridge {
                 pod.uid.clone()
             },
             is_vacant: is_released,
-            is_late: true,
+            took_over: true,
             ..job.tasks[rank].pod.clone()
         };
         self.report_takeover(job, rank, pod);

@@ -4,6 +4,7 @@ use berth_api::{Request, Response};
 use berth_types::pods::{
     ForeignUsage, JobPods, KubeletStatus, OwnerResult, PodGpu, PodJob, PodNode, PodQuery, PodRef,
     PodReport, PodStop, PodStopKind, PodSync, PodTakeover, PodTask, PodTransition, PodUpdate,
+    PodWaitReason,
 };
 use berth_types::{ApiError, JobId};
 
@@ -12,7 +13,7 @@ use super::response::into_error;
 use super::{DecodeError, decode_list, encode_list, optional, required};
 use crate::v1;
 
-convert! { PodRef: From<v1::PodRef> { name, uid, selector, role, is_vacant, is_late } }
+convert! { PodRef: From<v1::PodRef> { name, uid, selector, role, is_vacant, took_over as is_late } }
 
 convert! { PodGpu: From<v1::PodGpu> { uuid, is_used, is_out } }
 
@@ -185,6 +186,8 @@ convert! {
     }
 }
 
+convert! { PodWaitReason: From<v1::pod_work::Reason> { job, code, text } }
+
 impl TryFrom<Response> for v1::PodWork {
     type Error = ApiError;
 
@@ -192,7 +195,6 @@ impl TryFrom<Response> for v1::PodWork {
         let Response::Pods(sync) = response else {
             return Err(into_error(response));
         };
-        let reason = |(JobId(job), code, text)| v1::pod_work::Reason { job, code, text };
         Ok(Self {
             version: sync.version,
             is_whole: sync.is_whole,
@@ -202,8 +204,8 @@ impl TryFrom<Response> for v1::PodWork {
             jobs: sync.jobs.into_wire(),
             ended: sync.ended.iter().map(|job| job.0).collect(),
             nodes: sync.nodes.into_wire(),
-            reasons: sync.reasons.into_iter().map(reason).collect(),
-            more_reasons: sync.more_reasons.map(|job| job.0),
+            reasons: sync.reasons.into_iter().map(Into::into).collect(),
+            more_reasons: sync.next_reasons_from.map(|job| job.0),
         })
     }
 }
@@ -212,7 +214,6 @@ impl TryFrom<v1::PodWork> for PodSync {
     type Error = DecodeError;
 
     fn try_from(wire: v1::PodWork) -> Result<Self, DecodeError> {
-        let reason = |v1::pod_work::Reason { job, code, text }| (JobId(job), code, text);
         Ok(Self {
             version: wire.version,
             is_whole: wire.is_whole,
@@ -222,8 +223,8 @@ impl TryFrom<v1::PodWork> for PodSync {
             jobs: decode_list(wire.jobs, "jobs")?,
             ended: wire.ended.into_iter().map(JobId).collect(),
             nodes: decode_list(wire.nodes, "nodes")?,
-            reasons: wire.reasons.into_iter().map(reason).collect(),
-            more_reasons: wire.more_reasons.map(JobId),
+            reasons: wire.reasons.into_iter().map(Into::into).collect(),
+            next_reasons_from: wire.more_reasons.map(JobId),
         })
     }
 }

@@ -94,9 +94,9 @@ pub struct PodRef {
     /// No pod holds this placement. The name and the UID are placeholders.
     #[serde(default)]
     pub is_vacant: bool,
-    /// The pod has taken over a placement of the current attempt.
-    #[serde(default)]
-    pub is_late: bool,
+    /// The pod got its placement in the current attempt through a [`PodTakeover`].
+    #[serde(default, rename = "is_late")]
+    pub took_over: bool,
 }
 
 /// A node's state according to Kubernetes.
@@ -141,21 +141,20 @@ pub struct ForeignUsage {
 }
 
 /// A bridge's observations. Applying a report is idempotent.
+///
+/// The fields are applied in their order here, except that `tasks` comes last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodReport {
     /// Status by node name; `None` for a node that Kubernetes no longer has.
     pub kubelets: Vec<(String, Option<KubeletStatus>)>,
-    /// Applied before `tasks`.
     pub stops: Vec<PodStop>,
     /// Updates of placed pods.
     pub tasks: Vec<PodUpdate>,
-    /// Applied between `stops` and `tasks`.
     #[serde(default)]
     pub takeovers: Vec<PodTakeover>,
     /// New values of [`JobPods::is_protected`].
     #[serde(default)]
     pub protected: BTreeMap<JobId, bool>,
-    /// Applied before `tasks`.
     #[serde(default)]
     pub owner_results: BTreeMap<JobId, OwnerResult>,
 }
@@ -246,10 +245,10 @@ pub struct PodSync {
     pub ended: Vec<JobId>,
     /// Includes nodes without a kubelet.
     pub nodes: Vec<PodNode>,
-    /// Pending reasons, as job, code and text.
-    pub reasons: Vec<(JobId, String, String)>,
-    /// The first job of the next page of `reasons`.
-    pub more_reasons: Option<JobId>,
+    pub reasons: Vec<PodWaitReason>,
+    /// The [`PodQuery::reasons_from`] of the next page, if there is one.
+    #[serde(rename = "more_reasons")]
+    pub next_reasons_from: Option<JobId>,
     /// The cluster version allows workloads, takeovers, cordons, topology and disruption budgets.
     #[serde(default, rename = "knows_workloads")]
     pub supports_workloads: bool,
@@ -259,6 +258,28 @@ pub struct PodSync {
     /// The version with which the cluster began, which selects a bridge's defaults. 0 if that was before release 0.5.0.
     #[serde(default)]
     pub initial_version: u32,
+}
+
+/// Why a job is pending. Encoded as a tuple, which is what released masters send each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(JobId, String, String)", into = "(JobId, String, String)")]
+pub struct PodWaitReason {
+    pub job: JobId,
+    /// A stable name, such as `Resources`.
+    pub code: String,
+    pub text: String,
+}
+
+impl From<(JobId, String, String)> for PodWaitReason {
+    fn from((job, code, text): (JobId, String, String)) -> Self {
+        Self { job, code, text }
+    }
+}
+
+impl From<PodWaitReason> for (JobId, String, String) {
+    fn from(reason: PodWaitReason) -> Self {
+        (reason.job, reason.code, reason.text)
+    }
 }
 
 /// A bridge's view of a job.
@@ -274,9 +295,9 @@ pub struct PodJob {
     pub tasks: Vec<PodTask>,
     /// Why the pods must be stopped; `None` if they may keep running.
     pub stop: Option<String>,
-    /// The stop is a disruption, not a failure of the pods.
+    /// The stop is not the pods' fault: the job is evicted, or its attempt could not start.
     pub is_disrupted: bool,
-    /// The disruption is permanent.
+    /// The job has lost its placements, to an eviction, a GPU fault or a lost node.
     pub is_evicted: bool,
     /// See `JobPods::workload`.
     #[serde(default)]
@@ -391,7 +412,7 @@ impl JobPods {
     /// True if the pods use a feature that needs [`PodSync::supports_workloads`].
     pub(crate) fn needs_workloads(&self) -> bool {
         let has_workload_fields =
-            |pod: &PodRef| !pod.role.is_empty() || pod.is_vacant || pod.is_late;
+            |pod: &PodRef| !pod.role.is_empty() || pod.is_vacant || pod.took_over;
         !self.workload.is_empty()
             || self.is_protected
             || self.members.iter().any(has_workload_fields)

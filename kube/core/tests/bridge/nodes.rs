@@ -1,7 +1,7 @@
 //! Tests pod resource requests, node matching, and the node reports sent to the masters.
 
 use berth_pods::ObjectKind;
-use berth_types::pods::KubeletStatus;
+use berth_types::pods::{KubeletStatus, PodWaitReason};
 use serde_json::{Value, json};
 
 use crate::fixture::{
@@ -360,7 +360,11 @@ fn quota_wait_does_not_trigger_autoscalers() {
         let mut fixture = BridgeFixture::new();
         fixture.put_pod("a", json!({}));
         let id = fixture.queue_job(1).id;
-        fixture.work.reasons.push((id, code.into(), "words".into()));
+        fixture.work.reasons.push(PodWaitReason {
+            job: id,
+            code: code.into(),
+            text: "words".into(),
+        });
         let conditions = condition_text(&fixture.decide());
         let want = format!(r#""{want_reason}" "job 1 waits: {code}: words"#);
         assert!(conditions.contains(&want), "{name}: {conditions}");

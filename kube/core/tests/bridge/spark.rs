@@ -1,7 +1,7 @@
 //! A Spark driver starts together with the executors that its properties declare.
 
 use berth_pods::{ApiVerb, CallOutcome};
-use berth_types::pods::PodTransition;
+use berth_types::pods::{PodTransition, PodWaitReason};
 use berth_types::{ApiError, ValidationError};
 use serde_json::{Value, json};
 
@@ -159,10 +159,11 @@ fn executors_take_over_and_the_driver_outlives_their_eviction() {
 fn driver_starts_alone_if_node_pool_is_too_small() {
     let mut fixture = fixture_with_properties(GPU_PROPERTIES);
     let id = fixture.queue_job(1).id;
-    fixture
-        .work
-        .reasons
-        .push((id, "ReqNodeNotAvail".into(), String::new()));
+    fixture.work.reasons.push(PodWaitReason {
+        job: id,
+        code: "ReqNodeNotAvail".into(),
+        text: String::new(),
+    });
     assert_eq!(fixture.decide().reports[0].stops.len(), 1);
     fixture.work.ended.push(id);
     assert_eq!(fixture.decide().submissions[0].min_workers(), 1);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use berth_api::Response;
 use berth_state::{JobKind, State, query};
 use berth_types::MAX_PAGE_SIZE;
-use berth_types::pods::PodQuery;
+use berth_types::pods::{PodQuery, PodWaitReason};
 
 use crate::leader::Leader;
 
@@ -51,9 +51,13 @@ impl Leader<'_> {
             let snapshot = self.snapshot();
             let views = waiting.map(|job| snapshot.view_of(job));
             sync.reasons = views
-                .map(|view| (view.id, view.reason, view.reason_text))
+                .map(|view| PodWaitReason {
+                    job: view.id,
+                    code: view.reason,
+                    text: view.reason_text,
+                })
                 .collect();
-            sync.more_reasons = jobs.next().map(|job| job.id);
+            sync.next_reasons_from = jobs.next().map(|job| job.id);
         }
         Response::Pods(Box::new(sync))
     }

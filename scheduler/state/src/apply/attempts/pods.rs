@@ -115,7 +115,7 @@ impl Transition<'_> {
         let member = PodRef {
             selector: old.selector,
             role: old.role.clone(),
-            is_late: true,
+            took_over: true,
             ..pod.clone()
         };
         self.set_task_phase(key.job, key.rank, |_| TaskPhase::Assigned);
@@ -274,7 +274,7 @@ fn tasks_with_pods(job: &Job) -> impl Iterator<Item = (&TaskRecord, &PodRef)> {
 /// that.
 fn awaits_first_pod(job: &Job) -> bool {
     tasks_with_pods(job)
-        .any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.is_late && !pod.is_vacant)
+        .any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.took_over && !pod.is_vacant)
 }
 
 /// True if all pods of one role in a group have exited 0.
