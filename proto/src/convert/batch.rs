@@ -3,8 +3,8 @@
 use berth_agent_protocol::EpilogAck;
 use berth_types::slurm_job::RecordedOption;
 use berth_types::{
-    AllocationKind, BatchLaunch, BatchSpec, ComponentNames, Epoch, HostUsage, JobAccounting,
-    JobAmendment, JobChange, JobId, JobUpdate, OriginalRequest, RequestedGroup, SecretValue,
+    AllocationKind, AnytimeSettings, BatchLaunch, BatchSpec, ComponentNames, Epoch, HostUsage,
+    JobAccounting, JobChange, JobId, JobUpdate, OriginalRequest, RequestedGroup, SecretValue,
     SignalDelivery, SignalTarget, SlurmLayout, StepExit, StepRecord, StopCause, StopNotice,
     TimeLimitSignal,
 };
@@ -37,7 +37,7 @@ convert! {
     }
 }
 
-convert! { JobAmendment: From<v1::Amendment> { name, comment, priority } }
+convert! { AnytimeSettings: From<v1::Amendment> { name, comment, priority } }
 
 /// Indexed by protobuf enum value.
 const ALLOCATION_KINDS: [AllocationKind; 3] = [
@@ -318,8 +318,8 @@ impl TryFrom<Change> for JobChange {
                 return Err(DecodeError::new("update", "is empty", hint));
             }
             Change::Update(update) => Self::Update(Box::new(JobUpdate {
-                amendment: update.amendment.map(Into::into),
-                revision: optional(update.revision, "revision")?,
+                anytime: update.amendment.map(Into::into),
+                pre_start: optional(update.revision, "revision")?,
                 time_limit_ms: update.time_limit_ms,
                 array_limit: update.array_limit,
                 by_admin: false,
@@ -333,8 +333,8 @@ impl TryFrom<Change> for JobChange {
 /// An update of one field is sent as the specific change that older masters understand.
 impl From<&JobUpdate> for Change {
     fn from(update: &JobUpdate) -> Self {
-        let amendment = update.amendment.clone().map(Into::into);
-        let revision = update.revision.as_ref().map(v1::Revision::from);
+        let amendment = update.anytime.clone().map(Into::into);
+        let revision = update.pre_start.as_ref().map(v1::Revision::from);
         match (
             amendment,
             revision,

@@ -3,7 +3,7 @@
 use berth_types::array::ArrayIdentity;
 use berth_types::{
     ArraySpec, DependencyKind, DependencyUpdate, GpuBinding, IndexRange, IndexRanges,
-    JobDependency, ParameterAxis, PendingJobUpdate, StartRules, TaskRules, TimeLimitSignal,
+    JobDependency, ParameterAxis, PreStartSettings, StartRules, TaskRules, TimeLimitSignal,
     TopologyScope, UnmetDependencyAction,
 };
 
@@ -51,7 +51,7 @@ convert! {
 convert! { DependencyUpdate: TryFrom<v1::revision::Conditions> { jobs, one_of, delay_ms } }
 
 convert! {
-    PendingJobUpdate: TryFrom<v1::Revision> |value, wire| {
+    PreStartSettings: TryFrom<v1::Revision> |value, wire| {
         after, begin_ms, queue, other_queues, account, qos,
     }
     encode {

@@ -9,8 +9,9 @@ use berth_proto::v1;
 use berth_types::pods::{PodQuery, PodReport, PodSync};
 use berth_types::{
     AccessKey, Attempt, ClusterEvent, GatewayRoutes, GoodputRow, JobFilter, JobSpec, JobView,
-    LauncherSpec, NodeReservation, NodeSpec, NodeView, PastAttempt, PendingJobUpdate, PolicyChange,
-    PolicyExplanation, PolicyMode, PolicyView, QueueChange, QueueView, WorkflowSpec,
+    LauncherSpec, NodeReservation, NodeSpec, NodeView, PastAttempt, PolicyChange,
+    PolicyExplanation, PolicyMode, PolicyView, PreStartSettings, QueueChange, QueueView,
+    WorkflowSpec,
 };
 use prost::Message;
 use serde::de::DeserializeOwned;
@@ -113,7 +114,7 @@ fn workflow_round_trips_and_names_unnamed_jobs_by_key() {
 
 #[test]
 fn revision_drops_leader_only_fields() {
-    for mut update in samples::<PendingJobUpdate>() {
+    for mut update in samples::<PreStartSettings>() {
         let wire = v1::Revision::from(&update);
         update.admitted = None;
         update.unix_groups = None;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE, RULES_SINCE};
 use crate::{
-    Epoch, IndexRanges, JobAmendment, JobUpdate, PendingJobUpdate, SignalTarget, StepExit,
+    AnytimeSettings, Epoch, IndexRanges, JobUpdate, PreStartSettings, SignalTarget, StepExit,
     StepRecord,
 };
 
@@ -41,9 +41,9 @@ pub enum JobChange {
     /// Sends the signal with this number to the running attempt.
     Signal(u8, SignalTarget),
     /// Changes the name, comment or priority.
-    Amend(JobAmendment),
+    Amend(AnytimeSettings),
     /// Changes a pending job's dependencies, queue or similar settings.
-    Revise(Box<PendingJobUpdate>),
+    Revise(Box<PreStartSettings>),
     /// Several settings at once. `Limit`, `TimeLimit`, `Amend` and `Revise` are updates with one part.
     Update(Box<JobUpdate>),
     /// A change whose caller the masters have verified to be an admin.
@@ -78,7 +78,7 @@ impl JobChange {
     pub fn min_cluster_version(&self) -> u32 {
         match self {
             JobChange::Update(_) | JobChange::ByAdmin(_) => REQUESTS_SINCE,
-            JobChange::Revise(revision) if !revision.other_queues.is_empty() => REQUESTS_SINCE,
+            JobChange::Revise(pre_start) if !pre_start.other_queues.is_empty() => REQUESTS_SINCE,
             JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {
                 GUARANTEES_SINCE
             }

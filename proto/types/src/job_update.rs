@@ -1,18 +1,21 @@
-//! Updates of a job's settings.
+//! Updates of a job's settings: one kind of [`JobChange`], beside holds, signals and others.
+//!
+//! Fields that only masters set stand among the client's, because the log stores fields by position. The protobuf
+//! messages lack them, so no client can set them.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{JobAmendment, JobChange, JobDependency, JobSpec};
+use crate::{JobChange, JobDependency, JobSpec};
 
 /// An atomic update of a job. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobUpdate {
-    /// Settings that can change at any time.
-    pub amendment: Option<JobAmendment>,
-    /// Settings that can change only while the job is pending.
-    pub revision: Option<PendingJobUpdate>,
+    #[serde(rename = "amendment")]
+    pub anytime: Option<AnytimeSettings>,
+    #[serde(rename = "revision")]
+    pub pre_start: Option<PreStartSettings>,
     /// The time limit, also of the current attempt; 0 lifts it.
     pub time_limit_ms: Option<u64>,
     /// How many elements of an array may run at a time; 0 lifts the limit.
@@ -23,21 +26,21 @@ pub struct JobUpdate {
 
 impl JobUpdate {
     /// Builds an update, omitting parts that change nothing.
-    pub fn new(amendment: JobAmendment, revision: PendingJobUpdate) -> Self {
+    pub fn new(anytime: AnytimeSettings, pre_start: PreStartSettings) -> Self {
         Self {
-            amendment: (amendment != JobAmendment::default()).then_some(amendment),
-            revision: (revision != PendingJobUpdate::default()).then_some(revision),
+            anytime: (anytime != AnytimeSettings::default()).then_some(anytime),
+            pre_start: (pre_start != PreStartSettings::default()).then_some(pre_start),
             ..Self::default()
         }
     }
 
     /// Applies the update to `spec`, without resolving its queues.
     pub fn apply(&self, spec: &mut JobSpec) {
-        if let Some(amendment) = &self.amendment {
-            amendment.apply(spec);
+        if let Some(anytime) = &self.anytime {
+            anytime.apply(spec);
         }
-        if let Some(revision) = &self.revision {
-            revision.apply(spec);
+        if let Some(pre_start) = &self.pre_start {
+            pre_start.apply(spec);
         }
         if let Some(limit_ms) = self.time_limit_ms {
             spec.time_limit_ms = limit_ms;
@@ -78,8 +81,8 @@ impl JobChange {
         let mut update = JobUpdate::default();
         match self {
             Self::Update(full) => update.clone_from(full),
-            Self::Amend(amendment) => update.amendment = Some(amendment.clone()),
-            Self::Revise(revision) => update.revision = Some(PendingJobUpdate::clone(revision)),
+            Self::Amend(anytime) => update.anytime = Some(anytime.clone()),
+            Self::Revise(pre_start) => update.pre_start = Some(PreStartSettings::clone(pre_start)),
             Self::Limit(limit) => update.array_limit = Some(*limit),
             Self::TimeLimit { limit_ms, by_admin } => {
                 update.time_limit_ms = Some(*limit_ms);
@@ -91,9 +94,47 @@ impl JobChange {
     }
 }
 
-/// Changes that apply only to a job without an attempt. `None` leaves a setting unchanged.
+/// Settings that can change at any time. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingJobUpdate {
+pub struct AnytimeSettings {
+    pub name: Option<String>,
+    pub comment: Option<String>,
+    /// Excludes the part that the job's QOS adds.
+    pub priority: Option<i32>,
+}
+
+impl AnytimeSettings {
+    pub fn apply(&self, spec: &mut JobSpec) {
+        if let Some(name) = &self.name {
+            spec.name.clone_from(name);
+            // Components without a name of their own take the job's.
+            for component in spec.components_mut() {
+                component.name.clear();
+            }
+        }
+        if let Some(comment) = &self.comment {
+            spec.accounting_mut().comment.clone_from(comment);
+        }
+        if let Some(priority) = self.priority {
+            // The stored priority includes the QOS's part.
+            spec.priority = priority.saturating_add(spec.qos_priority());
+        }
+    }
+}
+
+/// A job's new dependencies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DependencyUpdate {
+    pub jobs: Vec<JobDependency>,
+    /// The job may start once any one dependency is met, instead of all.
+    pub one_of: bool,
+    /// How long a job must have run to satisfy a dependency on its start.
+    pub delay_ms: u64,
+}
+
+/// Settings that can change only while the job has no attempt. `None` leaves a setting unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreStartSettings {
     /// Replaces all dependencies.
     pub after: Option<DependencyUpdate>,
     /// The earliest start time; 0 means immediately.
@@ -103,28 +144,17 @@ pub struct PendingJobUpdate {
     pub qos: Option<String>,
     /// Replaces the excluded nodes of every group.
     pub exclude_nodes: Option<Vec<String>>,
-    /// The spec as the leader has readmitted it, if [`Self::needs_readmission`]. Never set by clients.
+    /// The spec as the leader has readmitted it, if [`Self::needs_readmission`]. Set by masters.
     pub admitted: Option<Arc<JobSpec>>,
     /// Further queues in which the job may start. Used only if `queue` is set.
     #[serde(default)]
     pub other_queues: Vec<String>,
-    /// The owner's Unix groups, freshly looked up by a master. Never set by clients.
+    /// The owner's Unix groups, freshly looked up. Set by masters.
     #[serde(default)]
     pub unix_groups: Option<Vec<String>>,
 }
 
-/// A job's new dependencies.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DependencyUpdate {
-    /// [`StartRules::after`](crate::StartRules::after).
-    pub jobs: Vec<JobDependency>,
-    /// [`StartRules::one_of`](crate::StartRules::one_of).
-    pub one_of: bool,
-    /// [`StartRules::delay_ms`](crate::StartRules::delay_ms).
-    pub delay_ms: u64,
-}
-
-impl PendingJobUpdate {
+impl PreStartSettings {
     /// True if the update may change the job's eligible nodes or its limits.
     pub fn needs_readmission(&self) -> bool {
         self.queue.is_some()

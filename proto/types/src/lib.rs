@@ -114,7 +114,9 @@ pub use job_rules::{
     DependencyKind, GpuBinding, JobDependency, StartRules, TaskRules, TimeLimitSignal,
     TopologyScope, UnmetDependencyAction,
 };
-pub use job_update::{DependencyUpdate, JobUpdate, NewTimeLimit, PendingJobUpdate};
+pub use job_update::{
+    AnytimeSettings, DependencyUpdate, JobUpdate, NewTimeLimit, PreStartSettings,
+};
 pub use job_view::{
     ArrayView, ExpectedStart, JobBrief, JobFilter, JobProgress, JobView, MAX_PAGE_SIZE,
 };
@@ -150,8 +152,8 @@ pub use service::{
 };
 pub use site::{QueueConfig, SiteConfig};
 pub use slurm_job::{
-    AllocationKind, BatchLaunch, BatchSpec, ComponentNames, JobAccounting, JobAmendment,
-    SignalDelivery, SignalTarget, StepExit, StepRecord,
+    AllocationKind, BatchLaunch, BatchSpec, ComponentNames, JobAccounting, SignalDelivery,
+    SignalTarget, StepExit, StepRecord,
 };
 pub use stop::{StopCause, StopNotice};
 pub use suitability::{NodeAttributes, NodeMismatch, WorkerConstraints};

@@ -234,17 +234,6 @@ pub struct SignalDelivery {
     pub to: SignalTarget,
 }
 
-/// Changes that are allowed at any time. `None` leaves a setting unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobAmendment {
-    /// [`JobSpec::name`].
-    pub name: Option<String>,
-    /// [`JobAccounting::comment`].
-    pub comment: Option<String>,
-    /// [`JobSpec::priority`].
-    pub priority: Option<i32>,
-}
-
 /// Launch data for the tasks of a batch job. It includes the whole spec, since the script's environment describes every
 /// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,25 +243,6 @@ pub struct BatchLaunch {
     pub sizes: Vec<u32>,
     /// The stride between the indices of the job's array.
     pub array_step: u32,
-}
-
-impl JobAmendment {
-    pub fn apply(&self, spec: &mut JobSpec) {
-        if let Some(name) = &self.name {
-            spec.name.clone_from(name);
-            // Components without a name of their own take the job's.
-            for component in spec.components_mut() {
-                component.name.clear();
-            }
-        }
-        if let Some(comment) = &self.comment {
-            spec.accounting_mut().comment.clone_from(comment);
-        }
-        if let Some(priority) = self.priority {
-            // The stored priority includes the QOS's part.
-            spec.priority = priority.saturating_add(spec.qos_priority());
-        }
-    }
 }
 
 fn is_valid_text(text: &str) -> bool {

@@ -82,14 +82,14 @@ impl Leader<'_> {
             change = JobChange::Update(Box::new(with_move));
         }
 
-        let revision = match &mut change {
-            JobChange::Revise(revision) => Some(&mut **revision),
-            JobChange::Update(update) => update.revision.as_mut(),
+        let pre_start = match &mut change {
+            JobChange::Revise(pre_start) => Some(&mut **pre_start),
+            JobChange::Update(update) => update.pre_start.as_mut(),
             _ => None,
         };
         // `admitted` is already set if `with_longer_queue` has added a move.
-        if let Some(revision) = revision
-            && (revision.needs_readmission() || revision.admitted.is_some())
+        if let Some(pre_start) = pre_start
+            && (pre_start.needs_readmission() || pre_start.admitted.is_some())
         {
             let state = self.with_full_pools();
             let updated = |job: &Job| {
@@ -97,7 +97,7 @@ impl Leader<'_> {
                 update.apply(&mut spec);
                 Arc::new(spec)
             };
-            if revision.queue.is_some() {
+            if pre_start.queue.is_some() {
                 resolve::check_queues(&state, &updated(job))
                     .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;
             }
@@ -114,7 +114,7 @@ impl Leader<'_> {
                         .map_err(|errors| ApiError::validation("QUEUE_REFUSES", errors))?;
                 }
             }
-            revision.admitted = Some(admitted);
+            pre_start.admitted = Some(admitted);
         }
         Ok(change)
     }
@@ -137,7 +137,7 @@ fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<Job
         .spec
         .queues()
         .find_map(|queue| resolve::moved_spec(state, &job, queue))?;
-    update.revision.get_or_insert_default().admitted = Some(moved);
+    update.pre_start.get_or_insert_default().admitted = Some(moved);
     Some(update)
 }
 

@@ -204,26 +204,26 @@ pub(super) async fn prepare_change(
     {
         *change = privileged;
     }
-    let revision = match change {
+    let pre_start = match change {
         JobChange::TimeLimit { by_admin, .. } => {
             *by_admin = is_admin;
             None
         }
         JobChange::Update(update) => {
             update.by_admin = is_admin;
-            update.revision.as_mut()
+            update.pre_start.as_mut()
         }
-        JobChange::Revise(revision) => Some(&mut **revision),
+        JobChange::Revise(pre_start) => Some(&mut **pre_start),
         _ => None,
     };
     // The leader admits the job again after such a change, and needs the owner's current groups for that.
-    if let Some(revision) = revision
-        && revision.needs_readmission()
+    if let Some(pre_start) = pre_start
+        && pre_start.needs_readmission()
         && shared.groups.has_configured()
     {
         let spec = submitted_spec(shared, job).await?;
         if spec.pods.is_none() {
-            revision.unix_groups = Some(shared.groups.for_user(&spec.user).await?);
+            pre_start.unix_groups = Some(shared.groups.for_user(&spec.user).await?);
         }
     }
     Ok(())
@@ -236,7 +236,7 @@ fn as_admin_change(change: &JobChange, owner_may_release: bool) -> Option<JobCha
         JobChange::Hold => JobChange::ByAdmin(AdminChange::Hold),
         JobChange::Requeue { hold: true } => JobChange::ByAdmin(AdminChange::RequeueAndHold),
         JobChange::Release => JobChange::ByAdmin(AdminChange::Release),
-        JobChange::Amend(amendment) if amendment.priority.is_some() => {
+        JobChange::Amend(anytime) if anytime.priority.is_some() => {
             JobChange::Update(Box::new(change.as_update()?))
         }
         _ => return None,
@@ -256,11 +256,11 @@ async fn run_update_hook(
     let mut after = before.clone();
     requested.apply(&mut after);
     // `apply` neither resolves queues nor sets the array limit, but the hook must see both as requested.
-    if let Some(revision) = &requested.revision
-        && revision.queue.is_some()
+    if let Some(pre_start) = &requested.pre_start
+        && pre_start.queue.is_some()
     {
         let accounting = Arc::make_mut(after.accounting.get_or_insert_default());
-        accounting.other_queues.clone_from(&revision.other_queues);
+        accounting.other_queues.clone_from(&pre_start.other_queues);
     }
     if let (Some(array), Some(limit)) = (&mut after.array, requested.array_limit) {
         array.limit = limit;

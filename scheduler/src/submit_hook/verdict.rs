@@ -94,20 +94,20 @@ impl HookVerdict {
 
     /// Adds the settings that differ from `spec` to `update`.
     fn merge_into(&self, spec: &JobSpec, update: &mut JobUpdate) {
-        let mut amendment = update.amendment.take().unwrap_or_default();
+        let mut anytime = update.anytime.take().unwrap_or_default();
         if let Some(priority) = self.priority
             && priority != spec.priority
         {
-            amendment.priority = Some(priority);
+            anytime.priority = Some(priority);
         }
         let comment = spec.comment();
-        set_if_changed(&mut amendment.comment, self.comment.as_deref(), comment);
+        set_if_changed(&mut anytime.comment, self.comment.as_deref(), comment);
 
-        let mut revision = update.revision.take().unwrap_or_default();
+        let mut pre_start = update.pre_start.take().unwrap_or_default();
         let account = spec.account();
-        set_if_changed(&mut revision.account, self.account.as_deref(), account);
+        set_if_changed(&mut pre_start.account, self.account.as_deref(), account);
         let qos = spec.named_qos();
-        set_if_changed(&mut revision.qos, self.qos.as_deref(), qos);
+        set_if_changed(&mut pre_start.qos, self.qos.as_deref(), qos);
         // A job may list several queues, and its components may have their own. The hook's queue replaces them all.
         let components = spec.batch.iter().flat_map(|batch| &batch.components);
         let component_queues = components
@@ -117,15 +117,15 @@ impl HookVerdict {
         if let Some(queue) = &self.queue
             && current_queues.any(|current| current != queue)
         {
-            revision.queue = Some(queue.clone());
-            revision.other_queues = Vec::new();
+            pre_start.queue = Some(queue.clone());
+            pre_start.other_queues = Vec::new();
         }
 
         let new_time_limit = self.time_limit_ms.filter(|ms| *ms != spec.time_limit_ms);
         *update = JobUpdate {
             time_limit_ms: new_time_limit.or(update.time_limit_ms),
             array_limit: update.array_limit,
-            ..JobUpdate::new(amendment, revision)
+            ..JobUpdate::new(anytime, pre_start)
         };
     }
 

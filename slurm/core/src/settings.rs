@@ -4,7 +4,7 @@
 
 use berth_job::timestamp::TimeOccurrence;
 use berth_types::{
-    JobAmendment, JobUpdate, NewTimeLimit, NodeReservation, PendingJobUpdate, QueueLimits,
+    AnytimeSettings, JobUpdate, NewTimeLimit, NodeReservation, PreStartSettings, QueueLimits,
 };
 
 use crate::dependency::{self, DependencySpec};
@@ -152,7 +152,7 @@ impl KeyValueArgs {
             .iter()
             .flat_map(|names| names.split(','))
             .map(str::to_owned);
-        let revision = PendingJobUpdate {
+        let pre_start = PreStartSettings {
             begin_ms: self
                 .take_parsed("starttime", 2, parse_time)?
                 .or(self.take_parsed("eligibletime", 2, parse_time)?),
@@ -161,11 +161,11 @@ impl KeyValueArgs {
             account: self.take("account", 2),
             qos: self.take("qos", 2),
             exclude_nodes: self.take_parsed("excnodelist", 3, values::nodes)?,
-            ..PendingJobUpdate::default()
+            ..PreStartSettings::default()
         };
         let time_limit = self.take_parsed("timelimit", 5, parse_limit)?;
         let array_limit = self.take_parsed("arraytaskthrottle", 6, |text| text.parse().ok())?;
-        let amendment = JobAmendment {
+        let anytime = AnytimeSettings {
             name: self.take("jobname", 4).or(self.take("name", 2)),
             comment: self.take("comment", 3),
             priority: self
@@ -179,7 +179,7 @@ impl KeyValueArgs {
 
         let update = JobUpdate {
             array_limit,
-            ..JobUpdate::new(amendment, revision)
+            ..JobUpdate::new(anytime, pre_start)
         };
         Ok(JobUpdateArgs {
             update,

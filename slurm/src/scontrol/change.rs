@@ -177,8 +177,8 @@ async fn update_jobs(host: &CommandHost, ids: &str, settings: KeyValueArgs) -> S
     let display = host.display_context(&SlurmOptions::default(), &[]);
     let mut args = settings.into_job_update(&display)?;
     if ids.contains('+') {
-        let revision = args.update.revision.as_ref();
-        if revision.is_some_and(|revision| revision.queue.is_some()) {
+        let pre_start = args.update.pre_start.as_ref();
+        if pre_start.is_some_and(|pre_start| pre_start.queue.is_some()) {
             return fail(
                 "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
             );
@@ -186,7 +186,7 @@ async fn update_jobs(host: &CommandHost, ids: &str, settings: KeyValueArgs) -> S
         host.warn(&["the update applies to all components of the job".to_owned()]);
     }
     if let Some(after) = &args.dependencies {
-        args.update.revision.get_or_insert_default().after =
+        args.update.pre_start.get_or_insert_default().after =
             Some(resolve_dependencies(host, after).await?);
     }
     let user = host.context.user();

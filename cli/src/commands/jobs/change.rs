@@ -11,8 +11,8 @@ use berth_job::summary::{display_id, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
 use berth_types::{
-    DependencyUpdate, ErrorKind, JobAmendment, JobDependency, JobFilter, JobId, JobUpdate, JobView,
-    NewTimeLimit, PendingJobUpdate,
+    AnytimeSettings, DependencyUpdate, ErrorKind, JobDependency, JobFilter, JobId, JobUpdate,
+    JobView, NewTimeLimit, PreStartSettings,
 };
 use futures_util::{StreamExt, stream};
 use serde_json::json;
@@ -152,7 +152,7 @@ async fn resubmit_finished(
 
 /// `berth update`.
 pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliResult {
-    let amendment = JobAmendment {
+    let anytime = AnytimeSettings {
         name: args.name,
         comment: args.comment,
         priority: args.priority,
@@ -167,7 +167,7 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
         });
     }
     let mut queues = args.queue.into_iter();
-    let pending_update = PendingJobUpdate {
+    let pre_start = PreStartSettings {
         after: (!args.after.is_empty()).then_some(DependencyUpdate {
             jobs,
             one_of: args.after_one_of,
@@ -184,11 +184,11 @@ pub(crate) async fn update(context: &CommandContext, args: UpdateArgs) -> CliRes
             Some(list) => Some(resolve_nodes(&client, &[list]).await?),
             None => None,
         },
-        ..PendingJobUpdate::default()
+        ..PreStartSettings::default()
     };
     let mut update = JobUpdate {
         array_limit: args.array_limit,
-        ..JobUpdate::new(amendment, pending_update)
+        ..JobUpdate::new(anytime, pre_start)
     };
 
     // Each job needs its own change, because `+2h` is relative to its current limit.

@@ -10,9 +10,9 @@ use berth_api::{Request, Response};
 use berth_state::{Job, allocated_milligpu};
 use berth_types::pods::{JobPods, KubeletStatus, PodRef, PodReport, PodTransition, PodUpdate};
 use berth_types::{
-    AllocationKind, ArraySpec, BatchSpec, IndexRanges, JobAmendment, JobChange, JobFilter, JobId,
-    JobSpec, JobState, NodeReservation, PendingJobUpdate, ProbeStatus, SecretValue, ServiceSpec,
-    SignalTarget,
+    AllocationKind, AnytimeSettings, ArraySpec, BatchSpec, IndexRanges, JobChange, JobFilter,
+    JobId, JobSpec, JobState, NodeReservation, PreStartSettings, ProbeStatus, SecretValue,
+    ServiceSpec, SignalTarget,
 };
 
 use crate::cluster::{
@@ -148,13 +148,13 @@ fn operations(job: JobId) -> [OperationCase; 9] {
         change,
         user: "ada".into(),
     };
-    let priority = JobAmendment {
+    let priority = AnytimeSettings {
         priority: Some(-5),
-        ..JobAmendment::default()
+        ..AnytimeSettings::default()
     };
-    let queue = PendingJobUpdate {
+    let queue = PreStartSettings {
         queue: Some("other".into()),
-        ..PendingJobUpdate::default()
+        ..PreStartSettings::default()
     };
     let limit = JobChange::TimeLimit {
         limit_ms: HOUR_MS,

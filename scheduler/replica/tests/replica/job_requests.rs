@@ -6,8 +6,8 @@ use std::sync::Arc;
 use berth_api::{Request, Response};
 use berth_state::{Command, codec, script_payload};
 use berth_types::{
-    DependencyKind, JobAccounting, JobAmendment, JobChange, JobDependency, JobFilter, JobId,
-    JobSpec, JobUpdate, NodeReservation, PendingJobUpdate, QueueChange, SecretValue, SlurmLayout,
+    AnytimeSettings, DependencyKind, JobAccounting, JobChange, JobDependency, JobFilter, JobId,
+    JobSpec, JobUpdate, NodeReservation, PreStartSettings, QueueChange, SecretValue, SlurmLayout,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -181,13 +181,13 @@ fn queue_list_with_unknown_queue_is_rejected() {
 
     // The same applies when a pending job's queues are changed.
     for (other, is_accepted) in [("nope", false), ("shared", true)] {
-        let revision = PendingJobUpdate {
+        let pre_start = PreStartSettings {
             queue: Some("lab".into()),
             other_queues: names(other),
-            ..PendingJobUpdate::default()
+            ..PreStartSettings::default()
         };
         assert_eq!(
-            cluster.try_change(job, JobChange::Revise(revision.into())),
+            cluster.try_change(job, JobChange::Revise(pre_start.into())),
             is_accepted
         );
     }
@@ -430,18 +430,18 @@ fn job_update_is_atomic() {
         ..whole_node("lab")
     });
     let update = |priority, hours: u64, array_limit| {
-        let amendment = JobAmendment {
+        let anytime = AnytimeSettings {
             priority: Some(priority),
-            ..JobAmendment::default()
+            ..AnytimeSettings::default()
         };
-        let revision = PendingJobUpdate {
+        let pre_start = PreStartSettings {
             queue: Some("shared".into()),
-            ..PendingJobUpdate::default()
+            ..PreStartSettings::default()
         };
         JobChange::Update(Box::new(JobUpdate {
             time_limit_ms: Some(hours * HOUR_MS),
             array_limit,
-            ..JobUpdate::new(amendment, revision)
+            ..JobUpdate::new(anytime, pre_start)
         }))
     };
     let before = cluster.state().jobs.clone();
@@ -565,9 +565,9 @@ fn array_element_obeys_limits_of_its_own_queue() {
     let array = cluster.start(in_queues("script array", "lab"));
     let [first, second] = [1, 2].map(|offset| JobId(array.0 + offset));
     let moved = || {
-        JobChange::Revise(Box::new(PendingJobUpdate {
+        JobChange::Revise(Box::new(PreStartSettings {
             queue: Some("shared".into()),
-            ..PendingJobUpdate::default()
+            ..PreStartSettings::default()
         }))
     };
     // One element moves to `shared`, whose limit of an hour then restricts the whole array.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use berth_api::{Request, Response};
 use berth_state::{codec, query};
 use berth_types::{
-    AdminChange, ComponentNames, JobAccounting, JobAmendment, JobAuthorization, JobChange, JobId,
-    JobSpec, PendingJobUpdate, Qos, QueueState, SiteConfig, SlurmLayout, Team,
+    AdminChange, AnytimeSettings, ComponentNames, JobAccounting, JobAuthorization, JobChange,
+    JobId, JobSpec, PreStartSettings, Qos, QueueState, SiteConfig, SlurmLayout, Team,
 };
 
 use crate::cluster::{FIRST_BOOT, ReplicaCluster, gang, node, running, scale_request, task_key};
@@ -264,14 +264,14 @@ fn updates_cannot_bypass_submission_checks() {
     );
     let job = cluster.try_submit(spec("job")).unwrap();
     assert_eq!(cluster.state().jobs[&job].spec.time_limit_ms, HOUR_MS);
-    let raise = JobAmendment {
+    let raise = AnytimeSettings {
         priority: Some(9),
-        ..JobAmendment::default()
+        ..AnytimeSettings::default()
     };
     cluster.change_job(job, JobChange::Amend(raise)).unwrap();
 
-    let revise = |change: fn(&mut PendingJobUpdate)| {
-        let mut revision = Box::<PendingJobUpdate>::default();
+    let revise = |change: fn(&mut PreStartSettings)| {
+        let mut revision = Box::<PreStartSettings>::default();
         change(&mut revision);
         JobChange::Revise(revision)
     };

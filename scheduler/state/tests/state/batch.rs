@@ -7,7 +7,7 @@ use berth_state::{Command, State};
 use berth_types::cluster_version::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
-    AllocationKind, AttemptPhase, BatchSpec, Epoch, JobAmendment, JobChange, JobId, JobUpdate,
+    AllocationKind, AnytimeSettings, AttemptPhase, BatchSpec, Epoch, JobChange, JobId, JobUpdate,
     NodeReservation, SecretValue, SignalTarget, StepExit, StepRecord,
 };
 
@@ -18,13 +18,13 @@ const JOB: JobId = JobId(1);
 
 /// Named samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 9] {
-    let amendment = JobAmendment {
+    let anytime = AnytimeSettings {
         name: Some("other".into()),
         comment: None,
         priority: Some(-1),
     };
     let update = Box::new(JobUpdate {
-        amendment: Some(amendment.clone()),
+        anytime: Some(anytime.clone()),
         time_limit_ms: Some(60_000),
         array_limit: Some(3),
         ..JobUpdate::default()
@@ -36,7 +36,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
         ("ChangeJob.EndStep", end_step("one", 3)),
         ("ChangeJob.Finish", finish()),
         ("ChangeJob.Signal", change_job(signal)),
-        ("ChangeJob.Amend", change_job(JobChange::Amend(amendment))),
+        ("ChangeJob.Amend", change_job(JobChange::Amend(anytime))),
         ("ChangeJob.Update", change_job(JobChange::Update(update))),
         ("SetWindow", set_reservation(NOW + 1)),
         ("DeleteWindow", Command::DeleteWindow("course".into())),

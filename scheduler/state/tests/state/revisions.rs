@@ -10,7 +10,7 @@ use berth_types::array::MAX_READY_ELEMENTS;
 use berth_types::cluster_version::RELEASE_0_3;
 use berth_types::{
     ArraySpec, DependencyKind, DependencyUpdate, IndexRanges, JobChange, JobDependency, JobId,
-    JobSpec, PendingJobUpdate,
+    JobSpec, PreStartSettings,
 };
 
 use crate::environments::{NOW, accept, build_state, commit};
@@ -21,7 +21,7 @@ const UNLIMITED: u32 = 0;
 
 /// Returns the samples for the golden encoding tests.
 pub(crate) fn commands() -> [(&'static str, Command); 2] {
-    let revision = PendingJobUpdate {
+    let pre_start = PreStartSettings {
         begin_ms: Some(NOW),
         queue: Some("gpu".into()),
         exclude_nodes: Some(vec!["n1".into()]),
@@ -32,7 +32,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 2] {
         spec.starts.delay_ms = 5;
     };
     [
-        ("ChangeJob.Revise", revise(2, revision)),
+        ("ChangeJob.Revise", revise(2, pre_start)),
         ("SubmitJob.OneOf", submit(1, either)),
     ]
 }
@@ -56,8 +56,8 @@ fn change_job(job: u64, change: JobChange) -> Command {
     })
 }
 
-fn revise(job: u64, revision: PendingJobUpdate) -> Command {
-    change_job(job, JobChange::Revise(Box::new(revision)))
+fn revise(job: u64, pre_start: PreStartSettings) -> Command {
+    change_job(job, JobChange::Revise(Box::new(pre_start)))
 }
 
 fn start(job: u64) -> Command {
@@ -82,14 +82,14 @@ fn depends_on(jobs: &[u64], when: DependencyKind) -> Vec<JobDependency> {
 }
 
 /// Returns an update that replaces a job's dependencies.
-fn waits_for(jobs: &[u64], when: DependencyKind) -> PendingJobUpdate {
+fn waits_for(jobs: &[u64], when: DependencyKind) -> PreStartSettings {
     let after = Some(DependencyUpdate {
         jobs: depends_on(jobs, when),
         ..DependencyUpdate::default()
     });
-    PendingJobUpdate {
+    PreStartSettings {
         after,
-        ..PendingJobUpdate::default()
+        ..PreStartSettings::default()
     }
 }
 
@@ -186,8 +186,8 @@ fn dependencies_can_change_unless_cyclic_or_started() {
     assert_eq!(eligible(&state), [1]);
     // The job itself, a cycle, and an unknown job.
     for invalid in [1, 3, 9] {
-        let revision = waits_for(&[invalid], DependencyKind::Any);
-        assert_rejected(&mut state, revise(1, revision));
+        let pre_start = waits_for(&[invalid], DependencyKind::Any);
+        assert_rejected(&mut state, revise(1, pre_start));
     }
 
     // An empty list removes the dependencies.
@@ -205,11 +205,11 @@ fn array_revision_reaches_pending_elements() {
     accept(&mut state, start(2));
     // An element cannot wait for its own array.
     assert_rejected(&mut state, revise(3, waits_for(&[1], DependencyKind::Any)));
-    let elsewhere = PendingJobUpdate {
+    let elsewhere = PreStartSettings {
         queue: Some("other".into()),
         begin_ms: Some(NOW + 5),
         exclude_nodes: Some(vec!["n1".into()]),
-        ..PendingJobUpdate::default()
+        ..PreStartSettings::default()
     };
     accept(&mut state, revise(1, elsewhere));
     assert_eq!(state.jobs.len(), 4);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use berth_api::Request;
 use berth_state::script_payload;
 use berth_types::{
-    BatchSpec, DependencyKind, DependencyUpdate, Epoch, GroupSpec, JobAccounting, JobAmendment,
+    AnytimeSettings, BatchSpec, DependencyKind, DependencyUpdate, Epoch, GroupSpec, JobAccounting,
     JobChange, JobDependency, JobId, JobSpec, JobUpdate, NodeReservation, NodeSpec,
-    PendingJobUpdate, SecretValue, SignalTarget, SlurmLayout, StepExit, StepRecord,
+    PreStartSettings, SecretValue, SignalTarget, SlurmLayout, StepExit, StepRecord,
 };
 
 use super::{ChaosSim, EPOCH_MS};
@@ -86,12 +86,12 @@ fn draw_maintenance(name: String, now_ms: u64, rng: &mut SimRng) -> Request {
 }
 
 /// Draws an update that makes a pending job depend on the last two of the `earlier` ones.
-fn draw_revision(earlier: &[JobId], now_ms: u64, rng: &mut SimRng) -> Option<PendingJobUpdate> {
+fn draw_revision(earlier: &[JobId], now_ms: u64, rng: &mut SimRng) -> Option<PreStartSettings> {
     let dependencies = earlier.iter().rev().take(2).map(|&job| JobDependency {
         job,
         when: DependencyKind::Any,
     });
-    Some(PendingJobUpdate {
+    Some(PreStartSettings {
         after: Some(DependencyUpdate {
             jobs: dependencies.collect(),
             one_of: rng.pick(&[false, true])?,
@@ -99,7 +99,7 @@ fn draw_revision(earlier: &[JobId], now_ms: u64, rng: &mut SimRng) -> Option<Pen
         }),
         begin_ms: rng.pick(&[0, now_ms + 1_000]),
         account: rng.pick(&[None, Some("vision")])?.map(str::to_owned),
-        ..PendingJobUpdate::default()
+        ..PreStartSettings::default()
     })
 }
 
@@ -135,13 +135,13 @@ impl ChaosSim<'_> {
                 rng.pick(&[SignalTarget::Steps, SignalTarget::Script])?,
             ),
             6 => JobChange::Update(Box::new(JobUpdate::new(
-                JobAmendment {
+                AnytimeSettings {
                     comment: Some(key),
-                    ..JobAmendment::default()
+                    ..AnytimeSettings::default()
                 },
-                PendingJobUpdate {
+                PreStartSettings {
                     queue: rng.pick(&[None, Some(QUEUES[1])])?.map(str::to_owned),
-                    ..PendingJobUpdate::default()
+                    ..PreStartSettings::default()
                 },
             ))),
             7 => return Some(Request::DeleteWindow(reservation)),

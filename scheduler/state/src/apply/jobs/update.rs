@@ -1,7 +1,4 @@
 //! Applies updates to a job's settings atomically.
-//!
-//! An update's *amendment* (such as a new priority) applies at any time. Its *revision* (such as a new queue, start
-//! time or dependencies) applies only while the job is not running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +6,7 @@ use std::sync::Arc;
 use berth_types::cluster_version::REQUESTS_SINCE;
 use berth_types::units::exact_duration;
 use berth_types::{
-    DependencyKind, DependencyUpdate, JobId, JobSpec, JobUpdate, PendingJobUpdate, ValidationError,
+    DependencyKind, DependencyUpdate, JobId, JobSpec, JobUpdate, PreStartSettings, ValidationError,
 };
 
 use crate::apply::attempts::lifecycle::by_user;
@@ -41,14 +38,14 @@ impl Transition<'_> {
             self.check_children(parent, &ids, update)?;
         }
 
-        if let Some(amendment) = &update.amendment {
+        if let Some(anytime) = &update.anytime {
             for job in &ids {
-                self.amend_spec(*job, |spec| amendment.apply(spec));
+                self.amend_spec(*job, |spec| anytime.apply(spec));
             }
             // Record whether an admin set the priority, or the job could take it along to a queue that forbids it.
             let queues = self.state.queues.values();
             let mut limits = queues.filter_map(|queue| queue.limits.as_ref());
-            if amendment.priority.is_some() && limits.any(|limits| limits.admins_raise) {
+            if anytime.priority.is_some() && limits.any(|limits| limits.admins_raise) {
                 let mark = |spec: &mut JobSpec| {
                     Arc::make_mut(spec.authorization.get_or_insert_default()).is_unprivileged =
                         !update.by_admin;
@@ -58,7 +55,7 @@ impl Transition<'_> {
                 }
             }
         }
-        if update.amendment.is_some() || update.revision.is_some() {
+        if update.anytime.is_some() || update.pre_start.is_some() {
             self.job_event("job.amended", id, &format!("is changed{}", by_user(user)));
         }
         if let Some(limit_ms) = update.time_limit_ms {
@@ -67,9 +64,9 @@ impl Transition<'_> {
         if let Some(limit) = update.array_limit {
             self.set_array_limit(id, limit, user);
         }
-        if let Some(revision) = &update.revision {
+        if let Some(pre_start) = &update.pre_start {
             for job in ids {
-                self.revise_pending_job(job, revision);
+                self.apply_pre_start(job, pre_start);
             }
         }
         Ok(())
@@ -84,14 +81,14 @@ impl Transition<'_> {
         update: &JobUpdate,
     ) -> Result<(), Rejection> {
         let child_update = JobUpdate {
-            revision: None,
+            pre_start: None,
             array_limit: None,
             ..update.clone()
         };
-        let revision = update.revision.as_ref();
-        let is_move = revision.is_some_and(|new| new.queue.is_some() || new.admitted.is_some());
+        let pre_start = update.pre_start.as_ref();
+        let is_move = pre_start.is_some_and(|new| new.queue.is_some() || new.admitted.is_some());
         for job in ids.iter().filter_map(|id| self.state.job(*id)) {
-            let is_elsewhere = job.spec.queue != parent.spec.queue || revision.is_some();
+            let is_elsewhere = job.spec.queue != parent.spec.queue || pre_start.is_some();
             let moves_along = is_move && is_unplaced(job);
             if job.id != parent.id && is_elsewhere && !moves_along {
                 self.check_update(job, &child_update)?;
@@ -112,8 +109,8 @@ impl Transition<'_> {
             spec.validate_for_version(self.state.cluster_version)
         };
 
-        if let Some(revision) = &update.revision {
-            errors.extend(self.check_revision(job, revision)?);
+        if let Some(pre_start) = &update.pre_start {
+            errors.extend(self.check_pre_start(job, pre_start)?);
         }
 
         let limits = self.state.limits_for(&spec);
@@ -150,11 +147,11 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Rejects a revision that the job's state rules out, and otherwise returns its validation errors.
-    fn check_revision(
+    /// Rejects settings that the job's state rules out, and otherwise returns their validation errors.
+    fn check_pre_start(
         &self,
         job: &Job,
-        revision: &PendingJobUpdate,
+        pre_start: &PreStartSettings,
     ) -> Result<Vec<ValidationError>, Rejection> {
         if !is_unplaced(job) {
             return Err(Rejection::AlreadyStarted(job.id));
@@ -172,7 +169,7 @@ impl Transition<'_> {
                 errors.push(ValidationError::new("job", problem, "submit it again"));
             }
         }
-        if let Some(after) = &revision.after {
+        if let Some(after) = &pre_start.after {
             self.check_dependencies(&after.jobs)?;
             errors.extend(self.dependency_error(job, after));
         }
@@ -194,8 +191,8 @@ impl Transition<'_> {
         {
             return Some(error);
         }
-        if let Some(revision) = &update.revision
-            && let Some(moved) = &revision.admitted
+        if let Some(pre_start) = &update.pre_start
+            && let Some(moved) = &pre_start.admitted
         {
             return self.state.move_error(job, moved);
         }
@@ -252,23 +249,23 @@ impl Transition<'_> {
         self.arrays_due.insert(id);
     }
 
-    /// Applies a revision to one job or element, unless it is running.
-    fn revise_pending_job(&mut self, id: JobId, revision: &PendingJobUpdate) {
+    /// Applies the settings to one job or element, unless it is running.
+    fn apply_pre_start(&mut self, id: JobId, pre_start: &PreStartSettings) {
         self.record_request(id);
         let Some(before) = self.state.job(id).filter(|job| is_unplaced(job)).cloned() else {
             return;
         };
         let mut spec = JobSpec::clone(&before.spec);
-        revision.apply(&mut spec);
+        pre_start.apply(&mut spec);
         self.replace_spec(&before, Arc::new(spec));
-        self.resolve_job(id, revision.queue.is_some());
+        self.resolve_job(id, pre_start.queue.is_some());
         // `update_eligibility` makes the job pending again, unless a new dependency blocks it.
         self.state.remove_pending(id);
         let Some(job) = self.state.job_mut(id) else {
             return;
         };
-        job.not_before_ms = revision.begin_ms.unwrap_or(job.not_before_ms);
-        if let Some(after) = &revision.after {
+        job.not_before_ms = pre_start.begin_ms.unwrap_or(job.not_before_ms);
+        if let Some(after) = &pre_start.after {
             // The new dependencies replace all earlier ones, including unsatisfiable and element-wise ones.
             job.hold.take_if(|hold| hold.cause == HoldCause::Unmet);
             if let Some(progress) = &mut job.array {
