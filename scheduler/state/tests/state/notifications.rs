@@ -132,6 +132,18 @@ fn outbox_is_bounded_and_reports_overflow() {
 }
 
 #[test]
+fn outbox_check_names_the_broken_invariant() {
+    let mut script = LifecycleScript::new();
+    let test = Command::OrderMessages(NotificationChange::Test { user: "ann".into() });
+    apply_all(&mut script, vec![subscribe(&[NotifyTrigger::End]), test]);
+    script.state.outbox.last_id = 0;
+    assert_eq!(
+        script.state.first_violation().unwrap(),
+        "MESSAGE_ID: notification 1 is beyond the last issued id, 0"
+    );
+}
+
+#[test]
 fn metrics_of_the_latest_attempt_reach_the_history() {
     let mut script = LifecycleScript::new();
     run_lines(&mut script, "node n1; submit a; start 1 n1:0; running 1");
