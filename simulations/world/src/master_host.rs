@@ -71,6 +71,8 @@ pub(crate) struct MasterHost {
     pub(crate) leader_term: Option<u64>,
     /// Whether the master has been removed from the cluster.
     pub(crate) removed: bool,
+    /// Set while the master handles an injected disk error.
+    pub(crate) has_disk_error: bool,
     /// Digests of the log entries written since the start, by index.
     pub(crate) log_digests: BTreeMap<u64, u64>,
     /// The applied index after the last step.

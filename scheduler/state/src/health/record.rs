@@ -490,22 +490,23 @@ impl HealthRecord {
         needs_test
     }
 
-    /// Requests a test or clears a suspicion, if that is due. Returns true if anything changed.
-    pub(crate) fn review(&mut self, now_ms: u64) -> bool {
+    /// Requests a test or clears a suspicion, if that is due. Returns the reason if anything changed.
+    pub(crate) fn review(&mut self, now_ms: u64) -> Option<&'static str> {
         if !self.is_due(now_ms) {
-            return false;
+            return None;
         }
-        match self.stage {
-            HealthStage::Suspect => {
-                self.set_stage(HealthStage::Healthy, "nothing more was seen", now_ms)
-            }
-            HealthStage::Leaving | HealthStage::Quarantined => {
-                self.request_test("cooled down", now_ms)
-            }
-            HealthStage::Testing => self.request_test("its test was not answered", now_ms),
-            HealthStage::Healthy => {}
+        let reason = match self.stage {
+            HealthStage::Healthy => return None,
+            HealthStage::Suspect => "nothing more was seen",
+            HealthStage::Leaving | HealthStage::Quarantined => "cooled down",
+            HealthStage::Testing => "its test was not answered",
+        };
+        if self.stage == HealthStage::Suspect {
+            self.set_stage(HealthStage::Healthy, reason, now_ms);
+        } else {
+            self.request_test(reason, now_ms);
         }
-        true
+        Some(reason)
     }
 
     fn request_test(&mut self, text: &str, now_ms: u64) {

@@ -79,7 +79,9 @@ impl ChaosSim<'_> {
         let is_rare_variant = duration_ms.is_multiple_of(RARE_VARIANT_ONE_IN);
         match (kind, host) {
             (FaultKind::DiskError, Some(host)) => {
+                self.hosts[host].has_disk_error = true;
                 self.step_master(host, Input::PersistFailed("injected".to_owned()));
+                self.hosts[host].has_disk_error = false;
             }
             (FaultKind::DiskCrawl, Some(host)) => {
                 let disk = &mut self.hosts[host].disk;

@@ -342,7 +342,7 @@ impl ChaosSim<'_> {
     /// Handles a replica that has halted itself, which only an injected disk error or its removal may cause.
     fn on_stopped(&mut self, index: usize, reason: &str) {
         self.log_text(Actor::Master(index), "stopped for good", [0; 4], reason);
-        let expected = reason.contains("injected") || self.hosts[index].removed;
+        let expected = self.hosts[index].has_disk_error || self.hosts[index].removed;
         self.ensure(expected, "a master stops only when its disk fails", || {
             format!("master on host {index} stopped: {reason}")
         });

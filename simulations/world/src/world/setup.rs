@@ -179,6 +179,7 @@ impl<'p> ChaosSim<'p> {
             next_request: 0,
             leader_term: None,
             removed: false,
+            has_disk_error: false,
             log_digests: BTreeMap::new(),
             applied: 0,
             history_gap: None,

@@ -217,15 +217,10 @@ impl Transition<'_> {
         let now = self.now();
         let record = self.state.health.get(&node).and_then(|h| h.record(gpu));
         let before = record.ok_or(Rejection::NoSuchNode(node))?.stage;
-        let has_changed = self.health_mut(node, gpu).review(now);
-        if has_changed {
+        if let Some(reason) = self.health_mut(node, gpu).review(now) {
             // A repeated test request must be sent to the agent again.
             self.touched_nodes.insert(node);
-            let health = self.health_mut(node, gpu);
-            if health.stage != before {
-                // The stored reason begins with the stage, which the event names anyway.
-                let reason = health.reason().to_owned();
-                let reason = reason.split_once(": ").map_or("", |(_, reason)| reason);
+            if self.health_mut(node, gpu).stage != before {
                 self.on_health_changed(node, gpu, reason);
             }
         }
