@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_protocol::step::BusyCause;
 use berth_proto::v1::{self, PipeError};
-use berth_types::TaskKey;
+use berth_types::{BusyCause, TaskKey};
 use rustix::fs::Access;
 
 use super::ports;

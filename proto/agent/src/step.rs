@@ -82,24 +82,3 @@ pub struct ProgramExit {
     /// Whether the step's time limit stopped the program.
     pub timed_out: bool,
 }
-
-/// Why a node cannot start a step yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BusyCause {
-    OtherSteps,
-    FetchingImage,
-}
-
-impl BusyCause {
-    pub const FETCHING_MESSAGE: &str = "its image is being fetched";
-
-    /// Tells the causes apart by the error's text. They share one error code, because it is the only one that released
-    /// clients retry.
-    pub fn from_message(message: &str) -> Self {
-        if message.contains(Self::FETCHING_MESSAGE) {
-            Self::FetchingImage
-        } else {
-            Self::OtherSteps
-        }
-    }
-}

@@ -1,11 +1,11 @@
-//! The causes of drains, lost nodes, unavailable GPUs, evictions and task exits.
+//! The causes of drains, lost nodes, unavailable GPUs, evictions, task exits and refused requests.
 //!
 //! Records and messages carry a cause as a marker in their reason, which every release reads and writes. One function
 //! for each kind decodes it, and all other code branches on the result. The markers are stored, so they never change.
 
 use crate::host::SHUTTING_DOWN;
 use crate::node::CERTIFICATE_EXPIRED;
-use crate::{NodeDrain, NodeState, NodeView, TaskExit};
+use crate::{ApiError, NodeDrain, NodeState, NodeView, TaskExit};
 
 /// Why a node is drained, which decides what ends the drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,10 +63,33 @@ impl NodeDrain {
     }
 }
 
+/// Why a node's agent is not connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AbsenceCause {
+    /// The node has not registered since the cluster was restored from a backup, but is not yet lost.
+    Restored,
+    CertificateExpired,
+}
+
+impl AbsenceCause {
+    pub const RESTORED: &str = "not heard of since the cluster was restored";
+
+    pub fn from_reason(reason: &str) -> Option<Self> {
+        if reason == Self::RESTORED {
+            Some(Self::Restored)
+        } else if reason.starts_with(CERTIFICATE_EXPIRED) {
+            Some(Self::CertificateExpired)
+        } else {
+            None
+        }
+    }
+}
+
 impl NodeView {
     /// True if the node is lost, and needs a new certificate to connect.
     pub fn has_expired_certificate(&self) -> bool {
-        self.state == NodeState::Lost && self.reason.starts_with(CERTIFICATE_EXPIRED)
+        self.state == NodeState::Lost
+            && AbsenceCause::from_reason(&self.reason) == Some(AbsenceCause::CertificateExpired)
     }
 }
 
@@ -201,6 +224,95 @@ impl TaskExit {
     }
 }
 
+/// The effect of a successful request to cancel a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CancelOutcome {
+    Cancelled,
+    AlreadyEnded,
+}
+
+impl CancelOutcome {
+    pub const ALREADY_ENDED: &str = "had ended already";
+
+    pub fn from_message(message: &str) -> Self {
+        if message.contains(Self::ALREADY_ENDED) {
+            Self::AlreadyEnded
+        } else {
+            Self::Cancelled
+        }
+    }
+}
+
+/// Why a node cannot start a step yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BusyCause {
+    OtherSteps,
+    FetchingImage,
+}
+
+impl BusyCause {
+    pub const FETCHING_MESSAGE: &str = "its image is being fetched";
+
+    /// Tells the causes apart by the error's text. They share one error code, because it is the only one that released
+    /// clients retry.
+    pub fn from_message(message: &str) -> Self {
+        if message.contains(Self::FETCHING_MESSAGE) {
+            Self::FetchingImage
+        } else {
+            Self::OtherSteps
+        }
+    }
+}
+
+/// Why a field is refused, where Slurm has several messages for that field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FieldRefusal {
+    NoDefaultQueue,
+    QueueClosed,
+    QueueForbidden,
+    TooManyNodes,
+    OverLimit,
+    RaisedPriority,
+}
+
+/// The causes of a refusal that Slurm tells apart and the API's stable reasons do not.
+#[derive(Debug)]
+pub struct RefusalCauses<'a> {
+    pub first_field: Option<FieldRefusal>,
+    pub unknown_queue: Option<&'a str>,
+    pub has_unknown_node: bool,
+    pub needs_admin: bool,
+}
+
+impl<'a> RefusalCauses<'a> {
+    pub fn from_error(error: &'a ApiError) -> Self {
+        let first_field = error.fields.first().and_then(|(field, problem, _)| {
+            let says = |text: &str| problem.contains(text);
+            Some(match field.rsplit('.').next()? {
+                "queue" if says("no default queue") => FieldRefusal::NoDefaultQueue,
+                "queue" if says("is closed") || says("is draining") => FieldRefusal::QueueClosed,
+                "queue" if says("is not open to") => FieldRefusal::QueueForbidden,
+                "time_limit" if says("than QOS") || says("than team") => FieldRefusal::OverLimit,
+                "limit" if says("PartitionNodeLimit") => FieldRefusal::TooManyNodes,
+                "limit" => FieldRefusal::OverLimit,
+                "priority" if says("only admins") => FieldRefusal::RaisedPriority,
+                _ => return None,
+            })
+        });
+        let unknown_queue = error.fields.iter().find_map(|(_, problem, _)| {
+            let rest = problem.strip_prefix("there is no queue `")?;
+            rest.split('`').next()
+        });
+        let says = |text: &str| error.message.contains(text);
+        Self {
+            first_field,
+            unknown_queue,
+            has_unknown_node: says("no node is called"),
+            needs_admin: says("only admins") || says("admin for more time"),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     //! The strings are spelt out, because released versions have stored exactly these.
@@ -226,6 +338,27 @@ mod tests {
             assert_eq!(drain.cause(), cause);
             assert_eq!(drain.to_manual().cause(), DrainCause::Manual);
         }
+    }
+
+    #[test]
+    fn released_node_reasons_keep_their_cause() {
+        use AbsenceCause::*;
+        for (reason, cause) in [
+            (
+                "not heard of since the cluster was restored",
+                Some(Restored),
+            ),
+            ("its certificate has expired", Some(CertificateExpired)),
+            ("", None),
+        ] {
+            assert_eq!(AbsenceCause::from_reason(reason), cause, "{reason}");
+        }
+    }
+
+    #[test]
+    fn released_cancel_message_keeps_its_outcome() {
+        let outcome = CancelOutcome::from_message("job 7 had ended already");
+        assert_eq!(outcome, CancelOutcome::AlreadyEnded);
     }
 
     #[test]

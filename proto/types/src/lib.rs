@@ -84,7 +84,10 @@ pub use attempt::{
     Attempt, AttemptEnd, AttemptPhase, PastAttempt, TaskPhase, TaskPlacement, TaskRecord,
 };
 pub use batch_size::BatchSizeReport;
-pub use cause::{DrainCause, EvictionCause, ExitFlags, GpuFaultCause, StopScope};
+pub use cause::{
+    AbsenceCause, BusyCause, CancelOutcome, DrainCause, EvictionCause, ExitFlags, FieldRefusal,
+    GpuFaultCause, RefusalCauses, StopScope,
+};
 pub use checkpoint::{
     CheckpointCopyOrder, CheckpointCopyStore, CheckpointFile, CheckpointHolder, CheckpointKey,
     CheckpointLocations, CheckpointRecord,

@@ -10,7 +10,8 @@ use berth_state::apply::{CommandResult, Rejection};
 use berth_state::command::{Command, JobCommand, PolicyCommand, RELEASE_0_5, ServiceCommand};
 use berth_state::{Node, State, query};
 use berth_types::{
-    AccessRole, AdminChange, ApiError, DEFAULT_QUEUE, JobChange, JobId, NodeId, SiteConfig,
+    AccessRole, AdminChange, ApiError, CancelOutcome, DEFAULT_QUEUE, JobChange, JobId, NodeId,
+    SiteConfig,
 };
 
 use self::job_changes::{change_result_text, change_text};
@@ -27,7 +28,7 @@ pub(super) fn response_to(state: &State, request: &Request, result: &CommandResu
         CommandResult::Rejected(Rejection::AlreadyFinished(job))
             if !needs_live_job(request) && !state.is_uncreated_element(*job) =>
         {
-            Response::Done(format!("job {job} had ended already"))
+            Response::Done(format!("job {job} {}", CancelOutcome::ALREADY_ENDED))
         }
         CommandResult::Rejected(rejection) => {
             let mut error = rejection.to_api();

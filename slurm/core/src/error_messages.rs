@@ -1,6 +1,6 @@
 //! Maps API errors to Slurm's error messages, which Slurm's clients match on.
 
-use berth_types::{ApiError, ErrorKind};
+use berth_types::{ApiError, ErrorKind, FieldRefusal, RefusalCauses};
 
 pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
 pub const JOB_FINISHED: &str = "Job has already finished";
@@ -12,65 +12,14 @@ const ACCESS_DENIED: &str = "Access/permission denied";
 const DEPENDENCY_PROBLEM: &str = "Job dependency problem";
 const DISABLED: &str = "Requested operation is presently disabled";
 
-/// Why a field is refused, where Slurm has several messages for that field.
-#[derive(Clone, Copy)]
-enum FieldRefusal {
-    NoDefaultQueue,
-    QueueClosed,
-    QueueForbidden,
-    TooManyNodes,
-    OverLimit,
-    RaisedPriority,
-}
-
-impl FieldRefusal {
-    fn message(self) -> &'static str {
-        match self {
-            Self::NoDefaultQueue => "No partition specified or system default partition",
-            Self::QueueClosed => "Required partition not available (inactive or drain)",
-            Self::QueueForbidden => "User's group not permitted to use this partition",
-            Self::TooManyNodes => "Node count specification invalid",
-            Self::OverLimit => OVER_LIMIT,
-            Self::RaisedPriority => "Invalid --nice value",
-        }
-    }
-}
-
-/// The causes that Slurm tells apart and the API's stable reasons do not.
-struct RefusalCauses<'a> {
-    first_field: Option<FieldRefusal>,
-    unknown_queue: Option<&'a str>,
-    has_unknown_node: bool,
-    needs_admin: bool,
-}
-
-impl<'a> RefusalCauses<'a> {
-    /// The masters give these causes only as text. Keep all matching on that text in this function.
-    fn from_error(error: &'a ApiError) -> Self {
-        let first_field = error.fields.first().and_then(|(field, problem, _)| {
-            let says = |text: &str| problem.contains(text);
-            Some(match field.rsplit('.').next()? {
-                "queue" if says("no default queue") => FieldRefusal::NoDefaultQueue,
-                "queue" if says("is closed") || says("is draining") => FieldRefusal::QueueClosed,
-                "queue" if says("is not open to") => FieldRefusal::QueueForbidden,
-                "time_limit" if says("than QOS") || says("than team") => FieldRefusal::OverLimit,
-                "limit" if says("PartitionNodeLimit") => FieldRefusal::TooManyNodes,
-                "limit" => FieldRefusal::OverLimit,
-                "priority" if says("only admins") => FieldRefusal::RaisedPriority,
-                _ => return None,
-            })
-        });
-        let unknown_queue = error.fields.iter().find_map(|(_, problem, _)| {
-            let rest = problem.strip_prefix("there is no queue `")?;
-            rest.split('`').next()
-        });
-        let says = |text: &str| error.message.contains(text);
-        Self {
-            first_field,
-            unknown_queue,
-            has_unknown_node: says("no node is called"),
-            needs_admin: says("only admins") || says("admin for more time"),
-        }
+fn for_field(refusal: FieldRefusal) -> &'static str {
+    match refusal {
+        FieldRefusal::NoDefaultQueue => "No partition specified or system default partition",
+        FieldRefusal::QueueClosed => "Required partition not available (inactive or drain)",
+        FieldRefusal::QueueForbidden => "User's group not permitted to use this partition",
+        FieldRefusal::TooManyNodes => "Node count specification invalid",
+        FieldRefusal::OverLimit => OVER_LIMIT,
+        FieldRefusal::RaisedPriority => "Invalid --nice value",
     }
 }
 
@@ -100,7 +49,7 @@ const BY_FIELD: [(&str, &str); 12] = [
 pub fn for_submission(error: &ApiError) -> &'static str {
     let causes = RefusalCauses::from_error(error);
     if let Some(refusal) = causes.first_field {
-        return refusal.message();
+        return for_field(refusal);
     }
     if error.reason == "DEPENDENCY_NOT_FOUND" {
         return DEPENDENCY_PROBLEM;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use berth_agent_protocol::step::{BusyCause, ID_VARIABLE};
+use berth_agent_protocol::step::ID_VARIABLE;
 use berth_client::attach::{ProgramExit, StepConnection, StepControl, StepHandle, new_step_id};
 use berth_client::{Client, Error};
 use berth_proto::step::{CHUNK_BYTES, FrameDecoder, WINDOW_BYTES, encode};
@@ -17,7 +17,7 @@ use berth_step::engine::{
     CloseReason, EngineConfig, EngineEffect, EngineInput, StepEngine, StepNotice, StepStartError,
     WorkerSelector,
 };
-use berth_types::{JobId, StepExit, StepRecord};
+use berth_types::{BusyCause, JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use berth_types::pods::KubeletStatus;
 use berth_types::{
-    JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, Rank, ResourceCounts, TaskKey,
+    AbsenceCause, JobId, MILLI, NodeDrain, NodeId, NodeSpec, NodeState, Rank, ResourceCounts,
+    TaskKey,
 };
 use serde::{Deserialize, Serialize};
 
@@ -106,8 +107,6 @@ pub struct Node {
     pub orphan_ports: BTreeSet<(u16, TaskKey)>,
 }
 
-/// The `reason` of a node that is not lost, but has not registered since a restore.
-const RESTORED_REASON: &str = "not heard of since the cluster was restored";
 /// The grace period after a restore. Agents may need the addresses of the new masters, and their tasks keep running
 /// meanwhile.
 pub const RESTORE_GRACE_MS: u64 = 600_000;
@@ -136,7 +135,7 @@ impl State {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
             if let Some(node) = self.node_mut(id).filter(|node| !node.lost) {
-                node.reason = RESTORED_REASON.to_owned();
+                node.reason = AbsenceCause::RESTORED.to_owned();
                 node.since_ms = now_ms;
             }
         }
@@ -146,7 +145,8 @@ impl State {
 impl Node {
     /// True if the node's silence does not yet count as a loss, because the cluster was restored recently.
     pub fn is_in_restore_grace(&self, now_ms: u64) -> bool {
-        self.reason == RESTORED_REASON && now_ms < self.since_ms.saturating_add(RESTORE_GRACE_MS)
+        AbsenceCause::from_reason(&self.reason) == Some(AbsenceCause::Restored)
+            && now_ms < self.since_ms.saturating_add(RESTORE_GRACE_MS)
     }
 
     /// A node that registers for the first time.

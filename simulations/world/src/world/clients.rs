@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_types::{
-    ErrorKind, HealthOrder, JobDependency, JobFilter, JobId, JobSpec, NodeDrain, SiteConfig,
+    CancelOutcome, ErrorKind, HealthOrder, JobDependency, JobFilter, JobId, JobSpec, NodeDrain,
+    SiteConfig,
 };
 
 use super::{ChaosEvent, ChaosSim, EPOCH_MS};
@@ -356,7 +357,7 @@ impl ChaosSim<'_> {
             (ReuseKey | Nonsense | Missing, _) => violation("as if it were right", &response),
             (Look, _) => Ok(()),
             (CallPurpose::Cancel(job), Response::Done(text)) => {
-                if !text.contains("had ended already") {
+                if CancelOutcome::from_message(text) == CancelOutcome::Cancelled {
                     self.on_cancelled(client, *job);
                 }
                 Ok(())
