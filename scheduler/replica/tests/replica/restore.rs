@@ -332,6 +332,20 @@ fn cancellation_also_stops_a_later_orphan_attempt_that_is_reported_afterwards() 
     assert_eq!(cluster.job(ORPHAN).state, JobState::Stopping);
 }
 
+#[test]
+fn cancellation_of_an_attempt_from_the_backup_also_stops_the_orphan_that_replaces_it() {
+    let mut cluster = restored_cluster(BackupJob::Placed(gang(1)));
+    let job = JobId(1);
+    let orphan = task_key(job, 2, 0);
+    cluster.call(cancel_request(job, "ada"));
+    cluster.reconnect_node(2, vec![(orphan, running())]);
+    cluster.reconnect_node(1, Vec::new());
+    assert_eq!(cluster.job(job).state, JobState::Stopping);
+    assert!(cluster.take_orders().stopped.contains(&job));
+    cluster.report(2, orphan, terminated());
+    assert_eq!(cluster.state().finished_by_class, ONE_CANCELLED);
+}
+
 /// Restores a job that allows no restarts, and ends its task. Returns the attempt's end, unless the job has finished.
 fn end_after_restore(
     backup: fn(JobSpec) -> BackupJob,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::State;
-use berth_types::{Epoch, JobId};
+use berth_types::{AttemptEnd, Epoch, JobId};
 
 use super::CheckResult;
 use crate::report::ChaosViolation;
@@ -68,7 +68,13 @@ impl EpochChecker {
                 format!("job {id} was over and is back")
             })?;
             if let Some(limit) = self.cancelled.get(id) {
-                ChaosViolation::ensure(epoch <= *limit, INVARIANT, || {
+                // An attempt that the lost cluster started may be reported later, and must then be cancelled too.
+                let orphan = state.restored.orphans.get(id);
+                let is_cancelled_orphan = state.predates_restore(epoch)
+                    && orphan.is_some_and(|orphan| {
+                        orphan.is_stopping && orphan.end == Some(AttemptEnd::Cancelled)
+                    });
+                ChaosViolation::ensure(epoch <= *limit || is_cancelled_orphan, INVARIANT, || {
                     format!("job {id} was cancelled at epoch {limit} and started epoch {epoch}")
                 })?;
             }

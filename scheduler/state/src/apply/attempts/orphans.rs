@@ -71,8 +71,9 @@ impl Transition<'_> {
 
         // A node may report a later attempt after the job was cancelled.
         let previous = self.state.restored.orphans.get(&id);
-        let stays_cancelled = self.state.cluster_version >= RELEASE_0_5
-            && previous.is_some_and(|orphan| orphan.end == Some(AttemptEnd::Cancelled));
+        let was_cancelled = self.state.job(id)?.is_being_cancelled()
+            || previous.is_some_and(|orphan| orphan.end == Some(AttemptEnd::Cancelled));
+        let stays_cancelled = was_cancelled && self.state.cluster_version >= RELEASE_0_5;
         self.drop_orphan(id);
         self.give_up_attempt(id, format!("attempt {} has replaced it", task.key.epoch));
         if self.state.job(id)?.attempt.is_some() {
