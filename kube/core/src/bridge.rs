@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::pods::{
-    PodJob, PodNode, PodQuery, PodReport, PodStop, PodStopKind, PodSync, PodTask,
+    PodAction, PodActionKind, PodJob, PodNode, PodQuery, PodReport, PodSync, PodTask,
 };
 use berth_types::{JobId, JobSpec, TopologyLayer};
 use serde_json::Value;
@@ -504,9 +504,9 @@ impl Bridge {
         }
     }
 
-    pub(crate) fn stop_job(&mut self, job: &PodJob, kind: PodStopKind, mut reason: String) {
+    pub(crate) fn stop_job(&mut self, job: &PodJob, kind: PodActionKind, mut reason: String) {
         berth_types::host::truncate_utf8(&mut reason, MAX_REASON_BYTES);
-        self.report.stops.push(PodStop {
+        self.report.stops.push(PodAction {
             job: job.id,
             epoch: job.epoch,
             kind,

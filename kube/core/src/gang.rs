@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::JobId;
-use berth_types::pods::{MAX_PODS, PodJob, PodStopKind};
+use berth_types::pods::{MAX_PODS, PodActionKind, PodJob};
 use serde_json::Value;
 
 use crate::Bridge;
@@ -487,7 +487,7 @@ impl Bridge {
         {
             for job in census.placed.values() {
                 let reason = format!("its gang cannot go on without job {evicted}");
-                self.stop_job(job, PodStopKind::Evict, reason);
+                self.stop_job(job, PodActionKind::Evict, reason);
             }
             return;
         }
@@ -515,7 +515,7 @@ impl Bridge {
             .map(|job| job.id);
         for job in census.queued.values().filter(|job| Some(job.id) != kept) {
             let reason = format!("its gang needs {missing} pods at once now");
-            self.stop_job(job, PodStopKind::Withdraw, reason);
+            self.stop_job(job, PodActionKind::Withdraw, reason);
         }
         if let Some(job) = kept {
             if is_stalled {
@@ -553,7 +553,7 @@ impl Bridge {
             let since_ms = *self.incomplete_since_ms.entry(job).or_insert(self.now_ms);
             if since_ms + PARTIAL_GANG_TIMEOUT_MS <= self.now_ms {
                 let reason = format!("job {job}, the rest of its gang, does not fit");
-                self.stop_job(placed, PodStopKind::Evict, reason);
+                self.stop_job(placed, PodActionKind::Evict, reason);
             }
         }
     }

@@ -11,7 +11,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodStopKind, PodTask, PodTransition, PodUpdate};
+use berth_types::pods::{PodActionKind, PodJob, PodTask, PodTransition, PodUpdate};
 use berth_types::{JobId, Rank, TaskKey};
 use serde_json::Value;
 
@@ -81,14 +81,14 @@ impl Bridge {
                 existing.try_for_each(|(task, pod)| self.check_request_unchanged(pod, task));
             return match unchanged.and_then(|()| self.check_expected_pods(&job, &pods)) {
                 Ok(()) => self.explain_job(&job, &pods),
-                Err(reason) => self.stop_job(&job, PodStopKind::Withdraw, reason),
+                Err(reason) => self.stop_job(&job, PodActionKind::Withdraw, reason),
             };
         }
 
         self.report_owner_result(&job, &pods);
         // The preemptor has started elsewhere, so an eviction that has not cost a pod yet can be cancelled.
         if job.may_resume && !self.has_eviction_begun(&pairs) {
-            return self.stop_job(&job, PodStopKind::Resume, String::new());
+            return self.stop_job(&job, PodActionKind::Resume, String::new());
         }
         if job.stop.is_none() && !self.start_gang(&job, &pairs) {
             return;
@@ -118,7 +118,7 @@ impl Bridge {
             }
 
             let step = match update.step {
-                PodTransition::Left => *deletion.get_or_init(|| self.deletion_step(job, pods)),
+                PodTransition::Removed => *deletion.get_or_init(|| self.deletion_step(job, pods)),
                 step => step,
             };
             let was_kept = self.kept_since_ms.contains_key(&task.pod.uid);
@@ -161,7 +161,7 @@ impl Bridge {
             return true;
         }
         if let Some(reason) = pairs.clone().find_map(|(_, pod)| abandon_reason(pod, job)) {
-            self.stop_job(job, PodStopKind::Retry, reason.into());
+            self.stop_job(job, PodActionKind::Retry, reason.into());
             return false;
         }
         let needs_binding = |(task, pod): &TaskPod| {
@@ -407,7 +407,7 @@ impl Bridge {
                     }
                 }
                 return (pod.is_running && !task.is_running).then_some(PodTermination {
-                    step: PodTransition::Runs,
+                    step: PodTransition::Started,
                     ..PodTermination::DELETED
                 });
             }

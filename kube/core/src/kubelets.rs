@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_types::pods::{PodJob, PodStopKind};
+use berth_types::pods::{PodActionKind, PodJob};
 
 use crate::Bridge;
 use crate::job::TaskPod;
@@ -115,7 +115,7 @@ impl Bridge {
                 }
                 _ => self.avoid_node_for_owner((task, pod)),
             }
-            self.stop_job(job, PodStopKind::Evict, reason);
+            self.stop_job(job, PodActionKind::Evict, reason);
         }
     }
 

@@ -165,16 +165,16 @@ impl Bridge {
         let has_pods = job.stop.is_none() && job.tasks.iter().any(|task| !task.pod.is_vacant);
         let key = match GangKey::parse(&job.workload.gang) {
             Some(key) if has_pods && key.kind.rules().has_result => key,
-            _ => return PodTransition::Left,
+            _ => return PodTransition::Removed,
         };
         match self.result_of(key.identity) {
-            Succeeded => PodTransition::Dismissed,
+            Succeeded => PodTransition::NoLongerNeeded,
             Failed | Aborted => PodTransition::Aborted,
             // The workload continues without the deleted pod.
             _ if pods.iter().any(|pod| pod.is_running && pod.is_alive()) => {
-                PodTransition::Dismissed
+                PodTransition::NoLongerNeeded
             }
-            _ => PodTransition::Left,
+            _ => PodTransition::Removed,
         }
     }
 }

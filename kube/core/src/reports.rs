@@ -1,7 +1,7 @@
 //! Splits reports to the masters into parts that fit in a log entry, and builds the reports that remove a bridge.
 
 use berth_types::pods::{
-    OwnerResult, PodReport, PodStop, PodStopKind, PodSync, PodTransition, PodUpdate,
+    OwnerResult, PodAction, PodActionKind, PodReport, PodSync, PodTransition, PodUpdate,
 };
 use berth_types::{Rank, TaskKey};
 
@@ -31,17 +31,17 @@ pub fn removal_reports(sync: &PodSync) -> Vec<PodReport> {
             report.owner_results.insert(job, OwnerResult::Unknown);
         }
         // The stop ends a pending job, and the task updates end a placed one.
-        report.stops.push(PodStop {
+        report.stops.push(PodAction {
             job,
             epoch,
-            kind: PodStopKind::Withdraw,
+            kind: PodActionKind::Withdraw,
             reason: "the bridge was removed".into(),
         });
         for rank in (0..pod_job.tasks.len() as u32).map(Rank) {
             report.tasks.push(PodUpdate {
                 uid: String::new(),
                 key: TaskKey { job, epoch, rank },
-                step: PodTransition::Left,
+                step: PodTransition::Removed,
                 at_ms: None,
                 reason: String::new(),
             });

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::JobId;
-use berth_types::pods::{PodJob, PodStopKind, PodTask};
+use berth_types::pods::{PodActionKind, PodJob, PodTask};
 
 use crate::Bridge;
 use crate::capacity::ResourceVector;
@@ -366,7 +366,7 @@ impl Bridge {
             let Some(cause) = &job.stop else { continue };
             for other in borrowers.values().filter(|other| other.stop.is_none()) {
                 let reason = format!("it shares the GPUs of job {id}, which stops: {cause}");
-                self.stop_job(other, PodStopKind::Evict, reason);
+                self.stop_job(other, PodActionKind::Evict, reason);
             }
         }
     }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodStopKind};
+use berth_types::pods::{PodActionKind, PodJob};
 use berth_types::{JobId, TopologyScope};
 
 use crate::Bridge;
@@ -577,7 +577,7 @@ impl Bridge {
             None => requests.iter().map(|request| request.selector).collect(),
         };
         if let Err(reason) = self.steer(&groups, Some(id), &submitted) {
-            self.stop_job(&job, PodStopKind::Withdraw, reason.text);
+            self.stop_job(&job, PodActionKind::Withdraw, reason.text);
         }
     }
 }

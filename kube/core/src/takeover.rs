@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodRef, PodStopKind, PodTakeover, PodTask};
+use berth_types::pods::{PodActionKind, PodJob, PodRef, PodTakeover, PodTask};
 use berth_types::{JobId, Rank, TaskKey};
 
 use crate::Bridge;
@@ -278,7 +278,7 @@ impl Bridge {
             roles.push(role.clone());
             if is_free && let Some(index) = queued.iter().position(|job| self.has_role(job, role)) {
                 let reason = format!("job {} keeps a placement for it", job.id);
-                self.stop_job(queued.remove(index), PodStopKind::Withdraw, reason);
+                self.stop_job(queued.remove(index), PodActionKind::Withdraw, reason);
             }
         }
         roles

@@ -180,7 +180,7 @@ impl Bridge {
         step: PodTransition,
         peers: &OnceCell<GangPeers>,
     ) -> bool {
-        if job.stop.is_some() || matches!(step, PodTransition::Runs | PodTransition::Exited(0)) {
+        if job.stop.is_some() || matches!(step, PodTransition::Started | PodTransition::Exited(0)) {
             return false;
         }
         let task = &job.tasks[rank];

@@ -2,8 +2,8 @@
 
 use berth_api::{Request, Response};
 use berth_types::pods::{
-    ForeignUsage, JobPods, KubeletStatus, OwnerResult, PodGpu, PodJob, PodNode, PodQuery, PodRef,
-    PodReport, PodStop, PodStopKind, PodSync, PodTakeover, PodTask, PodTransition, PodUpdate,
+    ForeignUsage, JobPods, KubeletStatus, OwnerResult, PodAction, PodActionKind, PodGpu, PodJob,
+    PodNode, PodQuery, PodRef, PodReport, PodSync, PodTakeover, PodTask, PodTransition, PodUpdate,
     PodWaitReason,
 };
 use berth_types::{ApiError, JobId};
@@ -42,24 +42,24 @@ convert! {
 }
 
 convert! {
-    enum PodStopKind as v1::pod_stop::Kind { Withdraw, Retry, Evict, Resume }
+    enum PodActionKind as v1::pod_stop::Kind { Withdraw, Retry, Evict, Resume }
     Unspecified => None
 }
 
-convert! { PodStop: TryFrom<v1::PodStop> { job, epoch, kind, reason } }
+convert! { PodAction: TryFrom<v1::PodStop> { job, epoch, kind, reason } }
 
 impl From<&PodUpdate> for v1::PodNews {
     fn from(update: &PodUpdate) -> Self {
         // The wire has no enum for the transition, which is spread over `is_over` and these two optional fields.
         let (exit_code, is_aborted) = match update.step {
-            PodTransition::Runs | PodTransition::Left => (None, None),
+            PodTransition::Started | PodTransition::Removed => (None, None),
             PodTransition::Exited(code) => (Some(code), None),
-            PodTransition::Dismissed => (None, Some(false)),
+            PodTransition::NoLongerNeeded => (None, Some(false)),
             PodTransition::Aborted => (None, Some(true)),
         };
         Self {
             key: Some((&update.key).into()),
-            is_over: update.step != PodTransition::Runs,
+            is_over: update.step != PodTransition::Started,
             exit_code,
             is_aborted,
             at_ms: update.at_ms,
@@ -74,10 +74,10 @@ impl TryFrom<v1::PodNews> for PodUpdate {
 
     fn try_from(wire: v1::PodNews) -> Result<Self, DecodeError> {
         let step = match (wire.exit_code, wire.is_aborted) {
-            _ if !wire.is_over => PodTransition::Runs,
+            _ if !wire.is_over => PodTransition::Started,
             (Some(code), _) => PodTransition::Exited(code),
-            (None, None) => PodTransition::Left,
-            (None, Some(false)) => PodTransition::Dismissed,
+            (None, None) => PodTransition::Removed,
+            (None, Some(false)) => PodTransition::NoLongerNeeded,
             (None, Some(true)) => PodTransition::Aborted,
         };
         Ok(Self {

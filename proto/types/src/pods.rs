@@ -48,7 +48,7 @@ pub struct JobPods {
     /// The result that a bridge last reported. If `None`, the job completes once one role has exited 0.
     #[serde(default)]
     pub owner_result: Option<OwnerResult>,
-    /// The job's preemptor has started elsewhere, so a bridge may [cancel the eviction](PodStopKind::Resume).
+    /// The job's preemptor has started elsewhere, so a bridge may [cancel the eviction](PodActionKind::Resume).
     #[serde(default)]
     pub may_resume: bool,
 }
@@ -147,7 +147,7 @@ pub struct ForeignUsage {
 pub struct PodReport {
     /// Status by node name; `None` for a node that Kubernetes no longer has.
     pub kubelets: Vec<(String, Option<KubeletStatus>)>,
-    pub stops: Vec<PodStop>,
+    pub stops: Vec<PodAction>,
     /// Updates of placed pods.
     pub tasks: Vec<PodUpdate>,
     #[serde(default)]
@@ -173,17 +173,17 @@ pub struct PodTakeover {
 
 /// A bridge's request to stop, retry or resume a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodStop {
+pub struct PodAction {
     pub job: JobId,
     /// The newest attempt that the bridge has seen.
     pub epoch: Epoch,
-    pub kind: PodStopKind,
+    pub kind: PodActionKind,
     pub reason: String,
 }
 
-/// The effect of a `PodStop`. Stored in the log, so variants are append-only.
+/// The effect of a `PodAction`. Stored in the log, so variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PodStopKind {
+pub enum PodActionKind {
     /// Ends the job if it is still pending.
     Withdraw,
     /// Requeues the job, because its placements are unusable.
@@ -212,14 +212,17 @@ pub struct PodUpdate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PodTransition {
     /// The containers have started.
-    Runs,
+    #[serde(rename = "Runs")]
+    Started,
     /// The pod exited by itself, with this code.
     Exited(i32),
     /// The pod was deleted, or will never be bound to this placement.
-    Left,
-    /// Like `Left`, and the workload has succeeded or continues without the pod.
-    Dismissed,
-    /// Like `Left`, and the workload has failed, or was deleted or suspended.
+    #[serde(rename = "Left")]
+    Removed,
+    /// Like `Removed`, and the workload has succeeded or continues without the pod.
+    #[serde(rename = "Dismissed")]
+    NoLongerNeeded,
+    /// Like `Removed`, and the workload has failed, or was deleted or suspended.
     Aborted,
 }
 
@@ -382,7 +385,7 @@ impl PodReport {
     pub fn min_cluster_version(&self) -> u32 {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
         let has_foreign_usage = kubelets.any(|kubelet| kubelet.foreign != ForeignUsage::default());
-        let resumes = |stop: &PodStop| stop.kind == PodStopKind::Resume;
+        let resumes = |stop: &PodAction| stop.kind == PodActionKind::Resume;
         if !self.owner_results.is_empty() || self.stops.iter().any(resumes) || has_foreign_usage {
             RELEASE_0_5
         } else if self.needs_workloads() {
@@ -399,7 +402,8 @@ impl PodReport {
             kubelet.is_cordoned || !kubelet.rejection.is_empty() || !kubelet.topology.is_empty()
         });
         let has_newer_update = self.tasks.iter().any(|PodUpdate { uid, step, .. }| {
-            !uid.is_empty() || matches!(step, PodTransition::Dismissed | PodTransition::Aborted)
+            !uid.is_empty()
+                || matches!(step, PodTransition::NoLongerNeeded | PodTransition::Aborted)
         });
         !self.takeovers.is_empty()
             || !self.protected.is_empty()

@@ -375,7 +375,7 @@ impl Leader<'_> {
             // The last readings of a task count only before its end.
             let updates = report.tasks.iter();
             let ended: Vec<_> = updates
-                .filter(|update| update.step != PodTransition::Runs)
+                .filter(|update| update.step != PodTransition::Started)
                 .map(|update| update.key)
                 .collect();
             self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);

@@ -142,7 +142,7 @@ pub(crate) struct SchedulingRequest {
 
 impl PodTermination {
     pub(crate) const DELETED: Self = Self {
-        step: PodTransition::Left,
+        step: PodTransition::Removed,
         at_ms: None,
         reason: String::new(),
         rejection: None,
@@ -173,7 +173,7 @@ impl PodTermination {
         // The exit code of a pod that was told to terminate says nothing about its work.
         let was_deleted_first = deleted_ms.is_some_and(|ms| at_ms.is_none_or(|at_ms| ms <= at_ms));
         let step = if was_deleted_first {
-            PodTransition::Left
+            PodTransition::Removed
         } else if status.phase == "Succeeded" {
             PodTransition::Exited(0)
         } else {

@@ -1,7 +1,7 @@
 //! Tests how placements become bindings, and how pod status is reported back to the masters.
 
 use berth_pods::{ApiVerb, BridgeActions, CallOutcome, ObjectKind};
-use berth_types::pods::{PodJob, PodStopKind, PodTransition};
+use berth_types::pods::{PodActionKind, PodJob, PodTransition};
 use serde_json::{Value, json};
 
 use crate::devices::pod_with_claim;
@@ -18,7 +18,7 @@ fn reported_steps(decision: &BridgeActions) -> Vec<PodTransition> {
         .collect()
 }
 
-fn reported_stops(decision: &BridgeActions) -> Vec<PodStopKind> {
+fn reported_stops(decision: &BridgeActions) -> Vec<PodActionKind> {
     decision
         .reports
         .iter()
@@ -156,7 +156,7 @@ fn unbound_pod_is_patched_before_its_placement_is_released() {
     assert_eq!(verbs(&decision), [(ApiVerb::PatchStatus, "a")]);
     assert_eq!(reported_steps(&decision), []);
     fixture.put_pod("a", decision.writes[0].body.clone());
-    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
+    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Removed]);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn evicted_pod_is_marked_then_deleted_then_awaited() {
     // An empty list tells the bridge that the pod is gone.
     fixture.bridge.begin_list(ObjectKind::Pod);
     fixture.bridge.end_list(ObjectKind::Pod);
-    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
+    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Removed]);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn pod_missing_from_watch_is_looked_up() {
     fixture
         .bridge
         .on_outcome(decision.writes.remove(0), CallOutcome::Missing);
-    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Left]);
+    assert_eq!(reported_steps(&fixture.decide()), [PodTransition::Removed]);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn refused_binding_releases_placement_and_backs_off() {
     let decision = fixture.decide();
     assert_eq!(reported_stops(&decision), [], "the pod may be bound by now");
     fixture.put_pod("a", decision.writes[0].body.clone());
-    assert_eq!(reported_stops(&fixture.decide()), [PodStopKind::Retry]);
+    assert_eq!(reported_stops(&fixture.decide()), [PodActionKind::Retry]);
     fixture.work.ended.push(job.id);
     let decision = fixture.decide();
     assert!(decision.submissions.is_empty());

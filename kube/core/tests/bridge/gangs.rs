@@ -1,7 +1,7 @@
 //! Tests how pods are grouped into jobs.
 
 use berth_pods::ObjectKind;
-use berth_types::pods::{PodJob, PodStopKind};
+use berth_types::pods::{PodActionKind, PodJob};
 use serde_json::{Value, json};
 
 use crate::devices::pod_with_claim;
@@ -125,7 +125,7 @@ fn replacement_has_precedence_and_is_evicted_with_its_gang() {
     });
     let stop = fixture.decide().reports[0].stops[0].clone();
     assert_eq!(stop.job, second.id);
-    assert_eq!(stop.kind, PodStopKind::Evict);
+    assert_eq!(stop.kind, PodActionKind::Evict);
 }
 
 #[test]
@@ -243,5 +243,5 @@ fn partial_gang_is_evicted_after_timeout() {
     fixture.now_ms += PARTIAL_GANG_TIMEOUT_MS;
     let stop = fixture.decide().reports[0].stops[0].clone();
     assert_eq!(stop.job, first.id);
-    assert_eq!(stop.kind, PodStopKind::Evict);
+    assert_eq!(stop.kind, PodActionKind::Evict);
 }

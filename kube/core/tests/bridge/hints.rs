@@ -1,7 +1,7 @@
 //! Tests queue, team and QOS labels, and the events about ignored hints.
 
 use berth_pods::{Bridge, BridgeSettings, ObjectKind};
-use berth_types::pods::PodStopKind;
+use berth_types::pods::PodActionKind;
 use serde_json::json;
 
 use crate::fixture::{BridgeFixture, condition_text, event_messages, labelled};
@@ -34,7 +34,7 @@ fn pending_gang_follows_label_changes_and_rejects_conflicts() {
     fixture.put_gang(2, &["b"], labelled(json!({ "berth/queue": "r" })));
     assert_eq!(
         fixture.decide().reports[0].stops[0].kind,
-        PodStopKind::Withdraw
+        PodActionKind::Withdraw
     );
     fixture.work.ended.push(id);
     assert!(condition_text(&fixture.decide()).contains("berth/queue is both `q` and `r`"));

@@ -2,7 +2,7 @@
 //! them.
 
 use berth_pods::{ApiVerb, BridgeActions, CallOutcome, ObjectKind};
-use berth_types::pods::{PodJob, PodNode, PodStopKind};
+use berth_types::pods::{PodActionKind, PodJob, PodNode};
 use berth_types::{JobId, TopologyScope};
 use serde_json::{Value, json};
 
@@ -138,7 +138,7 @@ fn restarted_bridge_keeps_deleted_lenders_gpus_and_evicts_borrowers_with_it() {
     let decision = shared.settle();
     let stop = &decision.reports[0].stops[0];
     assert_eq!(stop.job, JobId(2));
-    assert_eq!(stop.kind, PodStopKind::Evict);
+    assert_eq!(stop.kind, PodActionKind::Evict);
     assert!(ended_jobs(&decision).is_empty());
     assert!(condition_text(&decision).contains("a job that is stopping"));
 }

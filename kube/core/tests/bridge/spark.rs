@@ -149,7 +149,7 @@ fn executors_take_over_and_the_driver_outlives_their_eviction() {
         );
         let mut updates = decision.reports.iter().flat_map(|report| &report.tasks);
         assert_eq!(
-            updates.any(|update| update.uid == "d" && update.step == PodTransition::Left),
+            updates.any(|update| update.uid == "d" && update.step == PodTransition::Removed),
             is_evicted
         );
     }

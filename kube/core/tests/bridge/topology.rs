@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use berth_pods::{ApiVerb, BridgeActions, ObjectKind};
-use berth_types::pods::{KubeletStatus, PodNode, PodStopKind};
+use berth_types::pods::{KubeletStatus, PodActionKind, PodNode};
 use berth_types::{JobSpec, TopologyScope};
 use serde_json::{Value, json};
 
@@ -594,7 +594,7 @@ fn spread_gang_is_resubmitted_if_subgroups_no_longer_fit() {
     cluster.fixture.put(ObjectKind::Node, "z1", json!({}));
     assert_eq!(
         cluster.decide().reports[0].stops[0].kind,
-        PodStopKind::Withdraw
+        PodActionKind::Withdraw
     );
 }
 

@@ -2,7 +2,7 @@
 
 use berth_pods::{ApiVerb, BridgeActions, ObjectKind};
 use berth_types::JobId;
-use berth_types::pods::{PodJob, PodReport, PodStopKind, PodTransition};
+use berth_types::pods::{PodActionKind, PodJob, PodReport, PodTransition};
 use serde_json::{Value, json};
 
 use crate::fixture::{
@@ -161,7 +161,10 @@ fn replacement_waits_for_terminating_pod() {
     fixture.now_ms += GRACE_END_MS + STUCK_AFTER_MS;
     let after = fixture.decide();
     assert_eq!(reported_kubelet(&after).millicpu, 7_000);
-    assert_eq!(first_report(after).tasks[0].step, PodTransition::Dismissed);
+    assert_eq!(
+        first_report(after).tasks[0].step,
+        PodTransition::NoLongerNeeded
+    );
 }
 
 #[test]
@@ -234,7 +237,7 @@ fn node_that_rejects_a_pod_is_closed_temporarily() {
 fn gang_is_evicted_on_start_timeout_unless_init_container_runs() {
     let waiting = |reason: &str| json!({ "waiting": { "reason": reason } });
     for (state, expected) in [
-        (waiting("ImagePullBackOff"), vec![PodStopKind::Evict]),
+        (waiting("ImagePullBackOff"), vec![PodActionKind::Evict]),
         (json!({ "running": {} }), vec![]),
         // This pod may be pulling a large image, so its timeout is longer.
         (waiting("PodInitializing"), vec![]),
@@ -406,7 +409,7 @@ fn grown_gang_needs_all_of_its_pods() {
     fixture.now_ms += PARTIAL_GANG_TIMEOUT_MS;
     assert_eq!(
         first_report(fixture.decide()).stops[0].kind,
-        PodStopKind::Evict
+        PodActionKind::Evict
     );
 }
 
@@ -437,8 +440,8 @@ fn overdue_pods_gpu_is_withheld_before_its_task_ends() {
 #[test]
 fn pod_deletion_follows_owner_result_even_if_owner_is_deleted() {
     for (condition, exists, step) in [
-        ("SuccessCriteriaMet", true, PodTransition::Dismissed),
-        ("Complete", false, PodTransition::Dismissed),
+        ("SuccessCriteriaMet", true, PodTransition::NoLongerNeeded),
+        ("Complete", false, PodTransition::NoLongerNeeded),
         ("Failed", true, PodTransition::Aborted),
         ("Running", false, PodTransition::Aborted),
     ] {

@@ -2,7 +2,7 @@
 
 use berth_state::{Command, outcome_class};
 use berth_types::pods::{
-    JobPods, KubeletStatus, PodRef, PodReport, PodStop, PodStopKind, PodTransition, PodUpdate,
+    JobPods, KubeletStatus, PodAction, PodActionKind, PodRef, PodReport, PodTransition, PodUpdate,
 };
 use berth_types::{Epoch, FinalOutcome, JobId, JobSpec};
 
@@ -71,7 +71,7 @@ impl PolicyHarness {
         let job = self.cluster.submit(spec).expect("the job is valid");
         self.round();
         for rank in 0..names.len() as u32 {
-            self.report_pod(job, rank, PodTransition::Runs);
+            self.report_pod(job, rank, PodTransition::Started);
         }
         job
     }
@@ -109,10 +109,10 @@ impl PolicyHarness {
 
     /// Asks to withdraw the job's eviction, and returns whether the job keeps running.
     fn try_resume(&mut self, job: JobId) -> bool {
-        let stops = vec![PodStop {
+        let stops = vec![PodAction {
             job,
             epoch: Epoch(1),
-            kind: PodStopKind::Resume,
+            kind: PodActionKind::Resume,
             reason: String::new(),
         }];
         self.record_pods(PodReport {
@@ -138,7 +138,7 @@ fn preemptor_takes_the_first_node_that_its_victim_frees() {
         harness.submit_pods(&["waiting"], 0);
         let high = harness.submit_pods(&["c"], 5);
         assert!(!harness.is_placed_soon(high));
-        harness.report_pod(low, rank, PodTransition::Left);
+        harness.report_pod(low, rank, PodTransition::Removed);
         assert!(harness.is_placed_soon(high));
         assert!(harness.cluster.state.nominations.is_empty());
     }
@@ -189,14 +189,17 @@ fn victim_resumes_once_its_preemptor_starts_elsewhere() {
 
 #[test]
 fn job_outcome_follows_from_how_its_pods_ended() {
-    use PodTransition::{Aborted, Dismissed, Exited, Left};
+    use PodTransition::{Aborted, Exited, NoLongerNeeded, Removed};
     for (steps, outcome) in [
         ([Exited(0), Aborted], FinalOutcome::Cancelled),
         ([Exited(1), Aborted], FinalOutcome::Failed { code: 1 }),
-        ([Dismissed, Dismissed], FinalOutcome::Completed),
-        ([Dismissed, Exited(1)], FinalOutcome::Failed { code: 1 }),
-        ([Left, Exited(0)], FinalOutcome::Completed),
-        ([Left, Left], FinalOutcome::Cancelled),
+        ([NoLongerNeeded, NoLongerNeeded], FinalOutcome::Completed),
+        (
+            [NoLongerNeeded, Exited(1)],
+            FinalOutcome::Failed { code: 1 },
+        ),
+        ([Removed, Exited(0)], FinalOutcome::Completed),
+        ([Removed, Removed], FinalOutcome::Cancelled),
     ] {
         let mut harness = PolicyHarness::with_kubelets(&[2]);
         let job = harness.submit_pods(&["a", "b"], 0);
@@ -212,7 +215,7 @@ fn job_outcome_follows_from_how_its_pods_ended() {
 fn explanation_names_only_the_nodes_that_still_have_pods() {
     let mut harness = PolicyHarness::with_kubelets(&[1, 1]);
     let job = harness.submit_pods(&["a", "b"], 0);
-    harness.report_pod(job, 0, PodTransition::Dismissed);
+    harness.report_pod(job, 0, PodTransition::NoLongerNeeded);
     let state = &harness.cluster.state;
     let text =
         berth_planner::explain_job(state, &state.jobs[&job], None, harness.cluster.now_ms).text;

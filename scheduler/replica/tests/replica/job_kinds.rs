@@ -294,7 +294,7 @@ fn check_operation(
         let update = PodUpdate {
             uid: String::new(),
             key: task_key(id, 1, 0),
-            step: PodTransition::Runs,
+            step: PodTransition::Started,
             at_ms: None,
             reason: String::new(),
         };

@@ -25,12 +25,12 @@ pub(crate) fn commands() -> [(&'static str, Command); 9] {
     [
         ("SubmitJob.Pods", submit(1, |_| {})),
         ("RecordPods.Kubelet", taken),
-        ("RecordPods.Stop", stop(PodStopKind::Evict, 1)),
+        ("RecordPods.Stop", stop(PodActionKind::Evict, 1)),
         ("RecordPods.News", pod_update(PodTransition::Exited(3))),
         ("RecordPods.Takeover", takeover("u", "v")),
         ("SubmitJob.Slices", sliced),
         ("RecordPods.Foreign", foreign),
-        ("RecordPods.Resume", stop(PodStopKind::Resume, 1)),
+        ("RecordPods.Resume", stop(PodActionKind::Resume, 1)),
         ("RecordPods.OwnerResult", owner),
     ]
 }
@@ -80,9 +80,9 @@ fn kubelet(change: fn(&mut KubeletStatus)) -> Command {
     report(|report| report.kubelets.push(("n1".into(), Some(status))))
 }
 
-fn stop(kind: PodStopKind, epoch: u32) -> Command {
+fn stop(kind: PodActionKind, epoch: u32) -> Command {
     report(|report| {
-        report.stops.push(PodStop {
+        report.stops.push(PodAction {
             job: JOB,
             epoch: Epoch(epoch),
             kind,
@@ -148,8 +148,8 @@ fn pod_commands_require_their_cluster_version() {
 #[test]
 fn placement_is_freed_only_when_its_pod_ends() {
     use JobState::{Fencing, Pending, Running, Starting, Stopping};
-    use PodStopKind::{Evict, Retry, Withdraw};
-    use PodTransition::{Exited, Left, Runs};
+    use PodActionKind::{Evict, Retry, Withdraw};
+    use PodTransition::{Exited, Removed, Started};
     let fence = |by_operator| Command::FenceNode {
         node: NODE,
         by_operator,
@@ -159,19 +159,19 @@ fn placement_is_freed_only_when_its_pod_ends() {
     for (commands, expected) in [
         // A pod outlives the agent, so only an operator's fence or the pod's deletion frees a lost node's placement.
         (
-            vec![pod_update(Runs), lose_node(), register(2)],
+            vec![pod_update(Started), lose_node(), register(2)],
             Some(Running),
         ),
         (vec![lose_node(), fence(false), cancel()], Some(Fencing)),
         (vec![cancel(), lose_node()], Some(Fencing)),
         (vec![lose_node(), fence(true)], None),
-        (vec![lose_node(), pod_update(Left)], None),
+        (vec![lose_node(), pod_update(Removed)], None),
         // A withdrawal after the placement, and an eviction for an old epoch, are ignored.
         (vec![stop(Withdraw, 1), stop(Evict, 0)], Some(Starting)),
         // A valid stop waits for the pod to leave.
         (vec![stop(Evict, 1)], Some(Stopping)),
-        (vec![stop(Evict, 1), pod_update(Left)], None),
-        (vec![stop(Retry, 1), pod_update(Left)], Some(Pending)),
+        (vec![stop(Evict, 1), pod_update(Removed)], None),
+        (vec![stop(Retry, 1), pod_update(Removed)], Some(Pending)),
         // A retry is stale once another pod has taken over.
         (vec![takeover("u", "v"), stop(Retry, 1)], Some(Starting)),
         // Pods cannot ask to be requeued.
@@ -187,7 +187,7 @@ fn placement_is_freed_only_when_its_pod_ends() {
 fn pod_belongs_to_one_job_at_a_time() {
     // Only an accepted submission uses up a job id.
     assert_eq!(placed_then([submit(2, |_| {})]).next_job, 2);
-    let resubmitted = placed_then([pod_update(PodTransition::Left), submit(2, |_| {})]);
+    let resubmitted = placed_then([pod_update(PodTransition::Removed), submit(2, |_| {})]);
     assert_eq!(resubmitted.next_job, 3);
 }
 
@@ -202,8 +202,8 @@ fn pod_reports_do_not_affect_other_jobs() {
     let plain = [
         submit(1, |spec| spec.pods = None),
         make::start(1, &[0]),
-        stop(PodStopKind::Evict, 1),
-        pod_update(PodTransition::Left),
+        stop(PodActionKind::Evict, 1),
+        pod_update(PodTransition::Removed),
     ];
     assert_eq!(state_after(plain).jobs[&JOB].state(), JobState::Starting);
 }
@@ -322,11 +322,11 @@ fn cordon_and_topology_survive_registration_until_removed() {
 #[test]
 fn task_runs_only_while_its_pod_does() {
     let steps = [
-        pod_update(PodTransition::Runs),
+        pod_update(PodTransition::Started),
         // A takeover by the same UID reports that the pod is gone, and keeps its placement.
         takeover("u", "u"),
         takeover("u", "v"),
-        pod_update(PodTransition::Runs),
+        pod_update(PodTransition::Started),
     ];
     let runs = [1, 2, 3, 4].map(|count| {
         query::pod_work(&placed_then(steps[..count].to_vec()), None).jobs[0].tasks[0].is_running

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use berth_types::attempt::EXIT_UNKNOWN;
 use berth_types::cluster_version::RELEASE_0_5;
 use berth_types::pods::{
-    JobPods, PodRef, PodReport, PodStop, PodStopKind, PodTakeover, PodTransition, PodUpdate,
+    JobPods, PodAction, PodActionKind, PodRef, PodReport, PodTakeover, PodTransition, PodUpdate,
 };
 use berth_types::{
     AttemptEnd, AttemptPhase, FinalOutcome, JobId, NodeId, TaskExit, TaskInventory, TaskKey,
@@ -50,7 +50,10 @@ impl Transition<'_> {
         }
         // Apply exits before deletions, since workers may be deleted because their launcher has ended.
         let (deleted, others): (Vec<_>, Vec<_>) = report.tasks.iter().partition(|update| {
-            !matches!(update.step, PodTransition::Runs | PodTransition::Exited(_))
+            !matches!(
+                update.step,
+                PodTransition::Started | PodTransition::Exited(_)
+            )
         });
         for update in others.into_iter().chain(deleted) {
             self.record_pod(update);
@@ -128,7 +131,7 @@ impl Transition<'_> {
         self.job_event("job.replaced", key.job, &text);
     }
 
-    fn stop_pods(&mut self, stop: &PodStop) {
+    fn stop_pods(&mut self, stop: &PodAction) {
         let Some(job) = self.pod_job(stop.job).filter(|job| job.epoch == stop.epoch) else {
             return;
         };
@@ -136,15 +139,15 @@ impl Transition<'_> {
         let reason = truncate_reason(&stop.reason);
         let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
         match (stop.kind, phase) {
-            (PodStopKind::Withdraw, None) => self.finish_job(id, FinalOutcome::Cancelled, reason),
-            (PodStopKind::Retry, Some(AttemptPhase::Starting)) if awaits_first_pod(job) => {
+            (PodActionKind::Withdraw, None) => self.finish_job(id, FinalOutcome::Cancelled, reason),
+            (PodActionKind::Retry, Some(AttemptPhase::Starting)) if awaits_first_pod(job) => {
                 self.stop_attempt(id, AttemptEnd::NotStarted { reason });
             }
-            (PodStopKind::Evict, Some(AttemptPhase::Starting | AttemptPhase::Running)) => {
+            (PodActionKind::Evict, Some(AttemptPhase::Starting | AttemptPhase::Running)) => {
                 self.job_event("job.evicted", id, &format!("is evicted: {reason}"));
                 self.stop_attempt(id, AttemptEnd::Evicted { reason });
             }
-            (PodStopKind::Resume, _) => self.resume_pods(id),
+            (PodActionKind::Resume, _) => self.resume_pods(id),
             // The job has moved on since the bridge saw it.
             _ => {}
         }
@@ -195,7 +198,7 @@ impl Transition<'_> {
         }
         let has_owner_result = self.pod_job(key.job).and_then(Job::owner_result).is_some();
         match update.step {
-            PodTransition::Runs => {
+            PodTransition::Started => {
                 self.record_task(node, key, &TaskInventory::Running { since_ms: at_ms });
             }
             PodTransition::Exited(code) => {
@@ -209,14 +212,14 @@ impl Transition<'_> {
                 self.record_task(node, key, &TaskInventory::Ended(exit));
                 self.clear_deletion_failure(key.job);
             }
-            PodTransition::Dismissed => self.end_task(key.job, key.rank, EXIT_UNKNOWN, at_ms),
+            PodTransition::NoLongerNeeded => self.end_task(key.job, key.rank, EXIT_UNKNOWN, at_ms),
             // A deletion is not a failure of the program or the node.
-            PodTransition::Left | PodTransition::Aborted => {
+            PodTransition::Removed | PodTransition::Aborted => {
                 self.end_task(key.job, key.rank, EXIT_UNKNOWN, at_ms);
                 // Workloads delete their remaining pods once a role has completed. If the pods' owner reports a result,
                 // that decides instead.
                 let is_clean_up = || {
-                    update.step == PodTransition::Left
+                    update.step == PodTransition::Removed
                         && self.pod_job(key.job).is_some_and(has_completed_role)
                 };
                 if !has_owner_result && !is_clean_up() {
