@@ -28,8 +28,11 @@ pub fn declared_ms(job: &Job) -> Option<u64> {
 
 /// Returns the job's GPU request at its minimum size.
 pub fn requested_milligpu(job: &Job) -> u64 {
-    job.spec
-        .groups
+    spec_milligpu(&job.spec)
+}
+
+pub(crate) fn spec_milligpu(spec: &berth_types::JobSpec) -> u64 {
+    spec.groups
         .iter()
         .map(|group| u64::from(group.min_workers) * u64::from(group.resources.milligpu))
         .sum()

@@ -219,9 +219,13 @@ fn current_configuration(job: &Job, view: &ClusterSnapshot) -> Option<Configurat
 
 /// Returns the job's `family` label, or else its user and its name without counters.
 pub fn family_of(job: &Job) -> String {
-    match job.spec.labels.get("family") {
+    family_of_spec(&job.spec)
+}
+
+pub fn family_of_spec(spec: &berth_types::JobSpec) -> String {
+    match spec.labels.get("family") {
         Some(family) => family.clone(),
-        None => format!("{}/{}", job.spec.user, history::family_name(&job.spec.name)),
+        None => format!("{}/{}", spec.user, history::family_name(&spec.name)),
     }
 }
 

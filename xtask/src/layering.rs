@@ -19,7 +19,9 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-replica", "scheduler/replica"),
     ("berth-agent-core", "node-agent/core"),
     ("berth-policy", "policy"),
+    ("berth-placement", "policy/placement"),
     ("berth-scaling", "policy/scaling"),
+    ("berth-rl", "simulations/rl"),
     ("berth-baselines", "policy/baselines"),
     ("berth-world", "simulations/world"),
     ("berth-serving", "simulations/serving"),
@@ -67,6 +69,19 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "berth-scaling",
         ],
     ),
+    ("berth-placement", &[]),
+    (
+        "berth-rl",
+        &[
+            "berth-placement",
+            "berth-planner",
+            "berth-policy",
+            "berth-scaling",
+            "berth-state",
+            "berth-types",
+            "berth-world",
+        ],
+    ),
     ("berth-scaling", &["berth-types"]),
     ("berth-routing", &["berth-types"]),
     (
@@ -99,6 +114,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "berth-codec",
             "berth-types",
+            "berth-placement",
             "berth-planner",
             "berth-scaling",
         ],
@@ -272,6 +288,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "berth-train",
         &[
+            "berth-placement",
+            "berth-rl",
             "berth-baselines",
             "berth-scaling",
             "berth-replica",

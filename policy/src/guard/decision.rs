@@ -13,15 +13,15 @@ use super::{ClockFn, JoinFn};
 use crate::flow::{JobOptionSet, bundles_for_choice, choose_warm};
 use crate::learned::{
     LearnedPolicy, ModelCard, OrderDecision, RankedJob, SizingRound, apply_scores, explain,
-    features, urgency,
+    features,
 };
 
 /// A round is out of distribution if its features are further than this from the training mean, in standard deviations.
 const MAX_FEATURE_DISTANCE: f64 = 4.0;
 /// Fraction of the total utility that a single decision may lose.
 const MAX_DECISION_REGRET: f64 = 0.1;
-/// Difference in log urgency that no network should be able to reverse.
-const MAX_LOG_INVERSION: f64 = 3.0;
+/// Blunders count against at least this many jobs, so that a single one causes a fallback but no demotion.
+const MIN_BLUNDER_SAMPLE: usize = 5;
 /// The planner may refuse one bundle in this many, because the policy's snapshot is slightly stale.
 const BUNDLES_PER_REFUSAL: usize = 10;
 /// Limit on explanations per round. Jobs on which the policies differ come first.
@@ -69,7 +69,7 @@ pub(super) struct CheckedDecision {
     pub(super) sizes: Vec<ProposedBundle>,
     /// `None` if the decision passed every check.
     pub(super) fallback: Option<FallbackReason>,
-    /// How much worse the rules rate the decision than their own: the larger of `sizing_regret` and `inversion_rate`.
+    /// How much worse the rules rate the decision than their own: the larger of `sizing_regret` and `blunder_rate`.
     pub(super) regret: f64,
     pub(super) compared_jobs: u64,
     pub(super) differing_jobs: u64,
@@ -177,12 +177,10 @@ fn validate_scores(
     card: &ModelCard,
     sizing: &SizingRound<'_>,
 ) -> Result<(), FallbackReason> {
-    let mut outputs = sizing
-        .scores
-        .iter()
-        .chain(learned.order_weights())
-        .chain(learned.placement_weights());
-    if outputs.any(|output| !output.is_finite()) {
+    let agent = learned.placement.agent.as_ref();
+    if sizing.scores.iter().any(|score| !score.is_finite())
+        || agent.is_some_and(|agent| !agent.is_finite())
+    {
         return Err(FallbackReason::NotFinite);
     }
     // A network that scores everything 0 is untrained, so no input is out of distribution.
@@ -227,7 +225,7 @@ pub(super) fn check(
         },
     );
 
-    let regret = regret.max(inversion_rate(&ranked));
+    let regret = regret.max(blunder_rate(&ranked));
     let fallback = if elapsed_ms + context.elapsed_ms(start_ms) > context.deadline_ms {
         Some(FallbackReason::Deadline)
     } else if learned_plan.stats.refused * BUNDLES_PER_REFUSAL > proposal.bundles.len() {
@@ -289,28 +287,11 @@ fn sizing_regret(
     }
 }
 
-/// Returns the fraction of jobs that overtake a job which the rules consider far more urgent.
-fn inversion_rate(ranked: &[RankedJob]) -> f64 {
-    let mut count = 0_usize;
-    for same_rank in ranked.chunk_by(|a, b| a.rank == b.rank) {
-        // Among the later jobs, the most urgent one by the rules alone.
-        let mut best: Option<&RankedJob> = None;
-        for job in same_rank.iter().rev() {
-            // The rules (`base`) strongly favour `best`, and the network (`score`) strongly favours `job`.
-            let is_overtaken = |best: &RankedJob| {
-                (best.urgency.base - job.urgency.base).min(job.urgency.score - best.urgency.score)
-                    > MAX_LOG_INVERSION
-            };
-            if best.is_some_and(is_overtaken) {
-                count += 1;
-            }
-            best = match best {
-                Some(best) if best.urgency.base >= job.urgency.base => Some(best),
-                _ => Some(job),
-            };
-        }
-    }
-    count as f64 / ranked.len().max(1) as f64
+/// Returns the fraction of jobs for which the rule considers the agent's choice far worse than its own.
+fn blunder_rate(ranked: &[RankedJob]) -> f64 {
+    let choices = ranked.iter().filter_map(|job| job.agent.as_ref());
+    choices.filter(|choice| choice.is_blunder).count() as f64
+        / ranked.len().max(MIN_BLUNDER_SAMPLE) as f64
 }
 
 fn planned_actions(plan: &Plan) -> BTreeMap<JobId, PlannedAction> {
@@ -355,7 +336,10 @@ fn explain_order(
         let job = view.state.jobs.get(id)?;
         let action = describe_action(actions.learned.get(id), job);
         let minutes = (ranked.remaining_s / 60.0).ceil();
-        let weights = learned.order_weights();
+        let choice = ranked.agent.as_ref().zip(learned.placement.agent.as_ref());
+        let (score, features) = choice
+            .map(|(choice, network)| choice.explain(network))
+            .unwrap_or_default();
         let explanation = PolicyExplanation {
             job: *id,
             at_ms: view.now_ms,
@@ -363,8 +347,8 @@ fn explain_order(
                 "{action}, at position {position} in the order; predicted remaining runtime: {minutes} min"
             ),
             configured: describe_action(actions.configured.get(id), job),
-            score: ranked.urgency.score,
-            features: explain::contributions(&urgency::NAMES, weights, &ranked.urgency.row, None),
+            score,
+            features,
             ..PolicyExplanation::default()
         };
         Some((*id, explanation))

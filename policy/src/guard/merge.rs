@@ -75,6 +75,10 @@ impl PlacementScorer for CanaryScorer {
         self.learned.needs_round_after_start()
     }
 
+    fn considers_avoided_models(&self, job: &Job) -> bool {
+        self.canary.covers(job.id, &job.spec.queue) && self.learned.considers_avoided_models(job)
+    }
+
     fn choose(
         &self,
         view: &ClusterSnapshot,

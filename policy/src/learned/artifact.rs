@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use berth_placement::AgentNetwork;
+use berth_placement::network::TENSORS as AGENT_TENSORS;
 use berth_scaling::network::TENSOR_PREFIX as SCALER_PREFIX;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors, serialize};
@@ -21,8 +23,9 @@ const MAX_FILE_BYTES: usize = 2 << 20;
 const CARD_KEY: &str = "card";
 /// Prefixes of each network's tensor names.
 const SIZING_PREFIX: &str = "";
-const ORDER_PREFIX: &str = "order.";
-const PLACEMENT_PREFIX: &str = "placement.";
+const AGENT_PREFIX: &str = "agent.";
+/// The networks of releases before 0.5 that the agent has replaced, with their numbers of features.
+const RETIRED_NETWORKS: [(&str, usize); 2] = [("order", 10), ("placement", 19)];
 
 /// The provenance of an artifact.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -47,10 +50,10 @@ pub struct ModelArtifact {
     pub card: ModelCard,
     /// Scores job sizes and GPU models.
     pub sizing: ScoringNetwork,
-    /// Scores jobs for the queue order.
-    pub order: ScoringNetwork,
-    /// Scores candidate placements.
-    pub placement: ScoringNetwork,
+    /// Chooses each placement. Without it, the rule does.
+    pub agent: Option<AgentNetwork>,
+    /// Networks that are no longer used, by name. They are kept because the file's hash covers them.
+    pub retired: BTreeMap<&'static str, ScoringNetwork>,
     /// Per-service autoscaler weights, by `USER/NAME`. Leaders read them directly from the file.
     pub scalers: BTreeMap<String, Vec<f32>>,
 }
@@ -124,27 +127,33 @@ impl ModelArtifact {
                 ..ModelCard::default()
             },
             sizing: ScoringNetwork::zeros(SIZING_FEATURES),
-            order: ScoringNetwork::zeros(super::urgency::COUNT),
-            placement: ScoringNetwork::zeros(super::placement::features::COUNT),
+            agent: None,
+            retired: BTreeMap::new(),
             scalers: BTreeMap::new(),
         }
     }
 
-    /// Returns each tensor's name, shape and values. An all-zero order or placement network is omitted, so that files
-    /// without one keep their bytes and hash.
+    /// Returns each tensor's name, shape and values, in the order in which they are hashed.
     fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
-        let mut networks = vec![(SIZING_PREFIX, &self.sizing)];
-        if !self.order.is_zero() {
-            networks.push((ORDER_PREFIX, &self.order));
-        }
-        if !self.placement.is_zero() {
-            networks.push((PLACEMENT_PREFIX, &self.placement));
-        }
-
+        let mut networks = vec![(SIZING_PREFIX.to_owned(), &self.sizing)];
+        networks.extend(
+            self.retired
+                .iter()
+                .map(|(name, network)| (format!("{name}."), network)),
+        );
         let mut tensors = Vec::new();
         for (prefix, network) in networks {
             for (name, shape, values) in network.tensors() {
                 tensors.push((format!("{prefix}{name}"), shape, values));
+            }
+        }
+        if let Some(agent) = &self.agent {
+            for (name, shape, range) in AGENT_TENSORS {
+                tensors.push((
+                    format!("{AGENT_PREFIX}{name}"),
+                    shape.to_vec(),
+                    &agent.parameters[range],
+                ));
             }
         }
         for (service, weights) in &self.scalers {
@@ -226,13 +235,21 @@ impl ModelArtifact {
             ..Self::untrained()
         };
         load_network(&mut artifact.sizing, SIZING_PREFIX, &tensors).map_err(unreadable)?;
-        for (prefix, network) in [
-            (ORDER_PREFIX, &mut artifact.order),
-            (PLACEMENT_PREFIX, &mut artifact.placement),
-        ] {
-            if tensors.names().iter().any(|name| name.starts_with(prefix)) {
-                load_network(network, prefix, &tensors).map_err(unreadable)?;
+        let has_network =
+            |prefix: &str| tensors.names().iter().any(|name| name.starts_with(prefix));
+        for (name, features) in RETIRED_NETWORKS {
+            let prefix = format!("{name}.");
+            let mut network = ScoringNetwork::zeros(features);
+            if has_network(&prefix) {
+                load_network(&mut network, &prefix, &tensors).map_err(unreadable)?;
             }
+            // An all-zero network was never part of the hash.
+            if !network.is_zero() {
+                artifact.retired.insert(name, network);
+            }
+        }
+        if has_network(AGENT_PREFIX) {
+            artifact.agent = Some(load_agent(&tensors).map_err(unreadable)?);
         }
         for (name, tensor) in tensors.iter() {
             if let Some(service) = name.strip_prefix(SCALER_PREFIX) {
@@ -260,14 +277,36 @@ fn load_network(
 ) -> Result<(), String> {
     let shapes = network.tensors().map(|(_, shape, _)| shape);
     for ((name, weights), shape) in network.tensors_mut().into_iter().zip(shapes) {
-        let name = format!("{prefix}{name}");
-        let tensor = tensors.tensor(&name).map_err(|e| e.to_string())?;
-        if tensor.dtype() != Dtype::F32 || tensor.shape() != shape {
-            return Err(format!("{name} is not {shape:?} of f32"));
-        }
-        for (weight, value) in weights.iter_mut().zip(decode_f32s(tensor.data())) {
-            *weight = value;
-        }
+        load_tensor(weights, &format!("{prefix}{name}"), &shape, tensors)?;
+    }
+    Ok(())
+}
+
+fn load_agent(tensors: &SafeTensors<'_>) -> Result<AgentNetwork, String> {
+    let mut agent = AgentNetwork::zeros();
+    for (name, shape, range) in AGENT_TENSORS {
+        load_tensor(
+            &mut agent.parameters[range],
+            &format!("{AGENT_PREFIX}{name}"),
+            shape,
+            tensors,
+        )?;
+    }
+    Ok(agent)
+}
+
+fn load_tensor(
+    weights: &mut [f32],
+    name: &str,
+    shape: &[usize],
+    tensors: &SafeTensors<'_>,
+) -> Result<(), String> {
+    let tensor = tensors.tensor(name).map_err(|e| e.to_string())?;
+    if tensor.dtype() != Dtype::F32 || tensor.shape() != shape {
+        return Err(format!("{name} is not {shape:?} of f32"));
+    }
+    for (weight, value) in weights.iter_mut().zip(decode_f32s(tensor.data())) {
+        *weight = value;
     }
     Ok(())
 }
@@ -292,8 +331,10 @@ mod tests {
                 *weight = f32::from(index) / 7.0 - 3.0;
             }
         }
-        artifact.order.linear[3] = 0.5;
-        artifact.placement.linear[1] = -0.5;
+        let mut order = ScoringNetwork::zeros(10);
+        order.linear[3] = 0.5;
+        artifact.retired.insert("order", order);
+        artifact.agent.insert(AgentNetwork::zeros()).parameters[1] = -0.5;
         artifact.scalers.insert("ada/chat".into(), vec![0.25; 3]);
         artifact.card.recipe = "berth-train \"train\"".into();
         artifact

@@ -244,8 +244,9 @@ impl JobBacklog {
             None => RuntimeClass::for_job(job, view),
         };
 
-        if let Some(entry) = &previous {
-            self.dequeue(entry, job.id);
+        match &previous {
+            Some(entry) => self.dequeue(entry, job.id),
+            None => self.record_arrival(job, &class),
         }
         let is_queued = job.is_pending() && job.not_before_ms <= view.now_ms;
         let begin_ms = (job.is_pending() && !is_queued).then_some(job.not_before_ms);
@@ -296,6 +297,15 @@ impl JobBacklog {
             self.victims.remove(job.id);
         }
         self.update_sets(job, view);
+    }
+
+    fn record_arrival(&mut self, job: &Job, class: &RuntimeClass) {
+        if self.placement.is_new_arrival(job) {
+            let mean_s = self.runtimes.forecast(class).remaining(0).log_mean.exp();
+            self.placement
+                .arrivals
+                .record(duration::requested_gpus(job) * mean_s);
+        }
     }
 
     /// Records the beginning or the end of a job's wait for its first start. `released_ms` is 0 if it was never held.

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
 use berth_planner::{Job, LearnedState};
-use berth_types::RuntimePredictionError;
+use berth_types::{JobSpec, RuntimePredictionError};
 use serde::{Deserialize, Serialize};
 
 use crate::learned_state::{LearnedMap, stable_hash};
@@ -49,7 +49,7 @@ const EXPECTED_LOG_SD: f64 = 0.7;
 
 /// The attributes from which a job's runtime is predicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RuntimeClass {
+pub struct RuntimeClass {
     /// Hashes that identify the job's life tables, from the widest class to the narrowest.
     levels: [u64; 5],
     user: u64,
@@ -68,7 +68,7 @@ struct LifeTable {
 
 /// The runtime distribution of one class.
 #[derive(Clone, Debug)]
-pub(super) struct RuntimeForecast {
+pub struct RuntimeForecast {
     /// Remaining runtime by current bucket. Computed lazily, since few buckets are ever queried.
     remaining: [OnceCell<RemainingRuntime>; BUCKETS],
     /// Probability that a job ends in each bucket, given that it has reached it.
@@ -79,7 +79,7 @@ pub(super) struct RuntimeForecast {
 
 /// Which finished jobs a forecast must rest on.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ForecastBasis {
+pub enum ForecastBasis {
     /// Any user's jobs with a comparable time limit. This is right on average, which is enough for scheduling.
     Comparable,
     /// The same user's jobs with a comparable limit or, without a limit, the same name. Required for estimates that
@@ -89,10 +89,10 @@ pub(super) enum ForecastBasis {
 
 /// Two measures of a job's remaining runtime, as natural logarithms of seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct RemainingRuntime {
-    pub(super) log_mean: f64,
+pub struct RemainingRuntime {
+    pub log_mean: f64,
     /// The inverse Gittins index: the time spent per completion if such jobs are stopped at the optimal moment.
-    pub(super) log_per_completion: f64,
+    pub log_per_completion: f64,
 }
 
 impl RemainingRuntime {
@@ -107,7 +107,7 @@ impl RemainingRuntime {
 
 /// The life tables of all classes, with cached forecasts.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RuntimeModel {
+pub struct RuntimeModel {
     tables: LearnedMap<LifeTable, MAX_CLASSES>,
     forecasts: BTreeMap<RuntimeClass, Box<RuntimeForecast>>,
     /// Per user: the number of finished jobs that had an `expected`, and their total overrun in buckets.
@@ -118,7 +118,7 @@ pub(super) struct RuntimeModel {
 }
 
 /// Bucket 0 ends at `FIRST_BUCKET_END_S`. After it, there are two buckets for each doubling of the runtime.
-pub(super) fn runtime_bucket(ms: u64) -> u8 {
+pub fn runtime_bucket(ms: u64) -> u8 {
     if ms == 0 {
         return 0;
     }
@@ -126,7 +126,7 @@ pub(super) fn runtime_bucket(ms: u64) -> u8 {
     (2.0 * doublings + 1.0).clamp(0.0, (BUCKETS - 1) as f64) as u8
 }
 
-pub(super) fn bucket_start_s(bucket: usize) -> f64 {
+pub fn bucket_start_s(bucket: usize) -> f64 {
     static STARTS: LazyLock<[f64; BUCKETS + 1]> = LazyLock::new(|| {
         std::array::from_fn(|bucket| match bucket {
             0 => 0.0,
@@ -139,10 +139,14 @@ pub(super) fn bucket_start_s(bucket: usize) -> f64 {
 impl RuntimeClass {
     /// Classifies a job by what is known when it is first seen.
     pub(super) fn for_job(job: &Job, view: &ClusterSnapshot) -> Self {
-        let spec = &job.spec;
         let estimate = view.estimates.get(&job.id);
         let predicted = estimate.and_then(|estimate| estimate.duration);
         let predicted = predicted.map(|predicted| (predicted.median_ms, predicted.log_sd));
+        Self::new(&job.spec, predicted)
+    }
+
+    /// `predicted` is a median runtime in milliseconds and its log standard deviation, which replace the spec's estimate.
+    pub fn new(spec: &JobSpec, predicted: Option<(u64, f64)>) -> Self {
         let declared = (spec.expected_ms > 0).then_some((spec.expected_ms, EXPECTED_LOG_SD));
         let expected = predicted
             .or(declared)
@@ -153,7 +157,7 @@ impl RuntimeClass {
 
         let family = spec.labels.get("family").cloned();
         let family = family.unwrap_or_else(|| history::family_name(&spec.name));
-        let size = duration::requested_milligpu(job).to_le_bytes();
+        let size = duration::spec_milligpu(spec).to_le_bytes();
         // These hashes are keys in the learned state, so changing them discards what has been learned.
         let with_user = |wider| stable_hash(stable_hash(wider, b"user"), spec.user.as_bytes());
         let limit_band = limit.map(|bucket| bucket / BUCKETS_PER_LIMIT_BAND);
@@ -177,14 +181,14 @@ impl RuntimeClass {
 
 impl RuntimeModel {
     /// Records that a job has run through `buckets` without ending.
-    pub(super) fn record_survival(&mut self, class: &RuntimeClass, buckets: Range<u8>) {
+    pub fn record_survival(&mut self, class: &RuntimeClass, buckets: Range<u8>) {
         if !buckets.is_empty() {
             self.add_counts(class, buckets, 0.0);
         }
     }
 
     /// Records that a job has ended in `bucket`, and by how much it overran its `expected`.
-    pub(super) fn record_end(&mut self, class: &RuntimeClass, bucket: u8) {
+    pub fn record_end(&mut self, class: &RuntimeClass, bucket: u8) {
         self.ended_jobs += 1;
         self.add_counts(class, bucket..bucket + 1, 1.0);
         if let Some((expected, _)) = class.expected {
@@ -286,7 +290,7 @@ impl RuntimeModel {
         })
     }
 
-    pub(super) fn forecast(&mut self, class: &RuntimeClass) -> &RuntimeForecast {
+    pub fn forecast(&mut self, class: &RuntimeClass) -> &RuntimeForecast {
         if self.forecasts.len() > MAX_CLASSES {
             self.forecasts.clear();
         }
@@ -355,7 +359,8 @@ fn log_logistic_hazards(median: u8, log_sd: f32) -> [f32; BUCKETS] {
         // Equals -ln(1 + e^z), but cannot overflow.
         -(z.max(0.0) + (-z.abs()).exp().ln_1p())
     };
-    std::array::from_fn(|bucket| 1.0 - (log_survival(bucket + 1) - log_survival(bucket)).exp())
+    let survival: [f32; BUCKETS + 1] = std::array::from_fn(log_survival);
+    std::array::from_fn(|bucket| 1.0 - (survival[bucket + 1] - survival[bucket]).exp())
 }
 
 impl LifeTable {
@@ -374,12 +379,12 @@ impl LifeTable {
 impl RuntimeForecast {
     /// True if enough comparable jobs have finished after running at least this long. Otherwise this is only the
     /// built-in prior.
-    pub(super) fn has_evidence(&self, worked_ms: u64, basis: ForecastBasis) -> bool {
+    pub fn has_evidence(&self, worked_ms: u64, basis: ForecastBasis) -> bool {
         self.evidence_until[basis as usize].is_some_and(|last| last >= runtime_bucket(worked_ms))
     }
 
     /// Returns a quantile of the remaining runtime of a job that has run for `worked_ms`.
-    pub(super) fn quantile_s(&self, worked_ms: u64, quantile: f64) -> f64 {
+    pub fn quantile_s(&self, worked_ms: u64, quantile: f64) -> f64 {
         let worked_s = worked_ms as f64 / 1000.0;
         let mut alive = 1.0;
         for bucket in usize::from(runtime_bucket(worked_ms))..BUCKETS {
@@ -397,7 +402,7 @@ impl RuntimeForecast {
     }
 
     /// Returns the remaining runtime of a job that has reached `bucket`.
-    pub(super) fn remaining(&self, bucket: u8) -> RemainingRuntime {
+    pub fn remaining(&self, bucket: u8) -> RemainingRuntime {
         *self.remaining[usize::from(bucket)].get_or_init(|| {
             let mut alive = 1.0;
             let mut time_s = 0.0;

@@ -80,7 +80,7 @@ struct JobMonitor {
 pub(super) struct GpuFootprint {
     family: u64,
     pub(super) utilisation: f64,
-    mem_bytes: f64,
+    pub(super) mem_bytes: f64,
 }
 
 #[derive(Clone, Debug, Default)]

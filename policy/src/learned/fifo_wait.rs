@@ -11,7 +11,7 @@ const NEGLIGIBLE_WAIT_S: f64 = 60.0;
 
 /// A virtual FIFO queue that shadows one real queue.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FifoWaitEstimator {
+pub struct FifoWaitEstimator {
     /// Arrival time and milli-GPUs of each job that would still be pending.
     waiting: VecDeque<(u64, u64)>,
     /// GPUs actually started beyond those of the jobs that FIFO would have started.
@@ -21,12 +21,12 @@ pub(super) struct FifoWaitEstimator {
 }
 
 impl FifoWaitEstimator {
-    pub(super) fn on_arrival(&mut self, at_ms: u64, milligpu: u64) {
+    pub fn on_arrival(&mut self, at_ms: u64, milligpu: u64) {
         self.waiting.push_back((at_ms, milligpu));
     }
 
     /// Records that a job has started for the first time, or has ended without starting.
-    pub(super) fn on_departure(&mut self, milligpu: u64) {
+    pub fn on_departure(&mut self, milligpu: u64) {
         self.started_milligpu += milligpu;
         while let Some(&(_, head_milligpu)) = self.waiting.front()
             && head_milligpu <= self.started_milligpu
@@ -37,7 +37,7 @@ impl FifoWaitEstimator {
     }
 
     /// Returns the decaying maximum of the head's wait.
-    pub(super) fn max_wait_s(&mut self, now_ms: u64) -> f64 {
+    pub fn max_wait_s(&mut self, now_ms: u64) -> f64 {
         let elapsed_ms = now_ms.saturating_sub(self.updated_ms);
         self.updated_ms = now_ms;
         if elapsed_ms > 0 {
@@ -51,7 +51,7 @@ impl FifoWaitEstimator {
     }
 
     /// True if the estimator can be dropped without loss.
-    pub(super) fn is_idle(&mut self, now_ms: u64) -> bool {
+    pub fn is_idle(&mut self, now_ms: u64) -> bool {
         self.waiting.is_empty() && self.max_wait_s(now_ms) < NEGLIGIBLE_WAIT_S
     }
 }

@@ -7,32 +7,31 @@
 //! The sizing phase chooses sizes and GPU models for elastic jobs and for jobs that report their speed.
 //! [`flow`](crate::flow) supplies the utility of each configuration.
 //!
-//! Where GPUs differ, [`placement`] chooses the GPUs for each start.
+//! [`placement`] chooses the GPUs for each start, or lets the job wait.
 //!
 //! On a large cluster, a second instance of the policy does the sizing in background passes; see [`PolicyScope`].
 //!
-//! Three [`network`]s, trained in the simulator by `berth-train`, score jobs ([`urgency`]), configurations
-//! ([`features`]) and placements. The urgency, utility or speed is multiplied by `exp(score)`. The last layers start at
-//! zero, so without training the rules alone decide. [`artifact`] defines the file format.
+//! `berth-train` trains two networks: the placement agent's, and a [`network`] that multiplies the utility of each
+//! configuration by `exp(score)`. Without them the rules alone decide. [`artifact`] defines the file format.
 
 pub mod artifact;
 mod backlog;
-mod durations;
+pub mod durations;
 pub mod explain;
 mod families;
 pub mod feature_stats;
 pub mod features;
-mod fifo_wait;
+pub mod fifo_wait;
 pub mod network;
 mod order;
 pub mod placement;
 mod rank_cache;
-mod ranking;
-mod runtimes;
+pub mod ranking;
+pub mod runtimes;
 mod start_estimates;
 mod timers;
 pub mod urgency;
-mod victims;
+pub mod victims;
 mod wait_reasons;
 
 use std::collections::BTreeSet;
@@ -50,7 +49,7 @@ pub use artifact::{ArtifactError, ModelArtifact, ModelCard};
 pub use feature_stats::FeatureStats;
 pub use network::ScoringNetwork;
 pub use order::OrderDecision;
-pub use placement::PlacementMode;
+pub use placement::{PlacementConfig, PlacementMode};
 
 use crate::fleet::GpuFleet;
 use crate::flow::{Flow, FlowConfig, JobOptionSet, bundles_for_choice, choose};
@@ -62,13 +61,8 @@ use network::MAX_SCORE;
 pub(crate) use order::RankedJob;
 use ranking::PendingRanking;
 use start_estimates::StartEstimator;
-use urgency::UrgencyParams;
 
 const SHIPPED_ARTIFACT: &[u8] = include_bytes!("shipped.safetensors");
-/// How long feature weights are kept. If they changed with every job, jobs would evict each other.
-const WEIGHTS_TTL_MS: u64 = 600_000;
-/// Limit on the jobs from which the order network computes its feature weights.
-const MAX_ORDER_ROWS: usize = 64;
 
 /// The `learned` policy, with everything that it has learned about its cluster.
 #[derive(Debug)]
@@ -83,49 +77,10 @@ pub struct LearnedPolicy {
     /// True if background passes have been learning instead of this instance's `flow` and `start_estimator`.
     needs_sizing_restore: bool,
     sizing_network: ScoringNetwork,
-    order_network: ScoringNetwork,
-    placement_network: ScoringNetwork,
-    /// How whole GPUs are placed.
-    pub placement_mode: PlacementMode,
-    placement_weights: [f32; placement::features::COUNT],
-    /// When `placement_weights` were computed.
-    placement_weights_at_ms: Option<u64>,
-    urgency_params: UrgencyParams,
-    /// When the weights in `urgency_params` were computed.
-    order_weights_at_ms: Option<u64>,
+    pub placement: PlacementConfig,
     start_estimator: StartEstimator,
     /// The jobs that the latest round started.
     started: BTreeSet<JobId>,
-    /// Hooks into the sizing, order and placement networks, in that order.
-    pub training_hooks: [TrainingHook; 3],
-}
-
-/// Lets a trainer perturb a network's output and read its input.
-#[derive(Clone, Debug, Default)]
-pub struct TrainingHook {
-    /// Added to the network's feature weights.
-    pub offset: Vec<f32>,
-    /// The latest rows, and each job's row count. Recorded only while `offset` is not empty.
-    pub last_input: Option<(Vec<f32>, Vec<usize>)>,
-}
-
-impl TrainingHook {
-    /// Returns the network's feature weights plus `offset`, and records the input.
-    fn weights(
-        &mut self,
-        network: &ScoringNetwork,
-        rows: &[f32],
-        row_counts: &[usize],
-    ) -> Vec<f32> {
-        let mut weights = network.feature_weights(rows, row_counts);
-        for (weight, offset) in weights.iter_mut().zip(&self.offset) {
-            *weight += offset;
-        }
-        if !self.offset.is_empty() && !rows.is_empty() {
-            self.last_input = Some((rows.to_vec(), row_counts.to_vec()));
-        }
-        weights
-    }
 }
 
 /// The input to a sizing decision: the heuristic's utilities and the network's scores.
@@ -143,7 +98,7 @@ pub struct SizingRound<'v> {
 }
 
 impl LearnedPolicy {
-    /// Uses `network` for sizing, and untrained networks for order and placement.
+    /// Uses `network` for sizing, and the rule for placement.
     pub fn new(config: FlowConfig, network: ScoringNetwork, priors: FamilyPriors) -> Self {
         Self {
             backlog: JobBacklog::default(),
@@ -157,16 +112,9 @@ impl LearnedPolicy {
             flow: Flow::new(config, priors),
             had_resizable: false,
             sizing_network: network,
-            order_network: ScoringNetwork::zeros(urgency::COUNT),
-            placement_network: ScoringNetwork::zeros(placement::features::COUNT),
-            placement_mode: PlacementMode::default(),
-            placement_weights: Default::default(),
-            placement_weights_at_ms: None,
-            urgency_params: UrgencyParams::default(),
-            order_weights_at_ms: None,
+            placement: PlacementConfig::default(),
             start_estimator: StartEstimator::default(),
             started: BTreeSet::new(),
-            training_hooks: Default::default(),
         }
     }
 
@@ -197,9 +145,11 @@ impl LearnedPolicy {
                 PackingWeights::shipped(),
                 options.workload(),
             )),
-            order_network: artifact.order,
-            placement_network: artifact.placement,
-            placement_mode: placement,
+            placement: PlacementConfig {
+                mode: placement,
+                agent: artifact.agent.map(Arc::new),
+                ..PlacementConfig::default()
+            },
             ..Self::new(config, artifact.sizing, FamilyPriors::default())
         })
     }
@@ -211,35 +161,7 @@ impl LearnedPolicy {
     /// Switches to the networks of `artifact`, keeping the learned state.
     pub fn set_weights(&mut self, artifact: &ModelArtifact) {
         self.sizing_network = artifact.sizing.clone();
-        self.order_network = artifact.order.clone();
-        self.placement_network = artifact.placement.clone();
-        self.order_weights_at_ms = None;
-        self.placement_weights_at_ms = None;
-    }
-
-    pub(crate) fn placement_weights(&self) -> &[f32] {
-        &self.placement_weights
-    }
-
-    /// Builds the placer for this round's starts, after refreshing stale weights. `None` means the tightest fit.
-    fn placer(&mut self, view: &ClusterSnapshot) -> Option<placement::LearnedPlacer> {
-        if are_weights_stale(self.placement_weights_at_ms, view.now_ms) {
-            let (rows, row_counts) = self.backlog.placement.recent_rows();
-            let [_, _, placement_hook] = &mut self.training_hooks;
-            let weights = placement_hook.weights(&self.placement_network, &rows, &row_counts);
-            self.placement_weights.copy_from_slice(&weights);
-            self.placement_weights_at_ms = Some(view.now_ms);
-        }
-        self.backlog.placement.placer(
-            self.placement_mode,
-            self.placement_weights,
-            view,
-            self.backlog.waiting_milligpu,
-        )
-    }
-
-    pub(crate) fn order_weights(&self) -> &[f32] {
-        &self.urgency_params.weights
+        self.placement.agent = artifact.agent.clone().map(Arc::new);
     }
 
     /// True if the sizing phase has anything to decide.
@@ -250,28 +172,6 @@ impl LearnedPolicy {
     /// True if some jobs start only in the sizing phase.
     pub(crate) fn starts_jobs_in_sizing(&self) -> bool {
         self.has_resizable() && self.backlog.scope == PolicyScope::All
-    }
-
-    fn refresh_order_weights(&mut self, view: &ClusterSnapshot) {
-        let is_due = are_weights_stale(self.order_weights_at_ms, view.now_ms);
-        if !is_due || view.state.pending.is_empty() || self.backlog.has_only_resizable() {
-            return;
-        }
-        self.order_weights_at_ms = Some(view.now_ms);
-        let gpus: u64 = view
-            .state
-            .shapes
-            .iter()
-            .map(|(shape, nodes)| u64::from(shape.gpu_count()) * u64::from(*nodes))
-            .sum();
-        self.urgency_params.pending_ratio =
-            self.backlog.waiting_milligpu as f64 / (gpus.max(1) * u64::from(MILLI)) as f64;
-        let rows = PendingRanking::new(&mut self.backlog, view, self.urgency_params, &|_| true)
-            .sample_rows(MAX_ORDER_ROWS);
-        let row_counts = vec![1; rows.len() / urgency::COUNT];
-        let [_, order_hook, _] = &mut self.training_hooks;
-        let weights = order_hook.weights(&self.order_network, &rows, &row_counts);
-        self.urgency_params.weights.copy_from_slice(&weights);
     }
 
     /// Makes the next sizing decision due at once.
@@ -309,20 +209,19 @@ impl LearnedPolicy {
         }
         self.needs_sizing_restore = is_starts_only;
 
-        self.refresh_order_weights(view);
-        let placer = self.placer(view);
+        let placer =
+            self.backlog
+                .placement
+                .placer(&self.placement, view, self.backlog.waiting_milligpu);
         let mut order = order::decide(
             &mut self.backlog,
             &mut self.cache,
             &self.index,
             view,
-            self.urgency_params,
             placer,
             &may_change,
         );
-        for rows in order.placement_rows.drain(..) {
-            self.backlog.placement.on_decision(rows);
-        }
+
         self.started.clone_from(&order.started);
         self.pack(view, &mut order, rng);
         order
@@ -377,9 +276,7 @@ impl LearnedPolicy {
             .flow
             .prepare_round(view, may_change, &order.taken_gpus)?;
         let (rows, row_counts) = features::rows(&fleet, view.now_ms, &job_options);
-        let [sizing_hook, _, _] = &mut self.training_hooks;
-        let weights = sizing_hook.weights(&self.sizing_network, &rows, &row_counts);
-        let scores = network::scores(&weights, &rows);
+        let scores = self.sizing_network.scores(&rows, &row_counts);
         Some(SizingRound {
             fleet,
             job_options,
@@ -451,10 +348,6 @@ impl LearnedPolicy {
     }
 }
 
-fn are_weights_stale(computed_ms: Option<u64>, now_ms: u64) -> bool {
-    computed_ms.is_none_or(|at_ms| now_ms.abs_diff(at_ms) >= WEIGHTS_TTL_MS)
-}
-
 fn gpu_info(state: &State, node: NodeId, gpu: u16) -> Option<&GpuInfo> {
     state.nodes.get(&node)?.spec.gpus.get(usize::from(gpu))
 }
@@ -507,7 +400,7 @@ impl Policy for LearnedPolicy {
         let capacity = self.cache.take(&view.state);
         let estimates = self.start_estimator.estimate_starts(
             view,
-            PendingRanking::new(&mut self.backlog, view, self.urgency_params, &|_| true),
+            PendingRanking::new(&mut self.backlog, view, &|_| true),
             &capacity,
             &self.started,
         );

@@ -115,15 +115,6 @@ pub fn pooling_weights(row_counts: &[usize]) -> impl Iterator<Item = f32> {
         .map(move |rows| 1.0 / (*rows * nonempty) as f32)
 }
 
-/// Returns one row's score within ±[`MAX_SCORE`], or 0 if it is not finite.
-pub(super) fn clamped_score(weights: &[f32], row: &[f32]) -> f64 {
-    let score = dot(weights, row);
-    if !score.is_finite() {
-        return 0.0;
-    }
-    f64::from(score.clamp(-MAX_SCORE, MAX_SCORE))
-}
-
 pub(super) fn clamp_feature(value: f64) -> f32 {
     value.clamp(-MAX_ABS_FEATURE, MAX_ABS_FEATURE) as f32
 }

@@ -22,9 +22,8 @@ use berth_planner::{
 use berth_types::{GpuSharing, JobId, NodeId, TaskPlacement};
 
 use super::backlog::{JobBacklog, MoveSearch};
-use super::placement::LearnedPlacer;
+use super::placement::{AgentChoice, LearnedPlacer};
 use super::ranking::{GroupHead, PendingRanking, RESERVE_AFTER_S, RankTier, is_short};
-use super::urgency::{JobUrgency, UrgencyParams};
 use super::victims::VictimIndex;
 use crate::duration;
 use crate::preempt::{MAX_PLACED, preemption_bundle, start_at_min_size};
@@ -74,8 +73,6 @@ pub struct OrderDecision {
     pub(super) expedited: BTreeMap<JobId, usize>,
     /// Places this round's starts, unless all GPUs are equally good.
     pub(super) placer: Option<LearnedPlacer>,
-    /// The placement network's input for each decision.
-    pub(super) placement_rows: Vec<Vec<f32>>,
 }
 
 impl OrderDecision {
@@ -87,14 +84,13 @@ impl OrderDecision {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct RankedJob {
     pub(crate) job: JobId,
     /// Predicted mean remaining runtime.
     pub(crate) remaining_s: f64,
-    pub(crate) urgency: JobUrgency,
-    /// Priority and tier, which take precedence over urgency.
-    pub(crate) rank: (i32, RankTier),
+    /// The agent's decision, if the job fitted and there was a choice.
+    pub(crate) agent: Option<Box<AgentChoice>>,
 }
 
 /// The working state of one ordering phase.
@@ -139,7 +135,6 @@ pub(super) fn decide(
     cache: &mut CapacityCache,
     index: &JobIndex,
     view: &ClusterSnapshot,
-    params: UrgencyParams,
     placer: Option<LearnedPlacer>,
     may_change: &dyn Fn(&Job) -> bool,
 ) -> OrderDecision {
@@ -167,7 +162,7 @@ pub(super) fn decide(
         scratch.release(job);
     }
 
-    let mut round = OrderingRound::new(backlog, scratch, index, view, params, may_change, order);
+    let mut round = OrderingRound::new(backlog, scratch, index, view, may_change, order);
     round.schedule_heads();
     // Lift the exclusions that were set for the last pending job.
     round.scratch.exclude_reserved(view, NO_RESERVATIONS);
@@ -209,7 +204,6 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         scratch: ScratchCapacity<'v>,
         index: &'v JobIndex,
         view: &'v ClusterSnapshot,
-        params: UrgencyParams,
         may_change: &'r dyn Fn(&Job) -> bool,
         order: OrderDecision,
     ) -> Self {
@@ -225,7 +219,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             surplus_milligpu: backlog.surplus_milligpu,
             has_movable_jobs: backlog.has_movable_jobs(view),
             victims: std::mem::take(&mut backlog.victims),
-            ranking: PendingRanking::new(backlog, view, params, may_change),
+            ranking: PendingRanking::new(backlog, view, may_change),
             hosts: None,
             may_change,
             scratch,
@@ -255,8 +249,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             self.order.ranked.push(RankedJob {
                 job: job.id,
                 remaining_s: head.remaining_s,
-                urgency: head.urgency,
-                rank: (job.spec.priority, head.tier),
+                agent: None,
             });
             self.record_prediction(&head);
             let backfill_ms = self.ranking.predictor.backfill_ms(job, self.view.now_ms);
@@ -265,7 +258,9 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             }
 
             if self.try_start(&head) || self.try_start_shared(&head) {
-                if backfill_ms.is_some_and(|ms| is_short(job, ms as f64 / 1000.0)) {
+                if backfill_ms
+                    .is_some_and(|ms| is_short(duration::requested_gpus(job), ms as f64 / 1000.0))
+                {
                     self.order.expedited.insert(job.id, self.order.ranked.len());
                 }
                 self.ranking.advance(&head);
@@ -415,7 +410,11 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         } else {
             self.scratch.fit_largest(shape)
         };
-        free.or_else(|| self.plan_preemption(head, shape))
+        let preempt = || {
+            let plan = self.plan_preemption(head, shape)?;
+            (!self.declines_preemption(head.job, shape, &plan)).then_some(plan)
+        };
+        free.or_else(preempt)
             .filter(|plan| !self.preemptions.is_futile(head.job, &plan.evicted))
     }
 
@@ -468,6 +467,11 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         for id in self.ranking.equal_jobs_behind(head).take(max_jobs) {
             self.order.runtimes.pending_ms.insert(id, backfill_ms);
             self.order.trailing.push(ProposedBundle::start(id));
+            if let Some(placer) = &mut self.order.placer
+                && let Some(prediction) = placer.predictions.get(&head.job.id)
+            {
+                placer.predictions.insert(id, prediction.clone());
+            }
         }
     }
 

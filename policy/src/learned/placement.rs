@@ -1,23 +1,24 @@
 //! Chooses a job's GPUs, or lets the job wait for better ones.
 //!
-//! The planner finds [candidate placements](berth_planner::PlacementCandidates). The placer scores them by the job's
-//! expected time to completion (`rule.rs`), corrected by a network ([`features`]). Both use measurements: `speeds.rs`
-//! tracks each job family's speed on each GPU model, and `conditions.rs` each GPU's clock and failure risk.
+//! The planner finds [candidate placements](berth_planner::PlacementCandidates). The placer describes them to the agent
+//! of [`berth_placement`], or without weights to its rule. Both use measurements: [`speeds`] tracks each job family's
+//! speed on each GPU model, and `conditions.rs` each GPU's clock and failure risk.
 
+mod agent;
 mod attempts;
 mod clocks;
 mod conditions;
 mod datasheets;
+mod describe;
+mod evaluation;
 mod explain;
-pub mod features;
 mod measurements;
-mod price;
-mod rule;
-mod speeds;
+pub mod speeds;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_placement::{Action, AgentNetwork, ClusterLoad, OfferKind, PlacementRule};
 use berth_planner::policy::ClusterSnapshot;
 use berth_planner::{
     GpuModel, Job, PlacementCandidates, PlacementChoice, PlacementScorer, SuspectHardware,
@@ -25,56 +26,62 @@ use berth_planner::{
 use berth_types::JobId;
 
 use super::gpu_info;
-use super::network::clamped_score;
 use conditions::ConditionSummary;
-use features::{COUNT, ClusterLoad};
-pub(super) use measurements::PlacementMeasurements;
-pub use measurements::measured_speeds;
-use rule::{CostedCandidate, PlacementEvaluation};
-pub(super) use rule::{JobPrediction, MIN_MOVE_SPEEDUP};
+use evaluation::{CostedCandidate, PlacementEvaluation};
 use speeds::FamilySpeedModel;
 
-/// The network may choose a candidate whose log cost exceeds that of the rule's best by at most this much.
-const MAX_LOG_REGRET: f64 = 1.5;
-/// Replaces `MAX_LOG_REGRET` while `IDLE_FREE_SHARE` of the best model's GPUs stay free, since no other job then gains
-/// from a worse choice.
-const IDLE_LOG_REGRET: f64 = 0.05;
-const IDLE_FREE_SHARE: f64 = 0.5;
+pub(crate) use agent::AgentChoice;
+pub use conditions::FAULT_HAZARDS;
+pub(super) use evaluation::{JobPrediction, MIN_MOVE_SPEEDUP};
+pub(super) use measurements::PlacementMeasurements;
+pub use measurements::measured_speeds;
+
 /// A running job's first candidate is the placement that it has now.
 pub(super) const CURRENT_PLACEMENT: usize = 0;
 
 /// How `learned` places whole GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PlacementMode {
-    /// By expected time to completion, corrected by the network.
+    /// By the agent, or without one by the rule.
     #[default]
     Learned,
+    /// The same, but blind to the GPUs' clocks and errors. An ablation.
+    WithoutTelemetry,
     /// The tightest fit, whatever the GPUs are.
     Tightest,
     /// On the free model that is fastest for the average job. A baseline.
     Fastest,
 }
 
+#[derive(Clone, Debug, Default)]
+pub struct PlacementConfig {
+    pub mode: PlacementMode,
+    pub rule: PlacementRule,
+    pub agent: Option<Arc<AgentNetwork>>,
+}
+
 /// Scores the candidate placements of one round.
 #[derive(Clone, Debug)]
 pub(super) struct LearnedPlacer {
-    mode: PlacementMode,
+    config: PlacementConfig,
     speeds: Arc<FamilySpeedModel>,
     conditions: Arc<ConditionSummary>,
-    weights: [f32; COUNT],
+    /// True if GPUs differ in model, memory or health.
+    pub(super) gpus_differ: bool,
     load: ClusterLoad,
     /// True if a job may be sent to an untried model to measure it. False on clusters created before 0.5.0, whose jobs
     /// may never have run on the slow models.
     may_probe: bool,
+    /// GPUs that running jobs are expected to free per second, by model. Empty unless GPUs differ.
+    pub(super) release_rates: Vec<f64>,
     /// Predictions for the jobs that the policy has considered in this round.
     pub(super) predictions: BTreeMap<JobId, JobPrediction>,
 }
 
-/// A placement choice, with the network's input.
 pub(super) struct ScoredPlacement {
     pub(super) choice: PlacementChoice,
-    /// A row of features for each candidate.
-    pub(super) rows: Vec<f32>,
+    /// `None` if the agent had no say.
+    pub(super) agent: Option<AgentChoice>,
 }
 
 /// The factors by which a move could speed up a running job.
@@ -96,25 +103,45 @@ impl LearnedPlacer {
         self.speeds.models().len()
     }
 
-    /// True if waiting could get a job GPUs that are not available now.
-    pub(super) fn could_wait(&self, available: &PlacementCandidates) -> bool {
-        let is_available = |model: usize| {
-            available
-                .placements
-                .iter()
-                .any(|candidate| candidate.models == [model])
-        };
-        let mut supply = available.supply.iter().enumerate();
-        self.mode == PlacementMode::Learned
-            // `None` means that the job may not wait.
-            && available.waiting_ahead.is_some()
-            && (!self.conditions.suspects.is_empty()
-                || supply.any(|(model, supply)| supply.gpus > 0 && !is_available(model)))
+    fn is_baseline(&self) -> bool {
+        self.config.mode == PlacementMode::Fastest
     }
 
-    /// False for the baselines.
     pub(super) fn moves_jobs(&self) -> bool {
-        self.mode == PlacementMode::Learned
+        self.gpus_differ && !self.is_baseline()
+    }
+
+    /// The agent is trained on pending jobs of a fixed size that run to completion. The rule places all others, and
+    /// those beyond the ordering phase's reach, which have no prediction.
+    pub(super) fn agent_for(&self, job: &Job) -> Option<&AgentNetwork> {
+        let agent = self.config.agent.as_deref()?;
+        let prediction = self.predictions.get(&job.id)?;
+        let applies = job.is_pending()
+            && job.kind().runs_to_completion()
+            && !prediction.is_resizable
+            && !self.is_baseline();
+        applies.then_some(agent)
+    }
+
+    /// True if the agent would rather wait than take the one placement of `available` by preempting or sharing.
+    pub(super) fn declines(
+        &self,
+        view: &ClusterSnapshot,
+        job: &Job,
+        available: &PlacementCandidates,
+        kind: OfferKind,
+    ) -> bool {
+        let Some(network) = self.agent_for(job) else {
+            return false;
+        };
+        let mut decision =
+            PlacementEvaluation::new(self, view, job, &self.predictions[&job.id], available)
+                .decision;
+        for offer in &mut decision.offers {
+            offer.kind = kind;
+        }
+        AgentChoice::new(network, &self.config.rule, &decision)
+            .is_some_and(|choice| choice.action == Action::Wait)
     }
 
     /// `free` has the number of free GPUs of each model. Returns `None` unless the job runs on a known model.
@@ -171,102 +198,70 @@ impl LearnedPlacer {
             None => &JobPrediction::from_spec(job),
         };
         let evaluation = PlacementEvaluation::new(self, view, job, prediction, available);
-        let candidates = &evaluation.candidates;
-        let rows: Vec<_> = candidates
-            .iter()
-            .flat_map(|candidate| features::row(candidate, &evaluation, self.load))
-            .collect();
-        let corrections: Vec<f64> = rows
-            .chunks_exact(COUNT)
-            .map(|row| clamped_score(&self.weights, row))
-            .collect();
-
-        let best = |waiting: WaitOption| match self.mode {
-            PlacementMode::Fastest => argmin(candidates, |index| {
-                (!candidates[index].waits()).then(|| -candidates[index].average_log_speed)
-            }),
-            PlacementMode::Learned | PlacementMode::Tightest => {
-                best_candidate(&evaluation, &corrections, waiting)
-            }
-        };
         // If no candidate is eligible, the planner's first one is used.
-        let placement = best(WaitOption::Excluded).unwrap_or(0);
-        let overall = best(WaitOption::Included).unwrap_or(0);
-
-        let stays_in_place = prediction.is_running() && overall == CURRENT_PLACEMENT;
-        let reason = if explain && !stays_in_place {
-            explain::placement_reason(view, &self.conditions, &evaluation, overall, placement)
-        } else {
-            String::new()
+        let mut choice = PlacementChoice {
+            index: evaluation.cheapest_placement().unwrap_or(0),
+            ..PlacementChoice::default()
         };
-        let waits = candidates.get(overall).is_some_and(CostedCandidate::waits);
-        ScoredPlacement {
-            choice: PlacementChoice {
-                index: placement,
-                waits,
-                reason,
-            },
-            rows,
+        let candidates = &evaluation.candidates;
+        let wait = candidates.iter().position(CostedCandidate::waits);
+        // Neither the agent nor its teacher may overrule a wait for enough memory.
+        let network = self.agent_for(job).filter(|_| !evaluation.must_wait);
+        let agent = network
+            .and_then(|network| AgentChoice::new(network, &self.config.rule, &evaluation.decision));
+        match agent.as_ref().map(|agent| agent.action) {
+            Some(Action::Start(offer)) => {
+                let mut eligible = candidates.iter().filter(|candidate| candidate.is_eligible);
+                choice.index = eligible
+                    .nth(offer)
+                    .and_then(|candidate| candidate.placement)
+                    .unwrap_or(0);
+            }
+            Some(Action::Wait) => {
+                choice.waits = true;
+                choice.avoided_models = models_not_awaited(&evaluation);
+            }
+            None if self.is_baseline() => choice.index = fastest_on_average(candidates),
+            None => {
+                let cost = |index: usize| candidates[index].estimate.cost;
+                choice.waits = evaluation.must_wait
+                    || wait.is_some_and(|wait| cost(wait) < cost(choice.index));
+            }
         }
+        let stays_in_place = prediction.is_running() && choice.index == CURRENT_PLACEMENT;
+        if explain && choice.waits && agent.is_some() {
+            choice.reason = explain::agent_wait_reason(&evaluation, choice.index);
+        } else if explain && !stays_in_place {
+            let chosen = wait.filter(|_| choice.waits).unwrap_or(choice.index);
+            choice.reason = explain::placement_reason(
+                view,
+                &self.conditions,
+                &evaluation,
+                chosen,
+                choice.index,
+            );
+        }
+        ScoredPlacement { choice, agent }
     }
 }
 
-/// Whether waiting competes with the placements that are free now.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum WaitOption {
-    Excluded,
-    Included,
-}
-
-/// The candidate with the best corrected score, among those that the network may choose.
-fn best_candidate(
-    evaluation: &PlacementEvaluation<'_>,
-    corrections: &[f64],
-    waiting: WaitOption,
-) -> Option<usize> {
-    let may_wait = waiting == WaitOption::Included;
-    let candidates = &evaluation.candidates;
-    let is_eligible =
-        |candidate: &CostedCandidate| candidate.is_eligible && (may_wait || !candidate.waits());
-    if may_wait && evaluation.must_wait {
-        return candidates.iter().position(CostedCandidate::waits);
+/// Returns the usable models that a waiting job leaves to others, or none if it awaits no faster model.
+fn models_not_awaited(evaluation: &PlacementEvaluation<'_>) -> Vec<GpuModel> {
+    let awaited = evaluation.decision.awaited_models();
+    if awaited.is_empty() {
+        return Vec::new();
     }
-
-    let rule_index = argmin(candidates, |index| {
-        is_eligible(&candidates[index]).then_some(candidates[index].cost)
-    })?;
-    let by_rule = &candidates[rule_index];
-    let is_idle = !by_rule.waits() && by_rule.free_share >= IDLE_FREE_SHARE;
-    let max_regret = if is_idle {
-        IDLE_LOG_REGRET
-    } else {
-        MAX_LOG_REGRET
-    };
-    let is_allowed = |candidate: &CostedCandidate| {
-        // Among GPUs of one model the readings alone decide: no weights should prefer a throttled or failing one.
-        let is_dominated = candidates.iter().any(|other| {
-            other.models == candidate.models
-                && other.waits() == candidate.waits()
-                && other.cost < candidate.cost
-        });
-        let is_slower = candidate.log_speed < by_rule.log_speed;
-        candidate.cost <= by_rule.cost + max_regret
-            && !is_dominated
-            && !(is_slower && candidate.risks_time_limit)
-    };
-    argmin(candidates, |index| {
-        let candidate = &candidates[index];
-        (is_eligible(candidate) && is_allowed(candidate))
-            .then(|| candidate.cost - corrections[index])
-    })
+    let supply = evaluation.available.supply.iter().enumerate();
+    let others = supply.filter(|(index, supply)| supply.gpus > 0 && !awaited.contains(*index));
+    others.map(|(_, supply)| supply.model.clone()).collect()
 }
 
-/// Returns the first index with the lowest cost, skipping those for which `cost` is `None`.
-fn argmin(candidates: &[CostedCandidate], cost: impl Fn(usize) -> Option<f64>) -> Option<usize> {
-    (0..candidates.len())
-        .filter_map(|index| Some((cost(index)?, index)))
-        .min_by(|(a, _), (b, _)| a.total_cmp(b))
-        .map(|(_, index)| index)
+fn fastest_on_average(candidates: &[CostedCandidate]) -> usize {
+    let free = candidates.iter().filter(|candidate| !candidate.waits());
+    let fastest = free.min_by(|a, b| b.speed.average_log.total_cmp(&a.speed.average_log));
+    fastest
+        .and_then(|candidate| candidate.placement)
+        .unwrap_or(0)
 }
 
 impl PlacementScorer for LearnedPlacer {
@@ -276,6 +271,10 @@ impl PlacementScorer for LearnedPlacer {
 
     fn needs_round_after_start(&self) -> bool {
         self.model_count() > 1
+    }
+
+    fn considers_avoided_models(&self, job: &Job) -> bool {
+        self.agent_for(job).is_some()
     }
 
     fn choose(

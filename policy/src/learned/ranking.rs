@@ -11,11 +11,11 @@ use berth_types::{JobId, MILLI};
 use super::backlog::{JobBacklog, JobPredictor, PendingGroupKey, PendingGroups};
 use super::durations::RemainingRuntime;
 use super::rank_cache::StableRank;
-use super::urgency::{self, JobUrgency, UrgencyParams};
+use super::urgency::{self, log_urgency};
 use crate::duration;
 
 /// A job that has waited this long for its first start gets a backfill reservation.
-pub(super) const RESERVE_AFTER_S: f64 = 900.0;
+pub const RESERVE_AFTER_S: f64 = 900.0;
 /// A job is overdue once it has waited this multiple of its queue's longest wait under FIFO.
 const OVERDUE_FACTOR: f64 = 1.5;
 /// A new single-node job is starving after this multiple of the wait that makes it overdue. Others starve at once.
@@ -28,13 +28,52 @@ const SHORT_JOB_GPU_S: f64 = 14_400.0;
 /// Steps of a [`StableRank`] per unit of log urgency.
 const URGENCY_SCALE: f64 = 1e8;
 
-pub(super) fn is_short(job: &Job, runtime_s: f64) -> bool {
-    runtime_s * duration::requested_milligpu(job) as f64 / f64::from(MILLI) < SHORT_JOB_GPU_S
+pub fn is_short(gpus: f64, runtime_s: f64) -> bool {
+    runtime_s * gpus < SHORT_JOB_GPU_S
+}
+
+/// What decides a pending job's [`RankTier`].
+#[derive(Clone, Copy, Debug)]
+pub struct TierInputs {
+    /// True until the job's first start.
+    pub is_new: bool,
+    pub is_gang: bool,
+    pub is_short: bool,
+    /// By the scheduling guarantees.
+    pub is_overdue: bool,
+    /// For a job that has run before, the wait since its last attempt.
+    pub waited_s: f64,
+    pub max_fifo_wait_s: f64,
+}
+
+impl TierInputs {
+    #[inline]
+    pub fn tier(self) -> RankTier {
+        let min_s = if self.is_new {
+            MIN_OVERDUE_S
+        } else {
+            MIN_OVERDUE_RESTART_S
+        };
+        let overdue_s = min_s.max(OVERDUE_FACTOR * self.max_fifo_wait_s);
+        let is_new_single = self.is_new && !self.is_gang;
+        let starving_factor = if is_new_single { STARVING_FACTOR } else { 1.0 };
+        if self.is_overdue || self.waited_s > overdue_s * starving_factor {
+            RankTier::Starving
+        } else if is_new_single && self.is_short {
+            RankTier::Short
+        } else if self.waited_s > overdue_s {
+            RankTier::Overdue
+        } else if self.is_new && self.is_gang && self.waited_s >= RESERVE_AFTER_S {
+            RankTier::Gathering
+        } else {
+            RankTier::Normal
+        }
+    }
 }
 
 /// Takes precedence over urgency. Later variants are scheduled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RankTier {
+pub enum RankTier {
     /// A job that could take the nodes that are being gathered for a gang.
     BehindGang,
     /// A multi-node gang that has waited `RESERVE_AFTER_S`, so that nodes are reserved for it as they become free. It
@@ -53,7 +92,7 @@ pub(crate) enum RankTier {
 
 impl RankTier {
     /// True if the longest wait goes first within this tier, and false if the highest urgency does.
-    fn orders_by_wait(self) -> bool {
+    pub fn orders_by_wait(self) -> bool {
         match self {
             Self::Gathering | Self::Overdue | Self::Starving | Self::Replica => true,
             Self::BehindGang | Self::Normal | Self::Short => false,
@@ -65,7 +104,7 @@ impl RankTier {
 pub(super) struct GroupHead<'v> {
     pub(super) job: &'v Job,
     pub(super) tier: RankTier,
-    pub(super) urgency: JobUrgency,
+    pub(super) urgency: f64,
     pub(super) remaining_s: f64,
     pub(super) waited_s: f64,
     /// Index into `PendingRanking::groups`.
@@ -79,7 +118,7 @@ impl GroupHead<'_> {
         let value = if self.tier.orders_by_wait() {
             (self.waited_s - now_s) * 1000.0
         } else {
-            (self.urgency.total() - now_s / urgency::AGEING_S) * URGENCY_SCALE
+            (self.urgency - now_s / urgency::AGEING_S) * URGENCY_SCALE
         };
         StableRank {
             priority: self.job.spec.priority,
@@ -95,7 +134,7 @@ impl Ord for GroupHead<'_> {
         let within_tier = if self.tier.orders_by_wait() {
             self.waited_s.total_cmp(&other.waited_s)
         } else {
-            self.urgency.total().total_cmp(&other.urgency.total())
+            self.urgency.total_cmp(&other.urgency)
         };
         (self.job.spec.priority, self.tier)
             .cmp(&(other.job.spec.priority, other.tier))
@@ -122,7 +161,6 @@ impl Eq for GroupHead<'_> {}
 pub(super) struct PendingRanking<'v, 'r> {
     view: &'v ClusterSnapshot,
     pub(super) predictor: JobPredictor<'r>,
-    params: UrgencyParams,
     may_change: &'r dyn Fn(&Job) -> bool,
     /// GPU capacity of the largest node.
     pub(super) node_milligpu: u64,
@@ -140,7 +178,6 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
     pub(super) fn new(
         backlog: &'r mut JobBacklog,
         view: &'v ClusterSnapshot,
-        params: UrgencyParams,
         may_change: &'r dyn Fn(&Job) -> bool,
     ) -> Self {
         let shapes = view.state.shapes.keys();
@@ -149,7 +186,6 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         let mut ranking = Self {
             view,
             predictor,
-            params,
             may_change,
             node_milligpu: u64::from(node_gpus.unwrap_or(0)) * u64::from(MILLI),
             gathering: BTreeSet::new(),
@@ -238,24 +274,10 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         behind.take_while(|id| self.predictor.class(*id) == self.predictor.class(head.job.id))
     }
 
-    /// Returns the network's input rows for an even sample of the heads.
-    pub(super) fn sample_rows(mut self, max_rows: usize) -> Vec<f32> {
-        let skipped = self.unread.len() / max_rows;
-        while self.best_unread_rank().is_some() {
-            self.read_best_group();
-            for _ in 0..skipped {
-                self.unread.next_back();
-            }
-        }
-        let step = self.heads.len().div_ceil(max_rows).max(1);
-        let heads = self.heads.iter().step_by(step);
-        heads.flat_map(|head| head.urgency.row).collect()
-    }
-
     /// Returns the urgency of a pending or running job.
-    pub(super) fn urgency(&mut self, job: &Job) -> JobUrgency {
+    pub(super) fn urgency(&mut self, job: &Job) -> f64 {
         let (remaining, waited_s) = self.predictor.remaining_and_waited(job, self.view.now_ms);
-        JobUrgency::new(job, remaining, waited_s, &self.params, self.view.now_ms)
+        log_urgency(duration::requested_gpus(job), remaining, waited_s)
     }
 
     /// Returns the group's next job that could start.
@@ -275,7 +297,7 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
         GroupHead {
             job,
             tier: self.tier(job, remaining, waited_s),
-            urgency: JobUrgency::new(job, remaining, waited_s, &self.params, now_ms),
+            urgency: log_urgency(duration::requested_gpus(job), remaining, waited_s),
             remaining_s: remaining.log_mean.exp(),
             waited_s,
             group,
@@ -285,37 +307,27 @@ impl<'v, 'r> PendingRanking<'v, 'r> {
     /// Returns a job's tier, and records its queue if the job is a gathering gang.
     fn tier(&mut self, job: &'v Job, remaining: RemainingRuntime, waited_s: f64) -> RankTier {
         let now_ms = self.view.now_ms;
-        // For a job that has run before, only the wait since its last attempt counts.
-        let (waited_s, min_s) = match job.past.last() {
-            None => (waited_s, MIN_OVERDUE_S),
-            Some(last) => (
-                now_ms.saturating_sub(last.ended_ms) as f64 / 1000.0,
-                MIN_OVERDUE_RESTART_S,
-            ),
-        };
-        let overdue_s = min_s.max(OVERDUE_FACTOR * self.predictor.max_fifo_wait_s(job, now_ms));
-        let is_new = job.past.is_empty();
-        let is_gang = duration::requested_milligpu(job) > self.node_milligpu;
-        let is_new_single = is_new && !is_gang;
-        let starving_factor = if is_new_single { STARVING_FACTOR } else { 1.0 };
-
         if job.kind().goes_before_equals() {
-            RankTier::Replica
-        } else if self.view.state.is_overdue(job, now_ms) || waited_s > overdue_s * starving_factor
-        {
-            RankTier::Starving
-        } else if is_new_single && is_short(job, urgency::effective_log_runtime(remaining).exp()) {
-            RankTier::Short
-        } else if waited_s > overdue_s {
-            RankTier::Overdue
-        } else if is_new && is_gang && waited_s >= RESERVE_AFTER_S {
-            if !self.gathering.contains(&job.spec.queue) {
-                self.gathering.insert(job.spec.queue.clone());
-            }
-            RankTier::Gathering
-        } else {
-            RankTier::Normal
+            return RankTier::Replica;
         }
+        let inputs = TierInputs {
+            is_new: job.past.is_empty(),
+            is_gang: duration::requested_milligpu(job) > self.node_milligpu,
+            is_short: is_short(
+                duration::requested_gpus(job),
+                urgency::effective_log_runtime(remaining).exp(),
+            ),
+            is_overdue: self.view.state.is_overdue(job, now_ms),
+            waited_s: job.past.last().map_or(waited_s, |last| {
+                now_ms.saturating_sub(last.ended_ms) as f64 / 1000.0
+            }),
+            max_fifo_wait_s: self.predictor.max_fifo_wait_s(job, now_ms),
+        };
+        let tier = inputs.tier();
+        if tier == RankTier::Gathering && !self.gathering.contains(&job.spec.queue) {
+            self.gathering.insert(job.spec.queue.clone());
+        }
+        tier
     }
 
     /// Demotes `head` behind its queue's gathering gangs, unless it is new and fits on one node.

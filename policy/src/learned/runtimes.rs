@@ -11,9 +11,9 @@ use super::durations::ForecastBasis;
 use crate::duration;
 
 /// The share of similar jobs that end within a prediction.
-const QUANTILE: f64 = 0.7;
+pub const QUANTILE: f64 = 0.7;
 /// A job with a time limit may overshoot a gap by this factor, since the limit bounds the harm.
-const OVERSHOOT: f64 = 1.5;
+pub const OVERSHOOT: f64 = 1.5;
 /// No running job is predicted to end sooner, so that predictions are not renewed in every round.
 const MIN_REMAINING_MS: u64 = 1_000;
 

@@ -157,7 +157,7 @@ impl VictimIndex {
             return;
         }
 
-        let mut urgency = ranking.urgency(job).total();
+        let mut urgency = ranking.urgency(job);
         if job.spec.has_disruption_budget() {
             urgency += BUDGET_URGENCY;
         }
@@ -241,9 +241,16 @@ fn protected_until_ms(view: &ClusterSnapshot, job: &Job) -> Option<u64> {
         .past
         .iter()
         .filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
-    let doublings = evictions.count().min(MAX_DOUBLINGS);
-    let min_run_ms = MIN_RUN_MS.max(MIN_RUN_PER_STARTUP * restart_cost_ms(job, view));
-    Some(attempt.started_ms.saturating_add(min_run_ms << doublings))
+    Some(
+        attempt
+            .started_ms
+            .saturating_add(min_run_ms(restart_cost_ms(job, view), evictions.count())),
+    )
+}
+
+/// Returns how long an attempt runs before it may be evicted for speed.
+pub fn min_run_ms(restart_ms: u64, evictions: usize) -> u64 {
+    MIN_RUN_MS.max(MIN_RUN_PER_STARTUP * restart_ms) << evictions.min(MAX_DOUBLINGS)
 }
 
 /// True if a job may be evicted for a more urgent one.

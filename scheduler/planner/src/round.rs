@@ -108,6 +108,8 @@ pub(crate) struct SchedulingRound<'a> {
     pub(crate) priority_preemption: PriorityPreemption,
     pub(crate) scorer: Option<&'a dyn PlacementScorer>,
     avoided_models: Option<&'a BTreeMap<JobId, Vec<GpuModel>>>,
+    /// The models that the scorer has declined for a job in this round. They replace those of the proposal.
+    pub(crate) declined_models: BTreeMap<JobId, Vec<GpuModel>>,
     pub(crate) runtimes: Option<&'a RuntimePredictions>,
     /// The scorer's latest choice for each job, with the chosen placement.
     pub(crate) choices: BTreeMap<JobId, (PlacementChoice, Vec<TaskPlacement>)>,
@@ -164,6 +166,7 @@ impl<'a> SchedulingRound<'a> {
             scorer: None,
             runtimes: None,
             avoided_models: None,
+            declined_models: BTreeMap::new(),
             choices: BTreeMap::new(),
             declined: DeclinedJobs::default(),
             proposed_starts_left: 0,
@@ -425,12 +428,11 @@ impl<'a> SchedulingRound<'a> {
     /// Returns a job's shape, restricted to the GPU models that its limits and the policy currently allow. If the
     /// policy restricts it, the plan lists the job as declined.
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
-        let shape = self.requested_shape(job);
-        let shape = self.within_model_limits(job, shape).unwrap_or(shape);
-        let Some(avoided) = self.models_avoided_by(job) else {
+        let shape = self.allowed_shape(job);
+        let Some(avoided) = self.models_avoided_by(job).map(<[_]>::to_vec) else {
             return shape;
         };
-        let narrowed = self.shapes.avoiding_models(shape, avoided, &self.capacity);
+        let narrowed = self.shapes.avoiding_models(shape, &avoided, &self.capacity);
         self.memos
             .resize_with(self.shapes.len(), ShapeMemo::default);
         // Waiting for the other models is pointless if the job could not run on them.
@@ -441,8 +443,22 @@ impl<'a> SchedulingRound<'a> {
         narrowed
     }
 
-    pub(crate) fn models_avoided_by(&self, job: &Job) -> Option<&'a [GpuModel]> {
-        let avoided = self.avoided_models?.get(&job.id)?;
+    /// Like [`shape_of`](Self::shape_of), but ignores the policy.
+    pub(crate) fn allowed_shape(&mut self, job: &'a Job) -> ShapeId {
+        let shape = self.requested_shape(job);
+        self.within_model_limits(job, shape).unwrap_or(shape)
+    }
+
+    fn models_to_avoid(&self, job: JobId) -> Option<&[GpuModel]> {
+        let proposed = self.avoided_models?.get(&job);
+        self.declined_models
+            .get(&job)
+            .or(proposed)
+            .map(Vec::as_slice)
+    }
+
+    pub(crate) fn models_avoided_by(&self, job: &Job) -> Option<&[GpuModel]> {
+        let avoided = self.models_to_avoid(job.id)?;
         crate::may_avoid_models(self.view, job).then_some(avoided)
     }
 
@@ -567,7 +583,7 @@ impl<'a> SchedulingRound<'a> {
         }
         if matches!(reason.code, WaitCode::Resources | WaitCode::Priority)
             && self.plan.declined.contains(&job)
-            && let Some(avoided) = self.avoided_models.and_then(|by_job| by_job.get(&job))
+            && let Some(avoided) = self.models_to_avoid(job)
         {
             let names: Vec<_> = avoided.iter().map(|model| &*model.name).collect();
             let text = format!(

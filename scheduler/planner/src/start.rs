@@ -9,7 +9,7 @@ use berth_types::{AttemptEnd, NodeId};
 use crate::capacity::BackfillMask;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
-use crate::place::candidates::{CandidateSearch, PlacementChoice};
+use crate::place::candidates::{CandidateSearch, MAX_DECLINED, PlacementChoice, may_avoid_models};
 use crate::place::{JobPlacement, place, place_largest_up_to, slots};
 use crate::policy::BackfillMode;
 use crate::queues::max_sizes_within;
@@ -19,6 +19,8 @@ use crate::round::{RequestRefused, SchedulingRound, StartRequest};
 const MEMORY_CHECK_MIN_SHAPES: usize = 256;
 /// A job that waits for a better placement is reconsidered after this long, even if no job ends.
 const RECONSIDER_MS: u64 = 120_000;
+/// The same for a job that queues for other GPU models.
+const RECONSIDER_MODELS_MS: u64 = 1_800_000;
 
 impl<'a> SchedulingRound<'a> {
     /// Starts a requested job if its limits allow it and it fits. Otherwise records why it waits.
@@ -50,6 +52,9 @@ impl<'a> SchedulingRound<'a> {
         }
         // Unlike the queue's headroom above, this excludes what is held for the jobs ahead.
         let is_limit_held = requested > self.headroom(job);
+        if !is_limit_held && self.offer_avoided_models(job, shape, request, backfill) {
+            return;
+        }
         if is_limit_held
             || self
                 .known_blocking_holds(job, shape, self.backfill_mask(job))
@@ -85,9 +90,7 @@ impl<'a> SchedulingRound<'a> {
             let Some(placement) = self.place_behind_holds(job, shape, request, placement) else {
                 return self.on_held_back(job, shape);
             };
-            if self.decline_if_waiting(job, &placement)
-                || self.push_start(job, &placement, mask, request.reason)
-            {
+            if self.follow_choice(job, &placement, mask, request, backfill) {
                 return;
             }
         }
@@ -101,6 +104,81 @@ impl<'a> SchedulingRound<'a> {
             return;
         }
         self.on_blocked(job, shape, backfill);
+    }
+
+    /// Lets the scorer choose among all GPU models for a job whose shape the proposal has narrowed. Returns false if
+    /// the job does not fit even then.
+    fn offer_avoided_models(
+        &mut self,
+        job: &'a Job,
+        narrowed: ShapeId,
+        request: &StartRequest<'_>,
+        backfill: BackfillMode,
+    ) -> bool {
+        let is_offered = self.plan.declined.contains(&job.id)
+            && self.may_decline_models(job)
+            && self
+                .scorer
+                .is_some_and(|scorer| scorer.considers_avoided_models(job));
+        if !is_offered {
+            return false;
+        }
+        let shape = self.allowed_shape(job);
+        if shape == narrowed {
+            return false;
+        }
+        let (mut mask, mut found) = self.place_unless_blocked(job, shape, request);
+        let fits = matches!(found, Ok(Some(_)));
+        if fits && !self.deferred.is_empty() {
+            self.reserve_deferred();
+            (mask, found) = self.place_unless_blocked(job, shape, request);
+        }
+        let Ok(Some(placement)) = found else {
+            return false;
+        };
+        let Some(placement) = self.place_behind_holds(job, shape, request, placement) else {
+            return false;
+        };
+        self.has_overruled = true;
+        self.follow_choice(job, &placement, mask, request, backfill)
+    }
+
+    /// A job declines models at most once in a round. The limit leaves room beside the jobs that the proposal narrows.
+    fn may_decline_models(&self, job: &Job) -> bool {
+        self.declined_models.len() < 2 * MAX_DECLINED
+            && !self.declined_models.contains_key(&job.id)
+            && may_avoid_models(self.view, job)
+    }
+
+    /// Starts the job, or lets it wait if the scorer prefers that. Returns false if the start fails.
+    fn follow_choice(
+        &mut self,
+        job: &Job,
+        placement: &JobPlacement,
+        mask: BackfillMask,
+        request: &StartRequest<'_>,
+        backfill: BackfillMode,
+    ) -> bool {
+        let Some(choice) = self.choice_of(job, placement).filter(|choice| choice.waits) else {
+            return self.push_start(job, placement, mask, request.reason);
+        };
+        let PlacementChoice {
+            avoided_models,
+            reason,
+            ..
+        } = choice.clone();
+        // The policy may have assumed that this job starts first.
+        self.has_overruled = true;
+        if avoided_models.is_empty() {
+            self.record_wait(job.id, WaitReason::new(WaitCode::Policy, reason));
+            self.declined.add(job);
+            self.request_round_by(self.view.now_ms.saturating_add(RECONSIDER_MS));
+        } else {
+            self.declined_models.insert(job.id, avoided_models);
+            self.request_round_by(self.view.now_ms.saturating_add(RECONSIDER_MODELS_MS));
+            self.try_start(request, backfill);
+        }
+        true
     }
 
     /// Records that a shape did not start under `mask`, so that the round does not repeat the search. `did_fit` is true
@@ -347,9 +425,13 @@ impl<'a> SchedulingRound<'a> {
 
         let mut candidates = search.run(shape, found, scorer.suspects());
         candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
+        candidates.may_avoid_models = self.may_decline_models(job);
         let mut choice = scorer.choose(view, job, &candidates, self.limits.explain);
         // The scorer belongs to the policy, so its answer is validated.
-        choice.waits &= candidates.waiting_ahead.is_some();
+        if !candidates.may_avoid_models {
+            choice.avoided_models.clear();
+        }
+        choice.waits &= candidates.waiting_ahead.is_some() || !choice.avoided_models.is_empty();
         if choice.index >= candidates.placements.len() {
             choice = PlacementChoice::default();
         }
@@ -357,20 +439,6 @@ impl<'a> SchedulingRound<'a> {
         self.choices
             .insert(job.id, (choice, placement.tasks.clone()));
         Ok(Some(placement))
-    }
-
-    /// If the scorer prefers waiting to this placement, records the wait and returns true.
-    fn decline_if_waiting(&mut self, job: &Job, placement: &JobPlacement) -> bool {
-        let Some(choice) = self.choice_of(job, placement).filter(|choice| choice.waits) else {
-            return false;
-        };
-        let reason = WaitReason::new(WaitCode::Policy, choice.reason.as_str());
-        self.record_wait(job.id, reason);
-        self.declined.add(job);
-        // The policy may have assumed that this job starts first.
-        self.has_overruled = true;
-        self.request_round_by(self.view.now_ms.saturating_add(RECONSIDER_MS));
-        true
     }
 
     /// Returns the request's own slots if they are valid, or else the tightest fit.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_placement::OfferKind;
 use berth_planner::policy::{PolicyAction, ProposedBundle};
 use berth_planner::{Job, ShapeId, can_restart_losslessly, is_evictable};
 use berth_types::GpuSharing;
@@ -132,6 +133,13 @@ impl<'v> OrderingRound<'v, '_> {
             return false;
         };
 
+        let kind = OfferKind::Share {
+            utilisation: footprint.utilisation + host.footprint.utilisation,
+            memory_share: (footprint.mem_bytes + host.footprint.mem_bytes) / host.mem_bytes as f64,
+        };
+        if self.declines_offer(job, shape, &plan, kind) {
+            return false;
+        }
         self.allocate(job, shape, &plan);
         self.order.touched.insert(host.job.id);
         self.order.started.insert(job.id);

@@ -1,6 +1,9 @@
 //! Runs the placer on the round's scratch capacity. The planner later calls the same placer with the real capacity.
 
-use berth_planner::{Job, MAX_DECLINED, PlacementScorer, ShapeId, may_avoid_models};
+use berth_placement::OfferKind;
+use berth_planner::{
+    Job, MAX_DECLINED, PlacementScorer, ShapeId, SuspectHardware, may_avoid_models,
+};
 use berth_types::MILLI;
 
 use super::OrderingRound;
@@ -19,8 +22,14 @@ impl<'v> OrderingRound<'v, '_> {
     /// since the planner may start one that does not fit here.
     pub(super) fn record_prediction(&mut self, head: &GroupHead<'v>) {
         if let Some(mut placer) = self.order.placer.take() {
-            let prediction = self.predict(head.job);
-            self.avoid_slow_models(&placer, head.job, &prediction);
+            if placer.gpus_differ && placer.release_rates.is_empty() {
+                if self.running_release_rates.is_empty() {
+                    self.running_release_rates = self.release_rates(&placer);
+                }
+                placer.release_rates.clone_from(&self.running_release_rates);
+            }
+            let mut prediction = self.predict(head.job);
+            self.avoid_slow_models(&placer, head.job, &mut prediction);
             placer.predictions.insert(head.job.id, prediction);
             self.order.placer = Some(placer);
         }
@@ -31,7 +40,7 @@ impl<'v> OrderingRound<'v, '_> {
         &mut self,
         placer: &LearnedPlacer,
         job: &'v Job,
-        prediction: &JobPrediction,
+        prediction: &mut JobPrediction,
     ) {
         if placer.model_count() < 2
             || self.order.avoided_models.len() >= MAX_DECLINED
@@ -40,21 +49,12 @@ impl<'v> OrderingRound<'v, '_> {
         {
             return;
         }
-        if self.running_release_rates.is_empty() {
-            self.running_release_rates = self.release_rates(placer);
-        }
+
         let shape = self.scratch.intern_shape(job);
-        let spans_nodes = duration::requested_milligpu(job) > self.ranking.node_milligpu;
-        let avoided = placer.slow_models(
-            job,
-            prediction,
-            &self.scratch.supply(shape),
-            &self.running_release_rates,
-            self.gpus_awaiting_fast_models,
-            spans_nodes,
-        );
+        let avoided = placer.slow_models(self.view, job, prediction, &self.scratch.supply(shape));
         if !avoided.is_empty() {
             self.gpus_awaiting_fast_models += duration::requested_gpus(job);
+            prediction.slow_models.clone_from(&avoided);
             self.order.avoided_models.insert(job.id, avoided);
         }
     }
@@ -66,6 +66,9 @@ impl<'v> OrderingRound<'v, '_> {
             remaining_s: urgency::effective_log_runtime(remaining).exp(),
             mean_remaining_s: remaining.log_mean.exp(),
             waited_s,
+            spans_nodes: duration::requested_milligpu(job) > self.ranking.node_milligpu,
+            is_resizable: predictor.resizable.contains(&job.id),
+            queued_ahead_gpus: self.gpus_awaiting_fast_models,
             peak_bytes: predictor.families.peak_bytes(job),
             has_evidence: job.spec.expected_ms > 0
                 || predictor
@@ -91,22 +94,29 @@ impl<'v> OrderingRound<'v, '_> {
         let mut candidates =
             self.scratch
                 .candidates(self.view, job, shape, tightest.placed, placer.suspects());
+        candidates.may_avoid_models = may_avoid_models(self.view, job);
         candidates.waiting_ahead = self.declined.milligpu_ahead_of(self.view, job);
         // The wait for better GPUs depends on how fast running jobs, and this round's starts, will free theirs.
-        if placer.could_wait(&candidates) {
-            if self.running_release_rates.is_empty() {
-                self.running_release_rates = self.release_rates(&placer);
-            }
-            let mut rates = self.running_release_rates.clone();
+        if !placer.release_rates.is_empty()
+            && let Some(prediction) = placer.predictions.get_mut(&job.id)
+        {
+            let mut rates = placer.release_rates.clone();
             for &(model, rate) in &self.started_release_rates {
                 rates[model] += rate;
             }
-            placer.predictions.entry(job.id).or_default().release_rates = rates;
+            prediction.release_rates = rates;
         }
 
         let explain = false;
         let scored = placer.score(self.view, job, &candidates, explain);
-        self.order.placement_rows.push(scored.rows);
+        if let Some(ranked) = self
+            .order
+            .ranked
+            .last_mut()
+            .filter(|ranked| ranked.job == job.id)
+        {
+            ranked.agent = scored.agent.map(Box::new);
+        }
         let chosen = candidates.placements.swap_remove(scored.choice.index);
         if scored.choice.waits {
             self.declined.add(job);
@@ -125,6 +135,63 @@ impl<'v> OrderingRound<'v, '_> {
             evicted: Vec::new(),
             placed: chosen.placement,
         })
+    }
+
+    /// True if the agent declines a preemption for speed. It has no say where a priority or the maximum delay entitles
+    /// the job to preempt.
+    pub(super) fn declines_preemption(
+        &mut self,
+        job: &'v Job,
+        shape: ShapeId,
+        plan: &PreemptionPlan<'v>,
+    ) -> bool {
+        let now_ms = self.view.now_ms;
+        if plan
+            .evicted
+            .iter()
+            .any(|victim| victim.spec.priority != job.spec.priority)
+            || self.view.state.is_overdue(job, now_ms)
+        {
+            return false;
+        }
+        let remaining = plan.evicted.iter().map(|victim| {
+            let (remaining, _) = self.ranking.predictor.remaining_and_waited(victim, now_ms);
+            remaining.log_mean.exp()
+        });
+        let kind = OfferKind::Preempt {
+            victim_remaining_s: remaining.fold(f64::MAX, f64::min),
+            victim_gpus: plan
+                .evicted
+                .iter()
+                .map(|victim| duration::requested_gpus(victim))
+                .sum(),
+        };
+        self.declines_offer(job, shape, plan, kind)
+    }
+
+    /// True if the agent would rather let the job wait than start it on GPUs that are in use.
+    pub(super) fn declines_offer(
+        &mut self,
+        job: &'v Job,
+        shape: ShapeId,
+        plan: &PreemptionPlan<'v>,
+        kind: OfferKind,
+    ) -> bool {
+        let Some(placer) = &self.order.placer else {
+            return false;
+        };
+        if placer.agent_for(job).is_none() || duration::requested_milligpu(job) == 0 {
+            return false;
+        }
+        let mut candidates = self.scratch.candidates(
+            self.view,
+            job,
+            shape,
+            plan.placed.clone(),
+            &SuspectHardware::default(),
+        );
+        candidates.placements.truncate(1);
+        placer.declines(self.view, job, &candidates, kind)
     }
 
     /// Estimates, for each model, the GPUs that running jobs free per second.

@@ -6,6 +6,7 @@ use berth_types::JobId;
 use super::{MAX_SPEED_CHECKS, OrderingRound};
 use crate::duration;
 use crate::learned::ranking::{GroupHead, RankTier};
+use crate::learned::urgency::LOG_URGENCY_MARGIN;
 use crate::learned::victims::{self, PreemptionThreshold};
 use crate::scratch_capacity::PreemptionPlan;
 
@@ -15,8 +16,6 @@ const VICTIM_BATCHES: [usize; 3] = [8, 128, 4_096];
 const MAX_SPEED_CHECKS_PER_START: usize = 512;
 /// How long a job waits for elastic jobs to shrink before it evicts others.
 const SHRINK_WAIT_S: f64 = 120.0;
-/// A job evicts only jobs that are less than half as urgent.
-const LOG_URGENCY_MARGIN: f64 = std::f64::consts::LN_2;
 
 /// A running job that can be stopped now.
 #[derive(Clone, Copy)]
@@ -50,7 +49,7 @@ impl<'v> OrderingRound<'v, '_> {
         let max_urgency = if is_replica || is_overdue {
             f64::INFINITY
         } else {
-            head.urgency.total() - LOG_URGENCY_MARGIN
+            head.urgency - LOG_URGENCY_MARGIN
         };
         // The leader raises the priority of pods that complete a gang by one, which must not cause evictions.
         let priority = match &job.spec.pods {
@@ -149,7 +148,7 @@ impl<'v> OrderingRound<'v, '_> {
         }
         let urgency = victim
             .urgency
-            .get_or_insert_with(|| self.ranking.urgency(other).total());
+            .get_or_insert_with(|| self.ranking.urgency(other));
         (*urgency < threshold.max_urgency).then_some(other)
     }
 }

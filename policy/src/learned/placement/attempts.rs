@@ -57,6 +57,13 @@ impl ModelCompatibility {
     }
 }
 
+/// True if an attempt has ended other than by eviction. The job may then not work on a faster model.
+pub(super) fn has_failed(job: &Job) -> bool {
+    job.past
+        .iter()
+        .any(|past| !matches!(past.end, AttemptEnd::Evicted { .. }))
+}
+
 /// True if another node can be relied on to find a running job's checkpoints. A directory that the user names may turn
 /// out to be local, so it must have served another node before.
 pub(super) fn can_change_nodes(job: &Job) -> bool {

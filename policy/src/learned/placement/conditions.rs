@@ -22,10 +22,8 @@ use crate::learned_state::{LearnedMap, stable_hash};
 /// The subject under which conditions are stored in the learned state.
 const STATE_SUBJECT: &str = "conditions";
 const DAY_MS: f64 = 86_400_000.0;
-/// Faults per day of a node without a fault history.
-pub(super) const BASE_HAZARD: f64 = 0.002;
 /// The short-term and long-term hazard that a fault adds: faults per day, and half-life in days.
-const FAULT_HAZARDS: [(f64, f64); 2] = [(0.06, 1.0), (0.012, 14.0)];
+pub const FAULT_HAZARDS: [(f64, f64); 2] = [(0.06, 1.0), (0.012, 14.0)];
 /// Faults closer together than this count as one.
 const SAME_FAULT_MS: u64 = 600_000;
 /// Weight of a warning sign, in faults. Signs are a remapped memory row, a health warning, or a day of work near the
@@ -178,7 +176,7 @@ impl ConditionRecord {
 pub(super) struct HardwareCondition {
     /// Fraction of full speed.
     pub(super) speed_factor: f64,
-    /// Faults a day beyond [`BASE_HAZARD`].
+    /// Faults a day beyond those of healthy hardware.
     pub(super) hazard: f64,
     pub(super) evidence: String,
 }

@@ -7,11 +7,11 @@ use berth_types::units::{approx_duration, pluralise};
 use super::CURRENT_PLACEMENT;
 use super::attempts::ModelCompatibility;
 use super::conditions::ConditionSummary;
-use super::rule::{CostedCandidate, ModelFit, PlacementEvaluation};
+use super::evaluation::{CostedCandidate, ModelFit, PlacementEvaluation};
 
 /// Kept low, because an attempt stores only 512 bytes of its reason.
 const MAX_ALTERNATIVES: usize = 3;
-/// A smaller difference in cost is not attributed to the network.
+/// A smaller difference in cost is not attributed to the agent.
 const COST_TOLERANCE: f64 = 0.01;
 /// A smaller relative difference in expected time is not mentioned.
 const TIME_TOLERANCE: f64 = 0.05;
@@ -35,8 +35,8 @@ pub(super) fn placement_reason(
     let evidence = |candidate: &CostedCandidate| evidence(view, conditions, evaluation, candidate);
     if evaluation.prediction.is_running() {
         let current = &candidates[CURRENT_PLACEMENT];
-        let factor = (winner.log_speed - current.log_speed).exp() * winner.speed_factor
-            / current.speed_factor;
+        let factor = (winner.log_speed - current.log_speed).exp() * winner.offer.speed_factor
+            / current.offer.speed_factor;
         return format!(
             "moving to {} GPUs, predicted to be {factor:.1} times as fast as its previous ones ({})",
             model_names(evaluation, winner),
@@ -48,7 +48,7 @@ pub(super) fn placement_reason(
         .iter()
         .filter(|other| other.placement != winner.placement)
         .collect();
-    others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
+    others.sort_by(|a, b| a.estimate.cost.total_cmp(&b.estimate.cost));
     let mut clauses = Vec::new();
     let winner_facts = evidence(winner);
     if !winner_facts.is_empty() {
@@ -68,7 +68,7 @@ pub(super) fn placement_reason(
             Some([]) | None => "waiting".to_owned(),
         };
         let mut facts = evidence(other);
-        let factor = other.expected_s / winner.expected_s;
+        let factor = other.estimate.expected_s / winner.estimate.expected_s;
         if (factor - 1.0).abs() >= TIME_TOLERANCE {
             facts.push(format!("takes {factor:.1} times as long"));
         }
@@ -78,6 +78,22 @@ pub(super) fn placement_reason(
         clauses.push(format!("not {name} ({})", facts.join(", ")));
     }
     clauses.join("; ")
+}
+
+/// Explains why the agent declines every offer, of which the rule likes `best_free` best.
+pub(super) fn agent_wait_reason(evaluation: &PlacementEvaluation<'_>, best_free: usize) -> String {
+    let offered = &evaluation.candidates[best_free];
+    let free = model_names(evaluation, offered);
+    if !evaluation.decision.awaited_models().is_empty() {
+        format!("waits for faster GPUs than {free} (`gpu_types` chooses the model instead)")
+    } else if offered.offer.speed_factor < 1.0 {
+        format!(
+            "waits for healthy GPUs: the free {free} GPUs are throttled to {:.0} %",
+            100.0 * offered.offer.speed_factor
+        )
+    } else {
+        "leaves the free GPUs to other pending jobs, for at most 2 hours".to_owned()
+    }
 }
 
 fn node_name(view: &ClusterSnapshot, id: NodeId) -> &str {
@@ -90,12 +106,13 @@ fn concession_reason(
     others: &[&CostedCandidate],
 ) -> Option<&'static str> {
     let eligible = || others.iter().filter(|other| other.is_eligible);
-    let clearly_faster_s = CLEARLY_FASTER_RATIO * chosen.expected_s;
-    if eligible().any(|other| other.cost < chosen.cost - COST_TOLERANCE) {
-        Some("chosen by the policy network, for the sake of other jobs")
-    } else if chosen.is_probe {
+    let clearly_faster_s = CLEARLY_FASTER_RATIO * chosen.estimate.expected_s;
+    if eligible().any(|other| other.estimate.cost < chosen.estimate.cost - COST_TOLERANCE) {
+        Some("chosen by the placement agent, for the sake of other jobs")
+    } else if chosen.estimate.is_probe {
         Some("chosen to measure its family's speed on this model")
-    } else if eligible().any(|other| !other.waits() && other.expected_s < clearly_faster_s) {
+    } else if eligible().any(|other| !other.waits() && other.estimate.expected_s < clearly_faster_s)
+    {
         Some("leaves the faster GPUs to jobs that gain more from them")
     } else {
         None
@@ -141,9 +158,10 @@ fn evidence(
 
 fn model_names(evaluation: &PlacementEvaluation<'_>, candidate: &CostedCandidate) -> String {
     let names = candidate
+        .offer
         .models
         .iter()
-        .map(|model| &*evaluation.available.supply[*model].model.name);
+        .map(|model| &*evaluation.available.supply[model].model.name);
     Vec::from_iter(names).join(" and ")
 }
 
@@ -170,7 +188,7 @@ fn exclusion_reason(
             "the job worked on {}, and has failed on another model",
             name(model)
         )),
-        Some(ModelCompatibility::FailsOn(model)) if candidate.models.contains(&model) => Some(
+        Some(ModelCompatibility::FailsOn(model)) if candidate.offer.models.contains(model) => Some(
             format!("the job has failed at once on {}, twice", name(model)),
         ),
         _ => memory_shortfall(evaluation, candidate),
@@ -211,8 +229,8 @@ fn wait_reason(
     let cause = match obstacle {
         Some(reason) if evaluation.must_wait => reason,
         _ => {
-            let factor = (later.log_speed - now.log_speed).exp() / now.speed_factor;
-            let throttled = if now.speed_factor < 1.0 {
+            let factor = (later.log_speed - now.log_speed).exp() / now.offer.speed_factor;
+            let throttled = if now.offer.speed_factor < 1.0 {
                 "throttled "
             } else {
                 ""

@@ -1,18 +1,18 @@
 //! The speeds and hardware conditions behind placement. They are updated from snapshots, survive leader changes in the
 //! learned state, and feed each round's [`LearnedPlacer`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_placement::{ArrivalTracker, ClusterLoad, ModelSet};
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry};
 use berth_planner::{Job, LearnedState, NodeShape, State};
 use berth_types::{MILLI, PlacementReport, RuntimePredictionError};
 use imbl::OrdMap;
 
 use super::conditions::ConditionTracker;
-use super::features::{COUNT, ClusterLoad};
 use super::speeds::{self, FamilySpeedModel, RateSource, SpeedMeasurement};
-use super::{LearnedPlacer, PlacementMode};
+use super::{LearnedPlacer, PlacementConfig, PlacementMode};
 use crate::learned::durations::runtime_bucket;
 use crate::learned::gpu_info;
 use crate::learned_state::{self, stable_hash};
@@ -24,8 +24,6 @@ pub(super) const MAX_REPORTED: usize = 40;
 const MAX_SPEED_ROWS: usize = 4 * MAX_REPORTED;
 /// A report is written again after this many milliseconds for each of its bytes, which bounds its share of the log.
 const REPORT_MS_PER_BYTE: u64 = 4;
-/// Number of recent decisions whose rows are the network's input.
-const MAX_RECENT_DECISIONS: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::learned) struct PlacementMeasurements {
@@ -33,26 +31,29 @@ pub(in crate::learned) struct PlacementMeasurements {
     conditions: ConditionTracker,
     /// Node shapes as of the previous snapshot.
     shapes: OrdMap<Arc<NodeShape>, u32>,
-    /// True if GPUs differ in model or memory.
-    is_mixed: bool,
+    /// The number of GPU kinds that differ in model or memory.
+    gpu_kinds: usize,
     now_ms: u64,
     /// The last report, encoded.
     last_report: Vec<u8>,
     /// When the next report may be written.
     next_report_ms: u64,
-    /// The network's input rows for each recent decision, oldest first.
-    recent_decisions: VecDeque<Vec<f32>>,
+    pub(in crate::learned) arrivals: ArrivalTracker,
+    /// The time of the first snapshot.
+    observed_since_ms: Option<u64>,
 }
 
 impl PlacementMeasurements {
     pub(in crate::learned) fn observe(&mut self, view: &ClusterSnapshot) {
         self.now_ms = view.now_ms;
+        self.observed_since_ms.get_or_insert(view.now_ms);
+        self.arrivals.advance(view.now_ms as f64 / 1000.0);
         self.conditions.observe(view);
         if !self.shapes.ptr_eq(&view.state.shapes) {
             self.shapes = view.state.shapes.clone();
             let gpus = self.shapes.keys().flat_map(|shape| shape.gpus.keys());
             let models_with_gib = gpus.map(|(model, bytes)| (model, bytes >> 30));
-            self.is_mixed = BTreeSet::from_iter(models_with_gib).len() > 1;
+            self.gpu_kinds = BTreeSet::from_iter(models_with_gib).len();
             Arc::make_mut(&mut self.speeds).set_models(&gpu_models(&view.state));
         }
     }
@@ -136,43 +137,49 @@ impl PlacementMeasurements {
         Arc::make_mut(&mut self.speeds).learn(&run);
     }
 
-    /// The placer for this round; `None` if all GPUs are equally good, so that the tightest fit is the best.
+    /// False for the jobs that a new leader finds, which would look like a burst of submissions.
+    pub(in crate::learned) fn is_new_arrival(&self, job: &Job) -> bool {
+        self.observed_since_ms
+            .is_some_and(|since_ms| job.submitted_ms >= since_ms)
+            && job.kind().runs_to_completion()
+            && duration::requested_milligpu(job) > 0
+    }
+
+    /// The placer for this round; `None` if there is nothing to decide, so that every job gets the tightest fit.
     pub(in crate::learned) fn placer(
         &self,
-        mode: PlacementMode,
-        weights: [f32; COUNT],
+        config: &PlacementConfig,
         view: &ClusterSnapshot,
         waiting_milligpu: u64,
     ) -> Option<LearnedPlacer> {
-        let conditions = match mode {
+        let conditions = match config.mode {
             PlacementMode::Tightest => return None,
-            PlacementMode::Fastest => Arc::default(),
+            PlacementMode::Fastest | PlacementMode::WithoutTelemetry => Arc::default(),
             PlacementMode::Learned => Arc::clone(self.conditions.summary()),
         };
-        (self.is_mixed || !conditions.suspects.is_empty()).then(|| LearnedPlacer {
-            mode,
+        let state = &view.state;
+        let totals = &state.index.nodes;
+        let gpus_differ = self.gpu_kinds > 1 || !conditions.suspects.is_empty();
+        let is_contended = totals.used_milligpu + waiting_milligpu > totals.usable_milligpu;
+        let has_choices = gpus_differ || (is_contended && config.agent.is_some());
+        let usable_milligpu = totals.usable_milligpu.max(1) as f64;
+        (has_choices && self.gpu_kinds <= ModelSet::CAPACITY).then(|| LearnedPlacer {
+            config: config.clone(),
             speeds: Arc::clone(&self.speeds),
             conditions,
-            weights,
-            load: ClusterLoad::new(&view.state, waiting_milligpu),
-            may_probe: view.state.initial_version >= berth_types::cluster_version::RELEASE_0_5,
+            gpus_differ,
+            load: ClusterLoad {
+                gpus: usable_milligpu / f64::from(MILLI),
+                allocated: (totals.used_milligpu as f64 / usable_milligpu).min(1.0),
+                pending_gpus: waiting_milligpu as f64 / f64::from(MILLI),
+                pending_jobs: state.pending.len() as f64,
+                overtaken_jobs: state.overtaken.len() as f64,
+                arrivals: self.arrivals.rates(),
+            },
+            may_probe: state.initial_version >= berth_types::cluster_version::RELEASE_0_5,
+            release_rates: Vec::new(),
             predictions: BTreeMap::new(),
         })
-    }
-
-    /// Records the network's input for one decision.
-    pub(in crate::learned) fn on_decision(&mut self, rows: Vec<f32>) {
-        if self.recent_decisions.len() >= MAX_RECENT_DECISIONS {
-            self.recent_decisions.pop_front();
-        }
-        self.recent_decisions.push_back(rows);
-    }
-
-    /// The rows of the newest decisions, and how many each had.
-    pub(in crate::learned) fn recent_rows(&self) -> (Vec<f32>, Vec<usize>) {
-        let counts = self.recent_decisions.iter().map(|rows| rows.len() / COUNT);
-        let rows = self.recent_decisions.iter().flatten().copied();
-        (rows.collect(), counts.collect())
     }
 
     pub(in crate::learned) fn export_state(

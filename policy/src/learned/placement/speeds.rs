@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_placement::SpeedEstimate;
 use berth_planner::policy::LearnedStateEntry;
 use berth_planner::{Job, LearnedState};
 use berth_types::FamilySpeed;
@@ -42,7 +43,7 @@ const SWEEPS: usize = 6;
 
 /// How a speed was measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum RateSource {
+pub enum RateSource {
     /// Steps per second.
     #[default]
     Steps,
@@ -61,14 +62,14 @@ impl RateSource {
 }
 
 /// One run on one model.
-pub(super) struct SpeedMeasurement<'m> {
-    pub(super) family: &'m str,
-    pub(super) user: &'m str,
-    pub(super) model: &'m str,
+pub struct SpeedMeasurement<'m> {
+    pub family: &'m str,
+    pub user: &'m str,
+    pub model: &'m str,
     /// Equal for runs that are comparable.
-    pub(super) setup: u64,
-    pub(super) source: RateSource,
-    pub(super) log_rate: f64,
+    pub setup: u64,
+    pub source: RateSource,
+    pub log_rate: f64,
 }
 
 /// The runs of one setup on one model.
@@ -106,21 +107,8 @@ pub(super) struct ModelPrior {
     is_listed: bool,
 }
 
-/// A family's estimated speed on one model. Logarithms are centred on the cluster's models.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct SpeedEstimate {
-    pub(super) log: f64,
-    pub(super) log_sd: f64,
-    /// Log speed of the average family.
-    pub(super) average_log: f64,
-    /// The family's runs on this model, comparable or not.
-    pub(super) runs: f64,
-    /// True if `log` rests on runs of this family on this model and another.
-    pub(super) is_measured: bool,
-}
-
 #[derive(Clone, Debug, Default)]
-pub(super) struct FamilySpeedModel {
+pub struct FamilySpeedModel {
     families: LearnedMap<FamilyRates, 4_096>,
     /// By model: the correction, and the runs behind it.
     corrections: LearnedMap<(f32, f32), 256>,
@@ -131,7 +119,7 @@ pub(super) fn family_key_of(job: &Job) -> u64 {
     name_key(&priors::family_of(job))
 }
 
-fn name_key(name: &str) -> u64 {
+pub fn name_key(name: &str) -> u64 {
     stable_hash(0, name.as_bytes())
 }
 
@@ -148,7 +136,7 @@ impl FamilySpeedModel {
 
     /// Sets the cluster's models from their names and memory in bytes. A model without a data sheet is ranked by its
     /// memory, so that a display card or a MIG slice counts as slow.
-    pub(super) fn set_models(&mut self, models: &BTreeMap<&str, u64>) {
+    pub fn set_models(&mut self, models: &BTreeMap<&str, u64>) {
         let listed: Vec<_> = models
             .keys()
             .map(|name| datasheets::log_speed(name))
@@ -182,7 +170,7 @@ impl FamilySpeedModel {
     }
 
     /// Adds a run to its family's cell. A cell's first runs also update the corrections that all families share.
-    pub(super) fn learn(&mut self, run: &SpeedMeasurement<'_>) {
+    pub fn learn(&mut self, run: &SpeedMeasurement<'_>) {
         if !run.log_rate.is_finite() {
             return;
         }
@@ -272,7 +260,7 @@ impl FamilySpeedModel {
     }
 
     /// Returns the family's speeds, indexed like [`models`](Self::models).
-    pub(super) fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
+    pub fn for_family(&self, family: u64) -> Vec<SpeedEstimate> {
         let averages = self.models.iter().map(|model| self.average_speed(model));
         let mut speeds: Vec<_> = averages.collect();
         let Some(family) = self.families.get(family) else {

@@ -20,6 +20,8 @@ use crate::policy::ClusterSnapshot;
 
 /// Maximum number of jobs per round that may wait although they fit. With a longer backlog, no GPU should stay idle.
 pub const MAX_DECLINED: usize = 64;
+/// Per node class, so that the count does not grow with the cluster.
+const MAX_COUNTED_IDLE_NODES: usize = 8;
 
 /// Chooses among candidate placements. A policy passes one to the planner in its [proposal](crate::Proposal::scorer).
 ///
@@ -31,6 +33,10 @@ pub trait PlacementScorer: Debug + Send + Sync {
     /// True if each start should trigger another round at once. A job that ends before the next round leaves no trace
     /// of where it ran.
     fn needs_round_after_start(&self) -> bool;
+
+    /// True if the job should also be offered the models that it [avoids](crate::Proposal::avoided_models), which then
+    /// only limit its backfill reservation.
+    fn considers_avoided_models(&self, job: &Job) -> bool;
 
     /// Chooses a job's placement. There is always at least one candidate.
     fn choose(
@@ -92,6 +98,8 @@ pub struct CandidatePlacement {
     pub nodes: Vec<NodeId>,
     /// The fraction of these nodes' GPUs that stays free.
     pub slack: f64,
+    /// True if the job takes only a part of an idle node.
+    pub splits_node: bool,
     /// True if a node would have to fetch a dataset first.
     pub fetches_datasets: bool,
 }
@@ -111,6 +119,8 @@ pub struct GpuSupply {
     pub gpus: u32,
     /// Number of matching GPUs that are free.
     pub free: u32,
+    /// Number of nodes whose GPUs are all free, counted only up to a few.
+    pub idle_nodes: u32,
 }
 
 /// The placements available to one job.
@@ -122,6 +132,8 @@ pub struct PlacementCandidates {
     pub supply: Vec<GpuSupply>,
     /// Milli-GPUs requested by earlier jobs that wait for a better placement. `None` if this job may not wait.
     pub waiting_ahead: Option<u64>,
+    /// True if the job may wait by [avoiding models](PlacementChoice::avoided_models), even without `waiting_ahead`.
+    pub may_avoid_models: bool,
 }
 
 impl PlacementCandidates {
@@ -145,6 +157,8 @@ pub struct PlacementChoice {
     pub index: usize,
     /// True if the job should wait for a better placement instead.
     pub waits: bool,
+    /// If the job waits and this is not empty, it queues for the other models like a job that does not fit.
+    pub avoided_models: Vec<GpuModel>,
     /// The alternatives and the deciding measurements, if an explanation was requested.
     pub reason: String,
 }
@@ -248,6 +262,7 @@ impl CandidateSearch<'_> {
             placements,
             supply,
             waiting_ahead: None,
+            may_avoid_models: false,
         }
     }
 
@@ -449,6 +464,7 @@ impl CandidateSearch<'_> {
             .sum();
         let taken = milligpu_of(&placement.tasks) as f64 / f64::from(MILLI);
         CandidatePlacement {
+            splits_node: free == total && taken < total,
             slack: (free - taken).max(0.0) / total.max(1.0),
             fetches_datasets: nodes
                 .iter()
@@ -508,6 +524,7 @@ impl ClusterCapacity {
             model: model.clone(),
             gpus: 0,
             free: 0,
+            idle_nodes: 0,
         }));
         for (class, gpus) in self.models.by_class.iter().enumerate() {
             let groups = shape.groups.iter().zip(shape.matches.iter());
@@ -523,6 +540,11 @@ impl ClusterCapacity {
                 {
                     supply[*model].gpus += self.classes[class].node_count;
                     supply[*model].free += ((free + gpu) / count) as u32;
+                    if gpu == 0 {
+                        let idle = self.free.nodes_with(class as u32, count as u16, 0);
+                        supply[*model].idle_nodes +=
+                            idle.take(MAX_COUNTED_IDLE_NODES).count() as u32;
+                    }
                 }
             }
         }

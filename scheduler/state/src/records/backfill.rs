@@ -49,6 +49,22 @@ pub enum BackfillPhase {
     Closed,
 }
 
+impl BackfillWindow {
+    pub fn phase(&self, max_delay_ms: u64, is_overdue: bool, now_ms: u64) -> BackfillPhase {
+        let divisor = if is_overdue { 1 } else { FIRST_WINDOW_DIVISOR };
+        let length_ms = self
+            .predicted_wait_ms
+            .saturating_mul(WINDOW_WAIT_FACTOR)
+            .saturating_add(max_delay_ms.div_ceil(divisor))
+            .min(max_delay_ms.saturating_mul(MAX_WINDOW_DELAYS));
+        match now_ms.saturating_sub(self.opened_ms) {
+            age_ms if age_ms >= length_ms => BackfillPhase::Closed,
+            age_ms if age_ms > self.predicted_wait_ms => BackfillPhase::Late,
+            _ => BackfillPhase::Open,
+        }
+    }
+}
+
 impl BackfillPhase {
     /// True if predicted runtimes count.
     pub fn trusts_predictions(self) -> bool {
@@ -85,17 +101,7 @@ impl State {
             return BackfillPhase::Unopened;
         }
 
-        let divisor = if is_overdue { 1 } else { FIRST_WINDOW_DIVISOR };
-        let length_ms = window
-            .predicted_wait_ms
-            .saturating_mul(WINDOW_WAIT_FACTOR)
-            .saturating_add(max_delay_ms.div_ceil(divisor))
-            .min(max_delay_ms.saturating_mul(MAX_WINDOW_DELAYS));
-        match now_ms.saturating_sub(window.opened_ms) {
-            age_ms if age_ms >= length_ms => BackfillPhase::Closed,
-            age_ms if age_ms > window.predicted_wait_ms => BackfillPhase::Late,
-            _ => BackfillPhase::Open,
-        }
+        window.phase(max_delay_ms, is_overdue, now_ms)
     }
 
     /// Opens a job's backfill window, unless it has one or is no longer pending.

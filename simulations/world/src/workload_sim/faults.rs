@@ -124,7 +124,7 @@ impl GpuInterference {
 }
 
 impl FaultConfig {
-    pub(super) fn for_node(&self, node: &str) -> NodeFaultRates {
+    pub fn for_node(&self, node: &str) -> NodeFaultRates {
         *self.by_node.get(node).unwrap_or(&self.default)
     }
 
@@ -177,7 +177,7 @@ fn stream_id(kind: FaultStream, index: usize) -> u64 {
 
 /// Draws the times of one node's faults.
 #[derive(Clone, Debug)]
-pub(super) struct NodeFaultSchedule {
+pub struct NodeFaultSchedule {
     pub(super) faults: NodeFaultRates,
     lifecycle_rng: SimRng,
     slowdown_rng: SimRng,
@@ -187,7 +187,7 @@ pub(super) struct NodeFaultSchedule {
 }
 
 impl NodeFaultSchedule {
-    pub(super) fn new(faults: NodeFaultRates, seed: u64, node: usize) -> Self {
+    pub fn new(faults: NodeFaultRates, seed: u64, node: usize) -> Self {
         Self {
             faults,
             lifecycle_rng: SimRng::new(seed, stream_id(FaultStream::Lifecycle, node)),
@@ -244,14 +244,14 @@ impl NodeFaultSchedule {
     }
 
     /// The delay and duration of a GPU's next slowdown. `None` if slowdowns are disabled.
-    pub(super) fn next_slowdown(&mut self) -> Option<(u64, u64)> {
+    pub fn next_slowdown(&mut self) -> Option<(u64, u64)> {
         let faults = &self.faults;
         let rng = &mut self.slowdown_rng;
         draw_episode(rng, faults.degrades_every_ms, faults.degraded_ms)
     }
 
     /// The delay and duration of a GPU's next failure. `None` if GPU failures are disabled.
-    pub(super) fn next_gpu_failure(&mut self) -> Option<(u64, u64)> {
+    pub fn next_gpu_failure(&mut self) -> Option<(u64, u64)> {
         let faults = &self.faults;
         let rng = &mut self.gpu_failure_rng;
         draw_episode(rng, faults.gpu_fails_every_ms, faults.gpu_repair_ms)

@@ -62,7 +62,7 @@ impl GpuNeed {
     }
 
     /// The fraction of its speed that a job keeps when its kernels are time-sliced with `other`'s.
-    pub(super) fn speed_beside(self, other: GpuNeed) -> f64 {
+    pub fn speed_beside(self, other: GpuNeed) -> f64 {
         1.0 / (self.utilisation + other.utilisation).max(1.0)
     }
 }

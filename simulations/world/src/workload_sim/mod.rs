@@ -53,7 +53,8 @@ pub use cluster::{SimCluster, SimGpuModel, SimPoolConfig};
 pub use elastic::{ElasticModel, ElasticProfile, StepTimeModel};
 pub use engine::{SimProgress, WorkloadSimError, ignore_progress, run};
 pub use faults::{
-    ColocationSpeeds, FaultConfig, GpuInterference, NodeFaultRates, StragglerConfig, TelemetryMode,
+    ColocationSpeeds, FaultConfig, GpuInterference, NodeFaultRates, NodeFaultSchedule,
+    StragglerConfig, TelemetryMode,
 };
 pub use gpu_needs::{GpuNeed, GpuNeeds, job_family};
 pub use isolated::{SoloRun, run_solo};

@@ -36,17 +36,23 @@ impl FamilySpeeds {
         seed: u64,
         index: usize,
     ) -> Option<SimAllocation> {
-        let by_model = self.by_family.get(job_family(spec))?;
+        self.by_family.get(job_family(spec))?;
         let mut allocation = allocation.clone();
         for node in &mut allocation.nodes {
-            let model: &str = &node.gpu_model;
-            if let Some(position) = by_model.keys().position(|name| name == model) {
-                // The draw depends only on the job and the model, so every attempt gets the same speed.
-                let model_seed = seed ^ (position as u64).rotate_left(48);
-                let mut rng = SimRng::new(model_seed, RNG_STREAM | index as u64);
-                node.speed = by_model[model] * exp(self.job_sd * normal(&mut rng));
-            }
+            node.speed = self
+                .job_speed(spec, &node.gpu_model, seed, index)
+                .unwrap_or(node.speed);
         }
         Some(allocation)
+    }
+
+    /// Returns the speed of job `index` on a model. `None` if its family or the model is not listed.
+    pub fn job_speed(&self, spec: &JobSpec, model: &str, seed: u64, index: usize) -> Option<f64> {
+        let by_model = self.by_family.get(job_family(spec))?;
+        let position = by_model.keys().position(|name| name == model)?;
+        // The draw depends only on the job and the model, so every attempt gets the same speed.
+        let model_seed = seed ^ (position as u64).rotate_left(48);
+        let mut rng = SimRng::new(model_seed, RNG_STREAM | index as u64);
+        Some(by_model[model] * exp(self.job_sd * normal(&mut rng)))
     }
 }

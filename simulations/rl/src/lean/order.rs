@@ -1,0 +1,211 @@
+//! The order of a round: overdue jobs, then fair share between users, then the policy's ranking.
+
+use std::cmp::Reverse;
+
+use berth_policy::learned::ranking::{RESERVE_AFTER_S, RankTier, TierInputs, is_short};
+use berth_policy::learned::urgency::AGEING_S;
+
+use super::LeanCluster;
+use super::jobs::PendingJob;
+use crate::{DAY_S, millis};
+
+/// The time constant of a half-life of one week.
+const USAGE_WINDOW_S: f64 = 7.0 * DAY_S / std::f64::consts::LN_2;
+/// Ranks and usages are compared as integers, in steps of this reciprocal.
+const KEY_SCALE: f64 = 1e6;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct UserUsage {
+    gpus: f64,
+    past_gpus: f64,
+    updated_s: f64,
+}
+
+impl UserUsage {
+    fn past(&self, now_s: f64) -> f64 {
+        // A rational approximation of exponential decay.
+        let age = (now_s - self.updated_s) / USAGE_WINDOW_S;
+        self.gpus + (self.past_gpus - self.gpus) / (1.0 + age + age * age / 2.0)
+    }
+
+    pub(super) fn total(&self, now_s: f64) -> f64 {
+        self.gpus + self.past(now_s)
+    }
+
+    pub(super) fn add(&mut self, gpus: f64, now_s: f64) {
+        *self = Self {
+            gpus: self.gpus + gpus,
+            past_gpus: self.past(now_s),
+            updated_s: now_s,
+        };
+    }
+}
+
+/// The smallest goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Precedence {
+    Overdue(usize),
+    /// A short job of a user who is within their share.
+    Expedited,
+    /// Each user's jobs that neither fit nor are due a reservation come last.
+    Usage {
+        usage: i64,
+        is_trailing: bool,
+    },
+}
+
+/// A pending job's place in the current round.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QueueEntry {
+    /// Index into the pending jobs.
+    pub(super) index: usize,
+    tier: RankTier,
+    /// Within the tier, higher goes first.
+    rank: i64,
+    precedence: Precedence,
+}
+
+impl LeanCluster<'_> {
+    pub(super) fn waited_s(&self, pending: &PendingJob) -> f64 {
+        self.now_s - self.episode.jobs[pending.id].submit_s - pending.history.ran_s
+    }
+
+    pub(super) fn urgency(&self, pending: &PendingJob) -> f64 {
+        pending.outlook.urgency + self.waited_s(pending) / AGEING_S
+    }
+
+    /// Fills the round's queue in the policy's order, the first job last.
+    pub(super) fn rank_pending(&mut self) {
+        let max_fifo_wait_s = self.fifo_wait.max_wait_s(millis(self.now_s));
+        for (index, pending) in self.pending.iter().enumerate().rev() {
+            let job = &self.episode.jobs[pending.id];
+            let inputs = TierInputs {
+                is_new: pending.history.first_start_s.is_none(),
+                is_gang: job.spans_nodes,
+                is_short: is_short(job.gpus, pending.outlook.typical_s),
+                is_overdue: pending.overdue_s <= self.now_s,
+                waited_s: self.now_s - pending.queued_s,
+                max_fifo_wait_s,
+            };
+            let tier = inputs.tier();
+            let rank = if tier.orders_by_wait() {
+                self.waited_s(pending)
+            } else {
+                self.urgency(pending)
+            };
+            self.round.queue.push(QueueEntry {
+                index,
+                tier,
+                rank: (KEY_SCALE * rank) as i64,
+                precedence: Precedence::Expedited,
+            });
+        }
+        if self
+            .round
+            .queue
+            .iter()
+            .any(|entry| entry.tier == RankTier::Gathering)
+        {
+            for entry in self
+                .round
+                .queue
+                .iter_mut()
+                .filter(|entry| entry.tier == RankTier::Normal)
+            {
+                let pending = &self.pending[entry.index];
+                if pending.history.first_start_s.is_some()
+                    || self.episode.jobs[pending.id].spans_nodes
+                {
+                    entry.tier = RankTier::BehindGang;
+                }
+            }
+        }
+        self.round
+            .queue
+            .sort_by_key(|entry| (entry.tier, entry.rank));
+    }
+
+    /// Reorders the ranked queue as the planner does.
+    pub(super) fn apply_fair_share(&mut self) {
+        let Self { episode, now_s, .. } = *self;
+        if self.round.queue.len() < 2 {
+            return;
+        }
+        let mut past_usage = vec![None; self.users.len()];
+        let mut waiting_users = 0.0;
+        let mut total_past = 0.0;
+        for pending in &self.pending {
+            let user = episode.jobs[pending.id].user;
+            if past_usage[user].is_none() {
+                total_past += *past_usage[user].insert(self.users[user].past(now_s));
+                waiting_users += 1.0;
+            }
+        }
+        for entry in &mut self.round.queue {
+            let pending = &self.pending[entry.index];
+            let job = &episode.jobs[pending.id];
+            let past = past_usage[job.user].unwrap_or(0.0);
+            let gpus = self.users[job.user].gpus;
+            let fits = self.free.fits(job, job.models - pending.slow_models);
+            let is_within_share = waiting_users > 1.0
+                && past * waiting_users <= total_past
+                && gpus * waiting_users < episode.gpus;
+            entry.precedence = if pending.overdue_s <= now_s {
+                Precedence::Overdue(pending.id)
+            } else if fits && is_within_share && is_short(job.gpus, pending.outlook.cautious_s) {
+                Precedence::Expedited
+            } else {
+                let needs_reservation =
+                    matches!(entry.tier, RankTier::Overdue | RankTier::Starving)
+                        || (pending.history.first_start_s.is_none()
+                            && now_s - pending.queued_s >= RESERVE_AFTER_S);
+                Precedence::Usage {
+                    usage: (KEY_SCALE * (past + gpus)) as i64,
+                    is_trailing: !fits && !needs_reservation,
+                }
+            };
+        }
+        self.round
+            .queue
+            .sort_by_key(|entry| Reverse(entry.precedence));
+    }
+
+    /// Marks the pending jobs that would be running but for later submissions: the oldest one, and as many of each
+    /// user's as would fit in place of that user's later jobs.
+    pub(super) fn record_fifo_starts(&mut self) {
+        if self
+            .pending
+            .iter()
+            .all(|pending| pending.fifo_start_s.is_some())
+        {
+            return;
+        }
+        let jobs = &self.episode.jobs;
+        let oldest = self.pending[0].id;
+        let mut later = Vec::from_iter(
+            self.running
+                .iter()
+                .map(|run| run.id)
+                .filter(|id| *id > oldest),
+        );
+        later.sort_unstable_by_key(|id| Reverse(*id));
+        let mut budgets = vec![0.0; self.users.len()];
+        for &id in &later {
+            budgets[jobs[id].user] += jobs[id].gpus;
+        }
+        for pending in &mut self.pending {
+            while let Some(earlier) = later.pop_if(|id| *id < pending.id) {
+                budgets[jobs[earlier].user] -= jobs[earlier].gpus;
+            }
+            if later.is_empty() {
+                break;
+            }
+            let job = &jobs[pending.id];
+            if pending.id == oldest || budgets[job.user] > 0.0 {
+                budgets[job.user] -= job.gpus;
+                pending.overdue_s = *pending.fifo_start_s.get_or_insert(self.now_s)
+                    + pending.history.delay_left_s(0.0);
+            }
+        }
+    }
+}

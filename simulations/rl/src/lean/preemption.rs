@@ -1,0 +1,154 @@
+//! Offers of GPUs that are in use: by preempting less urgent jobs, or by sharing with one.
+
+use berth_placement::{ModelSet, OfferKind};
+use berth_policy::learned::urgency::{AGEING_S, LOG_URGENCY_MARGIN};
+
+use super::LeanCluster;
+
+/// As in the planner: a victim must be able to wait this long without becoming overdue.
+const MIN_DELAY_LEFT_S: f64 = 900.0;
+/// As in the policy: the limits for a pair on one GPU, and the time that it takes to measure a job.
+const MAX_PAIR_UTILISATION: f64 = 2.0 / 1.3;
+const MAX_PAIR_MEMORY: f64 = 0.9;
+const WARM_UP_S: f64 = 180.0;
+
+/// A running job that may be preempted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Victim {
+    /// Index into the running jobs.
+    index: usize,
+    urgency: f64,
+    user: usize,
+    usage: f64,
+}
+
+impl LeanCluster<'_> {
+    /// Lists the round's victims, the least urgent first.
+    pub(super) fn rank_victims(&mut self) {
+        let now_s = self.now_s;
+        self.round.victims.clear();
+        for (index, run) in self.running.iter().enumerate() {
+            if run.preemptible_s <= now_s
+                && run.partner.is_none()
+                && run.history.delay_left_s(now_s - run.started_s) >= MIN_DELAY_LEFT_S
+            {
+                let job = &self.episode.jobs[run.id];
+                let waited_s = run.started_s - job.submit_s - run.history.ran_s;
+                let urgency = run.outlook.urgency + waited_s / AGEING_S;
+                self.round.victims.push(Victim {
+                    index,
+                    urgency,
+                    user: job.user,
+                    usage: self.users[job.user].total(now_s),
+                });
+            }
+        }
+        self.round
+            .victims
+            .sort_unstable_by(|a, b| a.urgency.total_cmp(&b.urgency));
+    }
+
+    /// Offers a preemption on `models`, and returns whether there is one.
+    pub(super) fn offer_preemption(&mut self, index: usize, models: ModelSet) -> bool {
+        let Self { episode, now_s, .. } = *self;
+        let pending = &self.pending[index];
+        let job = &episode.jobs[pending.id];
+        let request = (job.user, job.workers, job.worker_gpus, models);
+        if self.round.victims.is_empty() || self.round.failed_preemptions.contains(&request) {
+            return false;
+        }
+        self.round.failed_preemptions.push(request);
+        let max_urgency = if pending.overdue_s <= now_s {
+            f64::INFINITY
+        } else {
+            self.urgency(pending) - LOG_URGENCY_MARGIN
+        };
+        let min_usage = self.users[job.user].total(now_s) + job.gpus;
+        let less_urgent = self
+            .round
+            .victims
+            .iter()
+            .take_while(|victim| victim.urgency < max_urgency);
+        let mut free = None;
+        let mut evicted = Vec::new();
+        for victim in
+            less_urgent.filter(|victim| victim.user == job.user || victim.usage > min_usage)
+        {
+            let run = &self.running[victim.index];
+            if run.models.overlaps(models) {
+                let free = free.get_or_insert_with(|| self.free.clone());
+                free.release(episode, &run.placement);
+                evicted.push(victim.index);
+                if free.fits(job, models) {
+                    break;
+                }
+            }
+        }
+        let Some(mut free) = free.filter(|free| free.fits(job, models)) else {
+            return false;
+        };
+        self.unreserved_gpus(index);
+        for gpus in self.reserved_against(index) {
+            free.take(episode, gpus);
+        }
+        let Some(placement) = free.place(episode, job, models) else {
+            return false;
+        };
+        evicted.retain(|victim| {
+            let mut held = self.running[*victim].placement.iter();
+            held.any(|held| {
+                placement
+                    .iter()
+                    .any(|part| part.node == held.node && part.mask & held.mask != 0)
+            })
+        });
+        let victims = || evicted.iter().map(|victim| &self.running[*victim]);
+        let kind = OfferKind::Preempt {
+            victim_gpus: victims().map(|run| episode.jobs[run.id].gpus).sum(),
+            victim_remaining_s: victims()
+                .map(|run| run.outlook.mean_s)
+                .fold(f64::MAX, f64::min),
+        };
+        self.round.failed_preemptions.pop();
+        self.round.displaced = victims().map(|run| run.id).collect();
+        self.describe(index);
+        self.add_offer(placement, kind);
+        true
+    }
+
+    /// Offers the GPUs of the least busy job of the same layout, and returns whether there is one.
+    pub(super) fn offer_sharing(&mut self, index: usize) -> bool {
+        let jobs = &self.episode.jobs;
+        let job = &jobs[self.pending[index].id];
+        let Some(own) = job.sharing else {
+            return false;
+        };
+        let hosts = self.running.iter().filter_map(|run| {
+            let host = &jobs[run.id];
+            let need = host.sharing?;
+            let suits = run.partner.is_none()
+                && self.now_s - run.started_s >= WARM_UP_S
+                && (host.workers, host.worker_gpus) == (job.workers, job.worker_gpus)
+                && (run.models - job.models).is_empty()
+                && own.utilisation + need.utilisation <= MAX_PAIR_UTILISATION
+                && own.memory + need.memory <= MAX_PAIR_MEMORY;
+            suits.then_some((need, run))
+        });
+        let Some((need, host)) =
+            hosts.min_by(|(a, _), (b, _)| a.utilisation.total_cmp(&b.utilisation))
+        else {
+            return false;
+        };
+        let placement = host.placement.clone();
+        self.round.displaced = vec![host.id];
+        self.describe(index);
+        self.add_offer(
+            placement,
+            OfferKind::Share {
+                utilisation: own.utilisation + need.utilisation,
+                memory_share: own.memory + need.memory,
+            },
+        );
+        true
+    }
+}
