@@ -77,7 +77,7 @@ SUITES = (
     ),
     Suite("kubernetes", system_module("kubernetes"), ("deploy/helm/", "kube/", "tests/kubernetes/")),
     Suite("web-ui", system_module("web_ui"), ("ui/",)),
-    Suite("trainer", "package(=berth-train)", ("simulations/train/",)),
+    Suite("trainer", "package(=berth-train)", ("policy/placement/", "simulations/rl/", "simulations/train/")),
     Suite("traces", module("recorded"), ("simulations/src/load/", "simulations/src/reproduce/", "tests/fake-nvml/")),
     Suite("system", "not default()", ("",)),
 )
