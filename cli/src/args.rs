@@ -34,7 +34,7 @@ pub(crate) use inspect::{EventsArgs, EventsSince, JobsArgs, LogsArgs, ReportArgs
 pub(crate) use job_data::{FetchArgs, SecretAction, SecretArgs};
 pub(crate) use local::{DevArgs, DoctorArgs, DownArgs, UpArgs};
 pub(crate) use pmix::PmixArgs;
-pub(crate) use policy::PolicySubcommand;
+pub(crate) use policy::{DEFAULT_OBJECTIVE, PolicySubcommand};
 pub(crate) use queue::{QueueAction, QueueSetArgs};
 pub(crate) use reservation::ReservationAction;
 pub(crate) use service::{GatewayArgs, KeyAction, KeyArgs};

@@ -28,6 +28,8 @@ pub use users::{SubmitHookConfig, UsersConfig};
 pub const POLICIES: &[&str] = &berth_baselines::NAMES;
 /// Values of the `storage` key. The first is the default.
 pub const STORAGE_BACKENDS: [&str; 2] = ["redb", "sled"];
+/// Values of the `train_objective` key, as `berth-train site` names them. The first is the default.
+pub(crate) const TRAIN_OBJECTIVES: [&str; 2] = ["completion-time", "slowdown"];
 /// Limit on the number of masters: more would only slow every write down.
 pub const MAX_MASTERS: usize = 7;
 
@@ -107,6 +109,8 @@ pub struct MasterConfig {
     pub policy: String,
     /// The local time of day at which the leader trains the learned policy.
     pub train_at: Option<jiff::civil::Time>,
+    /// What nightly training minimises.
+    pub train_objective: &'static str,
     /// Storage backend for a new data directory.
     pub storage: String,
     /// Free disk space below which nothing is written. Defaults to 256 MiB, or a twentieth of a smaller disk.
@@ -270,6 +274,9 @@ fn read_config(root: &mut ConfigSection<'_>) -> Option<MasterConfig> {
         train_at: root
             .non_empty_text("train_at")
             .and_then(|text| root.ok_or_report("train_at", time_of_day(&text))),
+        train_objective: root
+            .choice("train_objective", &TRAIN_OBJECTIVES)
+            .unwrap_or(TRAIN_OBJECTIVES[0]),
         policy: policy.unwrap_or(POLICIES[0].to_owned()),
         tls_dir,
         // Early returns come last, since a key that was not read would be reported as unknown.

@@ -479,7 +479,7 @@ async fn run_background_tasks(shared: MasterContext, config: MasterConfig) {
         () = image_imports::run(&shared) => {}
         () = notifications::run(&shared) => {}
         () = chunk_store::maintain(&shared) => {}
-        () = training::run_daily(&shared, config.train_at, &config.policy) => {}
+        () = training::run_daily(&shared, &config) => {}
     }
 }
 

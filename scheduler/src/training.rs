@@ -16,6 +16,7 @@ use tokio::process::Command;
 use tokio::time::{Duration, sleep, timeout};
 use tracing::{info, warn};
 
+use crate::config::{MasterConfig, TRAIN_OBJECTIVES};
 use crate::service::{backup, policies};
 use crate::shared::MasterContext;
 
@@ -38,9 +39,11 @@ fn next_run(now: &ZonedDateTime, time: Time) -> Option<ZonedDateTime> {
     candidates.find(|due| due > now)
 }
 
-/// Trains daily at `time` if this master leads, or never if `time` is `None`. Never returns.
-pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy: &str) {
-    while let Some(due) = time.and_then(|time| next_run(&ZonedDateTime::now(), time)) {
+/// Trains daily at `train_at`, if that is set and this master leads. Never returns.
+pub(crate) async fn run_daily(shared: &MasterContext, config: &MasterConfig) {
+    while let Some(time) = config.train_at
+        && let Some(due) = next_run(&ZonedDateTime::now(), time)
+    {
         while ZonedDateTime::now() < due {
             sleep(CLOCK_POLL_INTERVAL).await;
         }
@@ -49,7 +52,7 @@ pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy
         }
         let folder = shared.data_dir.join(WORK_DIR);
         let _ = fs::remove_dir_all(&folder);
-        if let Err(reason) = train(shared, &folder, policy).await {
+        if let Err(reason) = train(shared, &folder, config).await {
             warn!(why = reason, "there is no candidate for the learned policy");
             // Record the failure as a dropped candidate. It has no version, so the date stands in for one.
             let change = PolicyChange::Drop(format!("of {}", due.date()));
@@ -60,9 +63,9 @@ pub(crate) async fn run_daily(shared: &MasterContext, time: Option<Time>, policy
     std::future::pending().await
 }
 
-async fn train(shared: &MasterContext, folder: &Path, policy: &str) -> Result<(), String> {
+async fn train(shared: &MasterContext, folder: &Path, config: &MasterConfig) -> Result<(), String> {
     let history = save_history(shared, folder).await?;
-    run_trainer(&history, folder, policy).await?;
+    run_trainer(&history, folder, config).await?;
     publish_results(shared, folder).await
 }
 
@@ -90,15 +93,24 @@ async fn save_history(shared: &MasterContext, folder: &Path) -> Result<PathBuf, 
     Ok(history)
 }
 
+fn trainer_options(config: &MasterConfig) -> Vec<&str> {
+    let mut options = vec!["--jobs", "1", "--policy", config.policy.as_str()];
+    // The trainer is in another package, and older releases of it reject `--objective`.
+    if config.train_objective != TRAIN_OBJECTIVES[0] {
+        options.extend(["--objective", config.train_objective]);
+    }
+    options
+}
+
 /// Runs the trainer from beside this binary, or else from `PATH`. If it fails, returns its last error message.
-async fn run_trainer(history: &Path, folder: &Path, policy: &str) -> Result<(), String> {
+async fn run_trainer(history: &Path, folder: &Path, config: &MasterConfig) -> Result<(), String> {
     let mut command = match std::env::current_exe().map(|exe| exe.with_file_name(TRAINER)) {
         Ok(sibling) if sibling.is_file() => Command::new(sibling),
         _ => Command::new(TRAINER),
     };
     command
         .args(TrainingResult::ARGUMENTS)
-        .args(["--jobs", "1", "--policy", policy])
+        .args(trainer_options(config))
         .arg("--trace")
         .arg(history)
         .arg("--out")
@@ -173,6 +185,22 @@ async fn change_policy(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn trainer_gets_the_objective_unless_it_is_the_default() {
+        let required = "id = 1\ndata_dir = '/tmp/m1'\nlisten = '127.0.0.1:7101'\n\
+                        [[masters]]\nid = 1\naddress = '127.0.0.1:7101'";
+        for (setting, flag) in [
+            ("", ""),
+            ("train_objective = 'completion-time'", ""),
+            ("train_objective = 'slowdown'", " --objective slowdown"),
+        ] {
+            let text = format!("{setting}\n{required}");
+            let config = MasterConfig::parse(&text, Path::new("master.toml")).unwrap();
+            let options = trainer_options(&config).join(" ");
+            assert_eq!(options, format!("--jobs 1 --policy fifo{flag}"));
+        }
+    }
 
     #[test]
     fn training_runs_once_a_day_across_daylight_saving_changes() {

@@ -50,7 +50,7 @@ GOOD = {
             "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["192.0.2.0/24"]},
             "createAuthority": True,
             "joined": {"2": 6},
-            "config": 'train_at = "02:30"\n[timeouts]\nnode = "6s"\n',
+            "config": 'train_at = "02:30"\ntrain_objective = "slowdown"\n[timeouts]\nnode = "6s"\n',
             "storage": {"className": "fast"},
             "nodeSelector": {"pool": "masters"},
         },

@@ -5,6 +5,9 @@ use std::path::PathBuf;
 use berth_types::{CanaryScope, PolicyMode};
 use clap::{Args, Subcommand};
 
+/// What `berth-train site` minimises without `--objective`.
+pub(crate) const DEFAULT_OBJECTIVE: &str = "completion-time";
+
 /// What to do with the learned policy.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicySubcommand {
@@ -34,6 +37,9 @@ pub(crate) enum PolicySubcommand {
         /// Evaluate this artifact instead of training one
         #[arg(long, value_name = "FILE")]
         candidate: Option<PathBuf>,
+        /// What to minimise and evaluate; the masters' `train_objective` does not apply
+        #[arg(long, value_parser = [DEFAULT_OBJECTIVE, "slowdown"], default_value = DEFAULT_OBJECTIVE)]
+        objective: String,
         /// Print the evaluation without rolling out the candidate
         #[arg(long)]
         dry_run: bool,

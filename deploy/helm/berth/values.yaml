@@ -32,7 +32,7 @@ masters:
   # Allows fewer masters or other addresses, after `berth masters remove` or `berth restore`.
   allowChange: false
   policy: learned
-  # More lines of scheduler.toml, such as: train_at = "02:30"
+  # More lines of scheduler.toml, such as: train_at = "02:30", or train_objective = "slowdown"
   config: ""
   storage:
     size: 30Gi  # uploads take up to 20 GiB

@@ -149,6 +149,15 @@ round = '8s'\npolicy = '9s'\ncall = '10s'"
     assert_eq!((replica.snapshot_entries, replica.check_every), (7, 8));
 }
 
+#[test]
+fn misspelt_training_objective_is_reported_with_the_choices() {
+    assert_reports(
+        &format!("train_objective = 'slowdwn'\n{VALID}"),
+        "train_objective",
+        "did you mean `slowdown`? One of completion-time, slowdown",
+    );
+}
+
 /// Each case has the text to replace in [`VALID`], its replacement, the expected field, and part of the expected error.
 const INVALID_CASES: &[(&str, &str, &str, &str)] = &[
     ("id = 1", "id = 0", "id", "a whole number from 1"),

@@ -68,9 +68,10 @@ async fn learned_policy_rolls_out_in_stages_and_rolls_back() {
 
     // Invalid commands: the arguments, the exit code, and a part of the error.
     let job_file = cluster.dir().join("elastic.toml").display().to_string();
-    let failures: [(&[&str], i32, &str); 4] = [
+    let failures: [(&[&str], i32, &str); 5] = [
         (&["rollback"], FAILED, "nothing to roll back to"),
         (&["canary"], USAGE, "--percent"),
+        (&["train", "--objective", "speed"], USAGE, "slowdown"),
         (&["promote", "sia-9"], NOT_FOUND, "berth policy load"),
         (&["load", &job_file], FAILED, "berth-train writes them"),
     ];

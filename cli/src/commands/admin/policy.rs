@@ -23,8 +23,12 @@ pub(crate) async fn run(context: &CommandContext, action: Option<PolicySubcomman
             context.printer.print(&output)?;
             return Ok(0);
         }
-        PolicySubcommand::Train { candidate, dry_run } => {
-            return super::train::run(context, candidate.as_deref(), dry_run).await;
+        PolicySubcommand::Train {
+            candidate,
+            objective,
+            dry_run,
+        } => {
+            return super::train::run(context, candidate.as_deref(), &objective, dry_run).await;
         }
         PolicySubcommand::Explain { job } => return explain(context, &job).await,
         PolicySubcommand::Load { file, why } => (PolicyChange::Load(read_artifact(&file)?), why),

@@ -8,6 +8,7 @@ use berth_cli_shared::whatif::private_snapshot_dir;
 use berth_types::TrainingResult;
 use serde_json::json;
 
+use crate::args::DEFAULT_OBJECTIVE;
 use crate::context::CommandContext;
 use crate::failure::{CliError, CliResult, exit};
 use crate::process::find_binary;
@@ -26,9 +27,20 @@ fn read_results(dir: &Path) -> Result<(TrainingResult, Vec<u8>), CliError> {
     Ok((training, read(TrainingResult::CANDIDATE)?))
 }
 
+fn add_options(trainer: &mut Command, candidate: Option<&Path>, objective: &str) {
+    if let Some(file) = candidate {
+        trainer.arg("--candidate").arg(file);
+    }
+    // Older trainers reject `--objective`.
+    if objective != DEFAULT_OBJECTIVE {
+        trainer.args(["--objective", objective]);
+    }
+}
+
 pub(super) async fn run(
     context: &CommandContext,
     candidate: Option<&Path>,
+    objective: &str,
     dry_run: bool,
 ) -> CliResult {
     let program = find_binary(TRAINER)?;
@@ -42,9 +54,7 @@ pub(super) async fn run(
     command.arg("--trace").arg(&history);
     command.arg("--out").arg(scratch.path());
     command.args(["--policy", &client.policy().await?.configured]);
-    if let Some(file) = candidate {
-        command.arg("--candidate").arg(file);
-    }
+    add_options(&mut command, candidate, objective);
     if !context.printer.is_human_readable() {
         // The trainer's report would corrupt machine-readable output.
         command.stdout(Stdio::null());
@@ -84,4 +94,20 @@ pub(super) async fn run(
         .printer
         .print_message(&text, value, &training.version)?;
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trainer_gets_the_objective_unless_it_is_the_default() {
+        let mut trainer = Command::new(TRAINER);
+        add_options(&mut trainer, None, DEFAULT_OBJECTIVE);
+        assert_eq!(trainer.get_args().len(), 0);
+
+        add_options(&mut trainer, Some(Path::new("ours")), "slowdown");
+        let options: Vec<_> = trainer.get_args().collect();
+        assert_eq!(options, ["--candidate", "ours", "--objective", "slowdown"]);
+    }
 }
