@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use berth_baselines::Sia;
 use berth_planner::estimate::JobEstimate;
 use berth_planner::policy::{ClusterSnapshot, Policy, Proposal};
@@ -46,6 +46,8 @@ pub struct EvaluateOptions {
     /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
+    #[command(flatten)]
+    pub agent: suites::agent::AgentSuiteOptions,
 }
 
 /// Workloads by what they are for.
@@ -76,13 +78,17 @@ pub enum Suite {
     Sites,
     /// Accuracy of predicted start times.
     Starts,
-    /// Ablation: what the heuristics, NVML's readings, the weights and a cluster's own history each add. Alias: ablation.
+    /// Ablation: what the heuristics, NVML's readings, the agent and a cluster's own history each add. Alias: ablation.
     #[value(alias = "ablation")]
     Layers,
     /// Placement on clusters with several GPU models, throttled GPUs and recorded faults.
     Placement,
-    /// Placement on built-in workloads. Needs no BERTH_TRACES.
+    /// The placement agent against the rule, on the main benchmark's workloads.
+    Agent,
+    /// The placement agent against the rule, on generated workloads. Needs no BERTH_TRACES.
     BuiltIn,
+    /// Accuracy and speed of the simulator's lean mode, in which the agent is trained. Needs no BERTH_TRACES.
+    Lean,
     /// Service autoscalers on recorded request traces.
     Services,
 }
@@ -422,45 +428,47 @@ impl Bench {
 /// # Errors
 /// If a file is not sound, or a run breaks off.
 pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
-    let of_whole = match options.suite {
-        Suite::Shared => Some(
-            suites::shared::evaluate
-                as fn(&ModelArtifact, usize, &mut dyn Write) -> anyhow::Result<()>,
-        ),
-        Suite::Guarantees => Some(suites::guarantees::cost as _),
-        Suite::Violations => Some(suites::guarantees::violations as _),
-        Suite::Mix => Some(suites::mix::evaluate as _),
-        Suite::Sharing => Some(suites::sharing::evaluate as _),
-        Suite::Sites => Some(suites::sites::evaluate as _),
-        Suite::Starts => Some(suites::starts::evaluate as _),
-        Suite::Services => Some(crate::services::evaluate as _),
-        Suite::Placement | Suite::BuiltIn | Suite::Layers => {
-            let evaluate = match options.suite {
-                Suite::Placement => suites::placement::evaluate,
-                Suite::Layers => suites::layers::evaluate,
-                _ => suites::placement::on_built_in,
-            };
-            return evaluate(
-                &artifacts(options, ModelArtifact::from_bytes, shipped)?,
-                options.jobs,
-                &mut std::io::stdout(),
-            );
+    ensure!(
+        options.suite == Suite::Agent
+            || (options.agent.only.is_empty() && options.agent.ablation.is_none()),
+        "--only and --ablation need --suite agent"
+    );
+    let threads = options.jobs;
+    let out = &mut std::io::stdout();
+    let models = || artifacts(options, ModelArtifact::from_bytes, shipped);
+    let for_each = |evaluate: ArtifactSuite| -> anyhow::Result<()> {
+        for artifact in models()? {
+            evaluate(&artifact, threads, &mut std::io::stdout())?;
         }
-        Suite::Choice | Suite::Unseen | Suite::Hot | Suite::Packing => None,
+        Ok(())
     };
-    if let Some(evaluate) = of_whole {
-        let all = artifacts(options, ModelArtifact::from_bytes, shipped)?;
-        return all
-            .iter()
-            .try_for_each(|artifact| evaluate(artifact, options.jobs, &mut std::io::stdout()));
+    match options.suite {
+        Suite::Shared => for_each(suites::shared::evaluate),
+        Suite::Guarantees => for_each(suites::guarantees::cost),
+        Suite::Violations => for_each(suites::guarantees::violations),
+        Suite::Mix => for_each(suites::mix::evaluate),
+        Suite::Sharing => for_each(suites::sharing::evaluate),
+        Suite::Sites => for_each(suites::sites::evaluate),
+        Suite::Starts => for_each(suites::starts::evaluate),
+        Suite::Services => for_each(crate::services::evaluate),
+        Suite::Lean => for_each(suites::generated::lean),
+        Suite::Agent => suites::agent::evaluate(&models()?, &options.agent, threads, out),
+        Suite::BuiltIn => suites::generated::built_in(&models()?, threads, out),
+        Suite::Placement => suites::placement::evaluate(&models()?, threads, out),
+        Suite::Layers => suites::layers::evaluate(&models()?, threads, out),
+        Suite::Packing => {
+            let weights = artifacts(options, PackingWeights::from_json, PackingWeights::shipped)?;
+            packing::evaluate(&weights, threads, out)
+        }
+        Suite::Choice | Suite::Unseen | Suite::Hot => evaluate_sizing(options, models()?),
     }
-    if options.suite == Suite::Packing {
-        let weights = artifacts(options, PackingWeights::from_json, PackingWeights::shipped)?;
-        return packing::evaluate(&weights, options.jobs, &mut std::io::stdout());
-    }
-    let networks = artifacts(options, ModelArtifact::from_bytes, shipped)?;
-    let networks = networks.into_iter().map(|artifact| artifact.sizing);
-    let networks = networks.collect();
+}
+
+/// A suite that prints a table for one artifact, on so many threads.
+type ArtifactSuite = fn(&ModelArtifact, usize, &mut dyn Write) -> anyhow::Result<()>;
+
+fn evaluate_sizing(options: &EvaluateOptions, models: Vec<ModelArtifact>) -> anyhow::Result<()> {
+    let networks = models.into_iter().map(|artifact| artifact.sizing).collect();
     let library = Library::open()?;
     let bench = Bench {
         mechanism: options.changes.into(),

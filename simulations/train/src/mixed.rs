@@ -1,21 +1,17 @@
-//! Workloads on clusters whose GPUs differ: the placement network's episodes, and the cases that it is measured on.
+//! Recorded arrivals on clusters whose GPUs differ, which placement is measured on.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_rl::workloads::gpu_node;
 use berth_scaling::random::ScalingRng;
 use berth_sim::experiment::StopCosts;
-use berth_sim::load::speeds::SpeedTable;
-use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, RestartSpec, WorkerResources};
-use berth_world::workload_sim::generate::{GeneratorConfig, PublishedTrace, generate};
+use berth_types::{GroupSpec, JobSpec, MILLI, RestartSpec, WorkerResources};
 use berth_world::workload_sim::{
-    JobTruth, NodeFaultRates, RecordedEnd, RecordedRun, SimCluster, SimSettings, TelemetryMode,
-    TraceJob, WorkloadTrace,
+    JobTruth, RecordedEnd, RecordedRun, SimCluster, SimSettings, TraceJob, WorkloadTrace,
 };
 
 use crate::recorded::{DAY_MS, faster};
 
-const HOUR_MS: u64 = 3_600_000;
 /// Nodes of each model, and GPUs of each node.
 const NODES: usize = 5;
 const GPUS: u32 = 8;
@@ -24,20 +20,9 @@ const MAX_GPUS: u32 = 16;
 const MAX_RUN_MS: u64 = 2 * DAY_MS;
 /// Standard deviation of the logarithm of a user's estimate around the true runtime.
 const ESTIMATE_SD: f64 = 1.5;
-/// Jobs of a built-in episode.
-const EPISODE_JOBS: u64 = 600;
-/// Shorter jobs are left out of it: they would be most of the simulation's work, and hardly any of the cost.
-const MIN_RUN_MS: u64 = 900_000;
 /// Clocks of a throttled GPU: a little low, and so low that the health model warns.
 pub const THROTTLED_PERCENT: u32 = 85;
 pub(crate) const SUSPECT_PERCENT: u32 = 70;
-/// Models of the built-in episodes, with how fast the average family is on each.
-const BUILT_IN: [[(&str, f64); 3]; 4] = [
-    [("k80", 1.0), ("p100", 3.0), ("v100", 4.5)],
-    [("t4", 1.0), ("v100", 2.2), ("a100", 4.5)],
-    [("p100", 1.0), ("v100", 1.8), ("a40", 2.0)],
-    [("a40", 1.0), ("a100", 1.7), ("h100", 3.2)],
-];
 
 /// Nodes with the same GPU memory, five for each of these models, which register in this order.
 pub fn cluster(models: &[&str]) -> SimCluster {
@@ -45,29 +30,9 @@ pub fn cluster(models: &[&str]) -> SimCluster {
     SimCluster {
         nodes: models
             .enumerate()
-            .map(|(number, model)| node(number, model))
+            .map(|(number, model)| gpu_node(number, model, GPUS))
             .collect(),
         ..SimCluster::default()
-    }
-}
-
-/// A node of eight GPUs.
-pub fn node(number: usize, model: &str) -> NodeSpec {
-    let gpu = |gpu: u32| GpuInfo {
-        uuid: format!("GPU-{number}-{gpu}"),
-        model: model.to_owned(),
-        mem_bytes: 16 << 30,
-        nvlink_group: 0,
-        numa: 0,
-    };
-    NodeSpec {
-        name: format!("n{number}"),
-        gpus: (0..GPUS).map(gpu).collect(),
-        millicpu: 64_000,
-        mem_bytes: 512 << 30,
-        port_first: 20_000,
-        port_count: 1_000,
-        ..NodeSpec::default()
     }
 }
 
@@ -174,72 +139,4 @@ pub fn arrivals(jobs: &[TraceJob]) -> Vec<(u64, u32, u64)> {
         JobTruth::Model(_) => None,
     };
     jobs.iter().filter_map(arrival).collect()
-}
-
-/// Each GPU runs at this percentage of its clock for about two days in twenty, and breaks about once a year. All are read every half hour.
-pub fn with_ailing_gpus(mut setting: SimSettings, clock_percent: u32) -> SimSettings {
-    setting.faults.telemetry = TelemetryMode::WithForecasts;
-    setting.faults.default = NodeFaultRates {
-        degrades_every_ms: 18 * DAY_MS,
-        degraded_ms: 2 * DAY_MS,
-        degraded_per_mille: 10 * clock_percent,
-        gpu_fails_every_ms: 365 * DAY_MS,
-        gpu_repair_ms: 12 * HOUR_MS,
-        ..NodeFaultRates::default()
-    };
-    setting
-}
-
-/// Families gain more or less from a faster model, and each has its own luck with each.
-fn drawn_speeds(models: &[(&str, f64); 3], random: &mut ScalingRng) -> SpeedTable {
-    let family = |number: u32| {
-        let sensitivity = 0.3 + 1.3 * random.uniform();
-        let speeds = models.map(|(model, usual)| {
-            (
-                model.to_owned(),
-                usual.powf(sensitivity) * (0.2 * random.normal()).exp(),
-            )
-        });
-        (format!("drawn-{number}"), BTreeMap::from(speeds))
-    };
-    SpeedTable {
-        name: "drawn speeds".into(),
-        families: (0..40).map(family).collect(),
-    }
-}
-
-/// An episode that needs no file: generated jobs, drawn speeds, and a load from 0.35 to 0.85. In one of sixteen, GPUs throttle and fail.
-///
-/// # Errors
-/// Never, unless the drawn speeds lack a model.
-pub fn episode(number: u64) -> anyhow::Result<SimSettings> {
-    let mut random = ScalingRng::new(number, 14);
-    let models = in_order(BUILT_IN[number as usize % BUILT_IN.len()], random.index(6));
-    let recipe = GeneratorConfig {
-        jobs: 8 * EPISODE_JOBS,
-        seed: number,
-        days: 7.0,
-        like: [PublishedTrace::Helios, PublishedTrace::Philly][random.index(2)],
-        max_milligpu: MAX_GPUS * MILLI,
-        max_run_ms: MAX_RUN_MS,
-        elastic_per_mille: 0,
-    };
-    let arrivals = generate(&recipe)
-        .into_iter()
-        .filter(|job| job.run_ms >= MIN_RUN_MS)
-        .map(|job| (job.submit_ms, job.milligpu.div_ceil(MILLI), job.run_ms));
-    let load = 0.35 + 0.5 * random.uniform();
-    let mut setting = setting(
-        cluster(&models.map(|(model, _)| model)),
-        arrivals.collect(),
-        EPISODE_JOBS as usize,
-        load,
-        number,
-    );
-    drawn_speeds(&models, &mut random).apply(&mut setting)?;
-    Ok(if random.index(16) == 0 {
-        with_ailing_gpus(setting, SUSPECT_PERCENT)
-    } else {
-        setting
-    })
 }

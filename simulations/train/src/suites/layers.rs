@@ -8,11 +8,10 @@ use berth_policy::FamilyPriors;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact};
 use berth_sim::experiment::workload::policy_by_name;
 use berth_sim::runner::with_progress;
-use berth_sim::statistics::mean_or_zero;
 use berth_world::workload_sim::SimSettings;
 
 use super::weeks::{self, Hardware};
-use super::{head, ratio};
+use super::{geometric_mean, head, ratio, without_agent};
 use crate::evaluate::Blind;
 use crate::mixed;
 use crate::rollout::rollout;
@@ -21,7 +20,7 @@ const LOAD: f64 = 0.7;
 const LAYERS: [&str; 4] = [
     "rule / fifo",
     "+ NVML's readings",
-    "+ trained weights",
+    "+ agent",
     "+ own history",
 ];
 
@@ -45,14 +44,14 @@ fn notes_after(artifact: &ModelArtifact, setting: &SimSettings) -> anyhow::Resul
     }
 }
 
-/// Of one week: the mean completion time with each of the [`LAYERS`] over that without it, then that of the weights for each artifact.
+/// Of one week: the mean completion time with each of the [`LAYERS`] over that without it, then that of the agent for each artifact.
 fn gains(
     artifacts: &[ModelArtifact],
     week: &SimSettings,
     before: &SimSettings,
 ) -> anyhow::Result<Vec<f64>> {
     let mean_s = |policy: &mut dyn Policy| rollout(week, policy).map(|times| times.mean_s());
-    let rule = ModelArtifact::untrained();
+    let rule = without_agent(&artifacts[0]);
     let fifo = mean_s(&mut *policy_by_name("fifo")?)?;
     let blind = mean_s(&mut Blind(Box::new(learned(&rule))))?;
     let read = mean_s(&mut learned(&rule))?;
@@ -71,10 +70,6 @@ fn gains(
     Ok([&layers[..], &trained].concat())
 }
 
-fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
-    mean_or_zero(&Vec::from_iter(values.map(f64::ln))).exp()
-}
-
 /// Prints a row for each kind of cluster. `artifacts` are the same training with different seeds.
 ///
 /// # Errors
@@ -88,20 +83,11 @@ pub fn evaluate(
     let before = weeks::before_unseen()?;
     head(
         out,
-        &[&["cluster"], &LAYERS[..], &["weights, by seed"]].concat(),
+        &[&["cluster"], &LAYERS[..], &["agent, by seed"]].concat(),
     )?;
     for hardware in [Hardware::uniform(), Hardware::gavel()?] {
-        let ailing = |weeks| {
-            anyhow::Ok(
-                hardware
-                    .settings(weeks, LOAD)?
-                    .into_iter()
-                    .map(|week| mixed::with_ailing_gpus(week, mixed::THROTTLED_PERCENT))
-                    .collect::<Vec<_>>(),
-            )
-        };
-        let unseen = ailing(&unseen)?;
-        let before = ailing(&before)?;
+        let unseen = hardware.faulty_settings(&unseen, LOAD, mixed::THROTTLED_PERCENT)?;
+        let before = hardware.faulty_settings(&before, LOAD, mixed::THROTTLED_PERCENT)?;
         let runs = with_progress(threads, unseen.len(), &|week| {
             gains(artifacts, &unseen[week], &before[week])
         })?;

@@ -1,7 +1,10 @@
 //! Tables of the learned policy as a whole, on days and lists that no weight was trained or chosen on.
 
+pub mod agent;
+pub mod generated;
 pub mod guarantees;
 pub mod layers;
+mod measure;
 pub mod mix;
 pub mod placement;
 pub mod shared;
@@ -9,10 +12,31 @@ pub mod sharing;
 pub mod sites;
 pub mod starts;
 mod weeks;
+mod yardstick;
 
 use std::io::Write;
 
-use berth_sim::statistics::MeanEstimate;
+use berth_policy::FamilyPriors;
+use berth_policy::learned::{LearnedPolicy, ModelArtifact, PlacementMode};
+use berth_sim::statistics::{MeanEstimate, mean_or_zero};
+
+fn learned(artifact: &ModelArtifact, mode: PlacementMode) -> LearnedPolicy {
+    let mut learned = LearnedPolicy::from_artifact(artifact, FamilyPriors::default());
+    learned.placement.mode = mode;
+    learned
+}
+
+/// The same weights, with the rule in place of the agent.
+fn without_agent(artifact: &ModelArtifact) -> ModelArtifact {
+    ModelArtifact {
+        agent: None,
+        ..artifact.clone()
+    }
+}
+
+fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
+    mean_or_zero(&Vec::from_iter(values.map(f64::ln))).exp()
+}
 
 fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
     writeln!(

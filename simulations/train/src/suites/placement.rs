@@ -4,16 +4,14 @@ use std::io::Write;
 use std::sync::Arc;
 
 use berth_planner::policy::Policy;
-use berth_policy::FamilyPriors;
-use berth_policy::learned::placement::features::{COUNT, NAMES};
-use berth_policy::learned::{LearnedPolicy, ModelArtifact, PlacementMode, ScoringNetwork};
+use berth_policy::learned::{ModelArtifact, PlacementMode};
+use berth_rl::workloads::gpu_node;
 use berth_sim::load::outages::OutageTrace;
-use berth_sim::runner::{in_parallel, with_progress};
-use berth_sim::statistics::mean_or_zero;
+use berth_sim::runner::with_progress;
 use berth_world::workload_sim::{self, SimCluster, SimSettings};
 
 use super::weeks::{self, Hardware, WEEKS};
-use super::{head, ratio};
+use super::{geometric_mean, head, learned, ratio, without_agent};
 use crate::evaluate::Blind;
 use crate::mixed;
 use crate::recorded::DAY_MS;
@@ -21,9 +19,6 @@ use crate::rollout::{Times, rollout};
 use crate::workloads::traces;
 
 const LOADS: [f64; 2] = [0.4, 0.7];
-/// Built-in episodes that the rule is tuned on, and the first of those that `make train` compares on.
-const TUNING: u64 = 24;
-pub(crate) const FIRST_TEST_EPISODE: u64 = 2_000_000;
 /// InfiniteHBD's later half.
 const OUTAGE_DAYS: std::ops::Range<u64> = 174..348;
 /// Gangs that run at a time, and the nodes of each: half of 400.
@@ -31,78 +26,32 @@ const GANGS: (usize, u32) = (4, 50);
 
 type PolicyMaker<'m> = dyn Fn() -> Box<dyn Policy> + Sync + 'm;
 
-fn learned(artifact: &ModelArtifact, placement: PlacementMode) -> LearnedPolicy {
-    let mut learned = LearnedPolicy::from_artifact(artifact, FamilyPriors::default());
-    learned.placement_mode = placement;
-    learned
-}
-
-/// The artifact with constant weights for these features of placement, and none for the others.
-fn with_weights(artifact: &ModelArtifact, weights: &[(&str, f32)]) -> ModelArtifact {
-    let mut placement = ScoringNetwork::zeros(COUNT);
-    for (weight, name) in placement.linear.iter_mut().zip(NAMES) {
-        *weight = weights
-            .iter()
-            .find(|(own, _)| *own == name)
-            .map_or(0.0, |(_, weight)| *weight);
-    }
-    ModelArtifact {
-        placement,
-        ..artifact.clone()
-    }
-}
-
-/// The rule with the best of a grid for its patience and for how much it values a tight fit, on the episodes of training.
-fn tuned(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<ModelArtifact> {
-    let grid = [-2.0, 0.0, 0.3]
-        .into_iter()
-        .flat_map(|wait| [0.0, -0.5].map(|slack| [("wait", wait), ("slack", slack)]));
-    let grid = Vec::from_iter(grid.map(|weights| with_weights(artifact, &weights)));
-    let costs = in_parallel(threads, TUNING as usize, &|episode| {
-        let setting = mixed::episode(episode as u64)?;
-        let cost = |rule| {
-            Ok(
-                rollout(&setting, &mut learned(rule, PlacementMode::Learned))?
-                    .cost()
-                    .ln(),
-            )
-        };
-        grid.iter().map(cost).collect::<anyhow::Result<Vec<f64>>>()
-    })?;
-    let sum = |at: usize| costs.iter().map(|costs| costs[at]).sum::<f64>();
-    let best = (0..grid.len()).min_by(|a, b| sum(*a).total_cmp(&sum(*b)));
-    Ok(grid[best.unwrap_or(0)].clone())
-}
-
 fn p99_s(times: &Times) -> f64 {
     let mut all = times.jct_s.clone();
     all.sort_by(f64::total_cmp);
     all.get(all.len() * 99 / 100).copied().unwrap_or(0.0)
 }
 
-const HEADINGS: [&str; 7] = [
+const HEADINGS: [&str; 6] = [
     "fastest free model",
     "rule",
-    "tuned rule",
-    "network",
+    "agent",
     "its 99th percentile",
-    "network / fastest",
-    "network / tuned rule",
+    "agent / fastest",
+    "agent / rule",
 ];
 
 /// The cells of [`HEADINGS`]. With several artifacts, a week counts with their geometric mean, and the last cell has their range.
 fn compare(
     settings: &[SimSettings],
     artifacts: &[ModelArtifact],
-    tuned: &ModelArtifact,
     threads: usize,
 ) -> anyhow::Result<String> {
-    let rule = with_weights(&artifacts[0], &[]);
+    let rule = without_agent(&artifacts[0]);
     let baselines = [
         (&rule, PlacementMode::Tightest),
         (&rule, PlacementMode::Fastest),
         (&rule, PlacementMode::Learned),
-        (tuned, PlacementMode::Learned),
     ];
     let policies: Vec<_> = baselines
         .into_iter()
@@ -121,67 +70,26 @@ fn compare(
         Ok([times.mean_s(), p99_s(&times)])
     })?;
     let weeks = || runs.chunks(policies.len());
-    let network = |week: &[[f64; 2]], figure: usize| {
-        mean_or_zero(
-            &week[baselines.len()..]
-                .iter()
-                .map(|run| run[figure].ln())
-                .collect::<Vec<_>>(),
-        )
-        .exp()
+    let agent = |week: &[[f64; 2]], figure: usize| {
+        geometric_mean(week[baselines.len()..].iter().map(|run| run[figure]))
     };
     let mut cells: Vec<_> = (1..baselines.len())
         .map(|at| ratio(weeks().map(|week| week[at][0] / week[0][0])))
         .collect();
     cells.extend(
-        [(0, 0), (0, 1), (1, 0), (3, 0)].map(|(of, figure)| {
-            ratio(weeks().map(|week| network(week, figure) / week[of][figure]))
-        }),
+        [(0, 0), (0, 1), (1, 0), (2, 0)]
+            .map(|(of, figure)| ratio(weeks().map(|week| agent(week, figure) / week[of][figure]))),
     );
     let mut text = cells.join(" | ");
     if artifacts.len() > 1 {
-        let seeds = (baselines.len()..policies.len()).map(|at| {
-            mean_or_zero(&Vec::from_iter(
-                weeks().map(|week| (week[at][0] / week[3][0]).ln()),
-            ))
-            .exp()
-        });
+        let seeds = (baselines.len()..policies.len())
+            .map(|at| geometric_mean(weeks().map(|week| week[at][0] / week[2][0])));
         text += &format!(
             " (seeds: {})",
             Vec::from_iter(seeds.map(|ratio| format!("{ratio:.3}"))).join(", ")
         );
     }
     Ok(text)
-}
-
-/// The comparison with the baselines on built-in episodes that were neither trained nor validated on.
-///
-/// # Errors
-/// If a run breaks off.
-pub fn on_built_in(
-    artifacts: &[ModelArtifact],
-    threads: usize,
-    out: &mut dyn Write,
-) -> anyhow::Result<()> {
-    let settings = in_parallel(threads, 2 * TUNING as usize, &|at| {
-        mixed::episode(FIRST_TEST_EPISODE + at as u64)
-    })?;
-    let cells = compare(
-        &settings,
-        artifacts,
-        &tuned(&artifacts[0], threads)?,
-        threads,
-    )?;
-    writeln!(
-        out,
-        "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
-    )?;
-    head(out, &[&["workload"], &HEADINGS[..]].concat())?;
-    Ok(writeln!(
-        out,
-        "| {} built-in episodes | {cells} |",
-        settings.len()
-    )?)
 }
 
 /// Prints each row as soon as it is measured. `artifacts` are the same training with different seeds.
@@ -195,7 +103,6 @@ pub fn evaluate(
 ) -> anyhow::Result<()> {
     let weeks = weeks::unseen()?;
     let gavel = Hardware::gavel()?;
-    let tuned = tuned(&artifacts[0], threads)?;
     writeln!(
         out,
         "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
@@ -211,7 +118,7 @@ pub fn evaluate(
             for job in weeks.flat_map(|week| &mut week.jobs) {
                 Arc::make_mut(&mut job.spec).restart.change_gpu_type = moves;
             }
-            let cells = compare(&settings, artifacts, &tuned, threads)?;
+            let cells = compare(&settings, artifacts, threads)?;
             writeln!(out, "| {} | {load} | {moves} | {cells} |", hardware.name)?;
         }
     }
@@ -226,16 +133,12 @@ pub fn evaluate(
     })?;
     writeln!(
         out,
-        "| one model and no faults: network / tightest fit | {uniform} |"
+        "| one model and no faults: agent / tightest fit | {uniform} |"
     )?;
     for percent in [mixed::THROTTLED_PERCENT, mixed::SUSPECT_PERCENT] {
         for hardware in [&Hardware::uniform(), &gavel] {
             let name = hardware.name;
-            let healthy = hardware.settings(&weeks, LOADS[0])?;
-            let ailing: Vec<_> = healthy
-                .into_iter()
-                .map(|week| mixed::with_ailing_gpus(week, percent))
-                .collect();
+            let ailing = hardware.faulty_settings(&weeks, LOADS[0], percent)?;
             let nvml = against(&ailing, &|| {
                 Box::new(Blind(Box::new(learned(artifact, PlacementMode::Learned))))
             })?;
@@ -247,7 +150,7 @@ pub fn evaluate(
     }
     Ok(writeln!(
         out,
-        "| interruptions of gangs under InfiniteHBD's faults: network / tightest fit | {} |",
+        "| interruptions of gangs under InfiniteHBD's faults: agent / tightest fit | {} |",
         interruptions(artifact, threads)?
     )?)
 }
@@ -275,7 +178,7 @@ fn interruptions(artifact: &ModelArtifact, threads: usize) -> anyhow::Result<Str
         .since(OUTAGE_DAYS.start * DAY_MS);
     let ratios = with_progress(threads, WEEKS as usize, &|draw| {
         let cluster = SimCluster {
-            nodes: (0..400).map(|number| mixed::node(number, "h100")).collect(),
+            nodes: (0..400).map(|number| gpu_node(number, "h100", 8)).collect(),
             ..SimCluster::default()
         };
         let count = GANGS.0 * (OUTAGE_DAYS.end - OUTAGE_DAYS.start) as usize;

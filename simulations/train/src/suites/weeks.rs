@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_rl::workloads::add_gpu_faults;
 use berth_sim::load::speeds::SpeedTable;
 use berth_world::workload_sim::{SimSettings, job_family};
 
@@ -18,6 +19,7 @@ pub(super) const JOBS: usize = 2_500;
 pub(super) type Arrivals = Vec<(u64, u32, u64)>;
 
 /// Three GPU models, and how fast job families are on them.
+#[derive(Clone)]
 pub(super) struct Hardware {
     pub(super) name: &'static str,
     models: [&'static str; 3],
@@ -54,6 +56,10 @@ impl Hardware {
         })
     }
 
+    pub(super) fn has_mixed_models(&self) -> bool {
+        self.speeds.is_some()
+    }
+
     /// Gives each third of a cluster's nodes one of the models. Time limits grow so that they hold on the slowest.
     pub(super) fn install(&self, setting: &mut SimSettings) -> anyhow::Result<()> {
         let Some(speeds) = &self.speeds else {
@@ -86,15 +92,38 @@ impl Hardware {
         weeks: &[Arrivals],
         load: f64,
     ) -> anyhow::Result<Vec<SimSettings>> {
-        let week = |(number, arrivals): (usize, &Arrivals)| {
-            let cluster = mixed::cluster(&mixed::in_order(self.models, number));
-            let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);
-            if let Some(speeds) = &self.speeds {
-                speeds.apply(&mut setting)?;
-            }
-            Ok(setting)
-        };
-        weeks.iter().enumerate().map(week).collect()
+        let weeks = weeks.iter().enumerate();
+        weeks
+            .map(|(number, arrivals)| self.week(number, arrivals.clone(), load))
+            .collect()
+    }
+
+    /// The same, with GPUs that fail, and throttle to this percentage of their clock.
+    pub(super) fn faulty_settings(
+        &self,
+        weeks: &[Arrivals],
+        load: f64,
+        clock_percent: u32,
+    ) -> anyhow::Result<Vec<SimSettings>> {
+        let mut settings = self.settings(weeks, load)?;
+        for week in &mut settings {
+            add_gpu_faults(week, clock_percent);
+        }
+        Ok(settings)
+    }
+
+    pub(super) fn week(
+        &self,
+        number: usize,
+        arrivals: Arrivals,
+        load: f64,
+    ) -> anyhow::Result<SimSettings> {
+        let cluster = mixed::cluster(&mixed::in_order(self.models, number));
+        let mut setting = mixed::setting(cluster, arrivals, JOBS, load, number as u64);
+        if let Some(speeds) = &self.speeds {
+            speeds.apply(&mut setting)?;
+        }
+        Ok(setting)
     }
 }
 
