@@ -49,10 +49,10 @@ demo: prerequisites ## train on real data while a leader and an agent are killed
 	@PATH="$(CURDIR)/$(VENV)/bin:$$PATH" VIRTUAL_ENV="$(CURDIR)/$(VENV)" "$${CARGO_TARGET_DIR:-target}/quick/demo"
 	@echo "$$(($$(date +%s) - $(BEGAN))) s in all, building included"
 
-train: libtorch ## train the placement network by PPO on built-in workloads, and compare it with the baselines; SEED=N
+train: libtorch ## train the placement agent by PPO on generated workloads, and compare it with the baselines; SEED=N
 	@$(CARGO) build --locked --release -p berth-train --features torch
 	@train="$${CARGO_TARGET_DIR:-target}/release/berth-train"; out="$${CARGO_TARGET_DIR:-target}/train"; seed=$(or $(SEED),0); \
-	$$train ppo --placement --out "$$out" --seed $$seed --generations 30; \
+	$$train ppo --backend torch --out "$$out" --seed $$seed && \
 	$$train evaluate --suite built-in --artifact "$$out/weights-$$seed.safetensors"
 
 # Before `make test`, which has the fast tests too, `make check FAST=` leaves them out.
@@ -242,7 +242,7 @@ suites-extra: $(if $(filter web-ui,$(SUITES)),page-lint) $(if $(filter trainer,$
 
 # Apart from the others, which pack the programs: a packaged trainer links no libtorch.
 torch-tests: nextest
-	@$(NEXTEST) $(TORCH) --lib --ignore-default-filter --filterset 'package(=berth-train) & test(/^(ppo|scaler)::/)'
+	@$(NEXTEST) $(TORCH) --lib --ignore-default-filter --filterset 'package(=berth-train) & test(/^(torch|scaler)::/)'
 
 RELEASES := 1d2f392 539a154 9fb97b12 499c9899
 

@@ -23,6 +23,7 @@ use crate::output;
 use crate::runner::ExperimentRunner;
 use colocation::ColocatedServices;
 use markdown::ComparisonReport;
+pub use plots::ratio_chart;
 use runs::ComparisonRuns;
 
 /// What to compare.

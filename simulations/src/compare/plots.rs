@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::ops::Range;
 
 use anyhow::anyhow;
 use berth_world::workload_sim::TimelineSpan;
@@ -216,7 +217,7 @@ pub(crate) fn log_chart(
     let (low, high) = min_max(xs).unwrap_or((1e-2, 1.0));
     // The range must not be empty, even if all values are equal.
     let x_range = (low..high.max(low * 1.01)).log_scale();
-    chart(title, axes, x_range, y_max, curves)
+    chart(title, axes, x_range, 0.0..y_max, curves)
 }
 
 pub(crate) fn line_chart(
@@ -231,7 +232,16 @@ pub(crate) fn line_chart(
     let x_range = left..right.max(left + MIN_AXIS_SPAN);
     // Leave some room above the highest point.
     let y_max = (top * 1.05).max(MIN_AXIS_SPAN);
-    chart(title, [x_label, y_label], x_range, y_max, curves)
+    chart(title, [x_label, y_label], x_range, 0.0..y_max, curves)
+}
+
+/// Draws a line chart of ratios near 1 as SVG. Its y-axis spans only their range.
+pub fn ratio_chart(title: &str, axes: [&str; 2], curves: &[NamedSeries]) -> anyhow::Result<String> {
+    let points = || curves.iter().flat_map(|(_, points)| points.iter());
+    let (left, right) = min_max(points().map(|(x, _)| *x)).unwrap_or((0.0, 1.0));
+    let (bottom, top) = min_max(points().map(|(_, y)| *y)).unwrap_or((1.0, 1.0));
+    let x_range = left..right.max(left + MIN_AXIS_SPAN);
+    chart(title, axes, x_range, bottom * 0.995..top * 1.005, curves)
 }
 
 /// Renders an SVG with a title and a legend, below which `draw_chart` draws.
@@ -265,7 +275,7 @@ fn chart<X>(
     title: &str,
     [x_label, y_label]: [&str; 2],
     x_range: X,
-    y_max: f64,
+    y_range: Range<f64>,
     curves: &[NamedSeries],
 ) -> anyhow::Result<String>
 where
@@ -275,9 +285,15 @@ where
     let names: Vec<&str> = curves.iter().map(|(name, _)| name.as_str()).collect();
     render(title, &names, |builder| {
         let mut chart = builder
-            .build_cartesian_2d(x_range, 0.0..y_max)
+            .build_cartesian_2d(x_range, y_range.clone())
             .map_err(draw_error)?;
-        let decimals = if y_max <= 1.0 { 1 } else { 0 };
+        let decimals = if y_range.start > 0.0 {
+            3
+        } else if y_range.end <= 1.0 {
+            1
+        } else {
+            0
+        };
         chart
             .configure_mesh()
             .x_desc(x_label)

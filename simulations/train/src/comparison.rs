@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use berth_rl::Objective;
 use berth_sim::statistics::{MeanEstimate, mean_or_zero};
 
 use crate::rollout::Times;
@@ -19,6 +20,9 @@ const MOST_WAIT: f64 = 1.25;
 pub struct Comparison {
     /// Jobs that count in each run.
     pub jobs: usize,
+    pub objective: Objective,
+    /// The objective's mean, which decides the test.
+    pub score: [f64; 2],
     /// Mean time to completion.
     pub mean_s: [f64; 2],
     /// Its 99th percentile.
@@ -31,7 +35,7 @@ pub struct Comparison {
 
 impl Comparison {
     /// Of pairs of runs of the same jobs, of which those from `first` on count.
-    pub fn of(runs: &[[Times; 2]], first: usize) -> Self {
+    pub fn of(runs: &[[Times; 2]], first: usize, objective: Objective) -> Self {
         let jobs = runs
             .first()
             .map_or(0, |[run, _]| run.jct_s.len().saturating_sub(first));
@@ -45,17 +49,23 @@ impl Comparison {
                 )
             })
         };
-        let mean_s = both(&|times| mean_or_zero(&times.jct_s[first..]));
-        let ratio = mean_s[1] / mean_s[0].max(f64::MIN_POSITIVE);
+        let scores = |times: &Times| match objective {
+            Objective::CompletionTime => times.jct_s.clone(),
+            Objective::Slowdown => times.slowdowns(&runs[0][0]),
+        };
+        let score = both(&|times| mean_or_zero(&scores(times)[first..]));
+        let ratio = score[1] / score[0].max(f64::MIN_POSITIVE);
         // The error of a ratio of two sums is that of what each stretch is off from it (Cochran, Sampling Techniques, chapter 6).
         let off = (0..STRETCHES).map(|at| {
             let stretch = first + at * jobs / STRETCHES..first + (at + 1) * jobs / STRETCHES;
-            let [present, candidate] = both(&|times| mean_or_zero(&times.jct_s[stretch.clone()]));
-            (candidate - ratio * present) / mean_s[0].max(f64::MIN_POSITIVE)
+            let [present, candidate] = both(&|times| mean_or_zero(&scores(times)[stretch.clone()]));
+            (candidate - ratio * present) / score[0].max(f64::MIN_POSITIVE)
         });
         Self {
             jobs,
-            mean_s,
+            objective,
+            score,
+            mean_s: both(&|times| mean_or_zero(&times.jct_s[first..])),
             p99_s: both(&|times| {
                 let mut all = times.jct_s[first..].to_vec();
                 all.sort_by(f64::total_cmp);
@@ -70,9 +80,9 @@ impl Comparison {
         }
     }
 
-    /// The candidate's mean time to completion, over the present one.
+    /// The candidate's score, over the present one.
     pub fn ratio(&self) -> f64 {
-        self.mean_s[1] / self.mean_s[0].max(f64::MIN_POSITIVE)
+        self.score[1] / self.score[0].max(f64::MIN_POSITIVE)
     }
 
     /// Why the candidate does not win, if it does not.
@@ -94,8 +104,12 @@ impl Comparison {
     pub fn summary(&self, present: &str) -> String {
         let ratio = self.ratio();
         let off = self.plus_minus;
+        let change = match self.objective {
+            Objective::CompletionTime => format!("take {ratio:.3} times as long"),
+            Objective::Slowdown => format!("are slowed down {ratio:.3} times as much"),
+        };
         format!(
-            "{}: the newest {} jobs take {ratio:.3} times as long as under {present} (95 %: {:.3} to {:.3})",
+            "{}: the newest {} jobs {change} as under {present} (95 %: {:.3} to {:.3})",
             self.objection().unwrap_or("it wins"),
             self.jobs,
             (ratio - off).max(0.0),
@@ -112,6 +126,13 @@ impl Comparison {
             ("longest wait", self.longest_wait_s),
         ] {
             let _ = writeln!(text, "| {name} | {present:.1} | {candidate:.1} |");
+        }
+        if self.objective == Objective::Slowdown {
+            let [present, candidate] = self.score;
+            let _ = writeln!(
+                text,
+                "| mean slowdown (a factor) | {present:.3} | {candidate:.3} |"
+            );
         }
         text
     }
@@ -133,8 +154,27 @@ mod tests {
                 times((0..900).map(candidate).collect()),
             ]],
             100,
+            Objective::CompletionTime,
         )
         .objection()
+    }
+
+    #[test]
+    fn the_objective_decides_whether_favouring_short_jobs_wins() {
+        let times = |jct_s: [f64; 2]| Times {
+            jct_s: jct_s.repeat(400),
+            runtime_s: [3_600.0, 90_000.0].repeat(400),
+            wait_s: vec![1.0; 800],
+            ..Times::default()
+        };
+        let runs = [[times([7_200.0, 90_000.0]), times([3_600.0, 97_200.0])]];
+        assert_eq!(
+            Comparison::of(&runs, 0, Objective::CompletionTime).objection(),
+            Some("it is worse")
+        );
+        let by_slowdown = Comparison::of(&runs, 0, Objective::Slowdown);
+        assert_eq!(by_slowdown.objection(), None);
+        assert!(by_slowdown.table().contains("| 1.500 | 1.040 |"));
     }
 
     #[test]

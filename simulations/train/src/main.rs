@@ -3,13 +3,13 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-#[cfg(feature = "torch")]
-use berth_train::ppo;
+use berth_sim::output::EXIT_INTERRUPTED;
+use berth_sim::runner::RunInterrupted;
 use berth_train::search::SearchOptions;
-use berth_train::{evaluate, packing, site, train};
+use berth_train::{environment, evaluate, import, packing, ppo, rule, site, train};
 use clap::{Parser, Subcommand};
 
-/// Train the learned policies and compare them with baselines. Most commands need BERTH_TRACES; `site` and `ppo --placement` do not.
+/// Train the learned policies and compare them with baselines. `train`, `packing` and most suites of `evaluate` need BERTH_TRACES.
 #[derive(Debug, Parser)]
 #[command(name = "berth-train", version, about, max_term_width = 100)]
 struct Arguments {
@@ -24,16 +24,14 @@ enum Command {
     Site(Box<site::SiteOptions>),
     /// Train the job-sizing weights by gradient-free search on the built-in episodes, or resume training.
     Train(SearchOptions),
-    /// Train the networks with PPO, or resume training.
-    #[cfg(feature = "torch")]
-    Ppo(ppo::PpoOptions),
-    /// Train the networks with PPO; needs a build with libtorch.
-    #[cfg(not(feature = "torch"))]
-    Ppo {
-        /// Its options.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-        options: Vec<String>,
-    },
+    /// Train the placement agent with PPO on generated workloads, or resume training.
+    Ppo(Box<ppo::PpoOptions>),
+    /// Tune the placement rule on the agent's training workloads, and print its parameters.
+    Rule(rule::RuleOptions),
+    /// Serve the agent's training environment to the Python package.
+    Env(Box<environment::EnvOptions>),
+    /// Turn an agent that was trained elsewhere into a weight file that a cluster can load.
+    Import(import::ImportOptions),
     /// Train the service autoscaler's weights by gradient descent.
     #[cfg(feature = "torch")]
     Scaler(berth_train::scaler::ScalerOptions),
@@ -50,13 +48,10 @@ fn main() -> ExitCode {
     let done = match Arguments::parse().command {
         Command::Site(options) => site::run(&options),
         Command::Train(options) => train::run(&options),
-        #[cfg(feature = "torch")]
         Command::Ppo(options) => ppo::run(&options),
-        #[cfg(not(feature = "torch"))]
-        Command::Ppo { .. } => Err(anyhow::anyhow!(
-            "this binary was built without libtorch; hint: `make libtorch`, then `cargo run --release -p berth-train --features \
-             torch -- ppo …`"
-        )),
+        Command::Rule(options) => rule::run(&options),
+        Command::Env(options) => environment::run(&options),
+        Command::Import(options) => import::run(&options),
         #[cfg(feature = "torch")]
         Command::Scaler(options) => berth_train::scaler::run(&options),
         Command::Packing(options) => packing::run(&options),
@@ -64,6 +59,7 @@ fn main() -> ExitCode {
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<RunInterrupted>() => ExitCode::from(EXIT_INTERRUPTED),
         Err(error) => {
             // Whoever closed the pipe has seen enough.
             let _ = writeln!(std::io::stderr(), "error: {error:#}");

@@ -4,13 +4,15 @@ use std::ops::ControlFlow;
 
 use anyhow::bail;
 use berth_planner::policy::Policy;
+use berth_rl::Objective;
 use berth_sim::statistics::mean_or_zero;
-use berth_world::workload_sim::{self, SimOutcome, SimSettings};
+use berth_world::workload_sim::{self, JobTruth, SimOutcome, SimSettings};
 
 /// One job of so many is among the slowest.
 const SLOWEST: usize = 50;
 /// Weight of the slowest jobs beyond their part of the mean.
 const TAIL: f64 = 0.04;
+const HOUR_S: f64 = 3_600.0;
 
 /// What counts of a run, in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -21,6 +23,8 @@ pub struct Times {
     pub jct_s: Vec<f64>,
     /// From submission to first start, by job.
     pub wait_s: Vec<f64>,
+    /// The recorded runtime, or else the time that the job ran, by job.
+    pub runtime_s: Vec<f64>,
     /// From the first submission to the last end.
     pub makespan_s: f64,
     /// Restarts of all jobs.
@@ -33,13 +37,21 @@ pub struct Times {
 /// If the run breaks off, or a job never ended.
 pub fn rollout(setting: &SimSettings, policy: &mut dyn Policy) -> anyhow::Result<Times> {
     let outcome = workload_sim::run(setting, policy, &mut |_| ControlFlow::Continue(()))?;
-    Times::of(&outcome)
+    let mut times = Times::of(&outcome)?;
+    for (runtime_s, job) in times.runtime_s.iter_mut().zip(&setting.trace.jobs) {
+        if let JobTruth::Rigid(run) = job.truth {
+            *runtime_s = run.run_ms as f64 / 1000.0;
+        }
+    }
+    Ok(times)
 }
 
 impl Times {
     /// What is made smaller by training: the mean time to completion, with something on top for the slowest jobs.
     pub fn cost(&self) -> f64 {
-        self.cost_since(0.0)
+        let mut slowest = self.jct_s.clone();
+        slowest.sort_by(|a, b| b.total_cmp(a));
+        mean_or_zero(&slowest) + TAIL * mean_or_zero(&slowest[..slowest.len().div_ceil(SLOWEST)])
     }
 
     /// The mean time to completion.
@@ -47,17 +59,11 @@ impl Times {
         mean_or_zero(&self.jct_s)
     }
 
-    /// The part of the cost that falls after this time.
-    pub fn cost_since(&self, at_s: f64) -> f64 {
-        let jobs = self.submit_s.iter().zip(&self.jct_s);
-        let mut jobs: Vec<(f64, f64)> = jobs
-            .map(|(submit_s, jct_s)| (*jct_s, (submit_s + jct_s - at_s).clamp(0.0, *jct_s)))
-            .collect();
-        jobs.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let mean = |jobs: &[(f64, f64)]| {
-            jobs.iter().map(|(_, left_s)| left_s).sum::<f64>() / jobs.len().max(1) as f64
-        };
-        mean(&jobs) + TAIL * mean(&jobs[..jobs.len().div_ceil(SLOWEST)])
+    /// Returns each job's slowdown. The runtimes are the `baseline`'s, so that a policy gains nothing by running a job slowly.
+    pub fn slowdowns(&self, baseline: &Self) -> Vec<f64> {
+        let jobs = self.jct_s.iter().zip(&baseline.runtime_s);
+        jobs.map(|(jct_s, runtime_s)| jct_s * Objective::Slowdown.weight(*runtime_s) / HOUR_S)
+            .collect()
     }
 
     /// Of a run in which all jobs ended.
@@ -80,6 +86,11 @@ impl Times {
                 .jobs
                 .iter()
                 .map(|job| job.first_start_ms.map_or(0, |ms| ms - job.submit_ms) as f64 / 1000.0)
+                .collect(),
+            runtime_s: outcome
+                .jobs
+                .iter()
+                .map(|job| job.placed_ms as f64 / 1000.0)
                 .collect(),
             makespan_s: figures.makespan_s,
             restarts: outcome

@@ -40,6 +40,12 @@ pub struct SearchOptions {
     pub jobs: usize,
 }
 
+impl SearchOptions {
+    pub(crate) fn path(&self, name: &str, extension: &str) -> PathBuf {
+        self.out.join(format!("{name}-{}.{extension}", self.seed))
+    }
+}
+
 /// What weights are searched for.
 pub trait Task: Sync {
     /// Something to decide.
@@ -88,9 +94,9 @@ impl<'o> Search<'o> {
     /// # Errors
     /// If it cannot be written, or has trials of another kind.
     pub fn open(options: &'o SearchOptions, kind: &str) -> anyhow::Result<Self> {
-        let SearchOptions { out, seed, .. } = options;
+        let out = &options.out;
         std::fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
-        let path = out.join(format!("costs-{seed}.txt"));
+        let path = options.path("costs", "txt");
         let mut file = File::options()
             .read(true)
             .append(true)
@@ -118,6 +124,16 @@ impl<'o> Search<'o> {
             known,
             file,
         })
+    }
+
+    /// Like [`open`](Self::open), but discards trials of another kind.
+    pub(crate) fn open_or_restart(options: &'o SearchOptions, kind: &str) -> anyhow::Result<Self> {
+        if let Ok(search) = Self::open(options, kind) {
+            return Ok(search);
+        }
+        // If the file cannot be removed, opening it again reports the cause.
+        let _ = std::fs::remove_file(options.path("costs", "txt"));
+        Self::open(options, kind)
     }
 
     /// The cost of the weights that are tried after `number` others, which is only read where it was found before.
@@ -167,11 +183,11 @@ impl<'o> Search<'o> {
         let choice = task.choice();
         let mut events = Events::create(out)?;
         let mut bar = ProgressReporter::new(*generations, "generations");
-        let interrupt = InterruptFlag::install();
+        InterruptFlag::install();
         let mut best = f64::INFINITY;
         let mut unwritten = None;
         for generation in 1..=*generations {
-            if interrupt.is_set() {
+            if crate::is_interrupted() {
                 break;
             }
             let ended = search.next();

@@ -2,6 +2,9 @@
 //!
 //! Training begins at the present weights and sees the older three quarters of the jobs. The newest quarter is for the test alone.
 
+mod sizing;
+mod windows;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,34 +13,34 @@ use anyhow::ensure;
 use berth_planner::policy::Policy;
 use berth_policy::learned::{LearnedPolicy, ModelArtifact, shipped};
 use berth_policy::{FamilyPriors, guard};
+use berth_rl::gradient::NativeBackend;
+use berth_rl::{Episode, LeanCluster};
 use berth_scaling::fluid_model::training::FineTunedNetwork;
 use berth_sim::experiment::workload::{PreparedWorkload, WorkloadOptions, policy_by_name};
 use berth_sim::load::berth::fidelity::{RecordedCompletions, ReplayFidelity};
 use berth_sim::load::{self, TraceFormat};
 use berth_sim::output;
-use berth_sim::runner::in_parallel;
+use berth_sim::runner::{RunInterrupted, in_parallel};
 use berth_sim::statistics::mean_or_zero;
 use berth_state::State;
 use berth_types::{DEFAULT_QUEUE, PolicyMode, TrainingResult, WeekReplay};
 use berth_world::workload_sim::{self, SimSettings, TraceJob};
 use clap::Args;
 
+use crate::agent::{AgentOptions, TrainingRun};
 use crate::comparison::Comparison;
 use crate::evaluate::read_file;
-use crate::lessons::Lesson;
 use crate::recorded::{DAY_MS, faster, shaken, with_jobs};
 use crate::rollout::{Times, rollout};
 use crate::search::SearchOptions;
-use crate::train::Measured;
-use crate::{gradient, services};
+use crate::services;
+use windows::HistoryWindows;
 
 /// Fewer jobs tell nothing, and of more only the newest count.
 pub const JOBS: (usize, usize) = (40, 24_000);
-/// How many times as fast jobs come in lessons: weights should hold when the cluster gets fuller or emptier.
-const LOADS: [f64; 4] = [1.0, 1.15, 0.9, 1.05];
 /// Draws of the test.
 const DRAWS: usize = 3;
-/// Where jobs wait for less than this share of their time, no order can win anything.
+/// Where jobs wait for less than this share of their time, and all GPUs are alike, no agent can win anything.
 const LEAST_WAITING: f64 = 0.01;
 
 /// What to train on, and what to beat.
@@ -59,12 +62,15 @@ pub struct SiteOptions {
     /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Generations of training, from 5 to 1000. Each simulates the history 16 times.
+    /// Generations of training, from 5 to 1000. Each is 25 iterations for the agent and, if jobs are elastic, one step of
+    /// the search for the sizing network.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(5..=1_000))]
     pub generations: u64,
     /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
+    #[command(flatten)]
+    pub agent: AgentOptions,
 }
 
 /// A cluster with its history.
@@ -76,6 +82,8 @@ pub struct Site {
     pub present: ModelArtifact,
     /// What decides now, unless that is the learned policy with these weights.
     pub other: Option<String>,
+    /// How the agent is trained. The objective also applies to the sizing network and the test.
+    pub agent: AgentOptions,
 }
 
 /// Runs it under the learned policy.
@@ -132,6 +140,7 @@ impl Site {
             setting: workload.config,
             present: shipped(),
             other,
+            agent: options.agent.clone(),
         };
         if options.workload.format()? == TraceFormat::Berth {
             let state =
@@ -163,60 +172,79 @@ impl Site {
         self.setting.trace.jobs.len() * 3 / 4
     }
 
-    /// The present weights, if there is nothing to win.
+    /// Returns a candidate. Networks that the history cannot improve stay as they are.
     ///
     /// # Errors
     /// If files cannot be written, or a run breaks off.
     pub fn train(&self, options: &SearchOptions) -> anyhow::Result<ModelArtifact> {
-        let older = &self.setting.trace.jobs[..self.first_tested()];
-        let runs = in_parallel(options.jobs, LOADS.len(), &|turn| {
-            let setting = shaken(
-                &with_jobs(&self.setting, faster(older.to_vec(), LOADS[turn])),
-                turn as u64,
-            );
-            Ok((under(&self.present, &setting)?, setting))
-        })?;
-        let has_sizes = older
-            .iter()
-            .flat_map(|job| &job.spec.groups)
-            .any(|group| group.max_workers > group.min_workers);
-        let has_models = !self.setting.speeds.is_empty();
-        if !has_sizes
-            && !has_models
-            && runs
-                .iter()
-                .all(|(times, _)| mean_or_zero(&times.wait_s) < LEAST_WAITING * times.mean_s())
-        {
+        let older = with_jobs(
+            &self.setting,
+            self.setting.trace.jobs[..self.first_tested()].to_vec(),
+        );
+        let SearchOptions {
+            seed, generations, ..
+        } = *options;
+        let recipe = format!(
+            "berth-train site --seed {seed} --generations {generations} {}",
+            self.agent.arguments(Some(generations))
+        );
+        let mut candidate = self.present.clone();
+        candidate.retired.clear();
+        if let Some(reason) = self.reason_to_keep_agent(&older)? {
             writeln!(
                 std::io::stderr(),
-                "note: hardly any job waits, so no other weights are searched for"
+                "note: the placement agent is unchanged: {reason}"
             )?;
-            return Ok(self.present.clone());
+        } else {
+            let run = TrainingRun {
+                source: &HistoryWindows::new(&older),
+                start: &self.present,
+                parameters: self.agent.hyperparameters(Some(generations)),
+                config: self.agent.lean_config(),
+                seed,
+                recipe: recipe.clone(),
+                out: &options.out,
+                threads: options.jobs,
+            };
+            candidate = run.train(&NativeBackend)?;
         }
-        let episodes: Vec<_> = runs
-            .into_iter()
-            .map(|(times, setting)| Measured {
-                lesson: Lesson {
-                    setting,
-                    priors: FamilyPriors::default(),
-                },
-                by_rules: times.cost(),
-            })
-            .collect();
-        // What was learned on another history or from other weights is of no use.
-        let kind = format!(
-            "site {} {} {:?}",
-            self.present.weights_hash(),
-            older.len(),
-            episodes[0].by_rules
+        let mut groups = older.trace.jobs.iter().flat_map(|job| &job.spec.groups);
+        if groups.any(|group| group.max_workers > group.min_workers) {
+            candidate.card.recipe = recipe;
+            candidate = sizing::train(&candidate, &older, self.agent.objective.into(), options)?;
+        }
+        Ok(candidate)
+    }
+
+    /// Explains why the agent has nothing to learn from this history, if so.
+    fn reason_to_keep_agent(&self, history: &SimSettings) -> anyhow::Result<Option<String>> {
+        let busiest = with_jobs(
+            history,
+            faster(history.trace.jobs.clone(), windows::MAX_LOAD),
         );
-        gradient::train(
-            &self.present,
-            &episodes,
-            [has_sizes, true, has_models],
-            &kind,
-            options,
-        )
+        let episode = match Episode::new(&busiest) {
+            Ok(episode) => episode,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        if LeanCluster::new(&episode, self.agent.lean_config())
+            .play(None)
+            .decisions
+            == 0
+        {
+            return Ok(Some(
+                "no job has a choice of where or when to start".to_owned(),
+            ));
+        }
+        let gpus = history.cluster.all_nodes().flat_map(|node| &node.gpus);
+        if BTreeSet::from_iter(gpus.map(|gpu| &gpu.model)).len() == 1 {
+            let times = under(&self.present, &busiest)?;
+            if mean_or_zero(&times.wait_s) < LEAST_WAITING * times.mean_s() {
+                return Ok(Some(
+                    "hardly any job waits, and all GPUs are alike".to_owned(),
+                ));
+            }
+        }
+        Ok(None)
     }
 
     fn current_policy(&self) -> anyhow::Result<Box<dyn Policy>> {
@@ -277,7 +305,11 @@ impl Site {
                 under(candidate, &setting)?,
             ])
         })?;
-        Ok(Comparison::of(&runs, self.first_tested() - jobs.len() / 2))
+        Ok(Comparison::of(
+            &runs,
+            self.first_tested() - jobs.len() / 2,
+            self.agent.objective.into(),
+        ))
     }
 }
 
@@ -309,10 +341,7 @@ fn for_jobs(options: &SiteOptions, given: Option<ModelArtifact>) -> anyhow::Resu
     if given.is_none() {
         let all = site.setting.trace.jobs.len();
         let older = site.first_tested();
-        writeln!(
-            std::io::stderr(),
-            "note: training on {older} of {all} jobs, in {generations} generations"
-        )?;
+        writeln!(std::io::stderr(), "note: training on {older} of {all} jobs")?;
     }
     let search = SearchOptions {
         out,
@@ -381,7 +410,7 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     let has_won = trained.values().any(FineTunedNetwork::is_improvement);
     let mut found = match for_jobs(options, given.clone()) {
         Ok(found) if found.wins || !has_won => found,
-        Err(error) if trained.is_empty() => return Err(error),
+        Err(error) if trained.is_empty() || error.is::<RunInterrupted>() => return Err(error),
         // Jobs go on as they did.
         other => Found {
             candidate: present,
@@ -408,9 +437,14 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     if given.is_none() {
         candidate.card.results = format!("{summary}\n\n{table}");
         // A cluster takes each version with one card only.
-        let tested = candidate.card.results.bytes().fold(0u16, |sum, byte| {
-            sum.wrapping_mul(31).wrapping_add(byte.into())
-        });
+        let card = &candidate.card;
+        let tested = card
+            .recipe
+            .bytes()
+            .chain(card.results.bytes())
+            .fold(0u16, |sum, byte| {
+                sum.wrapping_mul(31).wrapping_add(byte.into())
+            });
         candidate.card.version = format!("site-{}-{tested:04x}", &candidate.weights_hash()[..8]);
     }
     let training = TrainingResult {

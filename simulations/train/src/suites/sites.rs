@@ -67,6 +67,7 @@ pub fn evaluate(
             setting: with_jobs(&whole, past.to_vec()),
             present: artifact.clone(),
             other: None,
+            agent: Default::default(),
         };
         let folder = tempfile::tempdir()?;
         let candidate = site.train(&SearchOptions {

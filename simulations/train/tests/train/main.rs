@@ -1,4 +1,5 @@
-//! Training on recorded workloads, and on a site's history.
+//! Training on generated and recorded workloads, and on a site's history.
 
+mod ppo;
 mod recorded;
 mod site;

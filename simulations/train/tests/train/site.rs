@@ -2,15 +2,43 @@
 
 use std::fmt::Write;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
+use std::sync::Arc;
 
-use berth_policy::learned::ModelArtifact;
-use berth_types::TrainingResult;
+use berth_placement::AgentNetwork;
+use berth_placement::features::{CONTEXT_FEATURES, OFFER_NAMES};
+use berth_placement::network::SKIP_WEIGHT;
+use berth_policy::learned::{ModelArtifact, shipped};
+use berth_train::agent::AgentOptions;
+use berth_train::mixed;
+use berth_train::search::SearchOptions;
+use berth_train::site::Site;
+use berth_types::{GroupSpec, TrainingResult};
+
+use crate::ppo::berth_train;
 
 const CLUSTER: &str = "name = \"ours\"\n[gpu_models.a100]\n[[pools]]\nname = \"all\"\ngpu = \"a100\"\nnodes = 1\ngpus_per_node = 4\n";
+/// Either model alone has room for all jobs.
+const MIXED_CLUSTER: &str = r#"
+name = "ours"
+[gpu_models.a100]
+[gpu_models.v100]
+speed = 0.4
+[[pools]]
+name = "fast"
+gpu = "a100"
+nodes = 6
+gpus_per_node = 8
+[[pools]]
+name = "slow"
+gpu = "v100"
+nodes = 6
+gpus_per_node = 8
+"#;
+const SHORT_RUN: &str = "--generations 5 --num-envs 1 --cloning-episodes 1";
 
 /// Every day at nine, bob submits four jobs of hours and ada sixteen of minutes, in turns.
-fn train(folder: &Path, days: u32, policy: &str) -> Output {
+fn train(folder: &Path, days: u32, cluster: &str, options: &str) -> Output {
     let mut text = "JobIDRaw|User|Submit|Start|End|State|AllocTRES\n".to_owned();
     for number in 0..20 * days {
         let day = 1 + number / 20;
@@ -27,23 +55,18 @@ fn train(folder: &Path, days: u32, policy: &str) -> Output {
         );
     }
     std::fs::write(folder.join("jobs.txt"), text).expect("writable");
-    std::fs::write(folder.join("ours.toml"), CLUSTER).expect("writable");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_berth-train"));
-    command.current_dir(folder).env_remove("BERTH_TRACES");
-    command
-        .args(
-            "site --trace jobs.txt --cluster ours.toml --out out --generations 5 --policy"
-                .split(' '),
-        )
-        .arg(policy);
-    command.output().expect("it starts")
+    std::fs::write(folder.join("ours.toml"), cluster).expect("writable");
+    berth_train(
+        folder,
+        &format!("site --trace jobs.txt --cluster ours.toml --out out {SHORT_RUN} {options}"),
+    )
 }
 
 #[test]
 fn a_history_gives_a_candidate_and_the_same_one_each_time() {
     let candidates = [(); 2].map(|()| {
         let folder = tempfile::tempdir().unwrap();
-        let output = train(folder.path(), 16, "fifo");
+        let output = train(folder.path(), 16, CLUSTER, "--policy fifo");
         assert!(output.status.success(), "{output:?}");
         let read = |name| std::fs::read(folder.path().join("out").join(name)).unwrap();
         let training: TrainingResult = serde_json::from_slice(&read(TrainingResult::FILE)).unwrap();
@@ -57,8 +80,94 @@ fn a_history_gives_a_candidate_and_the_same_one_each_time() {
 }
 
 #[test]
+fn training_resumes_only_on_the_same_history() {
+    let folder = tempfile::tempdir().unwrap();
+    for (days, note) in [(4, "2 iterations"), (4, "resuming"), (5, "starting afresh")] {
+        let output = train(folder.path(), days, MIXED_CLUSTER, "--num-iterations 2");
+        assert!(
+            output.status.success() && String::from_utf8_lossy(&output.stderr).contains(note),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn an_agent_that_prefers_slow_gpus_is_not_promoted() {
+    let speed = OFFER_NAMES
+        .iter()
+        .position(|name| *name == "speed")
+        .unwrap();
+    let mut agent = AgentNetwork::zeros();
+    agent.parameters[SKIP_WEIGHT.start + CONTEXT_FEATURES + speed] = -10.0;
+    let blunderer = ModelArtifact {
+        agent: Some(agent),
+        ..shipped()
+    };
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("blunderer"), blunderer.to_bytes()).unwrap();
+    for (objective, measure) in [("completion-time", "as long"), ("slowdown", "slowed down")] {
+        let options = format!("--candidate blunderer --objective {objective}");
+        let output = train(folder.path(), 16, MIXED_CLUSTER, &options);
+        assert!(output.status.success(), "{output:?}");
+        let file = std::fs::read(folder.path().join("out").join(TrainingResult::FILE)).unwrap();
+        let TrainingResult { wins, summary, .. } = serde_json::from_slice(&file).unwrap();
+        assert!(
+            !wins && summary.starts_with("it is worse") && summary.contains(measure),
+            "{summary}"
+        );
+    }
+}
+
+/// Trains on a few short jobs, each changed by `edit`.
+fn candidate_for(out: &Path, edit: fn(&mut GroupSpec)) -> ModelArtifact {
+    let jobs = (0..8).map(|number| {
+        let mut job = mixed::job(number, 60_000 * number as u64, 1, 120_000);
+        edit(&mut Arc::make_mut(&mut job.spec).groups[0]);
+        job
+    });
+    let site = Site {
+        setting: mixed::plain(mixed::cluster(&["a100"]), jobs.collect(), 0),
+        present: shipped(),
+        other: None,
+        agent: AgentOptions {
+            num_iterations: Some(1),
+            ..AgentOptions::default()
+        },
+    };
+    let options = SearchOptions {
+        out: out.to_owned(),
+        seed: 0,
+        generations: 5,
+        jobs: 1,
+    };
+    site.train(&options).expect("training succeeds")
+}
+
+#[test]
+fn a_history_without_gpu_jobs_keeps_the_agent() {
+    let candidate = candidate_for(tempfile::tempdir().unwrap().path(), |group| {
+        group.resources.milligpu = 0;
+        group.resources.millicpu = 1_000;
+    });
+    assert_eq!(candidate.agent, shipped().agent);
+}
+
+#[test]
+fn elastic_jobs_start_a_search_for_sizes_in_place_of_an_earlier_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let trials = folder.path().join("costs-0.txt");
+    std::fs::write(&trials, "another history\n").unwrap();
+    candidate_for(folder.path(), |group| group.max_workers = 2);
+    let trials = std::fs::read_to_string(trials).unwrap();
+    assert!(
+        trials.lines().count() > 1 && !trials.contains("another"),
+        "{trials}"
+    );
+}
+
+#[test]
 fn too_short_a_history_is_refused() {
-    let output = train(tempfile::tempdir().unwrap().path(), 1, "learned");
+    let output = train(tempfile::tempdir().unwrap().path(), 1, CLUSTER, "");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && said.contains("20 jobs have finished"),
