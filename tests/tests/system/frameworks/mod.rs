@@ -2,6 +2,7 @@
 
 mod detection;
 mod grpc;
+mod gymnasium;
 mod launchers;
 mod resizing;
 mod single_worker;
