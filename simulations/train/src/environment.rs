@@ -10,12 +10,14 @@ use anyhow::{Context, bail, ensure};
 use berth_placement::features::{CONTEXT_NAMES, MAX_FEATURE, OFFER_NAMES};
 use berth_placement::network::HIDDEN;
 use berth_placement::{Action, Observation};
-use berth_rl::{Episode, EpisodeError, LeanCluster, LeanConfig, Objective, workloads};
+use berth_rl::{Episode, EpisodeError, LeanCluster, LeanConfig, workloads};
 use berth_scaling::random::ScalingRng;
 use berth_sim::experiment::workload::{PreparedWorkload, WorkloadOptions};
 use berth_world::workload_sim::{SimSettings, WorkloadTrace};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+
+use crate::agent::ObjectiveName;
 
 const PROTOCOL_VERSION: u32 = 1;
 const HOUR_S: f64 = 3_600.0;
@@ -28,9 +30,9 @@ const RNG_STREAM: u64 = 23;
 
 #[derive(Clone, Debug, Args)]
 pub struct EnvOptions {
-    /// What the reward measures: completion-time or slowdown.
-    #[arg(long, default_value = "completion-time", value_parser = parse_objective)]
-    objective: Objective,
+    /// What the reward measures.
+    #[arg(long, value_enum, default_value = "completion-time")]
+    objective: ObjectiveName,
     /// Limit each episode to a window of N consecutive jobs, which the seed picks.
     #[arg(long, value_name = "N")]
     max_jobs: Option<NonZeroUsize>,
@@ -43,14 +45,6 @@ pub struct EnvOptions {
 enum EnvCommand {
     /// Take episodes from a trace instead of generating them.
     Replay(Box<WorkloadOptions>),
-}
-
-fn parse_objective(text: &str) -> Result<Objective, String> {
-    match text {
-        "completion-time" => Ok(Objective::CompletionTime),
-        "slowdown" => Ok(Objective::Slowdown),
-        _ => Err("expected `completion-time` or `slowdown`".to_owned()),
-    }
 }
 
 /// Answers requests until standard input ends.
@@ -111,7 +105,7 @@ impl EnvServer {
         let mut server = Self {
             recorded: None,
             config: LeanConfig {
-                objective: options.objective,
+                objective: options.objective.into(),
                 ..LeanConfig::default()
             },
             max_jobs: options.max_jobs.map_or(usize::MAX, NonZeroUsize::get),
