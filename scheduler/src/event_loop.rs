@@ -216,6 +216,9 @@ impl EventLoop {
                 let existing = self.replica.state().submissions.get(&key);
                 let _ = reply.send(existing.map(|submission| submission.job));
             }
+            InboxMessage::ReadRollout(reply) => {
+                let _ = reply.send(Arc::clone(&self.replica.state().rollout));
+            }
             InboxMessage::PeerReadDone { to, response } => {
                 let message = OutgoingMessage::Encoded(response);
                 self.sinks.peers.send(to, message);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use berth_agent_protocol::AgentReport;
 use berth_api::{Request, Response};
 use berth_replica::Input;
+use berth_state::PolicyRollout;
 use berth_types::{ApiError, ErrorKind, JobId, MasterId, NodeSpec};
 use tokio::sync::oneshot;
 
@@ -25,6 +26,8 @@ pub(crate) enum InboxMessage {
         key: u128,
         reply: oneshot::Sender<Option<JobId>>,
     },
+    /// Asks for the learned policy's rollout with its artifacts' files, as far as this master has applied the log.
+    ReadRollout(oneshot::Sender<Arc<PolicyRollout>>),
     Input(Input),
     /// A client's call. The caller may be gone by the time of the reply.
     Call {

@@ -13,6 +13,7 @@ use berth_replica::Input;
 use tracing::{debug, error, info, warn};
 
 use crate::inbox::{InboxMessage, InboxSender};
+use crate::service::policies::retirement_notice;
 use background::BackgroundThread;
 
 struct RoundRequest {
@@ -114,7 +115,14 @@ struct PolicyWorker {
 
 impl PolicyWorker {
     fn run(&mut self, requests: &Receiver<RoundRequest>) {
+        let mut artifact = String::new();
         while let Ok(RoundRequest { round, view }) = requests.recv() {
+            if artifact != view.state.rollout.stage.artifact {
+                artifact.clone_from(&view.state.rollout.stage.artifact);
+                if let Some(notice) = retirement_notice(&view.state.rollout, &artifact) {
+                    warn!(%artifact, "{notice}");
+                }
+            }
             let started = Instant::now();
             self.background.exchange(&mut self.planner, &view);
             let plan = self.plan(&view);

@@ -168,7 +168,9 @@ async fn change_policy(
 ) -> Result<(), String> {
     if let PolicyChange::Load(artifact) = &mut change {
         let file = std::mem::take(&mut artifact.file);
-        *artifact = policies::parse_artifact(file).map_err(|e| e.message)?;
+        *artifact = policies::admit_artifact(shared, file)
+            .await
+            .map_err(|e| e.message)?;
     }
     let request = Request::ChangePolicy {
         change,

@@ -133,6 +133,24 @@ impl ModelArtifact {
         }
     }
 
+    /// Tells the user which of the networks have no effect. Returns `None` if all are used.
+    pub fn retirement_notice(&self) -> Option<String> {
+        let names = Vec::from_iter(self.retired.keys().copied());
+        let subject = match names[..] {
+            [] => return None,
+            [name] => format!("{name} network is"),
+            _ => format!("{} networks are", names.join(" and ")),
+        };
+        let placer = if self.agent.is_some() {
+            "its agent"
+        } else {
+            "the rule"
+        };
+        Some(format!(
+            "the artifact's {subject} no longer used, and {placer} places jobs"
+        ))
+    }
+
     /// Returns each tensor's name, shape and values, in the order in which they are hashed.
     fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
         let mut networks = vec![(SIZING_PREFIX.to_owned(), &self.sizing)];
@@ -345,6 +363,15 @@ mod tests {
         let file = sample_artifact().to_bytes();
         assert_eq!(ModelArtifact::from_bytes(&file), Ok(sample_artifact()));
         assert_eq!(file, sample_artifact().to_bytes());
+    }
+
+    #[test]
+    fn notice_names_only_the_retired_networks() {
+        assert_eq!(ModelArtifact::untrained().retirement_notice(), None);
+        assert_eq!(
+            sample_artifact().retirement_notice().unwrap(),
+            "the artifact's order network is no longer used, and its agent places jobs"
+        );
     }
 
     #[test]

@@ -61,13 +61,16 @@ async fn catch_up(shared: &MasterContext) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// True if all masters support privileges. A follower that lags must not skip them, so it asks the leader.
-async fn supports_privileges(shared: &MasterContext) -> Result<bool, ApiError> {
-    if shared.cluster_version.load(Ordering::Relaxed) >= REQUESTS_SINCE {
+/// True if all masters support cluster version `version`. A follower may lag, so it asks the leader before it says no.
+pub(super) async fn supports_version(
+    shared: &MasterContext,
+    version: u32,
+) -> Result<bool, ApiError> {
+    if shared.cluster_version.load(Ordering::Relaxed) >= version {
         return Ok(true);
     }
     match shared.call(ApiRequest::Status).await? {
-        ApiResponse::Status(status) => Ok(status.cluster_version >= REQUESTS_SINCE),
+        ApiResponse::Status(status) => Ok(status.cluster_version >= version),
         other => Err(response_error(other)),
     }
 }
@@ -106,7 +109,7 @@ async fn authorize_and_submit(
     };
     let raises_priority = !is_admin
         && specs.iter().any(|spec| spec.priority > 0)
-        && supports_privileges(shared).await?;
+        && supports_version(shared, REQUESTS_SINCE).await?;
     for spec in specs {
         let authorization = JobAuthorization {
             groups: groups.clone(),
@@ -200,7 +203,7 @@ pub(super) async fn prepare_change(
     if !is_admin {
         run_update_hook(shared, job, change).await?;
     } else if let Some(privileged) = as_admin_change(change, owner_may_release)
-        && supports_privileges(shared).await?
+        && supports_version(shared, REQUESTS_SINCE).await?
     {
         *change = privileged;
     }

@@ -7,6 +7,8 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use berth_baselines::{by_name_with_files, by_name_with_workload};
 use berth_planner::policy::Policy;
+use berth_policy::learned::ModelArtifact;
+use berth_policy::options::PolicyOptions;
 use berth_policy::packing::TypicalWorkload;
 use berth_policy::{Fifo, PolicyNameError};
 use berth_types::{DEFAULT_QUEUE, GpuSharing};
@@ -218,6 +220,7 @@ impl PreparedWorkload {
 
         let trace = scale_arrivals(loaded.trace, options.load, options.first);
         let mut workload = Self::new(cluster, trace).for_policy(policy);
+        notes.extend(retirement_notice(policy));
         workload.notes = notes;
         workload.recorded_waits = WaitReport::recorded(&workload.config.trace, &loaded.waits_ms);
         workload.config.faults = faults;
@@ -335,6 +338,14 @@ impl PreparedWorkload {
 /// Creates a policy by name, reading any files that its settings refer to.
 pub fn policy_by_name(name: &str) -> Result<Box<dyn Policy>, PolicyNameError> {
     by_name_with_files(name, |path| std::fs::read(path))
+}
+
+/// Says which networks of `learned:artifact=FILE` are no longer used. Errors are reported when the policy is created.
+fn retirement_notice(policy: &str) -> Option<String> {
+    let (_, options) = PolicyOptions::parse(policy.rsplit('+').next()?).ok()?;
+    let mut options = options.with_file_reader(|path| std::fs::read(path));
+    let artifact = options.file("artifact", ModelArtifact::from_bytes).ok()?;
+    artifact?.retirement_notice()
 }
 
 fn periodic_rounds(interval: Duration) -> anyhow::Result<RoundSchedule> {

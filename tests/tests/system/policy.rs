@@ -82,6 +82,26 @@ async fn learned_policy_rolls_out_in_stages_and_rolls_back() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_weights_load_with_a_notice_about_retired_networks() {
+    let cluster = TestCluster::start(single_master(1)).await.unwrap();
+    let released = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../policy/tests/policy/released.safetensors"
+    );
+    for args in [
+        &["policy", "load", released][..],
+        &["policy", "list"],
+        &["policy", "show", "placement-8b22aa42"],
+    ] {
+        let output = run_ok(&cluster, args).await;
+        assert!(
+            output.contains("order and placement networks are no longer used"),
+            "{args:?}: {output}"
+        );
+    }
+}
+
 mod smoke {
     use super::*;
 
