@@ -453,6 +453,14 @@ impl TestCluster {
         nvml.play(scenario).context("cannot write a scenario")
     }
 
+    /// Starts one more node, and waits until it is ready.
+    pub async fn add_agent(&mut self) -> anyhow::Result<()> {
+        let index = self.agents.len();
+        self.prepare_agent(index)?;
+        self.start_agent(index)?;
+        self.wait_ready().await
+    }
+
     /// Starts a stopped agent.
     pub fn start_agent(&mut self, index: usize) -> anyhow::Result<()> {
         let agent = self.agents.get_mut(index).context("no such agent")?;

@@ -7,6 +7,8 @@ mod live;
 mod packing;
 mod rounds;
 
+#[path = "../../placement/tests/placement/agents.rs"]
+mod agents;
 // `scripts/*.txt` use berth-planner's script language. `policy NAME` selects the policy for the rounds.
 #[path = "../../../scheduler/planner/tests/planner/script.rs"]
 mod script;

@@ -5,7 +5,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use berth_policy::learned::{shipped, urgency};
+use berth_placement::AgentNetwork;
+use berth_placement::network::{HIDDEN_BIAS, OUTPUT_WEIGHT};
+use berth_policy::learned::shipped;
+use berth_proto::v1::JobState;
 use serde_json::Value;
 
 use super::support::{berth_json, poll};
@@ -14,6 +17,7 @@ use crate::client::TestClient;
 use crate::cluster::{ClusterOptions, TestCluster};
 use crate::config::{MasterSettings, configure};
 use crate::learned_order;
+use crate::spec::{self, JobSpecExt};
 
 /// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest
 /// jobs.
@@ -77,11 +81,13 @@ pub(super) async fn run(cluster: &mut TestCluster, _: &ScenarioOptions) -> Scena
 
     // The next leader must order jobs by what this one has learned.
     learned_order::wait_for_state_export().await;
-    cluster.kill_master(client.leader().await?);
+    let leader = client.leader().await?;
+    cluster.kill_master(leader);
     learned_order::verify_short_job_first(cluster, &client, GPUS).await?;
+    cluster.start_master(leader)?;
 
     // A candidate that does worse on the history must be dropped, and leave the live policy unchanged.
-    learned_order::run_sample_jobs(&client, HISTORY_JOBS / 2).await?;
+    run_jobs_beside_busy_gpu(cluster, &client).await?;
     let verdict = submit_harmful_candidate(cluster).await?;
     ensure!(verdict["wins"] == false, "{verdict}");
     let summary = verdict["summary"].as_str().unwrap_or_default();
@@ -121,22 +127,36 @@ async fn schedule_training(cluster: &mut TestCluster, delay: Duration) -> anyhow
     cluster.wait_ready().await
 }
 
-/// Evaluates a candidate whose weights put long jobs first.
+/// Adds a GPU, and keeps one busy during more sample jobs. On an idle cluster, no weights can make a job wait.
+async fn run_jobs_beside_busy_gpu(
+    cluster: &mut TestCluster,
+    client: &TestClient,
+) -> anyhow::Result<()> {
+    cluster.add_agent().await?;
+    let done = cluster.dir().join("samples-done");
+    let script = format!("until [ -e '{}' ]; do sleep 0.2; done", done.display());
+    let holder = client
+        .submit(&spec::shell("holder", &script).gpus(GPUS))
+        .await?;
+    client
+        .wait_state(holder, JobState::Running, TIMEOUT)
+        .await?;
+    learned_order::run_sample_jobs(client, HISTORY_JOBS).await?;
+    std::fs::write(done, "")?;
+    client
+        .wait_state(holder, JobState::Completed, TIMEOUT)
+        .await?;
+    Ok(())
+}
+
+/// Evaluates a candidate whose agent lets jobs wait whenever it may.
 async fn submit_harmful_candidate(cluster: &TestCluster) -> anyhow::Result<Value> {
     let mut artifact = shipped();
     artifact.card.version = "harmful".to_owned();
-    for (_, weights) in artifact.order.tensors_mut() {
-        weights.fill(0.0);
-    }
-    // For these jobs, the feature `size` is -1 and `mean` is at least -4. With these weights, the score spans its whole
-    // range over predicted runtimes of 1 to 30 s: after a short history, predictions are far above the true runtimes.
-    for (weight, name) in artifact.order.linear.iter_mut().zip(urgency::NAMES) {
-        *weight = match name {
-            "mean" => 2.5,
-            "size" => -8.0,
-            _ => 0.0,
-        };
-    }
+    // Every offer scores below 0, which is the score of waiting.
+    let agent = artifact.agent.insert(AgentNetwork::zeros());
+    agent.parameters[HIDDEN_BIAS.start] = 1.0;
+    agent.parameters[OUTPUT_WEIGHT.start] = -1.0;
     let file = cluster.dir().join("harmful.safetensors");
     std::fs::write(&file, artifact.to_bytes())?;
     let file = file.display().to_string();

@@ -92,3 +92,15 @@ fn slow_pair_is_separated_and_remembered_after_failover() {
     let other = harness.submit(shareable_job("first"));
     assert_eq!(harness.advance_minutes(1), [host.0, other.0]);
 }
+
+#[test]
+fn agent_may_decline_to_share_a_gpu() {
+    for (weight, running) in [(1.0, 2), (-1.0, 1)] {
+        let mut harness = with_history(&[("light", 30, 5)]);
+        harness.set_agent(linear_agent(0.0, &[("shares", weight)]));
+        harness.submit(shareable_job("light"));
+        harness.advance_minutes(0);
+        harness.submit(shareable_job("light"));
+        assert_eq!(harness.advance_minutes(1).len(), running);
+    }
+}

@@ -25,8 +25,10 @@ use berth_types::{
 };
 use proptest::prelude::*;
 
+use crate::agents::{EAGER, RELUCTANT, linear_agent, random_agent};
 use crate::lab::{self, START_MS, TestCluster, job};
 
+mod agent;
 mod elastic;
 mod gpu_sharing;
 mod liveness;

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use berth_placement::AgentNetwork;
 use berth_types::{NodeDrain, NodeId, QueueChange};
 
 use super::*;
@@ -50,6 +51,20 @@ impl LearnedHarness {
         self.policy.export_state(&mut updates);
         self.cluster.commit(Command::RecordNotes(updates));
         self.policy = crate::policy("learned");
+        self.policy.restore_state(&self.cluster.state.learned_state);
+    }
+
+    /// Fails over to a leader whose weights have only this agent.
+    pub(super) fn set_agent(&mut self, agent: AgentNetwork) {
+        self.change_leader();
+        let artifact = ModelArtifact {
+            agent: Some(agent),
+            ..ModelArtifact::untrained()
+        };
+        self.policy = Box::new(LearnedPolicy::from_artifact(
+            &artifact,
+            FamilyPriors::default(),
+        ));
         self.policy.restore_state(&self.cluster.state.learned_state);
     }
 
@@ -108,6 +123,29 @@ fn capacity_being_vacated_prevents_further_evictions() {
         let plan = harness.plan();
         assert_eq!(plan.stats.evictions, evictions);
         harness.cluster.apply_plan(plan);
+    }
+}
+
+#[test]
+fn agent_may_decline_a_preemption_for_speed_but_not_for_priority() {
+    for (bias, priority, preempts) in [
+        (EAGER, 0, true),
+        (RELUCTANT, 0, false),
+        (RELUCTANT, 1, true),
+    ] {
+        let (mut harness, long) = LearnedHarness::with_long_job(&[1]);
+        harness.set_agent(linear_agent(bias, &[]));
+        harness.cluster.checkpoint(long);
+        let brief = harness.submit(JobSpec {
+            priority,
+            ..timed_job(1, 60)
+        });
+        let expected = if preempts { brief } else { long };
+        assert_eq!(
+            harness.advance_minutes(10),
+            [expected.0],
+            "{bias}, {priority}"
+        );
     }
 }
 

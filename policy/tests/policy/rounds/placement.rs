@@ -33,7 +33,7 @@ pub(super) struct FirstPlacement {
     /// The node's index in `with_nodes`.
     pub(super) node: u32,
     pub(super) gpu: u16,
-    reason: String,
+    pub(super) reason: String,
 }
 
 /// `nodes` holds `(GPU model, GiB per GPU, GPU count)` for `n0`, `n1`, and so on.
@@ -88,7 +88,7 @@ pub(super) fn placement_of(harness: &LearnedHarness, job: JobId) -> FirstPlaceme
 }
 
 /// Returns where a job would be placed now, by starting and cancelling it.
-fn probe(harness: &mut LearnedHarness, spec: JobSpec) -> FirstPlacement {
+pub(super) fn probe(harness: &mut LearnedHarness, spec: JobSpec) -> FirstPlacement {
     let job = start(harness, spec);
     let placed = placement_of(harness, job);
     harness.cluster.fail(job);
@@ -224,7 +224,7 @@ fn step_rates_overrule_the_data_sheet() {
     assert_eq!(probe(&mut harness, user_job("ann", "loader")).node, 1);
 }
 
-fn report_peak_memory(harness: &mut LearnedHarness, job: JobId, gib: u64) {
+pub(super) fn report_peak_memory(harness: &mut LearnedHarness, job: JobId, gib: u64) {
     let usage = MeasuredUsage {
         sampled_ms: HOUR_MS,
         busy_ms: HOUR_MS,
@@ -397,15 +397,11 @@ fn job_does_not_wait_for_a_fast_gpu_ahead_of_a_lower_priority() {
 }
 
 #[test]
-fn idle_cluster_uses_fast_gpus_whatever_the_weights() {
-    for weight in [-9.0, 9.0] {
+fn idle_upgraded_cluster_uses_fast_gpus_whatever_the_weights() {
+    let contrary = [EAGER, RELUCTANT].map(|bias| linear_agent(bias, &[("speed", -9.0)]));
+    for agent in (0..4).map(random_agent).chain(contrary) {
         let mut harness = with_nodes(&[("t4", 80, 4), ("h100", 80, 8)]);
-        let mut artifact = ModelArtifact::untrained();
-        artifact.placement.linear.fill(weight);
-        harness.policy = Box::new(LearnedPolicy::from_artifact(
-            &artifact,
-            FamilyPriors::default(),
-        ));
+        harness.set_agent(agent);
         for _ in 0..4 {
             let job = start(&mut harness, job_of_hours(1, "train"));
             assert_eq!(placement_of(&harness, job).node, 1);
@@ -414,16 +410,11 @@ fn idle_cluster_uses_fast_gpus_whatever_the_weights() {
 }
 
 #[test]
-fn network_decides_on_a_busy_cluster() {
+fn agent_decides_on_a_busy_cluster() {
     for (weight, node) in [(-9.0, 0), (9.0, 1)] {
         let mut harness = with_nodes(&[("a100", 80, 8), ("h100", 80, 8)]);
-        let mut artifact = ModelArtifact::untrained();
-        // Feature 0 is the placement's speed.
-        artifact.placement.linear[0] = weight;
-        harness.policy = Box::new(LearnedPolicy::from_artifact(
-            &artifact,
-            FamilyPriors::default(),
-        ));
+        harness.cluster.state.initial_version = RELEASE_0_5;
+        harness.set_agent(linear_agent(EAGER, &[("speed", weight)]));
         start(&mut harness, on_model("h100", job(6, 1_000)));
         assert_eq!(probe(&mut harness, job_of_hours(1, "train")).node, node);
     }

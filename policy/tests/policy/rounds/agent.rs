@@ -1,0 +1,239 @@
+//! Tests of what the placement agent can and cannot make the planner do, with hand-made weights.
+
+use berth_placement::AgentNetwork;
+use berth_planner::policy::FallbackReason;
+use berth_policy::PolicyGuard;
+use berth_scaling::network::{ScalerNetwork, TENSOR_PREFIX};
+use berth_state::command::PolicyCommand;
+use berth_types::cluster_version::RELEASE_0_5;
+use berth_types::{CanaryScope, NodeId, PolicyArtifact, PolicyChange, PolicyMode};
+
+use super::order::{LearnedHarness, user_job};
+use super::placement::{
+    is_placed, job_of_hours, on_model, placement_of, probe, report_peak_memory, start, with_nodes,
+};
+use super::*;
+
+/// Weights from before the agent, with a sizing, an order and a placement network.
+const RELEASED: &[u8] = include_bytes!("../released.safetensors");
+const RULE: &str = "learned:weights=no";
+/// Node indexes in `mixed_cluster`.
+const SLOW: u32 = 0;
+const FAST: u32 = 1;
+
+/// Returns a new cluster under the rule, with `gpus` GPUs of a slow model and as many H100s.
+fn mixed_cluster(slow_model: &str, gpus: u16) -> LearnedHarness {
+    let mut harness = with_nodes(&[(slow_model, 80, gpus), ("h100", 80, gpus)]);
+    harness.cluster.state.initial_version = RELEASE_0_5;
+    harness.policy = crate::policy(RULE);
+    harness
+}
+
+fn occupy_fast_gpu(harness: &mut LearnedHarness) -> JobId {
+    start(harness, on_model("h100", job_of_hours(1, "holder")))
+}
+
+fn prefers_slow_gpus() -> AgentNetwork {
+    linear_agent(EAGER, &[("speed", -9.0)])
+}
+
+fn file_with(agent: AgentNetwork) -> Vec<u8> {
+    let mut artifact = ModelArtifact::untrained();
+    artifact.agent = Some(agent);
+    artifact.to_bytes()
+}
+
+/// Runs the weights in `file` under the guard, which falls back to the rule.
+fn roll_out(harness: &mut LearnedHarness, file: Vec<u8>, mode: PolicyMode) {
+    let artifact = PolicyArtifact {
+        version: "ours".into(),
+        file,
+        ..PolicyArtifact::default()
+    };
+    for change in [
+        PolicyChange::Load(artifact),
+        PolicyChange::Promote("ours".into()),
+        PolicyChange::Mode(mode),
+    ] {
+        harness.cluster.commit(Command::ChangePolicy(PolicyCommand {
+            change,
+            reason: String::new(),
+            user: "ann".into(),
+        }));
+    }
+    assert_eq!(harness.cluster.state.rollout.stage.artifact, "ours");
+    harness.policy = Box::new(PolicyGuard::without_deadline(crate::policy(RULE)));
+}
+
+#[test]
+fn agent_starts_a_job_on_a_model_that_the_rule_avoids() {
+    let mut harness = mixed_cluster("t4", 1);
+    occupy_fast_gpu(&mut harness);
+    let long = start(&mut harness, job_of_hours(48, "long"));
+    assert!(!is_placed(&harness, long));
+    harness.set_agent(linear_agent(-0.5, &[("rule_too_slow", 1.0)]));
+    harness.advance_minutes(0);
+    assert_eq!(placement_of(&harness, long).node, SLOW);
+}
+
+#[test]
+fn agent_waits_for_a_faster_model_with_a_reservation_and_a_reason() {
+    let mut harness = mixed_cluster("t4", 1);
+    let holder = occupy_fast_gpu(&mut harness);
+    let brief = harness.submit(timed_job(1, 60));
+    assert_eq!(
+        started_jobs(&harness.plan()),
+        [brief.0],
+        "the rule would not wait"
+    );
+
+    harness.set_agent(linear_agent(RELUCTANT, &[]));
+    let plan = harness.plan();
+    assert!(
+        plan.bundles.is_empty() && plan.wake_ms.is_some(),
+        "{plan:?}"
+    );
+    let reason = &plan.wait_reasons[&brief].text;
+    assert!(reason.contains("waits for faster GPUs than t4"), "{reason}");
+    let reservation = plan.reservation.expect("the job keeps its place");
+    assert_eq!(reservation.job, brief);
+    assert_eq!(reservation.waits_for, [holder]);
+}
+
+#[test]
+fn agent_cannot_wait_for_a_faster_model_for_ever() {
+    let mut harness = mixed_cluster("t4", 1);
+    harness.set_agent(linear_agent(RELUCTANT, &[]));
+    occupy_fast_gpu(&mut harness);
+    let brief = start(&mut harness, timed_job(1, 60));
+    assert!(!is_placed(&harness, brief));
+    harness.advance_minutes(10 * 24 * 60);
+    assert_eq!(placement_of(&harness, brief).node, SLOW);
+}
+
+#[test]
+fn placement_reason_names_the_agent_only_where_it_departs_from_the_rule() {
+    for (weight, node) in [(-1.0, SLOW), (1.0, FAST)] {
+        let mut harness = mixed_cluster("t4", 1);
+        harness.set_agent(linear_agent(EAGER, &[("rule_choice", weight)]));
+        let placed = probe(&mut harness, job_of_hours(1, "train"));
+        assert_eq!(placed.node, node);
+        let reason = placed.reason;
+        assert_eq!(
+            reason.contains("chosen by the placement agent"),
+            node == SLOW,
+            "{reason}"
+        );
+    }
+}
+
+#[test]
+fn no_weights_risk_a_time_limit_on_a_slower_model() {
+    for (time_limit_ms, node) in [(0, SLOW), (7_200_000, FAST)] {
+        let mut harness = mixed_cluster("t4", 1);
+        harness.set_agent(prefers_slow_gpus());
+        let spec = JobSpec {
+            time_limit_ms,
+            ..job_of_hours(1, "train")
+        };
+        assert_eq!(probe(&mut harness, spec).node, node);
+    }
+}
+
+#[test]
+fn no_weights_start_a_job_on_too_little_memory() {
+    let mut harness = with_nodes(&[("a100", 24, 1), ("t4", 48, 1)]);
+    harness.cluster.state.initial_version = RELEASE_0_5;
+    harness.set_agent(linear_agent(EAGER, &[("speed", 9.0)]));
+    let first = start(&mut harness, on_model("t4", user_job("ann", "train")));
+    report_peak_memory(&mut harness, first, 30);
+    harness.advance_minutes(60);
+    harness.cluster.end(first);
+    assert_eq!(probe(&mut harness, user_job("ann", "train")).node, 1);
+
+    start(&mut harness, on_model("t4", job_of_hours(1, "holder")));
+    let job = start(&mut harness, user_job("ann", "train"));
+    assert!(!is_placed(&harness, job));
+}
+
+#[test]
+fn canary_agent_places_only_its_own_jobs() {
+    // An A100 is fast enough for the guard to accept it.
+    let mut harness = mixed_cluster("a100", 2);
+    let mode = PolicyMode::Canary(CanaryScope::Queue("trial".into()));
+    roll_out(&mut harness, file_with(prefers_slow_gpus()), mode);
+    let jobs = ["trial", "default"].map(|queue| {
+        harness.submit(JobSpec {
+            queue: queue.into(),
+            ..timed_job(1, 60)
+        })
+    });
+    harness.advance_minutes(0);
+    assert_eq!(
+        jobs.map(|job| placement_of(&harness, job).node),
+        [SLOW, FAST]
+    );
+}
+
+#[test]
+fn guard_overrules_and_demotes_a_harmful_agent() {
+    for (agent, fallback) in [
+        (prefers_slow_gpus(), FallbackReason::Regret),
+        (linear_agent(f32::NAN, &[]), FallbackReason::NotFinite),
+    ] {
+        let mut harness = mixed_cluster("t4", 1);
+        roll_out(&mut harness, file_with(agent), PolicyMode::Live);
+        harness.submit(job_of_hours(48, "long"));
+        // The guard demotes a policy after five fallbacks.
+        for round in 1..=5 {
+            harness.cluster.now_ms += 120_000;
+            let plan = harness.plan();
+            assert_eq!(
+                plan.bundles[0].starts[0].placements[0].node,
+                NodeId(FAST + 1)
+            );
+            let verdict = plan.verdict.expect("a check is due");
+            assert_eq!(verdict.fallback, Some(fallback));
+            assert_eq!(verdict.demotion.is_some(), round == 5);
+        }
+    }
+}
+
+#[test]
+fn released_weights_keep_their_hash_and_their_sizing_network() {
+    let artifact = ModelArtifact::from_bytes(RELEASED).unwrap();
+    assert!(artifact.weights_hash().starts_with("8b22aa42"));
+    assert_eq!(
+        artifact.retirement_notice().unwrap(),
+        "the artifact's order and placement networks are no longer used, and the rule places jobs"
+    );
+    let mut policy =
+        LearnedPolicy::from_artifact(&ModelArtifact::untrained(), FamilyPriors::default());
+    policy.placement.agent = Some(Arc::new(prefers_slow_gpus()));
+    policy.set_weights(&artifact);
+    assert!(!policy.sizing_network().is_zero());
+    assert!(policy.placement.agent.is_none());
+}
+
+#[test]
+fn scaling_network_is_read_beside_retired_networks() {
+    let scaler = ScalerNetwork::shipped();
+    let mut artifact = ModelArtifact::from_bytes(RELEASED).unwrap();
+    artifact
+        .scalers
+        .insert("ann/chat".into(), scaler.0.to_vec());
+    let file = artifact.to_bytes();
+    assert_eq!(ModelArtifact::from_bytes(&file), Ok(artifact));
+    let name = format!("{TENSOR_PREFIX}ann/chat");
+    assert_eq!(ScalerNetwork::from_safetensors(&file, &name), Some(scaler));
+}
+
+#[test]
+fn guard_accepts_released_weights() {
+    let mut harness = mixed_cluster("t4", 1);
+    roll_out(&mut harness, RELEASED.to_vec(), PolicyMode::Live);
+    let job = harness.submit(job_of_hours(1, "train"));
+    let plan = harness.plan();
+    assert_eq!(started_jobs(&plan), [job.0]);
+    assert_eq!(plan.verdict.expect("a check is due").fallback, None);
+}
