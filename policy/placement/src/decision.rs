@@ -8,7 +8,7 @@ const MAX_YIELD_S: f64 = 2.0 * HOUR_S;
 const MIN_YIELD_LOAD: f64 = 0.5;
 /// A job waits for better GPUs for at most `MAX_YIELD_S` plus this multiple of its mean runtime, unless the rule finds
 /// every offer too slow.
-const MAX_WAIT_RUNTIMES: f64 = 4.0;
+const MAX_WAIT_RUNTIMES: f64 = 2.0;
 
 /// One job, the ways in which it could start now, and the state of the cluster.
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@ use crate::critic::{self, Critic, UNITS};
 use crate::rollout::{PolicySample, ValueSample};
 
 /// Beyond about this error, the value loss grows linearly.
-pub const HUBER_DELTA: f32 = 3.0;
+pub const HUBER_DELTA: f32 = 1.0;
 
 /// The gradient of a sum of losses, in the layout of the network's parameters.
 #[derive(Clone, Debug)]

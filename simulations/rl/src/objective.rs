@@ -8,6 +8,8 @@ const SLOWDOWN_FLOOR_S: f64 = 600.0;
 const LONG_COMPLETION_S: f64 = 2.0 * DAY_S;
 const LONG_WAIT_S: f64 = 12.0 * HOUR_S;
 const TAIL_WEIGHT: f64 = 1.0;
+/// A long wait weighs more the longer it is, up to this.
+const MAX_WAIT_WEIGHT: f64 = 4.0;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Objective {
@@ -29,7 +31,9 @@ impl Objective {
 
     /// Returns a job's part of the cost, in seconds.
     pub fn job_cost(self, runtime_s: f64, wait_s: f64, completion_s: f64) -> f64 {
-        let tail_s = (completion_s - LONG_COMPLETION_S).max(0.0) + (wait_s - LONG_WAIT_S).max(0.0);
+        let long_wait_s = (wait_s - LONG_WAIT_S).max(0.0);
+        let tail_s = (completion_s - LONG_COMPLETION_S).max(0.0)
+            + long_wait_s * (1.0 + long_wait_s / LONG_WAIT_S).min(MAX_WAIT_WEIGHT);
         let weight = self.weight(runtime_s);
         weight * completion_s + weight.sqrt() * TAIL_WEIGHT * tail_s
     }

@@ -14,6 +14,7 @@ use crate::rollout::{PolicySample, Rollouts, Sampler};
 use crate::{Episode, LeanConfig};
 
 const INITIAL_SD: f64 = 0.15;
+const VALUE_BATCH: usize = 256;
 const CLONING_BATCH: usize = 256;
 const CLONING_STEPS: usize = 1_500;
 const CLONING_RATE: f32 = 0.02;
@@ -36,6 +37,9 @@ pub struct Hyperparameters {
     pub ent_coef: f32,
     /// The cost of an action that the rule would not take, so that the agent departs from it only for a gain.
     pub rule_coef: f32,
+    /// The reward for measuring speeds, per unit of variance and of the episode's total runtime. It stands for the jobs
+    /// that would come after the episode's end.
+    pub information_coef: f64,
     /// As a multiple of the median norm so far.
     pub max_grad_norm: f32,
     /// Advantages saturate at this.
@@ -59,16 +63,17 @@ impl Default for Hyperparameters {
             num_iterations: 1_000,
             num_envs: 8,
             update_epochs: 1,
-            learning_rate: 0.004,
-            critic_learning_rate: 0.004,
+            learning_rate: 0.008,
+            critic_learning_rate: 0.002,
             clip_coef: 0.5,
-            ent_coef: 0.0,
-            rule_coef: 0.0,
+            ent_coef: 0.001,
+            rule_coef: 0.0002,
+            information_coef: 1.0,
             max_grad_norm: 1.0,
-            max_advantage: 2.0,
-            gae_hours: 0.25,
+            max_advantage: 0.5,
+            gae_hours: 0.15,
             value_hours: 12.0,
-            pair_slots: 200.0,
+            pair_slots: 300.0,
             warmup_iterations: 25,
             cloning_episodes: 64,
             cloning_weight_decay: 0.05,
@@ -275,12 +280,13 @@ impl Trainer {
         let mut squared_errors = 0.0;
         let mut squared_targets = 0.0;
         let mut count = 0;
-        for samples in batch
-            .iter()
-            .map(|rollouts| &rollouts.value)
-            .filter(|samples| !samples.is_empty())
-        {
-            let gradient = backend.value_gradient(&self.critic, samples);
+        // Each minibatch draws on all episodes, since the slots of one are much alike.
+        let all = Vec::from_iter(batch.iter().flat_map(|rollouts| &rollouts.value));
+        let minibatches = all.len().div_ceil(VALUE_BATCH);
+        for first in 0..minibatches {
+            let samples =
+                Vec::from_iter(all[first..].iter().step_by(minibatches).copied().cloned());
+            let gradient = backend.value_gradient(&self.critic, &samples);
             self.critic_optimiser.step(
                 &mut self.critic.parameters,
                 &gradient.slopes,

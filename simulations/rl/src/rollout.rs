@@ -14,9 +14,9 @@ use crate::ppo::Hyperparameters;
 use crate::{DAY_S, Episode, HOUR_S, LeanCluster, LeanConfig};
 
 /// A slot ends after this many submissions, within these bounds.
-const SLOT_JOBS: usize = 16;
+const SLOT_JOBS: usize = 5;
 const MIN_SLOT_S: f64 = 60.0;
-const MAX_SLOT_S: f64 = HOUR_S;
+const MAX_SLOT_S: f64 = 1_800.0;
 /// Beyond about this many slots, they get longer instead of more numerous.
 const MAX_TIMED_SLOTS: f64 = 4_000.0;
 /// Slots continue for this long after the last submission.
@@ -24,7 +24,7 @@ const DRAIN_S: f64 = DAY_S;
 /// Costs are measured in this share of the episode's total runtime.
 const COST_UNIT: f64 = 0.015;
 /// Neighbouring slots are much alike, so the critic learns from only one in this many.
-const VALUE_STRIDE: usize = 3;
+const VALUE_STRIDE: usize = 2;
 /// An action that was less surprising than this is kept only by chance, and then weighs more. Its gradient is tiny.
 const MIN_SURPRISE: f32 = 0.2;
 
@@ -109,9 +109,13 @@ impl Sampler<'_> {
                 .map(|cluster| foresight.describe(cluster, index, until_s));
             let next_value =
                 self.critic.value(&next_inputs[0]) - self.critic.value(&next_inputs[1]);
-            let next_cost = ((clusters[0].committed_cost(until_s)
-                - clusters[1].committed_cost(until_s))
-                / unit_s) as f32;
+            let [first_cost, second_cost] = clusters.each_ref().map(|cluster| {
+                cluster.committed_cost(until_s)
+                    + self.parameters.information_coef
+                        * runtime_s
+                        * foresight.speed_uncertainty(cluster)
+            });
+            let next_cost = ((first_cost - second_cost) / unit_s) as f32;
             let is_last_of_pair = self.rng.uniform() * self.parameters.pair_slots < 1.0;
             slots.push(Slot {
                 inputs,

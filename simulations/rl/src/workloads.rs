@@ -51,7 +51,8 @@ pub fn generated(number: u64) -> SimSettings {
     let gpus = cluster.nodes.len() as u32 * node_gpus;
     let mut jobs = draw_jobs(number, gpus, rng);
     // Jobs run faster than recorded where they can choose a model, so mixed clusters take more.
-    let load = if rng.index(8) == 0 {
+    // A few long jobs are enough to overload a small cluster.
+    let load = if rng.index(12) == 0 || gpus < 48 {
         between(0.1, 0.6, rng)
     } else if fleet.len() > 1 {
         between(0.55, 0.95, rng)

@@ -45,6 +45,8 @@ pub(crate) struct Foresight<'e> {
 struct FamilyFuture {
     /// The family's true log speeds.
     log_speeds: Vec<f64>,
+    /// All of its jobs, past and future.
+    jobs: f64,
     work_s: f64,
     gpu_s: f64,
 }
@@ -88,6 +90,7 @@ impl<'e> Foresight<'e> {
             if family.log_speeds.is_empty() {
                 family.log_speeds = job.speeds.iter().map(|speed| speed.ln()).collect();
             }
+            family.jobs += 1.0;
             family.work_s += job.work_s;
             family.gpu_s += job.gpus * job.work_s;
         }
@@ -128,6 +131,22 @@ impl<'e> Foresight<'e> {
         let mut input = [0.0; INPUTS];
         input.copy_from_slice(&parts.concat());
         input
+    }
+
+    /// Returns the variance of a log speed estimate, averaged over all jobs of the episode and all models.
+    pub(crate) fn speed_uncertainty(&self, cluster: &LeanCluster<'_>) -> f64 {
+        let by_family =
+            self.families
+                .iter()
+                .zip(&cluster.speeds.estimates)
+                .map(|(family, estimates)| {
+                    family.jobs
+                        * estimates
+                            .iter()
+                            .map(|speed| speed.log_sd.powi(2))
+                            .sum::<f64>()
+                });
+        by_family.sum::<f64>() / (self.episode.jobs.len() * self.tiers.len()) as f64
     }
 
     /// Returns, for each tier and period, the share of the cluster's GPUs that is taken, and then that on busy nodes.
@@ -217,7 +236,7 @@ impl<'e> Foresight<'e> {
                     overtaken * work,
                     f64::from(job.spans_nodes) * work,
                     0.2 * f64::from(waited_days + days / job.best_speed > 2.0),
-                    0.1 * waited_days.min(0.5),
+                    0.3 * waited_days.min(1.5).powi(2),
                     gpus * pending.outlook.mean_s / (200.0 * DAY_S),
                     0.1 * f64::from(pending.history.first_start_s.is_some()),
                 ],

@@ -8,7 +8,7 @@ use super::jobs::{Outlook, PendingJob, RunningJob};
 use crate::seconds;
 
 /// A job's step rate is known in the first round that comes this long after its start.
-const FIRST_REPORT_S: f64 = 120.0;
+const FIRST_REPORT_S: f64 = 160.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StopCause {

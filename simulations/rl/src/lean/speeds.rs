@@ -10,7 +10,7 @@ use super::jobs::RunningJob;
 use crate::Episode;
 
 /// A job that has run this long has been seen by enough rounds to be measured, even if nothing else has happened.
-const SURELY_MEASURED_S: f64 = 400.0;
+const SURELY_MEASURED_S: f64 = 600.0;
 /// After this many runs of a family on a model, only one in `THINNING` is measured, since they add little.
 const SETTLED_RUNS: f64 = 30.0;
 const THINNING: usize = 8;

@@ -65,6 +65,10 @@ pub struct AgentOptions {
     #[arg(long, value_name = "X", default_value_t = Hyperparameters::default().rule_coef)]
     #[arg(value_parser = non_negative::<f32>)]
     pub rule_coef: f32,
+    /// Reward for measuring job families' speeds.
+    #[arg(long, value_name = "X", default_value_t = Hyperparameters::default().information_coef)]
+    #[arg(value_parser = non_negative::<f64>)]
+    pub information_coef: f64,
     /// Clip gradients at this multiple of their median norm.
     #[arg(long, value_name = "X", default_value_t = Hyperparameters::default().max_grad_norm)]
     #[arg(value_parser = positive::<f32>)]
@@ -132,6 +136,7 @@ impl AgentOptions {
             clip_coef: self.clip_coef,
             ent_coef: self.ent_coef,
             rule_coef: self.rule_coef,
+            information_coef: self.information_coef,
             max_grad_norm: self.max_grad_norm,
             max_advantage: self.max_advantage,
             gae_hours: self.gae_hours,
@@ -154,6 +159,7 @@ impl AgentOptions {
             format!("--clip-coef {}", self.clip_coef),
             format!("--ent-coef {}", self.ent_coef),
             format!("--rule-coef {}", self.rule_coef),
+            format!("--information-coef {}", self.information_coef),
             format!("--max-grad-norm {}", self.max_grad_norm),
             format!("--max-advantage {}", self.max_advantage),
             format!("--gae-hours {}", self.gae_hours),
