@@ -4,10 +4,8 @@ use crate::{ArrivalRates, HOUR_S, ModelSet};
 
 /// A job that has waited this long no longer lets others go first.
 const MAX_YIELD_S: f64 = 2.0 * HOUR_S;
-/// Below this load, other pending jobs probably wait for something else than GPUs.
-const MIN_YIELD_LOAD: f64 = 0.5;
-/// A job waits for better GPUs for at most `MAX_YIELD_S` plus this multiple of its mean runtime, unless the rule finds
-/// every offer too slow.
+/// A job waits for better GPUs for at most `MAX_YIELD_S` plus this multiple of its mean runtime, and only if
+/// the wait is predicted to be about as short. Neither applies if the rule finds every offer too slow.
 const MAX_WAIT_RUNTIMES: f64 = 2.0;
 
 /// One job, the ways in which it could start now, and the state of the cluster.
@@ -216,15 +214,10 @@ impl Decision {
 
     /// Returns the models that the job could wait for, and that are faster than every offer.
     pub fn faster_than_offers(&self) -> ModelSet {
-        let offered = self
-            .offers
-            .iter()
-            .map(|offer| self.speed_on(offer.models).log);
-        self.faster_models(offered.fold(f64::MIN, f64::max))
+        self.faster_models(self.best_offered_log_speed())
     }
 
-    /// True if the guarantees allow waiting, and somebody could gain from it. So no weights can keep a job from the
-    /// best GPUs of an idle cluster.
+    /// True if the guarantees allow waiting, and somebody could gain from it.
     pub fn may_wait(&self) -> bool {
         let mut free = self
             .offers
@@ -238,22 +231,40 @@ impl Decision {
             return false;
         }
         let job = &self.job;
-        let is_patient = job.waited_s < MAX_YIELD_S + MAX_WAIT_RUNTIMES * job.mean_remaining_s;
-        if free
-            .clone()
-            .all(|offer| offer.models.overlaps(job.slow_models))
-            || (is_patient && !self.awaited_models().is_empty())
-        {
+        if free.all(|offer| offer.models.overlaps(job.slow_models)) {
             return true;
         }
-        let free_gpus: f64 = self.models.iter().map(|model| model.free).sum();
-        let is_contended =
-            self.load.pending_gpus > free_gpus && self.load.allocated >= MIN_YIELD_LOAD;
-        let may_yield = is_contended && job.waited_s < MAX_YIELD_S;
-        let may_await_health = is_patient && free.all(|offer| offer.speed_factor < 1.0);
-        self.permit == WaitPermit::Any
-            && self.load.allocated > 0.0
-            && (may_yield || may_await_health)
+        let max_wait_s =
+            |speed: f64| MAX_YIELD_S + MAX_WAIT_RUNTIMES * job.mean_remaining_s / speed;
+        let is_patient = job.waited_s < max_wait_s(1.0);
+        let awaited = self.awaited_models();
+        if !awaited.is_empty() {
+            return is_patient
+                && self.wait_s(awaited, 0.0)
+                    < max_wait_s(self.best_offered_log_speed().exp().min(1.0));
+        }
+        let could_pay_off = if self.is_wait_a_yield() {
+            let free_gpus: f64 = self.models.iter().map(|model| model.free).sum();
+            self.load.pending_gpus > free_gpus && job.waited_s < MAX_YIELD_S
+        } else {
+            is_patient && self.load.allocated > 0.0
+        };
+        self.permit == WaitPermit::Any && could_pay_off
+    }
+
+    /// True if no better GPUs could come. Waiting then only lets the round's other jobs go first, and the job still
+    /// starts if they leave room. So no weights can leave the best GPUs idle.
+    pub fn is_wait_a_yield(&self) -> bool {
+        self.awaited_models().is_empty()
+            && self.offers.iter().any(|offer| offer.speed_factor == 1.0)
+    }
+
+    fn best_offered_log_speed(&self) -> f64 {
+        let offered = self
+            .offers
+            .iter()
+            .map(|offer| self.speed_on(offer.models).log);
+        offered.fold(f64::MIN, f64::max)
     }
 
     /// Estimates the wait for GPUs of `models`. A gang needs all of its GPUs at once, and a long wait so far predicts

@@ -14,7 +14,9 @@ mod preemption;
 mod round;
 mod speeds;
 
-use berth_placement::{AgentNetwork, ArrivalTracker, Decision, Observation, PlacementRule};
+use berth_placement::{
+    AgentNetwork, ArrivalTracker, Decision, Observation, OfferKind, PlacementRule,
+};
 use berth_policy::learned::fifo_wait::FifoWaitEstimator;
 
 use crate::{Episode, Objective, millis};
@@ -124,6 +126,11 @@ impl<'e> LeanCluster<'e> {
             self.apply_events();
             self.begin_round();
         }
+    }
+
+    /// True if the current decision is not about which GPUs the job gets, but only about who goes first.
+    pub(crate) fn decides_only_order(&self) -> bool {
+        matches!(&self.decision.offers[..], [only] if only.kind != OfferKind::Free || self.decision.is_wait_a_yield())
     }
 
     pub fn now_s(&self) -> f64 {

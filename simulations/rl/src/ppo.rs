@@ -60,15 +60,15 @@ pub struct Hyperparameters {
 impl Default for Hyperparameters {
     fn default() -> Self {
         Self {
-            num_iterations: 1_000,
+            num_iterations: 600,
             num_envs: 8,
             update_epochs: 1,
             learning_rate: 0.008,
             critic_learning_rate: 0.002,
             clip_coef: 0.5,
-            ent_coef: 0.001,
-            rule_coef: 0.0002,
-            information_coef: 1.0,
+            ent_coef: 0.0015,
+            rule_coef: 0.0005,
+            information_coef: 2.5,
             max_grad_norm: 1.0,
             max_advantage: 0.5,
             gae_hours: 0.15,

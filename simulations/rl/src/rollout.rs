@@ -25,6 +25,8 @@ const DRAIN_S: f64 = DAY_S;
 const COST_UNIT: f64 = 0.015;
 /// Neighbouring slots are much alike, so the critic learns from only one in this many.
 const VALUE_STRIDE: usize = 2;
+/// Departing from the rule's order rarely gains much, and surprises users, so it costs this multiple of `rule_coef`.
+const ORDER_DEPARTURE_COST: f32 = 10.0;
 /// An action that was less surprising than this is kept only by chance, and then weighs more. Its gradient is tiny.
 const MIN_SURPRISE: f32 = 0.2;
 
@@ -159,6 +161,11 @@ impl Sampler<'_> {
                 }
                 left -= probability;
             }
+            let departure_cost = if cluster.decides_only_order() {
+                ORDER_DEPARTURE_COST
+            } else {
+                1.0
+            };
             cluster.act(&observation, action);
             self.rollouts.decisions += 1;
             self.rollouts.entropy += f64::from(entropy);
@@ -173,7 +180,7 @@ impl Sampler<'_> {
                 } = *self.parameters;
                 // As a reward, surprise has the same expected gradient as the usual entropy bonus.
                 let advantage = ent_coef * (-logprob - entropy)
-                    - rule_coef * f32::from(action != observation.rule_action);
+                    - rule_coef * departure_cost * f32::from(action != observation.rule_action);
                 self.rollouts.policy.push(PolicySample {
                     observation,
                     action,

@@ -34,7 +34,7 @@ impl LeanCluster<'_> {
             may_probe: episode.may_probe && pending.history.first_start_s.is_none(),
             slow_models: pending.slow_models,
             queued_ahead_gpus: pending.queued_ahead_gpus,
-            declined_ahead_gpus: self.round.yielded_gpus,
+            declined_ahead_gpus: self.round.awaiting_health_gpus,
         };
         self.decision.permit =
             if !pending.may_avoid_models(now_s) || self.round.declined >= 2 * MAX_DECLINED {

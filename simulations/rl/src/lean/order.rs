@@ -59,6 +59,8 @@ enum Precedence {
 pub(super) struct QueueEntry {
     /// Index into the pending jobs.
     pub(super) index: usize,
+    /// True once the job has let the round's other jobs go first.
+    pub(super) has_yielded: bool,
     tier: RankTier,
     /// Within the tier, higher goes first.
     rank: i64,
@@ -95,6 +97,7 @@ impl LeanCluster<'_> {
             };
             self.round.queue.push(QueueEntry {
                 index,
+                has_yielded: false,
                 tier,
                 rank: (KEY_SCALE * rank) as i64,
                 precedence: Precedence::Expedited,

@@ -3,7 +3,7 @@
 //! Masters ask about a waiting job in every round. Here it is asked again only when better GPUs are free or some time
 //! has passed, since an exploring policy would otherwise be certain to start it sooner or later.
 
-use berth_placement::{Action, ClusterLoad, ModelSet, Observation, OfferKind};
+use berth_placement::{Action, ClusterLoad, ModelSet, Observation, OfferKind, WaitPermit};
 use berth_planner::MAX_DECLINED;
 
 use super::LeanCluster;
@@ -13,9 +13,9 @@ use super::gpus::Placement;
 use super::order::QueueEntry;
 use super::preemption::Victim;
 
-/// Intervals at which a job is reconsidered: if it waits for a faster model, and if it has let others go first.
+/// Intervals at which a job is reconsidered: if it waits for a faster model, and if for healthy GPUs.
 const RECONSIDER_MODELS_S: f64 = 900.0;
-const RECONSIDER_YIELD_S: f64 = 150.0;
+const RECONSIDER_HEALTH_S: f64 = 150.0;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct LeanRound {
@@ -32,7 +32,7 @@ pub(super) struct LeanRound {
     pub(super) failed_preemptions: Vec<(usize, u32, u32, ModelSet)>,
     /// The number of jobs that wait although they fit.
     pub(super) declined: usize,
-    pub(super) yielded_gpus: f64,
+    pub(super) awaiting_health_gpus: f64,
     has_starts: bool,
     /// The placement of each offer of the current decision.
     pub(super) placements: Vec<Placement>,
@@ -133,10 +133,16 @@ impl LeanCluster<'_> {
 
     /// Examines jobs until one has a choice, or the round is over.
     pub(super) fn continue_round(&mut self) -> Option<Observation> {
-        while let Some(&QueueEntry { index, .. }) = self.round.queue.last() {
+        while let Some(&QueueEntry {
+            index, has_yielded, ..
+        }) = self.round.queue.last()
+        {
             if !self.find_offers(index) {
                 self.pass_over(index);
                 continue;
+            }
+            if has_yielded {
+                self.decision.permit = WaitPermit::None;
             }
             let offers = &self.decision.offers;
             let is_entitled = matches!(offers[0].kind, OfferKind::Preempt { .. })
@@ -192,7 +198,7 @@ impl LeanCluster<'_> {
         if self.now_s < pending.declined_until_s && self.free.fits(job, job.models) {
             self.round.declined += 1;
             if pending.awaited_models.is_empty() {
-                self.round.yielded_gpus += job.gpus;
+                self.round.awaiting_health_gpus += job.gpus;
             }
             wanted = wanted & pending.awaited_models;
         }
@@ -210,10 +216,14 @@ impl LeanCluster<'_> {
             Action::Wait if self.decision.offers[0].kind != OfferKind::Free => {
                 self.pending[index].declined_busy_until_s = self.next_tick_s(RECONSIDER_MODELS_S);
             }
+            Action::Wait if self.decision.is_wait_a_yield() => {
+                self.round.queue.rotate_right(1);
+                self.round.queue[0].has_yielded = true;
+            }
             Action::Wait => {
                 let faster = self.decision.faster_than_offers();
                 let interval_s = if faster.is_empty() {
-                    RECONSIDER_YIELD_S
+                    RECONSIDER_HEALTH_S
                 } else {
                     RECONSIDER_MODELS_S
                 };
@@ -266,7 +276,7 @@ impl LeanCluster<'_> {
         } else if self.pending.iter().any(|pending| {
             pending.awaited_models.is_empty() && pending.declined_until_s > self.now_s
         }) {
-            self.next_tick_s(RECONSIDER_YIELD_S)
+            self.next_tick_s(RECONSIDER_HEALTH_S)
         } else {
             self.next_tick_s(RECONSIDER_MODELS_S)
         };
@@ -277,6 +287,6 @@ impl LeanCluster<'_> {
         round.failed_preemptions.clear();
         round.reserved_models = ModelSet::EMPTY;
         round.declined = 0;
-        round.yielded_gpus = 0.0;
+        round.awaiting_health_gpus = 0.0;
     }
 }
