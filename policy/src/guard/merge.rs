@@ -34,6 +34,15 @@ pub(super) fn merge_proposals(
         None => configured.scorer,
     };
 
+    let mut avoided_models = configured.avoided_models;
+    avoided_models.retain(|id, _| !covers(id));
+    avoided_models.extend(
+        learned
+            .avoided_models
+            .into_iter()
+            .filter(|(id, _)| covers(id)),
+    );
+
     let mut resizes = configured.resizes;
     resizes.retain(is_outside);
     resizes.extend(learned.resizes.into_iter().filter(is_inside));
@@ -54,6 +63,7 @@ pub(super) fn merge_proposals(
         sizes_jobs: true,
         resizes,
         scorer,
+        avoided_models,
         ..configured
     }
 }
@@ -76,7 +86,13 @@ impl PlacementScorer for CanaryScorer {
     }
 
     fn considers_avoided_models(&self, job: &Job) -> bool {
-        self.canary.covers(job.id, &job.spec.queue) && self.learned.considers_avoided_models(job)
+        if self.canary.covers(job.id, &job.spec.queue) {
+            return self.learned.considers_avoided_models(job);
+        }
+        // During a trial, the other jobs belong to the live agent.
+        self.configured
+            .as_ref()
+            .is_some_and(|configured| configured.considers_avoided_models(job))
     }
 
     fn choose(
