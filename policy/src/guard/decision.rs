@@ -2,15 +2,17 @@
 //! explains what each of the two would do with a job.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use berth_planner::policy::{ClusterSnapshot, FallbackReason, Proposal, ProposedBundle};
-use berth_planner::{Job, Plan, PlanLimits, Planner};
+use berth_planner::{Job, PlacementScorer, Plan, PlanLimits, Planner};
 use berth_types::{JobId, PolicyExplanation, PolicyMode};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
 use super::{ClockFn, JoinFn};
 use crate::flow::{JobOptionSet, bundles_for_choice, choose_warm};
+use crate::learned::placement::{AgentChoice, ChoiceRecorder};
 use crate::learned::{
     LearnedPolicy, ModelCard, OrderDecision, RankedJob, SizingRound, apply_scores, explain,
     features,
@@ -114,6 +116,10 @@ pub(super) struct UncheckedDecision<'v> {
     prices: Vec<f64>,
     sizes: Vec<ProposedBundle>,
     ranked: Vec<RankedJob>,
+    /// The agent's choices in the ordering phase.
+    choices: BTreeMap<JobId, AgentChoice>,
+    /// The scorer of `proposal`, if there is an agent.
+    recorder: Option<Arc<ChoiceRecorder>>,
     proposal: Proposal,
 }
 
@@ -155,7 +161,11 @@ pub(super) fn run_learned<'v>(
     if context.mode.decides() {
         learned.expire_if_plan_overflows(&sizes);
     }
-    let proposal = learned.build_proposal(context.view, order, sizes.clone());
+    let mut proposal = learned.build_proposal(context.view, order, sizes.clone());
+    let recorder = ChoiceRecorder::new(order).map(Arc::new);
+    if let Some(recorder) = &recorder {
+        proposal.scorer = Some(Arc::clone(recorder) as Arc<dyn PlacementScorer>);
+    }
     let elapsed_ms = context.elapsed_ms(start_ms);
     if elapsed_ms > context.deadline_ms {
         return Some(Err(FallbackReason::Deadline));
@@ -167,6 +177,8 @@ pub(super) fn run_learned<'v>(
         prices,
         sizes,
         ranked: std::mem::take(&mut order.ranked),
+        choices: std::mem::take(&mut order.agent_choices),
+        recorder,
         proposal,
     }))
 }
@@ -209,6 +221,8 @@ pub(super) fn check(
         mut prices,
         sizes,
         ranked,
+        mut choices,
+        recorder,
         proposal,
     } = unchecked;
     let mut regret = 0.0;
@@ -225,7 +239,10 @@ pub(super) fn check(
         },
     );
 
-    let regret = regret.max(blunder_rate(&ranked));
+    if let Some(recorder) = recorder {
+        choices.extend(recorder.take_followed(&learned_plan));
+    }
+    let regret = regret.max(blunder_rate(&choices, ranked.len()));
     let fallback = if elapsed_ms + context.elapsed_ms(start_ms) > context.deadline_ms {
         Some(FallbackReason::Deadline)
     } else if learned_plan.stats.refused * BUNDLES_PER_REFUSAL > proposal.bundles.len() {
@@ -240,9 +257,11 @@ pub(super) fn check(
     };
     let jobs = compared_jobs(context, &actions);
     let differing = jobs.iter().filter(|id| actions.differ_on(**id));
-    let mut explanations = explain_order(learned, context.view, &ranked, &actions);
-    let size_explanations = explain_sizes(learned, card, context.view, &sizing, &chosen, &actions);
-    explanations.extend(size_explanations);
+    let mut explanations = explain_order(learned, context.view, &ranked, &choices, &actions);
+    let mut by_size = explain_sizes(learned, card, context.view, &sizing, &chosen, &actions);
+    // Sizing also scores blocked jobs, which must not hide the agent's choice.
+    by_size.retain(|id, _| !choices.contains_key(id));
+    explanations.extend(by_size);
     CheckedDecision {
         fallback,
         regret,
@@ -287,11 +306,10 @@ fn sizing_regret(
     }
 }
 
-/// Returns the fraction of jobs for which the rule considers the agent's choice far worse than its own.
-fn blunder_rate(ranked: &[RankedJob]) -> f64 {
-    let choices = ranked.iter().filter_map(|job| job.agent.as_ref());
-    choices.filter(|choice| choice.is_blunder).count() as f64
-        / ranked.len().max(MIN_BLUNDER_SAMPLE) as f64
+/// Returns the fraction of the considered jobs on which the agent blunders.
+fn blunder_rate(choices: &BTreeMap<JobId, AgentChoice>, ranked_jobs: usize) -> f64 {
+    let blunders = choices.values().filter(|choice| choice.is_blunder);
+    blunders.count() as f64 / ranked_jobs.max(choices.len()).max(MIN_BLUNDER_SAMPLE) as f64
 }
 
 fn planned_actions(plan: &Plan) -> BTreeMap<JobId, PlannedAction> {
@@ -329,6 +347,7 @@ fn explain_order(
     learned: &LearnedPolicy,
     view: &ClusterSnapshot,
     ranked: &[RankedJob],
+    choices: &BTreeMap<JobId, AgentChoice>,
     actions: &DryRunActions,
 ) -> BTreeMap<JobId, PolicyExplanation> {
     let explanation = |(position, ranked): (usize, &RankedJob)| {
@@ -336,7 +355,7 @@ fn explain_order(
         let job = view.state.jobs.get(id)?;
         let action = describe_action(actions.learned.get(id), job);
         let minutes = (ranked.remaining_s / 60.0).ceil();
-        let choice = ranked.agent.as_ref().zip(learned.placement.agent.as_ref());
+        let choice = choices.get(id).zip(learned.placement.agent.as_ref());
         let (score, features) = choice
             .map(|(choice, network)| choice.explain(network))
             .unwrap_or_default();

@@ -34,9 +34,10 @@ pub mod urgency;
 pub mod victims;
 mod wait_reasons;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_placement::OfferKind;
 use berth_planner::policy::{
     BackfillMode, ClusterSnapshot, LearnedStateEntry, Policy, PolicyAction, PolicyScope,
     PriorityPreemption, Proposal, ProposedBundle, RemainingJobs, StartEstimates,
@@ -81,6 +82,8 @@ pub struct LearnedPolicy {
     start_estimator: StartEstimator,
     /// The jobs that the latest round started.
     started: BTreeSet<JobId>,
+    /// The preemptions and shares that the agent declined in the latest round.
+    declined_offers: BTreeMap<JobId, OfferKind>,
 }
 
 /// The input to a sizing decision: the heuristic's utilities and the network's scores.
@@ -115,6 +118,7 @@ impl LearnedPolicy {
             placement: PlacementConfig::default(),
             start_estimator: StartEstimator::default(),
             started: BTreeSet::new(),
+            declined_offers: BTreeMap::new(),
         }
     }
 
@@ -223,6 +227,7 @@ impl LearnedPolicy {
         );
 
         self.started.clone_from(&order.started);
+        self.declined_offers.clone_from(&order.declined_offers);
         self.pack(view, &mut order, rng);
         order
     }
@@ -403,6 +408,7 @@ impl Policy for LearnedPolicy {
             PendingRanking::new(&mut self.backlog, view, &|_| true),
             &capacity,
             &self.started,
+            &self.declined_offers,
         );
         self.cache.put_back(capacity);
         Some(estimates)

@@ -14,6 +14,7 @@ mod preemption;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_placement::OfferKind;
 use berth_planner::policy::{ClusterSnapshot, ProposedBundle};
 use berth_planner::{
     CapacityCache, DeclinedJobs, GpuModel, Job, JobIndex, PreemptionRules, RuntimePredictions,
@@ -34,6 +35,8 @@ const MAX_BLOCKED: usize = 256;
 /// Limits on further groups that are tried because they may preempt by priority: per queue and priority, and in all.
 const MAX_OUTRANKING_PER_PRIORITY: usize = 64;
 const MAX_OUTRANKING_PER_ROUND: usize = 512;
+/// After this many declined preemptions in a round, each further one also stands for the user's equal requests.
+const MAX_DECLINED_PREEMPTIONS: usize = 16;
 /// Limit on the running jobs that a round examines for preemptions for speed.
 const MAX_SPEED_CHECKS: usize = 2_048;
 /// Interval at which a large cluster searches for preemptions for speed.
@@ -69,6 +72,10 @@ pub struct OrderDecision {
     pub(super) runtimes: RuntimePredictions,
     /// For each job that waits for faster GPUs, the models that it does not accept.
     pub(super) avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
+    /// The agent's latest answer for each job that could preempt or share. Free GPUs are chosen in the planner.
+    pub(crate) agent_choices: BTreeMap<JobId, AgentChoice>,
+    /// The latest preemption or share that the agent declined for each job.
+    pub(super) declined_offers: BTreeMap<JobId, OfferKind>,
     /// Short jobs that start, each with its position in the order.
     pub(super) expedited: BTreeMap<JobId, usize>,
     /// Places this round's starts, unless all GPUs are equally good.
@@ -89,8 +96,6 @@ pub(crate) struct RankedJob {
     pub(crate) job: JobId,
     /// Predicted mean remaining runtime.
     pub(crate) remaining_s: f64,
-    /// The agent's decision, if the job fitted and there was a choice.
-    pub(crate) agent: Option<Box<AgentChoice>>,
 }
 
 /// The working state of one ordering phase.
@@ -117,6 +122,7 @@ struct OrderingRound<'v, 'r> {
     used_milligpu: BTreeMap<&'v str, u64>,
     /// Requests that did not fit.
     failed_requests: BTreeSet<PreemptorKey<'v>>,
+    declined_preemptions: usize,
     preemptions: PreemptionRules<'v>,
     /// Jobs that fit, but wait for a better placement.
     declined: DeclinedJobs,
@@ -228,6 +234,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             speed_checks: if searches_speed { 0 } else { MAX_SPEED_CHECKS },
             used_milligpu: BTreeMap::new(),
             failed_requests: BTreeSet::new(),
+            declined_preemptions: 0,
             preemptions: PreemptionRules::with_index(view, index),
             declined: DeclinedJobs::default(),
             gpus_awaiting_fast_models: 0.0,
@@ -249,7 +256,6 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             self.order.ranked.push(RankedJob {
                 job: job.id,
                 remaining_s: head.remaining_s,
-                agent: None,
             });
             self.record_prediction(&head);
             let backfill_ms = self.ranking.predictor.backfill_ms(job, self.view.now_ms);
@@ -363,6 +369,14 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
             self.failed_requests.insert(key);
             return false;
         };
+        if !plan.evicted.is_empty() && self.declines_preemption(job, shape, &plan) {
+            self.scratch.mark_unplaceable(shape);
+            self.declined_preemptions += 1;
+            if self.declined_preemptions > MAX_DECLINED_PREEMPTIONS {
+                self.failed_requests.insert(key);
+            }
+            return false;
+        }
 
         let is_resizable = self.is_resizable(job);
         if plan.evicted.is_empty() {
@@ -410,11 +424,7 @@ impl<'v, 'r> OrderingRound<'v, 'r> {
         } else {
             self.scratch.fit_largest(shape)
         };
-        let preempt = || {
-            let plan = self.plan_preemption(head, shape)?;
-            (!self.declines_preemption(head.job, shape, &plan)).then_some(plan)
-        };
-        free.or_else(preempt)
+        free.or_else(|| self.plan_preemption(head, shape))
             .filter(|plan| !self.preemptions.is_futile(head.job, &plan.evicted))
     }
 

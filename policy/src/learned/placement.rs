@@ -13,6 +13,7 @@ mod describe;
 mod evaluation;
 mod explain;
 mod measurements;
+mod recorder;
 pub mod speeds;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ pub use conditions::FAULT_HAZARDS;
 pub(super) use evaluation::{JobPrediction, MIN_MOVE_SPEEDUP};
 pub(super) use measurements::PlacementMeasurements;
 pub use measurements::measured_speeds;
+pub(crate) use recorder::ChoiceRecorder;
 
 /// A running job's first candidate is the placement that it has now.
 pub(super) const CURRENT_PLACEMENT: usize = 0;
@@ -81,7 +83,7 @@ pub(super) struct LearnedPlacer {
 pub(super) struct ScoredPlacement {
     pub(super) choice: PlacementChoice,
     /// `None` if the agent had no say.
-    pub(super) agent: Option<AgentChoice>,
+    agent: Option<AgentChoice>,
 }
 
 /// The factors by which a move could speed up a running job.
@@ -123,17 +125,15 @@ impl LearnedPlacer {
         applies.then_some(agent)
     }
 
-    /// True if the agent would rather wait than take the one placement of `available` by preempting or sharing.
-    pub(super) fn declines(
+    /// Asks the agent whether to take the one placement of `available` by preempting or sharing.
+    pub(super) fn ask_agent(
         &self,
         view: &ClusterSnapshot,
         job: &Job,
         available: &PlacementCandidates,
         kind: OfferKind,
-    ) -> bool {
-        let Some(network) = self.agent_for(job) else {
-            return false;
-        };
+    ) -> Option<AgentChoice> {
+        let network = self.agent_for(job)?;
         let mut decision =
             PlacementEvaluation::new(self, view, job, &self.predictions[&job.id], available)
                 .decision;
@@ -141,7 +141,6 @@ impl LearnedPlacer {
             offer.kind = kind;
         }
         AgentChoice::new(network, &self.config.rule, &decision)
-            .is_some_and(|choice| choice.action == Action::Wait)
     }
 
     /// `free` has the number of free GPUs of each model. Returns `None` unless the job runs on a known model.

@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use berth_placement::OfferKind;
 use berth_planner::policy::{ClusterSnapshot, LearnedStateEntry, StartEstimate, StartEstimates};
 use berth_planner::{
     ClusterCapacity, Job, JobEvent, LearnedState, MAX_WAIT_REASONS, Node, RequestShape, ShapeTable,
@@ -15,7 +16,7 @@ use berth_types::{ExpectedStart, JobId, MILLI, NO_LIMIT};
 
 use super::durations::ForecastBasis;
 use super::ranking::{GroupHead, PendingRanking};
-use super::wait_reasons::{explain_rank, explain_sharing};
+use super::wait_reasons::{explain_declined, explain_rank, explain_sharing};
 use crate::duration;
 use crate::learned_state::{LearnedMap, stable_hash};
 
@@ -324,6 +325,7 @@ impl StartEstimator {
         mut ranking: PendingRanking<'v, '_>,
         capacity: &ClusterCapacity,
         started: &BTreeSet<JobId>,
+        declined_offers: &BTreeMap<JobId, OfferKind>,
     ) -> StartEstimates {
         let mut shapes = ShapeTable::new();
         let mut estimates = StartEstimates::new();
@@ -335,8 +337,11 @@ impl StartEstimator {
                 expected: None,
             });
             let Some(head) = head else { continue };
-            position.text =
-                explain_rank(view, &mut ranking, &head) + explain_sharing(view, &ranking, head.job);
+            position.text = explain_rank(view, &mut ranking, &head);
+            position.text += match declined_offers.get(&id) {
+                Some(kind) => explain_declined(*kind),
+                None => explain_sharing(view, &ranking, head.job),
+            };
 
             let job = head.job;
             let shape_id = shapes.intern(&job.spec, capacity);

@@ -1,5 +1,6 @@
-//! Explains to `berth why` how a pending job is ranked, and why it does not share GPUs.
+//! Explains to `berth why` how a pending job is ranked, and why it does not preempt or share GPUs.
 
+use berth_placement::OfferKind;
 use berth_planner::Job;
 use berth_planner::policy::ClusterSnapshot;
 use berth_types::GpuSharing;
@@ -73,6 +74,20 @@ pub(super) fn explain_sharing(
         }
         _ => {
             "; it may share GPUs once a job of its family and size has finished, or was measured for three minutes"
+        }
+    }
+}
+
+/// Returns a clause to append to [`explain_rank`] for an offer that the agent has declined.
+pub(super) fn explain_declined(kind: OfferKind) -> &'static str {
+    match kind {
+        // The planner's wait reason covers free GPUs.
+        OfferKind::Free => "",
+        OfferKind::Preempt { .. } => {
+            "; it could preempt less urgent jobs, but the placement agent prefers to wait"
+        }
+        OfferKind::Share { .. } => {
+            "; it could share a running job's GPUs, but the placement agent prefers to wait"
         }
     }
 }

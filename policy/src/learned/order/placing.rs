@@ -109,14 +109,6 @@ impl<'v> OrderingRound<'v, '_> {
 
         let explain = false;
         let scored = placer.score(self.view, job, &candidates, explain);
-        if let Some(ranked) = self
-            .order
-            .ranked
-            .last_mut()
-            .filter(|ranked| ranked.job == job.id)
-        {
-            ranked.agent = scored.agent.map(Box::new);
-        }
         let chosen = candidates.placements.swap_remove(scored.choice.index);
         if scored.choice.waits {
             self.declined.add(job);
@@ -191,7 +183,15 @@ impl<'v> OrderingRound<'v, '_> {
             &SuspectHardware::default(),
         );
         candidates.placements.truncate(1);
-        placer.declines(self.view, job, &candidates, kind)
+        let Some(choice) = placer.ask_agent(self.view, job, &candidates, kind) else {
+            return false;
+        };
+        let declines = choice.waits();
+        self.order.agent_choices.insert(job.id, choice);
+        if declines {
+            self.order.declined_offers.insert(job.id, kind);
+        }
+        declines
     }
 
     /// Estimates, for each model, the GPUs that running jobs free per second.

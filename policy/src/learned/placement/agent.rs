@@ -7,8 +7,7 @@ use berth_types::PolicyFeature;
 use crate::learned::explain::contributions;
 use crate::learned::ranking::is_short;
 
-/// A start is a blunder if its log cost exceeds that of the rule's choice by this much, and the job loses
-/// `BLUNDER_LOSS_S`.
+/// A start is a blunder if its log cost exceeds that of another offer by this much, and the job loses `BLUNDER_LOSS_S`.
 const BLUNDER_LOG_COST: f64 = 1.5;
 const BLUNDER_LOSS_S: f64 = 3_600.0;
 
@@ -16,7 +15,7 @@ const BLUNDER_LOSS_S: f64 = 3_600.0;
 pub(crate) struct AgentChoice {
     /// Refers to the decision's offers.
     pub(super) action: Action,
-    /// True if the rule considers the action far worse than its own.
+    /// True if the action is so bad that it points to broken weights, rather than to a trade-off.
     pub(crate) is_blunder: bool,
     observation: Observation,
 }
@@ -33,29 +32,19 @@ impl AgentChoice {
         }
         let observation = Observation::new(decision, rule);
         let action = observation.resolve(network.greedy_action(&observation));
-        let job = &decision.job;
-        let is_blunder = match (action, observation.resolve(observation.rule_action)) {
-            (Action::Start(chosen), Action::Start(by_rule)) if chosen != by_rule => {
-                let [chosen, by_rule] =
-                    [chosen, by_rule].map(|index| rule.cost(decision, &decision.offers[index]));
-                chosen.cost > by_rule.cost + BLUNDER_LOG_COST
-                    && chosen.expected_s > by_rule.expected_s + BLUNDER_LOSS_S
-            }
-            // A short job that declines the best GPUs gains nothing, and saves others little.
-            (Action::Wait, Action::Start(by_rule)) => {
-                let offer = &decision.offers[by_rule];
-                offer.kind == OfferKind::Free
-                    && offer.speed_factor == 1.0
-                    && decision.awaited_models().is_empty()
-                    && is_short(job.gpus, job.remaining_s)
-            }
-            _ => false,
+        let is_blunder = match action {
+            Action::Start(chosen) => has_far_better_offer(rule, decision, &observation, chosen),
+            Action::Wait => is_pointless_wait(decision, &observation),
         };
         Some(Self {
             action,
             is_blunder,
             observation,
         })
+    }
+
+    pub(in crate::learned) fn waits(&self) -> bool {
+        self.action == Action::Wait
     }
 
     /// Returns the score of the best offer, and each feature's part in it.
@@ -72,4 +61,34 @@ impl AgentChoice {
             contributions(&names, &network.input_gradient(context, row), &values, None),
         )
     }
+}
+
+/// Compares only with the offers that the agent could take. Whether to wait instead is for the agent to weigh.
+fn has_far_better_offer(
+    rule: &PlacementRule,
+    decision: &Decision,
+    observation: &Observation,
+    chosen: usize,
+) -> bool {
+    let chosen = rule.cost(decision, &decision.offers[chosen]);
+    observation.offers.iter().any(|index| {
+        let other = rule.cost(decision, &decision.offers[*index]);
+        // A probe's cost is understated on purpose.
+        !other.is_probe
+            && chosen.cost > other.cost + BLUNDER_LOG_COST
+            && chosen.expected_s > other.expected_s + BLUNDER_LOSS_S
+    })
+}
+
+/// A short job that declines healthy GPUs of its best model gains nothing, and saves others little.
+fn is_pointless_wait(decision: &Decision, observation: &Observation) -> bool {
+    let Action::Start(by_rule) = observation.resolve(observation.rule_action) else {
+        return false;
+    };
+    let offer = &decision.offers[by_rule];
+    offer.kind == OfferKind::Free
+        && offer.speed_factor == 1.0
+        && offer.hazard == 0.0
+        && decision.speed_on(offer.models).log >= decision.best_log_speed()
+        && is_short(decision.job.gpus, decision.job.remaining_s)
 }

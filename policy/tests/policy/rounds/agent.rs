@@ -237,3 +237,99 @@ fn guard_accepts_released_weights() {
     assert_eq!(started_jobs(&plan), [job.0]);
     assert_eq!(plan.verdict.expect("a check is due").fallback, None);
 }
+
+#[test]
+fn start_on_an_avoided_model_is_a_blunder_only_if_a_far_better_one_is_free() {
+    for (gpus, fallback, node) in [(1, None, SLOW), (2, Some(FallbackReason::Regret), FAST)] {
+        let mut harness = mixed_cluster("t4", gpus);
+        occupy_fast_gpu(&mut harness);
+        let agent = linear_agent(EAGER, &[("rule_too_slow", 1.0)]);
+        roll_out(&mut harness, file_with(agent), PolicyMode::Live);
+        let long = harness.submit(job_of_hours(48, "long"));
+        let plan = harness.plan();
+        assert_eq!(
+            plan.bundles[0].starts[0].placements[0].node,
+            NodeId(node + 1)
+        );
+        let verdict = plan.verdict.expect("a check is due");
+        assert_eq!(verdict.fallback, fallback);
+        assert_eq!(
+            verdict.explanations[&long].features[0].name,
+            "rule_too_slow"
+        );
+    }
+}
+
+#[test]
+fn guard_lets_a_short_job_try_a_slow_model_or_wait_for_a_fast_one() {
+    for (gpus, agent, starts) in [
+        (2, prefers_slow_gpus(), 1),
+        (1, linear_agent(RELUCTANT, &[]), 0),
+    ] {
+        let mut harness = mixed_cluster("t4", gpus);
+        occupy_fast_gpu(&mut harness);
+        roll_out(&mut harness, file_with(agent), PolicyMode::Live);
+        harness.submit(timed_job(1, 60));
+        let plan = harness.plan();
+        assert_eq!(plan.stats.starts, starts);
+        assert_eq!(plan.verdict.expect("a check is due").regret, 0.0);
+    }
+}
+
+#[test]
+fn declining_the_best_gpus_is_a_blunder_only_if_they_stay_idle() {
+    for (agent, fallback) in [
+        (linear_agent(RELUCTANT, &[]), Some(FallbackReason::Regret)),
+        (linear_agent(0.0, &[("typical_runtime", 1.0)]), None),
+    ] {
+        let mut harness = LearnedHarness::new(&[2]);
+        start(&mut harness, job_of_hours(1, "holder"));
+        roll_out(&mut harness, file_with(agent), PolicyMode::Live);
+        harness.submit(timed_job(1, 60));
+        harness.submit(job_of_hours(48, "long"));
+        let plan = harness.plan();
+        assert_eq!(plan.stats.starts, 1);
+        assert_eq!(plan.verdict.expect("a check is due").fallback, fallback);
+    }
+}
+
+#[test]
+fn only_canary_jobs_avoid_the_models_that_the_learned_policy_finds_slow() {
+    for queue in ["trial", "default"] {
+        let mut harness = mixed_cluster("t4", 1);
+        occupy_fast_gpu(&mut harness);
+        let mode = PolicyMode::Canary(CanaryScope::Queue("trial".into()));
+        roll_out(&mut harness, ModelArtifact::untrained().to_bytes(), mode);
+        harness.policy = Box::new(PolicyGuard::without_deadline(crate::policy("fifo")));
+        let long = harness.submit(JobSpec {
+            queue: queue.into(),
+            ..job_of_hours(48, "long")
+        });
+        let plan = harness.plan();
+        if queue == "trial" {
+            let reason = &plan.wait_reasons[&long].text;
+            assert!(reason.contains("waits for faster GPUs than t4"), "{reason}");
+        } else {
+            assert_eq!(started_jobs(&plan), [long.0]);
+        }
+    }
+}
+
+#[test]
+fn declined_preemption_is_explained_and_does_not_block_other_jobs() {
+    let mut harness = LearnedHarness::new(&[1]);
+    let long = start(&mut harness, job_of_hours(1_000, "long"));
+    harness.set_agent(linear_agent(0.0, &[("typical_runtime", 1.0)]));
+    harness.cluster.checkpoint(long);
+    let brief = harness.submit(JobSpec {
+        expected_ms: 60_000,
+        ..user_job("ann", "brief")
+    });
+    let medium = harness.submit(job_of_hours(4, "medium"));
+    harness.cluster.now_ms += 600_000;
+    let plan = harness.plan();
+    assert_eq!(started_jobs(&plan), [medium.0]);
+    let estimates = plan.start_estimates.expect("estimates are due");
+    let text = &estimates[&brief].text;
+    assert!(text.contains("it could preempt"), "{text}");
+}

@@ -104,3 +104,16 @@ fn agent_may_decline_to_share_a_gpu() {
         assert_eq!(harness.advance_minutes(1).len(), running);
     }
 }
+
+#[test]
+fn declined_share_is_explained() {
+    let mut harness = with_history(&[("light", 30, 5)]);
+    harness.set_agent(linear_agent(0.0, &[("shares", -1.0)]));
+    harness.submit(shareable_job("light"));
+    harness.advance_minutes(0);
+    let guest = harness.submit(shareable_job("light"));
+    harness.cluster.now_ms += 60_000;
+    let estimates = harness.plan().start_estimates.expect("estimates are due");
+    let text = &estimates[&guest].text;
+    assert!(text.contains("it could share"), "{text}");
+}
