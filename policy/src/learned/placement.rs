@@ -218,6 +218,7 @@ impl LearnedPlacer {
             }
             Some(Action::Wait) => {
                 choice.waits = true;
+                choice.yields = evaluation.decision.is_wait_a_yield();
                 choice.avoided_models = models_not_awaited(&evaluation);
             }
             None if self.is_baseline() => choice.index = fastest_on_average(candidates),

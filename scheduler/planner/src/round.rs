@@ -114,6 +114,8 @@ pub(crate) struct SchedulingRound<'a> {
     /// The scorer's latest choice for each job, with the chosen placement.
     pub(crate) choices: BTreeMap<JobId, (PlacementChoice, Vec<TaskPlacement>)>,
     pub(crate) declined: DeclinedJobs,
+    /// The jobs that have let the round's other jobs go first, in order.
+    pub(crate) yielded: Vec<JobId>,
     /// Number of proposed bundles with starts that are yet to be examined.
     pub(crate) proposed_starts_left: usize,
     /// True once a guarantee may have invalidated the policy's assumptions. Later failures do not count as refusals.
@@ -169,6 +171,7 @@ impl<'a> SchedulingRound<'a> {
             declined_models: BTreeMap::new(),
             choices: BTreeMap::new(),
             declined: DeclinedJobs::default(),
+            yielded: Vec::new(),
             proposed_starts_left: 0,
             has_overruled: false,
             awaits_borrowed: false,
@@ -199,6 +202,7 @@ impl<'a> SchedulingRound<'a> {
             self.resize_scaled();
             self.replace_missing_workers();
             self.schedule_queues(proposal);
+            self.start_yielded(proposal);
             if self.view.state.has_guarantees() && self.plan.stats.starts > 0 {
                 // A job also counts as overtaken on the GPU models that it avoids.
                 let avoided = self.avoided_models.take();

@@ -11,7 +11,7 @@ use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
 use crate::place::candidates::{CandidateSearch, MAX_DECLINED, PlacementChoice, may_avoid_models};
 use crate::place::{JobPlacement, place, place_largest_up_to, slots};
-use crate::policy::BackfillMode;
+use crate::policy::{BackfillMode, Proposal};
 use crate::queues::max_sizes_within;
 use crate::round::{RequestRefused, SchedulingRound, StartRequest};
 
@@ -164,12 +164,16 @@ impl<'a> SchedulingRound<'a> {
         };
         let PlacementChoice {
             avoided_models,
+            yields,
             reason,
             ..
         } = choice.clone();
         // The policy may have assumed that this job starts first.
         self.has_overruled = true;
-        if avoided_models.is_empty() {
+        if yields {
+            self.declined.jobs.insert(job.id);
+            self.yielded.push(job.id);
+        } else if avoided_models.is_empty() {
             self.record_wait(job.id, WaitReason::new(WaitCode::Policy, reason));
             self.declined.add(job);
             self.request_round_by(self.view.now_ms.saturating_add(RECONSIDER_MS));
@@ -179,6 +183,19 @@ impl<'a> SchedulingRound<'a> {
             self.try_start(request, backfill);
         }
         true
+    }
+
+    /// Tries the jobs that have let the others go first once more. This time they may not wait.
+    pub(crate) fn start_yielded(&mut self, proposal: &Proposal) {
+        for id in self.yielded.clone() {
+            if self.is_budget_exhausted() {
+                self.plan.stats.truncated = true;
+                return;
+            }
+            self.declined.jobs.remove(&id);
+            self.plan.declined.insert(id);
+            self.try_start(&StartRequest::any_size(id), proposal.backfill);
+        }
     }
 
     /// Records that a shape did not start under `mask`, so that the round does not repeat the search. `did_fit` is true
@@ -424,13 +441,16 @@ impl<'a> SchedulingRound<'a> {
         };
 
         let mut candidates = search.run(shape, found, scorer.suspects());
-        candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
-        candidates.may_avoid_models = self.may_decline_models(job);
+        if !self.yielded.contains(&job.id) {
+            candidates.waiting_ahead = self.declined.milligpu_ahead_of(view, job);
+            candidates.may_avoid_models = self.may_decline_models(job);
+        }
         let mut choice = scorer.choose(view, job, &candidates, self.limits.explain);
         // The scorer belongs to the policy, so its answer is validated.
         if !candidates.may_avoid_models {
             choice.avoided_models.clear();
         }
+        choice.yields &= candidates.waiting_ahead.is_some();
         choice.waits &= candidates.waiting_ahead.is_some() || !choice.avoided_models.is_empty();
         if choice.index >= candidates.placements.len() {
             choice = PlacementChoice::default();

@@ -92,7 +92,7 @@ pub(super) fn agent_wait_reason(evaluation: &PlacementEvaluation<'_>, best_free:
             100.0 * offered.offer.speed_factor
         )
     } else {
-        "leaves the free GPUs to other pending jobs, for at most 2 hours".to_owned()
+        "lets other pending jobs go first".to_owned()
     }
 }
 
